@@ -19,7 +19,7 @@ use crate::{
     exile::Exile,
     fault::chain,
     forward::Forwarder,
-    history::{self, Feed, Feeder, History, StartHistory},
+    history::{self, Feed, Feeder, History, Refill, StartHistory},
     known::Known,
     leadership::{self, Leadership},
     link::Links,
@@ -254,6 +254,7 @@ impl<R: AsyncRuntime> Parts<R> {
             door: door.clone(),
             known: self.known.clone(),
             exile: self.peers.exile().clone(),
+            history: self.history.0.clone(),
         });
         self.spawn_store(&stop, &wal, &leadership, &proposer, waiting, readers);
         let (tls, serving) = self.serve(connected.serving, api.clone(), store, door);
@@ -422,7 +423,7 @@ impl<R: AsyncRuntime> Parts<R> {
         spawn_until(&self.rt, stop.clone(), "tick", tick);
     }
 
-    /// What this replica says of itself, and what it does with what others say while it leads.
+    /// What this replica says of itself, what it does with what others say while it leads, and what it asks them for.
     fn spawn_reports(
         &self,
         stop: &Arc<Stop>,
@@ -446,6 +447,14 @@ impl<R: AsyncRuntime> Parts<R> {
             patience: self.tuning.patience,
         };
         spawn_until(&self.rt, stop.clone(), "reports", reporter.run());
+        let refill = Refill {
+            history: self.history.0.clone(),
+            retention: self.tuning.history.retention,
+            me: self.identity.replica.0,
+            leadership: leadership.clone(),
+            peers: self.peers.clone(),
+        };
+        spawn_until(&self.rt, stop.clone(), "history-refill", refill.run());
     }
 
     /// A leader whose disk hangs hands over.

@@ -9,6 +9,7 @@ use palisade_raft::{
 use palisade_state::{
     Store, Txn,
     command::{AuditDraft, EventDraft, Idempotency, Write},
+    limits::AUDIT_MAX,
 };
 
 use crate::support::{Cluster, eventually, files, snapshot_up_to, tuning};
@@ -138,4 +139,41 @@ async fn what_a_snapshot_leaps_over_is_a_gap_that_is_named() {
     assert_eq!(value_at(&cluster.replica(1), early).await.unwrap(), b"early");
     let page = replica.history().audit(1, 100).await.unwrap();
     assert_eq!((page.items.len(), page.gaps.len()), (51, 0), "the window had them all");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_history_that_is_gone_is_refilled_from_a_peer_with_what_has_left_memory() {
+    let mut cluster =
+        Cluster::formed(Tuning { report: Duration::from_millis(50), ..quick() }).await;
+    crate::upgrade::audit(cluster.replica(1).as_ref(), AUDIT_MAX + 1500).await;
+    let replica = cluster.replica(3);
+    eventually("they have left memory", || replica.view().first_audit().filter(|at| *at > 1500))
+        .await;
+    // So that its log does not bring them again.
+    snapshot_up_to(&replica, replica.view().applied().index).await;
+    drop(replica);
+    // Two replicas have them, or have got them from the third.
+    for id in [1, 2] {
+        whole(&cluster.replica(id)).await;
+    }
+    cluster.stop(3).await;
+    std::fs::remove_dir_all(cluster.dir(3).join("history")).unwrap();
+    cluster.start(3).await;
+    let replica = cluster.replica(3);
+    whole(&replica).await;
+    for from in [1, 1000] {
+        let theirs = cluster.replica(1).history().audit(from, 1000).await.unwrap();
+        assert_eq!(theirs.items.len(), 1000);
+        assert!(replica.history().audit(from, 1000).await.unwrap() == theirs);
+    }
+    assert_eq!(replica.history().status().findings, Vec::<String>::new());
+}
+
+async fn whole(replica: &Replica) {
+    eventually("it has the whole chain", || {
+        let status = replica.history().status();
+        let is_dense = status.gaps.iter().all(|gap| gap.part() != Part::Audit);
+        (is_dense && status.audit == Some((1, replica.view().last_audit()))).then_some(())
+    })
+    .await;
 }

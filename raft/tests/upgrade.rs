@@ -116,7 +116,7 @@ async fn an_idle_cluster_stays_idle() {
     }
 }
 
-async fn audit(store: &dyn Store, times: usize) {
+pub async fn audit(store: &dyn Store, times: usize) {
     let one = |n: usize| {
         let audit = AuditDraft { method: format!("m{n}"), ..AuditDraft::default() };
         store.propose(Txn { audit: Some(audit), ..Txn::default() }.into())

@@ -126,6 +126,10 @@ impl PeerApi for Peer {
         self.repeatable("have", head, |api, head| api.snapshot_have(head))
     }
 
+    fn history(&self, request: wire::HistoryRequest) -> Answer<wire::HistoryReply> {
+        self.repeatable("history", request, |api, request| api.history(request))
+    }
+
     fn propose(&self, request: wire::ProposeRequest) -> Answer<wire::ProposeReply> {
         self.once("propose", move |api| api.propose(request))
     }

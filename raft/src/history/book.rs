@@ -42,7 +42,7 @@ impl Default for Retention {
 }
 
 /// The beginning of what is younger than `kept`.
-fn horizon(now_ms: u64, kept: Duration) -> u64 {
+pub(super) fn horizon(now_ms: u64, kept: Duration) -> u64 {
     now_ms.saturating_sub(u64::try_from(kept.as_millis()).unwrap_or(u64::MAX))
 }
 
@@ -288,7 +288,7 @@ impl Book {
         self.commit(progress, changes)
     }
 
-    fn commit(&mut self, progress: Progress, mut changes: Changes) -> Shelved<()> {
+    pub(super) fn commit(&mut self, progress: Progress, mut changes: Changes) -> Shelved<()> {
         if changes.is_empty() && progress == self.progress {
             return Ok(());
         }

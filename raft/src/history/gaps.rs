@@ -61,6 +61,18 @@ pub(super) fn add(gaps: &mut Vec<Gap>, part: Part, from: u64, to: u64) {
     }
 }
 
+/// `from` to `to` are missing no longer.
+pub(super) fn close(gaps: &mut Vec<Gap>, part: Part, from: u64, to: u64) {
+    for gap in std::mem::take(gaps) {
+        if !gap.is_of(part) || gap.to < from || gap.from > to {
+            gaps.push(gap);
+            continue;
+        }
+        gaps.extend((gap.from < from).then(|| Gap { to: from - 1, ..gap }));
+        gaps.extend((gap.to > to).then(|| Gap { from: to + 1, ..gap }));
+    }
+}
+
 /// Forgets those that lie wholly before `first`.
 pub(super) fn forget(gaps: &mut Vec<Gap>, part: Part, first: u64) {
     gaps.retain(|gap| !gap.is_of(part) || gap.to >= first);

@@ -8,6 +8,7 @@ use super::{
     HistorySizes, Shared,
     book::{Book, More, Range},
     feed::Feed,
+    lock,
     place::{Opened, Place},
     reading::Reader,
     resolve::resolve,
@@ -254,8 +255,21 @@ impl Keeper {
             self.since = None;
         }
         if !closed {
+            self.fill()?;
             self.look_after(&view)?;
         }
+        Ok(())
+    }
+
+    /// Writes what has come from a peer.
+    fn fill(&mut self) -> Shelved<()> {
+        let Some((run, answer)) = lock(&self.parts.shared.offer).take() else { return Ok(()) };
+        self.check_room()?;
+        let Some(book) = &mut self.book else { return Ok(()) };
+        let filled = book.fill(run)?;
+        self.publish();
+        // Who has given up waiting sees at its next look what is still lacking.
+        let _ = answer.send(filled);
         Ok(())
     }
 
@@ -380,7 +394,6 @@ impl Keeper {
                 tracing::warn!(aside = %to.display(), "history was set aside and begins anew");
                 self.not_before = Duration::ZERO;
                 self.since = Some(Duration::ZERO);
-                // What it lacks below the window in memory would be asked of a peer here, by sequence range.
                 self.parts.feed.wake();
             }
             Err(failed) if failed.is_passing() => self.set_aside -= 1,

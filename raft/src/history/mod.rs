@@ -4,10 +4,11 @@
 //! Audit records and events are read from the window that state keeps, so that a writer that lags only has more to
 //! read; versions come from apply through a bounded queue. The store is sled, which is trusted for nothing: everything
 //! is numbered, chained or listed, so that what it drops is missed. A store that is damaged is set aside and a new one
-//! begins with what the window has; ranges that this replica was not there for are known gaps.
+//! begins with what the window has; ranges that this replica was not there for are known gaps. Audit records and
+//! events that are lacking are asked of the peers.
 //!
 //! Invariants `HIST-1` and `HIST-2` are kept in `sled_shelf.rs`, `HIST-3` to `HIST-5` in `book.rs`, `HIST-6` in
-//! `feed.rs`.
+//! `feed.rs`, `HIST-9` in `run.rs`.
 
 mod asking;
 mod book;
@@ -17,8 +18,10 @@ mod keeper;
 mod keys;
 mod place;
 mod reading;
+mod refill;
 mod resolve;
 mod rows;
+mod run;
 mod scrub;
 mod shelf;
 mod sled_shelf;
@@ -36,12 +39,15 @@ use std::{
 use palisade_state::{Published, Rt, View, audit::AuditRecord, outbox::Event};
 use tokio::sync::{Notify, oneshot};
 
-pub(crate) use self::feed::{Applied, Batch, Feed, Feeder};
 pub use self::{
     asking::{Lives, Then, Wanted},
     book::{Moment, Retention},
     reading::{OldRow, Page, Past, RangeOf, Versions},
     rows::{Gap, Part},
+};
+pub(crate) use self::{
+    feed::{Applied, Batch, Feed, Feeder},
+    refill::Refill,
 };
 use self::{
     keeper::{Keeper, Parts},
@@ -163,6 +169,7 @@ struct Shared {
     durable: Mutex<Option<Durable>>,
     findings: Mutex<BTreeMap<&'static str, String>>,
     damage: Mutex<Option<String>>,
+    offer: Mutex<Option<refill::Offer>>,
     changed: Notify,
 }
 

@@ -501,6 +501,10 @@ impl PeerApi for TonicPeer {
         unary!(self.0, peer_client, snapshot_have, head)
     }
 
+    fn history(&self, request: wire::HistoryRequest) -> Answer<wire::HistoryReply> {
+        unary!(self.0, peer_client, history, request)
+    }
+
     fn propose(&self, request: wire::ProposeRequest) -> Answer<wire::ProposeReply> {
         unary!(self.0, store_client, propose, request)
     }

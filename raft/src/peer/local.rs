@@ -8,8 +8,8 @@ use palisade_state::Rt;
 
 use super::{Answer, Answers, Door, PeerApi, PeerError, convert, receive::Receiving, wire};
 use crate::{
-    detector::Detector, exile::Exile, fault::chain, known::Known, membership::Members,
-    store::Service, types::Raft, wal::Handle,
+    detector::Detector, exile::Exile, fault::chain, history::History, known::Known,
+    membership::Members, store::Service, types::Raft, wal::Handle,
 };
 
 const FULL_DISK_PAUSE: Duration = Duration::from_millis(200);
@@ -26,6 +26,7 @@ pub(crate) struct Local<R: AsyncRuntime> {
     pub(crate) door: Arc<dyn Door>,
     pub(crate) known: Arc<Known>,
     pub(crate) exile: Arc<Exile>,
+    pub(crate) history: History,
 }
 
 fn failed(error: &dyn std::error::Error) -> PeerError {
@@ -133,6 +134,11 @@ impl<R: AsyncRuntime> PeerApi for Local<R> {
 
     fn snapshot_have(&self, head: wire::SnapshotHead) -> Answer<wire::SnapshotOffset> {
         self.receiving.clone().offset(head).boxed()
+    }
+
+    fn history(&self, request: wire::HistoryRequest) -> Answer<wire::HistoryReply> {
+        let history = self.history.clone();
+        async move { history.lend(request).await.map_err(|error| failed(&error)) }.boxed()
     }
 
     fn propose(&self, request: wire::ProposeRequest) -> Answer<wire::ProposeReply> {

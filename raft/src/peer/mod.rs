@@ -121,6 +121,10 @@ pub trait PeerApi: Send + Sync + 'static {
     ) -> Answer<Answers<wire::ProposeReply>>;
     /// Asks the leader up to where a reader must wait.
     fn read_index(&self) -> Answer<wire::ReadIndexReply>;
+    /// Asks for audit records or events that this replica's history lacks.
+    fn history(&self, _request: wire::HistoryRequest) -> Answer<wire::HistoryReply> {
+        not_here()
+    }
     /// Asks for a change of the control plane's members.
     fn manage(&self, _request: wire::ManageRequest) -> Answer<wire::ManageReply> {
         not_here()
@@ -144,7 +148,7 @@ pub enum Purpose {
     Heartbeat,
     /// Votes and transfers.
     Election,
-    /// Snapshots.
+    /// Snapshots and history.
     Bulk,
     /// Proposals and reads of followers.
     Store,

@@ -414,6 +414,14 @@ impl Peer for Served {
         one(self.0.snapshot(chunks.boxed())).await
     }
 
+    async fn history(
+        &self,
+        request: Request<wire::HistoryRequest>,
+    ) -> Result<Response<wire::HistoryReply>, Status> {
+        caller(&request)?;
+        one(self.0.history(request.into_inner())).await
+    }
+
     async fn snapshot_have(
         &self,
         request: Request<wire::SnapshotHead>,

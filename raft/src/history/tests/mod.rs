@@ -3,6 +3,7 @@
 mod books;
 mod keepers;
 mod pasts;
+mod runs;
 
 use std::sync::Arc;
 

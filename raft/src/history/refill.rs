@@ -1,0 +1,164 @@
+//! Asking peers for the audit records and events that this replica lacks: it is new, was away for longer than the window
+//! in memory reaches, or its store was set aside. Newest first, so that each run meets what is known to be right.
+
+use std::{sync::Arc, time::Duration};
+
+use palisade_state::port::timeout;
+use tokio::sync::oneshot;
+
+use super::{
+    Gap, History, HistoryError, Retention,
+    book::horizon,
+    lock,
+    run::{Filled, Run, Sequence},
+};
+use crate::{
+    leadership::Leadership,
+    peer::{PeerApi, Purpose, wire},
+    peers::Peers,
+};
+
+/// The pause between two looks; it doubles while something is lacking that nobody has.
+const PAUSE_FIRST: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// How long a peer may take for a run, and the writer here.
+const RUN_LIMIT: Duration = Duration::from_secs(10);
+
+/// A run that waits for the writer, and who waits for what becomes of it.
+pub(super) type Offer = (Run, oneshot::Sender<Filled>);
+
+/// See the module.
+pub(crate) struct Refill {
+    pub(crate) history: History,
+    pub(crate) retention: Retention,
+    pub(crate) me: u64,
+    pub(crate) leadership: Arc<Leadership>,
+    pub(crate) peers: Arc<Peers>,
+}
+
+impl History {
+    /// Answers a peer that lacks something.
+    pub(crate) async fn lend(
+        &self,
+        request: wire::HistoryRequest,
+    ) -> Result<wire::HistoryReply, HistoryError> {
+        let wire::HistoryRequest { part, from, to, since_ms } = request;
+        let Some(of) = Sequence::ALL.into_iter().find(|of| i32::from(of.part()) == part) else {
+            return Err(HistoryError::Unavailable(format!("it hands out no part {part}")));
+        };
+        let run = self.read(move |reader| reader.run(of, from, to, since_ms)).await?;
+        let rows = run.rows.into_iter().map(Into::into).collect();
+        Ok(wire::HistoryReply { first: run.first, rows })
+    }
+
+    /// What is not here; nothing while history is not open.
+    fn lacking(&self) -> Vec<(Sequence, Gap)> {
+        let Ok(reader) = self.reader() else { return vec![] };
+        let lacking =
+            |of: Sequence| of.lacking(&reader.progress).into_iter().map(move |gap| (of, gap));
+        Sequence::ALL.into_iter().flat_map(lacking).collect()
+    }
+
+    /// Hands a run to the writer; `None` when that cannot write now, of which it tells by itself.
+    async fn offer(&self, run: Run) -> Option<Filled> {
+        let (answer, answered) = oneshot::channel();
+        *lock(&self.shared.offer) = Some((run, answer));
+        self.feed.wake();
+        timeout(&*self.rt, RUN_LIMIT, answered).await?.ok()
+    }
+}
+
+impl Refill {
+    pub(crate) async fn run(self) {
+        let mut pause = PAUSE_FIRST;
+        loop {
+            self.history.rt.sleep(pause).await;
+            let misfits = self.ask_all().await;
+            let lacking = self.history.lacking();
+            self.tell(&lacking, &misfits);
+            pause = if lacking.is_empty() { PAUSE_FIRST } else { (pause * 2).min(PAUSE_MAX) };
+        }
+    }
+
+    /// Takes what the members have, the leader's last; says whose did not fit.
+    async fn ask_all(&self) -> Vec<String> {
+        let seen = self.leadership.seen();
+        let mut others: Vec<_> =
+            seen.membership.membership().nodes().filter(|(id, _)| **id != self.me).collect();
+        others.sort_by_key(|(id, _)| seen.leader == Some(**id));
+        let mut misfits = vec![];
+        for (id, node) in others {
+            for (of, gap) in self.history.lacking().into_iter().rev() {
+                let peer = self.peers.get(*id, node, Purpose::Bulk);
+                match self.take(*id, &*peer, of, gap).await {
+                    Some(Filled::Taken | Filled::NotLacking) => continue,
+                    Some(Filled::Misfit(why)) => misfits.push(format!("replica {id}: {why}")),
+                    None => {}
+                }
+                break;
+            }
+        }
+        misfits
+    }
+
+    /// Takes all that one peer has of one gap; `None` when it, or the writer here, does not answer.
+    async fn take(&self, id: u64, peer: &dyn PeerApi, of: Sequence, gap: Gap) -> Option<Filled> {
+        let kept = match of {
+            Sequence::Audit => self.retention.audit,
+            Sequence::Events => self.retention.events,
+        };
+        let Gap { part, from, mut to } = gap;
+        let mut count = 0;
+        while to >= from {
+            let since_ms = horizon(self.history.published.view().clock().wall_ms, kept);
+            let asked = peer.history(wire::HistoryRequest { part, from, to, since_ms });
+            let reply = timeout(&*self.history.rt, RUN_LIMIT, asked).await?;
+            let said = |error: &_| tracing::debug!(peer = id, %error, "no history from a peer");
+            let wire::HistoryReply { first, rows } = reply.inspect_err(said).ok()?;
+            if rows.is_empty() {
+                break;
+            }
+            count += rows.len();
+            let rows = rows.into_iter().map(Into::into).collect();
+            match self.history.offer(Run { of, first, rows }).await? {
+                Filled::Taken => to = first.min(to) - 1,
+                refused => return Some(refused),
+            }
+        }
+        if count > 0 {
+            tracing::info!(peer = id, part = %of.part(), from = to + 1, to = gap.to, count, "history was refilled from a peer");
+        }
+        Some(Filled::Taken)
+    }
+
+    /// Findings for what is left. What is before the first that is kept is none: that is where retention ends, too.
+    fn tell(&self, lacking: &[(Sequence, Gap)], misfits: &[String]) {
+        let shared = &self.history.shared;
+        let mut holes = lacking.iter().map(|(_, gap)| gap).filter(|gap| gap.from > 1);
+        match holes.next() {
+            None => shared.lost("gaps"),
+            Some(gap) => shared.find(
+                "gaps",
+                format!(
+                    "history lacks {} {} to {} (gaps in all: {}), and no replica that answers has them; start those \
+                     that are down: they are asked again by themselves",
+                    gap.part(),
+                    gap.from,
+                    gap.to,
+                    holes.count() + 1
+                ),
+            ),
+        }
+        if misfits.is_empty() {
+            return shared.lost("misfit");
+        }
+        shared.find(
+            "misfit",
+            format!(
+                "history of a peer does not fit what is kept here, and was not taken ({}); `palisade audit verify` \
+                 with --addr of each replica shows whose was altered",
+                misfits.join("; ")
+            ),
+        );
+    }
+}
