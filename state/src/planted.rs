@@ -56,11 +56,13 @@ pub enum Defect {
     CommandNotRecorded,
     /// The end of a command wakes nobody who waits for it.
     CommandUnwoken,
+    /// A replica that is cut off from the others keeps its agents.
+    CutOffKeepsAgents,
 }
 
 impl Defect {
     /// All of them.
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 26] = [
         Self::VoteNotSynced,
         Self::AckBeforeSync,
         Self::SnapshotWithoutLeases,
@@ -86,6 +88,7 @@ impl Defect {
         Self::CommandBegunAgain,
         Self::CommandNotRecorded,
         Self::CommandUnwoken,
+        Self::CutOffKeepsAgents,
     ];
 
     /// Its name.
@@ -117,6 +120,7 @@ impl Defect {
             Self::CommandBegunAgain => "command-begun-again",
             Self::CommandNotRecorded => "command-not-recorded",
             Self::CommandUnwoken => "command-unwoken",
+            Self::CutOffKeepsAgents => "cut-off-keeps-agents",
         }
     }
 }

@@ -68,6 +68,7 @@ impl LocalApi {
             stopping: Stop::default(),
             draining: Stop::default(),
             drained: AtomicBool::new(false),
+            cut_off: AtomicBool::new(false),
             joins: Semaphore::new(gateway::JOINS_MAX),
             context,
         };

@@ -166,6 +166,7 @@ impl ApiServer {
             stopping: stop.clone(),
             draining: Stop::default(),
             drained: AtomicBool::new(false),
+            cut_off: AtomicBool::new(false),
             joins: Semaphore::new(gateway::JOINS_MAX),
             context: context.clone(),
         };

@@ -275,6 +275,23 @@ async fn a_drain_sends_agents_elsewhere_while_the_rest_goes_on() {
     until("the session is closed", || session_of(&world, &node).is_none()).await;
 }
 
+/// `GATE-8`: it answered heartbeats for ever, and the others took the node for lost.
+#[tokio::test]
+async fn a_replica_that_is_cut_off_sends_its_agents_elsewhere_until_it_is_back() {
+    let world = world().await;
+    let node = agent::joined(&world).await;
+    let mut session = session(&world, &node).await;
+    world.store.quorum_lost.store(true, Ordering::SeqCst);
+    let Some(Msg::Goodbye(goodbye)) = session.next().await else { panic!("no goodbye") };
+    assert_eq!(goodbye.reason, "this replica is cut off from the quorum");
+    assert_eq!((goodbye.reconnect_after_ms, goodbye.revoked), (0, false));
+    let refused = agent::try_open(&world, &node, Hello::default()).await.err().unwrap();
+    assert_eq!((refused.code(), refused.message()), (Code::Unavailable, goodbye.reason.as_str()));
+    world.store.quorum_lost.store(false, Ordering::SeqCst);
+    let taken = async { while agent::try_open(&world, &node, Hello::default()).await.is_err() {} };
+    timeout(&*runtime(), Duration::from_secs(60), taken).await.expect("it takes agents again");
+}
+
 #[tokio::test]
 async fn joins_beyond_the_limit_are_refused_at_once() {
     let world = world().await;

@@ -343,7 +343,11 @@ impl Strike {
     }
 
     async fn cut(&mut self, fault: Fault) {
-        let (links, length) = (self.links(fault), self.long_millis(200, 8_000));
+        let (links, mut length) = (self.links(fault), self.long_millis(200, 8_000));
+        if fault == Fault::Isolate && self.world.fleet().is_some() && self.random.below(3) == 0 {
+            // Longer than the nodes of its agents are waited for.
+            length = self.millis(18_000, 24_000);
+        }
         self.tell(format!("cut for {} ms: {links:?}", length.as_millis()));
         for (from, to) in &links {
             self.world.net.cut(*from, *to);

@@ -63,7 +63,7 @@ pub(crate) use self::{cli::Sim, faults::Fault};
 use crate::random::Random;
 
 /// What is checked of each run, by its id.
-pub(crate) const CHECKS: [(&str, &str); 24] = [
+pub(crate) const CHECKS: [(&str, &str); 25] = [
     ("L1", "each register's reads, writes and swaps have an order that explains them all"),
     ("L2", "no acknowledged write is lost, none is done twice, and none that was refused"),
     ("L3", "revisions that a client sees never go back, and a read misses no acknowledged write"),
@@ -86,6 +86,7 @@ pub(crate) const CHECKS: [(&str, &str); 24] = [
     ("C2", "a command is carried out at most once, ends once, and is told as it was done"),
     ("A1", "no instance runs twice; at the end what is wanted runs, and nothing else"),
     ("A2", "nothing is stopped that nobody wants stopped"),
+    ("A3", "no replica that is cut off from the cluster keeps an agent from going elsewhere"),
     ("agent", "no agent gives up its session for good"),
     ("start", "a replica or an agent starts from what a power cut left"),
     ("panic", "no task panics"),

@@ -31,6 +31,7 @@ pub(crate) fn aim(defect: Defect) -> Aim {
         Defect::NodeUnwoken => (&["Q1"], 4),
         Defect::AgentFenceUnchecked | Defect::SpecNotStored => (&["I4"], 4),
         Defect::ReplacedKept | Defect::NoAdoption => (&["A1"], 4),
+        Defect::CutOffKeepsAgents => (&["A3"], 4),
         Defect::AloneStops => (&["A2"], 4),
         Defect::CommandBegunAgain | Defect::CommandNotRecorded | Defect::CommandUnwoken => {
             (&["C2"], 4)

@@ -8,12 +8,10 @@ use std::{
 use futures::future::Either;
 use palisade_state::roster;
 
-use super::Core;
+use super::{Core, SPREAD, sessions::Ending};
 
 /// How often it is looked whether this replica is drained.
 const EVERY: Duration = Duration::from_millis(500);
-/// Over how long agents are sent elsewhere, so that not all of them come to another replica at once.
-const SPREAD: Duration = Duration::from_secs(2);
 
 impl Core {
     /// Sends agents elsewhere once this replica is drained, and takes them again once that is undone, until this
@@ -30,7 +28,7 @@ impl Core {
             let was_drained = self.drained.swap(is_drained, Ordering::AcqRel);
             if is_drained && !was_drained {
                 tracing::info!("this replica is drained: its agents go elsewhere");
-                self.send_away(SPREAD).await;
+                self.send_away(Ending::Draining, SPREAD).await;
             }
         }
     }

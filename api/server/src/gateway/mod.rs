@@ -2,6 +2,7 @@
 
 mod commands;
 pub mod convert;
+mod cut_off;
 mod drained;
 mod keys;
 mod relay;
@@ -50,6 +51,9 @@ pub(crate) const JOINS_MAX: usize = 64;
 /// How long an agent waits for this replica's worker at most. Agents wait longer for an answer.
 const WORKER_WAIT: Duration = Duration::from_secs(3);
 const WORKER_POLL: Duration = Duration::from_millis(50);
+/// Over how long agents are sent elsewhere, so that not all of them come to another replica at once.
+const SPREAD: Duration = Duration::from_secs(2);
+const SPREAD_STEPS_MAX: usize = 100;
 /// The table of nodes, whose changes may end sessions.
 const NODES_TABLE: &str = "nodes";
 /// The table of keys that are refused: each change of it may end any session.
@@ -91,6 +95,8 @@ pub(crate) struct Core {
     pub(crate) draining: Stop,
     /// Whether an operator drained this replica.
     pub(crate) drained: AtomicBool,
+    /// Whether this replica is cut off from the quorum (`GATE-8`).
+    pub(crate) cut_off: AtomicBool,
     /// Joins being answered.
     pub(crate) joins: Semaphore,
 }
@@ -104,6 +110,7 @@ impl Core {
         rt.spawn("gateway-watch", Box::pin(core.clone().watch()));
         rt.spawn("gateway-sweep", Box::pin(core.clone().sweep()));
         rt.spawn("gateway-drained", Box::pin(core.clone().follow_drain()));
+        rt.spawn("gateway-cut-off", Box::pin(core.clone().follow_quorum()));
         Ok(core)
     }
 
@@ -122,15 +129,19 @@ impl Core {
     /// Refuses a session that this replica would not keep.
     fn check_keeps(&self) -> Result<(), Status> {
         self.check_open()?;
-        if self.sends_away() {
-            return Err(Status::unavailable("this replica sends its agents elsewhere"));
+        match self.sends_away() {
+            Some(Ending::CutOff) => Err(Status::unavailable(session::CUT_OFF)),
+            Some(_) => Err(Status::unavailable("this replica sends its agents elsewhere")),
+            None => Ok(()),
         }
-        Ok(())
     }
 
-    /// Whether agents are to go elsewhere: this replica stops, or is drained.
-    fn sends_away(&self) -> bool {
-        self.draining.is_raised() || self.drained.load(Ordering::Acquire)
+    /// Why agents are to go elsewhere, if they are: this replica stops, is drained, or is cut off.
+    fn sends_away(&self) -> Option<Ending> {
+        if self.draining.is_raised() || self.drained.load(Ordering::Acquire) {
+            return Some(Ending::Draining);
+        }
+        self.cut_off.load(Ordering::Acquire).then_some(Ending::CutOff)
     }
 
     /// Waits until this replica's worker lives: until then another replica takes its sessions away
@@ -224,15 +235,16 @@ impl Core {
     /// Sends all agents to other replicas, spread over `grace`, and takes no new ones.
     pub(crate) async fn drain(&self, grace: Duration) {
         self.draining.raise();
-        self.send_away(grace).await;
+        self.send_away(Ending::Draining, grace).await;
     }
 
-    async fn send_away(&self, grace: Duration) {
+    async fn send_away(&self, why: Ending, grace: Duration) {
         let sessions = self.sessions.all();
-        let count = u32::try_from(sessions.len()).unwrap_or(u32::MAX).max(1);
-        let step = grace / count;
-        for session in sessions {
-            session.end(Ending::Draining);
+        // A timer's step is a millisecond at least: with thousands of agents, one for each would outlast the grace.
+        let groups = sessions.chunks(sessions.len().div_ceil(SPREAD_STEPS_MAX).max(1));
+        let step = grace / u32::try_from(groups.len()).unwrap_or(u32::MAX).max(1);
+        for group in groups {
+            group.iter().for_each(|session| session.end(why));
             self.context.rt.sleep(step).await;
         }
     }

@@ -47,6 +47,8 @@ const DRAIN_WAIT: Duration = Duration::from_secs(2);
 const BACKOFF_FIRST: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 const CLOSE_TRIES: u32 = 12;
+/// What an agent is told by `GATE-8`.
+pub(super) const CUT_OFF: &str = "this replica is cut off from the quorum";
 
 /// How a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +63,8 @@ enum End {
     Revoked,
     /// This replica stops.
     Draining,
+    /// This replica is cut off from the quorum.
+    CutOff,
     /// It could not be opened.
     NotOpened,
     /// The agent broke the protocol.
@@ -141,7 +145,7 @@ impl Session {
         self.core.sessions.remove(&self.handle);
         self.say_goodbye(end).await;
         self.handle.finish();
-        if end == End::Draining {
+        if matches!(end, End::Draining | End::CutOff) {
             self.core.context.rt.sleep(DRAIN_WAIT).await;
         }
         self.close().await;
@@ -154,6 +158,7 @@ impl Session {
             End::Replaced => ("the node has opened another session", 5_000),
             End::Revoked => ("the node or its certificate is no longer accepted", 0),
             End::Draining => ("this replica stops", 0),
+            End::CutOff => (CUT_OFF, 0),
             End::NotOpened => ("this replica cannot open a session now", 1_000),
             End::Malformed => ("the first message of a session is a hello", 30_000),
         };
@@ -180,9 +185,9 @@ impl Session {
             End::NotOpened
         })?;
         self.core.sessions.insert(self.handle.clone());
-        if self.core.sends_away() {
-            // The drain may have asked all sessions before this one was there.
-            self.handle.end(Ending::Draining);
+        if let Some(why) = self.core.sends_away() {
+            // All sessions may have been asked before this one was there.
+            self.handle.end(why);
         }
         self.welcome();
         tracing::info!(node = %self.node, session = %self.handle.id, "agent session opened");
@@ -299,6 +304,7 @@ impl Session {
     fn asked(&self) -> End {
         match self.handle.ending() {
             Some(Ending::Draining) => End::Draining,
+            Some(Ending::CutOff) => End::CutOff,
             Some(Ending::Replaced) | None => End::Replaced,
         }
     }

@@ -37,6 +37,8 @@ pub(crate) enum Ending {
     Replaced,
     /// This replica stops.
     Draining,
+    /// This replica is cut off from the quorum.
+    CutOff,
 }
 
 /// One session, for those who have something for its agent.

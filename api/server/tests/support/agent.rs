@@ -118,7 +118,7 @@ impl Session {
 
     /// The next message; `None` when the session ended.
     pub async fn next(&mut self) -> Option<Msg> {
-        let next = timeout(&*self.rt, std::time::Duration::from_secs(10), self.down.message());
+        let next = timeout(&*self.rt, std::time::Duration::from_secs(30), self.down.message());
         next.await.expect("a message in time").ok().flatten().and_then(|down| down.msg)
     }
 

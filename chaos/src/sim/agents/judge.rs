@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use palisade_agent::fence::Fence;
@@ -34,6 +35,8 @@ pub(crate) struct Book {
     index: u64,
     newest: (u64, usize),
     event: u64,
+    /// When each index was first seen applied, anywhere.
+    reached: BTreeMap<u64, Duration>,
     /// Nodes that were lost.
     lost: BTreeSet<String>,
     /// Instances that were given up with their nodes. An instance has one place in its life; what replaces it has
@@ -46,6 +49,18 @@ pub(crate) struct Book {
 }
 
 impl Book {
+    /// Some replica has applied so much.
+    pub(crate) fn reached(&mut self, index: u64, now: Duration) {
+        if self.reached.last_key_value().is_none_or(|(last, _)| index > *last) {
+            self.reached.insert(index, now);
+        }
+    }
+
+    /// Since when the cluster is beyond an index.
+    pub(crate) fn passed(&self, index: u64) -> Option<Duration> {
+        self.reached.range(index + 1..).next().map(|(_, at)| *at)
+    }
+
     /// Whether an instance was given up because its node was lost.
     pub(crate) fn is_given_up(&self, instance: &str) -> bool {
         self.given_up.contains(instance)

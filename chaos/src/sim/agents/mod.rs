@@ -53,6 +53,11 @@ const FIRST_LIFE: Life = 1_000_000;
 /// The workload that no user touches.
 const STEADY: &str = "steady";
 
+/// For how long a replica that has agents may be behind: a worker's session and the wait for a node, after which they are
+/// lost.
+const BEHIND_MAX: Duration =
+    Duration::from_millis(palisade_state::limits::SESSION_MS).saturating_add(replica::NODE_LOST);
+
 struct Door {
     life: Life,
     api: Arc<LocalApi>,
@@ -140,6 +145,7 @@ impl Fleet {
     pub(crate) fn look(&self, view: &View) {
         let (breaches, news) = {
             let mut book = lock(&self.book);
+            book.reached(view.applied().index, super::nodes::now());
             let mut breaches = book.look(&self.machines, view);
             breaches.extend(book.orders.take_breaches());
             (breaches, std::mem::take(&mut book.news))
@@ -173,6 +179,20 @@ impl Fleet {
             let name = &machine.name;
             let message = format!("{name}: {id} of a workload that nobody touches is stopped");
             self.eyes.breach("A2", message);
+        }
+    }
+
+    /// A3: a replica answers the heartbeat of an agent only while it follows the cluster.
+    fn check_current(&self, replica: u64, machine: &Machine) {
+        let Some(held) = lock(&self.held).get(&replica).cloned() else { return };
+        let applied = held.view().applied().index;
+        let Some(since) = lock(&self.book).passed(applied) else { return };
+        if super::nodes::now().saturating_sub(since) > BEHIND_MAX {
+            let (name, since_ms) = (&machine.name, since.as_millis());
+            let message = format!(
+                "replica {replica} keeps {name} although the cluster has gone on without it since {since_ms} ms"
+            );
+            self.eyes.breach("A3", message);
         }
     }
 

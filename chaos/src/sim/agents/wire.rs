@@ -148,9 +148,15 @@ impl Rig {
         let node = NodeId::parse(&identity.node_id).ok_or("the identity names no node")?;
         let (key, back) = (self.machine.key(), link.back());
         let (opened, opening) = oneshot::channel::<Result<Downward, String>>();
+        let (fleet, machine, replica) = (self.fleet.clone(), self.machine.clone(), link.to);
         let serving = async move {
             let answer = match api.session(node, key, up).await {
                 Ok(downs) => {
+                    let downs = downs.inspect(move |item| {
+                        if let Ok(Down { msg: Some(down::Msg::HeartbeatAck(_)) }) = item {
+                            fleet.check_current(replica, &machine);
+                        }
+                    });
                     let downs = downs.map(|item| item.map_err(|status| told(&status))).boxed();
                     Ok(pipe(&back, downs, broken_down))
                 }

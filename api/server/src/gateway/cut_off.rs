@@ -1,0 +1,63 @@
+//! What it means for its agents that a replica is cut off from the others.
+//!
+//! # Invariants
+//! - `GATE-8` A replica that has not known the cluster's present state for [`CUT_OFF_AFTER`] sends its agents elsewhere,
+//!   and takes none until it does again. The others take its sessions for ended once its worker's is (10 s), and the
+//!   nodes for lost some time later: heartbeats that it went on answering would keep healthy agents from saying otherwise.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use palisade_state::{
+    planted::{self, Defect},
+    port::timeout,
+};
+
+use super::{Core, SPREAD, sessions::Ending};
+
+/// How often a replica that has agents makes sure of the quorum. It costs no log entry.
+const EVERY: Duration = Duration::from_secs(1);
+/// Longer than elections take, and shorter than a worker's session.
+const CUT_OFF_AFTER: Duration = Duration::from_secs(5);
+const AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+impl Core {
+    /// Keeps `GATE-8` until this replica stops.
+    pub(crate) async fn follow_quorum(self: Arc<Self>) {
+        let following = async {
+            let rt = &*self.context.rt;
+            loop {
+                rt.sleep(EVERY).await;
+                if self.sessions.count() == 0 || planted::is(Defect::CutOffKeepsAgents) {
+                    continue;
+                }
+                if timeout(rt, CUT_OFF_AFTER, self.is_current()).await.is_none() {
+                    self.while_cut_off().await;
+                }
+            }
+        };
+        let stopped = std::pin::pin!(self.stopping.raised());
+        futures::future::select(std::pin::pin!(following), stopped).await;
+    }
+
+    async fn while_cut_off(&self) {
+        tracing::warn!(
+            for_ms = CUT_OFF_AFTER.as_millis(),
+            "this replica reaches no quorum, or cannot follow it: its agents go elsewhere; what they run goes on"
+        );
+        self.cut_off.store(true, Ordering::Release);
+        self.send_away(Ending::CutOff, SPREAD).await;
+        self.is_current().await;
+        self.cut_off.store(false, Ordering::Release);
+        tracing::info!("this replica follows a quorum again, and takes agents");
+    }
+
+    /// Ends once this replica has applied what a quorum has confirmed since the call.
+    async fn is_current(&self) {
+        while self.context.store.linearizable().await.is_err() {
+            self.context.rt.sleep(AGAIN_AFTER).await;
+        }
+    }
+}
