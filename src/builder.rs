@@ -60,6 +60,11 @@ impl Builder {
         self
     }
 
+    /// What was added: modules, then plugins.
+    pub(crate) fn added(&self) -> impl Iterator<Item = &Arc<dyn Module>> {
+        self.modules.iter().chain(&self.plugins)
+    }
+
     pub(crate) fn executors(&self) -> Executors {
         self.executors.clone()
     }
@@ -77,7 +82,8 @@ impl Builder {
     pub fn check(&self) -> Result<()> {
         let settings =
             Settings { bootstrap: None, node_lost: palisade_inventory::LOST_GRACE, backups: None };
-        self.assemble(settings).map(drop)
+        self.assemble(settings)?;
+        crate::cli::added::Added::of(self).check()
     }
 
     /// Puts the modules together in registration order, which is also the order of migrations, of
@@ -101,8 +107,8 @@ impl Builder {
             node_lost: settings.node_lost,
         };
         let backup: Arc<dyn Module> = Arc::new(Backups::new(settings.backups));
-        let more = [backup].into_iter().chain(self.modules.iter().cloned());
-        palisade_modules::assemble(built_in, more.chain(self.plugins.iter().cloned()).collect())
+        let more = [backup].into_iter().chain(self.added().cloned());
+        palisade_modules::assemble(built_in, more.collect())
     }
 }
 
@@ -120,9 +126,8 @@ mod tests {
     use futures::future::BoxFuture;
     use palisade_capacity::CapacityModule;
     use palisade_contract::{
-        Context,
-        audit::{AuditBatch, AuditSink, RegisteredAuditSink},
-        module::Extension,
+        Context, Extension,
+        audit::{AuditBatch, AuditSink},
     };
 
     use super::*;
@@ -210,12 +215,7 @@ mod tests {
         }
 
         fn extensions(&self) -> Vec<Extension> {
-            vec![Extension { kind: "audit-sink", id: "drain", version: "1" }]
-        }
-
-        fn audit_sinks(&self) -> Vec<RegisteredAuditSink> {
-            let sink = std::sync::Arc::new(Self);
-            vec![RegisteredAuditSink { id: "drain", version: "1", sink }]
+            vec![Extension::audit_sink("drain", "1", std::sync::Arc::new(Self))]
         }
     }
 

@@ -20,6 +20,7 @@ pub mod replica_dir;
 pub mod secret;
 mod secret_keys;
 pub mod serve;
+mod spans;
 pub mod webhooks_config;
 
 pub use builder::Builder;

@@ -269,7 +269,7 @@ async fn with_replica(
     replica: Arc<Replica>,
     stop: impl Future<Output = ()> + Send,
 ) -> Outcome {
-    let context = Context::new(rt, replica.clone()).with_tables(&assembled.registry);
+    let context = Context::new(rt, replica.clone()).with_registry(&assembled.registry);
     let filled = context.ports.members.fill(Arc::new(ReplicaMembers(replica.clone())));
     let history = Arc::new(ReplicaHistory::of(&replica));
     let filled = filled.and_then(|()| context.ports.history.fill(history));

@@ -13,9 +13,9 @@ pub struct Completion {
 }
 
 impl Completion {
-    pub(super) fn run(self) -> Outcome {
+    pub(super) fn run(self, mut command: clap::Command) -> Outcome {
         let mut script = Vec::new();
-        clap_complete::generate(self.shell, &mut super::command(), "palisade", &mut script);
+        clap_complete::generate(self.shell, &mut command, "palisade", &mut script);
         output::data(&script)
     }
 }

@@ -1,6 +1,7 @@
 //! The command line: parse, call, print. Nouns first, then verbs.
 
 mod access;
+pub(crate) mod added;
 mod agent;
 mod apply;
 mod approval;
@@ -42,7 +43,7 @@ mod workload;
 
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
-use clap::{Parser, Subcommand};
+use clap::{FromArgMatches, Parser, Subcommand};
 
 use crate::{
     builder::Builder,
@@ -220,8 +221,19 @@ pub fn main(args: impl IntoIterator<Item = OsString>, builder: Builder) -> std::
         return palisade_agent::shim::main(args.into_iter().skip(2));
     }
     let asked = args.clone();
-    let cli = match Cli::try_parse_from(args) {
-        Ok(cli) => cli,
+    // Verbs are made only of modules that keep the rules.
+    if builder.added().any(|module| !module.cli().is_empty())
+        && let Err(error) = builder.check()
+    {
+        let failure = output::Failure::caused("cannot put the modules together", &error);
+        output::complain(
+            if asks_for_json(&asked) { Format::Json } else { Format::Table },
+            &failure,
+        );
+        return failure.exit.into();
+    }
+    let (format, ended) = match parse_and_run(args, builder) {
+        Ok(ran) => ran,
         Err(error) => {
             let error = plain(near(error));
             if error.use_stderr() && asks_for_json(&asked) {
@@ -234,14 +246,26 @@ pub fn main(args: impl IntoIterator<Item = OsString>, builder: Builder) -> std::
             return if error.use_stderr() { Exit::Usage.into() } else { Exit::Ok.into() };
         }
     };
-    let format = cli.global.output;
-    match run(cli, builder) {
+    match ended {
         Ok(()) => Exit::Ok.into(),
         Err(failure) => {
             output::complain(format, &failure);
             failure.exit.into()
         }
     }
+}
+
+/// Runs the verb of a line that can be read; says how its end is to be printed.
+fn parse_and_run(args: Vec<OsString>, builder: Builder) -> Result<(Format, Outcome), clap::Error> {
+    let added = added::Added::of(&builder);
+    let line = added.extend(command()).try_get_matches_from(args)?;
+    let Some((verb, given)) = added.find(&line) else {
+        let cli = Cli::from_arg_matches(&line)?;
+        return Ok((cli.global.output, run(cli, builder)));
+    };
+    let session = Session::new(Global::from_arg_matches(&line)?);
+    let ended = small_runtime().and_then(|runtime| runtime.block_on(verb.run(&session, given)));
+    Ok((session.format(), ended))
 }
 
 /// Whether JSON is asked for on a line that cannot be read as a whole.
@@ -296,7 +320,9 @@ fn run(cli: Cli, builder: Builder) -> Outcome {
         Noun::Agent(agent) => agent.run(&global, builder.executors()),
         Noun::Shim(_) => Ok(()),
         Noun::Hello(hello) => hello.run(),
-        Noun::Completion(completion) => completion.run(),
+        Noun::Completion(completion) => {
+            completion.run(added::Added::of(&builder).extend(command()))
+        }
         Noun::Context(context) => context.run(&global),
         Noun::Init(init) => init.run(&global),
         Noun::Dev(dev) => dev.run(&global),

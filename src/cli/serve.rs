@@ -25,7 +25,8 @@ impl Serve {
         let stop = crate::edge::stop(self.stop_with_stdin);
         let options =
             crate::serve::ServeOptions { dir: self.dir, builder, advertise: self.advertise };
-        let result = runtime.block_on(crate::serve::run(options, stop));
+        let result =
+            crate::spans::exported_during(|| runtime.block_on(crate::serve::run(options, stop)));
         // What still blocks a thread must not hold the process.
         runtime.shutdown_background();
         result

@@ -7,29 +7,24 @@ fn the_command_is_well_formed() {
 
 #[test]
 fn the_help_is_as_it_was() {
-    let mut command = command().term_width(100);
-    let mut text = command.render_long_help().to_string();
-    let nouns = [
-        "node",
-        "workload",
-        "instance",
-        "command",
-        "token",
-        "api-token",
-        "principal",
-        "role",
-        "binding",
-        "tenant",
-        "approval",
-        "cluster",
-        "dev",
-        "agent",
-    ];
-    for noun in nouns {
-        let sub = command.find_subcommand_mut(noun).unwrap();
-        text.push_str(&format!("\n# {noun}\n{}", sub.render_help()));
+    /// Without the global options, which are the same for all.
+    fn helps(command: &mut clap::Command, path: &str) -> String {
+        let help = command.render_help().to_string();
+        let own = help.split("\n\n").filter(|part| !part.starts_with("Global options:"));
+        let mut text = format!("# {path}\n{}\n\n", own.collect::<Vec<_>>().join("\n\n").trim_end());
+        for verb in command.get_subcommands_mut() {
+            let path = format!("{path} {}", verb.get_name());
+            text.push_str(&helps(verb, &path));
+        }
+        text
     }
-    insta::assert_snapshot!(text);
+    let mut command = command().term_width(100);
+    command.build();
+    insta::assert_snapshot!(command.render_long_help());
+    for noun in command.get_subcommands_mut().filter(|noun| !noun.is_hide_set()) {
+        let name = noun.get_name().to_owned();
+        insta::assert_snapshot!(format!("help_of_{name}"), helps(noun, &name));
+    }
 }
 
 #[test]

@@ -13,7 +13,7 @@ use super::Session;
 use crate::{
     client::{Call, Client, ClientError, Refusal},
     edge,
-    output::{self, Failure, Format, Outcome, View, text},
+    output::{self, Failure, Format, Layout, Outcome, View, text},
 };
 
 /// A replica says something every five seconds; one that is silent for so long is left for another.
@@ -142,19 +142,24 @@ impl Shown {
 
 /// Prints a list and then what changes in it, until somebody ends it.
 pub(super) async fn watch<V: View>(session: &Session, call: Call) -> Outcome {
-    follow::<V>(session, call, Shown::new(false)).await
+    watch_as(session, call, Layout::of::<V>()).await
+}
+
+/// The same for records that have no [`View`].
+pub(super) async fn watch_as(session: &Session, call: Call, layout: Layout) -> Outcome {
+    follow(session, call, layout, Shown::new(false)).await
 }
 
 /// The same for a list of numbered records.
 pub(super) async fn tail<V: View>(session: &Session, call: Call) -> Outcome {
-    follow::<V>(session, call, Shown::new(true)).await
+    follow(session, call, Layout::of::<V>(), Shown::new(true)).await
 }
 
-async fn follow<V: View>(session: &Session, call: Call, mut shown: Shown) -> Outcome {
+async fn follow(session: &Session, call: Call, layout: Layout, mut shown: Shown) -> Outcome {
     let client = session.client()?;
     let call = call.query("watch", "true");
     let mut last: Option<String> = None;
-    let mut printer = Printer::<V>::new(session.format());
+    let mut printer = Printer { format: session.format(), widths: vec![], layout };
     loop {
         let asked = call.clone().query_some("lastEventId", last.as_deref());
         let broken = match listen(&client, asked, &mut last, &mut shown, &mut printer).await? {
@@ -175,12 +180,12 @@ enum Ended {
     Broken(String),
 }
 
-async fn listen<V: View>(
+async fn listen(
     client: &Client,
     call: Call,
     last: &mut Option<String>,
     shown: &mut Shown,
-    printer: &mut Printer<V>,
+    printer: &mut Printer,
 ) -> Outcome<Ended> {
     let mut body = client.stream(call).await?.bytes_stream();
     let mut events = Events::default();
@@ -224,24 +229,20 @@ async fn listen<V: View>(
 }
 
 /// Prints changes.
-struct Printer<V> {
+struct Printer {
     format: Format,
     /// How wide the columns have been.
     widths: Vec<usize>,
-    of: std::marker::PhantomData<V>,
+    layout: Layout,
 }
 
-impl<V: View> Printer<V> {
-    fn new(format: Format) -> Self {
-        Self { format, widths: vec![], of: std::marker::PhantomData }
-    }
-
+impl Printer {
     fn print(&mut self, shown: &mut Shown) -> Outcome {
         let changes = shown.mark();
         let is_first = !std::mem::replace(&mut shown.begun, true);
         let text = match self.format {
             Format::Table | Format::Wide => self.rows(changes, is_first, shown.numbered),
-            Format::Name => changes.iter().map(Self::name).collect(),
+            Format::Name => changes.iter().map(|change| self.name(change)).collect(),
             Format::Json => {
                 changes.iter().map(|change| format!("{}\n", Self::wire(change))).collect()
             }
@@ -256,17 +257,17 @@ impl<V: View> Printer<V> {
         };
         if text.is_empty() {
             if is_first && matches!(self.format, Format::Table | Format::Wide) {
-                output::say(format!("no {} yet", output::many(V::KIND)));
+                output::say(format!("no {} yet", output::many(self.layout.kind)));
             }
             return Ok(());
         }
         output::data(text.as_bytes())
     }
 
-    fn name(change: &Change) -> String {
+    fn name(&self, change: &Change) -> String {
         match change {
-            Change::Put(record) => format!("{}/{}\n", V::KIND, V::name(record)),
-            Change::Deleted(record) => format!("{}/{} deleted\n", V::KIND, V::name(record)),
+            Change::Put(record) => self.layout.name(record) + "\n",
+            Change::Deleted(record) => self.layout.name(record) + " deleted\n",
         }
     }
 
@@ -288,12 +289,12 @@ impl<V: View> Printer<V> {
         });
         let put: Vec<Value> = put.collect();
         let put = if numbered { put } else { output::by_name(put) };
-        let mut text: String = gone.iter().map(|change| Self::name(change)).collect();
+        let mut text: String = gone.iter().map(|change| self.name(change)).collect();
         if put.is_empty() {
             return text;
         }
         let has_header = self.widths.is_empty() || is_first;
-        text.push_str(&V::table(&put, is_wide).render_as(&mut self.widths, has_header));
+        text.push_str(&(self.layout.table)(&put, is_wide).render_as(&mut self.widths, has_header));
         text
     }
 }

@@ -49,7 +49,69 @@ pub trait View {
 
     /// What identifies a record to a person.
     fn name(record: &Value) -> &str {
-        text(record, "/name").unwrap_or_else(|| text(record, "/id").unwrap_or("-"))
+        name_or_id(record)
+    }
+}
+
+fn name_or_id(record: &Value) -> &str {
+    text(record, "/name").unwrap_or_else(|| text(record, "/id").unwrap_or("-"))
+}
+
+type Tabled = dyn Fn(&[Value], bool) -> Table;
+
+/// A [`View`] as a value: for kinds of records that are not known before the program runs.
+pub(crate) struct Layout {
+    pub(crate) kind: &'static str,
+    pub(crate) table: Box<Tabled>,
+    name: fn(&Value) -> &str,
+}
+
+impl Layout {
+    pub(crate) fn of<V: View>() -> Self {
+        let table: fn(&[Value], bool) -> Table = V::table;
+        Self { kind: V::KIND, table: Box::new(table), name: V::name }
+    }
+
+    /// By headers and JSON pointers; with none, names alone.
+    pub(crate) fn columns(kind: &'static str, columns: &'static [(&str, &str)]) -> Self {
+        let table = move |records: &[Value], _wide| {
+            let header: Vec<_> = columns.iter().map(|(header, _)| *header).collect();
+            let mut table = Table::new(if columns.is_empty() { &["NAME"] } else { &header });
+            for record in records {
+                let name = columns.is_empty().then(|| name_or_id(record).to_owned());
+                table.row(columns.iter().map(|(_, at)| cell(record, at)).chain(name).collect());
+            }
+            table
+        };
+        Self { kind, table: Box::new(table), name: name_or_id }
+    }
+
+    /// `kind/name`
+    pub(crate) fn name(&self, record: &Value) -> String {
+        on_one_line(format!("{}/{}", self.kind, (self.name)(record)))
+    }
+
+    pub(crate) fn list(&self, format: Format, records: &[Value]) -> Outcome<String> {
+        Ok(match format {
+            Format::Table | Format::Wide => (self.table)(records, format == Format::Wide).render(),
+            Format::Name => records.iter().map(|record| self.name(record) + "\n").collect(),
+            Format::Json | Format::Yaml => render_value(format, &Value::Array(records.to_vec()))?,
+        })
+    }
+
+    pub(crate) fn one(&self, format: Format, record: &Value) -> Outcome<String> {
+        match format {
+            Format::Name => Ok(self.name(record) + "\n"),
+            _ => render_value(format, record),
+        }
+    }
+
+    pub(crate) fn print_list(&self, format: Format, records: &[Value]) -> Outcome {
+        if records.is_empty() && matches!(format, Format::Table | Format::Wide) {
+            say(format!("no {}", many(self.kind)));
+            return Ok(());
+        }
+        data(self.list(format, records)?.as_bytes())
     }
 }
 
@@ -121,13 +183,7 @@ pub fn is_live() -> bool {
 /// # Errors
 /// A record cannot be encoded.
 pub fn render_list<V: View>(format: Format, records: &[Value]) -> Outcome<String> {
-    Ok(match format {
-        Format::Table | Format::Wide => V::table(records, format == Format::Wide).render(),
-        Format::Name => {
-            records.iter().map(|record| format!("{}/{}\n", V::KIND, V::name(record))).collect()
-        }
-        Format::Json | Format::Yaml => render_value(format, &Value::Array(records.to_vec()))?,
-    })
+    Layout::of::<V>().list(format, records)
 }
 
 /// Text of one record; as a table it is a list of its fields.
@@ -135,11 +191,7 @@ pub fn render_list<V: View>(format: Format, records: &[Value]) -> Outcome<String
 /// # Errors
 /// The record cannot be encoded.
 pub fn render_one<V: View>(format: Format, record: &Value) -> Outcome<String> {
-    Ok(match format {
-        Format::Name => format!("{}/{}\n", V::KIND, V::name(record)),
-        Format::Table | Format::Wide => render_value(Format::Yaml, record)?,
-        Format::Json | Format::Yaml => render_value(format, record)?,
-    })
+    Layout::of::<V>().one(format, record)
 }
 
 /// Text of a value as JSON or YAML.
@@ -188,11 +240,7 @@ pub fn many(kind: &str) -> String {
 /// # Errors
 /// See [`render_list`] and [`data`].
 pub fn print_list<V: View>(format: Format, records: &[Value]) -> Outcome {
-    if records.is_empty() && matches!(format, Format::Table | Format::Wide) {
-        say(format!("no {}", many(V::KIND)));
-        return Ok(());
-    }
-    data(render_list::<V>(format, records)?.as_bytes())
+    Layout::of::<V>().print_list(format, records)
 }
 
 /// Prints one record.

@@ -1,9 +1,12 @@
 //! Errors that an operator meets, each over REST and from the command line: status, document, exit code, and that nothing
-//! has changed. What no input provokes is in `api/server/tests/codes.rs` and `src/output/exit.rs`; `NO_QUORUM` and
-//! `NO_SPACE` are in `failover.rs` and `full_disk.rs`.
+//! has changed. `NO_SPACE` by a real disk is in `full_disk.rs`.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+};
 
+use palisade_contract::{Code, Error, Module, SecretRef, secrets::SecretUsers};
 use serde_json::{Value, json};
 
 use crate::support::{
@@ -189,7 +192,6 @@ const CASES: &[Case] = &[
         exit: 4,
         rest: |world| {
             let key = [("Idempotency-Key", "used")];
-            world.put(&world.operator, "web", &key, &spec(1)).done();
             world.put(&world.operator, "web", &key, &spec(2))
         },
         cli: None,
@@ -254,7 +256,8 @@ const CASES: &[Case] = &[
 #[test]
 fn each_error_has_its_status_and_its_exit_code_and_nothing_has_changed() {
     let world = World::new();
-    let mut before = world.state();
+    world.put(&world.operator, "web", &[("Idempotency-Key", "used")], &spec(1)).done();
+    let before = world.state();
     for case in CASES {
         let code = case.code;
         let answer = (case.rest)(&world);
@@ -266,14 +269,18 @@ fn each_error_has_its_status_and_its_exit_code_and_nothing_has_changed() {
             let said = cli(&world).ends(case.exit).says(case.says);
             assert_eq!(said.stdout, "", "{code}: what failed prints no data");
         }
-        if code == "IDEMPOTENCY_MISMATCH" {
-            // What went before was a write.
-            before = world.state();
-        }
         let after = world.state();
         let other: Vec<&Value> = after.iter().filter(|record| !before.contains(record)).collect();
         assert!(after == before, "{code} changed something: {other:#?}");
     }
+    for name in ["a\u{1b}[2Jb", "a\u{202e}b", "a\nb"] {
+        let made =
+            world.cluster.api.post(0, &format!("{BASE}/tenants"), "k", &json!({"name": name}));
+        assert_eq!(made.unwrap().json()["errors"][0]["pointer"], "/name", "{name:?}");
+        let said = world.admin(&["tenant", "create", name]).ends(2);
+        assert!(!said.stderr.contains(['\u{1b}', '\u{202e}']), "{said:?}");
+    }
+    assert!(world.state() == before);
     let provoked: BTreeSet<&str> = CASES.iter().map(|case| case.code).collect();
     assert_eq!(provoked.len(), CASES.len(), "each code once");
 }
@@ -294,4 +301,109 @@ fn who_asks_too_often_is_told_when_to_come_back() {
     assert_eq!((answer.status, answer.code().as_str()), (429, "RATE_LIMITED"), "{answer:#?}");
     assert_eq!(answer.json()["retryable"], true);
     cluster.home.palisade(&["node", "ls"]).ok();
+}
+
+#[test]
+fn without_a_quorum_writes_are_refused_and_local_reads_go_on() {
+    let mut cluster = Replicas::start(3);
+    cluster.home.palisade(&["tenant", "create", "acme"]).ok();
+    let before = cluster.api.list(0, "/tenants");
+    cluster.kill(1);
+    cluster.kill(2);
+    let answer =
+        cluster.api.post(0, &format!("{BASE}/tenants"), "k", &json!({"name": "more"})).unwrap();
+    assert_eq!((answer.status, answer.code().as_str()), (503, "NO_QUORUM"), "{answer:#?}");
+    cluster.home.palisade(&["-o", "json", "tenant", "create", "more"]).ends(6).says(&["NO_QUORUM"]);
+    let local = cluster.api.get(0, &format!("{BASE}/tenants?consistency=local")).unwrap();
+    assert_eq!(local.done()["items"], json!(before));
+    cluster.spawn(1);
+    cluster.ready(1);
+    assert_eq!(cluster.api.list(1, "/tenants"), before);
+}
+
+/// A plugin that answers with any code when it is asked whether a secret may go, and whose self-check fails.
+#[derive(Clone, Default)]
+struct Refuser(Arc<Mutex<Option<Code>>>);
+
+impl Refuser {
+    fn refuses(&self) -> palisade_contract::Result<()> {
+        self.0.lock().unwrap().map_or(Ok(()), |code| Err(Error::new(code, "as it was told")))
+    }
+}
+
+impl Module for Refuser {
+    fn name(&self) -> &'static str {
+        "refuser"
+    }
+
+    fn plugin(&self) -> Option<&'static str> {
+        Some("refuser")
+    }
+
+    fn secret_users(
+        &self,
+        _: &mut palisade_state::Tx,
+        _: &str,
+        _: &SecretRef,
+    ) -> palisade_contract::Result<SecretUsers> {
+        self.refuses().map(|()| SecretUsers::default())
+    }
+
+    fn self_check(
+        &self,
+        _: &palisade_contract::Context,
+        _: &palisade_state::View,
+    ) -> palisade_contract::Result<Vec<palisade_contract::Finding>> {
+        self.refuses()?;
+        panic!("a plugin's defect")
+    }
+}
+
+/// The status and the exit code that `docs/errors.md` has for a code.
+fn documented(code: &str) -> (u16, i32) {
+    let mut lines = include_str!("../../docs/errors.md").lines();
+    let row = lines.find(|line| line.starts_with(&format!("| `{code}` |"))).unwrap();
+    let cells: Vec<&str> = row.split('|').map(str::trim).collect();
+    (cells[2].parse().unwrap(), cells[3].parse().unwrap())
+}
+
+/// Also those that no input provokes: the replica runs in this process, with a plugin.
+#[test]
+fn every_code_that_a_module_answers_arrives_as_documented_and_changes_nothing() {
+    let (cluster, refuser) = (Replicas::prepare(1, Some(Slot::take())), Refuser::default());
+    let mut options = palisade::serve::ServeOptions::new(cluster.dir(0));
+    options.builder = options.builder.plugin(refuser.clone());
+    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+    let serving = std::thread::spawn(move || {
+        let run = palisade::serve::run(options, async { drop(stopped.await) });
+        tokio::runtime::Runtime::new().unwrap().block_on(run).unwrap();
+    });
+    let (api, path) = (&cluster.api, format!("{BASE}/secrets/db"));
+    until("a secret", || {
+        let made = api.send(0, "PUT", &path, &[], br#"{"value": "eA=="}"#).ok()?;
+        assert_ne!(made.status, 400, "{made:?}");
+        (made.status == 200).then_some(())
+    });
+    let doctor = |words| {
+        let said = cluster.home.palisade(&["doctor"]).ends(1);
+        assert!(said.stdout.contains("module.refuser") && said.stdout.contains(words), "{said:#?}");
+    };
+    doctor("it panicked");
+    let before = api.list(0, "/secrets");
+    for code in Code::ALL {
+        *refuser.0.lock().unwrap() = Some(code);
+        let (code, (status, exit)) = (code.as_str(), documented(code.as_str()));
+        let answer = api.send(0, "DELETE", &path, &[], b"").unwrap();
+        assert_eq!((answer.status, answer.code().as_str()), (status, code), "{answer:#?}");
+        let said = cluster
+            .home
+            .palisade(&["-o", "json", "--timeout", "4s", "secret", "rm", "db"])
+            .ends(exit);
+        let problem: Value = serde_json::from_str(said.stderr.lines().last().unwrap()).unwrap();
+        assert_eq!((text(&problem, "/code"), said.stdout.as_str()), (code, ""), "{problem}");
+        assert_eq!(api.list(0, "/secrets"), before, "{code}");
+    }
+    doctor("as it was told");
+    drop(stop);
+    serving.join().unwrap();
 }

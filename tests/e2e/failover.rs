@@ -51,3 +51,18 @@ fn caught_up(dev: &Dev) {
         list(&status, "/members").iter().all(is_even).then_some(())
     });
 }
+
+/// `GATE-8`: they stayed with it, and their nodes were lost.
+#[test]
+fn agents_leave_a_replica_that_the_others_have_cut_off() {
+    let dev = Dev::start();
+    let held_by = dev.json(&["node", "show", "node-1"])["status"]["replica"].as_u64().unwrap();
+    let (api, other) = (dev.api(), usize::try_from(held_by % 3).unwrap());
+    let revoke = ["pki", "revoke", "--replica", &held_by.to_string(), "--force"];
+    dev.palisade(&[&revoke[..], &["--addr", &api.addrs[other]]].concat()).ok();
+    until("a session with another replica", || {
+        let node = api.get(other, "/api/compute/nodes/node-1").ok()?.json();
+        node["status"]["replica"].as_u64().filter(|replica| *replica != held_by)
+    });
+    assert!(api.list(other, "/events").iter().all(|event| event["kind"] != "node.lost"));
+}

@@ -125,6 +125,7 @@ fn a_full_disk_refuses_writes_serves_reads_and_recovers_by_itself() {
     fs::remove_file(filler).unwrap();
     for replica in 0..3 {
         replicas.write(replica, &format!("after-{replica}"));
+        assert!(!replicas.names(replica).contains(&"full-1000".to_owned()), "it was refused");
     }
     for replica in 0..3 {
         replicas.stop(replica);

@@ -32,6 +32,8 @@ mod recovery;
 mod repair;
 mod resume;
 mod secrets;
+#[cfg(feature = "otel")]
+mod spans;
 mod specs;
 mod strangers;
 mod support;

@@ -12,6 +12,8 @@ cases_min=2000
 
 skip() {
     echo "skipped: the API is not fuzzed: $*" >&2
+    # CI can install all of it: there, what is lacking is a failure.
+    [ -z "${CI:-}" ] || exit 1
     exit 0
 }
 

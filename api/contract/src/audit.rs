@@ -1,7 +1,5 @@
 //! Audit records as they leave the cluster: who takes them.
 
-use std::sync::Arc;
-
 use futures::future::BoxFuture;
 use palisade_state::audit::AuditRecord;
 
@@ -34,23 +32,4 @@ pub trait AuditSink: Send + Sync {
     /// once: those that were not said to be taken come again, perhaps with others. An error holds back all that follow, and it is
     /// tried again. It has 30 seconds.
     fn deliver<'a>(&'a self, cx: &'a Context, batch: &'a AuditBatch) -> BoxFuture<'a, Result<()>>;
-}
-
-/// A sink with the name that it is registered under.
-#[derive(Clone)]
-pub struct RegisteredAuditSink {
-    /// The id of its extension.
-    pub id: &'static str,
-    /// The version of its extension.
-    pub version: &'static str,
-    /// Its code.
-    pub sink: Arc<dyn AuditSink>,
-}
-
-impl RegisteredAuditSink {
-    /// `<id>@<version>`. Another version is another sink, which begins with the oldest record.
-    #[must_use]
-    pub fn name(&self) -> String {
-        format!("{}@{}", self.id, self.version)
-    }
 }

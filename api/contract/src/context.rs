@@ -2,6 +2,7 @@
 //!
 //! # Invariants
 //! - `MOD-2` In a process that serves, no transaction of a module writes a table that no registered module declares.
+//! - `MOD-3` A mutation under `If-Match` changes nothing unless its handler has compared that, and found it true.
 
 use std::{
     collections::BTreeSet,
@@ -19,7 +20,8 @@ use palisade_state::{
 };
 
 use crate::{
-    error::{Error, Result},
+    error::{Code, Error, Result},
+    extension::{self, Extension, Registered},
     ports::Ports,
     registry::Registry,
 };
@@ -34,20 +36,32 @@ pub struct Context {
     /// What modules do for each other.
     pub ports: Arc<Ports>,
     tables: Option<Arc<BTreeSet<&'static str>>>,
+    extensions: Arc<[Extension]>,
 }
 
 impl Context {
     /// With ports that nobody has filled yet, and no word about which tables there are.
     #[must_use]
     pub fn new(rt: Rt, store: SharedStore) -> Self {
-        Self { rt, store, ports: Arc::default(), tables: None }
+        Self { rt, store, ports: Arc::default(), tables: None, extensions: Arc::default() }
     }
 
-    /// From now on, writes only to tables that a module of this registry declares are let through.
+    /// From now on, writes only to tables that a module of this registry declares are let through, and its
+    /// extensions are found.
     #[must_use]
-    pub fn with_tables(mut self, registry: &Registry) -> Self {
+    pub fn with_registry(mut self, registry: &Registry) -> Self {
         self.tables = Some(registry.tables().clone());
+        self.extensions = registry.extensions().into();
         self
+    }
+
+    /// The extensions of one kind that any module has added, in registration order.
+    ///
+    /// # Errors
+    /// `INVALID_CONFIG` when the code of one is no `T`: ask in [`start`](crate::Module::start), and that ends the process
+    /// before it serves.
+    pub fn extensions<T: ?Sized + 'static>(&self, kind: &str) -> Result<Vec<Registered<T>>> {
+        extension::of_kind(&self.extensions, kind)
     }
 
     /// Refuses a transaction that writes a table which no registered module declares. Belongs at
@@ -105,7 +119,21 @@ pub struct MethodContext {
     /// Only say what would be done.
     pub dry_run: bool,
     /// The revision that `If-Match` names.
-    pub if_match: Option<u64>,
+    pub if_match: Option<IfMatch>,
+}
+
+/// A caller's condition (RFC 9110, 13.1.1), which knows whether anybody has looked at it.
+#[derive(Clone, Debug)]
+pub struct IfMatch {
+    /// The revision that the record must have; 0: there must be none.
+    pub revision: u64,
+    held: Arc<AtomicBool>,
+}
+
+impl From<u64> for IfMatch {
+    fn from(revision: u64) -> Self {
+        Self { revision, held: Arc::default() }
+    }
 }
 
 impl MethodContext {
@@ -114,14 +142,27 @@ impl MethodContext {
     /// # Errors
     /// `PRECONDITION_FAILED`.
     pub fn check_if_match(&self, revision: u64) -> Result<()> {
-        match self.if_match {
-            Some(wanted) if wanted != revision => Err(Error::new(
-                crate::error::Code::PreconditionFailed,
-                format!("the record is at revision {revision}, If-Match names {wanted}"),
-            )
-            .hint("read it again and repeat the change on what you find")),
-            _ => Ok(()),
+        let Some(IfMatch { revision: wanted, held }) = &self.if_match else { return Ok(()) };
+        if *wanted != revision {
+            let detail = format!("the record is at revision {revision}, If-Match names {wanted}");
+            return Err(Error::new(Code::PreconditionFailed, detail)
+                .hint("read it again and repeat the change on what you find"));
         }
+        held.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// `MOD-3`, after each run of a mutation's handler.
+    pub(crate) fn check_guarded(&self, tx: &Tx) -> Result<()> {
+        let Some(IfMatch { revision, held }) = &self.if_match else { return Ok(()) };
+        if held.swap(false, Ordering::Relaxed) || tx.is_empty() {
+            return Ok(());
+        }
+        let detail = format!(
+            "If-Match names revision {revision}, and this call has no record to compare it with"
+        );
+        Err(Error::new(Code::PreconditionFailed, detail)
+            .hint("nothing was changed; leave If-Match out to make the call without a condition"))
     }
 }
 
@@ -303,7 +344,7 @@ mod tests {
     use palisade_state::{Declared, Store, Table, memory::MemoryStore, step::StepRuntime};
 
     use super::*;
-    use crate::{error::Code, module::Module};
+    use crate::module::Module;
 
     const OWN: Table<String, u64> = Table::new("own", &[]);
     const STRAY: Table<String, u64> = Table::new("stray", &[]);
@@ -324,7 +365,7 @@ mod tests {
     fn a_table_that_no_module_declares_is_not_written() {
         let registry = Registry::new(vec![Arc::new(Owner)]).unwrap();
         let store = Arc::new(MemoryStore::default());
-        let cx = Context::new(StepRuntime::new(1), store.clone()).with_tables(&registry);
+        let cx = Context::new(StepRuntime::new(1), store.clone()).with_registry(&registry);
         let put = |table: &'static Table<String, u64>| {
             block_on(cx.commit(|tx| {
                 tx.put(&OWN, &"k".to_owned(), &1)?;

@@ -1,6 +1,6 @@
 //! Events as they leave the cluster: their form, who takes them, and how they are sent over HTTP.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
@@ -73,25 +73,6 @@ pub trait EventSink: Send + Sync {
     /// Takes one event. It may come again, with the same id. Events of one subject come in order, and none before the one before
     /// it was taken; an error holds back the later ones of its subject, and it is tried again. It has 30 seconds.
     fn deliver<'a>(&'a self, cx: &'a Context, event: &'a CloudEvent) -> BoxFuture<'a, Result<()>>;
-}
-
-/// A sink with the name that it is registered under.
-#[derive(Clone)]
-pub struct RegisteredSink {
-    /// The id of its extension.
-    pub id: &'static str,
-    /// The version of its extension.
-    pub version: &'static str,
-    /// Its code.
-    pub sink: Arc<dyn EventSink>,
-}
-
-impl RegisteredSink {
-    /// `<id>@<version>`, as a subscription names it.
-    #[must_use]
-    pub fn name(&self) -> String {
-        format!("{}@{}", self.id, self.version)
-    }
 }
 
 /// A request to somebody's receiver.

@@ -38,6 +38,19 @@ pub fn names(method: &Method) -> BTreeSet<String> {
     found
 }
 
+/// The name of a type in the input that would pass over a field which it does not know.
+pub(crate) fn open_type(method: &Method) -> Option<String> {
+    let mut generator = SchemaSettings::draft2020_12().into_generator();
+    (method.input)(&mut generator);
+    let is_open = |schema: &Value| {
+        let says = |word: &&str| schema.get(word).is_some();
+        schema["type"] == "object"
+            && !["additionalProperties", "unevaluatedProperties"].iter().any(says)
+    };
+    let mut types = generator.take_definitions(true).into_iter();
+    types.find(|(_, schema)| is_open(schema)).map(|(name, _)| name)
+}
+
 /// Visits the properties of an object schema, those of its parts among them.
 fn properties(
     schema: &Value,

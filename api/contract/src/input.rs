@@ -1,7 +1,9 @@
 //! Reading input strictly: every problem at once, each with its JSON Pointer, and for an unknown
 //! field the nearest known one.
 
-use schemars::{JsonSchema, SchemaGenerator, generate::SchemaSettings};
+use std::{any::TypeId, cell::RefCell, collections::BTreeMap, rc::Rc};
+
+use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
@@ -11,6 +13,8 @@ use crate::error::{Code, Error, Problem, Result};
 #[derive(Debug, Default)]
 pub struct Problems {
     found: Vec<Problem>,
+    /// Those that are unknown fields: the pointer of the object, and the name.
+    unknown: Vec<(String, String)>,
 }
 
 /// Problems reported at most; the rest would not be read.
@@ -50,22 +54,49 @@ impl Check for Nothing {}
 ///
 /// # Errors
 /// `INVALID_INPUT` with every problem that the schema or [`Check`] found.
-pub fn decode<I: DeserializeOwned + JsonSchema + Check>(value: &Value) -> Result<I> {
-    let schema = SchemaSettings::draft2020_12().into_generator().into_root_schema_for::<I>();
+pub fn decode<I: DeserializeOwned + JsonSchema + Check + 'static>(value: &Value) -> Result<I> {
+    let schema = root_schema::<I>();
     let mut problems = Problems::default();
     Walker { root: schema.as_value() }.walk(schema.as_value(), value, "", &mut problems);
-    problems.into_result()?;
-    let input: I = serde_json::from_value(value.clone()).map_err(|error| {
+    if !problems.found.is_empty() {
+        // What is wrong with the rest is told in the same answer, where the rest can be read.
+        if problems.unknown.len() == problems.found.len()
+            && let Ok(rest) = I::deserialize(&without(value, &problems.unknown))
+        {
+            rest.check("", &mut problems);
+        }
+        return Err(Error::invalid(problems.found));
+    }
+    let input = I::deserialize(value).map_err(|error| {
         Error::invalid(vec![Problem { pointer: String::new(), message: error.to_string() }])
     })?;
-    let mut problems = Problems::default();
     input.check("", &mut problems);
     problems.into_result()?;
     Ok(input)
 }
 
+/// Made once for each type and thread: making it costs more than all the rest of reading an input.
+fn root_schema<I: JsonSchema + 'static>() -> Rc<Schema> {
+    thread_local! {
+        static MADE: RefCell<BTreeMap<TypeId, Rc<Schema>>> = RefCell::default();
+    }
+    let make =
+        || SchemaSettings::draft2020_12().into_generator().into_root_schema_for::<I>().into();
+    MADE.with_borrow_mut(|made| made.entry(TypeId::of::<I>()).or_insert_with(make).clone())
+}
+
+fn without(value: &Value, fields: &[(String, String)]) -> Value {
+    let mut rest = value.clone();
+    for (at, name) in fields {
+        if let Some(Value::Object(object)) = rest.pointer_mut(at) {
+            object.remove(name);
+        }
+    }
+    rest
+}
+
 /// The schema of `I`, inlined into a generator's definitions.
-pub fn schema_of<I: JsonSchema>(generator: &mut SchemaGenerator) -> schemars::Schema {
+pub fn schema_of<I: JsonSchema>(generator: &mut SchemaGenerator) -> Schema {
     generator.subschema_for::<I>()
 }
 
@@ -182,7 +213,9 @@ impl Walker<'_> {
             problems.add(at, format!("must be of type {wanted}, is {}", describe(value)));
             return;
         }
-        for problem in best.unwrap_or_default().found {
+        let Problems { found, unknown } = best.unwrap_or_default();
+        problems.unknown.extend(unknown);
+        for problem in found {
             problems.add(problem.pointer, problem.message);
         }
     }
@@ -212,7 +245,10 @@ impl Walker<'_> {
             let here = format!("{at}/{}", pointer_segment(name));
             match (known.get(name), extra) {
                 (Some(of), _) => self.walk(of, value, &here, problems),
-                (None, Some(Value::Bool(false))) => problems.add(here, unknown_field(name, known)),
+                (None, Some(Value::Bool(false))) => {
+                    problems.add(here, unknown_field(name, known));
+                    problems.unknown.push((at.to_owned(), name.clone()));
+                }
                 (None, Some(of @ Value::Object(_))) => self.walk(of, value, &here, problems),
                 (None, _) => {}
             }

@@ -10,6 +10,7 @@ pub mod command;
 pub mod context;
 pub mod error;
 pub mod events;
+pub mod extension;
 pub mod fields;
 pub mod host;
 pub mod id;
@@ -29,15 +30,16 @@ pub mod time;
 pub mod waking;
 
 pub use command::{Command, CommandKind, CommandRequest, CommandResult, CommandState};
-pub use context::{Cancelled, Context, MethodContext, Principal, ReconcileContext};
+pub use context::{Cancelled, Context, IfMatch, MethodContext, Principal, ReconcileContext};
 pub use error::{Code, Error, Problem, Result};
-pub use events::{CloudEvent, EventSink, RegisteredSink};
+pub use events::{CloudEvent, EventSink};
+pub use extension::{Extension, Registered};
 pub use id::{CommandId, InstanceId, NodeId, SessionId, WorkloadId};
 pub use input::{Check, Nothing, Problems};
 pub use life::Running;
 pub use method::{Binding, Handler, Method, MethodKind, Resource, Verb, Watched};
 pub use module::{
-    Catalog, Finding, Migration, Module, Periodic, Reconciler, Run, Severity, ShardBy,
+    Catalog, CliVerb, Finding, Migration, Module, Periodic, Reconciler, Run, Severity, ShardBy,
     StatusHandler, Sweep,
 };
 pub use past::When;

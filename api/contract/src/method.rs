@@ -319,7 +319,9 @@ impl Method {
         O: Serialize + JsonSchema,
     {
         let run = move |cx: &MethodContext, tx: &mut Tx, value: Value| {
-            encode(&handler(cx, tx, input::decode(&value)?)?)
+            let answer = handler(cx, tx, input::decode(&value)?)?;
+            cx.check_guarded(tx)?;
+            encode(&answer)
         };
         Self::new::<I, O>(
             group,

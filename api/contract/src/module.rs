@@ -9,10 +9,9 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::command::CommandKind;
 use crate::{
-    audit::RegisteredAuditSink,
     context::{Context, ReconcileContext},
     error::Result,
-    events::RegisteredSink,
+    extension::Extension,
     id::NodeId,
     method::Method,
     node::{Node, NodeStatus},
@@ -57,16 +56,6 @@ pub trait Module: Send + Sync {
         vec![]
     }
 
-    /// The code of its extensions of kind `audit-sink`: one for each.
-    fn audit_sinks(&self) -> Vec<RegisteredAuditSink> {
-        vec![]
-    }
-
-    /// The code of its extensions of kind `event-sink`: one for each.
-    fn event_sinks(&self) -> Vec<RegisteredSink> {
-        vec![]
-    }
-
     /// Its typed API.
     fn methods(&self) -> Vec<Method> {
         vec![]
@@ -98,6 +87,11 @@ pub trait Module: Send + Sync {
     /// Its actions and resource types, for authorization.
     fn catalog(&self) -> Catalog {
         Catalog::default()
+    }
+
+    /// What it adds to the command line of a binary that has it.
+    fn cli(&self) -> Vec<CliVerb> {
+        vec![]
     }
 
     /// What an operator could mend, read only.
@@ -178,19 +172,19 @@ pub struct Migration {
     pub run: Arc<MigrationFn>,
 }
 
-/// The kinds of extensions that there are.
-pub const EXTENSION_KINDS: [&str; 7] =
-    ["driver", "attestor", "provider", "placement", "pool-policy", "event-sink", "audit-sink"];
-
-/// Something that a module adds by kind. Unique by `kind:id@version`.
+/// A verb of the command line that calls one of the module's methods: `palisade <noun> <verb>`. The parameters of the
+/// method's path are its arguments, the other fields of the input its flags, and the method's summary its help.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Extension {
-    /// One of [`EXTENSION_KINDS`].
-    pub kind: &'static str,
-    /// `^[a-z][a-z0-9._-]{0,63}$`.
-    pub id: &'static str,
-    /// `^[0-9a-z][0-9a-z.-]{0,31}$`.
-    pub version: &'static str,
+pub struct CliVerb {
+    /// What it is about, in the singular; of one module, and none of `palisade`'s own: `^[a-z][a-z0-9-]{0,63}$`.
+    pub noun: &'static str,
+    /// Such as `ls` or `show`; of the same form.
+    pub verb: &'static str,
+    /// `group.name` of a method of this module that is no stream.
+    pub method: &'static str,
+    /// The table of what is answered: each column's header and the JSON Pointer (RFC 6901) of its cells. With none, a
+    /// list shows names and a single record all of its fields.
+    pub columns: &'static [(&'static str, &'static str)],
 }
 
 /// By what a reconciler's keys are spread over the workers.

@@ -4,9 +4,13 @@
 //! - `TRACE-1` What is malformed is as if it were not there: the request begins a trace of its own, and nothing of the
 //!   malformed header gets into a log or to another replica.
 
+mod exported;
+
 use http::{HeaderMap, HeaderName, HeaderValue};
 use palisade_state::Runtime;
 use tracing::field;
+
+pub(crate) use self::exported::Exported;
 
 /// The header of the trace and of the caller's span in it.
 pub(crate) const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");

@@ -417,3 +417,35 @@ async fn whoever_is_bound_to_a_tenant_reads_neither_metrics_nor_the_self_check()
     assert_eq!(ask("/api/compute/events?tenant=other").await.status, 403);
     assert_eq!(ask("/api/compute/audit?tenant=").await.status, 403);
 }
+
+/// `ENV-5`: a token that was revoked wrote through a replica that had not heard of it.
+#[tokio::test]
+async fn no_write_is_judged_by_what_one_replica_knows() {
+    let world = world().await;
+    for query in ["consistency=local", "atRevision=1"] {
+        let put = world.api("PUT", &format!("/widgets/w?{query}")).json(&json!({"sizeLimit": 1}));
+        assert_eq!(put.send().await.code(), "INVALID_INPUT", "{query}");
+    }
+    assert_eq!(world.api("GET", "/widgets/w").send().await.status, 404);
+}
+
+/// `MOD-3`: the write was made as if there were no condition.
+#[tokio::test]
+async fn if_match_is_not_passed_over_by_a_handler_that_does_not_look_at_it() {
+    let world = world().await;
+    world.api("PUT", "/widgets/w").json(&json!({"sizeLimit": 1})).send().await;
+    let revision = world.store.view().revision();
+    let refused = world.api("DELETE", "/widgets/w").header("if-match", "\"999\"").send().await;
+    assert_eq!(refused.status, 412);
+    assert_eq!(refused.header("palisade-revision"), revision.to_string());
+    assert_eq!(world.api("GET", "/widgets/w").send().await.status, 200);
+}
+
+#[tokio::test]
+async fn a_write_that_was_made_is_never_answered_with_not_modified() {
+    let world = world().await;
+    let next = format!("\"{}\"", world.store.view().applied().index + 1);
+    let made = world.api("POST", "/widgets").json(&json!({"name": "w"}));
+    let made = made.header("if-none-match", &next).send().await;
+    assert_eq!((made.status.as_u16(), made.header("etag")), (200, next.as_str()));
+}

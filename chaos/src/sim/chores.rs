@@ -135,7 +135,7 @@ pub(crate) fn household(rt: Rt) -> Arc<dyn Module> {
 pub(crate) async fn work(rt: Rt, replica: Handle) {
     let store: SharedStore = replica;
     let Ok(registry) = Registry::new(vec![household(rt.clone())]) else { return };
-    let context = Context::new(rt, store).with_tables(&registry);
+    let context = Context::new(rt, store).with_registry(&registry);
     let options = Options { resync: Duration::from_secs(3_600), ..Options::default() };
     let worker = Worker::new(context, &registry, Role::Controllers, options);
     worker.run(Box::pin(std::future::pending())).await;

@@ -1,15 +1,15 @@
-//! Widgets that expire: a plugin with a table, methods, an event, a periodic reconciler, a migration, a self-check and a
+//! Widgets that expire: a plugin with a table, methods, verbs, an event, a periodic reconciler, a migration, a self-check and a
 //! tenant's teardown.
 
 use std::{sync::Arc, time::Duration};
 
 use futures::future::{BoxFuture, FutureExt};
 use palisade_contract::{
-    Catalog, Check, Context, Error, Finding, Method, MethodContext, Migration, Module, Periodic,
-    Problems, ReconcileContext, Reconciler, Resource, Result, Run, Severity, ShardBy, Sweep, Verb,
-    Watched, method::Records,
+    Catalog, Check, CliVerb, Context, Error, Finding, Method, MethodContext, Migration, Module,
+    Periodic, Problems, ReconcileContext, Reconciler, Resource, Result, Run, Severity, ShardBy,
+    Sweep, Verb, Watched, method::Records,
 };
-use palisade_state::{Declared, Index, Table, Tx, View};
+use palisade_state::{Declared, Index, Table, Tx, Versioned, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -21,7 +21,7 @@ const WIDGETS: Table<String, Widget> = Table::new(
 const MANY: usize = 10_000;
 
 /// A row. Fields that come later have defaults, so that older rows are still read.
-#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Widget {
     /// `<tenant>/<name>`, its key.
@@ -33,14 +33,34 @@ struct Widget {
     expires_at_ms: u64,
 }
 
+/// A widget as it is answered.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct Shown {
+    id: String,
+    tenant: String,
+    colour: String,
+    /// Its `ETag`. A mutation answers 0, which becomes the revision that it is committed at.
+    revision: u64,
+}
+
+impl Shown {
+    fn of(Widget { id, tenant, colour, .. }: Widget, revision: u64) -> Self {
+        Self { id, tenant, colour, revision }
+    }
+}
+
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Put {
+    /// Its name.
     widget: String,
     /// Whose it is; filled in for who is bound to a tenant.
     #[serde(default)]
     tenant: String,
+    /// Any word.
     colour: String,
+    /// For how long it stays, 1 to 86400.
     ttl_seconds: u64,
 }
 
@@ -61,6 +81,7 @@ impl Check for Put {
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct One {
+    /// Its name.
     widget: String,
     #[serde(default)]
     tenant: String,
@@ -76,19 +97,23 @@ struct Which {
 impl Check for One {}
 impl Check for Which {}
 
-fn put(_: &MethodContext, tx: &mut Tx, input: Put) -> Result<Widget> {
+fn put(cx: &MethodContext, tx: &mut Tx, input: Put) -> Result<Shown> {
     let Put { widget, tenant, colour, ttl_seconds } = input;
     let expires_at_ms = tx.view().clock().now_ms + ttl_seconds * 1000;
     let widget = Widget { id: format!("{tenant}/{widget}"), tenant, colour, expires_at_ms };
+    let before = tx.get_versioned(&WIDGETS, &widget.id)?;
+    cx.check_if_match(before.map_or(0, |before| before.stamp.modified_rev))?;
     tx.put(&WIDGETS, &widget.id, &widget)?;
     let about = format!("widget/{}", widget.id);
     tx.publish("acme.widget.put", &widget.tenant, about, &json!({ "colour": widget.colour }));
-    Ok(widget)
+    Ok(Shown::of(widget, 0))
 }
 
-fn get(_: &MethodContext, view: &View, input: One) -> Result<Widget> {
+fn get(_: &MethodContext, view: &View, input: One) -> Result<Shown> {
     let found = WIDGETS.get(view, &format!("{}/{}", input.tenant, input.widget))?;
-    Ok(found.ok_or_else(|| Error::not_found("widget", &input.widget))?.value)
+    let Versioned { value, stamp } =
+        found.ok_or_else(|| Error::not_found("widget", &input.widget))?;
+    Ok(Shown::of(value, stamp.modified_rev))
 }
 
 fn list<'a>(
@@ -96,10 +121,12 @@ fn list<'a>(
     view: &'a View,
     input: Which,
     after: &str,
-) -> Result<Records<'a, Widget>> {
+) -> Result<Records<'a, Shown>> {
     let wanted = move |widget: &Widget| input.tenant.as_ref().is_none_or(|t| *t == widget.tenant);
     Ok(Box::new(WIDGETS.behind(view, after).filter_map(move |row| match row {
-        Ok((_, row)) => wanted(&row.value).then_some(Ok(row.value)),
+        Ok((_, row)) => {
+            wanted(&row.value).then(|| Ok(Shown::of(row.value, row.stamp.modified_rev)))
+        }
         Err(corrupt) => Some(Err(corrupt.into())),
     })))
 }
@@ -193,6 +220,12 @@ impl Module for AcmeWidgets {
                 .watched(Watched::Records)
                 .on(on),
         ]
+    }
+
+    fn cli(&self) -> Vec<CliVerb> {
+        let columns = &[("ID", "/id"), ("COLOUR", "/colour")];
+        let verb = |verb, method| CliVerb { noun: "widget", verb, method, columns };
+        vec![verb("put", "widgets.put"), verb("show", "widgets.get"), verb("ls", "widgets.list")]
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {

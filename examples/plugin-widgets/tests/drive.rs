@@ -81,7 +81,7 @@ fn a_wrong_widget_is_refused_by_every_pointer() {
     let wrong = json!({"widget": "A B", "colour": "red", "ttlSeconds": 0, "color": 1});
     let refused = call(&bench, "put", wrong).unwrap_err();
     let pointers: Vec<&str> = refused.problems.iter().map(|p| p.pointer.as_str()).collect();
-    assert!(pointers.contains(&"/color"), "{refused:?}");
+    assert_eq!(pointers, ["/color", "/widget", "/ttlSeconds"]);
     let wrong = json!({"widget": "A B", "colour": "red", "ttlSeconds": 0});
     let refused = call(&bench, "put", wrong).unwrap_err();
     let pointers: Vec<&str> = refused.problems.iter().map(|p| p.pointer.as_str()).collect();
@@ -227,4 +227,31 @@ async fn a_cluster_with_the_plugin_serves_it_over_rest() {
     let doctor = cluster.palisade(&["doctor"]);
     let said = String::from_utf8_lossy(&doctor.stdout).into_owned();
     assert!(!said.contains("catalog.undeclared"), "{said}");
+}
+
+#[test]
+fn its_verbs_are_like_all_others() {
+    let cluster = Cluster::start();
+    let run = |line: &str, exit: i32| {
+        let out = cluster.palisade(&line.split(' ').collect::<Vec<_>>());
+        assert_eq!(out.status.code(), Some(exit), "{line}: {out:?}");
+        String::from_utf8(if exit == 0 { out.stdout } else { out.stderr }).unwrap()
+    };
+    let put = "widget put w1 --tenant acme --ttl-seconds 3600 --colour";
+    run(&format!("{put} red --dry-run"), 0);
+    assert_eq!(run("widget ls -o json", 0), "[]\n");
+    assert_eq!(run(&format!("{put} red"), 0), "ID       COLOUR\nacme/w1  red\n");
+    let shown: Value =
+        serde_json::from_str(&run("-o json widget show w1 --tenant acme", 0)).unwrap();
+    let guarded = format!("--if-match {}", shown["revision"]);
+    run(&format!("{put} blue {guarded}"), 0);
+    assert!(run(&format!("{put} green {guarded}"), 4).contains("If-Match names"));
+    assert_eq!(run("widget ls --filter colour=blue -o name", 0), "widget/acme/w1\n");
+    assert_eq!(run("widget ls --filter colour=green -o name", 0), "");
+    let wrong = run("widget put w2 --ttl-seconds soon", 2);
+    assert!(wrong.contains("/ttlSeconds") && wrong.contains("/colour"), "{wrong}");
+    assert!(run("widget show w2", 3).contains("w2"));
+    assert!(run("widgte ls", 2).contains("'widget'"));
+    assert!(run("widget put --help", 0).contains("For how long it stays"));
+    assert!(run("completion bash", 0).contains("--ttl-seconds"));
 }

@@ -9,9 +9,9 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Catalog, Context, Finding, Module, Periodic, ReconcileContext, Reconciler, Result, Run,
-    Severity, ShardBy,
-    audit::{AuditBatch, RegisteredAuditSink},
+    Catalog, Context, Finding, Module, Periodic, ReconcileContext, Reconciler, Registered, Result,
+    Run, Severity, ShardBy,
+    audit::{AuditBatch, AuditSink},
     time::rfc3339,
     waking::{Waker, Watching},
 };
@@ -67,14 +67,14 @@ static PROGRESS: Table<String, ProgressRow> = Table::new("audit_sinks", &[]);
 
 /// The module `audit-sinks`: there when another one has a sink.
 pub struct AuditSinks {
-    sinks: Arc<[RegisteredAuditSink]>,
+    sinks: Arc<[Registered<dyn AuditSink>]>,
     watching: Watching,
 }
 
 impl AuditSinks {
     /// Of these sinks.
     #[must_use]
-    pub fn new(sinks: Vec<RegisteredAuditSink>) -> Self {
+    pub fn new(sinks: Vec<Registered<dyn AuditSink>>) -> Self {
         Self { sinks: sinks.into(), watching: Watching::default() }
     }
 }
@@ -109,7 +109,7 @@ async fn next(cx: &Context, view: &View, from: u64) -> Result<AuditBatch> {
 }
 
 /// Gives a sink what it was not told of, as long as it takes it.
-async fn fill(cx: &ReconcileContext, sink: &RegisteredAuditSink) -> Result<Run> {
+async fn fill(cx: &ReconcileContext, sink: &Registered<dyn AuditSink>) -> Result<Run> {
     let name = sink.name();
     for _ in 0..BATCHES_MAX {
         let view = cx.view();
@@ -124,7 +124,7 @@ async fn fill(cx: &ReconcileContext, sink: &RegisteredAuditSink) -> Result<Run> 
                 return failed(cx, &name, &why).await;
             }
         };
-        let given = sink.sink.deliver(&cx.context, &batch);
+        let given = sink.code.deliver(&cx.context, &batch);
         let taken = match timeout(&*cx.context.rt, LIMIT, given).await {
             Some(taken) => taken.map_err(|error| error.detail),
             None => Err(format!("it did not take it within {} seconds", LIMIT.as_secs())),
@@ -176,7 +176,7 @@ async fn failed(cx: &ReconcileContext, name: &String, why: &str) -> Result<Run> 
 }
 
 /// One key for each sink, all with whoever holds the one lease.
-struct Filling(Arc<[RegisteredAuditSink]>);
+struct Filling(Arc<[Registered<dyn AuditSink>]>);
 
 impl Reconciler for Filling {
     fn name(&self) -> &'static str {
@@ -280,7 +280,7 @@ impl Module for AuditSinks {
 
     fn self_check(&self, _: &Context, view: &View) -> Result<Vec<Finding>> {
         let mut findings = vec![];
-        let known: BTreeSet<String> = self.sinks.iter().map(RegisteredAuditSink::name).collect();
+        let known: BTreeSet<String> = self.sinks.iter().map(Registered::name).collect();
         for (name, row) in PROGRESS.all(view)? {
             if known.contains(&name) {
                 findings.extend(failing(view, &name, &row.value));
@@ -292,7 +292,7 @@ impl Module for AuditSinks {
 
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let names = self.sinks.iter().map(RegisteredAuditSink::name).collect();
+            let names = self.sinks.iter().map(Registered::name).collect();
             self.watching.begin(cx, "audit sinks", Waiting(names));
             Ok(())
         })

@@ -104,7 +104,8 @@ pub fn assemble(settings: Settings, more: Vec<Arc<dyn Module>>) -> Result<Assemb
 
 /// With the module that fills the audit sinks, where any of these has one: behind what is built in (`ORDER-1`).
 fn with_sinks(mut more: Vec<Arc<dyn Module>>) -> Vec<Arc<dyn Module>> {
-    let sinks: Vec<_> = more.iter().flat_map(|module| module.audit_sinks()).collect();
+    let all = more.iter().flat_map(|module| module.extensions());
+    let sinks: Vec<_> = all.filter_map(|one| one.registered()).collect();
     if !sinks.is_empty() {
         let last = more.iter().rposition(|module| ORDER.contains(&module.name()));
         more.insert(last.map_or(0, |last| last + 1), Arc::new(AuditSinks::new(sinks)));

@@ -16,7 +16,7 @@ mod tests;
 use std::sync::Arc;
 
 use futures::future::{BoxFuture, ready};
-use palisade_contract::{Context, Finding, Module, Reconciler, Result, module::Extension};
+use palisade_contract::{Context, Finding, Module, Reconciler, Result};
 use palisade_state::{Declared, View, past::Kept};
 
 pub use nodes::NodeWatch;
@@ -47,10 +47,6 @@ impl Module for CapacityModule {
 
     fn kept(&self) -> Vec<Kept> {
         vec![books::DEMANDS.kept(), books::BOOKS.kept()]
-    }
-
-    fn extensions(&self) -> Vec<Extension> {
-        vec![Extension { kind: "placement", id: "cpumem", version: "1" }]
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {

@@ -65,8 +65,8 @@ pub struct EventsModule {
 impl EventsModule {
     /// Says which sinks there are. A second call changes nothing.
     pub fn bind(&self, registry: &Registry) {
-        let all = registry.modules().iter().flat_map(|module| module.event_sinks());
-        let _ = self.sinks.0.set(all.map(|sink| (sink.name(), sink.sink)).collect());
+        let all = registry.extensions().into_iter().filter_map(|one| one.registered());
+        let _ = self.sinks.0.set(all.map(|sink| (sink.name(), sink.code)).collect());
     }
 }
 

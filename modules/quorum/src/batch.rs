@@ -301,7 +301,7 @@ pub(crate) fn run(
     let own = MethodContext {
         principal: who.clone(),
         dry_run: false,
-        if_match: call.if_match,
+        if_match: call.if_match.map(Into::into),
         ..cx.clone()
     };
     let answer = handler(&own, tx, call.input.clone())?;

@@ -141,7 +141,7 @@ impl Port {
             method: name.to_owned(),
             // Whose it is now is whose it must be at the release.
             input: batch::within(&self.known, name, call.input.clone(), call.tenant)?,
-            if_match: cx.if_match,
+            if_match: cx.if_match.as_ref().map(|wanted| wanted.revision),
         };
         let tried = batch::rehearse_alone(&self.known, cx, tx, call.tenant, &held)?;
         // The cluster's own policy is got rid of by as many as there are, if those are fewer than it asks for.

@@ -207,7 +207,7 @@ fn call(
         principal,
         request_id: String::new(),
         dry_run: false,
-        if_match,
+        if_match: if_match.map(Into::into),
     };
     match &method.handler {
         Handler::Query(run) => run(&cx, &cx.context.store.view(), input.clone()),

@@ -88,7 +88,7 @@ impl World {
             Settings { bootstrap: None, node_lost: Duration::from_secs(30), backups: None };
         let Assembled { registry, server } = Builder::new().assemble(settings).unwrap();
         let (store, rt) = (Arc::new(MemoryStore::default()), StepRuntime::new(7));
-        let cx = Context::new(rt.clone(), store.clone()).with_tables(&registry);
+        let cx = Context::new(rt.clone(), store.clone()).with_registry(&registry);
         cx.ports.history.fill(Arc::new(Still(store.clone()))).unwrap();
         let seal = ClusterSeal::derive(b"canary-of-the-ca", "memory").unwrap();
         cx.ports.seal.fill(Arc::new(seal)).unwrap();

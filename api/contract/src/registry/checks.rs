@@ -13,9 +13,10 @@ use super::{
 };
 use crate::{
     command::COMMAND_SWEEPER,
+    extension::{self, Extension},
     fields,
     method::{Binding, Method, MethodKind, Verb},
-    module::{CommandKind, EXTENSION_KINDS, Extension, Module},
+    module::{CliVerb, CommandKind, Module},
 };
 
 /// Reconciler names that are kept, each for one built-in module.
@@ -33,6 +34,7 @@ pub(super) struct Taken {
     actions: BTreeMap<&'static str, &'static str>,
     resource_types: BTreeMap<&'static str, &'static str>,
     methods: BTreeSet<String>,
+    nouns: BTreeMap<&'static str, &'static str>,
     routes: BTreeMap<(Verb, String), String>,
     reconcilers: BTreeMap<&'static str, &'static str>,
 }
@@ -73,6 +75,7 @@ impl Taken {
         self.command_kinds(module)?;
         self.catalog(module)?;
         self.methods(module)?;
+        self.verbs(module)?;
         self.reconcilers(module)
     }
 
@@ -122,24 +125,51 @@ impl Taken {
     }
 
     fn extensions(&mut self, module: &dyn Module) -> Rule {
-        for Extension { kind, id, version } in module.extensions() {
-            let name = format!("{kind}:{id}@{version}");
-            if !EXTENSION_KINDS.contains(&kind) {
+        for one in module.extensions() {
+            let (name, Extension { kind, id, version, .. }) = (one.to_string(), one.clone());
+            if !extension::KINDS.contains(&kind) {
                 return Err(format!(
                     "extension {name}: {kind:?} is none of the kinds {}",
-                    EXTENSION_KINDS.join(", ")
+                    extension::KINDS.join(", ")
                 ));
             }
             if !is_kind(id) || !is_version(version) {
                 return Err(format!("extension {name:?} is not named {kind}:<id>@<version>"));
             }
+            if !one.is_of_its_kind() {
+                return Err(format!("extension {name}: its code is of another kind"));
+            }
             let what = format!("extension {name}");
             take(&mut self.extensions, name, module, what)?;
         }
-        let audit_sinks = module.audit_sinks().into_iter().map(|sink| (sink.id, sink.version));
-        with_code(module, "audit-sink", &audit_sinks.collect::<Vec<_>>())?;
-        let event_sinks = module.event_sinks().into_iter().map(|sink| (sink.id, sink.version));
-        with_code(module, "event-sink", &event_sinks.collect::<Vec<_>>())
+        Ok(())
+    }
+
+    fn verbs(&mut self, module: &dyn Module) -> Rule {
+        let mut own = BTreeSet::new();
+        for CliVerb { noun, verb, method, columns } in module.cli() {
+            let name = format!("{noun} {verb}");
+            if !is_slug(noun) || !is_slug(verb) {
+                return Err(format!("verb {name:?}: each word must match {SLUG}"));
+            }
+            if self.nouns.get(noun) != Some(&module.name()) {
+                take(&mut self.nouns, noun, module, format_args!("noun {noun}"))?;
+            }
+            if !own.insert((noun, verb)) {
+                return Err(format!("verb {name:?} is registered twice"));
+            }
+            match module.methods().iter().find(|one| one.full_name() == method) {
+                None => return Err(format!("verb {name:?}: it has no method {method}")),
+                Some(one) if one.kind == MethodKind::Stream => {
+                    return Err(format!("verb {name:?}: method {method} is a stream"));
+                }
+                Some(_) => {}
+            }
+            if let Some((_, pointer)) = columns.iter().find(|(_, at)| !at.starts_with('/')) {
+                return Err(format!("verb {name:?}: column {pointer:?} does not begin with /"));
+            }
+        }
+        Ok(())
     }
 
     fn command_kinds(&mut self, module: &dyn Module) -> Rule {
@@ -211,6 +241,11 @@ impl Taken {
                     "method {name} is watched, and is not a query that answers a list"
                 ));
             }
+            if let Some(open) = fields::open_type(&method) {
+                return Err(format!(
+                    "method {name}: {open} takes unknown fields: give it #[serde(deny_unknown_fields)]"
+                ));
+            }
             self.route(module, &method)?;
         }
         Ok(())
@@ -259,21 +294,6 @@ impl Taken {
             }
         }
         Ok(())
-    }
-}
-
-/// Each extension of a kind that is code has its code, and all code is an extension's.
-fn with_code(module: &dyn Module, kind: &str, code: &[(&'static str, &'static str)]) -> Rule {
-    let of_kind = module.extensions().into_iter().filter(|one| one.kind == kind);
-    let declared: BTreeSet<_> = of_kind.map(|one| (one.id, one.version)).collect();
-    if let Some((id, version)) = code.iter().find(|one| !declared.contains(one)) {
-        return Err(format!("the code of {kind}:{id}@{version} is none of its extensions'"));
-    }
-    match declared.iter().find(|one| code.iter().filter(|other| other == one).count() != 1) {
-        Some((id, version)) => {
-            Err(format!("extension {kind}:{id}@{version} has no code, or more than one"))
-        }
-        None => Ok(()),
     }
 }
 

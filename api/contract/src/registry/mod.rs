@@ -19,6 +19,7 @@ use self::{
 };
 use crate::{
     error::{Code, Error, Result},
+    extension::Extension,
     method::{Binding, Method, Verb},
     module::{CommandKind, Module, Reconciler, StatusHandler},
 };
@@ -83,6 +84,12 @@ impl Registry {
                 })
             })
             .collect()
+    }
+
+    /// All extensions, in order.
+    #[must_use]
+    pub fn extensions(&self) -> Vec<Extension> {
+        self.modules.iter().flat_map(|module| module.extensions()).collect()
     }
 
     /// All reconcilers, in order.

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use super::*;
 use crate::{
     Check, Nothing, ReconcileContext, ShardBy,
-    module::{Catalog, CommandKind, Extension, Migration, Periodic, Run},
+    module::{Catalog, CliVerb, CommandKind, Migration, Periodic, Run},
 };
 
 struct Work {
@@ -54,6 +54,7 @@ struct Fake {
     actions: Vec<&'static str>,
     types: Vec<&'static str>,
     methods: Vec<Method>,
+    verbs: Vec<CliVerb>,
 }
 
 impl Module for Fake {
@@ -80,7 +81,8 @@ impl Module for Fake {
     }
 
     fn extensions(&self) -> Vec<Extension> {
-        let extension = |(kind, id, version)| Extension { kind, id, version };
+        let extension =
+            |(kind, id, version)| Extension::new::<str>(kind, id, version, Arc::from(id));
         self.extensions.iter().copied().map(extension).collect()
     }
 
@@ -95,6 +97,10 @@ impl Module for Fake {
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {
         let work = |(name, every_ms)| -> Arc<dyn Reconciler> { Arc::new(Work { name, every_ms }) };
         self.reconcilers.iter().copied().map(work).collect()
+    }
+
+    fn cli(&self) -> Vec<CliVerb> {
+        self.verbs.clone()
     }
 
     fn catalog(&self) -> Catalog {
@@ -246,7 +252,7 @@ fn bad_tables() -> Vec<Bad> {
 
 fn bad_sinks() -> Vec<Bad> {
     let sink = Fake { extensions: vec![("audit-sink", "x", "1")], ..pets() };
-    vec![(vec![sink], "module pets: extension audit-sink:x@1 has no code, or more than one")]
+    vec![(vec![sink], "module pets: extension audit-sink:x@1: its code is of another kind")]
 }
 
 fn bad_kinds() -> Vec<Bad> {
@@ -508,5 +514,55 @@ fn a_path_whose_parameter_has_another_name_is_the_same_route() {
 fn an_event_sink_without_code_is_refused() {
     let sink = Fake { extensions: vec![("event-sink", "x", "1")], ..pets() };
     let refused = Registry::new(vec![Arc::new(sink)]).err().unwrap().to_string();
-    assert_eq!(refused, "module pets: extension event-sink:x@1 has no code, or more than one");
+    assert_eq!(refused, "module pets: extension event-sink:x@1: its code is of another kind");
+}
+
+#[test]
+fn extensions_are_found_by_their_kind_with_their_code() {
+    let extensions = vec![("provider", "b", "1"), ("driver", "x", "1")];
+    let later = Fake { extensions: vec![("provider", "a", "2")], ..acme() };
+    let registry = registered(vec![Fake { extensions, ..pets() }, later]).unwrap();
+    let store = Arc::new(palisade_state::memory::MemoryStore::default());
+    let rt = palisade_state::step::StepRuntime::new(1);
+    let cx = crate::Context::new(rt, store).with_registry(&registry);
+    let found = cx.extensions::<str>("provider").unwrap();
+    let found: Vec<_> = found.iter().map(|one| format!("{} {}", one.name(), one.code)).collect();
+    assert_eq!(found, ["b@1 b", "a@2 a"]);
+    let refused = cx.extensions::<u64>("driver").err().unwrap();
+    assert_eq!(
+        (refused.code, &*refused.detail),
+        (Code::InvalidConfig, "extension driver:x@1 is no u64")
+    );
+}
+
+#[test]
+fn verbs_that_could_not_work_are_refused() {
+    let ls = || CliVerb { noun: "pet", verb: "ls", method: "pets.list", columns: &[] };
+    let with = |verbs| Fake { verbs, methods: vec![list()], ..pets() };
+    assert!(registered(vec![with(vec![ls(), CliVerb { verb: "list", ..ls() }])]).is_ok());
+    for (modules, words) in [
+        (vec![with(vec![ls(), ls()])], r#"module pets: verb "pet ls" is registered twice"#),
+        (
+            vec![with(vec![CliVerb { verb: "-x", ..ls() }])],
+            r#"verb "pet -x": each word must match"#,
+        ),
+        (vec![with(vec![CliVerb { method: "pets.all", ..ls() }])], "it has no method pets.all"),
+        (vec![with(vec![CliVerb { columns: &[("ID", "id")], ..ls() }])], "does not begin with /"),
+        (vec![with(vec![ls()]), Fake { verbs: vec![ls()], ..acme() }], "noun pet is module pets's"),
+    ] {
+        let refused = registered(modules).err().unwrap().to_string();
+        assert!(refused.contains(words), "{refused}");
+    }
+}
+
+#[test]
+fn an_input_that_would_pass_over_unknown_fields_is_refused() {
+    #[derive(Deserialize, JsonSchema)]
+    struct Careless {}
+    impl Check for Careless {}
+    let method = Method::query("pets", "list", READ, |_, _, _: Careless| Ok(String::new()));
+    assert_eq!(
+        registered(with_method(method)).err().unwrap().to_string(),
+        "module pets: method pets.list: Careless takes unknown fields: give it #[serde(deny_unknown_fields)]"
+    );
 }

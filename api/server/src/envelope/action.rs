@@ -21,6 +21,16 @@ pub(super) fn check_conditions(method: &Method, options: &CallOptions) -> Result
     if options.at.is_some() {
         past::check(method)?;
     }
+    let writes = matches!(method.handler, Handler::Mutation(_) | Handler::Action(_));
+    // ENV-5
+    if writes && options.consistency != super::Consistency::Linearizable {
+        let message = "`consistency` and `atRevision` are for reads: a write is always judged by the newest state";
+        return Err(Error::invalid(vec![Problem {
+            pointer: String::new(),
+            message: message.to_owned(),
+        }])
+        .hint("leave them out; `If-Match` makes a write depend on a revision"));
+    }
     if options.if_match.is_none() || !matches!(method.handler, Handler::Action(_)) {
         return Ok(());
     }

@@ -6,11 +6,13 @@
 //! # Invariants
 //! - `ENV-1` A handler runs only for a principal that may do the method's action on what the input
 //!   names.
-//! - `ENV-2` Each mutation that is not refused for its rate (`RATE-3`) leaves one audit record: with its writes when it is applied, by itself
-//!   when it is refused or is an action, whose effect is not in a transaction.
+//! - `ENV-2` Each mutation with a known caller and a valid input that is not refused for its rate (`RATE-3`) leaves one audit
+//!   record: with its writes when it is applied, by itself when it is refused or is an action, whose effect is not in a transaction.
 //! - `ENV-3` Queries never write.
 //! - `ENV-4` A write is answered within [`WRITE_BUDGET`] of the envelope's own time: the read before it, the commit, and the
 //!   record of a refusal share it.
+//! - `ENV-5` Who writes is authenticated and authorized on a linearizable view: a replica that lags lets nobody write by a right
+//!   that was taken away before he asked.
 
 mod action;
 mod held;
@@ -363,7 +365,7 @@ impl Envelope {
                     held::make_or_hold(&cx, tx, (route, &input, &call.resource), &**run)
                 };
                 if call.options.dry_run {
-                    return dry_run(&call.view, build);
+                    return dry_run(&self.context, &call.view, build);
                 }
                 let ended = self.mutate(&call, &input, build).await;
                 if let Err(refused) = &ended {
@@ -448,7 +450,7 @@ impl Call<'_> {
             principal: self.principal.clone(),
             request_id: self.options.request_id.clone(),
             dry_run: self.options.dry_run,
-            if_match: self.options.if_match,
+            if_match: self.options.if_match.map(Into::into),
         }
     }
 
@@ -487,9 +489,10 @@ fn request_hash(method: &str, input: &Value) -> Vec<u8> {
     hasher.finalize().to_vec()
 }
 
-fn dry_run(view: &View, build: impl Fn(&mut Tx) -> Result<Value>) -> Result<Answer> {
+fn dry_run(cx: &Context, view: &View, build: impl Fn(&mut Tx) -> Result<Value>) -> Result<Answer> {
     let mut tx = Tx::new(view.clone());
     let value = build(&mut tx)?;
+    cx.check_tables(&tx)?;
     tx.build()?;
     let revision = view.revision();
     Ok(Answer::new(Reply::Json(value), revision))

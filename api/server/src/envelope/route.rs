@@ -65,7 +65,8 @@ pub struct Route {
 
 impl Route {
     /// A method at its place.
-    pub(crate) fn new(id: String, method: Method, binding: Binding) -> Self {
+    #[must_use]
+    pub fn new(id: String, method: Method, binding: Binding) -> Self {
         let fields = fields(&method);
         Self { id, method, binding, fields, known: OnceLock::new() }
     }

@@ -108,7 +108,12 @@ struct Report {
 fn findings(attached: &Attached, cx: &Context, view: &View) -> Report {
     let mut findings = vec![];
     for module in attached.modules.iter().filter_map(Weak::upgrade) {
-        match module.self_check(cx, view) {
+        let checked =
+            std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| module.self_check(cx, view)));
+        match checked.map_or_else(
+            |_| Err("it panicked".to_owned()),
+            |found| found.map_err(|error| error.to_string()),
+        ) {
             Ok(found) => findings.extend(found),
             Err(error) => findings.push(Finding {
                 check: format!("module.{}", module.name()),

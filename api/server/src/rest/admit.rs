@@ -58,6 +58,7 @@ impl Rest {
             // It was made a moment ago, and this replica did not know yet.
             None => rates.admit(&who.principal.name)?,
         };
+        let _ = incoming.revision.set(who.view.revision());
         Ok(Admitted { who, credential, pass })
     }
 }

@@ -41,7 +41,7 @@ use crate::{
     pki::Peer,
     problem,
     rate::Pass,
-    trace::{self, Trace},
+    trace::{self, Exported, Trace},
     watch::Feeds,
 };
 
@@ -50,6 +50,9 @@ pub(crate) use admit::Origin;
 pub(crate) use body::{Body, BoxError, full, holding, stream};
 pub use routes::{BASE, http_method};
 use routes::{Found, Routes};
+
+/// The revision that an answer reflects.
+const REVISION: header::HeaderName = header::HeaderName::from_static("palisade-revision");
 
 /// The REST service of one replica.
 pub(crate) struct Rest {
@@ -62,6 +65,8 @@ pub(crate) struct Rest {
     in_flight: Arc<Semaphore>,
     streams: Arc<Semaphore>,
     feeds: Arc<Feeds>,
+    /// Does nothing unless the process has installed a provider.
+    tracer: opentelemetry::global::BoxedTracer,
     stopping: crate::stop::Stop,
     /// Whether the tables are up to date.
     open: Arc<AtomicBool>,
@@ -90,7 +95,9 @@ struct Incoming<'a> {
     peer: Option<&'a Peer>,
     request_id: &'a str,
     /// The method that it is for, once that is known.
-    method: OnceLock<String>,
+    route: OnceLock<Arc<Route>>,
+    /// The revision on which its caller was let in. Whoever was not is not told how busy the cluster is.
+    revision: OnceLock<u64>,
 }
 
 impl Rest {
@@ -109,6 +116,7 @@ impl Rest {
             in_flight: Arc::new(Semaphore::new(limits.in_flight_max)),
             streams: Arc::new(Semaphore::new(limits.streams_max)),
             feeds: Arc::default(),
+            tracer: opentelemetry::global::tracer("palisade"),
             envelope,
             limits,
             metrics,
@@ -128,10 +136,12 @@ impl Rest {
         let (parts, body) = request.into_parts();
         let request_id =
             request::given_id(&parts.headers).unwrap_or_else(|| id::mint(&**rt, "req"));
-        let method = OnceLock::new();
-        let incoming = Incoming { parts: &parts, peer, request_id: &request_id, method };
+        let (route, revision) = (OnceLock::new(), OnceLock::new());
+        let incoming = Incoming { parts: &parts, peer, request_id: &request_id, route, revision };
         let begun = rt.now();
-        let trace = Trace::of(&parts.headers, &**rt);
+        let mut trace = Trace::of(&parts.headers, &**rt);
+        let is_measured = !health::is_asked(parts.uri.path());
+        let exported = is_measured.then(|| Exported::begin(&self.tracer, &mut trace)).flatten();
         let span = trace.enter(&request_id);
         let work = trace::within(trace, self.dispatch(&incoming, body)).instrument(span);
         let answered = AssertUnwindSafe(work).catch_unwind().await;
@@ -140,8 +150,12 @@ impl Rest {
             Err(Error::internal("a request handler panicked").into())
         });
         let mut response = answered.unwrap_or_else(|refused| self.refuse(&incoming, refused));
-        if !health::is_asked(parts.uri.path()) {
-            let method = incoming.method.get().map_or("unknown", String::as_str);
+        let route = incoming.route.get().map(|route| &**route);
+        if let Some(exported) = exported {
+            exported.end(route, &request_id, response.status());
+        }
+        if is_measured {
+            let method = route.map_or("unknown", |route| &route.id);
             let took = rt.now().saturating_sub(begun);
             self.envelope.metrics().took(method, response.status(), took);
         }
@@ -239,7 +253,7 @@ impl Rest {
             Found::Method(route, parameters) => (route, parameters),
             Found::OtherVerbs(allow) => return self.other_verb(incoming, allow),
         };
-        let _ = incoming.method.set(route.id.clone());
+        let _ = incoming.route.set(route.clone());
         let last_event_id = request::last_event_id(headers, &query)?;
         if query.watch {
             let watched = watching::Asked { route, parameters, credential, who, last_event_id };
@@ -344,7 +358,7 @@ impl Rest {
             Reply::Stream(bytes) => self.streamed(bytes, route.method.media)?,
             Reply::Json(_)
                 if answer.etag.is_some_and(|etag| {
-                    incoming.parts.method != HttpMethod::PUT
+                    matches!(incoming.parts.method, HttpMethod::GET | HttpMethod::HEAD)
                         && request::has_already(&incoming.parts.headers, etag)
                 }) =>
             {
@@ -369,8 +383,7 @@ impl Rest {
         if let Some(etag) = answer.etag {
             insert(&mut response, header::ETAG, &format!("\"{etag}\""));
         }
-        let revision = header::HeaderName::from_static("palisade-revision");
-        insert(&mut response, revision, &answer.revision.to_string());
+        insert(&mut response, REVISION, &answer.revision.to_string());
         if answer.replayed {
             let name = header::HeaderName::from_static("idempotency-replayed");
             insert(&mut response, name, "true");
@@ -402,6 +415,9 @@ impl Rest {
         let mut response = Response::new(full(bytes));
         *response.status_mut() = status;
         insert(&mut response, header::CONTENT_TYPE, problem::MEDIA_TYPE);
+        if let Some(revision) = incoming.revision.get() {
+            insert(&mut response, REVISION, &revision.to_string());
+        }
         if let Some(allow) = allow {
             insert(&mut response, header::ALLOW, &allow);
         }

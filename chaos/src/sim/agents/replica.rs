@@ -165,7 +165,7 @@ async fn serves(
     let settings = Settings { version: "sim", bootstrap: None, node_lost: NODE_LOST };
     let more = vec![chores::household(rt.clone()), errands::module()];
     let Assembled { registry, server } = palisade_modules::assemble(settings, more)?;
-    let context = Context::new(rt.clone(), store).with_tables(&registry);
+    let context = Context::new(rt.clone(), store).with_registry(&registry);
     let _running = Running::start(&registry, &context).await?;
     while context.store.view().formation().is_none() {
         rt.sleep(RETRY).await;

@@ -59,7 +59,8 @@ struct World {
 impl World {
     fn new() -> Self {
         let sink = Arc::new(Keeping::default());
-        let registered = RegisteredAuditSink { id: "siem", version: "1", sink: sink.clone() };
+        let registered =
+            Registered::<dyn AuditSink> { id: "siem", version: "1", code: sink.clone() };
         let module = AuditSinks::new(vec![registered]);
         let bench = Bench::new(&[&Stepped(&module)]);
         Self { bench, sink, module }

@@ -154,7 +154,7 @@ impl World {
         .unwrap();
         module.bind(&registry);
         let mut bench = Bench::new(&[&module]);
-        bench.context = bench.context.clone().with_tables(&registry);
+        bench.context = bench.context.clone().with_registry(&registry);
         bench.context.ports.approvals.fill(Arc::new(Held)).unwrap();
         let node = bench.node("node-1", 1000, 1 << 30);
         Self { bench, port: module.port.clone(), module, node }

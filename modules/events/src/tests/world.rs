@@ -11,11 +11,10 @@ use futures::{
     future::{BoxFuture, ready},
 };
 use palisade_contract::{
-    CloudEvent, Context, Error, EventSink, MethodContext, Module, Principal, RegisteredSink,
-    Registry, Result,
+    CloudEvent, Context, Error, EventSink, Extension, MethodContext, Module, Principal, Registry,
+    Result,
     events::{Post, Posted, Webhooks},
     method::Handler,
-    module::Extension,
     secrets::SecretKeys,
     waking::Waker,
 };
@@ -153,11 +152,7 @@ impl Module for Third {
     }
 
     fn extensions(&self) -> Vec<Extension> {
-        vec![Extension { kind: "event-sink", id: "notes", version: "1" }]
-    }
-
-    fn event_sinks(&self) -> Vec<RegisteredSink> {
-        vec![RegisteredSink { id: "notes", version: "1", sink: self.0.clone() }]
+        vec![Extension::event_sink("notes", "1", self.0.clone())]
     }
 }
 

@@ -168,7 +168,7 @@ impl World {
         (method.validate)(&input)?;
         let on = (method.resource)(&input);
         self.cx.ports.access.get()?.authorize(&self.view(), who, &method.action, &on)?;
-        let cx = MethodContext { if_match, ..self.cx_of(who) };
+        let cx = MethodContext { if_match: if_match.map(Into::into), ..self.cx_of(who) };
         match method.handler {
             Handler::Query(run) => run(&cx, &self.view(), input),
             Handler::Mutation(run) => self.commit(|tx| run(&cx, tx, input.clone())),

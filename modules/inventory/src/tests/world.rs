@@ -127,7 +127,7 @@ impl World {
             principal: Principal { name: "user/ada".into(), roles: vec![], tenant: String::new() },
             request_id: "r".into(),
             dry_run: false,
-            if_match,
+            if_match: if_match.map(Into::into),
         };
         match method.handler {
             Handler::Query(run) => run(&cx, &self.view(), input),

@@ -184,7 +184,7 @@ impl World {
         commands.bind(&registry);
         quorum.bind(&registry);
         let (store, rt) = (Arc::new(MemoryStore::default()), StepRuntime::new(7));
-        let cx = Context::new(rt.clone(), store.clone()).with_tables(&registry);
+        let cx = Context::new(rt.clone(), store.clone()).with_registry(&registry);
         let nodes = Arc::new(FakeNodes::default());
         let node = node(&*rt);
         nodes.set(node.clone());
@@ -341,7 +341,7 @@ impl World {
             principal: who,
             request_id: "req_1".to_owned(),
             dry_run: false,
-            if_match,
+            if_match: if_match.map(Into::into),
         };
         Ok((found, cx, input))
     }

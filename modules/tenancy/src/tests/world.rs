@@ -102,7 +102,7 @@ impl World {
         let registry = Registry::new(vec![tenancy.clone(), things.clone()]).unwrap();
         tenancy.bind(&registry);
         let store = Arc::new(MemoryStore::default());
-        let cx = Context::new(StepRuntime::new(7), store.clone()).with_tables(&registry);
+        let cx = Context::new(StepRuntime::new(7), store.clone()).with_registry(&registry);
         block_on(tenancy.start(&cx)).unwrap();
         let world = Self { store, cx, tenancy, things, registry };
         world.beat();

@@ -98,7 +98,7 @@ impl World {
             },
             request_id: "test".to_owned(),
             dry_run,
-            if_match,
+            if_match: if_match.map(Into::into),
         };
         match method.handler {
             Handler::Query(run) => run(&cx, &self.bench.view(), input),
