@@ -28,6 +28,7 @@ use tokio::sync::oneshot;
 use crate::{
     fault::{Fault, chain},
     offload::Disk,
+    progress::Progress,
     snapshots::Kept,
     types::{
         Entry, LogId, TypeConfig, Vote, entry_to_record, record_to_entry, term_of, vote_from_wal,
@@ -90,6 +91,8 @@ pub(crate) struct LogStore {
     fault: Arc<Fault>,
     /// The last entry that is durable here.
     flushed: Arc<AtomicU64>,
+    /// The highest index that this process has appended, durable or not.
+    pub(crate) appended: Arc<Progress>,
     /// How entries are read back; without it none leaves memory.
     disk: Option<(Disk, Arc<LogReader>)>,
 }
@@ -173,7 +176,7 @@ impl LogStore {
         }
         let flushed = tail.entries.back().map_or(0, |entry| entry.log_id.index);
         let (tail, flushed) = (Arc::new(Mutex::new(tail)), Arc::new(AtomicU64::new(flushed)));
-        Ok(Self { tail, wal, kept, fault, flushed, disk: None })
+        Ok(Self { tail, wal, kept, fault, flushed, appended: Arc::default(), disk: None })
     }
 
     /// The same, whose entries can leave memory and be read back by `reader`.
@@ -400,6 +403,7 @@ impl<R: AsyncRuntime> RaftLogStorage<TypeConfig<R>> for LogStore {
             }
             callback.io_completed(result.map_err(io::Error::from));
         });
+        self.appended.reached(last.unwrap_or(0));
         Ok(())
     }
 

@@ -22,14 +22,15 @@ use openraft::{
 };
 use palisade_state::{
     ApplyError, Machine, Outcome, Position, Retired, Rt, State, Verdict, View,
-    command::{Command, Kind},
+    command::Kind,
     planted::{self, Defect},
 };
 
 use crate::{
     fault::{Fault, chain},
-    history::{Applied, Batch, Feeder},
+    history::Feeder,
     metrics::Metrics,
+    network::Outflow,
     progress::Progress,
     runtime::trace,
     snapshots::{SnapshotData, SnapshotStore},
@@ -44,6 +45,7 @@ pub(crate) struct Shared {
     pub(crate) rt: Rt,
     pub(crate) fault: Arc<Fault>,
     pub(crate) progress: Arc<Progress>,
+    pub(crate) outflow: Arc<Outflow>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) snapshots: Arc<SnapshotStore>,
     /// Monotonic microseconds at which the last batch was applied.
@@ -96,20 +98,10 @@ pub(crate) struct StateMachine {
     membership: StoredMembership,
     shared: Arc<Shared>,
     feeder: Feeder,
-    /// What history is told of the batch that is being applied.
-    told: Vec<Applied>,
 }
 
 fn was_applied(outcome: &Outcome) -> bool {
     matches!(outcome.verdict, Some(Verdict::Applied(_)))
-}
-
-fn writes_of(commands: &[Command]) -> usize {
-    let of = |command: &Command| match &command.kind {
-        Some(Kind::Txn(txn)) => txn.writes.len(),
-        _ => 0,
-    };
-    commands.iter().map(of).sum()
 }
 
 impl StateMachine {
@@ -125,16 +117,15 @@ impl StateMachine {
             None => (None, StoredMembership::default()),
         };
         shared.progress.reached(last_applied.map_or(0, |last| last.index));
-        let this = Self { machine, last_applied, membership, shared, feeder, told: Vec::new() };
+        let mut this = Self { machine, last_applied, membership, shared, feeder };
         this.tell_of_what_was_not_applied();
         this
     }
 
     /// History was not there for anything up to now.
-    fn tell_of_what_was_not_applied(&self) {
+    fn tell_of_what_was_not_applied(&mut self) {
         let Some(last) = self.last_applied.map(|last| last.index) else { return };
-        let before = self.machine.published().view();
-        self.feeder.push(Batch { before, first: last + 1, last, entries: vec![] });
+        self.feeder.published(last + 1, last, self.machine.clock());
     }
 
     fn apply_one(&mut self, entry: Entry) -> io::Result<Outcomes> {
@@ -145,15 +136,10 @@ impl StateMachine {
                 let first = decoded.commands.first().and_then(|command| command.kind.as_ref());
                 let is_left_out =
                     planted::is(Defect::HistoryLeftOut) && at.index.is_multiple_of(13);
-                let is_told = self.feeder.wants_entries()
-                    && matches!(first, Some(Kind::Txn(_)))
-                    && !is_left_out;
-                let writes = if is_told { writes_of(&decoded.commands) } else { 0 };
+                let is_told = matches!(first, Some(Kind::Txn(_))) && !is_left_out;
                 let outcomes = self.machine.apply(at, decoded).map_err(io::Error::other)?;
                 if is_told && outcomes.iter().any(was_applied) {
-                    let applied = outcomes.iter().map(was_applied).collect();
-                    let (index, clock) = (at.index, self.machine.clock());
-                    self.told.push(Applied { index, clock, payload, applied, writes });
+                    self.feeder.applied(&mut self.machine);
                 }
                 Outcomes(outcomes)
             }
@@ -238,7 +224,7 @@ impl<R: AsyncRuntime> RaftStateMachine<TypeConfig<R>> for StateMachine {
     {
         let mut answers = Vec::new();
         let mut applied = 0;
-        let before = self.machine.published().view();
+        let before = self.machine.clock();
         let first = self.last_applied.map_or(0, |last| last.index + 1);
         let ended = loop {
             let (entry, responder) = match entries.next().await {
@@ -258,8 +244,7 @@ impl<R: AsyncRuntime> RaftStateMachine<TypeConfig<R>> for StateMachine {
             responder.send(outcomes);
         }
         let last = self.last_applied.map_or(0, |last| last.index);
-        let entries = std::mem::take(&mut self.told);
-        self.feeder.push(Batch { before, first, last, entries });
+        self.feeder.published(first, last, before);
         if let Err(error) = &ended {
             self.shared.fault.raise(format!("apply: {}{}", chain(error), self.releases(error)));
         }

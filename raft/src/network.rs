@@ -1,14 +1,9 @@
 //! openraft's network over [`PeerApi`](crate::peer::PeerApi).
 
 mod chunks;
+mod outflow;
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, Stream, StreamExt,
@@ -28,6 +23,8 @@ use openraft::{
 };
 use palisade_state::{Rt, port::timeout};
 
+pub(crate) use self::outflow::Outflow;
+use self::outflow::Sent;
 use crate::{
     fault::chain,
     known::{self, Known},
@@ -58,6 +55,7 @@ pub(crate) struct Factory {
     pub(crate) snapshots: Arc<SnapshotStore>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) known: Arc<Known>,
+    pub(crate) outflow: Arc<Outflow>,
 }
 
 impl Factory {
@@ -174,16 +172,14 @@ struct Opening {
     rt: Rt,
     target: u64,
     known: Arc<Known>,
+    outflow: Arc<Outflow>,
+    sent: Arc<Sent>,
 }
 
-/// What went out on a stream.
-#[derive(Default)]
-struct Sent {
-    requests: AtomicU64,
-    /// The leader's term.
-    term: AtomicU64,
-    /// What was committed when the last one went out.
-    commit: AtomicU64,
+impl Drop for Opening {
+    fn drop(&mut self) {
+        self.sent.close();
+    }
 }
 
 impl Opening {
@@ -199,9 +195,9 @@ impl Opening {
             self.rt.sleep(pause).await;
         }
         self.metrics.append_streams.inc();
-        let sent = Arc::<Sent>::default();
         let confirmed = self.known.floor(self.target);
-        let call = self.append.append(requests::<R, _>(input, sent.clone(), confirmed));
+        let requests = encoded::<R, _>(input, confirmed);
+        let call = self.append.append(self.outflow.clone().requests(requests, self.sent.clone()));
         let opened = timeout(self.rt.as_ref(), STREAM_SETUP_LIMIT, call).await;
         let opened = opened.unwrap_or_else(|| {
             let what = format!("replica {} did not answer in time", self.target);
@@ -209,7 +205,7 @@ impl Opening {
         });
         let replies = opened.inspect_err(|error| self.failed(error))?;
         self.link.opened(Way::Append);
-        Ok(Session { opening: self, replies, sent, received: 0 })
+        Ok(Session { opening: self, replies })
     }
 
     fn failed(&self, error: &PeerError) {
@@ -222,22 +218,33 @@ impl Opening {
 struct Session {
     opening: Opening,
     replies: Answers<wire::AppendReply>,
-    sent: Arc<Sent>,
-    received: u64,
 }
 
 impl Session {
     fn owes(&self) -> bool {
-        self.sent.requests.load(Ordering::Relaxed) > self.received
+        self.opening.sent.is_owed()
     }
 
-    /// The next reply; `None` once the stream has ended.
+    /// The next reply that openraft is to see; `None` once the stream has ended.
     async fn next<R: AsyncRuntime>(
+        &mut self,
+    ) -> Option<Result<StreamAppendResult<C<R>>, PeerError>> {
+        self.opening.sent.digest();
+        loop {
+            let next = self.checked::<R>().await?;
+            // READ-2
+            if !(self.opening.sent.replied() && matches!(next, Ok(Ok(_)))) {
+                return Some(next);
+            }
+        }
+    }
+
+    async fn checked<R: AsyncRuntime>(
         &mut self,
     ) -> Option<Result<StreamAppendResult<C<R>>, PeerError>> {
         let Some(reply) = self.reply().await else {
             // A peer that hangs up at once would be asked again at once.
-            if self.received == 0 {
+            if self.opening.sent.replies() == 0 {
                 self.opening.pace.failed();
             }
             return None;
@@ -261,11 +268,11 @@ impl Session {
         appended: StreamAppendResult<C<R>>,
     ) -> Result<StreamAppendResult<C<R>>, PeerError> {
         let Opening { target, link, known, .. } = &self.opening;
-        let term = self.sent.term.load(Ordering::Relaxed);
+        let (term, commit) = self.opening.sent.last();
         match &appended {
             Ok(Some(last)) => {
                 link.confirmed(term, last.index);
-                known.had(*target, last.index.min(self.sent.commit.load(Ordering::Relaxed)));
+                known.had(*target, last.index.min(commit));
             }
             Err(StreamAppendError::Conflict(at)) => {
                 if let Some(had) = link.had(term).filter(|had| at.index <= *had) {
@@ -284,11 +291,7 @@ impl Session {
         let mut owed = self.owes();
         loop {
             match timeout(rt.as_ref(), STREAM_SILENCE_LIMIT, self.replies.next()).await {
-                Some(Some(Ok(reply))) => {
-                    self.received += 1;
-                    return Some(Ok(reply));
-                }
-                Some(Some(Err(error))) => return Some(Err(error)),
+                Some(Some(reply)) => return Some(reply),
                 Some(None) if self.owes() => return failed("ended the append stream"),
                 Some(None) => return None,
                 None if owed => return failed("owes replies on the append stream"),
@@ -331,39 +334,21 @@ where
 }
 
 /// Requests as they go out; an entry that cannot be encoded ends them.
-fn requests<R: AsyncRuntime, S>(
-    input: S,
-    sent: Arc<Sent>,
-    confirmed: u64,
-) -> BoxStream<'static, wire::AppendRequest>
+fn encoded<R: AsyncRuntime, S>(input: S, confirmed: u64) -> BoxStream<'static, wire::AppendRequest>
 where
     S: Stream<Item = AppendEntriesRequest<C<R>>> + Send + Unpin + 'static,
 {
-    // `unfold` and not `map`: the input goes as soon as it has ended.
-    stream::unfold(input, move |mut input| {
-        let sent = sent.clone();
-        async move {
-            let request = input.next().await?;
-            match convert::append_out::<R>(&request) {
-                Ok(mut out) => {
-                    sent.term.store(request.vote.leader_id.term, Ordering::Relaxed);
-                    if let Some(commit) = request.leader_commit {
-                        sent.commit.store(commit.index, Ordering::Relaxed);
-                    }
-                    // Once is enough: what a process has confirmed it has until it ends, and its connections with it.
-                    if sent.requests.fetch_add(1, Ordering::Relaxed) == 0 {
-                        out.confirmed = confirmed;
-                    }
-                    Some((out, input))
-                }
-                Err(error) => {
-                    tracing::error!(error = chain(&error), "a log entry cannot be sent");
-                    None
-                }
-            }
-        }
-    })
-    .boxed()
+    let encode = |confirmed: &mut u64, request| {
+        let out = convert::append_out::<R>(&request)
+            .inspect_err(|error| {
+                tracing::error!(error = chain(error), "a log entry cannot be sent")
+            })
+            .ok();
+        // Once is enough: what a process has confirmed it has until it ends, and its connections with it.
+        let confirmed = std::mem::take(confirmed);
+        std::future::ready(out.map(|out| wire::AppendRequest { confirmed, ..out }))
+    };
+    input.scan(confirmed, encode).boxed()
 }
 
 impl<R: AsyncRuntime> RaftNetworkV2<C<R>> for Network {
@@ -403,6 +388,8 @@ impl<R: AsyncRuntime> RaftNetworkV2<C<R>> for Network {
             rt: self.factory.rt.clone(),
             target: self.target,
             known: self.factory.known.clone(),
+            outflow: self.factory.outflow.clone(),
+            sent: Arc::default(),
         };
         std::future::ready(Ok(answers::<R, S>(opening, input))).boxed()
     }

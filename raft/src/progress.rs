@@ -1,4 +1,4 @@
-//! How far this replica has applied, and who waits for it.
+//! How far something has got, such as what this replica has applied, and who waits for it.
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +15,7 @@ struct State {
     waiting: BTreeMap<(u64, u64), oneshot::Sender<()>>,
 }
 
-/// The last index that was applied *and published*.
+/// A number that only grows. That of the state machine is the last index that was applied *and published*.
 #[derive(Debug, Default)]
 pub(crate) struct Progress(Mutex<State>);
 

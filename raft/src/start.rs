@@ -27,7 +27,7 @@ use crate::{
     machine::{Shared, StateMachine},
     membership::{Asking, Doorkeeper, Members},
     metrics::Metrics,
-    network::Factory,
+    network::{Factory, Outflow},
     options::{ReplicaOptions, StartError, Tuning, Wires},
     peer::{
         Boot, Door, HANDSHAKES_MAX, PeerApi, ServeOptions, TlsState, TonicTransport, Transport,
@@ -105,6 +105,7 @@ fn share(rt: &Rt, recovery: &Recovery, metrics: Arc<Metrics>, tuning: &Tuning) -
         rt: rt.clone(),
         fault: recovery.fault.clone(),
         progress: Arc::new(Progress::default()),
+        outflow: Arc::new(Outflow::new(rt.clone(), recovery.log.appended.clone())),
         metrics,
         snapshots: recovery.snapshots.clone(),
         applied_at: AtomicU64::new(now),
@@ -161,6 +162,7 @@ impl<R: AsyncRuntime> Replica<R> {
             snapshots: recovery.snapshots.clone(),
             metrics: metrics.clone(),
             known: known.clone(),
+            outflow: shared.outflow.clone(),
         };
         let raft = Raft::<R>::new(me, config, factory, recovery.log.clone(), machine).await;
         let fault = recovery.fault.clone();
@@ -335,6 +337,7 @@ impl<R: AsyncRuntime> Parts<R> {
             leadership: leadership.clone(),
             progress: self.shared.progress.clone(),
             published: self.published.clone(),
+            outflow: self.shared.outflow.clone(),
             hub: Hub::new(self.rt.clone(), self.published.clone(), self.shared.metrics.clone()),
         }))
     }

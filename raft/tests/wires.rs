@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use futures::{FutureExt, StreamExt, future::BoxFuture};
+use futures::{FutureExt, StreamExt, channel::oneshot, future::BoxFuture};
 use palisade_raft::{
     Change, Disk, Identity, Member, Neighbours, Replica, ReplicaOptions, TokioRuntime, Tuning,
     Wires,
@@ -43,6 +43,8 @@ struct Ends {
     candidate: Option<u64>,
     /// Requests for votes arrive as they were when the log was empty, and how many have.
     votes_from_the_past: Option<u64>,
+    /// Where replies to appends are held: each goes on when this is dropped.
+    held: Option<Vec<oneshot::Sender<()>>>,
 }
 
 /// Wires that lead straight to the other replica.
@@ -210,8 +212,20 @@ impl PeerApi for End {
         self.voter(&request).map_or_else(away, |peer| peer.pre_vote(request))
     }
 
+    fn append(&self, requests: Stream<wire::AppendRequest>) -> Answer<Answers<wire::AppendReply>> {
+        let Some(peer) = self.there("append") else { return away() };
+        let wires = self.wires.clone();
+        let on_its_way = move |reply| {
+            let (release, released) = oneshot::channel();
+            if let Some(held) = &mut wires.0.lock().unwrap().held {
+                held.push(release);
+            }
+            released.map(|_| reply)
+        };
+        peer.append(requests).map(|replies| Ok(replies?.then(on_its_way).boxed())).boxed()
+    }
+
     through! {
-        append(requests: Stream<wire::AppendRequest>) -> Answers<wire::AppendReply>;
         heartbeat(request: wire::AppendRequest) -> wire::AppendReply;
         transfer(request: wire::TransferRequest) -> wire::TransferReply;
         snapshot_have(head: wire::SnapshotHead) -> wire::SnapshotOffset;
@@ -450,4 +464,36 @@ async fn members_are_changed_by_members_and_bid_farewell_by_voters() {
     ask(me, stranger, Asked::Hello(wire::Hello::default())).await.unwrap();
     ask(other, me, farewell()).await.unwrap();
     assert!(replicas.iter().any(|replica| replica.is_barred()), "it is the leader's word");
+}
+
+/// `READ-2`: whoever gave those replies may have elected another since, who has acknowledged writes.
+#[tokio::test]
+async fn replies_that_were_given_before_a_read_do_not_confirm_it() {
+    // All runs on this thread, and nothing waits for a disk.
+    let all_have_had_their_turn =
+        || futures::stream::iter(0..200).for_each(|_| tokio::task::yield_now());
+    let Simulated { wires, replicas, .. } = formed(Tuning { silence: None, ..tuning() }).await;
+    let leader = replicas[leads(&replicas).await].clone();
+    let has_all_reports = |replica: &Arc<Replica>| replica.view().replicas().count() == 3;
+    eventually("nothing is left to say", || replicas.iter().all(has_all_reports).then_some(()))
+        .await;
+    all_have_had_their_turn().await;
+    wires.0.lock().unwrap().held = Some(vec![]);
+    let writer = leader.clone();
+    tokio::spawn(async move { write(writer.as_ref(), "k", b"v").await });
+    let replies = eventually("both have replied", || {
+        wires.0.lock().unwrap().held.as_mut().filter(|held| held.len() >= 2).map(std::mem::take)
+    })
+    .await;
+    wires.let_through(Through::Nothing);
+    let reading = tokio::spawn(async move { leader.linearizable().await.map(drop) });
+    for reply in replies {
+        all_have_had_their_turn().await;
+        drop(reply);
+    }
+    let read = reading.await.unwrap();
+    assert!(
+        matches!(read, Err(StoreError::NoQuorum { .. })),
+        "nobody has answered since: {read:?}"
+    );
 }

@@ -5,6 +5,8 @@
 //!   record before; the first record's is 32 zero bytes.
 //! - `AUDIT-2` Sequence numbers are dense.
 
+use std::sync::Arc;
+
 use imbl::OrdMap;
 use prost::Message;
 use sha2::{Digest, Sha256};
@@ -40,7 +42,7 @@ pub struct AuditRecord {
 /// The newest records and the head of the chain.
 #[derive(Clone, Debug, Default)]
 pub struct AuditChain {
-    pub(crate) records: OrdMap<u64, AuditRecord>,
+    pub(crate) records: OrdMap<u64, Arc<AuditRecord>>,
     pub(crate) last_seq: u64,
     pub(crate) head: [u8; 32],
 }
@@ -89,7 +91,7 @@ impl AuditChain {
         );
         self.head = chained(&self.head, &record);
         record.hash = self.head.to_vec();
-        self.records.insert(self.last_seq, record);
+        self.records.insert(self.last_seq, Arc::new(record));
     }
 
     /// Removes at most one step of what is over the window and below `below`.
@@ -153,7 +155,9 @@ mod tests {
     #[test]
     fn an_altered_record_is_found() {
         let mut chain = chain();
-        if let Some(body) = chain.records.get_mut(&3).and_then(|record| record.body.as_mut()) {
+        if let Some(body) =
+            chain.records.get_mut(&3).and_then(|record| Arc::make_mut(record).body.as_mut())
+        {
             body.actor = "eve".into();
         }
         assert_eq!(chain.verify(), Err(BrokenChain { seq: 3 }));

@@ -14,7 +14,7 @@ use std::{
 
 use futures::Stream;
 
-use crate::{key::KeyBytes, queue::WorkKey, state::Name};
+use crate::{key::KeyBytes, queue::WorkKey, record::Record, state::Name};
 
 /// Change sets that wait for one watcher before it is reset.
 pub const WATCH_BACKLOG_MAX: usize = 4096;
@@ -89,6 +89,17 @@ impl ChangeSet {
     }
 }
 
+/// A version of a row that a write or a deletion has ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Replaced {
+    /// The table, or the index.
+    pub table: Name,
+    /// The row's key.
+    pub key: KeyBytes,
+    /// What it held.
+    pub record: Record,
+}
+
 /// What apply has changed since the last publication, in the order in which it did.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
@@ -98,6 +109,8 @@ pub(crate) struct Changes {
     pub(crate) events: Option<(u64, u64)>,
     /// Changes of what replicas reported and of the active format.
     pub(crate) replicas: usize,
+    /// By the last entry alone.
+    pub(crate) replaced: Vec<Replaced>,
 }
 
 fn sorted<T: Ord>(mut items: Vec<T>) -> Vec<T> {

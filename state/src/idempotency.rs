@@ -4,6 +4,8 @@
 //! - `L2` (its half) A transaction under one scope and key changes state at most once while its
 //!   record lives.
 
+use std::sync::Arc;
+
 use imbl::OrdMap;
 
 use crate::{
@@ -31,7 +33,8 @@ pub struct IdempotencyRow {
 /// The known keys, by id and by age.
 #[derive(Clone, Debug, Default)]
 pub struct IdempotencyTable {
-    pub(crate) rows: OrdMap<IdempotencyId, IdempotencyRow>,
+    /// Counted, as all rows are: each write copies a leaf.
+    pub(crate) rows: OrdMap<IdempotencyId, Arc<IdempotencyRow>>,
     by_age: OrdMap<(u64, IdempotencyId), ()>,
     /// How many left before their time, because there were too many.
     pub(crate) evicted: u64,
@@ -40,7 +43,7 @@ pub struct IdempotencyTable {
 impl IdempotencyTable {
     pub(crate) fn get(&self, item: &Idempotency) -> Option<&IdempotencyRow> {
         let id: IdempotencyId = (item.scope.as_str().into(), item.key.as_str().into());
-        self.rows.get(&id)
+        self.rows.get(&id).map(Arc::as_ref)
     }
 
     pub(crate) fn insert(
@@ -70,7 +73,7 @@ impl IdempotencyTable {
 
     pub(crate) fn put(&mut self, id: IdempotencyId, row: IdempotencyRow) {
         self.by_age.insert((row.expires_ms, id.clone()), ());
-        let earlier = self.rows.insert(id, row);
+        let earlier = self.rows.insert(id, Arc::new(row));
         debug_assert!(earlier.is_none(), "L2: a live key is answered, never written again");
     }
 

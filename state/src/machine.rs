@@ -11,7 +11,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 
 use crate::{
-    change::{ChangeSet, Changes, Watch, Watchers},
+    change::{ChangeSet, Changes, Replaced, Watch, Watchers},
     check,
     clock::Clock,
     command::{Command, Dropped, Entry, FORMAT, Form, Kind, Outcome, Role, Verdict},
@@ -228,6 +228,12 @@ impl Machine {
         Ok(outcomes)
     }
 
+    /// Takes the versions of rows that the last entry ended, in the order of its writes. They are there until the next entry
+    /// or publication.
+    pub fn replaced(&mut self) -> impl Iterator<Item = Replaced> + '_ {
+        self.changes.replaced.drain(..)
+    }
+
     /// Passes an entry that holds no command of ours (a blank or a membership entry).
     ///
     /// # Errors
@@ -270,6 +276,7 @@ impl Machine {
             lease::new_term(&mut self.state);
         }
         self.state.applied = at;
+        self.changes.replaced.clear();
         Ok(())
     }
 

@@ -3,6 +3,8 @@
 //! # Invariants
 //! - `E1` Sequence numbers are dense: the event after `n` is `n + 1`.
 
+use std::sync::Arc;
+
 use imbl::OrdMap;
 
 use crate::{
@@ -34,7 +36,7 @@ pub struct Event {
 /// The newest events.
 #[derive(Clone, Debug, Default)]
 pub struct Outbox {
-    pub(crate) events: OrdMap<u64, Event>,
+    pub(crate) events: OrdMap<u64, Arc<Event>>,
     /// The sequence number of the next event; the first is 1.
     pub(crate) last_seq: u64,
 }
@@ -56,7 +58,7 @@ impl Outbox {
             at_ms,
             data: draft.data,
         };
-        self.events.insert(self.last_seq, event);
+        self.events.insert(self.last_seq, Arc::new(event));
         self.last_seq
     }
 

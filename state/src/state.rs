@@ -33,16 +33,16 @@ pub(crate) struct TableRows {
 }
 
 impl TableRows {
-    /// Writes a row at `revision`.
-    pub(crate) fn put(&mut self, key: &KeyBytes, value: &[u8], revision: u64) {
+    /// Writes a row at `revision`; answers what was there.
+    pub(crate) fn put(&mut self, key: &KeyBytes, value: &[u8], revision: u64) -> Option<Record> {
         self.changed_rev = revision;
         if let Some(record) = self.rows.get_mut(key.as_slice()) {
             let Stamp { created_rev, version, .. } = record.stamp();
             let stamp = Stamp { created_rev, modified_rev: revision, version: version + 1 };
-            *record = Record::new(stamp, value);
+            Some(std::mem::replace(record, Record::new(stamp, value)))
         } else {
             let stamp = Stamp { created_rev: revision, modified_rev: revision, version: 1 };
-            self.rows.insert(key.clone(), Record::new(stamp, value));
+            self.rows.insert(key.clone(), Record::new(stamp, value))
         }
     }
 

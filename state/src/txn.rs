@@ -6,7 +6,7 @@
 //! - `TXN-1` A refused transaction changes nothing.
 
 use crate::{
-    change::Changes,
+    change::{Changes, Replaced},
     command::{Conflict, IdempotencyMismatch, PointCheck, Superseded, Txn, Verdict, Write},
     key::KeyBytes,
     lease,
@@ -168,14 +168,17 @@ fn write_row(
     let key = KeyBytes::from_slice(&row.key);
     let name = state.table_name(&row.table);
     let table = state.table_mut(&name);
-    match row.value {
+    let before = match row.value {
         Some(value) => table.put(&key, &value, at.index),
         None => {
-            if table.rows.remove(&key).is_none() {
-                return;
-            }
+            let Some(before) = table.rows.remove(&key) else { return };
             state.deletions.record(name.clone(), key.clone(), at.index);
+            Some(before)
         }
+    };
+    // One that was written and replaced in one revision was never seen.
+    if let Some(record) = before.filter(|before| before.stamp().modified_rev < at.index) {
+        changes.replaced.push(Replaced { table: name.clone(), key: key.clone(), record });
     }
     recent.note(&name, &key, at.index);
     changes.rows.push((name, key));

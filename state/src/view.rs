@@ -180,7 +180,7 @@ impl View {
 
     /// Events from a sequence number on.
     pub fn events(&self, from: u64) -> impl DoubleEndedIterator<Item = (u64, &Event)> {
-        self.0.outbox.events.range(from..).map(|(seq, event)| (*seq, event))
+        self.0.outbox.events.range(from..).map(|(seq, event)| (*seq, &**event))
     }
 
     /// The sequence number of the last event; 0: there was none.
@@ -215,7 +215,7 @@ impl View {
 
     /// Audit records from a sequence number on.
     pub fn audit(&self, from: u64) -> impl DoubleEndedIterator<Item = &AuditRecord> {
-        self.0.audit.records.range(from..).map(|(_, record)| record)
+        self.0.audit.records.range(from..).map(|(_, record)| &**record)
     }
 
     /// Checks the audit chain as far as it is kept in memory.

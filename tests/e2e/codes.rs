@@ -390,7 +390,7 @@ fn every_code_that_a_module_answers_arrives_as_documented_and_changes_nothing() 
     };
     doctor("it panicked");
     let before = api.list(0, "/secrets");
-    for code in Code::ALL {
+    for &code in Code::ALL {
         *refuser.0.lock().unwrap() = Some(code);
         let (code, (status, exit)) = (code.as_str(), documented(code.as_str()));
         let answer = api.send(0, "DELETE", &path, &[], b"").unwrap();

@@ -16,7 +16,7 @@ pub(crate) fn member(id: u64, peer_addr: &str) -> Member {
 /// Small files and short times, so that much happens in a minute. With one seed in four what waits for history is more
 /// than it may hold, which makes gaps.
 pub(crate) fn tuning(seed: u64) -> Tuning {
-    let queue_bytes = if Random::part(seed, "history").below(4) == 0 { 8 << 10 } else { 4 << 20 };
+    let queue_bytes = if Random::part(seed, "history").below(4) == 0 { 2 << 10 } else { 4 << 20 };
     let log = LogSizes {
         segment_bytes: 128 << 10,
         first_segment_bytes: 32 << 10,

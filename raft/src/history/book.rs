@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use palisade_state::{Clock, audit::AuditRecord, outbox::Event};
+use palisade_state::{Clock, audit::AuditRecord, change::Replaced, outbox::Event};
 
 use super::{
     gaps,
@@ -49,22 +49,19 @@ pub(super) fn horizon(now_ms: u64, kept: Duration) -> u64 {
 /// A version that has ended, before it is written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Ended {
-    pub(super) table: Arc<str>,
-    pub(super) key: Vec<u8>,
-    pub(super) stamp: palisade_state::Stamp,
-    pub(super) value: Vec<u8>,
+    pub(super) row: Replaced,
     pub(super) ended_rev: u64,
     pub(super) ended_ms: u64,
 }
 
 impl Ended {
     pub(super) fn bytes(&self) -> usize {
-        self.key.len() + self.value.len() + 96
+        self.row.key.len() + self.row.record.value().len() + 96
     }
 }
 
 /// What one range of the log did to the rows.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Range {
     /// The first and the last log entry.
     pub(super) first: u64,
@@ -100,6 +97,11 @@ impl Moment {
 }
 
 impl Range {
+    /// One that begins behind its end: everything up to there that has not come is missing.
+    pub(super) fn missed(last: u64) -> Self {
+        Self { first: last + 1, last, ..Self::default() }
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.versions.iter().map(Ended::bytes).sum::<usize>() + 32 * self.moments.len()
     }
@@ -193,11 +195,12 @@ fn add_range(progress: &mut Progress, range: &Range, changes: &mut Changes) {
     for sheet in fresh.chunks(SHEET_MAX) {
         let mut keys = Vec::with_capacity(sheet.len());
         for ended in sheet {
-            let key = keys::version(&ended.table, &ended.key, ended.stamp.modified_rev);
+            let (Replaced { table, key, record }, stamp) = (&ended.row, ended.row.record.stamp());
+            let key = keys::version(table, key, stamp.modified_rev);
             let stored = StoredVersion {
-                value: ended.value.clone(),
-                created_rev: ended.stamp.created_rev,
-                version: ended.stamp.version,
+                value: record.value().to_vec(),
+                created_rev: stamp.created_rev,
+                version: stamp.version,
                 ended_rev: ended.ended_rev,
                 ended_ms: ended.ended_ms,
             };

@@ -12,48 +12,19 @@ use std::{
     time::Duration,
 };
 
-use palisade_state::{Clock, View};
+use palisade_state::{Clock, Machine};
 use tokio::sync::Notify;
 
-use crate::types::Payload;
+use super::book::{Ended, Moment, Range};
 
-/// One log entry that was applied.
-pub(crate) struct Applied {
-    pub(crate) index: u64,
-    /// The cluster's clock after it.
-    pub(crate) clock: Clock,
-    pub(crate) payload: Payload,
-    /// For each of its commands, whether it was applied now.
-    pub(crate) applied: Vec<bool>,
-    /// The writes of all of them.
-    pub(crate) writes: usize,
-}
-
-/// What was applied and published together.
-pub(crate) struct Batch {
-    /// What was published before it.
-    pub(crate) before: View,
-    /// The first log entry and the last one, those among them that hold nothing of ours.
-    pub(crate) first: u64,
-    pub(crate) last: u64,
-    /// Those that may have changed rows.
-    pub(crate) entries: Vec<Applied>,
-}
-
-/// What a write has replaced in the view that its batch holds: a leaf of the tree, its parents and the record.
-const REPLACED_BYTES: usize = 2 * 1024;
-
-impl Batch {
-    /// The memory that it keeps from being freed, about.
-    fn bytes(&self) -> usize {
-        let entry = |entry: &Applied| entry.payload.len() + REPLACED_BYTES * entry.writes + 64;
-        self.entries.iter().map(entry).sum::<usize>() + 128
-    }
+/// The memory that a batch keeps from being freed, about.
+fn weight(batch: &Range) -> usize {
+    batch.bytes() + 128
 }
 
 #[derive(Default)]
 struct Queue {
-    batches: VecDeque<Batch>,
+    batches: VecDeque<Range>,
     bytes: usize,
     /// The last log entry that was applied, queued or not.
     seen: u64,
@@ -81,7 +52,7 @@ pub(crate) struct Feed {
 
 /// What was taken out of the queue.
 pub(super) struct Taken {
-    pub(super) batches: VecDeque<Batch>,
+    pub(super) batches: VecDeque<Range>,
     /// The last log entry that was applied up to where it was taken, queued or not.
     pub(super) seen: u64,
     /// Nothing is left, and nothing more will come.
@@ -108,8 +79,8 @@ impl Feed {
         self.left_out.load(Ordering::Relaxed)
     }
 
-    fn push(&self, batch: Batch) {
-        let bytes = batch.bytes();
+    pub(super) fn push(&self, batch: Range) {
+        let bytes = weight(&batch);
         let mut queue = self.queue();
         queue.seen = batch.last;
         if queue.bytes + bytes <= self.bytes_max {
@@ -152,7 +123,7 @@ impl Feed {
         while taken <= bytes
             && let Some(batch) = queue.batches.pop_front()
         {
-            taken += batch.bytes();
+            taken += weight(&batch);
             batches.push_back(batch);
         }
         queue.bytes -= taken;
@@ -205,21 +176,42 @@ impl Feed {
 /// Apply's end of the queue; closes it when it goes.
 pub(crate) struct Feeder {
     feed: Arc<Feed>,
-    /// Whether versions are kept, so that entries are worth handing over.
     with_versions: bool,
+    /// What was applied since the last publication.
+    batch: Range,
 }
 
 impl Feeder {
     pub(crate) fn new(feed: Arc<Feed>, with_versions: bool) -> Self {
-        Self { feed, with_versions }
+        Self { feed, with_versions, batch: Range::default() }
     }
 
-    pub(crate) fn wants_entries(&self) -> bool {
-        self.with_versions
+    /// The entry that the machine has just applied may have changed rows.
+    pub(crate) fn applied(&mut self, machine: &mut Machine) {
+        if !self.with_versions {
+            return;
+        }
+        let (revision, clock) = (machine.applied().index, machine.clock());
+        self.batch.moments.push(Moment { revision, clock });
+        // Index rows are not kept: they follow from the records.
+        let kept = machine.replaced().filter(|row| !row.table.contains('#'));
+        let ended = |row| Ended { row, ended_rev: revision, ended_ms: clock.wall_ms };
+        self.batch.versions.extend(kept.map(ended));
     }
 
-    pub(crate) fn push(&self, batch: Batch) {
+    /// The entries `first` to `last` are published, those among them that hold nothing of ours; `before` is what the
+    /// clock was before them.
+    pub(crate) fn published(&mut self, first: u64, last: u64, before: Clock) {
+        let batch = self.take(first, last, before);
         self.feed.push(batch);
+    }
+
+    pub(super) fn take(&mut self, first: u64, last: u64, before: Clock) -> Range {
+        let mut batch = Range { first, last, ..std::mem::take(&mut self.batch) };
+        // Entries behind the last one that changed rows are as good as it.
+        let clock = batch.moments.pop().map_or(before, |moment| moment.clock);
+        batch.moments.push(Moment { revision: last, clock });
+        batch
     }
 }
 

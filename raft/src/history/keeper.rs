@@ -11,7 +11,6 @@ use super::{
     lock,
     place::{Opened, Place},
     reading::Reader,
-    resolve::resolve,
     scrub::Scrub,
     shelf::{MemShelf, ShelfError, Shelved},
 };
@@ -25,8 +24,8 @@ const BATCH_BYTES: usize = 4 << 20;
 /// memory until it is.
 const RANGE_VERSIONS_MAX: usize = 20_000;
 const RANGE_BYTES: usize = 1 << 20;
-/// How long what came first waits before it is looked at: more of it comes.
-const GATHER: Duration = Duration::from_millis(5);
+/// How often the queue is looked at while a batch lingers: each look costs apply a wake-up.
+const LOOKS: u32 = 20;
 /// Pause before something that may pass is tried again.
 const RETRY: Duration = Duration::from_millis(500);
 /// Steps of retention and of reading everything in one turn.
@@ -54,6 +53,8 @@ pub(super) struct Keeper {
     book: Option<Book>,
     staged: VecDeque<Range>,
     staged_bytes: usize,
+    /// Of the last range that is staged.
+    last_bytes: usize,
     /// Since when something waits to be written.
     since: Option<Duration>,
     not_before: Duration,
@@ -77,6 +78,7 @@ impl Keeper {
             book: None,
             staged: VecDeque::new(),
             staged_bytes: 0,
+            last_bytes: 0,
             since: None,
             not_before: Duration::ZERO,
             set_aside: 0,
@@ -91,7 +93,7 @@ impl Keeper {
         loop {
             let limit = self.until_next();
             self.parts.feed.wait(limit);
-            self.parts.feed.rest(GATHER);
+            self.parts.feed.rest(self.parts.sizes.linger / LOOKS);
             if self.turn() {
                 break;
             }
@@ -143,7 +145,7 @@ impl Keeper {
         closed
     }
 
-    /// Takes what waits, or as much of it as is written together, and lets go of the views in it.
+    /// Takes what waits, or as much of it as is written together.
     fn gather(&mut self) -> bool {
         let taken = self.parts.feed.take(BATCH_BYTES);
         let now = self.parts.rt.now();
@@ -155,18 +157,12 @@ impl Keeper {
             let last = batch.last;
             if versions && !self.is_off {
                 let full = self.staged_bytes > self.parts.sizes.queue_bytes;
-                // A range that begins behind its end says that everything up to there is missing.
-                let range = if full {
-                    Range { first: last + 1, last, ..Range::default() }
-                } else {
-                    resolve(batch)
-                };
-                self.stage(range);
+                self.stage(if full { Range::missed(last) } else { batch });
             }
         }
         let reached = self.staged.back().map_or(0, |range| range.last);
         if versions && !self.is_off && taken.seen > reached && self.is_left_out(taken.seen) {
-            self.stage(Range { first: taken.seen + 1, last: taken.seen, ..Range::default() });
+            self.stage(Range::missed(taken.seen));
         }
         taken.closed
     }
@@ -184,13 +180,17 @@ impl Keeper {
                 if last.last + 1 == range.first
                     && range.first <= range.last
                     && last.versions.len() < RANGE_VERSIONS_MAX
-                    && last.bytes() + bytes <= RANGE_BYTES =>
+                    && self.last_bytes + bytes <= RANGE_BYTES =>
             {
+                self.last_bytes += bytes;
                 last.last = range.last;
                 last.moments.extend(range.moments);
                 last.versions.extend(range.versions);
             }
-            _ => self.staged.push_back(range),
+            _ => {
+                self.last_bytes = bytes;
+                self.staged.push_back(range);
+            }
         }
     }
 

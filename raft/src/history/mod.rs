@@ -19,7 +19,6 @@ mod keys;
 mod place;
 mod reading;
 mod refill;
-mod resolve;
 mod rows;
 mod run;
 mod scrub;
@@ -46,7 +45,7 @@ pub use self::{
     rows::{Gap, Part},
 };
 pub(crate) use self::{
-    feed::{Applied, Batch, Feed, Feeder},
+    feed::{Feed, Feeder},
     refill::Refill,
 };
 use self::{

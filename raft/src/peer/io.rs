@@ -31,6 +31,13 @@ fn refused() -> io::Error {
 
 impl Tag for () {}
 
+/// A connection for HTTP/2 on which frames that are ready together leave together, as on those between replicas.
+pub fn gathering<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: S,
+) -> impl AsyncRead + AsyncWrite + Unpin {
+    Whole::new(stream, ())
+}
+
 /// A connection with something to know of it.
 pub(super) struct Whole<S, T = ()> {
     stream: S,

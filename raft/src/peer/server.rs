@@ -9,6 +9,7 @@
 
 use std::{
     collections::BTreeMap,
+    convert::Infallible,
     io,
     net::IpAddr,
     pin::Pin,
@@ -16,17 +17,18 @@ use std::{
     time::Duration,
 };
 
-use futures::{Stream, StreamExt, future::BoxFuture, stream::BoxStream};
+use futures::{FutureExt, Stream, StreamExt, TryFutureExt, future::BoxFuture, stream::BoxStream};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use palisade_state::{Rt, port::timeout};
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::{Semaphore, mpsc, oneshot},
+    sync::{Semaphore, oneshot},
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tonic::{
-    Request, Response, Status, Streaming,
-    transport::{Server, server::Connected},
+    Request, Response, Status, Streaming, body::Body, service::interceptor::InterceptedService,
 };
+use tower::Service as _;
 
 use super::{
     Door, PeerApi, PeerError, TlsState,
@@ -54,14 +56,6 @@ const PING_LIMIT: Duration = Duration::from_secs(8);
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(5);
 /// Callers that are not yet known who they are, at a time; others wait to be accepted.
 pub(crate) const HANDSHAKES_MAX: usize = 256;
-
-impl Connected for Whole<TlsStream<TcpStream>, Arrival> {
-    type ConnectInfo = Arrival;
-
-    fn connect_info(&self) -> Arrival {
-        self.tag.clone()
-    }
-}
 
 impl Tag for Arrival {
     fn received(&self) {
@@ -177,47 +171,67 @@ pub(crate) struct ServeOptions {
 pub(crate) fn serve(listener: TcpListener, options: ServeOptions, stop: oneshot::Receiver<()>) {
     let ServeOptions { rt, tls, identity, metrics, api, store, door, hold, handshakes } = options;
     let boots = Boots::new(rt.clone(), hold);
-    let (tx, rx) = mpsc::channel(16);
-    let (stop_accepting, accepting) = oneshot::channel::<()>();
     let handshakes = Arc::new(Semaphore::new(handshakes));
-    let accept = accept(listener, rt.clone(), tls, metrics.clone(), (boots, handshakes), tx);
-    rt.spawn(
-        "peer-accept",
-        Box::pin(async move {
-            futures::future::select(Box::pin(accept), accepting).await;
-        }),
-    );
-    let gate = Gate::of_peers(identity, metrics, door);
-    let admin = AdminServer::new(Served(api.clone()));
-    let admin = tonic::service::interceptor::InterceptedService::new(admin, gate.clone());
-    let peer = PeerServer::new(Served(api))
+    let gate = Gate::of_peers(identity, metrics.clone(), door);
+    let peer = PeerServer::new(Served(api.clone()))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let peer = tonic::service::interceptor::InterceptedService::new(peer, gate.clone());
-    let server = Server::builder()
-        .initial_stream_window_size(4 * 1024 * 1024)
-        .initial_connection_window_size(16 * 1024 * 1024)
-        // So is it noticed that a process is gone whose machine went with it.
-        .http2_keepalive_interval(Some(PING_EVERY))
-        .http2_keepalive_timeout(Some(PING_LIMIT))
-        .add_service(peer)
-        .add_service(admin)
-        .add_service(StoreService::new(store, gate.of_store()))
-        .serve_with_incoming(
-            tokio_stream::wrappers::ReceiverStream::new(rx).map(Ok::<_, io::Error>),
-        );
-    rt.spawn(
-        "peer-serve",
-        Box::pin(async move {
-            match futures::future::select(Box::pin(server), stop).await {
-                futures::future::Either::Left((Err(error), _)) => {
-                    tracing::error!(error = crate::fault::chain(&error), "serving peers ended");
-                }
-                _ => tracing::debug!("serving peers ended"),
+    let services = Services {
+        peer: InterceptedService::new(peer, gate.clone()),
+        admin: InterceptedService::new(AdminServer::new(Served(api)), gate.clone()),
+        store: StoreService::new(store, gate.of_store()),
+    };
+    let accept = accept(listener, rt.clone(), tls, metrics, (boots, handshakes), services);
+    rt.spawn("peer-accept", futures::future::select(Box::pin(accept), stop).map(drop).boxed());
+}
+
+/// The services of the port, each behind its gate. They are called straight from the connection: tonic's own server puts
+/// a router and several boxed layers before each call, none of which is needed here.
+#[derive(Clone)]
+struct Services {
+    peer: InterceptedService<PeerServer<Served>, Gate>,
+    admin: InterceptedService<AdminServer<Served>, Gate>,
+    store: StoreService,
+}
+
+impl Services {
+    /// All of them are always ready.
+    fn call(
+        &mut self,
+        request: http::Request<Body>,
+    ) -> BoxFuture<'static, Result<http::Response<Body>, Infallible>> {
+        let boxed = |response: http::Response<_>| response.map(Body::new);
+        match request.uri().path().split('/').nth(1) {
+            Some(wire::store_server::SERVICE_NAME) => self.store.call(request),
+            Some(wire::admin_server::SERVICE_NAME) => {
+                self.admin.call(request).map_ok(boxed).boxed()
             }
-            drop(stop_accepting);
-        }),
-    );
+            // It says of what it does not know that it is not implemented.
+            _ => self.peer.call(request).map_ok(boxed).boxed(),
+        }
+    }
+
+    /// Until the connection ends.
+    async fn serve(self, io: PeerIo) {
+        let (arrival, this) = (io.tag.clone(), Mutex::new(self));
+        let service = hyper::service::service_fn(move |mut request: http::Request<_>| {
+            request.extensions_mut().insert(arrival.clone());
+            this.lock().unwrap_or_else(PoisonError::into_inner).call(request.map(Body::new))
+        });
+        let connection = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .auto_date_header(false)
+            .max_concurrent_streams(None)
+            .initial_stream_window_size(4 * 1024 * 1024)
+            .initial_connection_window_size(16 * 1024 * 1024)
+            // So is it noticed that a process is gone whose machine went with it.
+            .keep_alive_interval(PING_EVERY)
+            .keep_alive_timeout(PING_LIMIT)
+            .serve_connection(TokioIo::new(io), service);
+        if let Err(error) = connection.await {
+            tracing::debug!(%error, "a connection to the peer port broke");
+        }
+    }
 }
 
 async fn accept(
@@ -226,7 +240,7 @@ async fn accept(
     tls: Arc<TlsState>,
     metrics: Arc<Metrics>,
     (boots, handshakes): (Arc<Boots>, Arc<Semaphore>),
-    tx: mpsc::Sender<PeerIo>,
+    services: Services,
 ) {
     let lines = Arc::<Lines>::default();
     // It is never closed.
@@ -239,17 +253,18 @@ async fn accept(
                 continue;
             }
         };
-        let (limit_rt, tls, metrics, tx) = (rt.clone(), tls.clone(), metrics.clone(), tx.clone());
+        let (limit_rt, tls, metrics, services) =
+            (rt.clone(), tls.clone(), metrics.clone(), services.clone());
         let (seat, lines) = (boots.seat(), lines.clone());
         rt.spawn(
-            "peer-handshake",
+            "peer-connection",
             Box::pin(async move {
                 let shaken =
                     timeout(limit_rt.as_ref(), HANDSHAKE_LIMIT, handshake(tcp, &tls, seat)).await;
                 drop(permit);
                 let late = || Err((Turned::Stranger, "it did not finish its handshake".into()));
                 let (what, why) = match shaken.unwrap_or_else(late) {
-                    Ok(io) => return drop(tx.send(io).await),
+                    Ok(io) => return services.serve(io).await,
                     Err(turned) => turned,
                 };
                 if matches!(what, Turned::Revoked | Turned::Stranger) {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::BoxStream};
-use tonic::{Request, Response, Status, Streaming, body::Body, server::NamedService};
+use tonic::{Request, Response, Status, Streaming, body::Body};
 
 use super::{
     caller::Caller,
@@ -39,10 +39,6 @@ impl StoreService {
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         Self { store, gate, inner }
     }
-}
-
-impl NamedService for StoreService {
-    const NAME: &'static str = <StoreServer<Served> as NamedService>::NAME;
 }
 
 impl tower::Service<http::Request<Body>> for StoreService {

@@ -148,6 +148,8 @@ impl StubStore {
 }
 
 impl Here for StubStore {
+    fn follower_waits(&self) {}
+
     fn proposer(&self) -> &Proposer {
         &self.proposer
     }

@@ -77,8 +77,10 @@ impl StoreBuilder<Config, LogStore, StateMachine, Guard> for Stores {
         let running = Some(driver.spawn().unwrap());
         let fault = Arc::new(Fault::default());
         let log = LogStore::new(handle, recovered, snapshots.kept.clone(), fault.clone()).unwrap();
+        let rt = Arc::new(TokioRuntime::current().unwrap());
         let shared = Arc::new(Shared {
-            rt: Arc::new(TokioRuntime::current().unwrap()),
+            outflow: Arc::new(crate::network::Outflow::new(rt.clone(), log.appended.clone())),
+            rt,
             fault,
             progress: Arc::new(Progress::default()),
             metrics: Arc::new(Metrics::default()),

@@ -8,8 +8,8 @@ use palisade_state::{Published, Rt, View, port::timeout};
 
 use super::{At, Here, Hub};
 use crate::{
-    leadership::Leadership, progress::Progress, proposer::Proposer, reads::Reads, refusal::Refusal,
-    types::Raft,
+    leadership::Leadership, network::Outflow, progress::Progress, proposer::Proposer, reads::Reads,
+    refusal::Refusal, types::Raft,
 };
 
 /// How long to wait before asking again when nothing tells of a change.
@@ -26,6 +26,7 @@ pub(crate) struct Answering<R: AsyncRuntime> {
     pub(crate) leadership: Arc<Leadership>,
     pub(crate) progress: Arc<Progress>,
     pub(crate) published: Arc<Published>,
+    pub(crate) outflow: Arc<Outflow>,
     pub(crate) hub: Arc<Hub>,
 }
 
@@ -63,6 +64,10 @@ impl<R: AsyncRuntime> Here for Answering<R> {
         let seen = self.leadership.seen();
         let leader = seen.leader.filter(|leader| *leader != self.me)?;
         Some(seen.node(leader)?.peer_addr.clone())
+    }
+
+    fn follower_waits(&self) {
+        self.outflow.hurry();
     }
 
     fn hub(&self) -> &Arc<Hub> {

@@ -47,6 +47,8 @@ pub(crate) trait Here: Send + Sync + 'static {
     fn view(&self, at: At) -> BoxFuture<'static, Result<View, Refusal>>;
     /// The peer address of the leader, when it is another replica.
     fn leader_addr(&self) -> Option<String>;
+    /// A follower is going to wait for what is committed next.
+    fn follower_waits(&self);
     /// The watches of this replica.
     fn hub(&self) -> &Arc<Hub>;
 }
@@ -74,11 +76,17 @@ fn propose_reply(here: &dyn Here, id: u64, result: Result<Outcome, Refusal>) -> 
     wire::ProposeReply { id, result: Some(result) }
 }
 
-fn command(request: wire::ProposeRequest, is_gateway: bool) -> Result<Command, Refusal> {
+fn command(
+    here: &dyn Here,
+    request: wire::ProposeRequest,
+    is_gateway: bool,
+) -> Result<Command, Refusal> {
     let command = Command::decode(request.command)
         .map_err(|error| Refusal::Invalid(format!("the command cannot be read: {error}")))?;
     if is_gateway {
         admit::check_from_gateway(&command)?;
+    } else {
+        here.follower_waits();
     }
     Ok(command)
 }
@@ -92,7 +100,7 @@ impl Service {
     ) -> wire::ProposeReply {
         let here = self.0;
         let id = request.id;
-        let result = match command(request, is_gateway) {
+        let result = match command(&*here, request, is_gateway) {
             Ok(command) => here.proposer().propose(command).await,
             Err(refusal) => Err(refusal),
         };
@@ -115,7 +123,7 @@ impl Service {
                 let Ok(place) = answers.clone().reserve_owned().await else { return };
                 let id = request.id;
                 let answer = Answer::Many(id, place);
-                match command(request, is_gateway) {
+                match command(&*proposing, request, is_gateway) {
                     Ok(command) => proposing.proposer().submit(command, answer).await,
                     Err(refusal) => answer.send(Err(refusal)),
                 }
@@ -130,6 +138,7 @@ impl Service {
     /// The index that a reader must wait for.
     pub(crate) async fn read_index(self) -> wire::ReadIndexReply {
         use wire::read_index_reply::Result as Reply;
+        self.0.follower_waits();
         let result = match self.0.read_index().await {
             Ok(index) => Reply::Index(index),
             Err(refusal) => Reply::Refusal(told(self.0.as_ref(), refusal)),

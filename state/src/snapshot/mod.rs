@@ -264,12 +264,12 @@ impl Loader {
                 self.work.push((id, row));
             })?,
             Section::Events(items) => each(items, |(seq, event): (u64, Event)| {
-                self.state.outbox.events.insert(seq, event);
+                self.state.outbox.events.insert(seq, event.into());
             })?,
             Section::Audit(items) => {
                 for item in items.items {
                     let record = AuditRecord::decode(item)?;
-                    self.state.audit.records.insert(record.seq, record);
+                    self.state.audit.records.insert(record.seq, record.into());
                 }
             }
             Section::Idempotency(items) => {

@@ -175,7 +175,8 @@ impl Steps for Whole {
                 key: format!("w-{}-{}-{}", self.round, self.number, self.done),
                 request_hash: vec![7; 32],
             }),
-            writes: writes(vec![self.keys.row()]),
+            // The same row each time, as over REST: history keeps what is replaced.
+            writes: writes(vec![(subject.clone().into_bytes(), self.keys.row().1)]),
             events: vec![EventDraft {
                 kind: "principal.updated".into(),
                 subject: subject.clone(),

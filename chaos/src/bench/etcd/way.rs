@@ -1,7 +1,8 @@
 //! Connections, the same for both systems: mutual TLS 1.3 and HTTP/2 over TCP without delay.
 //!
 //! Throughput is measured over bare HTTP/2 connections, without the queue and the task that tonic's
-//! channel puts before one: what the client spends, the servers on the same machine do not have.
+//! channel puts before one: what the client spends, the servers on the same machine do not have. Frames that are
+//! ready together leave together, as with the clients of both systems.
 //! Fail-over needs a channel: it connects again by itself.
 
 use std::{
@@ -69,7 +70,7 @@ impl Target {
         let (sender, connection) = hyper::client::conn::http2::Builder::new(TokioExecutor::new())
             .initial_stream_window_size(WINDOW)
             .initial_connection_window_size(4 * WINDOW)
-            .handshake(TokioIo::new(stream))
+            .handshake(TokioIo::new(palisade_raft::peer::gathering(stream)))
             .await
             .context("no HTTP/2 connection")?;
         // It ends with the last sender, or with the server; calls say so then.

@@ -8,17 +8,15 @@ mod runs;
 use std::sync::Arc;
 
 use palisade_state::{
-    Command, Machine, Outcome, Position, Published, Txn, Verdict, View,
+    Command, Machine, Position, Published, Txn, View,
     command::{AuditDraft, Entry, EventDraft, FORMAT, Write},
 };
 
 use super::{
     book::{Book, More, Range},
-    feed::{Applied, Batch, Feed, Feeder},
-    resolve::resolve,
+    feed::{Feed, Feeder},
     shelf::MemShelf,
 };
-use crate::types::Payload;
 
 /// A state machine and what it tells history.
 pub(super) struct World {
@@ -61,9 +59,8 @@ impl World {
 
     /// Applies entries together, and tells of it unless it is to be missed.
     pub(super) fn apply(&mut self, entries: Vec<Vec<Command>>, is_told: bool) -> Option<Range> {
-        let before = self.view();
+        let before = self.machine.clock();
         let first = self.index + 1;
-        let mut told = vec![];
         for commands in entries {
             self.index += 1;
             self.wall_ms += 1000;
@@ -74,37 +71,12 @@ impl World {
                 wall_ms: self.wall_ms,
                 commands,
             };
-            let payload = Payload::new(entry.clone());
-            let at = Position { term: 1, index: self.index };
-            let outcomes = self.machine.apply(at, entry).unwrap();
-            let was = |outcome: &Outcome| matches!(outcome.verdict, Some(Verdict::Applied(_)));
-            let applied = outcomes.iter().map(was).collect();
-            let clock = self.machine.clock();
-            told.push(Applied { index: self.index, clock, payload, applied, writes: 1 });
+            self.machine.apply(Position { term: 1, index: self.index }, entry).unwrap();
+            self.feeder.applied(&mut self.machine);
         }
         self.machine.publish();
-        let batch = || Batch { before: before.clone(), first, last: self.index, entries: told };
-        is_told.then(|| {
-            let resolved = batch();
-            let again = Batch {
-                before: before.clone(),
-                first,
-                last: self.index,
-                entries: resolved
-                    .entries
-                    .iter()
-                    .map(|entry| Applied {
-                        index: entry.index,
-                        clock: entry.clock,
-                        payload: entry.payload.clone(),
-                        applied: entry.applied.clone(),
-                        writes: entry.writes,
-                    })
-                    .collect(),
-            };
-            self.feeder.push(again);
-            resolve(resolved)
-        })
+        let batch = self.feeder.take(first, self.index, before);
+        is_told.then_some(batch).inspect(|batch| self.feed.push(batch.clone()))
     }
 
     /// So many transactions with an event and an audit record each.

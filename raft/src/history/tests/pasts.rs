@@ -98,7 +98,8 @@ fn a_batch_of_many_entries_keeps_each_version_between() {
     let mut book = empty();
     let entries = (0..5).map(|n| write(vec![put("t", "k", &n.to_string())])).collect();
     let range = world.apply(entries, true).unwrap();
-    let ended: Vec<_> = range.versions.iter().map(|version| version.value.clone()).collect();
+    let ended: Vec<_> =
+        range.versions.iter().map(|version| version.row.record.value().to_vec()).collect();
     assert_eq!(ended, [b"0", b"1", b"2", b"3"]);
     book.append(&More { ranges: vec![range], ..More::default() }).unwrap();
     let reader = Reader { shelf: book.shelf.clone(), progress: book.progress.clone() };
