@@ -140,7 +140,6 @@ impl<R: AsyncRuntime> Replica<R> {
         let (fault, log) = (recovery.fault.clone(), recovery.log.clone());
         let exile = Arc::new(Exile::new(identity.clone(), fault, marks, log));
         let connected = connect(&rt, &identity, wires, &exile).await?;
-        let me = identity.replica.0;
         let metrics = Arc::new(Metrics::default());
         let shared = share(&rt, &recovery, metrics.clone(), &tuning);
         let (machine, start) = match recovery.found.state {
@@ -164,8 +163,8 @@ impl<R: AsyncRuntime> Replica<R> {
             known: known.clone(),
             outflow: shared.outflow.clone(),
         };
+        let (me, fault) = (identity.replica.0, recovery.fault.clone());
         let raft = Raft::<R>::new(me, config, factory, recovery.log.clone(), machine).await;
-        let fault = recovery.fault.clone();
         let raft = raft.map_err(|fatal| {
             StartError::Consensus(fault.reason().unwrap_or_else(|| fatal.to_string()))
         })?;

@@ -58,11 +58,13 @@ pub enum Defect {
     CommandUnwoken,
     /// A replica that is cut off from the others keeps its agents.
     CutOffKeepsAgents,
+    /// A reply to an append is taken for that of a later request too.
+    LateReplyConfirms,
 }
 
 impl Defect {
     /// All of them.
-    pub const ALL: [Self; 26] = [
+    pub const ALL: [Self; 27] = [
         Self::VoteNotSynced,
         Self::AckBeforeSync,
         Self::SnapshotWithoutLeases,
@@ -89,6 +91,7 @@ impl Defect {
         Self::CommandNotRecorded,
         Self::CommandUnwoken,
         Self::CutOffKeepsAgents,
+        Self::LateReplyConfirms,
     ];
 
     /// Its name.
@@ -121,6 +124,7 @@ impl Defect {
             Self::CommandNotRecorded => "command-not-recorded",
             Self::CommandUnwoken => "command-unwoken",
             Self::CutOffKeepsAgents => "cut-off-keeps-agents",
+            Self::LateReplyConfirms => "late-reply-confirms",
         }
     }
 }

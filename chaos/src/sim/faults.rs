@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use futures::FutureExt;
 
 use super::{
-    agents, members,
+    agents, late, members,
     net::{VOTED, Weather},
     nodes::now,
     points::{Armed, End, POINTS},
@@ -45,10 +45,11 @@ pub(crate) enum Fault {
     AgentDisk,
     ProcessEnd,
     Misread,
+    LateReplies,
 }
 
 impl Fault {
-    pub(crate) const ALL: [Self; 28] = [
+    pub(crate) const ALL: [Self; 29] = [
         Self::Kill,
         Self::Power,
         Self::KillAll,
@@ -77,6 +78,7 @@ impl Fault {
         Self::AgentDisk,
         Self::ProcessEnd,
         Self::Misread,
+        Self::LateReplies,
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -103,6 +105,7 @@ impl Fault {
             Self::Decay => "decay",
             Self::Vote => "vote",
             Self::Misread => "misread",
+            Self::LateReplies => "late-replies",
             of_agents => agents::faults::name(of_agents),
         }
     }
@@ -133,6 +136,9 @@ impl Fault {
             Self::Vote => {
                 "a replica loses its power right after it has voted, and whom it voted for is cut off"
             }
+            Self::LateReplies => {
+                "replies reach a leader only when another leads, while it is asked for a read"
+            }
             Self::Misread => {
                 "a read is answered with a bit that is another, once, mostly while a replica starts"
             }
@@ -154,7 +160,7 @@ impl Fault {
             Self::Kill | Self::Power | Self::Isolate => 4,
             Self::PowerAll | Self::Vote | Self::CutOneWay | Self::Snapshot | Self::Replace => 3,
             Self::CutBoth | Self::Split | Self::Weather | Self::Pause | Self::KillAll => 2,
-            Self::Shift | Self::Decay | Self::Misread => 2,
+            Self::Shift | Self::Decay | Self::Misread | Self::LateReplies => 2,
             Self::SlowDisk | Self::Drift | Self::WallJump | Self::SyncError | Self::FullDisk => 1,
             of_agents => agents::faults::weight(of_agents),
         }
@@ -235,6 +241,7 @@ async fn strike(world: Arc<World>, fault: Fault, random: Random) {
         Fault::Decay => strike.decay(),
         Fault::Vote => strike.vote().await,
         Fault::Misread => strike.misread(),
+        Fault::LateReplies => late::replies(strike.world).await,
         Fault::Shift => members::shift(strike.world, strike.random).await,
         of_agents => agents::faults::strike(strike.world, of_agents, strike.random).await,
     }

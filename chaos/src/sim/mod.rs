@@ -18,6 +18,7 @@ mod judge;
 #[cfg(test)]
 mod judge_tests;
 mod l1;
+mod late;
 mod leases;
 mod members;
 mod net;

@@ -18,7 +18,7 @@ pub(crate) fn aim(defect: Defect) -> Aim {
             (&["S1"], 0)
         }
         Defect::SnapshotNameNotSynced => (&["start"], 0),
-        Defect::StaleRead => (&["L1", "L3"], 0),
+        Defect::StaleRead | Defect::LateReplyConfirms => (&["L1", "L3"], 0),
         Defect::LostWrite | Defect::PointUnchecked => (&["L1"], 0),
         // A write that is there twice, or replicas that cannot go on with one.
         Defect::DoubledWrite => (&["L2", "start"], 0),

@@ -22,7 +22,11 @@ use futures::{
     future::select,
     stream::{self, BoxStream},
 };
-use palisade_state::{Rt, port::timeout};
+use palisade_state::{
+    Rt,
+    planted::{self, Defect},
+    port::timeout,
+};
 
 use crate::{peer::wire::AppendRequest, progress::Progress};
 
@@ -90,7 +94,7 @@ impl Sent {
         let mut state = self.state();
         state.replies += 1;
         state.owed.pop_front();
-        state.owed.front() == Some(&true)
+        state.owed.front() == Some(&true) && !planted::is(Defect::LateReplyConfirms)
     }
 
     /// openraft asks for a reply: it is done with those before.
@@ -137,6 +141,9 @@ impl Outflow {
         input: &mut (impl Stream<Item = AppendRequest> + Unpin),
         sent: &Sent,
     ) -> Option<AppendRequest> {
+        if planted::is(Defect::LateReplyConfirms) {
+            return input.next().await;
+        }
         let (requests, next) = {
             let state = sent.state();
             (state.replies + state.owed.len() as u64, state.next)

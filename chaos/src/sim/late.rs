@@ -1,0 +1,58 @@
+//! A fault that is aimed at reads: a deposed leader hears what its followers said while they still followed it.
+
+use std::{sync::Arc, time::Duration};
+
+use futures::FutureExt;
+use palisade_state::{
+    Store,
+    command::{Kind, Tick},
+};
+
+use super::{runtime::world_sleep, world::World};
+
+/// Longer than a message takes in good weather.
+const STEP: Duration = Duration::from_millis(5);
+
+/// Commits an entry through a replica; its index.
+async fn commit(world: Arc<World>, id: u64) -> Option<u64> {
+    let asked = world.ask(id, |replica| {
+        async move { replica.propose(Kind::Tick(Tick {}).into()).await }.boxed()
+    });
+    Some(asked.await?.ok()?.revision)
+}
+
+/// `L3`, of a read that begins now. Clients seldom ask at this moment: they wait for the leader that was cut off.
+async fn read(world: Arc<World>, id: u64, acknowledged: u64) {
+    let asked = world.ask(id, |replica| async move { replica.linearizable().await }.boxed());
+    if let Some(Ok(view)) = asked.await
+        && view.applied().index < acknowledged
+    {
+        let at = view.applied().index;
+        world.eyes.breach(
+            "L3",
+            format!("replica {id} reads at {at} after entry {acknowledged} was acknowledged"),
+        );
+    }
+}
+
+pub(super) async fn replies(world: Arc<World>) {
+    let Some(leader) = world.leader() else { return };
+    let mut others: Vec<u64> = world.ids().into_iter().filter(|id| *id != leader).collect();
+    let Some(&other) = others.first() else { return };
+    world.nodes.tell(|| format!("replies to leader {leader} are held until another leads"));
+    others.iter().for_each(|id| world.net.cut(*id, leader));
+    world.nodes.spawn(0, commit(world.clone(), leader).map(drop).boxed());
+    world_sleep(STEP).await;
+    others.iter().for_each(|id| world.net.cut(leader, *id));
+    if let Some(acknowledged) = commit(world.clone(), other).await {
+        world.nodes.spawn(0, read(world.clone(), leader, acknowledged).boxed());
+    }
+    // With what its successor has sent, it hears that it is deposed.
+    others.sort_by_key(|id| world.leader() == Some(*id));
+    for id in &others {
+        world_sleep(STEP).await;
+        world.net.mend(*id, leader);
+    }
+    world_sleep(STEP).await;
+    others.iter().for_each(|id| world.net.mend(leader, *id));
+}
