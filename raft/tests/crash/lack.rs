@@ -22,6 +22,7 @@ impl Lack {
             Self::Tool(tool) if is_ci => Err(format!(
                 "{test} needs {tool}, which CI is to install: it cannot be skipped here"
             )),
+            Self::Right(why) if is_ci => Err(format!("{test} cannot be skipped in CI: {why}")),
             Self::Tool(tool) => Ok(format!("skipped: {test}: no {tool}")),
             Self::Right(why) => Ok(format!("skipped: {test}: {why}")),
         }
@@ -41,12 +42,11 @@ impl Lack {
 }
 
 #[test]
-fn what_ci_installs_may_be_missing_elsewhere_only() {
+fn what_ci_has_may_be_missing_elsewhere_only() {
     let (tool, right) = (Lack::Tool("mkfs.ext4"), Lack::Right("not root".to_owned()));
     assert_eq!(tool.judge("power cuts", false).unwrap(), "skipped: power cuts: no mkfs.ext4");
     let refused = tool.judge("power cuts", true).unwrap_err();
     assert!(refused.contains("power cuts") && refused.contains("mkfs.ext4"), "{refused}");
-    for is_ci in [false, true] {
-        assert_eq!(right.judge("power cuts", is_ci).unwrap(), "skipped: power cuts: not root");
-    }
+    assert_eq!(right.judge("power cuts", false).unwrap(), "skipped: power cuts: not root");
+    assert!(right.judge("power cuts", true).is_err());
 }
