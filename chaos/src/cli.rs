@@ -98,27 +98,32 @@ enum Which {
     Etcd(Box<Etcd>),
     /// The API beside the kernel below it: changes, lists, watchers
     Api(Api),
+    /// All of them, one after the other
+    All(Smoke),
 }
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Parser)]
 struct Api {
+    /// One round, and less of everything: to see that it works
+    #[arg(long)]
+    quick: bool,
     /// Rounds of each measure
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=100))]
+    #[arg(long, default_value_t = 5, default_value_if("quick", "true", "1"), value_parser = clap::value_parser!(u64).range(1..=100))]
     rounds: u64,
     /// Seconds of each figure
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=600))]
+    #[arg(long, default_value_t = 3, default_value_if("quick", "true", "1"), value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
     /// Clients that change something
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=256))]
     clients: u64,
     /// Nodes that are listed
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    #[arg(long, default_value_t = 10_000, default_value_if("quick", "true", "1000"), value_parser = clap::value_parser!(u64).range(1..=100_000))]
     nodes: u64,
     /// Clients that watch; a replica serves 1,024 streams
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=1000))]
     watchers: u64,
-    /// Where to write everything as JSON, one object a line
-    #[arg(long, value_name = "FILE")]
+    /// One JSON object a line: in place of the table, or beside it into a file
+    #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     json: Option<PathBuf>,
     /// The binary to measure [default: palisade beside this program]
     #[arg(long, value_name = "PATH")]
@@ -128,34 +133,37 @@ struct Api {
     dir: Option<PathBuf>,
 }
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Parser)]
 struct Etcd {
     /// Which measures, with commas between them [default: all]
     #[arg(long, value_delimiter = ',', value_name = "MEASURE,…")]
     only: Option<Vec<String>>,
+    /// One round, and less of everything: to see that it works
+    #[arg(long)]
+    quick: bool,
     /// Rounds of each measure
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=100))]
+    #[arg(long, default_value_t = 5, default_value_if("quick", "true", "1"), value_parser = clap::value_parser!(u64).range(1..=100))]
     rounds: u64,
     /// Seconds of each figure
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=600))]
+    #[arg(long, default_value_t = 3, default_value_if("quick", "true", "1"), value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
     /// Trials of a fail-over; half as many of a freeze
-    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=1000))]
+    #[arg(long, default_value_t = 20, default_value_if("quick", "true", "2"), value_parser = clap::value_parser!(u64).range(1..=1000))]
     trials: u64,
     /// Minutes of the saturated run in which no election may happen [default: 20 s]
     #[arg(long, default_value_t = 0, hide_default_value = true, value_parser = clap::value_parser!(u64).range(0..=1440))]
     saturate_minutes: u64,
     /// MiB of state that are snapshotted
-    #[arg(long, default_value_t = 1024, value_name = "MIB", value_parser = clap::value_parser!(u64).range(1..=16384))]
+    #[arg(long, default_value_t = 1024, default_value_if("quick", "true", "96"), value_name = "MIB", value_parser = clap::value_parser!(u64).range(1..=16384))]
     snapshot_mib: u64,
     /// Keys for memory and restart
-    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1000..=20_000_000))]
+    #[arg(long, default_value_t = 1_000_000, default_value_if("quick", "true", "20000"), value_parser = clap::value_parser!(u64).range(1000..=20_000_000))]
     keys: u64,
     /// Numbers of clients, with commas between them, instead of each measure's own
     #[arg(long, value_delimiter = ',', value_name = "N,…", value_parser = clap::value_parser!(u64).range(1..=1000))]
     clients: Option<Vec<u64>>,
-    /// Where to write everything as JSON
-    #[arg(long, value_name = "FILE")]
+    /// One JSON object a line: in place of the table, or beside it into a file
+    #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     json: Option<PathBuf>,
     /// The binary to measure [default: palisade beside this program]
     #[arg(long, value_name = "PATH")]
@@ -211,6 +219,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Verb::Bench(Bench { which: Which::Smoke(smoke) }) => smoke.run(),
         Verb::Bench(Bench { which: Which::Etcd(etcd) }) => etcd.run(),
         Verb::Bench(Bench { which: Which::Api(api) }) => api.run(),
+        Verb::Bench(Bench { which: Which::All(flags) }) => flags.run_all(),
         Verb::List => list(),
     })
 }
@@ -384,6 +393,14 @@ impl Api {
 }
 
 impl Smoke {
+    /// Its flags are those that all benchmarks have.
+    fn run_all(self) -> u8 {
+        let line = [Some("bench"), self.quick.then_some("--quick"), self.json.then_some("--json")];
+        let etcd = Etcd { bin: self.bin.clone(), ..Etcd::parse_from(line.iter().flatten()) };
+        let api = Api { bin: self.bin.clone(), ..Api::parse_from(line.iter().flatten()) };
+        self.run().max(etcd.run()).max(api.run())
+    }
+
     fn run(self) -> u8 {
         let options = bench::Options { json: self.json, quick: self.quick, bin: self.bin };
         block_on(async { bench::smoke(&options).await })
@@ -475,7 +492,7 @@ mod tests {
         let error = checks_of(&names(&["L2", "Z9"])).unwrap_err();
         assert_eq!(
             error,
-            "there is no check \"Z9\". The checks are: L1, L2, L3, A2, C1, E1, S1, M1, exits, damage, quiet"
+            "there is no check \"Z9\". The checks are: L1, L2, L3, A2, C1, E1, S1, M1, approvals, exits, damage, quiet"
         );
     }
 

@@ -272,6 +272,24 @@ pub struct Damaged {
     pub rejoined: Option<bool>,
 }
 
+/// A workload that was deployed, scaled to three, and removed with another's approval.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Deployed {
+    /// Its name.
+    pub name: String,
+    /// The state of what its removal was answered with.
+    pub asked: String,
+    /// Its count after that; none: it was gone, or going.
+    pub count_while_held: Option<u64>,
+    /// The state of the approval once it was given.
+    pub approved: String,
+    /// Whether it was gone at the end.
+    pub is_gone: bool,
+    /// The request that was refused, or never answered.
+    pub broke_off: Option<String>,
+}
+
 /// What was seen in one run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct History {
@@ -288,6 +306,9 @@ pub struct History {
     /// Files that were damaged.
     #[serde(default)]
     pub damaged: Vec<Damaged>,
+    /// What operators deployed.
+    #[serde(default)]
+    pub deployed: Vec<Deployed>,
     /// What nodes held while clients worked.
     #[serde(default)]
     pub held: Vec<BookSeen>,

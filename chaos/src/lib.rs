@@ -24,6 +24,7 @@ mod inject;
 pub mod linear;
 mod load;
 mod net;
+mod operators;
 mod page;
 mod proc;
 mod random;

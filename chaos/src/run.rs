@@ -19,6 +19,7 @@ use crate::{
     http::{BASE, Request},
     inject::{self, Injected, Tools},
     load::{self, Client},
+    operators::Operators,
     report::{Report, Setup},
     rig::{self, Binary, Disks, Folder, Rig},
     schedule::{self, Fault, Lane},
@@ -111,6 +112,7 @@ async fn drive(
     let mut history = History::default();
     let watchers = Watchers::start(&rig, clock, processes);
     let stop = Arc::new(AtomicBool::new(false));
+    let operators = clock::spawn(Operators::hire(&rig).await?.run(stop.clone()));
     let mut clients = Vec::new();
     for id in 0..options.clients {
         let http = crate::http::Http::new(rig.access.clone())?;
@@ -130,6 +132,7 @@ async fn drive(
     }
     history.operations.sort_by_key(|operation| operation.invoked);
     history.quiet = Some(quiet(&rig, options.agents > 0).await);
+    history.deployed = operators.await.context("the operators ended")?;
     // One more client, which begins when all else is over.
     let last = Client::new(
         options.clients,

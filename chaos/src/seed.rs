@@ -6,7 +6,7 @@ use crate::clock;
 
 /// What a seed of `run` and `soak` decides changes with it: which faults come when, whom they hit, and
 /// what clients do. The last number is counted up with each such change.
-pub(crate) const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-rig1");
+pub(crate) const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-rig2");
 
 /// A seed as it is written on a command line: `N`, or `VERSION:N`.
 ///

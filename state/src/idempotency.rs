@@ -11,6 +11,7 @@ use imbl::OrdMap;
 use crate::{
     command::Idempotency,
     limits::{IDEMPOTENCY_MAX, IDEMPOTENCY_MS, TRIM_STEP_MAX},
+    planted::{self, Defect},
     state::Name,
 };
 
@@ -74,7 +75,10 @@ impl IdempotencyTable {
     pub(crate) fn put(&mut self, id: IdempotencyId, row: IdempotencyRow) {
         self.by_age.insert((row.expires_ms, id.clone()), ());
         let earlier = self.rows.insert(id, Arc::new(row));
-        debug_assert!(earlier.is_none(), "L2: a live key is answered, never written again");
+        debug_assert!(
+            earlier.is_none() || planted::is(Defect::DoubledWrite),
+            "L2: a live key is answered, never written again"
+        );
     }
 
     pub(crate) fn expire(&mut self, now_ms: u64) {

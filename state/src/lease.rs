@@ -198,7 +198,7 @@ pub(crate) fn pass_time(state: &mut State, at: Position, changes: &mut Changes) 
         for id in &ended {
             state.sessions.remove(id);
         }
-        if !ended.is_empty() {
+        if !ended.is_empty() && !planted::is(Defect::LeasesOfTheDead) {
             rebalance(state, at, role, changes);
         }
     }

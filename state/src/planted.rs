@@ -60,11 +60,15 @@ pub enum Defect {
     CutOffKeepsAgents,
     /// A reply to an append is taken for that of a later request too.
     LateReplyConfirms,
+    /// The leases of a worker whose session has ended stay its own.
+    LeasesOfTheDead,
+    /// A voter is removed although those that remain and answer are no majority.
+    QuorumUnchecked,
 }
 
 impl Defect {
     /// All of them.
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 29] = [
         Self::VoteNotSynced,
         Self::AckBeforeSync,
         Self::SnapshotWithoutLeases,
@@ -92,6 +96,8 @@ impl Defect {
         Self::CommandUnwoken,
         Self::CutOffKeepsAgents,
         Self::LateReplyConfirms,
+        Self::LeasesOfTheDead,
+        Self::QuorumUnchecked,
     ];
 
     /// Its name.
@@ -125,6 +131,8 @@ impl Defect {
             Self::CommandUnwoken => "command-unwoken",
             Self::CutOffKeepsAgents => "cut-off-keeps-agents",
             Self::LateReplyConfirms => "late-reply-confirms",
+            Self::LeasesOfTheDead => "leases-of-the-dead",
+            Self::QuorumUnchecked => "quorum-unchecked",
         }
     }
 }

@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use crate::history::History;
 
+mod approvals;
 mod capacity;
 pub(crate) mod convergence;
 mod copies;
@@ -68,7 +69,7 @@ impl Check {
 }
 
 /// All checks, in the order in which they are reported.
-pub const ALL: [Check; 11] = [
+pub const ALL: [Check; 12] = [
     Check {
         id: linear::ID,
         claim: "each key's reads, writes and compare-and-swaps have an order that explains them all",
@@ -105,6 +106,11 @@ pub const ALL: [Check; 11] = [
         judge: copies::judge,
     },
     Check { id: leaders::ID, claim: "at most one leader for each term", judge: leaders::judge },
+    Check {
+        id: approvals::ID,
+        claim: "a workload whose removal is held stays as it was scaled, and goes once that is approved",
+        judge: approvals::judge,
+    },
     Check {
         id: exits::ID,
         claim: "no replica and no agent ends by itself, or otherwise than it is told to",

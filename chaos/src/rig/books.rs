@@ -102,9 +102,10 @@ impl Rig {
 
     async fn long(&self, place: usize, list: &str) -> Option<Listed> {
         let (at, mut records) = self.own_list(place, list).await?;
-        // What the clock makes of a record is not in it.
+        // What the clock makes of a record is not in it, nor a use that its replica has not written yet.
         for record in records.iter_mut().filter_map(Value::as_object_mut) {
             record.remove("status");
+            record.remove("lastUsedAt");
         }
         Some(Listed { at, hash: books::hash(&records) })
     }

@@ -1,10 +1,6 @@
 //! Work for the product's own workers: chores that clients ask for and a reconciler does, under leases and fences.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use palisade_contract::{
@@ -197,26 +193,39 @@ fn left(last: &View) -> Vec<Breach> {
     breaches
 }
 
-/// I5: while a worker lives, every shard lease has an owner, and each owner lives.
-pub(crate) fn owners(last: &View) -> Vec<Breach> {
-    let live: BTreeSet<&str> = last.sessions().map(|((_, worker), _)| worker.as_ref()).collect();
-    if live.is_empty() {
-        let message = "no worker has a session at the end".to_owned();
-        return vec![Breach { check: "I5", message }];
+/// I5, in any state: every lease that a live worker can hold has an owner, and each owner lives, in that role and incarnation.
+pub(crate) fn owners(view: &View) -> Option<Breach> {
+    let breach =
+        |what| Breach { check: "I5", message: format!("at {} {what}", view.applied().index) };
+    let live: Vec<_> =
+        view.sessions().map(|((role, worker), one)| (*role, worker, one.incarnation)).collect();
+    let mut leases = view.leases();
+    if let Some((name, lease)) =
+        leases.find(|(_, one)| !live.contains(&(one.role, &one.owner, one.incarnation)))
+    {
+        return Some(breach(format!("{name} is owned by {}, which has no session", lease.owner)));
     }
-    let mut breaches = vec![];
-    for shard in 0..=u8::MAX {
-        let name = format!("shard:{shard}");
-        match last.lease(&name) {
-            Some(lease) if live.contains(lease.owner.as_ref()) => {}
-            Some(lease) => {
-                let message = format!("{name} is owned by {}, which has no session", lease.owner);
-                breaches.push(Breach { check: "I5", message });
-            }
-            None => {
-                breaches.push(Breach { check: "I5", message: format!("{name} has no owner") });
-            }
+    view.sessions().find_map(|((role, worker), session)| {
+        let shards = view
+            .leases()
+            .filter(|(name, one)| one.role == *role && !name.starts_with("singleton:"));
+        let is_owned = |name| view.lease(&format!("singleton:{name}")).is_some();
+        let are_owned =
+            (!session.sharded || shards.count() == 256) && session.singletons.iter().all(is_owned);
+        (!are_owned)
+            .then(|| breach(format!("a lease that {worker} can hold as {role:?} has no owner")))
+    })
+}
+
+/// I5, at rest: somebody works, and no session is a lifetime over its time.
+pub(crate) fn workers(last: &View) -> Option<Breach> {
+    let first_end = last.sessions().map(|(_, session)| session.expires_ms).min();
+    let message = match first_end {
+        None => "no worker has a session at the end".to_owned(),
+        Some(ms) if ms + palisade_state::limits::SESSION_MS < last.clock().now_ms => {
+            format!("a session that ended at {ms} ms is still there")
         }
-    }
-    breaches
+        Some(_) => return None,
+    };
+    Some(Breach { check: "I5", message })
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use palisade_state::planted::Defect;
 
 use super::{
-    Options, Ran, agents,
+    Options, Ran,
     campaign::{Campaign, summary, told_speed},
     faults::Fault,
     planted, run,
@@ -104,6 +104,8 @@ impl Sim {
         // It can show nowhere else.
         let needs = plant.map_or(0, |plant| planted::aim(plant).agents);
         let agents = self.agents.unwrap_or(needs);
+        let aimed = plant.and_then(planted::faults).filter(|_| self.faults.is_none());
+        let allowed = aimed.unwrap_or(allowed);
         let length = Duration::from_secs(self.minutes * 60);
         let mut options = Options::with(seed, length, allowed, agents);
         options.plant = plant;
@@ -118,7 +120,7 @@ impl Sim {
     pub(crate) fn run(self) -> Result<u8, String> {
         let allowed = self.faults()?;
         let plant = self.defect()?;
-        let only_machines = allowed.iter().all(|fault| agents::faults::ALL.contains(fault));
+        let only_machines = allowed.iter().all(|fault| fault.needs_machines());
         if let (Some(fault), true, None, None) =
             (allowed.first(), only_machines, self.agents, &self.plant)
         {
@@ -266,9 +268,10 @@ impl Sim {
             text.push_str(&format!("  and {} more\n", ran.breaches.len() - 8));
         }
         if !ran.breaches.is_empty() && !is_whole {
-            let until = self.until.map_or(String::new(), |until| format!(" --until {until}"));
-            let agents = self.agents.map_or(String::new(), |agents| format!(" --agents {agents}"));
-            text.push_str(&format!("  replay: {}{until}{agents}\n", self.command(seed)));
+            text.push_str(&format!("  replay: {}", self.command(seed)));
+            let given = [("until", self.until), ("clients", self.clients), ("agents", self.agents)];
+            text.extend(given.iter().filter_map(|(name, n)| n.map(|n| format!(" --{name} {n}"))));
+            text.push('\n');
         }
         if is_whole {
             text.push_str(&summary(ran));

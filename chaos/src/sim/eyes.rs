@@ -228,7 +228,9 @@ impl Eyes {
     pub(crate) fn compare(&self, node: u64, view: &View) {
         let index = view.applied().index;
         let hash = digest(view);
-        for breach in self.leases.look_at_all(node, view) {
+        for breach in
+            self.leases.look_at_all(node, view).into_iter().chain(super::chores::owners(view))
+        {
             self.breach(breach.check, breach.message);
         }
         let (known, by) = {

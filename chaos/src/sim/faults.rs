@@ -46,10 +46,14 @@ pub(crate) enum Fault {
     ProcessEnd,
     Misread,
     LateReplies,
+    RashRemoval,
+    WriteError,
+    AgentClock,
+    LongIsolate,
 }
 
 impl Fault {
-    pub(crate) const ALL: [Self; 29] = [
+    pub(crate) const ALL: [Self; 33] = [
         Self::Kill,
         Self::Power,
         Self::KillAll,
@@ -79,6 +83,10 @@ impl Fault {
         Self::ProcessEnd,
         Self::Misread,
         Self::LateReplies,
+        Self::RashRemoval,
+        Self::WriteError,
+        Self::AgentClock,
+        Self::LongIsolate,
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -91,6 +99,7 @@ impl Fault {
             Self::CutOneWay => "cut-one-way",
             Self::CutBoth => "cut",
             Self::Isolate => "isolate",
+            Self::LongIsolate => "long-isolate",
             Self::Split => "split",
             Self::Weather => "weather",
             Self::Pause => "pause",
@@ -106,6 +115,8 @@ impl Fault {
             Self::Vote => "vote",
             Self::Misread => "misread",
             Self::LateReplies => "late-replies",
+            Self::RashRemoval => "rash-removal",
+            Self::WriteError => "write-error",
             of_agents => agents::faults::name(of_agents),
         }
     }
@@ -122,6 +133,9 @@ impl Fault {
             Self::CutOneWay => "a link carries nothing in one direction",
             Self::CutBoth => "a link carries nothing",
             Self::Isolate => "a replica, mostly the leader, is cut off",
+            Self::LongIsolate => {
+                "a replica is cut off for longer than the nodes of its agents are waited for"
+            }
             Self::Split => "the replicas fall into two parts",
             Self::Weather => "messages are lost, doubled, late, and streams break",
             Self::Pause => "a replica's process stands still",
@@ -139,6 +153,10 @@ impl Fault {
             Self::LateReplies => {
                 "replies reach a leader only when another leads, while it is asked for a read"
             }
+            Self::RashRemoval => {
+                "one of three voters ends, and it is asked whether another may be removed"
+            }
+            Self::WriteError => "a write, or the sync of a directory, fails with EIO",
             Self::Misread => {
                 "a read is answered with a bit that is another, once, mostly while a replica starts"
             }
@@ -153,6 +171,11 @@ impl Fault {
         Self::ALL.into_iter().find(|fault| fault.name() == name)
     }
 
+    /// Whether it happens only where there are machines.
+    pub(crate) fn needs_machines(self) -> bool {
+        self == Self::LongIsolate || agents::faults::ALL.contains(&self)
+    }
+
     /// How often it is chosen.
     fn weight(self) -> u64 {
         match self {
@@ -162,10 +185,14 @@ impl Fault {
             Self::CutBoth | Self::Split | Self::Weather | Self::Pause | Self::KillAll => 2,
             Self::Shift | Self::Decay | Self::Misread | Self::LateReplies => 2,
             Self::SlowDisk | Self::Drift | Self::WallJump | Self::SyncError | Self::FullDisk => 1,
+            Self::RashRemoval | Self::WriteError | Self::LongIsolate => 1,
             of_agents => agents::faults::weight(of_agents),
         }
     }
 }
+
+/// A worker's session, the wait for a node, and time to spare.
+const LONG_ISOLATION: Duration = Duration::from_secs(22);
 
 /// One fault of a plan. Each has a seed of its own, so that it stays what it is when others are left out.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -177,8 +204,10 @@ pub(crate) struct Planned {
 
 /// The plan of a run: what is done to replicas and, in a lane of its own, to machines where there are some.
 pub(crate) fn plan(seed: u64, length: Duration, allowed: &[Fault], agents: u64) -> Vec<Planned> {
-    let (machines, replicas): (Vec<Fault>, Vec<Fault>) =
-        allowed.iter().partition(|fault| agents::faults::ALL.contains(fault));
+    let (machines, replicas): (Vec<Fault>, Vec<Fault>) = allowed
+        .iter()
+        .filter(|fault| agents > 0 || !fault.needs_machines())
+        .partition(|fault| agents::faults::ALL.contains(fault));
     let mut planned = lane(Random::part(seed, "plan"), length, &replicas);
     if agents > 0 {
         planned.extend(lane(Random::part(seed, "plan-agents"), length, &machines));
@@ -201,6 +230,10 @@ fn lane(mut random: Random, length: Duration, allowed: &[Fault]) -> Vec<Planned>
         if let Some(fault) = chosen {
             planned.push(Planned { at, fault: *fault, seed: random.next() });
         }
+        if chosen == Some(&Fault::LongIsolate) {
+            // Another cut would mend its links, and a kill would end the sessions that it is about.
+            at += LONG_ISOLATION;
+        }
         at += Duration::from_millis(random.within(50, 4_000));
     }
     planned
@@ -216,6 +249,13 @@ pub(crate) async fn carry_out(world: Arc<World>, plan: Vec<Planned>, length: Dur
     }
 }
 
+/// What is wrong with a clock: its pace in millionths, and its wall time in milliseconds.
+pub(crate) fn skew(random: &mut Random) -> (i64, i64) {
+    let mut up_to =
+        |most: u32| random.below(2 * u64::from(most) + 1).cast_signed() - i64::from(most);
+    (up_to(50_000), up_to(3_600_000))
+}
+
 struct Strike {
     world: Arc<World>,
     random: Random,
@@ -229,12 +269,14 @@ async fn strike(world: Arc<World>, fault: Fault, random: Random) {
         Fault::KillAll => strike.end_all(End::Process),
         Fault::PowerAll => strike.end_all(End::Power),
         Fault::Point => strike.aim().await,
-        Fault::CutOneWay | Fault::CutBoth | Fault::Isolate | Fault::Split => {
+        Fault::CutOneWay | Fault::CutBoth | Fault::Isolate | Fault::LongIsolate | Fault::Split => {
             strike.cut(fault).await;
         }
         Fault::Weather => strike.weather().await,
         Fault::Pause => strike.pause().await,
-        Fault::SlowDisk | Fault::SyncError | Fault::FullDisk => strike.disk(fault).await,
+        Fault::SlowDisk | Fault::SyncError | Fault::WriteError | Fault::FullDisk => {
+            strike.disk(fault).await
+        }
         Fault::Drift | Fault::WallJump => strike.clock(fault),
         Fault::Snapshot => strike.snapshot().await,
         Fault::Replace => members::replace(strike.world, strike.random).await,
@@ -242,6 +284,7 @@ async fn strike(world: Arc<World>, fault: Fault, random: Random) {
         Fault::Vote => strike.vote().await,
         Fault::Misread => strike.misread(),
         Fault::LateReplies => late::replies(strike.world).await,
+        Fault::RashRemoval => members::rash_removal(strike.world).await,
         Fault::Shift => members::shift(strike.world, strike.random).await,
         of_agents => agents::faults::strike(strike.world, of_agents, strike.random).await,
     }
@@ -332,7 +375,9 @@ impl Strike {
                 to.into_iter().map(way).collect()
             }
             Fault::CutBoth => vec![(one, other), (other, one)],
-            Fault::Isolate => others.iter().flat_map(|to| [(one, *to), (*to, one)]).collect(),
+            Fault::Isolate | Fault::LongIsolate => {
+                others.iter().flat_map(|to| [(one, *to), (*to, one)]).collect()
+            }
             _ => {
                 let mut parts = ids.clone();
                 self.random.shuffle(&mut parts);
@@ -350,11 +395,9 @@ impl Strike {
     }
 
     async fn cut(&mut self, fault: Fault) {
-        let (links, mut length) = (self.links(fault), self.long_millis(200, 8_000));
-        if fault == Fault::Isolate && self.world.fleet().is_some() && self.random.below(3) == 0 {
-            // Longer than the nodes of its agents are waited for.
-            length = self.millis(18_000, 24_000);
-        }
+        let links = self.links(fault);
+        let length =
+            if fault == Fault::LongIsolate { LONG_ISOLATION } else { self.long_millis(200, 8_000) };
         self.tell(format!("cut for {} ms: {links:?}", length.as_millis()));
         for (from, to) in &links {
             self.world.net.cut(*from, *to);
@@ -402,6 +445,15 @@ impl Strike {
                 world_sleep(length).await;
                 disk.set_sync((150, 900));
             }
+            Fault::WriteError if self.random.below(3) == 0 => {
+                self.tell(format!("the next sync of a directory fails on node {id}"));
+                disk.files().fail_dir_sync_in(0);
+            }
+            Fault::WriteError => {
+                let after = self.random.below(40);
+                self.tell(format!("write {after} from now fails on node {id}"));
+                disk.files().fail_write_in(after);
+            }
             Fault::SyncError => {
                 let after = self.random.below(20);
                 self.tell(format!("sync {after} from now fails on node {id}"));
@@ -424,8 +476,7 @@ impl Strike {
 
     fn clock(&mut self, fault: Fault) {
         let id = self.any();
-        let ppm = i64::try_from(self.random.below(100_001)).unwrap_or(0) - 50_000;
-        let off = i64::try_from(self.random.below(7_200_001)).unwrap_or(0) - 3_600_000;
+        let (ppm, off) = skew(&mut self.random);
         let (ppm, off) = if fault == Fault::Drift { (ppm, 0) } else { (0, off) };
         self.tell(format!("the clock of node {id}: pace {ppm} ppm, wall time off by {off} ms"));
         self.world.set_clock(id, ppm, off);

@@ -159,6 +159,6 @@ pub(crate) fn judge(records: &[Record], last: &View, keys: u64, eyes: &Eyes) -> 
     breaches.extend(events(last));
     breaches.extend(ending(records, last, keys));
     breaches.extend(chores::judge(last, eyes));
-    breaches.extend(chores::owners(last));
+    breaches.extend(chores::workers(last));
     breaches
 }

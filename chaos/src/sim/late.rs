@@ -48,7 +48,11 @@ pub(super) async fn replies(world: Arc<World>) {
         world.nodes.spawn(0, read(world.clone(), leader, acknowledged).boxed());
     }
     // With what its successor has sent, it hears that it is deposed.
-    others.sort_by_key(|id| world.leader() == Some(*id));
+    others.sort_by_key(|id| {
+        world
+            .running(*id)
+            .is_some_and(|(life, replica)| world.nodes.within(life, || replica.is_leader()))
+    });
     for id in &others {
         world_sleep(STEP).await;
         world.net.mend(*id, leader);

@@ -6,7 +6,7 @@ use futures::FutureExt;
 use palisade_raft::Change;
 use palisade_state::{ReplicaId, Store, port::MemberStatus};
 
-use super::{runtime::world_sleep, world::World};
+use super::{points::End, runtime::world_sleep, world::World};
 use crate::random::Random;
 
 fn addresses(name: &str) -> (String, String) {
@@ -79,6 +79,32 @@ pub(crate) async fn shift(world: Arc<World>, mut random: Random) {
             return;
         }
         world_sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// M1: of three voters one has just ended; the removal of another would leave no majority that answers. It is a dry run, so
+/// that the run goes on with three whatever is answered.
+pub(crate) async fn rash_removal(world: Arc<World>) {
+    let ids = world.ids();
+    let are_the_voters = || {
+        let voters = members(&world).unwrap_or_default().into_iter().filter(|one| one.voter);
+        world.ids() == ids && voters.map(|one| one.id.0).eq(ids.iter().copied())
+    };
+    let Some(leader) = world.leader().filter(|_| are_the_voters()) else { return };
+    let others: Vec<u64> = ids.iter().copied().filter(|id| *id != leader).collect();
+    let [dead, living] = others[..] else { return };
+    world.end(dead, End::Process, Duration::from_secs(4));
+    let life = world.life(dead);
+    let remove = Change::Remove { replica: ReplicaId(living), force: false };
+    let answer = world
+        .ask(leader, |replica| async move { replica.manage(remove, true).await }.boxed())
+        .await;
+    world.nodes.tell(|| format!("may replica {living} be removed? {answer:?}"));
+    let stayed_away = world.life(dead) == life && world.running(dead).is_none();
+    if matches!(answer, Some(Ok(_))) && stayed_away && are_the_voters() {
+        world
+            .eyes
+            .breach("M1", format!("replica {living} may be removed while replica {dead} is down"));
     }
 }
 

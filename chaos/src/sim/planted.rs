@@ -2,6 +2,8 @@
 
 use palisade_state::planted::Defect;
 
+use super::faults::Fault;
+
 /// What must catch a defect, and where it can show.
 pub(crate) struct Aim {
     /// Any of these checks.
@@ -13,15 +15,15 @@ pub(crate) struct Aim {
 /// Who must catch it.
 pub(crate) fn aim(defect: Defect) -> Aim {
     let (checks, agents): (&[&str], u64) = match defect {
-        Defect::VoteNotSynced => (&["M1"], 0),
+        Defect::LeasesOfTheDead => (&["I5"], 0),
+        Defect::VoteNotSynced | Defect::QuorumUnchecked => (&["M1"], 0),
         Defect::AckBeforeSync | Defect::UnorderedApply | Defect::SnapshotWithoutLeases => {
             (&["S1"], 0)
         }
         Defect::SnapshotNameNotSynced => (&["start"], 0),
         Defect::StaleRead | Defect::LateReplyConfirms => (&["L1", "L3"], 0),
         Defect::LostWrite | Defect::PointUnchecked => (&["L1"], 0),
-        // A write that is there twice, or replicas that cannot go on with one.
-        Defect::DoubledWrite => (&["L2", "start"], 0),
+        Defect::DoubledWrite => (&["L2"], 0),
         Defect::FenceUnchecked => (&["I3"], 0),
         Defect::FenceKept => (&["I1", "I3"], 0),
         Defect::FinishAnyGeneration => (&["Q1"], 0),
@@ -38,4 +40,13 @@ pub(crate) fn aim(defect: Defect) -> Aim {
         }
     };
     Aim { checks, agents }
+}
+
+/// The faults that aim at a defect which all of them together seldom bring out.
+pub(crate) fn faults(defect: Defect) -> Option<&'static [Fault]> {
+    match defect {
+        Defect::LateReplyConfirms => Some(&[Fault::LateReplies]),
+        Defect::CutOffKeepsAgents => Some(&[Fault::LongIsolate]),
+        _ => None,
+    }
 }

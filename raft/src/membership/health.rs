@@ -6,6 +6,7 @@ use std::{
 };
 
 use openraft::{AsyncRuntime, async_runtime::Instant};
+use palisade_state::planted::{self, Defect};
 
 use crate::types::{Node, TypeConfig};
 
@@ -87,7 +88,7 @@ impl Members {
     pub(crate) fn risk(&self, after: &BTreeSet<u64>, limit: Duration) -> Option<String> {
         let needed = majority(after.len());
         let answering = after.iter().filter(|id| self.answers(**id, limit)).count();
-        if answering < needed {
+        if answering < needed && !planted::is(Defect::QuorumUnchecked) {
             let away: Vec<String> =
                 after.iter().filter(|id| !self.answers(**id, limit)).map(u64::to_string).collect();
             return Some(format!(

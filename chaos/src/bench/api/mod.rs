@@ -9,7 +9,7 @@ mod watching;
 
 use std::{path::PathBuf, time::Duration};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 
 use super::{
     Meter,
@@ -149,14 +149,6 @@ pub(crate) async fn run(options: &Options) -> Result<u8> {
     took("mutations", mutations::measure(&bench).await);
     took("watching", watching::measure(&bench).await);
     took("listing", listing::measure(&bench).await);
-    print!("{}", report::table(&lines, ("REST", "kernel")));
-    if let Some(path) = &options.json {
-        let text: Result<String, _> = lines
-            .iter()
-            .map(|line| Ok(serde_json::to_string(line)? + "\n"))
-            .collect::<Result<_, serde_json::Error>>();
-        let text = text.context("the lines are no JSON")?;
-        std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))?;
-    }
+    report::print(&lines, ("REST", "kernel"), options.json.as_deref())?;
     Ok(if failed { super::INCOMPLETE } else { 0 })
 }

@@ -39,14 +39,11 @@ pub(crate) use measures::Measure;
 
 use self::{
     cluster::{Cluster, Programs, Side},
-    report::{Goal, Line, Report, Round},
+    report::{Goal, Line, Round},
     system::Disk,
 };
 use super::Better;
-use crate::{
-    clock,
-    rig::{self, Binary},
-};
+use crate::rig::{self, Binary};
 
 /// What to measure, and with what.
 #[derive(Clone, Debug)]
@@ -251,21 +248,9 @@ pub(crate) async fn run(options: &Options) -> Result<u8> {
     if let Some(peer) = &peer {
         lines.iter_mut().for_each(|line| line.named(peer));
     }
-    print!("{}", report::table(&lines, ("palisade", "etcd")));
-    if let Some(path) = &options.json {
-        let report = Report {
-            palisade: &product,
-            etcd: peer.as_deref(),
-            machine: &machine,
-            unix_seconds: clock::unix_seconds(),
-            lines: &lines,
-            failed: &failed,
-        };
-        let text = serde_json::to_string_pretty(&report).context("the report is no JSON")?;
-        std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))?;
-    }
+    report::print(&lines, ("palisade", "etcd"), options.json.as_deref())?;
     for failed in &failed {
-        println!("NOT MEASURED: {failed}");
+        eprintln!("NOT MEASURED: {failed}");
     }
     Ok(if failed.is_empty() { 0 } else { super::INCOMPLETE })
 }

@@ -1,5 +1,8 @@
 //! The lines of the result: ratios of rounds, goals, a table for people and JSON for programs.
 
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
 use serde::Serialize;
 
 use crate::bench::{Better, median};
@@ -237,17 +240,21 @@ pub(in crate::bench) fn table(lines: &[Line], (ours, peer): (&str, &str)) -> Str
     text
 }
 
-/// All of it, for programs.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct Report<'a> {
-    pub(super) palisade: &'a str,
-    pub(super) etcd: Option<&'a str>,
-    pub(super) machine: &'a str,
-    pub(super) unix_seconds: u64,
-    pub(super) lines: &'a [Line],
-    /// What could not be measured, and why.
-    pub(super) failed: &'a [String],
+/// Prints the table. With `json` there is an object for each line: in that file, or for `-` in place of the table.
+pub(in crate::bench) fn print(
+    lines: &[Line],
+    sides: (&str, &str),
+    json: Option<&Path>,
+) -> Result<()> {
+    let objects = lines.iter().map(|line| Ok(serde_json::to_string(line)? + "\n"));
+    let objects: String = objects.collect::<Result<_>>().context("the lines are no JSON")?;
+    if json == Some(Path::new("-")) {
+        print!("{objects}");
+        return Ok(());
+    }
+    print!("{}", table(lines, sides));
+    let Some(path) = json else { return Ok(()) };
+    std::fs::write(path, objects).with_context(|| format!("cannot write {}", path.display()))
 }
 
 #[cfg(test)]

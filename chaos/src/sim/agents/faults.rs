@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::{
     super::{
-        faults::Fault,
+        faults::{Fault, skew},
         points::{Armed, End},
         runtime::world_sleep,
         world::World,
@@ -20,7 +20,8 @@ const POINTS: [&str; 2] = ["agent_command_recorded", "agent_spec_stored"];
 const POINT_LIMIT: Duration = Duration::from_secs(10);
 
 /// All of them.
-pub(crate) const ALL: [Fault; 6] = [
+pub(crate) const ALL: [Fault; 7] = [
+    Fault::AgentClock,
     Fault::AgentKill,
     Fault::MachinePower,
     Fault::AgentCut,
@@ -36,6 +37,7 @@ pub(crate) fn name(fault: Fault) -> &'static str {
         Fault::AgentCut => "agent-cut",
         Fault::AgentPause => "agent-pause",
         Fault::AgentDisk => "agent-disk",
+        Fault::AgentClock => "agent-clock",
         _ => "process-end",
     }
 }
@@ -49,6 +51,9 @@ pub(crate) fn describe(fault: Fault) -> &'static str {
         }
         Fault::AgentPause => "an agent's process stands still",
         Fault::AgentDisk => "an agent cannot write its disk",
+        Fault::AgentClock => {
+            "a machine's clock runs up to 5 % fast or slow, and its wall clock jumps by up to an hour"
+        }
         _ => "a process of an instance ends by itself",
     }
 }
@@ -85,6 +90,7 @@ pub(crate) async fn strike(world: Arc<World>, fault: Fault, mut random: Random) 
         Fault::AgentCut => strike.cut().await,
         Fault::AgentPause => strike.pause().await,
         Fault::AgentDisk => strike.disk().await,
+        Fault::AgentClock => strike.clock(),
         Fault::ProcessEnd => strike.end_process(),
         _ => {}
     }
@@ -113,6 +119,12 @@ impl Strike {
         world_sleep(POINT_LIMIT).await;
         let is_it = |armed: &Armed| armed.node == node && armed.point == point;
         self.fleet.nodes.state().armed.retain(|armed| !is_it(armed));
+    }
+
+    fn clock(&mut self) {
+        let (ppm, off) = skew(&mut self.random);
+        self.tell(|| format!("its clock: pace {ppm} ppm, wall time off by {off} ms"));
+        self.fleet.set_clock(&self.machine, ppm, off);
     }
 
     fn power(&mut self) {

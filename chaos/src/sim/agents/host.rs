@@ -66,14 +66,15 @@ impl Fleet {
     }
 
     /// Sets the pace of a machine's clock.
-    pub(crate) fn set_pace(&self, machine: &Machine, ppm: i64) {
+    pub(crate) fn set_clock(&self, machine: &Machine, ppm: i64, wall_off_ms: i64) {
         let life = {
             let mut state = machine.state();
-            state.ppm = ppm;
+            (state.ppm, state.wall_off_ms) = (ppm, wall_off_ms);
             state.life
         };
         if let Some(known) = self.nodes.state().lives.get_mut(&life) {
             known.clock.set_pace(now(), ppm);
+            known.clock.wall_off_ms = wall_off_ms;
         }
     }
 
@@ -104,7 +105,7 @@ impl Fleet {
             state.life = life;
             state.start_at = None;
             let since = Duration::from_millis(state.random.below(77_000));
-            NodeClock::new(now(), since, state.ppm, 0)
+            NodeClock::new(now(), since, state.ppm, state.wall_off_ms)
         };
         self.nodes.tell(|| format!("{}: the agent starts", machine.name));
         self.nodes.note(&[14, machine.number]);

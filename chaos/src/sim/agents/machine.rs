@@ -112,6 +112,7 @@ pub(crate) struct State {
     pub(crate) commands: Vec<Command>,
     pub(crate) is_full: bool,
     pub(crate) ppm: i64,
+    pub(crate) wall_off_ms: i64,
     pub(crate) random: Random,
     next_pid: u32,
 }
@@ -144,6 +145,7 @@ impl Machine {
             commands: vec![],
             is_full: false,
             ppm: 0,
+            wall_off_ms: 0,
             random: random.clone(),
             next_pid: 100,
         };

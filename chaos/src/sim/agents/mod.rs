@@ -199,7 +199,7 @@ impl Fleet {
     /// Ends all faults of machines.
     pub(crate) fn end_faults(&self, replicas: &[u64]) {
         for machine in &self.machines {
-            self.set_pace(machine, 0);
+            self.set_clock(machine, 0, 0);
             self.tell_servers(machine, replicas);
             let life = {
                 let mut state = machine.state();
