@@ -12,6 +12,7 @@ use palisade_secrets::keyring;
 use palisade_state::{ReplicaId, Rt};
 
 use crate::{
+    consensus_config::ConsensusConfig,
     init::{InitError, NewReplica, claim},
     life::{NewFile, encode, flush, io_error, write, write_dir},
     limits_config::LimitsConfig,
@@ -58,6 +59,7 @@ pub(crate) fn plain_config(peer_listen: SocketAddr, api_listen: SocketAddr) -> R
         history: HistoryConfig::default(),
         limits: LimitsConfig::default(),
         webhooks: WebhooksConfig::default(),
+        consensus: ConsensusConfig::default(),
         members: vec![],
     }
 }

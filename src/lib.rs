@@ -3,6 +3,7 @@
 pub mod builder;
 pub mod cli;
 pub mod client;
+pub mod consensus_config;
 pub mod context_file;
 pub mod dev;
 pub mod edge;

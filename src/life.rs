@@ -16,6 +16,7 @@ use palisade_raft::{Identity, backup::BackupKey, offline::OfflineError};
 use palisade_state::ReplicaId;
 
 use crate::{
+    consensus_config::ConsensusConfig,
     init::{InitError, NewReplica},
     limits_config::LimitsConfig,
     replica_dir::{BootstrapFile, HistoryConfig, MemberConfig, ReplicaConfig},
@@ -66,6 +67,7 @@ impl Life<'_> {
             history: HistoryConfig::default(),
             limits: LimitsConfig::default(),
             webhooks: WebhooksConfig::default(),
+            consensus: ConsensusConfig::default(),
         }
     }
 }

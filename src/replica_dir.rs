@@ -26,6 +26,7 @@ use palisade_state::ReplicaId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
+    consensus_config::ConsensusConfig,
     limits_config::LimitsConfig,
     recovery::{MARKER, RepairJournal},
     webhooks_config::WebhooksConfig,
@@ -71,6 +72,9 @@ pub struct ReplicaConfig {
     /// Where it may send events.
     #[serde(default, skip_serializing_if = "WebhooksConfig::is_default")]
     pub webhooks: WebhooksConfig,
+    /// How soon it misses a leader.
+    #[serde(default, skip_serializing_if = "ConsensusConfig::is_default")]
+    pub consensus: ConsensusConfig,
 }
 
 /// `[history]` in `replica.toml`.
@@ -405,6 +409,7 @@ pub(crate) fn read_config(path: &Path) -> Result<ReplicaConfig, DirError> {
             LimitsConfig::MAX
         )));
     }
+    config.consensus.check().map_err(|why| malformed(format!("[consensus] {why}")))?;
     config.webhooks.options().map_err(|why| malformed(format!("[webhooks] allow: {why}")))?;
     let mut ids: Vec<u64> = config.members.iter().map(|member| member.id).collect();
     ids.sort_unstable();
@@ -436,6 +441,7 @@ mod tests {
             history: HistoryConfig::default(),
             limits: LimitsConfig::default(),
             webhooks: WebhooksConfig::default(),
+            consensus: ConsensusConfig::default(),
         };
         ReplicaDir { path: path.to_owned(), identity, config, bootstrap: None }
     }

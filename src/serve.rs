@@ -227,6 +227,7 @@ async fn start_replica(
     let mut options =
         ReplicaOptions::new(dir.data(), dir.identity.clone(), dir.config.peer_listen, tls, rt);
     options.neighbours = neighbours;
+    options.tuning = dir.config.consensus.tuning();
     options.tuning.history.retention = dir.config.history.into();
     #[cfg(debug_assertions)]
     rehearsal::rehearse(&mut options.tuning)?;

@@ -7,7 +7,8 @@ use std::{sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, Stream, StreamExt,
-    future::{Either, select},
+    channel::mpsc,
+    future::{Either, Fuse, FusedFuture, select},
     stream::{self, BoxStream},
 };
 use openraft::{
@@ -176,12 +177,6 @@ struct Opening {
     sent: Arc<Sent>,
 }
 
-impl Drop for Opening {
-    fn drop(&mut self) {
-        self.sent.close();
-    }
-}
-
 impl Opening {
     /// Waits if the last session failed, and opens the stream.
     ///
@@ -196,8 +191,17 @@ impl Opening {
         }
         self.metrics.append_streams.inc();
         let confirmed = self.known.floor(self.target);
-        let requests = encoded::<R, _>(input, confirmed);
-        let call = self.append.append(self.outflow.clone().requests(requests, self.sent.clone()));
+        let requests =
+            self.outflow.clone().requests(encoded::<R, _>(input, confirmed), self.sent.clone());
+        let (into, outgoing) = mpsc::channel(1);
+        // A transport that takes no more says why by its replies.
+        let mut sending = requests.map(Ok).forward(into).map(drop).boxed().fuse();
+        let call = async {
+            match select(self.append.append(outgoing.boxed()), &mut sending).await {
+                Either::Left((opened, _)) => opened,
+                Either::Right(((), call)) => call.await,
+            }
+        };
         let opened = timeout(self.rt.as_ref(), STREAM_SETUP_LIMIT, call).await;
         let opened = opened.unwrap_or_else(|| {
             let what = format!("replica {} did not answer in time", self.target);
@@ -205,7 +209,7 @@ impl Opening {
         });
         let replies = opened.inspect_err(|error| self.failed(error))?;
         self.link.opened(Way::Append);
-        Ok(Session { opening: self, replies })
+        Ok(Session { opening: self, sending, replies })
     }
 
     fn failed(&self, error: &PeerError) {
@@ -217,6 +221,8 @@ impl Opening {
 /// A session of the append stream.
 struct Session {
     opening: Opening,
+    /// Goes on only while a reply is waited for: no request is made while openraft deals with one (`READ-2`).
+    sending: Fuse<BoxFuture<'static, ()>>,
     replies: Answers<wire::AppendReply>,
 }
 
@@ -290,10 +296,16 @@ impl Session {
         let failed = |what| Some(Err(PeerError::Failed(format!("replica {target} {what}"))));
         let mut owed = self.owes();
         loop {
-            match timeout(rt.as_ref(), STREAM_SILENCE_LIMIT, self.replies.next()).await {
-                Some(Some(reply)) => return Some(reply),
-                Some(None) if self.owes() => return failed("ended the append stream"),
-                Some(None) => return None,
+            if self.sending.is_terminated() && !self.owes() {
+                return None;
+            }
+            let next = select(&mut self.sending, self.replies.next());
+            match timeout(rt.as_ref(), STREAM_SILENCE_LIMIT, next).await {
+                Some(Either::Left(_)) => {}
+                Some(Either::Right((Some(reply), _))) => return Some(reply),
+                Some(Either::Right((None, _))) => {
+                    return if self.owes() { failed("ended the append stream") } else { None };
+                }
                 None if owed => return failed("owes replies on the append stream"),
                 None => owed = self.owes(),
             }

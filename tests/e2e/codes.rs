@@ -401,8 +401,10 @@ fn every_code_that_a_module_answers_arrives_as_documented_and_changes_nothing() 
             .ends(exit);
         let problem: Value = serde_json::from_str(said.stderr.lines().last().unwrap()).unwrap();
         assert_eq!((text(&problem, "/code"), said.stdout.as_str()), (code, ""), "{problem}");
+        *refuser.0.lock().unwrap() = None;
         assert_eq!(api.list(0, "/secrets"), before, "{code}");
     }
+    *refuser.0.lock().unwrap() = Some(Code::InvalidState);
     doctor("as it was told");
     drop(stop);
     serving.join().unwrap();

@@ -192,6 +192,24 @@ fn viewer(replicas: &Replicas) -> String {
 }
 
 #[test]
+fn a_cluster_is_restored_on_other_machines_at_other_addresses() {
+    let (mut old, mut new) = (Replicas::start(1), Replicas::prepare(3, None));
+    old.write(0, "before");
+    old.home.palisade(&["cluster", "backup", "a.backup"]).ok();
+    let (was, file) = (status(&old), old.home.path().join("a.backup"));
+    old.kill(0);
+    restore(&new, 3, &[file.to_str().unwrap(), "--dir", "restored", "--key", &key(&old, 0)]).ok();
+    new.move_to("restored", 3);
+    new.start_all();
+    assert_eq!(status(&new)["lineage"], was["lineage"]);
+    // By the CA and the token of before.
+    old.api.addrs.clone_from(&new.api.addrs);
+    old.write(2, "after");
+    assert!(["before", "after"].iter().all(|name| new.names(1).contains(&(*name).to_owned())));
+    healthy(&new);
+}
+
+#[test]
 fn a_fork_lives_beside_its_cluster_and_no_agent_listens_to_it() {
     let (living, mut fork) = (Replicas::start(1), Replicas::beside());
     let agent = Agent::start(&living);

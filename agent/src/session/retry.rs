@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::port::Runtime;
 
-/// The first round over all servers is quick: a lost replica has others beside it.
+/// A round over all servers is quick: a lost replica has others beside it.
 const QUICK_MS_MAX: u64 = 100;
 const BASE_MS: u64 = 250;
 const PAUSE_MS_MAX: u64 = 15_000;
@@ -51,11 +51,12 @@ impl Servers {
         self.list = list;
     }
 
-    /// How long to wait now: hardly at all while there are servers not tried yet, then longer
-    /// each round, never all nodes at once.
+    /// How long to wait now: hardly at all within a round over all servers, so that those that are gone do not keep a node
+    /// from the one that is back until it is lost; between rounds longer each time, never all nodes at once.
     pub fn pause(&mut self, rt: &dyn Runtime) -> Duration {
         self.failures = self.failures.saturating_add(1);
-        let round = (self.failures as usize - 1) / self.list.len().max(1);
+        let (tried, count) = (self.failures as usize - 1, self.list.len().max(1));
+        let round = if tried.is_multiple_of(count) { tried / count } else { 0 };
         let ms = match u32::try_from(round).unwrap_or(u32::MAX) {
             0 => rt.random() % QUICK_MS_MAX,
             round => {
@@ -96,13 +97,13 @@ mod tests {
     }
 
     #[test]
-    fn a_round_over_all_servers_is_quick_and_later_ones_are_slower() {
+    fn a_round_over_all_servers_is_quick_and_the_pause_between_two_grows() {
         let mut servers = three();
         let pauses: Vec<u128> = (0..30).map(|_| servers.pause(&Dice).as_millis()).collect();
         assert!(pauses[..3].iter().all(|ms| *ms < 100), "{pauses:?}");
         assert!(pauses[3] >= 250 && pauses[3] <= 500, "{pauses:?}");
         assert!(pauses.iter().all(|ms| *ms <= 15_000));
-        assert!(pauses[29] >= 7_500);
+        assert!(pauses[27] >= 7_500 && pauses[28] < 100 && pauses[29] < 100, "{pauses:?}");
         servers.opened();
         assert!(servers.pause(&Dice).as_millis() < 100);
     }

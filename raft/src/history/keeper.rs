@@ -337,6 +337,7 @@ impl Keeper {
         let now_ms = view.clock().wall_ms;
         for _ in 0..STEPS_MAX {
             let Some(book) = &mut self.book else { return Ok(()) };
+            let _trimming = lock(&self.parts.shared.trimming);
             if !book.trim(now_ms, &self.parts.sizes.retention)? {
                 break;
             }

@@ -168,6 +168,8 @@ struct Shared {
     durable: Mutex<Option<Durable>>,
     findings: Mutex<BTreeMap<&'static str, String>>,
     damage: Mutex<Option<String>>,
+    /// Held from when rows are removed by age until readers are told of that.
+    trimming: Mutex<()>,
     offer: Mutex<Option<refill::Offer>>,
     changed: Notify,
 }
@@ -344,6 +346,7 @@ impl History {
                     Err(ShelfError::Broken(what)) => what,
                     Err(passing) => return Err(HistoryError::Unavailable(passing.to_string())),
                 };
+                drop(lock(&this.shared.trimming));
                 if this.reader()?.progress == reader.progress {
                     this.damaged(&broken);
                     return Err(HistoryError::Damaged(broken));

@@ -91,11 +91,10 @@ impl Refill {
             for (of, gap) in self.history.lacking().into_iter().rev() {
                 let peer = self.peers.get(*id, node, Purpose::Bulk);
                 match self.take(*id, &*peer, of, gap).await {
-                    Some(Filled::Taken | Filled::NotLacking) => continue,
+                    Some(Filled::Taken | Filled::NotLacking) => {}
                     Some(Filled::Misfit(why)) => misfits.push(format!("replica {id}: {why}")),
-                    None => {}
+                    None => break,
                 }
-                break;
             }
         }
         misfits

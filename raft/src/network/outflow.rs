@@ -101,11 +101,6 @@ impl Sent {
     pub(super) fn digest(&self) {
         self.digested.reached(self.replies());
     }
-
-    /// Nobody reads replies any more.
-    pub(super) fn close(&self) {
-        self.digested.close();
-    }
 }
 
 impl Outflow {
@@ -243,13 +238,5 @@ mod tests {
         rig.outflow.appended.reached(9);
         assert_eq!(rig.goes(), Some(0));
         assert_eq!([rig.sent.replied(), rig.sent.replied()], [true, false]);
-    }
-
-    #[test]
-    fn requests_end_when_nobody_reads_replies() {
-        let mut rig = Rig::new();
-        rig.sent.close();
-        assert_eq!(rig.out.next().now_or_never(), Some(None));
-        assert!(rig.input.is_closed());
     }
 }

@@ -181,8 +181,11 @@ pub(crate) fn serve(listener: TcpListener, options: ServeOptions, stop: oneshot:
         admin: InterceptedService::new(AdminServer::new(Served(api)), gate.clone()),
         store: StoreService::new(store, gate.of_store()),
     };
-    let accept = accept(listener, rt.clone(), tls, metrics, (boots, handshakes), services);
-    rt.spawn("peer-accept", futures::future::select(Box::pin(accept), stop).map(drop).boxed());
+    let accept = accept(listener, rt.clone(), tls, metrics, (boots, handshakes.clone()), services);
+    rt.spawn(
+        "peer-accept",
+        futures::future::select(Box::pin(accept), stop).map(move |_| handshakes.close()).boxed(),
+    );
 }
 
 /// The services of the port, each behind its gate. They are called straight from the connection: tonic's own server puts
@@ -243,7 +246,6 @@ async fn accept(
     services: Services,
 ) {
     let lines = Arc::<Lines>::default();
-    // It is never closed.
     while let Ok(permit) = handshakes.clone().acquire_owned().await {
         let (tcp, from) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -261,6 +263,10 @@ async fn accept(
             Box::pin(async move {
                 let shaken =
                     timeout(limit_rt.as_ref(), HANDSHAKE_LIMIT, handshake(tcp, &tls, seat)).await;
+                if permit.semaphore().is_closed() {
+                    // The replica has stopped meanwhile.
+                    return;
+                }
                 drop(permit);
                 let late = || Err((Turned::Stranger, "it did not finish its handshake".into()));
                 let (what, why) = match shaken.unwrap_or_else(late) {

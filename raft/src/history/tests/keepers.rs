@@ -293,6 +293,8 @@ async fn a_store_that_is_in_use_is_waited_for() {
 struct Moody {
     shelf: MemShelf,
     mood: Mutex<Option<ShelfError>>,
+    /// Happens after each write that removes something.
+    removed: Mutex<Option<Box<dyn Fn() + Send>>>,
 }
 
 impl Moody {
@@ -317,7 +319,10 @@ impl Shelf for Moody {
     fn write(&self, changes: Changes) -> Shelved<()> {
         let mood = self.mood.lock().unwrap().clone();
         mood.map_or(Ok(()), Err)?;
-        self.shelf.write(changes)
+        let removes = changes.iter().any(|(_, value)| value.is_none());
+        self.shelf.write(changes)?;
+        self.removed.lock().unwrap().iter().filter(|_| removes).for_each(|happen| happen());
+        Ok(())
     }
 
     fn sync(&self) -> Shelved<()> {
@@ -387,4 +392,19 @@ fn a_history_that_is_lost_has_nothing_durable() {
     rt.advance(Duration::from_secs(1));
     keeper.turn();
     assert_eq!(durable_audit(&shared), Some(0));
+}
+
+/// A reader that missed them at that moment took the store for damaged, and it was set aside.
+#[test]
+fn readers_can_tell_that_rows_are_being_removed_by_age() {
+    let (mut world, shelf) = (World::new(), Arc::new(Moody::default()));
+    let (mut keeper, shared, _) = keeper(&world, shelf.clone());
+    let (tell, told) = std::sync::mpsc::channel();
+    *shelf.removed.lock().unwrap() =
+        Some(Box::new(move || tell.send(shared.trimming.try_lock().is_err()).unwrap()));
+    world.tell(5);
+    world.wall_ms += 500 * 24 * 60 * 60 * 1000;
+    world.tell(1);
+    keeper.turn();
+    assert_eq!(told.try_iter().collect::<Vec<_>>(), [true]);
 }
