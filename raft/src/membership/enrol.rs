@@ -17,6 +17,8 @@ use crate::{
 
 const CALL_LIMIT: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(500);
+/// So many of the last reasons for waiting are not logged again.
+const REASONS_KEPT: usize = 8;
 
 /// A replica that wants in.
 pub struct Joining {
@@ -142,7 +144,8 @@ pub async fn join(joining: Joining) -> Result<Secrets, JoinError> {
     let (peer_addr, api_addr) = advertise;
     let hello = wire::Hello { peer_addr, api_addr };
     let knock = Knock { me, rt, transport, addresses, hello };
-    let mut told = String::new();
+    // One cause can have several wordings, which come in turns.
+    let mut told = VecDeque::new();
     loop {
         match knock.round().await {
             Ok(secrets) => return Ok(secrets),
@@ -150,9 +153,10 @@ pub async fn join(joining: Joining) -> Result<Secrets, JoinError> {
                 return Err(JoinError::Refused { replica: identity.replica, reason });
             }
             Err(Failed::ForNow(why)) => {
-                if why != told {
+                if !told.contains(&why) {
                     tracing::info!(why, "waiting for the cluster to let this replica in");
-                    told = why;
+                    told.push_front(why);
+                    told.truncate(REASONS_KEPT);
                 }
             }
         }

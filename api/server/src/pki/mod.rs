@@ -37,17 +37,17 @@ pub use identity::{Peer, PeerRole, lineage_of_ca, not_after_ms, peer_of};
 pub use live::{Live, Material};
 pub use tls::{ClientAuth, Identity, client_config, load_certificates, server_config};
 
-const MINUTE: Duration = Duration::from_secs(60);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// How long before its issue a certificate is valid, for clocks that are behind.
 const SKEW: Duration = Duration::from_secs(5 * 60);
+/// The same for a replica's, which nobody issues anew: a clock that was ahead for a moment, even by a time zone, must not
+/// keep it out of its cluster.
+const REPLICA_SKEW: Duration = DAY;
 const CA_LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// How long a replica's certificate is valid.
 pub const REPLICA_LIFE: Duration = Duration::from_secs(5 * 365 * 24 * 3600);
 /// How long a node's certificate is valid.
 pub const NODE_LIFE: Duration = DAY;
-
-const _: () = assert!(SKEW.as_secs() == 5 * MINUTE.as_secs());
 
 /// Why certificates could not be made, read or used.
 #[derive(Debug, thiserror::Error)]
@@ -310,6 +310,7 @@ impl Authority {
     ) -> Result<CertificateParams, PkiError> {
         let uri = format!("palisade://{}/replica/{id}", self.lineage);
         let mut params = params(&format!("replica-{id}"), uri, now_ms, REPLICA_LIFE)?;
+        params.not_before = (UNIX_EPOCH + Duration::from_millis(now_ms) - REPLICA_SKEW).into();
         params.subject_alt_names.push(SanType::DnsName(text_san(replica_name(id))?));
         for name in host_names(addresses) {
             params.subject_alt_names.push(match IpAddr::from_str(&name) {

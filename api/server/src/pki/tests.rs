@@ -129,6 +129,15 @@ fn replicas_and_operators_are_told_apart() {
     assert!(ca.issue_operator("../x", DAY, NOW).is_err());
 }
 
+/// Found by the fault rig, seed `0.1.0-rig2:73`.
+#[test]
+fn a_replica_that_joins_while_the_issuers_clock_is_ahead_need_not_wait() {
+    let ca = Authority::create("lin", NOW).unwrap();
+    let issued = ca.issue_replica(3, &[], NOW + 14 * 3_600_000).unwrap();
+    let peer = peer_of(&Identity::try_from(&issued).unwrap().chain[0]).unwrap();
+    assert_eq!(peer.at(NOW).out_of_time, None);
+}
+
 #[test]
 fn hosts_are_found_in_addresses() {
     for (address, host) in [
