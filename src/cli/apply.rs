@@ -83,8 +83,9 @@ pub(super) fn calls(file: &Path, tenant: Option<&str>) -> Outcome<Vec<(String, S
         };
         if !is_name(&name) {
             return Err(Failure::usage(format!(
-                "{}: {name:?} is no name: it must be {NAME_RULE}",
-                spec.origin
+                "{}: {:?} is no name: it must be {NAME_RULE}",
+                spec.origin,
+                palisade_contract::abridged(&name)
             )));
         }
         own(tenant, &spec.origin, &mut spec.value)?;

@@ -151,12 +151,18 @@ impl Error {
         self
     }
 
-    /// Input with these problems.
+    /// Input with these problems. What they quote of it is [`abridged`].
     #[must_use]
-    pub fn invalid(problems: Vec<Problem>) -> Self {
+    pub fn invalid(mut problems: Vec<Problem>) -> Self {
+        for Problem { pointer, message } in &mut problems {
+            (*pointer, *message) = (abridged(pointer), abridged(message));
+        }
         let detail = match problems.as_slice() {
             [one] if one.pointer.is_empty() => one.message.clone(),
             [one] => format!("{}: {}", one.pointer, one.message),
+            many if many.len() >= crate::input::PROBLEMS_MAX => {
+                format!("the input has {} problems or more", many.len())
+            }
             many => format!("the input has {} problems", many.len()),
         };
         Self { problems, ..Self::new(Code::InvalidInput, detail) }
@@ -165,7 +171,7 @@ impl Error {
     /// No such thing.
     #[must_use]
     pub fn not_found(what: &str, name: &str) -> Self {
-        Self::new(Code::NotFound, format!("there is no {what} {name:?}"))
+        Self::new(Code::NotFound, format!("there is no {what} {:?}", abridged(name)))
     }
 
     /// A defect of ours.
@@ -177,6 +183,16 @@ impl Error {
         )
         .caused_by(source)
     }
+}
+
+/// A text that came from outside, to be said back: of more than 1,000 characters, the first and the last hundred.
+#[must_use]
+pub fn abridged(text: &str) -> String {
+    let count = text.chars().count();
+    if count <= 1_000 {
+        return text.to_owned();
+    }
+    text.chars().take(100).chain(['…']).chain(text.chars().skip(count - 100)).collect()
 }
 
 impl From<TxError> for Error {

@@ -18,7 +18,7 @@ pub struct Problems {
 }
 
 /// Problems reported at most; the rest would not be read.
-const PROBLEMS_MAX: usize = 50;
+pub(crate) const PROBLEMS_MAX: usize = 50;
 
 impl Problems {
     /// Notes one.

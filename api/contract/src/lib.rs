@@ -31,7 +31,7 @@ pub mod waking;
 
 pub use command::{Command, CommandKind, CommandRequest, CommandResult, CommandState};
 pub use context::{Cancelled, Context, IfMatch, MethodContext, Principal, ReconcileContext};
-pub use error::{Code, Error, Problem, Result};
+pub use error::{Code, Error, Problem, Result, abridged};
 pub use events::{CloudEvent, EventSink};
 pub use extension::{Extension, Registered};
 pub use id::{CommandId, InstanceId, NodeId, SessionId, WorkloadId};

@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures::future::join_all;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use palisade_api::{Limits, pki::Identity};
 use palisade_state::{Runtime, Store};
 use serde_json::{Value, json};
@@ -66,6 +67,34 @@ async fn half_open_handshakes_are_cut_off_and_keep_nobody_out() {
         read.is_some_and(|read| read.unwrap_or(0) == 0)
     }));
     assert!(closed.await.into_iter().all(|closed| closed));
+}
+
+#[tokio::test]
+async fn a_flood_of_headers_is_refused_in_http_2_too() {
+    let world = world().await;
+    let mut config = (*client::tls(&world.authority, None)).clone();
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    let stream = TokioIo::new(client::connect(&world, Arc::new(config)).await.unwrap());
+    let (mut sender, connection) =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await.unwrap();
+    world.rt.spawn("client", Box::pin(async move { drop(connection.await) }));
+    for (fields, status) in [(64, 200), (65, 431)] {
+        let request = (0..fields)
+            .fold(http::Request::get("https://palisade/healthz"), |request, n| {
+                request.header(format!("x-{n}"), "y")
+            });
+        let answer = sender.send_request(request.body(String::new()).unwrap()).await.unwrap();
+        assert_eq!(answer.status(), status);
+    }
+}
+
+#[tokio::test]
+async fn a_huge_name_of_a_field_is_not_said_back() {
+    let world = world().await;
+    let body = json!({"ä".repeat(400_000): 1});
+    let refused = world.api("PUT", "/widgets/a").json(&body).send().await;
+    assert_eq!(refused.code(), "INVALID_INPUT");
+    assert!(refused.body.len() < 16 * 1024, "{} bytes", refused.body.len());
 }
 
 #[tokio::test]

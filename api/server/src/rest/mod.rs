@@ -223,12 +223,17 @@ impl Rest {
         let fields = parts.headers.iter().map(|(name, value)| name.as_str().len() + value.len());
         let url = parts.uri.path_and_query().map_or(0, |url| url.as_str().len());
         let (bytes, most) = (url + fields.sum::<usize>(), self.limits.header_bytes_max);
-        if bytes <= most {
+        let (count, count_max) = (parts.headers.len(), self.limits.headers_max);
+        let detail = if bytes > most {
+            format!(
+                "the URL and the headers have {bytes} bytes together, {url} of them the URL; the limit is {most}"
+            )
+        } else if count > count_max {
+            // The library counts them in HTTP/1.1 only.
+            format!("there are {count} header fields; the limit is {count_max}")
+        } else {
             return Ok(());
-        }
-        let detail = format!(
-            "the URL and the headers have {bytes} bytes together, {url} of them the URL; the limit is {most}"
-        );
+        };
         let status = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
         Err(refusal(status, Code::TooLarge, detail))
     }
