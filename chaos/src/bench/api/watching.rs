@@ -21,6 +21,8 @@ use crate::{
 };
 
 const LIMIT: std::time::Duration = std::time::Duration::from_secs(10);
+/// A replica answers 512 requests of one principal at a time, and refuses more.
+const OPENED_AT_ONCE: usize = 256;
 
 pub(super) async fn measure(bench: &Bench) -> Result<Vec<Line>> {
     let plan = bench.plan(bench.options.watchers);
@@ -42,8 +44,12 @@ pub(super) async fn measure(bench: &Bench) -> Result<Vec<Line>> {
 
 async fn deliver(http: &Http, leader: usize, plan: Plan, round: usize) -> Result<Loaded> {
     let seen = Arc::new(Seen::default());
-    let opened = (0..plan.clients).map(|_| watch_one(http, leader, seen.clone()));
-    let watchers = Watchers(try_join_all(opened).await?);
+    let mut watchers = Watchers(vec![]);
+    while watchers.0.len() < plan.clients {
+        let count = OPENED_AT_ONCE.min(plan.clients - watchers.0.len());
+        let opened = (0..count).map(|_| watch_one(http, leader, seen.clone()));
+        watchers.0.extend(try_join_all(opened).await?);
+    }
     let loaded = watch::deliver(&seen, &watchers, plan, async |number| {
         let body = json!({"description": format!("{round}/{number}")});
         let key = format!("watched-{round}-{number}");
