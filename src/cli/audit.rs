@@ -25,6 +25,9 @@ use crate::{
 /// So often in a row an export that breaks off is gone on with, although nothing more came.
 const VAIN_MAX: u32 = 3;
 
+/// What every export begins with.
+const BEGINNING: &[u8] = br#"{"type":"export","note":""#;
+
 /// How the chain is exported.
 #[derive(Debug, clap::Args)]
 pub(super) struct Export {
@@ -92,6 +95,13 @@ impl Sink {
                 break;
             }
             rest.extend_from_slice(&buffer[..read]);
+            if progress.bytes == 0 && rest.iter().zip(BEGINNING).any(|(is, wanted)| is != wanted) {
+                return Err(Failure::usage(format!(
+                    "{} exists and is no export of the audit chain",
+                    path.display()
+                ))
+                .hint("give another --out; nothing is written over"));
+            }
             lines(&mut rest, |line| {
                 progress.take(line);
                 Ok(())
@@ -328,6 +338,16 @@ mod tests {
         assert_eq!(fs::read_to_string(&path).unwrap(), whole);
         let (_, fresh) = Sink::file(&dir.path().join("new")).unwrap();
         assert_eq!(fresh, Progress::default());
+    }
+
+    #[test]
+    fn a_file_that_is_no_export_is_left_as_it_is() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for text in ["pal_a_b", "one\ntwo"] {
+            fs::write(&file, text).unwrap();
+            assert!(Sink::file(file.path()).is_err());
+            assert_eq!(fs::read_to_string(&file).unwrap(), text);
+        }
     }
 
     #[test]

@@ -243,3 +243,11 @@ fn an_export_that_broke_off_is_whole_once_it_was_gone_on_with() {
     let more = world.verified(&format!("{text}{}", world.export(Some(10), None))).unwrap();
     assert_eq!((more.records, more.last), (11, 11));
 }
+
+#[test]
+fn a_well_chained_record_behind_the_signed_end_is_found() {
+    let (world, whole) = world();
+    let added = format!("{}{}\n", world.export(None, Some(8)), whole.lines().last().unwrap());
+    let flaw = world.verified(&added).unwrap_err();
+    assert!(flaw.seq == Some(9) && flaw.what.contains("it was added"), "AUDIT-3: {flaw}");
+}

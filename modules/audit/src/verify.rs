@@ -189,6 +189,12 @@ impl Chain<'_> {
                 "its hash is not the hash of what it says: a field was changed".to_owned(),
             ));
         }
+        // AUDIT-3: anybody can chain one more.
+        if self.promised.is_empty() {
+            return Err(flaw(
+                "it stands behind the last record that was signed for: it was added".to_owned(),
+            ));
+        }
         if self.promised.remove(&seq).is_some_and(|head| head != record.hash) {
             return Err(flaw("it is another record than the one that was signed".to_owned()));
         }
