@@ -10,7 +10,7 @@ use palisade_contract::{
 };
 use palisade_raft::{
     Replica,
-    history::{self, HistoryError, OldRow},
+    history::{self, HistoryError, OldRow, Part},
 };
 use palisade_state::{
     Record, View,
@@ -127,6 +127,14 @@ impl History for ReplicaHistory {
     fn reach(&self) -> Reach {
         let status = self.history.status();
         Reach { audit: status.audit, events: status.events }
+    }
+
+    fn awaits_audit(&self, seq: u64) -> bool {
+        self.history.awaits(Part::Audit, seq)
+    }
+
+    fn awaits_event(&self, seq: u64) -> bool {
+        self.history.awaits(Part::Events, seq)
     }
 
     fn audit(&self, from: u64, limit: usize) -> BoxFuture<'static, Result<Vec<AuditRecord>>> {

@@ -160,7 +160,15 @@ async fn a_history_that_is_gone_is_refilled_from_a_peer_with_what_has_left_memor
     std::fs::remove_dir_all(cluster.dir(3).join("history")).unwrap();
     cluster.start(3).await;
     let replica = cluster.replica(3);
+    let first =
+        || replica.history().status().audit.filter(|(_, last)| *last > 0).map(|(first, _)| first);
+    eventually("it keeps a history again", first).await;
+    assert!(
+        replica.history().awaits(Part::Audit, 1) || first() == Some(1),
+        "given up before anybody was asked"
+    );
     whole(&replica).await;
+    assert!(!replica.history().awaits(Part::Audit, 1));
     for from in [1, 1000] {
         let theirs = cluster.replica(1).history().audit(from, 1000).await.unwrap();
         assert_eq!(theirs.items.len(), 1000);

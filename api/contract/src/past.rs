@@ -75,6 +75,17 @@ pub trait History: Send + Sync {
     /// How far it reaches.
     fn reach(&self) -> Reach;
 
+    /// Whether the audit record of this number is lacking here and the other replicas have yet to be asked for it. Whoever would
+    /// give it up asks this first, and reads afterwards.
+    fn awaits_audit(&self, _seq: u64) -> bool {
+        false
+    }
+
+    /// The same of an event.
+    fn awaits_event(&self, _seq: u64) -> bool {
+        false
+    }
+
     /// Audit records from a number on, in order. One that is not kept is left out: the numbers tell.
     fn audit(&self, from: u64, limit: usize) -> BoxFuture<'static, Result<Vec<AuditRecord>>>;
 

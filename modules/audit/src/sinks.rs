@@ -26,6 +26,8 @@ const KIND: &str = "audit.sinks";
 const EVERY: Duration = Duration::from_secs(60);
 /// How long a sink may take for what it is given.
 const LIMIT: Duration = Duration::from_secs(30);
+/// How often it is looked whether records have come from another replica.
+const REFILL_LOOK: Duration = Duration::from_secs(1);
 /// Records of one batch.
 const BATCH_MAX: usize = 500;
 /// Batches of one run.
@@ -116,6 +118,17 @@ async fn fill(cx: &ReconcileContext, sink: &Registered<dyn AuditSink>) -> Result
         let row = progress(&view, &name)?;
         if row.done >= view.last_audit() || cx.cancelled.is_cancelled() {
             return Ok(Run::Done);
+        }
+        let in_memory = view.first_audit().is_some_and(|first| first <= row.done + 1);
+        if !in_memory
+            && cx
+                .context
+                .ports
+                .history
+                .filled()
+                .is_some_and(|history| history.awaits_audit(row.done + 1))
+        {
+            return Ok(Run::After(REFILL_LOOK));
         }
         let batch = match next(&cx.context, &view, row.done + 1).await {
             Ok(batch) => batch,

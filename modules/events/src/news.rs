@@ -96,6 +96,9 @@ enum Past {
 
 /// Events that have left memory, whose first is `first`.
 async fn past(history: &dyn History, next: u64, first: u64) -> Result<Past> {
+    if history.awaits_event(next) {
+        return Err(not_yet("is about to get them from another replica"));
+    }
     let reach = history.reach().events.filter(|(_, last)| *last > 0);
     let Some((oldest, newest)) = reach else {
         return Err(not_yet("cannot be read now"));

@@ -171,6 +171,8 @@ struct Shared {
     /// Held from when rows are removed by age until readers are told of that.
     trimming: Mutex<()>,
     offer: Mutex<Option<refill::Offer>>,
+    /// What the peers were last asked for in vain.
+    given_up: Mutex<Vec<Gap>>,
     changed: Notify,
 }
 

@@ -7,7 +7,7 @@ use palisade_state::port::timeout;
 use tokio::sync::oneshot;
 
 use super::{
-    Gap, History, HistoryError, Retention,
+    Gap, History, HistoryError, Part, Retention,
     book::horizon,
     lock,
     run::{Filled, Run, Sequence},
@@ -21,6 +21,8 @@ use crate::{
 /// The pause between two looks; it doubles while something is lacking that nobody has.
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// Rounds in a row in which somebody does not answer, after which what is lacking is no longer waited for.
+const UNANSWERED_MAX: u32 = 6;
 /// How long a peer may take for a run, and the writer here.
 const RUN_LIMIT: Duration = Duration::from_secs(10);
 
@@ -51,6 +53,14 @@ impl History {
         Ok(wire::HistoryReply { first: run.first, rows })
     }
 
+    /// Whether the audit record or event of this number is lacking, and the peers have yet to be asked for it.
+    #[must_use]
+    pub fn awaits(&self, part: Part, seq: u64) -> bool {
+        let has = |gap: &Gap| gap.part() == part && (gap.from..=gap.to).contains(&seq);
+        self.lacking().iter().any(|(_, gap)| has(gap))
+            && !lock(&self.shared.given_up).iter().any(has)
+    }
+
     /// What is not here; nothing while history is not open.
     fn lacking(&self) -> Vec<(Sequence, Gap)> {
         let Ok(reader) = self.reader() else { return vec![] };
@@ -68,36 +78,59 @@ impl History {
     }
 }
 
+/// The numbers that are lacking in both.
+fn in_both(before: &[(Sequence, Gap)], after: &[(Sequence, Gap)]) -> Vec<Gap> {
+    let pairs = before.iter().flat_map(|(_, one)| after.iter().map(move |(_, other)| (one, other)));
+    pairs
+        .filter(|(one, other)| one.part == other.part)
+        .map(|(one, other)| Gap {
+            from: one.from.max(other.from),
+            to: one.to.min(other.to),
+            ..*one
+        })
+        .filter(|gap| gap.from <= gap.to)
+        .collect()
+}
+
 impl Refill {
     pub(crate) async fn run(self) {
-        let mut pause = PAUSE_FIRST;
+        let (mut pause, mut unanswered) = (PAUSE_FIRST, 0);
         loop {
             self.history.rt.sleep(pause).await;
-            let misfits = self.ask_all().await;
+            let asked = self.history.lacking();
+            let (misfits, all_answered) = self.ask_all().await;
             let lacking = self.history.lacking();
+            unanswered += 1;
+            if all_answered || unanswered == UNANSWERED_MAX {
+                *lock(&self.history.shared.given_up) = in_both(&asked, &lacking);
+                unanswered = 0;
+            }
             self.tell(&lacking, &misfits);
             pause = if lacking.is_empty() { PAUSE_FIRST } else { (pause * 2).min(PAUSE_MAX) };
         }
     }
 
-    /// Takes what the members have, the leader's last; says whose did not fit.
-    async fn ask_all(&self) -> Vec<String> {
+    /// Takes what the members have, the leader's last; says whose did not fit, and whether all answered.
+    async fn ask_all(&self) -> (Vec<String>, bool) {
         let seen = self.leadership.seen();
         let mut others: Vec<_> =
             seen.membership.membership().nodes().filter(|(id, _)| **id != self.me).collect();
         others.sort_by_key(|(id, _)| seen.leader == Some(**id));
-        let mut misfits = vec![];
+        let (mut misfits, mut all_answered) = (vec![], true);
         for (id, node) in others {
             for (of, gap) in self.history.lacking().into_iter().rev() {
                 let peer = self.peers.get(*id, node, Purpose::Bulk);
                 match self.take(*id, &*peer, of, gap).await {
                     Some(Filled::Taken | Filled::NotLacking) => {}
                     Some(Filled::Misfit(why)) => misfits.push(format!("replica {id}: {why}")),
-                    None => break,
+                    None => {
+                        all_answered = false;
+                        break;
+                    }
                 }
             }
         }
-        misfits
+        (misfits, all_answered)
     }
 
     /// Takes all that one peer has of one gap; `None` when it, or the writer here, does not answer.
@@ -159,5 +192,18 @@ impl Refill {
                 misfits.join("; ")
             ),
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_was_asked_for_and_did_not_come_is_given_up() {
+        let gap = |of: Sequence, from, to| (of, Gap::new(of.part(), from, to));
+        let asked = [gap(Sequence::Audit, 1, 9), gap(Sequence::Events, 20, 29)];
+        let left = [gap(Sequence::Audit, 5, 25), gap(Sequence::Events, 1, 3)];
+        assert_eq!(in_both(&asked, &left), [Gap::new(Part::Audit, 5, 9)]);
     }
 }

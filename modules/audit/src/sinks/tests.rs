@@ -139,12 +139,16 @@ fn a_sink_that_fails_is_tried_again_later_and_misses_nothing() {
     assert_eq!(world.checks(), []);
 }
 
-/// A history that begins late.
-struct Late(Vec<AuditRecord>);
+/// A history that begins late, and whether its peers have yet to be asked.
+struct Late(Vec<AuditRecord>, Mutex<bool>);
 
 impl History for Late {
     fn reach(&self) -> Reach {
         Reach::default()
+    }
+
+    fn awaits_audit(&self, _: u64) -> bool {
+        *self.1.lock().unwrap()
     }
 
     fn audit(&self, from: u64, limit: usize) -> BoxFuture<'static, Result<Vec<AuditRecord>>> {
@@ -176,11 +180,15 @@ fn what_has_left_memory_comes_from_history_and_what_has_left_both_is_named() {
     world.record(last);
     let seqs = [3, 4, 6];
     let view = world.bench.view();
-    let late = Late(view.audit(1).filter(|one| seqs.contains(&one.seq)).cloned().collect());
-    world.bench.context.ports.history.fill(Arc::new(late)).unwrap();
+    let kept = view.audit(1).filter(|one| seqs.contains(&one.seq)).cloned().collect();
+    let late = Arc::new(Late(kept, Mutex::new(true)));
+    world.bench.context.ports.history.fill(late.clone()).unwrap();
     let trim = Kind::Trim(Trim { events_below: 1, audit_below: 8 });
     assert!(world.bench.store.apply(trim.into()).unwrap().is_applied());
     assert_eq!(world.bench.view().first_audit(), Some(8));
+    world.tick();
+    assert_eq!(world.taken(), (vec![], vec![]), "SINK-1: a peer may have what is lacking");
+    *late.1.lock().unwrap() = false;
     while progress(&world.bench.view(), &"siem@1".into()).unwrap().done < last {
         world.tick();
         world.bench.advance(50);

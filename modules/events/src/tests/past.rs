@@ -29,6 +29,8 @@ struct Past {
     events: Mutex<Vec<(u64, Event)>>,
     /// It answers nothing now.
     fails: Mutex<bool>,
+    /// Its peers have yet to be asked.
+    awaits: Mutex<bool>,
 }
 
 fn unused<T: Send + 'static>() -> BoxFuture<'static, Result<T>> {
@@ -38,6 +40,10 @@ fn unused<T: Send + 'static>() -> BoxFuture<'static, Result<T>> {
 impl History for Past {
     fn reach(&self) -> Reach {
         Reach { audit: None, events: *self.reach.lock().unwrap() }
+    }
+
+    fn awaits_event(&self, _: u64) -> bool {
+        *self.awaits.lock().unwrap()
     }
 
     fn audit(&self, _: u64, _: usize) -> BoxFuture<'static, Result<Vec<AuditRecord>>> {
@@ -127,6 +133,12 @@ fn what_has_left_memory_is_sent_from_history_once_that_can_be_read() {
         let refused = block_on(subscribers.run(&cx, "/pager")).unwrap_err();
         assert_eq!((refused.code, refused.retryable), (Code::Unavailable, true), "{reach:?}");
     }
+    // It begins too late, and the rest is on its way from a peer.
+    *past.reach.lock().unwrap() = Some((first, 105_000));
+    *past.awaits.lock().unwrap() = true;
+    let cx = world.bench.begin(SUBSCRIBERS, "/pager");
+    assert_eq!(block_on(subscribers.run(&cx, "/pager")).unwrap_err().code, Code::Unavailable);
+    *past.awaits.lock().unwrap() = false;
     *past.reach.lock().unwrap() = whole;
     *past.fails.lock().unwrap() = true;
     let cx = world.bench.begin(SUBSCRIBERS, "/pager");
