@@ -24,7 +24,7 @@ use crate::{
     Sinks,
     news::{Found, read},
     outcome::{Attempt, SINK_LIMIT, cloud_event, post, shortened},
-    plan::{Item, News, Plan, is_down, plan},
+    plan::{Item, News, Plan, is_down, plan, probes_anew},
     records::{
         DeliveryRow, LETTERS, LetterRow, PROGRESS, ProgressRow, QUEUE, Reason, SUBSCRIPTIONS,
         StoppedRow, SubscriptionRow, letters, subscription, waiting,
@@ -168,8 +168,10 @@ fn is_open(cx: &ReconcileContext, view: &View, row: &SubscriptionRow) -> Result<
 
 impl Tour<'_> {
     async fn look(&self) -> Result<Found> {
-        let waits = self.view.clock().now_ms < self.seen.hold_until;
-        if waits || is_down(&self.seen, &self.rows) {
+        let now = self.view.clock().now_ms;
+        if now < self.seen.hold_until
+            || (is_down(&self.seen, &self.rows) && !probes_anew(&self.seen, now))
+        {
             let news = News { until: self.seen.cursor, ..News::default() };
             return Ok(Found { news, gap: None });
         }

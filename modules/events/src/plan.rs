@@ -42,7 +42,7 @@ pub(crate) struct Plan {
     pub more: bool,
     /// Logical milliseconds at which something is due that waits; `None`: nothing is.
     pub next_due: Option<u64>,
-    /// The receiver itself seems to be down: one event is tried, and nothing new is taken up.
+    /// The receiver itself seems to be down: one event is tried, and nothing new is taken up but for that.
     pub is_down: bool,
 }
 
@@ -81,6 +81,12 @@ pub(crate) fn is_down(progress: &ProgressRow, rows: &[DeliveryRow]) -> bool {
     failed.map(|row| &row.event.subject).collect::<BTreeSet<_>>().len() >= DOWN_SUBJECTS
 }
 
+/// Whether a receiver that seems down is now to be tried with a subject that has not failed, as it is every other time: it may
+/// be well, and refuse just those events. `EVT-2`
+pub(crate) fn probes_anew(progress: &ProgressRow, now: u64) -> bool {
+    progress.probes % 2 == 1 && progress.probe_at <= now
+}
+
 /// What may wait for a subscription beside what does.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Room {
@@ -113,7 +119,12 @@ pub(crate) fn plan(progress: &ProgressRow, rows: &[DeliveryRow], news: News, now
         return planner.plan;
     }
     if planner.plan.is_down {
-        planner.probe(rows);
+        if probes_anew(progress, now) {
+            planner.probe_anew(rows, news);
+        }
+        if planner.plan.chains.is_empty() {
+            planner.probe(rows);
+        }
         return planner.plan;
     }
     for row in rows {
@@ -163,6 +174,22 @@ impl Planner<'_> {
             self.take(head.clone(), true);
         }
         self.plan.next_due = Some(at);
+    }
+
+    /// The first event of a subject that has not failed, if there is one.
+    fn probe_anew(&mut self, rows: &[DeliveryRow], mut news: News) {
+        let mut heads = rows.iter().filter(|row| self.blocked.insert(row.event.subject.clone()));
+        if let Some(untried) = heads.find(|row| row.attempts == 0) {
+            return self.take(untried.clone(), true);
+        }
+        if let Some(at) =
+            news.events.iter().position(|row| !self.blocked.contains(&row.event.subject))
+        {
+            news.events.truncate(at + 1);
+            news.until = news.events[at].event.seq;
+        }
+        self.news(news, Room::beside(rows, (WAITING_MAX, WAITING_BYTES_MAX)));
+        self.plan.more = false;
     }
 
     fn kept(&mut self, row: &DeliveryRow) {

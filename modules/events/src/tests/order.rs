@@ -146,3 +146,26 @@ fn a_tenant_is_told_nothing_of_another() {
     let own = world.done("subscriptions.get", json!({"subscription": "own", "tenant": "acme"}));
     assert_eq!(own["behind"], json!(null), "TEN-1");
 }
+
+#[test]
+fn three_events_that_are_always_refused_do_not_keep_the_others_from_a_receiver() {
+    for status in [400, 500] {
+        let world = World::new();
+        world.subscribe("pager", json!({}));
+        world.receivers.answer(move |got| {
+            answer(if got.subject().starts_with("bad/") { status } else { 204 })
+        });
+        for subjects in [["bad/1", "bad/2", "bad/3"], ["bad/1", "good/1", "good/2"]] {
+            for subject in subjects {
+                world.publish("", "x.y", subject);
+            }
+            world.run();
+        }
+        world.pass(Duration::from_secs(120), Duration::from_secs(5));
+        let got = world.receivers.take();
+        let good: Vec<&str> =
+            got.iter().map(|got| got.subject()).filter(|of| of.starts_with("good/")).collect();
+        assert_eq!(good, ["good/1", "good/2"], "EVT-2: {status}");
+        assert_eq!(world.view().count("subscription_deliveries"), 4, "EVT-3");
+    }
+}
