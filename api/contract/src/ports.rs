@@ -379,6 +379,12 @@ pub trait Access: Send + Sync {
         resource: &Resource,
     ) -> Result<()>;
 
+    /// The names of the roles that a principal holds on things of `tenant` (empty: the cluster's), by its credential or by bindings.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn roles(&self, view: &View, principal: &Principal, tenant: &str) -> Result<Vec<String>>;
+
     /// Who somebody is at this moment, by the [`Principal::name`] under which it called before, as part of what the
     /// transaction has read: what it may is read with it.
     ///

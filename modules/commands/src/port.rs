@@ -46,7 +46,12 @@ impl Port {
         })
     }
 
-    fn check(kind: &CommandKind, request: &CommandRequest) -> Result<()> {
+    fn check(
+        cx: &Context,
+        view: &View,
+        kind: &CommandKind,
+        request: &CommandRequest,
+    ) -> Result<()> {
         let key = &request.key;
         if key.is_empty() || key.len() > KEY_BYTES_MAX || key.chars().any(char::is_control) {
             return Err(Error::invalid(vec![Problem {
@@ -58,7 +63,8 @@ impl Port {
         }
         if let Some(principal) = &request.principal
             && !kind.roles.is_empty()
-            && !principal.roles.iter().any(|role| kind.roles.contains(&role.as_str()))
+            && let held = cx.ports.access.get()?.roles(view, principal, &request.tenant)?
+            && !held.iter().any(|role| kind.roles.contains(&role.as_str()))
         {
             return Err(Error::new(
                 Code::AccessDenied,
@@ -137,7 +143,7 @@ fn refused(row: &Command, what: &str) -> Error {
 impl Commands for Port {
     fn enqueue(&self, cx: &Context, tx: &mut Tx, request: &CommandRequest) -> Result<Command> {
         let kind = self.kind(&request.kind)?;
-        Self::check(kind, request)?;
+        Self::check(cx, tx.view(), kind, request)?;
         let keyed = keyed(&request.node, &request.key);
         if let Some((_, there)) = tx.by_index(&COMMANDS, BY_KEY, &keyed)?.pop() {
             return Ok(there);
@@ -177,6 +183,10 @@ impl Commands for Port {
 
     fn release(&self, tx: &mut Tx, id: &CommandId) -> Result<Command> {
         let before = found(tx, id)?;
+        // As if the sweeper had been there: it would never be sent, and the rest of its batch would.
+        if before.state == CommandState::Held && before.expires_ms <= tx.view().clock().now_ms {
+            return Err(refused(&Command { state: CommandState::Expired, ..before }, "released"));
+        }
         let released = Self::step(tx, &before, Step::Release, |_| {})?;
         released.ok_or_else(|| refused(&before, "released"))
     }

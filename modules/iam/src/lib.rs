@@ -196,6 +196,14 @@ impl Access for Port {
         access::authorize(view, principal, action, resource)
     }
 
+    fn roles(&self, view: &View, principal: &Principal, tenant: &str) -> Result<Vec<String>> {
+        let held = rights::Rights::of(view, principal)?.held().into_iter();
+        Ok(held
+            .filter(|held| held.tenant.is_empty() || held.tenant == tenant)
+            .map(|held| held.role)
+            .collect())
+    }
+
     fn standing(&self, tx: &mut Tx, name: &str) -> Result<Principal> {
         standing::standing(tx, name)
     }

@@ -211,6 +211,10 @@ impl Access for TestAccess {
         Err(Error::new(Code::AccessDenied, format!("{} may not {action}", principal.name)))
     }
 
+    fn roles(&self, _: &View, principal: &Principal, _: &str) -> Result<Vec<String>> {
+        Ok(principal.roles.clone())
+    }
+
     fn standing(&self, _: &mut palisade_state::Tx, name: &str) -> Result<Principal> {
         Err(Error::new(Code::Unauthenticated, format!("{name} is nobody")))
     }

@@ -83,7 +83,8 @@ impl Module for Acme {
             CommandKind::new::<Paint>("acme.paint", "paint", 30 * second),
             CommandKind::new::<Paint>("acme.varnish", "paint", 30 * second),
             CommandKind::new::<Paint>("acme.look", "look", 5 * second).retry_safe(),
-            CommandKind::new::<Paint>("acme.burn", "burn", 5 * second).roles(&["cluster-admin"]),
+            CommandKind::new::<Paint>("acme.burn", "burn", 5 * second)
+                .roles(&["cluster-admin", "tenant-admin"]),
         ]
     }
 }

@@ -1,6 +1,7 @@
 //! What may be sent, and what is the same command.
 
-use palisade_contract::{Code, Principal};
+use palisade_contract::{Code, Handler, Principal};
+use palisade_iam::Iam;
 
 use super::*;
 use crate::OPEN_MAX;
@@ -72,9 +73,18 @@ fn a_key_is_short_and_printable() {
     world.enqueue(&paint(&world.node, &"k".repeat(256)));
 }
 
+/// On a runtime of its own: the bench runs no tasks.
+fn start_iam(world: &World) -> Iam {
+    let (iam, mut context) = (Iam::new(None), world.context().clone());
+    context.rt = palisade_state::step::StepRuntime::new(1);
+    block_on(iam.start(&context)).unwrap();
+    iam
+}
+
 #[test]
 fn a_principal_needs_a_role_of_the_kind_and_a_reconciler_does_not() {
     let world = World::new();
+    start_iam(&world);
     let burn = CommandRequest::new(&world.node, "acme.burn", json!({"color": "red"}), "k");
     let principal = |role: &str| Principal {
         name: "token/ada".to_owned(),
@@ -88,6 +98,44 @@ fn a_principal_needs_a_role_of_the_kind_and_a_reconciler_does_not() {
     assert_eq!(sent.created_by, "token/ada");
     let own = CommandRequest { key: "l".to_owned(), ..burn };
     assert_eq!(world.try_enqueue(&own).unwrap().created_by, "");
+}
+
+#[test]
+fn a_role_of_the_kind_may_be_held_by_a_binding() {
+    let world = World::new();
+    let iam = start_iam(&world);
+    let ada = Principal { name: "user/ada".to_owned(), roles: vec![], tenant: String::new() };
+    let cx = MethodContext {
+        context: world.context().clone(),
+        principal: Principal {
+            name: "user/admin".to_owned(),
+            roles: vec!["cluster-admin".to_owned()],
+            ..ada.clone()
+        },
+        request_id: "r".to_owned(),
+        dry_run: false,
+        if_match: None,
+    };
+    let call = |name: &str, input: Value| {
+        let method = iam.methods().into_iter().find(|method| method.full_name() == name).unwrap();
+        let Handler::Mutation(run) = method.handler else { panic!("{name} writes nothing") };
+        let mut tx = Tx::new(world.bench.view());
+        run(&cx, &mut tx, input).unwrap();
+        assert!(world.bench.store.apply(tx.build().unwrap().into()).unwrap().is_applied());
+    };
+    call("principals.create", json!({"name": "ada"}));
+    call(
+        "roleBindings.create",
+        json!({"principal": "ada", "role": "tenant-admin", "tenant": "acme"}),
+    );
+    let burn = |tenant: &str| {
+        let request = CommandRequest::new(&world.node, "acme.burn", json!({"color": "red"}), "k");
+        world.try_enqueue(&request.of_tenant(tenant).by(&ada))
+    };
+    for tenant in ["", "other"] {
+        assert_eq!(burn(tenant).unwrap_err().code, Code::AccessDenied, "{tenant:?}");
+    }
+    assert_eq!(burn("acme").unwrap().created_by, "user/ada");
 }
 
 #[test]
@@ -142,4 +190,14 @@ fn a_batch_says_what_is_put_in_it_and_whether_it_is_held() {
     assert_eq!(world.state(&id), CommandState::Pending);
     assert_eq!(world.try_enqueue(&into("full", "l")).unwrap_err().code, Code::AccessDenied);
     assert_eq!(world.count(), 1, "what is refused leaves nothing");
+}
+
+#[test]
+fn what_is_too_old_is_not_released_although_it_was_not_swept_yet() {
+    let world = World::new();
+    let (batch, not_after) = (Some("b1".to_owned()), Some(Duration::from_secs(2)));
+    let id = world.enqueue(&CommandRequest { batch, not_after, ..paint(&world.node, "k") });
+    world.bench.advance(2_000);
+    assert_eq!(world.state(&id), CommandState::Held);
+    assert!(detail(world.commit(|tx| world.port.release(tx, &id))).contains("is expired"));
 }
