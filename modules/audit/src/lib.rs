@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use palisade_contract::{
     Catalog, Context, Finding, Method, MethodContext, Module, Nothing, Reconciler, Resource,
-    Result, Severity, Verb, time::rfc3339,
+    Result, Severity, Verb, Watched, time::rfc3339,
 };
 use palisade_state::{Declared, View};
 use schemars::JsonSchema;
@@ -106,6 +106,7 @@ impl Module for AuditModule {
                 .summary("The signed checkpoints of the audit chain, oldest first.")
                 .rest(Verb::Get, "/audit/checkpoints")
                 .list()
+                .watched(Watched::Records)
                 .on(whole),
         ]
     }

@@ -215,6 +215,7 @@ pub(crate) fn methods() -> Vec<Method> {
             .summary("The certificates that replicas and nodes showed last.")
             .rest(Verb::Get, "/pki/certificates")
             .list()
+            .watched(Watched::Records)
             .on(of_key),
         Method::mutation("pki", "rotate", WRITE, rotate)
             .summary("Begins to replace the cluster CA. It goes on by itself, and can be taken back until the new one issues.")

@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, time::Duration};
 use futures::future::BoxFuture;
 use palisade_contract::{
     Code, Context, Error, Method, MethodContext, Nothing, ReconcileContext, Reconciler, Resource,
-    Result, Run, ShardBy, Verb, time::rfc3339,
+    Result, Run, ShardBy, Verb, Watched, time::rfc3339,
 };
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
@@ -30,6 +30,8 @@ use crate::{
 pub(crate) const KEYS_KIND: &str = "secrets.keys";
 /// How long to wait before looking again who holds a key: whoever gets it wakes the reconciler.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
+/// Milliseconds after which a new key that no member holds is taken to have gone with the replica that made it.
+const ORPHANED_MS: u64 = 300_000;
 /// Secrets that one transaction seals anew at most.
 const STEP_MAX: usize = 20;
 /// Bytes that they hold together; the first may be longer.
@@ -76,6 +78,7 @@ pub(crate) fn methods() -> Vec<Method> {
             .summary("Lists the keys that secrets are sealed with, without the keys, and which replicas hold them.")
             .rest(Verb::Get, "/secret-keys")
             .list()
+            .watched(Watched::Records)
             .on(on),
         Method::mutation("secretKeys", "rotate", "compute:secret-keys:rotate", rotate)
             .summary("Makes another key, seals all secrets with it, and then drops the old one.")
@@ -236,6 +239,11 @@ async fn make(cx: &ReconcileContext, seen: &RingRow) -> Result<Step> {
 /// `SEC-7`
 async fn promote(cx: &ReconcileContext, view: &View, pending: &KeyRow) -> Result<Step> {
     let (voters, holders) = (voters(&cx.context), holders(view, &pending.id)?);
+    let is_held =
+        cx.context.store.status().members.iter().any(|member| holders.contains(&member.id.0));
+    if !is_held && view.clock().now_ms.saturating_sub(pending.made_at_logical_ms) >= ORPHANED_MS {
+        return give_up(cx, pending).await;
+    }
     if voters.is_empty() || !voters.is_subset(&holders) {
         return Ok(Step::Waits);
     }
@@ -257,6 +265,23 @@ async fn promote(cx: &ReconcileContext, view: &View, pending: &KeyRow) -> Result
         let data = json!({ "version": pending.version, "key": pending.id, "by": pending.by });
         tx.publish("secret-key.current", "", format!("secret-key/{}", pending.id), &data);
         Ok(())
+    })
+    .await?;
+    Ok(Step::Went)
+}
+
+/// Asks for another key in place of one that nobody holds (`SEC-9`). Nothing is sealed with it (`SEC-7`).
+async fn give_up(cx: &ReconcileContext, pending: &KeyRow) -> Result<Step> {
+    tracing::warn!(key = pending.id, "no member holds the new key of secrets: another one is made");
+    cx.commit(|tx| {
+        let mut ring = tx.get(&RING, &RING_KEY.to_owned())?.unwrap_or_default();
+        if ring.in_state(KeyState::Pending) != Some(pending) {
+            return Ok(());
+        }
+        ring.turn(KeyState::Pending, KeyState::Dropped);
+        ring.wanted_by = Some(pending.by.clone());
+        ring.trim();
+        Ok(tx.put(&RING, &RING_KEY.to_owned(), &ring)?)
     })
     .await?;
     Ok(Step::Went)

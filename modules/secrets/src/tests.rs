@@ -491,3 +491,17 @@ fn a_request_is_known_by_a_digest_that_needs_the_key() {
     assert_ne!(blind(CANARY), blind("other"));
     assert!(!blind(CANARY).contains("canary"));
 }
+
+#[test]
+fn a_new_key_that_went_with_its_maker_is_replaced() {
+    let place = Place::new();
+    place.set("acme", "db", CANARY);
+    place.call("secretKeys.rotate", &json!({}), None).unwrap();
+    place.bench.settle();
+    place.keys.forget(&place.ring().in_state(KeyState::Pending).unwrap().id).unwrap();
+    place.bench.advance(300_000);
+    place.bench.settle();
+    place.settle();
+    assert_eq!(place.states(), [KeyState::Dropped, KeyState::Dropped, KeyState::Current], "SEC-9");
+    assert_eq!(place.open("acme", "db").unwrap(), CANARY);
+}
