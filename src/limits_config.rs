@@ -33,6 +33,8 @@ pub struct LimitsConfig {
     pub principal: RateConfig,
     /// Requests of one principal that are answered at once.
     pub principal_in_flight: u32,
+    /// Streams of one principal at once.
+    pub principal_streams: u32,
     /// Writes of one principal that are denied and recorded.
     pub denied: RateConfig,
     /// Wrong credentials from one address.
@@ -45,6 +47,7 @@ impl Default for LimitsConfig {
         Self {
             principal: limits.principal_rate.into(),
             principal_in_flight: u32::try_from(limits.principal_in_flight_max).unwrap_or(u32::MAX),
+            principal_streams: u32::try_from(limits.principal_streams_max).unwrap_or(u32::MAX),
             denied: limits.denied_rate.into(),
             wrong_credentials: limits.wrong_credentials_rate.into(),
         }
@@ -62,7 +65,9 @@ impl LimitsConfig {
     pub(crate) fn is_usable(&self) -> bool {
         let rates = [self.principal, self.denied, self.wrong_credentials];
         let numbers = rates.iter().flat_map(|rate| [rate.per_second, rate.burst]);
-        numbers.chain([self.principal_in_flight]).all(|number| (1..=Self::MAX).contains(&number))
+        numbers
+            .chain([self.principal_in_flight, self.principal_streams])
+            .all(|number| (1..=Self::MAX).contains(&number))
     }
 }
 
@@ -72,6 +77,7 @@ impl From<LimitsConfig> for Limits {
             principal_rate: config.principal.into(),
             principal_in_flight_max: usize::try_from(config.principal_in_flight)
                 .unwrap_or(usize::MAX),
+            principal_streams_max: usize::try_from(config.principal_streams).unwrap_or(usize::MAX),
             denied_rate: config.denied.into(),
             wrong_credentials_rate: config.wrong_credentials.into(),
             ..Self::default()

@@ -119,7 +119,7 @@ struct Api {
     /// Nodes that are listed
     #[arg(long, default_value_t = 10_000, default_value_if("quick", "true", "1000"), value_parser = clap::value_parser!(u64).range(1..=100_000))]
     nodes: u64,
-    /// Clients that watch; a replica serves 1,024 streams
+    /// Clients that watch; a replica serves 1,024 streams of one principal
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=1000))]
     watchers: u64,
     /// One JSON object a line: in place of the table, or beside it into a file

@@ -103,6 +103,9 @@ pub trait Module: Send + Sync {
     }
 
     /// Runs before the process serves, in every role; idempotent. Ports are filled here.
+    ///
+    /// It runs before there is a quorum and before migrations, so that a replica can start alone: it must not commit or rely on
+    /// its tables. What is written once is a migration, what is to stay so a periodic reconciler.
     fn start<'a>(&'a self, _cx: &'a Context) -> BoxFuture<'a, Result<()>> {
         Box::pin(ready(Ok(())))
     }

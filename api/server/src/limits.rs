@@ -23,7 +23,7 @@ pub struct Limits {
     pub idle_timeout: Duration,
     /// Requests being answered at once.
     pub in_flight_max: usize,
-    /// Streams (logs) at once.
+    /// Streams (watches, logs, backups, exports) at once.
     pub streams_max: usize,
     /// Open connections.
     pub connections_max: usize,
@@ -33,6 +33,8 @@ pub struct Limits {
     pub principal_rate: Rate,
     /// Requests of one principal that are answered at once.
     pub principal_in_flight_max: usize,
+    /// Streams of one principal at once.
+    pub principal_streams_max: usize,
     /// Writes of one principal that are denied and recorded in the audit chain.
     pub denied_rate: Rate,
     /// Wrong credentials from one address (of IPv6: one /64) that are asked of the quorum.
@@ -50,11 +52,12 @@ impl Default for Limits {
             body_timeout: Duration::from_secs(8),
             idle_timeout: Duration::from_secs(75),
             in_flight_max: 1024,
-            streams_max: 1024,
+            streams_max: 2048,
             connections_max: 16_384,
             requests_per_connection_max: 256,
             principal_rate: Rate { per_second: 10_000, burst: 20_000 },
             principal_in_flight_max: 512,
+            principal_streams_max: 1024,
             denied_rate: Rate { per_second: 10, burst: 200 },
             wrong_credentials_rate: Rate { per_second: 10, burst: 100 },
         }

@@ -22,7 +22,7 @@ pub(crate) struct RequestLabels {
 pub(crate) enum Limited {
     /// The principal's.
     Principal,
-    /// The principal has as many requests in flight as it may.
+    /// The principal has as many requests in flight, or streams, as it may.
     InFlight,
     /// That of the principal's denied writes, which have no audit record then.
     Denied,

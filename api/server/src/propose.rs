@@ -52,7 +52,7 @@ pub(crate) async fn commit_once(
             tx.idempotent(key.clone());
             Ok(())
         });
-        let ended = timeout(&*cx.rt, left + GRACE, attempt).await;
+        let ended = timeout(&*cx.rt, left + GRACE, std::pin::pin!(attempt)).await;
         match ended.unwrap_or(Err(CommitError::Store(StoreError::Unknown))) {
             Err(CommitError::Store(StoreError::Unknown)) => {
                 (was_unknown, may_be_known) = (true, true);

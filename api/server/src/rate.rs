@@ -50,11 +50,13 @@ struct Bucket {
     at: Duration,
     /// Requests that are being answered.
     held: usize,
+    /// Streams that are open.
+    streams: usize,
 }
 
 impl Bucket {
     fn new(rate: Rate, now: Duration) -> Self {
-        Self { level: rate.full(), at: now, held: 0 }
+        Self { level: rate.full(), at: now, held: 0, streams: 0 }
     }
 
     fn fill(&mut self, rate: Rate, now: Duration) {
@@ -114,7 +116,7 @@ impl<K: Ord> Table<K> {
         let rate = self.rate;
         self.rows.retain(|_, bucket| {
             bucket.fill(rate, now);
-            bucket.held > 0 || bucket.level < rate.full()
+            bucket.held > 0 || bucket.streams > 0 || bucket.level < rate.full()
         });
     }
 }
@@ -135,6 +137,7 @@ pub(crate) struct Rates {
     rt: Rt,
     metrics: Metrics,
     held_max: usize,
+    streams_max: usize,
     requests: Mutex<Table<String>>,
     denied: Mutex<Table<String>>,
     wrong: Mutex<Table<IpAddr>>,
@@ -144,23 +147,53 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A request of a principal, until it is answered.
+/// A request of a principal, until it is answered; or a stream, until it ends.
 pub(crate) struct Pass {
     rates: Arc<Rates>,
     /// Whose bucket counts it; `None`: that of all who found no place.
     principal: Option<String>,
+    is_stream: bool,
+}
+
+impl Pass {
+    /// The bucket that counts it, which is not forgotten while it does.
+    fn bucket<'a>(&self, table: &'a mut Table<String>) -> &'a mut Bucket {
+        let own = self.principal.as_ref().and_then(|principal| table.rows.get_mut(principal));
+        own.unwrap_or(&mut table.rest)
+    }
+
+    /// One for the stream that this request opens, which outlives it. `RATE-1`
+    ///
+    /// # Errors
+    /// `RATE_LIMITED`: the principal has its share of streams.
+    pub(crate) fn stream(&self) -> Result<Self> {
+        let most = self.rates.streams_max;
+        let mut table = lock(&self.rates.requests);
+        let bucket = self.bucket(&mut table);
+        if bucket.streams >= most {
+            drop(table);
+            let detail =
+                format!("this replica serves {most} streams of yours already, which is your share");
+            let hint = "end a watch or a log that is followed, or ask another replica";
+            return Err(self.rates.limited(
+                Limited::InFlight,
+                Duration::from_secs(1),
+                detail,
+                hint,
+            ));
+        }
+        bucket.streams += 1;
+        drop(table);
+        Ok(Self { rates: self.rates.clone(), principal: self.principal.clone(), is_stream: true })
+    }
 }
 
 impl Drop for Pass {
     fn drop(&mut self) {
         let mut table = lock(&self.rates.requests);
-        let bucket = match &self.principal {
-            Some(principal) => table.rows.get_mut(principal),
-            None => Some(&mut table.rest),
-        };
-        if let Some(bucket) = bucket {
-            bucket.held = bucket.held.saturating_sub(1);
-        }
+        let bucket = self.bucket(&mut table);
+        let count = if self.is_stream { &mut bucket.streams } else { &mut bucket.held };
+        *count = count.saturating_sub(1);
     }
 }
 
@@ -174,6 +207,7 @@ impl Rates {
             rt,
             metrics,
             held_max: limits.principal_in_flight_max,
+            streams_max: limits.principal_streams_max,
             requests: Mutex::new(Table::new(limits.principal_rate, places_max)),
             denied: Mutex::new(Table::new(limits.denied_rate, places_max)),
             wrong: Mutex::new(Table::new(limits.wrong_credentials_rate, places_max)),
@@ -213,7 +247,7 @@ impl Rates {
         match taken {
             Ok(()) => {
                 let principal = own.then(|| principal.to_owned());
-                Ok(Pass { rates: self.clone(), principal })
+                Ok(Pass { rates: self.clone(), principal, is_stream: false })
             }
             Err(wait) => {
                 let detail = format!(

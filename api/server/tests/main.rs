@@ -14,6 +14,7 @@ mod held;
 mod hostile;
 mod limits;
 mod lists;
+mod marks;
 mod rates;
 mod rest;
 mod secrets;

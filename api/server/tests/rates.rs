@@ -6,7 +6,7 @@ use palisade_api::{Limits, Rate};
 use palisade_state::Store;
 use serde_json::json;
 
-use crate::support::{Options, World, client::Answer, world_with};
+use crate::support::{Options, World, client::Answer, watcher::Watcher, world_with};
 
 const SMALL: Rate = Rate { per_second: 1, burst: 3 };
 /// More than any burst here.
@@ -111,4 +111,42 @@ async fn refusals_are_counted_by_code_and_by_bucket() {
     ] {
         assert!(text.contains(line), "{text}");
     }
+}
+
+#[tokio::test]
+async fn one_principal_cannot_take_all_streams() {
+    let world = limited(|limits| {
+        (limits.streams_max, limits.principal_streams_max, limits.principal_in_flight_max) =
+            (3, 2, 1);
+    })
+    .await;
+    let mut open = vec![];
+    for (token, status) in
+        [("pal_viewer", 200), ("pal_viewer", 200), ("pal_viewer", 429), ("pal_admin", 200)]
+    {
+        let watcher = Watcher::start(&world, token, "/widgets?watch=true", None).await;
+        assert_eq!(watcher.status(), status, "RATE-1: {token}");
+        open.push(watcher);
+    }
+    assert_eq!(ask(&world, "pal_viewer", "/api/compute/stream").await.code(), "RATE_LIMITED");
+    assert_eq!(
+        ask(&world, "pal_viewer", "/api/compute/widgets").await.status,
+        200,
+        "streams are no requests"
+    );
+}
+
+#[tokio::test]
+async fn one_principal_cannot_take_all_watched_lists() {
+    let world = limited(|_| {}).await;
+    let watch = async |token: &str, least: u32| {
+        Watcher::start(&world, token, &format!("/widgets?watch=true&atLeast={least}"), None).await
+    };
+    let mut open = vec![];
+    for least in 0..128 {
+        open.push(watch("pal_viewer", least).await);
+    }
+    assert!(open.iter().all(|watcher| watcher.status() == 200));
+    assert_eq!(watch("pal_viewer", 128).await.status(), 429, "RATE-1");
+    assert_eq!(watch("pal_admin", 128).await.status(), 200);
 }

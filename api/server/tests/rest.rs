@@ -39,7 +39,11 @@ async fn a_record_is_answered_with_its_revision_as_entity_tag() {
     assert_eq!(read.header("etag"), made.header("etag"));
     assert!(read.header("x-request-id").starts_with("req_"));
     let again = world.api("GET", "/widgets/a").header("if-none-match", read.header("etag")).send();
-    assert_eq!(again.await.status, 304);
+    assert_eq!(
+        again.await.status,
+        200,
+        "what is shown beside a record changes without its revision"
+    );
 }
 
 #[tokio::test]
@@ -439,13 +443,4 @@ async fn if_match_is_not_passed_over_by_a_handler_that_does_not_look_at_it() {
     assert_eq!(refused.status, 412);
     assert_eq!(refused.header("palisade-revision"), revision.to_string());
     assert_eq!(world.api("GET", "/widgets/w").send().await.status, 200);
-}
-
-#[tokio::test]
-async fn a_write_that_was_made_is_never_answered_with_not_modified() {
-    let world = world().await;
-    let next = format!("\"{}\"", world.store.view().applied().index + 1);
-    let made = world.api("POST", "/widgets").json(&json!({"name": "w"}));
-    let made = made.header("if-none-match", &next).send().await;
-    assert_eq!((made.status.as_u16(), made.header("etag")), (200, next.as_str()));
 }

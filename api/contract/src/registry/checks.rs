@@ -236,6 +236,11 @@ impl Taken {
                     "method {name} needs action {action}, which its catalog does not list"
                 ));
             }
+            if method.watched.is_some() && method.audited {
+                return Err(format!(
+                    "method {name} is audited, and what a watch of it tells would not be"
+                ));
+            }
             if method.watched.is_some() && !(method.list && method.kind == MethodKind::Query) {
                 return Err(format!(
                     "method {name} is watched, and is not a query that answers a list"
@@ -299,15 +304,15 @@ impl Taken {
 
 fn migrations(module: &dyn Module) -> Rule {
     let owner = module.name();
-    let mut last = 0;
+    let mut last = None;
     for migration in module.migrations() {
         let name = migration.name;
         let number = migration_number(name, owner)
             .ok_or_else(|| format!("migration {name:?} is not named {owner}/<nnnn>_<slug>"))?;
-        if number <= last {
+        if let Some(last) = last.filter(|last| number <= *last) {
             return Err(format!("migration {name} does not come behind {last:04}"));
         }
-        last = number;
+        last = Some(number);
     }
     Ok(())
 }

@@ -240,8 +240,8 @@ fn bad_tables() -> Vec<Bad> {
             r#"module pets: migration "pets/0001_-a" is not named pets/<nnnn>_<slug>"#,
         ),
         (
-            migrations(&["pets/0000_a"]),
-            "module pets: migration pets/0000_a does not come behind 0000",
+            migrations(&["pets/0000_a", "pets/0000_b"]),
+            "module pets: migration pets/0000_b does not come behind 0000",
         ),
         (
             migrations(&["pets/0002_a", "pets/0002_b"]),
@@ -368,6 +368,10 @@ fn bad_routes() -> Vec<Bad> {
         (
             vec![Fake { methods: vec![list(), list()], ..pets() }],
             "module pets: method pets.list is registered twice",
+        ),
+        (
+            with_method(list().list().audited().watched(crate::Watched::Records)),
+            "module pets: method pets.list is audited, and what a watch of it tells would not be",
         ),
         (
             with_method(list().watched(crate::Watched::Records)),

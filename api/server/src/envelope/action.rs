@@ -49,7 +49,14 @@ impl Envelope {
         run: &Run,
     ) -> Result<Answer> {
         let key = call.options.idempotency_key.as_deref().filter(|_| !call.options.dry_run);
-        let key = key.map(|key| call.key(key, &input));
+        let key = key.map(|key| self.blinded(call, &input).map(|input| call.key(key, &input)));
+        let key = match key.transpose() {
+            Ok(key) => key,
+            Err(refused) => {
+                self.audit_refusal(call, &refused).await;
+                return Err(refused);
+            }
+        };
         let ended = match self.begin(call, key.as_ref()).await {
             Ok(Some(kept)) => return Ok(kept),
             Ok(None) => run(cx, input).await,

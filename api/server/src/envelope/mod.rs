@@ -22,7 +22,7 @@ mod record;
 mod route;
 mod tenant;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
 
 use palisade_contract::{
     Code, Context, Error, Handler, MethodContext, MethodKind, Principal, Registry, Resource,
@@ -286,17 +286,17 @@ impl Envelope {
         if options.request_id.is_empty() {
             options.request_id = id::mint(&*self.context.rt, "req");
         }
-        let (request_id, name) = (options.request_id.clone(), route.id.clone());
+        let (request_id, name) = (options.request_id.clone(), route.id.as_str());
         let actor = who.principal.name.clone();
         let ended = self.steps(route, input, who, options).await;
         let code = match &ended {
             Ok(_) => "OK",
             Err(error) => {
-                problem::log(error, &name, &request_id);
+                problem::log(error, name, &request_id);
                 error.code.as_str()
             }
         };
-        self.metrics.count(&name, code);
+        self.metrics.count(name, code);
         tracing::debug!(request_id, actor, method = name, code, "call");
         ended
     }
@@ -328,6 +328,9 @@ impl Envelope {
             self.audit_refusal(&call, &denied).await;
             return Err(denied);
         }
+        if method.audited && matches!(method.kind, MethodKind::Query | MethodKind::Stream) {
+            self.record_read(&call).await?;
+        }
         let cx = call.method_context(&self.context);
         match &method.handler {
             Handler::Read(run) => {
@@ -351,9 +354,6 @@ impl Envelope {
             }
             Handler::Stream(run) => {
                 let revision = call.view.revision();
-                if method.audited {
-                    self.record_read(&call).await?;
-                }
                 let stream = run(cx, call.view, input).await?;
                 Ok(Answer::new(Reply::Stream(stream), revision))
             }
@@ -377,10 +377,10 @@ impl Envelope {
     }
 
     /// The input as a request is known by: `SEC-1`, what is secret is in it as a keyed digest.
-    fn blinded(&self, call: &Call<'_>, input: &Value) -> Result<Value> {
-        let mut input = input.clone();
+    fn blinded<'a>(&self, call: &Call<'_>, input: &'a Value) -> Result<Cow<'a, Value>> {
+        let mut input = Cow::Borrowed(input);
         for field in call.route.method.secret {
-            if let Some(Value::String(text)) = input.get_mut(*field) {
+            if let Some(Value::String(text)) = input.to_mut().get_mut(*field) {
                 let secrets = self.context.ports.secrets.filled().ok_or_else(|| {
                     Error::new(Code::Unsupported, "this process takes no secrets: ask a replica")
                 })?;
@@ -441,7 +441,7 @@ impl Call<'_> {
     fn is_recorded(&self) -> bool {
         let method = &self.route.method;
         let writes = matches!(method.kind, MethodKind::Mutation | MethodKind::Destructive);
-        (method.audited || writes) && !self.options.dry_run
+        if writes { !self.options.dry_run } else { method.audited }
     }
 
     fn method_context(&self, context: &Context) -> MethodContext {

@@ -133,3 +133,14 @@ fn what_is_denied_has_a_rate_of_its_own() {
     assert_eq!((0..100).filter(|_| rates.deny("a").is_ok()).count(), 8);
     assert_eq!(through(&rates, "a", 8), 8, "what it may do is not touched");
 }
+
+#[test]
+fn a_stream_counts_until_it_ends_and_one_that_is_refused_for_nothing() {
+    let (_, rates) =
+        rates(&Limits { principal_streams_max: 1, principal_in_flight_max: 1, ..limits() }, 100);
+    let open = || rates.admit("a").unwrap().stream();
+    let first = open().unwrap();
+    assert!(open().is_err());
+    drop(first);
+    assert!(open().is_ok());
+}

@@ -27,7 +27,7 @@ use http::{
     HeaderValue, Method as HttpMethod, Request, Response, StatusCode, header, request::Parts,
 };
 use http_body::Body as HttpBody;
-use palisade_contract::{Code, Error, Result, id};
+use palisade_contract::{Code, Error, MethodKind, Result, id};
 use prometheus_client::registry::Registry as MetricsRegistry;
 use serde_json::{Map, Value};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -143,7 +143,9 @@ impl Rest {
         let is_measured = !health::is_asked(parts.uri.path());
         let exported = is_measured.then(|| Exported::begin(&self.tracer, &mut trace)).flatten();
         let span = trace.enter(&request_id);
-        let work = trace::within(trace, self.dispatch(&incoming, body)).instrument(span);
+        // On the heap: each future that is put around it would copy its kilobytes.
+        let work = Box::pin(self.dispatch(&incoming, body));
+        let work = trace::within(trace, work).instrument(span);
         let answered = AssertUnwindSafe(work).catch_unwind().await;
         let answered = answered.unwrap_or_else(|_| {
             tracing::error!(request_id, path = parts.uri.path(), "a request handler panicked");
@@ -209,7 +211,7 @@ impl Rest {
             _ => {}
         }
         if let Some(rest) = path.strip_prefix("/internal/logs/") {
-            return self.relayed_logs(incoming, rest, &query).await;
+            return Box::pin(self.relayed_logs(incoming, rest, &query)).await;
         }
         let Some(below) = path.strip_prefix(BASE).filter(|rest| rest.starts_with('/')) else {
             let error = Error::new(Code::NotFound, "there is nothing at this path");
@@ -253,16 +255,18 @@ impl Rest {
         let headers = &incoming.parts.headers;
         let admitted = self.admit(incoming, query.consistency).await?;
         let Admitted { who, credential, pass } = admitted;
-        let permit = (permit, pass);
         let (route, parameters) = match self.routes.find(&incoming.parts.method, below)? {
             Found::Method(route, parameters) => (route, parameters),
             Found::OtherVerbs(allow) => return self.other_verb(incoming, allow),
         };
         let _ = incoming.route.set(route.clone());
         let last_event_id = request::last_event_id(headers, &query)?;
+        let is_stream = query.watch || route.method.kind == MethodKind::Stream;
+        let stream_pass = is_stream.then(|| pass.stream()).transpose()?;
         if query.watch {
-            let watched = watching::Asked { route, parameters, credential, who, last_event_id };
-            return self.watch(incoming, watched, query, body).await;
+            let watched =
+                watching::Asked { route, parameters, credential, who, last_event_id, stream_pass };
+            return Box::pin(self.watch(incoming, watched, query, body)).await;
         }
         let options = CallOptions {
             request_id: incoming.request_id.to_owned(),
@@ -275,7 +279,7 @@ impl Rest {
         };
         let input = self.input(incoming, &route, parameters, query, body).await?;
         let answer = self.envelope.run(&route, input, who, options).await?;
-        self.answer(incoming, &route, answer, permit)
+        self.answer(&route, answer, (permit, pass), stream_pass)
     }
 
     fn other_verb(
@@ -354,23 +358,14 @@ impl Rest {
 
     fn answer(
         &self,
-        incoming: &Incoming<'_>,
         route: &Route,
         answer: Answer,
         permit: (OwnedSemaphorePermit, Pass),
+        stream_pass: Option<Pass>,
     ) -> Result<Response<Body>, Refusal> {
         let mut response = match answer.reply {
-            Reply::Stream(bytes) => self.streamed(bytes, route.method.media)?,
-            Reply::Json(_)
-                if answer.etag.is_some_and(|etag| {
-                    matches!(incoming.parts.method, HttpMethod::GET | HttpMethod::HEAD)
-                        && request::has_already(&incoming.parts.headers, etag)
-                }) =>
-            {
-                let mut response = Response::new(full(Bytes::new()));
-                *response.status_mut() = StatusCode::NOT_MODIFIED;
-                response
-            }
+            Reply::Stream(bytes) => self.streamed(bytes, route.method.media, stream_pass)?,
+            // Never 304: the entity tag is the revision of what is stored, and a status changes without it.
             Reply::Json(value) => {
                 let id = value.get("id").and_then(serde_json::Value::as_str).unwrap_or_default();
                 let place = answer.held.then(|| format!("{BASE}/approvals/{id}"));
@@ -396,16 +391,18 @@ impl Rest {
         Ok(response)
     }
 
+    /// `pass`: whose stream it is; one that another replica relays is counted there.
     fn streamed(
         &self,
         bytes: palisade_contract::method::ByteStream,
         media: &'static str,
+        pass: Option<Pass>,
     ) -> Result<Response<Body>, Refusal> {
         let permit = self.streams.clone().try_acquire_owned().map_err(|_| {
             Error::new(Code::Unavailable, "this replica serves as many streams as it can")
                 .hint("end another stream, or ask another replica")
         })?;
-        let mut response = Response::new(holding(stream(bytes), permit));
+        let mut response = Response::new(holding(stream(bytes), (permit, pass)));
         insert(&mut response, header::CONTENT_TYPE, media);
         Ok(response)
     }

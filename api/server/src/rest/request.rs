@@ -257,14 +257,6 @@ pub(crate) fn if_match(headers: &HeaderMap) -> Result<Option<u64>> {
     })
 }
 
-/// Whether the caller has this revision already.
-pub(crate) fn has_already(headers: &HeaderMap, revision: u64) -> bool {
-    let value = headers.get(header::IF_NONE_MATCH).and_then(|value| value.to_str().ok());
-    value.is_some_and(|text| {
-        text.split(',').any(|tag| entity_tag(tag.trim().trim_start_matches("W/")) == Some(revision))
-    })
-}
-
 /// Refuses a body of another type than JSON.
 pub(crate) fn is_json(headers: &HeaderMap) -> bool {
     let Some(value) = headers.get(header::CONTENT_TYPE) else {

@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::{Body, Incoming, Refusal, Rest, full, request, sse};
 use crate::{
     envelope::{Authenticated, Route},
+    rate::Pass,
     watch::{self, Watching},
 };
 
@@ -21,6 +22,7 @@ pub(super) struct Asked {
     pub(super) credential: Credential,
     pub(super) who: Authenticated,
     pub(super) last_event_id: Option<String>,
+    pub(super) stream_pass: Option<Pass>,
 }
 
 fn refused(field: &str, message: &str) -> Refusal {
@@ -40,7 +42,7 @@ impl Rest {
         B: HttpBody<Data = Bytes> + Send + Unpin,
         B::Error: std::fmt::Display,
     {
-        let Asked { route, parameters, credential, who, last_event_id } = asked;
+        let Asked { route, parameters, credential, who, last_event_id, stream_pass } = asked;
         let has = |field: &str| route.fields.contains_key(field);
         let parts = [
             ("limit", query.page.limit.is_some()),
@@ -79,6 +81,6 @@ impl Rest {
             return Ok(Response::new(full(Bytes::new())));
         }
         let bytes = sse::bytes(batches, path, incoming.request_id.to_owned());
-        self.streamed(bytes, sse::MEDIA)
+        self.streamed(bytes, sse::MEDIA, stream_pass)
     }
 }

@@ -21,6 +21,8 @@ use crate::{envelope::Route, json};
 
 /// Different lists that are watched at once.
 const FEEDS_MAX: usize = 256;
+/// Those of them that are one principal's. `RATE-1`
+const OWN_FEEDS_MAX: usize = FEEDS_MAX / 2;
 /// Records of a list that is watched.
 const RECORDS_MAX: usize = 20_000;
 /// Bytes of changes that are kept for watchers that come back or are slow, and how many batches of them.
@@ -163,6 +165,14 @@ impl Feeds {
         let mut feeds = lock(&self.0);
         if let Some(feed) = feeds.get(key) {
             return Ok((share(feed), false));
+        }
+        if feeds.keys().filter(|other| other.principal == key.principal).count() >= OWN_FEEDS_MAX {
+            let detail = format!(
+                "{} watches {OWN_FEEDS_MAX} different lists on this replica, which is its share",
+                key.principal
+            );
+            return Err(Error::new(Code::RateLimited, detail)
+                .hint("watch one list with a wider filter; a list counts for a minute after its last watcher"));
         }
         if feeds.len() >= FEEDS_MAX {
             let full = Error::new(
