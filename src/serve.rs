@@ -38,6 +38,7 @@ use crate::{
     replica_dir::{DirError, ReplicaDir},
 };
 
+mod batched;
 mod certificate;
 mod keeper;
 #[cfg(debug_assertions)]
@@ -293,6 +294,15 @@ async fn with_replica(
     result
 }
 
+/// The same ports for the API, whose callers are many. Workers keep the direct way: their beats wait for nobody.
+fn of_api(context: &Context, replica: &Replica) -> Context {
+    let batched =
+        batched::Batched::new(context.store.clone(), context.rt.clone(), replica.runtime());
+    let mut context = context.clone();
+    context.store = Arc::new(batched);
+    context
+}
+
 /// Runs the API and the workers. When it ends, neither uses the modules any more.
 async fn with_modules(
     Assembled { registry, server }: Assembled,
@@ -318,7 +328,7 @@ async fn with_modules(
         identity: pki.material.identity.clone(),
         registry: registry.clone(),
         server_module: server,
-        context: context.clone(),
+        context: of_api(&context, &replica),
         metrics,
         limits: dir.config.limits.into(),
         gateway: GatewayOptions {

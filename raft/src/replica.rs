@@ -103,6 +103,12 @@ pub(crate) fn millis(time: Duration) -> u64 {
 }
 
 impl<R: AsyncRuntime> Replica<R> {
+    /// The runtime on which its tasks run.
+    #[must_use]
+    pub fn runtime(&self) -> &Rt {
+        &self.rt
+    }
+
     pub(crate) fn fault_of(&self) -> &Fault {
         &self.shared.fault
     }
