@@ -56,6 +56,9 @@ pub struct Context {
     /// The API token.
     #[serde(default)]
     pub token: Secret,
+    /// In place of a token: a client certificate and its key, PEM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub identity_pem: Option<Secret>,
 }
 
 /// All contexts.
@@ -120,6 +123,9 @@ pub enum ContextError {
     /// A certificate is missing.
     #[error("the cluster's CA is not known, so its replicas cannot be recognised")]
     NoCa,
+    /// Flags that say who asks do not fit together.
+    #[error("{0}")]
+    Credentials(&'static str),
     /// There is no folder for the file.
     #[error(
         "neither {FILE_VARIABLE}, XDG_CONFIG_HOME nor HOME is set, so there is no place for contexts"
@@ -141,7 +147,11 @@ pub struct Overrides {
     pub addr: Option<String>,
     /// `PALISADE_TOKEN`.
     pub token: Option<String>,
-    /// `--token-file`.
+    /// `--client-cert`.
+    pub client_cert: Option<PathBuf>,
+    /// `--client-key`.
+    pub client_key: Option<PathBuf>,
+    /// `--api-token-file`.
     pub token_file: Option<PathBuf>,
     /// `--cacert` or `PALISADE_CACERT`.
     pub cacert: Option<PathBuf>,
@@ -160,6 +170,8 @@ pub struct Resolved {
     pub ca_pem: String,
     /// The token.
     pub token: Option<Secret>,
+    /// The client certificate and its key.
+    pub identity_pem: Option<Secret>,
 }
 
 /// Where contexts are kept when no flag says so.
@@ -277,6 +289,14 @@ pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
+fn read(path: &Path) -> Result<String, ContextError> {
+    fs::read_to_string(path).map_err(|source| ContextError::Io {
+        op: "read",
+        path: path.to_owned(),
+        source,
+    })
+}
+
 impl Overrides {
     /// The file that is meant.
     ///
@@ -299,29 +319,42 @@ impl Overrides {
             }
             (None, None) => return Err(ContextError::NoneChosen { path: self.path()? }),
         };
-        let read = |path: &Path| {
-            fs::read_to_string(path).map_err(|source| ContextError::Io {
-                op: "read",
-                path: path.to_owned(),
-                source,
-            })
-        };
         let ca_pem = match (&self.cacert, &context) {
             (Some(path), _) => read(path)?,
             (None, Some(context)) => context.ca_pem.clone(),
             (None, None) => return Err(ContextError::NoCa),
         };
-        let token = match (&self.token_file, &self.token) {
-            (Some(path), _) => Some(Secret::new(read(path)?.trim())),
-            (None, Some(token)) => Some(Secret::new(token.trim())),
-            (None, None) => context
-                .as_ref()
-                .map(|context| context.token.clone())
-                .filter(|token| !token.reveal().is_empty()),
-        };
+        let (token, identity_pem) = self.credential(context.as_ref())?;
         let name = context.map(|context| context.name);
         let addresses_of = name.clone().filter(|_| self.addr.is_none());
-        Ok(Resolved { name, addresses, addresses_of, ca_pem, token })
+        Ok(Resolved { name, addresses, addresses_of, ca_pem, token, identity_pem })
+    }
+
+    /// The token or the certificate, of one source (`CTX-2`): a replica that is shown both looks at the token alone.
+    fn credential(
+        &self,
+        context: Option<&Context>,
+    ) -> Result<(Option<Secret>, Option<Secret>), ContextError> {
+        let wrong = |why| Err(ContextError::Credentials(why));
+        match (&self.client_cert, &self.token_file, &self.token) {
+            (Some(_), Some(_), _) => {
+                wrong("--client-cert and --api-token-file both say who asks: give one")
+            }
+            (Some(cert), None, _) => {
+                let key = self.client_key.clone().unwrap_or_else(|| cert.with_extension("key"));
+                Ok((None, Some(Secret::new(format!("{}\n{}", read(cert)?, read(&key)?)))))
+            }
+            _ if self.client_key.is_some() => {
+                wrong("--client-key is the key of a certificate: give --client-cert too")
+            }
+            (None, Some(path), _) => Ok((Some(Secret::new(read(path)?.trim())), None)),
+            (None, None, Some(token)) => Ok((Some(Secret::new(token.trim())), None)),
+            (None, None, None) => {
+                let token = context.map(|context| context.token.clone());
+                let identity = context.and_then(|context| context.identity_pem.clone());
+                Ok((token.filter(|token| !token.reveal().is_empty()), identity))
+            }
+        }
     }
 
     fn context(&self) -> Result<Option<Context>, ContextError> {
@@ -353,7 +386,7 @@ impl From<ContextError> for crate::output::Failure {
                     .filter(|near| strsim::jaro(near, &name) > 0.7);
                 let hint = match near {
                     Some(near) => format!("did you mean {near:?}?"),
-                    None if known.is_empty() => "`palisade dev` and `palisade init` make contexts".into(),
+                    None if known.is_empty() => "`palisade dev`, `palisade init` and `palisade context add` make contexts".into(),
                     None => format!("known: {}", known.join(", ")),
                 };
                 Self::new(Exit::NotFound, text).hint(hint)
@@ -380,6 +413,7 @@ mod tests {
             addrs: vec![format!("https://{name}:7401")],
             ca_pem: "PEM".into(),
             token: Secret::new("pal_a_b"),
+            identity_pem: None,
         };
         Contexts { current: Some("dev".into()), contexts: vec![context("dev"), context("prod")] }
     }

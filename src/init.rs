@@ -186,6 +186,7 @@ pub fn init(options: &InitOptions) -> Result<Initialised, InitError> {
         addrs: members.iter().map(|member| format!("https://{}", member.api_addr)).collect(),
         ca_pem: authority.cert_pem().to_owned(),
         token: Secret::new(format!("pal_{}_{}", bootstrap.token_id, secret.reveal())),
+        identity_pem: None,
     };
     Ok(Initialised { cluster, lineage, pin: authority.pin(), replicas, context })
 }

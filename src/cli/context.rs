@@ -1,9 +1,9 @@
-//! `palisade context`: the clusters that this machine knows. Nothing here asks a cluster.
+//! `palisade context`: the clusters that this machine knows.
 
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use super::Global;
+use super::{Global, session};
 use crate::{
     client::{BASE, Call},
     context_file::{Context as Stored, Contexts},
@@ -22,6 +22,11 @@ enum Verb {
     /// List contexts
     #[command(visible_alias = "list")]
     Ls,
+    /// Keep --addr, --cacert and a token or --client-cert under a name, if the cluster lets them in; what is not given is as in the context in use
+    Add {
+        /// Its name
+        name: String,
+    },
     /// Use a context from now on
     Use {
         /// Its name
@@ -61,6 +66,23 @@ impl Context {
                 let record = record(contexts.named(&name, &path)?, used.as_deref());
                 output::print_one::<Stores>(global.output, &record)
             }
+            Verb::Add { name } => {
+                let context = super::small_runtime()?.block_on(tried(global, &name))?;
+                // Read again: asking may have taken a while.
+                let mut contexts = Contexts::load(&path)?;
+                if contexts.get(&name).is_some() {
+                    return Err(Failure::new(
+                        Exit::Conflict,
+                        format!("there is a context {name:?} already"),
+                    )
+                    .hint(format!("choose another name, or: palisade context rm {name}")));
+                }
+                let note = contexts.put_new(context);
+                contexts.save(&path)?;
+                say_done(global, &name, "added")?;
+                note.into_iter().for_each(output::say);
+                Ok(())
+            }
             Verb::Use { name } => {
                 contexts.named(&name, &path)?;
                 contexts.current = Some(name.clone());
@@ -89,6 +111,25 @@ impl Context {
             }
         }
     }
+}
+
+/// The context that flags and environment describe, once the cluster has let it in.
+async fn tried(global: &Global, name: &str) -> Outcome<Stored> {
+    if !palisade_contract::id::is_name(name) {
+        return Err(Failure::usage("that is no name for a context")
+            .hint("use lower-case letters, digits and hyphens, such as prod-eu"));
+    }
+    let resolved = global.overrides().resolve()?;
+    let client =
+        session::client(resolved.clone(), global.timeout.unwrap_or(session::BUDGET_DEFAULT))?;
+    client.call(Call::get(format!("{BASE}/auth/whoami"))).await?;
+    Ok(Stored {
+        name: name.to_owned(),
+        addrs: resolved.addresses.iter().map(ToString::to_string).collect(),
+        ca_pem: resolved.ca_pem,
+        token: resolved.token.unwrap_or_default(),
+        identity_pem: resolved.identity_pem,
+    })
 }
 
 /// Where the replicas of the cluster are and whom to trust, as it says itself to who trusts it already.
@@ -126,6 +167,7 @@ fn record(context: &Stored, used: Option<&str>) -> Value {
         "current": used == Some(context.name.as_str()),
         "addrs": context.addrs,
         "token": if context.token.reveal().is_empty() { "none" } else { "set" },
+        "certificate": if context.identity_pem.is_some() { "set" } else { "none" },
         "caPem": context.ca_pem,
     })
 }
@@ -137,7 +179,7 @@ impl View for Stores {
     const KIND: &'static str = "context";
 
     fn table(contexts: &[Value], _wide: bool) -> Table {
-        let mut table = Table::new(&["CURRENT", "NAME", "REPLICAS", "TOKEN"]);
+        let mut table = Table::new(&["CURRENT", "NAME", "REPLICAS", "TOKEN", "CERTIFICATE"]);
         for context in contexts {
             let addrs = match context.get("addrs") {
                 Some(Value::Array(addrs)) => {
@@ -151,6 +193,7 @@ impl View for Stores {
                 cell(context, "/name"),
                 addrs,
                 cell(context, "/token"),
+                cell(context, "/certificate"),
             ]);
         }
         table

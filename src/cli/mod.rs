@@ -113,6 +113,12 @@ pub struct Global {
     /// A file with the API token; PALISADE_TOKEN holds the token itself
     #[arg(long, global = true, value_name = "FILE")]
     pub api_token_file: Option<PathBuf>,
+    /// A client certificate (PEM), in place of a token
+    #[arg(long, global = true, value_name = "FILE")]
+    pub client_cert: Option<PathBuf>,
+    /// Its key [default: beside it, with the ending .key]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub client_key: Option<PathBuf>,
     /// How long a request is tried [default: 30s], and a verb waits [default: 5m]
     #[arg(long, global = true, value_name = "DURATION", value_parser = some_time)]
     pub timeout: Option<Duration>,
@@ -126,6 +132,8 @@ impl Global {
             context: given(&self.context),
             addr: given(&self.addr),
             token: std::env::var("PALISADE_TOKEN").ok().filter(|token| !token.trim().is_empty()),
+            client_cert: self.client_cert.clone(),
+            client_key: self.client_key.clone(),
             token_file: self.api_token_file.clone(),
             cacert: self.cacert.clone().filter(|path| !path.as_os_str().is_empty()),
         }

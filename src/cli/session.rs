@@ -11,7 +11,7 @@ use crate::{
     output::{self, Format, Outcome},
 };
 
-const BUDGET_DEFAULT: Duration = Duration::from_secs(30);
+pub(super) const BUDGET_DEFAULT: Duration = Duration::from_secs(30);
 const WAIT_DEFAULT: Duration = Duration::from_mins(5);
 
 /// How a list or a record is read.
@@ -159,6 +159,7 @@ pub(crate) fn client(resolved: Resolved, budget: Duration) -> Outcome<Client> {
         addresses: resolved.addresses,
         ca_pem: resolved.ca_pem,
         token: resolved.token.map(|token| token.reveal().to_owned()),
+        identity_pem: resolved.identity_pem,
         budget,
     })?)
 }

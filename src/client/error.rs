@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use rustls::{AlertDescription, CertificateError};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -153,6 +154,21 @@ pub enum ClientError {
     /// The answer is no list.
     #[error("the answer is not a list")]
     NotAList,
+    /// A list has more parts than are read.
+    #[error("the list has not ended after {parts} parts: narrow it with --filter")]
+    Endless {
+        /// How many were read.
+        parts: usize,
+    },
+    /// The client certificate cannot be used.
+    #[error("the client certificate cannot be used: {0}")]
+    Identity(String),
+    /// A replica does not know who issued the client certificate.
+    #[error("{address} refuses the client certificate: it is not of a CA that this cluster trusts")]
+    Foreign {
+        /// The replica.
+        address: String,
+    },
     /// There is no address.
     #[error("no replica's address is known")]
     NoAddress,
@@ -167,12 +183,24 @@ pub enum ClientError {
 /// What a request that was not answered means.
 pub(super) fn sending(address: &Address, error: reqwest::Error) -> ClientError {
     let address = address.to_string();
-    match certificate(&error) {
-        Some(reason) => ClientError::Untrusted { address, reason },
-        None if error.is_timeout() => {
+    match of_tls(&error) {
+        Some(rustls::Error::InvalidCertificate(reason)) => {
+            let reason = match reason {
+                CertificateError::UnknownIssuer => {
+                    "its certificate was not issued by this context's CA".into()
+                }
+                other => format!("its certificate is refused ({other})"),
+            };
+            ClientError::Untrusted { address, reason }
+        }
+        // The second: by another CA of the same name.
+        Some(rustls::Error::AlertReceived(
+            AlertDescription::UnknownCA | AlertDescription::DecryptError,
+        )) => ClientError::Foreign { address },
+        _ if error.is_timeout() => {
             ClientError::Unreachable { address, reason: "it does not answer".into() }
         }
-        None => ClientError::Unreachable { address, reason: innermost(&error) },
+        _ => ClientError::Unreachable { address, reason: innermost(&error) },
     }
 }
 
@@ -184,20 +212,15 @@ fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
     error.to_string()
 }
 
-/// What TLS holds against the server's certificate, if that is what failed.
-fn certificate(error: &(dyn std::error::Error + 'static)) -> Option<String> {
+/// What TLS said, if that is what failed.
+fn of_tls<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
     let mut next = Some(error);
     while let Some(error) = next {
         // An I/O error hides its cause from `source` and answers it by `get_ref`.
         let inner = error.downcast_ref::<std::io::Error>().and_then(|io| io.get_ref());
         let tls = error.downcast_ref::<rustls::Error>().or_else(|| inner?.downcast_ref());
-        if let Some(rustls::Error::InvalidCertificate(reason)) = tls {
-            return Some(match reason {
-                rustls::CertificateError::UnknownIssuer => {
-                    "its certificate was not issued by this context's CA".into()
-                }
-                other => format!("its certificate is refused ({other})"),
-            });
+        if tls.is_some() {
+            return tls;
         }
         next = match inner {
             Some(inner) => Some(inner as &(dyn std::error::Error + 'static)),
@@ -211,7 +234,7 @@ impl ClientError {
     /// Trying longer will not help.
     pub(super) fn is_hopeless(&self) -> bool {
         match self {
-            Self::Untrusted { .. } => true,
+            Self::Untrusted { .. } | Self::Foreign { .. } => true,
             Self::Refused(refusal) => refusal.is_final,
             _ => false,
         }
@@ -295,9 +318,13 @@ impl From<ClientError> for Failure {
             ClientError::Silent { .. } | ClientError::Broken(_) => {
                 Self::new(Exit::Unavailable, text)
             }
+            ClientError::Foreign { .. } => Self::new(Exit::Denied, text)
+                .hint("`palisade principal certify` makes one, on the machine of a replica"),
+            ClientError::Identity(_) => Self::usage(text)
+                .hint("give --client-cert and --client-key the two files of `palisade principal certify`"),
             ClientError::Slow { .. } => Self::new(Exit::TimedOut, text),
             ClientError::NoAddress | ClientError::Ca(_) => Self::usage(text),
-            ClientError::NotJson(_) | ClientError::NotAList | ClientError::Build(_) => {
+            ClientError::NotJson(_) | ClientError::NotAList | ClientError::Endless { .. } | ClientError::Build(_) => {
                 Self::new(Exit::Error, text)
             }
         }

@@ -23,7 +23,7 @@ pub use address::{Address, AddressError};
 pub use error::{ClientError, Refusal};
 pub use tries::{Rounds, Seen, Tries};
 
-use crate::edge;
+use crate::{context_file::Secret, edge};
 
 /// Where the methods live.
 pub const BASE: &str = "/api/compute";
@@ -32,6 +32,8 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 /// Longer than the 5 s after which a replica without a quorum says so.
 const TRY_LIMIT: Duration = Duration::from_secs(8);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(5);
+/// Before an answer that broke off is asked for again.
+const BROKEN_PAUSE: Duration = Duration::from_millis(100);
 const LIST_PAGES_MAX: usize = 10_000;
 
 /// What a client needs to know.
@@ -43,6 +45,8 @@ pub struct Options {
     pub ca_pem: String,
     /// The API token.
     pub token: Option<String>,
+    /// A client certificate and its key, PEM.
+    pub identity_pem: Option<Secret>,
     /// How long one request is tried, over all replicas.
     pub budget: Duration,
 }
@@ -207,13 +211,16 @@ impl Client {
     /// A client. Nothing is sent yet.
     ///
     /// # Errors
-    /// There is no address, or the CA is no certificate.
+    /// There is no address, or the CA or the client certificate cannot be used.
     pub fn new(options: Options) -> Result<Self, ClientError> {
         if options.addresses.is_empty() {
             return Err(ClientError::NoAddress);
         }
         let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls::config(&options.ca_pem)?)
+            .tls_backend_preconfigured(tls::config(
+                &options.ca_pem,
+                options.identity_pem.as_ref().map(Secret::reveal),
+            )?)
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
             .connect_timeout(CONNECT_LIMIT)
@@ -258,10 +265,19 @@ impl Client {
     /// See [`ClientError`].
     pub async fn call(&self, call: Call) -> Result<Answer, ClientError> {
         let deadline = edge::now() + self.budget;
-        let response = self.respond(&call, deadline).await?;
-        let left = deadline.saturating_duration_since(edge::now()).max(TRY_LIMIT);
-        let read = edge::within(left, answer(response)).await;
-        read.unwrap_or(Err(ClientError::Slow { budget: self.budget }))
+        loop {
+            let response = self.respond(&call, deadline).await?;
+            let left = deadline.saturating_duration_since(edge::now()).max(TRY_LIMIT);
+            match edge::within(left, answer(response)).await {
+                // `CLIENT-1`: a write was made, and is answered again under its key.
+                Some(Err(ClientError::Broken(_))) if edge::now() + BROKEN_PAUSE < deadline => {
+                    let next = (self.preferred.load(Ordering::Relaxed) + 1) % self.addresses.len();
+                    self.preferred.store(next, Ordering::Relaxed);
+                    edge::sleep(BROKEN_PAUSE).await;
+                }
+                read => return read.unwrap_or(Err(ClientError::Slow { budget: self.budget })),
+            }
+        }
     }
 
     /// Asks one replica once, whether it is one of ours or not.
@@ -326,7 +342,7 @@ impl Client {
                 _ => return Ok(items),
             }
         }
-        Ok(items)
+        Err(ClientError::Endless { parts: LIST_PAGES_MAX })
     }
 
     /// An answer whose body is read as it comes; only its head is under the budget.

@@ -30,6 +30,9 @@ impl Seen {
     }
 }
 
+/// In place of a status: 200, and the connection ends in the middle of the body.
+pub(crate) const BREAKS: u16 = 0;
+
 type Reply = (u16, String);
 type Replies = Arc<dyn Fn(&str) -> Reply + Send + Sync>;
 
@@ -105,6 +108,9 @@ fn serve(stream: std::net::TcpStream, log: &Mutex<Vec<Seen>>, replies: &Replies)
         let line = seen.line.clone();
         log.lock().unwrap().push(seen);
         let (status, text) = replies(&line);
+        if status == BREAKS {
+            return stream.write_all(b"HTTP/1.1 200 X\r\nContent-Length: 9\r\n\r\n{").unwrap();
+        }
         let head = format!(
             "HTTP/1.1 {status} X\r\nContent-Type: application/json\r\nPalisade-Revision: 9\r\nX-Request-Id: req_stub\r\nContent-Length: {}\r\n\r\n",
             text.len()

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::{
     Call, ClientError, segment,
-    stub::{Stub, client, dead_address},
+    stub::{BREAKS, Stub, client, dead_address},
 };
 
 fn problem(code: &str) -> serde_json::Value {
@@ -169,4 +169,16 @@ async fn each_code_ends_the_program_as_the_page_says_and_says_what_the_replica_s
             assert!(said.contains(part), "{code}: {said}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_write_whose_answer_breaks_off_is_asked_again_under_its_key() {
+    let (dying, other) = (Stub::new(vec![(BREAKS, json!({}))]), Stub::new(vec![(200, json!(7))]));
+    let client = client(vec![dying.address(), other.address()], Duration::from_secs(30));
+    assert_eq!(client.call(Call::post("/a")).await.unwrap().body, 7);
+    assert_eq!(
+        dying.seen()[0].header("Idempotency-Key"),
+        other.seen()[0].header("Idempotency-Key"),
+        "CLIENT-1"
+    );
 }

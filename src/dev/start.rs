@@ -147,6 +147,7 @@ pub(super) fn client(context: &Context, budget: Duration) -> Outcome<Client> {
         addresses,
         ca_pem: context.ca_pem.clone(),
         token: Some(context.token.reveal().to_owned()),
+        identity_pem: None,
         budget,
     })?)
 }

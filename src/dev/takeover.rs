@@ -58,6 +58,7 @@ mod tests {
             addrs: vec![format!("https://127.0.0.1:{port}")],
             ca_pem: "PEM".into(),
             token: Secret::new("pal_a_b"),
+            identity_pem: None,
         };
         Contexts { current: Some(CONTEXT.into()), contexts: vec![context] }
     }

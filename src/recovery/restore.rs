@@ -197,6 +197,7 @@ pub fn restore<E: std::error::Error + Send + Sync + 'static>(
             .collect(),
         ca_pem: authority.cert_pem().to_owned(),
         token: Secret::new(format!("pal_{token}_{}", secret.reveal())),
+        identity_pem: None,
     };
     if let Err(error) = keep(&context) {
         take_away(&options.dir, &options.replicas);

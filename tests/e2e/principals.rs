@@ -138,3 +138,32 @@ fn a_certificate_lets_in_as_its_principal_while_its_key_is_enrolled() {
     palisade(&["principal", "disable", "admin"]).ok();
     assert_eq!(whoami("admin").0, 401);
 }
+
+#[test]
+fn the_command_line_comes_with_a_certificate_and_keeps_it_in_a_context() {
+    let (cluster, other) = (Replicas::start(1), Replicas::start(1));
+    let palisade = |line: &str| cluster.home.palisade(&line.split(' ').collect::<Vec<_>>());
+    let certify = |of: &Replicas, rest: &str| {
+        palisade(&format!("principal certify --dir {} {rest}", of.dir(0).display())).ok();
+    };
+    palisade("principal create ops").ok();
+    palisade("binding create ops viewer").ok();
+    certify(&cluster, "ops --out ops.crt");
+    certify(&other, "admin --no-enrol --out foreign.crt");
+    // CTX-2: the admin's token of the context in use is not sent along.
+    palisade("principal create eve --client-cert ops.crt").ends(5).says(&["user/ops"]);
+    palisade("context add ops --client-cert ops.crt --client-key foreign.key")
+        .ends(2)
+        .says(&["another certificate"]);
+    palisade("context add ops --client-cert foreign.crt")
+        .ends(5)
+        .says(&["refuses the client certificate"]);
+    palisade("context add ops --client-cert ops.crt --api-token-file x")
+        .ends(2)
+        .says(&["give one"]);
+    palisade("context add ops --client-cert ops.crt").ok();
+    palisade("context add ops").ends(4);
+    fs::remove_file(cluster.home.path().join("ops.key")).unwrap();
+    palisade("--context ops node ls").ok();
+    palisade("--context ops principal create eve").ends(5).says(&["user/ops"]);
+}
