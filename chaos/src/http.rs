@@ -278,7 +278,8 @@ fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-fn tls(ca_pem: &str) -> Result<rustls::ClientConfig> {
+/// Trusts that CA alone, and speaks HTTP/1.1.
+pub(crate) fn tls(ca_pem: &str) -> Result<rustls::ClientConfig> {
     let mut roots = rustls::RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(ca_pem.as_bytes()) {
         roots.add(certificate.context("the CA is no PEM")?).context("the CA is no certificate")?;

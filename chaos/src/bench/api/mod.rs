@@ -3,6 +3,7 @@
 //! The kernel's own rate is that of the `Store` service by which followers and gateways reach it; the API's is what
 //! operators and programs get over REST. Both are asked of the leader, in turns.
 
+mod bare;
 mod listing;
 mod mutations;
 mod watching;

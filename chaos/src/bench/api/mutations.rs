@@ -9,7 +9,7 @@ use palisade_state::{
 };
 use serde_json::json;
 
-use super::{Bench, Sample};
+use super::{Bench, Sample, bare::Bare};
 use crate::{
     bench::{
         Better,
@@ -20,7 +20,7 @@ use crate::{
         },
     },
     clock::{self, Clock},
-    http::{BASE, Http, Request, Tried},
+    http::{Access, BASE, Http, Request},
 };
 
 const LIMIT: std::time::Duration = std::time::Duration::from_secs(10);
@@ -33,8 +33,8 @@ struct Way(Vec<Sample>);
 
 pub(super) async fn measure(bench: &Bench) -> Result<Vec<Line>> {
     let plan = bench.plan(bench.options.clients);
-    let clients = clients(bench, plan.clients)?;
-    make(&clients).await?;
+    let access = bench.cluster.access()?;
+    make(&Http::new(access.clone())?, plan.clients).await?;
     let (mut plain, mut whole, mut rest) = (Way::default(), Way::default(), Way::default());
     for round in 0..bench.options.rounds {
         let prefix = format!("api/{round}");
@@ -50,7 +50,7 @@ pub(super) async fn measure(bench: &Bench) -> Result<Vec<Line>> {
         rest.0.push(
             bench
                 .sample("REST: a change", plan, async |leader| {
-                    change(&clients, leader, plan, round).await
+                    change(&access, leader, plan, round).await
                 })
                 .await?,
         );
@@ -108,19 +108,13 @@ impl Way {
     }
 }
 
-/// That many clients, each with a connection of its own.
-fn clients(bench: &Bench, count: usize) -> Result<Vec<Http>> {
-    let access = bench.cluster.access()?;
-    (0..count).map(|_| Http::new(access.clone())).collect()
-}
-
 fn name(number: usize) -> String {
     format!("bench-{number:03}")
 }
 
-/// What is changed: one principal for each client. Its connection is used here for the first time.
-async fn make(clients: &[Http]) -> Result<()> {
-    let made = clients.iter().enumerate().map(async |(number, http)| {
+/// What is changed: one principal for each client.
+async fn make(http: &Http, clients: usize) -> Result<()> {
+    let made = (0..clients).map(async |number| {
         let body = json!({"name": name(number), "description": "as it was made"});
         let request = Request::post(format!("{BASE}/principals"), format!("make-{number}"), body);
         http.ask(&request, LIMIT).await
@@ -134,25 +128,26 @@ fn text(round: usize, done: u64) -> String {
     format!("{round}/{done:09}/{}", "x".repeat(120))
 }
 
-async fn change(clients: &[Http], leader: usize, plan: Plan, round: usize) -> Result<Loaded> {
+async fn change(access: &Access, leader: usize, plan: Plan, round: usize) -> Result<Loaded> {
+    let clients = try_join_all((0..plan.clients).map(|_| Bare::open(access, leader))).await?;
     let window = Window::start(&plan);
-    let tasks = clients.iter().cloned().enumerate().map(|(number, http)| {
+    let tasks = clients.into_iter().enumerate().map(|(number, mut client)| {
         clock::spawn(async move {
             let (mut loaded, mut done) = (Loaded::default(), 0);
-            let path = format!("{BASE}/principals/{}", name(number));
+            let path = format!("{BASE}/principals/{}", name(number)).parse()?;
             while !window.is_over() {
-                let (began, body) = (Clock::start(), json!({"description": text(round, done)}));
-                let request = Request::patch(&path, format!("{round}-{number}-{done}"), body);
-                match http.once(leader, &request, LIMIT).await {
-                    Tried::Done(_) => window.note(&began, 1, &mut loaded),
-                    other => loaded.failed(Failure(other.describe())),
-                }
+                let began = Clock::start();
+                let body = format!(r#"{{"description":"{}"}}"#, text(round, done));
+                client.patch(&path, format!("{round}-{number}-{done}"), body).await?;
+                window.note(&began, 1, &mut loaded);
                 done += 1;
             }
-            loaded
+            Ok(loaded)
         })
     });
-    Ok(Loaded::sum(try_join_all(tasks).await.context("a client broke")?))
+    let ended = clock::within(plan.warm + plan.measured + LIMIT, try_join_all(tasks)).await;
+    let ended = ended.context("a change was never answered")?.context("a client broke")?;
+    Ok(Loaded::sum(ended.into_iter().collect::<Result<Vec<_>>>()?))
 }
 
 /// All that a change holds, proposed as it is.
