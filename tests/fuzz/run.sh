@@ -52,9 +52,10 @@ never='^(cluster\.(addReplica|removeReplica|setAddress|drain|transferLeader|back
 checks=not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,response_schema_conformance
 cases=0
 fuzz() {
-    local config=$1 except=$2 examples=$3 log=$work/$1.log
+    local config=$1 document=$2 except=$3 examples=$4 log=$work/$1.log
+    shift 4
     # It leaves a directory where it runs.
-    if ! (cd "$work" && "$work/venv/bin/schemathesis" --config-file "$fuzz/$config.toml" run "$work/openapi.json" \
+    if ! (cd "$work" && "$work/venv/bin/schemathesis" --config-file "$fuzz/$config.toml" run "$work/$document.json" "$@" \
         -u "$addr" -H "Authorization: Bearer $(cat "$work/token")" --tls-verify "$work/ca.pem" \
         --phases coverage,fuzzing -n "$examples" --seed 1 --exclude-operation-id-regex "$except" -c "$checks" \
         --request-timeout 20 --continue-on-failure --warnings off) >"$log" 2>&1; then
@@ -67,8 +68,12 @@ fuzz() {
     echo "fuzz: $config: ${made:-0} calls, as the document says"
     cases=$((cases + ${made:-0}))
 }
-fuzz free "$never" 12
-fuzz named "${never%)\$}|nodes\.remove|workloads\.remove)\$" 4
+# Reads first, while what is named is as it was made.
+python3 "$fuzz/content.py" plain <"$work/openapi.json" >"$work/plain.json"
+fuzz named plain "$never" 4 --include-method GET --report har --report-har-path "$work/reads.har"
+python3 "$fuzz/content.py" check <"$work/reads.har"
+fuzz free openapi "$never" 12
+fuzz named plain "${never%)\$}|nodes\.remove|workloads\.remove)\$" 4 --exclude-method GET
 if [ "$cases" -lt "$cases_min" ]; then
     echo "only $cases calls were made, and there are to be $cases_min" >&2
     exit 1
