@@ -8,7 +8,10 @@ mod listing;
 mod mutations;
 mod watching;
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use anyhow::Result;
 
@@ -66,6 +69,14 @@ struct Sample {
 }
 
 impl Bench {
+    async fn start(options: &Options, programs: &Programs, dir: &Path) -> Result<Self> {
+        std::fs::create_dir_all(dir)?;
+        Ok(Self {
+            options: options.clone(),
+            cluster: Cluster::start(Side::Ours, programs, dir).await?,
+        })
+    }
+
     fn plan(&self, clients: usize) -> Plan {
         Plan { clients, warm: WARM, measured: Duration::from_secs(self.options.seconds) }
     }
@@ -104,6 +115,8 @@ impl Bench {
             client_micros: micros(client),
             loaded,
         };
+        // What it still has to write would be in the way of the next cluster's turn.
+        system::until_idle(&pids, IDLE_LIMIT).await;
         sample.tell(name);
         Ok(sample)
     }
@@ -135,10 +148,9 @@ pub(crate) async fn run(options: &Options) -> Result<u8> {
     let binary = Binary::find(options.bin.as_deref())?;
     rig::adopt_orphans()?;
     eprintln!("{}, on {}", binary.version().await?, system::machine());
-    let folder = rig::Folder::new_in(options.dir.as_deref())?;
     let programs = Programs { ours: binary, etcd: None };
-    let cluster = Cluster::start(Side::Ours, &programs, folder.path()).await?;
-    let bench = Bench { options: options.clone(), cluster };
+    let folder = rig::Folder::new_in(options.dir.as_deref())?;
+    let bench = Bench::start(options, &programs, &folder.path().join("rest")).await?;
     let (mut lines, mut failed) = (vec![], false);
     let mut took = |name: &str, measured: Result<Vec<Line>>| match measured {
         Ok(more) => lines.extend(more.into_iter().map(|line| line.of("api"))),
@@ -147,7 +159,7 @@ pub(crate) async fn run(options: &Options) -> Result<u8> {
             eprintln!("NOT MEASURED: {name}: {error:#}");
         }
     };
-    took("mutations", mutations::measure(&bench).await);
+    took("mutations", mutations::measure(&bench, &programs, folder.path()).await);
     took("watching", watching::measure(&bench).await);
     took("listing", listing::measure(&bench).await);
     report::print(&lines, ("REST", "kernel"), options.json.as_deref())?;

@@ -1,6 +1,8 @@
 //! A change that is authenticated, authorized, audited and idempotent, and tells an event, beside what the kernel does by
 //! itself: a plain write, and a transaction that holds all that the change holds.
 
+use std::path::Path;
+
 use anyhow::{Context as _, Result};
 use futures::future::try_join_all;
 use palisade_state::{
@@ -15,6 +17,7 @@ use crate::{
         Better,
         etcd::{
             client::{Client, Failure, propose, writes},
+            cluster::Programs,
             load::{self, Keys, Loaded, Plan, Puts, Steps, Window},
             report::{Goal, Line, Round},
         },
@@ -31,19 +34,21 @@ const LEFT: f64 = 0.75;
 #[derive(Default)]
 struct Way(Vec<Sample>);
 
-pub(super) async fn measure(bench: &Bench) -> Result<Vec<Line>> {
+/// Each way has a cluster of its own, so that none pays for a snapshot of what another one wrote.
+pub(super) async fn measure(bench: &Bench, programs: &Programs, dir: &Path) -> Result<Vec<Line>> {
+    let of_plain = Bench::start(&bench.options, programs, &dir.join("plain")).await?;
+    let of_whole = Bench::start(&bench.options, programs, &dir.join("whole")).await?;
     let plan = bench.plan(bench.options.clients);
     let access = bench.cluster.access()?;
     make(&Http::new(access.clone())?, plan.clients).await?;
     let (mut plain, mut whole, mut rest) = (Way::default(), Way::default(), Way::default());
     for round in 0..bench.options.rounds {
         let prefix = format!("api/{round}");
-        let cluster = &bench.cluster;
         plain.0.push(
-            bench
+            of_plain
                 .sample("kernel: a plain write", plan, async |leader| {
                     let make = |number| Puts(Keys::new(&prefix, number));
-                    Ok(load::closed_loop(cluster, leader, plan, make).await?.0)
+                    Ok(load::closed_loop(&of_plain.cluster, leader, plan, make).await?.0)
                 })
                 .await?,
         );
@@ -55,11 +60,11 @@ pub(super) async fn measure(bench: &Bench) -> Result<Vec<Line>> {
                 .await?,
         );
         whole.0.push(
-            bench
+            of_whole
                 .sample("kernel: the same transaction", plan, async |leader| {
                     let make =
                         |number| Whole { keys: Keys::new(&prefix, number), done: 0, number, round };
-                    Ok(load::closed_loop(cluster, leader, plan, make).await?.0)
+                    Ok(load::closed_loop(&of_whole.cluster, leader, plan, make).await?.0)
                 })
                 .await?,
         );
