@@ -1,9 +1,12 @@
 //! The runtime port over tokio: the one place where real time, real randomness and real tasks come in.
 #![expect(clippy::disallowed_methods, reason = "this is the production side of the Runtime port")]
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::{
+    panic::AssertUnwindSafe,
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
 
-use futures::future::BoxFuture;
+use futures::{FutureExt as _, future::BoxFuture};
 use palisade_state::Runtime;
 use rand::Rng as _;
 
@@ -69,11 +72,8 @@ impl Runtime for TokioRuntime {
     }
 
     fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) {
-        let task = self.handle.spawn(task);
         self.handle.spawn(async move {
-            if let Err(error) = task.await
-                && error.is_panic()
-            {
+            if AssertUnwindSafe(task).catch_unwind().await.is_err() {
                 tracing::error!(task = name, "a task panicked");
             }
         });

@@ -4,12 +4,17 @@
 //! costs a sync and messages on every replica, however little it holds. Measured in `docs/benchmarks.md`.
 //!
 //! # Invariants
-//! - `BATCH-1` A call is the store's own, begun later: it shares no answer, and is not begun once its caller has gone.
+//! - `BATCH-1` A write is the store's own, begun later: it shares no answer, and is not begun once its caller has gone.
 //! - `BATCH-2` No call waits for the batch before it longer than [`LINGER`], and none at all while few are under way.
+//! - `BATCH-3` Reads share only a read that was begun after the last of them was asked for.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use futures::future::{BoxFuture, Either, select};
+use futures::{
+    StreamExt as _,
+    future::{BoxFuture, Either, select},
+    stream::FuturesUnordered,
+};
 use palisade_state::{
     Command, Outcome, Rt, Store, StoreError, View,
     change::Watch,
@@ -26,15 +31,17 @@ const YIELDS_MAX: usize = 4;
 /// Calls that wait for their batch; who comes then waits for room.
 const QUEUE: usize = 4096;
 
-/// A call that answers its caller by itself.
-type Call = BoxFuture<'static, ()>;
+type Read = Result<View, StoreError>;
+type Written = Result<Outcome, StoreError>;
+/// What is not begun yet, and who waits for it.
+type Call<T> = (BoxFuture<'static, T>, oneshot::Sender<T>);
 
 /// A store whose linearizable reads, and writes with a deadline, are begun in batches.
 pub(super) struct Batched {
     store: SharedStore,
     rt: Rt,
-    reads: mpsc::Sender<Call>,
-    writes: mpsc::Sender<Call>,
+    reads: mpsc::Sender<Call<Read>>,
+    writes: mpsc::Sender<Call<Written>>,
     /// Each call that is under way holds a clone.
     under_way: Arc<()>,
 }
@@ -42,18 +49,18 @@ pub(super) struct Batched {
 impl Batched {
     /// For callers on `rt`, of a store that works on `consensus`. Its tasks end with it.
     pub(super) fn new(store: SharedStore, rt: Rt, consensus: &Rt) -> Self {
-        let [reads, writes] = ["batched reads", "batched writes"].map(|name| {
-            let (sender, queue) = mpsc::channel(QUEUE);
-            rt.spawn(name, Box::pin(carry(queue, rt.clone(), consensus.clone())));
-            sender
-        });
+        let (reads, queue) = mpsc::channel(QUEUE);
+        rt.spawn("batched reads", Box::pin(carry(queue, rt.clone(), rt.clone(), read)));
+        let ((writes, queue), home) = (mpsc::channel(QUEUE), rt.clone());
+        let write = move |batch| write(batch, home.clone());
+        rt.spawn("batched writes", Box::pin(carry(queue, rt.clone(), consensus.clone(), write)));
         Self { store, rt, reads, writes, under_way: Arc::default() }
     }
 
     /// What `work` answers; `None` when a runtime has ended meanwhile.
     async fn call<T: Send + 'static>(
         &self,
-        queue: &mpsc::Sender<Call>,
+        queue: &mpsc::Sender<Call<T>>,
         work: BoxFuture<'static, T>,
     ) -> Option<T> {
         let others = Arc::strong_count(&self.under_way) - 1;
@@ -61,23 +68,17 @@ impl Batched {
         if others < FEW {
             return Some(work.await);
         }
-        let (mut answer, answered) = oneshot::channel();
-        let call = async move {
-            // BATCH-1: the left one is looked at first.
-            let value = match select(pin!(answer.closed()), work).await {
-                Either::Left(_) => return,
-                Either::Right((value, _)) => value,
-            };
-            // Fails only when the caller has gone just now.
-            let _ = answer.send(value);
-        };
-        queue.send(Box::pin(call)).await.ok()?;
+        let (answer, answered) = oneshot::channel();
+        queue.send((work, answer)).await.ok()?;
         answered.await.ok()
     }
 }
 
-/// Takes calls over to `consensus` until nobody can make any.
-async fn carry(mut queue: mpsc::Receiver<Call>, rt: Rt, consensus: Rt) {
+/// Gathers calls on `rt` and runs each batch `there`, until nobody can make any.
+async fn carry<T, F>(mut queue: mpsc::Receiver<T>, rt: Rt, there: Rt, run: impl Fn(Vec<T>) -> F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
     loop {
         let mut batch = vec![];
         if queue.recv_many(&mut batch, QUEUE).await == 0 {
@@ -91,21 +92,46 @@ async fn carry(mut queue: mpsc::Receiver<Call>, rt: Rt, consensus: Rt) {
             queue.recv_many(&mut batch, QUEUE).await;
         }
         let (open, all_answered) = oneshot::channel::<()>();
-        let (open, there) = (Arc::new(open), consensus.clone());
-        // Spawned over there, all are begun before whatever the first of them wakes.
-        let begin = async move {
-            for call in batch {
-                let open = open.clone();
-                let task = async move {
-                    call.await;
-                    drop(open);
-                };
-                there.spawn("batched call", Box::pin(task));
-            }
+        let running = run(batch);
+        let task = async move {
+            running.await;
+            drop(open);
         };
-        consensus.spawn("batch", Box::pin(begin));
+        there.spawn("batch", Box::pin(task));
         // BATCH-2
         timeout(&*rt, LINGER, all_answered).await;
+    }
+}
+
+/// `BATCH-3`: one read for all, since none of them is begun yet.
+async fn read(batch: Vec<Call<Read>>) {
+    let (mut reads, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+    let Some(last) = reads.pop() else { return };
+    let view = last.await;
+    answer(callers.into_iter().map(|caller| (caller, view.clone())));
+}
+
+/// In one task, all are begun before whatever the first of them wakes. Outcomes that are there together go `home` together.
+async fn write(batch: Vec<Call<Written>>, home: Rt) {
+    let size = batch.len();
+    let writes = batch.into_iter().map(|(work, mut caller)| async move {
+        // BATCH-1: the left one is looked at first.
+        let written = match select(pin!(caller.closed()), work).await {
+            Either::Left(_) => return None,
+            Either::Right((written, _)) => written,
+        };
+        Some((caller, written))
+    });
+    let mut ended = writes.collect::<FuturesUnordered<_>>().ready_chunks(size);
+    while let Some(some) = ended.next().await {
+        home.spawn("outcomes", Box::pin(async move { answer(some.into_iter().flatten()) }));
+    }
+}
+
+fn answer<T>(answers: impl Iterator<Item = (oneshot::Sender<T>, T)>) {
+    for (caller, value) in answers {
+        // Fails only when the caller has gone.
+        let _ = caller.send(value);
     }
 }
 

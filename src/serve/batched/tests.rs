@@ -34,6 +34,7 @@ impl World {
         let work = Box::pin(async move {
             begun.lock().unwrap().push((rt.now() - start).as_millis());
             rt.sleep(Duration::from_millis(takes_ms)).await;
+            Err(StoreError::Unknown)
         });
         let (rt, batched) = (self.rt.clone(), self.batched.clone());
         let caller = async move {
@@ -96,4 +97,31 @@ fn each_caller_gets_its_own_answer_and_reads_its_write() {
         }
     });
     assert!(world.rt.block_on(futures::future::join_all(callers)).is_some());
+}
+
+#[test]
+fn reads_share_only_what_was_begun_after_they_were_asked_for() {
+    let world = Arc::new(World::new(FEW));
+    let callers = (0..4).map(|ms| (ms, world.clone())).map(|(asked_ms, world)| async move {
+        world.rt.sleep(Duration::from_millis(asked_ms)).await;
+        let (rt, begun, start) = (world.rt.clone(), world.begun.clone(), world.start);
+        let read = Box::pin(async move {
+            let at = (rt.now() - start).as_millis();
+            begun.lock().unwrap().push(at);
+            rt.sleep(Duration::from_millis(5)).await;
+            Err(StoreError::Unavailable(at.to_string()))
+        });
+        world.batched.call(&world.batched.reads, read).await.unwrap().unwrap_err()
+    });
+    let (asking, answers) = futures::FutureExt::remote_handle(futures::future::join_all(callers));
+    world.rt.spawn("callers", Box::pin(asking));
+    world.rt.settle();
+    world.rt.advance(Duration::from_secs(1));
+    let answers = world.rt.block_on(answers).unwrap();
+    assert_eq!(
+        answers,
+        ["0", "5", "5", "5"].map(|at| StoreError::Unavailable(at.into())),
+        "BATCH-3"
+    );
+    assert_eq!(*world.begun.lock().unwrap(), [0, 5]);
 }
