@@ -33,7 +33,7 @@ use crate::{
     gateway::{self, Core, GatewayOptions, Sessions},
     metrics::Metrics,
     module::ServerModule,
-    pki::{self, Authority, Identity, Live, Material, Peer, PeerRole, PkiError},
+    pki::{Authority, Identity, Live, Material, Peer, PeerRole, PkiError},
     problem, refused,
     rest::{Body, BoxError, Origin, Rest, holding},
     stop::Stop,
@@ -389,7 +389,7 @@ fn peer(shared: &Shared, stream: &TlsStream<TcpStream>) -> Result<Option<Peer>, 
     let Some(leaf) = stream.get_ref().1.peer_certificates().and_then(<[_]>::first) else {
         return Ok(None);
     };
-    let peer = pki::peer_of(leaf)?;
+    let peer = shared.live.peer(leaf)?;
     if peer.lineage == shared.lineage {
         Ok(Some(peer.at(shared.rt.wall_ms())))
     } else {

@@ -30,7 +30,7 @@ use tonic::{
 use super::{
     Addresses, Answer, Answers, Boot, PeerApi, PeerError, Probe, Purpose, TlsState, Transport,
     io::{Tag, Whole},
-    refused::{Holder, Refusals, Watched},
+    refused::{Refusals, Watched},
     tls::server_name,
     wire::{self, admin_client::AdminClient, peer_client::PeerClient, store_client::StoreClient},
 };
@@ -406,7 +406,7 @@ pub(super) async fn connect(
                 }
             })?;
             let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-            let holder = shown.map(Holder::of).unwrap_or_default();
+            let holder = shown.map(|leaf| refusals.holder(leaf)).unwrap_or_default();
             let watched = Watched { holder, refusals };
             let dialled = Dialled { watched, attempt, is_in: AtomicBool::new(false) };
             Ok::<_, std::io::Error>(TokioIo::new(Whole::new(stream, dialled)))

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use arc_swap::ArcSwap;
 use rustls_pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
-use x509_parser::{extensions::ParsedExtension, prelude::FromDer};
+use x509_parser::{certificate::X509Certificate, prelude::FromDer};
 
 use super::io::Tag;
 
@@ -18,63 +18,50 @@ use super::io::Tag;
 pub(crate) struct Refusals {
     /// SHA-256 of public keys, hex.
     keys: ArcSwap<BTreeSet<String>>,
-    /// Key identifiers of the CAs that are trusted.
-    issuers: ArcSwap<BTreeSet<Vec<u8>>>,
+    /// The CAs that are trusted.
+    issuers: ArcSwap<Vec<CertificateDer<'static>>>,
 }
 
 /// What of a certificate decides.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Holder {
     key: String,
-    issuer: Vec<u8>,
+    /// The CA whose signature it bears. Which one it names, whoever signed it has chosen.
+    issuer: Option<CertificateDer<'static>>,
 }
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn identifiers(der: &[u8]) -> Option<(String, Vec<u8>, Vec<u8>)> {
-    let (_, certificate) = x509_parser::certificate::X509Certificate::from_der(der).ok()?;
-    let key = hex(&Sha256::digest(certificate.public_key().raw));
-    let (mut own, mut issuer) = (vec![], vec![]);
-    for extension in certificate.extensions() {
-        match extension.parsed_extension() {
-            ParsedExtension::SubjectKeyIdentifier(id) => own = id.0.to_vec(),
-            ParsedExtension::AuthorityKeyIdentifier(id) => {
-                issuer = id.key_identifier.as_ref().map(|id| id.0.to_vec()).unwrap_or_default();
-            }
-            _ => {}
-        }
-    }
-    Some((key, own, issuer))
-}
-
-impl Holder {
-    /// Of a certificate whose chain was verified.
-    pub(crate) fn of(leaf: &CertificateDer<'_>) -> Self {
-        let (key, _, issuer) = identifiers(leaf).unwrap_or_default();
-        Self { key, issuer }
-    }
-}
-
 impl Refusals {
+    /// Of a certificate whose chain was verified.
+    pub(crate) fn holder(&self, leaf: &CertificateDer<'_>) -> Holder {
+        let Ok((_, leaf)) = X509Certificate::from_der(leaf) else { return Holder::default() };
+        let has_signed = |ca: &&CertificateDer<'_>| {
+            X509Certificate::from_der(ca)
+                .is_ok_and(|(_, ca)| leaf.verify_signature(Some(ca.public_key())).is_ok())
+        };
+        let issuer = self.issuers.load().iter().find(has_signed).cloned();
+        Holder { key: hex(&Sha256::digest(leaf.public_key().raw)), issuer }
+    }
+
     /// These keys, and no others, are refused from now on.
     pub(crate) fn set_keys(&self, keys: BTreeSet<String>) {
         self.keys.store(Arc::new(keys));
     }
 
     /// These CAs, and no others, are trusted from now on.
-    pub(crate) fn set_issuers(&self, ca: &[CertificateDer<'_>]) {
-        let issuers = ca.iter().filter_map(|ca| Some(identifiers(ca)?.1)).collect();
-        self.issuers.store(Arc::new(issuers));
+    pub(crate) fn set_issuers(&self, ca: &[CertificateDer<'static>]) {
+        self.issuers.store(Arc::new(ca.to_vec()));
     }
 
     /// `PEER-5`
     pub(crate) fn refuses(&self, holder: &Holder) -> bool {
         let issuers = self.issuers.load();
-        // A certificate that names no issuer was verified when it came.
+        // A client that is no replica is told of no CAs here, and never of others.
         let is_foreign =
-            !holder.issuer.is_empty() && !issuers.is_empty() && !issuers.contains(&holder.issuer);
+            !issuers.is_empty() && holder.issuer.as_ref().is_none_or(|ca| !issuers.contains(ca));
         is_foreign || self.keys.load().contains(&holder.key)
     }
 }

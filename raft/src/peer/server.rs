@@ -37,7 +37,7 @@ use super::{
     client::{LOST, MESSAGE_BYTES_MAX, REMOVED},
     gate::{Arrival, Gate},
     io::{Tag, Whole},
-    refused::{Holder, Watched},
+    refused::Watched,
     store_server::StoreService,
     wire::{
         self,
@@ -301,7 +301,7 @@ async fn handshake(
     let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let leaf = certificates.first().ok_or_else(|| stranger("it has no certificate".to_owned()))?;
     let caller = tls.caller_of(leaf).map_err(stranger)?;
-    let watched = Watched { holder: Holder::of(leaf), refusals: tls.refusals().clone() };
+    let watched = Watched { holder: tls.refusals().holder(leaf), refusals: tls.refusals().clone() };
     if watched.is_refused() {
         let why = format!("the key of {caller} was revoked, or its CA is trusted no more");
         return Err((Turned::Revoked, why));

@@ -38,7 +38,8 @@ impl Ca {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(vec![tls::server_name(dns)]).unwrap();
         params.subject_alt_names.push(SanType::URI(uri.to_owned().try_into().unwrap()));
-        params.use_authority_key_identifier_extension = true;
+        // As a thief's may, it names no issuer: such a one outlived its CA once (`PEER-5`).
+        params.use_authority_key_identifier_extension = false;
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         PeerTls {
             ca_der: vec![self.der.clone()],

@@ -76,6 +76,12 @@ fn certificate(der: &[u8]) -> Result<X509Certificate<'_>, PkiError> {
         .map_err(|error| PkiError::Certificate(format!("it cannot be parsed: {error}")))
 }
 
+/// Whether the key of `ca` made the signature of `leaf`.
+pub(super) fn is_signed_by(leaf: &[u8], ca: &[u8]) -> bool {
+    let (Ok(leaf), Ok(ca)) = (certificate(leaf), certificate(ca)) else { return false };
+    leaf.verify_signature(Some(ca.public_key())).is_ok()
+}
+
 /// The holder that a DER certificate names.
 ///
 /// # Errors

@@ -11,7 +11,8 @@ use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::CertificateDer;
 
 use super::{
-    Authority, ClientAuth, Identity, PkiError, ca_of, client_config, pem_of, pin_of, server_config,
+    Authority, ClientAuth, Identity, Peer, PkiError, ca_of, client_config, identity::is_signed_by,
+    peer_of, pem_of, pin_of, server_config,
 };
 
 /// What connections are made with.
@@ -134,10 +135,17 @@ impl Live {
         std::iter::once(material.authority.cert_der()).chain(&material.along).cloned().collect()
     }
 
-    /// Whether a certificate that names this issuer is of a CA that is trusted now. One that names none was looked at
-    /// when it came.
+    /// The holder of a verified certificate. Its issuer is the trusted CA whose signature it bears, or none: which one it
+    /// names, whoever signed it has chosen.
+    pub(crate) fn peer(&self, leaf: &CertificateDer<'_>) -> Result<Peer, PkiError> {
+        let signer = self.roots().into_iter().find(|ca| is_signed_by(leaf, ca));
+        let issuer = signer.as_ref().map(ca_of).transpose()?.unwrap_or_default().key_id;
+        Ok(Peer { issuer, ..peer_of(leaf)? })
+    }
+
+    /// Whether the issuer of a [`Live::peer`] is trusted now.
     pub(crate) fn trusts(&self, issuer: &str) -> bool {
-        issuer.is_empty() || self.0.load().issuers.contains(issuer)
+        self.0.load().issuers.contains(issuer)
     }
 
     pub(crate) fn server(&self) -> Arc<ServerConfig> {

@@ -299,6 +299,24 @@ mod connections {
     }
 
     #[test]
+    fn what_a_stolen_ca_signed_ends_with_it_whatever_issuer_it_names() {
+        let (old, new) = (ca(), ca());
+        for names_the_new_one in [false, true] {
+            let others = vec![old.cert_der().clone()];
+            let live = Live::new(Material { others, ..of(&new) }).unwrap();
+            let mut forged =
+                params("admin", "palisade://lin/user/admin".into(), wall_ms(), HOUR).unwrap();
+            forged.use_authority_key_identifier_extension = names_the_new_one;
+            let thief = rcgen::Issuer::from_ca_cert_der(new.cert_der(), &old.key).unwrap();
+            let forged = forged.signed_by(&rcgen::KeyPair::generate().unwrap(), &thief).unwrap();
+            let peer = live.peer(forged.der()).unwrap();
+            assert!(live.trusts(&peer.issuer));
+            live.replace(of(&new)).unwrap();
+            assert!(!live.trusts(&peer.issuer), "PKI-4");
+        }
+    }
+
+    #[test]
     fn what_cannot_be_used_replaces_nothing() {
         let (old, new) = (ca(), ca());
         let live = Live::new(of(&old)).unwrap();
