@@ -8,7 +8,10 @@ use palisade_state::Runtime;
 pub fn mint(rt: &dyn Runtime, prefix: &str) -> String {
     let random = (u128::from(rt.random()) << 64) | u128::from(rt.random());
     let ulid = ulid::Ulid::from_parts(rt.wall_ms(), random);
-    format!("{prefix}_{}", ulid.to_string().to_ascii_lowercase())
+    let mut text = [0; ulid::ULID_LEN];
+    let text = ulid.array_to_str(&mut text);
+    text.make_ascii_lowercase();
+    [prefix, "_", text].concat()
 }
 
 macro_rules! ids {

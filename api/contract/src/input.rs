@@ -1,7 +1,7 @@
 //! Reading input strictly: every problem at once, each with its JSON Pointer, and for an unknown
 //! field the nearest known one.
 
-use std::{any::TypeId, cell::RefCell, collections::BTreeMap, rc::Rc};
+use std::{any::TypeId, cell::RefCell, collections::BTreeMap, fmt, rc::Rc};
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
 use serde::de::DeserializeOwned;
@@ -21,9 +21,13 @@ pub struct Problems {
 pub(crate) const PROBLEMS_MAX: usize = 50;
 
 impl Problems {
+    fn is_full(&self) -> bool {
+        self.found.len() >= PROBLEMS_MAX
+    }
+
     /// Notes one.
     pub fn add(&mut self, pointer: impl Into<String>, message: impl Into<String>) {
-        if self.found.len() < PROBLEMS_MAX {
+        if !self.is_full() {
             self.found.push(Problem { pointer: pointer.into(), message: message.into() });
         }
     }
@@ -57,7 +61,7 @@ impl Check for Nothing {}
 pub fn decode<I: DeserializeOwned + JsonSchema + Check + 'static>(value: &Value) -> Result<I> {
     let schema = root_schema::<I>();
     let mut problems = Problems::default();
-    Walker { root: schema.as_value() }.walk(schema.as_value(), value, "", &mut problems);
+    Walker { root: schema.as_value() }.walk(schema.as_value(), value, At::Root, &mut problems);
     if !problems.found.is_empty() {
         // What is wrong with the rest is told in the same answer, where the rest can be read.
         if problems.unknown.len() == problems.found.len()
@@ -106,6 +110,34 @@ pub fn pointer_segment(segment: &str) -> String {
     segment.replace('~', "~0").replace('/', "~1")
 }
 
+/// A place in a document, which is written as a JSON Pointer (RFC 6901) only when something is wrong there: a name may be as
+/// long as a request, and have as many values below it.
+#[derive(Clone, Copy, Debug)]
+pub enum At<'a> {
+    /// The document itself.
+    Root,
+    /// A field of the object there.
+    Field(&'a At<'a>, &'a str),
+    /// An item of the array there, from 0.
+    Item(&'a At<'a>, usize),
+}
+
+impl fmt::Display for At<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Root => Ok(()),
+            Self::Field(of, name) => write!(f, "{of}/{}", pointer_segment(name)),
+            Self::Item(of, position) => write!(f, "{of}/{position}"),
+        }
+    }
+}
+
+impl From<At<'_>> for String {
+    fn from(at: At<'_>) -> Self {
+        at.to_string()
+    }
+}
+
 /// Walks a value beside the part of JSON Schema that schemars writes.
 struct Walker<'a> {
     root: &'a Value,
@@ -121,7 +153,10 @@ impl Walker<'_> {
         }
     }
 
-    fn walk(&self, schema: &Value, value: &Value, at: &str, problems: &mut Problems) {
+    fn walk(&self, schema: &Value, value: &Value, at: At<'_>, problems: &mut Problems) {
+        if problems.is_full() {
+            return;
+        }
         let schema = self.resolve(schema);
         for combinator in ["oneOf", "anyOf"] {
             if let Some(options) = schema.get(combinator).and_then(Value::as_array) {
@@ -145,7 +180,7 @@ impl Walker<'_> {
             Value::Array(items) => {
                 if let Some(of) = schema.get("items") {
                     for (position, item) in items.iter().enumerate() {
-                        self.walk(of, item, &format!("{at}/{position}"), problems);
+                        self.walk(of, item, At::Item(&at, position), problems);
                     }
                 }
             }
@@ -153,7 +188,7 @@ impl Walker<'_> {
         }
     }
 
-    fn constants(&self, schema: &Value, value: &Value, at: &str, problems: &mut Problems) {
+    fn constants(&self, schema: &Value, value: &Value, at: At<'_>, problems: &mut Problems) {
         if let Some(allowed) = schema.get("enum").and_then(Value::as_array)
             && !allowed.contains(value)
         {
@@ -181,7 +216,7 @@ impl Walker<'_> {
     }
 
     /// Takes the first option that has no problem; else tells of the one that comes nearest.
-    fn any_of(&self, options: &[Value], value: &Value, at: &str, problems: &mut Problems) {
+    fn any_of(&self, options: &[Value], value: &Value, at: At<'_>, problems: &mut Problems) {
         let mut best: Option<Problems> = None;
         for option in options {
             let mut tried = Problems::default();
@@ -235,28 +270,31 @@ impl Walker<'_> {
         &self,
         schema: &Value,
         fields: &Map<String, Value>,
-        at: &str,
+        at: At<'_>,
         problems: &mut Problems,
     ) {
         let none = Map::new();
         let known = schema.get("properties").and_then(Value::as_object).unwrap_or(&none);
         let extra = schema.get("additionalProperties");
         for (name, value) in fields {
-            let here = format!("{at}/{}", pointer_segment(name));
+            if problems.is_full() {
+                return;
+            }
+            let here = At::Field(&at, name);
             match (known.get(name), extra) {
-                (Some(of), _) => self.walk(of, value, &here, problems),
+                (Some(of), _) => self.walk(of, value, here, problems),
                 (None, Some(Value::Bool(false))) => {
                     problems.add(here, unknown_field(name, known));
-                    problems.unknown.push((at.to_owned(), name.clone()));
+                    problems.unknown.push((at.into(), name.clone()));
                 }
-                (None, Some(of @ Value::Object(_))) => self.walk(of, value, &here, problems),
+                (None, Some(of @ Value::Object(_))) => self.walk(of, value, here, problems),
                 (None, _) => {}
             }
         }
         let required = schema.get("required").and_then(Value::as_array);
         for name in required.into_iter().flatten().filter_map(Value::as_str) {
             if !fields.contains_key(name) {
-                problems.add(format!("{at}/{}", pointer_segment(name)), "is required and missing");
+                problems.add(At::Field(&at, name), "is required and missing");
             }
         }
     }

@@ -5,7 +5,7 @@ use std::fmt;
 
 use palisade_contract::{
     error::{Code, Error, Problem, Result},
-    input::pointer_segment,
+    input::At,
 };
 use serde::de::{DeserializeSeed, Error as _, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
@@ -19,7 +19,7 @@ const DUPLICATE: &str = "duplicate name at ";
 /// `INVALID_INPUT` with the place.
 pub fn parse(bytes: &[u8]) -> Result<Value> {
     let mut deserializer = serde_json::Deserializer::from_slice(bytes);
-    let parsed = Strict { at: String::new() }
+    let parsed = Strict(At::Root)
         .deserialize(&mut deserializer)
         .and_then(|value| deserializer.end().map(|()| value));
     parsed.map_err(|error| {
@@ -35,11 +35,9 @@ pub fn parse(bytes: &[u8]) -> Result<Value> {
     })
 }
 
-struct Strict {
-    at: String,
-}
+struct Strict<'a>(At<'a>);
 
-impl<'de> DeserializeSeed<'de> for Strict {
+impl<'de> DeserializeSeed<'de> for Strict<'_> {
     type Value = Value;
 
     fn deserialize<D: serde::Deserializer<'de>>(self, input: D) -> Result<Value, D::Error> {
@@ -47,7 +45,7 @@ impl<'de> DeserializeSeed<'de> for Strict {
     }
 }
 
-impl<'de> Visitor<'de> for Strict {
+impl<'de> Visitor<'de> for Strict<'_> {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -84,9 +82,7 @@ impl<'de> Visitor<'de> for Strict {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Value, A::Error> {
         let mut items = vec![];
-        while let Some(item) =
-            seq.next_element_seed(Strict { at: format!("{}/{}", self.at, items.len()) })?
-        {
+        while let Some(item) = seq.next_element_seed(Strict(At::Item(&self.0, items.len())))? {
             items.push(item);
         }
         Ok(Value::Array(items))
@@ -95,52 +91,47 @@ impl<'de> Visitor<'de> for Strict {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
         let mut fields = Map::new();
         while let Some(name) = map.next_key::<String>()? {
-            let here = format!("{}/{}", self.at, pointer_segment(&name));
+            let here = At::Field(&self.0, &name);
             if fields.contains_key(&name) {
                 return Err(A::Error::custom(format!("{DUPLICATE}{here}")));
             }
-            let value = map.next_value_seed(Strict { at: here })?;
+            let value = map.next_value_seed(Strict(here))?;
             fields.insert(name, value);
         }
         Ok(Value::Object(fields))
     }
 }
 
+/// The text of an answer.
+pub(crate) fn bytes(value: &Value) -> Result<Vec<u8>> {
+    // Room for most records, so that it is not moved while it grows.
+    let mut bytes = Vec::with_capacity(512);
+    serde_json::to_writer(&mut bytes, value).map_err(Error::internal)?;
+    Ok(bytes)
+}
+
 /// The text of a value with the names of every object in byte order, for hashing.
 #[must_use]
 pub fn canonical(value: &Value) -> String {
-    let mut out = String::new();
-    write(value, &mut out);
-    out
+    // Nothing in a `Value` can fail to be written.
+    serde_json::to_string(&Sorted(value)).unwrap_or_default()
 }
 
-fn write(value: &Value, out: &mut String) {
-    match value {
-        Value::Object(fields) => {
-            let mut names: Vec<_> = fields.iter().collect();
-            names.sort_by(|a, b| a.0.cmp(b.0));
-            out.push('{');
-            for (position, (name, value)) in names.into_iter().enumerate() {
-                if position > 0 {
-                    out.push(',');
-                }
-                out.push_str(&Value::String(name.clone()).to_string());
-                out.push(':');
-                write(value, out);
+/// In order also where a plugin's dependencies make serde_json keep the order of insertion.
+struct Sorted<'a>(&'a Value);
+
+impl serde::Serialize for Sorted<'_> {
+    fn serialize<S: serde::Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            Value::Object(fields) => {
+                let mut fields: Vec<_> =
+                    fields.iter().map(|(name, value)| (name, Sorted(value))).collect();
+                fields.sort_by_key(|(name, _)| *name);
+                out.collect_map(fields)
             }
-            out.push('}');
+            Value::Array(items) => out.collect_seq(items.iter().map(Sorted)),
+            other => other.serialize(out),
         }
-        Value::Array(items) => {
-            out.push('[');
-            for (position, item) in items.iter().enumerate() {
-                if position > 0 {
-                    out.push(',');
-                }
-                write(item, out);
-            }
-            out.push(']');
-        }
-        other => out.push_str(&other.to_string()),
     }
 }
 
@@ -160,6 +151,13 @@ mod tests {
         let refused = parse(br#"{"a":[{"x/y":1,"x/y":2}]}"#).unwrap_err();
         assert_eq!(refused.code, Code::InvalidInput);
         assert_eq!(refused.problems[0].pointer, "/a/0/x~1y");
+    }
+
+    /// With a pointer written for each item this copies 40 TB, and does not end.
+    #[test]
+    fn a_long_name_is_not_copied_for_each_item_below_it() {
+        let text = format!(r#"{{"{}":[{}0]}}"#, "n".repeat(40_000_000), "0,".repeat(1_000_000));
+        assert!(parse(text.as_bytes()).is_ok());
     }
 
     #[test]

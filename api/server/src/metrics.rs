@@ -14,7 +14,7 @@ use prometheus_client::{
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct RequestLabels {
     pub(crate) method: String,
-    pub(crate) code: String,
+    pub(crate) code: &'static str,
 }
 
 /// Which bucket was empty.
@@ -150,8 +150,8 @@ impl Metrics {
         self.refused.get_or_create(&RefusedLabels { code }).inc();
     }
 
-    pub(crate) fn count(&self, method: &str, code: &str) {
-        let labels = RequestLabels { method: method.to_owned(), code: code.to_owned() };
+    pub(crate) fn count(&self, method: &str, code: &'static str) {
+        let labels = RequestLabels { method: method.to_owned(), code };
         self.requests.get_or_create(&labels).inc();
     }
 }

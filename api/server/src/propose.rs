@@ -15,8 +15,9 @@ use palisade_state::{
 };
 
 /// How long a write may take: the read before it, the commit, and repetitions. What the caller takes to send its request is
-/// not in it.
-pub(crate) const WRITE_BUDGET: Duration = Duration::from_secs(5);
+/// not in it. With [`GRACE`] and the way back it stays within the five seconds that are promised.
+pub(crate) const WRITE_BUDGET: Duration = Duration::from_millis(WRITE_BUDGET_MS);
+pub(crate) const WRITE_BUDGET_MS: u64 = 4_750;
 
 /// By so much may a store be late with saying that there is no quorum before it is not waited for.
 const GRACE: Duration = Duration::from_millis(100);
@@ -68,7 +69,7 @@ pub(crate) async fn commit_once(
                 return Err(CommitError::Store(StoreError::Unknown));
             }
             Err(CommitError::Refused(refused)) if may_be_known => {
-                return known_or(cx, key, refused, deadline).await;
+                return Box::pin(known_or(cx, key, refused, deadline)).await;
             }
             ended => return ended,
         }

@@ -114,8 +114,8 @@ impl Trace {
     /// The trace that a request's headers name, or a new one.
     pub(crate) fn of(headers: &HeaderMap, rt: &dyn Runtime) -> Self {
         // Never zero, which means none.
-        let half = || format!("{:016x}", rt.random() | 1);
-        let span = half();
+        let half = || (rt.random() | 1).to_be_bytes();
+        let span = hex::encode(half());
         let mut given = headers.get_all(TRACEPARENT).iter();
         let one = given.next().filter(|_| given.next().is_none());
         if let Some(parent) = one.and_then(|value| parent(value.to_str().ok()?)) {
@@ -127,7 +127,8 @@ impl Trace {
                 state: state(headers).unwrap_or_default(),
             };
         }
-        Self { id: half() + &half(), span, parent: None, sampled: false, state: String::new() }
+        let id = hex::encode([half(), half()].as_flattened());
+        Self { id, span, parent: None, sampled: false, state: String::new() }
     }
 
     /// What is told to whoever is asked on behalf of this request.
@@ -163,8 +164,8 @@ tokio::task_local! {
 }
 
 /// Runs `work` as part of a trace.
-pub(crate) async fn within<T>(trace: Trace, work: impl Future<Output = T>) -> T {
-    CURRENT.scope(trace, work).await
+pub(crate) fn within<T>(trace: Trace, work: impl Future<Output = T>) -> impl Future<Output = T> {
+    CURRENT.scope(trace, work)
 }
 
 /// The trace of the request that is being answered, if one is.

@@ -25,7 +25,7 @@ use crate::support::{
 };
 
 const FIVE: Duration = Duration::from_secs(5);
-const SLACK: Duration = Duration::from_millis(200);
+const SLACK: Duration = Duration::from_millis(300);
 
 /// Counts what it is asked to do.
 #[derive(Default)]
@@ -139,7 +139,7 @@ fn a_quorum_that_goes_between_read_and_commit_is_told_within_five_seconds() {
     world.store.proposals_left.store(0, Ordering::SeqCst);
     let (took, ended) = world.call("widgets.put", put());
     assert_eq!(code(ended), Code::NoQuorum, "it is certain that nothing was applied");
-    assert!(took <= FIVE + SLACK, "{took:?}");
+    assert!(took < FIVE, "{took:?}");
     assert!(took >= FIVE - SLACK, "what there is of the time is used: {took:?}");
 }
 
@@ -149,13 +149,13 @@ fn a_read_without_a_quorum_is_told_within_five_seconds() {
     *world.store.read_takes.lock().unwrap() = Duration::from_secs(600);
     let (took, ended) = world.call("widgets.put", put());
     assert_eq!(code(ended), Code::NoQuorum);
-    assert!(took <= FIVE + SLACK, "{took:?}");
+    assert!(took < FIVE, "{took:?}");
 }
 
 #[test]
 fn a_slow_read_leaves_time_to_write() {
     let world = World::new();
-    *world.store.read_takes.lock().unwrap() = Duration::from_millis(4_900);
+    *world.store.read_takes.lock().unwrap() = Duration::from_millis(4_650);
     let (took, ended) = world.call("widgets.put", put());
     assert!(ended.is_ok());
     assert!(took < FIVE);
@@ -169,7 +169,7 @@ fn the_record_of_a_refusal_shares_the_time() {
     world.store.proposals_left.store(0, Ordering::SeqCst);
     let (took, ended) = world.call("widgets.create", json!({"name": "a"}));
     assert_eq!(code(ended), Code::Conflict, "the refusal is told although it is not recorded");
-    assert!(took <= FIVE + SLACK, "{took:?}");
+    assert!(took < FIVE, "{took:?}");
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn a_quorum_that_goes_before_the_second_try_is_no_unknown_outcome() {
     *world.store.read_takes.lock().unwrap() = Duration::from_secs(600);
     let (took, ended) = world.end(&begun);
     assert_eq!(code(ended), Code::NoQuorum);
-    assert!(took <= FIVE + SLACK, "{took:?}");
+    assert!(took < FIVE, "{took:?}");
 }
 
 #[test]

@@ -5,7 +5,8 @@ use palisade_state::View;
 use subtle::ConstantTimeEq;
 
 use crate::{
-    records::{API_TOKENS, PRINCIPALS, PrincipalRow, parse_token},
+    decoded::Decoded,
+    records::{API_TOKENS, PRINCIPALS, PrincipalRow, TokenRow, parse_token},
     rights::{Rights, principal_of},
     uses::Uses,
 };
@@ -22,16 +23,21 @@ fn refused() -> Error {
 }
 
 /// See [`palisade_contract::ports::Access::authenticate`].
-pub(crate) fn authenticate(view: &View, uses: &Uses, credential: &Credential) -> Result<Principal> {
+pub(crate) fn authenticate(
+    view: &View,
+    tokens: &Decoded<TokenRow>,
+    uses: &Uses,
+    credential: &Credential,
+) -> Result<Principal> {
     match credential {
-        Credential::Token(text) => by_token(view, uses, text),
+        Credential::Token(text) => by_token(view, tokens, uses, text),
         Credential::Certificate { uri, key } => by_certificate(view, uri, key),
     }
 }
 
-fn by_token(view: &View, uses: &Uses, text: &str) -> Result<Principal> {
+fn by_token(view: &View, tokens: &Decoded<TokenRow>, uses: &Uses, text: &str) -> Result<Principal> {
     let (id, presented) = parse_token(text).ok_or_else(refused)?;
-    let row = API_TOKENS.get(view, &id)?.map(|found| found.value);
+    let row = tokens.get(&API_TOKENS, view, &id)?;
     // An unknown id takes the same comparison as a known one.
     let mut wanted = [0; 32];
     let readable = row
@@ -42,7 +48,11 @@ fn by_token(view: &View, uses: &Uses, text: &str) -> Result<Principal> {
     let row =
         row.filter(|row| readable && equal && row.is_valid(clock.now_ms)).ok_or_else(refused)?;
     let principal = if row.principal.is_empty() {
-        Principal { name: format!("token/{}", row.id), roles: row.roles, tenant: row.tenant }
+        Principal {
+            name: ["token/", &row.id].concat(),
+            roles: row.roles.clone(),
+            tenant: row.tenant.clone(),
+        }
     } else {
         let of = PRINCIPALS.get(view, &row.principal)?.map(|found| found.value);
         principal_of(view, of.filter(|of| !of.disabled).ok_or_else(refused)?)?

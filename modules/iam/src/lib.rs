@@ -6,13 +6,14 @@
 //! - `IAM-3` While the token of any cluster-admin is valid, nothing that is revoked, removed, disabled or unbound takes the
 //!   last of them.
 //!
-//! `IAM-4` and `IAM-5` are in `rights.rs`, `IAM-6` is in `uses.rs`.
+//! `IAM-4` and `IAM-5` are in `rights.rs`, `IAM-6` is in `uses.rs`, `IAM-8` in `decoded.rs`.
 
 mod access;
 mod bindings;
 mod can_i;
 mod catalogue;
 mod custom_roles;
+mod decoded;
 mod findings;
 mod methods;
 mod principals;
@@ -69,6 +70,7 @@ pub struct Iam {
 #[derive(Default)]
 struct Port {
     uses: Arc<uses::Uses>,
+    tokens: decoded::Decoded<records::TokenRow>,
 }
 
 impl Iam {
@@ -183,7 +185,7 @@ fn same(filled: &Arc<dyn Access>, own: &Arc<Port>) -> bool {
 
 impl Access for Port {
     fn authenticate(&self, view: &View, credential: &Credential) -> Result<Principal> {
-        access::authenticate(view, &self.uses, credential)
+        access::authenticate(view, &self.tokens, &self.uses, credential)
     }
 
     fn authorize(

@@ -42,7 +42,7 @@ use crate::{
     Limits, json,
     metrics::Metrics,
     problem,
-    propose::{Once, WRITE_BUDGET, commit_once},
+    propose::{Once, WRITE_BUDGET, WRITE_BUDGET_MS, commit_once},
     rate::Rates,
 };
 
@@ -54,7 +54,7 @@ pub(crate) use tenant::within;
 /// Of what an audit record says it is about: a name that is refused may be as long as a request.
 const RECORDED_CHARS_MAX: usize = 512;
 
-const NO_QUORUM: StoreError = StoreError::NoQuorum { waited_ms: 5_000 };
+const NO_QUORUM: StoreError = StoreError::NoQuorum { waited_ms: WRITE_BUDGET_MS };
 
 /// How new a read must be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -233,6 +233,16 @@ impl Envelope {
         caller: Caller,
         consistency: Consistency,
     ) -> Result<Authenticated> {
+        let (view, spent) = self.view(consistency).await?;
+        let principal = match caller {
+            Caller::Internal(principal) => principal,
+            Caller::Credential(credential) => self.holder(&view, &credential)?,
+        };
+        Ok(Authenticated { principal, view, spent })
+    }
+
+    /// A view as new as was asked for, and how long it took to have it.
+    pub(crate) async fn view(&self, consistency: Consistency) -> Result<(View, Duration)> {
         let Context { store, rt, .. } = &self.context;
         let begun = rt.now();
         let view = match consistency {
@@ -243,15 +253,13 @@ impl Envelope {
             }
             Consistency::AtRevision(revision) => store.at_revision(revision).await?,
         };
-        let spent = rt.now().saturating_sub(begun);
-        let principal = match caller {
-            Caller::Internal(principal) => principal,
-            Caller::Credential(credential) => {
-                self.check_key(&view, &credential)?;
-                self.context.ports.access.get()?.authenticate(&view, &credential)?
-            }
-        };
-        Ok(Authenticated { principal, view, spent })
+        Ok((view, rt.now().saturating_sub(begun)))
+    }
+
+    /// Whose a credential is in this view.
+    pub(crate) fn holder(&self, view: &View, credential: &Credential) -> Result<Principal> {
+        self.check_key(view, credential)?;
+        self.context.ports.access.get()?.authenticate(view, credential)
     }
 
     /// `PKI-3`
@@ -325,11 +333,12 @@ impl Envelope {
             if call.is_recorded() {
                 self.rates.deny(&call.principal.name)?;
             }
-            self.audit_refusal(&call, &denied).await;
+            // What is rare is on the heap: each call would carry its kilobytes.
+            Box::pin(self.audit_refusal(&call, &denied)).await;
             return Err(denied);
         }
         if method.audited && matches!(method.kind, MethodKind::Query | MethodKind::Stream) {
-            self.record_read(&call).await?;
+            Box::pin(self.record_read(&call)).await?;
         }
         let cx = call.method_context(&self.context);
         match &method.handler {
@@ -357,7 +366,7 @@ impl Envelope {
                 let stream = run(cx, call.view, input).await?;
                 Ok(Answer::new(Reply::Stream(stream), revision))
             }
-            Handler::Action(run) => self.act(&call, cx, input, &**run).await,
+            Handler::Action(run) => Box::pin(self.act(&call, cx, input, &**run)).await,
             Handler::Mutation(run) => {
                 let build = |tx: &mut Tx| {
                     // TEN-9: again, as part of what is read, for a tenant that is suspended at this moment.
@@ -369,7 +378,7 @@ impl Envelope {
                 }
                 let ended = self.mutate(&call, &input, build).await;
                 if let Err(refused) = &ended {
-                    self.audit_refusal(&call, refused).await;
+                    Box::pin(self.audit_refusal(&call, refused)).await;
                 }
                 ended
             }
@@ -405,14 +414,11 @@ impl Envelope {
                 None => call.key(&id::mint(&*self.context.rt, "once"), input),
             },
         };
-        let draft = call.audit("ok");
+        let mut built = None;
         let committed = commit_once(&self.context, call.view.clone(), once, call.deadline, |tx| {
-            let value = build(tx)?;
-            tx.respond(serde_json::to_vec(&value).map_err(Error::internal)?);
-            let mut draft = draft.clone();
-            if held::is_held(&value) {
-                "held".clone_into(&mut draft.outcome);
-            }
+            let value = built.insert(build(tx)?);
+            tx.respond(json::bytes(value)?);
+            let mut draft = call.audit(if held::is_held(value) { "held" } else { "ok" });
             if draft.tenant.is_empty() {
                 // Who is bound to none may change a tenant's thing by its id, and not say whose it is.
                 tx.tenant_told().clone_into(&mut draft.tenant);
@@ -421,7 +427,7 @@ impl Envelope {
             Ok(())
         })
         .await?;
-        answered(committed)
+        answered(committed, built)
     }
 }
 
@@ -457,7 +463,7 @@ impl Call<'_> {
     /// What keeps the answer under the caller's key.
     fn key(&self, key: &str, input: &Value) -> Idempotency {
         Idempotency {
-            scope: format!("{} {}", self.principal.name, self.route.id),
+            scope: [&self.principal.name, " ", &self.route.id].concat(),
             key: key.to_owned(),
             request_hash: request_hash(&self.route.id, input),
         }
@@ -469,10 +475,14 @@ impl Call<'_> {
         let (bound, owner) = (&self.principal.tenant, &self.resource.tenant);
         let is_strange = !bound.is_empty() && !owner.is_empty() && bound != owner;
         let of = if is_strange { format!(" of tenant {owner}") } else { String::new() };
+        let mut resource = format!("{}{of}", self.resource);
+        if let Some((end, _)) = resource.char_indices().nth(RECORDED_CHARS_MAX) {
+            resource.truncate(end);
+        }
         AuditDraft {
             actor: self.principal.name.clone(),
             method: self.route.id.clone(),
-            resource: format!("{}{of}", self.resource).chars().take(RECORDED_CHARS_MAX).collect(),
+            resource,
             tenant: if bound.is_empty() { owner.clone() } else { bound.clone() },
             outcome: outcome.to_owned(),
             request_id: self.options.request_id.clone(),
@@ -499,10 +509,13 @@ fn dry_run(cx: &Context, view: &View, build: impl Fn(&mut Tx) -> Result<Value>) 
 }
 
 /// The kept response of a mutation. A `revision` of 0 in it stands for the revision at which it was
-/// applied, which no handler can know.
-fn answered(committed: Committed) -> Result<Answer> {
+/// applied, which no handler can know. What was `built` last is that response, unless an earlier one is replayed.
+fn answered(committed: Committed, built: Option<Value>) -> Result<Answer> {
     let Committed { revision, response, replayed } = committed;
-    let kept: Value = serde_json::from_slice(&response).map_err(Error::internal)?;
+    let kept = match built {
+        Some(built) if !replayed => built,
+        _ => serde_json::from_slice(&response).map_err(Error::internal)?,
+    };
     let (mut value, held) = held::answer(kept);
     if let Some(own) = value.get_mut("revision")
         && own.as_u64() == Some(0)

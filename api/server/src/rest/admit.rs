@@ -6,7 +6,7 @@ use palisade_contract::{Code, Result, ports::Credential};
 
 use super::{Incoming, Rest, request};
 use crate::{
-    envelope::{Authenticated, Caller, Consistency},
+    envelope::{Authenticated, Consistency},
     rate::Pass,
 };
 
@@ -36,11 +36,9 @@ impl Rest {
         consistency: Consistency,
     ) -> Result<Admitted> {
         let credential = request::credential(&incoming.parts.headers, incoming.peer)?;
-        let caller = Caller::Credential(credential.clone());
         let rates = self.envelope.rates();
-        let known = self.envelope.authenticate(caller.clone(), Consistency::Local).await;
-        let pass = match &known {
-            Ok(who) => Some(rates.admit(&who.principal.name)?),
+        let pass = match self.envelope.holder(&self.envelope.context().store.view(), &credential) {
+            Ok(known) => Some(rates.admit(&known.name)?),
             Err(error) if error.code == Code::Unauthenticated => {
                 if let Some(Origin(address)) = incoming.parts.extensions.get() {
                     rates.wrong(*address)?;
@@ -49,10 +47,9 @@ impl Rest {
             }
             Err(_) => None,
         };
-        let who = match consistency {
-            Consistency::Local => known?,
-            newer => self.envelope.authenticate(caller, newer).await?,
-        };
+        let (view, spent) = self.envelope.view(consistency).await?;
+        let who =
+            Authenticated { principal: self.envelope.holder(&view, &credential)?, view, spent };
         let pass = match pass {
             Some(pass) => pass,
             // It was made a moment ago, and this replica did not know yet.

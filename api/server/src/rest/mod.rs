@@ -54,6 +54,8 @@ use routes::{Found, Routes};
 /// The revision that an answer reflects.
 const REVISION: header::HeaderName = header::HeaderName::from_static("palisade-revision");
 
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
+
 /// The REST service of one replica.
 pub(crate) struct Rest {
     envelope: Arc<Envelope>,
@@ -369,10 +371,10 @@ impl Rest {
             Reply::Json(value) => {
                 let id = value.get("id").and_then(serde_json::Value::as_str).unwrap_or_default();
                 let place = answer.held.then(|| format!("{BASE}/approvals/{id}"));
-                let bytes = serde_json::to_vec(&value).map_err(Error::internal)?;
+                let bytes = json::bytes(&value)?;
                 let body = holding(full(bytes), permit);
                 let mut response = Response::new(body);
-                insert(&mut response, header::CONTENT_TYPE, "application/json");
+                response.headers_mut().insert(header::CONTENT_TYPE, JSON);
                 if let Some(place) = place {
                     *response.status_mut() = StatusCode::ACCEPTED;
                     insert(&mut response, header::LOCATION, &place);
@@ -383,7 +385,7 @@ impl Rest {
         if let Some(etag) = answer.etag {
             insert(&mut response, header::ETAG, &format!("\"{etag}\""));
         }
-        insert(&mut response, REVISION, &answer.revision.to_string());
+        response.headers_mut().insert(REVISION, answer.revision.into());
         if answer.replayed {
             let name = header::HeaderName::from_static("idempotency-replayed");
             insert(&mut response, name, "true");

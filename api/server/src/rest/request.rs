@@ -75,7 +75,7 @@ pub(crate) struct Query {
 }
 
 fn decode(text: &str) -> Option<String> {
-    let mut bytes = vec![];
+    let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
     while let Some(byte) = rest.next() {
         bytes.push(match byte {
