@@ -182,6 +182,8 @@ pub struct Method {
     pub secret: &'static [&'static str],
     /// Whether it also reads the state as it was: it reads nothing but the view, and of that only kept tables.
     pub past: bool,
+    /// See [`Method::pinned`].
+    pub pinned: Option<&'static str>,
     /// JSON Schema of the input.
     pub input: fn(&mut SchemaGenerator) -> Schema,
     /// JSON Schema of the output.
@@ -227,6 +229,7 @@ impl Method {
             audited: false,
             secret: &[],
             past: false,
+            pinned: None,
             input: <SchemaGenerator>::subschema_for::<I>,
             output: <SchemaGenerator>::subschema_for::<O>,
             validate: Arc::new(|value| input::decode::<I>(value).map(drop)),
@@ -441,6 +444,14 @@ impl Method {
     #[must_use]
     pub fn destructive(mut self) -> Self {
         self.kind = MethodKind::Destructive;
+        self
+    }
+
+    /// A call that was held is released only while its answer has the same value at this JSON Pointer. For a destructive
+    /// method that finds a thing by a name and does not change that thing's row: rows that it changes are pinned anyway.
+    #[must_use]
+    pub fn pinned(mut self, pointer: &'static str) -> Self {
+        self.pinned = Some(pointer);
         self
     }
 

@@ -128,6 +128,8 @@ pub struct RevocationRecord {
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Revoked {
+    /// What was meant: `node/<id>` with all its keys, or one key.
+    pub target: String,
     /// The keys.
     pub revocations: Vec<RevocationRecord>,
 }
@@ -202,8 +204,12 @@ pub struct CertificateRecord {
 
 pub(crate) fn methods() -> Vec<Method> {
     let of_key = |value: &Value| {
-        let key = value.get("key").and_then(Value::as_str).unwrap_or_default();
-        Resource::cluster("certificate", key)
+        let text = |field| value.get(field).and_then(Value::as_str);
+        let node = text("node").map(|node| format!("node/{node}"));
+        let replica =
+            value.get("replica").and_then(Value::as_u64).map(|id| format!("replica/{id}"));
+        let id = text("key").or(node.as_deref()).or(replica.as_deref());
+        Resource::cluster("certificate", id.unwrap_or_default())
     };
     let ca = |_: &Value| Resource::cluster("ca", "");
     vec![
@@ -234,6 +240,7 @@ pub(crate) fn methods() -> Vec<Method> {
             .summary("Refuses a key, for ever: whoever shows a certificate of it is not let in, and who is in is sent away.")
             .rest(Verb::Post, "/pki/revocations")
             .destructive()
+            .pinned("/target")
             .on(of_key),
         Method::listing("pki", "revocations", READ, revocations)
             .summary("The keys that are refused.")
@@ -351,8 +358,27 @@ fn advance(cx: &MethodContext, tx: &mut Tx, input: Advance) -> Result<StatusReco
             first.loses
         )));
     }
+    if matches!(row.phase, Phase::Trusting | Phase::Issuing) {
+        takes_a_quorum_along(cx, &waits_for)?;
+    }
     let row = rotation::leave(tx, row)?;
     shown(cx, tx.view(), &row)
+}
+
+/// `PKI-5`: not even by force is it gone on without a majority, who may be all that live, and have no key of the new CA.
+fn takes_a_quorum_along(cx: &MethodContext, waits_for: &[Blocker]) -> Result<()> {
+    let voters = cx.context.store.status().members.into_iter().filter(|member| member.voter);
+    let (behind, ready): (Vec<_>, Vec<_>) = voters
+        .map(|voter| format!("replica/{}", voter.id.0))
+        .partition(|id| waits_for.iter().any(|one| one.id == *id));
+    if ready.len() > behind.len() {
+        return Ok(());
+    }
+    let detail = format!("without {} no majority of the voters would be left", behind.join(", "));
+    Err(Error::new(Code::InvalidState, detail).hint(
+        "`palisade pki status` says what they lack; if the replica that made the new CA is lost before it issues, \
+         `palisade pki abort` and begin again",
+    ))
 }
 
 fn record(key: &str, row: &RevocationRow) -> RevocationRecord {
@@ -427,7 +453,10 @@ fn revoke(cx: &MethodContext, tx: &mut Tx, input: Revoke) -> Result<Revoked> {
         std::iter::once(&row.issuing).chain(row.other.iter()).any(|ca| ca.key == key)
     };
     let (mut revocations, mut cuts_off) = (vec![], false);
-    for (key, holder) in meant(cx, tx, &input)? {
+    let meant = meant(cx, tx, &input)?;
+    let target =
+        meant.first().map(|(key, holder)| if input.node.is_some() { holder } else { key }).cloned();
+    for (key, holder) in meant {
         if held(tx)?.is_some_and(|row| is_ca(row, &key)) {
             return Err(Error::new(Code::InvalidState, "that is the key of the cluster's CA")
                 .hint("a CA is replaced: `palisade pki rotate`"));
@@ -466,11 +495,11 @@ fn revoke(cx: &MethodContext, tx: &mut Tx, input: Revoke) -> Result<Revoked> {
     if cuts_off {
         keeps_a_quorum(cx, tx)?;
     }
-    if revocations.is_empty() {
+    let Some(target) = target else {
         let message = "has no key that could be refused".to_owned();
         return Err(Error::invalid(vec![Problem { pointer: "/node".to_owned(), message }]));
-    }
-    Ok(Revoked { revocations })
+    };
+    Ok(Revoked { target, revocations })
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "a handler of a list")]

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //! - `PKI-5` The old CA is trusted until nobody who is waited for shows a certificate of it, or an operator says by
-//!   force to go on without; the new one issues only once every member holds its key and trusts it, or so forced.
+//!   force to go on without; the new one issues only once every member holds its key and trusts it, or, by force, a majority does.
 //! - `PKI-6` A phase is left once, in the transaction that has read why it may be left; whoever does it again finds it done.
 
 use std::time::Duration;

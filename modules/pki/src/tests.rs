@@ -369,6 +369,10 @@ fn what_was_allowed_of_one_phase_forces_no_other() {
     let other = json!({"force": true, "phase": "issuing", "rotation": 2});
     assert_eq!(place.call("pki.advance", &other).unwrap_err().code, Code::PreconditionFailed);
     assert_eq!(place.phase(), Phase::Issuing);
+    assert_eq!(place.force().unwrap_err().code, Code::InvalidState, "PKI-5: nobody would be left");
+    for replica in [1, 2] {
+        place.says(replica, 2, &[2, 1], &[2]);
+    }
     place.force().unwrap();
 }
 
@@ -423,6 +427,10 @@ fn a_phase_is_left_once_and_the_first_offer_is_taken() {
     place.offers(1, 2);
     assert_eq!((place.row().phase, place.row().rotation), (Phase::Adding, 2), "PKI-6");
     place.offers(2, 4);
+    place.says(1, 1, &[1, 4], &[1, 4]);
+    let alone = place.force().expect_err("PKI-5: its key may be lost with its maker");
+    assert!(alone.detail.contains("without replica/2, replica/3"), "{alone}");
+    place.says(2, 1, &[1, 4], &[1, 4]);
     place.force().unwrap();
     let refused = place.call("pki.abort", &json!({})).unwrap_err();
     assert!(refused.code == Code::InvalidState && refused.detail.contains("issues already"));

@@ -261,6 +261,7 @@ pub(crate) struct Made {
     resource: Resource,
     /// The id in its answer, if that has one.
     id: Option<String>,
+    pinned: Option<Value>,
 }
 
 impl Made {
@@ -269,7 +270,7 @@ impl Made {
         let pins = pins(tx);
         let key = self.id.as_ref().map(hex::encode);
         let subject = pins.iter().find(|pin| key.as_ref() == Some(&pin.key)).cloned();
-        Seen { subject, pins }
+        Seen { subject, pins, pinned: self.pinned.clone() }
     }
 }
 
@@ -307,7 +308,8 @@ pub(crate) fn run(
     let answer = handler(&own, tx, call.input.clone())?;
     let about = Scoped { subject: resource.to_string(), kind: call.method.clone() };
     let id = answer.get("id").and_then(Value::as_str).map(str::to_owned);
-    Ok(Made { about, resource, id })
+    let pinned = method.pinned.and_then(|at| answer.pointer(at)).cloned();
+    Ok(Made { about, resource, id, pinned })
 }
 
 /// The input of a call of a batch: whose thing it is goes without saying.

@@ -207,6 +207,10 @@ impl PolicyRow {
 
     /// How many must approve what is in this scope.
     pub fn required(&self, scope: &[Scoped]) -> u32 {
+        if self.covers(SET) && scope.iter().any(|one| one.kind == SET) {
+            // Without it, a batch of any size needs nobody.
+            return self.required_of(SIZE_MAX);
+        }
         let covered = scope.iter().filter(|one| self.covers(&one.kind)).count();
         self.required_of(u32::try_from(covered).unwrap_or(u32::MAX))
     }
@@ -316,11 +320,15 @@ fn list<'a>(
     })))
 }
 
-fn get(_: &MethodContext, view: &View, input: OnePolicy) -> Result<PolicyRecord> {
+fn get(cx: &MethodContext, view: &View, input: OnePolicy) -> Result<PolicyRecord> {
     let tenant = tenant_of(&input.tenant);
     Ok(match POLICIES.get(view, &policy_key(tenant))? {
         Some(found) => found.value.record(found.stamp.modified_rev),
-        None => PolicyRow::unset(tenant).record(0),
+        // Of a name that is mistyped it must not be said that nothing is held.
+        None => match cx.context.ports.tenant_open(&mut Tx::new(view.clone()), tenant) {
+            Err(error) if error.code != palisade_contract::Code::InvalidState => return Err(error),
+            _ => PolicyRow::unset(tenant).record(0),
+        },
     })
 }
 
@@ -329,6 +337,10 @@ fn set(known: &Known, cx: &MethodContext, tx: &mut Tx, input: SetPolicy) -> Resu
     for (position, kind) in input.kinds.iter().enumerate() {
         if input.kinds.iter().take(position).any(|one| one == kind) {
             problems.add(format!("/kinds/{position}"), "is there already");
+        } else if input.tenant == CLUSTER && kind == "tenants.remove" {
+            let rule =
+                "is held by the policy of the tenant that is removed, never by the cluster's";
+            problems.add(format!("/kinds/{position}"), rule);
         } else if !known.kinds().any(|one| one == kind) {
             let near = nearest(kind, known.kinds())
                 .map_or(String::new(), |near| format!("; did you mean {near:?}?"));

@@ -95,6 +95,9 @@ pub(crate) struct Seen {
     pub subject: Option<Pin>,
     /// All rows.
     pub pins: Vec<Pin>,
+    /// What of its answer the method pins.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pinned: Option<Value>,
 }
 
 impl Seen {
@@ -105,11 +108,14 @@ impl Seen {
         let made_again = |pin: &Pin| {
             now.pins.iter().any(|now| is_same_row(pin, now) && pin.created_rev != now.created_rev)
         };
-        if self.pins.iter().any(made_again) {
+        if self.pins.iter().any(made_again) || (self.pinned.is_some() && self.pinned != now.pinned)
+        {
             return true;
         }
-        if self.subject.is_some() {
-            return self.subject != now.subject;
+        if let Some(subject) = &self.subject {
+            // By its key: an earlier call of the batch may have changed a row of that key in another table.
+            let is_answered = now.subject.as_ref().is_some_and(|now| now.key == subject.key);
+            return !(is_answered && now.pins.contains(subject));
         }
         // Nothing says which of the rows is the thing: of each table one must be there still.
         let is_left =

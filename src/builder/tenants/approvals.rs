@@ -100,7 +100,7 @@ fn operator(world: &mut World, name: &str) -> Caller {
 fn nobody_lifts_the_clusters_own_policy_alone() {
     let Place { mut world, .. } = place();
     let [root, eve] = ["root", "eve"].map(|name| operator(&mut world, name));
-    let set = |mode: &str| json!({"tenant": "_", "mode": mode});
+    let set = |mode: &str| json!({"tenant": "_", "mode": mode, "thresholds": [{"size": 1, "required": 1}]});
     let mode = |world: &World| {
         let shown = world.done(&admin(), "approvalPolicies.get", &json!({"tenant": "_"}));
         shown["mode"].as_str().unwrap().to_owned()
@@ -200,4 +200,55 @@ fn a_tenants_own_admin_does_not_let_himself_off() {
         assert!(set(tess, weaker), "QUO-6: {weaker}");
     }
     assert!(!set(&admin(), &json!({"mode": "off"})), "the cluster's admin is the way out");
+}
+
+fn approve(world: &World, who: &Caller, held: &Value) -> Value {
+    world.done(who, "approvals.approve", &json!({"approval": held["id"], "digest": held["digest"]}))
+}
+
+#[test]
+fn a_revocation_that_was_held_does_not_hit_the_next_machine_of_that_name() {
+    let Place { mut world, .. } = place();
+    let [root, eve] = ["root", "eve"].map(|name| operator(&mut world, name));
+    for name in ["one", "two", "stolen"] {
+        world.node(name, "");
+    }
+    let [both, stolen] = [&["one", "two"][..], &["stolen"]].map(|nodes| {
+        let calls: Vec<_> = nodes
+            .iter()
+            .map(|node| json!({"method": "pki.revoke", "input": {"node": node}}))
+            .collect();
+        world.done(&root, "approvals.create", &json!({"calls": calls, "required": 1}))
+    });
+    world.done(&root, "nodes.remove", &json!({"node": "stolen", "force": true}));
+    world.node("stolen", "");
+    assert_eq!(approve(&world, &eve, &stolen)["state"], "failed", "QUO-2");
+    assert_eq!(approve(&world, &eve, &both)["state"], "released");
+}
+
+#[test]
+fn a_secret_and_a_subscription_of_one_name_go_in_one_batch() {
+    let Place { mut world, .. } = place();
+    let [root, eve] = ["root", "eve"].map(|name| operator(&mut world, name));
+    world.done(
+        &root,
+        "secrets.set",
+        &json!({"secret": "ledger-pager", "tenant": VICTIM, "value": "x"}),
+    );
+    let calls = json!([
+        {"method": "secrets.remove", "input": {"secret": "ledger-pager"}},
+        {"method": "subscriptions.remove", "input": {"subscription": "ledger-pager"}},
+    ]);
+    let held = world.done(
+        &root,
+        "approvals.create",
+        &json!({"tenant": VICTIM, "calls": calls, "required": 1}),
+    );
+    assert_eq!(approve(&world, &eve, &held)["state"], "released");
+}
+
+#[test]
+fn the_clusters_policy_does_not_promise_to_hold_the_removal_of_a_tenant() {
+    let policy = json!({"tenant": "_", "mode": "on", "kinds": ["tenants.remove"]});
+    place().world.call(&admin(), "approvalPolicies.set", &policy, false).unwrap_err();
 }

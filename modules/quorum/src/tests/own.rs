@@ -130,3 +130,11 @@ fn only_the_clusters_own_asks_for_fewer_where_there_are_fewer() {
     let other = world.held("root", "things.remove", &json!({"thing": "lamp"})).expect("QUO-6");
     assert_eq!(other["required"], 3);
 }
+
+#[test]
+fn lifting_a_policy_takes_as_many_as_its_largest_batch() {
+    let world = world(1, &["root", "eve", "kim", "lee", "max"]);
+    let growing = json!({"tenant": "_", "mode": "on"});
+    assert!(world.held("root", "approvalPolicies.set", &growing).is_none());
+    assert_eq!(lift(&world, "root").expect("QUO-6")["required"], 3);
+}
