@@ -231,6 +231,7 @@ fn first_entry(
     let mut tx = Tx::new(view.clone());
     put_admin(&mut tx, admin, "restore", "restore").map_err(RestoreError::First)?;
     palisade_pki::forget_replicas(&mut tx).map_err(RestoreError::First)?;
+    palisade_secrets::forget_holders(&mut tx).map_err(RestoreError::First)?;
     if is_fork {
         palisade_secrets::lose_keys(&mut tx).map_err(RestoreError::First)?;
     }

@@ -78,8 +78,11 @@ impl Keeper {
 
 /// Gets the keys that this replica is to hold and does not; those that nobody had.
 async fn fetch_missing(view: &View, keys: &Arc<dyn SecretKeys>) -> Result<Vec<String>> {
-    let needed = crate::rotation::needed_keys(view)?;
-    let lacks = || needed.iter().filter(|id| !keys.has(id)).cloned().collect::<Vec<String>>();
+    let ring = RingRow::of(view)?;
+    let lacks = || {
+        let lacking = ring.keys.iter().filter(|key| key.is_needed() && !keys.has(&key.id));
+        lacking.map(|key| key.id.clone()).collect::<Vec<String>>()
+    };
     let wanted = lacks();
     if !wanted.is_empty() {
         keys.fetch(wanted).await?;
@@ -92,7 +95,10 @@ pub(crate) async fn say(cx: &Context, view: &View, keys: &Arc<dyn SecretKeys>) -
     let ring = RingRow::of(view)?;
     for key in ring.keys.iter().filter(|key| key.state == KeyState::Dropped) {
         if keys.has(&key.id) {
-            keys.forget(&key.id)?;
+            if let Err(error) = keys.forget(&key.id) {
+                tracing::warn!(key = key.id, %error, "a dropped key of secrets is still in pki/; it is tried again");
+                continue;
+            }
             tracing::info!(
                 key = key.id,
                 version = key.version,

@@ -233,10 +233,13 @@ impl SecretKeys for KeyRing {
     }
 
     fn forget(&self, id: &str) -> Result<()> {
-        lock(&self.known).remove(id);
         match fs::remove_file(self.dir.join(file_name(id))) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(unkept(&error)),
-            _ => Ok(()),
+            _ => {
+                // Only now: what is not known is not tried again.
+                lock(&self.known).remove(id);
+                Ok(())
+            }
         }
     }
 
@@ -308,6 +311,17 @@ mod tests {
         keys.forget(&id).unwrap();
         keys.forget(&id).unwrap();
         assert!(!keys.has(&id) && !path.exists());
+    }
+
+    #[test]
+    fn a_key_whose_file_cannot_be_removed_is_not_taken_for_gone() {
+        let dir = tempfile::tempdir().unwrap();
+        let keys = ring(dir.path());
+        let id = keys.make().unwrap();
+        let path = dir.path().join(file_name(&id));
+        fs::remove_file(&path).unwrap();
+        fs::create_dir(&path).unwrap();
+        assert!(keys.forget(&id).is_err() && keys.has(&id));
     }
 
     #[test]

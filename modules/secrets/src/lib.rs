@@ -31,7 +31,7 @@ use palisade_state::{Declared, Tx, View};
 
 pub use methods::{ListSecrets, OneSecret, SECRETS_MAX, SecretRecord, SetSecret};
 pub use records::KeyState;
-pub use rotation::{RotationRecord, SecretKeyRecord, lose_keys, needed_keys};
+pub use rotation::{RotationRecord, SecretKeyRecord, forget_holders, lose_keys, needed_keys};
 
 use records::{HOLDERS, RING, SECRETS};
 

@@ -389,11 +389,22 @@ pub fn lose_keys(tx: &mut Tx) -> Result<()> {
     Ok(())
 }
 
-/// The ids of the keys that a copy of this state needs to be of use.
+/// Believes nothing of what replicas have said that they hold: those of a restored cluster have what the backup had.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn forget_holders(tx: &mut Tx) -> Result<()> {
+    for (replica, _) in tx.scan(&HOLDERS, b"")? {
+        tx.delete(&HOLDERS, &replica)?;
+    }
+    Ok(())
+}
+
+/// The ids of the keys that a copy of this state needs to be of use. Nothing is sealed with one that is pending (`SEC-7`).
 ///
 /// # Errors
 /// The record cannot be read.
 pub fn needed_keys(view: &View) -> Result<Vec<String>> {
-    let ring = RingRow::of(view)?;
-    Ok(ring.keys.iter().filter(|key| key.is_needed()).map(|key| key.id.clone()).collect())
+    let seals = |key: &KeyRow| matches!(key.state, KeyState::Current | KeyState::Retiring);
+    Ok(RingRow::of(view)?.keys.into_iter().filter(seals).map(|key| key.id).collect())
 }

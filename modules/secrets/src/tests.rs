@@ -505,3 +505,21 @@ fn a_new_key_that_went_with_its_maker_is_replaced() {
     assert_eq!(place.states(), [KeyState::Dropped, KeyState::Dropped, KeyState::Current], "SEC-9");
     assert_eq!(place.open("acme", "db").unwrap(), CANARY);
 }
+
+#[test]
+fn a_backup_needs_no_pending_key_and_its_restore_makes_another() {
+    let place = Place::new();
+    place.call("secretKeys.rotate", &json!({}), None).unwrap();
+    place.bench.settle();
+    let pending = place.ring().in_state(KeyState::Pending).unwrap().id.clone();
+    assert_eq!(crate::needed_keys(&place.bench.view()).unwrap(), [place.ring().keys[0].id.clone()]);
+    place.keys.forget(&pending).unwrap();
+    place.bench.commit(|tx| {
+        let said = crate::records::HolderRow { keys: vec![pending.clone()] };
+        tx.put(&crate::records::HOLDERS, &1, &said)?;
+        crate::forget_holders(tx)
+    });
+    place.bench.advance(6 * 60_000);
+    place.settle();
+    assert_eq!(place.ring().in_state(KeyState::Current).unwrap().version, 3);
+}
