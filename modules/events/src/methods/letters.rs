@@ -63,6 +63,10 @@ fn named(tx: &mut Tx, row: SubscriptionRow, names: &[String]) -> Result<Chosen> 
         let number = named.rsplit('/').next().unwrap_or_default();
         let id = format!("{}/{number}", row.rows());
         match tx.get(&LETTERS, &id)? {
+            Some(_) if letters.iter().any(|(before, _)| *before == id) => problems.push(Problem {
+                pointer: format!("/letters/{position}"),
+                message: "is named twice".to_owned(),
+            }),
             Some(letter) => letters.push((id, letter)),
             None => problems.push(Problem {
                 pointer: format!("/letters/{position}"),

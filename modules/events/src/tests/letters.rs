@@ -143,6 +143,12 @@ fn what_is_dropped_is_what_was_looked_at() {
     );
     let twice = json!({"subscription": "pager", "letters": ["00000000000000000001", "00000000000000000001"]});
     assert_eq!(world.call("deadLetters.drop", twice).unwrap_err().code, Code::InvalidInput);
+    let spelled_twice =
+        json!({"subscription": "pager", "letters": ["00000000000000000001", old[0].key()]});
+    assert_eq!(
+        world.call("deadLetters.replay", spelled_twice).unwrap_err().code,
+        Code::InvalidInput
+    );
     let seen = json!({"subscription": "pager", "letters": [old[0].key(), old[1].key()]});
     assert_eq!(world.done("deadLetters.drop", seen), json!({"handled": 2, "left": 1}));
     assert_eq!(numbers(&world), [3], "it came later");
