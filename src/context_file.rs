@@ -217,6 +217,24 @@ impl Contexts {
         })
     }
 
+    /// Reads the file in order to change it: others who do wait until the lock that comes with it is dropped.
+    ///
+    /// # Errors
+    /// See [`ContextError`].
+    pub fn hold(path: &Path) -> Result<(Self, fs::File), ContextError> {
+        let io_error = |source| ContextError::Io { op: "write", path: path.to_owned(), source };
+        // Beside it, because the file itself is replaced.
+        let lock = beside(path, "lock").map_err(io_error)?;
+        let lock = fs::OpenOptions::new()
+            .append(true)
+            .create(true)
+            .mode(0o600)
+            .open(lock)
+            .map_err(io_error)?;
+        lock.lock().map_err(io_error)?;
+        Ok((Self::load(path)?, lock))
+    }
+
     /// Writes the file: whole, or not at all.
     ///
     /// # Errors
@@ -224,12 +242,7 @@ impl Contexts {
     pub fn save(&self, path: &Path) -> Result<(), ContextError> {
         let io_error = |source| ContextError::Io { op: "write", path: path.to_owned(), source };
         let text = toml::to_string(self).map_err(|error| io_error(io::Error::other(error)))?;
-        if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-            fs::create_dir_all(folder).map_err(io_error)?;
-        }
-        let mut name = path.as_os_str().to_owned();
-        name.push(format!(".{}.tmp", std::process::id()));
-        let temporary = PathBuf::from(name);
+        let temporary = beside(path, &format!("{}.tmp", std::process::id())).map_err(io_error)?;
         let _ = fs::remove_file(&temporary);
         write_private(&temporary, text.as_bytes()).map_err(io_error)?;
         fs::rename(&temporary, path).map_err(io_error)
@@ -277,6 +290,14 @@ impl Contexts {
             known: self.contexts.iter().map(|context| context.name.clone()).collect(),
         })
     }
+}
+
+/// The path with one more ending, in a folder that is there.
+fn beside(path: &Path, ending: &str) -> io::Result<PathBuf> {
+    if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
+        fs::create_dir_all(folder)?;
+    }
+    Ok(path.with_added_extension(ending))
 }
 
 /// Writes a new file that only its owner can read, durably.
@@ -348,6 +369,10 @@ impl Overrides {
                 wrong("--client-key is the key of a certificate: give --client-cert too")
             }
             (None, Some(path), _) => Ok((Some(Secret::new(read(path)?.trim())), None)),
+            // A script that failed to read its token must not go on as whoever the context is.
+            (None, None, Some(token)) if token.trim().is_empty() => wrong(
+                "PALISADE_TOKEN is set and empty: put a token in it, or unset it to ask as the context says",
+            ),
             (None, None, Some(token)) => Ok((Some(Secret::new(token.trim())), None)),
             (None, None, None) => {
                 let token = context.map(|context| context.token.clone());
@@ -416,6 +441,22 @@ mod tests {
             identity_pem: None,
         };
         Contexts { current: Some("dev".into()), contexts: vec![context("dev"), context("prod")] }
+    }
+
+    #[test]
+    fn contexts_that_are_added_at_once_are_all_kept() {
+        let (_dir, path) = &saved();
+        std::thread::scope(|threads| {
+            for number in 0..16 {
+                threads.spawn(move || {
+                    let (mut contexts, _lock) = Contexts::hold(path).unwrap();
+                    contexts
+                        .put(Context { name: format!("c{number}"), ..sample().contexts.remove(0) });
+                    contexts.save(path).unwrap();
+                });
+            }
+        });
+        assert_eq!(Contexts::load(path).unwrap().contexts.len(), 18);
     }
 
     fn saved() -> (tempfile::TempDir, PathBuf) {

@@ -78,7 +78,7 @@ impl ApiToken {
                 output::print_list::<ApiTokens>(session.format(), &tokens)
             }
             Verb::Rm { tokens, dry_run } => {
-                for token in &tokens {
+                for token in session.each(&tokens) {
                     let call = Call::delete(format!("{BASE}/api-tokens/{}", segment(token)));
                     let answer = client.call(call.dry_run(dry_run)).await?;
                     print_change::<ApiTokens>(session, &answer.body, token, "revoked", dry_run)?;
@@ -94,6 +94,9 @@ impl Create {
         if let Some(path) = self.out.as_ref().filter(|path| path.exists()) {
             return Err(Failure::usage(format!("{} exists already", path.display()))
                 .hint("give another --out; a token is never written over a file"));
+        }
+        if self.out.is_none() {
+            session.shows_a_secret("--out")?;
         }
         let secret = NewSecret::generate();
         let mut input = json!({"name": self.name, "secretSha256": secret.sha256()});

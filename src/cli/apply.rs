@@ -1,6 +1,9 @@
 //! `palisade workload apply`.
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 use palisade_contract::id::{NAME_RULE, is_name};
 use serde_json::{Value, json};
@@ -47,8 +50,16 @@ impl Apply {
             }
         }
         let mut answers = Vec::new();
+        let names: Vec<String> = calls.iter().map(|(name, ..)| name.clone()).collect();
         for (name, origin, call) in calls {
-            let answer = send(&client, &origin, call.dry_run(self.dry_run)).await?;
+            let answer = send(&client, &origin, call.dry_run(self.dry_run)).await;
+            // Each was looked at alone; together they may be over a quota.
+            let answer = answer.map_err(|failure| match names.split_at(answers.len()) {
+                (done, left) if !done.is_empty() && !self.dry_run => {
+                    failure.note(format!("applied: {}; left: {}", done.join(", "), left.join(", ")))
+                }
+                _ => failure,
+            })?;
             announce(session, &name, &answer.body, self.dry_run)?;
             answers.push((name, answer.body));
         }
@@ -75,7 +86,7 @@ impl Apply {
 /// What applies each spec of a file, with its name and where it is from. Everything is read before anything is sent, so that
 /// a typing error sends nothing.
 pub(super) fn calls(file: &Path, tenant: Option<&str>) -> Outcome<Vec<(String, String, Call)>> {
-    let mut calls = Vec::new();
+    let (mut calls, mut origins) = (Vec::new(), BTreeMap::new());
     for mut spec in spec_file::read(file)? {
         let Some(name) = text(&spec.value, "/name").map(str::to_owned) else {
             return Err(Failure::usage(format!("{}: the spec has no name", spec.origin))
@@ -89,6 +100,12 @@ pub(super) fn calls(file: &Path, tenant: Option<&str>) -> Outcome<Vec<(String, S
             )));
         }
         own(tenant, &spec.origin, &mut spec.value)?;
+        if let Some(first) =
+            origins.insert((cell(&spec.value, "/tenant"), name.clone()), spec.origin.clone())
+        {
+            let detail = format!("{}: there is a spec of {name} in {first} already", spec.origin);
+            return Err(Failure::usage(detail).hint("keep one of them, or give it another name"));
+        }
         let path = format!("{BASE}/workloads/{}", segment(&name));
         calls.push((name, spec.origin, Call::put(path).json(spec.value)));
     }

@@ -114,7 +114,7 @@ impl Sink {
 
     fn write(&mut self, line: &[u8]) -> Outcome {
         match self {
-            Self::Stdout => output::data(line),
+            Self::Stdout => output::stream(line),
             Self::File(path, file) => file.write_all(line).map_err(|error| {
                 Failure::caused(format!("cannot write {}", path.display()), &error)
             }),
@@ -157,7 +157,7 @@ impl Export {
             let call = Call::get(format!("{BASE}/audit/export"))
                 .query_some("from", from)
                 .query_some("to", progress.to.or(self.to));
-            let mut body = client.stream(call).await?.bytes_stream();
+            let mut body = client.chunks(client.stream(call).await?);
             let (mut came, mut broke) = (vec![], None);
             while let Some(bytes) = body.next().await {
                 match bytes {

@@ -103,7 +103,7 @@ impl Binding {
             Verb::Create(create) => create.run(session).await,
             Verb::Rm { bindings, dry_run } => {
                 let client = session.client()?;
-                for binding in &bindings {
+                for binding in session.each(&bindings) {
                     let call = Call::delete(format!("{BASE}/role-bindings/{}", segment(binding)));
                     let answer = client.call(call.dry_run(dry_run)).await?;
                     print_change::<Bindings>(session, &answer.body, binding, "removed", dry_run)?;

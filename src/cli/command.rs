@@ -88,7 +88,7 @@ impl Command {
             }
             Verb::Cancel { commands, dry_run } => {
                 let client = session.client()?;
-                for command in &commands {
+                for command in session.each(&commands) {
                     let path = format!("{BASE}/commands/{}/cancel", segment(command));
                     let answer = client.call(Call::post(path).dry_run(dry_run)).await?;
                     let body = &answer.body;

@@ -51,7 +51,7 @@ impl Context {
     pub(super) fn run(self, global: &Global) -> Outcome {
         let overrides = global.overrides();
         let path = overrides.path()?;
-        let mut contexts = Contexts::load(&path)?;
+        let contexts = Contexts::load(&path)?;
         let used = overrides.context.clone().or_else(|| contexts.current.clone());
         match self.verb {
             Verb::Ls => {
@@ -69,7 +69,7 @@ impl Context {
             Verb::Add { name } => {
                 let context = super::small_runtime()?.block_on(tried(global, &name))?;
                 // Read again: asking may have taken a while.
-                let mut contexts = Contexts::load(&path)?;
+                let (mut contexts, _lock) = Contexts::hold(&path)?;
                 if contexts.get(&name).is_some() {
                     return Err(Failure::new(
                         Exit::Conflict,
@@ -84,6 +84,7 @@ impl Context {
                 Ok(())
             }
             Verb::Use { name } => {
+                let (mut contexts, _lock) = Contexts::hold(&path)?;
                 contexts.named(&name, &path)?;
                 contexts.current = Some(name.clone());
                 contexts.save(&path)?;
@@ -93,14 +94,16 @@ impl Context {
                 let Some(name) = used else {
                     return Err(crate::context_file::ContextError::NoneChosen { path }.into());
                 };
+                let now = super::small_runtime()?.block_on(refreshed(global))?;
+                let (mut contexts, _lock) = Contexts::hold(&path)?;
                 let mut context = contexts.named(&name, &path)?.clone();
-                (context.addrs, context.ca_pem) =
-                    super::small_runtime()?.block_on(refreshed(global))?;
+                (context.addrs, context.ca_pem) = now;
                 contexts.put(context);
                 contexts.save(&path)?;
                 say_done(global, &name, "refreshed")
             }
             Verb::Rm { name } => {
+                let (mut contexts, _lock) = Contexts::hold(&path)?;
                 contexts.named(&name, &path)?;
                 contexts.remove(&name);
                 if contexts.current.as_deref() == Some(&name) {

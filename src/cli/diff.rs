@@ -42,11 +42,14 @@ impl Diff {
             };
             found.push(compared(&name, &before, &after));
         }
+        let differs = |one: &&Value| text(one, "/change") != Some("unchanged");
+        let changed: Vec<Value> = found.iter().filter(differs).cloned().collect();
         match session.format() {
+            Format::Name => output::print_list::<Diffs>(Format::Name, &changed)?,
             Format::Table | Format::Wide => output::data(page(&found).as_bytes())?,
             format => output::print_list::<Diffs>(format, &found)?,
         }
-        let changed = found.iter().filter(|one| text(one, "/change") != Some("unchanged")).count();
+        let changed = changed.len();
         if self.exit_code && changed > 0 {
             let detail = format!("{changed} of {} specs would change something", found.len());
             return Err(Failure::new(Exit::Error, detail));

@@ -32,7 +32,7 @@ impl Init {
     pub(super) fn run(self, global: &Global) -> Outcome {
         let path = global.overrides().path()?;
         // Looked at first: without a place for its token the cluster would have no way in.
-        let mut contexts = Contexts::load(&path)?;
+        let (mut contexts, _lock) = Contexts::hold(&path)?;
         if contexts.get(&self.name).is_some() && !self.replace_context {
             return Err(Failure::new(
                 Exit::Conflict,

@@ -59,7 +59,7 @@ async fn print_log(
         let call = Call::get(format!("{BASE}/instances/{}/logs", segment(&id)))
             .query("follow", flags.follow)
             .query("tail", tail);
-        let body = client.stream(call).await?.bytes_stream();
+        let body = client.chunks(client.stream(call).await?);
         let broken = copy(body, &mut printer, &mut resume).await?;
         printer.end()?;
         let Some(error) = broken else { return Ok(()) };
@@ -70,15 +70,17 @@ async fn print_log(
         resume.begin();
         edge::sleep(Duration::from_millis(100 << attempt.min(5))).await;
     }
-    Ok(())
+    let detail = format!("the log of {name} broke off {RECONNECTS_MAX} times");
+    Err(Failure::new(output::Exit::Unavailable, detail)
+        .hint("`palisade doctor` says what is wrong"))
 }
 
 /// Prints a stream to its end; answers the error that broke it.
 async fn copy(
-    body: impl futures::Stream<Item = Result<bytes::Bytes, reqwest::Error>>,
+    body: impl futures::Stream<Item = Result<bytes::Bytes, std::io::Error>>,
     printer: &mut Printer,
     resume: &mut Resume,
-) -> Outcome<Option<reqwest::Error>> {
+) -> Outcome<Option<std::io::Error>> {
     let mut body = std::pin::pin!(body);
     loop {
         let next = if resume.is_waiting() {
@@ -161,7 +163,7 @@ struct Printer {
 
 impl Printer {
     fn print(&mut self, bytes: &[u8]) -> Outcome {
-        let Some(prefix) = &self.prefix else { return output::data(bytes) };
+        let Some(prefix) = &self.prefix else { return output::stream(bytes) };
         let mut out = Vec::with_capacity(bytes.len() + prefix.len());
         for byte in bytes {
             self.line.push(*byte);
@@ -173,7 +175,7 @@ impl Printer {
                 }
             }
         }
-        output::data(&out)
+        output::stream(&out)
     }
 
     /// Prints a last line that has no end.

@@ -21,6 +21,7 @@ mod hello;
 mod history;
 mod init;
 mod instance;
+mod kinds;
 mod logs;
 mod node;
 mod pki;
@@ -131,7 +132,7 @@ impl Global {
             file: self.context_file.clone().filter(|path| !path.as_os_str().is_empty()),
             context: given(&self.context),
             addr: given(&self.addr),
-            token: std::env::var("PALISADE_TOKEN").ok().filter(|token| !token.trim().is_empty()),
+            token: std::env::var("PALISADE_TOKEN").ok(),
             client_cert: self.client_cert.clone(),
             client_key: self.client_key.clone(),
             token_file: self.api_token_file.clone(),
@@ -272,7 +273,7 @@ fn parse_and_run(args: Vec<OsString>, builder: Builder) -> Result<(Format, Outco
         return Ok((cli.global.output, run(cli, builder)));
     };
     let session = Session::new(Global::from_arg_matches(&line)?);
-    let ended = small_runtime().and_then(|runtime| runtime.block_on(verb.run(&session, given)));
+    let ended = session.run(verb.run(&session, given));
     Ok((session.format(), ended))
 }
 
@@ -336,7 +337,7 @@ fn run(cli: Cli, builder: Builder) -> Outcome {
         Noun::Dev(dev) => dev.run(&global),
         noun => {
             let session = Session::new(global);
-            small_runtime()?.block_on(ask(noun, &session))
+            session.run(ask(noun, &session))
         }
     }
 }
@@ -440,7 +441,7 @@ pub(crate) fn key_value(text: &str) -> Result<(String, String), String> {
 /// The command as clap knows it.
 pub(crate) fn command() -> clap::Command {
     use clap::CommandFactory;
-    Cli::command()
+    kinds::accepted(Cli::command(), "")
 }
 
 #[cfg(test)]

@@ -124,7 +124,7 @@ impl Node {
 /// The round trip is from here through the control plane's state to the agent, and back.
 async fn ping(session: &Session, asked: &Ping) -> Outcome {
     let client = session.client()?;
-    for node in &asked.nodes {
+    for node in session.each(&asked.nodes) {
         let begin = edge::now();
         let call = asked.whose.say(Call::post(format!("{BASE}/nodes/{}/ping", segment(node))));
         let sent = client.call(call.dry_run(asked.dry_run)).await?.body;
@@ -139,9 +139,9 @@ async fn ping(session: &Session, asked: &Ping) -> Outcome {
                 let name = cell(&record, "/nodeName");
                 output::data(format!("node/{name} answered in {ms} ms\n").as_bytes())?;
             }
-            format => {
+            _ => {
                 record["roundTripMs"] = ms.into();
-                output::print_one::<Commands>(format, &record)?;
+                session.print::<Commands>(&record)?;
             }
         }
     }
@@ -151,7 +151,7 @@ async fn ping(session: &Session, asked: &Ping) -> Outcome {
 impl Change {
     async fn each(self, session: &Session, action: &str, done: &str, force: bool) -> Outcome {
         let client = session.client()?;
-        for node in &self.nodes {
+        for node in session.each(&self.nodes) {
             let path = format!("{BASE}/nodes/{}", segment(node));
             let call = match action {
                 "" => Call::delete(path).query_some("force", force.then_some("true")),
@@ -185,7 +185,7 @@ pub(super) fn print_change<V: View>(
             let note = if dry { " (dry run)" } else { "" };
             output::data(format!("{}/{name} {done}{note}\n", V::KIND).as_bytes())
         }
-        format => output::print_one::<V>(format, record),
+        _ => session.print::<V>(record),
     }
 }
 

@@ -133,6 +133,9 @@ impl Pki {
                 output::print_list::<Certificates>(session.format(), &all)
             }
             Verb::Rotate { dry_run } => {
+                output::say(
+                    "whoever has the old CA's key and reaches a replica meanwhile gets the new one: after a theft, see docs/pki.md",
+                );
                 change(session, Call::post(rotation).json(json!({})), dry_run).await
             }
             Verb::Advance { force, phase, dry_run } => {
@@ -178,6 +181,10 @@ async fn change(session: &Session, call: Call, dry_run: bool) -> Outcome {
 fn shown(session: &Session, status: &Value) -> Outcome {
     match session.format() {
         Format::Table | Format::Wide => output::data(rendered(status, Timestamp::now()).as_bytes()),
+        Format::Name => {
+            let all = status.get("authorities").and_then(Value::as_array);
+            output::print_list::<Authorities>(Format::Name, all.map_or(&[], Vec::as_slice))
+        }
         format => output::print_one::<Authorities>(format, status),
     }
 }
@@ -263,6 +270,10 @@ struct Authorities;
 
 impl View for Authorities {
     const KIND: &'static str = "ca";
+
+    fn name(ca: &Value) -> &str {
+        text(ca, "/key").unwrap_or("-")
+    }
 
     fn table(authorities: &[Value], _wide: bool) -> Table {
         let mut table = Table::new(&["CA", "ROLE", "VALID FROM", "UNTIL"]);

@@ -156,7 +156,7 @@ impl Create {
 impl Change {
     async fn each(self, session: &Session, done: &str, disabled: Option<bool>) -> Outcome {
         let client = session.client()?;
-        for principal in &self.principals {
+        for principal in session.each(&self.principals) {
             let call = match disabled {
                 Some(disabled) => {
                     Call::patch(path_of(principal)).json(json!({"disabled": disabled}))

@@ -112,7 +112,7 @@ impl Role {
             Verb::Update(change) => change.run(session).await,
             Verb::Rm { roles, dry_run } => {
                 let client = session.client()?;
-                for role in &roles {
+                for role in session.each(&roles) {
                     let call = Call::delete(format!("{BASE}/roles/{}", segment(role)));
                     let answer = client.call(call.dry_run(dry_run)).await?;
                     print_change::<Roles>(session, &answer.body, role, "removed", dry_run)?;

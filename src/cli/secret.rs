@@ -144,7 +144,7 @@ impl Secret {
             }
             Verb::Rm { secrets, tenant, dry_run } => {
                 let client = session.client()?;
-                for secret in &secrets {
+                for secret in session.each(&secrets) {
                     let call = Call::delete(format!("{BASE}/secrets/{}", segment(secret)));
                     let call = call.query_some("tenant", tenant.as_ref());
                     let answer = client.call(call.dry_run(dry_run)).await?;

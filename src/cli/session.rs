@@ -1,6 +1,9 @@
 //! What a verb works with: the flags, and a client of the cluster that is meant.
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 use serde_json::Value;
 
@@ -8,7 +11,7 @@ use super::Global;
 use crate::{
     client::{Answer, Call, Client, Options},
     context_file::Resolved,
-    output::{self, Format, Outcome},
+    output::{self, Failure, Format, Outcome, View},
 };
 
 pub(super) const BUDGET_DEFAULT: Duration = Duration::from_secs(30);
@@ -90,13 +93,58 @@ impl Narrow {
 #[derive(Debug)]
 pub struct Session {
     global: Global,
+    /// The verb was given several things.
+    is_list: AtomicBool,
+    /// A JSON array is begun on stdout.
+    is_open: AtomicBool,
 }
 
 impl Session {
     /// A session with these flags.
     #[must_use]
     pub fn new(global: Global) -> Self {
-        Self { global }
+        Self { global, is_list: AtomicBool::default(), is_open: AtomicBool::default() }
+    }
+
+    /// Runs a verb. What it has printed is one document, also when it fails halfway.
+    pub(super) fn run(&self, verb: impl Future<Output = Outcome>) -> Outcome {
+        let ended = super::small_runtime()?.block_on(verb);
+        if self.is_open.load(Ordering::Relaxed) { ended.and(output::data(b"\n]\n")) } else { ended }
+    }
+
+    /// The things that the verb changes one by one: of several, the records are printed as one list.
+    pub(super) fn each<'a, T>(&self, things: &'a [T]) -> &'a [T] {
+        self.is_list.store(things.len() > 1, Ordering::Relaxed);
+        things
+    }
+
+    /// Prints the record of a thing that was changed, at once: the verb may be interrupted at the next.
+    pub(super) fn print<V: View>(&self, record: &Value) -> Outcome {
+        match self.format() {
+            format if !self.is_list.load(Ordering::Relaxed) => {
+                output::print_one::<V>(format, record)
+            }
+            format @ (Format::Json | Format::Yaml) => {
+                let (before, after) = match format {
+                    Format::Yaml => ("- ", "\n"),
+                    _ if self.is_open.swap(true, Ordering::Relaxed) => (",\n  ", ""),
+                    _ => ("[\n  ", ""),
+                };
+                let text = output::render_value(format, record)?;
+                let item = text.lines().collect::<Vec<_>>().join("\n  ");
+                output::data(format!("{before}{item}{after}").as_bytes())
+            }
+            format => output::print_one::<V>(format, record),
+        }
+    }
+
+    /// Refuses, before anything is made, a format that has no room for a secret; `flag` would keep it elsewhere.
+    pub(super) fn shows_a_secret(&self, flag: &str) -> Outcome {
+        if self.format() != Format::Name {
+            return Ok(());
+        }
+        Err(Failure::usage("the secret is shown only once, and -o name would lose it")
+            .hint(format!("use -o json, or give {flag}")))
     }
 
     /// How data is printed.

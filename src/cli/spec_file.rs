@@ -55,6 +55,15 @@ impl Language {
         match first.chars().next() {
             // JSON is YAML, but its own parser says more exactly what is wrong.
             Some('{') => Self::Json,
+            Some('[')
+                if text
+                    .trim_start()
+                    .trim_start_matches('[')
+                    .trim_start()
+                    .starts_with(['{', ']']) =>
+            {
+                Self::Json
+            }
             _ if is_toml => Self::Toml,
             _ => Self::Yaml,
         }

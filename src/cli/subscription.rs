@@ -285,6 +285,9 @@ impl Create {
     async fn run(self, session: &Session) -> Outcome {
         let is_signed = self.sink.is_none() && self.secret_ref.is_none();
         let secret = is_signed.then(new_secret);
+        if secret.is_some() {
+            session.shows_a_secret("--secret-ref")?;
+        }
         let call = Call::post(format!("{BASE}/subscriptions")).json(self.input(secret.as_ref()));
         let record = session.client()?.call(call.dry_run(self.dry_run)).await?.body;
         print_made(session, record, &self.one.subscription, "created", secret, self.dry_run)
@@ -322,6 +325,9 @@ impl Update {
 impl Rotate {
     async fn run(self, session: &Session) -> Outcome {
         let secret = self.secret_ref.is_none().then(new_secret);
+        if secret.is_some() {
+            session.shows_a_secret("--secret-ref")?;
+        }
         let mut input = json!({ "overlapSeconds": self.overlap.as_secs() });
         match (&secret, &self.secret_ref) {
             (Some(secret), _) => input["secret"] = json!(secret),
@@ -346,15 +352,16 @@ impl Rows {
 
 impl Letters {
     async fn replay(self, session: &Session) -> Outcome {
-        let mut handled = 0;
+        let (mut handled, mut named) = (0, self.letters.as_slice());
         loop {
-            let input = json!({ "letters": self.letters });
+            let input = json!({ "letters": named });
             let answer =
                 self.one.post(session, "/dead-letters/replay", input, self.dry_run).await?;
             let (now, left) = (number(&answer.body, "/handled"), number(&answer.body, "/left"));
             handled += now;
+            named = named.get(usize::try_from(now).unwrap_or(usize::MAX)..).unwrap_or_default();
             // A call goes only so far; a dry run would go there again and again.
-            if !self.all || now == 0 || left == 0 || self.dry_run {
+            if (!self.all && named.is_empty()) || now == 0 || left == 0 || self.dry_run {
                 return self.print(session, "replayed", (handled, left));
             }
         }
@@ -373,7 +380,7 @@ impl Letters {
             }
         }
         let (mut handled, mut left, mut held) = (0, 0, false);
-        for call in calls {
+        for call in session.each(&calls).iter().cloned() {
             let answer = self.one.post(session, "/dead-letters/drop", call, self.dry_run).await?;
             if is_held(session, &answer)? {
                 held = true;
@@ -402,6 +409,9 @@ impl Letters {
         output::say(format!("{handled} {done}, {left} left{note}"));
         match session.format() {
             Format::Table | Format::Wide => Ok(()),
+            Format::Name => {
+                session.print::<Subscriptions>(&json!({ "name": self.one.subscription }))
+            }
             format => {
                 let all = json!({ "handled": handled, "left": left });
                 output::data(output::render_value(format, &all)?.as_bytes())

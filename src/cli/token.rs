@@ -142,7 +142,7 @@ impl Token {
                 output::print_list::<Tokens>(session.format(), &tokens)
             }
             Verb::Rm { tokens, dry_run } => {
-                for token in &tokens {
+                for token in session.each(&tokens) {
                     let call = Call::delete(format!("{BASE}/join-tokens/{}", segment(token)));
                     let answer = client.call(call.dry_run(dry_run)).await?;
                     print_change::<Tokens>(session, &answer.body, token, "revoked", dry_run)?;

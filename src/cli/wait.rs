@@ -25,7 +25,7 @@ const LOG_LINES: usize = 5;
 /// What is waited for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Goal {
-    /// As many instances as wanted, of the newest version, all healthy.
+    /// As many instances as wanted, of the newest version, all healthy or ended with success for good.
     Healthy,
     /// No instance runs.
     Stopped,
@@ -61,7 +61,7 @@ pub(super) struct Watch {
     /// The version that is waited for; a later one is somebody else's.
     version: Option<u64>,
     /// Processes that are to be replaced, by instance.
-    before: BTreeMap<String, u64>,
+    before: BTreeMap<String, String>,
     /// Since when a reason to give up stands, by what it is about.
     standing: BTreeMap<String, Duration>,
 }
@@ -108,17 +108,13 @@ impl Watch {
     /// Waits until none of these instances has the process that it has here: a restart changes no
     /// version, and right after it all still look healthy.
     pub fn restarted(name: &str, instances: &[Value]) -> Self {
-        let pid = |one: &Value| number(one, "/status/pid");
-        let before = instances
-            .iter()
-            .filter(|one| pid(one) != 0)
-            .map(|one| (cell(one, "/id"), pid(one)))
-            .collect();
+        let before =
+            instances.iter().filter_map(|one| Some((cell(one, "/id"), process(one)?))).collect();
         Self { before, ..Self::new(name, Goal::Healthy) }
     }
 
     fn is_before(&self, instance: &Value) -> bool {
-        self.before.get(&cell(instance, "/id")) == Some(&number(instance, "/status/pid"))
+        process(instance).is_some_and(|now| self.before.get(&cell(instance, "/id")) == Some(&now))
     }
 
     /// Judges what is seen at `now`, counted from the beginning of the wait.
@@ -157,14 +153,19 @@ impl Watch {
 
     fn healthy(&mut self, workload: &Value, instances: &[Value], now: Duration) -> Verdict {
         let wanted = number(workload, "/count");
-        let is_good = |one: &&Value| phase(one) == "healthy" && !self.is_before(one);
-        let good = instances.iter().filter(is_good).count() as u64;
-        let settled = good == wanted
+        let count = |wanted| {
+            instances.iter().filter(|one| phase(one) == wanted && !self.is_before(one)).count()
+                as u64
+        };
+        let (good, ended) = (count("healthy"), count("exited"));
+        let settled = good + ended == wanted
             && instances.len() as u64 == wanted
-            && number(workload, "/status/healthy") >= wanted
+            && number(workload, "/status/healthy") >= good
             && number(workload, "/status/upToDate") >= wanted;
         if settled {
-            return Verdict::Done(format!("{}: {good} of {wanted} healthy", self.name));
+            let rest =
+                if ended > 0 { format!(", {ended} ended with success") } else { String::new() };
+            return Verdict::Done(format!("{}: {good} of {wanted} healthy{rest}", self.name));
         }
         if let Some(failure) = self.hopeless(workload, instances, good, wanted, now) {
             return Verdict::Failed(failure);
@@ -205,7 +206,11 @@ impl Watch {
     ) -> Option<Failure> {
         let mut standing = BTreeMap::new();
         let mut failed = Vec::new();
-        for one in instances {
+        let kept = version_kept(workload, instances);
+        // That what is being replaced has failed may be why it is.
+        for one in
+            instances.iter().filter(|one| number(one, "/version") >= kept && !self.is_before(one))
+        {
             let name = cell(one, "/name");
             let at_once = phase(one) == "crashLoop";
             if !at_once && phase(one) != "failed" {
@@ -292,6 +297,22 @@ impl Watch {
 
 fn phase(instance: &Value) -> &str {
     text(instance, "/status/phase").unwrap_or("pending")
+}
+
+/// What tells one run of an instance from the next: its process, or when that ended.
+fn process(instance: &Value) -> Option<String> {
+    match number(instance, "/status/pid") {
+        0 => text(instance, "/status/lastExit/at").map(str::to_owned),
+        pid => Some(pid.to_string()),
+    }
+}
+
+/// The least version of which instances stay. It need not be the workload's: a change of the count replaces none.
+fn version_kept(workload: &Value, instances: &[Value]) -> u64 {
+    let mut versions: Vec<u64> = instances.iter().map(|one| number(one, "/version")).collect();
+    versions.sort_unstable();
+    let up_to_date = usize::try_from(number(workload, "/status/upToDate")).unwrap_or(usize::MAX);
+    versions.into_iter().rev().take(up_to_date).min().unwrap_or(number(workload, "/version"))
 }
 
 fn exit_text(instance: &Value) -> String {

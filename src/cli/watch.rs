@@ -244,7 +244,8 @@ impl Printer {
             Format::Table | Format::Wide => self.rows(changes, is_first, shown.numbered),
             Format::Name => changes.iter().map(|change| self.name(change)).collect(),
             Format::Json => {
-                changes.iter().map(|change| format!("{}\n", Self::wire(change))).collect()
+                let lines = changes.iter().map(|change| format!("{}\n", Self::wire(change)));
+                output::visible_json(&lines.collect::<String>()).into_owned()
             }
             Format::Yaml => {
                 let mut text = String::new();
@@ -261,7 +262,7 @@ impl Printer {
             }
             return Ok(());
         }
-        output::data(text.as_bytes())
+        output::stream(text.as_bytes())
     }
 
     fn name(&self, change: &Change) -> String {

@@ -144,7 +144,7 @@ impl Workload {
 impl Action {
     async fn each(self, session: &Session, action: &str, done: &str) -> Outcome {
         let client = session.client()?;
-        for workload in &self.workloads {
+        for workload in session.each(&self.workloads) {
             let call = match action {
                 "" => Call::delete(path(workload)),
                 action => Call::post(format!("{}/{action}", path(workload))),
@@ -162,12 +162,12 @@ impl Change {
         client: &Client,
         name: &str,
         call: Call,
-        done: &str,
+        mut done: &str,
     ) -> Outcome {
         let removing = done == "removed";
         let waiting = !self.dry_run && !self.no_wait;
         let before = match done {
-            "restarted" if waiting => instances(client, name, &self.whose).await?,
+            "restarted" | "started" if waiting => instances(client, name, &self.whose).await?,
             _ => vec![],
         };
         let call = self.whose.say(call);
@@ -176,13 +176,29 @@ impl Change {
             return Ok(());
         }
         let mut record = answer.body;
+        if done == "restarted" && Goal::of(&record) == Goal::Stopped {
+            output::say(format!("nothing of it runs: `palisade workload start {name}`"));
+            return print_change::<Workloads>(
+                session,
+                &record,
+                name,
+                "stays stopped",
+                self.dry_run,
+            );
+        }
         if waiting {
             let watch = match Goal::of(&record) {
                 _ if removing => Watch::new(name, Goal::Gone),
-                Goal::Healthy => Watch::restarted(name, &before),
+                Goal::Healthy if done == "restarted" => Watch::restarted(name, &before),
                 goal => Watch::new(name, goal),
             };
             wait(client, vec![watch.of(&record)], session.wait_limit()).await?;
+            if done == "started"
+                && has_not_run(&before, &instances(client, name, &self.whose).await?)
+            {
+                output::say(format!("to run it once more: `palisade workload restart {name}`"));
+                done = "had ended already";
+            }
             let as_record = matches!(session.format(), Format::Json | Format::Yaml);
             if !removing && as_record {
                 record = workload(client, name, &self.whose).await?;
@@ -190,6 +206,13 @@ impl Change {
         }
         print_change::<Workloads>(session, &record, name, done, self.dry_run)
     }
+}
+
+/// Whether all instances have ended for good, and as they had before.
+fn has_not_run(before: &[Value], now: &[Value]) -> bool {
+    let ends =
+        |all: &[Value]| all.iter().map(|one| cell(one, "/status/lastExit/at")).collect::<Vec<_>>();
+    now.iter().all(|one| text(one, "/status/phase") == Some("exited")) && ends(before) == ends(now)
 }
 
 fn path(workload: &str) -> String {

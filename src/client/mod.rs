@@ -7,6 +7,7 @@
 //!   context's CA, and no redirect is followed.
 
 mod address;
+mod chunks;
 mod error;
 mod tls;
 mod tries;

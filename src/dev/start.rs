@@ -126,7 +126,7 @@ fn check_ports(layout: &Layout, ports: Block) -> Outcome {
 
 /// Writes the context where the other verbs look for it, and selects it.
 pub(super) fn publish_context(context: &Context, path: &Path) -> Outcome {
-    let mut contexts = Contexts::load(path)?;
+    let (mut contexts, _lock) = Contexts::hold(path)?;
     if contexts.get(CONTEXT) == Some(context) && contexts.current.as_deref() == Some(CONTEXT) {
         return Ok(());
     }

@@ -115,16 +115,28 @@ impl Layout {
     }
 }
 
-/// Writes data to stdout. A reader that went away (`| head`) is no error.
+/// Writes data to stdout. A reader that went away (`| head`) is no error, and keeps the verb from nothing that it has to do.
 ///
 /// # Errors
 /// The output cannot be written.
 pub fn data(bytes: &[u8]) -> Outcome {
+    is_read(bytes).map(drop)
+}
+
+/// The same for a verb that does nothing but print as it comes: the process ends with its reader.
+///
+/// # Errors
+/// The output cannot be written.
+pub fn stream(bytes: &[u8]) -> Outcome {
+    if is_read(bytes)? { Ok(()) } else { std::process::exit(0) }
+}
+
+fn is_read(bytes: &[u8]) -> Outcome<bool> {
     let mut out = io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(0),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
         Err(error) => Err(Failure::caused("cannot write to stdout", &error)),
-        Ok(()) => Ok(()),
+        Ok(()) => Ok(true),
     }
 }
 
@@ -137,7 +149,8 @@ pub fn say(line: impl AsRef<str>) {
 pub fn complain(format: Format, failure: &Failure) {
     match format {
         Format::Json => {
-            let _ = writeln!(io::stderr().lock(), "{}", failure.document());
+            let _ =
+                writeln!(io::stderr().lock(), "{}", visible_json(&failure.document().to_string()));
         }
         _ => say(failure.to_string()),
     }
@@ -147,6 +160,16 @@ pub fn complain(format: Format, failure: &Failure) {
 /// stay lines.
 #[must_use]
 pub fn visible(text: &str) -> Cow<'_, str> {
+    escaped(text, |letter| letter.escape_unicode().to_string())
+}
+
+/// The same of a JSON text, whose value stays as it is: such characters stand in its strings alone.
+#[must_use]
+pub fn visible_json(text: &str) -> Cow<'_, str> {
+    escaped(text, |letter| format!("\\u{:04x}", u32::from(letter)))
+}
+
+fn escaped(text: &str, escape: fn(char) -> String) -> Cow<'_, str> {
     let is_hidden = |letter: char| {
         (letter.is_control() && letter != '\n' && letter != '\t')
             || matches!(letter, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}')
@@ -155,7 +178,7 @@ pub fn visible(text: &str) -> Cow<'_, str> {
         return Cow::Borrowed(text);
     }
     let shown = |letter: char| {
-        if is_hidden(letter) { letter.escape_unicode().to_string() } else { letter.to_string() }
+        if is_hidden(letter) { escape(letter) } else { letter.to_string() }
     };
     Cow::Owned(text.chars().map(shown).collect())
 }
@@ -199,14 +222,15 @@ pub fn render_one<V: View>(format: Format, record: &Value) -> Outcome<String> {
 /// # Errors
 /// The value cannot be encoded.
 pub fn render_value(format: Format, value: &Value) -> Outcome<String> {
-    if format == Format::Json {
-        let mut text = serde_json::to_string_pretty(value)
-            .map_err(|error| Failure::caused("cannot encode the answer as JSON", &error))?;
-        text.push('\n');
-        return Ok(text);
+    if format != Format::Json {
+        let text = serde_yaml_ng::to_string(value)
+            .map_err(|error| Failure::caused("cannot encode the answer as YAML", &error))?;
+        // OUT-1: the library leaves direction characters as they are. JSON is YAML too.
+        if visible(&text) == text {
+            return Ok(text);
+        }
     }
-    serde_yaml_ng::to_string(value)
-        .map_err(|error| Failure::caused("cannot encode the answer as YAML", &error))
+    Ok(visible_json(&format!("{value:#}\n")).into_owned())
 }
 
 /// Records in the order of their names: ids say when, and people look for names.
@@ -299,6 +323,16 @@ mod tests {
             "x\\u{1b}[2K\\u{1b}[1A\\ny\\u{202e}z\\u{9b}"
         );
         assert_eq!(visible("two\nlines, ärger 東京"), "two\nlines, ärger 東京");
+    }
+
+    #[test]
+    fn json_and_yaml_hide_no_direction_character_and_say_the_same() {
+        let record = json!({"a": "x\u{202e}y\u{9b}\u{1b}\\\u{200f}"});
+        for format in [Format::Json, Format::Yaml] {
+            let text = render_value(format, &record).unwrap();
+            assert!(text.is_ascii(), "OUT-1: {text:?}");
+            assert_eq!(serde_yaml_ng::from_str::<Value>(&text).unwrap(), record);
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-use super::{is_live, say};
+use super::{is_live, on_one_line, say};
 
 const TICK: Duration = Duration::from_millis(100);
 
@@ -35,7 +35,7 @@ impl Progress {
         }
         text.clone_into(&mut self.last);
         match &self.bar {
-            Some(bar) => bar.set_message(text.to_owned()),
+            Some(bar) => bar.set_message(on_one_line(text.to_owned())),
             None => say(text),
         }
     }
@@ -71,4 +71,16 @@ fn live_line() -> ProgressBar {
     }
     bar.enable_steady_tick(TICK);
     bar
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_living_line_does_not_do_what_a_spec_says() {
+        let bar = ProgressBar::hidden();
+        Progress { bar: Some(bar.clone()), last: String::new() }.update("a\u{1b}[31m");
+        assert_eq!(bar.message(), "a\\u{1b}[31m", "OUT-1");
+    }
 }

@@ -79,7 +79,7 @@ async fn write(client: &Client, path: &Path) -> Outcome<Info> {
     let mut file = opened.map_err(|error| failed("create", &error))?;
     let mut checker = Checker::new(&part.0);
     let mut unsynced = 0;
-    let mut body = body.bytes_stream();
+    let mut body = client.chunks(body);
     while let Some(bytes) = body.next().await {
         let bytes = bytes.map_err(|error| {
             Failure::new(Exit::Unavailable, format!("the backup broke off: {}", chain(&error)))

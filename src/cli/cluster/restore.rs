@@ -61,7 +61,7 @@ impl Restore {
     pub(super) fn run(self, session: &Session) -> Outcome {
         let path = session.context_path()?;
         // Looked at first: without a place for its token the cluster would have no new way in.
-        let mut contexts = Contexts::load(&path)?;
+        let (mut contexts, _lock) = Contexts::hold(&path)?;
         if contexts.get(&self.name).is_some() && !self.replace_context {
             let what = format!("there is a context {:?} in {} already", self.name, path.display());
             return Err(Failure::new(Exit::Conflict, what)

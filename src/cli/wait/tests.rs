@@ -143,3 +143,29 @@ fn stopped_means_nothing_runs() {
     let down = [instance("a", "stopped", 2)];
     assert!(matches!(watch.judge(Some((&record, &down)), seconds(0)), Verdict::Done(_)));
 }
+
+#[test]
+fn the_crash_loop_that_a_new_spec_mends_is_not_its_failure() {
+    let seen = [instance("a", "crashLoop", 1), instance("b", "starting", 2)];
+    let judged = |up_to_date: u64| {
+        healthy().judge(Some((&workload(json!({"upToDate": up_to_date})), &seen)), seconds(0))
+    };
+    assert!(matches!((judged(0), judged(1)), (Verdict::Going(_), Verdict::Going(_))));
+    assert!(matches!(judged(2), Verdict::Failed(_)), "after a scale it stays");
+}
+
+#[test]
+fn what_has_ended_with_success_is_not_waited_for_unless_it_is_to_run_again() {
+    let ended = |at: &str| {
+        ["a", "b"].map(|name| {
+            let mut one = instance(name, "exited", 2);
+            one["status"]["lastExit"] = json!({"at": at});
+            one
+        })
+    };
+    let record = workload(json!({"phase": "stopped", "upToDate": 2}));
+    let mut watch = Watch::restarted("hello", &ended("noon"));
+    assert!(matches!(watch.judge(Some((&record, &ended("noon"))), seconds(0)), Verdict::Going(_)));
+    let verdict = watch.judge(Some((&record, &ended("night"))), seconds(0));
+    assert_eq!(verdict, Verdict::Done("hello: 0 of 2 healthy, 2 ended with success".into()));
+}

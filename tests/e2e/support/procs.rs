@@ -15,6 +15,11 @@ pub fn kill(pid: u64) {
     signal(pid, Signal::KILL);
 }
 
+/// SIGSTOP.
+pub fn freeze(pid: u64) {
+    signal(pid, Signal::STOP);
+}
+
 /// SIGTERM.
 pub fn terminate(pid: u64) {
     signal(pid, Signal::TERM);

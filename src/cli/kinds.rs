@@ -1,0 +1,46 @@
+//! What `-o name` prints is taken where a name is: `workload/web` for `web`.
+
+use std::{any::TypeId, convert::Infallible};
+
+use clap::{Arg, Command};
+
+/// An argument that is called as one of these names such a thing.
+const KINDS: [&str; 13] = [
+    "api-token",
+    "approval",
+    "binding",
+    "command",
+    "context",
+    "instance",
+    "node",
+    "principal",
+    "role",
+    "secret",
+    "subscription",
+    "tenant",
+    "workload",
+];
+
+/// The command, and all below it, with arguments that leave their kind out. `noun`: what its verbs are about.
+pub(super) fn accepted(command: Command, noun: &str) -> Command {
+    let own = command.get_name();
+    let noun = if KINDS.contains(&own) { own } else { noun }.to_owned();
+    command.mut_args(|arg| without_kind(arg, &noun)).mut_subcommands(|below| accepted(below, &noun))
+}
+
+fn without_kind(arg: Arg, noun: &str) -> Arg {
+    let kinds = match (noun, arg.get_id().as_str().trim_end_matches('s')) {
+        ("approval", "tenant") => vec!["tenant", "approval-policy"],
+        ("api-token", "token") => vec!["api-token"],
+        (_, "token") => vec!["token"],
+        (_, "key") => vec!["certificate"],
+        (kind, "name") | (_, kind) => KINDS.into_iter().filter(|one| *one == kind).collect(),
+    };
+    if kinds.is_empty() || arg.get_value_parser().type_id() != TypeId::of::<String>() {
+        return arg;
+    }
+    arg.value_parser(move |given: &str| {
+        let named = given.split_once('/').filter(|(kind, _)| kinds.contains(kind));
+        Ok::<_, Infallible>(named.map_or(given, |(_, name)| name).to_owned())
+    })
+}

@@ -1,0 +1,79 @@
+//! The command line in pipes and scripts.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::support::{Dev, Out, finish, list, procs, until};
+
+#[track_caller]
+fn run(dev: &Dev, line: &str) -> Out {
+    dev.palisade(&line.split(' ').collect::<Vec<_>>())
+}
+
+fn specs(dev: &Dev, names: &[&str], script: &str) -> fs::File {
+    let specs: Vec<_> = names
+        .iter()
+        .map(|name| json!({"name": name, "task": {"command": ["sh", "-c", script]}}))
+        .collect();
+    fs::File::open(dev.home.write("specs.json", json!(specs).to_string())).unwrap()
+}
+
+#[test]
+fn a_verb_does_all_its_work_and_prints_what_a_script_can_use() {
+    let dev = Dev::start();
+    let (reader, nobody_reads) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut apply = dev.home.command(&["workload", "apply", "-f", "-"]);
+    apply.stdin(specs(&dev, &["a", "b"], "exec sleep 999")).stdout(nobody_reads);
+    assert!(apply.output().unwrap().status.success());
+    assert_eq!(run(&dev, "workload ls -o name").stdout, "workload/a\nworkload/b\n");
+    assert_eq!(run(&dev, "workload diff -f specs.json -o name").ok().stdout, "");
+
+    assert_eq!(list(&run(&dev, "workload stop workload/a workload/b -o json").json(), "").len(), 2);
+    assert_eq!(run(&dev, "workload restart a").stdout, "workload/a stays stopped\n");
+    let partly = run(&dev, "node uncordon node/node-1 nobody -o json").ends(3);
+    assert_eq!(serde_json::from_str::<Value>(&partly.stdout).unwrap()[0]["name"], "node-1");
+    let both = run(&dev, "node uncordon node-1 node-2 -o yaml").ok().stdout;
+    assert_eq!(serde_yaml_ng::from_str::<Value>(&both).unwrap()[1]["name"], "node-2");
+    run(&dev, "history workload workload/a").ok();
+    run(&dev, "instance ls --workload workload/a").ok();
+    run(&dev, "approval policy show approval-policy/_").ok();
+    run(&dev, "approval policy show mistyped").ends(3);
+
+    dev.home.write("once.yaml", "name: once\ntask: {command: ['true']}\nrestart: {mode: never}\n");
+    run(&dev, "workload apply -f once.yaml").ok();
+    until("its end", || dev.instances().iter().any(|one| one.phase == "exited").then_some(()));
+    assert_eq!(run(&dev, "workload start once").stdout, "workload/once had ended already\n");
+
+    specs(&dev, &["c", "c"], "true");
+    run(&dev, "workload apply -f specs.json").ends(2).says(&["a spec of c"]);
+    specs(&dev, &["c", "d"], "exec sleep 999");
+    run(&dev, "tenant create acme --workloads 1").ok();
+    run(&dev, "workload apply -f specs.json --tenant acme").ends(8).says(&["applied: c; left: d"]);
+
+    run(&dev, "api-token create lost --role viewer -o name").ends(2).says(&["--out"]);
+    run(&dev, "subscription rotate any -o name").ends(2).says(&["--secret-ref"]);
+    finish(dev.home.command(&["auth", "whoami"]).env("PALISADE_TOKEN", ""))
+        .ends(2)
+        .says(&["set and empty"]);
+}
+
+#[test]
+fn a_log_that_is_followed_says_when_its_replica_has_frozen() {
+    let dev = Dev::start();
+    specs(&dev, &["a"], "echo begun; exec sleep 999");
+    run(&dev, "workload apply -f specs.json").ok();
+    let path = dev.home.write("said", "");
+    let said = || fs::File::options().append(true).open(&path).unwrap();
+    let mut logs = dev.home.command(&["workload", "logs", "a", "-f", "--timeout", "3s"]);
+    let mut logs = logs.stdout(said()).stderr(said()).spawn().unwrap();
+    let says =
+        |words| until(words, || fs::read_to_string(&path).unwrap().contains(words).then_some(()));
+    says("begun");
+    let replicas = ["replica-1", "replica-2", "replica-3"].map(|name| dev.pid(name).unwrap());
+    replicas.into_iter().for_each(procs::freeze);
+    says("is gone; asking another");
+    assert!(!logs.wait().unwrap().success());
+    replicas.into_iter().for_each(procs::kill);
+}
