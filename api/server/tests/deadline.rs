@@ -289,3 +289,13 @@ fn a_condition_that_an_action_cannot_look_at_is_refused() {
     assert!(refused.detail.contains("If-Match"), "{refused}");
     assert_eq!((world.made(), world.audited().len()), (0, 0));
 }
+
+#[test]
+fn a_replica_that_removes_itself_has_left_a_record_before() {
+    let world = World::new();
+    let remove = || world.call("cluster.removeReplica", json!({"replica": 1})).1;
+    world.store.proposals_left.store(1, Ordering::SeqCst);
+    remove().unwrap();
+    assert_eq!(world.audited(), ["begun"], "ACT-3");
+    assert_eq!((code(remove()), world.made()), (Code::NoQuorum, 1), "ACT-3");
+}

@@ -5,9 +5,13 @@
 //!   anything. The same request twice at once is made twice (`ACT-2`).
 //! - `ACT-2` An action whose answer was kept under a key is not made again under it. One that was made by a process which
 //!   ended before the answer was kept is made again by a retry, which an action must bear: it does no more than once.
+//! - `ACT-3` A destructive action is in the audit chain, as `begun`, before it is made: a replica that has removed itself can
+//!   record nothing afterwards.
 
-use futures::future::BoxFuture;
-use palisade_contract::{Code, Error, Handler, Method, MethodContext, Problem, Result, id};
+use futures::{TryFutureExt as _, future::BoxFuture};
+use palisade_contract::{
+    Code, Error, Handler, Method, MethodContext, MethodKind, Problem, Result, id,
+};
 use palisade_state::command::Idempotency;
 use serde_json::Value;
 
@@ -59,6 +63,10 @@ impl Envelope {
         };
         let ended = match self.begin(call, key.as_ref()).await {
             Ok(Some(kept)) => return Ok(kept),
+            // ACT-3
+            Ok(None) if call.route.method.kind == MethodKind::Destructive && call.is_recorded() => {
+                self.record_before(call, "begun").and_then(|()| run(cx, input)).await
+            }
             Ok(None) => run(cx, input).await,
             Err(refused) => Err(refused),
         };

@@ -8,6 +8,7 @@
 //!   names.
 //! - `ENV-2` Each mutation with a known caller and a valid input that is not refused for its rate (`RATE-3`) leaves one audit
 //!   record: with its writes when it is applied, by itself when it is refused or is an action, whose effect is not in a transaction.
+//!   A destructive action leaves one more (`ACT-3`).
 //! - `ENV-3` Queries never write.
 //! - `ENV-4` A write is answered within [`WRITE_BUDGET`] of the envelope's own time: the read before it, the commit, and the
 //!   record of a refusal share it.
@@ -338,7 +339,7 @@ impl Envelope {
             return Err(denied);
         }
         if method.audited && matches!(method.kind, MethodKind::Query | MethodKind::Stream) {
-            Box::pin(self.record_read(&call)).await?;
+            Box::pin(self.record_before(&call, "ok")).await?;
         }
         let cx = call.method_context(&self.context);
         match &method.handler {

@@ -1,4 +1,4 @@
-//! Records of the audit chain that stand by themselves: of refusals and of reads.
+//! Records of the audit chain that stand by themselves: of refusals, of reads, and of what is begun.
 
 use std::time::Duration;
 
@@ -24,14 +24,14 @@ impl Envelope {
         }
     }
 
-    /// Records a read. On a full disk there is no room for its record, and a backup is wanted most: it is in this
-    /// replica's log then.
-    pub(super) async fn record_read(&self, call: &Call<'_>) -> Result<()> {
-        match self.record(call.audit("ok"), call.deadline).await {
+    /// Records a read or an action before it is made. On a full disk there is no room for its record, and a backup, or the
+    /// removal of that replica, is wanted most: it is in this replica's log then.
+    pub(super) async fn record_before(&self, call: &Call<'_>, outcome: &str) -> Result<()> {
+        match self.record(call.audit(outcome), call.deadline).await {
             Err(error) if error.code == Code::NoSpace => {
                 let (actor, method) = (&call.principal.name, &call.route.id);
                 let request_id = &call.options.request_id;
-                tracing::warn!(%request_id, %actor, %method, %error, "a read could not be audited");
+                tracing::warn!(%request_id, %actor, %method, %error, "a call could not be audited");
                 Ok(())
             }
             other => other,
