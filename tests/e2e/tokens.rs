@@ -147,7 +147,8 @@ fn a_context_file_that_others_can_read_is_refused() {
 
 /// The admin's token is in the context file and nowhere else.
 fn secrets_are_nowhere(cluster: &Replicas) {
-    let secret = cluster.api.token.rsplit_once('_').unwrap().1.as_bytes();
+    // By its length: the secret may hold `_` itself, and a letter behind that is found in any log.
+    let secret = cluster.api.token.as_bytes().last_chunk::<43>().unwrap();
     let mut dirs = vec![cluster.home.path().to_owned()];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir).unwrap() {
