@@ -8,7 +8,9 @@ use std::{
     time::Duration,
 };
 
-use palisade_agent::driver::{Cause, Driver, Process, ProcessDriver, SignalName, Start, log::Next};
+use palisade_agent::driver::{
+    Cause, Driver, Process, ProcessDriver, ShimCommand, SignalName, Start, log::Next,
+};
 use palisade_proto::agent::{Port, Resources};
 
 use crate::support::{Rig, alive, kill, parent_and_session, script, shim, start_ticks, until};
@@ -103,6 +105,19 @@ async fn stop_asks_with_the_signal_and_records_that_it_was_asked() {
     let instance = rig.driver.inspect("stop").await.unwrap().unwrap();
     assert_eq!(instance.stop_asked.unwrap().grace, Duration::from_secs(5));
     assert!(rig.log("stop", 1).contains("bye"));
+}
+
+#[tokio::test]
+async fn a_program_hears_the_signals_that_its_agent_ignores() {
+    let mut rig = Rig::new();
+    let args =
+        vec!["-c".into(), r#"trap '' HUP INT QUIT; exec "$0" "$@""#.into(), shim().program.into()];
+    let deaf = ShimCommand { program: "sh".into(), args };
+    rig.driver = ProcessDriver::new(rig.dir.path().join("instances"), deaf);
+    let says = r#"for s in HUP INT QUIT; do trap "echo $s" $s; kill -s $s $$; done"#;
+    rig.start(script("hears", says), 1).await;
+    assert!(rig.end("hears").await.success());
+    assert_eq!(rig.log("hears", 0), "HUP\nINT\nQUIT\n", "SHIM-3");
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use std::{
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    sync::Arc,
 };
 
 use rustix::process::{
@@ -24,6 +25,9 @@ use crate::{
     },
     durable,
 };
+
+/// Those of signal(7) that are not real-time.
+const STANDARD_SIGNALS: std::ops::Range<i32> = 1..32;
 
 /// Becomes the workload, or tells the shim through standard input why not.
 /// `shim` is the process id of the shim and when it began, in clock ticks.
@@ -182,7 +186,26 @@ fn command(
         .current_dir(dir)
         .stdin(Stdio::null());
     as_user(&mut command, &config.user)?;
+    catch_ignored_signals().map_err(|error| {
+        Problem::new(
+            "START_FAILED",
+            format!("cannot reset the signals that the agent ignores: {error}"),
+        )
+    })?;
     Ok((file, command))
+}
+
+/// `SHIM-3`: over execve(2) an ignored signal stays ignored, and a caught one gets its default action.
+fn catch_ignored_signals() -> io::Result<()> {
+    let status = std::fs::read_to_string("/proc/self/status")?;
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap_or("0");
+    let ignored = u128::from_str_radix(mask.trim(), 16).map_err(io::Error::other)?;
+    for signal in STANDARD_SIGNALS.filter(|signal| (ignored >> (signal - 1)) & 1 == 1) {
+        if !signal_hook::consts::FORBIDDEN.contains(&signal) {
+            signal_hook::flag::register(signal, Arc::default())?;
+        }
+    }
+    Ok(())
 }
 
 fn as_user(command: &mut Command, name: &str) -> Result<(), Problem> {

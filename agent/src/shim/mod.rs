@@ -18,6 +18,8 @@
 //!   records itself in `state.json` before it becomes the workload.
 //! - `SHIM-2` The shim in `state.json` is the one that started the launcher, never the process to
 //!   which the launcher came when that one was killed. A launcher without its shim ends.
+//! - `SHIM-3` A workload hears its signals, whichever its agent was started to ignore (`nohup`, or
+//!   `&` in a script).
 #![allow(
     clippy::disallowed_methods,
     reason = "the shim is a process of its own, never simulated; it has real time"
