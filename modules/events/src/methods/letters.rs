@@ -57,12 +57,14 @@ fn owner(tx: &mut Tx, tenant: &str, name: &str) -> Result<SubscriptionRow> {
 
 /// The letters that a caller names.
 fn named(tx: &mut Tx, row: SubscriptionRow, names: &[String]) -> Result<Chosen> {
-    let all = crate::records::count(tx.view(), LETTERS.name(), &row.rows());
+    let own = row.rows();
+    let all = crate::records::count(tx.view(), LETTERS.name(), &own);
     let (mut letters, mut problems) = (vec![], vec![]);
     for (position, named) in names.iter().enumerate() {
-        let number = named.rsplit('/').next().unwrap_or_default();
-        let id = format!("{}/{number}", row.rows());
-        match tx.get(&LETTERS, &id)? {
+        let (of, number) = named.rsplit_once('/').unwrap_or((&own, named));
+        let id = format!("{own}/{number}");
+        // Other subscriptions have letters of the same numbers.
+        match tx.get(&LETTERS, &id)?.filter(|_| of == own) {
             Some(_) if letters.iter().any(|(before, _)| *before == id) => problems.push(Problem {
                 pointer: format!("/letters/{position}"),
                 message: "is named twice".to_owned(),

@@ -149,6 +149,9 @@ fn what_is_dropped_is_what_was_looked_at() {
         world.call("deadLetters.replay", spelled_twice).unwrap_err().code,
         Code::InvalidInput
     );
+    let of_another =
+        json!({"subscription": "pager", "letters": ["/sub_other/00000000000000000001"]});
+    assert_eq!(world.call("deadLetters.drop", of_another).unwrap_err().code, Code::InvalidInput);
     let seen = json!({"subscription": "pager", "letters": [old[0].key(), old[1].key()]});
     assert_eq!(world.done("deadLetters.drop", seen), json!({"handled": 2, "left": 1}));
     assert_eq!(numbers(&world), [3], "it came later");
