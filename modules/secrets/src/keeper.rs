@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_contract::{Context, Result, secrets::SecretKeys};
+use palisade_contract::{Context, Error, Result, secrets::SecretKeys};
 use palisade_state::View;
 
 use crate::{
@@ -31,7 +31,7 @@ pub(crate) struct Keeper {
 impl Keeper {
     /// Looks again and again until [`Keeper::end`].
     pub async fn keep(&self, cx: &Context, keys: &Arc<dyn SecretKeys>) {
-        let (mut told, mut waits) = (false, 0);
+        let (mut told, mut waits, mut is_stuck) = (false, 0, false);
         loop {
             cx.rt.sleep(LOOK).await;
             if self.ended.load(Ordering::Acquire) {
@@ -64,6 +64,11 @@ impl Keeper {
                 }
             }
             waits = waits.saturating_sub(1);
+            let stuck = remove_dropped(&view, keys).err();
+            if let Some(error) = stuck.as_ref().filter(|_| !is_stuck) {
+                tracing::warn!(%error, "a dropped key of secrets is still in pki/; it is tried until it is gone");
+            }
+            is_stuck = stuck.is_some();
             if let Err(error) = say(cx, &view, keys).await {
                 tracing::debug!(%error, "which keys this replica holds was not noted; it is tried again");
             }
@@ -90,22 +95,30 @@ async fn fetch_missing(view: &View, keys: &Arc<dyn SecretKeys>) -> Result<Vec<St
     Ok(lacks())
 }
 
-/// Says which keys this replica holds, when that is another than it said before, and asks for the first key.
-pub(crate) async fn say(cx: &Context, view: &View, keys: &Arc<dyn SecretKeys>) -> Result<()> {
-    let ring = RingRow::of(view)?;
-    for key in ring.keys.iter().filter(|key| key.state == KeyState::Dropped) {
-        if keys.has(&key.id) {
-            if let Err(error) = keys.forget(&key.id) {
-                tracing::warn!(key = key.id, %error, "a dropped key of secrets is still in pki/; it is tried again");
-                continue;
-            }
-            tracing::info!(
+/// Removes the keys that were dropped. One that cannot be removed keeps no other one.
+pub(crate) fn remove_dropped(view: &View, keys: &Arc<dyn SecretKeys>) -> Result<()> {
+    let (ring, mut ended) = (RingRow::of(view)?, Ok(()));
+    for key in ring.keys.iter().filter(|key| key.state == KeyState::Dropped && keys.has(&key.id)) {
+        match keys.forget(&key.id) {
+            Ok(()) => tracing::info!(
                 key = key.id,
                 version = key.version,
                 "a dropped key of secrets was removed"
-            );
+            ),
+            Err(error) => {
+                ended = Err(Error::new(
+                    error.code,
+                    format!("{}: {}", file_name(&key.id), error.detail),
+                ));
+            }
         }
     }
+    ended
+}
+
+/// Says which keys this replica holds, when that is another than it said before, and asks for the first key.
+pub(crate) async fn say(cx: &Context, view: &View, keys: &Arc<dyn SecretKeys>) -> Result<()> {
+    let ring = RingRow::of(view)?;
     let status = cx.store.status();
     let is_wanted = ring.in_state(KeyState::Current).is_none()
         && ring.in_state(KeyState::Pending).is_none()

@@ -39,9 +39,11 @@ use records::{HOLDERS, RING, SECRETS};
 /// first key.
 ///
 /// # Errors
-/// It could not be noted.
+/// It could not be noted, or a dropped key could not be removed.
 pub async fn look(cx: &Context) -> Result<()> {
-    keeper::say(cx, &cx.store.view(), port::keys(cx)?).await
+    let (view, keys) = (cx.store.view(), port::keys(cx)?);
+    let removed = keeper::remove_dropped(&view, keys);
+    keeper::say(cx, &view, keys).await.and(removed)
 }
 
 /// Fills the port `secrets` of a process that has keys.
