@@ -155,9 +155,12 @@ mod tests {
 
     /// With a pointer written for each item this copies 40 TB, and does not end.
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "what does not end must not hold up the tests")]
     fn a_long_name_is_not_copied_for_each_item_below_it() {
         let text = format!(r#"{{"{}":[{}0]}}"#, "n".repeat(40_000_000), "0,".repeat(1_000_000));
-        assert!(parse(text.as_bytes()).is_ok());
+        let (tell, parsed) = std::sync::mpsc::channel();
+        std::thread::spawn(move || tell.send(parse(text.as_bytes()).is_ok()));
+        assert_eq!(parsed.recv_timeout(std::time::Duration::from_secs(120)), Ok(true));
     }
 
     #[test]

@@ -21,7 +21,7 @@ use palisade_state::{
 use tonic::Code;
 
 use crate::support::{
-    Options, TestStore, World,
+    Options, PAUSES, TestStore, World,
     agent::{self, Node, Session},
     authority, beat,
     nodes::{NODES, PHASES, TOKEN, instance},
@@ -253,8 +253,11 @@ async fn a_session_waits_for_a_worker_that_comes() {
     let world = world().await;
     let node = agent::joined(&world).await;
     lapse(&world);
+    PAUSES.take();
     let comes = async {
-        runtime().sleep(Duration::from_millis(200)).await;
+        let poll = Duration::from_millis(50);
+        until("the gateway waits to look again", || PAUSES.with_borrow(|all| all.contains(&poll)))
+            .await;
         beat(&world.store);
     };
     let (mut session, ()) = futures::join!(session(&world, &node), comes);

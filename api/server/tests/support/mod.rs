@@ -31,6 +31,11 @@ use palisade_state::{
     port::{ClusterStatus, MemberStatus},
 };
 
+thread_local! {
+    /// The lengths of the pauses that were begun in this test, which has one thread.
+    pub static PAUSES: std::cell::RefCell<std::collections::BTreeSet<Duration>> = std::cell::RefCell::default();
+}
+
 /// The runtime port over tokio.
 pub struct TestRuntime(Instant);
 
@@ -46,6 +51,7 @@ impl Runtime for TestRuntime {
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        PAUSES.with_borrow_mut(|all| all.insert(duration));
         Box::pin(tokio::time::sleep(duration))
     }
 
