@@ -1,6 +1,6 @@
 //! `palisade doctor`: what is wrong, seen from here and by the cluster itself.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use futures::future::join_all;
 use serde_json::{Value, json};
@@ -55,6 +55,7 @@ pub(super) async fn look(client: &Client, budget: Duration, context: Option<&str
         elsewhere.iter().map(|(id, recorded, at)| recorded_address(client, *id, recorded, at));
     findings.extend(join_all(recorded).await.into_iter().flatten());
     findings.extend(members::findings(&seen, context));
+    findings.extend(backup_keys(client, &seen).await);
     let own = join_all(seen.0.iter().map(|one| of_itself(client, one))).await.concat();
     let best = seen.best().and_then(Seen::status);
     let answers =
@@ -129,6 +130,27 @@ async fn recorded_address(
         "`palisade cluster set-address {id}` records where it is; or mend the way to what is recorded"
     );
     Some(finding("cluster.address", "error", &message, &fix))
+}
+
+/// A backup is sealed by whichever replica makes it: with a key that was not kept, or that was stolen and left there.
+async fn backup_keys(client: &Client, seen: &Survey) -> Option<Value> {
+    let (cluster, call) =
+        (seen.best()?.cluster(), Call::get(format!("{BASE}/cluster/backups")).local());
+    let key = async |one: &Seen| {
+        let replica = one.replica().filter(|_| one.cluster() == cluster)?;
+        let answer = client.call_at(&one.address, &call, OWN_LIMIT).await.ok()?;
+        Some((replica, text(&answer.body, "/keyId")?.to_owned()))
+    };
+    let keys: BTreeMap<_, _> =
+        join_all(seen.0.iter().map(key)).await.into_iter().flatten().collect();
+    if keys.values().min() == keys.values().max() {
+        return None;
+    }
+    let each: Vec<_> =
+        keys.iter().map(|(replica, key)| format!("replica {replica} has {key}")).collect();
+    let message = format!("replicas seal backups with different keys: {}", each.join(", "));
+    let fix = "copy the pki/backup.key that is to stay to all of them; keep the others for the backups that they sealed";
+    Some(finding("backup.keys-differ", "error", &message, fix))
 }
 
 /// What a replica finds of itself, whoever leads and although there may be no quorum.

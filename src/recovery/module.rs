@@ -115,9 +115,13 @@ impl Module for Backups {
     fn methods(&self) -> Vec<Method> {
         let source = self.source.clone();
         let schedule = source.as_ref().and_then(|source| source.schedule().cloned());
+        let key_file = source.as_ref().map(|source| source.key_file().to_owned());
         vec![
             Method::query("cluster", "backups", READ, move |_, view: &View, _: Nothing| {
-                schedule::backed(view, schedule.as_ref())
+                let mut backed = schedule::backed(view, schedule.as_ref())?;
+                // Why there is none is for the self-check to say.
+                backed.key_id = key_file.as_ref().and_then(|file| Some(BackupKey::load(file).ok()?.id()));
+                Ok(backed)
             })
             .summary("When the last scheduled backup was made, and what went wrong since.")
             .rest(Verb::Get, "/cluster/backups")

@@ -253,12 +253,15 @@ pub(super) struct Backed {
     failure: Option<Failed>,
     /// The last good one is older than twice the time, or there is none for so long.
     overdue: bool,
+    /// By what the backup key of the replica that answers is recognised; null: it has none.
+    pub key_id: Option<String>,
 }
 
 /// What became of the schedule, for people who ask.
 pub(super) fn backed(view: &View, config: Option<&BackupConfig>) -> Result<Backed> {
     let (row, now_ms) = (read(view)?, view.clock().now_ms);
     Ok(Backed {
+        key_id: None,
         every_hours: config.map(|config| config.every_hours),
         target: config.map(target),
         overdue: config.is_some_and(|config| is_overdue(&row, now_ms, config)),
