@@ -153,6 +153,10 @@ struct ApiTokens;
 impl View for ApiTokens {
     const KIND: &'static str = "api-token";
 
+    fn has_left_its_name(token: &Value) -> bool {
+        text(token, "/status") != Some("active")
+    }
+
     fn table(tokens: &[Value], _wide: bool) -> Table {
         Self::table_at(tokens, Timestamp::now())
     }

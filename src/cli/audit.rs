@@ -196,7 +196,7 @@ impl Export {
 pub(super) struct Verify {
     /// An export, verified without a network; - is stdin [default: the cluster's chain, over the network]
     file: Option<PathBuf>,
-    /// The cluster's key, or a file with it, as `palisade audit key` prints it
+    /// The cluster's key, or a file with it, as `palisade audit key` prints it; may be repeated
     #[arg(long = "key", value_name = "KEY", requires = "file")]
     keys: Vec<String>,
 }

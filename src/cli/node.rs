@@ -230,6 +230,10 @@ impl Nodes {
 impl View for Nodes {
     const KIND: &'static str = "node";
 
+    fn has_left_its_name(node: &Value) -> bool {
+        text(node, "/status/phase") == Some("retired")
+    }
+
     fn table(nodes: &[Value], wide: bool) -> Table {
         Self::table_at(nodes, wide, Timestamp::now())
     }

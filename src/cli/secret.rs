@@ -6,6 +6,7 @@
 use std::{
     fs,
     io::{self, Read as _},
+    ops::ControlFlow,
     path::PathBuf,
 };
 
@@ -18,13 +19,14 @@ use super::{
     Session,
     access::words,
     approval::is_held,
+    kinds::{owned, qualified},
     node::print_change,
     session::{Narrow, Read},
     watch::{WatchFlag, watch},
 };
 use crate::{
     client::{BASE, Call, segment},
-    output::{self, Exit, Failure, Outcome, Table, View, cell},
+    output::{self, Exit, Failure, Outcome, Table, View, cell, number},
 };
 
 const SHORT: &str = "its value is in a file, or comes from a program: `palisade secret set NAME --from-file FILE`, \
@@ -57,7 +59,7 @@ enum Verb {
     /// Show one secret, without its value
     #[command(visible_alias = "get")]
     Show {
-        /// Its name
+        /// Its name, or TENANT/NAME
         secret: String,
         /// Whose it is
         #[arg(long)]
@@ -68,7 +70,7 @@ enum Verb {
     /// Remove secrets that nothing refers to
     #[command(visible_alias = "remove")]
     Rm {
-        /// Names
+        /// Names, or TENANT/NAME
         #[arg(required = true, value_name = "SECRET")]
         secrets: Vec<String>,
         /// Whose they are
@@ -85,6 +87,9 @@ enum Verb {
     },
     /// Seal all secrets with a new key, and drop the old one
     RotateKey {
+        /// Do not wait for it; what is set meanwhile may be sealed with the old key first
+        #[arg(long)]
+        no_wait: bool,
         /// Only say what would be done
         #[arg(long)]
         dry_run: bool,
@@ -93,7 +98,7 @@ enum Verb {
 
 #[derive(clap::Args)]
 struct Set {
-    /// Its name
+    /// Its name, or TENANT/NAME
     secret: String,
     /// The file with its value, byte for byte; - is standard input
     #[arg(long, value_name = "FILE")]
@@ -137,16 +142,16 @@ impl Secret {
                 output::print_list::<Secrets>(session.format(), &secrets)
             }
             Verb::Show { secret, tenant, read } => {
-                let call = read.get(format!("{BASE}/secrets/{}", segment(&secret)));
-                let call = call.query_some("tenant", tenant.as_ref());
+                let (tenant, name) = owned(&secret, tenant.as_deref())?;
+                let call = read.get(path(name)).query_some("tenant", tenant);
                 let answer = session.client()?.call(call).await?;
                 output::print_one::<Secrets>(session.format(), &answer.body)
             }
             Verb::Rm { secrets, tenant, dry_run } => {
                 let client = session.client()?;
                 for secret in session.each(&secrets) {
-                    let call = Call::delete(format!("{BASE}/secrets/{}", segment(secret)));
-                    let call = call.query_some("tenant", tenant.as_ref());
+                    let (tenant, name) = owned(secret, tenant.as_deref())?;
+                    let call = Call::delete(path(name)).query_some("tenant", tenant);
                     let answer = client.call(call.dry_run(dry_run)).await?;
                     if is_held(session, &answer)? {
                         continue;
@@ -160,18 +165,50 @@ impl Secret {
                 let keys = session.client()?.list(call).await?;
                 output::print_list::<Keys>(session.format(), &keys)
             }
-            Verb::RotateKey { dry_run } => {
-                let call = Call::post(format!("{BASE}/secret-keys/rotate")).json(json!({}));
-                let answer = session.client()?.call(call.dry_run(dry_run)).await?;
-                let version = output::number(&answer.body, "/version").to_string();
-                print_change::<Keys>(session, &answer.body, &version, "asked for", dry_run)?;
-                if !dry_run {
-                    output::say("`palisade secret keys` shows how far it is");
-                }
-                Ok(())
-            }
+            Verb::RotateKey { no_wait, dry_run } => rotate_key(session, no_wait, dry_run).await,
         }
     }
+}
+
+fn path(secret: &str) -> String {
+    format!("{BASE}/secrets/{}", segment(secret))
+}
+
+async fn rotate_key(session: &Session, no_wait: bool, dry_run: bool) -> Outcome {
+    let client = session.client()?;
+    let call = Call::post(format!("{BASE}/secret-keys/rotate")).json(json!({}));
+    let asked = client.call(call.dry_run(dry_run)).await?.body;
+    let version = number(&asked, "/version");
+    let done = if no_wait || dry_run {
+        "asked for"
+    } else {
+        let look = async || {
+            Ok(rotation(&client.list(Call::get(format!("{BASE}/secret-keys"))).await?, version))
+        };
+        session.until("palisade secret keys", look).await?;
+        "seals all secrets"
+    };
+    print_change::<Keys>(session, &asked, &version.to_string(), done, dry_run)
+}
+
+/// What the rotation to a version waits for, until it is over.
+fn rotation(keys: &[Value], version: u64) -> ControlFlow<(), String> {
+    let is_gone = |key| matches!(cell(key, "/state").as_str(), "dropped" | "lost");
+    let before = keys.iter().find(|key| number(key, "/version") < version && !is_gone(key));
+    let pending = keys.iter().find(|key| cell(key, "/state") == "pending");
+    ControlFlow::Continue(match (before, pending) {
+        (None, _) => return ControlFlow::Break(()),
+        (Some(old), _) if cell(old, "/state") == "retiring" => {
+            format!("the old key still seals {} of the secrets", number(old, "/secrets"))
+        }
+        (_, Some(new)) if replicas(new, "/lacking") != "-" => {
+            format!(
+                "the old key is still in use: replica {} must get the new one",
+                replicas(new, "/lacking")
+            )
+        }
+        _ => "the old key is still in use".to_owned(),
+    })
 }
 
 impl Set {
@@ -189,13 +226,13 @@ impl Set {
             .ok_or_else(|| Failure::usage("nothing says what the secret holds").hint(SHORT))
     }
 
-    fn input(&self, content: &SecretBytes) -> Value {
+    fn input(tenant: Option<&str>, content: &SecretBytes) -> Value {
         let bytes = content.reveal();
         let mut input = match std::str::from_utf8(bytes) {
             Ok(text) => json!({ "value": text }),
             Err(_) => json!({ "base64": STANDARD.encode(bytes) }),
         };
-        if let Some(tenant) = &self.tenant {
+        if let Some(tenant) = tenant {
             input["tenant"] = json!(tenant);
         }
         input
@@ -207,13 +244,13 @@ impl Set {
         if content.reveal().ends_with(b"\n") {
             output::say("note: the value ends with a line feed, which is part of it");
         }
-        let path = format!("{BASE}/secrets/{}", segment(&self.secret));
-        let mut call = Call::put(path).json(self.input(&content));
+        let (tenant, name) = owned(&self.secret, self.tenant.as_deref())?;
+        let mut call = Call::put(path(name)).json(Self::input(tenant, &content));
         if let Some(revision) = self.if_match {
             call = call.if_match(revision);
         }
         let answer = client.call(call.dry_run(self.dry_run)).await?;
-        let done = format!("set, version {}", output::number(&answer.body, "/version"));
+        let done = format!("set, version {}", number(&answer.body, "/version"));
         print_change::<Secrets>(session, &answer.body, &self.secret, &done, self.dry_run)
     }
 }
@@ -252,6 +289,10 @@ struct Secrets;
 
 impl View for Secrets {
     const KIND: &'static str = "secret";
+
+    fn name(record: &Value) -> &str {
+        qualified(record)
+    }
 
     fn table(secrets: &[Value], wide: bool) -> Table {
         let mut heads = vec!["NAME", "TENANT", "VERSION", "BYTES", "SET", "USED BY"];
@@ -338,6 +379,20 @@ mod tests {
         let line = Line::try_parse_from(["x", "set", "db"]).map_err(|e| e.to_string());
         let Verb::Set(set) = line.unwrap_or_else(|e| panic!("{e}")).secret.verb else { panic!() };
         assert!(set.source().unwrap_err().to_string().contains("--from-file"));
+    }
+
+    #[test]
+    fn a_rotation_is_not_over_while_the_old_key_seals_anything() {
+        let seen = |states: &[&str]| {
+            let key = |(version, state)| json!({"version": version, "state": state, "lacking": [3], "secrets": 7});
+            rotation(&(1..).zip(states).map(key).collect::<Vec<_>>(), 2).continue_value()
+        };
+        assert!(seen(&["current"]).is_some());
+        assert!(seen(&["current", "pending"]).unwrap().contains("replica 3"));
+        assert!(seen(&["retiring", "current"]).unwrap().contains("seals 7"));
+        assert_eq!(seen(&["dropped", "current"]), None);
+        assert_eq!(seen(&["lost", "current"]), None);
+        assert_eq!(seen(&["dropped", "current", "pending"]), None, "that is somebody else's");
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! What a verb works with: the flags, and a client of the cluster that is meant.
 
 use std::{
+    ops::ControlFlow,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
@@ -11,10 +12,12 @@ use super::Global;
 use crate::{
     client::{Answer, Call, Client, Options},
     context_file::Resolved,
-    output::{self, Failure, Format, Outcome, View},
+    edge,
+    output::{self, Exit, Failure, Format, Outcome, Progress, View, human},
 };
 
 pub(super) const BUDGET_DEFAULT: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(250);
 const WAIT_DEFAULT: Duration = Duration::from_mins(5);
 
 /// How a list or a record is read.
@@ -135,6 +138,34 @@ impl Session {
                 output::data(format!("{before}{item}{after}").as_bytes())
             }
             format => output::print_one::<V>(format, record),
+        }
+    }
+
+    /// Waits for what the cluster does by itself, and shows how far `look` says that it is. `shown_by`: the command for later.
+    pub(super) async fn until<T>(
+        &self,
+        shown_by: &str,
+        look: impl AsyncFn() -> Outcome<ControlFlow<T, String>>,
+    ) -> Outcome<T> {
+        let (begin, limit) = (edge::now(), self.wait_limit());
+        let mut progress = Progress::new();
+        loop {
+            let state = match look().await? {
+                ControlFlow::Break(found) => return Ok(found),
+                ControlFlow::Continue(state) => state,
+            };
+            if begin.elapsed() >= limit {
+                let hint = format!(
+                    "it goes on by itself: `{shown_by}` and `palisade doctor` say what it waits for"
+                );
+                return Err(Failure::new(
+                    Exit::TimedOut,
+                    format!("after {}, {state}", human::limit(limit)),
+                )
+                .hint(hint));
+            }
+            progress.update(&state);
+            edge::sleep(POLL).await;
         }
     }
 

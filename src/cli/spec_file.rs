@@ -52,18 +52,11 @@ impl Language {
             Some((before, _)) => before.trim().chars().all(key),
             None => first.starts_with('[') && first.ends_with(']') && !first.contains(','),
         };
+        let inside = text.trim_start().trim_start_matches('[').trim_start();
         match first.chars().next() {
             // JSON is YAML, but its own parser says more exactly what is wrong.
             Some('{') => Self::Json,
-            Some('[')
-                if text
-                    .trim_start()
-                    .trim_start_matches('[')
-                    .trim_start()
-                    .starts_with(['{', ']']) =>
-            {
-                Self::Json
-            }
+            Some('[') if inside.starts_with(['{', ']']) => Self::Json,
             _ if is_toml => Self::Toml,
             _ => Self::Yaml,
         }
@@ -167,14 +160,16 @@ fn parse(origin: &str, language: Option<Language>, bytes: &[u8]) -> Outcome<Vec<
         Language::Json => json(origin, text)?,
         Language::Toml => vec![toml(origin, text)?],
     };
-    let mut specs = Vec::new();
-    for value in values {
+    let (mut specs, are_several) = (Vec::new(), values.len() > 1);
+    for (position, value) in (1..).zip(values) {
+        let origin =
+            if are_several { format!("{origin} (spec {position})") } else { origin.to_owned() };
         if !value.is_object() {
             let kind = kind(&value);
             return Err(Failure::usage(format!("{origin} holds {kind} where a spec belongs"))
                 .hint("a spec begins with `name: …`; see examples/hello.yaml"));
         }
-        specs.push(Spec { value, origin: origin.to_owned() });
+        specs.push(Spec { value, origin });
     }
     if specs.is_empty() {
         return Err(Failure::usage(format!("{origin} is empty")).hint("see examples/hello.yaml"));
@@ -275,6 +270,7 @@ mod tests {
             ("# hi\nname = \"a\"\n", Language::Toml),
             ("[task]\ncommand = []", Language::Toml),
             ("{\"name\": 1}", Language::Json),
+            ("[{\"name\": 1}]", Language::Json),
             ("name: a=b\n", Language::Yaml),
             ("[1, 2]", Language::Yaml),
             ("---\nname: a", Language::Yaml),

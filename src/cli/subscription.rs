@@ -9,14 +9,15 @@ use super::{
     access::words,
     approval::is_held,
     duration,
+    kinds::{owned, qualified},
     node::print_change,
     session::{Narrow, Read},
     watch::{WatchFlag, watch},
 };
 use crate::{
-    client::{Answer, BASE, Call, segment},
+    client::{Answer, BASE, Call, Client, segment},
     edge,
-    output::{self, Format, Outcome, Table, View, cell, number, text},
+    output::{self, Failure, Format, Outcome, Table, View, cell, number, text},
 };
 
 /// Flags of `subscription`.
@@ -76,7 +77,7 @@ enum Verb {
 
 #[derive(Clone, Debug, clap::Args)]
 struct One {
-    /// Its name
+    /// Its name, or TENANT/NAME
     subscription: String,
     /// Whose it is
     #[arg(long)]
@@ -206,6 +207,10 @@ impl One {
         input
     }
 
+    fn posting(&self, verb: &str, input: Value) -> Call {
+        Call::post(self.path(verb)).json(self.with_tenant(input))
+    }
+
     async fn post(
         &self,
         session: &Session,
@@ -213,8 +218,7 @@ impl One {
         input: Value,
         dry_run: bool,
     ) -> Outcome<Answer> {
-        let call = Call::post(self.path(verb)).json(self.with_tenant(input)).dry_run(dry_run);
-        Ok(session.client()?.call(call).await?)
+        Ok(session.client()?.call(self.posting(verb, input).dry_run(dry_run)).await?)
     }
 }
 
@@ -250,7 +254,8 @@ fn print_made(
     match session.format() {
         Format::Table | Format::Wide => {
             output::say(format!(
-                "subscription/{name} {done}; what its receiver verifies with is shown this once:"
+                "subscription/{} {done}; what its receiver verifies with is shown this once:",
+                qualified(&record)
             ));
             output::data(format!("{secret}\n").as_bytes())
         }
@@ -352,17 +357,25 @@ impl Rows {
 
 impl Letters {
     async fn replay(self, session: &Session) -> Outcome {
+        self.print(session, "replayed", self.replayed(&session.client()?).await?)
+    }
+
+    /// How many were replayed, in as many calls as it takes, and how many are left.
+    async fn replayed(&self, client: &Client) -> Outcome<(u64, u64)> {
         let (mut handled, mut named) = (0, self.letters.as_slice());
         loop {
-            let input = json!({ "letters": named });
-            let answer =
-                self.one.post(session, "/dead-letters/replay", input, self.dry_run).await?;
+            let input = json!({ "letters": named.get(..LETTERS_MAX).unwrap_or(named) });
+            let call = self.one.posting("/dead-letters/replay", input).dry_run(self.dry_run);
+            let answer = client.call(call).await.map_err(|error| match handled {
+                0 => Failure::from(error),
+                _ => Failure::from(error).note(format!("the first {handled} were replayed")),
+            })?;
             let (now, left) = (number(&answer.body, "/handled"), number(&answer.body, "/left"));
             handled += now;
             named = named.get(usize::try_from(now).unwrap_or(usize::MAX)..).unwrap_or_default();
             // A call goes only so far; a dry run would go there again and again.
             if (!self.all && named.is_empty()) || now == 0 || left == 0 || self.dry_run {
-                return self.print(session, "replayed", (handled, left));
+                return Ok((handled, left));
             }
         }
     }
@@ -410,7 +423,10 @@ impl Letters {
         match session.format() {
             Format::Table | Format::Wide => Ok(()),
             Format::Name => {
-                session.print::<Subscriptions>(&json!({ "name": self.one.subscription }))
+                let tenant = self.one.tenant.as_deref().unwrap_or_default();
+                session.print::<Subscriptions>(
+                    &json!({ "id": format!("{tenant}/{}", self.one.subscription) }),
+                )
             }
             format => {
                 let all = json!({ "handled": handled, "left": left });
@@ -420,9 +436,31 @@ impl Letters {
     }
 }
 
+impl Verb {
+    /// The subscription that it is about.
+    fn one(&mut self) -> Option<&mut One> {
+        match self {
+            Self::Ls { .. } => None,
+            Self::Show { one, .. }
+            | Self::Create(Create { one, .. })
+            | Self::Update(Update { one, .. })
+            | Self::Rotate(Rotate { one, .. }) => Some(one),
+            Self::Rm(change) | Self::Pause(change) | Self::Resume(change) | Self::Test(change) => {
+                Some(&mut change.one)
+            }
+            Self::Deliveries(rows) | Self::DeadLetters(rows) => Some(&mut rows.one),
+            Self::Replay(letters) | Self::Drop(letters) => Some(&mut letters.one),
+        }
+    }
+}
+
 impl Subscription {
     /// Runs the verb.
-    pub(super) async fn run(self, session: &Session) -> Outcome {
+    pub(super) async fn run(mut self, session: &Session) -> Outcome {
+        if let Some(one) = self.verb.one() {
+            let (tenant, name) = owned(&one.subscription, one.tenant.as_deref())?;
+            *one = One { subscription: name.to_owned(), tenant: tenant.map(str::to_owned) };
+        }
         match self.verb {
             Verb::Create(create) => create.run(session).await,
             Verb::Ls { tenant, read, narrow, flag } => {
@@ -457,6 +495,10 @@ struct Subscriptions;
 
 impl View for Subscriptions {
     const KIND: &'static str = "subscription";
+
+    fn name(record: &Value) -> &str {
+        qualified(record)
+    }
 
     fn table(all: &[Value], wide: bool) -> Table {
         let mut heads =
@@ -543,6 +585,26 @@ impl View for Dead {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::stub::{Stub, client};
+
+    #[tokio::test]
+    async fn all_letters_that_are_named_are_replayed_however_few_a_call_takes() {
+        let answers = [(30, 170), (100, 70), (20, 50)];
+        let stub = Stub::new(
+            answers.map(|(now, left)| (200, json!({"handled": now, "left": left}))).into(),
+        );
+        let asked = Letters {
+            one: One { subscription: "pager".into(), tenant: None },
+            letters: (0..150).map(|number| number.to_string()).collect(),
+            all: false,
+            dry_run: false,
+        };
+        let client = client(vec![stub.address()], std::time::Duration::from_secs(30));
+        assert_eq!(asked.replayed(&client).await.unwrap(), (150, 50));
+        let sent: Vec<_> = stub.seen().into_iter().map(|seen| seen.body).collect();
+        let parts = [0..100, 30..130, 130..150];
+        assert_eq!(sent, parts.map(|part| json!({"letters": asked.letters[part]}).to_string()));
+    }
 
     #[test]
     fn a_secret_is_one_of_standard_webhooks() {

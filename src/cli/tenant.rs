@@ -1,6 +1,6 @@
 //! `palisade tenant`: who shares the cluster, and what each may have.
 
-use std::time::Duration;
+use std::ops::ControlFlow;
 
 use clap::Subcommand;
 use jiff::Timestamp;
@@ -16,11 +16,8 @@ use super::{
 };
 use crate::{
     client::{BASE, Call, Client, segment},
-    edge,
-    output::{self, Exit, Failure, Format, Outcome, Progress, Table, View, cell, human, text},
+    output::{self, Failure, Format, Outcome, Table, View, cell, human, text},
 };
-
-const POLL: Duration = Duration::from_millis(250);
 
 /// Flags of `tenant`.
 #[derive(Debug, clap::Args)]
@@ -249,28 +246,14 @@ fn torn(tenant: &str, record: &Value) -> String {
 
 /// The record of a tenant once nothing is left of it.
 async fn torn_down(session: &Session, client: &Client, tenant: &str) -> Outcome<Value> {
-    let (begin, limit) = (edge::now(), session.wait_limit());
-    let mut progress = Progress::new();
-    loop {
+    let look = async || {
         let record = client.call(Call::get(path(tenant))).await?.body;
-        if text(&record, "/state") == Some("deleted") {
-            progress.end();
-            return Ok(record);
-        }
-        let state = torn(tenant, &record);
-        if begin.elapsed() >= limit {
-            progress.end();
-            return Err(Failure::new(
-                Exit::TimedOut,
-                format!("after {}, {state}", human::limit(limit)),
-            )
-            .hint(format!(
-                "it goes on by itself: `palisade tenant show {tenant}` and `palisade doctor` say what it waits for"
-            )));
-        }
-        progress.update(&state);
-        edge::sleep(POLL).await;
-    }
+        Ok(match text(&record, "/state") {
+            Some("deleted") => ControlFlow::Break(record),
+            _ => ControlFlow::Continue(torn(tenant, &record)),
+        })
+    };
+    session.until(&format!("palisade tenant show {tenant}"), look).await
 }
 
 fn words(record: &Value, pointer: &str) -> String {

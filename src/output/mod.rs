@@ -51,6 +51,16 @@ pub trait View {
     fn name(record: &Value) -> &str {
         name_or_id(record)
     }
+
+    /// Whether its name may be another thing's by now: `-o name` says its id then.
+    fn has_left_its_name(_record: &Value) -> bool {
+        false
+    }
+}
+
+/// What leads to this very record when it is given to a verb.
+fn reference<V: View>(record: &Value) -> &str {
+    text(record, "/id").filter(|_| V::has_left_its_name(record)).unwrap_or_else(|| V::name(record))
 }
 
 fn name_or_id(record: &Value) -> &str {
@@ -69,7 +79,7 @@ pub(crate) struct Layout {
 impl Layout {
     pub(crate) fn of<V: View>() -> Self {
         let table: fn(&[Value], bool) -> Table = V::table;
-        Self { kind: V::KIND, table: Box::new(table), name: V::name }
+        Self { kind: V::KIND, table: Box::new(table), name: reference::<V> }
     }
 
     /// By headers and JSON pointers; with none, names alone.

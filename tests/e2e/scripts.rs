@@ -47,7 +47,9 @@ fn a_verb_does_all_its_work_and_prints_what_a_script_can_use() {
     assert_eq!(run(&dev, "workload start once").stdout, "workload/once had ended already\n");
 
     specs(&dev, &["c", "c"], "true");
-    run(&dev, "workload apply -f specs.json").ends(2).says(&["a spec of c"]);
+    run(&dev, "workload apply -f specs.json")
+        .ends(2)
+        .says(&["specs.json (spec 2): there is a spec of c in specs.json (spec 1)"]);
     specs(&dev, &["c", "d"], "exec sleep 999");
     run(&dev, "tenant create acme --workloads 1").ok();
     run(&dev, "workload apply -f specs.json --tenant acme").ends(8).says(&["applied: c; left: d"]);
@@ -57,6 +59,49 @@ fn a_verb_does_all_its_work_and_prints_what_a_script_can_use() {
     finish(dev.home.command(&["auth", "whoami"]).env("PALISADE_TOKEN", ""))
         .ends(2)
         .says(&["set and empty"]);
+}
+
+#[test]
+fn the_name_of_a_tenants_thing_does_not_remove_the_clusters() {
+    let dev = Dev::start();
+    run(&dev, "tenant create acme").ok();
+    dev.home.write("value", "x");
+    for (noun, make) in
+        [("secret", "set x --from-file value"), ("subscription", "create x --url https://x.test/")]
+    {
+        run(&dev, &format!("{noun} {make}")).ok();
+        run(&dev, &format!("{noun} {make} --tenant acme")).ok();
+        let listed = run(&dev, &format!("{noun} ls --tenant acme -o name")).ok().stdout;
+        let name = listed.trim();
+        assert_eq!(run(&dev, &format!("{noun} show {name} -o json")).json()["tenant"], "acme");
+        run(&dev, &format!("{noun} rm {name} --tenant other")).ends(2).says(&["of tenant acme"]);
+        assert_eq!(
+            run(&dev, &format!("{noun} rm {name}")).stdout,
+            format!("{noun}/acme/x removed\n")
+        );
+        assert_eq!(run(&dev, &format!("{noun} ls -o name")).stdout, format!("{noun}/x\n"));
+    }
+}
+
+#[test]
+fn the_name_of_what_has_ended_does_not_remove_its_successor() {
+    let dev = Dev::start();
+    run(&dev, "api-token create ci --role viewer").ok();
+    let revoked = run(&dev, "api-token rm ci -o name").ok().stdout;
+    let next = run(&dev, "api-token create ci --role viewer").ok().stdout;
+    run(&dev, &format!("api-token rm {}", revoked.trim())).ok();
+    finish(dev.home.command(&["auth", "whoami"]).env("PALISADE_TOKEN", next)).ok();
+    assert!(run(&dev, "node rm node-2 --force -o name").ok().stdout.starts_with("node/nd_"));
+}
+
+#[test]
+fn doctor_fails_until_the_backup_key_is_replaced_on_every_replica() {
+    let dev = Dev::start();
+    for (replica, code) in [(1, 1), (2, 1), (3, 0)] {
+        fs::write(dev.dir().join(format!("replica-{replica}/pki/backup.key")), [7; 32]).unwrap();
+        let said = run(&dev, "doctor").ends(code).stdout;
+        assert_eq!(said.contains("backup.keys-differ"), code == 1, "{said}");
+    }
 }
 
 #[test]

@@ -79,6 +79,11 @@ fn a_process_gets_its_secret_and_no_file_of_replicas_and_agents_has_it() {
     let next = format!("{CANARY}-2");
     set(&dev, &next);
     dev.palisade(&["secret", "rotate-key"]).ok();
+    assert_eq!(
+        dev.json(&["secret", "keys"])[0]["state"],
+        "dropped",
+        "it seals nothing that is set from here on"
+    );
     procs::kill(before[0].pid);
     until("the restarted process has the new one", || {
         log(&dev, "uses-1").contains(&got(&next)).then_some(())
