@@ -29,7 +29,9 @@ pub enum NoteError {
     #[error("it is no signed note: a text, an empty line, and signatures")]
     Malformed,
     /// No signature of a key that is known.
-    #[error("it is not signed with the key that was given")]
+    #[error(
+        "it is not signed with the key that was given (where the CA was replaced, give the keys from before and after)"
+    )]
     Unsigned,
     /// The signature is not of this text.
     #[error("its signature is not of this text")]

@@ -26,7 +26,10 @@ pub(super) trait Tag: Unpin {
 }
 
 fn refused() -> io::Error {
-    io::Error::new(io::ErrorKind::ConnectionAborted, "the certificate at the other end was revoked")
+    io::Error::new(
+        io::ErrorKind::ConnectionAborted,
+        "the certificate at the other end was revoked, or is of a CA that this replica does not trust: if the CA was replaced while one of the two was away, that one must be repaired or join anew",
+    )
 }
 
 impl Tag for () {}
