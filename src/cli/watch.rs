@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //! - `CLI-WATCH` What is printed, from the first line to the last, ends as the list is: what is missed while no replica
-//!   answers is told when one does.
+//!   answers is told when one does. What came behind the last mark of a watch that broke off counts for nothing: the next
+//!   one goes on behind that mark.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -69,18 +70,28 @@ impl Events {
     }
 }
 
-/// What is known of a list, and what is to be printed of it.
+/// What is known of a list, as of the last mark.
 struct Shown {
     /// Records by id, as they were told last.
     records: BTreeMap<String, Value>,
-    /// After a reset: those that were told again, until the list is whole.
-    again: Option<BTreeMap<String, Value>>,
-    /// Changes that were told since the last mark.
-    changes: Vec<Change>,
-    /// The list was printed whole.
-    begun: bool,
+    /// The id of that mark.
+    mark: Option<String>,
     /// Nothing is ever deleted from it, and it has an order of its own.
     numbered: bool,
+}
+
+/// What a replica has told since the last mark.
+#[derive(Debug, Default)]
+struct Batch {
+    /// It begins with a reset: its records are the whole list.
+    is_whole: bool,
+    told: Vec<Told>,
+}
+
+#[derive(Debug)]
+enum Told {
+    Put(Value),
+    Delete(String),
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -100,43 +111,29 @@ fn id_of(record: &Value) -> String {
 
 impl Shown {
     fn new(numbered: bool) -> Self {
-        Self { records: BTreeMap::new(), again: None, changes: vec![], begun: false, numbered }
+        Self { records: BTreeMap::new(), mark: None, numbered }
     }
 
-    fn put(&mut self, record: Value) {
-        if self.numbered {
-            return self.changes.push(Change::Put(record));
-        }
-        let id = id_of(&record);
-        if let Some(again) = &mut self.again {
-            again.insert(id.clone(), record.clone());
-        }
-        if self.records.get(&id) != Some(&record) {
-            self.records.insert(id, record.clone());
-            self.changes.push(Change::Put(record));
-        }
-    }
-
-    fn delete(&mut self, id: &str) {
-        if let Some(before) = self.records.remove(id) {
-            self.changes.push(Change::Deleted(before));
-        }
-    }
-
-    fn reset(&mut self) {
-        self.again = Some(BTreeMap::new());
-    }
-
-    /// The list is whole: what there is to print.
-    fn mark(&mut self) -> Vec<Change> {
-        if let Some(again) = self.again.take() {
-            let gone: Vec<String> =
-                self.records.keys().filter(|id| !again.contains_key(*id)).cloned().collect();
-            for id in gone {
-                self.delete(&id);
+    /// Takes what came before a mark: what there is to print.
+    fn take(&mut self, batch: Batch) -> Vec<Change> {
+        let mut before =
+            if batch.is_whole { std::mem::take(&mut self.records) } else { BTreeMap::new() };
+        let mut changes = vec![];
+        for told in batch.told {
+            match told {
+                Told::Put(record) if self.numbered => changes.push(Change::Put(record)),
+                Told::Put(record) => {
+                    let id = id_of(&record);
+                    let was = before.remove(&id);
+                    if self.records.insert(id, record.clone()).or(was).as_ref() != Some(&record) {
+                        changes.push(Change::Put(record));
+                    }
+                }
+                Told::Delete(id) => changes.extend(self.records.remove(&id).map(Change::Deleted)),
             }
         }
-        std::mem::take(&mut self.changes)
+        changes.extend(before.into_values().map(Change::Deleted));
+        changes
     }
 }
 
@@ -147,22 +144,31 @@ pub(super) async fn watch<V: View>(session: &Session, call: Call) -> Outcome {
 
 /// The same for records that have no [`View`].
 pub(super) async fn watch_as(session: &Session, call: Call, layout: Layout) -> Outcome {
-    follow(session, call, layout, Shown::new(false)).await
+    print_all(session, call, layout, false).await
 }
 
 /// The same for a list of numbered records.
 pub(super) async fn tail<V: View>(session: &Session, call: Call) -> Outcome {
-    follow(session, call, Layout::of::<V>(), Shown::new(true)).await
+    print_all(session, call, Layout::of::<V>(), true).await
 }
 
-async fn follow(session: &Session, call: Call, layout: Layout, mut shown: Shown) -> Outcome {
-    let client = session.client()?;
+async fn print_all(session: &Session, call: Call, layout: Layout, numbered: bool) -> Outcome {
+    let format = session.format();
+    let mut printer = Printer { format, widths: vec![], layout, numbered, begun: false };
+    follow(&session.client()?, call, Shown::new(numbered), |changes| printer.print(changes)).await
+}
+
+/// Gives `print` what has changed at each mark, from one replica after the other.
+async fn follow(
+    client: &Client,
+    call: Call,
+    mut shown: Shown,
+    mut print: impl FnMut(Vec<Change>) -> Outcome,
+) -> Outcome {
     let call = call.query("watch", "true");
-    let mut last: Option<String> = None;
-    let mut printer = Printer { format: session.format(), widths: vec![], layout };
     loop {
-        let asked = call.clone().query_some("lastEventId", last.as_deref());
-        let broken = match listen(&client, asked, &mut last, &mut shown, &mut printer).await? {
+        let asked = call.clone().query_some("lastEventId", shown.mark.as_deref());
+        let broken = match listen(client, asked, &mut shown, &mut print).await? {
             Ended::Refused(refusal) if !refusal.retryable => {
                 return Err(ClientError::Refused(refusal).into());
             }
@@ -183,12 +189,12 @@ enum Ended {
 async fn listen(
     client: &Client,
     call: Call,
-    last: &mut Option<String>,
     shown: &mut Shown,
-    printer: &mut Printer,
+    print: &mut impl FnMut(Vec<Change>) -> Outcome,
 ) -> Outcome<Ended> {
     let mut body = client.stream(call).await?.bytes_stream();
-    let mut events = Events::default();
+    // CLI-WATCH: a batch ends with its connection.
+    let (mut events, mut batch) = (Events::default(), Batch::default());
     loop {
         match edge::within(SILENCE_MAX, body.next()).await {
             None => return Ok(Ended::Broken("it fell silent".to_owned())),
@@ -200,19 +206,17 @@ async fn listen(
             let data = serde_json::from_str(&event.data)
                 .map_err(|error| Failure::caused("an event of the watch is no JSON", &error));
             match event.name.as_str() {
-                "put" => shown.put(data?),
-                "delete" => shown.delete(text(&data?, "/id").unwrap_or_default()),
-                "reset" => {
-                    if shown.numbered && shown.begun {
+                "put" => batch.told.push(Told::Put(data?)),
+                "delete" => batch.told.push(Told::Delete(id_of(&data?))),
+                "reset" => batch = Batch { is_whole: true, told: vec![] },
+                "mark" => {
+                    if batch.is_whole && shown.numbered {
                         output::say(
                             "what came in between cannot be told any more: these are the newest",
                         );
                     }
-                    shown.reset();
-                }
-                "mark" => {
-                    *last = event.id.or(last.take());
-                    printer.print(shown)?;
+                    shown.mark = event.id.or(shown.mark.take());
+                    print(shown.take(std::mem::take(&mut batch)))?;
                 }
                 "end" => {
                     let refusal = Refusal::parse(503, None, event.data.as_bytes());
@@ -234,14 +238,17 @@ struct Printer {
     /// How wide the columns have been.
     widths: Vec<usize>,
     layout: Layout,
+    /// The records have an order of their own.
+    numbered: bool,
+    /// The list was printed whole.
+    begun: bool,
 }
 
 impl Printer {
-    fn print(&mut self, shown: &mut Shown) -> Outcome {
-        let changes = shown.mark();
-        let is_first = !std::mem::replace(&mut shown.begun, true);
+    fn print(&mut self, changes: Vec<Change>) -> Outcome {
+        let is_first = !std::mem::replace(&mut self.begun, true);
         let text = match self.format {
-            Format::Table | Format::Wide => self.rows(changes, is_first, shown.numbered),
+            Format::Table | Format::Wide => self.rows(changes, is_first),
             Format::Name => changes.iter().map(|change| self.name(change)).collect(),
             Format::Json => {
                 let lines = changes.iter().map(|change| format!("{}\n", Self::wire(change)));
@@ -280,7 +287,7 @@ impl Printer {
         }
     }
 
-    fn rows(&mut self, changes: Vec<Change>, is_first: bool, numbered: bool) -> String {
+    fn rows(&mut self, changes: Vec<Change>, is_first: bool) -> String {
         let is_wide = self.format == Format::Wide;
         let (put, gone): (Vec<_>, Vec<_>) =
             changes.into_iter().partition(|change| matches!(change, Change::Put(_)));
@@ -289,7 +296,7 @@ impl Printer {
             Change::Deleted(_) => None,
         });
         let put: Vec<Value> = put.collect();
-        let put = if numbered { put } else { output::by_name(put) };
+        let put = if self.numbered { put } else { output::by_name(put) };
         let mut text: String = gone.iter().map(|change| self.name(change)).collect();
         if put.is_empty() {
             return text;
@@ -303,6 +310,7 @@ impl Printer {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::stub::{Stub, client};
 
     fn pet(name: &str, size: u64) -> Value {
         json!({"id": format!("pt_{name}"), "name": name, "size": size})
@@ -328,23 +336,58 @@ mod tests {
         }
     }
 
-    #[test]
-    fn after_a_reset_only_what_differs_is_shown() {
-        let mut shown = Shown::new(false);
-        for record in [pet("a", 1), pet("b", 1), pet("c", 1)] {
-            shown.put(record);
-        }
-        assert_eq!(shown.mark().len(), 3);
-        shown.reset();
-        shown.put(pet("a", 1));
-        shown.put(pet("b", 2));
-        shown.put(pet("d", 1));
-        let changes = shown.mark();
+    fn put(record: &Value) -> String {
+        format!("event: put\ndata: {record}\n\n")
+    }
+
+    fn mark(id: u64) -> String {
+        format!("id: {id}\nevent: mark\ndata: {{}}\n\n")
+    }
+
+    const RESET: &str = "event: reset\ndata: {}\n\n";
+
+    /// What is printed when each of these is all that one connection brings, and the lines by which they were asked for.
+    async fn printed(numbered: bool, mut streams: Vec<String>) -> (Vec<Change>, Vec<String>) {
+        let end = json!({"code": "ACCESS_DENIED", "detail": "no", "retryable": false});
+        *streams.last_mut().unwrap() += &format!("event: end\ndata: {end}\n\n");
+        let stub = Stub::of_texts(streams.into_iter().map(|text| (200, text)));
+        let client = client(vec![stub.address()], Duration::from_secs(30));
+        let mut all = vec![];
+        let print = |changes| {
+            all.extend(changes);
+            Ok(())
+        };
+        let ended = follow(&client, Call::get("/pets"), Shown::new(numbered), print).await;
+        assert_eq!(ended.unwrap_err().exit, output::Exit::Denied);
+        (all, stub.seen().into_iter().map(|seen| seen.line).collect())
+    }
+
+    #[tokio::test]
+    async fn after_a_reset_only_what_differs_is_shown() {
+        let [a, b, c, d] = ["a", "b", "c", "d"].map(|name| pet(name, 1));
+        let delete = "event: delete\ndata: {\"id\": \"pt_a\"}\n\n";
+        let first = [put(&a), put(&b), put(&c), mark(1)].concat();
+        let again = [RESET.into(), put(&a), put(&pet("b", 2)), put(&d), mark(2)].concat();
+        let (all, _) = printed(false, vec![first + &again + delete + delete + &mark(3)]).await;
         let wanted =
-            [Change::Put(pet("b", 2)), Change::Put(pet("d", 1)), Change::Deleted(pet("c", 1))];
-        assert_eq!(changes, wanted, "CLI-WATCH");
-        shown.delete("pt_a");
-        shown.delete("pt_a");
-        assert_eq!(shown.mark(), [Change::Deleted(pet("a", 1))]);
+            [Change::Put(pet("b", 2)), Change::Put(d), Change::Deleted(c), Change::Deleted(a)];
+        assert_eq!(all[3..], wanted, "CLI-WATCH");
+    }
+
+    #[tokio::test]
+    async fn a_tail_that_breaks_off_between_two_marks_prints_nothing_twice() {
+        let [one, two, three] = [1, 2, 3].map(|seq| json!({ "seq": seq }));
+        let streams = vec![put(&one) + &mark(1) + &put(&two), put(&two) + &put(&three) + &mark(3)];
+        let (all, asked) = printed(true, streams).await;
+        assert_eq!(all, [one, two, three].map(Change::Put), "CLI-WATCH");
+        assert!(asked[1].contains("lastEventId=1 "), "{asked:?}");
+    }
+
+    #[tokio::test]
+    async fn half_a_list_neither_shows_what_is_gone_nor_deletes_what_is_there() {
+        let [gone, a, b] = ["gone", "a", "b"].map(|name| pet(name, 1));
+        let whole = put(&a) + &put(&b) + &mark(1);
+        let streams = vec![put(&gone), whole + RESET + &put(&a), mark(2)];
+        assert_eq!(printed(false, streams).await.0, [a, b].map(Change::Put), "CLI-WATCH");
     }
 }

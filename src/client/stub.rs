@@ -45,9 +45,12 @@ pub(crate) struct Stub {
 impl Stub {
     /// Answers these in turn, the last one for ever.
     pub fn new(replies: Vec<(u16, Value)>) -> Self {
-        let queue: Mutex<VecDeque<Reply>> = Mutex::new(
-            replies.into_iter().map(|(status, body)| (status, body.to_string())).collect(),
-        );
+        Self::of_texts(replies.into_iter().map(|(status, body)| (status, body.to_string())))
+    }
+
+    /// The same with bodies that are no JSON.
+    pub fn of_texts(replies: impl Iterator<Item = Reply>) -> Self {
+        let queue: Mutex<VecDeque<Reply>> = Mutex::new(replies.collect());
         Self::answering(Arc::new(move |_| {
             let mut queue = queue.lock().unwrap();
             if queue.len() > 1 { queue.pop_front().unwrap() } else { queue[0].clone() }
