@@ -176,12 +176,11 @@ pub(super) fn print_change<V: View>(
     done: &str,
     dry: bool,
 ) -> Outcome {
+    let is_named = V::name(record) != "-";
     match session.format() {
+        Format::Name if !is_named => session.print::<V>(&serde_json::json!({ "name": asked })),
         Format::Table | Format::Wide => {
-            let name = match V::name(record) {
-                "-" => asked,
-                name => name,
-            };
+            let name = if is_named { V::name(record) } else { asked };
             let note = if dry { " (dry run)" } else { "" };
             output::data(format!("{}/{name} {done}{note}\n", V::KIND).as_bytes())
         }

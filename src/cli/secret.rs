@@ -179,35 +179,34 @@ async fn rotate_key(session: &Session, no_wait: bool, dry_run: bool) -> Outcome 
     let call = Call::post(format!("{BASE}/secret-keys/rotate")).json(json!({}));
     let asked = client.call(call.dry_run(dry_run)).await?.body;
     let version = number(&asked, "/version");
-    let done = if no_wait || dry_run {
-        "asked for"
-    } else {
-        let look = async || {
-            Ok(rotation(&client.list(Call::get(format!("{BASE}/secret-keys"))).await?, version))
-        };
-        session.until("palisade secret keys", look).await?;
-        "seals all secrets"
+    if no_wait || dry_run {
+        return print_change::<Keys>(session, &asked, &version.to_string(), "asked for", dry_run);
+    }
+    let look = async || {
+        Ok(rotation(&client.list(Call::get(format!("{BASE}/secret-keys"))).await?, version))
     };
-    print_change::<Keys>(session, &asked, &version.to_string(), done, dry_run)
+    let key = session.until("palisade secret keys", look).await?;
+    let done = format!("seals all secrets, version {}", number(&key, "/version"));
+    print_change::<Keys>(session, &key, &version.to_string(), &done, false)
 }
 
-/// What the rotation to a version waits for, until it is over.
-fn rotation(keys: &[Value], version: u64) -> ControlFlow<(), String> {
+/// What the rotation to a version waits for, until it is over; then the key that seals, which is a later one when that
+/// version was given up.
+fn rotation(keys: &[Value], version: u64) -> ControlFlow<Value, String> {
     let is_gone = |key| matches!(cell(key, "/state").as_str(), "dropped" | "lost");
     let before = keys.iter().find(|key| number(key, "/version") < version && !is_gone(key));
-    let pending = keys.iter().find(|key| cell(key, "/state") == "pending");
-    ControlFlow::Continue(match (before, pending) {
-        (None, _) => return ControlFlow::Break(()),
+    let in_state = |state| keys.iter().find(|key| cell(key, "/state") == state);
+    if let (None, Some(current)) = (before, in_state("current")) {
+        return ControlFlow::Break(current.clone());
+    }
+    ControlFlow::Continue(match (before, in_state("pending")) {
         (Some(old), _) if cell(old, "/state") == "retiring" => {
             format!("the old key still seals {} of the secrets", number(old, "/secrets"))
         }
         (_, Some(new)) if replicas(new, "/lacking") != "-" => {
-            format!(
-                "the old key is still in use: replica {} must get the new one",
-                replicas(new, "/lacking")
-            )
+            format!("replica {} must get the new key before it is used", replicas(new, "/lacking"))
         }
-        _ => "the old key is still in use".to_owned(),
+        _ => "the new key is not in use yet".to_owned(),
     })
 }
 
@@ -385,14 +384,18 @@ mod tests {
     fn a_rotation_is_not_over_while_the_old_key_seals_anything() {
         let seen = |states: &[&str]| {
             let key = |(version, state)| json!({"version": version, "state": state, "lacking": [3], "secrets": 7});
-            rotation(&(1..).zip(states).map(key).collect::<Vec<_>>(), 2).continue_value()
+            rotation(&(1..).zip(states).map(key).collect::<Vec<_>>(), 2)
         };
-        assert!(seen(&["current"]).is_some());
-        assert!(seen(&["current", "pending"]).unwrap().contains("replica 3"));
-        assert!(seen(&["retiring", "current"]).unwrap().contains("seals 7"));
-        assert_eq!(seen(&["dropped", "current"]), None);
-        assert_eq!(seen(&["lost", "current"]), None);
-        assert_eq!(seen(&["dropped", "current", "pending"]), None, "that is somebody else's");
+        let waits = |states| seen(states).continue_value().unwrap();
+        assert!(waits(&["current"]).contains("not in use"));
+        assert!(waits(&["current", "pending"]).contains("replica 3"));
+        assert!(waits(&["lost", "pending"]).contains("replica 3"));
+        assert!(waits(&["retiring", "current"]).contains("seals 7"));
+        let seals = |states| number(&seen(states).break_value().unwrap(), "/version");
+        assert_eq!(seals(&["dropped", "current"]), 2);
+        assert_eq!(seals(&["lost", "current"]), 2);
+        assert_eq!(seals(&["dropped", "current", "pending"]), 2, "that is somebody else's");
+        assert_eq!(seals(&["dropped", "dropped", "current"]), 3, "2 was given up");
     }
 
     #[test]

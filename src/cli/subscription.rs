@@ -368,16 +368,26 @@ impl Letters {
             let call = self.one.posting("/dead-letters/replay", input).dry_run(self.dry_run);
             let answer = client.call(call).await.map_err(|error| match handled {
                 0 => Failure::from(error),
+                _ if self.dry_run => {
+                    Failure::from(error).note(format!("the first {handled} would be replayed"))
+                }
                 _ => Failure::from(error).note(format!("the first {handled} were replayed")),
             })?;
-            let (now, left) = (number(&answer.body, "/handled"), number(&answer.body, "/left"));
+            let now = number(&answer.body, "/handled");
+            let left = self.left(&answer.body, handled);
             handled += now;
             named = named.get(usize::try_from(now).unwrap_or(usize::MAX)..).unwrap_or_default();
-            // A call goes only so far; a dry run would go there again and again.
-            if (!self.all && named.is_empty()) || now == 0 || left == 0 || self.dry_run {
+            // A call goes only so far; a dry run of all would go there again and again.
+            let is_over = if self.all { self.dry_run } else { named.is_empty() };
+            if is_over || now == 0 || left == 0 {
                 return Ok((handled, left));
             }
         }
+    }
+
+    /// How many are left by this answer. In a dry run it counts those of earlier calls, which are still there.
+    fn left(&self, answer: &Value, handled_before: u64) -> u64 {
+        number(answer, "/left").saturating_sub(if self.dry_run { handled_before } else { 0 })
     }
 
     /// Drops what is named, or what the list has now: a letter that comes meanwhile was not looked at.
@@ -399,8 +409,8 @@ impl Letters {
                 held = true;
                 continue;
             }
+            left = self.left(&answer.body, handled);
             handled += number(&answer.body, "/handled");
-            left = number(&answer.body, "/left");
         }
         if held { Ok(()) } else { self.print(session, "dropped", (handled, left)) }
     }
@@ -589,21 +599,24 @@ mod tests {
 
     #[tokio::test]
     async fn all_letters_that_are_named_are_replayed_however_few_a_call_takes() {
-        let answers = [(30, 170), (100, 70), (20, 50)];
-        let stub = Stub::new(
-            answers.map(|(now, left)| (200, json!({"handled": now, "left": left}))).into(),
-        );
-        let asked = Letters {
-            one: One { subscription: "pager".into(), tenant: None },
-            letters: (0..150).map(|number| number.to_string()).collect(),
-            all: false,
-            dry_run: false,
-        };
-        let client = client(vec![stub.address()], std::time::Duration::from_secs(30));
-        assert_eq!(asked.replayed(&client).await.unwrap(), (150, 50));
-        let sent: Vec<_> = stub.seen().into_iter().map(|seen| seen.body).collect();
-        let parts = [0..100, 30..130, 130..150];
-        assert_eq!(sent, parts.map(|part| json!({"letters": asked.letters[part]}).to_string()));
+        for (dry_run, answers) in
+            [(false, [(30, 170), (100, 70), (20, 50)]), (true, [(30, 170), (100, 100), (20, 180)])]
+        {
+            let stub = Stub::new(
+                answers.map(|(now, left)| (200, json!({"handled": now, "left": left}))).into(),
+            );
+            let asked = Letters {
+                one: One { subscription: "pager".into(), tenant: None },
+                letters: (0..150).map(|number| number.to_string()).collect(),
+                all: false,
+                dry_run,
+            };
+            let client = client(vec![stub.address()], std::time::Duration::from_secs(30));
+            assert_eq!(asked.replayed(&client).await.unwrap(), (150, 50), "dry run: {dry_run}");
+            let sent: Vec<_> = stub.seen().into_iter().map(|seen| seen.body).collect();
+            let parts = [0..100, 30..130, 130..150];
+            assert_eq!(sent, parts.map(|part| json!({"letters": asked.letters[part]}).to_string()));
+        }
     }
 
     #[test]

@@ -78,7 +78,11 @@ fn a_process_gets_its_secret_and_no_file_of_replicas_and_agents_has_it() {
     let before = dev.instances();
     let next = format!("{CANARY}-2");
     set(&dev, &next);
-    dev.palisade(&["secret", "rotate-key"]).ok();
+    assert_eq!(
+        dev.palisade(&["secret", "rotate-key", "--dry-run", "-o", "name"]).stdout,
+        "secret-key/2\n"
+    );
+    assert_eq!(dev.json(&["secret", "rotate-key"])["state"], "current");
     assert_eq!(
         dev.json(&["secret", "keys"])[0]["state"],
         "dropped",
