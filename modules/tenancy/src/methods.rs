@@ -84,6 +84,9 @@ fn milli(cpu: f64) -> u64 {
     (cpu * 1000.0).round() as u64
 }
 
+/// Kinds of things that are named both as `kind/name` and as `tenant/name`.
+const RESERVED: [&str; 2] = ["secret", "subscription"];
+
 /// Input of `tenants.create`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -99,6 +102,12 @@ impl Check for CreateTenant {
     fn check(&self, at: &str, problems: &mut Problems) {
         if !is_name(&self.name) {
             problems.add(format!("{at}/name"), format!("must have {NAME_RULE}"));
+        } else if RESERVED.contains(&self.name.as_str()) {
+            let name = &self.name;
+            let rule = format!(
+                "is reserved, because `{name}/x` means the cluster's {name} x: choose another, such as `{name}-team`"
+            );
+            problems.add(format!("{at}/name"), rule);
         }
         self.quotas.check(&format!("{at}/quotas"), problems);
     }

@@ -56,7 +56,7 @@ fn what_is_no_quota_is_refused_with_its_place() {
         assert_eq!((refused.code, refused.problems.len()), (Code::InvalidInput, 1), "{refused:?}");
         assert_eq!(refused.problems[0].pointer, pointer);
     }
-    for name in ["", "A", "a/b", "-a", &"x".repeat(64)] {
+    for name in ["", "A", "a/b", "-a", &"x".repeat(64), "secret", "subscription"] {
         assert_eq!(code(world.call("tenants.create", json!({"name": name}))), Code::InvalidInput);
     }
     let reason = json!({"tenant": "acme", "reason": "\u{7}"});
