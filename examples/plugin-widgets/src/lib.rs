@@ -19,6 +19,8 @@ const WIDGETS: Table<String, Widget> = Table::new(
     &[Index { name: "tenant", keys: |widget: &Widget| vec![widget.tenant.clone()] }],
 );
 const MANY: usize = 10_000;
+/// Rows that one transaction removes: what is too large for one is refused, each time.
+const AT_ONCE: usize = 100;
 
 /// A row. Fields that come later have defaults, so that older rows are still read.
 #[derive(Clone, Serialize, Deserialize)]
@@ -99,6 +101,7 @@ impl Check for Which {}
 
 fn put(cx: &MethodContext, tx: &mut Tx, input: Put) -> Result<Shown> {
     let Put { widget, tenant, colour, ttl_seconds } = input;
+    cx.context.ports.tenant_open(tx, &tenant)?;
     let expires_at_ms = tx.view().clock().now_ms + ttl_seconds * 1000;
     let widget = Widget { id: format!("{tenant}/{widget}"), tenant, colour, expires_at_ms };
     let before = tx.get_versioned(&WIDGETS, &widget.id)?;
@@ -150,12 +153,13 @@ impl Reconciler for Expiry {
     fn run<'a>(&'a self, cx: &'a ReconcileContext, _key: &'a str) -> BoxFuture<'a, Result<Run>> {
         let expire = |tx: &mut Tx| {
             let now_ms = tx.view().clock().now_ms;
-            for (id, widget) in tx.scan(&WIDGETS, b"")? {
-                if widget.expires_at_ms <= now_ms {
-                    tx.delete(&WIDGETS, &id)?;
-                    let about = format!("widget/{id}");
-                    tx.publish("acme.widget.expired", &widget.tenant, about, &json!({}));
-                }
+            let all = tx.scan(&WIDGETS, b"")?.into_iter();
+            let due = all.filter(|(_, widget)| widget.expires_at_ms <= now_ms);
+            // The rest is the next run's.
+            for (id, widget) in due.take(AT_ONCE) {
+                tx.delete(&WIDGETS, &id)?;
+                let about = format!("widget/{id}");
+                tx.publish("acme.widget.expired", &widget.tenant, about, &json!({}));
             }
             Ok(())
         };
@@ -181,7 +185,7 @@ impl Module for AcmeWidgets {
     }
 
     fn migrations(&self) -> Vec<Migration> {
-        // Widgets had no colour once.
+        // Widgets had no colour once. It is one transaction: a table that may outgrow one is backfilled by a reconciler.
         let grey = |tx: &mut Tx| {
             for (id, widget) in tx.scan(&WIDGETS, b"")? {
                 if widget.colour.is_empty() {
@@ -248,9 +252,9 @@ impl Module for AcmeWidgets {
 
     fn tenant_deleted(&self, _: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
         let rows = tx.by_index(&WIDGETS, "tenant", tenant)?;
-        for (id, _) in rows.iter().take(100) {
+        for (id, _) in rows.iter().take(AT_ONCE) {
             tx.delete(&WIDGETS, id)?;
         }
-        Ok(if rows.len() > 100 { Sweep::Again } else { Sweep::Done })
+        Ok(if rows.len() > AT_ONCE { Sweep::Again } else { Sweep::Done })
     }
 }

@@ -76,6 +76,19 @@ fn widgets_expire_when_their_time_is_over_and_say_so() {
 }
 
 #[test]
+fn more_widgets_than_one_transaction_takes_expire_by_and_by() {
+    let bench = Bench::new(&[&AcmeWidgets]);
+    for number in 0..250 {
+        put(&bench, "acme", &format!("w{number}"), 1);
+    }
+    let jobs = bench.jobs("acme.widgets");
+    for left in [150, 50, 0] {
+        bench.advance(1_000);
+        assert_eq!((jobs.tick(), ids(&bench).len()), (1, left));
+    }
+}
+
+#[test]
 fn a_wrong_widget_is_refused_by_every_pointer() {
     let bench = Bench::new(&[&AcmeWidgets]);
     let wrong = json!({"widget": "A B", "colour": "red", "ttlSeconds": 0, "color": 1});
@@ -152,6 +165,8 @@ impl Cluster {
         let cluster = Self { dir: tempfile::tempdir().expect("a directory") };
         let started = cluster.dev(&["--detach"]);
         assert!(started.status.success(), "{started:?}");
+        let made = cluster.palisade(&["tenant", "create", "acme"]);
+        assert!(made.status.success(), "{made:?}");
         cluster
     }
 }
@@ -250,6 +265,7 @@ fn its_verbs_are_like_all_others() {
     assert_eq!(run("widget ls --filter colour=green -o name", 0), "");
     let wrong = run("widget put w2 --ttl-seconds soon", 2);
     assert!(wrong.contains("/ttlSeconds") && wrong.contains("/colour"), "{wrong}");
+    assert!(run("widget put w2 --tenant acne --ttl-seconds 1 --colour red", 3).contains("acne"));
     assert!(run("widget show w2", 3).contains("w2"));
     assert!(run("widgte ls", 2).contains("'widget'"));
     assert!(run("widget put --help", 0).contains("For how long it stays"));
