@@ -1,10 +1,11 @@
 //! The command line in pipes and scripts.
 
-use std::fs;
+use std::{fs, process::Stdio};
 
+use palisade_api::pki::Authority;
 use serde_json::{Value, json};
 
-use crate::support::{Dev, Out, finish, list, procs, until};
+use crate::support::{Dev, Out, Replicas, finish, list, number, procs, until};
 
 #[track_caller]
 fn run(dev: &Dev, line: &str) -> Out {
@@ -121,4 +122,72 @@ fn a_log_that_is_followed_says_when_its_replica_has_frozen() {
     says("is gone; asking another");
     assert!(!logs.wait().unwrap().success());
     replicas.into_iter().for_each(procs::kill);
+}
+
+#[test]
+fn tails_go_on_with_each_record_once_when_their_replica_dies() {
+    let mut cluster = Replicas::start(3);
+    let tails = ["event", "audit"].map(|noun| {
+        let path = cluster.home.write(noun, "");
+        let mut tail = cluster.home.command(&[noun, "tail", "-o", "json"]);
+        tail.stdout(fs::File::create(&path).unwrap()).stderr(Stdio::piped());
+        (tail.spawn().unwrap(), path)
+    });
+    let is_told = |cluster: &Replicas, tenant| {
+        cluster.home.palisade(&["tenant", "create", tenant]).ok();
+        for (_, path) in &tails {
+            until(tenant, || fs::read_to_string(path).unwrap().contains(tenant).then_some(()));
+        }
+    };
+    // Each in turn, so that it is the tails' at least once.
+    for (index, tenant) in ["tenant-a", "tenant-b", "tenant-c"].into_iter().enumerate() {
+        is_told(&cluster, tenant);
+        cluster.kill(index);
+        cluster.spawn(index);
+        cluster.ready(index);
+    }
+    is_told(&cluster, "tenant-d");
+    for (mut tail, path) in tails {
+        tail.kill().unwrap();
+        let said = String::from_utf8(tail.wait_with_output().unwrap().stderr).unwrap();
+        assert!(said.contains("asking another replica"), "{said}");
+        let printed = fs::read_to_string(path).unwrap();
+        let seq = |line| number(&serde_json::from_str(line).unwrap(), "/record/seq");
+        let numbers: Vec<u64> = printed.lines().map(seq).collect();
+        assert!(numbers.is_sorted_by(|one, next| one + 1 == *next), "CLI-WATCH: {numbers:?}");
+    }
+}
+
+#[test]
+fn a_flag_wins_over_the_environment_and_that_over_the_context() {
+    let cluster = Replicas::start(1);
+    let home = &cluster.home;
+    let ca = cluster.dir(0).join("pki/ca.pem");
+    let other = Authority::create("others", 0).unwrap();
+    home.write("other.pem", other.cert_pem());
+    for (variable, wrong, flag, right) in [
+        ("PALISADE_ADDR", "127.0.0.1:1", "--addr", cluster.api.addrs[0].as_str()),
+        ("PALISADE_CACERT", "other.pem", "--cacert", ca.to_str().unwrap()),
+        ("PALISADE_CONTEXT", "nowhere", "--context", "test"),
+    ] {
+        let mut whoami = home.command(&["auth", "whoami", "--timeout", "5s"]);
+        assert_ne!(finish(whoami.env(variable, wrong)).code, 0, "CTX-2: {variable}");
+        finish(whoami.args([flag, right])).ok();
+    }
+}
+
+#[test]
+fn the_verbs_of_dead_letters_reach_their_subscription() {
+    let dev = Dev::start();
+    run(&dev, "tenant create acme").ok();
+    run(&dev, "subscription create pager --tenant acme --url https://x.test/").ok();
+    assert_eq!(run(&dev, "subscription dead-letters acme/pager -o json").json(), json!([]));
+    run(&dev, "subscription dead-letters pager").ends(3);
+    for verb in ["replay", "drop"] {
+        let all = run(&dev, &format!("subscription {verb} acme/pager --all -o json")).json();
+        assert_eq!(all, json!({"handled": 0, "left": 0}));
+        run(&dev, &format!("subscription {verb} acme/pager dead-letter/7"))
+            .ends(2)
+            .says(&["/letters/0", "is no dead letter"]);
+    }
 }

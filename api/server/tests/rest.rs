@@ -105,6 +105,16 @@ async fn a_retry_under_one_key_is_answered_and_not_applied_again() {
 }
 
 #[tokio::test]
+async fn a_retry_gets_the_first_answer_although_its_handler_would_give_another_now() {
+    let world = world().await;
+    world.api("POST", "/widgets").json(&json!({"name": "a"})).send().await;
+    for (key, size) in [("k-1", "2"), ("k-2", "3"), ("k-1", "2")] {
+        let grow = world.api("POST", "/widgets/a/grow").header("idempotency-key", key);
+        assert_eq!(grow.json(&json!({})).send().await.json(), size, "{key}");
+    }
+}
+
+#[tokio::test]
 async fn a_lost_answer_is_asked_for_again_and_the_write_applied_once() {
     let world = world().await;
     world.store.lose_answers.store(2, Ordering::SeqCst);
@@ -296,6 +306,15 @@ async fn without_a_quorum_local_reads_go_on_and_writes_say_why_not() {
 }
 
 #[tokio::test]
+async fn readiness_says_how_much_is_not_applied_yet() {
+    let world = world().await;
+    for lag in [0, 7] {
+        world.store.lag.store(lag, Ordering::SeqCst);
+        assert_eq!(world.call("GET", "/readyz").send().await.json()["appliedLag"], lag);
+    }
+}
+
+#[tokio::test]
 async fn a_read_waits_for_a_revision_and_says_when_there_is_none_such() {
     let world = world().await;
     put(&world, "a").await;
@@ -330,7 +349,7 @@ async fn the_servers_own_methods_answer() {
     assert_eq!(report["ok"], true);
     let undeclared = &report["findings"][0];
     assert_eq!(undeclared["check"], "catalog.undeclared", "{report}");
-    assert_eq!((&undeclared["severity"], &undeclared["count"]), (&json!("warning"), &json!(9)));
+    assert_eq!((&undeclared["severity"], &undeclared["count"]), (&json!("warning"), &json!(10)));
     let message = undeclared["message"].as_str().unwrap();
     assert!(message.contains("widgets.put") && message.ends_with("of widgets"), "{message}");
     let events = world.api("GET", "/events?from=1").send().await.json();

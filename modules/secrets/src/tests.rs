@@ -520,6 +520,8 @@ fn a_backup_needs_no_pending_key_and_its_restore_makes_another() {
         crate::forget_holders(tx)
     });
     place.bench.advance(6 * 60_000);
+    // The rotation looks before the replica has said what it really holds.
+    place.bench.settle();
     place.settle();
     assert_eq!(place.ring().in_state(KeyState::Current).unwrap().version, 3);
 }

@@ -81,6 +81,8 @@ pub struct TestStore {
     /// Linearizable reads wait as long as it is set; so many do.
     pub reads_stalled: std::sync::atomic::AtomicBool,
     pub reads_waiting: AtomicUsize,
+    /// So many entries are said to be committed and not applied.
+    pub lag: std::sync::atomic::AtomicU64,
     /// Happens once, before the next proposal is applied.
     pub before_next: Mutex<Option<Interference>>,
 }
@@ -104,6 +106,7 @@ impl TestStore {
             quorum_lost: false.into(),
             reads_stalled: false.into(),
             reads_waiting: AtomicUsize::new(0),
+            lag: 0.into(),
             before_next: Mutex::default(),
         })
     }
@@ -174,6 +177,7 @@ impl Store for TestStore {
         if !members.is_empty() {
             status.members = members;
         }
+        status.committed_index += self.lag.load(Ordering::SeqCst);
         status
     }
 }

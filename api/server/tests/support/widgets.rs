@@ -89,6 +89,15 @@ fn create(_: &MethodContext, tx: &mut Tx, input: Create) -> Result<WidgetRecord>
     Ok(WidgetRecord { widget, revision: 0 })
 }
 
+/// Answers another text each time.
+fn grow(_: &MethodContext, tx: &mut Tx, input: One) -> Result<String> {
+    let found = tx.get(&WIDGETS, &input.widget)?;
+    let mut widget = found.ok_or_else(|| Error::not_found("widget", &input.widget))?;
+    widget.size_limit += 1;
+    tx.put(&WIDGETS, &input.widget, &widget)?;
+    Ok(widget.size_limit.to_string())
+}
+
 fn remove(_: &MethodContext, tx: &mut Tx, input: One) -> Result<String> {
     tx.delete(&WIDGETS, &input.widget)?;
     Ok(input.widget)
@@ -160,6 +169,9 @@ impl Module for Widgets {
             Method::listing("widgets", "list", read, list)
                 .rest(Verb::Get, "/widgets")
                 .watched(Watched::Records)
+                .on(on),
+            Method::mutation("widgets", "grow", write, grow)
+                .rest(Verb::Post, "/widgets/{widget}/grow")
                 .on(on),
             Method::mutation("widgets", "remove", write, remove)
                 .rest(Verb::Delete, "/widgets/{widget}")
