@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use futures::future::{Either, join_all, select};
 use palisade_state::{
-    Store,
+    Runtime, Store,
     command::{EventDraft, Kind, Txn},
 };
 use serde_json::json;
@@ -163,6 +164,30 @@ async fn a_watch_ends_when_its_credential_does() {
     let end = watcher.next().await.unwrap();
     assert_eq!((end.name.as_str(), &end.data["code"]), ("end", &json!("UNAUTHENTICATED")), "SSE-2");
     assert_eq!(watcher.next().await, None);
+}
+
+#[tokio::test]
+async fn changes_of_which_nothing_is_told_keep_no_watch_open_past_its_credential() {
+    let world = world().await;
+    put(&world, "fleeting", 1).await;
+    put(&world, "other", 1).await;
+    let mut watchers = vec![];
+    for path in ["/widgets?atLeast=1000000&watch=true", "/events?watch=true"] {
+        let mut watcher = Watcher::start(&world, "pal_fleeting", path, None).await;
+        watcher.up_to_mark().await;
+        watchers.push(watcher);
+    }
+    remove(&world, "fleeting").await;
+    let ends = join_all(watchers.iter_mut().map(Watcher::next));
+    let writes = async {
+        while world.rt.now().as_secs() < 60 {
+            world.api("POST", "/widgets/other/grow").json(&json!({})).send().await;
+        }
+    };
+    let Either::Left((ends, _)) = select(ends, Box::pin(writes)).await else {
+        panic!("SSE-2: a watch is still open");
+    };
+    assert!(ends.into_iter().all(|end| end.unwrap().name == "end"));
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{
-    future::{Either, select},
+    future::{BoxFuture, Either, select},
     stream::BoxStream,
 };
 use palisade_contract::{
@@ -188,13 +188,24 @@ enum Woken {
     Stopped,
 }
 
-async fn woken(context: &Context, stopping: &Stop, changed: impl Future<Output = ()>) -> Woken {
-    let (changed, late) = (pin!(changed), context.rt.sleep(ALIVE));
-    let stopped = pin!(stopping.raised());
-    match select(select(changed, late), stopped).await {
-        Either::Left((Either::Left(_), _)) => Woken::Changed,
-        Either::Left((Either::Right(_), _)) => Woken::Late,
-        Either::Right(_) => Woken::Stopped,
+/// Ends [`ALIVE`] after a watcher was last told something. It outlasts the changes of which there is nothing to tell, of
+/// which a busy cluster has many each second (`SSE-2`).
+struct Late(BoxFuture<'static, ()>);
+
+impl Late {
+    fn from_now(context: &Context) -> Self {
+        Self(context.rt.sleep(ALIVE))
+    }
+
+    /// Not to be called again once it has answered [`Woken::Late`].
+    async fn or(&mut self, stopping: &Stop, changed: impl Future<Output = ()>) -> Woken {
+        let (changed, stopped) = (pin!(changed), pin!(stopping.raised()));
+        // Who is first wins when several are ready.
+        match select(stopped, select(&mut self.0, changed)).await {
+            Either::Left(_) => Woken::Stopped,
+            Either::Right((Either::Left(_), _)) => Woken::Late,
+            Either::Right((Either::Right(_), _)) => Woken::Changed,
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use palisade_contract::{Code, Error, Handler, Problem, Result};
 use palisade_state::{View, Watch, WatchEvent, cursor::Cursor};
 use serde_json::Value;
 
-use super::{Batch, Told, Watcher, Woken, end, stopped, woken};
+use super::{Batch, Late, Told, Watcher, Woken, end, stopped};
 use crate::stop::Stop;
 
 /// Records that are told at once.
@@ -45,10 +45,11 @@ async fn next(mut state: State) -> Option<(Batch, State)> {
     if state.ended {
         return None;
     }
+    let mut late = Late::from_now(&state.watcher.context);
     loop {
         let mut batch = vec![];
         let waiting = std::iter::from_fn(|| state.changes.try_next()).count();
-        let view = state.watcher.context.store.view();
+        let mut view = state.watcher.context.store.view();
         if std::mem::take(&mut state.due) || waiting > 0 {
             batch = state.read(&view).await.unwrap_or_else(|error| vec![end(error)]);
         }
@@ -61,12 +62,15 @@ async fn next(mut state: State) -> Option<(Batch, State)> {
                 // The store has stopped, and the server is about to.
                 std::future::pending::<()>().await;
             };
-            match woken(&state.watcher.context, &state.stopping, changed).await {
+            match late.or(&state.stopping, changed).await {
                 Woken::Changed => {
                     state.due = true;
                     continue;
                 }
-                Woken::Late => batch.push(Told::Alive),
+                Woken::Late => {
+                    batch.push(Told::Alive);
+                    view = state.watcher.context.store.view();
+                }
                 Woken::Stopped => batch.push(stopped()),
             }
         }

@@ -10,9 +10,9 @@ use palisade_contract::Result;
 use palisade_state::{View, WatchEvent, cursor::Cursor};
 
 use super::{
-    Batch, Told, Watcher, Woken, end,
+    Batch, Late, Told, Watcher, Woken, end,
     feed::{Feeds, Share, Taken},
-    invalid, mark, stopped, woken,
+    invalid, mark, stopped,
 };
 use crate::{envelope::Consistency, stop::Stop};
 
@@ -126,6 +126,7 @@ async fn next(mut state: State) -> Option<(Batch, State)> {
 impl State {
     /// Waits until there is something to tell.
     async fn wait(&mut self) -> Batch {
+        let mut late = Late::from_now(&self.watcher.context);
         loop {
             let Self { watcher, share, stopping, at, reset, begun, .. } = &mut *self;
             // From before the list is looked at on, so that no change can fall between.
@@ -136,7 +137,7 @@ impl State {
             if !told.is_empty() {
                 return told;
             }
-            match woken(&watcher.context, stopping, changed).await {
+            match late.or(stopping, changed).await {
                 Woken::Changed => {}
                 Woken::Late => return vec![Told::Alive],
                 Woken::Stopped => return vec![stopped()],
