@@ -31,7 +31,7 @@ enum Verb {
     /// Revoke tokens
     #[command(visible_aliases = ["revoke", "remove"])]
     Rm {
-        /// Names or ids
+        /// Names or ids, or whole tokens, of which only the id is sent
         #[arg(required = true, value_name = "TOKEN")]
         tokens: Vec<String>,
         /// Only say what would be done
@@ -78,7 +78,7 @@ impl ApiToken {
                 output::print_list::<ApiTokens>(session.format(), &tokens)
             }
             Verb::Rm { tokens, dry_run } => {
-                for token in session.each(&tokens) {
+                for token in session.each(&tokens).iter().map(|given| super::token::id_of(given)) {
                     let call = Call::delete(format!("{BASE}/api-tokens/{}", segment(token)));
                     let answer = client.call(call.dry_run(dry_run)).await?;
                     print_change::<ApiTokens>(session, &answer.body, token, "revoked", dry_run)?;

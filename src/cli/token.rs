@@ -19,6 +19,9 @@ use crate::{
     secret::NewSecret,
 };
 
+/// Of a token's secret: 32 bytes in base64 without padding.
+const SECRET_CHARS: usize = 43;
+
 /// Flags of `token`.
 #[derive(Debug, clap::Args)]
 pub struct Token {
@@ -36,7 +39,7 @@ enum Verb {
     /// Revoke tokens
     #[command(visible_aliases = ["revoke", "remove"])]
     Rm {
-        /// Ids
+        /// Ids, or whole tokens, of which only the id is sent
         #[arg(required = true, value_name = "TOKEN")]
         tokens: Vec<String>,
         /// Only say what would be done
@@ -142,7 +145,7 @@ impl Token {
                 output::print_list::<Tokens>(session.format(), &tokens)
             }
             Verb::Rm { tokens, dry_run } => {
-                for token in session.each(&tokens) {
+                for token in session.each(&tokens).iter().map(|given| id_of(given)) {
                     let call = Call::delete(format!("{BASE}/join-tokens/{}", segment(token)));
                     let answer = client.call(call.dry_run(dry_run)).await?;
                     print_change::<Tokens>(session, &answer.body, token, "revoked", dry_run)?;
@@ -264,6 +267,16 @@ impl View for Tokens {
     fn name(token: &Value) -> &str {
         text(token, "/id").unwrap_or("-")
     }
+}
+
+/// The id of an API token or a join token that is given whole, as by somebody who found it; anything else as it is.
+pub(super) fn id_of(given: &str) -> &str {
+    let id = |(prefix, end)| {
+        let rest = given.trim().strip_prefix(prefix)?;
+        // From the end: a secret may have underscores.
+        rest.get(..rest.len().checked_sub(SECRET_CHARS)?)?.strip_suffix(end)
+    };
+    [("pal_", '_'), ("palj1.", '.')].into_iter().find_map(id).unwrap_or(given)
 }
 
 #[cfg(test)]

@@ -191,3 +191,28 @@ fn the_verbs_of_dead_letters_reach_their_subscription() {
             .says(&["/letters/0", "is no dead letter"]);
     }
 }
+
+#[test]
+fn a_token_that_is_given_whole_is_revoked_and_never_recorded() {
+    let cluster = Replicas::start(1);
+    let run = |line: String| cluster.home.palisade(&line.split(' ').collect::<Vec<_>>());
+    run("api-token create leaked --role viewer --out api".into()).ok();
+    run("token create --out join".into()).ok();
+    let [api, join] = ["api", "join"]
+        .map(|file| fs::read_to_string(cluster.home.path().join(file)).unwrap().trim().to_owned());
+    let mut said = run(format!("workload rm {api}")).ends(2).stderr;
+    // In a body, where nothing refuses it for its look.
+    for body in
+        [json!({"principal": api, "role": "viewer"}), json!({"principal": "a", "role": join})]
+    {
+        let refused = cluster.api.post(0, "/api/compute/role-bindings", "k", &body).unwrap();
+        said += &refused.json().to_string();
+    }
+    assert!(run(format!("token rm {join}")).ok().stdout.ends_with(" revoked\n"));
+    run(format!("api-token rm {api}")).ok();
+    run("auth whoami --api-token-file api".into()).ends(5);
+    said += &(run("audit ls -o json".into()).ok().stdout + &cluster.log(0));
+    for token in [api, join] {
+        assert!(!said.contains(&token[token.len() - 43..]), "SEC-14: {said}");
+    }
+}

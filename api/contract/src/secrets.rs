@@ -3,8 +3,9 @@
 //! # Invariants
 //! - `SEC-1` The content of a secret is in no row, log entry, event, audit record, error or trace in the clear: what holds it
 //!   in memory has no `Display`, does not show it in `Debug`, and cannot be serialized.
+//! - `SEC-14` A token or a webhook's secret that is given where a name belongs is in no audit record, error or log line.
 
-use std::{collections::BTreeSet, fmt};
+use std::{borrow::Cow, collections::BTreeSet, fmt};
 
 use futures::future::BoxFuture;
 use palisade_state::{Tx, View};
@@ -18,6 +19,37 @@ use crate::{
 
 /// Bytes of a secret at most.
 pub const SECRET_BYTES_MAX: usize = 64 * 1024;
+
+/// How API tokens, join tokens and the secrets of webhooks begin.
+const CREDENTIAL_PREFIXES: [&str; 3] = ["pal_", "palj1.", "whsec_"];
+/// The shortest of them, 24 bytes in base64, has so many characters behind its prefix.
+const CREDENTIAL_CHARS_MIN: usize = 32;
+
+/// `SEC-14`: the text with `(hidden)` behind the prefix of each credential in it; borrowed when there is none.
+///
+/// A credential is random base64, so it has capitals. No name has, so nobody hides what he did by what he calls a thing.
+#[must_use]
+pub fn without_credentials(text: &str) -> Cow<'_, str> {
+    let is_of_word = |letter: char| letter.is_ascii_alphanumeric() || "_-.+/=%".contains(letter);
+    if !CREDENTIAL_PREFIXES.iter().any(|prefix| text.contains(prefix)) {
+        return text.into();
+    }
+    let mut shown = String::with_capacity(text.len());
+    for piece in text.split_inclusive(|letter| !is_of_word(letter)) {
+        let word = piece.trim_end_matches(|letter| !is_of_word(letter));
+        let behind = |prefix: &&str| Some(word.find(prefix)? + prefix.len());
+        match CREDENTIAL_PREFIXES.iter().filter_map(behind).min().map(|at| word.split_at(at)) {
+            Some((before, secret))
+                if secret.len() >= CREDENTIAL_CHARS_MIN
+                    && secret.contains(|letter: char| letter.is_ascii_uppercase()) =>
+            {
+                shown.extend([before, "(hidden)", piece.trim_start_matches(is_of_word)]);
+            }
+            _ => shown.push_str(piece),
+        }
+    }
+    if shown == text { text.into() } else { shown.into() }
+}
 
 /// A reference to a secret of the same tenant as what refers to it.
 #[derive(
@@ -210,5 +242,22 @@ mod tests {
         let secret = SecretBytes::new(b"canary".to_vec());
         let shown = format!("{secret:?} {:?}", Some(&secret));
         assert!(!shown.contains("canary") && !shown.contains("99, 97"), "SEC-1: {shown}");
+    }
+
+    #[test]
+    fn credentials_are_hidden_and_names_that_look_like_them_are_not() {
+        let secret = "aB3-".repeat(11);
+        for (prefix, id) in [("pal_", "id_"), ("palj1.", "id."), ("whsec_", "a+b/")] {
+            let one = format!("{prefix}{id}{secret}");
+            assert_eq!(
+                without_credentials(&format!("ü \"x/{one}\"é{one}")),
+                format!("ü \"x/{prefix}(hidden)\"é{prefix}(hidden)"),
+                "SEC-14"
+            );
+        }
+        for name in ["Bearer pal_…", "binding/palj1.cluster-admin.a-tenant-with-a-very-long-name"]
+        {
+            assert!(matches!(without_credentials(name), Cow::Borrowed(_)), "{name}");
+        }
     }
 }

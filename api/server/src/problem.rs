@@ -2,7 +2,7 @@
 //! place where a code gets its statuses.
 
 use http::StatusCode;
-use palisade_contract::{Code, Error};
+use palisade_contract::{Code, Error, secrets::without_credentials};
 use serde::Serialize;
 
 /// The media type.
@@ -117,7 +117,9 @@ pub fn document(error: &Error, status: StatusCode, instance: &str, request_id: &
         retryable: error.retryable,
         hint: error.hint.as_deref(),
     };
-    serde_json::to_vec(&document).unwrap_or_default()
+    // SEC-14: errors quote what they were given.
+    let text = serde_json::to_string(&document).unwrap_or_default();
+    without_credentials(&text).into_owned().into_bytes()
 }
 
 fn shown(error: &Error) -> String {
@@ -131,12 +133,13 @@ fn shown(error: &Error) -> String {
 
 /// Logs what only the log may say.
 pub fn log(error: &Error, method: &str, request_id: &str) {
+    let cause = || without_credentials(&chain(error)).into_owned();
     match error.code {
         Code::Internal | Code::InvalidConfig => {
-            tracing::error!(request_id, method, error = %chain(error), "a request failed inside");
+            tracing::error!(request_id, method, error = %cause(), "a request failed inside");
         }
         _ if error.source.is_some() => {
-            tracing::debug!(request_id, method, error = %chain(error), "a request was refused");
+            tracing::debug!(request_id, method, error = %cause(), "a request was refused");
         }
         _ => {}
     }

@@ -206,6 +206,16 @@ fn what_the_caller_takes_to_send_its_request_is_not_in_it() {
 }
 
 #[test]
+fn a_token_in_place_of_a_name_is_not_audited() {
+    let world = World::new();
+    let input = json!({ "widget": format!("pal_id_{}", "aB3".repeat(14)) });
+    assert!(world.under("k", "widgets.grow", input).is_err());
+    let view = world.store.memory.view();
+    let recorded: Vec<_> = view.audit(0).map(|one| one.body.clone().unwrap().resource).collect();
+    assert_eq!(recorded, ["widget/pal_(hidden)"], "SEC-14");
+}
+
+#[test]
 fn a_retry_of_an_action_is_answered_and_not_made_again() {
     let world = World::new();
     let first = world.under("k", "cluster.drain", json!({"replica": 2})).unwrap();

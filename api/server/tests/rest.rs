@@ -115,6 +115,21 @@ async fn a_retry_gets_the_first_answer_although_its_handler_would_give_another_n
 }
 
 #[tokio::test]
+async fn a_token_in_place_of_a_name_is_refused_and_not_said_back() {
+    let world = world().await;
+    let secret = "aB3".repeat(14);
+    let token = format!("pal_id_{secret}");
+    for (path, body) in [
+        (format!("/widgets/{token}/grow"), json!({})),
+        ("/widgets/a/grow".to_owned(), json!({ &token: 1 })),
+    ] {
+        let refused = world.api("POST", &path).json(&body).send().await;
+        let said = String::from_utf8_lossy(&refused.body).into_owned();
+        assert!(refused.status == 400 && !said.contains(&secret), "SEC-14: {said}");
+    }
+}
+
+#[tokio::test]
 async fn a_lost_answer_is_asked_for_again_and_the_write_applied_once() {
     let world = world().await;
     world.store.lose_answers.store(2, Ordering::SeqCst);

@@ -27,7 +27,8 @@ use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
 
 use palisade_contract::{
     Code, Context, Error, Handler, MethodContext, MethodKind, Principal, Registry, Resource,
-    Result, When, id, method::ByteStream, ports::Credential, tenants::whose_leave,
+    Result, When, id, method::ByteStream, ports::Credential, secrets::without_credentials,
+    tenants::whose_leave,
 };
 use palisade_state::{
     StoreError, Tx, View,
@@ -476,7 +477,8 @@ impl Call<'_> {
         let (bound, owner) = (&self.principal.tenant, &self.resource.tenant);
         let is_strange = !bound.is_empty() && !owner.is_empty() && bound != owner;
         let of = if is_strange { format!(" of tenant {owner}") } else { String::new() };
-        let mut resource = format!("{}{of}", self.resource);
+        // SEC-14: nothing is ever taken out of the chain.
+        let mut resource = without_credentials(&format!("{}{of}", self.resource)).into_owned();
         if let Some((end, _)) = resource.char_indices().nth(RECORDED_CHARS_MAX) {
             resource.truncate(end);
         }
@@ -484,7 +486,7 @@ impl Call<'_> {
             actor: self.principal.name.clone(),
             method: self.route.id.clone(),
             resource,
-            tenant: if bound.is_empty() { owner.clone() } else { bound.clone() },
+            tenant: without_credentials(if bound.is_empty() { owner } else { bound }).into_owned(),
             outcome: outcome.to_owned(),
             request_id: self.options.request_id.clone(),
         }

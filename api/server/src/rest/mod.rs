@@ -27,7 +27,7 @@ use http::{
     HeaderValue, Method as HttpMethod, Request, Response, StatusCode, header, request::Parts,
 };
 use http_body::Body as HttpBody;
-use palisade_contract::{Code, Error, MethodKind, Result, id};
+use palisade_contract::{Code, Error, MethodKind, Result, id, secrets::without_credentials};
 use prometheus_client::registry::Registry as MetricsRegistry;
 use serde_json::{Map, Value};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -206,6 +206,7 @@ impl Rest {
         })?;
         self.envelope.metrics().in_flight.inc();
         let _counted = Counted(&self.envelope.metrics().in_flight);
+        request::refuse_in_path(path)?;
         let query = request::query(incoming.parts.uri.query())?;
         match path {
             "/metrics" => return self.metrics(incoming).await,
@@ -413,7 +414,7 @@ impl Rest {
         let Refusal { error, status, allow } = refused;
         let status = status.unwrap_or_else(|| problem::status_of(error.code));
         self.envelope.metrics().refused(error.code.as_str());
-        let path = incoming.parts.uri.path();
+        let path = &*without_credentials(incoming.parts.uri.path());
         problem::log(&error, path, incoming.request_id);
         let bytes = problem::document(&error, status, path, incoming.request_id);
         let mut response = Response::new(full(bytes));

@@ -1,7 +1,9 @@
 //! What a request says beside its body: its id, its credentials, its query and conditions.
 
 use http::{HeaderMap, HeaderName, header};
-use palisade_contract::{Code, Error, Problem, Problems, Result, When, ports::Credential};
+use palisade_contract::{
+    Code, Error, Problem, Problems, Result, When, ports::Credential, secrets::without_credentials,
+};
 
 use crate::{
     envelope::{Consistency, Page},
@@ -182,6 +184,20 @@ fn refuse_secret(name: &str, value: &str) -> Result<()> {
         .hint("send `Authorization: Bearer pal_…`, and revoke the token that was in the URL"));
     }
     Ok(())
+}
+
+/// Refuses a credential that stands where a name belongs (`SEC-14`).
+///
+/// # Errors
+/// `INVALID_INPUT`.
+pub(crate) fn refuse_in_path(path: &str) -> Result<()> {
+    if without_credentials(path) == path {
+        return Ok(());
+    }
+    let why = "credentials in a path end up in logs and histories, and are not read";
+    Err(Error::new(Code::InvalidInput, why).hint(
+        "name a token by its id, as in `pal_<id>_…` and `palj1.<id>.…`, and revoke or replace what was in the URL",
+    ))
 }
 
 /// Refuses a secret of a method's input in the query.
