@@ -192,7 +192,14 @@ async fn listen(
     shown: &mut Shown,
     print: &mut impl FnMut(Vec<Change>) -> Outcome,
 ) -> Outcome<Ended> {
-    let mut body = client.stream(call).await?.bytes_stream();
+    let mut body = match client.stream(call).await {
+        Ok(response) => response.bytes_stream(),
+        // CLI-WATCH: one that has begun outlasts any outage.
+        Err(error) if shown.mark.is_some() && error.may_pass() => {
+            return Ok(Ended::Broken(error.to_string()));
+        }
+        Err(error) => return Err(error.into()),
+    };
     // CLI-WATCH: a batch ends with its connection.
     let (mut events, mut batch) = (Events::default(), Batch::default());
     loop {
@@ -310,7 +317,7 @@ impl Printer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::stub::{Stub, client};
+    use crate::client::stub::{Stub, client, dead_address};
 
     fn pet(name: &str, size: u64) -> Value {
         json!({"id": format!("pt_{name}"), "name": name, "size": size})
@@ -344,14 +351,17 @@ mod tests {
         format!("id: {id}\nevent: mark\ndata: {{}}\n\n")
     }
 
+    const NO_QUORUM: &str = r#"{"code": "NO_QUORUM", "detail": "no", "retryable": true}"#;
     const RESET: &str = "event: reset\ndata: {}\n\n";
 
     /// What is printed when each of these is all that one connection brings, and the lines by which they were asked for.
     async fn printed(numbered: bool, mut streams: Vec<String>) -> (Vec<Change>, Vec<String>) {
         let end = json!({"code": "ACCESS_DENIED", "detail": "no", "retryable": false});
         *streams.last_mut().unwrap() += &format!("event: end\ndata: {end}\n\n");
-        let stub = Stub::of_texts(streams.into_iter().map(|text| (200, text)));
-        let client = client(vec![stub.address()], Duration::from_secs(30));
+        let status = |text: &str| if text == NO_QUORUM { 503 } else { 200 };
+        let stub = Stub::of_texts(streams.into_iter().map(|text| (status(&text), text)));
+        let client =
+            client(vec![stub.address(), dead_address(), dead_address()], Duration::from_secs(30));
         let mut all = vec![];
         let print = |changes| {
             all.extend(changes);
@@ -381,6 +391,14 @@ mod tests {
         let (all, asked) = printed(true, streams).await;
         assert_eq!(all, [one, two, three].map(Change::Put), "CLI-WATCH");
         assert!(asked[1].contains("lastEventId=1 "), "{asked:?}");
+    }
+
+    #[tokio::test]
+    async fn a_watch_goes_on_after_more_refusals_than_a_request_bears() {
+        let [one, two] = [1, 2].map(|seq| json!({ "seq": seq }));
+        let mut streams = vec![NO_QUORUM.to_owned(); 4];
+        (streams[0], streams[3]) = (put(&one) + &mark(1), put(&two) + &mark(2));
+        assert_eq!(printed(true, streams).await.0, [one, two].map(Change::Put), "CLI-WATCH");
     }
 
     #[tokio::test]

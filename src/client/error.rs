@@ -231,6 +231,20 @@ fn of_tls<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls
 }
 
 impl ClientError {
+    /// The same request may succeed later, with nothing changed here.
+    #[must_use]
+    pub fn may_pass(&self) -> bool {
+        match self {
+            Self::Refused(refusal) => refusal.retryable,
+            Self::Spent { last, .. } => last.may_pass(),
+            Self::Unreachable { .. }
+            | Self::Silent { .. }
+            | Self::Slow { .. }
+            | Self::Broken(_) => true,
+            _ => false,
+        }
+    }
+
     /// Trying longer will not help.
     pub(super) fn is_hopeless(&self) -> bool {
         match self {
