@@ -15,6 +15,7 @@ use serde_json::{Map, Value};
 use super::{
     Global, Session,
     approval::is_held,
+    kinds::owned,
     session::Narrow,
     watch::{WatchFlag, watch_as},
 };
@@ -191,12 +192,34 @@ impl Bound {
         command.arg(switch.action(ArgAction::SetTrue))
     }
 
+    /// What was given for each field. The last parameter may be what `-o name` prints: `noun/name`, `noun/tenant/name`.
+    fn texts<'a>(&'a self, given: &'a ArgMatches) -> Outcome<BTreeMap<&'a str, Vec<&'a str>>> {
+        let of = |field: &'a String| {
+            let texts = given.try_get_many::<String>(&id_of(field)).ok()??;
+            Some((field.as_str(), texts.map(String::as_str).collect()))
+        };
+        let mut all: BTreeMap<_, Vec<_>> = self.route.fields.keys().filter_map(of).collect();
+        let first = |field| all.get(field)?.first().copied();
+        let Some(last) = self.route.parameters().last() else { return Ok(all) };
+        let printed =
+            first(last).and_then(|text| text.strip_prefix(self.verb.noun)?.strip_prefix('/'));
+        let Some(mut name) = printed else { return Ok(all) };
+        if last != "tenant" && self.route.fields.contains_key("tenant") {
+            let tenant;
+            (tenant, name) = owned(name.trim_start_matches('/'), first("tenant"))?;
+            all.insert("tenant", tenant.into_iter().collect());
+        }
+        all.insert(last, vec![name]);
+        Ok(all)
+    }
+
     /// What is right is for the server to say, which says all of it at once.
     fn call(&self, given: &ArgMatches) -> Outcome<Call> {
-        let texts = |field| given.get_many::<String>(&id_of(field)).into_iter().flatten();
+        let all = self.texts(given)?;
+        let texts = |field| all.get(field).into_iter().flatten().copied();
         let mut path = format!("{BASE}{}", self.route.binding.path);
         for name in self.route.parameters() {
-            let text: String = texts(name).map(|text| segment(text)).collect();
+            let text: String = texts(name).map(segment).collect();
             path = path.replace(&format!("{{{name}}}"), &text);
         }
         let call = match self.route.binding.verb {
@@ -217,7 +240,7 @@ impl Bound {
             let is_list = kind == FieldKind::List;
             body.insert(
                 name.to_owned(),
-                if is_list { texts(name).cloned().collect() } else { kind.read(text) },
+                if is_list { texts(name).collect() } else { kind.read(text) },
             );
         }
         Ok(call.json(Value::Object(body)))

@@ -162,7 +162,8 @@ impl Secret {
             }
             Verb::Keys { read } => {
                 let call = read.get(format!("{BASE}/secret-keys"));
-                let keys = session.client()?.list(call).await?;
+                let mut keys = session.client()?.list(call).await?;
+                keys.sort_by_key(|key| number(key, "/version"));
                 output::print_list::<Keys>(session.format(), &keys)
             }
             Verb::RotateKey { no_wait, dry_run } => rotate_key(session, no_wait, dry_run).await,

@@ -67,6 +67,12 @@ fn name_or_id(record: &Value) -> &str {
     text(record, "/name").unwrap_or_else(|| text(record, "/id").unwrap_or("-"))
 }
 
+/// The id of what is a tenant's, because its name alone would mean the cluster's; else the name.
+fn id_of_a_tenants(record: &Value) -> &str {
+    let is_a_tenants = text(record, "/tenant").is_some_and(|tenant| !tenant.is_empty());
+    text(record, "/id").filter(|_| is_a_tenants).unwrap_or_else(|| name_or_id(record))
+}
+
 type Tabled = dyn Fn(&[Value], bool) -> Table;
 
 /// A [`View`] as a value: for kinds of records that are not known before the program runs.
@@ -93,7 +99,7 @@ impl Layout {
             }
             table
         };
-        Self { kind, table: Box::new(table), name: name_or_id }
+        Self { kind, table: Box::new(table), name: id_of_a_tenants }
     }
 
     /// `kind/name`

@@ -262,6 +262,11 @@ fn its_verbs_are_like_all_others() {
     run(&format!("{put} blue {guarded}"), 0);
     assert!(run(&format!("{put} green {guarded}"), 4).contains("If-Match names"));
     assert_eq!(run("widget ls --filter colour=blue -o name", 0), "widget/acme/w1\n");
+    run("widget put w1 --ttl-seconds 3600 --colour white", 0);
+    for (name, colour) in run("widget ls -o name", 0).lines().zip(["white", "blue"]) {
+        assert!(run(&format!("widget show {name}"), 0).contains(colour), "{name}");
+    }
+    assert!(run("widget show widget/acme/w1 --tenant other", 2).contains("of tenant acme"));
     assert_eq!(run("widget ls --filter colour=green -o name", 0), "");
     let wrong = run("widget put w2 --ttl-seconds soon", 2);
     assert!(wrong.contains("/ttlSeconds") && wrong.contains("/colour"), "{wrong}");
