@@ -23,6 +23,7 @@ mod propose;
 mod rate;
 mod refused;
 mod rest;
+mod right;
 mod serve;
 mod stop;
 mod trace;

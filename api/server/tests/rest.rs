@@ -123,9 +123,11 @@ async fn a_token_in_place_of_a_name_is_refused_and_not_said_back() {
         (format!("/widgets/{token}/grow"), json!({})),
         ("/widgets/a/grow".to_owned(), json!({ &token: 1 })),
     ] {
-        let refused = world.api("POST", &path).json(&body).send().await;
+        let refused =
+            world.api("POST", &path).header("x-request-id", &token).json(&body).send().await;
         let said = String::from_utf8_lossy(&refused.body).into_owned();
         assert!(refused.status == 400 && !said.contains(&secret), "SEC-14: {said}");
+        assert!(refused.header("x-request-id").starts_with("req_"), "SEC-14");
     }
 }
 
@@ -364,7 +366,7 @@ async fn the_servers_own_methods_answer() {
     assert_eq!(report["ok"], true);
     let undeclared = &report["findings"][0];
     assert_eq!(undeclared["check"], "catalog.undeclared", "{report}");
-    assert_eq!((&undeclared["severity"], &undeclared["count"]), (&json!("warning"), &json!(10)));
+    assert_eq!((&undeclared["severity"], &undeclared["count"]), (&json!("warning"), &json!(12)));
     let message = undeclared["message"].as_str().unwrap();
     assert!(message.contains("widgets.put") && message.ends_with("of widgets"), "{message}");
     let events = world.api("GET", "/events?from=1").send().await.json();

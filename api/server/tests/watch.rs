@@ -1,11 +1,12 @@
 //! Watching lists over REST.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use futures::future::{Either, join_all, select};
 use palisade_state::{
     Runtime, Store,
     command::{EventDraft, Kind, Txn},
+    port::timeout,
 };
 use serde_json::json;
 
@@ -188,6 +189,20 @@ async fn changes_of_which_nothing_is_told_keep_no_watch_open_past_its_credential
         panic!("SSE-2: a watch is still open");
     };
     assert!(ends.into_iter().all(|end| end.unwrap().name == "end"));
+}
+
+#[tokio::test]
+async fn a_stream_of_bytes_breaks_off_when_its_credential_ends() {
+    let world = world().await;
+    put(&world, "fleeting", 1).await;
+    let changes = Watcher::start(&world, "pal_fleeting", "/changes", None).await;
+    let silent = Watcher::start(&world, "pal_fleeting", "/silent", None).await;
+    remove(&world, "fleeting").await;
+    for mut stream in [changes, silent] {
+        assert_eq!(stream.status(), 200);
+        let broke = timeout(&*world.rt, Duration::from_secs(60), Box::pin(stream.breaks_off()));
+        assert_eq!(broke.await, Some(true), "STREAM-1");
+    }
 }
 
 #[tokio::test]

@@ -35,12 +35,13 @@ use tracing::Instrument as _;
 
 use crate::{
     Limits,
-    envelope::{Answer, CallOptions, Envelope, Reply, Route},
+    envelope::{Answer, CallOptions, Envelope, Reply, Route, within},
     gateway::Sessions,
     json, openapi,
     pki::Peer,
     problem,
     rate::Pass,
+    right::Right,
     trace::{self, Exported, Trace},
     watch::Feeds,
 };
@@ -281,7 +282,17 @@ impl Rest {
             at: query.at,
         };
         let input = self.input(incoming, &route, parameters, query, body).await?;
-        let answer = self.envelope.run(&route, input, who, options).await?;
+        let streamed = is_stream.then(|| (input.clone(), who.principal.clone()));
+        let mut answer = self.envelope.run(&route, input, who, options).await?;
+        answer.reply = match (answer.reply, streamed) {
+            (Reply::Stream(bytes), Some((input, principal))) => {
+                let resource = (route.method.resource)(&within(&route, input, &principal));
+                let action = route.method.action.clone();
+                let right = Right { credential, principal, action, resource };
+                Reply::Stream(right.guard(self.envelope.context().clone(), bytes))
+            }
+            (reply, _) => reply,
+        };
         self.answer(&route, answer, (permit, pass), stream_pass)
     }
 

@@ -27,7 +27,8 @@ fn invalid(pointer: &str, message: impl Into<String>) -> Error {
 pub(crate) fn given_id(headers: &HeaderMap) -> Option<String> {
     let text = headers.get(REQUEST_ID)?.to_str().ok()?;
     let fine = (1..=128).contains(&text.len())
-        && text.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'));
+        && text.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'))
+        && without_credentials(text) == text;
     fine.then(|| text.to_owned())
 }
 

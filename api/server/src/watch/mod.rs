@@ -20,7 +20,7 @@ use futures::{
     stream::BoxStream,
 };
 use palisade_contract::{
-    Context, Error, MethodContext, Principal, Problem, Resource, Result, Watched, ports::Credential,
+    Context, Error, MethodContext, Problem, Result, Watched, ports::Credential,
 };
 use palisade_state::{View, cursor::Cursor};
 use serde_json::{Map, Value};
@@ -28,6 +28,7 @@ use serde_json::{Map, Value};
 use crate::{
     envelope::{self as steps, Authenticated, Consistency, Envelope, Route},
     lists::Filter,
+    right::Right,
     stop::Stop,
 };
 
@@ -106,9 +107,9 @@ pub(crate) async fn start(
     let context = envelope.context().clone();
     let Authenticated { principal, view, .. } = who;
     envelope.metrics().count(&route.id, "WATCH");
-    let watcher =
-        Watcher { context, route, input, filter, credential, principal, resource, request_id };
-    watcher.authorize(&view)?;
+    let right = Right { credential, principal, action: route.method.action.clone(), resource };
+    right.authorize(&context, &view)?;
+    let watcher = Watcher { context, route, input, filter, right, request_id };
     match how {
         Watched::Numbered(last) => Ok(numbered::watch(watcher, last, stopping)),
         Watched::Records => {
@@ -144,9 +145,7 @@ struct Watcher {
     route: Arc<Route>,
     input: Value,
     filter: Narrowed,
-    credential: Credential,
-    principal: Principal,
-    resource: Resource,
+    right: Right,
     request_id: String,
 }
 
@@ -154,30 +153,16 @@ impl Watcher {
     fn method_context(&self) -> MethodContext {
         MethodContext {
             context: self.context.clone(),
-            principal: self.principal.clone(),
+            principal: self.right.principal.clone(),
             request_id: self.request_id.clone(),
             dry_run: false,
             if_match: None,
         }
     }
 
-    fn authorize(&self, view: &View) -> Result<()> {
-        let access = self.context.ports.access.get()?;
-        access.authorize(view, &self.principal, &self.route.method.action, &self.resource)
-    }
-
     /// `SSE-2`.
     fn may_go_on(&self, view: &View) -> Result<()> {
-        let access = self.context.ports.access.get()?;
-        let now = access.authenticate(view, &self.credential)?;
-        if now != self.principal {
-            let changed = Error::new(
-                palisade_contract::Code::AccessDenied,
-                format!("what {} may do has changed since the watch began", self.principal.name),
-            );
-            return Err(changed.hint("begin to watch again"));
-        }
-        self.authorize(view)
+        self.right.holds(&self.context, view)
     }
 }
 

@@ -125,7 +125,7 @@ impl State {
             _ => Cursor::at(view, (self.last)(view)).to_string(),
         };
         if is_mark_due || !batch.is_empty() || self.cursor.is_none() {
-            batch.push(if self.watcher.resource.tenant.is_empty() {
+            batch.push(if self.watcher.right.resource.tenant.is_empty() {
                 Told::Mark(next.clone())
             } else {
                 // `TEN-1`: how far others' records go is not told.

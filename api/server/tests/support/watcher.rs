@@ -85,6 +85,11 @@ impl Watcher {
         }
     }
 
+    /// Whether the answer breaks off before another byte has come.
+    pub async fn breaks_off(&mut self) -> bool {
+        self.response.frame().await.is_some_and(|frame| frame.is_err())
+    }
+
     pub fn status(&self) -> u16 {
         self.response.status().as_u16()
     }

@@ -1,6 +1,6 @@
 //! A tiny module.
 
-use futures::{StreamExt, stream};
+use futures::{StreamExt, future::BoxFuture, stream};
 use palisade_contract::{
     Catalog, Check, Error, Method, MethodContext, Module, Nothing, Problems, Resource, Result,
     Verb, Watched,
@@ -141,6 +141,18 @@ fn fail(_: &MethodContext, tx: &mut Tx, input: Fail) -> Result<String> {
     Err(Error::new(code, "it fails as it was told").hint("tell it something else"))
 }
 
+fn silent(_: MethodContext, _: View, _: Nothing) -> BoxFuture<'static, Result<ByteStream>> {
+    Box::pin(std::future::ready(Ok(stream::pending().boxed())))
+}
+
+/// A line for each revision.
+fn changes(cx: MethodContext, _: View, _: Nothing) -> BoxFuture<'static, Result<ByteStream>> {
+    let lines = stream::unfold(cx.context.store.watch(), async |mut watch| {
+        watch.next().await.map(|_| (Ok("changed\n".into()), watch))
+    });
+    Box::pin(std::future::ready(Ok(lines.boxed())))
+}
+
 fn on(input: &serde_json::Value) -> Resource {
     Resource::cluster("widget", input["widget"].as_str().unwrap_or_default())
 }
@@ -201,6 +213,8 @@ impl Module for Widgets {
                 Box::pin(std::future::ready(Ok(stream)))
             })
             .rest(Verb::Get, "/stream"),
+            Method::stream("widgets", "silent", read, silent).rest(Verb::Get, "/silent"),
+            Method::stream("widgets", "changes", read, changes).rest(Verb::Get, "/changes"),
         ]
     }
 }
