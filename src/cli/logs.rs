@@ -60,13 +60,13 @@ async fn print_log(
             .query("follow", flags.follow)
             .query("tail", tail);
         let body = client.chunks(client.stream(call).await?);
-        let broken = copy(body, &mut printer, &mut resume).await?;
+        let broken = copy(body, &mut printer, &mut resume, edge::now() + RESUME_LIMIT).await?;
         printer.end()?;
         let Some(error) = broken else { return Ok(()) };
         if !flags.follow {
             return Err(Failure::caused(format!("the log of {name} broke off"), &error));
         }
-        output::say(format!("the replica that sent the log of {name} is gone; asking another"));
+        output::say(format!("the log of {name} broke off; asking another replica"));
         resume.begin();
         edge::sleep(Duration::from_millis(100 << attempt.min(5))).await;
     }
@@ -75,23 +75,24 @@ async fn print_log(
         .hint("`palisade doctor` says what is wrong"))
 }
 
-/// Prints a stream to its end; answers the error that broke it.
+/// Prints a stream to its end; answers the error that broke it. Nothing is held back beyond `resumed_by`, however often more comes.
 async fn copy(
     body: impl futures::Stream<Item = Result<bytes::Bytes, std::io::Error>>,
     printer: &mut Printer,
     resume: &mut Resume,
+    resumed_by: edge::Moment,
 ) -> Outcome<Option<std::io::Error>> {
     let mut body = std::pin::pin!(body);
     loop {
         let next = if resume.is_waiting() {
-            match edge::within(RESUME_LIMIT, body.next()).await {
-                Some(next) => next,
+            let left = resumed_by.saturating_duration_since(edge::now());
+            let next = if left.is_zero() { None } else { edge::within(left, body.next()).await };
+            let Some(next) = next else {
                 // What was printed last is not in what is left of the log.
-                None => {
-                    printer.print(&resume.give_up())?;
-                    continue;
-                }
-            }
+                printer.print(&resume.give_up())?;
+                continue;
+            };
+            next
         } else {
             body.next().await
         };
@@ -206,5 +207,16 @@ mod tests {
         assert_eq!(resume.feed(b"nine\n"), b"");
         assert_eq!(resume.give_up(), b"nine\n");
         assert_eq!(resume.feed(b"ten\n"), b"ten\n");
+    }
+
+    #[tokio::test]
+    async fn a_log_that_keeps_coming_without_its_place_is_not_held_back() {
+        let mut resume = Resume::default();
+        resume.feed(b"one\n");
+        resume.begin();
+        let body = stream::iter([Ok(bytes::Bytes::new()), Err(std::io::Error::other("gone"))]);
+        let mut printer = Printer { prefix: None, line: vec![] };
+        copy(body, &mut printer, &mut resume, edge::now()).await.unwrap();
+        assert!(!resume.is_waiting());
     }
 }

@@ -128,10 +128,9 @@ fn serve(stream: std::net::TcpStream, log: &Mutex<Vec<Seen>>, replies: &Replies)
     }
 }
 
-/// A port of this machine on which nothing listens.
+/// A port of this machine on which nothing listens, and that no other test's stub can be given.
 pub(crate) fn dead_address() -> Address {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    Address::plain(listener.local_addr().unwrap().port())
+    Address::plain(1)
 }
 
 /// A client of these.

@@ -119,7 +119,7 @@ fn a_log_that_is_followed_says_when_its_replica_has_frozen() {
     says("begun");
     let replicas = ["replica-1", "replica-2", "replica-3"].map(|name| dev.pid(name).unwrap());
     replicas.into_iter().for_each(procs::freeze);
-    says("is gone; asking another");
+    says("broke off; asking another");
     assert!(!logs.wait().unwrap().success());
     replicas.into_iter().for_each(procs::kill);
 }
@@ -202,12 +202,7 @@ fn a_token_that_is_given_whole_is_revoked_and_never_recorded() {
         .map(|file| fs::read_to_string(cluster.home.path().join(file)).unwrap().trim().to_owned());
     let mut said = run(format!("workload rm {api}")).ends(2).stderr;
     // In a body, where nothing refuses it for its look.
-    for body in
-        [json!({"principal": api, "role": "viewer"}), json!({"principal": "a", "role": join})]
-    {
-        let refused = cluster.api.post(0, "/api/compute/role-bindings", "k", &body).unwrap();
-        said += &refused.json().to_string();
-    }
+    said += &run(format!("pki revoke --node {join}")).ends(3).says(&["palj1.(hidden)"]).stderr;
     assert!(run(format!("token rm {join}")).ok().stdout.ends_with(" revoked\n"));
     run(format!("api-token rm {api}")).ok();
     run("auth whoami --api-token-file api".into()).ends(5);
