@@ -6,6 +6,8 @@
     reason = "for tests: whatever goes wrong here is the test's failure"
 )]
 
+mod call;
+
 use std::{
     collections::BTreeMap,
     sync::{
@@ -20,7 +22,7 @@ use futures::{
     future::{BoxFuture, ready},
 };
 use palisade_contract::{
-    Context, Error, Module, NodeId, ReconcileContext, Reconciler, Result, ShardBy,
+    Context, Error, Method, Module, NodeId, ReconcileContext, Reconciler, Result, ShardBy,
     module::Run,
     node::{HostFacts, Node, NodePhase, NodeSession},
     ports::{JoinRequest, Nodes},
@@ -32,6 +34,9 @@ use palisade_state::{
     memory::MemoryStore,
     shard::shard_of,
 };
+use serde_json::Value;
+
+pub use crate::call::{Call, Outcome};
 
 /// Time that stands still until a test lets it pass, and numbers that follow from a seed.
 #[derive(Debug, Default)]
@@ -184,6 +189,7 @@ pub struct Bench {
     pub context: Context,
     /// The nodes.
     pub nodes: Arc<FakeNodes>,
+    methods: Vec<Method>,
     reconcilers: Vec<Arc<dyn Reconciler>>,
 }
 
@@ -201,7 +207,8 @@ impl Bench {
             block_on(module.start(&context)).expect("a start");
         }
         let reconcilers = modules.iter().flat_map(|module| module.reconcilers()).collect();
-        let bench = Self { store, context, nodes, reconcilers };
+        let methods = modules.iter().flat_map(|module| module.methods()).collect();
+        let bench = Self { store, context, nodes, methods, reconcilers };
         bench.beat();
         bench
     }
@@ -291,6 +298,21 @@ impl Bench {
             Ok(())
         });
         id
+    }
+
+    /// Calls a method by name, such as `tenants.create`, as the cluster-admin `user/ada`. See [`Call`].
+    ///
+    /// # Errors
+    /// As [`Call::send`].
+    #[track_caller]
+    pub fn call(&self, method: &str, input: Value) -> Result<Value> {
+        self.request(method, input).send()
+    }
+
+    /// Prepares a call, so that you can set its caller, dry run or `If-Match` before you send it.
+    #[track_caller]
+    pub fn request(&self, method: &str, input: Value) -> Call {
+        Call::new(&self.context, &self.methods, method, input)
     }
 
     /// Runs a transaction.

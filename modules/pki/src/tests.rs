@@ -1,13 +1,11 @@
 //! The module on the kernel in memory, with three voters of which the tests say what they have.
 
-use futures::{FutureExt as _, executor::block_on};
+use futures::FutureExt as _;
 use palisade_contract::{
-    Code, Finding, MethodContext, MethodKind, Module, Principal, Result,
-    method::Handler,
+    Code, Finding, MethodKind, Module, Result,
     node::NodePhase,
     pki::{Authorities, Ca, Leaf, Phase, ReplicaPki},
 };
-use palisade_state::Tx;
 use palisade_testing::Bench;
 use serde_json::{Value, json};
 
@@ -114,33 +112,8 @@ impl Place {
         self.module.self_check(&self.bench.context, &self.bench.view()).unwrap()
     }
 
-    /// Calls a method as the envelope does once it has let somebody through.
     fn call(&self, method: &str, input: &Value) -> Result<Value> {
-        let methods = self.module.methods();
-        let method = methods.iter().find(|one| one.full_name() == method).unwrap();
-        (method.validate)(input)?;
-        let principal =
-            Principal { name: "token/test".into(), roles: vec![], tenant: String::new() };
-        let context = self.bench.context.clone();
-        let cx = MethodContext {
-            context,
-            principal,
-            request_id: String::new(),
-            dry_run: false,
-            if_match: None,
-        };
-        match &method.handler {
-            Handler::Query(run) => run(&cx, &self.bench.view(), input.clone()),
-            Handler::Mutation(run) => {
-                let mut answer = Value::Null;
-                let built = block_on(cx.context.commit(|tx: &mut Tx| {
-                    answer = run(&cx, tx, input.clone())?;
-                    Ok(())
-                }));
-                built.map(|_| answer)
-            }
-            _ => panic!("no such handler here"),
-        }
+        self.bench.call(method, input.clone())
     }
 
     fn events(&self) -> Vec<String> {

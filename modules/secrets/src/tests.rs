@@ -13,9 +13,7 @@ use futures::{
     future::{BoxFuture, ready},
 };
 use palisade_contract::{
-    Code, Context, Error, MethodContext, Module, Principal, Registry, Result, SecretBytes,
-    SecretRef,
-    method::Handler,
+    Code, Error, Module, Registry, Result, SecretBytes, SecretRef,
     secrets::{Sealed, SecretKeys, SecretUsers},
 };
 use palisade_state::Tx;
@@ -146,7 +144,7 @@ impl Place {
     }
 
     fn call(&self, method: &str, input: &Value, if_match: Option<u64>) -> Result<Value> {
-        call(&self.module, &self.bench.context, method, input, if_match)
+        self.bench.request(method, input.clone()).if_match(if_match).send()
     }
 
     fn set(&self, tenant: &str, name: &str, value: &str) -> Value {
@@ -187,39 +185,6 @@ impl Place {
             all += &format!("{event:?}");
         }
         all
-    }
-}
-
-/// Calls a method as the envelope does once it has let somebody through.
-fn call(
-    module: &SecretsModule,
-    cx: &Context,
-    method: &str,
-    input: &Value,
-    if_match: Option<u64>,
-) -> Result<Value> {
-    let methods = module.methods();
-    let method = methods.iter().find(|one| one.full_name() == method).unwrap();
-    (method.validate)(input)?;
-    let principal = Principal { name: "token/test".into(), roles: vec![], tenant: String::new() };
-    let cx = MethodContext {
-        context: cx.clone(),
-        principal,
-        request_id: String::new(),
-        dry_run: false,
-        if_match: if_match.map(Into::into),
-    };
-    match &method.handler {
-        Handler::Query(run) => run(&cx, &cx.context.store.view(), input.clone()),
-        Handler::Mutation(run) => {
-            let mut answer = Value::Null;
-            let built = block_on(cx.context.commit(|tx: &mut Tx| {
-                answer = run(&cx, tx, input.clone())?;
-                Ok(())
-            }));
-            built.map(|_| answer)
-        }
-        _ => panic!("no such handler here"),
     }
 }
 

@@ -1,6 +1,6 @@
 //! The methods, without the envelope.
 
-use palisade_contract::{Code, Handler, MethodContext, Principal};
+use palisade_contract::{Code, MethodContext, Principal};
 
 use super::*;
 
@@ -11,17 +11,6 @@ fn method_cx(world: &World) -> MethodContext {
         request_id: "r".into(),
         dry_run: false,
         if_match: None,
-    }
-}
-
-pub(super) fn call(world: &World, name: &str, input: Value) -> Result<Value> {
-    let method = world.module.methods().into_iter().find(|m| m.full_name() == name).unwrap();
-    (method.validate)(&input)?;
-    let cx = method_cx(world);
-    match method.handler {
-        Handler::Query(run) => run(&cx, &world.bench.view(), input),
-        Handler::Mutation(run) => world.commit(|tx| run(&cx, tx, input.clone())),
-        Handler::Read(_) | Handler::Stream(_) | Handler::Action(_) => unreachable!(),
     }
 }
 

@@ -235,7 +235,7 @@ impl World {
     }
 
     fn call(&self, name: &str, input: Value) -> Result<Value> {
-        methods::call(self, name, input)
+        self.bench.call(name, input)
     }
 }
 

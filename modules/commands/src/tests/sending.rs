@@ -1,7 +1,8 @@
 //! What may be sent, and what is the same command.
 
-use palisade_contract::{Code, Handler, Principal};
+use palisade_contract::{Code, Principal};
 use palisade_iam::Iam;
+use palisade_testing::Call;
 
 use super::*;
 use crate::OPEN_MAX;
@@ -105,23 +106,16 @@ fn a_role_of_the_kind_may_be_held_by_a_binding() {
     let world = World::new();
     let iam = start_iam(&world);
     let ada = Principal { name: "user/ada".to_owned(), roles: vec![], tenant: String::new() };
-    let cx = MethodContext {
-        context: world.context().clone(),
-        principal: Principal {
-            name: "user/admin".to_owned(),
-            roles: vec!["cluster-admin".to_owned()],
-            ..ada.clone()
-        },
-        request_id: "r".to_owned(),
-        dry_run: false,
-        if_match: None,
+    let admin = Principal {
+        name: "user/admin".to_owned(),
+        roles: vec!["cluster-admin".to_owned()],
+        tenant: String::new(),
     };
-    let call = |name: &str, input: Value| {
-        let method = iam.methods().into_iter().find(|method| method.full_name() == name).unwrap();
-        let Handler::Mutation(run) = method.handler else { panic!("{name} writes nothing") };
-        let mut tx = Tx::new(world.bench.view());
-        run(&cx, &mut tx, input).unwrap();
-        assert!(world.bench.store.apply(tx.build().unwrap().into()).unwrap().is_applied());
+    // The world's context refuses writes to iam's tables, because iam is not in its registry.
+    let mut context = Context::new(world.context().rt.clone(), world.bench.store.clone());
+    context.ports = world.context().ports.clone();
+    let call = |name, input| {
+        Call::new(&context, &iam.methods(), name, input).by(&admin).send().unwrap();
     };
     call("principals.create", json!({"name": "ada"}));
     call(

@@ -11,10 +11,8 @@ use futures::{
     future::{BoxFuture, ready},
 };
 use palisade_contract::{
-    CloudEvent, Context, Error, EventSink, Extension, MethodContext, Module, Principal, Registry,
-    Result,
+    CloudEvent, Context, Error, EventSink, Extension, Module, Registry, Result,
     events::{Post, Posted, Webhooks},
-    method::Handler,
     secrets::SecretKeys,
     waking::Waker,
 };
@@ -22,7 +20,7 @@ use palisade_secrets::{
     SecretsModule,
     keyring::{Ask, Files, KeyRing, files_in, id_in},
 };
-use palisade_state::{Tx, View};
+use palisade_state::View;
 use palisade_testing::{Bench, TestRuntime};
 use serde_json::{Value, json};
 
@@ -160,7 +158,6 @@ impl Module for Third {
 pub struct World {
     pub bench: Bench,
     pub module: EventsModule,
-    secret_module: SecretsModule,
     pub receivers: Arc<Receivers>,
     pub notes: Arc<Notes>,
     pub clock: Arc<TestRuntime>,
@@ -198,17 +195,7 @@ impl World {
         let registry = Registry::new(known).unwrap();
         module.bind(&registry);
         secrets.bind(&registry);
-        let world = Self {
-            bench,
-            module,
-            secret_module: secrets,
-            receivers,
-            notes,
-            clock,
-            ring,
-            others,
-            keys,
-        };
+        let world = Self { bench, module, receivers, notes, clock, ring, others, keys };
         for _ in 0..3 {
             block_on(palisade_secrets::look(&world.bench.context)).unwrap();
             world.bench.settle();
@@ -216,39 +203,8 @@ impl World {
         world
     }
 
-    fn cx(&self) -> MethodContext {
-        let principal = Principal {
-            name: "token/tk_1".into(),
-            roles: vec!["cluster-admin".into()],
-            tenant: String::new(),
-        };
-        MethodContext {
-            context: self.bench.context.clone(),
-            principal,
-            request_id: "req_1".into(),
-            dry_run: false,
-            if_match: None,
-        }
-    }
-
-    /// Calls a method, as the envelope does.
     pub fn call(&self, name: &str, input: Value) -> Result<Value> {
-        let methods = [self.module.methods(), self.secret_module.methods()].concat();
-        let method = methods.iter().find(|method| method.full_name() == name).unwrap();
-        (method.validate)(&input)?;
-        let cx = self.cx();
-        match &method.handler {
-            Handler::Query(run) => run(&cx, &self.view(), input),
-            Handler::Mutation(run) => {
-                let mut answer = Value::Null;
-                block_on(self.bench.context.commit(|tx: &mut Tx| {
-                    answer = run(&cx, tx, input.clone())?;
-                    Ok(())
-                }))?;
-                Ok(answer)
-            }
-            _ => panic!("{name}"),
-        }
+        self.bench.call(name, input)
     }
 
     pub fn done(&self, name: &str, input: Value) -> Value {

@@ -1,5 +1,4 @@
-use palisade_contract::{Code, Handler, Module};
-use palisade_state::Tx;
+use palisade_contract::Code;
 use serde_json::{Value, json};
 
 use super::world::World;
@@ -99,14 +98,7 @@ fn a_role_is_not_removed_while_somebody_is_bound_to_it() {
     world.principal(2, "ci", "acme", &[]);
     let actions = json!({"name": "scaler", "actions": ["compute:workloads:scale"]});
     world.call("roles.create", actions).unwrap();
-    let run = |name: &str, input: Value| {
-        let methods = world.module.methods();
-        let method = methods.into_iter().find(|method| method.full_name() == name).unwrap();
-        let Handler::Mutation(run) = method.handler else { unreachable!() };
-        let mut tx = Tx::new(world.view());
-        run(&world.method_cx(), &mut tx, input).unwrap();
-        tx.build().unwrap()
-    };
+    let run = |name, input| world.request(name, input).transaction().unwrap().build().unwrap();
     let bound = run("roleBindings.create", json!({"principal": "ci", "role": "scaler"}));
     let removed = run("roles.remove", json!({"role": "scaler"}));
     assert!(world.store.apply(bound.into()).unwrap().is_applied());

@@ -1,6 +1,5 @@
 use futures::executor::block_on;
 use palisade_contract::{Code, Module, Severity};
-use palisade_state::Tx;
 use serde_json::json;
 
 use super::world::{World, hash, secret, text};
@@ -129,18 +128,9 @@ fn a_token_that_ends_within_an_hour_is_no_way_in() {
 fn two_admins_that_revoke_each_other_at_once_leave_one() {
     let world = World::new();
     let second = world.token(2, "second", "cluster-admin", json!({}));
-    let view = world.view();
-    let revoke = world
-        .module
-        .methods()
-        .into_iter()
-        .find(|method| method.full_name() == "apiTokens.revoke")
-        .unwrap();
-    let palisade_contract::Handler::Mutation(run) = revoke.handler else { unreachable!() };
     let txn = |id: &str| {
-        let mut tx = Tx::new(view.clone());
-        run(&world.method_cx(), &mut tx, json!({"token": id})).unwrap();
-        tx.build().unwrap()
+        let revoke = world.request("apiTokens.revoke", json!({"token": id}));
+        revoke.transaction().unwrap().build().unwrap()
     };
     let (one, other) = (txn("boot"), txn(&second));
     assert!(world.store.apply(one.into()).unwrap().is_applied());

@@ -1,8 +1,7 @@
 //! Somebody can always administrate the cluster (`IAM-3`).
 
-use palisade_contract::{Code, Handler, Module};
-use palisade_state::Tx;
-use serde_json::{Value, json};
+use palisade_contract::{Code, Module};
+use serde_json::json;
 
 use super::world::{World, admin, text};
 
@@ -32,15 +31,7 @@ fn the_last_way_in_is_a_principals_token_as_well() {
 fn two_that_take_each_others_way_at_once_leave_one() {
     let world = World::new();
     world.principal(2, "root", "", &[("cluster-admin", "")]);
-    let view = world.view();
-    let txn = |name: &str, input: Value| {
-        let method =
-            world.module.methods().into_iter().find(|method| method.full_name() == name).unwrap();
-        let Handler::Mutation(run) = method.handler else { unreachable!() };
-        let mut tx = Tx::new(view.clone());
-        run(&world.method_cx(), &mut tx, input).unwrap();
-        tx.build().unwrap()
-    };
+    let txn = |name, input| world.request(name, input).transaction().unwrap().build().unwrap();
     let revoke = txn("apiTokens.revoke", json!({"token": "boot"}));
     for (name, input) in [
         ("roleBindings.remove", json!({"binding": "root.cluster-admin"})),

@@ -11,10 +11,10 @@ use std::{
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use futures::{executor::block_on, future::BoxFuture};
 use palisade_contract::{
-    Catalog, Context, MethodContext, Module, Principal, Registry, Resource, Result, fields,
-    method::Handler, ports::Credential,
+    Catalog, Context, Module, Principal, Registry, Resource, Result, ports::Credential,
 };
 use palisade_state::{Runtime, Store, Tx, View, memory::MemoryStore};
+use palisade_testing::Call;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -129,18 +129,8 @@ impl World {
         Ok(answer.unwrap())
     }
 
-    pub fn method_cx(&self) -> MethodContext {
-        self.cx_of(&admin())
-    }
-
-    fn cx_of(&self, principal: &Principal) -> MethodContext {
-        MethodContext {
-            context: self.cx.clone(),
-            principal: principal.clone(),
-            request_id: "r".into(),
-            dry_run: false,
-            if_match: None,
-        }
+    pub fn request(&self, name: &str, input: Value) -> Call {
+        Call::new(&self.cx, &self.module.methods(), name, input).by(&admin())
     }
 
     pub fn call(&self, name: &str, input: Value) -> Result<Value> {
@@ -158,22 +148,9 @@ impl World {
         who: &Principal,
         if_match: Option<u64>,
         name: &str,
-        mut input: Value,
+        input: Value,
     ) -> Result<Value> {
-        let method = self.module.methods().into_iter().find(|m| m.full_name() == name).unwrap();
-        let implied = fields::names(&method).contains("tenant") && input.get("tenant").is_none();
-        if implied && !who.tenant.is_empty() {
-            input["tenant"] = json!(who.tenant);
-        }
-        (method.validate)(&input)?;
-        let on = (method.resource)(&input);
-        self.cx.ports.access.get()?.authorize(&self.view(), who, &method.action, &on)?;
-        let cx = MethodContext { if_match: if_match.map(Into::into), ..self.cx_of(who) };
-        match method.handler {
-            Handler::Query(run) => run(&cx, &self.view(), input),
-            Handler::Mutation(run) => self.commit(|tx| run(&cx, tx, input.clone())),
-            Handler::Read(_) | Handler::Stream(_) | Handler::Action(_) => unreachable!(),
-        }
+        self.request(name, input).by(who).if_match(if_match).send()
     }
 
     /// Whether somebody may do something on what is of `tenant`.

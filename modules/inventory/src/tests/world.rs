@@ -11,9 +11,7 @@ use std::{
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use futures::{executor::block_on, future::BoxFuture};
 use palisade_contract::{
-    Context, Error, Finding, MethodContext, Module, NodeId, Principal, ReconcileContext,
-    Reconciler, Result, SessionId,
-    method::Handler,
+    Context, Error, Finding, Module, NodeId, ReconcileContext, Reconciler, Result, SessionId,
     module::Run,
     node::{HostFacts, Node, NodeSession},
     ports::{JoinRequest, Nodes},
@@ -25,6 +23,7 @@ use palisade_state::{
     memory::MemoryStore,
     shard::shard_of,
 };
+use palisade_testing::Call;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -114,26 +113,12 @@ impl World {
         Ok(answer.unwrap())
     }
 
-    /// Calls a method as the envelope does.
     pub fn call(&self, name: &str, input: Value) -> Result<Value> {
         self.call_with(name, input, None)
     }
 
     pub fn call_with(&self, name: &str, input: Value, if_match: Option<u64>) -> Result<Value> {
-        let method = self.module.methods().into_iter().find(|m| m.full_name() == name).unwrap();
-        (method.validate)(&input)?;
-        let cx = MethodContext {
-            context: self.cx.clone(),
-            principal: Principal { name: "user/ada".into(), roles: vec![], tenant: String::new() },
-            request_id: "r".into(),
-            dry_run: false,
-            if_match: if_match.map(Into::into),
-        };
-        match method.handler {
-            Handler::Query(run) => run(&cx, &self.view(), input),
-            Handler::Mutation(run) => self.commit(|tx| run(&cx, tx, input.clone())),
-            Handler::Read(_) | Handler::Stream(_) | Handler::Action(_) => unreachable!(),
-        }
+        Call::new(&self.cx, &self.module.methods(), name, input).if_match(if_match).send()
     }
 
     /// A token with this secret; `extra` is added to the input.

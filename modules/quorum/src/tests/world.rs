@@ -7,9 +7,8 @@ use palisade_commands::CommandsModule;
 use palisade_contract::{
     Catalog, Check, CommandKind, CommandRequest, Context, Error, Finding, Method, MethodContext,
     Module, NodeId, Nothing, Principal, Problems, ReconcileContext, Registry, Resource, Result,
-    approvals::{Asked, BatchRequest, Scoped, whose},
+    approvals::{BatchRequest, Scoped},
     command::Command,
-    method::Handler,
     module::Run,
     node::{HostFacts, Node, NodePhase},
 };
@@ -22,7 +21,7 @@ use palisade_state::{
     step::StepRuntime,
 };
 use palisade_tenancy::Tenancy;
-use palisade_testing::FakeNodes;
+use palisade_testing::{Call, FakeNodes, Outcome};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -134,7 +133,7 @@ pub struct World {
     pub store: Arc<MemoryStore>,
     pub cx: Context,
     pub quorum: Arc<QuorumModule>,
-    registry: Registry,
+    methods: Vec<Method>,
     pub node: NodeId,
 }
 
@@ -192,7 +191,8 @@ impl World {
         for module in registry.modules() {
             block_on(module.start(&cx)).unwrap();
         }
-        let world = Self { store, cx, quorum, registry, node: node.id };
+        let methods = registry.modules().iter().flat_map(|module| module.methods()).collect();
+        let world = Self { store, cx, quorum, methods, node: node.id };
         world.beat();
         world.call("tenants.create", &json!({"name": "acme"}));
         for name in ["ada", "bob", "carol", "dave"] {
@@ -278,7 +278,6 @@ impl World {
         self.if_match(name, method, input, None)
     }
 
-    /// Calls a method as the envelope does.
     pub fn if_match(
         &self,
         name: &str,
@@ -286,64 +285,19 @@ impl World {
         input: &Value,
         if_match: Option<u64>,
     ) -> Result<Value> {
-        let (found, cx, input) = self.call_of(name, method, input, if_match)?;
-        match &found.handler {
-            Handler::Query(run) => run(&cx, &self.view(), input),
-            Handler::Mutation(run) => self.commit(|tx| {
-                cx.context.ports.tenant_writable(tx, &cx.principal.tenant)?;
-                run(&cx, tx, input.clone())
-            }),
-            _ => panic!("{method} is neither a query nor a mutation"),
-        }
+        self.request(name, method, input)?.if_match(if_match).send()
     }
 
-    /// What is held of a destructive call, as the envelope does; `None`: it was made.
+    /// The approval that a destructive call waits for, or `None` if the call took effect.
     pub fn held(&self, name: &str, method: &str, input: &Value) -> Option<Value> {
-        let (found, cx, input) = self.call_of(name, method, input, None).unwrap();
-        let Handler::Mutation(run) = &found.handler else { panic!("{method} is no mutation") };
-        let approvals = self.cx.ports.approvals.get().unwrap();
-        let about = (found.resource)(&input);
-        let made = |tx: &mut Tx| {
-            let tried = tx.attempt(|tx| {
-                run(&cx, tx, input.clone()).unwrap();
-                let tenant = whose(tx, &about);
-                let asked = Asked { method: &found, input: &input, tenant: &tenant };
-                if approvals.asks(&cx, tx, asked).unwrap() { Err(tenant) } else { Ok(()) }
-            });
-            let Err(tenant) = tried else { return Ok(None) };
-            let asked = Asked { method: &found, input: &input, tenant: &tenant };
-            approvals.hold(&cx, tx, asked).map(Some)
-        };
-        self.commit(made).unwrap()
+        match self.request(name, method, input).unwrap().send_or_hold().unwrap() {
+            Outcome::Done(_) => None,
+            Outcome::Held(approval) => Some(approval),
+        }
     }
 
-    fn call_of(
-        &self,
-        name: &str,
-        method: &str,
-        input: &Value,
-        if_match: Option<u64>,
-    ) -> Result<(Method, MethodContext, Value)> {
-        let who = self.who(name)?;
-        let mut input = input.clone();
-        let all = self.registry.methods();
-        let found = all.into_iter().find(|(one, _)| one.full_name() == method);
-        let (found, _) = found.unwrap_or_else(|| panic!("no method {method}"));
-        let takes = palisade_contract::fields::names(&found).contains("tenant");
-        if takes && !who.tenant.is_empty() && input.get("tenant").is_none() {
-            input["tenant"] = json!(who.tenant);
-        }
-        (found.validate)(&input)?;
-        let access = self.cx.ports.access.get().unwrap();
-        access.authorize(&self.view(), &who, &found.action, &(found.resource)(&input))?;
-        let cx = MethodContext {
-            context: self.cx.clone(),
-            principal: who,
-            request_id: "req_1".to_owned(),
-            dry_run: false,
-            if_match: if_match.map(Into::into),
-        };
-        Ok((found, cx, input))
+    fn request(&self, name: &str, method: &str, input: &Value) -> Result<Call> {
+        Ok(Call::new(&self.cx, &self.methods, method, input.clone()).by(&self.who(name)?))
     }
 
     pub fn policy(&self, thresholds: &[(u32, u32)]) {

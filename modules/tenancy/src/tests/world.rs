@@ -11,9 +11,7 @@ use std::{
 
 use futures::executor::block_on;
 use palisade_contract::{
-    Code, Context, Error, Finding, MethodContext, Module, Principal, ReconcileContext, Registry,
-    Result, Sweep,
-    method::Handler,
+    Code, Context, Error, Finding, Module, Principal, ReconcileContext, Registry, Result, Sweep,
     module::Run,
     tenants::{Amounts, Charging, sweep},
 };
@@ -24,6 +22,7 @@ use palisade_state::{
     shard::shard_of,
     step::StepRuntime,
 };
+use palisade_testing::Call;
 use serde_json::{Value, json};
 
 use crate::{SWEEP_KIND, Tenancy};
@@ -155,25 +154,12 @@ impl World {
     }
 
     pub fn call_as(&self, name: &str, input: Value, tenant: &str) -> Result<Value> {
-        let methods = self.tenancy.methods();
-        let method = methods.into_iter().find(|method| method.full_name() == name).unwrap();
-        (method.validate)(&input)?;
-        let cx = MethodContext {
-            context: self.cx.clone(),
-            principal: Principal {
-                name: "user/ada".to_owned(),
-                roles: vec!["cluster-admin".to_owned()],
-                tenant: tenant.to_owned(),
-            },
-            request_id: "r".to_owned(),
-            dry_run: false,
-            if_match: None,
+        let principal = Principal {
+            name: "user/ada".to_owned(),
+            roles: vec!["cluster-admin".to_owned()],
+            tenant: tenant.to_owned(),
         };
-        match method.handler {
-            Handler::Query(run) => run(&cx, &self.view(), input),
-            Handler::Mutation(run) => self.commit(|tx| run(&cx, tx, input.clone())),
-            Handler::Stream(_) | Handler::Action(_) | Handler::Read(_) => unreachable!(),
-        }
+        Call::new(&self.cx, &self.tenancy.methods(), name, input).by(&principal).send()
     }
 
     pub fn create(&self, name: &str, quotas: Value) {

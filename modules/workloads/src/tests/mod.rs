@@ -12,12 +12,12 @@ use std::{cell::RefCell, collections::BTreeMap, sync::Arc};
 use palisade_capacity::CapacityModule;
 use palisade_commands::CommandsModule;
 use palisade_contract::{
-    Error, Handler, MethodContext, Module, NodeId, Principal, Registry, Result,
+    Error, Module, NodeId, Registry, Result,
     node::{InstancePhase, InstanceStatus, NodeStatus, Wanted},
     node_spec::{NODE_SPECS, NodeSpecRecord},
 };
 use palisade_scheduler::NodeControllers;
-use palisade_state::{Tx, Verdict};
+use palisade_state::Tx;
 use palisade_testing::Bench;
 use serde_json::{Value, json};
 
@@ -83,38 +83,7 @@ impl World {
         dry_run: bool,
         if_match: Option<u64>,
     ) -> Result<Value> {
-        let method = self
-            .module
-            .methods()
-            .into_iter()
-            .find(|m| m.full_name() == method)
-            .expect("a method of this name");
-        let cx = MethodContext {
-            context: self.bench.context.clone(),
-            principal: Principal {
-                name: "token/test".to_owned(),
-                roles: vec![],
-                tenant: String::new(),
-            },
-            request_id: "test".to_owned(),
-            dry_run,
-            if_match: if_match.map(Into::into),
-        };
-        match method.handler {
-            Handler::Query(run) => run(&cx, &self.bench.view(), input),
-            Handler::Mutation(run) => {
-                let mut tx = Tx::new(self.bench.view());
-                let answer = run(&cx, &mut tx, input)?;
-                if !dry_run && !tx.is_empty() {
-                    let outcome = self.bench.store.apply(tx.build()?.into()).unwrap();
-                    assert!(matches!(outcome.verdict, Some(Verdict::Applied(_))), "{outcome:?}");
-                }
-                Ok(answer)
-            }
-            Handler::Read(_) | Handler::Stream(_) | Handler::Action(_) => {
-                Err(Error::internal("streams are tested elsewhere"))
-            }
-        }
+        self.bench.request(method, input).dry_run(dry_run).if_match(if_match).send()
     }
 
     fn apply(&self, spec: Value) -> Value {
