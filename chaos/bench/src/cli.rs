@@ -1,0 +1,220 @@
+//! The command line of `bench`.
+
+use std::path::PathBuf;
+
+use clap::{Parser, Subcommand};
+use palisade_chaos_common::cli::{USAGE, unknown};
+use palisade_chaos_rig::block_on;
+
+use crate::{
+    api,
+    etcd::{self, Measure},
+};
+
+/// Flags of `bench`.
+#[derive(Debug, clap::Args)]
+pub struct Bench {
+    #[command(subcommand)]
+    which: Which,
+}
+
+#[derive(Debug, Subcommand)]
+enum Which {
+    /// The first ten minutes: start, apply, write latency, fail-over
+    Smoke(Smoke),
+    /// The replicas' store beside etcd, in turns on this machine, as ratios
+    Etcd(Box<Etcd>),
+    /// The API beside the kernel below it: changes, lists, watchers
+    Api(Api),
+    /// All of them, one after the other
+    All(Smoke),
+}
+
+#[derive(Debug, Parser)]
+struct Api {
+    /// One round, and less of everything: to see that it works
+    #[arg(long)]
+    quick: bool,
+    /// Rounds of each measure
+    #[arg(long, default_value_t = 5, default_value_if("quick", "true", "1"), value_parser = clap::value_parser!(u64).range(1..=100))]
+    rounds: u64,
+    /// Seconds of each figure
+    #[arg(long, default_value_t = 3, default_value_if("quick", "true", "1"), value_parser = clap::value_parser!(u64).range(1..=600))]
+    seconds: u64,
+    /// Clients that change something
+    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=256))]
+    clients: u64,
+    /// Nodes that are listed
+    #[arg(long, default_value_t = 10_000, default_value_if("quick", "true", "1000"), value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    nodes: u64,
+    /// Clients that watch; a replica serves 1,024 streams of one principal
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=1000))]
+    watchers: u64,
+    /// One JSON object a line: in place of the table, or beside it into a file
+    #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
+    json: Option<PathBuf>,
+    /// The binary to measure [default: palisade beside this program]
+    #[arg(long, value_name = "PATH")]
+    bin: Option<PathBuf>,
+    /// Where the cluster's files are; must be on a disk [default: the system's temporary directory]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+}
+
+#[derive(Debug, Parser)]
+struct Etcd {
+    /// Which measures, with commas between them [default: all]
+    #[arg(long, value_delimiter = ',', value_name = "MEASURE,…")]
+    only: Option<Vec<String>>,
+    /// One round, and less of everything: to see that it works
+    #[arg(long)]
+    quick: bool,
+    /// Rounds of each measure
+    #[arg(long, default_value_t = 5, default_value_if("quick", "true", "1"), value_parser = clap::value_parser!(u64).range(1..=100))]
+    rounds: u64,
+    /// Seconds of each figure
+    #[arg(long, default_value_t = 3, default_value_if("quick", "true", "1"), value_parser = clap::value_parser!(u64).range(1..=600))]
+    seconds: u64,
+    /// Trials of a fail-over; half as many of a freeze
+    #[arg(long, default_value_t = 20, default_value_if("quick", "true", "2"), value_parser = clap::value_parser!(u64).range(1..=1000))]
+    trials: u64,
+    /// Minutes of the saturated run in which no election may happen [default: 20 s]
+    #[arg(long, default_value_t = 0, hide_default_value = true, value_parser = clap::value_parser!(u64).range(0..=1440))]
+    saturate_minutes: u64,
+    /// MiB of state that are snapshotted
+    #[arg(long, default_value_t = 1024, default_value_if("quick", "true", "96"), value_name = "MIB", value_parser = clap::value_parser!(u64).range(1..=16384))]
+    snapshot_mib: u64,
+    /// Keys for memory and restart
+    #[arg(long, default_value_t = 1_000_000, default_value_if("quick", "true", "20000"), value_parser = clap::value_parser!(u64).range(1000..=20_000_000))]
+    keys: u64,
+    /// Numbers of clients, with commas between them, instead of each measure's own
+    #[arg(long, value_delimiter = ',', value_name = "N,…", value_parser = clap::value_parser!(u64).range(1..=1000))]
+    clients: Option<Vec<u64>>,
+    /// One JSON object a line: in place of the table, or beside it into a file
+    #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
+    json: Option<PathBuf>,
+    /// The binary to measure [default: palisade beside this program]
+    #[arg(long, value_name = "PATH")]
+    bin: Option<PathBuf>,
+    /// The etcd to measure [default: the one on the search path]
+    #[arg(long, value_name = "PATH")]
+    etcd: Option<PathBuf>,
+    /// Where the clusters' files are; must be on a disk [default: the system's temporary directory]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Measure without etcd, and so without ratios
+    #[arg(long, conflicts_with = "etcd")]
+    ours_only: bool,
+}
+
+#[derive(Debug, clap::Args)]
+struct Smoke {
+    /// One JSON object a line
+    #[arg(long)]
+    json: bool,
+    /// Fewer rounds
+    #[arg(long)]
+    quick: bool,
+    /// The binary to drive [default: palisade beside this program]
+    #[arg(long, value_name = "PATH")]
+    bin: Option<PathBuf>,
+}
+
+impl Bench {
+    /// Runs the selected benchmark and returns the exit code.
+    pub fn run(self) -> u8 {
+        match self.which {
+            Which::Smoke(smoke) => smoke.run(),
+            Which::Etcd(etcd) => etcd.run(),
+            Which::Api(api) => api.run(),
+            Which::All(flags) => flags.run_all(),
+        }
+    }
+}
+
+fn measures_of(names: &[String]) -> Result<Vec<Measure>, String> {
+    let known = || Measure::ALL.into_iter().map(Measure::name);
+    let find =
+        |name: &String| Measure::parse(name).ok_or_else(|| unknown("measure", name, known()));
+    names.iter().map(find).collect()
+}
+
+impl Etcd {
+    fn run(self) -> u8 {
+        let only = match self.only.as_deref().map_or(Ok(Measure::ALL.to_vec()), measures_of) {
+            Ok(only) => only,
+            Err(message) => {
+                eprintln!("error: {message}");
+                return USAGE;
+            }
+        };
+        let size = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
+        let options = etcd::Options {
+            only,
+            rounds: size(self.rounds),
+            seconds: self.seconds,
+            trials: size(self.trials),
+            saturate_minutes: self.saturate_minutes,
+            snapshot_mib: self.snapshot_mib,
+            keys: self.keys,
+            clients: self.clients.map(|all| all.into_iter().map(size).collect()),
+            json: self.json,
+            bin: self.bin,
+            etcd: self.etcd,
+            dir: self.dir,
+            ours_only: self.ours_only,
+        };
+        block_on(async { etcd::run(&options).await })
+    }
+}
+
+impl Api {
+    fn run(self) -> u8 {
+        let size = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
+        let options = api::Options {
+            rounds: size(self.rounds),
+            seconds: self.seconds,
+            clients: size(self.clients),
+            nodes: size(self.nodes),
+            watchers: size(self.watchers),
+            json: self.json,
+            bin: self.bin,
+            dir: self.dir,
+        };
+        block_on(async { api::run(&options).await })
+    }
+}
+
+impl Smoke {
+    /// Its flags are those that all benchmarks have.
+    fn run_all(self) -> u8 {
+        let line = [Some("bench"), self.quick.then_some("--quick"), self.json.then_some("--json")];
+        let etcd = Etcd { bin: self.bin.clone(), ..Etcd::parse_from(line.iter().flatten()) };
+        let api = Api { bin: self.bin.clone(), ..Api::parse_from(line.iter().flatten()) };
+        self.run().max(etcd.run()).max(api.run())
+    }
+
+    fn run(self) -> u8 {
+        let options = crate::Options { json: self.json, quick: self.quick, bin: self.bin };
+        block_on(async { crate::smoke(&options).await })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(names: &[&str]) -> Vec<String> {
+        names.iter().map(|name| (*name).to_owned()).collect()
+    }
+
+    #[test]
+    fn an_unknown_measure_is_answered_with_the_near_one() {
+        let error = measures_of(&names(&["unary", "faliover"])).unwrap_err();
+        assert!(
+            error.starts_with("there is no measure \"faliover\"; did you mean failover?"),
+            "{error}"
+        );
+        assert!(error.ends_with("snapshot-stall, memory, restart"), "{error}");
+    }
+}

@@ -1,0 +1,30 @@
+//! The fault rig and the soak test.
+//!
+//! The rig starts real clusters, kills and pauses their processes while clients work, and checks
+//! the recorded history. It uses the product only through its command line and its REST interface.
+//! It must not depend on the product's crates, so that one error cannot hide in both.
+//!
+//! The benchmarks use [`rig`], [`http`] and [`proc`] to start and measure clusters.
+
+mod bands;
+mod cli;
+mod enclosure;
+mod fault;
+pub mod http;
+mod inject;
+mod load;
+mod net;
+mod operators;
+mod page;
+pub mod proc;
+mod report;
+pub mod rig;
+mod run;
+mod schedule;
+mod seed;
+mod soak;
+mod watch;
+
+pub use cli::{Run, block_on, fault_list};
+pub use report::Latencies;
+pub use soak::Soak;
