@@ -1,27 +1,17 @@
-//! Palisade as a library: the one binary's verbs, its REST client, and how a cluster is begun.
+//! The `palisade` binary as a library: [`Builder`] puts the modules together and runs the command line.
 
 pub mod builder;
 pub mod cli;
-pub mod client;
-pub mod consensus_config;
-pub mod context_file;
 pub mod dev;
-pub mod edge;
-mod history_port;
-pub mod init;
-mod join;
-mod life;
-pub mod limits_config;
-pub mod log;
-mod members;
-pub mod output;
-mod pki_files;
 pub mod recovery;
-pub mod replica_dir;
-pub mod secret;
-mod secret_keys;
+mod replica;
 pub mod serve;
-mod spans;
-pub mod webhooks_config;
 
 pub use builder::Builder;
+pub use palisade_cli::output;
+pub use palisade_client::{self as client, context_file, edge, secret};
+pub use replica::{
+    config::{consensus as consensus_config, limits as limits_config, webhooks as webhooks_config},
+    dir as replica_dir, init,
+};
+pub use serve::log;

@@ -43,6 +43,10 @@ impl Module for NodeControllers {
         "node-controllers"
     }
 
+    fn on_registered(&self, registry: &Registry) {
+        self.bind(registry);
+    }
+
     fn tables(&self) -> Vec<Declared> {
         vec![NODE_SPECS.declared()]
     }

@@ -14,13 +14,13 @@ use palisade_agent::{
     driver::ShimCommand,
     join::{self, JoinError, JoinOptions},
 };
-use serde_json::json;
-
-use super::{Global, version::VERSION};
-use crate::{
-    edge,
+use palisade_cli::{
+    Global,
+    commands::version::VERSION,
     output::{self, Exit, Failure, Format, Outcome, failure::chain, human},
 };
+use palisade_client::edge;
+use serde_json::json;
 
 const DATA_DIR: &str = "/var/lib/palisade-agent";
 
@@ -83,7 +83,7 @@ struct Settings {
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// A label, KEY=VALUE
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = super::key_value)]
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = palisade_cli::args::key_value)]
     labels: Vec<(String, String)>,
     /// Ports that instances may be given, FIRST-LAST
     #[arg(long, value_name = "FIRST-LAST", value_parser = ports)]
@@ -95,7 +95,7 @@ struct Settings {
     #[arg(long, value_name = "CPUS", value_parser = milli)]
     offer_cpu: Option<u64>,
     /// Memory that workloads may have, such as 4GiB [default: all]
-    #[arg(long, value_name = "SIZE", value_parser = super::size)]
+    #[arg(long, value_name = "SIZE", value_parser = palisade_cli::args::size)]
     offer_memory: Option<u64>,
 }
 
@@ -165,7 +165,7 @@ impl Agent {
 
 impl Join {
     fn run(self, global: &Global) -> Outcome {
-        crate::log::start();
+        crate::serve::log::start();
         let failed =
             |error: &(dyn std::error::Error + 'static)| Failure::new(Exit::Error, chain(error));
         let data_dir = self.place.data_dir;
@@ -178,7 +178,7 @@ impl Join {
             pins: self.pins,
             agent_version: VERSION.to_owned(),
         };
-        let runtime = super::small_runtime()?;
+        let runtime = palisade_cli::small_runtime()?;
         let joined = runtime
             .block_on(join::join(&TokioRuntime::shared(), options))
             .map_err(|error| Failure { exit: exit_of(&error), ..failed(&error) })?;
@@ -214,7 +214,7 @@ fn exit_of(error: &JoinError) -> Exit {
 
 impl Run {
     fn run(self, executors: Executors) -> Outcome {
-        crate::log::start();
+        crate::serve::log::start();
         let data_dir = self.place.data_dir;
         let mut config = Config::load(&data_dir).map_err(|error| Failure::usage(chain(&error)))?;
         self.settings.apply(&mut config);

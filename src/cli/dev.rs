@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
-
-use super::Global;
-use crate::{
-    dev::{
-        self, Killed, Layout, Status, StopOptions, Stopped, UpOptions, detach, kill_leader, status,
-        supervise,
-    },
+use palisade_cli::{
+    Global,
     output::{self, Exit, Failure, Format, Outcome, Table, human},
+};
+
+use crate::dev::{
+    self, Killed, Layout, Status, StopOptions, Stopped, UpOptions, detach, kill_leader, status,
+    supervise,
 };
 
 /// Flags of `dev`.
@@ -72,7 +72,7 @@ struct Up {
 impl Dev {
     pub(super) fn run(self, global: &Global) -> Outcome {
         let verb = self.verb.unwrap_or(Verb::Up(self.up));
-        let runtime = super::small_runtime()?;
+        let runtime = palisade_cli::small_runtime()?;
         let result = runtime.block_on(run(verb, global));
         runtime.shutdown_background();
         result

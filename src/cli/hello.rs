@@ -5,15 +5,12 @@
 
 use std::{sync::Arc, time::Duration};
 
+use palisade_cli::output::{self, Failure, Outcome};
+use palisade_client::edge;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
     sync::Semaphore,
-};
-
-use crate::{
-    edge,
-    output::{self, Failure, Outcome},
 };
 
 const HEALTH_PATH: &str = "/healthz";
@@ -38,7 +35,7 @@ pub struct Hello {
 
 impl Hello {
     pub(super) fn run(self) -> Outcome {
-        super::small_runtime()?.block_on(self.serve())
+        palisade_cli::small_runtime()?.block_on(self.serve())
     }
 
     async fn serve(self) -> Outcome {

@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
-use serde_json::json;
-
-use super::Global;
-use crate::{
-    context_file::Contexts,
-    init::{HEARTBEAT_MS, InitOptions, NODE_LOST_MS, NewReplica, init},
+use palisade_cli::{
+    Global,
     output::{self, Exit, Failure, Format, Outcome},
 };
+use palisade_client::context_file::Contexts;
+use serde_json::json;
+
+use crate::replica::init::{HEARTBEAT_MS, InitOptions, NODE_LOST_MS, NewReplica, init};
 
 /// Flags of `init`.
 #[derive(Debug, clap::Args)]

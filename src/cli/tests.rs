@@ -1,4 +1,10 @@
+use palisade_cli::usage::{asks_for_json, near, plain};
+
 use super::*;
+
+fn command() -> clap::Command {
+    super::command(&Declared::of(&Builder::new().unchecked()))
+}
 
 #[test]
 fn the_command_is_well_formed() {
@@ -40,7 +46,7 @@ fn every_verb_has_help() {
 
 #[test]
 fn an_unknown_verb_is_answered_with_the_near_one() {
-    let said = |args: &[&str]| near(Cli::try_parse_from(args).unwrap_err()).to_string();
+    let said = |args: &[&str]| near(command().try_get_matches_from(args).unwrap_err()).to_string();
     for (args, near) in [
         (&["palisade", "workload", "aply"][..], "'apply'"),
         (&["palisade", "wrokload"], "'workload'"),
@@ -72,19 +78,6 @@ fn json_is_asked_for_also_on_a_line_that_cannot_be_read() {
 }
 
 #[test]
-fn durations_and_sizes_have_units() {
-    assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
-    assert_eq!(duration("2h"), Ok(Duration::from_secs(7200)));
-    assert_eq!(duration("30"), Ok(Duration::from_secs(30)));
-    assert!(
-        duration("5x").is_err() && duration("").is_err() && duration("99999999999999d").is_err()
-    );
-    assert_eq!(size("4GiB"), Ok(4 << 30));
-    assert_eq!(size("5GB"), Ok(5_000_000_000));
-    assert!(size("lots").is_err());
-}
-
-#[test]
 fn what_is_no_number_is_told_in_plain_words() {
     for (args, why) in [
         (&["palisade", "cluster", "remove", "two"][..], "it must be a whole number"),
@@ -92,7 +85,7 @@ fn what_is_no_number_is_told_in_plain_words() {
         (&["palisade", "event", "ls", "--from", "1x"], "it must be a whole number"),
         (&["palisade", "cluster", "transfer-leader", "0"], "0 is not in 1.."),
     ] {
-        let said = plain(Cli::try_parse_from(args).unwrap_err()).to_string();
+        let said = plain(command().try_get_matches_from(args).unwrap_err()).to_string();
         let usage = format!("Usage: {}", args[..3].join(" "));
         assert!(said.starts_with("error: invalid") && said.contains(why), "{said}");
         assert!(said.contains(&usage) || said.contains("For more information"), "{said}");

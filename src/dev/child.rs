@@ -13,6 +13,8 @@ use std::{
     time::Duration,
 };
 
+use palisade_cli::output::{Failure, Outcome};
+use palisade_client::edge;
 use rustix::process::Signal;
 use tokio::{
     process::{Child, Command},
@@ -20,10 +22,6 @@ use tokio::{
 };
 
 use super::{layout::Layout, process::ProcessId};
-use crate::{
-    edge,
-    output::{Failure, Outcome},
-};
 
 const PAUSE_FIRST: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(10);

@@ -2,6 +2,11 @@
 
 use std::time::Duration;
 
+use palisade_cli::commands::cluster::look;
+use palisade_cli::output::{self, Exit, Failure, Outcome, number, text};
+use palisade_client::{
+    BASE, Call, Client, context_file::Context, edge, secret::NewSecret, segment,
+};
 use rustix::process::Signal;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -11,14 +16,6 @@ use super::{
     lock::{Holder, Lock},
     process::ProcessId,
     start::{client, own_context},
-};
-use crate::{
-    cli::cluster,
-    client::{BASE, Call, Client, segment},
-    context_file::Context,
-    edge,
-    output::{self, Exit, Failure, Outcome, number, text},
-    secret::NewSecret,
 };
 
 const BUDGET: Duration = Duration::from_secs(30);
@@ -61,8 +58,8 @@ pub async fn kill_leader(layout: &Layout) -> Outcome<Killed> {
     }
     let all = client(&context, BUDGET)?;
     whole(&all, layout).await?;
-    let status = cluster::status(&all, false).await?;
-    let Some(replica) = cluster::leader(&status) else {
+    let status = look::status(&all, false).await?;
+    let Some(replica) = look::leader(&status) else {
         return Err(Failure::new(Exit::Unavailable, "there is no leader to kill")
             .hint("`palisade cluster status --local` shows what the replicas know"));
     };
@@ -104,7 +101,7 @@ pub async fn kill_leader(layout: &Layout) -> Outcome<Killed> {
         replica,
         pid: process.pid,
         term,
-        new_leader: cluster::leader(&after).unwrap_or(0),
+        new_leader: look::leader(&after).unwrap_or(0),
         new_term: number(&after, "/term"),
         leader_after_ms: leader_took.as_secs_f64() * 1000.0,
         write_after_ms: write_took.as_secs_f64() * 1000.0,
@@ -152,8 +149,8 @@ async fn survivors(context: &Context, status: &Value, leader: u64) -> Outcome<(C
     let mut staying = context.clone();
     staying.addrs.retain(|addr| !addr.ends_with(&gone));
     let (writer, looker) = (client(&staying, BUDGET)?, client(&staying, LOOK_BUDGET)?);
-    cluster::status(&writer, true).await?;
-    cluster::status(&looker, true).await?;
+    look::status(&writer, true).await?;
+    look::status(&looker, true).await?;
     Ok((writer, looker))
 }
 
@@ -161,8 +158,8 @@ async fn survivors(context: &Context, status: &Value, leader: u64) -> Outcome<(C
 async fn new_leader(client: &Client, term: u64) -> Outcome<Value> {
     let began = edge::now();
     loop {
-        if let Ok(status) = cluster::status(client, true).await
-            && cluster::leader(&status).is_some()
+        if let Ok(status) = look::status(client, true).await
+            && look::leader(&status).is_some()
             && number(&status, "/term") > term
         {
             return Ok(status);

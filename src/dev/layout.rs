@@ -16,10 +16,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use palisade_cli::output::{Exit, Failure, Outcome, human};
 use serde::{Deserialize, Serialize};
 
 use super::{AGENTS, REPLICAS, ports::Block};
-use crate::output::{Exit, Failure, Outcome, human};
 
 const FORMAT: u32 = 1;
 /// Where `dev` keeps everything when no flag says so.

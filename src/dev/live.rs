@@ -2,15 +2,12 @@
 
 use std::time::Duration;
 
+use palisade_cli::commands::cluster::look;
+use palisade_cli::output::{Outcome, human, number, text};
+use palisade_client::{BASE, Call, Client, context_file::Context};
 use serde_json::Value;
 
 use super::start::{client, ready};
-use crate::{
-    cli::cluster,
-    client::{BASE, Call, Client},
-    context_file::Context,
-    output::{Outcome, human, number, text},
-};
 
 const BUDGET: Duration = Duration::from_millis(900);
 
@@ -36,7 +33,7 @@ impl Live {
     async fn look(&self) -> Outcome<String> {
         let list = |path: &str| self.client.list(Call::get(format!("{BASE}{path}")).local());
         let (status, nodes, workloads, instances) = futures::future::join4(
-            cluster::status(&self.client, true),
+            look::status(&self.client, true),
             list("/nodes"),
             list("/workloads"),
             list("/instances"),
@@ -47,7 +44,7 @@ impl Live {
 }
 
 fn describe(status: &Value, nodes: &[Value], workloads: &[Value], instances: &[Value]) -> String {
-    let leader = match cluster::leader(status) {
+    let leader = match look::leader(status) {
         Some(id) => format!("replica {id} leads term {}", number(status, "/term")),
         None => "no leader".to_owned(),
     };

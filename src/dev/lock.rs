@@ -5,10 +5,10 @@ use std::{
     io::{self, Read, Seek, Write},
 };
 
+use palisade_cli::output::{Exit, Failure, Outcome};
 use rustix::fs::{FlockOperation, flock};
 
 use super::{layout::Layout, process::ProcessId};
-use crate::output::{Exit, Failure, Outcome};
 
 /// Holds the directory until it is dropped or the process ends (`DEV-1`).
 #[derive(Debug)]

@@ -4,6 +4,11 @@ use std::{ffi::OsString, fs, path::Path};
 
 use futures::future::{join_all, try_join_all};
 use palisade_agent::Identity;
+use palisade_cli::{
+    commands::token,
+    output::{Failure, Outcome, cell, failure::chain, text},
+};
+use palisade_client::{BASE, Call, Client, context_file::write_private, edge};
 use serde_json::{Value, json};
 
 use super::{
@@ -13,13 +18,6 @@ use super::{
     machine, orphans,
     ports::Block,
     start::{AGENT_GRACE, POLL, ended_early},
-};
-use crate::{
-    cli::token,
-    client::{BASE, Call, Client},
-    context_file::write_private,
-    edge,
-    output::{Failure, Outcome, cell, failure::chain, text},
 };
 
 const TOKEN_TTL_SECONDS: u64 = 600;

@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use palisade_agent::driver::{Driver, Process, ProcessDriver, ShimCommand};
+use palisade_cli::output::{Exit, Failure, Outcome};
+use palisade_client::edge;
 use rustix::process::Signal;
 
 use super::{AGENTS, REPLICAS, layout::Layout, process::ProcessId};
-use crate::{
-    edge,
-    output::{Exit, Failure, Outcome},
-};
 
 const GRACE: Duration = Duration::from_secs(5);
 const KILL_LIMIT: Duration = Duration::from_secs(5);

@@ -7,10 +7,10 @@
 
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 
+use palisade_cli::output::{Exit, Failure, Outcome};
 use serde::{Deserialize, Serialize};
 
 use super::{AGENTS, REPLICAS};
-use crate::output::{Exit, Failure, Outcome};
 
 const FIRST: u16 = 7400;
 const STEP: u16 = 20;

@@ -3,6 +3,12 @@
 use std::{ffi::OsString, fs, path::Path, time::Duration};
 
 use futures::future::{Either, join_all, select};
+use palisade_cli::output::{Exit, Failure, Outcome, text};
+use palisade_client::{
+    Address, Client, Options,
+    context_file::{Context, Contexts},
+    edge,
+};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
@@ -13,13 +19,7 @@ use super::{
     nodes, orphans,
     ports::{self, Block, Reservation},
 };
-use crate::{
-    client::{Address, Client, Options},
-    context_file::{Context, Contexts},
-    edge,
-    init::{HEARTBEAT_MS, InitOptions, NODE_LOST_MS, NewReplica, init},
-    output::{Exit, Failure, Outcome, text},
-};
+use crate::replica::init::{HEARTBEAT_MS, InitOptions, NODE_LOST_MS, NewReplica, init};
 
 pub(super) const POLL: Duration = Duration::from_millis(15);
 const READY_LIMIT: Duration = Duration::from_secs(60);

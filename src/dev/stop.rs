@@ -2,16 +2,14 @@
 
 use std::{fs, time::Duration};
 
+use palisade_cli::output::{Exit, Failure, Outcome};
+use palisade_client::edge;
 use rustix::process::Signal;
 
 use super::{
     layout::Layout,
     lock::{Holder, Lock},
     orphans,
-};
-use crate::{
-    edge,
-    output::{Exit, Failure, Outcome},
 };
 
 const STOP_LIMIT: Duration = Duration::from_secs(60);

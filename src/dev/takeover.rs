@@ -2,12 +2,13 @@
 
 use std::{path::Path, time::Duration};
 
-use super::{CONTEXT, layout::Layout, start::own_context};
-use crate::{
+use palisade_cli::output::{Exit, Failure, Outcome, human};
+use palisade_client::{
     context_file::{Context, Contexts},
     edge,
-    output::{Exit, Failure, Outcome, human},
 };
+
+use super::{CONTEXT, layout::Layout, start::own_context};
 
 const CONNECT_LIMIT: Duration = Duration::from_millis(500);
 
@@ -50,7 +51,7 @@ async fn answering(context: &Context) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context_file::Secret;
+    use palisade_client::context_file::Secret;
 
     fn context(port: u16) -> Contexts {
         let context = Context {

@@ -3,6 +3,8 @@
 use std::{fs, path::PathBuf, process::Stdio, time::Duration};
 
 use futures::future::{Either, select};
+use palisade_cli::output::{self, Exit, Failure, Format, Outcome, Progress, human};
+use palisade_client::edge;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -15,10 +17,6 @@ use super::{
     start::{Cluster, Plan, prepare, publish_context},
     stop::{Stopped, stop, sweep},
     takeover,
-};
-use crate::{
-    edge,
-    output::{self, Exit, Failure, Format, Outcome, Progress, human},
 };
 
 const STATUS_EVERY: Duration = Duration::from_secs(1);

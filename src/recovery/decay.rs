@@ -2,10 +2,11 @@
 
 use std::fs;
 
-use crate::{
+use palisade_cli::output::failure::chain;
+
+use crate::replica::{
+    dir::ReplicaDir,
     init::{InitOptions, NewReplica, init},
-    output::failure::chain,
-    replica_dir::ReplicaDir,
 };
 
 /// Cases over one file.

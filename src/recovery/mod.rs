@@ -1,6 +1,5 @@
 //! Losing things, and getting them back: backups, restore, recovery of a survivor, repair of a replica.
 
-mod files;
 mod module;
 mod reach;
 mod recover;
@@ -10,7 +9,6 @@ mod restore;
 mod s3;
 mod schedule;
 mod source;
-mod stages;
 
 pub use module::Backups;
 pub use reach::{Reach, reach};
@@ -20,7 +18,8 @@ pub use repair::{
 };
 pub use restore::{RestoreError, RestoreOptions, Restored, restore};
 pub use source::Source;
-pub use stages::MARKER;
+
+pub use crate::replica::stages::MARKER;
 
 /// The highest epoch of a cluster: far more lives than one can have, and there is a higher number for whoever asks.
 pub(crate) const EPOCH_MAX: u64 = u32::MAX as u64;

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use palisade_cli::output::failure::chain;
+use palisade_client::edge;
 use palisade_contract::{
     Catalog, Code, Context, Error, Finding, Method, MethodContext, Module, Nothing, Reconciler,
     Resource, Result, Severity, Verb, method::ByteStream,
@@ -15,7 +17,6 @@ use super::{
     Source,
     schedule::{self, Schedule},
 };
-use crate::{edge, output::failure::chain};
 
 const BACKUP: &str = "compute:cluster:backup";
 const READ: &str = "compute:backups:read";

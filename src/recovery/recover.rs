@@ -19,6 +19,7 @@ use std::{
 };
 
 use palisade_api::pki::{Authority, Identity as Certificate, PkiError};
+use palisade_client::edge;
 use palisade_raft::{
     Identity, Member,
     backup::{BackupError, BackupMember, write_backup},
@@ -28,15 +29,12 @@ use palisade_raft::{
 use palisade_state::{Formation, ReplicaId, Tx, command::AuditDraft};
 use serde_json::json;
 
-use super::{
-    EPOCH_MAX, Reach, Source, files, reach,
-    renew::renew_specs,
-    stages::{Journal, JournalError, JournalMember, MARKER, Stage},
-};
-use crate::{
-    edge,
+use super::{EPOCH_MAX, Reach, Source, reach, renew::renew_specs};
+use crate::replica::{
+    dir::{DirError, MemberConfig, ReplicaDir},
+    files,
     init::new_id,
-    replica_dir::{DirError, MemberConfig, ReplicaDir},
+    stages::{Journal, JournalError, JournalMember, MARKER, Stage},
 };
 
 pub use abandon::abandon;

@@ -1,13 +1,12 @@
 //! What a new life must look at again.
 
+use palisade_client::edge;
 use palisade_contract::{
     Error, Result,
     node_spec::{NODE_SPEC_KIND, NODE_SPECS},
 };
 use palisade_raft::offline::Reborn;
 use palisade_state::Tx;
-
-use crate::edge;
 
 /// Wake-ups of one transaction.
 const BATCH: usize = 1000;

@@ -9,6 +9,11 @@
 use std::path::{Path, PathBuf};
 
 use palisade_api::pki::{Authority, PkiError};
+use palisade_client::{
+    context_file::{Context, Secret},
+    edge,
+    secret::{NewSecret, token_id},
+};
 use palisade_iam::{Bootstrap, put_admin};
 use palisade_raft::{
     Member,
@@ -20,14 +25,11 @@ use palisade_state::{Formation, ReplicaId, Tx, command::AuditDraft};
 use serde_json::json;
 
 use super::{EPOCH_MAX, renew::renew_specs};
-use crate::{
-    context_file::{Context, Secret},
-    edge,
+use crate::replica::{
+    epoch::{Life, write_replicas},
     init::{InitError, NewReplica, check, claim, new_id},
     join::write_secret,
-    life::{Life, write_replicas},
     pki_files::NEXT,
-    secret::{NewSecret, token_id},
 };
 
 /// What `restore` needs.

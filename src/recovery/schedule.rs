@@ -11,6 +11,8 @@ use std::{
 };
 
 use futures::future::BoxFuture;
+use palisade_cli::output::failure::chain;
+use palisade_client::edge;
 use palisade_contract::{
     Code, Error, Finding, Periodic, ReconcileContext, Reconciler, Result, Run, Severity, ShardBy,
     time::rfc3339,
@@ -21,7 +23,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Source, s3};
-use crate::{edge, output::failure::chain, replica_dir::BackupConfig};
+use crate::replica::dir::BackupConfig;
 
 /// How often it is looked whether one is due.
 const LOOK_EVERY: Duration = Duration::from_secs(30);

@@ -7,13 +7,14 @@ use std::{
 };
 
 use palisade_api::pki::{Authority, ca_of, certificates_of};
+use palisade_client::edge;
 use palisade_raft::backup::{BackupError, BackupHead, BackupKey, BackupMember};
 use palisade_secrets::keyring;
 use palisade_state::{View, command::FORMAT, port::ClusterStatus};
 
-use crate::{
-    edge, pki_files,
-    replica_dir::{BackupConfig, ReplicaDir},
+use crate::replica::{
+    dir::{BackupConfig, ReplicaDir},
+    pki_files,
 };
 
 /// What a replica makes backups of. Cheap to clone.

@@ -12,12 +12,12 @@ use palisade_state::{
 };
 
 use super::*;
-use crate::{
+use crate::replica::{
+    dir::ReplicaDir,
     init::{InitError, InitOptions, NewReplica, init},
-    replica_dir::ReplicaDir,
 };
 
-fn kept(_: &crate::context_file::Context) -> Result<(), std::io::Error> {
+fn kept(_: &palisade_client::context_file::Context) -> Result<(), std::io::Error> {
     Ok(())
 }
 
@@ -25,7 +25,8 @@ fn kept(_: &crate::context_file::Context) -> Result<(), std::io::Error> {
 fn a_cluster_whose_only_token_cannot_be_kept_is_not_made() {
     let home = tempfile::tempdir().unwrap();
     let (_, options) = backed_up(home.path());
-    let full = |_: &crate::context_file::Context| Err(std::io::Error::other("the disk is full"));
+    let full =
+        |_: &palisade_client::context_file::Context| Err(std::io::Error::other("the disk is full"));
     let error = restore(&options, full).unwrap_err();
     assert!(matches!(error, RestoreError::Keep(_)), "{error}");
     assert_eq!(fs::read_dir(&options.dir).unwrap().count(), 0, "RES-1");

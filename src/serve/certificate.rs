@@ -1,16 +1,13 @@
 //! Keeping a replica's certificate good for where it is reached, when it starts.
 
 use palisade_api::pki::{Identity as Certificate, Material, covers};
+use palisade_cli::output::{Failure, Outcome};
+use palisade_client::edge;
 use palisade_raft::{Neighbours, Replica};
 use palisade_state::Store;
 
 use super::keeper::peer_tls;
-use crate::{
-    edge,
-    output::{Failure, Outcome},
-    pki_files,
-    replica_dir::ReplicaDir,
-};
+use crate::replica::{dir::ReplicaDir, pki_files};
 
 /// Where a replica is reached, by its record and by what it is started with.
 pub(super) fn addresses(replica: &Replica, neighbours: &Neighbours) -> Vec<String> {

@@ -19,6 +19,7 @@ use palisade_api::pki::{
     self, Authority, Live, Material, REPLICA_LIFE, certificates_of, covers, peer_of,
 };
 use palisade_audit::key::ClusterSeal;
+use palisade_cli::output::{Exit, Failure, Outcome};
 use palisade_contract::{
     Context,
     past::Seal,
@@ -30,10 +31,8 @@ use rustls::pki_types::CertificateDer;
 
 use super::certificate::addresses;
 use crate::{
-    output::{Exit, Failure, Outcome},
-    pki_files as files,
     recovery::Source,
-    replica_dir::ReplicaDir,
+    replica::{dir::ReplicaDir, pki_files as files},
 };
 
 /// How often it looks although nothing was changed.

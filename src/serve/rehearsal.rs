@@ -1,8 +1,7 @@
 //! Rehearsing an upgrade: a debug build says of itself that it is another release. A release build has none of this.
 
+use palisade_cli::output::{Failure, Outcome};
 use palisade_raft::{Build, Tuning};
-
-use crate::output::{Failure, Outcome};
 
 /// `VERSION/FORMAT`: the release, and the newest format of the log that it reads.
 const VARIABLE: &str = "PALISADE_REHEARSED_BUILD";

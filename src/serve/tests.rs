@@ -7,7 +7,7 @@ use futures::future::{BoxFuture, ready};
 use palisade_contract::{Code, Error, Module, Result};
 
 use super::*;
-use crate::init::{HEARTBEAT_MS, InitOptions, NODE_LOST_MS, init};
+use crate::replica::init::{HEARTBEAT_MS, InitOptions, NODE_LOST_MS, init};
 
 type Log = Arc<Mutex<Vec<String>>>;
 

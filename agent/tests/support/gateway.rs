@@ -131,11 +131,10 @@ impl Fake {
             .client_ca_root(Certificate::from_pem(ca.cert.pem()))
             .client_auth_optional(true);
         let (down, stop) = tokio::sync::watch::channel(false);
-        let mut server = Server::builder().tls_config(tls).unwrap();
+        let server = Server::builder().tls_config(tls).unwrap();
         let gateway = Handler { inner: inner.clone(), stop };
         let serve = server
-            .add_service(GatewayServer::new(gateway))
-            .serve_with_incoming(TcpListenerStream::new(listener));
+            .serve_with_incoming(GatewayServer::new(gateway), TcpListenerStream::new(listener));
         let task = spawn(async move {
             let _ = serve.await;
         });

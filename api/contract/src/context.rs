@@ -24,6 +24,7 @@ use crate::{
     extension::{self, Extension, Registered},
     ports::Ports,
     registry::Registry,
+    services::Services,
 };
 
 /// The ports of the process. Cheap to clone.
@@ -35,6 +36,7 @@ pub struct Context {
     pub store: SharedStore,
     /// What modules do for each other.
     pub ports: Arc<Ports>,
+    services: Arc<Services>,
     tables: Option<Arc<BTreeSet<&'static str>>>,
     extensions: Arc<[Extension]>,
 }
@@ -43,7 +45,32 @@ impl Context {
     /// With ports that nobody has filled yet, and no word about which tables there are.
     #[must_use]
     pub fn new(rt: Rt, store: SharedStore) -> Self {
-        Self { rt, store, ports: Arc::default(), tables: None, extensions: Arc::default() }
+        let services = Arc::new(Services::default());
+        let ports = Arc::new(services.ports());
+        Self { rt, store, ports, services, tables: None, extensions: Arc::default() }
+    }
+
+    /// Offers a service to other modules: `cx.provide::<dyn Dns>(service)`. Call it in [`start`](crate::Module::start).
+    ///
+    /// # Errors
+    /// `INVALID_CONFIG` if this service already has a provider.
+    pub fn provide<T: ?Sized + Send + Sync + 'static>(&self, service: Arc<T>) -> Result<()> {
+        self.services.slot().fill(service)
+    }
+
+    /// Looks up a service by its type: `cx.service::<dyn Dns>()`. Modules start in registration order, so during
+    /// `start` only the services of earlier modules exist.
+    ///
+    /// # Errors
+    /// `INVALID_CONFIG` if no module provides it.
+    pub fn service<T: ?Sized + Send + Sync + 'static>(&self) -> Result<Arc<T>> {
+        self.services.slot().get().cloned()
+    }
+
+    /// Looks up a service that the caller can do without.
+    #[must_use]
+    pub fn optional_service<T: ?Sized + Send + Sync + 'static>(&self) -> Option<Arc<T>> {
+        self.services.slot().filled().cloned()
     }
 
     /// From now on, writes only to tables that a module of this registry declares are let through, and its

@@ -1,6 +1,6 @@
 //! The fields of a method's input, as its JSON Schema has them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::{SchemaGenerator, generate::SchemaSettings};
 use serde_json::Value;
@@ -36,6 +36,78 @@ pub fn names(method: &Method) -> BTreeSet<String> {
         found.insert(name.to_owned());
     });
     found
+}
+
+/// What a text from a path or query is read as.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FieldKind {
+    /// As it stands.
+    Text,
+    /// A whole number.
+    Integer,
+    /// A number.
+    Number,
+    /// `true` or `false`.
+    Boolean,
+    /// A list of texts, by repetition.
+    List,
+}
+
+impl FieldKind {
+    /// Reads a text; what cannot be read stays a text, for validation to refuse it by its pointer.
+    #[must_use]
+    pub fn read(self, text: &str) -> Value {
+        let read = match self {
+            Self::Text => None,
+            Self::Integer => text
+                .parse::<u64>()
+                .map(Value::from)
+                .or_else(|_| text.parse::<i64>().map(Value::from))
+                .ok(),
+            Self::Number => text.parse::<f64>().ok().map(Value::from),
+            Self::Boolean => match text {
+                "true" | "" => Some(Value::Bool(true)),
+                "false" => Some(Value::Bool(false)),
+                _ => None,
+            },
+            Self::List => Some(Value::Array(vec![Value::String(text.to_owned())])),
+        };
+        read.unwrap_or_else(|| Value::String(text.to_owned()))
+    }
+}
+
+/// The type of each field.
+#[must_use]
+pub fn kinds(method: &Method) -> BTreeMap<String, FieldKind> {
+    let mut found = BTreeMap::new();
+    visit(method, &mut |name, schema, definitions| {
+        found.insert(name.to_owned(), kind(schema, definitions, 0).unwrap_or(FieldKind::Text));
+    });
+    found
+}
+
+fn kind(schema: &Value, definitions: &Value, depth: usize) -> Option<FieldKind> {
+    if depth > NESTING_MAX {
+        return None;
+    }
+    let schema = resolve(schema, definitions);
+    let of_type = |name: &str| match name {
+        "string" => Some(FieldKind::Text),
+        "integer" => Some(FieldKind::Integer),
+        "number" => Some(FieldKind::Number),
+        "boolean" => Some(FieldKind::Boolean),
+        "array" => Some(FieldKind::List),
+        _ => None,
+    };
+    match schema.get("type") {
+        Some(Value::String(name)) => of_type(name),
+        Some(Value::Array(names)) => names.iter().filter_map(Value::as_str).find_map(of_type),
+        _ => ["anyOf", "oneOf", "allOf"]
+            .iter()
+            .filter_map(|part| schema.get(part)?.as_array())
+            .flatten()
+            .find_map(|of| kind(of, definitions, depth + 1)),
+    }
 }
 
 /// The name of a type in the input that would pass over a field which it does not know.

@@ -6,6 +6,7 @@
 pub mod approvals;
 pub mod audit;
 pub mod changes;
+pub mod cli;
 pub mod command;
 pub mod context;
 pub mod error;
@@ -25,6 +26,7 @@ pub mod pki;
 pub mod ports;
 pub mod registry;
 pub mod secrets;
+mod services;
 pub mod tenants;
 pub mod time;
 pub mod waking;

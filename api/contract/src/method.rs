@@ -75,6 +75,13 @@ pub struct Binding {
     pub path: String,
 }
 
+impl Binding {
+    /// The names of the parameters in its path, in order.
+    pub fn parameters(&self) -> impl Iterator<Item = &str> {
+        self.path.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'))
+    }
+}
+
 /// How a list is watched.
 #[derive(Clone, Copy, Debug)]
 pub enum Watched {

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::command::CommandKind;
 use crate::{
+    cli::CliGroup,
     context::{Context, ReconcileContext},
     error::Result,
     extension::Extension,
@@ -16,6 +17,7 @@ use crate::{
     method::Method,
     node::{Node, NodeStatus},
     node_spec::NodeSpecPart,
+    registry::Registry,
     secrets::{SecretRef, SecretUsers},
 };
 
@@ -89,10 +91,19 @@ pub trait Module: Send + Sync {
         Catalog::default()
     }
 
-    /// What it adds to the command line of a binary that has it.
+    /// Its commands in short form, with arguments and help derived from its methods. See also [`Module::cli_groups`].
     fn cli(&self) -> Vec<CliVerb> {
         vec![]
     }
+
+    /// Its commands in full form, with aliases, formatted columns, chosen flags and waiting. A module that implements
+    /// this does not need [`Module::cli`].
+    fn cli_groups(&self) -> Vec<CliGroup> {
+        CliGroup::of_verbs(self.cli())
+    }
+
+    /// Called once when all modules are registered, before any starts, for a module that needs to know the others.
+    fn on_registered(&self, _registry: &Registry) {}
 
     /// What an operator could mend, read only.
     ///

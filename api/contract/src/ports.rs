@@ -1,6 +1,7 @@
 //! What modules do for each other and for the server, without knowing each other's tables.
 
 use std::{
+    any::type_name,
     collections::{BTreeMap, BTreeSet},
     fmt,
     sync::{Arc, OnceLock},
@@ -27,7 +28,8 @@ use crate::{
     tenants::Tenants,
 };
 
-/// The ports, each filled once when the process is put together.
+/// Named fields for the services whose traits are in this crate. `cx.ports.nodes.get()` and
+/// [`cx.service::<dyn Nodes>()`](Context::service) find the same service. New services get no field here.
 #[derive(Default)]
 pub struct Ports {
     /// Filled by inventory.
@@ -63,11 +65,17 @@ pub struct Ports {
 }
 
 /// A slot for one port.
-pub struct Port<T: ?Sized>(OnceLock<Arc<T>>);
+pub struct Port<T: ?Sized>(Arc<OnceLock<Arc<T>>>);
+
+impl<T: ?Sized> Clone for Port<T> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
 
 impl<T: ?Sized> Default for Port<T> {
     fn default() -> Self {
-        Self(OnceLock::new())
+        Self(Arc::default())
     }
 }
 
@@ -77,9 +85,12 @@ impl<T: ?Sized> Port<T> {
     /// # Errors
     /// `INVALID_CONFIG` when it is filled already.
     pub fn fill(&self, port: Arc<T>) -> Result<()> {
-        self.0
-            .set(port)
-            .map_err(|_| Error::new(Code::InvalidConfig, "a port of the process was filled twice"))
+        self.0.set(port).map_err(|_| {
+            Error::new(
+                Code::InvalidConfig,
+                format!("service {} has two providers", type_name::<T>()),
+            )
+        })
     }
 
     /// What fills it, if anything does.
@@ -94,7 +105,8 @@ impl<T: ?Sized> Port<T> {
     /// `INVALID_CONFIG` when nothing does.
     pub fn get(&self) -> Result<&Arc<T>> {
         self.0.get().ok_or_else(|| {
-            Error::new(Code::InvalidConfig, "a module needs a port that no registered module fills")
+            let detail = format!("no registered module provides service {}", type_name::<T>());
+            Error::new(Code::InvalidConfig, detail)
         })
     }
 }

@@ -7,22 +7,12 @@
 use std::{sync::Arc, time::Duration};
 
 use palisade_api::ServerModule;
-use palisade_audit::{AuditModule, AuditSinks};
-use palisade_capacity::CapacityModule;
-use palisade_commands::CommandsModule;
+use palisade_audit::AuditSinks;
 use palisade_contract::{Module, Registry, Result};
-use palisade_events::EventsModule;
-use palisade_iam::{Bootstrap, Iam};
-use palisade_inventory::Inventory;
-use palisade_pki::PkiModule;
-use palisade_quorum::QuorumModule;
-use palisade_scheduler::NodeControllers;
-use palisade_secrets::SecretsModule;
-use palisade_tenancy::Tenancy;
-use palisade_workloads::WorkloadsModule;
+use palisade_iam::Bootstrap;
 
-/// The order of built-in modules, those that a process does without and those that are to come among them
-/// (decision 0015). The operator's modules follow, then plugins.
+/// The built-in modules whose relative order is fixed (decision 0015). A module that is not named here may stand
+/// anywhere among them. The operator's modules follow, then plugins.
 pub const ORDER: [&str; 17] = [
     "server",
     "node-controllers",
@@ -62,43 +52,44 @@ pub struct Assembled {
     pub server: Arc<ServerModule>,
 }
 
-/// Puts the built-in modules together, and behind them `more` in the order in which they come. Opens nothing.
+/// The built-in modules in registration order. To add one, add a line here and a dependency in `Cargo.toml`.
+fn built_in(settings: Settings, server: Arc<ServerModule>) -> Vec<Arc<dyn Module>> {
+    vec![
+        server,
+        Arc::new(palisade_scheduler::NodeControllers::default()),
+        Arc::new(palisade_inventory::Inventory::new(settings.node_lost)),
+        Arc::new(palisade_capacity::CapacityModule),
+        Arc::new(palisade_iam::Iam::new(settings.bootstrap)),
+        Arc::new(palisade_tenancy::Tenancy::default()),
+        Arc::new(palisade_commands::CommandsModule::default()),
+        Arc::new(palisade_quorum::QuorumModule::default()),
+        Arc::new(palisade_secrets::SecretsModule::default()),
+        Arc::new(palisade_pki::PkiModule::default()),
+        Arc::new(palisade_events::EventsModule::default()),
+        Arc::new(palisade_audit::AuditModule),
+        Arc::new(palisade_workloads::WorkloadsModule),
+    ]
+}
+
+/// The built-in modules without the checks of [`assemble`], to read their declarations quickly. Do not start them.
+#[must_use]
+pub fn unchecked(settings: Settings) -> Vec<Arc<dyn Module>> {
+    let server = ServerModule::new(settings.version);
+    built_in(settings, server)
+}
+
+/// Registers the built-in modules, then `more` in the given order. Opens nothing.
 ///
 /// # Errors
 /// `INVALID_CONFIG`, naming the module and the rule that it breaks.
 pub fn assemble(settings: Settings, more: Vec<Arc<dyn Module>>) -> Result<Assembled> {
     let server = ServerModule::new(settings.version);
-    let controllers = Arc::new(NodeControllers::default());
-    let iam = Arc::new(Iam::new(settings.bootstrap));
-    let tenancy = Arc::new(Tenancy::default());
-    let commands = Arc::new(CommandsModule::default());
-    let quorum = Arc::new(QuorumModule::default());
-    let secrets = Arc::new(SecretsModule::default());
-    let events = Arc::new(EventsModule::default());
-    let mut modules: Vec<Arc<dyn Module>> = vec![
-        server.clone(),
-        controllers.clone(),
-        Arc::new(Inventory::new(settings.node_lost)),
-        Arc::new(CapacityModule),
-        iam.clone(),
-        tenancy.clone(),
-        commands.clone(),
-        quorum.clone(),
-        secrets.clone(),
-        Arc::new(PkiModule::default()),
-        events.clone(),
-        Arc::new(AuditModule),
-        Arc::new(WorkloadsModule),
-    ];
+    let mut modules = built_in(settings, server.clone());
     modules.extend(with_sinks(more));
     let registry = Registry::new(modules)?;
-    controllers.bind(&registry);
-    iam.bind(&registry);
-    tenancy.bind(&registry);
-    commands.bind(&registry);
-    quorum.bind(&registry);
-    secrets.bind(&registry);
-    events.bind(&registry);
+    for module in registry.modules() {
+        module.on_registered(&registry);
+    }
     Ok(Assembled { registry, server })
 }
 
@@ -132,6 +123,7 @@ mod tests {
         let registry = assemble(settings, vec![Arc::new(Last)]).unwrap().registry;
         let mut names: Vec<&str> = registry.modules().iter().map(|m| m.name()).collect();
         assert_eq!(names.pop(), Some("last"));
+        names.retain(|name| ORDER.contains(name));
         let mut order = ORDER.iter();
         for name in names {
             assert!(order.any(|known| *known == name), "ORDER-1: {name} is out of its place");

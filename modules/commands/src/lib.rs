@@ -87,6 +87,10 @@ impl Module for CommandsModule {
         "commands"
     }
 
+    fn on_registered(&self, registry: &Registry) {
+        self.bind(registry);
+    }
+
     fn requires(&self) -> &[&'static str] {
         &["inventory"]
     }

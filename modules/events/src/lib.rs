@@ -75,6 +75,10 @@ impl Module for EventsModule {
         "events"
     }
 
+    fn on_registered(&self, registry: &Registry) {
+        self.bind(registry);
+    }
+
     fn tables(&self) -> Vec<Declared> {
         vec![SUBSCRIPTIONS.declared(), PROGRESS.declared(), QUEUE.declared(), LETTERS.declared()]
     }

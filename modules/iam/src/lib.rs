@@ -12,6 +12,7 @@ mod access;
 mod bindings;
 mod can_i;
 mod catalogue;
+mod cli;
 mod custom_roles;
 mod decoded;
 mod findings;
@@ -34,6 +35,7 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Catalog, Code, Context, Error, Finding, Method, Migration, Module, Principal, Resource, Result,
     Sweep,
+    cli::CliGroup,
     ports::{Access, Credential},
 };
 use palisade_state::{Declared, Tx, View};
@@ -101,6 +103,10 @@ impl Module for Iam {
         "iam"
     }
 
+    fn on_registered(&self, registry: &palisade_contract::Registry) {
+        self.bind(registry);
+    }
+
     fn tables(&self) -> Vec<Declared> {
         vec![
             records::API_TOKENS.declared(),
@@ -117,6 +123,10 @@ impl Module for Iam {
             name: "iam/0001_bootstrap",
             run: Arc::new(move |tx: &mut Tx| first_token(tx, &bootstrap)),
         }]
+    }
+
+    fn cli_groups(&self) -> Vec<CliGroup> {
+        vec![cli::role(), cli::binding()]
     }
 
     fn methods(&self) -> Vec<Method> {

@@ -78,6 +78,10 @@ impl Module for QuorumModule {
         "quorum"
     }
 
+    fn on_registered(&self, registry: &Registry) {
+        self.bind(registry);
+    }
+
     fn requires(&self) -> &[&'static str] {
         &["iam", "commands"]
     }

@@ -92,6 +92,10 @@ impl Module for SecretsModule {
         "secrets"
     }
 
+    fn on_registered(&self, registry: &Registry) {
+        self.bind(registry);
+    }
+
     fn tables(&self) -> Vec<Declared> {
         vec![SECRETS.declared(), RING.declared(), HOLDERS.declared()]
     }

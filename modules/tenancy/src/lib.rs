@@ -5,6 +5,7 @@
 //! - `TEN-8` A name is one tenant's for ever: the row of a torn-down tenant stays.
 
 mod check;
+mod cli;
 mod methods;
 mod port;
 mod quota;
@@ -20,7 +21,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{
     Catalog, Context, Finding, Method, Migration, Module, Reconciler, Registry, Result,
-    tenants::Tenants,
+    cli::CliGroup, tenants::Tenants,
 };
 use palisade_state::{Declared, Tx, View};
 
@@ -62,6 +63,10 @@ impl Module for Tenancy {
         "tenancy"
     }
 
+    fn on_registered(&self, registry: &Registry) {
+        self.bind(registry);
+    }
+
     fn tables(&self) -> Vec<Declared> {
         vec![TENANTS.declared(), USAGE.declared(), CHARGES.declared(), TEARDOWNS.declared()]
     }
@@ -72,6 +77,10 @@ impl Module for Tenancy {
             name: "tenancy/0001_tenants-in-use",
             run: Arc::new(move |tx: &mut Tx| adopt(tx, &modules)),
         }]
+    }
+
+    fn cli_groups(&self) -> Vec<CliGroup> {
+        vec![cli::tenant()]
     }
 
     fn methods(&self) -> Vec<Method> {

@@ -11,6 +11,7 @@ use palisade_contract::{
     tenants::{Amounts, Charging},
 };
 use palisade_state::{Tx, View};
+use palisade_units::{cpus::exact as cpus, size::exact as bytes};
 
 use crate::{
     SWEEP_KIND,
@@ -176,33 +177,4 @@ fn check(tenant: &str, quotas: &Quotas, used: Amounts, after: Amounts) -> Result
 /// An amount as a word of a command line.
 fn flag(shown: &str) -> String {
     shown.replace(' ', "")
-}
-
-/// Thousandths of a thread for people: `2`, `0.25`.
-pub(crate) fn cpus(milli: u64) -> String {
-    let text = format!("{}.{:03}", milli / 1000, milli % 1000);
-    text.trim_end_matches('0').trim_end_matches('.').to_owned()
-}
-
-/// Bytes for people, exactly: in the largest unit of which they are a whole number.
-pub(crate) fn bytes(count: u64) -> String {
-    let units = [(1_u64 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
-    for (size, unit) in units {
-        if count >= size && count.is_multiple_of(size) {
-            return format!("{} {unit}", count / size);
-        }
-    }
-    format!("{count} B")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn amounts_are_shown_exactly() {
-        assert_eq!([0, 250, 1000, 1500, 12_345].map(cpus), ["0", "0.25", "1", "1.5", "12.345"]);
-        let sizes = [0, 512, 1 << 20, 3 << 29, (1 << 30) + 1];
-        assert_eq!(sizes.map(bytes), ["0 B", "512 B", "1 MiB", "1536 MiB", "1073741825 B"]);
-    }
 }

@@ -111,7 +111,7 @@ pub struct UsageRecord {
 
 /// For people and other programs; nothing decides by it.
 #[expect(clippy::cast_precision_loss, reason = "exact up to 9,000 billion threads")]
-fn threads(milli: u64) -> f64 {
+pub(crate) fn threads(milli: u64) -> f64 {
     milli as f64 / 1000.0
 }
 

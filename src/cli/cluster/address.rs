@@ -1,13 +1,10 @@
 //! `palisade cluster set-address`: where a replica is reached now.
 
+use palisade_cli::{Session, commands::cluster::change, output::Outcome};
+use palisade_client::{BASE, Call};
 use serde_json::json;
 
-use super::change;
-use crate::{
-    cli::Session,
-    client::{BASE, Call},
-    output::Outcome,
-};
+use crate::replica::{init::NewReplica, join};
 
 /// Flags of `cluster set-address`.
 #[derive(Debug, clap::Args)]
@@ -16,8 +13,8 @@ pub(super) struct SetAddress {
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     replica: u64,
     /// Where it is reached
-    #[arg(value_name = "HOST:PEERPORT,APIPORT", value_parser = crate::join::advertised)]
-    address: crate::init::NewReplica,
+    #[arg(value_name = "HOST:PEERPORT,APIPORT", value_parser = join::advertised)]
+    address: NewReplica,
     /// Only say what would be done
     #[arg(long)]
     dry_run: bool,

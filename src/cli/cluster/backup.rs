@@ -8,15 +8,13 @@ use std::{
 };
 
 use futures::StreamExt;
+use palisade_cli::output::{self, Exit, Failure, Format, Outcome, failure::chain, human};
+use palisade_client::{BASE, Call, Client};
 use palisade_contract::time::rfc3339;
 use palisade_raft::backup::{BackupReader, Checker, Info};
 use serde_json::{Value, json};
 
 use super::Session;
-use crate::{
-    client::{BASE, Call, Client},
-    output::{self, Exit, Failure, Format, Outcome, failure::chain, human},
-};
 
 /// How much is written between two syncs.
 const SYNC_EVERY: u64 = 16 << 20;

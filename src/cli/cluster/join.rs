@@ -3,15 +3,17 @@
 use std::path::PathBuf;
 
 use palisade_api::pki;
+use palisade_cli::{
+    Session,
+    output::{self, Exit, Failure, Format, Outcome, cell, number},
+};
+use palisade_client::{BASE, Call};
 use serde_json::{Value, json};
 
-use crate::{
-    cli::Session,
-    client::{BASE, Call},
+use crate::replica::{
+    dir::MemberConfig,
     init::NewReplica,
     join::{self, Enrolled},
-    output::{self, Exit, Failure, Format, Outcome, cell, number},
-    replica_dir::MemberConfig,
 };
 
 /// Flags of `cluster join`.

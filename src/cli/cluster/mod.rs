@@ -1,28 +1,18 @@
-//! `palisade cluster`: the control plane itself. One file for each verb.
+//! `palisade cluster`: the subcommands that work with a replica's files, its address or a backup. The others are in `palisade-cli`.
 
 mod address;
 mod backup;
-mod drain;
 mod join;
-mod look;
 mod recover;
-mod remove;
 mod repair;
 mod restore;
-mod status;
-mod transfer;
-mod trust;
-mod upgrade;
 
 use clap::Subcommand;
-use serde_json::Value;
-
-use super::Session;
-use crate::{
-    client::Call,
-    output::{self, Format, Outcome, cell},
+use palisade_cli::{
+    Session,
+    commands::cluster::{drain, remove, status, transfer, trust, upgrade},
+    output::Outcome,
 };
-pub(crate) use look::{Change, leader, leader_address, listed, status};
 
 /// Flags of `cluster`.
 #[derive(Debug, clap::Args)]
@@ -80,22 +70,5 @@ impl Cluster {
             Verb::SetAddress(set) => set.run(session).await,
             Verb::Upgrade(upgrade) => upgrade.run(session).await,
         }
-    }
-}
-
-/// Asks for a change of the members, and says what came of it.
-async fn change(session: &Session, call: Call, dry_run: bool) -> Outcome {
-    let done = session.client()?.call(call.dry_run(dry_run)).await?.body;
-    print_done(session, &done, dry_run)
-}
-
-fn print_done(session: &Session, done: &Value, dry_run: bool) -> Outcome {
-    match session.format() {
-        Format::Table | Format::Wide => {
-            let note = if dry_run { " (dry run)" } else { "" };
-            output::data(format!("{}{note}\n", cell(done, "/note")).as_bytes())
-        }
-        Format::Name => output::data(format!("replica/{}\n", cell(done, "/replica")).as_bytes()),
-        format => output::data(output::render_value(format, done)?.as_bytes()),
     }
 }

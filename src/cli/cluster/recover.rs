@@ -2,13 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use palisade_cli::output::{self, Exit, Failure, Format, Outcome, Table, failure::chain};
 use serde_json::json;
 
 use super::Session;
-use crate::{
-    output::{self, Exit, Failure, Format, Outcome, Table, failure::chain},
-    recovery::{Plan, Reach, RecoverError, RecoverOptions, Recovery, abandon, survey},
-};
+use crate::recovery::{Plan, Reach, RecoverError, RecoverOptions, Recovery, abandon, survey};
 
 /// Flags of `recover`.
 #[derive(Debug, clap::Args)]

@@ -2,18 +2,22 @@
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
+use palisade_cli::{
+    Session,
+    commands::{cluster::look, survey::members},
+    output::{self, Exit, Failure, Format, Outcome, cell, failure::chain, number, text},
+};
+use palisade_client::{BASE, Call, Client, edge};
 use serde_json::{Value, json};
 
-use super::{join::enrolled, look};
+use super::join::enrolled;
 use crate::{
-    cli::{Session, survey::members},
-    client::{BASE, Call, Client},
-    edge,
-    init::NewReplica,
-    join::{advertised, listening},
-    output::{self, Exit, Failure, Format, Outcome, cell, failure::chain, number, text},
     recovery::{Finding, Known, Repair, RepairError, Wanted, survey_damage},
-    replica_dir::MemberConfig,
+    replica::{
+        dir::MemberConfig,
+        init::NewReplica,
+        join::{advertised, listening},
+    },
 };
 
 /// A replica that answered the leader within this time runs somewhere.

@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
+use palisade_cli::output::{self, Exit, Failure, Format, Outcome, failure::chain};
+use palisade_client::context_file::Contexts;
 use serde_json::json;
 
 use super::{Session, backup};
 use crate::{
-    context_file::Contexts,
-    init::{HEARTBEAT_MS, NODE_LOST_MS, NewReplica},
-    output::{self, Exit, Failure, Format, Outcome, failure::chain},
     recovery::{RestoreError, RestoreOptions, Restored, restore},
+    replica::init::{HEARTBEAT_MS, NODE_LOST_MS, NewReplica},
 };
 
 /// Flags of `restore`.

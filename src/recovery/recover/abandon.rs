@@ -9,7 +9,7 @@ use std::{fs, io, path::Path};
 use palisade_raft::disk::DirLock;
 
 use super::{CONFIGURATION, NEXT, RecoverError, io_error, remove_begun};
-use crate::recovery::{
+use crate::replica::{
     files,
     stages::{Journal, MARKER, Stage},
 };

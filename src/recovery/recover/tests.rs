@@ -8,9 +8,11 @@ use palisade_state::{
 
 use super::*;
 use crate::{
-    init::{InitOptions, NewReplica, init},
     recovery::decay::{CASES, decayed},
-    replica_dir::DirError,
+    replica::{
+        dir::DirError,
+        init::{InitOptions, NewReplica, init},
+    },
 };
 
 const STAGES: [Stage; 5] =

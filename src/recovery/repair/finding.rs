@@ -3,16 +3,16 @@
 use std::{error::Error, fs, io, path::Path};
 
 use palisade_api::pki::{Authority, Identity as Certificate, PeerRole, load_certificates, peer_of};
+use palisade_cli::output::failure::chain;
 use palisade_raft::{
     Identity,
     disk::is_lost,
     offline::{Examined, OfflineError, examine},
 };
 
-use crate::{
+use crate::replica::{
+    dir::{DirError, ReplicaConfig, ReplicaDir},
     join,
-    output::failure::chain,
-    replica_dir::{DirError, ReplicaConfig, ReplicaDir},
 };
 
 /// What is found in a replica's directory.
@@ -92,7 +92,7 @@ pub(super) fn known(path: &Path) -> Known {
 
 /// Its configuration, if that can be used.
 pub(super) fn config(path: &Path) -> Option<ReplicaConfig> {
-    crate::replica_dir::read_config(&path.join("replica.toml")).ok()
+    crate::replica::dir::read_config(&path.join("replica.toml")).ok()
 }
 
 /// Whether an error says that something is damaged or gone: not that this process may not read it.

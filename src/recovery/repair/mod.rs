@@ -7,7 +7,6 @@
 //!   one id.
 
 mod finding;
-mod journal;
 
 use std::{
     fs, io,
@@ -21,17 +20,18 @@ use palisade_raft::{
     offline::{Examined, OfflineError},
 };
 
-use self::journal::{MARKER, Stage};
-pub use self::{
-    finding::{Finding, Known},
-    journal::{RepairJournal, Wanted},
-};
-use super::{MARKER as RECOVERY, files, stages::JournalError};
-use crate::{
+use super::MARKER as RECOVERY;
+use crate::replica::repair_journal::{MARKER, Stage};
+use crate::replica::{
+    dir::{JOINED, MemberConfig, ReplicaConfig, STARTED},
+    files,
     init::InitError,
     join::{self, Enrolled, write_secret},
-    replica_dir::{JOINED, MemberConfig, ReplicaConfig, STARTED},
+    stages::JournalError,
 };
+
+pub use self::finding::{Finding, Known};
+pub use crate::replica::repair_journal::{RepairJournal, Wanted};
 
 /// The new replica's key until its other files are made.
 const KEY: &str = "repair.key";

@@ -5,12 +5,12 @@ use palisade_state::ReplicaId;
 
 use super::*;
 use crate::{
-    init::{InitOptions, NewReplica, init},
-    recovery::{
-        decay::{CASES, decayed},
+    recovery::decay::{CASES, decayed},
+    replica::{
+        dir::{DirError, ReplicaDir},
+        init::{InitOptions, NewReplica, init},
         stages::JournalError,
     },
-    replica_dir::{DirError, ReplicaDir},
 };
 
 const STAGES: [Stage; 4] = [Stage::Planned, Stage::Made, Stage::SetAside, Stage::Placed];

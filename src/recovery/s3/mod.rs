@@ -15,6 +15,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use palisade_client::edge;
 use palisade_raft::backup::{BackupHead, Info, write_backup};
 use palisade_state::View;
 use reqwest::{Method, Url, header::CONTENT_LENGTH};
@@ -25,7 +26,7 @@ use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
 
 use super::schedule::{END, file_name, is_scheduled};
-use crate::{edge, replica_dir::S3Config};
+use crate::replica::dir::S3Config;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 /// How long the server may be silent.

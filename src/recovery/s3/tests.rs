@@ -279,7 +279,7 @@ impl World {
     /// What a failure says; nothing of it is secret.
     #[track_caller]
     fn said(failed: Result<(String, Info)>) -> String {
-        let text = crate::output::failure::chain(&failed.unwrap_err());
+        let text = palisade_cli::output::failure::chain(&failed.unwrap_err());
         for secret in [SECRET, "the-key", "X-Amz", "Signature="] {
             assert!(!text.contains(secret), "S3-1: {text}");
         }

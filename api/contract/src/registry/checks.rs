@@ -16,7 +16,7 @@ use crate::{
     extension::{self, Extension},
     fields,
     method::{Binding, Method, MethodKind, Verb},
-    module::{CliVerb, CommandKind, Module},
+    module::{CommandKind, Module},
 };
 
 /// Reconciler names that are kept, each for one built-in module.
@@ -146,27 +146,10 @@ impl Taken {
     }
 
     fn verbs(&mut self, module: &dyn Module) -> Rule {
-        let mut own = BTreeSet::new();
-        for CliVerb { noun, verb, method, columns } in module.cli() {
-            let name = format!("{noun} {verb}");
-            if !is_slug(noun) || !is_slug(verb) {
-                return Err(format!("verb {name:?}: each word must match {SLUG}"));
-            }
-            if self.nouns.get(noun) != Some(&module.name()) {
+        for group in module.cli_groups() {
+            super::cli::check(module, &group)?;
+            for noun in group.aliases.into_iter().chain([group.name]) {
                 take(&mut self.nouns, noun, module, format_args!("noun {noun}"))?;
-            }
-            if !own.insert((noun, verb)) {
-                return Err(format!("verb {name:?} is registered twice"));
-            }
-            match module.methods().iter().find(|one| one.full_name() == method) {
-                None => return Err(format!("verb {name:?}: it has no method {method}")),
-                Some(one) if one.kind == MethodKind::Stream => {
-                    return Err(format!("verb {name:?}: method {method} is a stream"));
-                }
-                Some(_) => {}
-            }
-            if let Some((_, pointer)) = columns.iter().find(|(_, at)| !at.starts_with('/')) {
-                return Err(format!("verb {name:?}: column {pointer:?} does not begin with /"));
             }
         }
         Ok(())

@@ -2,6 +2,7 @@
 //! anything opens. Each refusal is `INVALID_CONFIG` and names the module and the rule.
 
 mod checks;
+mod cli;
 #[cfg(test)]
 mod tests;
 mod words;

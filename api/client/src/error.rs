@@ -1,0 +1,306 @@
+//! Why a request has no answer.
+
+use std::time::Duration;
+
+use palisade_units::duration;
+use rustls::{AlertDescription, CertificateError};
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::{address::Address, tries::Seen};
+
+/// What a replica answered instead of doing it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Refusal {
+    /// HTTP status.
+    pub status: u16,
+    /// The error's code.
+    pub code: String,
+    /// What happened.
+    pub detail: String,
+    /// The input's problems: pointer and message.
+    pub problems: Vec<(String, String)>,
+    /// What a person could do.
+    pub hint: Option<String>,
+    /// The request's id.
+    pub request_id: Option<String>,
+    /// The same request may succeed later.
+    pub retryable: bool,
+    /// The replica said that asking it again is in vain.
+    pub is_final: bool,
+    /// All that it said.
+    pub document: Option<Value>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Wire {
+    code: Option<String>,
+    title: Option<String>,
+    detail: Option<String>,
+    #[serde(default)]
+    errors: Vec<WireProblem>,
+    hint: Option<String>,
+    request_id: Option<String>,
+    retryable: Option<bool>,
+}
+
+#[derive(Deserialize)]
+struct WireProblem {
+    #[serde(default)]
+    pointer: String,
+    #[serde(default)]
+    message: String,
+}
+
+impl Refusal {
+    /// Reads `application/problem+json`; makes the best of anything else.
+    #[must_use]
+    pub fn parse(status: u16, request_id: Option<String>, body: &[u8]) -> Self {
+        let Ok(wire) = serde_json::from_slice::<Wire>(body) else {
+            return Self {
+                status,
+                code: code_of_status(status).to_owned(),
+                detail: format!("the server answered HTTP {status} without a reason"),
+                request_id,
+                ..Self::default()
+            };
+        };
+        Self {
+            status,
+            code: wire.code.unwrap_or_else(|| code_of_status(status).to_owned()),
+            detail: wire
+                .detail
+                .or(wire.title)
+                .unwrap_or_else(|| format!("the server answered HTTP {status}")),
+            problems: wire.errors.into_iter().map(|p| (p.pointer, p.message)).collect(),
+            hint: wire.hint,
+            request_id: wire.request_id.or(request_id),
+            retryable: wire.retryable.unwrap_or(false),
+            is_final: wire.retryable == Some(false),
+            document: serde_json::from_slice(body).ok(),
+        }
+    }
+}
+
+fn code_of_status(status: u16) -> &'static str {
+    match status {
+        401 => "UNAUTHENTICATED",
+        403 => "ACCESS_DENIED",
+        404 => "NOT_FOUND",
+        409 => "CONFLICT",
+        412 => "PRECONDITION_FAILED",
+        413 | 431 => "TOO_LARGE",
+        429 => "RATE_LIMITED",
+        503 | 504 => "UNAVAILABLE",
+        400..=499 => "INVALID_INPUT",
+        _ => "INTERNAL",
+    }
+}
+
+/// Why a request has no answer.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ClientError {
+    /// A replica refused.
+    #[error("{}", .0.detail)]
+    Refused(Box<Refusal>),
+    /// No replica could be reached.
+    #[error("cannot reach {address}: {reason}")]
+    Unreachable {
+        /// The replica tried last.
+        address: String,
+        /// Why.
+        reason: String,
+    },
+    /// The server is not of this cluster.
+    #[error("{address} is not a replica of this cluster: {reason}")]
+    Untrusted {
+        /// The server.
+        address: String,
+        /// What TLS said.
+        reason: String,
+    },
+    /// A replica took the request and said nothing.
+    #[error("{address} did not answer within {}", duration::timeout(*limit))]
+    Silent {
+        /// The replica.
+        address: String,
+        /// How long it was waited for.
+        limit: Duration,
+    },
+    /// The budget is spent.
+    #[error("no replica of {replicas} answered within {}; the last said: {last}", duration::timeout(*budget))]
+    Spent {
+        /// How many were asked.
+        replicas: usize,
+        /// How long.
+        budget: Duration,
+        /// What the last said.
+        last: Box<ClientError>,
+    },
+    /// The answer did not end in time.
+    #[error("the answer did not end within {}", duration::timeout(*budget))]
+    Slow {
+        /// How long it was waited for.
+        budget: Duration,
+    },
+    /// The connection broke in the middle of the answer.
+    #[error("the connection broke in the middle of the answer")]
+    Broken(#[source] reqwest::Error),
+    /// The answer is no JSON.
+    #[error("the answer is not JSON: is this a Palisade replica?")]
+    NotJson(#[source] serde_json::Error),
+    /// The answer is no list.
+    #[error("the answer is not a list")]
+    NotAList,
+    /// A list has more parts than are read.
+    #[error("the list has not ended after {parts} parts: narrow it with --filter")]
+    Endless {
+        /// How many were read.
+        parts: usize,
+    },
+    /// The client certificate cannot be used.
+    #[error("the client certificate cannot be used: {0}")]
+    Identity(String),
+    /// A replica does not know who issued the client certificate.
+    #[error("{address} refuses the client certificate: it is not of a CA that this cluster trusts")]
+    Foreign {
+        /// The replica.
+        address: String,
+    },
+    /// There is no address.
+    #[error("no replica's address is known")]
+    NoAddress,
+    /// The CA cannot be used.
+    #[error("the cluster's CA cannot be used: {0}")]
+    Ca(String),
+    /// The client could not be built.
+    #[error("the HTTP client could not be made")]
+    Build(#[source] reqwest::Error),
+}
+
+/// What a request that was not answered means.
+pub(super) fn sending(address: &Address, error: reqwest::Error) -> ClientError {
+    let address = address.to_string();
+    match of_tls(&error) {
+        Some(rustls::Error::InvalidCertificate(reason)) => {
+            let reason = match reason {
+                CertificateError::UnknownIssuer => {
+                    "its certificate was not issued by this context's CA".into()
+                }
+                other => format!("its certificate is refused ({other})"),
+            };
+            ClientError::Untrusted { address, reason }
+        }
+        // The second: by another CA of the same name.
+        Some(rustls::Error::AlertReceived(
+            AlertDescription::UnknownCA | AlertDescription::DecryptError,
+        )) => ClientError::Foreign { address },
+        _ if error.is_timeout() => {
+            ClientError::Unreachable { address, reason: "it does not answer".into() }
+        }
+        _ => ClientError::Unreachable { address, reason: innermost(&error) },
+    }
+}
+
+fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
+    let mut error = error;
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error.to_string()
+}
+
+/// What TLS said, if that is what failed.
+fn of_tls<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
+    let mut next = Some(error);
+    while let Some(error) = next {
+        // An I/O error hides its cause from `source` and answers it by `get_ref`.
+        let inner = error.downcast_ref::<std::io::Error>().and_then(|io| io.get_ref());
+        let tls = error.downcast_ref::<rustls::Error>().or_else(|| inner?.downcast_ref());
+        if tls.is_some() {
+            return tls;
+        }
+        next = match inner {
+            Some(inner) => Some(inner as &(dyn std::error::Error + 'static)),
+            None => error.source(),
+        };
+    }
+    None
+}
+
+impl ClientError {
+    /// The same request may succeed later, with nothing changed here.
+    #[must_use]
+    pub fn may_pass(&self) -> bool {
+        match self {
+            Self::Refused(refusal) => refusal.retryable,
+            Self::Spent { last, .. } => last.may_pass(),
+            Self::Unreachable { .. }
+            | Self::Silent { .. }
+            | Self::Slow { .. }
+            | Self::Broken(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Trying longer will not help.
+    pub(super) fn is_hopeless(&self) -> bool {
+        match self {
+            Self::Untrusted { .. } | Self::Foreign { .. } => true,
+            Self::Refused(refusal) => refusal.is_final,
+            _ => false,
+        }
+    }
+
+    /// What a try that ended so tells about the cluster.
+    pub(super) fn seen(&self) -> Seen {
+        match self {
+            Self::Unreachable { .. } => Seen::Unreachable,
+            _ if self.is("NO_QUORUM") => Seen::NoQuorum,
+            _ => Seen::Other,
+        }
+    }
+
+    /// The same, said after the budget was spent on `replicas`.
+    pub(super) fn after(self, budget: Duration, replicas: usize) -> Self {
+        match self {
+            Self::Unreachable { .. } | Self::Silent { .. } => {
+                Self::Spent { replicas, budget, last: Box::new(self) }
+            }
+            other => other,
+        }
+    }
+
+    /// The refusal, if a replica refused.
+    #[must_use]
+    pub fn refusal(&self) -> Option<&Refusal> {
+        match self {
+            Self::Refused(refusal) => Some(refusal),
+            _ => None,
+        }
+    }
+
+    /// Whether a replica refused with this code.
+    #[must_use]
+    pub fn is(&self, code: &str) -> bool {
+        self.refusal().is_some_and(|refusal| refusal.code == code)
+    }
+}
+
+/// An error and its causes, outermost first, none repeated.
+#[must_use]
+pub fn chain(error: &(dyn std::error::Error + 'static)) -> String {
+    let mut text = error.to_string();
+    let mut source = error.source();
+    while let Some(cause) = source {
+        let cause_text = cause.to_string();
+        if !text.ends_with(&cause_text) {
+            text.push_str(": ");
+            text.push_str(&cause_text);
+        }
+        source = cause.source();
+    }
+    text
+}

@@ -1,0 +1,431 @@
+//! `palisade secret`: what workloads may know and nobody reads back.
+//!
+//! # Invariants
+//! - `SEC-10` No verb takes a value from the command line, and none prints one.
+
+use std::{
+    fs,
+    io::{self, Read as _},
+    ops::ControlFlow,
+    path::PathBuf,
+};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use clap::Subcommand;
+use palisade_client::{BASE, Call, segment};
+use palisade_contract::{SecretBytes, secrets::SECRET_BYTES_MAX};
+use serde_json::{Value, json};
+
+use super::{access::words, approval::is_held, node::print_change};
+use crate::{
+    Session,
+    kinds::{owned, qualified},
+    output::{self, Exit, Failure, Outcome, Table, View, cell, number},
+    session::{Narrow, Read},
+    watch::{WatchFlag, watch},
+};
+
+const SHORT: &str = "its value is in a file, or comes from a program: `palisade secret set NAME --from-file FILE`, \
+                     or `PROGRAM | palisade secret set NAME --from-file -`";
+
+/// Flags of `secret`.
+#[derive(Debug, clap::Args)]
+pub struct Secret {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Make a secret, or give it another value
+    Set(Set),
+    /// List secrets, without their values
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Only those of this tenant
+        #[arg(long)]
+        tenant: Option<String>,
+        #[command(flatten)]
+        read: Read,
+        #[command(flatten)]
+        narrow: Narrow,
+        #[command(flatten)]
+        flag: WatchFlag,
+    },
+    /// Show one secret, without its value
+    #[command(visible_alias = "get")]
+    Show {
+        /// Its name, or TENANT/NAME
+        secret: String,
+        /// Whose it is
+        #[arg(long)]
+        tenant: Option<String>,
+        #[command(flatten)]
+        read: Read,
+    },
+    /// Remove secrets that nothing refers to
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// Names, or TENANT/NAME
+        #[arg(required = true, value_name = "SECRET")]
+        secrets: Vec<String>,
+        /// Whose they are
+        #[arg(long)]
+        tenant: Option<String>,
+        /// Only say what would be done
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// List the cluster's keys of secrets, without the keys
+    Keys {
+        #[command(flatten)]
+        read: Read,
+    },
+    /// Seal all secrets with a new key, and drop the old one
+    RotateKey {
+        /// Do not wait for it; what is set meanwhile may be sealed with the old key first
+        #[arg(long)]
+        no_wait: bool,
+        /// Only say what would be done
+        #[arg(long)]
+        dry_run: bool,
+    },
+}
+
+#[derive(clap::Args)]
+struct Set {
+    /// Its name, or TENANT/NAME
+    secret: String,
+    /// The file with its value, byte for byte; - is standard input
+    #[arg(long, value_name = "FILE")]
+    from_file: Option<PathBuf>,
+    /// Whose it is
+    #[arg(long)]
+    tenant: Option<String>,
+    /// Only at this revision of it, as `-o json` shows it; 0: only if there is none
+    #[arg(long, value_name = "REVISION")]
+    if_match: Option<u64>,
+    /// Only say what would be done
+    #[arg(long)]
+    dry_run: bool,
+    /// Refused, without being repeated: SEC-10
+    #[arg(hide = true, allow_hyphen_values = true, trailing_var_arg = true)]
+    on_the_command_line: Vec<std::ffi::OsString>,
+    #[arg(long, visible_alias = "from-literal", hide = true, allow_hyphen_values = true)]
+    value: Option<std::ffi::OsString>,
+}
+
+/// `SEC-1`
+impl std::fmt::Debug for Set {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Set").field("secret", &self.secret).finish_non_exhaustive()
+    }
+}
+
+impl Secret {
+    /// Runs the verb.
+    pub(super) async fn run(self, session: &Session) -> Outcome {
+        match self.verb {
+            Verb::Set(set) => set.run(session).await,
+            Verb::Ls { tenant, read, narrow, flag } => {
+                let call =
+                    read.get(format!("{BASE}/secrets")).query_some("tenant", tenant.as_ref());
+                let call = narrow.say(call);
+                if flag.watch {
+                    return watch::<Secrets>(session, call).await;
+                }
+                let secrets = session.client()?.list(call).await?;
+                output::print_list::<Secrets>(session.format(), &secrets)
+            }
+            Verb::Show { secret, tenant, read } => {
+                let (tenant, name) = owned(&secret, tenant.as_deref())?;
+                let call = read.get(path(name)).query_some("tenant", tenant);
+                let answer = session.client()?.call(call).await?;
+                output::print_one::<Secrets>(session.format(), &answer.body)
+            }
+            Verb::Rm { secrets, tenant, dry_run } => {
+                let client = session.client()?;
+                for secret in session.each(&secrets) {
+                    let (tenant, name) = owned(secret, tenant.as_deref())?;
+                    let call = Call::delete(path(name)).query_some("tenant", tenant);
+                    let answer = client.call(call.dry_run(dry_run)).await?;
+                    if is_held(session, &answer)? {
+                        continue;
+                    }
+                    print_change::<Secrets>(session, &answer.body, secret, "removed", dry_run)?;
+                }
+                Ok(())
+            }
+            Verb::Keys { read } => {
+                let call = read.get(format!("{BASE}/secret-keys"));
+                let mut keys = session.client()?.list(call).await?;
+                keys.sort_by_key(|key| number(key, "/version"));
+                output::print_list::<Keys>(session.format(), &keys)
+            }
+            Verb::RotateKey { no_wait, dry_run } => rotate_key(session, no_wait, dry_run).await,
+        }
+    }
+}
+
+fn path(secret: &str) -> String {
+    format!("{BASE}/secrets/{}", segment(secret))
+}
+
+async fn rotate_key(session: &Session, no_wait: bool, dry_run: bool) -> Outcome {
+    let client = session.client()?;
+    let call = Call::post(format!("{BASE}/secret-keys/rotate")).json(json!({}));
+    let asked = client.call(call.dry_run(dry_run)).await?.body;
+    let version = number(&asked, "/version");
+    if no_wait || dry_run {
+        return print_change::<Keys>(session, &asked, &version.to_string(), "asked for", dry_run);
+    }
+    let look = async || {
+        Ok(rotation(&client.list(Call::get(format!("{BASE}/secret-keys"))).await?, version))
+    };
+    let key = session.until("palisade secret keys", look).await?;
+    let done = format!("seals all secrets, version {}", number(&key, "/version"));
+    print_change::<Keys>(session, &key, &version.to_string(), &done, false)
+}
+
+/// What the rotation to a version waits for, until it is over; then the key that seals, which is a later one when that
+/// version was given up.
+fn rotation(keys: &[Value], version: u64) -> ControlFlow<Value, String> {
+    let is_gone = |key| matches!(cell(key, "/state").as_str(), "dropped" | "lost");
+    let before = keys.iter().find(|key| number(key, "/version") < version && !is_gone(key));
+    let in_state = |state| keys.iter().find(|key| cell(key, "/state") == state);
+    if let (None, Some(current)) = (before, in_state("current")) {
+        return ControlFlow::Break(current.clone());
+    }
+    ControlFlow::Continue(match (before, in_state("pending")) {
+        (Some(old), _) if cell(old, "/state") == "retiring" => {
+            format!("the old key still seals {} of the secrets", number(old, "/secrets"))
+        }
+        (_, Some(new)) if replicas(new, "/lacking") != "-" => {
+            format!("replica {} must get the new key before it is used", replicas(new, "/lacking"))
+        }
+        _ => "the new key is not in use yet".to_owned(),
+    })
+}
+
+impl Set {
+    /// `SEC-10`
+    fn source(&self) -> Outcome<&PathBuf> {
+        if !self.on_the_command_line.is_empty() || self.value.is_some() {
+            return Err(Failure::usage(
+                "a value on the command line is not taken: everybody on this machine sees it there, and the shell \
+                 keeps it in its history",
+            )
+            .hint(format!("{SHORT}; and give it another value than the one that was written here")));
+        }
+        self.from_file
+            .as_ref()
+            .ok_or_else(|| Failure::usage("nothing says what the secret holds").hint(SHORT))
+    }
+
+    fn input(tenant: Option<&str>, content: &SecretBytes) -> Value {
+        let bytes = content.reveal();
+        let mut input = match std::str::from_utf8(bytes) {
+            Ok(text) => json!({ "value": text }),
+            Err(_) => json!({ "base64": STANDARD.encode(bytes) }),
+        };
+        if let Some(tenant) = tenant {
+            input["tenant"] = json!(tenant);
+        }
+        input
+    }
+
+    async fn run(self, session: &Session) -> Outcome {
+        let content = read(self.source()?)?;
+        let client = session.client()?;
+        if content.reveal().ends_with(b"\n") {
+            output::say("note: the value ends with a line feed, which is part of it");
+        }
+        let (tenant, name) = owned(&self.secret, self.tenant.as_deref())?;
+        let mut call = Call::put(path(name)).json(Self::input(tenant, &content));
+        if let Some(revision) = self.if_match {
+            call = call.if_match(revision);
+        }
+        let answer = client.call(call.dry_run(self.dry_run)).await?;
+        let done = format!("set, version {}", number(&answer.body, "/version"));
+        print_change::<Secrets>(session, &answer.body, &self.secret, &done, self.dry_run)
+    }
+}
+
+/// Reads at most a byte more than a secret may have.
+fn read(path: &PathBuf) -> Outcome<SecretBytes> {
+    let unreadable = |error: io::Error| {
+        let exit = match error.kind() {
+            io::ErrorKind::NotFound => Exit::NotFound,
+            _ => Exit::Error,
+        };
+        Failure::new(exit, format!("cannot read {}: {error}", path.display()))
+    };
+    let (mut bytes, most) = (vec![], SECRET_BYTES_MAX as u64 + 1);
+    if path.as_os_str() == "-" {
+        io::stdin().lock().take(most).read_to_end(&mut bytes).map_err(unreadable)?;
+    } else {
+        let file = fs::File::open(path).map_err(unreadable)?;
+        file.take(most).read_to_end(&mut bytes).map_err(unreadable)?;
+    }
+    match bytes.len() {
+        0 => Err(Failure::usage(format!("{} is empty, and a secret is not", path.display()))),
+        len if len > SECRET_BYTES_MAX => {
+            let what = format!(
+                "{} is larger than a secret may be: {SECRET_BYTES_MAX} bytes",
+                path.display()
+            );
+            Err(Failure::usage(what))
+        }
+        _ => Ok(SecretBytes::new(bytes)),
+    }
+}
+
+/// Secrets, without their values.
+struct Secrets;
+
+impl View for Secrets {
+    const KIND: &'static str = "secret";
+
+    fn name(record: &Value) -> &str {
+        qualified(record)
+    }
+
+    fn table(secrets: &[Value], wide: bool) -> Table {
+        let mut heads = vec!["NAME", "TENANT", "VERSION", "BYTES", "SET", "USED BY"];
+        if wide {
+            heads.extend(["KEY", "BY"]);
+        }
+        let mut table = Table::new(&heads);
+        for secret in secrets {
+            let mut row = vec![
+                cell(secret, "/name"),
+                cell(secret, "/tenant"),
+                cell(secret, "/version"),
+                cell(secret, "/bytes"),
+                cell(secret, "/setAt"),
+                words(secret, "/usedBy"),
+            ];
+            if wide {
+                row.extend([cell(secret, "/keyVersion"), cell(secret, "/setBy")]);
+            }
+            table.row(row);
+        }
+        table
+    }
+}
+
+/// Keys, without the keys.
+struct Keys;
+
+impl View for Keys {
+    const KIND: &'static str = "secret-key";
+
+    fn table(keys: &[Value], _wide: bool) -> Table {
+        let heads = ["VERSION", "ID", "STATE", "SECRETS", "HELD BY", "LACKING", "MADE"];
+        let mut table = Table::new(&heads);
+        for key in keys {
+            table.row(vec![
+                cell(key, "/version"),
+                cell(key, "/id"),
+                cell(key, "/state"),
+                cell(key, "/secrets"),
+                replicas(key, "/heldBy"),
+                replicas(key, "/lacking"),
+                cell(key, "/madeAt"),
+            ]);
+        }
+        table
+    }
+}
+
+fn replicas(key: &Value, pointer: &str) -> String {
+    let all = key.pointer(pointer).and_then(Value::as_array);
+    let all: Vec<String> = all.into_iter().flatten().map(Value::to_string).collect();
+    if all.is_empty() { "-".to_owned() } else { all.join(", ") }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[derive(clap::Parser)]
+    struct Line {
+        #[command(flatten)]
+        secret: Secret,
+    }
+
+    #[test]
+    fn a_value_on_the_command_line_is_refused_and_not_repeated() {
+        for words in [
+            &["x", "set", "db", "canary-1"][..],
+            &["x", "set", "db", "--value", "canary-1"],
+            &["x", "set", "db", "--value=-canary-1"],
+            &["x", "set", "db", "--from-literal", "canary-1"],
+            &["x", "set", "db", "--", "-canary-1", "b"],
+        ] {
+            let Ok(line) = Line::try_parse_from(words) else { panic!("{words:?}") };
+            let Verb::Set(set) = line.secret.verb else { panic!() };
+            let refused = set.source().unwrap_err();
+            assert_eq!(refused.exit, Exit::Usage);
+            let told = format!("{refused} {set:?}");
+            assert!(told.contains("history") && !told.contains("canary"), "SEC-10: {told}");
+        }
+        let line = Line::try_parse_from(["x", "set", "db"]).map_err(|e| e.to_string());
+        let Verb::Set(set) = line.unwrap_or_else(|e| panic!("{e}")).secret.verb else { panic!() };
+        assert!(set.source().unwrap_err().to_string().contains("--from-file"));
+    }
+
+    #[test]
+    fn a_rotation_is_not_over_while_the_old_key_seals_anything() {
+        let seen = |states: &[&str]| {
+            let key = |(version, state)| json!({"version": version, "state": state, "lacking": [3], "secrets": 7});
+            rotation(&(1..).zip(states).map(key).collect::<Vec<_>>(), 2)
+        };
+        let waits = |states| seen(states).continue_value().unwrap();
+        assert!(waits(&["current"]).contains("not in use"));
+        assert!(waits(&["current", "pending"]).contains("replica 3"));
+        assert!(waits(&["lost", "pending"]).contains("replica 3"));
+        assert!(waits(&["retiring", "current"]).contains("seals 7"));
+        let seals = |states| number(&seen(states).break_value().unwrap(), "/version");
+        assert_eq!(seals(&["dropped", "current"]), 2);
+        assert_eq!(seals(&["lost", "current"]), 2);
+        assert_eq!(seals(&["dropped", "current", "pending"]), 2, "that is somebody else's");
+        assert_eq!(seals(&["dropped", "dropped", "current"]), 3, "2 was given up");
+    }
+
+    #[test]
+    fn a_file_is_taken_byte_for_byte_up_to_the_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("value");
+        let write = |bytes: &[u8]| {
+            fs::write(&path, bytes).unwrap();
+            read(&path)
+        };
+        assert_eq!(write(b"a\n").unwrap().reveal(), b"a\n");
+        assert_eq!(write(&vec![0; SECRET_BYTES_MAX]).unwrap().reveal().len(), SECRET_BYTES_MAX);
+        assert_eq!(write(&vec![0; SECRET_BYTES_MAX + 1]).unwrap_err().exit, Exit::Usage);
+        assert_eq!(write(b"").unwrap_err().exit, Exit::Usage);
+        assert_eq!(read(&dir.path().join("none")).unwrap_err().exit, Exit::NotFound);
+    }
+
+    #[test]
+    fn secrets_and_their_keys_are_tables_without_values() {
+        let secrets =
+            [json!({"name": "db", "tenant": "acme", "version": 3, "keyVersion": 1, "bytes": 12,
+            "usedBy": ["workload/web"], "setBy": "token/ci", "setAt": "2026-11-30T02:10:00.000Z"})];
+        insta::assert_snapshot!(Secrets::table(&secrets, false).render(), @r"
+        NAME  TENANT  VERSION  BYTES  SET                       USED BY
+        db    acme    3        12     2026-11-30T02:10:00.000Z  workload/web
+        ");
+        let keys = [
+            json!({"version": 2, "id": "00ff", "state": "pending", "secrets": 0, "heldBy": [1, 3],
+            "lacking": [2], "madeAt": "2026-11-30T02:10:00.000Z"}),
+        ];
+        insta::assert_snapshot!(Keys::table(&keys, false).render(), @r"
+        VERSION  ID    STATE    SECRETS  HELD BY  LACKING  MADE
+        2        00ff  pending  0        1, 3     2        2026-11-30T02:10:00.000Z
+        ");
+    }
+}

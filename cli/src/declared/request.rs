@@ -1,0 +1,154 @@
+//! Turns the arguments of a declared command into REST calls.
+
+use std::path::{Path, PathBuf};
+
+use palisade_client::{BASE, Call, segment};
+use palisade_contract::{
+    Verb,
+    cli::ArgShape,
+    fields::{self, FieldKind},
+};
+use serde_json::{Map, Value};
+
+use super::{Bound, Invocation, args::id_of};
+use crate::{
+    kinds::owned,
+    output::{Exit, Failure, Outcome},
+};
+
+/// The fields of a method's input.
+pub(super) type Input = Map<String, Value>;
+
+impl Invocation<'_> {
+    /// The input of each call: one call, or one for each value of an [`ArgShape::Each`] argument.
+    pub(super) fn inputs(&self) -> Outcome<Vec<Input>> {
+        let file = self.value::<PathBuf>("file");
+        let mut inputs = vec![file.map_or_else(|| Ok(Input::new()), |file| read(&file))?];
+        for param in &self.command.params {
+            let id = id_of(&param.field);
+            let values: Vec<Value> = match param.shape {
+                ArgShape::Switch => self.is_set(&id).then_some(true.into()).into_iter().collect(),
+                _ => self.given.get_many(&id).into_iter().flatten().cloned().collect(),
+            };
+            if values.is_empty() {
+                continue;
+            }
+            let values = if param.kind == FieldKind::List { vec![values.into()] } else { values };
+            let with = |input: &Input, value: &Value| {
+                let mut input = input.clone();
+                set(&mut input, &param.field, value.clone());
+                input
+            };
+            let all = inputs.iter().flat_map(|input| values.iter().map(|value| with(input, value)));
+            inputs = all.collect();
+        }
+        inputs.into_iter().map(|input| self.checked(self.without_kind(input)?)).collect()
+    }
+
+    /// Accepts what `-o name` prints as the last path parameter: `kind/name` or `kind/tenant/name`.
+    fn without_kind(&self, mut input: Input) -> Outcome<Input> {
+        let Some(last) = self.command.binding.parameters().last() else { return Ok(input) };
+        let text = |field| input.get(field).and_then(Value::as_str).map(str::to_owned);
+        let (given, flag) = (text(last).unwrap_or_default(), text("tenant"));
+        let kind = self.group.spec.name;
+        let Some(mut name) = given.strip_prefix(kind).and_then(|rest| rest.strip_prefix('/'))
+        else {
+            return Ok(input);
+        };
+        if last != "tenant" && fields::names(&self.command.method).contains("tenant") {
+            let tenant;
+            (tenant, name) = owned(name.trim_start_matches('/'), flag.as_deref())?;
+            input.extend(tenant.map(|tenant| ("tenant".to_owned(), tenant.into())));
+        }
+        input.insert(last.to_owned(), name.into());
+        Ok(input)
+    }
+
+    fn checked(&self, input: Input) -> Outcome<Input> {
+        let Some(check) = self.command.spec.check else { return Ok(input) };
+        check(&Value::Object(input.clone())).map(|()| input).map_err(|error| Failure {
+            hint: error.hint.map(Into::into),
+            ..Failure::new(Exit::of(error.code), error.detail)
+        })
+    }
+
+    /// The call for one input, with the flags that are not input fields.
+    pub(super) fn call(&self, input: &Input) -> Outcome<Call> {
+        let mut call = self.command.call(input.clone(), self.value::<PathBuf>("file").is_some())?;
+        call = call.query_some("at", self.value::<String>("at")).dry_run(self.is_set("dry-run"));
+        if self.is_set("local") {
+            call = call.local();
+        }
+        if let Some(revision) = self.value("if-match") {
+            call = call.if_match(revision);
+        }
+        Ok(call)
+    }
+}
+
+impl Bound {
+    /// Puts each field in the path, the query or the body. `SEC-10`: a file may hold a secret, which stays out of URLs.
+    pub(super) fn call(&self, mut input: Input, is_from_file: bool) -> Outcome<Call> {
+        let mut path = format!("{BASE}{}", self.binding.path);
+        for name in self.binding.parameters() {
+            let value = input.remove(name).ok_or_else(|| {
+                Failure::usage(format!("the input has no field {name}"))
+                    .hint(format!("add `{name}: ...` to the file that -f names"))
+            })?;
+            path = path.replace(&format!("{{{name}}}"), &segment(&plain(&value)));
+        }
+        let is_flat = !is_from_file && !input.values().any(Value::is_object);
+        Ok(match self.binding.verb {
+            Verb::Get => with_query(Call::get(path), &input),
+            Verb::Delete if is_flat => with_query(Call::delete(path), &input),
+            Verb::Delete => Call::delete(path).json(input.into()),
+            Verb::Post => Call::post(path).json(input.into()),
+            Verb::Put => Call::put(path).json(input.into()),
+            Verb::Patch => Call::patch(path).json(input.into()),
+        })
+    }
+}
+
+fn with_query(mut call: Call, input: &Input) -> Call {
+    for (name, value) in input {
+        for value in value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice) {
+            call = call.query(name, plain(value));
+        }
+    }
+    call
+}
+
+/// A value as text, without the quotes of JSON.
+pub(super) fn plain(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+/// Sets a field that may be nested, such as `quotas/memory`.
+fn set(input: &mut Input, field: &str, value: Value) {
+    let Some((outer, rest)) = field.split_once('/') else {
+        input.insert(field.to_owned(), value);
+        return;
+    };
+    let mut inner = match input.remove(outer) {
+        Some(Value::Object(inner)) => inner,
+        _ => Input::new(),
+    };
+    set(&mut inner, rest, value);
+    input.insert(outer.to_owned(), inner.into());
+}
+
+/// Reads input fields from a file. An error names only the line, because the file may hold a secret.
+fn read(file: &Path) -> Outcome<Input> {
+    let text = if file == Path::new("-") {
+        std::io::read_to_string(std::io::stdin())
+    } else {
+        std::fs::read_to_string(file)
+    };
+    let text =
+        text.map_err(|error| Failure::caused(format!("cannot read {}", file.display()), &error))?;
+    serde_yaml_ng::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| {
+        let line = error.location().map_or(1, |at| at.line());
+        Failure::usage(format!("{}, line {line}: this is no YAML or JSON object", file.display()))
+            .hint("write the fields of the method's input, as in `colour: red`")
+    })
+}

@@ -1,0 +1,146 @@
+//! Makes the calls of a declared command, waits for completion, and prints the result.
+
+use std::ops::ControlFlow;
+
+use clap::FromArgMatches;
+use palisade_client::{Call, Client};
+use palisade_contract::{
+    Verb,
+    cli::{ArgShape, CliWait, Progress},
+    fields,
+};
+use serde_json::Value;
+
+use super::{
+    Invocation,
+    request::{Input, plain},
+    table,
+};
+use crate::{
+    Session,
+    commands::approval::is_held,
+    output::{self, Exit, Failure, Format, Layout, Outcome},
+    session::Narrow,
+    watch::watch_as,
+};
+
+impl Invocation<'_> {
+    pub(super) async fn execute(&self, session: &Session) -> Outcome {
+        for input in session.each(&self.inputs()?) {
+            let call = self.call(input)?;
+            if self.command.method.list {
+                self.list(session, call).await?;
+                continue;
+            }
+            let client = session.client()?;
+            let answer = client.call(call).await?;
+            if is_held(session, &answer)? {
+                continue;
+            }
+            let (mut record, mut done) = (answer.body, self.command.spec.done);
+            match &self.command.spec.wait {
+                Some(wait) if self.is_set("no-wait") => done = done.and(Some(wait.started)),
+                Some(wait) if !self.is_set("dry-run") => {
+                    record = self.wait(session, &client, wait, input, record).await?;
+                }
+                _ => {}
+            }
+            self.print(session, input, &record, done)?;
+        }
+        Ok(())
+    }
+
+    fn layout(&self) -> Layout {
+        table::layout(&self.group.spec, &self.command.spec)
+    }
+
+    async fn list(&self, session: &Session, call: Call) -> Outcome {
+        let narrow = Narrow::from_arg_matches(self.given)
+            .map_err(|error| Failure::usage(error.to_string()))?;
+        if self.is_set("watch") {
+            return watch_as(session, narrow.say(call), self.layout()).await;
+        }
+        let mut records = session.client()?.list(narrow.say(call)).await?;
+        if !self.command.spec.has_server_order {
+            records = narrow.ordered(records);
+        }
+        self.layout().print_list(session.format(), &records)
+    }
+
+    /// Polls the record until the change is complete, and returns its last version.
+    pub(super) async fn wait(
+        &self,
+        session: &Session,
+        client: &Client,
+        wait: &CliWait,
+        input: &Input,
+        response: Value,
+    ) -> Outcome<Value> {
+        let missing = || Failure::new(Exit::Error, format!("there is no command {}", wait.poll));
+        let show = self.group.find(wait.poll).ok_or_else(missing)?;
+        let known = fields::names(&show.method);
+        let mut key = Input::new();
+        let mut hint = format!("palisade {} {}", self.group.spec.name, wait.poll);
+        for field in show.binding.parameters() {
+            // A change that creates the record has its name only in the response.
+            let named = || ["name", "id"].iter().find_map(|field| response.get(field));
+            let value = input.get(field).or_else(|| response.get(field)).or_else(named);
+            key.extend(value.map(|value| (field.to_owned(), value.clone())));
+            hint.extend(value.map(|value| format!(" {}", plain(value))));
+        }
+        if let Some(tenant) = input.get("tenant").filter(|_| known.contains("tenant")) {
+            key.insert("tenant".to_owned(), tenant.clone());
+        }
+        let is_delete = self.command.binding.verb == Verb::Delete;
+        let poll =
+            async || {
+                let record = match client.call(show.call(key.clone(), false)?).await {
+                    Err(error) if is_delete && error.is("NOT_FOUND") => {
+                        return Ok(ControlFlow::Break(response.clone()));
+                    }
+                    answer => answer?.body,
+                };
+                match (wait.progress)(&record) {
+                    Progress::Done => Ok(ControlFlow::Break(record)),
+                    Progress::Waiting(state) => Ok(ControlFlow::Continue(state)),
+                    Progress::Failed(reason) => Err(Failure::new(Exit::Error, reason)
+                        .hint(format!("`{hint}` shows the details"))),
+                }
+            };
+        session.until(&hint, poll).await
+    }
+
+    fn print(
+        &self,
+        session: &Session,
+        input: &Input,
+        record: &Value,
+        done: Option<&str>,
+    ) -> Outcome {
+        let (spec, layout, is_dry) = (&self.command.spec, self.layout(), self.is_set("dry-run"));
+        if let Some(done) = done {
+            let is_argument = |shape| matches!(shape, ArgShape::Positional | ArgShape::Each);
+            let first = self.command.params.iter().find(|param| is_argument(param.shape));
+            let asked = first.and_then(|param| input.get(&param.field)).map(plain);
+            return session.print_change(
+                &layout,
+                record,
+                asked.as_deref().unwrap_or("-"),
+                done,
+                is_dry,
+            );
+        }
+        if is_dry {
+            output::say("dry run: nothing was changed");
+        }
+        match (session.format(), spec.rows) {
+            (format @ (Format::Table | Format::Wide), Some(rows)) => {
+                layout.print_list(format, &rows(record))
+            }
+            (Format::Table, None) if !spec.columns.is_empty() => {
+                layout.print_list(Format::Table, std::slice::from_ref(record))
+            }
+            _ => session.print_as(&layout, record),
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! What `-o name` prints is taken where a name is: `workload/web` for `web`.
+
+use std::{any::TypeId, convert::Infallible};
+
+use clap::{Arg, Command};
+use serde_json::Value;
+
+use crate::output::{Failure, Outcome, text};
+
+/// An argument that is called as one of these names such a thing.
+const KINDS: [&str; 13] = [
+    "api-token",
+    "approval",
+    "binding",
+    "command",
+    "context",
+    "instance",
+    "node",
+    "principal",
+    "role",
+    "secret",
+    "subscription",
+    "tenant",
+    "workload",
+];
+
+/// Whether a hand-written or built-in command prints names of this kind.
+pub(crate) fn is_kind(word: &str) -> bool {
+    KINDS.contains(&word)
+}
+
+/// The command, and all below it, with arguments that leave their kind out. `noun`: what its verbs are about.
+#[must_use]
+pub fn accepted(command: Command, noun: &str) -> Command {
+    let own = command.get_name();
+    let noun = if KINDS.contains(&own) { own } else { noun }.to_owned();
+    command.mut_args(|arg| without_kind(arg, &noun)).mut_subcommands(|below| accepted(below, &noun))
+}
+
+fn without_kind(arg: Arg, noun: &str) -> Arg {
+    let kinds = match (noun, arg.get_id().as_str().trim_end_matches('s')) {
+        ("approval", "tenant") => vec!["tenant", "approval-policy"],
+        ("api-token", "token") => vec!["api-token"],
+        (_, "token") => vec!["token"],
+        (_, "letter") => vec!["dead-letter"],
+        (_, "key") => vec!["certificate"],
+        (kind, "name") | (_, kind) => KINDS.into_iter().filter(|one| *one == kind).collect(),
+    };
+    if kinds.is_empty() || arg.get_value_parser().type_id() != TypeId::of::<String>() {
+        return arg;
+    }
+    arg.value_parser(move |given: &str| {
+        let named = given.split_once('/').filter(|(kind, _)| kinds.contains(kind));
+        Ok::<_, Infallible>(named.map_or(given, |(_, name)| name).to_owned())
+    })
+}
+
+/// `tenant/name`, of a kind of which a name alone means the cluster's: it would be taken for another thing.
+pub(super) fn qualified(record: &Value) -> &str {
+    text(record, "/id").map_or("-", |id| id.trim_start_matches('/'))
+}
+
+/// The tenant and the name that are meant by a name which may be [`qualified`], and by `--tenant`.
+pub(super) fn owned<'a>(
+    given: &'a str,
+    flag: Option<&'a str>,
+) -> Outcome<(Option<&'a str>, &'a str)> {
+    match (given.split_once('/'), flag) {
+        (None | Some(("", _)), _) => Ok((flag, given)),
+        (Some((tenant, _)), Some(flag)) if tenant != flag => {
+            Err(Failure::usage(format!("{given} is of tenant {tenant}, and --tenant says {flag}"))
+                .hint("name the tenant once"))
+        }
+        (Some((tenant, name)), _) => Ok((Some(tenant), name)),
+    }
+}

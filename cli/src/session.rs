@@ -1,0 +1,268 @@
+//! What a verb works with: the flags, and a client of the cluster that is meant.
+
+use std::{
+    ops::ControlFlow,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use palisade_client::{Answer, Call, Client, Options, context_file::Resolved, edge};
+use serde_json::{Value, json};
+
+use crate::{
+    Global,
+    output::{self, Exit, Failure, Format, Layout, Outcome, Progress, View, human},
+};
+
+pub(super) const BUDGET_DEFAULT: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(250);
+const WAIT_DEFAULT: Duration = Duration::from_mins(5);
+
+/// How a list or a record is read.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(super) struct Read {
+    #[arg(long, help = Read::LOCAL_HELP)]
+    local: bool,
+    /// As it was, at a revision or a time such as 2026-11-30T02:10:00Z
+    #[arg(long, value_name = "MOMENT")]
+    at: Option<String>,
+}
+
+impl Read {
+    pub const LOCAL_HELP: &str = "As the replica that answers knows it, also without a quorum";
+
+    /// A read of this path.
+    pub fn get(&self, path: impl Into<String>) -> Call {
+        let call = Call::get(path).query_some("at", self.at.as_ref());
+        if self.local { call.local() } else { call }
+    }
+
+    /// Says which revision was read, where it was not the newest.
+    pub fn tell(&self, answer: &Answer) {
+        if let (Some(at), Some(revision)) = (&self.at, answer.revision) {
+            output::say(format!("as it was at {at}: revision {revision}"));
+        }
+    }
+}
+
+/// Whose things are meant.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(super) struct Whose {
+    /// Of this tenant [default: the one that you are bound to, or any]
+    #[arg(long, value_name = "NAME")]
+    pub tenant: Option<String>,
+}
+
+impl Whose {
+    /// Says so in the call.
+    pub fn say(&self, call: Call) -> Call {
+        call.query_some("tenant", self.tenant.as_ref())
+    }
+}
+
+/// Which records of a list, and in which order.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(super) struct Narrow {
+    /// Only records that match, such as 'name ~ web and not name in (web-1, web-2)'; fields as in -o json
+    #[arg(long, value_name = "EXPRESSION", value_parser = short)]
+    filter: Option<String>,
+    /// By which fields, separated by commas; a - before what descends
+    #[arg(long, value_name = "FIELDS", allow_hyphen_values = true, value_parser = short)]
+    sort: Option<String>,
+}
+
+/// What fits into a request; what is right is for the server to say.
+pub(super) fn short(text: &str) -> Result<String, String> {
+    match text.chars().count() {
+        0..=1_000 => Ok(text.to_owned()),
+        count => Err(format!("it has {count} characters, the limit is 1000")),
+    }
+}
+
+impl Narrow {
+    /// Says so in the call.
+    pub fn say(&self, call: Call) -> Call {
+        call.query_some("filter", self.filter.as_deref()).query_some("sort", self.sort.as_deref())
+    }
+
+    /// The records as they are shown: by name, unless another order was asked for.
+    pub fn ordered(&self, records: Vec<Value>) -> Vec<Value> {
+        if self.sort.is_some() { records } else { output::by_name(records) }
+    }
+}
+
+/// See the module documentation.
+#[derive(Debug)]
+pub struct Session {
+    global: Global,
+    /// The verb was given several things.
+    is_list: AtomicBool,
+    /// A JSON array is begun on stdout.
+    is_open: AtomicBool,
+}
+
+impl Session {
+    /// A session with these flags.
+    #[must_use]
+    pub fn new(global: Global) -> Self {
+        Self { global, is_list: AtomicBool::default(), is_open: AtomicBool::default() }
+    }
+
+    /// Runs a verb. What it has printed is one document, also when it fails halfway.
+    ///
+    /// # Errors
+    /// The runtime cannot start, or the verb fails.
+    pub fn run(&self, verb: impl Future<Output = Outcome>) -> Outcome {
+        let ended = super::small_runtime()?.block_on(verb);
+        if self.is_open.load(Ordering::Relaxed) { ended.and(output::data(b"\n]\n")) } else { ended }
+    }
+
+    /// The things that the verb changes one by one: of several, the records are printed as one list.
+    pub(super) fn each<'a, T>(&self, things: &'a [T]) -> &'a [T] {
+        self.is_list.store(things.len() > 1, Ordering::Relaxed);
+        things
+    }
+
+    /// Prints the record of a thing that was changed, at once: the verb may be interrupted at the next.
+    pub(super) fn print<V: View>(&self, record: &Value) -> Outcome {
+        self.print_as(&Layout::of::<V>(), record)
+    }
+
+    /// Prints `kind/name done` for people, and otherwise the record. `asked` stands in if the record has no name.
+    pub(crate) fn print_change(
+        &self,
+        layout: &Layout,
+        record: &Value,
+        asked: &str,
+        done: &str,
+        dry: bool,
+    ) -> Outcome {
+        let name = Some((layout.label)(record)).filter(|name| *name != "-");
+        match self.format() {
+            Format::Name if name.is_none() => self.print_as(layout, &json!({ "name": asked })),
+            Format::Table | Format::Wide => {
+                let (name, note) = (name.unwrap_or(asked), if dry { " (dry run)" } else { "" });
+                let line = output::on_one_line(format!("{}/{name} {done}{note}", layout.kind));
+                output::data(format!("{line}\n").as_bytes())
+            }
+            _ => self.print_as(layout, record),
+        }
+    }
+
+    pub(crate) fn print_as(&self, layout: &Layout, record: &Value) -> Outcome {
+        match self.format() {
+            format @ (Format::Json | Format::Yaml) if self.is_list.load(Ordering::Relaxed) => {
+                let (before, after) = match format {
+                    Format::Yaml => ("- ", "\n"),
+                    _ if self.is_open.swap(true, Ordering::Relaxed) => (",\n  ", ""),
+                    _ => ("[\n  ", ""),
+                };
+                let text = output::render_value(format, record)?;
+                let item = text.lines().collect::<Vec<_>>().join("\n  ");
+                output::data(format!("{before}{item}{after}").as_bytes())
+            }
+            format => output::data(layout.one(format, record)?.as_bytes()),
+        }
+    }
+
+    /// Waits for what the cluster does by itself, and shows how far `look` says that it is. `shown_by`: the command for later.
+    pub(super) async fn until<T>(
+        &self,
+        shown_by: &str,
+        look: impl AsyncFn() -> Outcome<ControlFlow<T, String>>,
+    ) -> Outcome<T> {
+        let (begin, limit) = (edge::now(), self.wait_limit());
+        let mut progress = Progress::new();
+        loop {
+            let state = match look().await? {
+                ControlFlow::Break(found) => return Ok(found),
+                ControlFlow::Continue(state) => state,
+            };
+            if begin.elapsed() >= limit {
+                let hint = format!(
+                    "it goes on by itself: `{shown_by}` and `palisade doctor` say what it waits for"
+                );
+                return Err(Failure::new(
+                    Exit::TimedOut,
+                    format!("after {}, {state}", human::limit(limit)),
+                )
+                .hint(hint));
+            }
+            progress.update(&state);
+            edge::sleep(POLL).await;
+        }
+    }
+
+    /// Refuses, before anything is made, a format that has no room for a secret; `flag` would keep it elsewhere.
+    pub(super) fn shows_a_secret(&self, flag: &str) -> Outcome {
+        if self.format() != Format::Name {
+            return Ok(());
+        }
+        Err(Failure::usage("the secret is shown only once, and -o name would lose it")
+            .hint(format!("use -o json, or give {flag}")))
+    }
+
+    /// How data is printed.
+    #[must_use]
+    pub fn format(&self) -> Format {
+        self.global.output
+    }
+
+    /// How long a verb waits for what it started.
+    #[must_use]
+    pub fn wait_limit(&self) -> Duration {
+        self.global.timeout.unwrap_or(WAIT_DEFAULT)
+    }
+
+    /// How long a request is tried, if that was said.
+    #[must_use]
+    pub fn timeout(&self) -> Option<Duration> {
+        self.global.timeout
+    }
+
+    /// Where the contexts are.
+    ///
+    /// # Errors
+    /// There is no home directory to look in.
+    pub fn context_path(&self) -> Outcome<std::path::PathBuf> {
+        Ok(self.global.overrides().path()?)
+    }
+
+    /// Which cluster is meant.
+    ///
+    /// # Errors
+    /// Nothing says so, or what says so cannot be used.
+    pub fn resolve(&self) -> Outcome<Resolved> {
+        Ok(self.global.overrides().resolve()?)
+    }
+
+    /// A client of it.
+    ///
+    /// # Errors
+    /// See [`Self::resolve`].
+    pub fn client(&self) -> Outcome<Client> {
+        self.client_within(self.global.timeout.unwrap_or(BUDGET_DEFAULT))
+    }
+
+    /// A client of it that gives up earlier.
+    ///
+    /// # Errors
+    /// See [`Self::resolve`].
+    pub fn client_within(&self, budget: Duration) -> Outcome<Client> {
+        client(self.resolve()?, budget)
+    }
+}
+
+/// A client of a cluster.
+///
+/// # Errors
+/// The CA cannot be used.
+pub(crate) fn client(resolved: Resolved, budget: Duration) -> Outcome<Client> {
+    Ok(Client::new(Options {
+        addresses: resolved.addresses,
+        ca_pem: resolved.ca_pem,
+        token: resolved.token.map(|token| token.reveal().to_owned()),
+        identity_pem: resolved.identity_pem,
+        budget,
+    })?)
+}

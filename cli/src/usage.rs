@@ -1,0 +1,70 @@
+//! Reports a command line that cannot be parsed.
+
+use std::ffi::OsString;
+
+use crate::output::{self, Exit, Failure, Format};
+
+/// Prints clap's error or help, and returns the exit code.
+#[must_use]
+pub fn report(error: clap::Error, args: &[OsString]) -> Exit {
+    let error = plain(near(error));
+    if error.use_stderr() && asks_for_json(args) {
+        let text = error.to_string();
+        output::complain(
+            Format::Json,
+            &Failure::usage(text.trim_start_matches("error: ").trim_end()),
+        );
+    } else {
+        // There is nowhere left to report a failure to print.
+        let _ = error.print();
+    }
+    if error.use_stderr() { Exit::Usage } else { Exit::Ok }
+}
+
+/// Whether JSON is asked for on a line that cannot be read as a whole.
+#[must_use]
+pub fn asks_for_json(args: &[OsString]) -> bool {
+    let is = |words: &[OsString]| {
+        let words: Vec<&str> = words.iter().filter_map(|word| word.to_str()).collect();
+        matches!(
+            words.as_slice(),
+            ["-o" | "--output", "json"] | ["-ojson" | "-o=json" | "--output=json", _]
+        )
+    };
+    let is_last = args.last().is_some_and(|last| is(&[last.clone(), OsString::new()]));
+    is_last || args.windows(2).any(is)
+}
+
+/// The error in words for people, where the standard library's are for programmers.
+#[must_use]
+pub fn plain(error: clap::Error) -> clap::Error {
+    use std::{error::Error as _, num::IntErrorKind};
+    let cause = error.source().and_then(|cause| cause.downcast_ref::<std::num::ParseIntError>());
+    let Some(cause) = cause else { return error };
+    let is_number = matches!(cause.kind(), IntErrorKind::PosOverflow | IntErrorKind::NegOverflow);
+    let plain = if is_number { "the number is out of range" } else { "it must be a whole number" };
+    let text = error.to_string().replace(&cause.to_string(), plain);
+    clap::Error::raw(error.kind(), text.trim_start_matches("error: "))
+}
+
+/// The error with no suggestion that is far from what was written.
+#[must_use]
+pub fn near(mut error: clap::Error) -> clap::Error {
+    use clap::error::{ContextKind, ContextValue};
+    let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else {
+        return error;
+    };
+    let word = word.clone();
+    let is_near = |one: &String| {
+        palisade_contract::input::nearest(&word, std::iter::once(one.as_str())).is_some()
+    };
+    let Some(ContextValue::Strings(mut all)) = error.remove(ContextKind::SuggestedSubcommand)
+    else {
+        return error;
+    };
+    all.retain(is_near);
+    if !all.is_empty() {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(all));
+    }
+    error
+}

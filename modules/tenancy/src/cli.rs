@@ -1,0 +1,194 @@
+//! The `palisade tenant` commands.
+
+use palisade_contract::{
+    Code, Error, Result,
+    cli::{Cell, CliArg, CliColumn, CliCommand, CliGroup, CliWait, Progress},
+};
+use palisade_units::{cpus, size};
+use serde_json::{Value, json};
+
+use crate::shown::threads;
+
+const QUOTAS: [&str; 4] = ["workloads", "instances", "cpu", "memory"];
+
+pub(crate) fn tenant() -> CliGroup {
+    let name = || CliArg::positional("tenant", "Its name");
+    let state = "Only those in this state: active, suspended, deleting or deleted [default: all but deleted]";
+    let list = CliCommand::new("ls", "tenants.list").about("List tenants").alias("list");
+    let show = CliCommand::new("show", "tenants.get").about("Show one tenant").alias("get");
+    let usage = CliCommand::new("usage", "tenants.usage")
+        .about("Show what a tenant takes of its quotas")
+        .rows(usage_rows)
+        .columns(
+            [("QUOTA", "/0"), ("USED", "/1"), ("ALLOWED", "/2"), ("LEFT", "/3")]
+                .map(|(title, pointer)| CliColumn::text(title, pointer)),
+        );
+    let create = CliCommand::new("create", "tenants.create")
+        .about("Make a tenant")
+        .args([
+            CliArg::positional("name", "Its name, which no tenant ever had").value_name("TENANT")
+        ])
+        .args(quota_flags());
+    let set_quota = CliCommand::new("set-quota", "tenants.update")
+        .about("Change what a tenant may have; quotas that are not named stay")
+        .alias("update")
+        .args([name()])
+        .args(quota_flags())
+        .check(names_a_quota);
+    let suspend = CliCommand::new("suspend", "tenants.suspend")
+        .about("Keep a tenant's people from changing anything; its instances go on")
+        .args([name(), CliArg::flag("reason", "Why, which they are told").value_name("TEXT")]);
+    let resume = CliCommand::new("resume", "tenants.resume")
+        .about("Let a suspended tenant's people change things again")
+        .args([name()]);
+    let force = "Also one that has workloads: they are stopped and removed";
+    let teardown = CliWait::new("show", teardown)
+        .started("is being deleted")
+        .help("Do not wait until nothing is left of it");
+    let remove = CliCommand::new("rm", "tenants.remove")
+        .about("Delete a tenant for good, with all that it has")
+        .alias("remove")
+        .alias("delete")
+        .args([name(), CliArg::switch("force", force)])
+        .wait(teardown);
+    CliGroup::new("tenant")
+        .about("Who shares the cluster, and what each may have")
+        .alias("tenants")
+        .name_at("/tenant")
+        .columns(columns())
+        .command(list.args([CliArg::flag("state", state)]).at())
+        .command(show.args([name()]).at())
+        .command(usage.args([name()]).at())
+        .command(create.done("created"))
+        .command(set_quota.done("updated"))
+        .command(suspend.done("suspended"))
+        .command(resume.done("resumed"))
+        .command(remove.done("deleted"))
+}
+
+fn columns() -> [CliColumn; 10] {
+    let computed = |title, cell| CliColumn::new(title, Cell::Computed(cell));
+    [
+        CliColumn::text("NAME", "/name"),
+        CliColumn::text("STATE", "/state"),
+        computed("WORKLOADS", |tenant| used_of_quota(tenant, "workloads")),
+        computed("INSTANCES", |tenant| used_of_quota(tenant, "instances")),
+        computed("CPU", |tenant| used_of_quota(tenant, "cpu")),
+        computed("MEMORY", |tenant| used_of_quota(tenant, "memory")),
+        CliColumn::new("AGE", Cell::Age("/createdAt")),
+        CliColumn::text("CREATED-BY", "/createdBy").wide(),
+        CliColumn::text("REASON", "/suspended/reason").wide(),
+        computed("LEFT", remaining).wide(),
+    ]
+}
+
+/// One flag for each quota. `none` removes the limit.
+fn quota_flags() -> [CliArg; 4] {
+    fn or_none(text: &str, parse: fn(&str) -> Result<Value, String>) -> Result<Value, String> {
+        if text == "none" { Ok(Value::Null) } else { parse(text) }
+    }
+    fn whole(text: &str) -> Result<Value, String> {
+        let count = text.parse::<u64>().map(Value::from);
+        count.map_err(|_| "it must be a whole number, or none".to_owned())
+    }
+    let count = |field, help| {
+        CliArg::flag(field, help).value_name("COUNT").parser(|text| or_none(text, whole))
+    };
+    let cpu = "Threads that its instances may ask for, such as 8 or 0.5, or none for no limit";
+    let memory = "Memory that its instances may ask for, such as 32GiB, or none for no limit";
+    [
+        count("quotas/workloads", "Workloads that it may have, or none for no limit"),
+        count("quotas/instances", "Instances that its workloads may want, or none for no limit"),
+        CliArg::flag("quotas/cpu", cpu)
+            .value_name("THREADS")
+            .parser(|text| or_none(text, cpu_quota)),
+        CliArg::flag("quotas/memory", memory)
+            .value_name("SIZE")
+            .parser(|text| or_none(text, |text| size::parse(text).map(Value::from))),
+    ]
+}
+
+/// A quota is sent as a floating-point number, so it also takes forms such as `.5` and `1e3`.
+fn cpu_quota(text: &str) -> Result<Value, String> {
+    match text.parse::<f64>() {
+        Ok(count) if count.is_finite() && count >= 0.0 => Ok(count.into()),
+        _ => cpus::parse(text).map(|milli| threads(milli).into()),
+    }
+}
+
+fn names_a_quota(input: &Value) -> Result<()> {
+    input.get("quotas").map(drop).ok_or_else(|| {
+        Error::new(Code::InvalidInput, "no quota is named")
+            .hint("name at least one of --workloads, --instances, --cpu and --memory")
+    })
+}
+
+/// The modules that still hold records of a deleted tenant.
+fn remaining(tenant: &Value) -> String {
+    let modules = tenant["deleted"]["waiting"].as_array().into_iter().flatten();
+    modules.filter_map(Value::as_str).collect::<Vec<_>>().join(", ")
+}
+
+fn teardown(tenant: &Value) -> Progress {
+    if tenant["state"] == "deleted" {
+        return Progress::Done;
+    }
+    let name = tenant["name"].as_str().unwrap_or_default();
+    Progress::Waiting(match remaining(tenant).as_str() {
+        "" => format!("{name} is being torn down"),
+        left => format!("{name} is being torn down, something is left: {left}"),
+    })
+}
+
+/// One quota's amount in `used`, `quotas` or `left`; `-` if there is no limit.
+fn amount(record: &Value, part: &str, quota: &str) -> String {
+    match (quota, &record[part][quota]) {
+        (_, Value::Null) => "-".to_owned(),
+        ("memory", value) => size::rounded(value.as_u64().unwrap_or(0)).replace(' ', ""),
+        ("cpu", value) => cpus::rounded(value.as_f64().unwrap_or(0.0)),
+        (_, value) => value.to_string(),
+    }
+}
+
+fn used_of_quota(tenant: &Value, quota: &str) -> String {
+    let used = amount(tenant, "used", quota);
+    match amount(tenant, "quotas", quota).as_str() {
+        "-" => used,
+        allowed => format!("{used}/{allowed}"),
+    }
+}
+
+fn usage_rows(usage: &Value) -> Vec<Value> {
+    let row = |quota| {
+        let [used, allowed, left] =
+            ["used", "quotas", "left"].map(|part| amount(usage, part, quota));
+        json!([quota, used, allowed, left])
+    };
+    QUOTAS.map(row).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_teardown_says_what_is_left_once_that_is_known() {
+        let of = |left: Value| teardown(&json!({ "name": "acme", "deleted": { "waiting": left } }));
+        let waiting = |text: &str| Progress::Waiting(text.to_owned());
+        assert_eq!(of(json!([])), waiting("acme is being torn down"));
+        let left = "acme is being torn down, something is left: workloads, nodes";
+        assert_eq!(of(json!(["workloads", "nodes"])), waiting(left));
+        assert_eq!(teardown(&json!({ "state": "deleted" })), Progress::Done);
+    }
+
+    #[test]
+    fn a_quota_is_a_number_or_none() {
+        let [count, _, cpu, memory] = quota_flags().map(|flag| flag.parser.unwrap());
+        assert_eq!((count("3"), count("none")), (Ok(json!(3)), Ok(Value::Null)));
+        assert!(count("-1").is_err() && count("many").is_err() && count("").is_err());
+        assert_eq!([".5", "0.5", "500m"].map(|text| cpu(text).unwrap()), [0.5; 3]);
+        assert!(cpu("-1").is_err() && cpu("nan").is_err() && cpu("inf").is_err());
+        assert_eq!(memory("2GiB"), Ok(json!(2_u64 << 30)));
+        assert_eq!(memory("1GB"), Ok(json!(1 << 30)), "as in a workload's spec");
+    }
+}

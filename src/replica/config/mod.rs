@@ -1,0 +1,5 @@
+//! The sections of `replica.toml`.
+
+pub mod consensus;
+pub mod limits;
+pub mod webhooks;

@@ -1,0 +1,158 @@
+//! The built-in modules fit together, and the documents generated from them are the committed ones.
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use palisade::{
+    Builder,
+    builder::{Assembled, Settings},
+};
+use palisade_capacity::CapacityModule;
+use palisade_contract::{
+    Code, Context, Extension, Module, Result,
+    audit::{AuditBatch, AuditSink},
+};
+
+fn assembled(builder: &Builder) -> Result<Assembled> {
+    builder.assemble(Settings {
+        bootstrap: None,
+        node_lost: Duration::from_secs(30),
+        backups: None,
+    })
+}
+
+#[test]
+fn the_openapi_document_is_the_committed_one() {
+    let assembled = assembled(&Builder::new()).unwrap();
+    let document = palisade_api::openapi::document(&assembled.registry);
+    let text = serde_json::to_string_pretty(&document).unwrap() + "\n";
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/api/server/openapi.json");
+    if std::env::var_os("UPDATE_GOLDEN").is_some() {
+        std::fs::write(path, &text).unwrap();
+    }
+    let committed = std::fs::read_to_string(path).unwrap_or_default();
+    assert!(
+        committed == text,
+        "api/server/openapi.json has drifted: look at the difference, then run this test with UPDATE_GOLDEN=1"
+    );
+}
+
+#[test]
+fn the_method_table_is_the_committed_one() {
+    let registry = assembled(&Builder::new()).unwrap().registry;
+    let text = palisade_api::methods::table(&registry);
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/api/server/methods.txt");
+    if std::env::var_os("UPDATE_GOLDEN").is_some() {
+        std::fs::write(path, &text).unwrap();
+    }
+    let committed = std::fs::read_to_string(path).unwrap();
+    assert!(
+        committed == text,
+        "api/server/methods.txt has drifted: look at who may do what now, then run this test with UPDATE_GOLDEN=1"
+    );
+}
+
+#[test]
+fn built_in_modules_are_in_their_order() {
+    let registry = assembled(&Builder::new()).unwrap().registry;
+    let mut names: Vec<&str> = registry.modules().iter().map(|module| module.name()).collect();
+    let mut order = palisade_modules::ORDER.to_vec();
+    names.retain(|name| order.contains(name));
+    order.retain(|name| names.contains(name));
+    assert_eq!(names, order);
+}
+
+/// The tables that the sources below a directory make.
+fn tables_below(dir: &std::path::Path, found: &mut Vec<String>) {
+    for path in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() && !path.ends_with("tests") && !path.ends_with("target") {
+            tables_below(&path, found);
+        } else if path.extension().is_some_and(|ext| ext == "rs") && !path.ends_with("tests.rs") {
+            let text = std::fs::read_to_string(&path).unwrap();
+            let text = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+            for made in text.split("> = Table::new(").skip(1) {
+                found.push(made.split('"').nth(1).unwrap().to_owned());
+            }
+        }
+    }
+}
+
+/// A module with an audit sink: with it comes the one that fills sinks.
+struct Sinking;
+
+impl AuditSink for Sinking {
+    fn deliver<'a>(
+        &'a self,
+        _: &'a Context,
+        _: &'a AuditBatch,
+    ) -> BoxFuture<'a, palisade_contract::Result<()>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+}
+
+impl Module for Sinking {
+    fn name(&self) -> &'static str {
+        "sinking"
+    }
+
+    fn extensions(&self) -> Vec<Extension> {
+        vec![Extension::audit_sink("drain", "1", std::sync::Arc::new(Self))]
+    }
+}
+
+#[test]
+fn where_a_module_has_an_audit_sink_there_is_one_that_fills_them() {
+    let registry = assembled(&Builder::new().module(Sinking)).unwrap().registry;
+    let names: Vec<&str> = registry.modules().iter().map(|module| module.name()).collect();
+    assert_eq!(names[names.len() - 2..], ["audit-sinks", "sinking"], "ORDER-1");
+    let bare = assembled(&Builder::new()).unwrap().registry;
+    assert!(bare.modules().iter().all(|module| module.name() != "audit-sinks"));
+}
+
+#[test]
+fn every_table_of_the_sources_is_declared() {
+    let registry = assembled(&Builder::new().module(Sinking)).unwrap().registry;
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut found = vec![];
+    for rooms in ["modules", "scheduler/src", "api", "src"] {
+        tables_below(&root.join(rooms), &mut found);
+    }
+    found.sort();
+    let declared: Vec<&str> = registry.tables().iter().copied().collect();
+    assert_eq!(found, declared, "made in the sources, and declared by modules");
+}
+
+#[test]
+fn a_plugin_is_not_added_as_a_module() {
+    struct Acme;
+    impl Module for Acme {
+        fn name(&self) -> &'static str {
+            "acme-pets"
+        }
+        fn plugin(&self) -> Option<&'static str> {
+            Some("acme")
+        }
+    }
+    let error = Builder::new().module(Acme).check().unwrap_err();
+    assert_eq!(error.code, Code::InvalidConfig);
+    assert_eq!(error.detail, "module acme-pets: has a plugin id and was not added as a plugin");
+    assert!(Builder::new().plugin(Acme).check().is_ok());
+}
+
+#[test]
+fn a_module_without_an_id_is_no_plugin() {
+    let error = assembled(&Builder::new().plugin(CapacityModule)).err().unwrap();
+    assert_eq!(error.code, Code::InvalidConfig);
+    assert!(error.detail.contains("capacity"), "{error}");
+}
+
+#[test]
+fn a_module_that_is_there_twice_is_refused() {
+    let error = assembled(&Builder::new().module(CapacityModule)).err().unwrap();
+    assert!(error.detail.contains("registered twice"), "{error}");
+}
+
+#[test]
+fn the_declared_commands_of_built_in_modules_are_valid() {
+    Builder::new().check().unwrap();
+}

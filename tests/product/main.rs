@@ -1,0 +1,13 @@
+//! Tests of all built-in modules together, in one process and without a network.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a failure here is the test's failure"
+)]
+
+mod assembly;
+mod matrix;
+mod surface;
+mod tables;
+mod tenants;
