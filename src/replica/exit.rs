@@ -1,7 +1,4 @@
 //! The exit codes for errors of a replica's directory and storage.
-#![allow(
-    reason = "`inventory::submit!` names a target that this compiler does not know"
-)]
 
 use std::error::Error;
 

@@ -147,10 +147,10 @@ impl Taken {
 
     fn verbs(&mut self, module: &dyn Module) -> Rule {
         for group in module.cli_groups() {
-            super::cli::check(module, &group)?;
-            for noun in group.aliases.into_iter().chain([group.name]) {
+            for noun in group.aliases.iter().copied().chain([group.name]) {
                 take(&mut self.nouns, noun, module, format_args!("noun {noun}"))?;
             }
+            super::cli::check(module, &group)?;
         }
         Ok(())
     }
