@@ -1,7 +1,7 @@
 //! What a release lets callers of REST do, the next one lets them do as well: `tests/golden/surface-*.txt` has what each
 //! release took and gave, a line for each thing that a caller may rely on.
 //!
-//! `PALISADE_GOLDEN=write cargo test -p palisade --lib builder::surface` writes the file of this release when it is missing.
+//! `PALISADE_GOLDEN=write cargo test -p palisade --test product surface` writes the file of this release when it is missing.
 
 use std::{collections::BTreeSet, fs, path::Path};
 

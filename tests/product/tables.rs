@@ -1,7 +1,7 @@
 //! What a release keeps in its tables is read by the next one, and the other way round: `tests/golden/tables-*.jsonl` has
 //! rows of each release, a line each.
 //!
-//! `PALISADE_GOLDEN=write cargo test -p palisade --lib tables` writes the file of this release when it is missing. One that
+//! `PALISADE_GOLDEN=write cargo test -p palisade --test product tables` writes the file of this release when it is missing. One that
 //! is there is never replaced, once its release is out.
 
 use std::{
@@ -135,7 +135,8 @@ fn newest() -> Vec<Row> {
             fs::write(&file, rows_of(&world).into_iter().map(line).collect::<String>()).unwrap();
         }
     });
-    read(name)
+    // A table that no release has yet has its sample row only in `rare.jsonl`.
+    read(name).into_iter().chain(parsed(RARE)).collect()
 }
 
 #[test]
@@ -172,7 +173,7 @@ fn the_newest_rows_are_of_every_table() {
     let there: BTreeSet<String> = newest().into_iter().map(|row| row.table).collect();
     let all = tables(&world.registry);
     let lacking: Vec<_> = all.keys().filter(|table| !there.contains(**table)).collect();
-    assert!(lacking.is_empty(), "no row is kept of {lacking:?}");
+    assert!(lacking.is_empty(), "add a sample row of {lacking:?} to tests/product/rare.jsonl");
 }
 
 /// Where an object is a map by names of its own, in which what is added is another entry, and what gets no field in a minor
