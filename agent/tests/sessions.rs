@@ -135,7 +135,7 @@ async fn a_daemon_lets_instances_of_other_users_pass_through_its_directory() {
 /// The daemon as a process of its own, leading a group as a shell's foreground job does.
 fn process(node: &Node) -> std::process::Child {
     use std::os::unix::process::CommandExt;
-    std::process::Command::new(env!("CARGO_BIN_EXE_palisade-shim-test"))
+    std::process::Command::new(crate::support::shim().program)
         .arg("daemon")
         .arg(node.data())
         .process_group(0)

@@ -32,7 +32,8 @@ const LIMIT: Duration = Duration::from_secs(20);
 const STEP: Duration = Duration::from_millis(10);
 
 pub fn shim() -> ShimCommand {
-    ShimCommand { program: PathBuf::from(env!("CARGO_BIN_EXE_palisade-shim-test")), args: vec![] }
+    let program = std::env::var_os("CARGO_BIN_EXE_palisade-shim-test").expect("cargo sets it");
+    ShimCommand { program: program.into(), args: vec![] }
 }
 
 /// Waits until the condition answers something.
