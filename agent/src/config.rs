@@ -129,6 +129,13 @@ impl Config {
         if self.data_dir.as_os_str().is_empty() {
             return invalid("data dir", "must be given".to_owned());
         }
+        // Instances get paths below it in their environment.
+        let absolute = std::path::absolute(&self.data_dir)
+            .map_err(|source| ConfigError::Io { path: self.data_dir.clone(), source })?;
+        if absolute.to_str().is_none() {
+            let dir = absolute.display();
+            return invalid("data dir", format!("{dir} is not valid UTF-8; choose another path"));
+        }
         if self.port_first == 0 || self.port_first > self.port_last {
             return invalid(
                 "port range",

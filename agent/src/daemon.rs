@@ -10,6 +10,7 @@ use crate::{
     config::{Config, ConfigError, Layout},
     driver::{ProcessDriver, SharedDriver, ShimCommand, passable},
     engine::{Drivers, Engine, Parts},
+    environment,
     health::NetProber,
     identity::{FileIdentities, Identity, IdentityError},
     inventory,
@@ -72,14 +73,11 @@ pub async fn run(
 ) -> Result<(), RunError> {
     let RunOptions { config, shim, agent_version, executors: more } = options;
     config.check()?;
+    environment::check()?;
+    environment::raise_open_files();
     let _lock = DirLock::acquire(&config.data_dir)?;
-    // Instances of other users must come to their own directories; each file has its own mode.
     let layout = Layout::new(&config.data_dir);
-    for dir in [config.data_dir.clone(), layout.instances()] {
-        if let Err(error) = passable(&dir) {
-            tracing::warn!(dir = %dir.display(), %error, "cannot let instances' users pass");
-        }
-    }
+    let_users_pass(&config, &layout);
     let identity = identity_of(&config)?;
     let process: SharedDriver = Arc::new(ProcessDriver::new(layout.instances(), shim));
     let drivers: Drivers = Arc::new(BTreeMap::from([(process.name().to_owned(), process)]));
@@ -139,6 +137,15 @@ pub async fn run(
     select(std::pin::pin!(stop), select(engine, select(commands, talk))).await;
     tracing::info!("agent stops; its instances go on");
     Ok(())
+}
+
+/// Instances of other users must come to their own directories; each file has its own mode.
+fn let_users_pass(config: &Config, layout: &Layout) {
+    for dir in [config.data_dir.clone(), layout.instances()] {
+        if let Err(error) = passable(&dir) {
+            tracing::warn!(dir = %dir.display(), %error, "cannot let instances' users pass");
+        }
+    }
 }
 
 /// Who this node is, and every server that is known.

@@ -105,6 +105,7 @@ pub enum JoinError {
 pub async fn join(rt: &Rt, options: JoinOptions) -> Result<Joined, JoinError> {
     let JoinOptions { config, token_file, pins, agent_version } = options;
     config.check()?;
+    crate::environment::check()?;
     let now_s = i64::try_from(rt.wall_ms() / 1000).unwrap_or(i64::MAX);
     // Looked at before locking: a running agent holds the lock, and join is still to exit well.
     if let Some(identity) = Identity::load(&config.data_dir)?

@@ -20,6 +20,7 @@ pub mod driver;
 mod durable;
 mod edge;
 pub mod engine;
+mod environment;
 pub mod fence;
 pub mod health;
 mod identity;

@@ -7,8 +7,10 @@
 )]
 
 mod converging;
+mod cost;
 mod driver;
 mod joining;
 mod secrets;
 mod sessions;
 mod support;
+mod tree;

@@ -173,6 +173,29 @@ async fn a_daemon_that_is_killed_or_interrupted_ends_no_instance() {
     assert!(alive(pids[0]));
 }
 
+#[test]
+fn a_variable_or_a_directory_that_cannot_be_read_stops_the_daemon_with_its_name() {
+    use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
+    let dir = tempfile::tempdir().unwrap();
+    let odd = OsStr::from_bytes(b"caf\xe9");
+    std::fs::create_dir(dir.path().join(odd)).unwrap();
+    let plain = OsStr::new("1");
+    for (name, value, cwd, says) in [
+        ("PATH", odd, plain, "PATH is not valid UTF-8"),
+        ("PALISADE_LOG", odd, plain, "PALISADE_LOG is not valid UTF-8"),
+        ("PALISADE_PIDS_MAX", OsStr::new("many"), plain, "PALISADE_PIDS_MAX is `many`"),
+        ("OTHER", plain, odd, "/data is not valid UTF-8"),
+        ("OTHER", odd, plain, "holds no identity"),
+    ] {
+        std::fs::create_dir_all(dir.path().join(cwd)).unwrap();
+        let mut daemon = std::process::Command::new(crate::support::shim().program);
+        daemon.args(["daemon", "data"]).current_dir(dir.path().join(cwd)).env(name, value);
+        let output = daemon.output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && said.contains(says), "{said}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn logs_of_an_unknown_instance_end_with_a_sentence() {
     let ca = Ca::new();

@@ -19,6 +19,7 @@ mod restart;
 mod status;
 
 pub use restart::{Policy, SETTLES_AFTER, Track};
+pub(crate) use status::instance_status;
 pub use status::{node_instances, phase};
 
 /// How long after a kill another one is sent.
@@ -113,7 +114,7 @@ impl Action {
     }
 
     /// What holds resources is ended before anything takes them.
-    fn rank(&self) -> u8 {
+    pub(crate) fn rank(&self) -> u8 {
         match self {
             Self::Kill { .. } => 0,
             Self::Stop { .. } => 1,
@@ -156,20 +157,29 @@ pub fn plan(spec: Option<&NodeSpec>, observed: &Observed, now: Duration) -> Vec<
     let wanted: BTreeMap<&str, &InstanceSpec> =
         spec.instances.iter().map(|instance| (instance.id.as_str(), instance)).collect();
     let mut actions = Vec::new();
-    for (id, seen) in observed {
-        if !seen.track.busy && !wanted.contains_key(id.as_str()) {
-            actions.extend(unwanted(id, seen, now));
-        }
+    for (id, seen) in observed.iter().filter(|(id, _)| !wanted.contains_key(id.as_str())) {
+        actions.extend(plan_one(id, None, seen, now));
     }
     let nothing = Seen::default();
     for (id, instance) in wanted {
-        let seen = observed.get(id).unwrap_or(&nothing);
-        if !seen.track.busy {
-            actions.extend(wanted_one(instance, seen, now));
-        }
+        actions.extend(plan_one(id, Some(instance), observed.get(id).unwrap_or(&nothing), now));
     }
     actions.sort_by_key(Action::rank);
     actions
+}
+
+/// What to do now for one instance. `spec` is `None` when the NodeSpec does not name it.
+pub(crate) fn plan_one(
+    id: &str,
+    spec: Option<&InstanceSpec>,
+    seen: &Seen,
+    now: Duration,
+) -> Option<Action> {
+    match spec {
+        _ if seen.track.busy => None,
+        Some(spec) => wanted_one(spec, seen, now),
+        None => unwanted(id, seen, now),
+    }
 }
 
 fn unwanted(id: &str, seen: &Seen, now: Duration) -> Option<Action> {

@@ -4,7 +4,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use palisade_proto::agent::{InstanceSpec, RestartMode};
 
-use crate::driver::{Cause, End, Instance, Problem, Process};
+use crate::driver::{Cause, Details, End, Instance, Problem, Process};
 
 const BACKOFF_INITIAL_MS: u64 = 200;
 const BACKOFF_MAX_MS: u64 = 30_000;
@@ -82,6 +82,8 @@ pub struct Track {
     pub problem: Option<Problem>,
     /// It ended too often.
     pub crash_loop: bool,
+    /// What its driver said of the run that was seen last.
+    pub(crate) details: Details,
     failures: u32,
     ends: VecDeque<Duration>,
     counted_run: u32,
@@ -97,7 +99,9 @@ impl Track {
         if self.version != spec_version {
             let (busy, kill_at) = (self.busy, self.kill_at);
             let (counted_run, settles, version) = (self.counted_run, self.settles, spec_version);
-            *self = Self { busy, kill_at, counted_run, settles, version, ..Self::default() };
+            let details = std::mem::take(&mut self.details);
+            *self =
+                Self { busy, kill_at, details, counted_run, settles, version, ..Self::default() };
         }
     }
 

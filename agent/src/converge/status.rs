@@ -6,7 +6,7 @@ use palisade_proto::agent::{Exit, InstancePhase, InstanceSpec, InstanceStatus, N
 
 use super::{Observed, Policy, Seen};
 use crate::{
-    driver::{Cause, End, Process},
+    driver::{Cause, Details, End, Process},
     health::Health,
 };
 
@@ -31,23 +31,22 @@ pub fn node_instances(
     ids.into_iter()
         .filter_map(|id| {
             let seen = observed.get(id).unwrap_or(&nothing);
-            let spec = wanted.get(id).copied();
-            // Forgotten and not wanted: nothing to tell.
-            if spec.is_none() && seen.instance.is_none() {
-                return None;
-            }
-            Some(one(id, spec, seen, health.get(id), now))
+            instance_status(id, wanted.get(id).copied(), seen, health.get(id), now)
         })
         .collect()
 }
 
-fn one(
+/// The status of one instance; `None` when it is neither wanted nor on the node.
+pub(crate) fn instance_status(
     id: &str,
     spec: Option<&InstanceSpec>,
     seen: &Seen,
     health: Option<&Health>,
     now: Duration,
-) -> InstanceStatus {
+) -> Option<InstanceStatus> {
+    if spec.is_none() && seen.instance.is_none() {
+        return None;
+    }
     let (phase, code, message) = phase(spec, seen, health, now);
     let mut status = InstanceStatus {
         id: id.to_owned(),
@@ -65,23 +64,49 @@ fn one(
     if let Some(instance) = &seen.instance {
         status.spec_version = instance.spec_version;
         status.restarts = instance.restarts;
-        match &instance.process {
-            Process::Prepared => {}
+        let details = &seen.track.details;
+        let last_end = match &instance.process {
+            Process::Prepared => details.previous_end.as_ref(),
             Process::Running { pid, started_at_ms } => {
                 status.pid = *pid;
                 status.started_at_ms = *started_at_ms;
+                add_warnings(&mut status, details);
+                details.previous_end.as_ref()
             }
-            Process::Ended(end) => {
-                status.last_exit = Some(Exit {
-                    code: end.code,
-                    signal: end.signal,
-                    at_ms: end.at_ms,
-                    out_of_memory: end.out_of_memory,
-                });
-            }
-        }
+            Process::Ended(end) => Some(end),
+        };
+        status.last_exit = last_end.map(|end| Exit {
+            code: end.code,
+            signal: end.signal,
+            at_ms: end.at_ms,
+            out_of_memory: end.out_of_memory,
+        });
     }
-    status
+    Some(status)
+}
+
+/// Adds what is wrong with a running instance without affecting its phase. The first code wins.
+fn add_warnings(status: &mut InstanceStatus, details: &Details) {
+    let restarted = status.restarts > 0;
+    let mut add = |code: &str, text: String| {
+        if status.code.is_empty() {
+            code.clone_into(&mut status.code);
+        }
+        let separator = if status.message.is_empty() { "" } else { "; " };
+        status.message = format!("{}{separator}{text}", status.message);
+    };
+    if !details.not_enforced.is_empty() {
+        let reasons = details.not_enforced.join(", ");
+        add("LIMIT_NOT_ENFORCED", format!("this node cannot enforce a limit ({reasons})"));
+    }
+    if details.oom_kills > 0 {
+        let count = details.oom_kills;
+        add("OUT_OF_MEMORY", format!("the kernel killed {count} of its processes: out of memory"));
+    }
+    let failure = details.previous_end.as_ref().filter(|end| !end.success() || end.out_of_memory);
+    if let Some(end) = failure.filter(|_| restarted) {
+        add("", format!("last exit: {}", describe(end).1));
+    }
 }
 
 /// The phase, the code and the sentence.
@@ -158,6 +183,7 @@ fn ended(
     match (again, end.success()) {
         (true, _) if seen.track.crash_loop => (InstancePhase::CrashLoop, code, message),
         (true, true) => (InstancePhase::Pending, String::new(), message),
+        (false, true) if end.out_of_memory => (InstancePhase::Exited, code, message),
         (false, true) => (InstancePhase::Exited, String::new(), String::new()),
         (_, false) => (InstancePhase::Failed, code, message),
     }
@@ -172,7 +198,12 @@ fn describe(end: &End) -> (String, String) {
             "it has ended, but its shim was killed before and could not see how".to_owned(),
         ),
         Cause::Exited if end.out_of_memory => {
-            ("OUT_OF_MEMORY", "the kernel ended it: it used more memory than its limit".to_owned())
+            let what = match end.signal {
+                9 => "the kernel killed it".to_owned(),
+                0 => format!("exited with code {} after the kernel killed a child", end.code),
+                signal => format!("ended by signal {signal} after the kernel killed a child"),
+            };
+            ("OUT_OF_MEMORY", format!("{what}: out of memory"))
         }
         Cause::Exited if end.signal != 0 => {
             ("SIGNALED", format!("it was ended by signal {}", end.signal))

@@ -21,7 +21,7 @@ use std::{
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{Cause, End, SignalName, pid::ProcessId};
+use super::{Cause, End, SignalName, cgroup::Bases, pid::ProcessId, user::User};
 use crate::{durable, fence::Fence};
 
 /// What the kernel is to enforce.
@@ -29,10 +29,16 @@ use crate::{durable, fence::Fence};
 pub(crate) struct Limits {
     /// Thousandths of a core; 0: none.
     pub(crate) cpu_milli: u64,
+    /// Thousandths of a core, as a weight against other instances.
+    #[serde(default)]
+    pub(crate) cpu_request_milli: u64,
     /// Bytes; 0: none.
     pub(crate) memory_bytes: u64,
     /// Processes and threads; 0: none.
     pub(crate) pids_max: u32,
+    /// The node's limit for an instance without `pids_max`; 0: none.
+    #[serde(default)]
+    pub(crate) pids_default: u32,
 }
 
 /// `run.json`.
@@ -53,7 +59,18 @@ pub(crate) struct RunConfig {
     pub(crate) working_dir: PathBuf,
     /// Empty: that of the agent.
     pub(crate) user: String,
+    /// What `user` resolved to. Absent for an unknown user, and in files of earlier agents.
+    #[serde(default)]
+    pub(crate) resolved_user: Option<User>,
     pub(crate) limits: Limits,
+    #[serde(default)]
+    pub(crate) cgroup_bases: Bases,
+    /// The soft limit on open files; absent: inherited.
+    #[serde(default)]
+    pub(crate) open_files: Option<u64>,
+    /// The end of the run before this one.
+    #[serde(default)]
+    pub(crate) previous: Option<Ended>,
     pub(crate) stop_signal: SignalName,
     pub(crate) stop_grace_ms: u64,
     pub(crate) log_bytes_max: u64,
@@ -71,6 +88,16 @@ pub(crate) struct RunState {
     pub(crate) cgroups: Vec<PathBuf>,
     /// Limits that were asked for and could not be set.
     pub(crate) not_enforced: Vec<String>,
+    /// Not 0 only if the groups of an earlier run could not be removed.
+    #[serde(default)]
+    pub(crate) oom_kills_before: u64,
+}
+
+impl RunState {
+    /// How many processes of this run the kernel has killed for lack of memory.
+    pub(crate) fn oom_kills(&self) -> u64 {
+        super::oom_kills(&self.cgroups).saturating_sub(self.oom_kills_before)
+    }
 }
 
 /// `exit.json`.

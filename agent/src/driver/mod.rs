@@ -17,21 +17,23 @@ mod prepare;
 mod process;
 mod secret;
 mod signal;
+pub(crate) mod tree;
 mod user;
 
-use cgroup::isolation;
 pub(crate) use cgroup::{Cgroup, oom_kills};
-pub(crate) use files::{Ended, InstanceDir, Limits, RunConfig, RunState, read_json, write_json};
+pub(crate) use files::{
+    Ended, InstanceDir, Limits, RunConfig, RunState, StopMark, read_json, write_json,
+};
 pub(crate) use launch::{LaunchError, exec_problem, not_enterable, resolve_command};
 pub(crate) use netlink::interface_addresses;
-pub(crate) use pid::{ProcessId, children_of};
+pub(crate) use pid::ProcessId;
 pub(crate) use prepare::{id_is_sound, passable};
 pub(crate) use process::boot_id_or_empty;
 pub use process::{ProcessDriver, ShimCommand};
 pub use secret::SecretValue;
 pub(crate) use secret::{given as secrets_given, of_run as secrets_of_run};
 pub use signal::SignalName;
-pub(crate) use user::lookup as lookup_user;
+pub(crate) use user::{User, lookup as lookup_user};
 
 /// What went wrong, for a machine and for a person.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -144,6 +146,18 @@ pub struct Instance {
     pub stop_asked: Option<StopAsked>,
 }
 
+/// What a driver knows about the current run in addition to [`Instance`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Details {
+    /// How the run before it ended.
+    pub previous_end: Option<End>,
+    /// Limits of its spec that the node cannot enforce, each as `resource: reason`.
+    pub not_enforced: Vec<String>,
+    /// How many of its processes the kernel has killed for lack of memory.
+    pub oom_kills: u64,
+}
+
 /// What to start.
 #[derive(Clone, Debug)]
 pub struct Start {
@@ -177,8 +191,8 @@ pub trait Driver: Send + Sync + 'static {
     /// could not be made (then [`Process::Ended`] with [`Cause::NotStarted`] is what is seen).
     fn start(&self, start: Start) -> BoxFuture<'static, Result<(), Problem>>;
 
-    /// Records that the run is to stop and sends the signal; answers at once. The caller kills
-    /// after the grace.
+    /// Records that the run is to stop and sends the signal to all its processes; answers at once.
+    /// The run ends with the last of them. The caller kills after the grace.
     fn stop(
         &self,
         id: &str,
@@ -205,6 +219,16 @@ pub trait Driver: Send + Sync + 'static {
     /// Ends when the run that is going on now has ended (at once if none is).
     fn ended(&self, id: &str) -> BoxFuture<'static, ()>;
 
+    /// More about the current run.
+    fn details(&self, _id: &str) -> BoxFuture<'static, Result<Details, Problem>> {
+        Box::pin(std::future::ready(Ok(Details::default())))
+    }
+
+    /// Completes when [`Details::oom_kills`] exceeds `known`; never if the driver cannot tell.
+    fn oom_killed(&self, _id: &str, _known: u64) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::pending())
+    }
+
     /// What it uses, if that can be known.
     fn usage(&self, id: &str) -> BoxFuture<'static, Option<Usage>>;
 
@@ -215,6 +239,7 @@ pub trait Driver: Send + Sync + 'static {
     fn remove(&self, id: &str) -> BoxFuture<'static, Result<(), Problem>>;
 
     /// Runs a command in the instance's environment, for health checks; answers its exit code.
+    /// Dropping the future kills the command and all that it has started.
     fn exec(&self, id: &str, command: Vec<String>) -> BoxFuture<'static, Result<i32, Problem>>;
 
     /// Whether it can start instances whose environment holds secrets.

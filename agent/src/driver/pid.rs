@@ -3,7 +3,7 @@
 //! # Invariants
 //! - `AGENT-2` A signal goes only to a process that still is the one that was recorded.
 
-use std::{fs, io, os::fd::OwnedFd, time::Duration};
+use std::{fs, io, os::fd::OwnedFd, sync::OnceLock, time::Duration};
 
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open, pidfd_send_signal};
 
@@ -21,7 +21,10 @@ pub(crate) struct ProcessId {
 impl ProcessId {
     /// Records a process that runs now.
     pub(crate) fn of(pid: u32) -> io::Result<Self> {
-        let stat = Stat::read(pid)?;
+        Self::with_stat(pid, &Stat::read(pid)?)
+    }
+
+    pub(super) fn with_stat(pid: u32, stat: &Stat) -> io::Result<Self> {
         Ok(Self { pid, start_ticks: stat.start_ticks, boot_id: boot_id()? })
     }
 
@@ -93,6 +96,8 @@ impl ProcessId {
 pub(crate) struct Stat {
     state: u8,
     pub(crate) ppid: u32,
+    pub(crate) pgrp: u32,
+    /// Including the children that it has reaped.
     pub(crate) cpu_ticks: u64,
     pub(crate) start_ticks: u64,
     pub(crate) rss_pages: u64,
@@ -100,11 +105,13 @@ pub(crate) struct Stat {
 
 impl Stat {
     pub(crate) fn read(pid: u32) -> io::Result<Self> {
-        let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-        Self::parse(&text).ok_or_else(|| io::Error::other("unexpected form of /proc/<pid>/stat"))
+        // The process's name is in it, and may be any bytes.
+        let bytes = fs::read(format!("/proc/{pid}/stat"))?;
+        Self::parse(&String::from_utf8_lossy(&bytes))
+            .ok_or_else(|| io::Error::other("unexpected form of /proc/<pid>/stat"))
     }
 
-    fn over(&self) -> bool {
+    pub(super) fn over(&self) -> bool {
         matches!(self.state, b'Z' | b'X' | b'x')
     }
 
@@ -116,7 +123,8 @@ impl Stat {
         Some(Self {
             state: *fields.first()?.as_bytes().first()?,
             ppid: u32::try_from(number(4)?).ok()?,
-            cpu_ticks: number(14)? + number(15)?,
+            pgrp: u32::try_from(number(5)?).ok()?,
+            cpu_ticks: number(14)? + number(15)? + number(16)? + number(17)?,
             start_ticks: number(22)?,
             rss_pages: number(24)?,
         })
@@ -125,17 +133,12 @@ impl Stat {
 
 /// The kernel's boot id.
 pub(crate) fn boot_id() -> io::Result<String> {
-    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
-}
-
-/// The live and dead children of a process.
-pub(crate) fn children_of(parent: u32) -> Vec<u32> {
-    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
-    entries
-        .flatten()
-        .filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok())
-        .filter(|pid| Stat::read(*pid).is_ok_and(|stat| stat.ppid == parent))
-        .collect()
+    static BOOT_ID: OnceLock<String> = OnceLock::new();
+    if let Some(id) = BOOT_ID.get() {
+        return Ok(id.clone());
+    }
+    let id = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+    Ok(BOOT_ID.get_or_init(|| id.trim().to_owned()).clone())
 }
 
 #[cfg(test)]

@@ -12,14 +12,16 @@ use palisade_proto::agent as wire;
 
 use super::{
     Problem, SignalName, Start,
-    files::{InstanceDir, Limits, RunConfig},
+    cgroup::Bases,
+    files::{Ended, InstanceDir, Limits, RunConfig, read_json},
     secret, user,
 };
-use crate::{durable, fence::Fence};
+use crate::{config::ConfigError, durable, environment, fence::Fence};
 
 const STOP_GRACE_MS_DEFAULT: u64 = 10_000;
 const PASSABLE: u32 = 0o711;
-const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+pub(super) const PATH_DEFAULT: &str =
+    "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// How much of its output an instance may keep.
 #[derive(Clone, Copy, Debug)]
@@ -30,14 +32,20 @@ pub(super) struct LogLimits {
 
 impl LogLimits {
     /// Makes the directories and files, and answers what the shim is to start.
-    pub(super) fn prepare(self, dir: &InstanceDir, start: &Start) -> Result<RunConfig, Problem> {
+    pub(super) fn prepare(
+        self,
+        dir: &InstanceDir,
+        start: &Start,
+        bases: &Bases,
+    ) -> Result<RunConfig, Problem> {
         let fail = |error: io::Error| io_problem("cannot prepare the instance", &error);
         let spec = &start.spec;
         secret::check(&start.secrets)?;
         let stop_signal = SignalName::parse(&spec.stop_signal).ok_or_else(|| {
             Problem::new("INVALID_SPEC", format!("unknown stop signal `{}`", spec.stop_signal))
         })?;
-        let user = user::lookup(&spec.user);
+        let user = user::lookup(&spec.user)?;
+        let env = variables(dir, start, user.as_ref())?;
         let owner = user.as_ref().filter(|_| rustix::process::geteuid().is_root());
         for path in dir.path().parent().into_iter().chain([dir.path()]) {
             passable(path).map_err(fail)?;
@@ -65,15 +73,21 @@ impl LogLimits {
             spec_version: spec.spec_version,
             fence: Fence::of(spec.fence.as_ref()),
             command: spec.command.clone(),
-            env: environment(dir, start, user.as_ref()),
+            env,
             secret_env: spec.secret_env.keys().cloned().collect(),
             working_dir,
             user: spec.user.clone(),
+            resolved_user: user,
             limits: Limits {
+                cpu_request_milli: resources.cpu_request_milli,
+                pids_default: environment::pids_default().map_err(misconfigured)?,
                 cpu_milli: resources.cpu_limit_milli,
                 memory_bytes: resources.memory_limit_bytes,
                 pids_max: resources.pids_max,
             },
+            cgroup_bases: bases.clone(),
+            open_files: environment::open_files_before(),
+            previous: read_json::<Ended>(&dir.exit()).map_err(fail)?,
             stop_signal,
             stop_grace_ms: grace_ms,
             log_bytes_max: self.bytes_max,
@@ -132,32 +146,38 @@ pub(super) fn ports_are_free(ports: &[wire::Port]) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Where commands are looked up: the agent's own PATH, which whoever runs the agent decides.
-fn path() -> String {
-    std::env::var("PATH")
-        .ok()
-        .filter(|path| !path.is_empty())
-        .unwrap_or_else(|| PATH_DEFAULT.to_owned())
+fn misconfigured(error: ConfigError) -> Problem {
+    Problem::new("AGENT_MISCONFIGURED", error.to_string())
 }
 
-fn environment(
+fn variables(
     dir: &InstanceDir,
     start: &Start,
     user: Option<&user::User>,
-) -> BTreeMap<String, String> {
+) -> Result<BTreeMap<String, String>, Problem> {
     let spec = &start.spec;
-    let text = |path: &Path| path.to_string_lossy().into_owned();
+    let text = |path: &Path| {
+        path.to_str().map(str::to_owned).ok_or_else(|| {
+            let reason = format!("{} is not valid UTF-8", path.display());
+            misconfigured(ConfigError::Invalid { field: "data dir", reason })
+        })
+    };
+    // Commands are looked up in the agent's own PATH, which whoever runs the agent decides.
+    let path = environment::variable("PATH").map_err(misconfigured)?;
     let mut env = BTreeMap::from([
-        ("PATH".to_owned(), path()),
-        ("HOME".to_owned(), user.map_or_else(|| text(&dir.work()), |user| user.home.clone())),
-        ("TMPDIR".to_owned(), text(&dir.tmp())),
+        ("PATH".to_owned(), path.unwrap_or_else(|| PATH_DEFAULT.to_owned())),
+        ("HOME".to_owned(), text(&dir.work())?),
+        ("TMPDIR".to_owned(), text(&dir.tmp())?),
         ("PALISADE_NODE".to_owned(), start.node.clone()),
         ("PALISADE_INSTANCE".to_owned(), spec.id.clone()),
         ("PALISADE_INSTANCE_NAME".to_owned(), spec.name.clone()),
         ("PALISADE_WORKLOAD".to_owned(), spec.workload.clone()),
     ]);
     if let Some(user) = user {
-        env.insert("USER".to_owned(), user.name.clone());
+        let user::User { name, home, shell, .. } = user;
+        let all = [("USER", name), ("LOGNAME", name), ("HOME", home), ("SHELL", shell)];
+        let known = all.into_iter().filter(|(_, value)| !value.is_empty());
+        env.extend(known.map(|(variable, value)| (variable.to_owned(), value.clone())));
     }
     for port in &spec.ports {
         let name: String = port
@@ -177,7 +197,7 @@ fn environment(
     env.retain(|name, value| {
         !name.is_empty() && !name.contains(['=', '\0']) && !value.contains('\0')
     });
-    env
+    Ok(env)
 }
 
 fn write_file(

@@ -13,7 +13,7 @@ use std::{
     os::unix::{fs::OpenOptionsExt, process::CommandExt},
     path::PathBuf,
     process::{Command, Stdio},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -23,20 +23,25 @@ use rustix::{
     fs::{FlockOperation, flock},
     process::Signal,
 };
+use tokio::sync::Semaphore;
 
 use super::{
-    Cause, Driver, Instance, Problem, Process, SecretValue, SignalName, Start, StopAsked, Usage,
-    cgroup,
-    cgroup::Cgroup,
+    Cause, Details, Driver, Instance, Problem, Process, SecretValue, SignalName, Start, StopAsked,
+    Usage,
+    cgroup::{self, Bases, Cgroup},
     files::{Ended, InstanceDir, RunConfig, RunState, StopMark, read_json, write_json},
-    isolation, log,
-    pid::{ProcessId, Stat, boot_id},
+    log,
+    pid::boot_id,
     prepare::{LogLimits, id_is_sound, io_problem, ports_are_free},
-    secret,
+    secret, tree,
 };
 use crate::edge::blocking;
 
 const START_LIMIT_S: i64 = 20;
+/// Starts under way at one time. More only take the CPU from the node's other processes.
+const STARTS_PER_CPU: usize = 4;
+/// How often a shim that could not be replaced is tried again.
+const ATTACH_AGAIN: Duration = Duration::from_secs(5);
 const LOG_BYTES_MAX: u64 = 10 << 20;
 const LOG_FILES_MAX: u32 = 5;
 
@@ -68,6 +73,9 @@ struct Inner {
     root: PathBuf,
     shim: ShimCommand,
     log: LogLimits,
+    starts: Semaphore,
+    /// Found at the first use, so that a driver which only inspects leaves cgroups alone.
+    bases: OnceLock<Bases>,
 }
 
 impl ProcessDriver {
@@ -89,7 +97,9 @@ impl ProcessDriver {
         // Working directories are given to programs as they are, so they must be absolute.
         let root = std::path::absolute(&root).unwrap_or(root);
         let log = LogLimits { bytes_max: log_bytes_max, files_max: log_files_max };
-        Self { inner: Arc::new(Inner { root, shim, log }) }
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let starts = Semaphore::new(STARTS_PER_CPU * cpus.clamp(2, 32));
+        Self { inner: Arc::new(Inner { root, shim, log, starts, bases: OnceLock::new() }) }
     }
 
     /// All instances, without mending anything.
@@ -112,6 +122,10 @@ impl ProcessDriver {
 }
 
 impl Inner {
+    fn bases(&self) -> &Bases {
+        self.bases.get_or_init(Bases::find)
+    }
+
     fn dir(&self, id: &str) -> Result<InstanceDir, Problem> {
         if !id_is_sound(id) {
             return Err(Problem::new("INVALID_SPEC", format!("`{id}` cannot be an instance id")));
@@ -172,7 +186,7 @@ impl Inner {
             return Ok(running);
         }
         if state.shim.alive() {
-            // It is about to write how it ended.
+            // It waits for the run's other processes, or is about to write how it ended.
             return Ok(running);
         }
         // The shim may have written between our two looks.
@@ -186,7 +200,7 @@ impl Inner {
             code: -1,
             signal: 0,
             at_ms: 0,
-            out_of_memory: false,
+            out_of_memory: state.oom_kills() > 0,
             ran_ms: 0,
         };
         if mend {
@@ -259,7 +273,7 @@ impl Inner {
         }
         ports_are_free(&start.spec.ports)?;
         let fail = |error: io::Error| io_problem("cannot prepare the instance", &error);
-        let config = self.log.prepare(&dir, start)?;
+        let config = self.log.prepare(&dir, start, self.bases())?;
         {
             let lock = OpenOptions::new()
                 .write(true)
@@ -303,7 +317,7 @@ impl Inner {
         // First the mark: whoever finds the process ended must know that this was wanted.
         write_json(&self.dir(id)?.stop(), &mark)
             .map_err(|error| io_problem("cannot record the stop", &error))?;
-        signal_group(&state.process, signal.signal())
+        signal_all(&state, signal.signal())
     }
 
     fn signal(&self, id: &str, signal: SignalName) -> Result<bool, Problem> {
@@ -314,11 +328,10 @@ impl Inner {
 
     fn kill(&self, id: &str) -> Result<(), Problem> {
         let Some(state) = self.state(id)? else { return Ok(()) };
-        signal_group(&state.process, Signal::KILL)?;
         if state.process.this_boot() {
             Cgroup::kill(&state.cgroups);
         }
-        Ok(())
+        signal_all(&state, Signal::KILL)
     }
 
     fn list(&self, mend: bool) -> Result<Vec<Instance>, Problem> {
@@ -362,27 +375,20 @@ impl Inner {
         }
     }
 
-    fn usage(&self, id: &str) -> Option<Usage> {
-        let state = self.state(id).ok()??;
-        let stat = Stat::read(state.process.pid).ok()?;
-        let (cpu_us, memory) = cgroup::usage(&state.cgroups);
-        let ticks_hz = rustix::param::clock_ticks_per_second().max(1);
-        let page = u64::try_from(rustix::param::page_size()).unwrap_or(4096);
-        Some(Usage {
-            cpu: cpu_us.map_or_else(
-                || Duration::from_millis(stat.cpu_ticks.saturating_mul(1000) / ticks_hz),
-                Duration::from_micros,
-            ),
-            memory_bytes: memory.unwrap_or_else(|| stat.rss_pages.saturating_mul(page)),
+    fn details(&self, id: &str) -> Result<Details, Problem> {
+        let config = read_json::<RunConfig>(&self.dir(id)?.run())
+            .map_err(|error| io_problem("cannot inspect the instance", &error))?;
+        let state = self.state(id)?;
+        Ok(Details {
+            previous_end: config.and_then(|config| config.previous).map(Ended::end),
+            oom_kills: state.as_ref().map_or(0, RunState::oom_kills),
+            not_enforced: state.map(|state| state.not_enforced).unwrap_or_default(),
         })
     }
 }
 
-fn signal_group(process: &ProcessId, signal: Signal) -> Result<(), Problem> {
-    process
-        .signal_group(signal)
-        .map(drop)
-        .map_err(|error| io_problem("cannot signal the process", &error))
+fn signal_all(state: &RunState, signal: Signal) -> Result<(), Problem> {
+    tree::signal(state, signal).map_err(|error| io_problem("cannot signal a process", &error))
 }
 
 impl Driver for ProcessDriver {
@@ -391,7 +397,11 @@ impl Driver for ProcessDriver {
     }
 
     fn start(&self, start: Start) -> BoxFuture<'static, Result<(), Problem>> {
-        self.run(move |inner| inner.start(&start))
+        let (inner, work) = (self.inner.clone(), self.run(move |inner| inner.start(&start)));
+        Box::pin(async move {
+            let _permit = inner.starts.acquire().await;
+            work.await
+        })
     }
 
     fn stop(
@@ -431,14 +441,21 @@ impl Driver for ProcessDriver {
                 let state = blocking(move || look.0.state(&look.1)).await;
                 let Ok(Ok(Some(state))) = state else { return };
                 // The shim ends last, after it has written how the workload ended.
-                let Some(fd) = state.shim.open().or_else(|| state.process.open()) else { return };
+                let shim = state.shim.open();
+                let has_shim = shim.is_some();
+                let Some(fd) = shim.or_else(|| state.process.open()) else { return };
                 let interest = tokio::io::Interest::READABLE;
                 #[expect(
                     deprecated,
                     reason = "its successor is an unsafe function; an OwnedFd is sound"
                 )]
                 let Ok(fd) = tokio::io::unix::AsyncFd::with_interest(fd, interest) else { return };
-                let _ = fd.readable().await;
+                if has_shim {
+                    let _ = fd.readable().await;
+                } else {
+                    #[allow(clippy::disallowed_methods, reason = "this driver is never simulated")]
+                    let _ = tokio::time::timeout(ATTACH_AGAIN, fd.readable()).await;
+                }
                 if !state.process.alive() {
                     return;
                 }
@@ -449,9 +466,32 @@ impl Driver for ProcessDriver {
         })
     }
 
+    fn details(&self, id: &str) -> BoxFuture<'static, Result<Details, Problem>> {
+        let id = id.to_owned();
+        self.run(move |inner| inner.details(&id))
+    }
+
+    fn oom_killed(&self, id: &str, known: u64) -> BoxFuture<'static, ()> {
+        let (id, name) = (id.to_owned(), id.to_owned());
+        let state = self.run(move |inner| inner.state(&id));
+        Box::pin(async move {
+            if let Ok(Some(state)) = state.await {
+                match cgroup::more_oom_kills(&state.cgroups, state.oom_kills_before + known).await {
+                    Ok(true) => return,
+                    Ok(false) => {}
+                    Err(error) => {
+                        tracing::warn!(instance = name, %error, "cannot watch for OOM kills");
+                    }
+                }
+            }
+            std::future::pending().await
+        })
+    }
+
     fn usage(&self, id: &str) -> BoxFuture<'static, Option<Usage>> {
-        let (inner, id) = (self.inner.clone(), id.to_owned());
-        Box::pin(async move { blocking(move || inner.usage(&id)).await.ok().flatten() })
+        let id = id.to_owned();
+        let usage = self.run(move |inner| Ok(inner.state(&id)?.as_ref().and_then(tree::usage)));
+        Box::pin(async move { usage.await.ok().flatten() })
     }
 
     fn logs(&self, id: &str, tail_lines: u32) -> Result<log::Reader, Problem> {
@@ -475,21 +515,22 @@ impl Driver for ProcessDriver {
         let (inner, id) = (self.inner.clone(), id.to_owned());
         Box::pin(async move {
             let dir = inner.dir(&id)?;
-            let status = tokio::process::Command::new(&inner.shim.program)
+            let fail = |error: io::Error| io_problem("cannot run the command", &error);
+            let mut child = tokio::process::Command::new(&inner.shim.program)
                 .args(&inner.shim.args)
                 .arg("--dir")
                 .arg(dir.path())
                 .args(["--stage", "exec", "--"])
                 .args(command)
-                .stdin(Stdio::null())
+                .stdin(Stdio::piped())
                 .stdout(Stdio::null())
                 .stderr(Stdio::null())
                 .process_group(0)
-                .kill_on_drop(true)
-                .status()
-                .await
-                .map_err(|error| io_problem("cannot run the command", &error))?;
-            Ok(status.code().unwrap_or(-1))
+                .spawn()
+                .map_err(fail)?;
+            // When this closes, the shim kills the command with all that it has started.
+            let _cancel = child.stdin.take();
+            Ok(child.wait().await.map_err(fail)?.code().unwrap_or(-1))
         })
     }
 
@@ -498,7 +539,7 @@ impl Driver for ProcessDriver {
     }
 
     fn isolation(&self) -> BTreeMap<String, String> {
-        isolation()
+        cgroup::isolation(self.inner.bases())
     }
 }
 

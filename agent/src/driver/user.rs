@@ -1,52 +1,182 @@
-//! Users by name or number, from the system's own file.
+//! Resolves `user:` as systemd resolves `User=`: by name or number, through NSS, with the user's
+//! supplementary groups.
+//!
+//! NSS is reached through `getent`, which needs no unsafe code and also works from a statically
+//! linked binary. Without `getent`, `/etc/passwd` and `/etc/group` are read.
 
-use std::fs;
+use std::{
+    io,
+    path::Path,
+    process::{Command, Stdio},
+};
+
+use rustix::process::{Gid, Uid};
+
+use super::{Problem, launch::resolve_command, prepare::PATH_DEFAULT};
 
 /// A user as a process is to have it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct User {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
+    /// Supplementary groups, including `gid`.
+    pub(crate) groups: Vec<u32>,
     pub(crate) name: String,
+    /// Empty: none.
     pub(crate) home: String,
+    /// Empty: none.
+    pub(crate) shell: String,
 }
 
-/// The user of that name or number, or `None`.
-pub(crate) fn lookup(wanted: &str) -> Option<User> {
-    find(&fs::read_to_string("/etc/passwd").unwrap_or_default(), wanted)
+impl User {
+    /// Gives the calling process, which must have one thread, this user's ids for good.
+    pub(crate) fn assume(&self) -> io::Result<()> {
+        let groups: Vec<Gid> = self.groups.iter().copied().map(Gid::from_raw).collect();
+        rustix::thread::set_thread_groups(&groups)?;
+        rustix::thread::set_thread_gid(Gid::from_raw(self.gid))?;
+        Ok(rustix::thread::set_thread_uid(Uid::from_raw(self.uid))?)
+    }
 }
 
-fn find(passwd: &str, wanted: &str) -> Option<User> {
-    let by_number = wanted.parse::<u32>().ok();
-    passwd.lines().find_map(|line| {
-        let mut fields = line.split(':');
-        let (name, _, uid, gid, _, home) = (
-            fields.next()?,
-            fields.next()?,
-            fields.next()?.parse::<u32>().ok()?,
-            fields.next()?.parse::<u32>().ok()?,
-            fields.next()?,
-            fields.next()?,
-        );
-        (name == wanted || by_number == Some(uid)).then(|| User {
-            uid,
-            gid,
-            name: name.to_owned(),
-            home: home.to_owned(),
-        })
+/// The user of that name or number; `None` when there is none, or `wanted` is empty.
+pub(crate) fn lookup(wanted: &str) -> Result<Option<User>, Problem> {
+    if wanted.is_empty() {
+        return Ok(None);
+    }
+    let getent = resolve_command("getent", PATH_DEFAULT, Path::new("/")).ok();
+    resolve(getent.as_deref(), Path::new("/etc"), wanted).map_err(|error| {
+        Problem::new("USER_LOOKUP_FAILED", format!("cannot look up the user `{wanted}`: {error}"))
     })
+}
+
+fn resolve(getent: Option<&Path>, etc: &Path, wanted: &str) -> io::Result<Option<User>> {
+    let number = wanted.bytes().all(|byte| byte.is_ascii_digit()).then(|| wanted.parse::<u32>());
+    let number = match number {
+        // Both are -1 to some system call.
+        Some(Ok(0xffff | u32::MAX) | Err(_)) => return Ok(None),
+        // getent would read these as an option or a number.
+        None if wanted.starts_with(['-', '+', ' ']) => return Ok(None),
+        number => number.and_then(Result::ok),
+    };
+    let file = |name: &str| Ok(crate::durable::read(&etc.join(name))?.unwrap_or_default());
+    let entry = match ask(getent, "passwd", wanted)? {
+        Some(entry) => entry,
+        None => {
+            let is_it = |line: &&[u8]| match number {
+                Some(uid) => column(line, 2) == Some(uid.to_string().as_bytes()),
+                None => column(line, 0) == Some(wanted.as_bytes()),
+            };
+            let passwd: io::Result<Vec<u8>> = file("passwd");
+            passwd?.split(|byte| *byte == b'\n').find(is_it).unwrap_or_default().to_vec()
+        }
+    };
+    if entry.is_empty() {
+        // A number needs no entry. Its group is the same number, never root's.
+        let (name, home, shell) = (wanted.to_owned(), String::new(), String::new());
+        return Ok(number.map(|uid| User { uid, gid: uid, groups: vec![uid], name, home, shell }));
+    }
+    let mut user = parse(entry.trim_ascii_end())?;
+    let groups: Vec<u32> = match ask(getent, "initgroups", &user.name)? {
+        Some(line) => {
+            let line = String::from_utf8_lossy(&line);
+            let gids = line.strip_prefix(&user.name).unwrap_or_default().split_ascii_whitespace();
+            gids.filter_map(|gid| gid.parse().ok()).collect()
+        }
+        None => groups_in(&String::from_utf8_lossy(&file("group")?), &user.name),
+    };
+    user.groups.extend(groups);
+    user.groups.retain(|gid| *gid != u32::MAX);
+    user.groups.sort_unstable();
+    user.groups.dedup();
+    Ok(Some(user))
+}
+
+/// The entry, which is empty for an unknown key. `None`: no `getent` knows this database.
+fn ask(getent: Option<&Path>, database: &str, key: &str) -> io::Result<Option<Vec<u8>>> {
+    let Some(getent) = getent else { return Ok(None) };
+    let output = Command::new(getent).args([database, key]).stdin(Stdio::null()).output()?;
+    match output.status.code() {
+        Some(0) => Ok(Some(output.stdout)),
+        Some(1) => Ok(None),
+        Some(2) => Ok(Some(Vec::new())),
+        _ => Err(io::Error::other(format!("`getent {database}` failed ({})", output.status))),
+    }
+}
+
+fn column(line: &[u8], index: usize) -> Option<&[u8]> {
+    line.split(|byte| *byte == b':').nth(index)
+}
+
+/// The comment field may be in any encoding; the fields that are used must be UTF-8.
+fn parse(entry: &[u8]) -> io::Result<User> {
+    let text = |index: usize| {
+        String::from_utf8(column(entry, index).unwrap_or_default().to_vec())
+            .map_err(|_| io::Error::other("its name, home directory or shell is not UTF-8"))
+    };
+    let id = |index: usize| {
+        let id = text(index)?.parse::<u32>().ok().filter(|id| *id != u32::MAX);
+        id.ok_or_else(|| io::Error::other("its passwd entry has no valid user and group id"))
+    };
+    let (uid, gid) = (id(2)?, id(3)?);
+    Ok(User { uid, gid, groups: vec![gid], name: text(0)?, home: text(5)?, shell: text(6)? })
+}
+
+fn groups_in(file: &str, user: &str) -> Vec<u32> {
+    let gid = |line: &str| {
+        let mut fields = line.split(':');
+        let (gid, members) = (fields.nth(2)?.parse().ok()?, fields.next()?);
+        members.split(',').any(|member| member == user).then_some(gid)
+    };
+    file.lines().filter_map(gid).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::find;
+    use std::{fs, os::unix::fs::PermissionsExt};
 
-    const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh\nweb:x:33:34:Web:/var/www:/bin/false\n";
+    use super::*;
+
+    fn etc() -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        let passwd = b"web:x:33:34:Andr\xe9:/var/www:/bin/false\nodd:x:35:35::/h\xe9:/bin/sh\n";
+        fs::write(dir.path().join("passwd"), passwd).unwrap();
+        fs::write(dir.path().join("group"), "ssl:x:103:db,web\nadm:x:4:website\n").unwrap();
+        dir
+    }
 
     #[test]
-    fn users_are_found_by_name_and_by_number() {
-        assert_eq!(find(PASSWD, "web").map(|user| (user.uid, user.gid)), Some((33, 34)));
-        assert_eq!(find(PASSWD, "33").map(|user| user.name), Some("web".to_owned()));
-        assert_eq!(find(PASSWD, "nobody-here"), None);
+    fn users_are_found_by_name_and_by_number_with_their_groups() {
+        let etc = etc();
+        let user = resolve(None, etc.path(), "web").unwrap().unwrap();
+        assert_eq!((user.uid, user.gid, &user.groups[..]), (33, 34, &[34, 103][..]));
+        assert_eq!(resolve(None, etc.path(), "33").unwrap(), Some(user));
+        for unknown in ["nobody-here", "65535", "4294967295", "99999999999", "-1", "+33"] {
+            assert_eq!(resolve(None, etc.path(), unknown).unwrap(), None, "{unknown}");
+        }
+        assert!(resolve(None, etc.path(), "odd").unwrap_err().to_string().contains("UTF-8"));
+    }
+
+    #[test]
+    fn a_number_without_an_entry_has_no_group_of_another_user() {
+        let user = resolve(None, etc().path(), "5000").unwrap().unwrap();
+        assert_eq!((user.uid, user.gid, user.groups), (5000, 5000, vec![5000]));
+    }
+
+    #[test]
+    fn a_user_that_only_nss_knows_is_found_and_a_failure_is_not_an_unknown_user() {
+        let etc = etc();
+        let getent = etc.path().join("getent");
+        let script = "#!/bin/sh\ncase \"$*\" in\n\
+            'passwd ldap') echo 'ldap:*:7001:7000::/home/ldap:/bin/bash';;\n\
+            'initgroups ldap') echo 'ldap      7100 7200';;\n\
+            'passwd broken') exit 70;;\n*) exit 2;;\nesac\n";
+        // Written by another process: a file that this one has open for writing cannot be executed.
+        let write = ["-c", "printf %s \"$0\" > \"$1\"", script];
+        assert!(Command::new("sh").args(write).arg(&getent).status().unwrap().success());
+        fs::set_permissions(&getent, fs::Permissions::from_mode(0o755)).unwrap();
+        let find = |name| resolve(Some(&getent), etc.path(), name);
+        assert_eq!(find("ldap").unwrap().unwrap().groups, [7000, 7100, 7200]);
+        assert_eq!(find("other").unwrap(), None);
+        assert!(find("broken").is_err());
     }
 }

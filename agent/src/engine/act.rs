@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use super::{Engine, Input, driver_name};
+use super::{Engine, Input, driver_name, observe::INSPECT_AGAIN};
 use crate::{
-    converge::{Action, KILL_AGAIN, Policy},
+    converge::{Action, KILL_AGAIN},
     driver::{Problem, Start},
 };
 
@@ -16,7 +16,7 @@ impl Engine {
     /// Begins an action; its result arrives as [`Input::Done`].
     pub(super) fn perform(&mut self, action: Action, now: Duration) {
         match &action {
-            Action::Wait { .. } => return,
+            Action::Wait { id, until } => return self.agenda.at(id, *until),
             Action::Refuse { id, problem } => return self.refuse(id, problem),
             _ => {}
         }
@@ -85,25 +85,24 @@ impl Engine {
         if let Some(seen) = self.observed.get_mut(id) {
             seen.track.busy = false;
         }
-        let Some(driver) = self.driver(id) else { return };
-        match driver.inspect(id).await {
-            Ok(instance) => self.saw(driver.name(), id.to_owned(), instance, now),
-            Err(problem) => tracing::error!(instance = id, %problem, "cannot inspect"),
-        }
+        self.agenda.now(id);
+        self.inspect(id).await;
         if let Some(problem) = problem {
             self.failed(id, problem, now);
+            // A start that timed out, for example, may still take effect.
+            self.uncertain.at(id, now + INSPECT_AGAIN);
         }
     }
 
     fn failed(&mut self, id: &str, problem: Problem, now: Duration) {
         tracing::warn!(instance = id, code = %problem.code, reason = %problem.message, "action failed");
-        let policy = Policy::of(&self.instance_spec(id).cloned().unwrap_or_default());
+        let policy = self.policy(id);
         let seen = self.observed.entry(id.to_owned()).or_default();
         // A stop that failed is begun again.
         seen.track.kill_at = None;
         seen.track.failed(&policy, now);
         seen.track.problem = Some(problem);
-        self.reporter.changed();
+        self.agenda.now(id);
     }
 
     pub(super) fn refuse(&mut self, id: &str, problem: &Problem) {
@@ -111,7 +110,6 @@ impl Engine {
         if seen.track.problem.as_ref() != Some(problem) {
             tracing::warn!(instance = id, code = %problem.code, reason = %problem.message, "refused");
             seen.track.problem = Some(problem.clone());
-            self.reporter.changed();
         }
     }
 }

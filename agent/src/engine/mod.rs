@@ -3,6 +3,9 @@
 //! Decisions are in [`crate::converge`], [`crate::spec`] and [`crate::health`]; this task feeds
 //! them and performs what they say through the [`Driver`](crate::driver::Driver) trait.
 //!
+//! A turn of the loop handles only the instances that changed or whose deadline has come, so its
+//! cost does not depend on how many there are.
+//!
 //! # Invariants
 //! - `I4` A spec is durable before the first action under its fence.
 //! - `ENG-1` One instance has at most one action under way.
@@ -22,8 +25,8 @@ use palisade_state::planted::{self, Defect};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    converge::{Action, Observed, Policy, plan},
-    driver::{Instance, Problem, Process, SharedDriver},
+    converge::{Action, Observed, plan_one},
+    driver::{Problem, Process, SharedDriver},
     fence::Fence,
     health::{Monitor, Probe, Prober},
     port::{Rt, timeout},
@@ -31,17 +34,21 @@ use crate::{
 };
 
 mod act;
+mod agenda;
+mod observe;
 mod pace;
 mod report;
 mod secrets;
 
+use agenda::Agenda;
 use pace::Pace;
 use report::Reporter;
 use secrets::Secrets;
 
 const INPUTS_MAX: usize = 1024;
-/// A full look at everything, should a notice have been missed.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// Inputs taken in one turn, so that a stream of them does not hold back actions and reports.
+const INPUTS_PER_TURN: usize = 64;
+const SLEEP_MAX: Duration = Duration::from_secs(5);
 const STORE_AGAIN: Duration = Duration::from_secs(5);
 
 /// Drivers by name.
@@ -67,7 +74,7 @@ enum Input {
     Secret(Secret),
     Snapshot(oneshot::Sender<Snapshot>),
     Done(String, Option<Problem>),
-    Looked(String, String, Option<Instance>),
+    Changed(String, u32),
     Probed(String, u32, Result<(), String>),
 }
 
@@ -120,17 +127,26 @@ pub struct Engine {
     inputs: mpsc::Receiver<Input>,
     to_self: mpsc::Sender<Input>,
     spec: Option<NodeSpec>,
+    /// The position of each instance in `spec`.
+    positions: BTreeMap<String, usize>,
     /// Accepted, but the disk has refused it so far.
     unstored: Option<(NodeSpec, Duration)>,
     observed: Observed,
     driver_of: BTreeMap<String, String>,
     monitors: BTreeMap<String, Monitor>,
     /// Runs whose end is waited for.
-    watched: BTreeSet<(String, u32)>,
+    watched: BTreeMap<String, u32>,
     conditions: BTreeMap<String, Condition>,
     reporter: Reporter,
     secrets: Secrets,
-    looked_at: Duration,
+    /// Instances whose start waits for a secret.
+    awaiting_secrets: BTreeSet<String>,
+    /// When to plan, probe and report each instance.
+    agenda: Agenda,
+    /// When to inspect an instance again after a failure.
+    uncertain: Agenda,
+    /// When to list the drivers again after a failure.
+    adopt_at: Option<Duration>,
 }
 
 impl Engine {
@@ -147,19 +163,25 @@ impl Engine {
             inputs,
             to_self,
             spec,
+            positions: BTreeMap::new(),
             unstored: None,
             observed: Observed::new(),
             driver_of: BTreeMap::new(),
             monitors: BTreeMap::new(),
-            watched: BTreeSet::new(),
+            watched: BTreeMap::new(),
             conditions: BTreeMap::new(),
             reporter: Reporter::new(Pace::default()),
             secrets: Secrets::default(),
-            looked_at: Duration::ZERO,
+            awaiting_secrets: BTreeSet::new(),
+            agenda: Agenda::default(),
+            uncertain: Agenda::default(),
+            adopt_at: None,
         };
         engine.follow_spec();
-        if !planted::is(Defect::NoAdoption) {
-            engine.look_at_all().await;
+        if planted::is(Defect::NoAdoption) {
+            engine.adopt_at = Some(engine.parts.rt.now() + observe::INSPECT_AGAIN);
+        } else {
+            engine.adopt().await;
         }
         Ok((engine, handle))
     }
@@ -170,29 +192,27 @@ impl Engine {
             let now = self.parts.rt.now();
             self.store_again(now).await;
             self.ask_for_secrets(now);
-            self.act(now);
-            self.probe(now);
-            self.report(now).await;
+            self.attend(now);
+            self.report(now);
             let wake = self.wake(now);
             self.wait(wake).await;
-            let now = self.parts.rt.now();
-            if now >= self.looked_at + LOOK_EVERY {
-                self.look_at_all().await;
-            }
+            self.inspect_again().await;
         }
     }
 
     async fn wait(&mut self, wake: Duration) {
-        let mut next = {
+        let first = {
             let input = std::pin::pin!(self.inputs.recv());
             match select(input, self.parts.rt.sleep(wake)).await {
                 Either::Left((input, _)) => input,
                 Either::Right(_) => None,
             }
         };
-        while let Some(input) = next {
+        let Some(first) = first else { return };
+        self.take(first).await;
+        for _ in 1..INPUTS_PER_TURN {
+            let Ok(input) = self.inputs.try_recv() else { return };
             self.take(input).await;
-            next = self.inputs.try_recv().ok();
         }
     }
 
@@ -204,21 +224,23 @@ impl Engine {
                 self.reporter.attach(up);
                 self.secrets.ask_anew();
             }
-            Input::Secret(secret) => self.secrets.take(secret),
+            Input::Secret(secret) => {
+                self.secrets.take(secret);
+                for id in std::mem::take(&mut self.awaiting_secrets) {
+                    self.agenda.now(&id);
+                }
+            }
             Input::Snapshot(answer) => {
-                let snapshot = self.snapshot(now).await;
-                let _ = answer.send(snapshot);
+                let _ = answer.send(self.snapshot(now));
             }
             Input::Done(id, problem) => self.done(&id, problem, now).await,
-            Input::Looked(driver, id, instance) => {
-                self.watched.retain(|(watched, _)| *watched != id);
-                self.saw(&driver, id, instance, now);
-            }
+            Input::Changed(id, run) => self.changed(&id, run).await,
             Input::Probed(id, run, result) => {
                 if let Some(monitor) = self.monitors.get_mut(&id)
                     && monitor.run() == run
                 {
                     monitor.finish(result, now);
+                    self.agenda.now(&id);
                 }
             }
         }
@@ -269,6 +291,7 @@ impl Engine {
                 self.unstored = None;
                 self.conditions.remove("SPEC_NOT_STORED");
                 self.follow_spec();
+                self.reporter.new_spec();
             }
             Err(error) => {
                 let cause = std::error::Error::source(&error).map(ToString::to_string);
@@ -300,125 +323,61 @@ impl Engine {
     fn follow_spec(&mut self) {
         let Some(spec) = &self.spec else { return };
         self.secrets.follow(spec);
-        for instance in &spec.instances {
+        self.awaiting_secrets.clear();
+        self.positions.clear();
+        for (position, instance) in spec.instances.iter().enumerate() {
+            self.positions.insert(instance.id.clone(), position);
             let seen = self.observed.entry(instance.id.clone()).or_default();
             seen.track.follow(instance.spec_version);
             self.driver_of.entry(instance.id.clone()).or_insert_with(|| driver_name(instance));
         }
-        for (id, seen) in &mut self.observed {
-            if spec::instance(spec, id).is_none() {
-                seen.track.leave();
+        self.observed.retain(|id, seen| {
+            self.agenda.now(id);
+            if self.positions.contains_key(id) {
+                return true;
             }
-        }
-        // What is not wanted is not probed: a probe that is due and never made would leave the engine no rest.
-        self.monitors.retain(|id, _| spec::instance(spec, id).is_some());
+            seen.track.leave();
+            // Without a trace on the node there is nothing to stop or remove.
+            seen.instance.is_some() || seen.track.busy
+        });
+        self.driver_of.retain(|id, _| self.observed.contains_key(id));
     }
 
     fn instance_spec(&self, id: &str) -> Option<&InstanceSpec> {
-        spec::instance(self.spec.as_ref()?, id)
+        self.spec.as_ref()?.instances.get(*self.positions.get(id)?)
     }
 
     fn driver(&self, id: &str) -> Option<SharedDriver> {
         self.parts.drivers.get(self.driver_of.get(id)?).cloned()
     }
 
-    async fn look_at_all(&mut self) {
-        let now = self.parts.rt.now();
-        self.looked_at = now;
-        for (name, driver) in self.parts.drivers.clone().iter() {
-            match driver.list().await {
-                Ok(list) => {
-                    let here: BTreeSet<String> = list.iter().map(|one| one.id.clone()).collect();
-                    for instance in list {
-                        self.saw(name, instance.id.clone(), Some(instance), now);
-                    }
-                    let gone: Vec<String> = self
-                        .observed
-                        .iter()
-                        .filter(|(id, seen)| {
-                            seen.instance.is_some()
-                                && !here.contains(*id)
-                                && self.driver_of.get(*id) == Some(name)
-                        })
-                        .map(|(id, _)| id.clone())
-                        .collect();
-                    for id in gone {
-                        self.saw(name, id, None, now);
-                    }
-                }
-                Err(problem) => tracing::error!(driver = %name, %problem, "cannot list instances"),
-            }
+    /// Plans, probes and reports the instances that are due.
+    fn attend(&mut self, now: Duration) {
+        let is_lost = planted::is(Defect::AloneStops) && self.reporter.due().is_none();
+        if is_lost {
+            self.observed.keys().for_each(|id| self.agenda.now(id));
         }
-    }
-
-    /// Takes what a driver saw. Instances with an action under way are seen when it is done.
-    fn saw(&mut self, driver: &str, id: String, instance: Option<Instance>, now: Duration) {
-        let busy = self.observed.get(&id).is_some_and(|seen| seen.track.busy);
-        if busy {
-            return;
-        }
-        let policy = Policy::of(&self.instance_spec(&id).cloned().unwrap_or_default());
-        let wanted = self.instance_spec(&id).is_some();
-        let Some(instance) = instance else {
-            if let Some(seen) = self.observed.get_mut(&id) {
-                seen.instance = None;
-            }
-            if !wanted {
-                self.observed.remove(&id);
-                self.driver_of.remove(&id);
-            }
-            self.monitors.remove(&id);
-            self.reporter.changed();
-            return;
+        let due = self.agenda.take_due(now);
+        let plan = |id: &String| {
+            // `CONV-2`
+            let _ = self.spec.as_ref()?;
+            plan_one(id, self.instance_spec(id).filter(|_| !is_lost), self.observed.get(id)?, now)
         };
-        self.driver_of.insert(id.clone(), driver.to_owned());
-        let seen = self.observed.entry(id.clone()).or_default();
-        if seen.instance.as_ref().is_some_and(|known| known.run > instance.run) {
-            // A look from before the run that is known.
-            return;
-        }
-        seen.track.saw(&instance, &policy, now);
-        let running = matches!(instance.process, Process::Running { .. });
-        let run = instance.run;
-        // Its age is another one at each look, which is no news.
-        let ran_for = instance.ran_for;
-        let known = seen.instance.clone().map(|known| Instance { ran_for, ..known });
-        if known.as_ref() != Some(&instance) {
-            seen.instance = Some(instance);
-            self.reporter.changed();
-        }
-        if running {
-            self.watch(&id, run);
-        } else {
-            self.monitors.remove(&id);
-        }
-    }
-
-    /// Waits for the end of a run in a task of its own.
-    fn watch(&mut self, id: &str, run: u32) {
-        let Some(driver) = self.driver(id) else { return };
-        if !self.watched.insert((id.to_owned(), run)) {
-            return;
-        }
-        let (id, inputs) = (id.to_owned(), self.to_self.clone());
-        let task = async move {
-            driver.ended(&id).await;
-            if let Ok(instance) = driver.inspect(&id).await {
-                let _ = inputs.send(Input::Looked(driver.name().to_owned(), id, instance)).await;
-            }
-        };
-        self.parts.rt.spawn("watch an instance", Box::pin(task));
-    }
-
-    fn act(&mut self, now: Duration) {
-        let nothing = NodeSpec::default();
-        let is_lost = planted::is(Defect::AloneStops) && self.reporter.due(now).is_none();
-        let spec = if is_lost { Some(&nothing) } else { self.spec.as_ref() };
-        for action in plan(spec, &self.observed, now) {
+        let mut actions: Vec<Action> = due.iter().filter_map(plan).collect();
+        actions.sort_by_key(Action::rank);
+        for action in actions {
             match self.waits_for_secrets(&action, now) {
                 Ok(()) => self.perform(action, now),
-                Err(None) => {}
-                Err(Some(problem)) => self.refuse(action.id(), &problem),
+                Err(problem) => self.await_secrets(action.id(), problem.as_ref(), now),
+            }
+        }
+        for id in due {
+            self.probe(&id, now);
+            self.note_status(&id, now);
+            let probe = self.monitors.get(&id).and_then(Monitor::next_at);
+            let settles = self.observed.get(&id).and_then(|seen| seen.track.settles_at());
+            for at in probe.into_iter().chain(settles.filter(|at| *at > now)) {
+                self.agenda.at(&id, at);
             }
         }
     }
@@ -431,66 +390,61 @@ impl Engine {
         }
     }
 
-    /// Begins the probes that are due.
-    fn probe(&mut self, now: Duration) {
-        let Some(spec) = &self.spec else { return };
-        for instance in &spec.instances {
-            let Some(seen) =
-                self.observed.get(&instance.id).and_then(|seen| seen.instance.as_ref())
-            else {
-                continue;
-            };
-            let goes_on =
-                matches!(seen.process, Process::Running { .. }) && seen.stop_asked.is_none();
-            if !goes_on || seen.spec_version != instance.spec_version {
-                self.monitors.remove(&instance.id);
-                continue;
-            }
-            if self.monitors.get(&instance.id).is_none_or(|monitor| monitor.run() != seen.run) {
-                match Monitor::new(instance, seen.run, now) {
-                    Some(monitor) => self.monitors.insert(instance.id.clone(), monitor),
-                    None => self.monitors.remove(&instance.id),
-                };
-            }
-            let Some(monitor) = self.monitors.get_mut(&instance.id) else { continue };
-            let Some(kind) = monitor.begin(now) else { continue };
-            let probe = Probe { id: instance.id.clone(), driver: driver_name(instance), kind };
-            let (run, limit) = (monitor.run(), monitor.timeout());
-            let (rt, inputs) = (self.parts.rt.clone(), self.to_self.clone());
-            let work = self.parts.prober.probe(probe.clone());
-            let task = async move {
-                let result = timeout(rt.as_ref(), limit, work)
-                    .await
-                    .unwrap_or_else(|| Err(format!("no answer within {} ms", limit.as_millis())));
-                let _ = inputs.send(Input::Probed(probe.id, run, result)).await;
-            };
-            self.parts.rt.spawn("probe an instance", Box::pin(task));
+    fn await_secrets(&mut self, id: &str, problem: Option<&Problem>, now: Duration) {
+        self.awaiting_secrets.insert(id.to_owned());
+        if let Some(problem) = problem {
+            self.refuse(id, problem);
         }
+        if let Some(at) = self.secrets.late_at().filter(|at| *at > now) {
+            self.agenda.at(id, at);
+        }
+    }
+
+    /// Begins the instance's probe if one is due. Only a run that is to continue is probed.
+    fn probe(&mut self, id: &str, now: Duration) {
+        let spec = self.positions.get(id).and_then(|at| self.spec.as_ref()?.instances.get(*at));
+        let seen = self.observed.get(id).and_then(|seen| seen.instance.as_ref());
+        let Some((spec, seen)) = spec.zip(seen).filter(|(spec, seen)| {
+            matches!(seen.process, Process::Running { .. })
+                && seen.stop_asked.is_none()
+                && seen.spec_version == spec.spec_version
+        }) else {
+            self.monitors.remove(id);
+            return;
+        };
+        if self.monitors.get(id).is_none_or(|monitor| monitor.run() != seen.run) {
+            match Monitor::new(spec, seen.run, now) {
+                Some(monitor) => self.monitors.insert(id.to_owned(), monitor),
+                None => self.monitors.remove(id),
+            };
+        }
+        let Some(monitor) = self.monitors.get_mut(id) else { return };
+        let Some(kind) = monitor.begin(now) else { return };
+        let probe = Probe { id: id.to_owned(), driver: driver_name(spec), kind };
+        let (run, limit) = (monitor.run(), monitor.timeout());
+        let (rt, inputs) = (self.parts.rt.clone(), self.to_self.clone());
+        let work = self.parts.prober.probe(probe.clone());
+        let task = async move {
+            let result = timeout(rt.as_ref(), limit, work)
+                .await
+                .unwrap_or_else(|| Err(format!("no answer within {} ms", limit.as_millis())));
+            let _ = inputs.send(Input::Probed(probe.id, run, result)).await;
+        };
+        self.parts.rt.spawn("probe an instance", Box::pin(task));
     }
 
     /// How long nothing will be due.
     fn wake(&self, now: Duration) -> Duration {
-        let waits =
-            plan(self.spec.as_ref(), &self.observed, now).into_iter().filter_map(|action| {
-                match action {
-                    Action::Wait { until, .. } => Some(until),
-                    _ => None,
-                }
-            });
-        let probes = self.monitors.values().filter_map(Monitor::next_at);
-        let settle = self.observed.values().filter_map(|seen| seen.track.settles_at());
-        let store = self.unstored.as_ref().map(|(_, at)| *at);
-        let reports = self.reporter.due(now);
-        waits
-            .chain(probes)
-            .chain(settle.filter(|at| *at > now))
-            .chain(store)
-            .chain(reports)
-            .chain(self.secrets.due(now))
-            .chain([self.looked_at + LOOK_EVERY])
-            .map(|at| at.saturating_sub(now))
-            .min()
-            .unwrap_or(LOOK_EVERY)
+        let deadlines = [
+            self.agenda.next(),
+            self.uncertain.next(),
+            self.adopt_at,
+            self.unstored.as_ref().map(|(_, at)| *at),
+            self.reporter.due(),
+            self.secrets.due(now),
+        ];
+        let waits = deadlines.into_iter().flatten().map(|at| at.saturating_sub(now));
+        waits.fold(SLEEP_MAX, Duration::min)
     }
 }
 

@@ -1,29 +1,39 @@
-//! When a status goes up: changes at once after quiet, a few in a row, then one a second.
+//! When a status is reported: a change goes up at once, together with those that follow within a
+//! few milliseconds. Only a node whose instances keep changing under one spec is slowed down.
 
 use std::time::Duration;
 
-/// On average no more than one report in this time.
-const EVERY: Duration = Duration::from_secs(1);
-/// So many may follow each other after quiet, so that a start is told as it happens.
-const BURST: u32 = 4;
-/// Changes that come together are told together.
-const GATHER: Duration = Duration::from_millis(10);
+/// Changes within this time share a report.
+const GATHER: Duration = Duration::from_millis(5);
+/// A report lists every instance, so the minimum gap between two grows with their number. That
+/// bounds the work that one node causes a replica in a second.
+const GAP_PER_INSTANCE: Duration = Duration::from_micros(200);
+/// So many reports may follow a quiet period or a new spec without delay.
+const BURST: u32 = 32;
+/// The interval between reports once the burst is used up.
+const EVERY: Duration = Duration::from_millis(250);
 /// A report even when nothing has changed.
 const FULL_EVERY: Duration = Duration::from_secs(300);
 
 /// Decides when to report.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pace {
-    /// When the budget is whole again.
+    /// When the whole burst is available again.
     spent_until: Duration,
+    gap_until: Duration,
     sent_at: Option<Duration>,
     changed_at: Option<Duration>,
 }
 
 impl Pace {
-    /// Something is to be told.
+    /// There is something to report.
     pub(super) fn changed(&mut self, now: Duration) {
         self.changed_at.get_or_insert(now);
+    }
+
+    /// A new spec has arrived. The control plane waits for its results, so the burst is restored.
+    pub(super) fn refill(&mut self) {
+        self.spent_until = Duration::ZERO;
     }
 
     /// When the next report is due.
@@ -32,15 +42,16 @@ impl Pace {
         match self.changed_at {
             Some(at) => {
                 let budget = self.spent_until.saturating_sub(EVERY * (BURST - 1));
-                full.min((at + GATHER).max(budget))
+                full.min((at + GATHER).max(budget).max(self.gap_until))
             }
             None => full,
         }
     }
 
-    /// A report went up.
-    pub(super) fn sent(&mut self, now: Duration) {
+    /// A report of so many instances was sent.
+    pub(super) fn sent(&mut self, now: Duration, instances: usize) {
         self.spent_until = self.spent_until.max(now) + EVERY;
+        self.gap_until = now + GAP_PER_INSTANCE * u32::try_from(instances).unwrap_or(u32::MAX);
         self.sent_at = Some(now);
         self.changed_at = None;
     }
@@ -55,34 +66,47 @@ mod tests {
     }
 
     #[test]
-    fn the_first_change_after_quiet_goes_at_once() {
+    fn no_step_of_a_long_rollout_waits() {
         let mut pace = Pace::default();
-        pace.sent(at(0));
-        pace.changed(at(60_000));
-        assert_eq!(pace.due(), at(60_010));
+        let mut now = at(1000);
+        pace.sent(at(0), 10);
+        for _step in 0..1000 {
+            pace.refill();
+            for _change in 0..4 {
+                pace.changed(now);
+                assert_eq!(pace.due(), now + GATHER);
+                now = pace.due();
+                pace.sent(now, 10);
+            }
+        }
     }
 
     #[test]
-    fn a_storm_is_told_once_a_second() {
+    fn endless_changes_are_reported_four_times_a_second() {
         let mut pace = Pace::default();
         let mut sent = 0;
-        let mut now = at(100_000);
-        let begin = now;
-        while now < begin + at(20_000) {
+        for now in (100_000..120_000).map(at) {
             pace.changed(now);
             if pace.due() <= now {
-                pace.sent(now);
+                pace.sent(now, 1);
                 sent += 1;
             }
-            now += at(10);
         }
-        assert!((20..=24).contains(&sent), "{sent}");
+        assert!((80..=80 + BURST).contains(&sent), "{sent}");
+    }
+
+    #[test]
+    fn large_reports_are_further_apart() {
+        let mut pace = Pace::default();
+        pace.sent(at(0), 1000);
+        pace.changed(at(1));
+        assert_eq!(pace.due(), at(200));
     }
 
     #[test]
     fn without_changes_it_is_told_every_five_minutes() {
         let mut pace = Pace::default();
-        pace.sent(at(1000));
+        pace.sent(at(1000), 1);
         assert_eq!(pace.due(), at(301_000));
     }
 }

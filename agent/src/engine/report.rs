@@ -6,15 +6,7 @@ use palisade_proto::agent::{InstanceStatus, Status, Up, up};
 use tokio::sync::mpsc;
 
 use super::{Engine, Pace, Snapshot};
-use crate::{
-    converge::node_instances,
-    driver::Usage,
-    fence::Fence,
-    health::{Health, Monitor},
-};
-
-/// CPU use is told over at least this time.
-const MEASURE_OVER: Duration = Duration::from_secs(1);
+use crate::{converge::instance_status, fence::Fence, health::Health};
 
 /// Sends to the attached session, if there is one.
 pub(super) struct Reporter {
@@ -22,21 +14,19 @@ pub(super) struct Reporter {
     pace: Pace,
     seq: u64,
     dirty: bool,
-    /// What was told last, without what changes by itself.
-    told: Vec<InstanceStatus>,
-    told_usage: BTreeMap<String, (Duration, Usage)>,
+    /// The latest status of each instance without its countdown, to tell what is a change.
+    noted: BTreeMap<String, InstanceStatus>,
 }
 
 impl Reporter {
     pub(super) fn new(pace: Pace) -> Self {
-        Self { up: None, pace, seq: 0, dirty: false, told: Vec::new(), told_usage: BTreeMap::new() }
+        Self { up: None, pace, seq: 0, dirty: false, noted: BTreeMap::new() }
     }
 
     pub(super) fn attach(&mut self, up: mpsc::Sender<Up>) {
         self.up = Some(up);
         self.pace = Pace::default();
         // The session's first message told the state of things; what came since is told again.
-        self.told.clear();
         self.dirty = true;
     }
 
@@ -45,7 +35,11 @@ impl Reporter {
         self.dirty = true;
     }
 
-    pub(super) fn due(&self, _now: Duration) -> Option<Duration> {
+    pub(super) fn new_spec(&mut self) {
+        self.pace.refill();
+    }
+
+    pub(super) fn due(&self) -> Option<Duration> {
         self.up.as_ref().map(|_| self.pace.due())
     }
 
@@ -69,36 +63,38 @@ impl Reporter {
 }
 
 impl Engine {
-    /// Sends a status if one is due.
-    pub(super) async fn report(&mut self, now: Duration) {
-        if self.reporter.up.is_none() {
+    /// Schedules a report if the instance's status has changed.
+    pub(super) fn note_status(&mut self, id: &str, now: Duration) {
+        let status = self.status_of(id, now).map(|one| InstanceStatus { next_try_in_ms: 0, ..one });
+        if self.reporter.noted.get(id) == status.as_ref() {
             return;
         }
-        let mut instances = self.instances(now);
-        let plain: Vec<InstanceStatus> = instances
-            .iter()
-            .map(|one| InstanceStatus { next_try_in_ms: 0, ..one.clone() })
-            .collect();
-        if self.reporter.dirty || plain != self.reporter.told {
-            self.reporter.pace.changed(now);
-        }
-        if self.reporter.pace.due() > now {
-            return;
-        }
-        self.measure(&mut instances, now).await;
-        let status = self.status(instances);
-        if self.reporter.send(up::Msg::Status(status)) {
-            self.reporter.told = plain;
-            self.reporter.dirty = false;
-        }
-        // Also after a refusal: it is tried again at the same pace.
-        self.reporter.pace.sent(now);
+        match status {
+            Some(status) => self.reporter.noted.insert(id.to_owned(), status),
+            None => self.reporter.noted.remove(id),
+        };
+        self.reporter.changed();
     }
 
-    pub(super) async fn snapshot(&mut self, now: Duration) -> Snapshot {
-        let mut instances = self.instances(now);
-        self.measure(&mut instances, now).await;
-        let status = self.status(instances);
+    /// Sends a status if one is due.
+    pub(super) fn report(&mut self, now: Duration) {
+        if self.reporter.dirty {
+            self.reporter.pace.changed(now);
+        }
+        if self.reporter.due().is_none_or(|due| due > now) {
+            return;
+        }
+        let status = self.status(now);
+        self.reporter.pace.sent(now, status.instances.len());
+        self.reporter.dirty = !self.reporter.send(up::Msg::Status(status));
+        if self.reporter.dirty {
+            // The session did not take it: it is tried again at the same pace.
+            self.reporter.pace.changed(now);
+        }
+    }
+
+    pub(super) fn snapshot(&mut self, now: Duration) -> Snapshot {
+        let status = self.status(now);
         Snapshot {
             generation: status.generation,
             hash: status.hash.clone(),
@@ -107,54 +103,22 @@ impl Engine {
         }
     }
 
-    fn instances(&self, now: Duration) -> Vec<InstanceStatus> {
-        let health: BTreeMap<String, Health> = self
-            .monitors
-            .iter()
-            .map(|(id, monitor)| (id.clone(), Monitor::health(monitor).clone()))
-            .collect();
+    fn status_of(&self, id: &str, now: Duration) -> Option<InstanceStatus> {
+        let spec = self.instance_spec(id);
         // An instance with a check is not healthy before its first probe is even begun.
-        let mut health = health;
-        for instance in self.spec.iter().flat_map(|spec| &spec.instances) {
-            if instance.health.as_ref().is_some_and(|check| check.kind.is_some()) {
-                health
-                    .entry(instance.id.clone())
-                    .or_insert(Health::Unknown { last_error: String::new() });
-            }
-        }
-        node_instances(self.spec.as_ref(), &self.observed, &health, now)
+        let unknown = Health::Unknown { last_error: String::new() };
+        let check = spec.and_then(|spec| spec.health.as_ref()?.kind.as_ref());
+        let health = self.monitors.get(id).map(|monitor| monitor.health());
+        instance_status(id, spec, self.observed.get(id)?, health.or(check.map(|_| &unknown)), now)
     }
 
-    fn status(&mut self, instances: Vec<InstanceStatus>) -> Status {
+    fn status(&mut self, now: Duration) -> Status {
         Status {
             generation: self.spec.as_ref().map_or(0, |spec| spec.generation),
             hash: self.spec.as_ref().map(|spec| spec.hash.clone()).unwrap_or_default(),
-            instances,
+            instances: self.observed.keys().filter_map(|id| self.status_of(id, now)).collect(),
             conditions: self.conditions.values().cloned().collect(),
             seq: self.reporter.next_seq(),
         }
-    }
-
-    /// Adds what each instance uses, from the last two looks.
-    async fn measure(&mut self, instances: &mut [InstanceStatus], now: Duration) {
-        for one in instances.iter_mut().filter(|one| one.pid != 0) {
-            let Some(driver) = self.driver(&one.id) else { continue };
-            let Some(usage) = driver.usage(&one.id).await else { continue };
-            one.memory_usage_bytes = usage.memory_bytes;
-            match self.reporter.told_usage.get(&one.id) {
-                // Too short a time tells nothing.
-                Some((at, _)) if now < *at + MEASURE_OVER => {}
-                Some((at, before)) => {
-                    let used = usage.cpu.saturating_sub(before.cpu).as_millis();
-                    let passed = now.saturating_sub(*at).as_millis().max(1);
-                    one.cpu_usage_milli = u64::try_from(used * 1000 / passed).unwrap_or(0);
-                    self.reporter.told_usage.insert(one.id.clone(), (now, usage));
-                }
-                None => {
-                    self.reporter.told_usage.insert(one.id.clone(), (now, usage));
-                }
-            }
-        }
-        self.reporter.told_usage.retain(|id, _| self.observed.contains_key(id));
     }
 }

@@ -38,6 +38,8 @@ enum Have {
 #[derive(Default)]
 pub(super) struct Secrets {
     have: BTreeMap<Key, Have>,
+    /// What the spec names and `have` lacks; `None` after either has changed.
+    missing: Option<Vec<SecretUse>>,
     /// Since when something is lacking.
     since: Option<Duration>,
     ask_at: Duration,
@@ -55,6 +57,7 @@ impl Secrets {
     pub(super) fn follow(&mut self, spec: &NodeSpec) {
         let named = |of: &Key| uses(spec).any(|one| one.tenant == of.0 && one.name == of.1);
         self.have.retain(|of, _| named(of));
+        self.missing = None;
         self.since = None;
         self.ask_anew();
     }
@@ -73,6 +76,7 @@ impl Secrets {
         };
         // What came before stays of no use: it was of another version.
         self.have.insert(key(&asked), have);
+        self.missing = None;
     }
 
     fn value(&self, secret: &SecretUse) -> Option<&SecretValue> {
@@ -92,10 +96,15 @@ impl Secrets {
             .collect()
     }
 
+    /// When an instance that waits for a secret begins to say so.
+    pub(super) fn late_at(&self) -> Option<Duration> {
+        self.since.map(|since| since + PATIENCE)
+    }
+
     /// When something is due although nothing happens.
     pub(super) fn due(&self, now: Duration) -> Option<Duration> {
         // What is told once its time has come is no reason to wake again and again.
-        let told_at = self.since? + PATIENCE;
+        let told_at = self.late_at()?;
         Some(if told_at > now { self.ask_at.min(told_at) } else { self.ask_at })
     }
 
@@ -140,7 +149,10 @@ fn uses(spec: &NodeSpec) -> impl Iterator<Item = &SecretUse> {
 impl Engine {
     /// Asks the attached session for what is lacking, at a slower and slower pace.
     pub(super) fn ask_for_secrets(&mut self, now: Duration) {
-        let lacking = self.secrets.lacking(self.spec.as_ref());
+        if self.secrets.missing.is_none() {
+            self.secrets.missing = Some(self.secrets.lacking(self.spec.as_ref()));
+        }
+        let lacking = self.secrets.missing.as_deref().unwrap_or_default();
         if lacking.is_empty() {
             self.secrets.since = None;
             return;

@@ -14,7 +14,11 @@ const TIMEOUT_MS: u64 = 2_000;
 const HEALTHY_THRESHOLD: u32 = 1;
 const UNHEALTHY_THRESHOLD: u32 = 3;
 /// The first probes after a start come quickly, so that health is noticed quickly.
-const QUICK_INITIAL: Duration = Duration::from_millis(50);
+/// Each delay is a quarter longer than the one before.
+const QUICK_INITIAL: Duration = Duration::from_millis(10);
+/// The same for probes that start a process, which cost far more.
+const QUICK_INITIAL_EXEC: Duration = Duration::from_millis(40);
+const QUICK_MAX: Duration = Duration::from_secs(1);
 
 /// What is known about an instance that has a health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,6 +96,7 @@ impl Monitor {
             0 => interval.saturating_mul(unhealthy_threshold),
             ms => Duration::from_millis(ms),
         };
+        let quick = if matches!(kind, Kind::Exec(_)) { QUICK_INITIAL_EXEC } else { QUICK_INITIAL };
         Some(Self {
             run,
             kind,
@@ -106,7 +111,7 @@ impl Monitor {
             health: Health::Unknown { last_error: String::new() },
             passed: 0,
             failed: 0,
-            quick: QUICK_INITIAL.min(interval),
+            quick: quick.min(interval),
             next_at: now,
             probing: false,
         })
@@ -177,7 +182,7 @@ impl Monitor {
             self.interval
         } else {
             let quick = self.quick;
-            self.quick = (quick * 3 / 2).min(self.interval);
+            self.quick = (quick * 5 / 4).min(QUICK_MAX).min(self.interval);
             quick
         };
         self.next_at = now + delay;
@@ -222,6 +227,18 @@ mod tests {
         monitor.finish(Ok(()), now);
         assert_eq!(monitor.health(), &Health::Healthy);
         assert_eq!(monitor.next_at(), Some(now + at(1000)));
+    }
+
+    #[test]
+    fn a_program_that_becomes_ready_is_probed_within_a_quarter_of_its_start_time() {
+        let mut monitor = monitor(10_000);
+        let mut now = at(0);
+        while now < at(9000) {
+            monitor.finish(Err("refused".into()), now);
+            let next = monitor.next_at().unwrap();
+            assert!(next <= now + now / 4 + at(11), "{next:?} after {now:?}");
+            now = next;
+        }
     }
 
     #[test]

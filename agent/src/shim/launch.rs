@@ -12,16 +12,16 @@ use std::{
 };
 
 use rustix::process::{
-    Resource, Rlimit, Signal, getppid, set_parent_process_death_signal, setrlimit,
+    Resource, Rlimit, Signal, getppid, getrlimit, set_parent_process_death_signal, setrlimit,
 };
 use sha2::{Digest, Sha256};
 
 use super::now_ms;
 use crate::{
     driver::{
-        Cgroup, InstanceDir, LaunchError, Limits, Problem, ProcessId, RunConfig, RunState,
-        exec_problem, lookup_user, not_enterable, read_json, resolve_command, secrets_given,
-        secrets_of_run,
+        Cgroup, InstanceDir, LaunchError, Limits, Problem, ProcessId, RunConfig, RunState, User,
+        exec_problem, lookup_user, not_enterable, oom_kills, read_json, resolve_command,
+        secrets_given, secrets_of_run,
     },
     durable,
 };
@@ -46,19 +46,21 @@ pub(super) fn become_workload(dir: &InstanceDir, shim: &[OsString]) -> io::Error
     io::Error::other(problem.to_string())
 }
 
-/// Becomes a command in the workload's environment, for health checks.
-pub(super) fn become_command(dir: &InstanceDir, argv: &[OsString]) -> io::Error {
-    let run = || -> Result<io::Error, Problem> {
-        let mut config = config(dir)?;
-        config.command = argv.iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
-        let state = read_json::<RunState>(&dir.state()).ok().flatten();
-        let cgroups = state.as_ref().map(|state| state.cgroups.clone()).unwrap_or_default();
-        let _ = Cgroup::enter(&cgroups);
-        let secrets = secrets_of_run(&config, state.as_ref())?;
-        let (file, mut command) = command(&config, secrets)?;
-        Ok(io::Error::other(refused(&config, &file, &command.exec()).to_string()))
-    };
-    run().unwrap_or_else(|problem| io::Error::other(problem.to_string()))
+/// Joins the workload's cgroups, takes its user, and starts a command in its environment.
+/// Returns the command's process id.
+pub(super) fn spawn_command(dir: &InstanceDir, argv: &[OsString]) -> Result<u32, Problem> {
+    let mut config = config(dir)?;
+    let argv = argv.iter().map(|arg| arg.to_str().map(str::to_owned)).collect::<Option<_>>();
+    config.command =
+        argv.ok_or_else(|| Problem::new("INVALID_SPEC", "the command is not valid UTF-8"))?;
+    let state = read_json::<RunState>(&dir.state()).ok().flatten();
+    for group in state.iter().flat_map(|state| &state.cgroups) {
+        // A group that the workload could not enter either is reported on the instance.
+        let _ = Cgroup::enter(group);
+    }
+    let (file, mut command) = command(&config, secrets_of_run(&config, state.as_ref())?)?;
+    assume(user(&config)?.as_ref())?;
+    command.spawn().map(|child| child.id()).map_err(|error| refused(&config, &file, &error))
 }
 
 /// Why the program could not be executed. This process has the workload's user already, so it sees
@@ -110,10 +112,9 @@ fn prepare(dir: &InstanceDir, shim: &[OsString]) -> Result<(RunConfig, PathBuf, 
     let config = config(dir)?;
     rustix::process::setsid().map_err(|error| failed("cannot begin a session", error.into()))?;
     let (file, command) = command(&config, secrets_given(&config)?)?;
-    let mut cgroup = Cgroup::create(&group_name(dir, &config), &config.limits);
-    if let Err(error) = Cgroup::enter(&cgroup.dirs) {
-        cgroup.not_enforced.push(format!("control group: {error}"));
-    }
+    let user = user(&config)?;
+    let name = group_name(dir, &config);
+    let mut cgroup = Cgroup::create(&config.cgroup_bases, &name, &config.limits, Cgroup::enter);
     limit(&config.limits, &mut cgroup);
     let process = ProcessId::of(std::process::id());
     let state = RunState {
@@ -121,6 +122,7 @@ fn prepare(dir: &InstanceDir, shim: &[OsString]) -> Result<(RunConfig, PathBuf, 
         process: process.map_err(|error| failed("cannot read /proc", error))?,
         shim,
         started_at_ms: now_ms(),
+        oom_kills_before: oom_kills(&cgroup.dirs),
         cgroups: cgroup.dirs,
         not_enforced: cgroup.not_enforced,
     };
@@ -131,6 +133,7 @@ fn prepare(dir: &InstanceDir, shim: &[OsString]) -> Result<(RunConfig, PathBuf, 
     // The workload is recorded and outlives its shim.
     set_parent_process_death_signal(None)
         .map_err(|error| failed("cannot outlive the shim", error.into()))?;
+    assume(user.as_ref())?;
     Ok((config, file, command))
 }
 
@@ -143,11 +146,7 @@ fn group_name(dir: &InstanceDir, config: &RunConfig) -> String {
 
 /// Where there is no control group for memory, a limit per process is better than none.
 fn limit(limits: &Limits, cgroup: &mut Cgroup) {
-    let missing = cgroup
-        .not_enforced
-        .iter()
-        .any(|text| text.starts_with("memory: ") || text.starts_with("control group: "));
-    if limits.memory_bytes == 0 || !missing {
+    if limits.memory_bytes == 0 || cgroup.failure("memory").is_none() {
         return;
     }
     let both = Rlimit { current: Some(limits.memory_bytes), maximum: Some(limits.memory_bytes) };
@@ -168,14 +167,16 @@ fn command(
         ));
     }
     let path = match secrets.get("PATH") {
-        Some(path) => path.to_string_lossy(),
-        None => config.env.get("PATH").map_or("", String::as_str).into(),
+        Some(path) => path.to_str().ok_or_else(|| {
+            Problem::new("SECRET_NOT_USABLE", "the secret for PATH is not valid UTF-8")
+        })?,
+        None => config.env.get("PATH").map_or("", String::as_str),
     };
     let (name, args) = config
         .command
         .split_first()
         .ok_or_else(|| Problem::new("INVALID_SPEC", "the command is empty"))?;
-    let file = resolve_command(name, &path, dir)?;
+    let file = resolve_command(name, path, dir)?;
     let mut command = Command::new(&file);
     command
         .arg0(name)
@@ -185,7 +186,12 @@ fn command(
         .envs(secrets)
         .current_dir(dir)
         .stdin(Stdio::null());
-    as_user(&mut command, &config.user)?;
+    if let Some(current) = config.open_files {
+        let limit = Rlimit { current: Some(current), ..getrlimit(Resource::Nofile) };
+        setrlimit(Resource::Nofile, limit).map_err(|error| {
+            Problem::new("START_FAILED", format!("cannot set the limit on open files: {error}"))
+        })?;
+    }
     catch_ignored_signals().map_err(|error| {
         Problem::new(
             "START_FAILED",
@@ -208,11 +214,14 @@ fn catch_ignored_signals() -> io::Result<()> {
     Ok(())
 }
 
-fn as_user(command: &mut Command, name: &str) -> Result<(), Problem> {
+/// The user to change to; `None` when this process is that user already.
+fn user(config: &RunConfig) -> Result<Option<User>, Problem> {
+    let name = &config.user;
     if name.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
-    let Some(user) = lookup_user(name) else {
+    let resolved = config.resolved_user.clone();
+    let Some(user) = resolved.map_or_else(|| lookup_user(name), |user| Ok(Some(user)))? else {
         return Err(Problem::new(
             "USER_UNKNOWN",
             format!("the user `{name}` does not exist on this node"),
@@ -220,7 +229,7 @@ fn as_user(command: &mut Command, name: &str) -> Result<(), Problem> {
     };
     let me = rustix::process::geteuid();
     if me.as_raw() == user.uid {
-        return Ok(());
+        return Ok(None);
     }
     if !me.is_root() {
         return Err(Problem::new(
@@ -231,6 +240,12 @@ fn as_user(command: &mut Command, name: &str) -> Result<(), Problem> {
             ),
         ));
     }
-    command.uid(user.uid).gid(user.gid);
-    Ok(())
+    Ok(Some(user))
+}
+
+fn assume(user: Option<&User>) -> Result<(), Problem> {
+    let Some(user) = user else { return Ok(()) };
+    user.assume().map_err(|error| {
+        Problem::new("START_FAILED", format!("cannot become the user `{}`: {error}", user.name))
+    })
 }

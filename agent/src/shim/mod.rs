@@ -11,6 +11,9 @@
 //! gets no SIGPIPE; its writes wait once a pipe is full, until the agent has started another
 //! shim (`--stage attach`) which reads on. Only the exit status is lost then.
 //!
+//! The shim has no timer while the workload runs. When the main process ends by itself, the shim
+//! kills the others. After a stop was requested, they get the grace period too.
+//!
 //! # Invariants
 //! - `AGENT-1` Nothing that happens to the agent, its terminal or its process group reaches the
 //!   shim or the workload.
@@ -38,17 +41,23 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use rustix::fs::{CWD, FlockOperation, Mode, OFlags, flock};
-
-use crate::driver::{
-    Cause, Cgroup, Ended, InstanceDir, Problem, ProcessId, RunConfig, RunState, log, read_json,
-    write_json,
+use rustix::{
+    fs::{CWD, FlockOperation, Mode, OFlags, flock},
+    process::{Pid, PidfdFlags, pidfd_open},
 };
 
+use crate::driver::{
+    Cause, Cgroup, Ended, InstanceDir, Problem, ProcessId, RunConfig, RunState, StopMark, log,
+    read_json, tree, write_json,
+};
+
+mod children;
+mod exec;
 mod launch;
 mod pump;
 
-use pump::{Outcome, Pump};
+use children::Children;
+use pump::Pump;
 
 const LOCK_TRIES_MAX: u32 = 50;
 
@@ -63,7 +72,7 @@ enum Stage {
     Attach,
     /// Become the workload.
     Launch,
-    /// Become a command beside the workload.
+    /// Run a command beside the workload.
     Exec,
 }
 
@@ -89,14 +98,14 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         }
     };
     let result = match args.stage {
-        Stage::First => first(&args),
-        Stage::Detached => detached(&args),
-        Stage::Attach => attach(&args),
+        Stage::First => first(&args).map(|()| ExitCode::SUCCESS),
+        Stage::Detached => detached(&args).map(|()| ExitCode::SUCCESS),
+        Stage::Attach => attach(&args).map(|()| ExitCode::SUCCESS),
         Stage::Launch => Err(launch::become_workload(&args.dir, &args.rest)),
-        Stage::Exec => Err(launch::become_command(&args.dir, &args.rest)),
+        Stage::Exec => exec::run(&args.dir, &args.rest),
     };
     match result {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(code) => code,
         Err(error) => {
             eprintln!("shim: {}: {error}", args.dir.path().display());
             ExitCode::from(127)
@@ -144,15 +153,13 @@ fn first(args: &Args) -> io::Result<()> {
     again(args, stage).stdin(Stdio::null()).spawn().map(drop)
 }
 
-fn detach() -> io::Result<()> {
+fn detach() -> io::Result<Children> {
     rustix::process::setsid()?;
     rustix::process::set_parent_process_death_signal(None)?;
-    // Without a supervisor between, what the workload orphans becomes ours to end and to reap.
-    rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
     // The directory must not keep a file system busy.
     std::env::set_current_dir("/")?;
     let _ = std::fs::write("/proc/self/comm", "palisade-shim");
-    Ok(())
+    Children::adopt()
 }
 
 /// `None` when another shim keeps the instance.
@@ -175,7 +182,7 @@ fn lock(dir: &InstanceDir) -> io::Result<Option<File>> {
 }
 
 fn detached(args: &Args) -> io::Result<()> {
-    detach()?;
+    let mut children = detach()?;
     let dir = &args.dir;
     let Some(_lock) = lock(dir)? else { return Ok(()) };
     let config: RunConfig = read_json(&dir.run())?
@@ -187,7 +194,7 @@ fn detached(args: &Args) -> io::Result<()> {
         return Ok(());
     }
     let began = Instant::now();
-    let (ended, cgroups) = match run(args, &config) {
+    let (ended, cgroups) = match run(args, &config, &mut children) {
         Ok(done) => done,
         Err(problem) => (end_of(config.run, Cause::NotStarted(problem)), Vec::new()),
     };
@@ -201,7 +208,11 @@ fn end_of(run: u32, cause: Cause) -> Ended {
 }
 
 /// Starts the workload and stays until it and what it left behind are gone.
-fn run(args: &Args, config: &RunConfig) -> Result<(Ended, Vec<PathBuf>), Problem> {
+fn run(
+    args: &Args,
+    config: &RunConfig,
+    children: &mut Children,
+) -> Result<(Ended, Vec<PathBuf>), Problem> {
     let dir = &args.dir;
     let failed = |what: &str, error: &io::Error| {
         Problem::new("START_FAILED", format!("{what} in {}: {error}", dir.path().display()))
@@ -227,59 +238,69 @@ fn run(args: &Args, config: &RunConfig) -> Result<(Ended, Vec<PathBuf>), Problem
     }
     let log = log::Writer::new(dir.log(), config.log_bytes_max, config.log_files_max);
     let mut pump = Pump::new(pipes.out, pipes.err, log);
+    children.set_main(child.id());
+    let process = pidfd_open(Pid::from_child(&child), PidfdFlags::empty())
+        .map_err(|error| failed("cannot wait for the workload", &error.into()))?;
     let state = read_json::<RunState>(&dir.state()).ok().flatten();
-    let cgroups = state
-        .filter(|state| state.run == config.run)
-        .map(|state| state.cgroups)
-        .unwrap_or_default();
+    let state = state.filter(|state| state.run == config.run);
+    let cgroups = state.as_ref().map(|state| state.cgroups.clone()).unwrap_or_default();
     if !answer.is_empty() {
-        let _ = pump.until_child_ends(child.id());
+        let _ = pump.until_gone(process.as_fd(), children, None);
         Cgroup::remove(&cgroups);
         return Err(serde_json::from_slice(&answer).unwrap_or_else(|_| {
             Problem::new("START_FAILED", String::from_utf8_lossy(&answer).into_owned())
         }));
     }
     tell_agent();
-    let outcome = pump
-        .until_child_ends(child.id())
+    pump.until_gone(process.as_fd(), children, None)
         .map_err(|error| failed("cannot wait for the workload", &error))?;
-    end_leftovers(&cgroups);
-    pump.drain();
-    Ok((ended(config.run, outcome, &cgroups), cgroups))
-}
-
-fn ended(run: u32, outcome: Outcome, cgroups: &[PathBuf]) -> Ended {
-    Ended {
+    if let Some(state) = &state {
+        wind_down(dir, state, &mut pump, children);
+    }
+    let outcome = children.outcome().unwrap_or_default();
+    let ended = Ended {
         code: outcome.code.unwrap_or(-1),
         signal: outcome.signal.unwrap_or(0),
-        out_of_memory: outcome.signal == Some(9) && crate::driver::oom_kills(cgroups) > 0,
-        ..end_of(run, Cause::Exited)
-    }
+        out_of_memory: state.is_some_and(|state| state.oom_kills() > 0),
+        ..end_of(config.run, Cause::Exited)
+    };
+    Ok((ended, cgroups))
 }
 
-/// Ends what the workload left behind: members of its groups, and orphans that came to us.
-fn end_leftovers(cgroups: &[PathBuf]) {
-    for _ in 0..200 {
-        Cgroup::kill(cgroups);
-        let children = crate::driver::children_of(std::process::id());
-        for child in &children {
-            let pid = i32::try_from(*child).ok().and_then(rustix::process::Pid::from_raw);
-            if let Some(pid) = pid {
-                // A child's number cannot be recycled before we have waited for it.
-                let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
-            }
-        }
-        pump::reap(None);
-        if children.is_empty() && !Cgroup::populated(cgroups) {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(5));
+/// Ends the processes that have outlived the main one, and logs their last output.
+fn wind_down(dir: &InstanceDir, state: &RunState, pump: &mut Pump, children: &mut Children) {
+    if let Err(error) = grant_grace(dir, state, pump, children) {
+        eprintln!("shim: cannot wait for the remaining processes: {error}");
     }
+    children.kill_all(&state.cgroups);
+    pump.drain();
+}
+
+/// If a stop was requested, waits for the remaining processes. The agent kills them when the grace
+/// period is over; the deadline here is for when there is no agent.
+fn grant_grace(
+    dir: &InstanceDir,
+    state: &RunState,
+    pump: &mut Pump,
+    children: &mut Children,
+) -> io::Result<()> {
+    let mark = read_json::<StopMark>(&dir.stop())?.filter(|mark| mark.run == state.run);
+    let Some(mark) = mark else { return Ok(()) };
+    let deadline = Instant::now().checked_add(Duration::from_millis(mark.grace_ms));
+    while deadline.is_none_or(|at| Instant::now() < at) {
+        match tree::members(state).iter().find_map(|member| member.id.open()) {
+            Some(process) => pump.until_gone(process.as_fd(), children, deadline)?,
+            // The tree changed while it was read.
+            None if children.reap() => std::thread::sleep(Duration::from_millis(10)),
+            None => break,
+        }
+    }
+    Ok(())
 }
 
 /// Takes over an instance whose shim was killed.
 fn attach(args: &Args) -> io::Result<()> {
-    detach()?;
+    let mut children = detach()?;
     let dir = &args.dir;
     let Some(_lock) = lock(dir)? else { return Ok(()) };
     let (Some(config), Some(mut state)) =
@@ -296,12 +317,12 @@ fn attach(args: &Args) -> io::Result<()> {
     let began = Instant::now();
     let log = log::Writer::new(dir.log(), config.log_bytes_max, config.log_files_max);
     let mut pump = Pump::new(out, err, log);
-    pump.until_gone(process.as_fd())?;
-    end_leftovers(&state.cgroups);
-    pump.drain();
+    pump.until_gone(process.as_fd(), &mut children, None)?;
+    wind_down(dir, &state, &mut pump, &mut children);
+    let out_of_memory = state.oom_kills() > 0;
     let ran_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
     Cgroup::remove(&state.cgroups);
-    write_json(&dir.exit(), &Ended { ran_ms, ..end_of(state.run, Cause::Unknown) })
+    write_json(&dir.exit(), &Ended { ran_ms, out_of_memory, ..end_of(state.run, Cause::Unknown) })
 }
 
 /// The agent reads our standard output to its end: that it ends says that the start is decided.
@@ -320,13 +341,12 @@ struct Pipes {
 
 impl Pipes {
     fn make(dir: &InstanceDir, config: &RunConfig) -> io::Result<Self> {
-        let user = crate::driver::lookup_user(&config.user);
         for path in [dir.out(), dir.err()] {
             match rustix::fs::mkfifoat(CWD, &path, Mode::from_raw_mode(0o600)) {
                 Ok(()) | Err(rustix::io::Errno::EXIST) => {}
                 Err(error) => return Err(error.into()),
             }
-            if let Some(user) = &user {
+            if let Some(user) = &config.resolved_user {
                 // Lets the workload open /dev/stdout, which is this file.
                 let _ = std::os::unix::fs::chown(&path, Some(user.uid), Some(user.gid));
             }

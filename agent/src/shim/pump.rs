@@ -3,67 +3,45 @@
 use std::{
     fs::File,
     io::{self, Read},
-    os::fd::{AsFd, BorrowedFd},
+    os::fd::BorrowedFd,
+    time::Instant,
 };
 
-use rustix::{
-    event::{PollFd, PollFlags, Timespec, poll},
-    process::{
-        Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, WaitOptions, kill_process_group,
-        pidfd_open, waitid, waitpid,
-    },
-};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::now_ms;
+use super::{children::Children, now_ms};
 use crate::driver::log;
 
 const READ_BYTES_MAX: usize = 64 * 1024;
-/// How often orphans are reaped when nothing else happens.
-const REAP_S: i64 = 10;
-
-/// How a child ended.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Outcome {
-    pub(super) code: Option<i32>,
-    pub(super) signal: Option<i32>,
-}
 
 pub(super) struct Pump {
     out: Option<File>,
     err: Option<File>,
     log: log::Writer,
     buffer: Vec<u8>,
-    child: Option<u32>,
 }
 
 impl Pump {
     pub(super) fn new(out: File, err: File, log: log::Writer) -> Self {
-        Self { out: Some(out), err: Some(err), log, buffer: vec![0; READ_BYTES_MAX], child: None }
+        Self { out: Some(out), err: Some(err), log, buffer: vec![0; READ_BYTES_MAX] }
     }
 
-    /// Pumps until our child has ended, ends its group, and reaps it.
-    pub(super) fn until_child_ends(&mut self, pid: u32) -> io::Result<Outcome> {
-        self.child = Some(pid);
-        let pid = i32::try_from(pid)
-            .ok()
-            .and_then(Pid::from_raw)
-            .ok_or_else(|| io::Error::other("not a process id"))?;
-        let fd = pidfd_open(pid, PidfdFlags::empty())?;
-        self.until_gone(fd.as_fd())?;
-        // Not reaped yet, so its number still names its group and nothing else.
-        let _ = waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT);
-        let _ = kill_process_group(pid, Signal::KILL);
-        let status = waitpid(Some(pid), WaitOptions::empty())?;
-        Ok(status.map_or_else(Outcome::default, |(_, status)| Outcome {
-            code: status.exit_status(),
-            signal: status.terminating_signal(),
-        }))
-    }
-
-    /// Pumps until the process behind the descriptor has ended.
-    pub(super) fn until_gone(&mut self, process: BorrowedFd<'_>) -> io::Result<()> {
+    /// Pumps and reaps until the process behind the descriptor has ended or the deadline has come.
+    pub(super) fn until_gone(
+        &mut self,
+        process: BorrowedFd<'_>,
+        children: &mut Children,
+        deadline: Option<Instant>,
+    ) -> io::Result<()> {
         loop {
-            let mut fds = vec![PollFd::from_borrowed_fd(process, PollFlags::IN)];
+            let left = deadline.map(|at| at.saturating_duration_since(Instant::now()));
+            if left.is_some_and(|left| left.is_zero()) {
+                return Ok(());
+            }
+            let mut fds = vec![
+                PollFd::from_borrowed_fd(process, PollFlags::IN),
+                PollFd::new(&*children, PollFlags::IN),
+            ];
             let pipes = [(false, &self.out), (true, &self.err)];
             let open: Vec<bool> = pipes
                 .iter()
@@ -73,21 +51,21 @@ impl Pump {
                     Some(*stderr)
                 })
                 .collect();
-            let limit = Timespec { tv_sec: REAP_S, tv_nsec: 0 };
-            match poll(&mut fds, Some(&limit)) {
+            match poll(&mut fds, left.and_then(|left| Timespec::try_from(left).ok()).as_ref()) {
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
             }
             let happened: Vec<bool> = fds.iter().map(|fd| !fd.revents().is_empty()).collect();
             drop(fds);
-            for (stderr, _) in open.iter().zip(happened.iter().skip(1)).filter(|(_, now)| **now) {
+            let [gone, child_ended, readable @ ..] = happened.as_slice() else { continue };
+            for (stderr, _) in open.iter().zip(readable).filter(|(_, readable)| **readable) {
                 self.read(*stderr);
             }
-            if happened.first() == Some(&true) {
-                return Ok(());
+            if *gone || *child_ended {
+                children.reap();
             }
-            if !happened.contains(&true) {
-                reap(self.child);
+            if *gone {
+                return Ok(());
             }
         }
     }
@@ -119,14 +97,5 @@ impl Pump {
                 false
             }
         }
-    }
-}
-
-/// Reaps orphans that became ours, but not `keep`: its status is still wanted.
-pub(super) fn reap(keep: Option<u32>) {
-    let me = std::process::id();
-    for child in crate::driver::children_of(me).into_iter().filter(|child| Some(*child) != keep) {
-        let pid = i32::try_from(child).ok().and_then(Pid::from_raw);
-        let _ = pid.map(|pid| waitpid(Some(pid), WaitOptions::NOHANG));
     }
 }

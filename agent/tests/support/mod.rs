@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs,
+    io::Write,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -34,6 +35,16 @@ const STEP: Duration = Duration::from_millis(10);
 pub fn shim() -> ShimCommand {
     let program = std::env::var_os("CARGO_BIN_EXE_palisade-shim-test").expect("cargo sets it");
     ShimCommand { program: program.into(), args: vec![] }
+}
+
+/// Whether the test must be skipped. It says so past the capture of output, and fails in CI.
+pub fn lacks(has_it: bool, what: &str) -> bool {
+    if !has_it {
+        let test = std::thread::current().name().unwrap_or("a test").to_owned();
+        assert!(std::env::var_os("CI").is_none(), "{test} needs {what}");
+        let _ = writeln!(std::io::stderr(), "skipped: {test}: it needs {what}");
+    }
+    !has_it
 }
 
 /// Waits until the condition answers something.

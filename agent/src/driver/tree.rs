@@ -1,0 +1,145 @@
+//! Finds and signals all processes of an instance: the members of its cgroups, and the descendants
+//! of its shim. The shim is a subreaper, so the second works where there are no cgroups.
+
+use std::{collections::BTreeMap, fs, io, path::Path, time::Duration};
+
+use rustix::process::Signal;
+
+use super::{
+    Usage, cgroup,
+    files::RunState,
+    pid::{ProcessId, Stat},
+};
+
+/// A live process.
+pub(crate) struct Member {
+    pub(crate) id: ProcessId,
+    stat: Stat,
+}
+
+impl Member {
+    fn of(pid: u32) -> Option<Self> {
+        let stat = Stat::read(pid).ok().filter(|stat| !stat.over())?;
+        Some(Self { id: ProcessId::with_stat(pid, &stat).ok()?, stat })
+    }
+}
+
+/// The live processes of a run, each once.
+pub(crate) fn members(state: &RunState) -> Vec<Member> {
+    if !state.process.this_boot() {
+        return Vec::new();
+    }
+    // Read twice: an id that is still listed after its start time was read has not been reused.
+    let listed = cgroup::members(&state.cgroups);
+    let mut found: Vec<Member> = listed.into_iter().filter_map(Member::of).collect();
+    let listed = cgroup::members(&state.cgroups);
+    found.retain(|member| listed.contains(&member.id.pid));
+    found.extend(Member::of(state.process.pid).filter(|member| member.id == state.process));
+    // A shim that replaced another is not the parent of the main process.
+    for root in [&state.shim, &state.process].into_iter().filter(|root| root.alive()) {
+        found.extend(descendants(root.pid));
+    }
+    found.sort_by_key(|member| member.id.pid);
+    found.dedup_by_key(|member| member.id.pid);
+    found
+}
+
+/// Sends the signal once to every process of a run.
+pub(crate) fn signal(state: &RunState, signal: Signal) -> io::Result<()> {
+    let members = members(state);
+    // The kernel signals a process group atomically, including children that are being forked.
+    let group = state.process.signal_group(signal);
+    let has_it =
+        |member: &&Member| matches!(group, Ok(true)) && member.stat.pgrp == state.process.pid;
+    let others: Vec<_> =
+        members.iter().filter(|member| !has_it(member)).map(|one| one.id.signal(signal)).collect();
+    others.into_iter().chain([group]).try_for_each(|sent| sent.map(drop))
+}
+
+/// What the processes of a run use together.
+pub(crate) fn usage(state: &RunState) -> Option<Usage> {
+    let members = members(state);
+    members.first()?;
+    let sum = |of: fn(&Stat) -> u64| members.iter().map(|member| of(&member.stat)).sum::<u64>();
+    let (cpu, memory_bytes) = cgroup::usage(&state.cgroups);
+    let ticks_hz = rustix::param::clock_ticks_per_second().max(1);
+    let page = u64::try_from(rustix::param::page_size()).unwrap_or(4096);
+    Some(Usage {
+        cpu: cpu.unwrap_or_else(|| Duration::from_millis(sum(|s| s.cpu_ticks) * 1000 / ticks_hz)),
+        memory_bytes: memory_bytes.unwrap_or_else(|| sum(|stat| stat.rss_pages) * page),
+    })
+}
+
+/// The live processes below `root`.
+pub(crate) fn descendants(root: u32) -> Vec<Member> {
+    if Path::new("/proc/thread-self/children").exists() {
+        return walk(root, children_of);
+    }
+    // A kernel without CONFIG_PROC_CHILDREN leaves only one pass over all processes.
+    let children = scan();
+    walk(root, |parent| children.get(&parent).cloned().unwrap_or_default())
+}
+
+fn walk(root: u32, children_of: impl Fn(u32) -> Vec<u32>) -> Vec<Member> {
+    let mut found = Vec::new();
+    let mut parents = vec![root];
+    while let Some(parent) = parents.pop() {
+        for child in children_of(parent).into_iter().filter_map(Member::of) {
+            // Any other parent means that the id was reused.
+            if [parent, root].contains(&child.stat.ppid) {
+                parents.push(child.id.pid);
+                found.push(child);
+            }
+        }
+    }
+    found
+}
+
+fn children_of(parent: u32) -> Vec<u32> {
+    let threads = fs::read_dir(format!("/proc/{parent}/task")).into_iter().flatten().flatten();
+    let lists: Vec<String> = threads
+        .filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok())
+        .collect();
+    let pids = lists.iter().flat_map(|list| list.split_ascii_whitespace());
+    pids.filter_map(|pid| pid.parse().ok()).collect()
+}
+
+/// The children of every process, by parent.
+fn scan() -> BTreeMap<u32, Vec<u32>> {
+    let mut children = BTreeMap::<u32, Vec<u32>>::new();
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    for pid in entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()) {
+        if let Ok(stat) = Stat::read(pid) {
+            children.entry(stat.ppid).or_default().push(pid);
+        }
+    }
+    children
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::{BufRead, BufReader},
+        process::{Command, Stdio},
+    };
+
+    use super::*;
+
+    #[test]
+    fn grandchildren_are_found_with_and_without_the_kernels_lists() {
+        let mut root = Command::new("sh")
+            .args(["-c", "sh -c 'echo $$; sh -c \"echo \\$\\$; read x\"; :'; :"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let lines = BufReader::new(root.stdout.take().unwrap()).lines().take(2);
+        let expected: Vec<u32> = lines.map(|line| line.unwrap().parse().unwrap()).collect();
+        let pids = |found: Vec<Member>| found.iter().map(|one| one.id.pid).collect::<Vec<_>>();
+        assert_eq!(pids(descendants(root.id())), expected);
+        let all = scan();
+        let scanned = walk(root.id(), |parent| all.get(&parent).cloned().unwrap_or_default());
+        assert_eq!(pids(scanned), expected);
+        root.wait().unwrap();
+    }
+}
