@@ -16,6 +16,8 @@ pub fn start() {
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
+        // Reporting a failed write would panic once the terminal has hung up.
+        .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal());
     let is_json = std::env::var("PALISADE_LOG_FORMAT").is_ok_and(|format| format == "json");
     // Fails only when there is a subscriber already, as in tests.

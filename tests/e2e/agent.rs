@@ -1,6 +1,6 @@
 //! An agent dies; its instances do not.
 
-use crate::support::{Dev, probe::Probe, procs, until};
+use crate::support::{Dev, Replicas, agents::Agent, probe::Probe, procs, skipped, until};
 
 #[test]
 fn a_killed_agent_ends_no_instance_and_its_next_life_adopts_them() {
@@ -31,4 +31,21 @@ fn a_killed_agent_ends_no_instance_and_its_next_life_adopts_them() {
     for instance in &instances {
         assert!(!procs::alive(instance.pid), "{instance:?}");
     }
+}
+
+#[test]
+fn a_hangup_stops_the_agent_in_order_and_no_instance() {
+    let survives = std::process::Command::new("sh").args(["-c", "kill -HUP $$"]).status().unwrap();
+    if survives.success() {
+        return skipped("the tests run under nohup, which the agent would inherit");
+    }
+    let cluster = Replicas::start(1);
+    let agent = Agent::start(&cluster);
+    Agent::comes_back(&cluster);
+    let pid = Agent::sleeper(&cluster);
+    let (status, log) = agent.hang_up();
+    let survived = procs::alive(pid);
+    procs::kill(pid);
+    assert!(status.success() && log.contains("agent stops"), "{status}: {log}");
+    assert!(survived);
 }

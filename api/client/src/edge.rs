@@ -125,12 +125,27 @@ fn is_yes(line: &str) -> bool {
     matches!(line.trim().to_ascii_lowercase().as_str(), "y" | "yes")
 }
 
-/// Ends at a stop signal and, if asked for, when standard input ends.
+/// Ends at SIGHUP, unless the program was started to ignore it, as by `nohup`.
+async fn hangup() {
+    use tokio::signal::unix::{SignalKind, signal};
+    let status = std::fs::read("/proc/self/status").unwrap_or_default();
+    let ignored = String::from_utf8_lossy(&status)
+        .lines()
+        .find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok())
+        .is_some_and(|mask| mask & 1 == 1);
+    match (!ignored).then(|| signal(SignalKind::hangup())) {
+        Some(Ok(mut hangup)) => _ = hangup.recv().await,
+        _ => std::future::pending().await,
+    }
+}
+
+/// Ends at a stop signal, at a hangup and, if asked for, when standard input ends.
 pub async fn stop(with_stdin: bool) {
+    let signal = futures::future::select(Box::pin(stop_signal()), Box::pin(hangup()));
     if with_stdin {
-        futures::future::select(Box::pin(stop_signal()), Box::pin(stdin_closed())).await;
+        futures::future::select(signal, Box::pin(stdin_closed())).await;
     } else {
-        stop_signal().await;
+        signal.await;
     }
 }
 

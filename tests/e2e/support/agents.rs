@@ -2,7 +2,7 @@
 
 use std::{
     path::PathBuf,
-    process::{Child, Stdio},
+    process::{Child, ExitStatus, Stdio},
 };
 
 use serde_json::Value;
@@ -46,6 +46,13 @@ impl Agent {
         all.iter().filter_map(|one| Some((text(one, "/name").to_owned(), pid(one)?))).collect()
     }
 
+    /// Sends SIGHUP; returns how it exited and what it logged.
+    pub fn hang_up(mut self) -> (ExitStatus, String) {
+        procs::hang_up(self.child.id().into());
+        let status = until("the agent's exit", || self.child.try_wait().unwrap());
+        (status, std::fs::read_to_string(&self.log).unwrap())
+    }
+
     /// Waits until the node is there.
     #[track_caller]
     pub fn comes_back(cluster: &Replicas) {
@@ -63,7 +70,9 @@ impl Drop for Agent {
         if std::thread::panicking() {
             eprintln!("== agent\n{}", std::fs::read_to_string(&self.log).unwrap_or_default());
         }
-        procs::terminate(self.child.id().into());
+        if let Ok(None) = self.child.try_wait() {
+            procs::terminate(self.child.id().into());
+        }
         let _ = self.child.wait();
     }
 }

@@ -25,6 +25,11 @@ pub fn terminate(pid: u64) {
     signal(pid, Signal::TERM);
 }
 
+/// SIGHUP, as a terminal that closes sends it.
+pub fn hang_up(pid: u64) {
+    signal(pid, Signal::HUP);
+}
+
 /// SIGINT, as Ctrl-C sends it.
 pub fn interrupt(pid: u64) {
     signal(pid, Signal::INT);
