@@ -6,6 +6,7 @@
 //!   so that an agent that comes back stops it before anything else.
 
 mod contribution;
+mod limits;
 mod lookup;
 mod methods;
 mod nodes;
@@ -96,10 +97,11 @@ impl Module for WorkloadsModule {
     fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
         let nodes = cx.ports.nodes.get()?.list(view)?;
         let left_out = contribution::left_out(cx, view, &nodes)?;
+        let mut findings = Vec::from_iter(limits::finding(view)?);
         if left_out.is_empty() {
-            return Ok(vec![]);
+            return Ok(findings);
         }
-        Ok(vec![Finding {
+        findings.push(Finding {
             check: "workloads.node-spec".to_owned(),
             severity: Severity::Error,
             message: format!(
@@ -109,7 +111,8 @@ impl Module for WorkloadsModule {
             fix: "make task.files and task.env smaller, or spread the workload over more nodes"
                 .to_owned(),
             count: u64::try_from(left_out.len()).ok(),
-        }])
+        });
+        Ok(findings)
     }
 
     fn tenants_in_use(&self, view: &View) -> Result<BTreeSet<String>> {

@@ -3,6 +3,7 @@
 
 mod inputs;
 mod life;
+mod limits;
 mod rolling;
 mod secrets;
 mod signals;

@@ -1,0 +1,21 @@
+//! Limits that nodes cannot enforce.
+
+use super::*;
+
+#[test]
+fn doctor_names_an_instance_whose_limit_is_not_enforced_until_it_is() {
+    let world = World::new(&["a"]);
+    world.apply(web(1));
+    world.settle(&["a"]);
+    let findings = || world.module.self_check(&world.bench.context, &world.bench.view()).unwrap();
+    let told = world.told("a");
+    let id = &told.spec.instances.values().next().unwrap().id;
+    let instance = json!({"id": id, "phase": "healthy", "code": "LIMIT_NOT_ENFORCED"});
+    let status = json!({"generation": told.generation, "instances": [instance]});
+    world.report_as("a", &serde_json::from_value(status).unwrap());
+    let [finding] = findings().try_into().unwrap();
+    assert_eq!((finding.check.as_str(), finding.count), ("workloads.limits", Some(1)));
+    assert!(finding.message.ends_with("web-1 on a"), "{finding:?}");
+    world.report("a");
+    assert!(findings().is_empty());
+}
