@@ -65,6 +65,21 @@ async fn a_stale_fence_is_refused_also_after_a_restart() {
 }
 
 #[tokio::test]
+async fn the_refusal_of_an_instance_ends_with_the_spec_that_corrects_it() {
+    let rig = Rig::new();
+    let agent = Agent::start(&rig).await;
+    for (generation, index, code) in [(1, 5, ""), (2, 4, "FENCED"), (3, 5, "")] {
+        let mut spec = script("a", "sleep 100");
+        spec.fence = Some(fence::Fence { epoch: 0, term: 1, index }.to_wire());
+        agent.handle.offer(node(generation, 9, vec![spec])).await;
+        until("the instance's code", async || {
+            (agent.reaches("a", InstancePhase::Healthy).await.code == code).then_some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
 async fn a_damaged_spec_is_not_acted_on() {
     let rig = Rig::new();
     let agent = Agent::start(&rig).await;

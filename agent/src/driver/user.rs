@@ -167,7 +167,7 @@ mod tests {
         let etc = etc();
         let getent = etc.path().join("getent");
         let script = "#!/bin/sh\ncase \"$*\" in\n\
-            'passwd ldap') echo 'ldap:*:7001:7000::/home/ldap:/bin/bash';;\n\
+            'passwd ldap') echo 'ldap:*:7001:7000::/srv/ldap:/bin/bash';;\n\
             'initgroups ldap') echo 'ldap      7100 7200';;\n\
             'passwd broken') exit 70;;\n*) exit 2;;\nesac\n";
         // Written by another process: a file that this one has open for writing cannot be executed.

@@ -329,6 +329,10 @@ impl Engine {
             self.positions.insert(instance.id.clone(), position);
             let seen = self.observed.entry(instance.id.clone()).or_default();
             seen.track.follow(instance.spec_version);
+            if seen.track.problem.is_some() {
+                // An inspection clears a refusal that the new spec has resolved.
+                self.uncertain.now(&instance.id);
+            }
             self.driver_of.entry(instance.id.clone()).or_insert_with(|| driver_name(instance));
         }
         self.observed.retain(|id, seen| {

@@ -88,6 +88,10 @@ impl Engine {
         }
         let (run, oom_kills) = (instance.run, seen.track.details.oom_kills);
         let running = matches!(instance.process, Process::Running { .. });
+        if seen.instance.is_none() && instance.process == Process::Prepared {
+            // A start that an earlier agent began may still be under way.
+            self.uncertain.at(id, self.parts.rt.now() + INSPECT_AGAIN);
+        }
         seen.instance = Some(instance);
         if running && self.watched.insert(id.to_owned(), run) != Some(run) {
             self.watch(driver.clone(), id.to_owned(), run, oom_kills);

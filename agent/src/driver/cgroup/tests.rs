@@ -200,3 +200,27 @@ fn v2_counters_and_nested_members_are_read() {
     assert_eq!(usage(&dirs), (Some(Duration::from_micros(1500)), Some(4096)));
     assert_eq!(members(&dirs), [7, 8].into());
 }
+
+/// `cgroup.events` notifies as `memory.events` does, and exists without any controller.
+#[tokio::test]
+async fn a_change_of_a_real_v2_events_file_wakes_its_reader() {
+    let own = fs::read_to_string("/proc/self/cgroup").unwrap();
+    let own = own.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
+    let group = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"]
+        .into_iter()
+        .filter(|top| Path::new(top).join("cgroup.controllers").exists())
+        .find_map(|top| tempfile::tempdir_in(Path::new(top).join(own)).ok());
+    let Some(dir) = group.map(tempfile::TempDir::keep) else {
+        assert!(std::env::var_os("CI").is_none(), "it needs to create a version 2 cgroup");
+        return writeln!(io::stderr(), "skipped: cannot create a version 2 cgroup").unwrap();
+    };
+    let events = dir.join("cgroup.events");
+    let mut populated = std::pin::pin!(oom::exceeds(&events, "populated", 0));
+    assert!(futures::poll!(&mut populated).is_pending());
+    let mut child = std::process::Command::new("sleep").arg("600").spawn().unwrap();
+    put(&dir, "cgroup.procs", child.id()).unwrap();
+    populated.await.unwrap();
+    let dirs = [dir];
+    Cgroup::end(&dirs);
+    assert!(!child.wait().unwrap().success() && !dirs[0].exists());
+}
