@@ -49,7 +49,7 @@ fn fitting(cx: &Context, view: &View, node: &NodeId) -> Result<(NodeSpecPart, Ve
     let mut workloads: BTreeMap<WorkloadId, Option<WorkloadRow>> = BTreeMap::new();
     let found = INSTANCES.by_index(view, BY_NODE, node.as_str())?;
     let mut rows: Vec<InstanceRow> =
-        found.into_iter().map(|(_, row)| row.value).filter(InstanceRow::is_live).collect();
+        found.into_iter().map(|(_, row)| row.value).filter(InstanceRow::is_assigned).collect();
     // Those that the agent was told of before come first: none of them may be crowded out.
     rows.sort_by_key(|row| row.place.as_ref().map(|place| place.spec_generation));
     for row in rows {

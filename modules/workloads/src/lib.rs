@@ -5,11 +5,14 @@
 //! - `WL-2` An instance on a lost node is replaced once; the old one stays out of its node's spec,
 //!   so that an agent that comes back stops it before anything else.
 
+mod adopt;
 mod contribution;
 mod limits;
+mod hold;
 mod lookup;
 mod methods;
 mod nodes;
+mod progress;
 mod reconcile;
 mod records;
 mod report;
@@ -22,6 +25,8 @@ mod tenancy;
 #[cfg(test)]
 mod tests;
 mod told;
+mod trial;
+mod versions;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -35,6 +40,8 @@ use palisade_contract::{
 use palisade_state::{Declared, Tx, View, past::Kept};
 
 pub use methods::{Applied, Change, Plan, Start};
+pub use progress::{RolloutState, RolloutStatus};
+pub use records::{Halt, Revert};
 pub use shown::{ExitRecord, InstanceCondition, InstanceRecord, WorkloadRecord};
 pub use status::{Phase, WorkloadStatus};
 

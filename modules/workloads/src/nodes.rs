@@ -60,7 +60,10 @@ fn look(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
         Some(_) => return Ok(()),
     };
     let mut told = Told::new(view.clone());
-    for (position, (id, row)) in INSTANCES.by_index(&view, BY_NODE, key)?.into_iter().enumerate() {
+    // Finished work stays where it ran, and is not run again.
+    let mut rows = INSTANCES.by_index(&view, BY_NODE, key)?;
+    rows.retain(|(_, row)| !(row.value.is_live() && row.value.finished));
+    for (position, (id, row)) in rows.into_iter().enumerate() {
         if position >= BATCH_MAX && !is_lost {
             // The row that this run finishes is at a newer generation then, and stays.
             tx.enqueue(NODES_KIND, key)?;
@@ -74,6 +77,7 @@ fn look(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
             let told = told.holds(&node, &row.id)?;
             row.life = Life::Leaving { why: Why::Replaced, told };
             row.seen.phase = InstancePhase::Lost;
+            row.stop_at_ms = None;
             node_spec::invalidate(tx, &node)?;
             tx.put(&INSTANCES, &id, &row)?;
         } else {

@@ -5,6 +5,10 @@
 //!   was seen without it under a spec without it, was never told of it, or is gone itself.
 //! - `ROLL-1`, `ROLL-2` see [`crate::rollout`].
 
+mod finished;
+mod stop_first;
+mod update;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::BoxFuture;
@@ -22,13 +26,15 @@ use crate::{
     NODES_KIND, RECONCILE_KIND, TIMER_KIND,
     lookup::instances_of,
     records::{
-        ANNOUNCED, Announced, INSTANCES, InstanceRow, Life, Place, Seen, VERSIONS, WORKLOADS, Why,
-        WorkloadRow,
+        ANNOUNCED, Announced, INSTANCES, InstanceRow, Life, Place, RolloutRow, Seen, VERSIONS,
+        WORKLOADS, Why, WorkloadRow,
     },
-    rollout::{self, Copy, Target},
+    rollout::{Copy, Step, Target},
     status::{self, Phase},
     tenancy,
     told::Told,
+    trial::Trial,
+    versions,
 };
 
 /// Records that one transaction changes at most.
@@ -64,7 +70,7 @@ impl Reconciler for Reconcile {
         Box::pin(async move {
             let id = key.to_owned();
             cx.finish(|tx| match tx.get(&WORKLOADS, &id)? {
-                Some(workload) => Converge::begin(&cx.context, tx.view(), workload)?.run(tx),
+                Some(workload) => Converge::begin(&cx.context, tx, workload)?.run(tx),
                 None => Ok(()),
             })
             .await?;
@@ -108,13 +114,20 @@ pub(crate) fn target(workload: &WorkloadRow) -> Target {
 }
 
 /// The instances that count, as the roll-out sees them.
-pub(crate) fn copies<'a>(rows: impl IntoIterator<Item = &'a InstanceRow>) -> Vec<Copy> {
+pub(crate) fn copies<'a>(
+    workload: &WorkloadRow,
+    rows: impl IntoIterator<Item = &'a InstanceRow>,
+) -> Vec<Copy> {
     let live = rows.into_iter().filter(|row| row.is_live());
+    // An instance that an abandoned rollout left on trial may be all that serves, so it counts unless it has crashed.
+    let is_left_over = |row: &InstanceRow| {
+        !workload.is_current(row) && row.trial.is_some_and(|trial| trial.crashes == 0)
+    };
     live.map(|row| Copy {
         id: row.id.key(),
         number: row.number,
         version: row.version,
-        ready: row.is_ready(),
+        ready: row.is_good() || (row.is_ready() && is_left_over(row)),
         restarts: row.restarts,
     })
     .collect()
@@ -144,6 +157,14 @@ pub(crate) fn free_numbers(taken: &BTreeSet<u64>) -> impl Iterator<Item = u64> {
     (1..).filter(|number| !taken.contains(number))
 }
 
+/// Has the agent replace the process of an instance, if it is placed.
+fn restart(row: &mut InstanceRow, now_ms: u64) {
+    if let Some(place) = &mut row.place {
+        row.generation += 1;
+        place.since_ms = now_ms;
+    }
+}
+
 /// One run. Rows are read from the view; those that are written join the read set then.
 struct Converge<'a> {
     cx: &'a Context,
@@ -151,6 +172,7 @@ struct Converge<'a> {
     told: Told,
     nodes: BTreeMap<NodeId, Option<Node>>,
     workload: WorkloadRow,
+    rollout: Option<RolloutRow>,
     rows: BTreeMap<InstanceId, InstanceRow>,
     dirty: BTreeSet<InstanceId>,
     gone: BTreeSet<InstanceId>,
@@ -159,7 +181,9 @@ struct Converge<'a> {
 }
 
 impl<'a> Converge<'a> {
-    fn begin(cx: &'a Context, view: &View, workload: WorkloadRow) -> Result<Self> {
+    fn begin(cx: &'a Context, tx: &mut Tx, workload: WorkloadRow) -> Result<Self> {
+        let rollout = versions::rollout_in(tx, &workload)?;
+        let view = tx.view();
         let rows = instances_of(view, &workload.id)?;
         Ok(Self {
             cx,
@@ -167,6 +191,7 @@ impl<'a> Converge<'a> {
             told: Told::new(view.clone()),
             nodes: BTreeMap::new(),
             workload,
+            rollout,
             rows: rows.into_iter().map(|row| (row.id.clone(), row)).collect(),
             dirty: BTreeSet::new(),
             gone: BTreeSet::new(),
@@ -177,12 +202,16 @@ impl<'a> Converge<'a> {
 
     fn run(mut self, tx: &mut Tx) -> Result<()> {
         self.fill(tx)?;
+        self.end_delays(tx)?;
         self.let_go(tx)?;
         if self.workload.removing {
             let live = self.live();
             self.leave_all(tx, &live)?;
+            // A finished instance may be on a node that will never report again.
+            self.again |= live.iter().any(|id| self.rows.get(id).is_some_and(|row| row.finished));
         } else {
             tenancy::settle(self.cx, tx, &self.workload)?;
+            self.release_finished(tx)?;
             self.roll(tx)?;
         }
         for id in &self.gone {
@@ -206,6 +235,24 @@ impl<'a> Converge<'a> {
         let has = self.dirty.len() + self.gone.len() < BATCH_MAX;
         self.again |= !has;
         has
+    }
+
+    /// A row to change, if this transaction takes another change.
+    fn edit(&mut self, id: &InstanceId) -> Option<&mut InstanceRow> {
+        if !self.has_room() {
+            return None;
+        }
+        self.dirty.insert(id.clone());
+        self.rows.get_mut(id)
+    }
+
+    /// Whether a time has come. If not, the reconciler runs again when it does.
+    fn is_due(&mut self, at_ms: u64) -> bool {
+        let left_ms = at_ms.saturating_sub(self.view.clock().now_ms);
+        if left_ms > 0 {
+            self.timer_within(left_ms);
+        }
+        left_ms == 0
     }
 
     fn live(&self) -> Vec<InstanceId> {
@@ -272,7 +319,7 @@ impl<'a> Converge<'a> {
             let removing = self.workload.removing;
             let is_gone = match self.node(&place.node)?.map(|node| node.phase) {
                 None | Some(NodePhase::Retired) => true,
-                Some(NodePhase::Lost) => removing,
+                Some(NodePhase::Lost) => removing || row.finished,
                 Some(_) => false,
             };
             if is_gone || (!told && self.never_told(place, &row.id)?) {
@@ -318,41 +365,80 @@ impl<'a> Converge<'a> {
                 self.timer_within(SETTLE_MS);
             }
             node_spec::invalidate(tx, &place.node)?;
+            let stop_at_ms = self.delay(id);
             if let Some(row) = self.rows.get_mut(id) {
                 row.life = Life::Leaving { why: Why::Removed, told };
+                row.stop_at_ms = stop_at_ms;
             }
             self.dirty.insert(id.clone());
         }
         Ok(())
     }
 
-    fn roll(&mut self, tx: &mut Tx) -> Result<()> {
-        let target = target(&self.workload);
-        let step = rollout::next(&target, &copies(self.rows.values()));
-        self.create(tx, step.create)?;
-        let ids = |names: &[String]| names.iter().filter_map(|id| InstanceId::parse(id)).collect();
-        let remove: Vec<InstanceId> = ids(&step.remove);
-        self.leave_all(tx, &remove)?;
-        // What leaves makes room for the next step, and nobody else tells of what no agent had.
-        self.again |= !remove.is_empty();
-        let restart: Vec<InstanceId> = ids(&step.restart);
-        for id in restart {
-            if !self.has_room() {
-                break;
+    /// When an instance that is to stop gets its stop signal. None: now.
+    fn delay(&mut self, id: &InstanceId) -> Option<u64> {
+        let row = self.rows.get(id).filter(|_| self.workload.is_up())?;
+        let delay_ms = self.workload.spec.shutdown_delay_ms();
+        let from_now = row.is_ready().then_some(self.view.clock().now_ms + delay_ms);
+        row.stop_at_ms.or(from_now).filter(|at_ms| !self.is_due(*at_ms))
+    }
+
+    /// Stops or restarts the instances whose `shutdownDelay` has ended.
+    fn end_delays(&mut self, tx: &mut Tx) -> Result<()> {
+        let delayed = self.rows.values().filter_map(|row| Some((row.id.clone(), row.stop_at_ms?)));
+        let now_ms = self.view.clock().now_ms;
+        for (id, at_ms) in delayed.collect::<Vec<_>>() {
+            if self.workload.is_up() && !self.is_due(at_ms) {
+                continue;
             }
-            let Some(row) = self.rows.get_mut(&id) else { continue };
-            row.restarts = target.restarts;
-            if let Some(place) = row.place.as_mut().filter(|_| target.up) {
-                row.generation += 1;
-                place.since_ms = self.view.clock().now_ms;
-                node_spec::invalidate(tx, &place.node)?;
+            let Some(row) = self.edit(&id) else { break };
+            row.stop_at_ms = None;
+            if row.is_live() {
+                restart(row, now_ms);
             }
-            self.dirty.insert(id);
+            crate::invalidate_all(tx, std::slice::from_ref(row))?;
         }
         Ok(())
     }
 
-    fn create(&mut self, tx: &mut Tx, count: usize) -> Result<()> {
+    /// Carries out a step. New instances get `trial`.
+    fn take(&mut self, tx: &mut Tx, step: &Step, trial: Option<Trial>) -> Result<()> {
+        if step.create > 0 {
+            self.create(tx, &self.workload.clone(), step.create, trial)?;
+        }
+        let ids = |names: &[String]| -> Vec<InstanceId> {
+            names.iter().filter_map(|id| InstanceId::parse(id)).collect()
+        };
+        let (up, restarts) = (self.workload.is_up(), self.workload.restarts);
+        // A finished instance has no reservation to run with, so a new one takes its place.
+        let is_finished = |id: &InstanceId| up && self.rows.get(id).is_some_and(|row| row.finished);
+        let (mut remove, in_place): (Vec<_>, Vec<_>) =
+            ids(&step.restart).into_iter().partition(is_finished);
+        remove.extend(ids(&step.remove));
+        self.leave_all(tx, &remove)?;
+        // What leaves makes room for the next step, and nobody else tells of what no agent had.
+        self.again |= !remove.is_empty();
+        let now_ms = self.view.clock().now_ms;
+        for id in in_place {
+            let stop_at_ms = self.delay(&id);
+            let Some(row) = self.edit(&id) else { break };
+            row.restarts = restarts;
+            row.stop_at_ms = stop_at_ms;
+            if up && stop_at_ms.is_none() {
+                restart(row, now_ms);
+                crate::invalidate_all(tx, std::slice::from_ref(row))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn create(
+        &mut self,
+        tx: &mut Tx,
+        source: &WorkloadRow,
+        count: usize,
+        trial: Option<Trial>,
+    ) -> Result<()> {
         let capacity = self.cx.ports.capacity.get()?.clone();
         let taken: BTreeSet<u64> = self.rows.values().map(|row| row.number).collect();
         let mut bytes = 0;
@@ -362,7 +448,7 @@ impl<'a> Converge<'a> {
                 break;
             }
             let id = InstanceId::mint(&*self.cx.rt);
-            let demand = demand(&self.workload, id.clone());
+            let demand = demand(source, id.clone());
             bytes += ROW_BYTES + serde_json::to_vec(&demand).map_or(0, |bytes| bytes.len());
             capacity.demand(tx, &demand)?;
             let name = &self.workload.spec.name;
@@ -373,12 +459,15 @@ impl<'a> Converge<'a> {
                 workload: self.workload.id.clone(),
                 workload_name: name.clone(),
                 tenant: self.workload.spec.tenant.clone(),
-                version: self.workload.version,
+                version: source.version,
                 generation: 1,
                 restarts: self.workload.restarts,
                 life: Life::Live,
                 place: None,
                 seen: Seen::default(),
+                trial,
+                stop_at_ms: None,
+                finished: false,
                 created_at_ms: self.view.clock().wall_ms,
             };
             self.rows.insert(id.clone(), row);
@@ -412,7 +501,8 @@ impl<'a> Converge<'a> {
     fn announce(&self, tx: &mut Tx) -> Result<()> {
         let rows: Vec<InstanceRow> = self.rows.values().cloned().collect();
         let capacity = self.cx.ports.capacity.get()?;
-        let status = status::of(&**capacity, &self.view, &self.workload, &rows)?;
+        let status =
+            status::of(&**capacity, &self.view, &self.workload, self.rollout.as_ref(), &rows)?;
         let id = self.workload.id.key();
         let before = ANNOUNCED.get(&self.view, &id)?.map(|row| row.value.phase);
         if before == Some(status.phase) {

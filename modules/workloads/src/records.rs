@@ -7,9 +7,10 @@ use palisade_contract::{
     node::{Exit, InstancePhase, InstanceResources, InstanceStatus, Wanted},
 };
 use palisade_state::{Fence, Index, Table};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::spec::Spec;
+use crate::{spec::Spec, trial::Trial};
 
 /// A workload.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -40,6 +41,11 @@ impl WorkloadRow {
     pub fn is_up(&self) -> bool {
         self.spec.wanted == Wanted::Up && !self.removing
     }
+
+    /// Whether an instance is up to date.
+    pub fn is_current(&self, row: &InstanceRow) -> bool {
+        row.version >= self.template_version
+    }
 }
 
 /// One accepted spec.
@@ -54,6 +60,51 @@ pub struct VersionRow {
     pub by: String,
     /// Wall-clock milliseconds.
     pub at_ms: u64,
+    /// The rollout that it started, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollout: Option<RolloutRow>,
+}
+
+/// The state of a rollout.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct RolloutRow {
+    /// The last good version before it, if there is one.
+    pub fallback: Option<u64>,
+    /// New instances run in addition to old ones that still serve.
+    pub surges: bool,
+    /// Its canaries were promoted, or it has none.
+    pub promoted: bool,
+    /// A user paused it.
+    pub paused: bool,
+    /// All instances are up to date and were good.
+    pub complete: bool,
+    /// Why it halted.
+    pub halt: Option<Halt>,
+    /// The rollout that it reverts.
+    pub revert: Option<Revert>,
+}
+
+/// Why a rollout halted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Halt {
+    /// The instance that failed.
+    pub instance: InstanceId,
+    /// What happened to it.
+    pub reason: String,
+}
+
+/// An automatic return to the last good version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Revert {
+    /// The version that failed.
+    pub from: u64,
+    /// The version whose spec was restored.
+    pub to: u64,
+    /// Why the failed version's rollout halted.
+    pub halt: Halt,
 }
 
 /// Why an instance is on its way out.
@@ -191,6 +242,16 @@ pub struct InstanceRow {
     /// What its agent said last.
     #[serde(default)]
     pub seen: Seen,
+    /// Present from its creation by a rollout until a rollout completes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trial: Option<Trial>,
+    /// Logical milliseconds at which its `shutdownDelay` ends. Until then it runs but is listed as stopping. Then a leaving
+    /// instance is taken out of its node's spec, and a live one is restarted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_at_ms: Option<u64>,
+    /// Its process ended for good, and its reservation was released.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub finished: bool,
     /// Wall-clock milliseconds.
     pub created_at_ms: u64,
 }
@@ -201,12 +262,35 @@ impl InstanceRow {
         self.life == Life::Live
     }
 
-    /// Whether it runs what it should and is healthy. An agent that does not say from which
+    /// Whether it belongs in its node's spec.
+    pub fn is_assigned(&self) -> bool {
+        self.is_live() || self.stop_at_ms.is_some()
+    }
+
+    /// Whether the last report is about its current generation. An agent that does not say from which
     /// generation a process was started is believed for the first one alone.
+    pub fn is_reported(&self) -> bool {
+        self.seen.generation == self.generation
+            || (self.seen.generation == 0 && self.generation == 1)
+    }
+
+    /// Whether it runs what it should and is healthy.
     pub fn is_ready(&self) -> bool {
-        let told = self.seen.generation == self.generation
-            || (self.seen.generation == 0 && self.generation == 1);
-        self.is_live() && self.place.is_some() && self.seen.phase == InstancePhase::Healthy && told
+        self.is_live()
+            && self.place.is_some()
+            && self.seen.phase == InstancePhase::Healthy
+            && self.is_reported()
+            && self.stop_at_ms.is_none()
+    }
+
+    /// Whether it is ready and, if a rollout started it, has been so for `update.minHealthy`.
+    pub fn is_good(&self) -> bool {
+        self.is_ready() && self.trial.is_none_or(|trial| trial.passed)
+    }
+
+    /// Whether a rollout has nothing more to expect of it: it is good, or it exited with success.
+    pub fn is_done(&self) -> bool {
+        self.is_good() || self.seen.phase == InstancePhase::Exited
     }
 
     /// Its node.

@@ -56,8 +56,14 @@ fn note(tx: &mut Tx, key: String, mut row: InstanceRow, seen: &InstanceStatus) -
         return Ok(());
     }
     let before = std::mem::replace(&mut row.seen, seen);
+    let now_ms = tx.view().clock().now_ms;
+    let affects_rollout =
+        row.trial.as_mut().is_some_and(|trial| trial.observe(&before, &row.seen, now_ms));
     tx.put(&INSTANCES, &key, &row)?;
-    if before.phase == row.seen.phase && before.generation == row.seen.generation {
+    if before.phase == row.seen.phase
+        && before.generation == row.seen.generation
+        && !affects_rollout
+    {
         return Ok(());
     }
     tx.enqueue(RECONCILE_KIND, row.workload.as_str())?;

@@ -72,7 +72,10 @@ pub fn next(target: &Target, copies: &[Copy]) -> Step {
     let (extra, kept) = current.split_at(excess);
     step.remove.extend(extra.iter().map(|copy| copy.id.clone()));
     if !old.is_empty() {
-        step.remove.extend(leaving(target, kept, &by_worth(old)));
+        let mut old = by_worth(old);
+        // Instances of an abandoned rollout go before those of the version that it was to replace.
+        old.sort_by_key(|copy| (copy.ready, std::cmp::Reverse(copy.version)));
+        step.remove.extend(leaving(target, kept, &old));
     } else if excess == 0 {
         step.restart = restarting(target, kept);
     }
@@ -101,7 +104,7 @@ fn leaving(target: &Target, kept: &[&Copy], old: &[&Copy]) -> Vec<String> {
 
 /// Instances that may be restarted now: all that are not ready, and of the ready ones as many as
 /// may be missing, but at least one.
-fn restarting(target: &Target, current: &[&Copy]) -> Vec<String> {
+pub(crate) fn restarting(target: &Target, current: &[&Copy]) -> Vec<String> {
     let behind = current.iter().filter(|copy| copy.restarts < target.restarts);
     if !target.up {
         return behind.map(|copy| copy.id.clone()).collect();

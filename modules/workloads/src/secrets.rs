@@ -73,7 +73,8 @@ pub fn uses(cx: &Context, view: &View, spec: &Spec) -> Result<BTreeMap<String, S
     Ok(uses)
 }
 
-/// Who uses a secret: workloads whose newest spec names it, or that have an instance of one which does.
+/// Who uses a secret: workloads whose newest spec names it, or that have an instance of one which does, or whose
+/// unfinished rollout may go back to one which does.
 ///
 /// # Errors
 /// A record cannot be read.
@@ -87,9 +88,12 @@ pub fn users(tx: &mut Tx, tenant: &str, secret: &SecretRef) -> Result<SecretUser
     for (id, versions) in naming {
         let Some(workload) = tx.get(&WORKLOADS, &id)? else { continue };
         let rows = instances_of(tx.view(), &workload.id)?;
-        let uses = |row: &&InstanceRow| row.is_live() && versions.contains(&row.version);
+        let uses = |row: &&InstanceRow| row.is_assigned() && versions.contains(&row.version);
         let rows: Vec<&InstanceRow> = rows.iter().filter(uses).collect();
-        if rows.is_empty() && !versions.contains(&workload.version) {
+        let rollout = crate::versions::rollout(tx.view(), &workload)?;
+        let fallback = rollout.filter(|rollout| !rollout.complete).and_then(|open| open.fallback);
+        let mut needed = fallback.into_iter().chain([workload.version]);
+        if rows.is_empty() && !needed.any(|version| versions.contains(&version)) {
             continue;
         }
         users.by.insert(format!("workload/{}", workload.spec.name));

@@ -12,9 +12,10 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::{
-    records::{InstanceRow, Life, Why, WorkloadRow, rfc3339},
+    records::{InstanceRow, Life, RolloutRow, Why, WorkloadRow, rfc3339},
     spec::Spec,
     status::{self, WorkloadStatus},
+    versions,
 };
 
 /// A workload as REST shows it.
@@ -70,7 +71,7 @@ pub struct InstanceRecord {
     pub address: String,
     /// Ports by name.
     pub ports: BTreeMap<String, u16>,
-    /// The spec version that it was made from.
+    /// The spec version that it runs.
     pub version: u64,
     /// When it was made.
     pub created_at: String,
@@ -138,7 +139,22 @@ pub fn workload(
     rows: &[InstanceRow],
     revision: u64,
 ) -> Result<WorkloadRecord> {
-    let status = status::of(&**cx.ports.capacity.get()?, view, row, rows)?;
+    let rollout = versions::rollout(view, row)?;
+    workload_with(cx, view, (row, rollout.as_ref()), rows, revision)
+}
+
+/// As [`workload`], with a rollout that the view does not have yet.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn workload_with(
+    cx: &Context,
+    view: &View,
+    (row, rollout): (&WorkloadRow, Option<&RolloutRow>),
+    rows: &[InstanceRow],
+    revision: u64,
+) -> Result<WorkloadRecord> {
+    let status = status::of(&**cx.ports.capacity.get()?, view, row, rollout, rows)?;
     Ok(WorkloadRecord {
         id: row.id.clone(),
         name: row.spec.name.clone(),
@@ -171,6 +187,9 @@ pub fn instance(
     };
     let lost = node.as_ref().is_some_and(|node| node.phase == NodePhase::Lost);
     let (phase, message) = match row.life {
+        _ if row.stop_at_ms.is_some() => {
+            (InstancePhase::Stopping, "keeps running until its shutdownDelay ends".to_owned())
+        }
         Life::Leaving { why: Why::Replaced, .. } => (
             InstancePhase::Lost,
             "its node was lost and another instance took its place".to_owned(),
@@ -178,7 +197,7 @@ pub fn instance(
         Life::Leaving { why: Why::Removed, .. } => {
             (InstancePhase::Stopping, "waits for its agent to let go of it".to_owned())
         }
-        Life::Live if lost => (InstancePhase::Lost, "its node is lost".to_owned()),
+        Life::Live if lost && !row.finished => (InstancePhase::Lost, "its node is lost".to_owned()),
         Life::Live => (row.seen.phase, row.seen.message.clone()),
     };
     let misfits = status::misfits(&**cx.ports.capacity.get()?, view, row)?;

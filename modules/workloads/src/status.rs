@@ -10,7 +10,10 @@ use palisade_state::View;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::records::{InstanceRow, WorkloadRow};
+use crate::{
+    progress::{RolloutState, RolloutStatus},
+    records::{InstanceRow, RolloutRow, WorkloadRow},
+};
 
 /// How a workload is, in a word.
 #[derive(
@@ -26,7 +29,7 @@ pub enum Phase {
     Running,
     /// Something is wrong with some of its instances.
     Degraded,
-    /// Wanted offline, and down; or all of its instances ended by themselves.
+    /// Wanted offline, and down; or scaled to 0; or all of its instances ended by themselves.
     Stopped,
     /// Its instances are being taken down for good.
     Removing,
@@ -50,6 +53,9 @@ pub struct WorkloadStatus {
     pub message: String,
     /// Why nodes do not take the instances that wait.
     pub misfits: Vec<Misfit>,
+    /// The latest rollout. Absent if the current instances came from none, as after the first deployment.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rollout: Option<RolloutStatus>,
 }
 
 fn count(number: usize) -> u32 {
@@ -107,6 +113,7 @@ pub fn of(
     capacity: &dyn Capacity,
     view: &View,
     workload: &WorkloadRow,
+    rollout: Option<&RolloutRow>,
     rows: &[InstanceRow],
 ) -> Result<WorkloadStatus> {
     let live: Vec<&InstanceRow> = rows.iter().filter(|row| row.is_live()).collect();
@@ -116,7 +123,13 @@ pub fn of(
     }
     let waiting = summarised(waiting);
     let now_ms = view.clock().now_ms;
-    let (phase, message) = judge(workload, rows, &live, &waiting, now_ms);
+    let rollout =
+        rollout.map(|rollout| RolloutStatus::of(workload, rollout, rows, !waiting.is_empty()));
+    let (phase, message) = rollout
+        .as_ref()
+        .filter(|_| workload.is_up())
+        .and_then(|rollout| rolling(workload, rollout, &live))
+        .unwrap_or_else(|| judge(workload, rows, &live, &waiting, now_ms));
     let up_to_date = live.iter().filter(|row| row.version >= workload.template_version).count();
     Ok(WorkloadStatus {
         phase,
@@ -126,7 +139,43 @@ pub fn of(
         up_to_date: count(up_to_date),
         message,
         misfits: waiting,
+        rollout,
     })
+}
+
+/// The phase of a workload whose rollout is not complete.
+fn rolling(
+    workload: &WorkloadRow,
+    rollout: &RolloutStatus,
+    live: &[&InstanceRow],
+) -> Option<(Phase, String)> {
+    let (version, desired) = (rollout.version, workload.spec.count);
+    let progress = format!("{} of {desired} instances are up to date and healthy", rollout.good);
+    let message = match (rollout.state, &rollout.halt) {
+        (RolloutState::Complete | RolloutState::Superseded, _) => return None,
+        (_, Some(halt)) => {
+            let message = format!("the rollout of version {version} halted: {}", halt.reason);
+            return Some((Phase::Degraded, message));
+        }
+        (RolloutState::Blocked, _) => {
+            let holds_back = |row: &&InstanceRow| row.is_ready() && !workload.is_current(row);
+            if workload.spec.update.max_unavailable > 0 || !live.iter().any(holds_back) {
+                return None;
+            }
+            let message = format!(
+                "no node can take a new instance of version {version} while the old ones run; \
+                 if it needs their resources, set update.maxUnavailable to 1"
+            );
+            return Some((Phase::Degraded, message));
+        }
+        (RolloutState::Paused, _) => format!("the rollout is paused; {progress}"),
+        (RolloutState::AwaitingPromotion, _) => {
+            format!("the canaries of version {version} are healthy and wait for promotion")
+        }
+        _ => progress,
+    };
+    let troubled: Vec<&InstanceRow> = live.iter().copied().filter(|row| !ended_well(row)).collect();
+    Some(trouble(&troubled).map_or((Phase::Progressing, message), |why| (Phase::Degraded, why)))
 }
 
 fn judge(
@@ -146,6 +195,9 @@ fn judge(
     let is_current = |row: &&&InstanceRow| row.version >= workload.template_version;
     let ready = live.iter().filter(|row| row.is_ready()).count();
     let ready_current = live.iter().filter(is_current).filter(|row| row.is_ready()).count();
+    if desired == 0 && live.is_empty() {
+        return (Phase::Stopped, "scaled to 0".to_owned());
+    }
     if ready_current == desired && live.len() == desired {
         return (Phase::Running, String::new());
     }
@@ -182,6 +234,7 @@ fn judge(
 fn offline(live: &[&InstanceRow]) -> (Phase, String) {
     let down = |row: &&&InstanceRow| {
         row.place.is_none()
+            || row.finished
             || matches!(row.seen.phase, InstancePhase::Stopped | InstancePhase::Exited)
     };
     let up = live.len() - live.iter().filter(down).count();
@@ -215,7 +268,7 @@ fn trouble(live: &[&InstanceRow]) -> Option<String> {
 /// Logical milliseconds at which an instance that is not ready counts as stuck.
 pub fn overdue_at(workload: &WorkloadRow, row: &InstanceRow) -> u64 {
     match &row.place {
-        Some(place) if row.is_live() && !row.is_ready() => {
+        Some(place) if row.is_live() && !row.is_ready() && row.stop_at_ms.is_none() => {
             place.since_ms.saturating_add(workload.spec.update.health_deadline.ms())
         }
         _ => u64::MAX,

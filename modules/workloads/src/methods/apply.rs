@@ -1,24 +1,24 @@
 //! `workloads.apply`, and what all changes of a spec share.
 
-use palisade_contract::{Code, Error, MethodContext, Problems, Result, WorkloadId};
+use std::borrow::Cow;
+
+use palisade_contract::{Check, Code, Error, MethodContext, Problems, Result, WorkloadId};
 use palisade_state::{Tx, Versioned};
-use schemars::JsonSchema;
-use serde::Serialize;
-use serde_json::json;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde::{Deserialize, Deserializer, Serialize, de};
+use serde_json::{Value, json};
 
 use super::plan::{self, Plan};
 use crate::{
     RECONCILE_KIND, invalidate_all,
     lookup::{self, instances_of},
-    records::{BY_NAME, InstanceRow, VERSIONS, VersionRow, WORKLOADS, WorkloadRow, version_key},
+    records::{BY_NAME, InstanceRow, RolloutRow, WORKLOADS, WorkloadRow},
     secrets,
     shown::{self, WorkloadRecord},
     spec::Spec,
     tenancy,
+    versions::{self, Cause},
 };
-
-/// Specs of a workload that are kept beside those that instances still have.
-const VERSIONS_MAX: usize = 50;
 
 /// Bytes of one spec.
 const SPEC_BYTES_MAX: usize = 128 * 1024;
@@ -48,7 +48,42 @@ pub struct Applied {
     pub plan: Plan,
 }
 
-pub(super) fn apply(cx: &MethodContext, tx: &mut Tx, mut spec: Spec) -> Result<Applied> {
+/// Input of `workloads.apply`: a spec, and whether it names a count.
+pub(super) struct Submitted {
+    spec: Spec,
+    has_count: bool,
+}
+
+impl<'de> Deserialize<'de> for Submitted {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let value = Value::deserialize(deserializer)?;
+        let spec = Spec::deserialize(&value).map_err(de::Error::custom)?;
+        Ok(Self { spec, has_count: value.get("count").is_some() })
+    }
+}
+
+impl JsonSchema for Submitted {
+    fn schema_name() -> Cow<'static, str> {
+        Spec::schema_name()
+    }
+
+    fn schema_id() -> Cow<'static, str> {
+        Spec::schema_id()
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        Spec::json_schema(generator)
+    }
+}
+
+impl Check for Submitted {
+    fn check(&self, at: &str, problems: &mut Problems) {
+        self.spec.check(at, problems);
+    }
+}
+
+pub(super) fn apply(cx: &MethodContext, tx: &mut Tx, input: Submitted) -> Result<Applied> {
+    let Submitted { mut spec, has_count } = input;
     let mut problems = Problems::default();
     cx.context.ports.capacity.get()?.check(&spec.resources, "/resources", &mut problems);
     secrets::require(&cx.context, tx, &spec, &mut problems)?;
@@ -67,7 +102,12 @@ pub(super) fn apply(cx: &MethodContext, tx: &mut Tx, mut spec: Spec) -> Result<A
     }
     problems.into_result()?;
     match found {
-        Some(found) => accept(cx, tx, &found, spec, "apply"),
+        Some(found) => {
+            if !has_count {
+                spec.count = found.value.spec.count;
+            }
+            accept(cx, tx, &found, spec, Cause::Edit("apply"))
+        }
         None => create(cx, tx, spec),
     }
 }
@@ -100,8 +140,8 @@ fn create(cx: &MethodContext, tx: &mut Tx, spec: Spec) -> Result<Applied> {
         removing: false,
     };
     tenancy::ask(&cx.context, tx, &row)?;
-    write(cx, tx, &row, Change::Created, "apply")?;
-    answer(cx, tx, None, &row, &[], (Change::Created, 0))
+    versions::first(tx, &row, &cx.principal.name)?;
+    answer(cx, tx, None, (&row, None), &[], (Change::Created, 0))
 }
 
 /// Makes `spec` the newest of a workload, unless it is already.
@@ -110,30 +150,35 @@ pub(super) fn accept(
     tx: &mut Tx,
     found: &Versioned<WorkloadRow>,
     spec: Spec,
-    reason: &str,
+    cause: Cause,
 ) -> Result<Applied> {
     let before = changeable(cx, found)?;
     let rows = instances_of(tx.view(), &before.id)?;
-    if before.spec == spec {
-        let revision = found.stamp.modified_rev;
-        return answer(cx, tx, Some(before), before, &rows, (Change::Unchanged, revision));
+    if before.spec.same_meaning(&spec) && !matches!(cause, Cause::Retry) {
+        return same_version(cx, tx, found, before, &rows);
     }
-    let version = before.version + 1;
-    let same = before.spec.same_template(&spec);
-    let after = WorkloadRow {
-        version,
-        template_version: if same { before.template_version } else { version },
-        updated_at_ms: tx.view().clock().wall_ms,
-        spec,
-        ..before.clone()
-    };
+    let (after, rollout) = versions::advance(tx, before, &rows, spec, (cause, &cx.principal.name))?;
     tenancy::ask(&cx.context, tx, &after)?;
-    write(cx, tx, &after, Change::Updated, reason)?;
-    trim(tx, &after, &rows)?;
     if before.is_up() != after.is_up() {
         invalidate_all(tx, &rows)?;
     }
-    answer(cx, tx, Some(before), &after, &rows, (Change::Updated, 0))
+    answer(cx, tx, Some(before), (&after, rollout.as_ref()), &rows, (Change::Updated, 0))
+}
+
+/// The response to a call that creates no version.
+pub(super) fn same_version(
+    cx: &MethodContext,
+    tx: &Tx,
+    found: &Versioned<WorkloadRow>,
+    after: &WorkloadRow,
+    rows: &[InstanceRow],
+) -> Result<Applied> {
+    let outcome = match found.value == *after {
+        true => (Change::Unchanged, found.stamp.modified_rev),
+        false => (Change::Updated, 0),
+    };
+    let rollout = versions::rollout(tx.view(), after)?;
+    answer(cx, tx, Some(&found.value), (after, rollout.as_ref()), rows, outcome)
 }
 
 /// The workload, when it may be changed at all and is at the revision that `If-Match` names.
@@ -152,24 +197,6 @@ pub(super) fn changeable<'a>(
     Ok(&found.value)
 }
 
-/// Writes a workload and its newest version, and wakes its reconciler.
-fn write(
-    cx: &MethodContext,
-    tx: &mut Tx,
-    row: &WorkloadRow,
-    change: Change,
-    reason: &str,
-) -> Result<()> {
-    let version = VersionRow {
-        spec: row.spec.clone(),
-        reason: reason.to_owned(),
-        by: cx.principal.name.clone(),
-        at_ms: row.updated_at_ms,
-    };
-    tx.put(&VERSIONS, &version_key(&row.id, row.version), &version)?;
-    store(tx, row, change, reason)
-}
-
 /// Writes a workload and wakes its reconciler.
 pub(crate) fn store(tx: &mut Tx, row: &WorkloadRow, change: Change, reason: &str) -> Result<()> {
     tx.put(&WORKLOADS, &row.id.key(), row)?;
@@ -182,34 +209,17 @@ pub(crate) fn store(tx: &mut Tx, row: &WorkloadRow, change: Change, reason: &str
     Ok(())
 }
 
-/// Forgets versions that are neither among the newest nor any instance's.
-fn trim(tx: &mut Tx, row: &WorkloadRow, rows: &[InstanceRow]) -> Result<()> {
-    let prefix = format!("{}/", row.id);
-    let mut keys: Vec<String> = Vec::new();
-    for (key, _) in tx.scan(&VERSIONS, prefix.as_bytes())? {
-        keys.push(key);
-    }
-    let extra = keys.len().saturating_sub(VERSIONS_MAX);
-    for key in keys.iter().take(extra) {
-        let is_used = |i: &InstanceRow| version_key(&row.id, i.version) == *key;
-        if !rows.iter().any(is_used) {
-            tx.delete(&VERSIONS, key)?;
-        }
-    }
-    Ok(())
-}
-
 /// The answer to a change.
 pub(super) fn answer(
     cx: &MethodContext,
     tx: &Tx,
     before: Option<&WorkloadRow>,
-    after: &WorkloadRow,
+    (after, rollout): (&WorkloadRow, Option<&RolloutRow>),
     rows: &[InstanceRow],
     (change, revision): (Change, u64),
 ) -> Result<Applied> {
-    let plan = plan::of(&cx.context, tx.view(), before, after, rows)?;
-    let workload = shown::workload(&cx.context, tx.view(), after, rows, revision)?;
+    let plan = plan::of(&cx.context, tx.view(), before, (after, rollout), rows)?;
+    let workload = shown::workload_with(&cx.context, tx.view(), (after, rollout), rows, revision)?;
     Ok(Applied { workload, change, plan })
 }
 

@@ -5,15 +5,15 @@ use palisade_state::Tx;
 
 use super::{
     OneWorkload, Scale,
-    apply::{Applied, Change, accept, answer, changeable, named, store},
+    apply::{Applied, Change, accept, changeable, named, same_version, store},
 };
-use crate::{invalidate_all, lookup::instances_of, records::WorkloadRow};
+use crate::{invalidate_all, lookup::instances_of, records::WorkloadRow, versions::Cause};
 
 pub(super) fn scale(cx: &MethodContext, tx: &mut Tx, input: Scale) -> Result<Applied> {
     let found = named(tx, &input.workload, input.tenant.as_ref())?;
     let mut spec = found.value.spec.clone();
     spec.count = input.count;
-    accept(cx, tx, &found, spec, "scale")
+    accept(cx, tx, &found, spec, Cause::Edit("scale"))
 }
 
 pub(super) fn start(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Result<Applied> {
@@ -29,12 +29,12 @@ fn want(
     tx: &mut Tx,
     input: &OneWorkload,
     wanted: Wanted,
-    reason: &str,
+    reason: &'static str,
 ) -> Result<Applied> {
     let found = named(tx, &input.workload, input.tenant.as_ref())?;
     let mut spec = found.value.spec.clone();
     spec.wanted = wanted;
-    accept(cx, tx, &found, spec, reason)
+    accept(cx, tx, &found, spec, Cause::Edit(reason))
 }
 
 pub(super) fn restart(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Result<Applied> {
@@ -43,7 +43,7 @@ pub(super) fn restart(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Re
     let rows = instances_of(tx.view(), &before.id)?;
     let after = WorkloadRow { restarts: before.restarts + 1, ..before.clone() };
     store(tx, &after, Change::Updated, "restart")?;
-    answer(cx, tx, Some(before), &after, &rows, (Change::Updated, 0))
+    same_version(cx, tx, &found, &after, &rows)
 }
 
 pub(super) fn remove(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Result<Applied> {
@@ -52,11 +52,10 @@ pub(super) fn remove(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Res
     let before = &found.value;
     let rows = instances_of(tx.view(), &before.id)?;
     if before.removing {
-        let revision = found.stamp.modified_rev;
-        return answer(cx, tx, Some(before), before, &rows, (Change::Unchanged, revision));
+        return same_version(cx, tx, &found, before, &rows);
     }
     let after = WorkloadRow { removing: true, ..before.clone() };
     store(tx, &after, Change::Updated, "remove")?;
     invalidate_all(tx, &rows)?;
-    answer(cx, tx, Some(before), &after, &rows, (Change::Updated, 0))
+    same_version(cx, tx, &found, &after, &rows)
 }

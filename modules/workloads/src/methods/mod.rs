@@ -6,6 +6,7 @@ mod instances;
 mod past;
 mod plan;
 mod read;
+mod rollouts;
 mod signal;
 
 use palisade_contract::{Check, Method, Problems, Resource, Verb, Watched};
@@ -43,7 +44,7 @@ pub struct Scale {
     #[serde(default)]
     pub tenant: Option<String>,
     /// How many instances are wanted.
-    #[schemars(range(min = 1, max = COUNT_MAX))]
+    #[schemars(range(min = 0, max = COUNT_MAX))]
     pub count: u32,
 }
 
@@ -147,7 +148,7 @@ fn resource(kind: &'static str) -> impl Fn(&Value) -> Resource + Send + Sync + C
 pub fn all() -> Vec<Method> {
     let workload = resource("workload");
     let write = "compute:workloads:write";
-    vec![
+    let mut methods = vec![
         Method::mutation("workloads", "apply", write, apply::apply)
             .summary("Makes a workload what its spec says, or says what that would do.")
             .rest(Verb::Put, "/workloads/{workload}")
@@ -213,5 +214,34 @@ pub fn all() -> Vec<Method> {
             )
             .rest(Verb::Post, "/instances/{instance}/signal")
             .on(resource("instance")),
+    ];
+    methods.extend(rollout_methods());
+    methods
+}
+
+fn rollout_methods() -> [Method; 5] {
+    let workload = resource("workload");
+    let write = "compute:workloads:write";
+    [
+        Method::query("workloads", "versions", "compute:workloads:read", rollouts::list_versions)
+            .summary("Lists the versions of a workload, with their specs and the results of their rollouts.")
+            .rest(Verb::Get, "/workloads/{workload}/versions")
+            .on(workload),
+        Method::mutation("workloads", "pause", write, rollouts::pause)
+            .summary("Pauses the rollout in progress.")
+            .rest(Verb::Post, "/workloads/{workload}/pause")
+            .on(workload),
+        Method::mutation("workloads", "resume", write, rollouts::resume)
+            .summary("Continues a paused rollout, or tries a halted one again.")
+            .rest(Verb::Post, "/workloads/{workload}/resume")
+            .on(workload),
+        Method::mutation("workloads", "promote", write, rollouts::promote)
+            .summary("Accepts the canaries and lets the rollout replace the old instances.")
+            .rest(Verb::Post, "/workloads/{workload}/promote")
+            .on(workload),
+        Method::mutation("workloads", "rollback", write, rollouts::rollback)
+            .summary("Rolls out the spec of an earlier version. The count stays as it is.")
+            .rest(Verb::Post, "/workloads/{workload}/rollback")
+            .on(workload),
     ]
 }

@@ -8,8 +8,10 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::{
+    adopt::adoptable,
+    hold,
     reconcile::{copies, demand, free_numbers, target},
-    records::{InstanceRow, WorkloadRow},
+    records::{InstanceRow, RolloutRow, WorkloadRow},
     rollout,
 };
 
@@ -57,20 +59,30 @@ pub fn of(
     cx: &Context,
     view: &View,
     before: Option<&WorkloadRow>,
-    after: &WorkloadRow,
+    (after, rollout): (&WorkloadRow, Option<&RolloutRow>),
     rows: &[InstanceRow],
 ) -> Result<Plan> {
+    let adopted: BTreeSet<InstanceId> = adoptable(cx, view, after, rows)?.into_iter().collect();
+    let mut rows = rows.to_vec();
+    for row in rows.iter_mut().filter(|row| adopted.contains(&row.id)) {
+        row.version = after.version;
+    }
+    let rows = rows.as_slice();
     let live: Vec<&InstanceRow> = rows.iter().filter(|row| row.is_live()).collect();
     if after.removing {
         return Ok(Plan { stop: names(live.into_iter()), ..Plan::default() });
     }
     let goal = target(after);
-    let step = rollout::next(&goal, &copies(rows));
+    // A paused or halted rollout replaces nothing. For one with canaries, the plan includes what follows promotion.
+    let held = rollout.filter(|rollout| rollout.paused || rollout.halt.is_some());
+    let held = held.map(|rollout| hold::next(after, rollout, &live));
+    let restore = held.as_ref().map(|held| held.restore);
+    let step = held.map_or_else(|| rollout::next(&goal, &copies(after, rows)), |held| held.step);
     let leaves: BTreeSet<&str> = step.remove.iter().map(String::as_str).collect();
-    let is_old = |row: &&&InstanceRow| row.version < goal.template_version;
+    let is_old = |row: &&&InstanceRow| restore.is_none() && !after.is_current(row);
     let old: Vec<&InstanceRow> = live.iter().filter(is_old).copied().collect();
     let current: Vec<&InstanceRow> = live.iter().filter(|row| !is_old(row)).copied().collect();
-    let missing = goal.count.saturating_sub(current.len());
+    let missing = restore.unwrap_or(goal.count.saturating_sub(current.len()));
     let (mut stay, mut stop) = (Vec::new(), Vec::new());
     for row in &current {
         let list = if leaves.contains(row.id.as_str()) { &mut stop } else { &mut stay };

@@ -163,6 +163,9 @@ impl Spec {
                 .add(format!("{at}/stopSignal"), format!("must be one of {}", SIGNALS.join(", ")));
         }
         span(problems, format!("{at}/stopGrace"), &self.stop_grace, 0);
+        if let Some(delay) = &self.shutdown_delay {
+            span(problems, format!("{at}/shutdownDelay"), delay, 0);
+        }
     }
 }
 
@@ -276,12 +279,8 @@ impl Check for Update {
                 .add(at, "maxSurge and maxUnavailable must not both be 0: no update could begin");
         }
         span(problems, format!("{at}/healthDeadline"), &self.health_deadline, 1000);
-        let fields = [
-            ("order", &self.order),
-            ("canary", &self.canary),
-            ("autoRevert", &self.auto_revert),
-            ("manualPromote", &self.manual_promote),
-        ];
+        span(problems, format!("{at}/minHealthy"), &self.min_healthy, 0);
+        let fields = [("order", &self.order), ("manualPromote", &self.manual_promote)];
         later(problems, at, &fields);
     }
 }

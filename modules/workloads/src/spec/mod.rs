@@ -4,6 +4,7 @@
 //! known here too, so that they are refused as "not supported yet" and never ignored.
 
 mod check;
+mod meaning;
 mod span;
 
 use std::collections::BTreeMap;
@@ -53,9 +54,9 @@ pub struct Spec {
     /// Whose it is; absent: the cluster's.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub tenant: String,
-    /// How many instances.
+    /// How many instances. If absent, a new workload gets 1 and an existing one keeps its count.
     #[serde(default = "one")]
-    #[schemars(range(min = 1, max = COUNT_MAX))]
+    #[schemars(range(min = 0, max = COUNT_MAX))]
     pub count: u32,
     /// The pool whose nodes run it.
     #[serde(default = "default_pool")]
@@ -92,6 +93,10 @@ pub struct Spec {
     /// How long it may take to stop before it is killed.
     #[serde(default = "default_grace")]
     pub stop_grace: Span,
+    /// How long an instance keeps running after it is listed as `stopping`, so that load balancers can drop it before it
+    /// gets its stop signal. Default: `0s`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shutdown_delay: Option<Span>,
     /// Labels of the workload.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
@@ -295,15 +300,18 @@ pub struct Update {
     pub max_unavailable: u32,
     /// How long a new instance may take to become healthy before the update counts as stuck.
     pub health_deadline: Span,
+    /// How long a new instance must stay healthy without a restart before it takes the place of an old one.
+    pub min_healthy: Span,
     /// Not supported yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub order: Option<Later>,
-    /// Not supported yet.
+    /// New instances to start in addition to the old ones. The rollout then waits for `promote`. Default: 0.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub canary: Option<Later>,
-    /// Not supported yet.
+    #[schemars(range(min = 0, max = COUNT_MAX))]
+    pub canary: Option<u32>,
+    /// Whether a halted rollout goes back to the last good version. Default: false.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub auto_revert: Option<Later>,
+    pub auto_revert: Option<bool>,
     /// Not supported yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub manual_promote: Option<Later>,
@@ -360,6 +368,7 @@ impl Default for Update {
             max_surge: 1,
             max_unavailable: 0,
             health_deadline: Span::of_ms(300_000),
+            min_healthy: Span::ten_seconds(),
             order: None,
             canary: None,
             auto_revert: None,
@@ -389,19 +398,10 @@ impl Task {
 }
 
 impl Spec {
-    /// Whether instances of `self` need not be replaced to become instances of `other`: all but
-    /// the count, what is wanted, and how updates go, is the same.
+    /// `shutdownDelay` in milliseconds.
     #[must_use]
-    pub fn same_template(&self, other: &Self) -> bool {
-        let bare = |spec: &Self| Self {
-            workload: None,
-            count: 1,
-            wanted: Wanted::Up,
-            update: Update::default(),
-            priority: 0,
-            ..spec.clone()
-        };
-        bare(self) == bare(other)
+    pub fn shutdown_delay_ms(&self) -> u64 {
+        self.shutdown_delay.as_ref().map_or(0, Span::ms)
     }
 
     /// Its ports as capacity is asked for them.

@@ -16,8 +16,7 @@ fn refused(world: &World, changes: &Value) -> Vec<String> {
 fn counts_out_of_range_are_refused_clearly() {
     let world = World::new(&[]);
     for (count, why) in [
-        (json!(0), "/count: must be at least 1, is 0"),
-        (json!(-3), "/count: must be at least 1, is -3"),
+        (json!(-3), "/count: must be at least 0, is -3"),
         (json!(10_001), "/count: must be at most 10000, is 10001"),
         (json!(1e30), "/count: must be at most 10000, is 1e+30"),
         (json!(1.5), "/count: must be of type integer, is 1.5"),
@@ -25,7 +24,7 @@ fn counts_out_of_range_are_refused_clearly() {
     ] {
         assert_eq!(refused(&world, &json!({ "count": count })), [why]);
     }
-    let scale = world.call("workloads.scale", json!({"workload": "web", "count": 0}));
+    let scale = world.call("workloads.scale", json!({"workload": "web", "count": -1}));
     assert_eq!(scale.unwrap_err().code, Code::InvalidInput);
     assert_eq!(world.count("workloads"), 0);
 }
@@ -57,10 +56,10 @@ fn fields_of_later_versions_are_refused_not_ignored() {
             "priority": 5,
             "task": {"command": ["x"], "image": "nginx", "mounts": [], "secrets": {}},
             "placement": {"affinity": {}, "constraints": [], "limit": 1, "spread": "zone"},
-            "update": {"canary": 1, "autoRevert": true, "order": "startFirst", "manualPromote": true},
+            "update": {"order": "startFirst", "manualPromote": true},
         }),
     );
-    assert_eq!(found.len(), 14, "{found:#?}");
+    assert_eq!(found.len(), 12, "{found:#?}");
     assert!(found.iter().all(|problem| problem.ends_with("not supported yet")), "{found:#?}");
 }
 

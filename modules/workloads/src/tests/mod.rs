@@ -1,10 +1,14 @@
 //! The module on a bench: the kernel in memory, the real capacity module and node controllers, and
 //! agents that do what they are told when the test says so.
 
+mod changes;
+mod cluster;
+mod finished;
 mod inputs;
 mod life;
 mod limits;
 mod rolling;
+mod rollouts;
 mod secrets;
 mod signals;
 
@@ -210,6 +214,7 @@ fn web(count: u32) -> Value {
         "ports": [{ "name": "http" }],
         "resources": { "cpumem": { "cpu-request": 0.5, "memory-request": "256MB" } },
         "health": { "http": { "port": "http", "path": "/health" }, "interval": "1s" },
+        "update": { "minHealthy": "0s" },
     })
 }
 

@@ -32,7 +32,7 @@ fn newer(spec: serde_json::Value) -> serde_json::Value {
 fn an_update_never_goes_below_the_floor() {
     for (surge, unavailable, floor, ceiling) in [(1, 0, 3, 4), (0, 1, 2, 3), (2, 1, 2, 5)] {
         let world = World::new(&NODES);
-        let update = json!({"update": {"maxSurge": surge, "maxUnavailable": unavailable}});
+        let update = json!({"update": {"minHealthy": "0s", "maxSurge": surge, "maxUnavailable": unavailable}});
         world.apply(with(web(3), &update));
         world.settle(&NODES);
         let applied = world.apply(newer(with(web(3), &update)));
@@ -62,7 +62,7 @@ fn an_update_that_does_not_become_healthy_leaves_the_old_ones_alone() {
     world.apply(newer(web(3)));
     roll(&world, 3, 4);
     assert_eq!((world.phase("web").as_str(), world.ready()), ("degraded", 3));
-    // Back to the old spec: the bad one goes, the others are replaced as well.
+    // Back to the old spec: the bad one goes.
     world.answer(|_| InstancePhase::Healthy);
     world.apply(web(3));
     roll(&world, 3, 4);

@@ -1,0 +1,199 @@
+//! The methods that steer a rollout, list versions, and roll back.
+
+use palisade_contract::{Check, Code, Error, MethodContext, Problems, Result};
+use palisade_state::{Tx, Versioned, View};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    OneWorkload,
+    apply::{Applied, Change, accept, answer, changeable, named},
+};
+use crate::{
+    lookup::{self, instances_of},
+    progress::RolloutState,
+    records::{Halt, RolloutRow, VersionRow, WorkloadRow, rfc3339},
+    secrets,
+    spec::Spec,
+    status,
+    versions::{self, Cause},
+};
+
+/// Input of `workloads.rollback`.
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct Rollback {
+    /// The workload's id or name.
+    pub workload: String,
+    /// The tenant that it must belong to.
+    #[serde(default)]
+    pub tenant: Option<String>,
+    /// The version to return to. Default: the latest version with different instances whose rollout did not fail.
+    #[serde(default)]
+    #[schemars(range(min = 1))]
+    pub to: Option<u64>,
+}
+
+impl Check for Rollback {}
+
+/// The versions of a workload that are kept.
+#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct WorkloadVersions {
+    /// Oldest first.
+    pub items: Vec<WorkloadVersion>,
+}
+
+/// One version of a workload.
+#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct WorkloadVersion {
+    /// Its number.
+    pub version: u64,
+    /// When it was created.
+    pub created_at: String,
+    /// Who created it.
+    pub by: String,
+    /// What created it, such as `apply`, `scale` or `rollback to 3`.
+    pub reason: String,
+    /// The state of the rollout that it started, if it started one.
+    pub rollout: Option<RolloutState>,
+    /// Why that rollout halted, if it did.
+    pub halt: Option<Halt>,
+    /// Its spec.
+    pub spec: Spec,
+}
+
+pub(super) fn list_versions(
+    cx: &MethodContext,
+    view: &View,
+    input: OneWorkload,
+) -> Result<WorkloadVersions> {
+    let workload = lookup::workload(view, &input.workload, input.tenant.as_ref())?.value;
+    let (rows, rollout) = (instances_of(view, &workload.id)?, versions::rollout(view, &workload)?);
+    let capacity = cx.context.ports.capacity.get()?;
+    let current = status::of(&**capacity, view, &workload, rollout.as_ref(), &rows)?.rollout;
+    let item = |(version, row): (u64, VersionRow)| WorkloadVersion {
+        version,
+        created_at: rfc3339(row.at_ms),
+        by: row.by,
+        reason: row.reason,
+        rollout: row.rollout.as_ref().map(|rollout| match &current {
+            Some(current) if current.version == version => current.state,
+            _ if rollout.complete => RolloutState::Complete,
+            _ if rollout.halt.is_some() => RolloutState::Halted,
+            _ => RolloutState::Superseded,
+        }),
+        halt: row.rollout.and_then(|rollout| rollout.halt),
+        spec: row.spec,
+    };
+    let items = versions::all(view, &workload.id)?.into_iter().map(item).collect();
+    Ok(WorkloadVersions { items })
+}
+
+pub(super) fn pause(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Result<Applied> {
+    let (found, rollout) = open_rollout(cx, tx, &input, "pause")?;
+    let paused = RolloutRow { paused: true, ..rollout.clone() };
+    steer(cx, tx, &found, (&rollout, &paused), "workload.rollout.paused")
+}
+
+pub(super) fn resume(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Result<Applied> {
+    let (found, rollout) = open_rollout(cx, tx, &input, "resume")?;
+    if rollout.halt.is_some() {
+        return accept(cx, tx, &found, found.value.spec.clone(), Cause::Retry);
+    }
+    let resumed = RolloutRow { paused: false, ..rollout.clone() };
+    steer(cx, tx, &found, (&rollout, &resumed), "workload.rollout.resumed")
+}
+
+pub(super) fn promote(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Result<Applied> {
+    let (found, rollout) = open_rollout(cx, tx, &input, "promote")?;
+    if let Some(halt) = &rollout.halt {
+        let name = &found.value.spec.name;
+        let message = format!("the rollout of {name} is halted: {}", halt.reason);
+        return Err(Error::new(Code::InvalidState, message).hint(format!(
+            "`palisade workload resume {name}` tries again; `palisade workload rollback {name}` goes back"
+        )));
+    }
+    let promoted = RolloutRow { promoted: true, ..rollout.clone() };
+    steer(cx, tx, &found, (&rollout, &promoted), "workload.rollout.promoted")
+}
+
+/// A workload and its rollout, which must not be complete.
+fn open_rollout(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    input: &OneWorkload,
+    action: &str,
+) -> Result<(Versioned<WorkloadRow>, RolloutRow)> {
+    let found = named(tx, &input.workload, input.tenant.as_ref())?;
+    let workload = changeable(cx, &found)?;
+    match versions::rollout_in(tx, workload)? {
+        Some(rollout) if !rollout.complete => Ok((found, rollout)),
+        _ => {
+            let name = &workload.spec.name;
+            let message = format!("workload {name} has no rollout in progress to {action}");
+            Err(Error::new(Code::InvalidState, message)
+                .hint(format!("`palisade workload history {name}` lists its rollouts")))
+        }
+    }
+}
+
+fn steer(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    found: &Versioned<WorkloadRow>,
+    (before, after): (&RolloutRow, &RolloutRow),
+    event: &str,
+) -> Result<Applied> {
+    let workload = &found.value;
+    let change = if before == after { Change::Unchanged } else { Change::Updated };
+    if change == Change::Updated {
+        versions::save_rollout(tx, workload, after, Some(event))?;
+    }
+    let rows = instances_of(tx.view(), &workload.id)?;
+    let outcome = (change, found.stamp.modified_rev);
+    answer(cx, tx, Some(workload), (workload, Some(after)), &rows, outcome)
+}
+
+pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Result<Applied> {
+    let found = named(tx, &input.workload, input.tenant.as_ref())?;
+    let now = &changeable(cx, &found)?.spec;
+    let name = &now.name;
+    let hint = format!("`palisade workload history {name}` lists the versions that are kept");
+    let kept = versions::all(tx.view(), &found.value.id)?;
+    let (version, row) = match input.to {
+        Some(to) => kept.iter().find(|(version, _)| *version == to).ok_or_else(|| {
+            Error::new(Code::NotFound, format!("workload {name} has no version {to}")).hint(hint)
+        })?,
+        None => previous(&kept, now).ok_or_else(|| {
+            let message = format!("workload {name} has no earlier good version to roll back to");
+            Error::new(Code::InvalidState, message).hint(format!("{hint}; choose one with --to"))
+        })?,
+    };
+    let spec = Spec { count: now.count, wanted: now.wanted, ..row.spec.clone() };
+    let mut problems = Problems::default();
+    secrets::require(&cx.context, tx, &spec, &mut problems)?;
+    problems.into_result()?;
+    accept(cx, tx, &found, spec, Cause::Rollback(*version))
+}
+
+/// The latest version whose instances differ from those of `now` and that is not known to be bad or untested.
+fn previous<'a>(kept: &'a [(u64, VersionRow)], now: &Spec) -> Option<&'a (u64, VersionRow)> {
+    let mut found = None;
+    let mut is_good = true;
+    let mut before: Option<&Spec> = None;
+    for entry in kept {
+        let VersionRow { spec, rollout, .. } = &entry.1;
+        // A version that starts no rollout, such as a scale, is as good as the one before it.
+        match rollout {
+            Some(rollout) => is_good = rollout.complete,
+            None => is_good |= before.is_some_and(|before| !before.same_process(spec)),
+        }
+        if is_good && !spec.same_template(now) {
+            found = Some(entry);
+        }
+        before = Some(spec);
+    }
+    found
+}

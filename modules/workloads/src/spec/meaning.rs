@@ -1,0 +1,100 @@
+//! Compares specs by meaning: `60s` equals `1m`, and a default that is written out equals one that is left out.
+
+use palisade_contract::{Problems, node::Wanted};
+use palisade_scheduler::placement::cpumem::{self, Request};
+use serde_json::json;
+
+use super::{Placement, Restart, Span, Spec, Update};
+
+impl Spec {
+    /// Whether the two specs differ only in how their values are written.
+    #[must_use]
+    pub fn same_meaning(&self, other: &Self) -> bool {
+        self.canonical() == other.canonical()
+    }
+
+    /// Whether both specs describe the same instances. The count, `wanted` and the update settings may differ.
+    #[must_use]
+    pub fn same_template(&self, other: &Self) -> bool {
+        self.template() == other.template()
+    }
+
+    /// Whether a process that was started from one spec can keep running under the other. Labels, the restart policy and
+    /// placement rules may differ. The stop signal and grace period may not: an agent fixes them when it starts a process.
+    #[must_use]
+    pub fn same_process(&self, other: &Self) -> bool {
+        self.process() == other.process()
+    }
+
+    /// Whether both specs allow the same nodes.
+    pub(crate) fn same_placement(&self, other: &Self) -> bool {
+        self.pool == other.pool && self.placement.canonical() == other.placement.canonical()
+    }
+
+    fn process(&self) -> Self {
+        Self {
+            labels: Default::default(),
+            restart: Restart::default(),
+            placement: Placement::default(),
+            pool: String::new(),
+            ..self.template()
+        }
+    }
+
+    fn template(&self) -> Self {
+        Self {
+            count: 1,
+            wanted: Wanted::Up,
+            update: Update::default(),
+            shutdown_delay: None,
+            priority: 0,
+            ..self.canonical()
+        }
+    }
+
+    /// A form for comparison only. It is not a valid spec.
+    fn canonical(&self) -> Self {
+        let mut spec = self.clone();
+        spec.workload = None;
+        spec.task.command.append(&mut spec.task.args);
+        spec.ports.sort_by(|a, b| a.name.cmp(&b.name));
+        spec.placement = spec.placement.canonical();
+        spec.update.canary = spec.update.canary.filter(|canaries| *canaries > 0);
+        spec.update.auto_revert = spec.update.auto_revert.filter(|on| *on);
+        spec.shutdown_delay = Some(Span::of_ms(self.shutdown_delay_ms()));
+        let mut spans = vec![
+            &mut spec.stop_grace,
+            &mut spec.restart.backoff_initial,
+            &mut spec.restart.backoff_max,
+            &mut spec.restart.crash_loop_window,
+            &mut spec.update.health_deadline,
+            &mut spec.update.min_healthy,
+        ];
+        if let Some(health) = &mut spec.health {
+            spans.extend([&mut health.interval, &mut health.timeout, &mut health.start_period]);
+        }
+        for span in spans {
+            *span = Span::of_ms(span.ms());
+        }
+        // The resources were checked when the spec was applied.
+        let request = spec.resources.get(cpumem::NAME).map_or_else(Request::default, |value| {
+            cpumem::parse(value, "", &mut Problems::default())
+        });
+        spec.resources.insert(cpumem::NAME.to_owned(), json!(request.limits()));
+        spec
+    }
+}
+
+impl Placement {
+    fn canonical(&self) -> Self {
+        let mut placement = self.clone();
+        if placement.strategy == "auto" {
+            placement.strategy.clear();
+        }
+        for names in [&mut placement.includes, &mut placement.excludes] {
+            names.sort();
+            names.dedup();
+        }
+        placement
+    }
+}

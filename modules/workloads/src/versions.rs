@@ -1,0 +1,220 @@
+//! The versions of a workload, and the rollouts that they start.
+//!
+//! The state of a rollout is stored with the version that started it, the workload's `template_version`. Progress
+//! therefore leaves the workload's own revision alone, which users rely on for `If-Match`.
+
+use palisade_contract::{Error, Result, WorkloadId};
+use palisade_state::{Tx, View};
+use serde_json::json;
+
+use crate::{
+    RECONCILE_KIND,
+    methods::{Change, store},
+    records::{InstanceRow, Revert, RolloutRow, VERSIONS, VersionRow, WorkloadRow, version_key},
+    spec::Spec,
+};
+
+/// How many versions are kept in addition to those that are still in use.
+const VERSIONS_MAX: usize = 50;
+
+/// Why a workload gets a new version.
+#[derive(Clone, Debug)]
+pub enum Cause {
+    /// A user changed the spec with the named method.
+    Edit(&'static str),
+    /// A user resumed a halted rollout.
+    Retry,
+    /// A user rolled back to this version.
+    Rollback(u64),
+    /// A halted rollout is reverted.
+    Revert(Revert),
+}
+
+impl Cause {
+    fn reason(&self) -> String {
+        match self {
+            Self::Edit(method) => (*method).to_owned(),
+            Self::Retry => "resume".to_owned(),
+            Self::Rollback(version) => format!("rollback to {version}"),
+            Self::Revert(revert) => format!("autoRevert to {}", revert.to),
+        }
+    }
+}
+
+/// One version, if it is still kept.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn get(view: &View, workload: &WorkloadId, version: u64) -> Result<Option<VersionRow>> {
+    Ok(VERSIONS.get(view, &version_key(workload, version))?.map(|row| row.value))
+}
+
+/// All versions that are kept, oldest first.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn all(view: &View, workload: &WorkloadId) -> Result<Vec<(u64, VersionRow)>> {
+    let prefix = format!("{workload}/");
+    let mut found = Vec::new();
+    for row in VERSIONS.behind(view, &prefix) {
+        let (key, row) = row?;
+        let Some(number) = key.strip_prefix(&prefix) else { break };
+        found.push((number.parse().map_err(Error::internal)?, row.value));
+    }
+    Ok(found)
+}
+
+/// The rollout of a workload's current template, complete or not. A first deployment has none.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn rollout(view: &View, workload: &WorkloadRow) -> Result<Option<RolloutRow>> {
+    Ok(get(view, &workload.id, workload.template_version)?.and_then(|row| row.rollout))
+}
+
+/// As [`rollout`], as part of the transaction's read set.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn rollout_in(tx: &mut Tx, workload: &WorkloadRow) -> Result<Option<RolloutRow>> {
+    let key = version_key(&workload.id, workload.template_version);
+    Ok(tx.get(&VERSIONS, &key)?.and_then(|row| row.rollout))
+}
+
+/// Stores the state of the current rollout, publishes `event`, and wakes the reconciler.
+///
+/// # Errors
+/// A record cannot be read or written.
+pub fn save_rollout(
+    tx: &mut Tx,
+    workload: &WorkloadRow,
+    rollout: &RolloutRow,
+    event: Option<&str>,
+) -> Result<()> {
+    let key = version_key(&workload.id, workload.template_version);
+    let version = tx.get(&VERSIONS, &key)?;
+    let version = version.ok_or_else(|| Error::not_found("workload version", &key))?;
+    tx.put(&VERSIONS, &key, &VersionRow { rollout: Some(rollout.clone()), ..version })?;
+    tx.enqueue(RECONCILE_KIND, workload.id.as_str())?;
+    if let Some(kind) = event {
+        let data = json!({
+            "workload": workload.id, "name": workload.spec.name, "version": workload.template_version,
+            "message": rollout.halt.as_ref().map_or("", |halt| &halt.reason),
+        });
+        tx.publish(kind, &workload.spec.tenant, format!("workload/{}", workload.id), &data);
+    }
+    Ok(())
+}
+
+/// Stores the first version of a new workload.
+///
+/// # Errors
+/// A record cannot be written.
+pub fn first(tx: &mut Tx, workload: &WorkloadRow, by: &str) -> Result<()> {
+    put(tx, workload, "apply", by, None)?;
+    store(tx, workload, Change::Created, "apply")
+}
+
+/// Stores `spec` as the next version, and starts a rollout if instances have to change. Returns the new workload and the
+/// rollout of its template.
+///
+/// # Errors
+/// A record cannot be read or written.
+pub fn advance(
+    tx: &mut Tx,
+    before: &WorkloadRow,
+    rows: &[InstanceRow],
+    spec: Spec,
+    (cause, by): (Cause, &str),
+) -> Result<(WorkloadRow, Option<RolloutRow>)> {
+    let version = before.version + 1;
+    let same = before.spec.same_template(&spec) && !matches!(cause, Cause::Retry);
+    let after = WorkloadRow {
+        version,
+        template_version: if same { before.template_version } else { version },
+        updated_at_ms: tx.view().clock().wall_ms,
+        spec,
+        ..before.clone()
+    };
+    let reason = cause.reason();
+    let previous = rollout_in(tx, before)?;
+    let rollout = match same {
+        true => previous,
+        false => start(tx.view(), (before, previous), rows, &after.spec, cause)?,
+    };
+    put(tx, &after, &reason, by, rollout.clone().filter(|_| !same))?;
+    store(tx, &after, Change::Updated, &reason)?;
+    trim(tx, &after, rollout.as_ref().and_then(|rollout| rollout.fallback), rows)?;
+    Ok((after, rollout))
+}
+
+/// The rollout that a change of the template starts. None if no instance can need replacing.
+fn start(
+    view: &View,
+    (before, previous): (&WorkloadRow, Option<RolloutRow>),
+    rows: &[InstanceRow],
+    spec: &Spec,
+    cause: Cause,
+) -> Result<Option<RolloutRow>> {
+    let same_process = before.spec.same_process(spec);
+    let serving = rows.iter().any(InstanceRow::is_ready);
+    let fallback = match previous {
+        Some(open) if !open.complete => match cause {
+            Cause::Retry => return Ok(Some(RolloutRow { paused: false, halt: None, ..open })),
+            // A new label must not lift a halt or a pause.
+            Cause::Edit(_) if same_process => return Ok(Some(open)),
+            _ => open.fallback,
+        },
+        _ if same_process && before.spec.same_placement(spec) => return Ok(None),
+        Some(_) => Some(before.version),
+        // No rollout has tested this version. It is good unless it is seen not to work.
+        None => (serving || !before.is_up()).then_some(before.version),
+    };
+    let good = fallback.map(|version| get(view, &before.id, version)).transpose()?.flatten();
+    // A return to what ran before needs no canaries.
+    let is_untried =
+        matches!(cause, Cause::Edit(_)) && !good.is_some_and(|good| good.spec.same_process(spec));
+    Ok(Some(RolloutRow {
+        fallback,
+        surges: serving,
+        promoted: !(is_untried && serving && spec.update.canary.unwrap_or(0) > 0),
+        revert: if let Cause::Revert(revert) = cause { Some(revert) } else { None },
+        ..RolloutRow::default()
+    }))
+}
+
+fn put(
+    tx: &mut Tx,
+    workload: &WorkloadRow,
+    reason: &str,
+    by: &str,
+    rollout: Option<RolloutRow>,
+) -> Result<()> {
+    let version = VersionRow {
+        spec: workload.spec.clone(),
+        reason: reason.to_owned(),
+        by: by.to_owned(),
+        at_ms: workload.updated_at_ms,
+        rollout,
+    };
+    Ok(tx.put(&VERSIONS, &version_key(&workload.id, workload.version), &version)?)
+}
+
+/// Deletes the oldest versions, except those that an instance or the rollout needs.
+fn trim(
+    tx: &mut Tx,
+    workload: &WorkloadRow,
+    fallback: Option<u64>,
+    rows: &[InstanceRow],
+) -> Result<()> {
+    let kept = tx.scan(&VERSIONS, format!("{}/", workload.id).as_bytes())?;
+    let extra = kept.len().saturating_sub(VERSIONS_MAX);
+    for (key, _) in kept.iter().take(extra) {
+        let used = rows.iter().map(|row| row.version);
+        let mut used = used.chain(fallback).chain([workload.template_version]);
+        if !used.any(|version| version_key(&workload.id, version) == *key) {
+            tx.delete(&VERSIONS, key)?;
+        }
+    }
+    Ok(())
+}
