@@ -21,6 +21,7 @@ const BOOKS: &str = "capacity_nodes";
 const DEMANDS: &str = "capacity_demands";
 const INSTANCES: &str = "workload_instances";
 const WORKLOADS: &str = "workloads";
+const VERSIONS: &str = "workload_versions";
 const SPECS: &str = "node_specs";
 const NODES: &str = "nodes";
 
@@ -203,16 +204,21 @@ pub(crate) fn unsettled(machines: &[Arc<Machine>], view: &View) -> Vec<Breach> {
     breaches
 }
 
-/// Q1: an update goes on until all that counts is of the newest template, unless something waits for a place.
+/// Q1: an update goes on until all that counts is of the newest template, unless something waits for a place or
+/// the rollout has halted, as it does when faults kill a new instance twice.
 fn updates(view: &View, workloads: &BTreeMap<String, Value>) -> Vec<Breach> {
     let mut behind: BTreeMap<&str, String> = BTreeMap::new();
     let mut waiting: BTreeSet<&str> = BTreeSet::new();
     let instances = all(view, INSTANCES);
+    let versions: BTreeMap<String, Value> = all(view, VERSIONS).into_iter().collect();
     for (id, row) in instances.iter().filter(|(_, row)| text(row, "/life/is") == "live") {
         let Some((name, workload)) = workloads.get_key_value(text(row, "/workload")) else {
             continue;
         };
-        if text(row, "/place/node").is_empty() {
+        let template =
+            versions.get(&format!("{name}/{:012}", number(workload, "/templateVersion")));
+        let is_halted = template.is_some_and(|row| !text(row, "/rollout/halt/reason").is_empty());
+        if is_halted || text(row, "/place/node").is_empty() {
             waiting.insert(name);
         }
         let is_old = number(row, "/version") < number(workload, "/templateVersion")

@@ -275,6 +275,7 @@ pub(super) fn spec(name: &str, count: u64, cpu_milli: u64, memory: u64, kind: u6
             "memory-request": memory,
         } },
         "stopGrace": "1s",
+        "update": { "minHealthy": "0s" },
         "restart": { "backoffInitial": "200ms", "backoffMax": "2s" },
     });
     if kind == 1 {
