@@ -31,6 +31,7 @@ mod privileges;
 mod recovery;
 mod repair;
 mod resume;
+mod rollouts;
 mod scripts;
 mod secrets;
 #[cfg(feature = "otel")]

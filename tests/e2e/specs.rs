@@ -24,8 +24,7 @@ fn a_bad_spec_is_refused_with_what_is_wrong_and_changes_nothing() {
             "/cuont: unknown field \"cuont\"; did you mean \"count\"?",
             "/task/comand: unknown field \"comand\"; did you mean \"command\"?",
         ]);
-    apply(&dev, counted("0")).ends(2).says(&["/count: must be at least 1, is 0"]);
-    apply(&dev, counted("-1")).ends(2).says(&["/count: must be at least 1, is -1"]);
+    apply(&dev, counted("-1")).ends(2).says(&["/count: must be at least 0, is -1"]);
     apply(&dev, counted("1000000000000"))
         .ends(2)
         .says(&["/count: must be at most", "is 1000000000000"]);
@@ -38,7 +37,6 @@ fn a_bad_spec_is_refused_with_what_is_wrong_and_changes_nothing() {
         .ends(2)
         .says(&["52428800", "limit"]);
     dev.palisade(&["workload", "apply", "-f", "nowhere.yaml"]).ends(3).says(&["nowhere.yaml"]);
-    dev.palisade(&["workload", "scale", "hello", "0"]).ends(2).says(&["/count", "at least 1"]);
     dev.palisade(&["workload", "scale", "hello", "1000000000000"]).ends(2).says(&["at most"]);
     dev.palisade(&["workload", "scale", "hello", "--", "-1"]).ends(2);
     dev.palisade(&["workload", "scale", "nothing", "2"]).ends(3).says(&["no workload \"nothing\""]);
@@ -52,9 +50,7 @@ fn over_rest(dev: &Dev) {
     let path = format!("{BASE}/workloads/bad");
     let put = |body: &[u8]| api.send(0, "PUT", &path, &[], body).unwrap();
     let spec = |count: Value| json!({"name": "bad", "count": count, "task": {"command": ["true"]}});
-    for count in
-        [json!(0), json!(-1), json!(1_000_000_000_000_u64), json!(1.5), json!("3"), json!(null)]
-    {
+    for count in [json!(-1), json!(1_000_000_000_000_u64), json!(1.5), json!("3"), json!(null)] {
         let answer = put(spec(count).to_string().as_bytes());
         assert_eq!((answer.status, answer.code().as_str()), (400, "INVALID_INPUT"), "{answer:#?}");
         let problem = answer.json();
@@ -84,7 +80,7 @@ fn over_rest(dev: &Dev) {
 fn a_workload_that_no_node_can_hold_says_why_for_each_node() {
     let dev = Dev::start();
     let spec = "name: big\ncount: 2\ntask: {command: [sleep, '9']}\n\
-        resources: {cpumem: {cpu-request: 512}}\n";
+        update: {minHealthy: 0s}\nresources: {cpumem: {cpu-request: 512}}\n";
     apply(&dev, spec).ends(8).says(&[
         "no node can take 2 of 2",
         "node-1: needs 512 CPUs",

@@ -71,7 +71,7 @@ impl Apply {
                 watch.of_version(number(record, "/version"))
             };
             let watches = answers.iter().map(watch).collect();
-            wait(&client, watches, session.wait_limit()).await?;
+            wait(&client, watches, session).await?;
         }
         let records = if self.no_wait {
             answers.into_iter().map(|(_, body)| body).collect()

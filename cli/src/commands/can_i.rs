@@ -52,12 +52,15 @@ fn action(verb: &str, area: &str) -> String {
         return verb.to_owned();
     }
     let word = match verb {
-        "get" | "list" | "ls" | "show" | "watch" | "tail" | "verify" | "status" => "read",
+        "get" | "list" | "ls" | "show" | "history" | "watch" | "tail" | "verify" | "status" => {
+            "read"
+        }
         "rm" | "delete" | "remove" | "revoke" if WRITTEN.contains(&area) => "write",
         "rm" | "delete" => "remove",
         "apply" | "create" | "update" | "start" | "stop" | "restart" | "cordon" | "uncordon"
         | "drain" | "add" | "transfer-leader" | "set-address" | "disable" | "enable"
-        | "set-quota" | "suspend" | "resume" | "rotate" | "advance" | "abort" => "write",
+        | "set-quota" | "suspend" | "resume" | "rotate" | "advance" | "abort" | "pause"
+        | "promote" | "rollback" => "write",
         other => other,
     };
     format!("compute:{area}:{word}")

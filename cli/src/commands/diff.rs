@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     apply::{calls, send},
+    file_diff,
     history::Changes,
     workload::workload,
 };
@@ -78,7 +79,11 @@ fn page(found: &[Value]) -> String {
     for one in found {
         page.push_str(&format!("workload/{} {}\n", cell(one, "/name"), would(one)));
         for difference in one.get("differences").and_then(Value::as_array).into_iter().flatten() {
-            page.push_str(&format!("  {}\n", Changes::difference(difference)));
+            if file_diff::is_about_files(difference) {
+                page.push_str(&file_diff::render(difference));
+            } else {
+                page.push_str(&format!("  {}\n", Changes::difference(difference, usize::MAX)));
+            }
         }
         if text(one, "/change") != Some("unchanged") {
             page.push_str(&format!("  instances: {}\n", plan(one)));

@@ -4,9 +4,10 @@ use clap::Subcommand;
 use palisade_client::{BASE, Call, segment};
 use serde_json::Value;
 
+use super::file_diff;
 use crate::{
     Session,
-    output::{self, Outcome, Table, View, cell, number, text},
+    output::{self, Format, Outcome, Table, View, cell, number, text},
 };
 
 /// Differences that a table shows of one change.
@@ -53,7 +54,22 @@ impl History {
         tell(&answer);
         let none = vec![];
         let changes = answer.get("items").and_then(Value::as_array).unwrap_or(&none);
-        output::print_list::<Changes>(session.format(), changes)
+        print_with_files::<Changes>(session, changes, "revision")
+    }
+}
+
+/// Prints a list of changes, and below a table the line diffs of changed files, each under its change's field `label`.
+pub(super) fn print_with_files<V: View>(
+    session: &Session,
+    changes: &[Value],
+    label: &str,
+) -> Outcome {
+    output::print_list::<V>(session.format(), changes)?;
+    match session.format() {
+        Format::Table | Format::Wide => {
+            output::data(file_diff::of_changes(changes, label).as_bytes())
+        }
+        _ => Ok(()),
     }
 }
 
@@ -88,30 +104,34 @@ impl Changes {
         }
     }
 
-    fn short(value: &Value) -> String {
+    fn short(value: &Value, chars: usize) -> String {
         let whole = match value {
             Value::Null => "-".to_owned(),
             Value::String(text) => text.clone(),
             other => other.to_string(),
         };
-        if whole.chars().count() <= CHARS {
+        if whole.chars().count() <= chars {
             return whole;
         }
-        format!("{}…", whole.chars().take(CHARS).collect::<String>())
+        format!("{}…", whole.chars().take(chars).collect::<String>())
     }
 
-    /// `/spec/count: 2 → 3`
-    pub fn difference(one: &Value) -> String {
-        let of = |field: &str| Self::short(one.get(field).unwrap_or(&Value::Null));
+    /// `/spec/count: 2 → 3`, with each value cut to `chars` characters.
+    pub fn difference(one: &Value, chars: usize) -> String {
+        if file_diff::is_about_files(one) {
+            return format!("{}: see below", cell(one, "/pointer"));
+        }
+        let of = |field: &str| Self::short(one.get(field).unwrap_or(&Value::Null), chars);
         format!("{}: {} → {}", cell(one, "/pointer"), of("before"), of("after"))
     }
 
-    fn differences(change: &Value, wide: bool) -> String {
+    pub fn differences(change: &Value, wide: bool) -> String {
         let Some(Value::Array(all)) = change.get("differences") else {
             return if text(change, "/what") == Some("changed") { "?" } else { "-" }.to_owned();
         };
-        let shown = if wide { all.len() } else { SHOWN };
-        let mut told: Vec<String> = all.iter().take(shown).map(Self::difference).collect();
+        let (shown, chars) = if wide { (all.len(), usize::MAX) } else { (SHOWN, CHARS) };
+        let mut told: Vec<String> =
+            all.iter().take(shown).map(|one| Self::difference(one, chars)).collect();
         if all.len() > shown {
             told.push(format!("and {} more", all.len() - shown));
         }

@@ -13,6 +13,7 @@ mod context;
 mod diff;
 mod doctor;
 mod event;
+mod file_diff;
 mod history;
 mod instance;
 mod logs;
@@ -29,6 +30,7 @@ pub mod token;
 pub mod version;
 mod wait;
 mod workload;
+mod workload_history;
 
 use crate::{Global, Session, output::Outcome};
 

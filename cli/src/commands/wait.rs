@@ -2,6 +2,7 @@
 //!
 //! What is seen is judged by [`Watch::judge`], which has no clock and asks nobody.
 
+mod rollout;
 #[cfg(test)]
 mod tests;
 
@@ -11,6 +12,7 @@ use palisade_client::{BASE, Call, Client, edge, segment};
 use serde_json::Value;
 
 use crate::{
+    Session,
     output::{Exit, Failure, Outcome, Progress, cell, number, text},
     session::Whose,
 };
@@ -127,6 +129,13 @@ impl Watch {
                 )),
             };
         };
+        if let Some(failure) = self.reverted(workload) {
+            return match self.healthy(workload, instances, now) {
+                Verdict::Going(line) => Verdict::Going(format!("{line}; reverting")),
+                Verdict::Done(_) => Verdict::Failed(failure),
+                Verdict::Failed(also) => Verdict::Failed(failure.note(also.detail)),
+            };
+        }
         if let Some(failure) = self.superseded(workload) {
             return Verdict::Failed(failure);
         }
@@ -151,6 +160,9 @@ impl Watch {
     }
 
     fn healthy(&mut self, workload: &Value, instances: &[Value], now: Duration) -> Verdict {
+        if let Some(rollout) = rollout::open(workload) {
+            return self.rolling((workload, rollout), instances, now);
+        }
         let wanted = number(workload, "/count");
         let count = |wanted| {
             instances.iter().filter(|one| phase(one) == wanted && !self.is_before(one)).count()
@@ -230,9 +242,11 @@ impl Watch {
             && self.stands(&mut standing, misfits.join("\n"), now);
         self.standing = standing;
         if !failed.is_empty() {
-            return Some(self.failed(&failed, wanted));
+            return Some(self.failed(&failed, number(workload, "/status/healthy"), wanted));
         }
-        stuck.then(|| self.no_room(misfits, missing, good, wanted))
+        stuck.then(|| {
+            self.no_room(misfits, missing, good.max(number(workload, "/status/healthy")), wanted)
+        })
     }
 
     /// Whether a reason has stood long enough.
@@ -247,7 +261,7 @@ impl Watch {
         now.saturating_sub(since) >= SETTLED
     }
 
-    fn failed(&self, failed: &[&Value], wanted: u64) -> Failure {
+    fn failed(&self, failed: &[&Value], healthy: u64, wanted: u64) -> Failure {
         let mut failure = Failure::new(
             Exit::Error,
             format!("{}: {} of {wanted} instances failed", self.name, failed.len()),
@@ -261,9 +275,17 @@ impl Watch {
         }
         let first = failed.first().map_or("-".to_owned(), |one| cell(one, "/name"));
         failure.hint(format!(
-            "`palisade instance logs {first}` shows what it said; apply a corrected spec, or `palisade workload rm {}`",
-            self.name
+            "`palisade instance logs {first}` shows what it said; apply a corrected spec{}",
+            self.or_remove(healthy)
         ))
+    }
+
+    /// Suggests removing the workload only if none of its instances serves.
+    fn or_remove(&self, healthy: u64) -> String {
+        match healthy {
+            0 => format!(", or `palisade workload rm {}`", self.name),
+            _ => String::new(),
+        }
     }
 
     fn no_room(&self, misfits: Vec<String>, missing: u64, good: u64, wanted: u64) -> Failure {
@@ -276,8 +298,8 @@ impl Watch {
         );
         failure.notes = misfits;
         failure.hint(format!(
-            "they stay pending and start when a node can take them; ask for less, or `palisade workload rm {}`",
-            self.name
+            "they stay pending and start when a node can take them; ask for less{}",
+            self.or_remove(good)
         ))
     }
 
@@ -340,7 +362,11 @@ fn misfits(workload: &Value, instances: &[Value]) -> Vec<String> {
 }
 
 /// Waits for all of them; answers nothing, says on stderr what it sees.
-pub(super) async fn wait(client: &Client, mut watches: Vec<Watch>, limit: Duration) -> Outcome {
+pub(super) async fn wait(client: &Client, mut watches: Vec<Watch>, session: &Session) -> Outcome {
+    let limit = session.wait_limit();
+    // Without --timeout, the limit counts from the last progress of a rollout, which takes longer the larger it is.
+    let (mut most_good, mut advanced) = (0, Duration::ZERO);
+    let mut log = Log::default();
     let begin = edge::now();
     let mut progress = Progress::new();
     let mut pause = POLL_FIRST;
@@ -348,17 +374,28 @@ pub(super) async fn wait(client: &Client, mut watches: Vec<Watch>, limit: Durati
         let seen = look(client, &watch.id).await?;
         let seen = seen.as_ref().map(|(workload, instances)| (workload, instances.as_slice()));
         let elapsed = begin.elapsed();
+        if let Some((workload, instances)) = seen {
+            let good = rollout::open(workload).map_or(0, |rollout| number(rollout, "/good"));
+            if good > most_good && session.timeout().is_none() {
+                (most_good, advanced) = (good, elapsed);
+            }
+            log.read(client, rollout::endangered(workload, instances)).await;
+        }
         match watch.judge(seen, elapsed) {
             Verdict::Done(text) => {
                 progress.line(&format!("{text} after {:.1} s", elapsed.as_secs_f64()));
                 watches.remove(0);
+                (most_good, log) = (0, Log::default());
                 continue;
             }
             Verdict::Failed(failure) => {
                 progress.end();
-                return Err(with_log(client, failure, seen).await);
+                log.read(client, seen.and_then(first_failed)).await;
+                return Err(log_notes(&log.tail, failure));
             }
-            Verdict::Going(text) if elapsed >= limit => return Err(watch.late(&text, limit)),
+            Verdict::Going(text) if elapsed >= advanced.saturating_add(limit) => {
+                return Err(watch.late(&text, advanced + limit));
+            }
             Verdict::Going(text) => progress.update(&text),
         }
         edge::sleep(pause).await;
@@ -390,18 +427,35 @@ async fn look(client: &Client, name: &str) -> Outcome<Option<(Value, Vec<Value>)
     }
 }
 
-/// Adds the end of the log of the first instance that failed; what cannot be had is left out.
-async fn with_log(client: &Client, failure: Failure, seen: Option<(&Value, &[Value])>) -> Failure {
-    let failed = seen.and_then(|(_, instances)| {
-        instances.iter().find(|one| matches!(phase(one), "failed" | "crashLoop"))
-    });
-    let Some(id) = failed.and_then(|one| text(one, "/id")) else { return failure };
-    let call = Call::get(format!("{BASE}/instances/{}/logs", segment(id)))
-        .query("tail", LOG_LINES)
-        .query("follow", false);
-    let read = async { client.stream(call).await.ok()?.text().await.ok() };
-    let log = edge::within(Duration::from_secs(3), read).await.flatten().unwrap_or_default();
-    log_notes(&log, failure)
+/// The instance whose log explains a failure.
+fn first_failed<'a>((workload, instances): (&Value, &'a [Value])) -> Option<&'a Value> {
+    let culprit = rollout::culprit(workload);
+    let named = instances.iter().find(|one| culprit.is_some() && text(one, "/id") == culprit);
+    named.or_else(|| instances.iter().find(|one| matches!(phase(one), "failed" | "crashLoop")))
+}
+
+/// The end of the log of an instance that failed.
+#[derive(Default)]
+struct Log {
+    /// The instance and its status when the log was read.
+    of: Option<Value>,
+    tail: String,
+}
+
+impl Log {
+    /// Reads it again if the instance has changed. The log only adds to an error, so one that cannot be read is left out.
+    async fn read(&mut self, client: &Client, instance: Option<&Value>) {
+        let Some(instance) = instance.filter(|now| self.of.as_ref() != Some(*now)) else { return };
+        self.of = Some(instance.clone());
+        let call = Call::get(format!("{BASE}/instances/{}/logs", segment(&cell(instance, "/id"))))
+            .query("tail", LOG_LINES)
+            .query("follow", false);
+        let read = async { client.stream(call).await.ok()?.text().await.ok() };
+        let tail = edge::within(Duration::from_secs(3), read).await.flatten();
+        if let Some(tail) = tail.filter(|tail| !tail.is_empty()) {
+            self.tail = tail;
+        }
+    }
 }
 
 /// The log's last lines as notes, without what was said already.

@@ -13,6 +13,7 @@ use super::{
     logs::{LogFlags, print_logs},
     node::print_change,
     wait::{Goal, Watch, instances, wait},
+    workload_history,
 };
 use crate::{
     Session,
@@ -84,6 +85,29 @@ enum Verb {
     Stop(Action),
     /// Replace all instances by new ones
     Restart(Action),
+    /// List the versions of a workload, their changes and their rollouts
+    History {
+        /// Name or id
+        workload: String,
+        #[command(flatten)]
+        whose: Whose,
+    },
+    /// Roll out an earlier version again
+    Rollback {
+        /// Name or id
+        workload: String,
+        /// The version [default: the latest different one whose rollout did not fail]
+        #[arg(long, value_name = "VERSION")]
+        to: Option<u64>,
+        #[command(flatten)]
+        change: Change,
+    },
+    /// Pause the rollout in progress
+    Pause(Action),
+    /// Continue a paused rollout, or try a halted one again
+    Resume(Action),
+    /// Accept the canaries and replace the old instances
+    Promote(Action),
     /// Stop all instances and forget the workload
     #[command(visible_aliases = ["remove", "delete"])]
     Rm(Action),
@@ -136,6 +160,17 @@ impl Workload {
             Verb::Start(action) => action.each(session, "start", "started").await,
             Verb::Stop(action) => action.each(session, "stop", "stopped").await,
             Verb::Restart(action) => action.each(session, "restart", "restarted").await,
+            Verb::History { workload, whose } => {
+                workload_history::history(session, &workload, &whose).await
+            }
+            Verb::Rollback { workload, to, change } => {
+                let call =
+                    Call::post(format!("{}/rollback", path(&workload))).json(json!({ "to": to }));
+                change.make(session, &session.client()?, &workload, call, "rolled back").await
+            }
+            Verb::Pause(action) => action.each(session, "pause", "paused").await,
+            Verb::Resume(action) => action.each(session, "resume", "resumed").await,
+            Verb::Promote(action) => action.each(session, "promote", "promoted").await,
             Verb::Rm(action) => action.each(session, "", "removed").await,
         }
     }
@@ -165,7 +200,7 @@ impl Change {
         mut done: &str,
     ) -> Outcome {
         let removing = done == "removed";
-        let waiting = !self.dry_run && !self.no_wait;
+        let waiting = !self.dry_run && !self.no_wait && done != "paused";
         let before = match done {
             "restarted" | "started" if waiting => instances(client, name, &self.whose).await?,
             _ => vec![],
@@ -190,9 +225,12 @@ impl Change {
             let watch = match Goal::of(&record) {
                 _ if removing => Watch::new(name, Goal::Gone),
                 Goal::Healthy if done == "restarted" => Watch::restarted(name, &before),
+                goal if matches!(done, "rolled back" | "resumed" | "promoted") => {
+                    Watch::new(name, goal).of_version(number(&record, "/version"))
+                }
                 goal => Watch::new(name, goal),
             };
-            wait(client, vec![watch.of(&record)], session.wait_limit()).await?;
+            wait(client, vec![watch.of(&record)], session).await?;
             if done == "started"
                 && has_not_run(&before, &instances(client, name, &self.whose).await?)
             {
@@ -254,6 +292,15 @@ fn page(record: &Value, instances: &[Value], wide: bool) -> Outcome<String> {
         ("Updated", cell(record, "/updatedAt")),
     ] {
         page.push_str(&format!("{label:<9} {value}\n"));
+    }
+    if let Some(state) = text(record, "/status/rollout/state") {
+        let version = cell(record, "/status/rollout/version");
+        page.push_str(&format!("Rollout   {state} (version {version})\n"));
+    }
+    if let Some(reason) = text(record, "/status/rollout/revert/halt/reason") {
+        let version = cell(record, "/status/rollout/revert/from");
+        let reason = output::on_one_line(reason.to_owned());
+        page.push_str(&format!("Reverted  version {version}: {reason}\n"));
     }
     if let Some(Value::Array(misfits)) = record.pointer("/status/misfits")
         && !misfits.is_empty()

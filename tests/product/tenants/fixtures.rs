@@ -69,7 +69,16 @@ fn workloads(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
         };
         all.insert(name, of("workload", &names, &json!({})));
     }
-    all.insert("workloads.history", of("workload", &names, &json!({})));
+    for name in [
+        "workloads.history",
+        "workloads.versions",
+        "workloads.pause",
+        "workloads.resume",
+        "workloads.promote",
+    ] {
+        all.insert(name, of("workload", &names, &json!({})));
+    }
+    all.insert("workloads.rollback", of("workload", &names, &json!({"to": 1})));
     all.insert("workloads.scale", of("workload", &names, &json!({"count": 7})));
     let task = json!({"command": ["/bin/true"]});
     let mut apply = of("workload", &["ledger"], &json!({"name": "ledger", "task": task}));

@@ -84,7 +84,7 @@ fn a_failed_instance_ends_the_wait_only_when_it_stays_so() {
     insta::assert_snapshot!(failure, @r#"
     error: hello: 1 of 2 instances failed
       b on node-1: COMMAND_NOT_FOUND: the command "x" was not found
-    hint: `palisade instance logs b` shows what it said; apply a corrected spec, or `palisade workload rm hello`
+    hint: `palisade instance logs b` shows what it said; apply a corrected spec
     "#);
 }
 

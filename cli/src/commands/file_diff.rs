@@ -1,0 +1,102 @@
+//! Line diffs of the files in a workload's spec.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+use similar::TextDiff;
+
+use crate::output::text;
+
+/// Where a difference lies within `task.files`: `Some("")` for all files, `Some("/name")` for one.
+fn within_files(difference: &Value) -> Option<&str> {
+    let pointer = text(difference, "/pointer")?;
+    pointer.strip_prefix("/spec").unwrap_or(pointer).strip_prefix("/task/files")
+}
+
+/// Whether a difference between two specs or workload records is about files.
+pub(super) fn is_about_files(difference: &Value) -> bool {
+    within_files(difference).is_some()
+}
+
+/// A unified diff of each file that a difference is about, indented. Empty for any other difference.
+pub(super) fn render(difference: &Value) -> String {
+    let (before, after) = (difference.get("before"), difference.get("after"));
+    match within_files(difference).map(|rest| rest.strip_prefix('/')) {
+        None => String::new(),
+        Some(Some(segment)) => one(&segment.replace("~1", "/").replace("~0", "~"), before, after),
+        Some(None) => {
+            let sides = [before, after].into_iter().flatten().filter_map(Value::as_object);
+            let names: BTreeSet<&String> = sides.flat_map(|files| files.keys()).collect();
+            let diff = |name: &String| {
+                one(name, before.and_then(|all| all.get(name)), after.and_then(|all| all.get(name)))
+            };
+            names.into_iter().map(diff).collect()
+        }
+    }
+}
+
+fn one(name: &str, before: Option<&Value>, after: Option<&Value>) -> String {
+    let (before, after) = (before.and_then(Value::as_str), after.and_then(Value::as_str));
+    let what = match (before, after) {
+        (None, _) => "added",
+        (_, None) => "removed",
+        _ => "changed",
+    };
+    let diff = TextDiff::from_lines(before.unwrap_or_default(), after.unwrap_or_default());
+    let mut page = format!("  file {name} {what}\n");
+    // Not `lines()`, which would hide a change of line endings.
+    for line in diff.unified_diff().to_string().split_terminator('\n') {
+        page.push_str(&format!("    {line}\n"));
+    }
+    page
+}
+
+/// The file diffs of a list of changes, each under a heading made of `label` and the change's field of that name.
+pub(super) fn of_changes(changes: &[Value], label: &str) -> String {
+    let mut page = String::new();
+    for change in changes {
+        let differences = change.get("differences").and_then(Value::as_array);
+        let diffs: String = differences.into_iter().flatten().map(render).collect();
+        if let Some(number) = change.get(label).filter(|_| !diffs.is_empty()) {
+            page.push_str(&format!("\n{label} {number}:\n{diffs}"));
+        }
+    }
+    crate::output::visible(&page).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_change_deep_in_a_file_is_shown_with_its_context() {
+        let before: String = (1..=40).map(|n| format!("line {n}\n")).collect();
+        let after = before.replace("line 30\n", "line thirty\n");
+        let changed =
+            json!({"pointer": "/spec/task/files/etc~1app.conf", "before": before, "after": after});
+        let first = json!({"pointer": "/task/files", "before": null, "after": {"a": "x\r\n"}});
+        let count = json!({"pointer": "/spec/count", "before": 1, "after": 2});
+        let changes = [
+            json!({"version": 1, "differences": [count]}),
+            json!({"version": 2, "differences": [changed, first]}),
+        ];
+        insta::assert_snapshot!(of_changes(&changes, "version").trim_start(), @r"
+        version 2:
+          file etc/app.conf changed
+            @@ -27,7 +27,7 @@
+             line 27
+             line 28
+             line 29
+            -line 30
+            +line thirty
+             line 31
+             line 32
+             line 33
+          file a added
+            @@ -0,0 +1 @@
+            +x\u{d}
+        ");
+    }
+}
