@@ -146,9 +146,13 @@ fn resource(kind: &'static str) -> impl Fn(&Value) -> Resource + Send + Sync + C
 
 /// The methods, in the order of their documentation.
 pub fn all() -> Vec<Method> {
+    [workload_methods(), rollout_methods(), instance_methods()].into_iter().flatten().collect()
+}
+
+fn workload_methods() -> Vec<Method> {
     let workload = resource("workload");
     let write = "compute:workloads:write";
-    let mut methods = vec![
+    vec![
         Method::mutation("workloads", "apply", write, apply::apply)
             .summary("Makes a workload what its spec says, or says what that would do.")
             .rest(Verb::Put, "/workloads/{workload}")
@@ -165,7 +169,9 @@ pub fn all() -> Vec<Method> {
             .past()
             .on(workload),
         Method::read("workloads", "history", "compute:workloads:read", past::workload)
-            .summary("What became of a workload: each change, when, what differs, and who asked for it.")
+            .summary(
+                "What became of a workload: each change, when, what differs, and who asked for it.",
+            )
             .rest(Verb::Get, "/workloads/{workload}/history")
             .on(workload),
         Method::mutation("workloads", "scale", "compute:workloads:scale", change::scale)
@@ -189,6 +195,11 @@ pub fn all() -> Vec<Method> {
             .rest(Verb::Delete, "/workloads/{workload}")
             .destructive()
             .on(workload),
+    ]
+}
+
+fn instance_methods() -> Vec<Method> {
+    vec![
         Method::listing("instances", "list", "compute:instances:read", instances::list)
             .summary("Lists the instances, of all workloads or of one.")
             .rest(Verb::Get, "/instances")
@@ -214,15 +225,13 @@ pub fn all() -> Vec<Method> {
             )
             .rest(Verb::Post, "/instances/{instance}/signal")
             .on(resource("instance")),
-    ];
-    methods.extend(rollout_methods());
-    methods
+    ]
 }
 
-fn rollout_methods() -> [Method; 5] {
+fn rollout_methods() -> Vec<Method> {
     let workload = resource("workload");
     let write = "compute:workloads:write";
-    [
+    vec![
         Method::query("workloads", "versions", "compute:workloads:read", rollouts::list_versions)
             .summary("Lists the versions of a workload, with their specs and the results of their rollouts.")
             .rest(Verb::Get, "/workloads/{workload}/versions")

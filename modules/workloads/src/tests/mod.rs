@@ -7,6 +7,7 @@ mod finished;
 mod inputs;
 mod life;
 mod limits;
+mod random;
 mod rolling;
 mod rollouts;
 mod secrets;
