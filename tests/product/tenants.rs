@@ -100,6 +100,7 @@ fn no_method_lets_anybody_at_what_is_of_another_tenant() {
         assert!(!cases.is_empty(), "{name} has no fixture: add one to tests/product/tenants/fixtures.rs");
         let writes = matches!(method.kind, MethodKind::Mutation | MethodKind::Destructive);
         for (case, dry_run) in cases.iter().flat_map(|case| [(case, true), (case, false)]) {
+            world.back_off();
             for (role, caller) in intruders(&place) {
                 if dry_run && !writes {
                     continue;

@@ -6,6 +6,7 @@
 //! - `ROLL-1`, `ROLL-2` see [`crate::rollout`].
 
 mod finished;
+mod steps;
 mod stop_first;
 mod update;
 
@@ -27,9 +28,9 @@ use crate::{
     lookup::instances_of,
     records::{
         ANNOUNCED, Announced, INSTANCES, InstanceRow, Life, Place, RolloutRow, Seen, VERSIONS,
-        WORKLOADS, Why, WorkloadRow,
+        WORKLOADS, WorkloadRow,
     },
-    rollout::{Copy, Step, Target},
+    rollout::{Copy, Target},
     status::{self, Phase},
     tenancy,
     told::Told,
@@ -155,14 +156,6 @@ pub(crate) fn demand(workload: &WorkloadRow, id: InstanceId) -> Demand {
 /// The smallest numbers that are free.
 pub(crate) fn free_numbers(taken: &BTreeSet<u64>) -> impl Iterator<Item = u64> {
     (1..).filter(|number| !taken.contains(number))
-}
-
-/// Has the agent replace the process of an instance, if it is placed.
-fn restart(row: &mut InstanceRow, now_ms: u64) {
-    if let Some(place) = &mut row.place {
-        row.generation += 1;
-        place.since_ms = now_ms;
-    }
 }
 
 /// One run. Rows are read from the view; those that are written join the read set then.
@@ -348,87 +341,6 @@ impl<'a> Converge<'a> {
     fn drop_row(&mut self, tx: &mut Tx, id: &InstanceId) -> Result<()> {
         self.cx.ports.capacity.get()?.release(tx, id)?;
         self.gone.insert(id.clone());
-        Ok(())
-    }
-
-    fn leave_all(&mut self, tx: &mut Tx, ids: &[InstanceId]) -> Result<()> {
-        for id in ids {
-            if !self.has_room() {
-                break;
-            }
-            let Some(place) = self.rows.get(id).and_then(|row| row.place.clone()) else {
-                self.drop_row(tx, id)?;
-                continue;
-            };
-            let told = self.told.holds(&place.node, id)?;
-            if !told {
-                self.timer_within(SETTLE_MS);
-            }
-            node_spec::invalidate(tx, &place.node)?;
-            let stop_at_ms = self.delay(id);
-            if let Some(row) = self.rows.get_mut(id) {
-                row.life = Life::Leaving { why: Why::Removed, told };
-                row.stop_at_ms = stop_at_ms;
-            }
-            self.dirty.insert(id.clone());
-        }
-        Ok(())
-    }
-
-    /// When an instance that is to stop gets its stop signal. None: now.
-    fn delay(&mut self, id: &InstanceId) -> Option<u64> {
-        let row = self.rows.get(id).filter(|_| self.workload.is_up())?;
-        let delay_ms = self.workload.spec.shutdown_delay_ms();
-        let from_now = row.is_ready().then_some(self.view.clock().now_ms + delay_ms);
-        row.stop_at_ms.or(from_now).filter(|at_ms| !self.is_due(*at_ms))
-    }
-
-    /// Stops or restarts the instances whose `shutdownDelay` has ended.
-    fn end_delays(&mut self, tx: &mut Tx) -> Result<()> {
-        let delayed = self.rows.values().filter_map(|row| Some((row.id.clone(), row.stop_at_ms?)));
-        let now_ms = self.view.clock().now_ms;
-        for (id, at_ms) in delayed.collect::<Vec<_>>() {
-            if self.workload.is_up() && !self.is_due(at_ms) {
-                continue;
-            }
-            let Some(row) = self.edit(&id) else { break };
-            row.stop_at_ms = None;
-            if row.is_live() {
-                restart(row, now_ms);
-            }
-            crate::invalidate_all(tx, std::slice::from_ref(row))?;
-        }
-        Ok(())
-    }
-
-    /// Carries out a step. New instances get `trial`.
-    fn take(&mut self, tx: &mut Tx, step: &Step, trial: Option<Trial>) -> Result<()> {
-        if step.create > 0 {
-            self.create(tx, &self.workload.clone(), step.create, trial)?;
-        }
-        let ids = |names: &[String]| -> Vec<InstanceId> {
-            names.iter().filter_map(|id| InstanceId::parse(id)).collect()
-        };
-        let (up, restarts) = (self.workload.is_up(), self.workload.restarts);
-        // A finished instance has no reservation to run with, so a new one takes its place.
-        let is_finished = |id: &InstanceId| up && self.rows.get(id).is_some_and(|row| row.finished);
-        let (mut remove, in_place): (Vec<_>, Vec<_>) =
-            ids(&step.restart).into_iter().partition(is_finished);
-        remove.extend(ids(&step.remove));
-        self.leave_all(tx, &remove)?;
-        // What leaves makes room for the next step, and nobody else tells of what no agent had.
-        self.again |= !remove.is_empty();
-        let now_ms = self.view.clock().now_ms;
-        for id in in_place {
-            let stop_at_ms = self.delay(&id);
-            let Some(row) = self.edit(&id) else { break };
-            row.restarts = restarts;
-            row.stop_at_ms = stop_at_ms;
-            if up && stop_at_ms.is_none() {
-                restart(row, now_ms);
-                crate::invalidate_all(tx, std::slice::from_ref(row))?;
-            }
-        }
         Ok(())
     }
 

@@ -336,6 +336,11 @@ impl World {
         }
     }
 
+    /// Waits as a client would, so that the limit on denied calls allows ten more.
+    pub fn back_off(&self) {
+        self.rt.advance(Duration::from_secs(1));
+    }
+
     /// The ids of all nodes that are there.
     pub fn nodes(&self) -> Vec<NodeId> {
         let nodes = self.cx.ports.nodes.get().unwrap().list(&self.view()).unwrap();
