@@ -64,7 +64,10 @@ impl DirLock {
         }
         file.set_len(0).map_err(io_error)?;
         file.rewind().map_err(io_error)?;
-        writeln!(file, "{}", std::process::id()).map_err(io_error)?;
+        // The pid only improves a message, and an agent must start on a full disk to report it.
+        if let Err(error) = writeln!(file, "{}", std::process::id()) {
+            tracing::warn!(path = %path.display(), %error, "cannot write the agent's pid");
+        }
         Ok(Self { _file: file })
     }
 }

@@ -80,6 +80,26 @@ async fn the_refusal_of_an_instance_ends_with_the_spec_that_corrects_it() {
 }
 
 #[tokio::test]
+async fn a_suspended_agent_runs_nothing_and_keeps_its_fence_until_it_is_offered_a_spec() {
+    let rig = Rig::new();
+    let agent = Agent::start(&rig).await;
+    let spec = node(7, 5, vec![script("a", "sleep 100")]);
+    agent.handle.offer(spec.clone()).await;
+    let pid = agent.reaches("a", InstancePhase::Healthy).await.pid;
+    agent.handle.suspend().await;
+    until("the end of a", async || {
+        agent.snapshot().await.status.instances.is_empty().then_some(())
+    })
+    .await;
+    assert!(!alive(pid));
+    let snapshot = agent.snapshot().await;
+    assert_eq!((snapshot.generation, snapshot.fence.index), (0, 5));
+    agent.handle.offer(spec).await;
+    assert_ne!(agent.reaches("a", InstancePhase::Healthy).await.pid, pid);
+    assert_eq!(agent.snapshot().await.generation, 7);
+}
+
+#[tokio::test]
 async fn a_damaged_spec_is_not_acted_on() {
     let rig = Rig::new();
     let agent = Agent::start(&rig).await;

@@ -16,6 +16,7 @@
 mod agent;
 mod approvals;
 mod audit;
+mod clones;
 mod codes;
 mod commands;
 mod damage;

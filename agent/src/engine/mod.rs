@@ -39,6 +39,7 @@ mod observe;
 mod pace;
 mod report;
 mod secrets;
+mod suspend;
 
 use agenda::Agenda;
 use pace::Pace;
@@ -70,6 +71,7 @@ pub struct Parts {
 
 enum Input {
     Spec(NodeSpec),
+    Suspend,
     Attach(mpsc::Sender<Up>),
     Secret(Secret),
     Snapshot(oneshot::Sender<Snapshot>),
@@ -131,6 +133,8 @@ pub struct Engine {
     positions: BTreeMap<String, usize>,
     /// Accepted, but the disk has refused it so far.
     unstored: Option<(NodeSpec, Duration)>,
+    /// The stored spec, while `spec` is an empty one in its place.
+    suspended: Option<NodeSpec>,
     observed: Observed,
     driver_of: BTreeMap<String, String>,
     monitors: BTreeMap<String, Monitor>,
@@ -165,6 +169,7 @@ impl Engine {
             spec,
             positions: BTreeMap::new(),
             unstored: None,
+            suspended: None,
             observed: Observed::new(),
             driver_of: BTreeMap::new(),
             monitors: BTreeMap::new(),
@@ -219,7 +224,8 @@ impl Engine {
     async fn take(&mut self, input: Input) {
         let now = self.parts.rt.now();
         match input {
-            Input::Spec(spec) => self.judge(spec).await,
+            Input::Spec(spec) => self.resume_with(spec).await,
+            Input::Suspend => self.suspend(),
             Input::Attach(up) => {
                 self.reporter.attach(up);
                 self.secrets.ask_anew();

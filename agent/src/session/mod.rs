@@ -121,6 +121,10 @@ impl Session {
                 Err(error) => self.not_opened(&server, &error),
                 Ok(link) => match self.serve(&server, link, &mut servers, &mut renewal).await {
                     End::Goodbye(goodbye) if goodbye.revoked => return self.revoked(&goodbye),
+                    End::Goodbye(goodbye) if goodbye.quarantined => {
+                        self.quarantined(&goodbye).await;
+                        wait = Some(Duration::from_millis(goodbye.reconnect_after_ms));
+                    }
                     End::Goodbye(goodbye) => {
                         tracing::info!(server, reason = %goodbye.reason, "session ended by the replica");
                         wait = Some(Duration::from_millis(goodbye.reconnect_after_ms));
@@ -153,6 +157,16 @@ impl Session {
         );
         self.identity.revoked = true;
         self.save();
+    }
+
+    async fn quarantined(&self, goodbye: &Goodbye) {
+        tracing::error!(
+            node = %self.identity.node_id,
+            agent = format!("{:.8}", self.incarnation),
+            reason = %goodbye.reason,
+            "this agent is quarantined as a clone and runs no instances; stop it, empty its data directory, and run `palisade agent join` with a new token"
+        );
+        self.engine.suspend().await;
     }
 
     fn save(&self) {

@@ -21,7 +21,7 @@ pub enum NodePhase {
     Joining,
     /// It has a session.
     Ready,
-    /// Its session broke; it may come back within the grace.
+    /// Its session broke and it may come back within the grace, or its agent cannot apply its spec.
     Unhealthy,
     /// It did not come back within the grace.
     Lost,

@@ -21,7 +21,7 @@ use crate::{
     events::Webhooks,
     id::{InstanceId, NodeId, SessionId},
     method::{ByteStream, Resource},
-    node::{HostFacts, Node},
+    node::{Condition, HostFacts, Node},
     past::{History, Seal},
     pki::Certificates,
     secrets::{SecretKeys, Secrets},
@@ -213,6 +213,33 @@ pub trait Nodes: Send + Sync {
     /// # Errors
     /// A record cannot be read.
     fn facts_changed(&self, tx: &mut Tx, node: &NodeId, facts: &HostFacts) -> Result<()>;
+
+    /// Why the node's agent cannot apply its spec although it is connected, and what to do. Such a node is
+    /// `unhealthy` and keeps its session.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn problem(&self, _view: &View, _node: &NodeId) -> Result<Option<Condition>> {
+        Ok(None)
+    }
+
+    /// Whether this run of an agent must not open a session, because it runs from a copy of another agent's data.
+    /// Call it before [`Nodes::session_opened`], in the same transaction.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn check_quarantine(&self, _tx: &mut Tx, _node: &NodeId, _incarnation: &str) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// The agent of the node's current session sent a message after its welcome, so it was alive when the session
+    /// opened. A hello does not prove that: it can arrive after its sender has exited.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn session_confirmed(&self, _tx: &mut Tx, _node: &NodeId) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// A port that an instance asks for.

@@ -24,7 +24,7 @@ use futures::{
 use palisade_contract::{
     Context, Error, Method, Module, NodeId, ReconcileContext, Reconciler, Result, ShardBy,
     module::Run,
-    node::{HostFacts, Node, NodePhase, NodeSession},
+    node::{Condition, HostFacts, Node, NodePhase, NodeSession},
     ports::{JoinRequest, Nodes},
 };
 use palisade_state::{
@@ -82,9 +82,15 @@ type Meanwhile = Box<dyn FnOnce() + Send>;
 pub struct FakeNodes {
     all: Mutex<BTreeMap<String, Node>>,
     meanwhile: Mutex<Option<Meanwhile>>,
+    problems: Mutex<BTreeMap<NodeId, Option<Condition>>>,
 }
 
 impl FakeNodes {
+    /// Sets or clears the reason why a node's agent cannot apply its spec.
+    pub fn set_problem(&self, node: &NodeId, problem: Option<Condition>) {
+        self.problems.lock().unwrap_or_else(PoisonError::into_inner).insert(node.clone(), problem);
+    }
+
     /// Adds or replaces one.
     pub fn set(&self, node: Node) {
         self.lock().insert(node.id.key(), node);
@@ -113,6 +119,11 @@ fn unused<T>() -> Result<T> {
 }
 
 impl Nodes for FakeNodes {
+    fn problem(&self, _view: &View, node: &NodeId) -> Result<Option<Condition>> {
+        let problems = self.problems.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(problems.get(node).cloned().flatten())
+    }
+
     fn find(&self, _view: &View, id_or_name: &str) -> Result<Option<Node>> {
         let nodes = self.lock();
         let named = |node: &&Node| node.name == id_or_name && node.phase != NodePhase::Retired;

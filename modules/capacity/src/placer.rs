@@ -90,7 +90,13 @@ impl Pool {
                 continue;
             }
             let kept = BOOKS.get(view, &node.id.key())?.map(|row| row.value).unwrap_or_default();
-            machines.push(machine(&node, &kept));
+            let mut machine = machine(&node, &kept);
+            if !machine.ready
+                && let Some(problem) = nodes.problem(view, &node.id)?
+            {
+                machine.phase = format!("{}, see `palisade node show`", problem.code);
+            }
+            machines.push(machine);
             books.insert(node.name.clone(), (node.id, kept));
         }
         Ok(Self { planner: Planner::new(pool, machines), books })

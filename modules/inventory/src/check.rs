@@ -9,9 +9,11 @@ use palisade_contract::{
 use palisade_state::View;
 
 use crate::{
+    clones,
     identity::ProductUuid,
+    problems,
     records::{JOIN_TOKENS, NODES, NodeRow, TokenRow},
-    token,
+    restored, token,
 };
 
 /// Wall-clock milliseconds after which a node that never connected is worth a look.
@@ -33,6 +35,9 @@ pub(crate) fn findings(view: &View) -> Result<Vec<Finding>> {
         JOIN_TOKENS.all(view)?.into_iter().map(|(_, found)| found.value).collect();
     let mut found = vec![];
     found.extend(lost(&nodes));
+    found.extend(not_applying(&nodes));
+    found.extend(quarantined(&nodes, view));
+    found.extend(awaited(&nodes, view));
     found.extend(clones(&nodes));
     found.extend(replays(&tokens, &nodes));
     found.extend(duplicates(&nodes));
@@ -75,6 +80,59 @@ fn lost(nodes: &[NodeRow]) -> Option<Finding> {
         format!("nodes are lost, their agents have been away for too long: {who}"),
         "start their agents again, or remove the nodes for good: `palisade node rm <node>`",
         count,
+    ))
+}
+
+/// One finding for each kind of problem, with the first node's details.
+fn not_applying(nodes: &[NodeRow]) -> impl Iterator<Item = Finding> {
+    let mut by_code = BTreeMap::new();
+    for row in nodes {
+        if let Some(problem) = problems::current(row) {
+            let (_, who) = by_code.entry(&problem.code).or_insert((problem, vec![]));
+            who.push(row.node.name.as_str());
+        }
+    }
+    by_code.into_values().map(|(problem, who)| {
+        let message = format!(
+            "nodes cannot start or stop instances, and get no new ones: {}; {}: {}",
+            names(who.iter().copied()),
+            who[0],
+            problems::cause(problem)
+        );
+        let fix = problems::fix(problem);
+        finding("nodes.spec-not-applied", Severity::Error, message, fix, who.len())
+    })
+}
+
+fn quarantined(nodes: &[NodeRow], view: &View) -> impl Iterator<Item = Finding> {
+    let now_ms = view.clock().now_ms;
+    nodes.iter().filter_map(move |row| {
+        let agents = clones::describe(row, now_ms)?;
+        Some(finding(
+            "nodes.quarantined",
+            Severity::Error,
+            format!("several agents run with the identity of node {}: {agents}", row.node.name),
+            "stop the quarantined agent (a cloned disk), empty its data directory and join it with a \
+             new token; this finding ends within 3 min",
+            1,
+        ))
+    })
+}
+
+fn awaited(nodes: &[NodeRow], view: &View) -> Option<Finding> {
+    let left = |row: &NodeRow| restored::seconds_left(row, view.clock().now_ms);
+    let who: Vec<&NodeRow> = nodes.iter().filter(|row| left(row).is_some()).collect();
+    let seconds = who.iter().filter_map(|row| left(row)).min()?;
+    Some(finding(
+        "nodes.awaited",
+        Severity::Warning,
+        format!(
+            "agents have not connected since the restore, and their nodes are lost in {seconds} s: {}",
+            names(who.iter().map(|row| row.node.name.as_str()))
+        ),
+        "if the replicas have new addresses, restart each agent with `palisade agent run --server \
+         HOST:PORT`; if a machine is gone: `palisade node rm --force <node>`",
+        who.len(),
     ))
 }
 

@@ -110,7 +110,7 @@ fn redeem(cx: &Context, tx: &mut Tx, mut token: TokenRow, request: &JoinRequest)
     token.redemptions.push(Redemption { key: request.key.clone(), node: id.clone() });
     debug_assert!(token.redemptions.len() <= token.uses as usize, "INV-1");
     tx.put(&JOIN_TOKENS, &token.id, &token)?;
-    tx.put(&NODES, &id.key(), &NodeRow { node: node.clone(), clone: None, retired_at_ms: None })?;
+    tx.put(&NODES, &id.key(), &NodeRow::new(node.clone()))?;
     node_spec::invalidate(tx, &id)?;
     let data = json!({"node": id, "name": node.name, "pool": node.pool, "token": token.id});
     tx.publish("node.joined", &node.tenant, format!("node/{id}"), &data);

@@ -7,13 +7,16 @@
 
 mod certificate;
 mod check;
+mod clones;
 mod identity;
 mod join;
 mod join_token_methods;
 mod life;
 mod node_methods;
+mod problems;
 mod reconcilers;
 mod records;
+mod restored;
 mod teardown;
 mod token;
 
@@ -28,8 +31,9 @@ use std::{
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Catalog, Context, Finding, Method, Module, NodeId, Reconciler, Result, SessionId, Sweep,
-    node::{HostFacts, Node, NodeSession},
+    Catalog, Context, Finding, Method, Module, NodeId, Reconciler, Result, SessionId,
+    StatusHandler, Sweep,
+    node::{Condition, HostFacts, Node, NodeSession},
     ports::{JoinRequest, Nodes},
 };
 use palisade_state::{Declared, Tx, View, past::Kept};
@@ -38,6 +42,7 @@ pub use identity::ProductUuid;
 pub use join_token_methods::{CreateToken, ListTokens, RevokeToken, TokenRecord};
 pub use node_methods::{ListNodes, NodeCondition, NodeRecord, OneNode, RemoveNode};
 pub use records::Expect;
+pub use restored::{RESTORE_GRACE, await_agent, nodes_to_await};
 
 /// How long a node without a session may stay away before it is lost.
 pub const LOST_GRACE: Duration = Duration::from_secs(30);
@@ -98,6 +103,10 @@ impl Module for Inventory {
             Arc::new(reconcilers::LostNodes { lost_grace: self.port.lost_grace }),
             Arc::new(reconcilers::OrphanedSessions { lost_grace: self.port.lost_grace }),
         ]
+    }
+
+    fn status_handlers(&self) -> Vec<StatusHandler> {
+        vec![StatusHandler { name: "inventory", handle: Arc::new(problems::take_in) }]
     }
 
     fn catalog(&self) -> Catalog {
@@ -194,5 +203,18 @@ impl Nodes for Port {
 
     fn facts_changed(&self, tx: &mut Tx, node: &NodeId, facts: &HostFacts) -> Result<()> {
         life::facts_changed(tx, node, facts)
+    }
+
+    fn problem(&self, view: &View, node: &NodeId) -> Result<Option<Condition>> {
+        let found = records::NODES.get(view, &node.key())?;
+        Ok(found.and_then(|found| problems::current(&found.value).map(problems::explained)))
+    }
+
+    fn check_quarantine(&self, tx: &mut Tx, node: &NodeId, incarnation: &str) -> Result<bool> {
+        clones::check_quarantine(tx, node, incarnation)
+    }
+
+    fn session_confirmed(&self, tx: &mut Tx, node: &NodeId) -> Result<()> {
+        clones::session_confirmed(tx, node)
     }
 }

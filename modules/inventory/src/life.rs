@@ -20,7 +20,7 @@ pub(crate) const NODES_KIND: &str = "inventory.nodes";
 /// The capacity module's reconciler of nodes.
 const CAPACITY_KIND: &str = "capacity.nodes";
 /// The workloads module's reconciler of nodes.
-const WORKLOADS_KIND: &str = "workloads.nodes";
+pub(crate) const WORKLOADS_KIND: &str = "workloads.nodes";
 
 /// Logical milliseconds for which removed nodes are remembered.
 const RETIRED_KEPT_MS: u64 = 30 * 24 * 60 * 60 * 1000;
@@ -31,21 +31,21 @@ pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn publish(tx: &mut Tx, kind: &str, node: &Node) {
+pub(crate) fn publish(tx: &mut Tx, kind: &str, node: &Node) {
     publish_with(tx, kind, node, data_of(node));
 }
 
-fn data_of(node: &Node) -> Value {
+pub(crate) fn data_of(node: &Node) -> Value {
     json!({
         "node": node.id, "name": node.name, "pool": node.pool, "phase": phase_word(node.phase),
     })
 }
 
-fn publish_with(tx: &mut Tx, kind: &str, node: &Node, data: Value) {
+pub(crate) fn publish_with(tx: &mut Tx, kind: &str, node: &Node, data: Value) {
     tx.publish(kind, &node.tenant, format!("node/{}", node.id), &data);
 }
 
-fn wake_capacity(tx: &mut Tx, node: &Node) -> Result<()> {
+pub(crate) fn wake_capacity(tx: &mut Tx, node: &Node) -> Result<()> {
     if planted::is(Defect::NodeUnwoken) {
         return Ok(());
     }
@@ -73,16 +73,21 @@ pub(crate) fn session_opened(
     let mut after = before.clone();
     after.node.session = Some(session.clone());
     after.node.disconnected_at_ms = None;
-    after.node.phase = NodePhase::Ready;
+    after.awaited_until_ms = None;
+    // A known problem stands until the agent's first report says otherwise.
+    after.node.phase =
+        if after.problem.is_some() { NodePhase::Unhealthy } else { NodePhase::Ready };
     agent_version.clone_into(&mut after.node.agent_version);
     facts.clone_into(&mut after.node.facts);
     facts.labels.clone_into(&mut after.node.labels);
     store(tx, &before, &after)?;
     wake_for_facts(tx, &before.node, &after.node)?;
-    if before.node.phase != NodePhase::Ready {
+    if before.node.phase != after.node.phase || after.problem.is_some() {
         wake_capacity(tx, &after.node)?;
         wake_workloads(tx, &after.node)?;
-        publish(tx, "node.ready", &after.node);
+        if after.node.phase == NodePhase::Ready {
+            publish(tx, "node.ready", &after.node);
+        }
     }
     Ok(())
 }
@@ -128,12 +133,14 @@ pub(crate) fn lose(tx: &mut Tx, id: &NodeId, lost_grace: Duration) -> Result<Opt
         return Ok(None);
     };
     let due_ms = since_ms.saturating_add(millis(lost_grace));
+    let due_ms = due_ms.max(before.awaited_until_ms.unwrap_or(0));
     let now_ms = tx.view().clock().now_ms;
     if now_ms < due_ms {
         return Ok(Some(due_ms - now_ms));
     }
     let mut after = before.clone();
     after.node.phase = NodePhase::Lost;
+    after.awaited_until_ms = None;
     store(tx, &before, &after)?;
     wake_workloads(tx, &after.node)?;
     wake_capacity(tx, &after.node)?;
@@ -187,6 +194,9 @@ pub(crate) fn retire(
     after.node.session = None;
     after.node.keys.clear();
     after.clone = None;
+    after.problem = None;
+    after.awaited_until_ms = None;
+    after.agents.clear();
     after.retired_at_ms = Some(tx.view().clock().now_ms);
     store(tx, before, &after)?;
     wake_workloads(tx, &after.node)?;

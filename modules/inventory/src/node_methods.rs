@@ -16,8 +16,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
-    life,
+    clones, life, problems,
     records::{self, NODES, NodeRow, rfc3339},
+    restored,
 };
 
 /// Input of `nodes.list`.
@@ -294,6 +295,18 @@ fn record(cx: &MethodContext, view: &View, row: &NodeRow, revision: u64) -> Resu
 }
 
 fn message(view: &View, row: &NodeRow) -> String {
+    let now_ms = view.clock().now_ms;
+    if let Some(problem) = problems::current(row) {
+        return problems::explained(problem).message;
+    }
+    if let Some(left) = restored::seconds_left(row, now_ms) {
+        return format!("its agent has not connected since the restore; it is lost in {left} s");
+    }
+    if row.node.session.is_some()
+        && let Some(agents) = clones::describe(row, now_ms)
+    {
+        return format!("{agents}: see `palisade doctor`");
+    }
     if row.clone.is_some() {
         return "another machine presented an old key of this node: see `palisade doctor`"
             .to_owned();

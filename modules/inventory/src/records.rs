@@ -3,13 +3,13 @@
 use palisade_contract::{
     NodeId, Result,
     id::is_name,
-    node::{Node, NodePhase},
+    node::{Condition, Node, NodePhase},
 };
 use palisade_state::{Index, Table, Tx, Versioned, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::identity::ProductUuid;
+use crate::{clones::AgentRun, identity::ProductUuid};
 
 /// A stored node: what all modules see of it, and what only the inventory needs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +23,29 @@ pub(crate) struct NodeRow {
     /// Logical milliseconds at which it was removed.
     #[serde(default)]
     pub retired_at_ms: Option<u64>,
+    /// Why its agent could not apply its spec, as last reported.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<Condition>,
+    /// Logical milliseconds before which it is not lost, because its agent has not connected since a restore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub awaited_until_ms: Option<u64>,
+    /// Recent runs of agents with its identity, in the order in which they first connected.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub agents: Vec<AgentRun>,
+}
+
+impl NodeRow {
+    /// A node that has just joined.
+    pub fn new(node: Node) -> Self {
+        Self {
+            node,
+            clone: None,
+            retired_at_ms: None,
+            problem: None,
+            awaited_until_ms: None,
+            agents: vec![],
+        }
+    }
 }
 
 /// A renewal with an old key: two machines hold the node's identity.

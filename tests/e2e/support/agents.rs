@@ -22,11 +22,22 @@ impl Agent {
     pub fn start(cluster: &Replicas) -> Self {
         let token = create(cluster, "join-token", &[]);
         join(cluster, "node", &token.file, &token.pin).ok();
-        let log = cluster.home.path().join("agent.log");
+        Self::run(cluster, "node", &[])
+    }
+
+    /// Runs one from a data directory that has joined.
+    pub fn run(cluster: &Replicas, dir: &str, flags: &[&str]) -> Self {
+        let name = if dir == "node" { "agent" } else { dir };
+        let log = cluster.home.path().join(format!("{name}.log"));
         let out = std::fs::File::create(&log).unwrap();
-        let mut command = cluster.home.command(&["agent", "run", "--data-dir", "node"]);
-        command.stdin(Stdio::null()).stdout(out.try_clone().unwrap()).stderr(out);
+        let mut command = cluster.home.command(&["agent", "run", "--data-dir", dir]);
+        command.args(flags).stdin(Stdio::null()).stdout(out.try_clone().unwrap()).stderr(out);
         Self { child: command.spawn().unwrap(), log }
+    }
+
+    /// What it has logged.
+    pub fn log(&self) -> String {
+        std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
     /// The process of the one instance of `sleep`, once it runs.
@@ -68,7 +79,7 @@ impl Agent {
 impl Drop for Agent {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("== agent\n{}", std::fs::read_to_string(&self.log).unwrap_or_default());
+            eprintln!("== agent\n{}", self.log());
         }
         if let Ok(None) = self.child.try_wait() {
             procs::terminate(self.child.id().into());

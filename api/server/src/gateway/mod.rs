@@ -5,6 +5,7 @@ pub mod convert;
 mod cut_off;
 mod drained;
 mod keys;
+mod refusals;
 mod relay;
 mod secrets;
 mod session;

@@ -33,6 +33,7 @@ use super::{
     Core, Inbound,
     commands::Handover,
     convert,
+    refusals::Refusals,
     secrets::{self, Wanted},
     sessions::{Ending, SessionHandle},
 };
@@ -61,6 +62,8 @@ enum End {
     Replaced,
     /// The node or its key is no longer accepted.
     Revoked,
+    /// The agent runs from a copy of another agent's data.
+    Quarantined,
     /// This replica stops.
     Draining,
     /// This replica is cut off from the quorum.
@@ -103,6 +106,9 @@ impl Exclusive {
 struct Reports {
     commands: Handover,
     secrets: Wanted,
+    refusals: Refusals,
+    /// The agent has sent something since its welcome.
+    is_confirmed: bool,
     facts: Option<HostFacts>,
     status: Option<NodeStatus>,
     newest: Option<NodeStatus>,
@@ -114,7 +120,6 @@ struct Reports {
 struct Written {
     ended: Result<bool>,
     facts: Option<HostFacts>,
-    status: Option<NodeStatus>,
 }
 
 /// What the agent has.
@@ -157,13 +162,18 @@ impl Session {
             End::Silent => ("no heartbeat arrived in time", 0),
             End::Replaced => ("the node has opened another session", 5_000),
             End::Revoked => ("the node or its certificate is no longer accepted", 0),
+            End::Quarantined => ("another agent with this node's identity was there first", 15_000),
             End::Draining => ("this replica stops", 0),
             End::CutOff => (CUT_OFF, 0),
             End::NotOpened => ("this replica cannot open a session now", 1_000),
             End::Malformed => ("the first message of a session is a hello", 30_000),
         };
-        let goodbye =
-            Goodbye { reason: reason.to_owned(), reconnect_after_ms, revoked: end == End::Revoked };
+        let goodbye = Goodbye {
+            reason: reason.to_owned(),
+            reconnect_after_ms,
+            revoked: end == End::Revoked,
+            quarantined: end == End::Quarantined,
+        };
         let down = Down { msg: Some(Msg::Goodbye(goodbye)) };
         timeout(&*self.core.context.rt, GOODBYE_TIMEOUT, self.handle.down().send(down)).await;
     }
@@ -179,10 +189,15 @@ impl Session {
             Some(None | Some(Err(_))) => return Err(End::Gone),
         };
         let facts = convert::facts_from_wire(hello.inventory.take().unwrap_or_default());
-        self.fence = self.write_opened(&hello, &facts).await.map_err(|error| {
+        let opened = self.write_opened(&hello, &facts).await.map_err(|error| {
             let error = chain(&error);
             tracing::warn!(node = %self.node, %error, "an agent session could not be opened");
             End::NotOpened
+        })?;
+        self.fence = opened.ok_or_else(|| {
+            let (host, address) = (&facts.hostname, &facts.address);
+            tracing::warn!(node = %self.node, host, address, "refused the session of a cloned agent");
+            End::Quarantined
         })?;
         self.core.sessions.insert(self.handle.clone());
         if let Some(why) = self.core.sends_away() {
@@ -217,7 +232,8 @@ impl Session {
         }
     }
 
-    async fn write_opened(&self, hello: &Hello, facts: &HostFacts) -> Result<Fence> {
+    /// Records the session and returns its fence, or nothing if the agent is quarantined.
+    async fn write_opened(&self, hello: &Hello, facts: &HostFacts) -> Result<Option<Fence>> {
         let core = &self.core;
         let nodes = core.context.ports.nodes.get()?.clone();
         let session = NodeSession {
@@ -225,9 +241,15 @@ impl Session {
             replica: core.context.store.replica().0,
             agent_incarnation: hello.agent_incarnation.clone(),
         };
+        let mut is_quarantined = false;
         let committed = core
             .context
             .commit(|tx| {
+                is_quarantined =
+                    nodes.check_quarantine(tx, &self.node, &hello.agent_incarnation)?;
+                if is_quarantined {
+                    return Ok(());
+                }
                 if let (Some(certificates), Some(leaf)) =
                     (core.context.ports.certificates.filled(), &self.leaf)
                 {
@@ -236,16 +258,20 @@ impl Session {
                 nodes.session_opened(tx, &self.node, &session, facts, &hello.agent_version)
             })
             .await?;
+        if is_quarantined {
+            return Ok(None);
+        }
         let view = core.context.store.at_revision(committed.revision).await?;
         let epoch = view.formation().map_or(0, |formation| formation.epoch);
         // Within one life of the cluster revisions alone have the order.
-        Ok(Fence { epoch, term: 0, index: committed.revision })
+        Ok(Some(Fence { epoch, term: 0, index: committed.revision }))
     }
 
     async fn serve(&mut self, hello: Hello, mut has: Has) -> End {
         let rt = self.core.context.rt.clone();
         let silence_max = self.core.options.heartbeat.saturating_mul(3);
-        let mut reports = Reports::new(Handover::new(hello.takes_commands, self.fence));
+        let refusals = Refusals::new(self.fence.epoch, has.fence);
+        let mut reports = Reports::new(Handover::new(hello.takes_commands, self.fence), refusals);
         if let Some(status) = hello.status {
             reports.take_status(convert::status_from_wire(status));
         }
@@ -270,11 +296,14 @@ impl Session {
             tokio::select! {
                 biased;
                 () = self.handle.end.raised() => return self.asked(),
-                () = self.handle.changed.notified() => match self.look(&has) {
+                () = self.handle.changed.notified() => match self.look() {
                     Err(end) => return end,
                     Ok(found) => {
                         reports.again();
-                        spec = found.map(Box::new);
+                        if let Some(record) = &found {
+                            reports.refusals.stored(record.fence);
+                        }
+                        spec = found.filter(|record| has.lacks(record)).map(Box::new);
                     }
                 },
                 Ok(permit) = self.handle.down().reserve(), if spec.is_some() || !reports.secrets.is_empty() => {
@@ -284,6 +313,7 @@ impl Session {
                         permit.send(Down { msg: Some(Msg::NodeSpec(convert::spec_to_wire(&record))) });
                         self.core.metrics.specs_sent.inc();
                         tracing::debug!(node = %self.node, generation = record.generation, fence = %record.fence, "node spec sent");
+                        reports.refusals.sent(record.generation, record.fence);
                         has = Has::of(&record);
                     }
                 },
@@ -309,9 +339,8 @@ impl Session {
         }
     }
 
-    /// Looks at the node in this replica's view: whether it still has this session, and whether
-    /// its spec is newer than what the agent has.
-    fn look(&self, has: &Has) -> Result<Option<NodeSpecRecord>, End> {
+    /// Looks at the node in this replica's view: whether it still has this session, and what its spec is.
+    fn look(&self) -> Result<Option<NodeSpecRecord>, End> {
         let view = self.core.context.store.view();
         match self.authenticate(&view) {
             Ok(()) => {}
@@ -325,7 +354,7 @@ impl Session {
             return Err(End::Replaced);
         }
         match NODE_SPECS.get(&view, &self.node.key()) {
-            Ok(record) => Ok(record.map(|r| r.value).filter(|record| has.lacks(record))),
+            Ok(record) => Ok(record.map(|r| r.value)),
             Err(error) => {
                 tracing::error!(node = %self.node, error = %chain(&error), "a node spec cannot be read");
                 Ok(None)
@@ -350,6 +379,9 @@ impl Session {
     }
 
     fn received(&self, up: Up, reports: &mut Reports) {
+        if !std::mem::replace(&mut reports.is_confirmed, true) {
+            reports.again();
+        }
         match up.msg {
             Some(UpMsg::Heartbeat(beat)) => {
                 self.handle.try_send(Msg::HeartbeatAck(HeartbeatAck { seq: beat.seq }));
@@ -357,7 +389,10 @@ impl Session {
             Some(UpMsg::Inventory(facts)) => {
                 reports.facts = Some(convert::facts_from_wire(facts));
             }
-            Some(UpMsg::Status(status)) => reports.take_status(convert::status_from_wire(status)),
+            Some(UpMsg::Status(status)) => {
+                reports.refusals.reported(&status);
+                reports.take_status(convert::status_from_wire(status));
+            }
             Some(UpMsg::CommandUpdate(update)) => reports.commands.received(&self.handle, update),
             Some(UpMsg::SecretsWanted(wanted)) => reports.secrets.ask(wanted),
             Some(UpMsg::LogChunk(chunk)) => self.handle.log_chunk(chunk),
@@ -372,6 +407,8 @@ impl Session {
                     message = refused.message,
                     "an agent refused its node spec"
                 );
+                reports.refusals.refused(&refused);
+                reports.again();
             }
             // A second hello says nothing new; a message without a case is of a newer agent.
             Some(UpMsg::Hello(_)) | None => {}
@@ -384,15 +421,20 @@ impl Session {
         if reports.writing.is_some() || (reports.facts.is_none() && reports.status.is_none()) {
             return;
         }
-        let (facts, status) = (reports.facts.take(), reports.status.take());
+        let (facts, mut status) = (reports.facts.take(), reports.status.take());
+        if let Some(status) = &mut status {
+            status.conditions.extend(reports.refusals.condition());
+        }
+        let is_confirmed = reports.is_confirmed;
         let (core, handle) = (self.core.clone(), self.handle.clone());
         let wait = reports.backoff;
         reports.writing = Some(Box::pin(async move {
             if let Some(wait) = wait {
                 core.context.rt.sleep(jittered(&*core.context.rt, wait)).await;
             }
-            let ended = take_in(&core, &handle, facts.as_ref(), status.as_ref()).await;
-            Written { ended, facts, status }
+            let ended =
+                take_in(&core, &handle, is_confirmed, facts.as_ref(), status.as_ref()).await;
+            Written { ended, facts }
         }));
     }
 
@@ -414,7 +456,7 @@ impl Session {
                 let longer = reports.backoff.map_or(BACKOFF_FIRST, |b| b.saturating_mul(2));
                 reports.backoff = Some(longer.min(BACKOFF_MAX));
                 reports.facts = reports.facts.take().or(written.facts);
-                reports.status = reports.status.take().or(written.status);
+                reports.status.clone_from(&reports.newest);
             }
         }
     }
@@ -459,11 +501,13 @@ impl Has {
 }
 
 impl Reports {
-    fn new(commands: Handover) -> Self {
+    fn new(commands: Handover, refusals: Refusals) -> Self {
         let secrets = Wanted::default();
         Self {
             commands,
             secrets,
+            refusals,
+            is_confirmed: false,
             facts: None,
             status: None,
             newest: None,
@@ -497,6 +541,7 @@ async fn maybe<T>(future: &mut Option<BoxFuture<'static, T>>) -> T {
 async fn take_in(
     core: &Core,
     session: &SessionHandle,
+    is_confirmed: bool,
     facts: Option<&HostFacts>,
     status: Option<&NodeStatus>,
 ) -> Result<bool> {
@@ -506,6 +551,9 @@ async fn take_in(
         // A report of a session that the node no longer has is old news.
         if !nodes.holds_session(tx, &session.node, &session.id)? {
             return Ok(());
+        }
+        if is_confirmed {
+            nodes.session_confirmed(tx, &session.node)?;
         }
         if let Some(facts) = facts {
             nodes.facts_changed(tx, &session.node, facts)?;

@@ -93,17 +93,22 @@ impl Book {
             return vec![];
         }
         self.index = index;
+        let mut breaches = vec![];
         for (sequence, event) in view.events(self.event + 1) {
             self.event = sequence;
             self.happens(event);
             self.orders.happens(event);
+            // Simulated agents restart, reboot and reconnect, and none is ever cloned.
+            if event.kind.as_ref() == "node.quarantined" {
+                breaches.push(breach("A2", format!("{} was taken for a clone", event.subject)));
+            }
         }
         let newest = newest(view, &[BOOKS, DEMANDS, INSTANCES]);
-        if newest == self.newest {
-            return vec![];
+        if newest != self.newest {
+            self.newest = newest;
+            breaches.extend(books(machines, view));
         }
-        self.newest = newest;
-        books(machines, view)
+        breaches
     }
 }
 

@@ -1,6 +1,9 @@
+mod clones;
 mod joining;
 mod keys;
 mod life;
 mod methods;
+mod problems;
 mod removal;
+mod restored;
 mod world;

@@ -1,0 +1,48 @@
+//! Nodes of a cluster that was restored from a backup.
+
+use std::time::Duration;
+
+use palisade_contract::{NodeId, Result, node::NodePhase};
+use palisade_state::{Tx, View};
+
+use crate::{
+    life::{NODES_KIND, millis},
+    records::{NODES, NodeRow, live_node, store},
+};
+
+/// How long a restored cluster waits for an agent before its node is lost.
+pub const RESTORE_GRACE: Duration = Duration::from_secs(10 * 60);
+
+/// The nodes that a backup shows as connected or only briefly away.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn nodes_to_await(view: &View) -> Result<Vec<NodeId>> {
+    let nodes = NODES.all(view)?.into_iter().map(|(_, found)| found.value.node);
+    let present =
+        nodes.filter(|node| matches!(node.phase, NodePhase::Ready | NodePhase::Unhealthy));
+    Ok(present.map(|node| node.id).collect())
+}
+
+/// Ends the session that a backup recorded for a node, and gives its agent [`RESTORE_GRACE`] to connect. The grace is in
+/// logical time, so it passes only while the restored cluster has a leader.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn await_agent(tx: &mut Tx, id: &NodeId) -> Result<()> {
+    let Some(before) = live_node(tx, id)? else { return Ok(()) };
+    let now_ms = tx.view().clock().now_ms;
+    let mut after = before.clone();
+    after.node.session = None;
+    after.node.phase = NodePhase::Unhealthy;
+    after.node.disconnected_at_ms = Some(now_ms);
+    after.problem = None;
+    after.awaited_until_ms = Some(now_ms.saturating_add(millis(RESTORE_GRACE)));
+    store(tx, &before, &after)?;
+    Ok(tx.enqueue_after(NODES_KIND, id.as_str(), millis(RESTORE_GRACE))?)
+}
+
+/// Seconds that are left for the node's agent to connect, if it has not since a restore.
+pub(crate) fn seconds_left(row: &NodeRow, now_ms: u64) -> Option<u64> {
+    row.awaited_until_ms.map(|until_ms| until_ms.saturating_sub(now_ms) / 1000)
+}

@@ -1,0 +1,82 @@
+use palisade_contract::{
+    Module, NodeId, Result, Severity,
+    node::{Condition, NodePhase, NodeStatus},
+};
+use palisade_state::Tx;
+use serde_json::json;
+
+use super::world::World;
+
+const CHECK: &str = "nodes.spec-not-applied";
+const NO_SPACE: &str = "cannot use nodespec.bin: No space left on device (os error 28)";
+
+fn with(code: &str, message: &str) -> NodeStatus {
+    let condition = Condition { code: code.to_owned(), message: message.to_owned() };
+    NodeStatus { conditions: vec![condition], ..NodeStatus::default() }
+}
+
+fn handle(world: &World, tx: &mut Tx, id: &NodeId, status: &NodeStatus) -> Result<()> {
+    (world.module.status_handlers()[0].handle)(&world.cx, tx, id, status)
+}
+
+fn report(world: &World, id: &NodeId, status: &NodeStatus) {
+    world.commit(|tx| handle(world, tx, id, status)).unwrap();
+}
+
+fn connected() -> (World, NodeId) {
+    let world = World::new();
+    let id = world.join("a").id;
+    world.open(&id, 1);
+    world.drop_work();
+    (world, id)
+}
+
+#[test]
+fn each_problem_makes_the_node_unhealthy_and_says_what_to_do_until_it_ends() {
+    for (reported, message, code, fix) in [
+        ("SPEC_NOT_STORED", NO_SPACE, "DISK_FULL", "free space"),
+        ("SPEC_NOT_STORED", "Read-only file system (os error 30)", "SPEC_NOT_STORED", "writable"),
+        ("FENCED", "the agent is at epoch 7", "FENCED", "--epoch"),
+        ("SPEC_REFUSED", "INVALID_SPEC: twice", "SPEC_REFUSED", "agent's log"),
+    ] {
+        let (world, id) = connected();
+        let status = with(reported, message);
+        report(&world, &id, &status);
+        assert!(world.is_silent(|tx| handle(&world, tx, &id, &status)), "INV-3");
+        assert_eq!(world.work(), ["capacity.nodes", "workloads.nodes"]);
+        assert_eq!(world.nodes.problem(&world.view(), &id).unwrap().unwrap().code, code);
+        let shown = world.call("nodes.get", json!({"node": "a"})).unwrap()["status"].clone();
+        let said = shown["message"].as_str().unwrap();
+        assert_eq!(shown["phase"], "unhealthy", "INV-4");
+        assert!(said.contains(message) && said.contains(fix), "{said}");
+        let finding = world.finding(CHECK).unwrap();
+        assert_eq!(finding.severity, Severity::Error);
+        assert!(finding.message.contains(message) && finding.fix.contains(fix), "{finding:?}");
+
+        world.drop_work();
+        report(&world, &id, &NodeStatus::default());
+        assert_eq!(world.node(&id).phase, NodePhase::Ready);
+        assert_eq!(world.work(), ["capacity.nodes"]);
+        assert_eq!(world.finding(CHECK), None);
+        assert_eq!(world.count_events("node.unhealthy"), 1);
+        assert_eq!(world.count_events("node.ready"), 2);
+    }
+}
+
+#[test]
+fn a_connected_node_with_a_problem_is_not_lost_and_a_new_session_does_not_make_it_ready() {
+    let (world, id) = connected();
+    report(&world, &id, &with("SPEC_NOT_STORED", NO_SPACE));
+    world.store.advance(3_600_000);
+    assert!(world.is_silent(|tx| crate::life::lose(tx, &id, crate::LOST_GRACE).map(drop)));
+    let session = world.open(&id, 2);
+    assert_eq!(world.node(&id).phase, NodePhase::Unhealthy);
+    world.close(&id, &session);
+    assert_eq!(world.finding(CHECK), None, "what it last reported may no longer be true");
+}
+
+#[test]
+fn an_unknown_condition_is_no_problem() {
+    let (world, id) = connected();
+    assert!(world.is_silent(|tx| handle(&world, tx, &id, &with("OF_A_LATER_RELEASE", "text"))));
+}
