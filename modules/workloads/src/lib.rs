@@ -6,9 +6,10 @@
 //!   so that an agent that comes back stops it before anything else.
 
 mod adopt;
+mod blocked;
 mod contribution;
-mod limits;
 mod hold;
+mod limits;
 mod lookup;
 mod methods;
 mod nodes;

@@ -57,7 +57,7 @@ fn look(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     let is_lost = match node.map(|node| node.phase) {
         None | Some(NodePhase::Retired) => false,
         Some(NodePhase::Lost) => true,
-        Some(_) => return Ok(()),
+        Some(_) => return crate::blocked::move_unstarted(cx, tx, key),
     };
     let mut told = Told::new(view.clone());
     // Finished work stays where it ran, and is not run again.

@@ -202,6 +202,10 @@ pub fn instance(
     };
     let misfits = status::misfits(&**cx.ports.capacity.get()?, view, row)?;
     let message = if message.is_empty() { status::sentence(&misfits) } else { message };
+    let (code, message) = match crate::blocked::reason(cx, view, node.as_ref())? {
+        Some(reason) if message.is_empty() || !row.is_live() => (reason.code, reason.message),
+        _ => (row.seen.code.clone(), message),
+    };
     let place = row.place.clone();
     let (node_name, ports) = place.map(|place| (place.node_name, place.ports)).unwrap_or_default();
     Ok(InstanceRecord {
@@ -220,7 +224,7 @@ pub fn instance(
             phase,
             restarts: row.seen.restarts,
             message,
-            code: row.seen.code.clone(),
+            code,
             pid: Some(row.seen.pid).filter(|pid| *pid > 0),
             started_at: Some(row.seen.started_at_ms).filter(|ms| *ms > 0).map(rfc3339),
             last_exit: row.seen.last_exit.as_ref().map(ExitRecord::from),

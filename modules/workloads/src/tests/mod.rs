@@ -1,6 +1,7 @@
 //! The module on a bench: the kernel in memory, the real capacity module and node controllers, and
 //! agents that do what they are told when the test says so.
 
+mod blocked;
 mod changes;
 mod cluster;
 mod finished;
