@@ -69,6 +69,9 @@ struct Join {
 struct Run {
     #[command(flatten)]
     place: Place,
+    /// A replica to try besides the known ones, as after a restore at new addresses; give it once for each
+    #[arg(long = "server", value_name = "HOST:PORT")]
+    servers: Vec<String>,
     #[command(flatten)]
     settings: Settings,
     /// End when standard input does; for whoever runs it as a child
@@ -217,6 +220,7 @@ impl Run {
         crate::serve::log::start();
         let data_dir = self.place.data_dir;
         let mut config = Config::load(&data_dir).map_err(|error| Failure::usage(chain(&error)))?;
+        config.servers.splice(..0, self.servers);
         self.settings.apply(&mut config);
         let options = RunOptions {
             config,

@@ -24,7 +24,10 @@ use palisade_secrets::keyring::{self, Files};
 use palisade_state::{Formation, ReplicaId, Tx, command::AuditDraft};
 use serde_json::json;
 
-use super::{EPOCH_MAX, renew::renew_specs};
+use super::{
+    EPOCH_MAX,
+    renew::{await_agents, renew_specs},
+};
 use crate::replica::{
     epoch::{Life, write_replicas},
     init::{InitError, NewReplica, check, claim, new_id},
@@ -45,7 +48,7 @@ pub struct RestoreOptions {
     pub replicas: Vec<NewReplica>,
     /// Another lineage, to which no agent of the old one listens.
     pub fork: bool,
-    /// The epoch of the new cluster; one more than the backup's unless it is said.
+    /// The epoch of the new cluster; by default the Unix time in seconds, and at least one more than the backup's.
     pub epoch: Option<u64>,
     /// The name of the context that leads to the new cluster.
     pub context: String,
@@ -161,7 +164,7 @@ pub fn restore<E: std::error::Error + Send + Sync + 'static>(
     check(&options.replicas)?;
     let mut reader = BackupReader::open(&options.file)?;
     let head = reader.info().head.clone();
-    let epoch = options.epoch.unwrap_or(head.epoch.saturating_add(1));
+    let epoch = options.epoch.unwrap_or_else(|| default_epoch(head.epoch, edge::wall_ms()));
     if epoch > EPOCH_MAX {
         return Err(RestoreError::EpochTooHigh { given: epoch });
     }
@@ -209,6 +212,13 @@ pub fn restore<E: std::error::Error + Send + Sync + 'static>(
     Ok(Restored { cluster, lineage, epoch, pin: authority.pin(), replicas, context, info })
 }
 
+/// An epoch above that of every earlier restore or recovery, which the backup cannot know of: the time in seconds.
+/// Agents still refuse a lower fence, so a clock that is behind only keeps them from following this cluster.
+pub(super) fn default_epoch(backup: u64, wall_ms: u64) -> u64 {
+    let seconds = Some(wall_ms / 1000).filter(|seconds| *seconds < EPOCH_MAX);
+    backup.saturating_add(1).max(seconds.unwrap_or(0))
+}
+
 fn ids_are_new(reborn: &Reborn, replicas: &[NewReplica]) -> Result<(), RestoreError> {
     let is_taken = |id: u64| {
         reborn.was_given(ReplicaId(id)) || replicas.iter().any(|replica| replica.id == id)
@@ -247,6 +257,9 @@ fn first_entry(
     let data = json!({"fromCluster": from, "atRevision": view.revision()});
     tx.publish("cluster.restored", "", "cluster/*".to_owned(), &data);
     reborn.commit(edge::wall_ms(), tx)?;
+    if !is_fork {
+        await_agents(reborn).map_err(RestoreError::First)?;
+    }
     renew_specs(reborn).map_err(RestoreError::First)
 }
 

@@ -96,7 +96,8 @@ fn a_restored_cluster_is_of_the_same_lineage_and_another_life() {
     let home = tempfile::tempdir().unwrap();
     let (old, options) = backed_up(home.path());
     let made = restore(&options, kept).unwrap();
-    assert_eq!((&made.lineage, made.epoch), (&old.identity.lineage, 1));
+    assert_eq!(made.lineage, old.identity.lineage);
+    assert!(made.epoch > 1_700_000_000, "above that of any earlier restore: {}", made.epoch);
     assert_ne!(made.cluster, old.identity.cluster);
     assert_eq!(made.replicas.len(), 3);
     for path in &made.replicas {
@@ -113,6 +114,17 @@ fn a_restored_cluster_is_of_the_same_lineage_and_another_life() {
         assert!(data.term >= 9, "OFF-1");
         assert!(!roster::is_removed(&data.view(), ReplicaId(3)), "it is another replica 3");
     }
+}
+
+#[test]
+fn a_later_restore_outranks_an_earlier_one_whatever_their_backups() {
+    use super::restore::default_epoch;
+    let now_ms = 1_800_000_000_000;
+    let first = default_epoch(5, now_ms);
+    let recovered = first + 1;
+    assert!(default_epoch(0, now_ms + 60_000) > recovered);
+    assert_eq!(default_epoch(first, 0), first + 1, "a clock that is behind");
+    assert_eq!(default_epoch(5, u64::MAX), 6, "a clock beyond the highest epoch");
 }
 
 #[test]

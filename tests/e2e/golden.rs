@@ -90,7 +90,7 @@ fn the_backup_of_each_release_is_restored_and_forked() {
             |all: &Replicas| all.home.palisade(&["-o", "json", "cluster", "status"]).json();
         let now = status(&same);
         assert_eq!(text(&now, "/lineage"), text(&info, "/lineage"), "{info}");
-        assert_eq!(number(&now, "/epoch"), number(&info, "/epoch") + 1, "{info}");
+        assert!(number(&now, "/epoch") > number(&info, "/epoch"), "{info}");
         assert_eq!(list(&now, "/members").len(), 1);
         let fork = restored(name, None, &["--fork"]);
         assert_ne!(text(&status(&fork), "/lineage"), text(&info, "/lineage"));

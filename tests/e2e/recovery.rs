@@ -79,6 +79,43 @@ fn backup_under_load(replicas: &Replicas, file: &str) -> Vec<String> {
 }
 
 #[test]
+fn an_older_backup_is_restored_at_new_addresses_without_knowing_the_epoch() {
+    let mut replicas = Replicas::start(1);
+    let agent = Agent::start(&replicas);
+    let pid = Agent::sleeper(&replicas);
+    replicas.home.palisade(&["cluster", "backup", "a.backup"]).ok();
+    let backup_key = key(&replicas, 0);
+    let restore_to = |replicas: &mut Replicas, dir: &str, count: usize, more: &[&str]| {
+        replicas.kill(0);
+        let args = [&["a.backup", "--dir", dir, "--key", &backup_key], more].concat();
+        restore(replicas, count, &args).ok();
+        replicas.move_to(dir, 1);
+        replicas.start_all();
+    };
+    restore_to(&mut replicas, "first", 1, &["--epoch", "50"]);
+    Agent::comes_back(&replicas);
+    replicas.home.palisade(&["workload", "scale", "sleep", "2"]).ok();
+
+    restore_to(&mut replicas, "too-low", 1, &["--epoch", "1"]);
+    until("a finding about the fence", || {
+        let doctor = replicas.home.palisade(&["doctor"]);
+        (doctor.code != 0 && doctor.stdout.contains("the agent is at epoch 50")).then_some(())
+    });
+    assert_eq!(text(&replicas.api.list(0, "/nodes")[0], "/status/phase"), "unhealthy");
+
+    let (peer, api) = replicas.spare_ports();
+    restore_to(&mut replicas, "moved", 0, &["--replica", &format!("1=127.0.0.1:{peer},{api}")]);
+    assert!(replicas.home.palisade(&["doctor"]).stdout.contains("nodes.awaited"));
+    drop(agent);
+    let _agent = Agent::run(&replicas, "node", &["--server", &format!("127.0.0.1:{api}")]);
+    Agent::comes_back(&replicas);
+    replicas.home.palisade(&["workload", "scale", "sleep", "3"]).ok();
+    assert!(procs::alive(pid), "its instance was not restarted");
+    healthy(&replicas);
+    replicas.home.palisade(&["workload", "rm", "sleep"]).ok();
+}
+
+#[test]
 fn a_lost_cluster_comes_back_from_its_backup_and_its_agents_with_it() {
     let mut replicas = Replicas::start(3);
     let agent = Agent::start(&replicas);
@@ -100,13 +137,13 @@ fn a_lost_cluster_comes_back_from_its_backup_and_its_agents_with_it() {
     let backup_key = key(&replicas, 0);
     restore(&replicas, 3, &["a.backup", "--dir", "restored", "--key", &backup_key])
         .ok()
-        .says(&["palisade --context test doctor", "epoch 1"]);
+        .says(&["palisade --context test doctor", "agent run --server"]);
     replicas.move_to("restored", 3);
     replicas.start_all();
     let new = status(&replicas);
     assert_ne!(text(&old, "/cluster"), text(&new, "/cluster"));
     assert_eq!(text(&old, "/lineage"), text(&new, "/lineage"));
-    assert_eq!(number(&new, "/epoch"), 1);
+    assert!(number(&new, "/epoch") > number(&old, "/epoch"));
     assert!(number(&new, "/term") > number(&old, "/term"));
     for asked in 0..3 {
         let names = replicas.names(asked);

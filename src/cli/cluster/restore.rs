@@ -31,8 +31,8 @@ pub struct Restore {
     /// one listens to it
     #[arg(long)]
     fork: bool,
-    /// The new cluster's epoch [default: the backup's plus one]; give a higher one when the cluster was
-    /// restored or recovered after the backup was made
+    /// The new cluster's epoch [default: the Unix time in seconds, which is above that of any earlier
+    /// restore]
     #[arg(long, value_name = "N")]
     epoch: Option<u64>,
     /// The name of the context to make
@@ -110,6 +110,11 @@ fn print(format: Format, file: &std::path::Path, made: &Restored, fork: bool) ->
         output::say(
             "stop what is left of the old cluster for good: agents go to whoever answers under the addresses they know",
         );
+        output::say(format!(
+            "agents have {} min to connect before their nodes are lost; if the replicas have new addresses, restart each \
+             agent with `palisade agent run --server HOST:PORT`",
+            palisade_inventory::RESTORE_GRACE.as_secs() / 60
+        ));
     }
     output::say("copy each directory to its machine (keep the modes) and run there:");
     let lines: String = dirs.iter().map(|dir| format!("palisade serve --dir {dir}\n")).collect();
