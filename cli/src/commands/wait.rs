@@ -169,8 +169,10 @@ impl Watch {
                 as u64
         };
         let (good, ended) = (count("healthy"), count("exited"));
+        // A lost instance is listed until its node recovers, which may be never.
+        let present = instances.iter().filter(|one| phase(one) != "lost").count() as u64;
         let settled = good + ended == wanted
-            && instances.len() as u64 == wanted
+            && present == wanted
             && number(workload, "/status/healthy") >= good
             && number(workload, "/status/upToDate") >= wanted;
         if settled {

@@ -35,6 +35,15 @@ fn a_version_that_was_superseded_is_no_success() {
 }
 
 #[test]
+fn a_lost_instance_that_has_been_replaced_is_not_waited_for() {
+    let all = [instance("a", "lost", 2), instance("b", "healthy", 2), instance("c", "healthy", 2)];
+    let verdict = healthy().judge(Some((&workload(FULL()), &all[..2])), seconds(0));
+    assert!(matches!(verdict, Verdict::Going(_)), "{verdict:?}");
+    let verdict = healthy().judge(Some((&workload(FULL()), &all)), seconds(0));
+    assert_eq!(verdict, Verdict::Done("hello: 2 of 2 healthy".into()));
+}
+
+#[test]
 fn instances_of_an_older_version_do_not_count() {
     let both = [instance("a", "healthy", 1), instance("b", "healthy", 2)];
     let half = workload(json!({"phase": "progressing", "healthy": 2, "upToDate": 1}));
