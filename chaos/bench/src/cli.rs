@@ -1,6 +1,6 @@
 //! The command line of `bench`.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use clap::{Parser, Subcommand};
 use palisade_chaos_common::cli::{USAGE, unknown};
@@ -9,6 +9,7 @@ use palisade_chaos_rig::block_on;
 use crate::{
     api,
     etcd::{self, Measure},
+    instances,
 };
 
 /// Flags of `bench`.
@@ -26,8 +27,68 @@ enum Which {
     Etcd(Box<Etcd>),
     /// The API beside the kernel below it: changes, lists, watchers
     Api(Api),
-    /// All of them, one after the other
+    /// The same workload on Palisade and on Nomad, as ratios (needs root)
+    Nomad(Nomad),
+    /// Many idle instances on one node: start time, CPU and memory (needs root)
+    Idle(Idle),
+    /// smoke, etcd and api, one after the other
     All(Smoke),
+}
+
+#[derive(Debug, clap::Args)]
+struct Nomad {
+    /// Number of instances; the goals apply to the default
+    #[arg(long, default_value_t = 100, default_value_if("quick", "true", "20"), value_parser = clap::value_parser!(u16).range(1..=1000))]
+    instances: u16,
+    /// The Nomad binary to measure [default: the one on the search path]
+    #[arg(long, value_name = "FILE")]
+    nomad: Option<PathBuf>,
+    #[command(flatten)]
+    flags: InstanceFlags,
+}
+
+#[derive(Debug, clap::Args)]
+struct Idle {
+    /// Number of instances; the goals apply to the default
+    #[arg(long, default_value_t = 1000, default_value_if("quick", "true", "20"), value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    instances: u16,
+    #[command(flatten)]
+    flags: InstanceFlags,
+}
+
+#[derive(Debug, clap::Args)]
+struct InstanceFlags {
+    /// One short round with few instances, to check that it works
+    #[arg(long)]
+    quick: bool,
+    /// Number of rounds, each with new clusters
+    #[arg(long, default_value_t = 3, default_value_if("quick", "true", "1"), value_parser = clap::value_parser!(u16).range(1..=100))]
+    rounds: u16,
+    /// Seconds over which idle CPU is measured
+    #[arg(long, default_value_t = 10, default_value_if("quick", "true", "2"), value_parser = clap::value_parser!(u64).range(1..=600))]
+    seconds: u64,
+    /// One JSON object a line: in place of the table, or beside it into a file
+    #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
+    json: Option<PathBuf>,
+    /// The binary to measure [default: palisade beside this program]
+    #[arg(long, value_name = "PATH")]
+    bin: Option<PathBuf>,
+    /// Where the clusters' files are; must be on a disk [default: the system's temporary directory]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+}
+
+impl InstanceFlags {
+    fn options(self, instances: u16) -> instances::Options {
+        instances::Options {
+            instances: instances.into(),
+            rounds: self.rounds.into(),
+            idle: Duration::from_secs(self.seconds),
+            json: self.json,
+            bin: self.bin,
+            dir: self.dir,
+        }
+    }
 }
 
 #[derive(Debug, Parser)]
@@ -127,6 +188,10 @@ impl Bench {
             Which::Smoke(smoke) => smoke.run(),
             Which::Etcd(etcd) => etcd.run(),
             Which::Api(api) => api.run(),
+            Which::Nomad(Nomad { instances, nomad, flags }) => {
+                instances::compare(&flags.options(instances), nomad.as_deref())
+            }
+            Which::Idle(Idle { instances, flags }) => instances::idle(&flags.options(instances)),
             Which::All(flags) => flags.run_all(),
         }
     }

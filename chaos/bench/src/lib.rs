@@ -8,6 +8,7 @@ mod apply;
 mod cli;
 mod etcd;
 mod failover;
+mod instances;
 mod latency;
 mod start;
 

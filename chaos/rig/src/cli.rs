@@ -176,6 +176,24 @@ pub fn block_on(work: impl Future<Output = Result<u8>>) -> u8 {
     })
 }
 
+/// Like [`block_on`], but in new PID, mount and network namespaces, with loopback as the only
+/// network. The program runs again inside them. Where they are not available, `work` does not run.
+pub fn block_on_isolated(work: impl Future<Output = Result<u8>>) -> u8 {
+    if let Some(status) = enclosure::enter() {
+        return status;
+    }
+    block_on(async {
+        if let Err(why) = enclosure::Means::find().spaces {
+            anyhow::bail!(
+                "nothing was started: this command needs its own namespaces ({why}). \
+                 Run it as root, with util-linux and iproute2 installed"
+            );
+        }
+        rig::isolate().await?;
+        work.await
+    })
+}
+
 /// Ready when somebody wants this program to end.
 pub(crate) async fn stopped() {
     use tokio::signal::unix::{SignalKind, signal};

@@ -25,6 +25,6 @@ mod seed;
 mod soak;
 mod watch;
 
-pub use cli::{Run, block_on, fault_list};
+pub use cli::{Run, block_on, block_on_isolated, fault_list};
 pub use report::Latencies;
 pub use soak::Soak;

@@ -33,7 +33,7 @@ mod work;
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 
 pub(crate) use measures::Measure;
 
@@ -153,20 +153,6 @@ impl Bench {
 const INSTALL: &str = "install it (Debian: apt-get install etcd-server), or name one with --etcd PATH, or measure \
     without it with --ours-only";
 
-/// etcd, as it is named or found.
-fn find_etcd(given: Option<&Path>) -> Result<PathBuf> {
-    if let Some(path) = given {
-        return path.canonicalize().with_context(|| format!("there is no {}", path.display()));
-    }
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let found =
-        std::env::split_paths(&path).map(|dir| dir.join("etcd")).find(|path| path.is_file());
-    match found {
-        Some(path) => Ok(path),
-        None => bail!("there is no etcd on the search path"),
-    }
-}
-
 async fn etcd_version(program: &Path) -> Result<String> {
     let output = tokio::process::Command::new(program)
         .arg("--version")
@@ -218,7 +204,7 @@ pub(crate) async fn run(options: &Options) -> Result<u8> {
     let (etcd, peer) = if options.ours_only {
         (None, None)
     } else {
-        match find_etcd(options.etcd.as_deref()) {
+        match system::find_program("etcd", options.etcd.as_deref()) {
             Ok(path) => (Some(path.clone()), Some(etcd_version(&path).await?)),
             Err(error) => {
                 eprintln!("SKIPPED: nothing was measured: {error:#}: {INSTALL}");

@@ -64,7 +64,7 @@ pub(crate) async fn until_idle(pids: &[u32], limit: Duration) -> bool {
 
 /// A disk whose flushes are counted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Disk {
+pub(crate) struct Disk {
     /// Its number.
     pub(super) number: (u32, u32),
 }
@@ -74,7 +74,7 @@ impl Disk {
     ///
     /// # Errors
     /// The directory lies in memory, where a flush is nothing.
-    pub(super) fn of(dir: &Path) -> Result<Self> {
+    pub(crate) fn of(dir: &Path) -> Result<Self> {
         let stat =
             rustix::fs::statfs(dir).with_context(|| format!("cannot look at {}", dir.display()))?;
         if u64::try_from(stat.f_type).is_ok_and(|kind| kind == TMPFS) {
@@ -114,6 +114,17 @@ fn parse_flushes(text: &str, number: (u32, u32)) -> Option<u64> {
         let is_it = at(0)? == u64::from(number.0) && at(1)? == u64::from(number.1);
         is_it.then(|| at(18)).flatten()
     })
+}
+
+/// The program `given`, or the one called `name` on the search path, as an absolute path.
+pub(crate) fn find_program(name: &str, given: Option<&Path>) -> Result<PathBuf> {
+    if let Some(path) = given {
+        return path.canonicalize().with_context(|| format!("there is no {}", path.display()));
+    }
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let found = std::env::split_paths(&path).map(|dir| dir.join(name)).find(|path| path.is_file());
+    let found = found.with_context(|| format!("there is no {name} on the search path"))?;
+    Ok(std::path::absolute(found)?)
 }
 
 /// The machine in a few words.

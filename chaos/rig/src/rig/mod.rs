@@ -43,7 +43,7 @@ pub use member::Member;
 pub(crate) use member::{Launch, is_ending, start_no_more};
 pub use ports::free as free_ports;
 pub(crate) use seat::{Address, Furnished, Seat};
-pub(crate) use spaces::{deliver_packets, drop_packets};
+pub(crate) use spaces::{deliver_packets, drop_packets, isolate};
 pub(crate) use status::voters;
 pub use status::{Status, ask as ask_status};
 pub(crate) use volume::Volume;
@@ -394,6 +394,12 @@ impl Rig {
         let key = format!("remove-{workload}-{}", clock::unix_micros());
         let request = Request::delete(path.as_str(), key);
         self.http.ask(&request, Duration::from_secs(10)).await?;
+        self.until_removed(workload, limit).await
+    }
+
+    /// Waits until the record of a workload is gone.
+    pub async fn until_removed(&self, workload: &str, limit: Duration) -> Result<()> {
+        let path = format!("{BASE}/workloads/{workload}");
         let (mut last, clock) = (String::new(), clock::Clock::start());
         for replica in (0..self.replicas.len()).cycle() {
             match self

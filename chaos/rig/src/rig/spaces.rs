@@ -83,6 +83,12 @@ pub(crate) async fn loopback() -> Result<()> {
     tool::run("ip", &[&"link", &"set", &"lo", &"up"]).await.map(drop)
 }
 
+/// Brings up loopback alone, and hides the machine's Unix sockets in `/run`.
+pub(crate) async fn isolate() -> Result<()> {
+    tool::run("mount", &[&"-t", &"tmpfs", &"tmpfs", &"/run"]).await?;
+    loopback().await
+}
+
 /// Drops packets between these pairs in the networks of both; `ports` answers where the proxies of a
 /// replica listen. Answers whose networks have rules now.
 pub(crate) async fn drop_packets(
