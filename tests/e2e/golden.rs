@@ -57,6 +57,8 @@ fn restored(name: &str, slot: Option<Slot>, more: &[&str]) -> Replicas {
     }
     all.home.palisade(&["audit", "verify"]).ok();
     all.write(0, "after");
+    let tenant = all.home.palisade(&["-o", "json", "tenant", "create", "after"]).json();
+    assert_eq!(tenant["isolation"]["enabled"], false, "a restored cluster is not a new one");
     until("a doctor without errors", || (all.home.palisade(&["doctor"]).code == 0).then_some(()));
     all
 }

@@ -23,6 +23,7 @@ mod damage;
 mod failover;
 mod full_disk;
 mod golden;
+mod isolation;
 mod kills;
 mod limits;
 mod membership;

@@ -132,6 +132,7 @@ fn is_of_the_cluster(method: &Method) -> bool {
         "apiTokens.create",
         "principals.create",
         "tenants.update",
+        "tenants.setIsolation",
         "tenants.suspend",
         "tenants.resume",
         "tenants.remove",

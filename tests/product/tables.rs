@@ -74,6 +74,8 @@ fn whole_spec() -> Value {
 
 /// With some of everything that can be made here.
 fn furnish(world: &World) {
+    let any_user = json!({"tenant": "victim-corp", "enabled": false});
+    world.done(&admin(), "tenants.setIsolation", &any_user);
     world.done(&admin(), "workloads.apply", &whole_spec());
     let role =
         json!({"name": "restarter", "description": "d", "actions": ["compute:workloads:read"]});

@@ -97,7 +97,10 @@ fn no_method_lets_anybody_at_what_is_of_another_tenant() {
     for (method, _) in methods {
         let name = method.full_name();
         let cases = fixtures.remove(name.as_str()).unwrap_or_default();
-        assert!(!cases.is_empty(), "{name} has no fixture: add one to tests/product/tenants/fixtures.rs");
+        assert!(
+            !cases.is_empty(),
+            "{name} has no fixture: add one to tests/product/tenants/fixtures.rs"
+        );
         let writes = matches!(method.kind, MethodKind::Mutation | MethodKind::Destructive);
         for (case, dry_run) in cases.iter().flat_map(|case| [(case, true), (case, false)]) {
             world.back_off();

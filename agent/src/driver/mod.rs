@@ -19,6 +19,7 @@ mod secret;
 mod signal;
 pub(crate) mod tree;
 mod user;
+mod work;
 
 pub(crate) use cgroup::{Cgroup, oom_kills};
 pub(crate) use files::{
@@ -33,7 +34,7 @@ pub use process::{ProcessDriver, ShimCommand};
 pub use secret::SecretValue;
 pub(crate) use secret::{given as secrets_given, of_run as secrets_of_run};
 pub use signal::SignalName;
-pub(crate) use user::{User, lookup as lookup_user};
+pub(crate) use user::{User, isolated_uid, lookup as lookup_user};
 
 /// What went wrong, for a machine and for a person.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

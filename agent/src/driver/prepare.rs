@@ -14,9 +14,9 @@ use super::{
     Problem, SignalName, Start,
     cgroup::Bases,
     files::{Ended, InstanceDir, Limits, RunConfig, read_json},
-    secret, user,
+    secret, user, work,
 };
-use crate::{config::ConfigError, durable, environment, fence::Fence};
+use crate::{config::ConfigError, environment, fence::Fence};
 
 const STOP_GRACE_MS_DEFAULT: u64 = 10_000;
 const PASSABLE: u32 = 0o711;
@@ -53,7 +53,14 @@ impl LogLimits {
         for path in [dir.work(), dir.tmp()] {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&path).map_err(fail)?;
             if let Some(owner) = owner {
-                std::os::unix::fs::chown(&path, Some(owner.uid), Some(owner.gid)).map_err(fail)?;
+                std::os::unix::fs::chown(&path, Some(owner.uid), Some(owner.gid)).map_err(
+                    |error| {
+                        io_problem(
+                            &format!("cannot give {} to user {}", path.display(), owner.uid),
+                            &error,
+                        )
+                    },
+                )?;
             }
         }
         for (name, content) in &spec.files {
@@ -214,32 +221,6 @@ fn write_file(
             format!("the file `{name}` is not a path inside the instance's directory"),
         ));
     }
-    let fail = |error: io::Error| io_problem(&format!("cannot write the file `{name}`"), &error);
-    // The workload owns this directory and may have put links where we are about to write.
-    let mut parent = work.to_owned();
-    for part in relative.parent().into_iter().flat_map(Path::components) {
-        parent.push(part);
-        match fs::symlink_metadata(&parent) {
-            Ok(meta) if meta.is_dir() => {}
-            Ok(_) => {
-                return Err(fail(io::Error::other(format!(
-                    "{} is no directory",
-                    parent.display()
-                ))));
-            }
-            Err(_) => {
-                fs::create_dir(&parent).map_err(fail)?;
-                if let Some(owner) = owner {
-                    std::os::unix::fs::lchown(&parent, Some(owner.uid), Some(owner.gid))
-                        .map_err(fail)?;
-                }
-            }
-        }
-    }
-    let path = work.join(relative);
-    durable::replace(&path, content, 0o644).map_err(fail)?;
-    if let Some(owner) = owner {
-        std::os::unix::fs::lchown(&path, Some(owner.uid), Some(owner.gid)).map_err(fail)?;
-    }
-    Ok(())
+    work::write(work, relative, content, owner)
+        .map_err(|error| io_problem(&format!("cannot write the file `{name}`"), &error))
 }

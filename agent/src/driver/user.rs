@@ -3,6 +3,8 @@
 //!
 //! NSS is reached through `getent`, which needs no unsafe code and also works from a statically
 //! linked binary. Without `getent`, `/etc/passwd` and `/etc/group` are read.
+//!
+//! `isolated:UID` is a tenant's own user. It is never looked up, so it has no groups but its own.
 
 use std::{
     io,
@@ -29,6 +31,12 @@ pub(crate) struct User {
 }
 
 impl User {
+    /// A user without a passwd entry. Its group is the same number, never root's.
+    fn numbered(uid: u32) -> Self {
+        let (name, home, shell) = (uid.to_string(), String::new(), String::new());
+        Self { uid, gid: uid, groups: vec![uid], name, home, shell }
+    }
+
     /// Gives the calling process, which must have one thread, this user's ids for good.
     pub(crate) fn assume(&self) -> io::Result<()> {
         let groups: Vec<Gid> = self.groups.iter().copied().map(Gid::from_raw).collect();
@@ -38,10 +46,18 @@ impl User {
     }
 }
 
+/// The id in `isolated:UID`, the form in which the control plane names a tenant's own user.
+pub(crate) fn isolated_uid(user: &str) -> Option<u32> {
+    user.strip_prefix("isolated:")?.parse().ok().filter(|uid| ![0, 0xffff, u32::MAX].contains(uid))
+}
+
 /// The user of that name or number; `None` when there is none, or `wanted` is empty.
 pub(crate) fn lookup(wanted: &str) -> Result<Option<User>, Problem> {
     if wanted.is_empty() {
         return Ok(None);
+    }
+    if let Some(uid) = isolated_uid(wanted) {
+        return Ok(Some(User::numbered(uid)));
     }
     let getent = resolve_command("getent", PATH_DEFAULT, Path::new("/")).ok();
     resolve(getent.as_deref(), Path::new("/etc"), wanted).map_err(|error| {
@@ -71,9 +87,7 @@ fn resolve(getent: Option<&Path>, etc: &Path, wanted: &str) -> io::Result<Option
         }
     };
     if entry.is_empty() {
-        // A number needs no entry. Its group is the same number, never root's.
-        let (name, home, shell) = (wanted.to_owned(), String::new(), String::new());
-        return Ok(number.map(|uid| User { uid, gid: uid, groups: vec![uid], name, home, shell }));
+        return Ok(number.map(User::numbered));
     }
     let mut user = parse(entry.trim_ascii_end())?;
     let groups: Vec<u32> = match ask(getent, "initgroups", &user.name)? {

@@ -20,8 +20,8 @@ use super::now_ms;
 use crate::{
     driver::{
         Cgroup, InstanceDir, LaunchError, Limits, Problem, ProcessId, RunConfig, RunState, User,
-        exec_problem, lookup_user, not_enterable, oom_kills, read_json, resolve_command,
-        secrets_given, secrets_of_run,
+        exec_problem, isolated_uid, lookup_user, not_enterable, oom_kills, read_json,
+        resolve_command, secrets_given, secrets_of_run,
     },
     durable,
 };
@@ -59,7 +59,7 @@ pub(super) fn spawn_command(dir: &InstanceDir, argv: &[OsString]) -> Result<u32,
         let _ = Cgroup::enter(group);
     }
     let (file, mut command) = command(&config, secrets_of_run(&config, state.as_ref())?)?;
-    assume(user(&config)?.as_ref())?;
+    assume(&config, user(&config)?.as_ref())?;
     command.spawn().map(|child| child.id()).map_err(|error| refused(&config, &file, &error))
 }
 
@@ -133,7 +133,7 @@ fn prepare(dir: &InstanceDir, shim: &[OsString]) -> Result<(RunConfig, PathBuf, 
     // The workload is recorded and outlives its shim.
     set_parent_process_death_signal(None)
         .map_err(|error| failed("cannot outlive the shim", error.into()))?;
-    assume(user.as_ref())?;
+    assume(&config, user.as_ref())?;
     Ok((config, file, command))
 }
 
@@ -231,6 +231,17 @@ fn user(config: &RunConfig) -> Result<Option<User>, Problem> {
     if me.as_raw() == user.uid {
         return Ok(None);
     }
+    if !me.is_root() && isolated_uid(name).is_some() {
+        return Err(Problem::new(
+            "USER_NEEDS_ROOT",
+            format!(
+                "a tenant's instance runs as the tenant's own user, but the agent runs as user {} and only root may \
+                 change users: run the agent as root, or let the tenant share the agent's user with `palisade \
+                 tenant set-isolation TENANT off`",
+                me.as_raw()
+            ),
+        ));
+    }
     if !me.is_root() {
         return Err(Problem::new(
             "USER_NEEDS_ROOT",
@@ -243,7 +254,12 @@ fn user(config: &RunConfig) -> Result<Option<User>, Problem> {
     Ok(Some(user))
 }
 
-fn assume(user: Option<&User>) -> Result<(), Problem> {
+fn assume(config: &RunConfig, user: Option<&User>) -> Result<(), Problem> {
+    if isolated_uid(&config.user).is_some() {
+        rustix::thread::set_no_new_privs(true).map_err(|error| {
+            Problem::new("START_FAILED", format!("cannot set no_new_privs: {error}"))
+        })?;
+    }
     let Some(user) = user else { return Ok(()) };
     user.assume().map_err(|error| {
         Problem::new("START_FAILED", format!("cannot become the user `{}`: {error}", user.name))

@@ -6,7 +6,7 @@ use palisade_contract::{Finding, Result, Severity};
 use palisade_state::View;
 
 use crate::{
-    quota,
+    isolation, quota,
     records::{State, TEARDOWNS, TENANTS, TenantRow, USAGE},
     sweep::Modules,
 };
@@ -43,7 +43,38 @@ pub(crate) fn findings(view: &View, modules: &Modules) -> Result<Vec<Finding>> {
     }
     sums(view, &mut found)?;
     strangers(view, modules, &all, &mut found)?;
+    not_isolated(view, &all, &mut found)?;
     Ok(found)
+}
+
+/// Reports what an older cluster has kept, but not what an admin has chosen.
+fn not_isolated(view: &View, all: &[TenantRow], found: &mut Vec<Finding>) -> Result<()> {
+    let mut names = vec![];
+    for row in all.iter().filter(|row| row.deleted.is_none()) {
+        if isolation::of(view, &row.name)?.is_none() {
+            names.push(&row.name);
+        }
+    }
+    if !names.is_empty() {
+        found.push(finding(
+            "tenancy.not-isolated",
+            Severity::Warning,
+            format!("tenants can run processes as root on nodes: {}", named(names.iter().copied())),
+            "upgrade all replicas and agents, run `palisade tenant set-isolation NAME on`, then restart the tenant's \
+             workloads; `off` keeps the current behaviour and ends this warning",
+            names.len(),
+        ));
+    }
+    if isolation::default_of(view)?.is_none() {
+        found.push(finding(
+            "tenancy.default-isolation",
+            Severity::Info,
+            "new tenants are not isolated: they can run processes as root on nodes".to_owned(),
+            "upgrade all replicas and agents, then run `palisade tenant set-default-isolation on`",
+            1,
+        ));
+    }
+    Ok(())
 }
 
 fn teardown(view: &View, row: &TenantRow, found: &mut Vec<Finding>) -> Result<()> {

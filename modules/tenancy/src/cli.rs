@@ -35,6 +35,14 @@ pub(crate) fn tenant() -> CliGroup {
         .args([name()])
         .args(quota_flags())
         .check(names_a_quota);
+    let set_isolation = CliCommand::new("set-isolation", "tenants.setIsolation")
+        .about("Run a tenant's processes as its own unprivileged user, or allow it any user")
+        .args([name(), on_or_off("on: its own user; off: any user, including root")])
+        .done("updated; running instances keep their user until they restart");
+    let set_default = CliCommand::new("set-default-isolation", "tenants.setDefaultIsolation")
+        .about("Set whether new tenants are isolated; existing tenants do not change")
+        .args([on_or_off("Whether new tenants are isolated")])
+        .columns([CliColumn::text("NEW-TENANTS-ISOLATED", "/enabled")]);
     let suspend = CliCommand::new("suspend", "tenants.suspend")
         .about("Keep a tenant's people from changing anything; its instances go on")
         .args([name(), CliArg::flag("reason", "Why, which they are told").value_name("TEXT")]);
@@ -61,12 +69,22 @@ pub(crate) fn tenant() -> CliGroup {
         .command(usage.args([name()]).at())
         .command(create.done("created"))
         .command(set_quota.done("updated"))
+        .command(set_isolation)
+        .command(set_default)
         .command(suspend.done("suspended"))
         .command(resume.done("resumed"))
         .command(remove.done("deleted"))
 }
 
-fn columns() -> [CliColumn; 10] {
+fn on_or_off(help: &'static str) -> CliArg {
+    CliArg::positional("enabled", help).value_name("on|off").parser(|text| match text {
+        "on" => Ok(true.into()),
+        "off" => Ok(false.into()),
+        _ => Err("it must be on or off".to_owned()),
+    })
+}
+
+fn columns() -> [CliColumn; 11] {
     let computed = |title, cell| CliColumn::new(title, Cell::Computed(cell));
     [
         CliColumn::text("NAME", "/name"),
@@ -76,6 +94,7 @@ fn columns() -> [CliColumn; 10] {
         computed("CPU", |tenant| used_of_quota(tenant, "cpu")),
         computed("MEMORY", |tenant| used_of_quota(tenant, "memory")),
         CliColumn::new("AGE", Cell::Age("/createdAt")),
+        CliColumn::text("ISOLATED", "/isolation/enabled").wide(),
         CliColumn::text("CREATED-BY", "/createdBy").wide(),
         CliColumn::text("REASON", "/suspended/reason").wide(),
         computed("LEFT", remaining).wide(),

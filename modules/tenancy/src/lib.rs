@@ -1,11 +1,13 @@
 //! Tenants: who shares the cluster, what each may have, and how one is suspended and torn down.
 //!
 //! # Invariants
-//! - `TEN-9` and `TEN-3` are in `port.rs`, `TEN-4` and `TEN-5` in `quota.rs`, `TEN-6` and `TEN-7` in `sweep.rs`.
+//! - `TEN-9` and `TEN-3` are in `port.rs`, `TEN-4` and `TEN-5` in `quota.rs`, `TEN-6` and `TEN-7` in `sweep.rs`,
+//!   `TEN-10` in `isolation.rs`.
 //! - `TEN-8` A name is one tenant's for ever: the row of a torn-down tenant stays.
 
 mod check;
 mod cli;
+mod isolation;
 mod methods;
 mod port;
 mod quota;
@@ -25,6 +27,7 @@ use palisade_contract::{
 };
 use palisade_state::{Declared, Tx, View};
 
+pub use isolation::{DefaultIsolation, Isolation, SetIsolation, TenantUsers};
 pub use methods::{
     CreateTenant, ListTenants, NewQuotas, OneTenant, RemoveTenant, SuspendTenant, UpdateTenant,
 };
@@ -68,7 +71,14 @@ impl Module for Tenancy {
     }
 
     fn tables(&self) -> Vec<Declared> {
-        vec![TENANTS.declared(), USAGE.declared(), CHARGES.declared(), TEARDOWNS.declared()]
+        vec![
+            TENANTS.declared(),
+            USAGE.declared(),
+            CHARGES.declared(),
+            TEARDOWNS.declared(),
+            isolation::ISOLATION.declared(),
+            isolation::SETTINGS.declared(),
+        ]
     }
 
     fn migrations(&self) -> Vec<Migration> {
@@ -88,7 +98,10 @@ impl Module for Tenancy {
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {
-        vec![Arc::new(sweep::Teardown { modules: self.modules.clone() })]
+        vec![
+            Arc::new(sweep::Teardown { modules: self.modules.clone() }),
+            Arc::new(isolation::Refresh),
+        ]
     }
 
     fn catalog(&self) -> Catalog {
@@ -106,16 +119,27 @@ impl Module for Tenancy {
         Box::pin(ready(match cx.ports.tenants.filled() {
             // Started before; a port of somebody else's is a mistake of the composition.
             Some(filled) if Arc::ptr_eq(filled, &self.port) => Ok(()),
-            _ => cx.ports.tenants.fill(self.port.clone()),
+            _ => cx
+                .ports
+                .tenants
+                .fill(self.port.clone())
+                .and_then(|()| cx.provide::<dyn TenantUsers>(Arc::new(isolation::Users))),
         }))
     }
 }
 
 /// Makes those tenants that there were before tenants were made: all that records of any module name.
+///
+/// A cluster runs this once, at its first start, so this is also where a new cluster turns isolation on. A cluster that was
+/// restored, or whose records name tenants, is not new.
 fn adopt(tx: &mut Tx, modules: &sweep::Modules) -> Result<()> {
     let (view, mut used) = (tx.view().clone(), BTreeSet::new());
     for module in modules.all()? {
         used.extend(module.tenants_in_use(&view)?);
+    }
+    let is_original = view.formation().is_none_or(|formation| formation.epoch == 0);
+    if is_original && used.iter().all(String::is_empty) {
+        isolation::store_default(tx, true)?;
     }
     for name in used.iter().filter(|name| !name.is_empty()).take(ADOPTED_MAX) {
         if tx.get(&TENANTS, name)?.is_none() {

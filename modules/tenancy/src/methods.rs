@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
 use crate::{
-    SWEEP_KIND, port, quota,
+    SWEEP_KIND, isolation, port, quota,
     records::{Deletion, Quotas, State, Suspension, TENANTS, TenantRow},
     shown::{self, TenantRecord, UsageRecord},
 };
@@ -221,6 +221,14 @@ pub(crate) fn methods() -> Vec<Method> {
             .summary("Changes what a tenant may have; what it has already it keeps.")
             .rest(Verb::Patch, "/tenants/{tenant}")
             .on(granted),
+        Method::mutation("tenants", "setIsolation", write, isolation::set)
+            .summary("Sets whether a tenant's processes run as its own unprivileged user, from their next start.")
+            .rest(Verb::Put, "/tenants/{tenant}/isolation")
+            .on(granted),
+        Method::mutation("tenants", "setDefaultIsolation", write, isolation::set_default)
+            .summary("Sets whether new tenants are isolated. Existing tenants do not change.")
+            .rest(Verb::Put, "/tenant-defaults/isolation")
+            .on(|_| Resource::cluster("tenant", "")),
         Method::mutation("tenants", "suspend", write, suspend)
             .summary("Keeps a tenant's people from changing anything; what it has goes on.")
             .rest(Verb::Post, "/tenants/{tenant}/suspend")
@@ -246,7 +254,8 @@ fn create(cx: &MethodContext, tx: &mut Tx, input: CreateTenant) -> Result<Tenant
     }
     let mut row = TenantRow::new(&input.name, &cx.principal.name, tx.view().clock().wall_ms);
     row.quotas = input.quotas.onto(Quotas::default());
-    write(cx, tx, &row, "tenant.created")
+    let isolation = isolation::begin(tx, &row.name)?;
+    Ok(TenantRecord { isolation, ..write(cx, tx, &row, "tenant.created")? })
 }
 
 fn taken(row: &TenantRow) -> Error {
@@ -306,7 +315,11 @@ fn held(cx: &MethodContext, tx: &mut Tx, tenant: &str) -> Result<Versioned<Tenan
 }
 
 /// A tenant that is neither being deleted nor was.
-fn living(cx: &MethodContext, tx: &mut Tx, tenant: &str) -> Result<Versioned<TenantRow>> {
+pub(crate) fn living(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    tenant: &str,
+) -> Result<Versioned<TenantRow>> {
     let found = held(cx, tx, tenant)?;
     match &found.value.deleted {
         None => Ok(found),
@@ -318,7 +331,12 @@ fn living(cx: &MethodContext, tx: &mut Tx, tenant: &str) -> Result<Versioned<Ten
     }
 }
 
-fn write(cx: &MethodContext, tx: &mut Tx, row: &TenantRow, kind: &str) -> Result<TenantRecord> {
+pub(crate) fn write(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    row: &TenantRow,
+    kind: &str,
+) -> Result<TenantRecord> {
     tx.put(&TENANTS, &row.name, row)?;
     let reason = row.suspended.as_ref().map(|suspended| suspended.reason.as_str());
     let data = json!({

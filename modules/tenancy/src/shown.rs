@@ -8,6 +8,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::{
+    isolation::{self, Isolation},
     quota,
     records::{Quotas, State, TEARDOWNS, TenantRow},
 };
@@ -80,6 +81,8 @@ pub struct TenantRecord {
     pub quotas: QuotaRecord,
     /// What it takes of it.
     pub used: UsedRecord,
+    /// Whether its processes run as its own unprivileged user.
+    pub isolation: Isolation,
     /// While it is suspended.
     pub suspended: Option<SuspendedRecord>,
     /// Once it was deleted.
@@ -153,6 +156,7 @@ pub(crate) fn tenant(
         state: row.state,
         quotas: quotas(&row.quotas),
         used: used(quota::used(view, &row.name)?),
+        isolation: isolation::of(view, &row.name)?.unwrap_or_default(),
         suspended: row.suspended.as_ref().map(|suspended| SuspendedRecord {
             at: rfc3339(suspended.at_ms),
             by: suspended.by.clone(),

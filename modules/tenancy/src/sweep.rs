@@ -21,6 +21,7 @@ use palisade_state::{Tx, View};
 use serde_json::json;
 
 use crate::{
+    isolation::ISOLATION,
     quota,
     records::{CHARGES, State, TEARDOWNS, TENANTS, TeardownRow, USAGE, charge_key},
 };
@@ -195,6 +196,7 @@ async fn end(cx: &ReconcileContext, tenant: &str) -> Result<bool> {
             return Ok(());
         }
         tx.delete(&USAGE, &key)?;
+        tx.delete(&ISOLATION, &key)?;
         tx.delete(&TEARDOWNS, &key)?;
         row.state = State::Deleted;
         row.suspended = None;

@@ -64,6 +64,7 @@ fn fitting(cx: &Context, view: &View, node: &NodeId) -> Result<(NodeSpecPart, Ve
         let spec = version.as_ref().map_or(&workload.spec, |version| &version.value.spec);
         let Some(mut instance) = instance(workload, spec, &row) else { continue };
         instance.secret_env = secrets::uses(cx, view, spec)?;
+        instance.user = crate::tenancy::user(cx, view, spec)?;
         let size = serde_json::to_vec(&instance).map_err(Error::internal)?.len();
         if bytes + size > PART_BYTES_MAX {
             left_out.push(row.name);

@@ -8,12 +8,14 @@ use palisade_contract::{
 };
 use palisade_scheduler::placement::cpumem;
 use palisade_state::{Tx, View};
+use palisade_tenancy::TenantUsers;
 
 use crate::{
     invalidate_all,
     lookup::instances_of,
     methods::{Change, store},
     records::{WORKLOADS, WorkloadRow},
+    spec::Spec,
 };
 
 fn subject(workload: &WorkloadId) -> String {
@@ -39,6 +41,33 @@ pub(crate) fn ask(cx: &Context, tx: &mut Tx, workload: &WorkloadRow) -> Result<(
     let tenant = &workload.spec.tenant;
     cx.ports.tenant_open(tx, tenant)?;
     cx.ports.charge(tx, tenant, &subject(&workload.id), amounts(workload), Charging::Asked)
+}
+
+fn isolated_user(cx: &Context, view: &View, tenant: &str) -> Result<Option<String>> {
+    cx.optional_service::<dyn TenantUsers>().map_or(Ok(None), |users| users.user(view, tenant))
+}
+
+/// The user that a spec's instances run as. An isolated tenant's own user replaces one that was stored earlier.
+pub(crate) fn user(cx: &Context, view: &View, spec: &Spec) -> Result<String> {
+    Ok(isolated_user(cx, view, &spec.tenant)?.unwrap_or_else(|| spec.task.user.clone()))
+}
+
+/// Refuses `task.user` in the spec of an isolated tenant.
+pub(crate) fn check_user(
+    cx: &Context,
+    view: &View,
+    spec: &Spec,
+    problems: &mut Problems,
+) -> Result<()> {
+    let tenant = &spec.tenant;
+    if !spec.task.user.is_empty() && isolated_user(cx, view, tenant)?.is_some() {
+        let message = format!(
+            "is not allowed, because tenant {tenant} runs as its own unprivileged user: remove it, or ask a \
+             cluster-admin to run `palisade tenant set-isolation {tenant} off`"
+        );
+        problems.add("/task/user", message);
+    }
+    Ok(())
 }
 
 /// Charges what is there already: a replica of an earlier version charged nothing.

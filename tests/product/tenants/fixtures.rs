@@ -213,6 +213,8 @@ fn tenants(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     };
     all.insert("tenants.create", refused(["mine", VICTIM].map(|name| json!({"name": name}))));
     all.insert("tenants.update", both(&json!({"quotas": {"instances": 1000}})));
+    all.insert("tenants.setIsolation", both(&json!({"enabled": false})));
+    all.insert("tenants.setDefaultIsolation", refused([json!({"enabled": false})]));
     all.insert("tenants.suspend", both(&json!({"reason": "mine"})));
     all.insert("tenants.resume", both(&json!({})));
     all.insert("tenants.remove", both(&json!({"force": true})));

@@ -182,7 +182,8 @@ fn tenants_of_an_earlier_versions_records_are_made_by_the_migration() {
     world.migrate();
     assert_eq!(names(&world, json!({})), ["acme"]);
     assert_eq!(world.get("acme")["createdBy"], "migration");
-    assert!(world.findings().is_empty(), "{:?}", world.findings());
+    let checks: Vec<_> = world.findings().into_iter().map(|finding| finding.check).collect();
+    assert_eq!(checks, ["tenancy.not-isolated", "tenancy.default-isolation"]);
     world.fill("late", 1);
     let found = world.findings();
     assert!(found[0].message.ends_with("do not exist: late"), "{found:?}");

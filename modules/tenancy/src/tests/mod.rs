@@ -1,3 +1,4 @@
+mod isolation;
 mod methods;
 mod quotas;
 mod teardown;

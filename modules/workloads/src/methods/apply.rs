@@ -87,6 +87,7 @@ pub(super) fn apply(cx: &MethodContext, tx: &mut Tx, input: Submitted) -> Result
     let mut problems = Problems::default();
     cx.context.ports.capacity.get()?.check(&spec.resources, "/resources", &mut problems);
     secrets::require(&cx.context, tx, &spec, &mut problems)?;
+    tenancy::check_user(&cx.context, tx.view(), &spec, &mut problems)?;
     let path = spec.workload.take();
     let found = find(tx, &spec)?;
     let is_named = |path: &String| {

@@ -1,0 +1,73 @@
+//! Writes files into an instance's working directory.
+//!
+//! The instance's user owns that directory, and its other processes can replace any part of a path with a link at any
+//! time. So every step is relative to an open directory and follows no link.
+
+use std::{
+    fs::File,
+    io::{self, Write},
+    os::{fd::OwnedFd, unix::fs::fchown},
+    path::Path,
+};
+
+use rustix::{
+    fs::{AtFlags, Mode, OFlags, mkdirat, open, openat, unlinkat},
+    io::Errno,
+};
+
+use super::user::User;
+
+/// Replaces the file at `relative`, which has only normal components, and creates its directories.
+pub(super) fn write(
+    work: &Path,
+    relative: &Path,
+    content: &[u8],
+    owner: Option<&User>,
+) -> io::Result<()> {
+    let give =
+        |fd: &OwnedFd| owner.map_or(Ok(()), |user| fchown(fd, Some(user.uid), Some(user.gid)));
+    let directory = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mut parent = open(work, directory, Mode::empty())?;
+    for part in relative.parent().into_iter().flatten() {
+        match mkdirat(&parent, part, Mode::from_raw_mode(0o777)) {
+            Ok(()) | Err(Errno::EXIST) => {}
+            Err(error) => return Err(error.into()),
+        }
+        parent = openat(&parent, part, directory, Mode::empty()).map_err(|error| match error {
+            Errno::NOTDIR | Errno::LOOP => {
+                io::Error::other(format!("{} is no directory", part.display()))
+            }
+            error => error.into(),
+        })?;
+        give(&parent)?;
+    }
+    let name = relative.file_name().unwrap_or_default();
+    match unlinkat(&parent, name, AtFlags::empty()) {
+        Ok(()) | Err(Errno::NOENT) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let new = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    let file = openat(&parent, name, new, Mode::from_raw_mode(0o644))?;
+    give(&file)?;
+    File::from(file).write_all(content)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, os::unix::fs::symlink};
+
+    use super::*;
+
+    #[test]
+    fn links_are_never_followed() {
+        let (work, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        symlink(outside.path(), work.path().join("dir")).unwrap();
+        symlink(outside.path().join("file"), work.path().join("file")).unwrap();
+        assert!(write(work.path(), Path::new("dir/file"), b"x", None).is_err());
+        for name in ["file", "a/b/file", "a/b/file"] {
+            write(work.path(), Path::new(name), b"x", None).unwrap();
+            assert_eq!(fs::read(work.path().join(name)).unwrap(), b"x");
+        }
+        assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
+    }
+}
