@@ -117,7 +117,8 @@ fn of_two_tenants_workloads_with_one_name_each_is_meant_by_its_tenant() {
     let acme = Acme::new(&[]);
     let admin = |args: &[&str]| acme.admin(args);
     admin(&["tenant", "create", "other"]).ok();
-    let spec = acme.cluster.home.write("web.yaml", "name: web\ntask:\n  command: [/bin/true]\n");
+    let spec =
+        acme.cluster.home.write("web.yaml", "name: web\ncount: 1\ntask:\n  command: [/bin/true]\n");
     let spec = spec.to_str().unwrap();
     for tenant in ["acme", "other"] {
         admin(&["workload", "apply", "--no-wait", "--tenant", tenant, "-f", spec]).ok();
