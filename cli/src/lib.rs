@@ -6,6 +6,7 @@
 pub mod args;
 pub mod commands;
 pub mod declared;
+mod document;
 mod global;
 pub mod kinds;
 pub mod output;

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use crate::output::{self, Exit, Failure, Format};
+use crate::output::{self, Exit, Failure, Format, Outcome};
 
 /// Prints clap's error or help, and returns the exit code.
 #[must_use]
@@ -19,6 +19,30 @@ pub fn report(error: clap::Error, args: &[OsString]) -> Exit {
         let _ = error.print();
     }
     if error.use_stderr() { Exit::Usage } else { Exit::Ok }
+}
+
+/// Refuses an argument, or an environment variable that this program reads, that is not UTF-8. It would be ignored or
+/// stored damaged.
+///
+/// # Errors
+/// Names the argument's position or the variable, but not the value, which may be a secret.
+pub fn check_utf8(
+    args: &[OsString],
+    variables: impl IntoIterator<Item = (OsString, OsString)>,
+) -> Outcome {
+    const PREFIXES: [&str; 3] = ["PALISADE_", "OTEL_", "AWS_"];
+    if let Some(position) = args.iter().skip(1).position(|arg| arg.to_str().is_none()) {
+        return Err(Failure::usage(format!("argument {} is not valid UTF-8", position + 1))
+            .hint("rename the file or directory, or correct the value"));
+    }
+    for (name, value) in variables {
+        let name = name.to_string_lossy();
+        if PREFIXES.iter().any(|prefix| name.starts_with(prefix)) && value.to_str().is_none() {
+            return Err(Failure::usage(format!("environment variable {name} is not valid UTF-8"))
+                .hint(format!("correct it, or run `unset {name}`")));
+        }
+    }
+    Ok(())
 }
 
 /// Whether JSON is asked for on a line that cannot be read as a whole.

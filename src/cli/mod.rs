@@ -95,14 +95,10 @@ pub fn main(args: impl IntoIterator<Item = OsString>, builder: Builder) -> ExitC
     if args.get(1).is_some_and(|arg| arg == "shim") {
         return palisade_agent::shim::main(args.into_iter().skip(2));
     }
-    // A test checks the built-in modules, so a start pays for the check only if other modules add commands.
-    let adds_commands = builder.added().any(|module| !module.cli_groups().is_empty());
-    let (format, outcome) = match adds_commands.then(|| builder.check()) {
-        Some(Err(error)) => {
-            let format = if usage::asks_for_json(&args) { Format::Json } else { Format::Table };
-            (format, Err(Failure::caused("cannot put the modules together", &error)))
-        }
-        _ => match parse_and_run(&args, builder) {
+    let (format, outcome) = match check(&args, &builder) {
+        Err(failure) if usage::asks_for_json(&args) => (Format::Json, Err(failure)),
+        Err(failure) => (Format::Table, Err(failure)),
+        Ok(()) => match parse_and_run(&args, builder) {
             Ok(ran) => ran,
             Err(error) => return usage::report(error, &args).into(),
         },
@@ -114,6 +110,18 @@ pub fn main(args: impl IntoIterator<Item = OsString>, builder: Builder) -> ExitC
             failure.exit.into()
         }
     }
+}
+
+/// What must hold before the command line is parsed.
+fn check(args: &[OsString], builder: &Builder) -> Outcome {
+    usage::check_utf8(args, std::env::vars_os())?;
+    // A test checks the built-in modules, so a start pays for this only if other modules add commands.
+    if builder.added().any(|module| !module.cli_groups().is_empty()) {
+        builder
+            .check()
+            .map_err(|error| Failure::caused("cannot put the modules together", &error))?;
+    }
+    Ok(())
 }
 
 /// Runs the command, and returns the format in which to report its failure.

@@ -91,3 +91,16 @@ fn what_is_no_number_is_told_in_plain_words() {
         assert!(said.contains(&usage) || said.contains("For more information"), "{said}");
     }
 }
+
+#[test]
+fn an_argument_or_variable_that_is_not_utf8_is_refused_by_name() {
+    use std::os::unix::ffi::OsStringExt;
+    let bad = || OsString::from_vec(b"secret\xff".to_vec());
+    let variable = |name: &str| usage::check_utf8(&[], [(name.into(), bad())]);
+    let refused = variable("PALISADE_TOKEN").unwrap_err();
+    assert_eq!(refused.detail, "environment variable PALISADE_TOKEN is not valid UTF-8");
+    assert!(variable("OTEL_SERVICE_NAME").is_err() && variable("AWS_ACCESS_KEY_ID").is_err());
+    assert_eq!(variable("UNRELATED"), Ok(()));
+    let refused = usage::check_utf8(&["palisade".into(), "--dir".into(), bad()], []).unwrap_err();
+    assert_eq!((refused.exit, &*refused.detail), (Exit::Usage, "argument 2 is not valid UTF-8"));
+}

@@ -26,6 +26,7 @@ mod golden;
 mod isolation;
 mod kills;
 mod limits;
+mod logs;
 mod membership;
 mod pki;
 mod principals;

@@ -2,12 +2,13 @@
 //!
 //! A record is one line of text, `<unix ms> <o|e> <F|P> <bytes>\n`: stream out or err; `F` ends
 //! a line of output, `P` is a part of one (the rest follows, or the program has not written it
-//! yet). The newest file is `log`; `log.1` is older, and so on.
+//! yet). The newest file is `log`; `log.1` is older, and so on. Every file after the first begins with a line
+//! `#<number>` that counts the rotations, so that a reader can tell when rotation has removed output.
 
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Read, Seek, SeekFrom, Write},
-    os::unix::fs::{MetadataExt, OpenOptionsExt},
+    os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
@@ -17,6 +18,7 @@ const BATCH_BYTES_MAX: usize = 4096;
 const CHUNK_BYTES_MAX: usize = 32 * 1024;
 /// More rotated files than any configuration keeps.
 const FILES_MAX: u32 = 64;
+const GAP_NOTE: &str = "[output is missing here: log rotation removed it]\n";
 
 /// Bytes of one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,6 +94,13 @@ impl Writer {
 
     fn rotate(&mut self) -> io::Result<()> {
         self.file = None;
+        let header = format!("#{}\n", sequence(&File::open(&self.path)?)? + 1);
+        self.shift()?;
+        let mut file = OpenOptions::new().create(true).append(true).mode(0o640).open(&self.path)?;
+        file.write_all(header.as_bytes())
+    }
+
+    fn shift(&self) -> io::Result<()> {
         if self.files_max == 1 {
             return fs::remove_file(&self.path);
         }
@@ -104,6 +113,15 @@ impl Writer {
         }
         Ok(())
     }
+}
+
+/// How many rotations came before this file.
+fn sequence(file: &File) -> io::Result<u64> {
+    let mut head = [0; 24];
+    let read = file.read_at(&mut head, 0)?;
+    let line = head[..read].split(|byte| *byte == b'\n').next().unwrap_or_default();
+    let digits = line.strip_prefix(b"#").and_then(|digits| str::from_utf8(digits).ok());
+    Ok(digits.and_then(|digits| digits.parse().ok()).unwrap_or(0))
 }
 
 fn numbered(path: &Path, number: u32) -> PathBuf {
@@ -163,6 +181,8 @@ pub struct Reader {
     inode: u64,
     /// Bytes read from the file and not given out yet.
     pending: Vec<u8>,
+    /// Whether output that the reader asked for is missing before the current position.
+    is_after_gap: bool,
 }
 
 impl Reader {
@@ -171,13 +191,14 @@ impl Reader {
     /// # Errors
     /// When a file that is there cannot be read.
     pub fn open(path: PathBuf, tail_lines: u32) -> io::Result<Self> {
-        let mut reader = Self { path, file: None, inode: 0, pending: Vec::new() };
+        let mut reader =
+            Self { path, file: None, inode: 0, pending: Vec::new(), is_after_gap: false };
         let oldest = (0..FILES_MAX)
             .take_while(|number| *number == 0 || numbered(&reader.path, *number).exists())
             .last()
             .unwrap_or(0);
         if tail_lines == 0 {
-            reader.enter(oldest, 0)?;
+            reader.enter_expecting(oldest, 0)?;
             return Ok(reader);
         }
         let mut left = u64::from(tail_lines);
@@ -186,13 +207,24 @@ impl Reader {
                 continue;
             };
             let (offset, found) = tail_offset(&bytes, left);
-            if found == left || number == oldest {
+            if found == left {
                 reader.enter(number, offset)?;
+                break;
+            }
+            if number == oldest {
+                reader.enter_expecting(number, 0)?;
                 break;
             }
             left -= found;
         }
         Ok(reader)
+    }
+
+    /// Goes to the start of a file, and notes a gap if its sequence number is above the expected one.
+    fn enter_expecting(&mut self, number: u32, expected: u64) -> io::Result<()> {
+        self.enter(number, 0)?;
+        self.is_after_gap |= self.file.as_ref().map_or(Ok(0), sequence)? > expected;
+        Ok(())
     }
 
     fn enter(&mut self, number: u32, offset: u64) -> io::Result<bool> {
@@ -215,6 +247,9 @@ impl Reader {
     /// When the disk refuses.
     pub fn next_chunk(&mut self) -> io::Result<Next> {
         loop {
+            if std::mem::take(&mut self.is_after_gap) {
+                return Ok(Next::Chunk(Chunk { stderr: true, data: GAP_NOTE.into() }));
+            }
             if let Some(chunk) = self.take_pending() {
                 return Ok(Next::Chunk(chunk));
             }
@@ -236,13 +271,11 @@ impl Reader {
                     if !self.path.parent().is_some_and(Path::exists) {
                         return Ok(Next::Gone);
                     }
-                    self.file = None;
+                    let next = self.file.take().as_ref().map_or(Ok(0), sequence)? + 1;
                     let oldest =
                         (0..FILES_MAX).rev().find(|number| numbered(&self.path, *number).exists());
                     match oldest {
-                        Some(number) => {
-                            self.enter(number, 0)?;
-                        }
+                        Some(number) => self.enter_expecting(number, next)?,
                         None => return Ok(Next::UpToDate),
                     }
                 }
@@ -382,6 +415,23 @@ mod tests {
         }
         seen.push_str(&all(&mut reader));
         assert_eq!(seen, (0..30).map(|number| format!("line {number}\n")).collect::<String>());
+    }
+
+    #[test]
+    fn a_reader_is_told_when_rotation_has_removed_what_it_asked_for() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        let mut writer = Writer::new(path.clone(), 40, 2);
+        writer.write(1, false, b"first\n");
+        let mut follower = Reader::open(path.clone(), 0).unwrap();
+        assert_eq!(all(&mut follower), "first\n");
+        for number in 0..100 {
+            writer.write(1, false, format!("line {number}\n").as_bytes());
+        }
+        assert_eq!(all(&mut follower).matches(GAP_NOTE).count(), 1);
+        let tail = |lines| all(&mut Reader::open(path.clone(), lines).unwrap());
+        assert!(tail(0).starts_with(GAP_NOTE) && tail(50).starts_with(GAP_NOTE));
+        assert_eq!(tail(2), "line 98\nline 99\n");
     }
 
     #[test]

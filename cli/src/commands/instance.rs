@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     command::{Commands, finished},
-    logs::{LogFlags, print_logs},
+    logs::{self, LogFlags},
 };
 use crate::{
     Session,
@@ -122,7 +122,7 @@ impl Instance {
             Verb::Logs { instance, whose, flags } => {
                 let call = Call::get(format!("{BASE}/instances/{}", segment(&instance)));
                 let record = client.call(whose.say(call)).await?.body;
-                print_logs(&client, &[record], &flags).await
+                logs::of_instance(&client, &record, &flags).await
             }
         }
     }

@@ -22,7 +22,6 @@ mod pki;
 mod principal;
 mod secret;
 mod spec_file;
-mod strict;
 mod subscription;
 mod support;
 pub mod survey;

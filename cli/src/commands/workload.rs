@@ -10,7 +10,7 @@ use super::{
     approval::is_held,
     diff::Diff,
     instance::Instances,
-    logs::{LogFlags, print_logs},
+    logs::{self, LogFlags},
     node::print_change,
     wait::{Goal, Watch, instances, wait},
     workload_history,
@@ -330,25 +330,18 @@ async fn logs(
     flags: &LogFlags,
 ) -> Outcome {
     let client = session.client()?;
-    let mut instances = instances(&client, workload, whose).await?;
-    if let Some(wanted) = instance {
-        instances
-            .retain(|one| text(one, "/name") == Some(wanted) || text(one, "/id") == Some(wanted));
-        if instances.is_empty() {
-            return Err(output::Failure::new(
-                output::Exit::NotFound,
-                format!("workload {workload:?} has no instance {wanted:?}"),
-            )
-            .hint(format!("`palisade instance ls --workload {workload}` lists them")));
-        }
-    }
-    if instances.is_empty() {
-        // Says so when there is no such workload either.
-        self::workload(&client, workload, whose).await?;
-        output::say(format!("workload {workload} has no instances"));
-        return Ok(());
-    }
-    print_logs(&client, &instances, flags).await
+    let instances = output::by_name(instances(&client, workload, whose).await?);
+    let Some(wanted) = instance else {
+        let workload = self::workload(&client, workload, whose).await?;
+        return logs::of_workload(&client, &workload, &instances, flags).await;
+    };
+    let is_wanted = |one: &&Value| [text(one, "/name"), text(one, "/id")].contains(&Some(wanted));
+    let found = instances.iter().find(is_wanted).ok_or_else(|| {
+        let detail = format!("workload {workload:?} has no instance {wanted:?}");
+        output::Failure::new(output::Exit::NotFound, detail)
+            .hint(format!("`palisade instance ls --workload {workload}` lists them"))
+    })?;
+    logs::of_instance(&client, found, flags).await
 }
 
 /// How workloads are shown.

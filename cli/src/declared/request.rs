@@ -12,6 +12,7 @@ use serde_json::{Map, Value};
 
 use super::{Bound, Invocation, args::id_of};
 use crate::{
+    document::text,
     kinds::owned,
     output::{Exit, Failure, Outcome},
 };
@@ -139,16 +140,12 @@ fn set(input: &mut Input, field: &str, value: Value) {
 
 /// Reads input fields from a file. An error names only the line, because the file may hold a secret.
 fn read(file: &Path) -> Outcome<Input> {
-    let text = if file == Path::new("-") {
-        std::io::read_to_string(std::io::stdin())
-    } else {
-        std::fs::read_to_string(file)
-    };
-    let text =
-        text.map_err(|error| Failure::caused(format!("cannot read {}", file.display()), &error))?;
-    serde_yaml_ng::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| {
+    serde_yaml_ng::from_str(&text::read(file)?).map_err(|error| {
         let line = error.location().map_or(1, |at| at.line());
-        Failure::usage(format!("{}, line {line}: this is no YAML or JSON object", file.display()))
-            .hint("write the fields of the method's input, as in `colour: red`")
+        Failure::usage(format!(
+            "{}, line {line}: this is no YAML or JSON object",
+            text::origin(file)
+        ))
+        .hint("write the fields of the method's input, as in `colour: red`")
     })
 }

@@ -16,8 +16,11 @@ use std::{
     borrow::Cow,
     io::{self, IsTerminal, Write},
     rc::Rc,
+    sync::Once,
 };
 
+use palisade_client::edge;
+use rustix::event::{PollFd, PollFlags, poll};
 use serde_json::Value;
 
 pub use cause::ExitRule;
@@ -146,7 +149,20 @@ pub fn data(bytes: &[u8]) -> Outcome {
 /// # Errors
 /// The output cannot be written.
 pub fn stream(bytes: &[u8]) -> Outcome {
+    static WATCHING: Once = Once::new();
+    WATCHING.call_once(|| edge::thread(exit_with_reader));
     if is_read(bytes)? { Ok(()) } else { std::process::exit(0) }
+}
+
+/// Ends the process when the reader of stdout is gone, even if nothing more is written.
+fn exit_with_reader() {
+    let stdout = io::stdout();
+    // With no events requested, `poll` returns only for an error or a hangup.
+    let mut watched = [PollFd::new(&stdout, PollFlags::empty())];
+    let polled = rustix::io::retry_on_intr(|| poll(&mut watched, None));
+    if polled.is_ok() && watched[0].revents().intersects(PollFlags::ERR | PollFlags::HUP) {
+        std::process::exit(0);
+    }
 }
 
 fn is_read(bytes: &[u8]) -> Outcome<bool> {

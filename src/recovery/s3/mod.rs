@@ -10,11 +10,13 @@ use std::{
     io::{self, Read},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use futures::StreamExt;
 use palisade_client::edge;
 use palisade_raft::backup::{BackupHead, Info, write_backup};
 use palisade_state::View;
@@ -23,19 +25,19 @@ use rustls::pki_types::{CertificateDer, pem::PemObject};
 use rusty_s3::{Bucket, BucketError, Credentials, S3Action, UrlStyle, actions::ListObjectsV2};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 
 use super::schedule::{END, file_name, is_scheduled};
 use crate::replica::dir::S3Config;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(10);
-/// How long the server may be silent.
+/// How long a request may make no progress: the server takes none of its body, and sends no response.
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
 /// How long one upload may take.
 const UPLOAD_LIMIT: Duration = Duration::from_secs(6 * 3600);
 /// How long a signature is good; the clocks may differ.
 const SIGNED_FOR: Duration = Duration::from_secs(900);
-const CHUNK: usize = 1 << 20;
+const CHUNK: usize = 256 << 10;
 const WAITING_MAX: usize = 4;
 /// So much of a refusal is read.
 const REFUSAL_MAX: usize = 64 << 10;
@@ -212,6 +214,10 @@ struct Store {
     prefix: String,
     /// For people.
     place: String,
+    /// See [`SILENCE_LIMIT`]. reqwest's `read_timeout` cannot do this: it runs from the start of the request.
+    silence: Duration,
+    /// Notified each time the server takes a piece of an upload.
+    progress: Arc<Notify>,
 }
 
 impl Store {
@@ -228,7 +234,6 @@ impl Store {
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
             .connect_timeout(CONNECT_LIMIT)
-            .read_timeout(SILENCE_LIMIT)
             .user_agent(concat!("palisade/", env!("CARGO_PKG_VERSION")))
             .build()
             .map_err(|error| S3Error::Client(error.without_url().to_string()))?;
@@ -238,6 +243,8 @@ impl Store {
             credentials: credentials(config)?,
             prefix: config.prefix.clone(),
             place: format!("bucket {} at {}", config.bucket, config.endpoint),
+            silence: SILENCE_LIMIT,
+            progress: Arc::default(),
         })
     }
 
@@ -265,8 +272,14 @@ impl Store {
             let code = code_of(&body.unwrap_or_default());
             Err(S3Error::Refused { op, place: place(), status: status.as_u16(), code })
         };
-        let slow = || S3Error::Slow { op, place: place(), limit };
-        edge::within(limit, whole).await.unwrap_or_else(|| Err(slow()))
+        let slow = |limit| Err(S3Error::Slow { op, place: place(), limit });
+        let stalled = async {
+            while edge::within(self.silence, self.progress.notified()).await.is_some() {}
+            slow(self.silence)
+        };
+        let (whole, stalled) = (pin!(whole), pin!(stalled));
+        let ended = edge::within(limit, futures::future::select(whole, stalled)).await;
+        ended.map_or_else(|| slow(limit), |first| first.factor_first().0)
     }
 
     fn signed<'a>(&'a self, action: &impl S3Action<'a>) -> Url {
@@ -285,7 +298,7 @@ impl Store {
             .request(Method::PUT, self.signed(&action))
             .header(SUM, sum)
             .header(CONTENT_LENGTH, bytes)
-            .body(body(file)?);
+            .body(body(file, self.progress.clone())?);
         self.send("put an object", UPLOAD_LIMIT, request).await.map(drop)
     }
 
@@ -339,7 +352,7 @@ fn code_of(body: &str) -> String {
 }
 
 /// A file as a body, read on a thread of its own.
-fn body(path: &Path) -> Result<reqwest::Body> {
+fn body(path: &Path, progress: Arc<Notify>) -> Result<reqwest::Body> {
     let mut file = fs::File::open(path).map_err(file_error("read", path))?;
     let (pieces, taken) = mpsc::channel::<io::Result<Vec<u8>>>(WAITING_MAX);
     edge::thread(move || {
@@ -361,7 +374,7 @@ fn body(path: &Path) -> Result<reqwest::Body> {
         let piece = taken.recv().await?;
         Some((piece, taken))
     });
-    Ok(reqwest::Body::wrap_stream(stream))
+    Ok(reqwest::Body::wrap_stream(stream.inspect(move |_| progress.notify_one())))
 }
 
 /// A file that goes when this does.

@@ -22,6 +22,10 @@ enum Trouble {
     Cut,
     /// It says that all is well and has kept half.
     Half,
+    /// It takes an upload at 10 MiB a second, and keeps nothing.
+    Slow,
+    /// It reads an upload and never responds.
+    Silent,
 }
 
 /// A small S3 server, which shares no code with the client.
@@ -153,6 +157,19 @@ impl Server {
             if request.method == "PUT" && *held(&self.trouble) == Trouble::Cut {
                 let half = body.len() / 2;
                 reader.read_exact(&mut body[..half]).unwrap();
+                return;
+            }
+            let trouble = *held(&self.trouble);
+            if trouble == Trouble::Silent {
+                let _closed = io::copy(&mut reader, &mut io::sink());
+                return;
+            }
+            if trouble == Trouble::Slow {
+                for piece in body.chunks_mut(1 << 20) {
+                    edge::pause(Duration::from_millis(100));
+                    reader.read_exact(piece).unwrap();
+                }
+                connection.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").unwrap();
                 return;
             }
             if reader.read_exact(&mut body).is_err() {
@@ -389,4 +406,24 @@ async fn credentials_are_not_read_where_others_can_and_never_shown() {
         assert!(said.contains("the endpoint in [backup.s3]") && !said.contains("sEcReT"), "{said}");
     }
     assert_eq!(world.keys(), Vec::<String>::new());
+}
+
+async fn upload(trouble: Trouble, bytes: u64, silence: Duration) -> Result<()> {
+    let world = World::new();
+    *held(&world.server.trouble) = trouble;
+    fs::File::create(world.scratch()).unwrap().set_len(bytes).unwrap();
+    let store = Store { silence, ..Store::open(&world.config).unwrap() };
+    store.put("object", &world.scratch(), [0; 32], bytes).await
+}
+
+#[tokio::test]
+async fn an_upload_may_outlast_the_silence_limit_while_it_makes_progress() {
+    upload(Trouble::Slow, 50 << 20, Duration::from_secs(4)).await.unwrap();
+}
+
+#[tokio::test]
+async fn an_upload_without_progress_is_given_up() {
+    let silence = Duration::from_millis(50);
+    let error = upload(Trouble::Silent, 1, silence).await.unwrap_err();
+    assert!(matches!(error, S3Error::Slow { limit, .. } if limit == silence), "{error}");
 }

@@ -1,0 +1,213 @@
+//! `palisade workload logs` and `palisade instance logs`: which logs are printed, and for how long.
+
+mod stream;
+
+use std::{collections::BTreeMap, pin::pin, time::Duration};
+
+use futures::{
+    StreamExt,
+    future::{Either, select},
+    stream::FuturesUnordered,
+};
+use palisade_client::{BASE, Call, Client, ClientError, edge, segment};
+use serde_json::Value;
+
+use self::stream::{Log, Shared};
+use crate::output::{self, Exit, Outcome, cell, number, text};
+
+/// How often `--follow` looks for new and finished instances.
+const POLL: Duration = Duration::from_secs(1);
+/// The API's `tail` for everything that is kept.
+const WHOLE_LOG: u32 = 0;
+
+/// Flags of verbs that print logs.
+#[derive(Clone, Debug, clap::Args)]
+pub struct LogFlags {
+    /// Go on as more is written
+    #[arg(short, long)]
+    follow: bool,
+    /// Begin with so many of the last lines
+    #[arg(long, value_name = "LINES", default_value_t = WHOLE_LOG, hide_default_value = true)]
+    tail: u32,
+}
+
+/// Prints the log of one instance. `--follow` ends when the instance has finished or is removed.
+pub(super) async fn of_instance(client: &Client, instance: &Value, flags: &LogFlags) -> Outcome {
+    let shared = Shared::new(client, flags.follow);
+    let mut log = Log::new(instance, flags.tail);
+    if !flags.follow {
+        return log.print(&shared).await;
+    }
+    let finished = async {
+        let call = Call::get(format!("{BASE}/instances/{}", segment(&cell(instance, "/id"))));
+        // A failed poll only delays the end: the stream reports an outage or a removal.
+        loop {
+            if let Ok(now) = client.call(call.clone()).await
+                && is_instance_finished(client, &now.body).await
+            {
+                shared.end_when_quiet();
+                break;
+            }
+            edge::sleep(POLL).await;
+        }
+        std::future::pending().await
+    };
+    select(pin!(log.print(&shared)), pin!(finished)).await.factor_first().0
+}
+
+/// Prints the logs of a workload's instances; with more than one, each line says whose it is.
+pub(super) async fn of_workload(
+    client: &Client,
+    workload: &Value,
+    instances: &[Value],
+    flags: &LogFlags,
+) -> Outcome {
+    let shared = Shared::new(client, flags.follow);
+    if flags.follow {
+        return follow(&shared, workload, instances, flags.tail).await;
+    }
+    if instances.is_empty() {
+        output::say(format!("workload {} has no instances", cell(workload, "/name")));
+    }
+    shared.name_lines(instances.iter().map(|one| cell(one, "/name")));
+    // One after the other, so that each log stays in one piece, and one that fails hides no other.
+    let mut outcome = Ok(());
+    for instance in instances {
+        outcome = outcome.and(Log::new(instance, flags.tail).print(&shared).await);
+    }
+    outcome
+}
+
+/// Follows every instance that the workload has or gets, until all have finished or the workload is removed.
+async fn follow(shared: &Shared<'_>, workload: &Value, first: &[Value], tail: u32) -> Outcome {
+    output::stream(b"")?;
+    // By instance id. A log is taken out while it is streamed, and stays out once its stream has ended.
+    let mut logs: BTreeMap<String, Option<Log>> =
+        first.iter().map(|one| (cell(one, "/id"), Some(Log::new(one, tail)))).collect();
+    let mut streams = FuturesUnordered::new();
+    let mut pause = Duration::ZERO;
+    loop {
+        let mut polling = pin!(async move {
+            edge::sleep(pause).await;
+            poll(shared.client, workload).await
+        });
+        pause = POLL;
+        let polled = loop {
+            let (id, mut log, outcome): (String, Log, Outcome) =
+                match select(streams.next(), polling.as_mut()).await {
+                    Either::Left((Some(ended), _)) => ended,
+                    Either::Left((None, _)) => break polling.await,
+                    Either::Right((polled, _)) => break polled,
+                };
+            match outcome {
+                Err(failure) if failure.exit == Exit::Denied => return Err(failure),
+                // Such as a node that is down: the other logs continue, and this one is retried while it is listed.
+                Err(failure) => {
+                    log.report_once(&failure);
+                    logs.insert(id, Some(log));
+                }
+                Ok(()) => {}
+            }
+        };
+        let (instances, is_over) = match polled {
+            Ok(found) => found,
+            Err(error) if error.is("NOT_FOUND") => (vec![], true),
+            // An outage ends the command once it has also ended the streams.
+            Err(_) if !streams.is_empty() => continue,
+            Err(error) => return Err(error.into()),
+        };
+        shared.name_lines(instances.iter().map(|one| cell(one, "/name")));
+        for instance in instances.iter().filter(|one| has_started(one)) {
+            let id = cell(instance, "/id");
+            let slot =
+                logs.entry(id.clone()).or_insert_with(|| Some(Log::new(instance, WHOLE_LOG)));
+            streams.extend(slot.take().map(|mut log| async move {
+                let outcome = log.print(shared).await;
+                (id, log, outcome)
+            }));
+        }
+        if is_over {
+            shared.end_when_quiet();
+            let outcomes: Vec<Outcome> = streams.map(|(.., outcome)| outcome).collect().await;
+            return outcomes.into_iter().filter(|outcome| !is_removed(outcome)).collect();
+        }
+    }
+}
+
+fn is_removed(outcome: &Outcome) -> bool {
+    outcome.as_ref().is_err_and(|failure| failure.exit == Exit::NotFound)
+}
+
+/// The workload's instances, and whether all of them have finished with no other to come.
+async fn poll(client: &Client, workload: &Value) -> Result<(Vec<Value>, bool), ClientError> {
+    let id = cell(workload, "/id");
+    let workload = read_workload(client, &id).await?;
+    let instances =
+        client.list(Call::get(format!("{BASE}/instances")).query("workload", id)).await?;
+    let is_over = is_workload_finished(&workload, &instances);
+    Ok((output::by_name(instances), is_over))
+}
+
+async fn read_workload(client: &Client, id: &str) -> Result<Value, ClientError> {
+    Ok(client.call(Call::get(format!("{BASE}/workloads/{}", segment(id)))).await?.body)
+}
+
+fn has_started(instance: &Value) -> bool {
+    text(instance, "/status/phase") != Some("pending") || number(instance, "/status/restarts") > 0
+}
+
+async fn is_instance_finished(client: &Client, instance: &Value) -> bool {
+    // Only the workload says whether a failed instance is restarted.
+    let workload = match text(instance, "/status/phase") {
+        Some("failed") => read_workload(client, &cell(instance, "/workloadId")).await.ok(),
+        _ => None,
+    };
+    is_finished(instance, &workload.unwrap_or_default())
+}
+
+fn is_finished(instance: &Value, workload: &Value) -> bool {
+    match text(instance, "/status/phase") {
+        Some("exited" | "stopped") => true,
+        Some("failed") => text(workload, "/spec/restart/mode") == Some("never"),
+        _ => false,
+    }
+}
+
+fn is_workload_finished(workload: &Value, instances: &[Value]) -> bool {
+    let count = number(workload, "/count");
+    let is_complete = match text(workload, "/wanted") {
+        Some("up") => {
+            let is_updated = number(workload, "/status/upToDate") >= count;
+            let is_restarting = |one: &Value| text(one, "/status/phase") == Some("stopped");
+            count > 0 && is_updated && !instances.iter().any(is_restarting)
+        }
+        _ => true,
+    };
+    is_complete && instances.iter().all(|one| is_finished(one, workload))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn following_ends_only_when_nothing_more_can_be_written() {
+        let ends = |wanted: &str, mode: &str, up_to_date: u64, phases: &[&str]| {
+            let workload = json!({
+                "count": 2, "wanted": wanted, "spec": {"restart": {"mode": mode}}, "status": {"upToDate": up_to_date},
+            });
+            let instances: Vec<_> =
+                phases.iter().map(|phase| json!({"status": {"phase": phase}})).collect();
+            is_workload_finished(&workload, &instances)
+        };
+        assert!(ends("up", "never", 2, &["exited", "failed"]));
+        assert!(ends("offline", "always", 2, &["stopped", "stopped"]));
+        assert!(!ends("up", "always", 2, &["exited", "failed"]), "it is restarted");
+        assert!(!ends("up", "never", 0, &["exited", "exited"]), "an update replaces them");
+        assert!(!ends("up", "never", 0, &[]), "they are not created yet");
+        assert!(!ends("up", "always", 2, &["stopped", "stopped"]), "it was just started");
+        assert!(!ends("offline", "always", 2, &["stopped", "stopping"]));
+    }
+}
