@@ -13,7 +13,7 @@ const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/api/server/matrix.txt")
 
 const HEAD: &str = "\
 # Who may call which method, as the iam module says. Generated: a test fails when it drifts; look at who may do what
-# now, and run `cargo test -p palisade --lib matrix` with UPDATE_GOLDEN=1.
+# now, and run `cargo test -p palisade --test product matrix` with UPDATE_GOLDEN=1.
 #
 # Under each role: whoever is bound to no tenant (any), and whoever is bound to one (bound).
 # c on what is the cluster's; t on a tenant's; o on what is of the own tenant; x on what is of another

@@ -221,16 +221,16 @@ fn tenants_and_their_usage_are_tables() {
         "used": {"workloads": 1, "instances": 3, "cpu": 1.5, "memory": 805_306_368},
         "left": {"workloads": null, "instances": 1, "cpu": 1.0, "memory": 268_435_456},
         "suspended": null, "deleted": null, "createdBy": "token/ops",
-        "createdAt": "2026-01-01T00:00:00.000Z", "revision": 7,
+        "createdAt": "2026-01-01T00:00:00.000Z", "revision": 7, "isolation": {"enabled": true},
     });
     let mut gone = acme.clone();
     gone["name"] = json!("gone");
     gone["state"] = json!("deleting");
     gone["deleted"] = json!({"waiting": ["inventory", "workloads"]});
     insta::assert_snapshot!(rendered(&tenant.columns, &[acme.clone(), gone], true), @r"
-    NAME  STATE     WORKLOADS  INSTANCES  CPU      MEMORY       AGE  CREATED-BY  REASON  LEFT
-    acme  active    1          3/4        1.5/2.5  768MiB/1GiB  3m   token/ops   -       -
-    gone  deleting  1          3/4        1.5/2.5  768MiB/1GiB  3m   token/ops   -       inventory, workloads
+    NAME  STATE     WORKLOADS  INSTANCES  CPU      MEMORY       AGE  CREATED-BY  REASON  LEFT                  ISOLATED
+    acme  active    1          3/4        1.5/2.5  768MiB/1GiB  3m   token/ops   -       -                     yes
+    gone  deleting  1          3/4        1.5/2.5  768MiB/1GiB  3m   token/ops   -       inventory, workloads  yes
     ");
     let usage = tenant.commands.iter().find(|command| command.name == "usage").unwrap();
     insta::assert_snapshot!(rendered(&usage.columns, &usage.rows.unwrap()(&acme), false), @r"

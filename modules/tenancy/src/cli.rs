@@ -94,10 +94,10 @@ fn columns() -> [CliColumn; 11] {
         computed("CPU", |tenant| used_of_quota(tenant, "cpu")),
         computed("MEMORY", |tenant| used_of_quota(tenant, "memory")),
         CliColumn::new("AGE", Cell::Age("/createdAt")),
-        CliColumn::text("ISOLATED", "/isolation/enabled").wide(),
         CliColumn::text("CREATED-BY", "/createdBy").wide(),
         CliColumn::text("REASON", "/suspended/reason").wide(),
         computed("LEFT", remaining).wide(),
+        CliColumn::new("ISOLATED", Cell::YesNo("/isolation/enabled")).wide(),
     ]
 }
 
