@@ -9,6 +9,7 @@ use palisade_agent::{
     daemon::{RunOptions, run},
     driver::ShimCommand,
 };
+use tokio::signal::unix::{SignalKind, signal};
 
 fn main() -> ExitCode {
     let mut args = std::env::args_os().skip(1);
@@ -26,7 +27,10 @@ fn daemon(data_dir: &std::path::Path) -> ExitCode {
             agent_version: "test".to_owned(),
             executors: Executors::default(),
         };
-        run(&TokioRuntime::shared(), options, std::future::pending()).await?;
+        // A handler, as in the product: the default action is off if the tests run as a shell's background job.
+        let mut interrupts = signal(SignalKind::interrupt())?;
+        let stop = async move { interrupts.recv().await.unwrap_or_default() };
+        run(&TokioRuntime::shared(), options, stop).await?;
         Ok::<(), Box<dyn std::error::Error>>(())
     };
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
