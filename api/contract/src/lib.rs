@@ -16,6 +16,7 @@ pub mod fields;
 pub mod host;
 pub mod id;
 pub mod input;
+pub mod instance_options;
 pub mod life;
 pub mod method;
 pub mod module;

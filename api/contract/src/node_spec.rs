@@ -14,6 +14,7 @@ use sha2::{Digest, Sha256};
 use crate::{
     error::Result,
     id::{InstanceId, NodeId},
+    instance_options::InstanceOptions,
     node::InstanceSpec,
 };
 
@@ -34,6 +35,9 @@ pub struct NodeSpecPart {
     pub devices: BTreeMap<String, serde_json::Value>,
     /// Instances by id.
     pub instances: BTreeMap<InstanceId, InstanceSpec>,
+    /// Optional settings of the instances that have any, by id.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub instance_options: BTreeMap<InstanceId, InstanceOptions>,
     /// The site section, field by field.
     pub site: BTreeMap<String, serde_json::Value>,
     /// The daemon section, whole.
@@ -56,6 +60,7 @@ impl NodeSpecPart {
         }
         self.devices.extend(later.devices);
         self.instances.extend(later.instances);
+        self.instance_options.extend(later.instance_options);
         self.site.extend(later.site);
         if later.daemon.is_some() {
             self.daemon = later.daemon;

@@ -116,11 +116,18 @@ fn phase_from_wire(phase: wire::InstancePhase) -> InstancePhase {
 /// A stored spec for the wire.
 #[must_use]
 pub fn spec_to_wire(record: &NodeSpecRecord) -> wire::NodeSpec {
+    let instance = |(id, spec)| {
+        let mut instance = instance_to_wire(spec);
+        if let Some(options) = record.spec.instance_options.get(id) {
+            super::instance_options::apply(options, &mut instance);
+        }
+        instance
+    };
     wire::NodeSpec {
         generation: record.generation,
         hash: hex::decode(&record.hash).unwrap_or_default(),
         fence: Some(fence_to_wire(record.fence)),
-        instances: record.spec.instances.values().map(instance_to_wire).collect(),
+        instances: record.spec.instances.iter().map(instance).collect(),
     }
 }
 
@@ -156,6 +163,7 @@ pub fn instance_to_wire(spec: &InstanceSpec) -> wire::InstanceSpec {
         labels: spec.labels.clone().into_iter().collect(),
         fence: Some(fence_to_wire(spec.fence)),
         files: spec.files.iter().map(|(p, t)| (p.clone(), t.clone().into_bytes())).collect(),
+        ..wire::InstanceSpec::default()
     }
 }
 

@@ -4,6 +4,7 @@ mod commands;
 pub mod convert;
 mod cut_off;
 mod drained;
+mod instance_options;
 mod keys;
 mod refusals;
 mod relay;
