@@ -1,7 +1,7 @@
 //! The API's way to the thread of consensus: under load, calls cross over in batches.
 //!
 //! One by one, each call wakes that thread, which makes a log entry or a read round of the little that is there; and an entry
-//! costs a sync and messages on every replica, however little it holds. Measured in `docs/benchmarks.md`.
+//! costs a sync and messages on every replica, however little it holds. Measured in `docs/reference/benchmarks.md`.
 //!
 //! # Invariants
 //! - `BATCH-1` A write is the store's own, begun later: it shares no answer, and is not begun once its caller has gone.

@@ -54,7 +54,7 @@ impl ReplicaHistory {
 }
 
 const ELSEWHERE: &str = "another replica may know more, and is asked with --addr; `palisade doctor` says what is wrong \
-                         with a history, and docs/audit.md how long it is kept";
+                         with a history, and docs/guides/audit.md how long it is kept";
 
 fn not_yet(message: String) -> Error {
     Error::invalid(vec![Problem { pointer: "/at".to_owned(), message }])

@@ -359,9 +359,9 @@ impl Module for Refuser {
     }
 }
 
-/// The status and the exit code that `docs/errors.md` has for a code.
+/// The status and the exit code that `docs/reference/errors.md` has for a code.
 fn documented(code: &str) -> (u16, i32) {
-    let mut lines = include_str!("../../docs/errors.md").lines();
+    let mut lines = include_str!("../../docs/reference/errors.md").lines();
     let row = lines.find(|line| line.starts_with(&format!("| `{code}` |"))).unwrap();
     let cells: Vec<&str> = row.split('|').map(str::trim).collect();
     (cells[2].parse().unwrap(), cells[3].parse().unwrap())

@@ -1,4 +1,4 @@
-//! Things are lost, and got back: each runbook of `docs/recovery.md` as a drill with real processes.
+//! Things are lost, and got back: each runbook of `docs/guides/recovery.md` as a drill with real processes.
 
 use std::{
     fs,

@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 
 use crate::support::world;
 
-/// The table of docs/errors.md: code, status, exit code.
+/// The table of docs/reference/errors.md: code, status, exit code.
 fn documented() -> Vec<(String, u16)> {
-    let page = include_str!("../../../docs/errors.md");
+    let page = include_str!("../../../docs/reference/errors.md");
     let rows = page.lines().filter_map(|line| {
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();
         let code = cells.get(1)?.strip_prefix('`')?.strip_suffix('`')?;

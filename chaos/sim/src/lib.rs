@@ -1,7 +1,7 @@
 //! The simulator: a whole cluster of real replicas in one thread, under faults that one seed decides.
 //!
 //! What runs is the product: its consensus, log, snapshots, kernel, detectors, membership. What is simulated is what
-//! is around it: time, the network, disks, randomness, tasks. See `docs/chaos.md`.
+//! is around it: time, the network, disks, randomness, tasks. See `docs/internals/chaos.md`.
 
 mod agents;
 mod campaign;

@@ -131,7 +131,7 @@ impl Pki {
             }
             Verb::Rotate { dry_run } => {
                 output::say(
-                    "whoever has the old CA's key and reaches a replica meanwhile gets the new one: after a theft, see docs/pki.md",
+                    "whoever has the old CA's key and reaches a replica meanwhile gets the new one: after a theft, see docs/guides/pki.md",
                 );
                 change(session, Call::post(rotation).json(json!({})), dry_run).await
             }

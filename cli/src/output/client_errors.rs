@@ -128,9 +128,9 @@ mod tests {
         assert_eq!(failure.exit, Exit::NotFound);
     }
 
-    /// The table of docs/errors.md: code, status, exit code.
+    /// The table of docs/reference/errors.md: code, status, exit code.
     fn documented() -> Vec<(String, u16, u8)> {
-        let page = include_str!("../../../docs/errors.md");
+        let page = include_str!("../../../docs/reference/errors.md");
         let rows = page.lines().filter_map(|line| {
             let cells: Vec<&str> = line.split('|').map(str::trim).collect();
             let code = cells.get(1)?.strip_prefix('`')?.strip_suffix('`')?;

@@ -129,9 +129,15 @@ fn the_plugin_keeps_every_rule_of_registration() {
 
 #[test]
 fn the_page_about_modules_has_this_example() {
-    let page = include_str!("../../../docs/modules.md");
-    assert!(page.contains(include_str!("../src/lib.rs")), "docs/modules.md has another lib.rs");
-    assert!(page.contains(include_str!("../src/main.rs")), "docs/modules.md has another main.rs");
+    let page = include_str!("../../../docs/internals/modules.md");
+    assert!(
+        page.contains(include_str!("../src/lib.rs")),
+        "docs/internals/modules.md has another lib.rs"
+    );
+    assert!(
+        page.contains(include_str!("../src/main.rs")),
+        "docs/internals/modules.md has another main.rs"
+    );
 }
 
 /// A cluster of this binary, which is stopped when it is dropped.

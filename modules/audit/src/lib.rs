@@ -125,7 +125,7 @@ impl Module for AuditModule {
             check: "audit.checkpoint".to_owned(),
             severity: Severity::Error,
             message: format!("the checkpoint of audit record {size} has another hash than the record"),
-            fix: "keep this replica's directory; compare an export of it with one of another: docs/audit.md".to_owned(),
+            fix: "keep this replica's directory; compare an export of it with one of another: docs/guides/audit.md".to_owned(),
             count: None,
         }
         };

@@ -269,7 +269,8 @@ fn lacking(name: &str, row: &ProgressRow) -> Option<Finding> {
             "audit sink {name} was not given {} records, which the replica that sent did not know",
             row.missing
         ),
-        fix: "look for a replica that has them: `palisade audit export`, docs/audit.md".to_owned(),
+        fix: "look for a replica that has them: `palisade audit export`, docs/guides/audit.md"
+            .to_owned(),
         count: Some(row.missing),
     })
 }

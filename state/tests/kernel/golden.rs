@@ -1,5 +1,5 @@
 //! Golden files: what is on the log, in answers and in snapshots is read by today's code and, for
-//! the current format, written as the very same bytes. The rules are in `docs/formats.md`.
+//! the current format, written as the very same bytes. The rules are in `docs/internals/formats.md`.
 //!
 //! `PALISADE_GOLDEN=write` writes the files that are missing, and never one that is there.
 

@@ -216,7 +216,7 @@ impl Module for ServerModule {
                 "cluster.replica",
                 Severity::Warning,
                 format!("replica {}: {warning}", status.replica),
-                "docs/storage.md says what each means; the replica serves all the same",
+                "docs/internals/storage.md says what each means; the replica serves all the same",
             ));
         }
         if let Some(short) = status.no_space {
