@@ -10,10 +10,10 @@ use crate::{args::positive_duration, output::Format};
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(next_help_heading = "Global options")]
 pub struct Global {
-    /// How data is printed
+    /// Output format
     #[arg(short, long, global = true, value_enum, default_value_t, hide_default_value = true)]
     pub output: Format,
-    /// The context to use
+    /// Context to use
     #[arg(
         long,
         global = true,
@@ -22,10 +22,10 @@ pub struct Global {
         hide_env_values = true
     )]
     pub context: Option<String>,
-    /// The file with the contexts
+    /// File that stores the contexts
     #[arg(long, global = true, env = palisade_client::context_file::FILE_VARIABLE, value_name = "FILE", hide_env_values = true)]
     pub context_file: Option<PathBuf>,
-    /// Replicas to ask, with commas between them
+    /// Comma-separated replica addresses
     #[arg(
         long,
         global = true,
@@ -43,16 +43,16 @@ pub struct Global {
         hide_env_values = true
     )]
     pub cacert: Option<PathBuf>,
-    /// A file with the API token; PALISADE_TOKEN holds the token itself
+    /// File that contains the API token; or set PALISADE_TOKEN to the token itself
     #[arg(long, global = true, value_name = "FILE")]
     pub api_token_file: Option<PathBuf>,
-    /// A client certificate (PEM), in place of a token
+    /// Client certificate (PEM), instead of a token
     #[arg(long, global = true, value_name = "FILE")]
     pub client_cert: Option<PathBuf>,
-    /// Its key [default: beside it, with the ending .key]
+    /// Key of the client certificate [default: the certificate's path with the extension .key]
     #[arg(long, global = true, value_name = "FILE")]
     pub client_key: Option<PathBuf>,
-    /// How long a request is tried [default: 30s], and a verb waits [default: 5m]
+    /// How long to retry a request [default: 30s] and to wait for a result [default: 5m]
     #[arg(long, global = true, value_name = "DURATION", value_parser = positive_duration)]
     pub timeout: Option<Duration>,
 }

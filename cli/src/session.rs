@@ -23,7 +23,7 @@ const WAIT_DEFAULT: Duration = Duration::from_mins(5);
 pub(super) struct Read {
     #[arg(long, help = Read::LOCAL_HELP)]
     local: bool,
-    /// As it was, at a revision or a time such as 2026-11-30T02:10:00Z
+    /// Read the state at a past revision, or at a time such as 2026-11-30T02:10:00Z
     #[arg(long, value_name = "MOMENT")]
     at: Option<String>,
 }
@@ -48,7 +48,7 @@ impl Read {
 /// Whose things are meant.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(super) struct Whose {
-    /// Of this tenant [default: the one that you are bound to, or any]
+    /// Tenant [default: your tenant, or all tenants]
     #[arg(long, value_name = "NAME")]
     pub tenant: Option<String>,
 }
@@ -63,10 +63,10 @@ impl Whose {
 /// Which records of a list, and in which order.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(super) struct Narrow {
-    /// Only records that match, such as 'name ~ web and not name in (web-1, web-2)'; fields as in -o json
+    /// Filter expression, such as 'name ~ web and not name in (web-1, web-2)'; field names as in -o json
     #[arg(long, value_name = "EXPRESSION", value_parser = short)]
     filter: Option<String>,
-    /// By which fields, separated by commas; a - before what descends
+    /// Comma-separated fields to sort by; prefix a field with - for descending order
     #[arg(long, value_name = "FIELDS", allow_hyphen_values = true, value_parser = short)]
     sort: Option<String>,
 }

@@ -25,7 +25,7 @@ const EVENT_BYTES_MAX: usize = 16 << 20;
 /// Flag of lists that can be watched.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(super) struct WatchFlag {
-    /// Go on with what changes; as JSON, one line for each change
+    /// Watch for changes; with JSON output, print one line per change
     #[arg(short, long)]
     pub(super) watch: bool,
 }

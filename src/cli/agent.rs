@@ -33,17 +33,17 @@ pub struct Agent {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Join a cluster, with the command that `palisade token create` prints
+    /// Join a cluster, using the command that `palisade token create` prints
     Join(Join),
     /// Run the agent
     Run(Run),
-    /// Show what the agent would do now
+    /// Show what the agent would do now, without doing it
     Plan(Place),
 }
 
 #[derive(Debug, clap::Args)]
 struct Place {
-    /// Where the agent keeps everything
+    /// The agent's data directory
     #[arg(long, alias = "dir", value_name = "DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
 }
@@ -52,13 +52,13 @@ struct Place {
 struct Join {
     #[command(flatten)]
     place: Place,
-    /// A replica, host:port; give it once for each
+    /// Replica address, host:port; repeatable
     #[arg(long = "server", required = true, value_name = "HOST:PORT")]
     servers: Vec<String>,
-    /// The key by which the cluster is recognised, sha256/…
+    /// Pin of the cluster's CA key, sha256/…
     #[arg(long = "pin", required = true, value_name = "PIN")]
     pins: Vec<String>,
-    /// The file with the join token, mode 0600
+    /// File that contains the join token, mode 0600
     #[arg(long, value_name = "FILE")]
     token_file: PathBuf,
     #[command(flatten)]
@@ -69,12 +69,12 @@ struct Join {
 struct Run {
     #[command(flatten)]
     place: Place,
-    /// A replica to try besides the known ones, as after a restore at new addresses; give it once for each
+    /// Extra replica address to try, for example after a restore at new addresses; repeatable
     #[arg(long = "server", value_name = "HOST:PORT")]
     servers: Vec<String>,
     #[command(flatten)]
     settings: Settings,
-    /// End when standard input does; for whoever runs it as a child
+    /// Exit when standard input closes; for running as a child process
     #[arg(long, hide = true)]
     stop_with_stdin: bool,
 }
@@ -82,22 +82,22 @@ struct Run {
 /// What may be said at the join and changed at each start.
 #[derive(Debug, clap::Args)]
 struct Settings {
-    /// The node's name [default: the host name]
+    /// Node name [default: the host name]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// A label, KEY=VALUE
+    /// Node label, KEY=VALUE
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = palisade_cli::args::key_value)]
     labels: Vec<(String, String)>,
-    /// Ports that instances may be given, FIRST-LAST
+    /// Port range to assign to instances, FIRST-LAST
     #[arg(long, value_name = "FIRST-LAST", value_parser = ports)]
     ports: Option<(u16, u16)>,
-    /// The address under which instances are reached [default: the one towards the replicas]
+    /// Address at which instances are reachable [default: the local address used to reach the replicas]
     #[arg(long, value_name = "IP")]
     address: Option<String>,
-    /// CPUs that workloads may have, such as 1.5 [default: all]
+    /// CPUs available to workloads, such as 1.5 [default: all]
     #[arg(long, value_name = "CPUS", value_parser = milli)]
     offer_cpu: Option<u64>,
-    /// Memory that workloads may have, such as 4GiB [default: all]
+    /// Memory available to workloads, such as 4GiB [default: all]
     #[arg(long, value_name = "SIZE", value_parser = palisade_cli::args::size)]
     offer_memory: Option<u64>,
 }
@@ -105,7 +105,7 @@ struct Settings {
 /// Placeholder of the shim's arguments; the shim is started before they are parsed.
 #[derive(Debug, clap::Args)]
 pub struct Shim {
-    /// What the agent says
+    /// Log level
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     rest: Vec<OsString>,
 }

@@ -25,9 +25,9 @@ pub struct Dev {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Start it, or resume it (the default)
+    /// Start or resume the development cluster (the default)
     Up(Up),
-    /// Stop it and the instances that it runs
+    /// Stop the development cluster and its instances
     Stop {
         #[command(flatten)]
         place: Place,
@@ -35,15 +35,15 @@ enum Verb {
         #[arg(long)]
         keep_instances: bool,
     },
-    /// Kill the leading replica's process (SIGKILL) and measure the fail-over
+    /// Kill the leader's process (SIGKILL) and measure the failover
     KillLeader(Place),
-    /// Show its processes
+    /// Show the development cluster's processes
     Status(Place),
 }
 
 #[derive(Clone, Debug, clap::Args)]
 struct Place {
-    /// Where everything is kept
+    /// Data directory
     #[arg(long, value_name = "DIR", default_value = dev::DEFAULT_DIR)]
     dir: PathBuf,
 }
@@ -52,19 +52,19 @@ struct Place {
 struct Up {
     #[command(flatten)]
     place: Place,
-    /// Stop what runs there, forget it, and start over
+    /// Stop the cluster, delete its data and start again
     #[arg(long)]
     fresh: bool,
-    /// Return once it is ready, and leave it running
+    /// Run in the background and return once the cluster is ready
     #[arg(long)]
     detach: bool,
-    /// Leave instances running at the end
+    /// Leave instances running on exit
     #[arg(long)]
     keep_instances: bool,
-    /// Point the context `dev` here though it leads to another cluster that runs
+    /// Point the `dev` context at this cluster even if it refers to another running cluster
     #[arg(long)]
     replace_context: bool,
-    /// Be what --detach left running
+    /// Run as the background process of --detach
     #[arg(long, hide = true, conflicts_with = "detach")]
     supervise: bool,
 }

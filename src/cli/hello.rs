@@ -22,13 +22,13 @@ const CONNECTIONS_MAX: usize = 256;
 /// Flags of `hello`.
 #[derive(Debug, clap::Args)]
 pub struct Hello {
-    /// The port to listen on
+    /// Port to listen on
     #[arg(long, env = "PORT", default_value_t = PORT_DEFAULT)]
     port: u16,
-    /// The address to listen on
+    /// Address to listen on
     #[arg(long, default_value = "127.0.0.1")]
     host: String,
-    /// What to say
+    /// Message to respond with
     #[arg(long, env = "HELLO_MESSAGE", default_value = "hello")]
     message: String,
 }

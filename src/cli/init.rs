@@ -14,16 +14,16 @@ use crate::replica::init::{HEARTBEAT_MS, InitOptions, NODE_LOST_MS, NewReplica, 
 /// Flags of `init`.
 #[derive(Debug, clap::Args)]
 pub struct Init {
-    /// Where the replicas' directories are made; must be empty
+    /// Directory in which to create the replicas' directories; must be empty
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// A replica; give one, three or five
+    /// Replica address; specify one, three or five
     #[arg(long = "replica", required = true, value_name = "ID=HOST:PEERPORT,APIPORT", value_parser = NewReplica::parse)]
     replicas: Vec<NewReplica>,
-    /// The name of the context to make
+    /// Name of the context to create
     #[arg(long = "as", value_name = "NAME", default_value = "default")]
     name: String,
-    /// Replace a context of that name
+    /// Overwrite the context if it exists
     #[arg(long)]
     replace_context: bool,
 }

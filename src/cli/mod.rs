@@ -5,6 +5,7 @@ mod agent;
 mod cluster;
 mod dev;
 mod hello;
+mod help;
 mod init;
 mod serve;
 
@@ -22,10 +23,6 @@ use palisade_cli::{
 
 use crate::builder::Builder;
 
-/// The order of the help. Commands that are not named here follow.
-const HELP_ORDER: &str = "dev node workload instance command token api-token principal role binding tenant approval secret \
-    cluster pki event subscription audit history context auth doctor support version completion init serve agent hello";
-
 /// A compute control plane in one binary.
 #[derive(Debug, Parser)]
 #[command(
@@ -36,9 +33,10 @@ const HELP_ORDER: &str = "dev node workload instance command token api-token pri
     arg_required_else_help = true,
     subcommand_required = true,
     max_term_width = 100,
-    after_help = "Start a cluster on this machine with `palisade dev`, then `palisade node ls`.\n\
+    after_help = "Start a cluster on this machine with `palisade dev`, then run `palisade node ls`.\n\
+        Run `palisade <COMMAND> --help` for a command's options and examples.\n\n\
         Exit codes: 0 ok, 1 error, 2 usage or invalid input, 3 not found, 4 conflict, 5 denied,\n\
-        6 unavailable, 7 timed out, 8 no room."
+        6 unavailable, 7 timed out, 8 out of capacity or quota."
 )]
 pub struct Cli {
     #[command(flatten)]
@@ -49,23 +47,23 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Noun {
-    /// A whole cluster on this machine, to try and to develop
+    /// Run a complete development cluster on this machine
     Dev(dev::Dev),
     #[command(flatten)]
     Remote(commands::Command),
-    /// The control plane itself
+    /// Manage control-plane replicas, backups and upgrades
     Cluster(cluster::Cluster),
-    /// A completion script for a shell
+    /// Generate a shell completion script
     Completion(complete::Completion),
-    /// Make the directories of a new cluster's replicas
+    /// Create the replica directories of a new cluster
     Init(init::Init),
-    /// Run a replica
+    /// Run a control-plane replica
     Serve(serve::Serve),
-    /// The node agent
+    /// Join a cluster and run the node agent
     Agent(agent::Agent),
-    /// A small HTTP server that says who it is, for examples
+    /// Run a small demo HTTP server that reports its identity
     Hello(hello::Hello),
-    /// Keeps one instance alive; run by the agent
+    /// Supervise one instance; run by the agent
     #[command(hide = true, disable_help_flag = true)]
     Shim(agent::Shim),
 }
@@ -127,7 +125,7 @@ fn check(args: &[OsString], builder: &Builder) -> Outcome {
 /// Runs the command, and returns the format in which to report its failure.
 fn parse_and_run(args: &[OsString], builder: Builder) -> Result<(Format, Outcome), clap::Error> {
     let declared = Declared::of(&builder.unchecked());
-    let line = command(&declared).try_get_matches_from(args)?;
+    let line = help::lay_out(command(&declared)).try_get_matches_from(args)?;
     if let Some(invocation) = declared.find(&line) {
         let session = Session::new(Global::from_arg_matches(&line)?);
         return Ok((session.format(), invocation.run(&session)));
@@ -160,10 +158,7 @@ pub(crate) fn large_runtime() -> Outcome<tokio::runtime::Runtime> {
 
 /// The whole command tree.
 fn command(declared: &Declared) -> clap::Command {
-    declared.extend(kinds::accepted(Cli::command(), "")).mut_subcommands(|command| {
-        let place = HELP_ORDER.split(' ').position(|name| name == command.get_name());
-        command.display_order(place.unwrap_or(usize::MAX))
-    })
+    declared.extend(kinds::accepted(Cli::command(), ""))
 }
 
 #[cfg(test)]

@@ -7,13 +7,13 @@ use palisade_cli::output::Outcome;
 /// Flags of `serve`.
 #[derive(Debug, clap::Args)]
 pub struct Serve {
-    /// The replica's directory, as `palisade init` made it
+    /// The replica's directory, created by `palisade init`
     #[arg(long, value_name = "DIR", default_value = "/var/lib/palisade")]
     dir: PathBuf,
-    /// Where this replica is reached now, if the cluster is to note that
+    /// This replica's new address, for the cluster to record
     #[arg(long, value_name = "HOST:PEERPORT,APIPORT", value_parser = crate::replica::join::advertised)]
     advertise: Option<crate::replica::init::NewReplica>,
-    /// End when standard input does; for whoever runs it as a child
+    /// Exit when standard input closes; for running as a child process
     #[arg(long, hide = true)]
     stop_with_stdin: bool,
 }

@@ -3,7 +3,7 @@ use palisade_cli::usage::{asks_for_json, near, plain};
 use super::*;
 
 fn command() -> clap::Command {
-    super::command(&Declared::of(&Builder::new().unchecked()))
+    help::lay_out(super::command(&Declared::of(&Builder::new().unchecked())))
 }
 
 #[test]
@@ -13,10 +13,10 @@ fn the_command_is_well_formed() {
 
 #[test]
 fn the_help_is_as_it_was() {
-    /// Without the global options, which are the same for all.
+    /// Without the pointer to the global options, which is the same for all.
     fn helps(command: &mut clap::Command, path: &str) -> String {
         let help = command.render_help().to_string();
-        let own = help.split("\n\n").filter(|part| !part.starts_with("Global options:"));
+        let own = help.split("\n\n").filter(|part| !part.starts_with("Run `palisade --help`"));
         let mut text = format!("# {path}\n{}\n\n", own.collect::<Vec<_>>().join("\n\n").trim_end());
         for verb in command.get_subcommands_mut() {
             let path = format!("{path} {}", verb.get_name());
@@ -31,6 +31,38 @@ fn the_help_is_as_it_was() {
         let name = noun.get_name().to_owned();
         insta::assert_snapshot!(format!("help_of_{name}"), helps(noun, &name));
     }
+}
+
+#[test]
+fn the_examples_in_the_help_parse() {
+    for (name, all) in help::EXAMPLES {
+        for args in *all {
+            let line = format!("palisade {name} {args}");
+            // Every other piece is in quotes, and so is one word.
+            let words = line.split('\'').enumerate().flat_map(|(index, piece)| {
+                if index % 2 == 1 { vec![piece] } else { piece.split_whitespace().collect() }
+            });
+            command().try_get_matches_from(words).unwrap_or_else(|error| panic!("{line}: {error}"));
+        }
+    }
+}
+
+#[test]
+fn a_command_in_no_group_is_listed() {
+    let root = Cli::command().subcommand(clap::Command::new("widget").about("Manage widgets"));
+    let help = help::lay_out(root).render_help().to_string();
+    assert!(help.split_once("Other commands:").unwrap().1.contains("Manage widgets"), "{help}");
+}
+
+#[test]
+fn global_options_work_at_every_level_and_are_shown_at_the_top() {
+    for line in ["-o json node ls", "node -o json ls", "node ls -o json", "tenant ls -o json"] {
+        let matches = command().get_matches_from(["palisade"].into_iter().chain(line.split(' ')));
+        assert_eq!(Global::from_arg_matches(&matches).unwrap().output, Format::Json, "{line}");
+    }
+    let help = |args: &[&str]| command().try_get_matches_from(args).unwrap_err().to_string();
+    assert!(help(&["palisade", "--help"]).contains("--cacert"));
+    assert!(!help(&["palisade", "node", "ls", "--help"]).contains("--cacert"));
 }
 
 #[test]

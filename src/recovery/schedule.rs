@@ -220,20 +220,20 @@ fn read(view: &View) -> Result<Scheduled> {
     Ok(SCHEDULED.get(view, &KEY.to_owned())?.map(|row| row.value).unwrap_or_default())
 }
 
-/// A good backup.
+/// A successful backup.
 #[derive(Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 struct Good {
-    /// When it was made.
+    /// When the backup was created.
     at: String,
-    /// The file, as the replica that wrote it names it.
+    /// The backup's file name, as reported by the replica that wrote it.
     file: String,
     bytes: u64,
-    /// The replica that wrote it.
+    /// The replica that wrote the backup.
     replica: u64,
 }
 
-/// A failure that no good backup followed.
+/// A failure with no successful backup since.
 #[derive(Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 struct Failed {
@@ -241,21 +241,21 @@ struct Failed {
     error: String,
 }
 
-/// What became of the schedule.
+/// The status of scheduled backups.
 #[derive(Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Backed {
-    /// Hours between two, on the replica that answers; null: it has no schedule.
+    /// Hours between backups on the responding replica; null if it has no schedule.
     every_hours: Option<u32>,
-    /// Where they are written.
+    /// Where backups are written.
     target: Option<String>,
-    /// The last good one.
+    /// The last successful backup.
     last: Option<Good>,
-    /// What went wrong since then.
+    /// The failure since the last successful backup, if any.
     failure: Option<Failed>,
-    /// The last good one is older than twice the time, or there is none for so long.
+    /// Whether there has been no successful backup for twice the interval.
     overdue: bool,
-    /// By what the backup key of the replica that answers is recognised; null: it has none.
+    /// The fingerprint of the responding replica's backup key; null if it has no key.
     pub key_id: Option<String>,
 }
 

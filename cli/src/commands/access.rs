@@ -26,18 +26,18 @@ pub struct ApiToken {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Make a token; it is shown once
+    /// Create an API token; it is shown only once
     Create(Create),
-    /// List tokens
+    /// List API tokens
     #[command(visible_alias = "list")]
     Ls(List),
-    /// Revoke tokens
+    /// Revoke API tokens
     #[command(visible_aliases = ["revoke", "remove"])]
     Rm {
-        /// Names or ids, or whole tokens, of which only the id is sent
+        /// Token names, IDs or whole tokens (only the ID is sent)
         #[arg(required = true, value_name = "TOKEN")]
         tokens: Vec<String>,
-        /// Only say what would be done
+        /// Show what would happen without changing anything
         #[arg(long)]
         dry_run: bool,
     },
@@ -45,24 +45,24 @@ enum Verb {
 
 #[derive(Debug, clap::Args)]
 struct Create {
-    /// What to call it
+    /// Name of the token
     name: String,
-    /// What it may: viewer, operator, tenant-admin or cluster-admin
+    /// Role to grant: viewer, operator, tenant-admin or cluster-admin
     #[arg(long = "role", required_unless_present = "principal", value_name = "ROLE")]
     roles: Vec<String>,
-    /// The tenant in which it may
+    /// Tenant in which the role applies
     #[arg(long)]
     tenant: Option<String>,
-    /// As whom it lets in, with the roles that that one holds
+    /// Authenticate as this principal, with its roles
     #[arg(long, conflicts_with_all = ["roles", "tenant"])]
     principal: Option<String>,
-    /// How long it is good [default: until revoked]
+    /// How long the token is valid [default: until revoked]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     ttl: Option<std::time::Duration>,
-    /// Write it to this new file (mode 0600) and not to stdout
+    /// Write the token to this new file (mode 0600) instead of stdout
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Only say whether it would be made
+    /// Check the request without creating a token
     #[arg(long)]
     dry_run: bool,
 }
@@ -222,9 +222,9 @@ pub struct Auth {
 
 #[derive(Debug, Subcommand)]
 enum AuthVerb {
-    /// Say as whom the cluster knows this context
+    /// Show who you are authenticated as
     Whoami,
-    /// Ask whether you may do something; exit code 5 when not
+    /// Check whether you have a permission; exit code 5 if not
     CanI(CanI),
 }
 

@@ -23,16 +23,16 @@ use crate::{
 /// Flags of `workload apply`.
 #[derive(Debug, clap::Args)]
 pub struct Apply {
-    /// A spec (YAML, JSON or TOML), a directory of them, or - for standard input
+    /// Spec file (YAML, JSON or TOML), directory of spec files, or - for standard input
     #[arg(short, long, required = true, value_name = "FILE|DIR|-")]
     file: PathBuf,
-    /// Whose it is, for specs that do not say so
+    /// Tenant for specs that do not name one
     #[arg(long, value_name = "NAME")]
     tenant: Option<String>,
-    /// Do not wait until it is healthy
+    /// Do not wait for the workloads to become healthy
     #[arg(long)]
     no_wait: bool,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }

@@ -31,13 +31,13 @@ const BEGINNING: &[u8] = br#"{"type":"export","note":""#;
 /// How the chain is exported.
 #[derive(Debug, clap::Args)]
 pub(super) struct Export {
-    /// Begin with this record [default: the oldest that is kept]
+    /// First record to export [default: the oldest retained]
     #[arg(long, value_name = "SEQ")]
     from: Option<u64>,
-    /// End with this record [default: the newest]
+    /// Last record to export [default: the newest]
     #[arg(long, value_name = "SEQ")]
     to: Option<u64>,
-    /// Write to this file (mode 0600); one that is there is gone on with, and its torn end is cut
+    /// Write to this file (mode 0600); an existing export is resumed, after truncating an incomplete last line
     #[arg(long, value_name = "FILE", conflicts_with_all = ["from", "to"])]
     out: Option<PathBuf>,
 }
@@ -194,9 +194,9 @@ impl Export {
 /// What is verified, and with which key.
 #[derive(Debug, clap::Args)]
 pub(super) struct Verify {
-    /// An export, verified without a network; - is stdin [default: the cluster's chain, over the network]
+    /// Export to verify offline, or - for stdin [default: the cluster's audit log, over the network]
     file: Option<PathBuf>,
-    /// The cluster's key, or a file with it, as `palisade audit key` prints it; may be repeated
+    /// The cluster's key from `palisade audit key`, or a file that contains it; repeatable
     #[arg(long = "key", value_name = "KEY", requires = "file")]
     keys: Vec<String>,
 }

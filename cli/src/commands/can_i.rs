@@ -11,11 +11,11 @@ use crate::{
 /// What is asked.
 #[derive(Debug, clap::Args)]
 pub(super) struct CanI {
-    /// What to do, such as read, write, remove or logs; also a method, such as nodes.cordon
+    /// Action, such as read, write, remove or logs, or a method, such as nodes.cordon
     verb: String,
-    /// On what: a kind, such as nodes, or one of them, such as node/web-1
+    /// Resource kind, such as nodes, or a single resource, such as node/web-1
     resource: String,
-    /// Whose it is [default: the tenant that you are bound to]
+    /// Tenant that owns the resource [default: your tenant]
     #[arg(long)]
     tenant: Option<String>,
 }

@@ -24,17 +24,17 @@ pub struct Command {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// List commands: those that go on, and those that ended lately
+    /// List active and recently finished commands
     #[command(visible_alias = "list")]
     Ls {
-        /// Only those to this node
+        /// Only commands for this node
         #[arg(long, value_name = "NAME")]
         node: Option<String>,
-        /// Only those of this kind
+        /// Only commands of this kind
         #[arg(long, value_name = "KIND")]
         kind: Option<String>,
-        /// Only those in this state: held, pending, sent, running, succeeded, failed, timed_out,
-        /// expired or cancelled
+        /// Only commands in this state: held, pending, sent, running, succeeded, failed, timed_out, expired or
+        /// cancelled
         #[arg(long, value_name = "STATE")]
         state: Option<String>,
         #[command(flatten)]
@@ -44,20 +44,20 @@ enum Verb {
         #[command(flatten)]
         flag: WatchFlag,
     },
-    /// Show one command
+    /// Show a command
     #[command(visible_alias = "get")]
     Show {
-        /// Its id
+        /// Command ID
         command: String,
         #[command(flatten)]
         read: Read,
     },
-    /// Take commands back that were not sent yet
+    /// Cancel commands that have not been sent yet
     Cancel {
-        /// Ids
+        /// Command IDs
         #[arg(required = true, value_name = "COMMAND")]
         commands: Vec<String>,
-        /// Only say what would be done
+        /// Show what would happen without changing anything
         #[arg(long)]
         dry_run: bool,
     },

@@ -7,7 +7,7 @@ use crate::output::{self, Outcome};
 /// Flags of `completion`.
 #[derive(Debug, clap::Args)]
 pub struct Completion {
-    /// The shell
+    /// Shell to generate the script for
     #[arg(value_enum)]
     shell: Shell,
 }

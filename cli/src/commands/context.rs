@@ -25,27 +25,28 @@ enum Verb {
     /// List contexts
     #[command(visible_alias = "list")]
     Ls,
-    /// Keep --addr, --cacert and a token or --client-cert under a name, if the cluster lets them in; what is not given is as in the context in use
+    /// Save --addr, --cacert and a token or --client-cert as a context, if the cluster accepts them; omitted values
+    /// come from the current context
     Add {
-        /// Its name
+        /// Context name
         name: String,
     },
-    /// Use a context from now on
+    /// Switch to a context
     Use {
-        /// Its name
+        /// Context name
         name: String,
     },
     /// Show a context, without its token
     Show {
-        /// Its name [default: the one in use]
+        /// Context name [default: the current context]
         name: Option<String>,
     },
-    /// Ask the cluster in use where its replicas are now and which CA to trust, and keep that
+    /// Update the current context with the cluster's replica addresses and CA
     Refresh,
-    /// Forget a context and its token
+    /// Remove a context and its token
     #[command(visible_alias = "remove")]
     Rm {
-        /// Its name
+        /// Context name
         name: String,
     },
 }

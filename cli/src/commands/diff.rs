@@ -20,13 +20,13 @@ use crate::{
 /// Flags of `workload diff`.
 #[derive(Debug, clap::Args)]
 pub struct Diff {
-    /// A spec (YAML, JSON or TOML), a directory of them, or - for standard input
+    /// Spec file (YAML, JSON or TOML), directory of spec files, or - for standard input
     #[arg(short, long, required = true, value_name = "FILE|DIR|-")]
     file: PathBuf,
-    /// Whose they are, for specs that do not say so
+    /// Tenant for specs that do not name one
     #[arg(long, value_name = "NAME")]
     tenant: Option<String>,
-    /// End with 1 if anything differs
+    /// Exit with code 1 if there are differences
     #[arg(long)]
     exit_code: bool,
 }

@@ -26,7 +26,7 @@ enum EventVerb {
     /// List events, oldest first
     #[command(visible_alias = "list")]
     Ls(Window),
-    /// Print the newest events, and then each that happens
+    /// Print the newest events, then stream new ones
     #[command(visible_alias = "watch")]
     Tail(Tail),
 }
@@ -34,13 +34,13 @@ enum EventVerb {
 /// How events are followed.
 #[derive(Debug, clap::Args)]
 struct Tail {
-    /// Begin with so many of the newest
+    /// Start with this many of the newest entries
     #[arg(long, value_name = "COUNT", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=1000))]
     last: u64,
-    /// Show only this tenant's [default: the tenant that you are bound to]
+    /// Only entries of this tenant [default: your tenant]
     #[arg(long)]
     tenant: Option<String>,
-    /// Only those that match, such as 'tenant = acme'; fields as in -o json
+    /// Filter expression, such as 'tenant = acme'; field names as in -o json
     #[arg(long, value_name = "EXPRESSION", value_parser = crate::session::short)]
     filter: Option<String>,
 }
@@ -57,31 +57,32 @@ enum AuditVerb {
     /// List audit records, oldest first
     #[command(visible_alias = "list")]
     Ls(Window),
-    /// Print the newest records, and then each that is written
+    /// Print the newest audit records, then stream new ones
     #[command(visible_alias = "watch")]
     Tail(Tail),
-    /// Write the chain to a file or stdout, with what it takes to verify it elsewhere
+    /// Export the audit log to a file or stdout, with the data needed to verify it offline
     Export(Export),
-    /// Check that no record was altered, taken out or put in: of an export or of the cluster
+    /// Verify that no record of an export or of the cluster was altered, removed or inserted
     Verify(Verify),
-    /// Print the key with which exports are verified
+    /// Print the key that verifies exports
     Key,
-    /// List the signed checkpoints of the chain
+    /// List the signed checkpoints of the audit log
     Checkpoints,
 }
 
 #[derive(Debug, clap::Args)]
 struct Window {
-    /// Begin at this sequence number; 0: the oldest that is kept [default: the newest]
+    /// Start at this sequence number; 0: the oldest retained [default: the newest]
     #[arg(long, value_name = "SEQ")]
     from: Option<u64>,
-    /// Show so many of the newest
+    /// Show this many of the newest entries
     #[arg(long, value_name = "COUNT", conflicts_with = "from")]
     last: Option<u64>,
-    /// Show only this tenant's [default: the tenant that you are bound to]
+    /// Only entries of this tenant [default: your tenant]
     #[arg(long)]
     tenant: Option<String>,
-    /// Only those that match, such as 'tenant = acme', of all in memory unless --from or --last is given; fields as in -o json
+    /// Filter expression, such as 'tenant = acme'; field names as in -o json. Searches all entries in memory unless
+    /// --from or --last is given
     #[arg(long, value_name = "EXPRESSION", value_parser = crate::session::short)]
     filter: Option<String>,
 }

@@ -24,19 +24,19 @@ pub struct History {
 
 #[derive(Debug, Subcommand)]
 enum Of {
-    /// What became of a workload
+    /// Show the change history of a workload
     Workload(One),
-    /// What became of an instance
+    /// Show the change history of an instance
     Instance(One),
-    /// What became of a node
+    /// Show the change history of a node
     Node(One),
 }
 
 #[derive(Debug, clap::Args)]
 struct One {
-    /// Name or id, also of one that is gone
+    /// Name or ID; the resource may have been deleted
     name: String,
-    /// The tenant that it belongs to [default: the tenant that you are bound to]
+    /// Tenant that owns the resource [default: your tenant]
     #[arg(long)]
     tenant: Option<String>,
 }

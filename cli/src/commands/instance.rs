@@ -28,10 +28,10 @@ enum Verb {
     /// List instances
     #[command(visible_alias = "list")]
     Ls {
-        /// Only those of this workload
+        /// Only instances of this workload
         #[arg(long, value_name = "NAME")]
         workload: Option<String>,
-        /// Only those on this node
+        /// Only instances on this node
         #[arg(long, value_name = "NAME")]
         node: Option<String>,
         #[command(flatten)]
@@ -43,35 +43,35 @@ enum Verb {
         #[command(flatten)]
         flag: WatchFlag,
     },
-    /// Show one instance
+    /// Show an instance
     #[command(visible_alias = "get")]
     Show {
-        /// Name or id
+        /// Name or ID
         instance: String,
         #[command(flatten)]
         whose: Whose,
         #[command(flatten)]
         read: Read,
     },
-    /// Send its process a signal; what ends because of it is restarted as its workload says
+    /// Send a signal to an instance; if it exits, the workload's restart policy applies
     Signal {
-        /// Name or id
+        /// Name or ID
         instance: String,
         /// TERM, INT, QUIT, HUP, USR1, USR2, KILL or WINCH
         signal: String,
         #[command(flatten)]
         whose: Whose,
-        /// Only say what would be done
+        /// Show what would happen without changing anything
         #[arg(long)]
         dry_run: bool,
-        /// Do not wait until it was sent
+        /// Do not wait for the signal to be sent
         #[arg(long)]
         no_wait: bool,
     },
-    /// Print what it wrote
+    /// Print an instance's logs
     #[command(visible_alias = "log")]
     Logs {
-        /// Name or id
+        /// Name or ID
         instance: String,
         #[command(flatten)]
         whose: Whose,

@@ -36,55 +36,55 @@ use crate::{Global, Session, output::Outcome};
 /// The top-level commands whose subcommands are all in this crate.
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Machines with an agent
+    /// Manage nodes, the machines that run instances
     #[command(visible_alias = "nodes")]
     Node(node::Node),
-    /// What is to run
+    /// Deploy, update and scale workloads
     #[command(visible_aliases = ["workloads", "wl"])]
     Workload(workload::Workload),
-    /// Running copies of workloads
+    /// Inspect instances, the running copies of workloads
     #[command(visible_alias = "instances")]
     Instance(instance::Instance),
-    /// What agents are told to do once, and what became of it
+    /// Inspect one-off commands sent to agents
     #[command(visible_alias = "commands")]
     Command(command::Command),
-    /// Tokens with which machines join
+    /// Manage join tokens for new nodes
     #[command(visible_alias = "tokens")]
     Token(token::Token),
-    /// Tokens with which people and programs use the API
+    /// Manage API tokens
     #[command(visible_alias = "api-tokens")]
     ApiToken(access::ApiToken),
-    /// Who there is beside tokens that stand for themselves
+    /// Manage users and service accounts
     #[command(visible_alias = "principals")]
     Principal(principal::Principal),
-    /// Destructive work that waits until others approve it
+    /// Request and approve destructive operations
     #[command(visible_alias = "approvals")]
     Approval(approval::Approval),
-    /// What workloads may know, and nobody reads back
+    /// Manage secrets
     #[command(visible_alias = "secrets")]
     Secret(secret::Secret),
-    /// Its certificates: the CA, who has what, and what is refused
+    /// Manage the cluster's CA, certificates and revocations
     Pki(pki::Pki),
-    /// What happened
+    /// List and follow cluster events
     #[command(visible_alias = "events")]
     Event(event::Event),
-    /// Who is sent which events, and what could not be delivered
+    /// Manage event subscriptions (webhooks and sinks)
     #[command(visible_aliases = ["subscriptions", "sub"])]
     Subscription(subscription::Subscription),
-    /// Who did what
+    /// Read, export and verify the audit log
     Audit(event::Audit),
-    /// What became of one thing, and who asked for it
+    /// Show how a resource changed, and who changed it
     History(history::History),
-    /// Clusters that this machine knows
+    /// Manage saved cluster connections
     #[command(visible_alias = "contexts")]
     Context(context::Context),
-    /// Who is asking
+    /// Check your identity and permissions
     Auth(access::Auth),
-    /// Look for what is wrong
+    /// Check the cluster for problems
     Doctor(doctor::Doctor),
-    /// Gather what somebody who helps needs to see
+    /// Create a support bundle
     Support(support::Support),
-    /// Versions of this program and of the server
+    /// Show the client and server versions
     Version(version::Version),
 }
 

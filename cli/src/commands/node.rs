@@ -37,21 +37,21 @@ enum Verb {
         #[command(flatten)]
         flag: WatchFlag,
     },
-    /// Show one node
+    /// Show a node
     #[command(visible_alias = "get")]
     Show {
-        /// Name or id
+        /// Name or ID
         node: String,
         #[command(flatten)]
         whose: Whose,
         #[command(flatten)]
         read: Read,
     },
-    /// Have nodes' agents answer, and show how long that takes
+    /// Ping the agents of nodes and show the round-trip time
     Ping(Ping),
-    /// Place nothing new on nodes
+    /// Stop scheduling new instances on nodes
     Cordon(Change),
-    /// Place new instances on nodes again
+    /// Resume scheduling new instances on nodes
     Uncordon(Change),
     /// Remove nodes from the cluster
     #[command(visible_alias = "remove")]
@@ -60,27 +60,27 @@ enum Verb {
 
 #[derive(Debug, clap::Args)]
 struct Change {
-    /// Names or ids
+    /// Names or IDs
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
     #[command(flatten)]
     whose: Whose,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }
 
 #[derive(Debug, clap::Args)]
 struct Ping {
-    /// Names or ids
+    /// Names or IDs
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
     #[command(flatten)]
     whose: Whose,
-    /// Do not wait for the answer
+    /// Do not wait for the response
     #[arg(long)]
     no_wait: bool,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -89,7 +89,7 @@ struct Ping {
 struct Removal {
     #[command(flatten)]
     change: Change,
-    /// Also a node that holds instances: what runs there is left running, out of sight
+    /// Remove a node even if it has instances; they keep running, unmanaged
     #[arg(long)]
     force: bool,
 }

@@ -24,7 +24,7 @@ pub struct Pki {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Show the CA, how far its replacement is, and for whom that waits
+    /// Show the CA, the progress of its rotation, and what the rotation is waiting for
     Status {
         #[command(flatten)]
         read: Read,
@@ -37,33 +37,33 @@ enum Verb {
         #[command(flatten)]
         narrow: Narrow,
     },
-    /// Begin to replace the CA; it goes on by itself
+    /// Start a CA rotation; it continues automatically
     Rotate {
-        /// Only say what would be done
+        /// Show what would happen without changing anything
         #[arg(long)]
         dry_run: bool,
     },
-    /// Take the replacement of the CA to its next phase
+    /// Advance the CA rotation to its next phase
     Advance {
-        /// Also without those that are waited for, who are refused then
+        /// Advance even if some replicas or nodes are not ready; they will be rejected
         #[arg(long, requires = "phase")]
         force: bool,
-        /// The phase that is to be left, as `pki status` shows it; in another one nothing is done
+        /// Advance only from this phase (see `pki status`); in any other phase, do nothing
         #[arg(long)]
         phase: Option<String>,
-        /// Only say what would be done
+        /// Show what would happen without changing anything
         #[arg(long)]
         dry_run: bool,
     },
-    /// Take back a replacement of the CA that issues nothing yet
+    /// Abort a CA rotation before the new CA issues certificates
     Abort {
-        /// Only say what would be done
+        /// Show what would happen without changing anything
         #[arg(long)]
         dry_run: bool,
     },
-    /// Refuse a key, for ever
+    /// Revoke a key permanently
     Revoke(Revoke),
-    /// List the keys that are refused
+    /// List revoked keys
     Revocations {
         #[command(flatten)]
         read: Read,
@@ -72,10 +72,10 @@ enum Verb {
         #[command(flatten)]
         flag: WatchFlag,
     },
-    /// Show one key that is refused
+    /// Show a revoked key
     #[command(visible_alias = "get")]
     Show {
-        /// Its SHA-256, 64 hexadecimal digits
+        /// SHA-256 of the key, 64 hexadecimal digits
         key: String,
         #[command(flatten)]
         read: Read,
@@ -86,16 +86,16 @@ enum Verb {
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 struct Whose {
-    /// The SHA-256 of a public key (SPKI, DER), 64 hexadecimal digits
+    /// SHA-256 of a public key (SPKI, DER), 64 hexadecimal digits
     #[arg(long, value_name = "HEX")]
     key: Option<String>,
-    /// A certificate (PEM) whose key it is
+    /// Certificate (PEM) that contains the key
     #[arg(long, value_name = "FILE")]
     cert: Option<PathBuf>,
-    /// A node: all keys that it has
+    /// Revoke all keys of this node
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
-    /// A replica: the key that it has, once it has made itself another one
+    /// Revoke this replica's key once it has generated a new one
     #[arg(long, value_name = "ID")]
     replica: Option<u64>,
 }
@@ -104,13 +104,13 @@ struct Whose {
 struct Revoke {
     #[command(flatten)]
     whose: Whose,
-    /// Why
+    /// Reason for the revocation
     #[arg(long, default_value_t, hide_default_value = true)]
     reason: String,
-    /// Also the present key of a replica, at once: it is cut off
+    /// Revoke a replica's current key immediately, which disconnects the replica
     #[arg(long)]
     force: bool,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }

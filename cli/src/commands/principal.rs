@@ -28,10 +28,10 @@ pub struct Principal {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// List principals, with the roles that they hold
+    /// List principals and their roles
     #[command(visible_alias = "list")]
     Ls {
-        /// Only those that belong to this tenant
+        /// Only principals of this tenant
         #[arg(long)]
         tenant: Option<String>,
         #[command(flatten)]
@@ -41,68 +41,68 @@ enum Verb {
         #[command(flatten)]
         flag: WatchFlag,
     },
-    /// Show one principal
+    /// Show a principal
     #[command(visible_alias = "get")]
     Show {
-        /// Its name
+        /// Principal name
         principal: String,
         #[command(flatten)]
         read: Read,
     },
-    /// Make a principal, which holds no role yet
+    /// Create a principal with no roles
     Create(Create),
-    /// Accept client certificates of a key for a principal
+    /// Enrol a key, so that its client certificates authenticate as a principal
     Enrol(Enrol),
-    /// Make a client certificate, on the machine of a replica, and enrol its key
+    /// Issue a client certificate and enrol its key; run this on a replica's machine
     Certify(Certify),
-    /// Let principals in no longer, and end what they watch
+    /// Disable principals and close their watches
     Disable(Change),
-    /// Let principals in again
+    /// Enable principals that were disabled
     Enable(Change),
-    /// Remove principals with their bindings, and revoke their tokens
+    /// Remove principals and their bindings, and revoke their tokens
     #[command(visible_alias = "remove")]
     Rm(Change),
 }
 
 #[derive(Debug, clap::Args)]
 struct Create {
-    /// What to call it
+    /// Principal name
     name: String,
-    /// The tenant that it belongs to and in which alone it can hold roles
+    /// Tenant of the principal; it can have roles only in this tenant
     #[arg(long)]
     tenant: Option<String>,
-    /// What it is for
+    /// Description
     #[arg(long, default_value_t, hide_default_value = true)]
     description: String,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }
 
 #[derive(Debug, clap::Args)]
 struct Enrol {
-    /// Its name
+    /// Principal name
     principal: String,
-    /// The SHA-256 of a public key (SPKI, DER), 64 hexadecimal digits
+    /// SHA-256 of a public key (SPKI, DER), 64 hexadecimal digits
     #[arg(long = "key", value_name = "HEX", required_unless_present = "cert")]
     keys: Vec<String>,
-    /// A certificate (PEM) whose key it is
+    /// Certificate (PEM) that contains the key
     #[arg(long, value_name = "FILE")]
     cert: Option<PathBuf>,
-    /// Accept no key any more that was enrolled before
+    /// Stop accepting all previously enrolled keys
     #[arg(long)]
     only: bool,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }
 
 #[derive(Debug, clap::Args)]
 struct Change {
-    /// Names
+    /// Principal names
     #[arg(required = true, value_name = "PRINCIPAL")]
     principals: Vec<String>,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }

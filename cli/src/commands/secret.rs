@@ -37,12 +37,12 @@ pub struct Secret {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Make a secret, or give it another value
+    /// Create a secret or change its value
     Set(Set),
     /// List secrets, without their values
     #[command(visible_alias = "list")]
     Ls {
-        /// Only those of this tenant
+        /// Only secrets of this tenant
         #[arg(long)]
         tenant: Option<String>,
         #[command(flatten)]
@@ -52,41 +52,41 @@ enum Verb {
         #[command(flatten)]
         flag: WatchFlag,
     },
-    /// Show one secret, without its value
+    /// Show a secret, without its value
     #[command(visible_alias = "get")]
     Show {
-        /// Its name, or TENANT/NAME
+        /// Secret name, or TENANT/NAME
         secret: String,
-        /// Whose it is
+        /// Tenant that owns the secret
         #[arg(long)]
         tenant: Option<String>,
         #[command(flatten)]
         read: Read,
     },
-    /// Remove secrets that nothing refers to
+    /// Remove secrets that are not in use
     #[command(visible_alias = "remove")]
     Rm {
-        /// Names, or TENANT/NAME
+        /// Secret names, or TENANT/NAME
         #[arg(required = true, value_name = "SECRET")]
         secrets: Vec<String>,
-        /// Whose they are
+        /// Tenant that owns the secrets
         #[arg(long)]
         tenant: Option<String>,
-        /// Only say what would be done
+        /// Show what would happen without changing anything
         #[arg(long)]
         dry_run: bool,
     },
-    /// List the cluster's keys of secrets, without the keys
+    /// List the keys that encrypt secrets, without the key material
     Keys {
         #[command(flatten)]
         read: Read,
     },
-    /// Seal all secrets with a new key, and drop the old one
+    /// Re-encrypt all secrets with a new key and discard the old one
     RotateKey {
-        /// Do not wait for it; what is set meanwhile may be sealed with the old key first
+        /// Do not wait for the rotation; secrets set in the meantime may be encrypted with the old key first
         #[arg(long)]
         no_wait: bool,
-        /// Only say what would be done
+        /// Show what would happen without changing anything
         #[arg(long)]
         dry_run: bool,
     },
@@ -94,21 +94,21 @@ enum Verb {
 
 #[derive(clap::Args)]
 struct Set {
-    /// Its name, or TENANT/NAME
+    /// Secret name, or TENANT/NAME
     secret: String,
-    /// The file with its value, byte for byte; - is standard input
+    /// File that contains the value, read byte for byte; - for standard input
     #[arg(long, value_name = "FILE")]
     from_file: Option<PathBuf>,
-    /// Whose it is
+    /// Tenant that owns the secret
     #[arg(long)]
     tenant: Option<String>,
-    /// Only at this revision of it, as `-o json` shows it; 0: only if there is none
+    /// Update only if the secret is at this revision (see `-o json`); 0: only if it does not exist
     #[arg(long, value_name = "REVISION")]
     if_match: Option<u64>,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Refused, without being repeated: SEC-10
+    /// Not accepted: a value on the command line is refused and never echoed (SEC-10)
     #[arg(hide = true, allow_hyphen_values = true, trailing_var_arg = true)]
     on_the_command_line: Vec<std::ffi::OsString>,
     #[arg(long, visible_alias = "from-literal", hide = true, allow_hyphen_values = true)]

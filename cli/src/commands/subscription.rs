@@ -24,12 +24,12 @@ pub struct Subscription {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Send events that happen from now on to a URL, signed, or to a sink
+    /// Send future events to a URL, as signed webhooks, or to a sink
     Create(Create),
     /// List subscriptions
     #[command(visible_alias = "list")]
     Ls {
-        /// Only those of this tenant
+        /// Only subscriptions of this tenant
         #[arg(long)]
         tenant: Option<String>,
         #[command(flatten)]
@@ -39,7 +39,7 @@ enum Verb {
         #[command(flatten)]
         flag: WatchFlag,
     },
-    /// Show one subscription, and how it fares
+    /// Show a subscription and its delivery status
     #[command(visible_alias = "get")]
     Show {
         #[command(flatten)]
@@ -47,34 +47,34 @@ enum Verb {
         #[command(flatten)]
         read: Read,
     },
-    /// Change where its events go, or which they are
+    /// Change a subscription's destination or filters
     Update(Update),
-    /// Remove it, with what waits for it and its dead letters
+    /// Remove a subscription, its queued deliveries and its dead-lettered events
     #[command(visible_alias = "remove")]
     Rm(Change),
-    /// Send nothing for now; what happens meanwhile is sent later
+    /// Pause delivery; events that occur in the meantime are sent later
     Pause(Change),
-    /// Go on after a pause or after its receiver wanted no more, and try at once what waits
+    /// Resume a paused or disabled subscription, and retry queued deliveries now
     Resume(Change),
-    /// Send it an event subscription.test
+    /// Send a subscription.test event
     Test(Change),
-    /// Sign with a new secret, which is shown once; for a while with the old one too
+    /// Create a new signing secret, shown only once; the old one also signs for a grace period
     Rotate(Rotate),
-    /// List what waits: what is tried again, and what comes behind it
+    /// List queued and retrying deliveries
     Deliveries(Rows),
-    /// List what could not be delivered
+    /// List dead-lettered events, which could not be delivered
     DeadLetters(Rows),
-    /// Send dead letters again
+    /// Redeliver dead-lettered events
     Replay(Letters),
-    /// Drop dead letters
+    /// Discard dead-lettered events
     Drop(Letters),
 }
 
 #[derive(Clone, Debug, clap::Args)]
 struct One {
-    /// Its name, or TENANT/NAME
+    /// Subscription name, or TENANT/NAME
     subscription: String,
-    /// Whose it is
+    /// Tenant that owns the subscription
     #[arg(long)]
     tenant: Option<String>,
 }
@@ -83,7 +83,7 @@ struct One {
 struct Change {
     #[command(flatten)]
     one: One,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -92,28 +92,28 @@ struct Change {
 struct Create {
     #[command(flatten)]
     one: One,
-    /// Where events are sent, https://…
+    /// URL to send events to, https://…
     #[arg(long, required_unless_present = "sink", conflicts_with = "sink")]
     url: Option<String>,
-    /// The sink that takes them, <id>@<version>
+    /// Sink to send events to, <id>@<version>
     #[arg(long)]
     sink: Option<String>,
-    /// Only events of this type, or of all types before a dot: instance, node.lost; may be repeated
+    /// Only events of this type or type prefix, such as instance or node.lost; repeatable
     #[arg(long = "type", value_name = "TYPE")]
     types: Vec<String>,
-    /// Only events about this, or about all before a slash: workload/web, node; may be repeated
+    /// Only events about this subject or subject prefix, such as workload/web or node; repeatable
     #[arg(long = "subject", value_name = "SUBJECT")]
     subjects: Vec<String>,
-    /// Of the cluster's subscription: only events of this tenant; an empty one: only the cluster's own
+    /// For a cluster-wide subscription: only events of this tenant; if empty, only the cluster's own events
     #[arg(long, value_name = "TENANT", conflicts_with = "tenant")]
     of_tenant: Option<String>,
-    /// Sign with this secret of the tenant [default: one that is made now and shown once]
+    /// Sign with this secret of the tenant [default: a new secret, shown only once]
     #[arg(long, value_name = "SECRET", conflicts_with = "sink")]
     secret_ref: Option<String>,
-    /// What it is for
+    /// Description
     #[arg(long, default_value = "", hide_default_value = true)]
     description: String,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -122,22 +122,22 @@ struct Create {
 struct Update {
     #[command(flatten)]
     one: One,
-    /// Where events are sent
+    /// URL to send events to
     #[arg(long)]
     url: Option<String>,
-    /// Only events of these types from now on; an empty one: all
+    /// Replace the event type filter; if empty, all types
     #[arg(long = "type", value_name = "TYPE")]
     types: Option<Vec<String>>,
-    /// Only events about these from now on; an empty one: all
+    /// Replace the subject filter; if empty, all subjects
     #[arg(long = "subject", value_name = "SUBJECT")]
     subjects: Option<Vec<String>>,
-    /// What it is for
+    /// Description
     #[arg(long)]
     description: Option<String>,
-    /// Only at this revision of it, as `-o json` shows it
+    /// Update only if the subscription is at this revision (see `-o json`)
     #[arg(long, value_name = "REVISION")]
     if_match: Option<u64>,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -146,13 +146,13 @@ struct Update {
 struct Rotate {
     #[command(flatten)]
     one: One,
-    /// Sign with this secret of the tenant [default: one that is made now and shown once]
+    /// Sign with this secret of the tenant [default: a new secret, shown only once]
     #[arg(long, value_name = "SECRET")]
     secret_ref: Option<String>,
-    /// For so long the old one signs too; 0 where it was lost to somebody
+    /// How long the old secret also signs; use 0 if it was leaked
     #[arg(long, default_value = "1d", value_name = "DURATION", value_parser = duration)]
     overlap: std::time::Duration,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -171,13 +171,13 @@ struct Rows {
 struct Letters {
     #[command(flatten)]
     one: One,
-    /// Ids, as `dead-letters` shows them
+    /// IDs, as listed by `dead-letters`
     #[arg(value_name = "LETTER", required_unless_present = "all", conflicts_with = "all")]
     letters: Vec<String>,
-    /// All that there are
+    /// All dead-lettered events
     #[arg(long)]
     all: bool,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }

@@ -51,9 +51,9 @@ pub struct Support {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Write what every replica knows of itself and of the cluster to one file, without secrets
+    /// Write every replica's status and view of the cluster to one file, without secrets
     Bundle {
-        /// The new file (mode 0600); - for stdout [default: palisade-support-<time>.json]
+        /// New file to write (mode 0600); - for stdout [default: palisade-support-<time>.json]
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
     },

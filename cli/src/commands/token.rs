@@ -30,18 +30,18 @@ pub struct Token {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Make a token, write it to a file that only you can read, and print the command for the node
+    /// Create a join token, save it to a private file, and print the command to run on the node
     Create(Create),
-    /// List tokens
+    /// List join tokens
     #[command(visible_alias = "list")]
     Ls(List),
-    /// Revoke tokens
+    /// Revoke join tokens
     #[command(visible_aliases = ["revoke", "remove"])]
     Rm {
-        /// Ids, or whole tokens, of which only the id is sent
+        /// Token IDs or whole tokens (only the ID is sent)
         #[arg(required = true, value_name = "TOKEN")]
         tokens: Vec<String>,
-        /// Only say what would be done
+        /// Show what would happen without changing anything
         #[arg(long)]
         dry_run: bool,
     },
@@ -58,28 +58,28 @@ pub(super) struct List {
 
 #[derive(Debug, clap::Args)]
 struct Create {
-    /// The pool that the node joins
+    /// Pool that the node joins
     #[arg(long, default_value = "default")]
     pool: String,
-    /// The tenant that the node belongs to
+    /// Tenant that the node belongs to
     #[arg(long)]
     tenant: Option<String>,
-    /// How long it is good, at most 24h
+    /// How long the token is valid, at most 24h
     #[arg(long, value_name = "DURATION", default_value = "2h", value_parser = duration)]
     ttl: std::time::Duration,
-    /// How many nodes may join with it
+    /// How many nodes can join with the token
     #[arg(long, default_value_t = 1)]
     uses: u32,
-    /// Only a machine with this SMBIOS product UUID may join
+    /// Allow only the machine with this SMBIOS product UUID to join
     #[arg(long, value_name = "UUID")]
     expect_product_uuid: Option<String>,
-    /// Only from this address
+    /// Allow joining only from this address
     #[arg(long, value_name = "IP")]
     expect_address: Option<String>,
-    /// The file to write [default: ./<id>.join-token]
+    /// File to write [default: ./<id>.join-token]
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Only say whether it would be made
+    /// Check the request without creating a token
     #[arg(long)]
     dry_run: bool,
 }

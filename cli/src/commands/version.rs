@@ -19,7 +19,7 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Flags of `version`.
 #[derive(Debug, clap::Args)]
 pub struct Version {
-    /// Do not ask the server
+    /// Show only the client version
     #[arg(long)]
     client: bool,
 }

@@ -31,9 +31,9 @@ pub struct Workload {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Make workloads as their specs say
+    /// Create or update workloads from spec files
     Apply(Apply),
-    /// Say what specs would change, and what that does to instances
+    /// Show what applying specs would change, and the effect on instances
     Diff(Diff),
     /// List workloads
     #[command(visible_alias = "list")]
@@ -47,20 +47,20 @@ enum Verb {
         #[command(flatten)]
         flag: WatchFlag,
     },
-    /// Show one workload and its instances
+    /// Show a workload and its instances
     #[command(visible_alias = "get")]
     Show {
-        /// Name or id
+        /// Name or ID
         workload: String,
         #[command(flatten)]
         whose: Whose,
         #[command(flatten)]
         read: Read,
     },
-    /// Print what its instances wrote
+    /// Print the logs of a workload's instances
     #[command(visible_alias = "log")]
     Logs {
-        /// Name or id
+        /// Name or ID
         workload: String,
         /// Only this instance
         #[arg(long, value_name = "NAME")]
@@ -70,31 +70,31 @@ enum Verb {
         #[command(flatten)]
         flags: LogFlags,
     },
-    /// Change how many instances there are
+    /// Change the number of instances
     Scale {
-        /// Name or id
+        /// Name or ID
         workload: String,
-        /// How many
+        /// Number of instances
         count: u64,
         #[command(flatten)]
         change: Change,
     },
-    /// Run again what was stopped
+    /// Start stopped workloads
     Start(Action),
     /// Stop all instances and keep the workload
     Stop(Action),
-    /// Replace all instances by new ones
+    /// Replace all instances with new ones
     Restart(Action),
     /// List the versions of a workload, their changes and their rollouts
     History {
-        /// Name or id
+        /// Name or ID
         workload: String,
         #[command(flatten)]
         whose: Whose,
     },
     /// Roll out an earlier version again
     Rollback {
-        /// Name or id
+        /// Name or ID
         workload: String,
         /// The version [default: the latest different one whose rollout did not fail]
         #[arg(long, value_name = "VERSION")]
@@ -108,7 +108,7 @@ enum Verb {
     Resume(Action),
     /// Accept the canaries and replace the old instances
     Promote(Action),
-    /// Stop all instances and forget the workload
+    /// Stop all instances and remove the workload
     #[command(visible_aliases = ["remove", "delete"])]
     Rm(Action),
 }
@@ -117,17 +117,17 @@ enum Verb {
 struct Change {
     #[command(flatten)]
     whose: Whose,
-    /// Do not wait until it is so
+    /// Do not wait for the change to complete
     #[arg(long)]
     no_wait: bool,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }
 
 #[derive(Debug, clap::Args)]
 struct Action {
-    /// Names or ids
+    /// Names or IDs
     #[arg(required = true, value_name = "WORKLOAD")]
     workloads: Vec<String>,
     #[command(flatten)]

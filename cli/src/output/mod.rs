@@ -32,16 +32,16 @@ pub use table::Table;
 /// How data is printed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
-    /// Columns.
+    /// A table.
     #[default]
     Table,
-    /// More columns.
+    /// A table with more columns.
     Wide,
-    /// The API's records: an array for a list, an object for one thing.
+    /// API records: an array for a list, an object for a single resource.
     Json,
-    /// The same as YAML.
+    /// The same records as YAML.
     Yaml,
-    /// `kind/name`, one a line.
+    /// One `kind/name` per line.
     Name,
 }
 

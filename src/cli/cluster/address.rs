@@ -9,13 +9,13 @@ use crate::replica::{init::NewReplica, join};
 /// Flags of `cluster set-address`.
 #[derive(Debug, clap::Args)]
 pub(super) struct SetAddress {
-    /// Its id
+    /// Replica ID
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     replica: u64,
-    /// Where it is reached
+    /// The replica's new address
     #[arg(value_name = "HOST:PEERPORT,APIPORT", value_parser = join::advertised)]
     address: NewReplica,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }

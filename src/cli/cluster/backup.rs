@@ -22,13 +22,13 @@ const SYNC_EVERY: u64 = 16 << 20;
 /// Flags of `backup`.
 #[derive(Debug, clap::Args)]
 pub struct Backup {
-    /// The file to write
+    /// File to write
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Replace a file of that name
+    /// Overwrite the file if it exists
     #[arg(long, conflicts_with = "inspect")]
     force: bool,
-    /// Check a backup that is there from end to end and show what it holds; asks no cluster
+    /// Verify an existing backup and show its contents, without contacting a cluster
     #[arg(long)]
     inspect: bool,
 }

@@ -19,19 +19,19 @@ use crate::replica::{
 /// Flags of `cluster join`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Join {
-    /// Where the replica's directory is made; empty, or not there yet
+    /// Directory for the new replica; must be empty or not exist
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// Where the other replicas, operators and agents will reach it
+    /// Address at which other replicas, clients and agents reach this replica
     #[arg(long, value_name = "HOST:PEERPORT,APIPORT", value_parser = join::advertised)]
     advertise: NewReplica,
-    /// Where it listens, if not there; an IP
+    /// IP address to listen on, if different from the advertised address
     #[arg(long, value_name = "IP:PEERPORT,APIPORT", value_parser = join::listening)]
     listen: Option<NewReplica>,
-    /// The member whose place it takes: that one is removed when this one votes
+    /// Replica to replace; it is removed once the new replica is a voter
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     replace: Option<u64>,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }

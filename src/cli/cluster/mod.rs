@@ -23,33 +23,33 @@ pub struct Cluster {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Show members, leader, term, last index, lag, and who owns which shards
+    /// Show the members, leader, term, last index, lag and shard owners
     Status(status::Status),
-    /// Write everything into one file, or look at such a file
+    /// Back up the cluster to a file, or verify a backup
     Backup(backup::Backup),
-    /// Make a new cluster from a backup
+    /// Create a new cluster from a backup
     Restore(restore::Restore),
-    /// Go on with the one replica that is left when the others are lost
+    /// Recover the cluster from one surviving replica when the others are lost
     Recover(recover::Recover),
-    /// Let a replica whose data is damaged or gone join again, under a new id
+    /// Rejoin a replica whose data is corrupt or missing, under a new ID
     Repair(repair::RepairArgs),
-    /// Show the lineage, the CA and the pins by which agents recognise this cluster
+    /// Show the lineage, CA and pins that agents use to identify this cluster
     Trust,
-    /// Make the directory of a new replica on this machine, for `palisade serve`
+    /// Create a new replica's directory on this machine, for `palisade serve`
     #[command(visible_alias = "add")]
     Join(join::Join),
-    /// Take a replica out of the cluster for good
+    /// Remove a replica from the cluster permanently
     #[command(visible_alias = "rm")]
     Remove(remove::Remove),
-    /// Let another replica lead
+    /// Transfer leadership to another replica
     TransferLeader(transfer::Transfer),
-    /// Take leadership, leases and agents from a replica, before its machine is worked on
+    /// Move leadership, leases and agents off a replica before maintenance
     Drain(drain::Drain),
-    /// Let a drained replica have leadership, leases and agents again
+    /// Allow a drained replica to take leadership, leases and agents again
     Undrain(drain::Drain),
-    /// Note where a replica is reached now
+    /// Record a replica's new address
     SetAddress(address::SetAddress),
-    /// Show who runs which release, and which replica is next to be upgraded
+    /// Show each replica's release, and which replica to upgrade next
     Upgrade(upgrade::Upgrade),
 }
 

@@ -11,22 +11,22 @@ use crate::recovery::{Plan, Reach, RecoverError, RecoverOptions, Recovery, aband
 /// Flags of `recover`.
 #[derive(Debug, clap::Args)]
 pub struct Recover {
-    /// The directory of the replica that is left; no process may run on it
+    /// Directory of the surviving replica, which must be stopped
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// Do it; without this it is only shown
+    /// Make the change; without this flag, only show the plan
     #[arg(long)]
     yes: bool,
-    /// Do it although this replica and those it can reach still are a majority
+    /// Recover even if this replica and those it can reach still form a majority
     #[arg(long, requires = "yes")]
     even_with_quorum: bool,
-    /// The new cluster's epoch [default: this replica's plus one]
+    /// Epoch of the new cluster [default: this replica's epoch plus one]
     #[arg(long, value_name = "N")]
     epoch: Option<u64>,
-    /// Do it without a backup, when the cluster's backup key is lost; the old data is kept all the same
+    /// Skip the backup if the cluster's backup key is lost; the old data is still kept
     #[arg(long)]
     without_backup: bool,
-    /// Give up a recovery that was begun and did not end: this replica is again what it was
+    /// Abandon an unfinished recovery and return this replica to its previous state
     #[arg(long, conflicts_with_all = ["yes", "epoch", "without_backup"])]
     abandon: bool,
 }

@@ -29,22 +29,22 @@ const POLL: Duration = Duration::from_millis(250);
 /// Flags of `repair`.
 #[derive(Debug, clap::Args)]
 pub(super) struct RepairArgs {
-    /// The directory of the replica that does not start; no process may run on it
+    /// Directory of the replica that fails to start, which must be stopped
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// Do it; without this it is only shown
+    /// Make the change; without this flag, only show the plan
     #[arg(long)]
     yes: bool,
-    /// Do it although nothing that it had is damaged
+    /// Repair even if no data is corrupt
     #[arg(long, requires = "yes")]
     force: bool,
-    /// The id that it had, where its directory does not say any more
+    /// The replica's previous ID, if its directory no longer records it
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     replica: Option<u64>,
-    /// Where it is reached [default: as the cluster knows it]
+    /// The replica's address [default: the address that the cluster has recorded]
     #[arg(long, value_name = "HOST:PEERPORT,APIPORT", value_parser = advertised)]
     advertise: Option<NewReplica>,
-    /// Where it listens [default: as its replica.toml says]; an IP
+    /// IP address to listen on [default: from its replica.toml]
     #[arg(long, value_name = "IP:PEERPORT,APIPORT", value_parser = listening)]
     listen: Option<NewReplica>,
 }

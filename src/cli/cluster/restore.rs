@@ -15,30 +15,28 @@ use crate::{
 /// Flags of `restore`.
 #[derive(Debug, clap::Args)]
 pub struct Restore {
-    /// The backup
+    /// Backup file
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Where the replicas' directories are made; must be empty
+    /// Directory in which to create the replicas' directories; must be empty
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// A replica; give one, three or five
+    /// Replica address; specify one, three or five
     #[arg(long = "replica", required = true, value_name = "ID=HOST:PEERPORT,APIPORT", value_parser = NewReplica::parse)]
     replicas: Vec<NewReplica>,
     /// The backup.key of the cluster that wrote the backup
     #[arg(long, value_name = "FILE", required_unless_present = "fork", conflicts_with = "fork")]
     key: Option<PathBuf>,
-    /// Make a cluster of another lineage, to try a backup beside a living cluster: no agent of the old
-    /// one listens to it
+    /// Start a new lineage, to test a backup alongside a running cluster; the old cluster's agents ignore it
     #[arg(long)]
     fork: bool,
-    /// The new cluster's epoch [default: the Unix time in seconds, which is above that of any earlier
-    /// restore]
+    /// Epoch of the new cluster [default: the Unix time in seconds, which is higher than that of any earlier restore]
     #[arg(long, value_name = "N")]
     epoch: Option<u64>,
-    /// The name of the context to make
+    /// Name of the context to create
     #[arg(long = "as", value_name = "NAME", default_value = "restored")]
     name: String,
-    /// Replace a context of that name
+    /// Overwrite the context if it exists
     #[arg(long)]
     replace_context: bool,
 }

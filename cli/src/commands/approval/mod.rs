@@ -28,13 +28,13 @@ pub struct Approval {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// List what waits for approval, and what became of it lately
+    /// List pending and recently finished approval requests
     #[command(visible_alias = "list")]
     Ls {
-        /// Only those of this tenant
+        /// Only requests of this tenant
         #[arg(long)]
         tenant: Option<String>,
-        /// Only those in this state: held, released, rejected, expired, withdrawn or failed
+        /// Only requests in this state: held, released, rejected, expired, withdrawn or failed
         #[arg(long, value_name = "STATE")]
         state: Option<String>,
         #[command(flatten)]
@@ -44,48 +44,48 @@ enum Verb {
         #[command(flatten)]
         flag: WatchFlag,
     },
-    /// Show what one does, to what, and who has approved it
+    /// Show a request's operations, targets and approvers
     #[command(visible_alias = "get")]
     Show {
-        /// Its id
+        /// Approval request ID
         approval: String,
         #[command(flatten)]
         read: Read,
     },
-    /// Ask for several destructive calls at once, made all or none
+    /// Request approval for several destructive calls that run together or not at all
     Request(request::Request),
-    /// Approve what somebody else asked for, once you have seen it
+    /// Review and approve someone else's request
     Approve {
-        /// Its id
+        /// Approval request ID
         approval: String,
-        /// What you have looked at, as `show` has it; without it, a terminal is shown what it is now and asked
+        /// Digest of the request you reviewed, from `show`; without it, a terminal shows the request and prompts you
         #[arg(long, value_name = "SHA256")]
         digest: Option<String>,
-        /// Only say what would be done
+        /// Show what would happen without changing anything
         #[arg(long)]
         dry_run: bool,
     },
-    /// Say no to what somebody else asked for: it is never done
+    /// Reject someone else's request, so that it never runs
     Reject(End),
-    /// Take back what you have asked for
+    /// Withdraw your own request
     Withdraw(End),
-    /// Wait until one has ended
+    /// Wait for a request to finish
     Wait {
-        /// Its id
+        /// Approval request ID
         approval: String,
     },
-    /// What is held for approval, and for how many
+    /// Manage which operations need approval, and by how many approvers
     Policy(policy::Policy),
 }
 
 #[derive(Debug, clap::Args)]
 struct End {
-    /// Its id
+    /// Approval request ID
     approval: String,
-    /// Why, for whoever asked
+    /// Reason, shown to the requester
     #[arg(long, default_value_t, hide_default_value = true)]
     reason: String,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }

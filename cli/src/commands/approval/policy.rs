@@ -26,7 +26,7 @@ pub(super) struct Policy {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// List the policies that were set
+    /// List approval policies
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
@@ -34,40 +34,40 @@ enum Verb {
         #[command(flatten)]
         narrow: Narrow,
     },
-    /// Show what a tenant asks to be approved
+    /// Show a tenant's approval policy
     #[command(visible_alias = "get")]
     Show {
-        /// Whose [default: the cluster's own]
+        /// Tenant [default: the cluster's own policy]
         #[arg(default_value = CLUSTER, hide_default_value = true)]
         tenant: String,
         #[command(flatten)]
         read: Read,
     },
-    /// Say what a tenant asks to be approved; what is held already stays as it is
+    /// Set a tenant's approval policy; pending requests are not affected
     Set(Set),
 }
 
 #[derive(Debug, clap::Args)]
 struct Set {
-    /// Whose [default: the cluster's own]
+    /// Tenant [default: the cluster's own policy]
     #[arg(default_value = CLUSTER, hide_default_value = true)]
     tenant: String,
-    /// Hold nothing
+    /// Require no approvals
     #[arg(long, conflicts_with_all = ["require", "kinds", "life"])]
     off: bool,
-    /// From SIZE things on COUNT must approve, such as 1=1,5=2,20=3
+    /// Require COUNT approvals for SIZE or more targets, such as 1=1,5=2,20=3
     #[arg(long, value_name = "SIZE=COUNT", value_delimiter = ',', value_parser = threshold)]
     require: Vec<(u32, u32)>,
-    /// Only of this method or kind of command; may be repeated [default: all that are destructive]
+    /// Apply only to this method or command kind; repeatable [default: all destructive ones]
     #[arg(long = "kind", value_name = "KIND")]
     kinds: Vec<String>,
-    /// How long what is held waits [default: 1d]
+    /// How long a pending request waits before it expires [default: 1d]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     life: Option<Duration>,
-    /// Only at this revision of it, as `-o json` shows it; 0: only if nobody has set it
+    /// Update only if the policy is at this revision (see `-o json`); 0: only if no policy is set
     #[arg(long, value_name = "REVISION")]
     if_match: Option<u64>,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }

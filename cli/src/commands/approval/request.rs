@@ -16,31 +16,31 @@ use crate::{
 /// Flags of `approval request`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Request {
-    /// Workloads to remove; may be repeated
+    /// Workload to remove; repeatable
     #[arg(long = "remove-workload", value_name = "WORKLOAD")]
     workloads: Vec<String>,
-    /// Nodes to remove; may be repeated
+    /// Node to remove; repeatable
     #[arg(long = "remove-node", value_name = "NODE")]
     nodes: Vec<String>,
-    /// Secrets to remove; may be repeated
+    /// Secret to remove; repeatable
     #[arg(long = "remove-secret", value_name = "SECRET")]
     secrets: Vec<String>,
-    /// Another destructive call, such as 'workloads.remove {"workload": "web"}'; may be repeated
+    /// Another destructive call, such as 'workloads.remove {"workload": "web"}'; repeatable
     #[arg(long = "call", value_name = "METHOD INPUT", value_parser = call)]
     calls: Vec<Value>,
-    /// Whose things they are
+    /// Tenant that owns the targets
     #[arg(long)]
     tenant: Option<String>,
-    /// Why, for those who approve
+    /// Reason, shown to approvers
     #[arg(long, default_value_t, hide_default_value = true)]
     reason: String,
-    /// How long it waits, at least a minute [default: as the policy says]
+    /// How long the request waits before it expires, at least 1m [default: set by the policy]
     #[arg(long = "for", value_name = "DURATION", value_parser = duration)]
     life: Option<Duration>,
-    /// Ask for so many approvals, where the policy asks for fewer
+    /// Require this many approvals if the policy requires fewer
     #[arg(long, value_name = "COUNT")]
     required: Option<u32>,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }

@@ -9,10 +9,10 @@ use crate::{Session, output::Outcome};
 /// Flags of both.
 #[derive(Debug, clap::Args)]
 pub struct Drain {
-    /// Its id
+    /// Replica ID
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     replica: u64,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }

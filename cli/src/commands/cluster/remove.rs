@@ -8,13 +8,13 @@ use crate::{Session, output::Outcome};
 /// Flags of `cluster remove`.
 #[derive(Debug, clap::Args)]
 pub struct Remove {
-    /// Its id
+    /// Replica ID
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     replica: u64,
-    /// Also when that puts the quorum at risk; without it the refusal says what is at risk
+    /// Remove the replica even if that puts the quorum at risk; without this flag the error describes the risk
     #[arg(long)]
     force: bool,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }

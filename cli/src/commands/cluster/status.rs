@@ -14,7 +14,7 @@ use crate::{
 /// Flags of `cluster status`.
 #[derive(Debug, clap::Args)]
 pub struct Status {
-    /// As the replica that answers knows it, also without a quorum
+    /// Read the responding replica's local state; works without a quorum
     #[arg(long)]
     local: bool,
 }

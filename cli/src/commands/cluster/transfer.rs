@@ -9,10 +9,10 @@ use crate::{Session, output::Outcome};
 /// Flags of `cluster transfer-leader`.
 #[derive(Debug, clap::Args)]
 pub struct Transfer {
-    /// The id of the voter that is to lead; absent: whichever is best
+    /// ID of the voter that should lead [default: the best candidate]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
-    /// Only say what would be done
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }

@@ -15,7 +15,7 @@ const LAG_MAX: u64 = 1_000;
 /// Flags of `cluster upgrade`.
 #[derive(Debug, clap::Args)]
 pub struct Upgrade {
-    /// The release that all are to run [default: the newest of those that they run and this program's]
+    /// Release to upgrade to [default: the newest among the replicas and this program]
     #[arg(long, value_name = "VERSION", value_parser = release)]
     to: Option<String>,
 }

@@ -23,10 +23,10 @@ const WHOLE_LOG: u32 = 0;
 /// Flags of verbs that print logs.
 #[derive(Clone, Debug, clap::Args)]
 pub struct LogFlags {
-    /// Go on as more is written
+    /// Stream new output
     #[arg(short, long)]
     follow: bool,
-    /// Begin with so many of the last lines
+    /// Start with this many of the most recent lines
     #[arg(long, value_name = "LINES", default_value_t = WHOLE_LOG, hide_default_value = true)]
     tail: u32,
 }

@@ -20,18 +20,18 @@ use crate::{
 /// What to make, and where.
 #[derive(Debug, clap::Args)]
 pub(super) struct Certify {
-    /// Its name
+    /// Principal name
     principal: String,
-    /// The directory of a replica of this cluster, where the CA's key is
+    /// Directory of one of this cluster's replicas, which holds the CA key
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// The new file for the certificate and, beside it with the ending .key, for its key (mode 0600)
+    /// New file for the certificate; the key is written next to it with the extension .key (mode 0600)
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
-    /// How long it is good
+    /// How long the certificate is valid
     #[arg(long, value_name = "DURATION", default_value = "90d", value_parser = duration)]
     ttl: Duration,
-    /// Ask no replica and enrol nothing: for admin, who is let in with any key until one is enrolled
+    /// Do not contact a replica or enrol the key; for admin, who can use any key until one is enrolled
     #[arg(long)]
     no_enrol: bool,
 }

@@ -1,0 +1,116 @@
+//! The layout of `--help`: command groups, examples, and the global options shown only at the top level.
+
+use std::fmt::Write as _;
+
+use clap::{Arg, Command};
+
+/// The top-level commands by task. A command that is not named here is listed under "Other commands".
+const GROUPS: [(&str, &[&str]); 6] = [
+    ("Run workloads", &["dev", "workload", "instance", "node", "top", "secret", "volume"]),
+    ("Inspect and troubleshoot", &["event", "history", "command", "doctor", "support"]),
+    (
+        "Set up and operate a cluster",
+        &["init", "serve", "token", "agent", "cluster", "pki", "subscription"],
+    ),
+    (
+        "Control access",
+        &["auth", "api-token", "principal", "role", "binding", "tenant", "approval", "audit"],
+    ),
+    ("Configure this client", &["context", "completion", "version"]),
+    ("Other commands", &[]),
+];
+
+/// Example arguments by command. A command's help also shows the first example of each of its subcommands.
+pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
+    ("dev", &["--detach"]),
+    ("dev stop", &[""]),
+    ("workload apply", &["-f web.yaml", "-f specs/ --dry-run"]),
+    ("workload diff", &["-f web.yaml"]),
+    ("workload ls", &["--watch", "--filter 'name ~ web' -o json"]),
+    ("workload show", &["web"]),
+    ("workload logs", &["web --follow --tail 20"]),
+    ("workload scale", &["web 5"]),
+    ("workload restart", &["web"]),
+    ("workload rollback", &["web", "web --to 3"]),
+    ("workload rm", &["web"]),
+    ("instance ls", &["--workload web", "--node node-1 -o wide"]),
+    ("node ls", &["-o wide"]),
+    ("node show", &["node-1"]),
+    ("node cordon", &["node-1"]),
+    ("secret set", &["db-password --from-file password.txt"]),
+    ("event ls", &["--last 20"]),
+    ("history workload", &["web"]),
+    ("doctor", &["", "-o json"]),
+    ("token create", &["--ttl 1h"]),
+    ("cluster status", &[""]),
+    ("cluster backup", &["cluster.backup"]),
+    ("context use", &["dev"]),
+];
+
+const TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n{before-help}";
+const GLOBAL_OPTIONS: &str =
+    "Run `palisade --help` for global options such as --output, --context and --timeout.";
+
+/// Lays out the help of the whole command tree. The tree accepts the same command lines as before.
+pub(super) fn lay_out(root: Command) -> Command {
+    let header = *root.get_styles().get_header();
+    let template =
+        format!("{TEMPLATE}{header}Global options:{header:#}\n{{options}}{{after-help}}");
+    let listing = listing(&root);
+    let globals = root.get_arguments().filter(|arg| arg.is_global_set());
+    let hidden: Vec<Arg> = globals.map(|arg| arg.clone().hide(true)).collect();
+    root.help_template(template).before_help(listing).mut_subcommands(|command| {
+        // clap copies a global option only into subcommands that have no argument with its id.
+        let is_new = |arg: &&Arg| command.get_arguments().all(|own| own.get_id() != arg.get_id());
+        let hidden: Vec<Arg> = hidden.iter().filter(is_new).cloned().collect();
+        with_footer(command.args(hidden), "")
+    })
+}
+
+/// The visible top-level commands under their group headings.
+fn listing(root: &Command) -> String {
+    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let visible = || root.get_subcommands().filter(|command| !command.is_hide_set());
+    let width = visible().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let is_grouped = |name: &str| GROUPS.iter().any(|(_, names)| names.contains(&name));
+    let groups = GROUPS.map(|(title, names)| {
+        let named = names.iter().filter_map(|name| visible().find(|one| one.get_name() == *name));
+        let rest = visible().filter(|one| names.is_empty() && !is_grouped(one.get_name()));
+        let mut text = format!("{header}{title}:{header:#}");
+        for command in named.chain(rest) {
+            let name = command.get_name();
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            let _ = write!(text, "\n  {literal}{name:width$}{literal:#}  {about}");
+            // The plural, which most commands accept, is not worth the space.
+            for alias in
+                command.get_visible_aliases().filter(|one| one.strip_suffix('s') != Some(name))
+            {
+                let _ = write!(text, " [alias: {alias}]");
+            }
+        }
+        text
+    });
+    groups.join("\n\n")
+}
+
+/// Ends the help of a command, and of its subcommands, with examples and a pointer to the global options.
+fn with_footer(command: Command, parent: &str) -> Command {
+    let path = format!("{parent} {}", command.get_name()).trim_start().to_owned();
+    let mut examples = String::new();
+    for (name, all) in EXAMPLES {
+        let count = match name.strip_prefix(&path) {
+            Some("") => all.len(),
+            Some(rest) if rest.starts_with(' ') => 1,
+            _ => 0,
+        };
+        for args in all.iter().take(count) {
+            examples.push_str(format!("\n  palisade {name} {args}").trim_end());
+        }
+    }
+    let header = command.get_styles().get_header();
+    let own = command.get_after_help().map(|text| text.ansi().to_string());
+    let examples = (!examples.is_empty()).then(|| format!("{header}Examples:{header:#}{examples}"));
+    let footer: Vec<String> =
+        own.into_iter().chain(examples).chain([GLOBAL_OPTIONS.into()]).collect();
+    command.after_help(footer.join("\n\n")).mut_subcommands(|below| with_footer(below, &path))
+}
