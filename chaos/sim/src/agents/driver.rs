@@ -125,6 +125,14 @@ impl Rig {
             return std::future::pending().await;
         }
         self.machine.begin(&id, run);
+        if let Some((after, signal)) = super::guarded::own_end(&start.spec) {
+            let (machine, id) = (self.machine.clone(), id.clone());
+            let ends = async move {
+                world_sleep(after).await;
+                machine.end(&id, run, signal);
+            };
+            self.fleet.nodes.spawn(0, ends.boxed());
+        }
         let name = &self.machine.name;
         self.fleet.nodes.tell(|| format!("{name}: run {run} of {id} begins"));
         self.fleet.nodes.note(&[10, self.machine.number, u64::from(run)]);

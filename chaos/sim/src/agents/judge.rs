@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::{
     super::Breach,
+    guarded::Guarded,
     machine::{Machine, Proc},
     orders::Orders,
     rows::{all, newest, number, text},
@@ -43,6 +44,7 @@ pub(crate) struct Book {
     /// Instances that were given up with their nodes. An instance has one place in its life; what replaces it has
     /// another id.
     given_up: BTreeSet<String>,
+    guarded: Guarded,
     /// What happened since it was last told.
     pub(crate) news: Vec<String>,
     /// What is told of commands.
@@ -107,6 +109,7 @@ impl Book {
         if newest != self.newest {
             self.newest = newest;
             breaches.extend(books(machines, view));
+            breaches.extend(self.guarded.check(view));
         }
         breaches
     }
@@ -196,7 +199,9 @@ pub(crate) fn unsettled(machines: &[Arc<Machine>], view: &View) -> Vec<Breach> {
             breaches.push(breach("A1", format!("{id} is still on its way out of {node}")));
         } else if node.is_empty() {
             breaches.extend(waits(machines, view, &nodes, &id));
-        } else if is_up {
+        } else if row["unreachable"] == true {
+            breaches.push(breach("A1", format!("{id} is still listed as unreachable")));
+        } else if is_up && row["finished"] != true {
             let fence = fence_of(row.pointer("/place/fence"));
             let generation = number(&row, "/generation");
             wanted.insert(id, Wanted { node, generation, fence });

@@ -6,6 +6,7 @@
 mod driver;
 mod errands;
 pub(super) mod faults;
+mod guarded;
 mod host;
 mod judge;
 mod last;

@@ -28,7 +28,7 @@ use super::{
         runtime::world_sleep,
         world::World,
     },
-    Fleet, STEADY, errands, judge,
+    Fleet, STEADY, errands, guarded, judge,
 };
 
 const WORKLOADS: u64 = 5;
@@ -62,6 +62,7 @@ impl User {
     /// Works until it is stopped. The first user makes the join token and what nobody touches before.
     pub(crate) async fn run(mut self) {
         let mut nth = 0;
+        let mut owes_bad_update = self.number == 1;
         if self.number == 1 {
             self.found().await;
         }
@@ -69,6 +70,12 @@ impl User {
             let pause = self.random.within(1, self.pause_ms * 2);
             world_sleep(Duration::from_millis(pause)).await;
             nth += 1;
+            if owes_bad_update
+                && let Some(spec) = self.newest().as_ref().and_then(guarded::bad_update)
+            {
+                owes_bad_update = false;
+                self.insist("workloads.apply", spec, "bad").await;
+            }
             let Some((method, input)) = self.wish(nth) else { continue };
             let answer = self.insist(method, input, &format!("{nth}")).await;
             if let Some(Ok(shown)) = answer
@@ -105,6 +112,9 @@ impl User {
             if applied.is_some_and(|applied| applied.is_ok()) {
                 break;
             }
+        }
+        for (nth, spec) in guarded::first_specs().into_iter().enumerate() {
+            self.insist("workloads.apply", spec, &format!("guarded-{nth}")).await;
         }
     }
 
