@@ -517,3 +517,23 @@ async fn a_signal_reaches_the_process_alone_and_stops_nothing() {
     assert_eq!(rig.end("sig").await.signal, 9);
     assert_eq!(rig.driver.signal("sig", SignalName::Hup).await, Ok(false), "it has ended");
 }
+
+#[tokio::test]
+async fn a_cancelled_start_is_not_carried_out_by_a_late_shim() {
+    let rig = Rig::new();
+    let root = rig.instance_dir("late").parent().unwrap().to_owned();
+    // As an agent that ended after it had prepared the run.
+    let no_shim = ProcessDriver::new(root, ShimCommand { program: "true".into(), args: vec![] });
+    let spec = script("late", "sleep 100");
+    let start = Start { spec, run: 1, restarts: 0, node: "node-1".into(), secrets: [].into() };
+    assert_eq!(no_shim.start(start).await.unwrap_err().code, "SHIM_FAILED");
+    assert_eq!(no_shim.look().unwrap()[0].process, Process::Prepared);
+    no_shim.cancel_starts().await.unwrap();
+    let mut late = std::process::Command::new(shim().program);
+    late.args(shim().args).arg("--dir").arg(rig.instance_dir("late")).args(["--stage", "detached"]);
+    assert!(!late.output().unwrap().status.success());
+    assert_eq!(no_shim.look().unwrap(), []);
+    rig.start(script("late", "sleep 100"), 1).await;
+    no_shim.cancel_starts().await.unwrap();
+    assert!(alive(rig.pid("late").await));
+}

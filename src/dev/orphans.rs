@@ -68,6 +68,7 @@ pub(super) async fn stop_instances_of(layout: &Layout, agent: u64) -> Outcome<us
     let failed = |problem: palisade_agent::driver::Problem| {
         Failure::new(Exit::Error, format!("cannot stop the instances of agent-{agent}: {problem}"))
     };
+    driver.cancel_starts().await.map_err(failed)?;
     let running: Vec<_> = driver
         .list()
         .await

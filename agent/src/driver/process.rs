@@ -110,6 +110,19 @@ impl ProcessDriver {
         self.inner.list(false)
     }
 
+    /// Cancels the starts that an agent began before it ended, or waits until their processes run. A shim outlives its
+    /// agent, so it could otherwise start a process after [`Driver::list`] has returned.
+    ///
+    /// # Errors
+    /// An instance's files cannot be read or written, or a shim does not get its process started in time.
+    pub async fn cancel_starts(&self) -> Result<(), Problem> {
+        let is_prepared = |instance: &Instance| instance.process == Process::Prepared;
+        for instance in self.look()?.into_iter().filter(is_prepared) {
+            self.run(move |inner| inner.cancel_start(&instance)).await?;
+        }
+        Ok(())
+    }
+
     fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Inner) -> Result<T, Problem> + Send + 'static,
@@ -299,6 +312,25 @@ impl Inner {
                 ))
             }
         }
+    }
+
+    fn cancel_start(&self, instance: &Instance) -> Result<(), Problem> {
+        let dir = self.dir(&instance.id)?;
+        let fail = |error: io::Error| io_problem("cannot cancel the start", &error);
+        let lock = OpenOptions::new().write(true).open(dir.shim_lock()).map_err(fail)?;
+        for _ in 0..START_LIMIT_S * 100 {
+            let is_locked = flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok();
+            if self.look(&instance.id, false)?.is_none_or(|now| now.process != Process::Prepared) {
+                return Ok(());
+            }
+            if is_locked {
+                // A shim that finds no run starts nothing, and the next agent prepares it again.
+                return fs::remove_file(dir.run()).map_err(fail);
+            }
+            poll(&mut [], Some(&Timespec { tv_sec: 0, tv_nsec: 10_000_000 }))
+                .map_err(|error| fail(error.into()))?;
+        }
+        Err(Problem::new("BUSY", format!("{} is still starting; try again", instance.id)))
     }
 
     /// The recorded run and its state, if it has one.
