@@ -28,6 +28,7 @@ mod kills;
 mod limits;
 mod logs;
 mod membership;
+mod node_failures;
 mod pki;
 mod principals;
 mod privileges;

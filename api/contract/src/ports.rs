@@ -240,6 +240,31 @@ pub trait Nodes: Send + Sync {
     fn session_confirmed(&self, _tx: &mut Tx, _node: &NodeId) -> Result<()> {
         Ok(())
     }
+
+    /// As [`Nodes::session_closed`], when a working replica saw the agent hang up or fall silent.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn agent_left(&self, tx: &mut Tx, node: &NodeId, session: &SessionId) -> Result<()> {
+        self.session_closed(tx, node, session)
+    }
+
+    /// Logical milliseconds at which the node's agent left, if it has not connected since. A session that ended with
+    /// its replica says nothing about the node, and does not count.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn agent_left_at(&self, _view: &View, _node: &NodeId) -> Result<Option<u64>> {
+        Ok(None)
+    }
+
+    /// Whether the node was lost a moment ago, and takes no new instances yet.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn is_returning(&self, _view: &View, _node: &NodeId) -> Result<bool> {
+        Ok(false)
+    }
 }
 
 /// A port that an instance asks for.
@@ -379,6 +404,20 @@ pub trait Capacity: Send + Sync {
         demand: &Demand,
         count: u32,
     ) -> Result<(Vec<String>, Vec<Misfit>)>;
+
+    /// Replaces an automatic port of an allocation with another one of the same node, and returns all of its ports.
+    /// Returns nothing if the port is fixed or the node has no other.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn replace_port(
+        &self,
+        _tx: &mut Tx,
+        _id: &InstanceId,
+        _port: u16,
+    ) -> Result<Option<BTreeMap<String, u16>>> {
+        Ok(None)
+    }
 }
 
 /// What a caller presents.

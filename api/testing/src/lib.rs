@@ -83,12 +83,18 @@ pub struct FakeNodes {
     all: Mutex<BTreeMap<String, Node>>,
     meanwhile: Mutex<Option<Meanwhile>>,
     problems: Mutex<BTreeMap<NodeId, Option<Condition>>>,
+    left_at: Mutex<BTreeMap<NodeId, Option<u64>>>,
 }
 
 impl FakeNodes {
     /// Sets or clears the reason why a node's agent cannot apply its spec.
     pub fn set_problem(&self, node: &NodeId, problem: Option<Condition>) {
         self.problems.lock().unwrap_or_else(PoisonError::into_inner).insert(node.clone(), problem);
+    }
+
+    /// Sets or clears the logical time at which a node's agent left.
+    pub fn set_agent_left(&self, node: &NodeId, at_ms: Option<u64>) {
+        self.left_at.lock().unwrap_or_else(PoisonError::into_inner).insert(node.clone(), at_ms);
     }
 
     /// Adds or replaces one.
@@ -119,6 +125,10 @@ fn unused<T>() -> Result<T> {
 }
 
 impl Nodes for FakeNodes {
+    fn agent_left_at(&self, _view: &View, node: &NodeId) -> Result<Option<u64>> {
+        Ok(self.left_at.lock().unwrap_or_else(PoisonError::into_inner).get(node).copied().flatten())
+    }
+
     fn problem(&self, _view: &View, node: &NodeId) -> Result<Option<Condition>> {
         let problems = self.problems.lock().unwrap_or_else(PoisonError::into_inner);
         Ok(problems.get(node).cloned().flatten())

@@ -10,6 +10,7 @@ mod check;
 mod nodes;
 mod placer;
 mod port;
+mod replace_port;
 #[cfg(test)]
 mod tests;
 

@@ -96,6 +96,11 @@ impl Pool {
             {
                 machine.phase = format!("{}, see `palisade node show`", problem.code);
             }
+            if machine.ready && nodes.is_returning(view, &node.id)? {
+                machine.ready = false;
+                "it was lost, and takes new instances in a few seconds"
+                    .clone_into(&mut machine.phase);
+            }
             machines.push(machine);
             books.insert(node.name.clone(), (node.id, kept));
         }

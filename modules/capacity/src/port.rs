@@ -72,6 +72,15 @@ impl Capacity for Books {
         Ok(tx.enqueue(PLACER_KIND, &row.demand.pool)?)
     }
 
+    fn replace_port(
+        &self,
+        tx: &mut Tx,
+        id: &InstanceId,
+        port: u16,
+    ) -> Result<Option<BTreeMap<String, u16>>> {
+        crate::replace_port::replace(&*self.nodes, tx, id, port)
+    }
+
     fn allocation(&self, view: &View, id: &InstanceId) -> Result<Option<Allocation>> {
         let row = DEMANDS.get(view, &id.key())?.map(|row| row.value);
         Ok(row.map(|row| match row.state {

@@ -17,6 +17,7 @@ mod problems;
 mod reconcilers;
 mod records;
 mod restored;
+mod returning;
 mod teardown;
 mod token;
 
@@ -190,11 +191,25 @@ impl Nodes for Port {
         facts: &HostFacts,
         agent_version: &str,
     ) -> Result<()> {
-        life::session_opened(tx, node, session, facts, agent_version)
+        life::session_opened(tx, node, session, facts, agent_version, self.lost_grace)
     }
 
     fn session_closed(&self, tx: &mut Tx, node: &NodeId, session: &SessionId) -> Result<()> {
         life::session_closed(tx, node, session, self.lost_grace)
+    }
+
+    fn agent_left(&self, tx: &mut Tx, node: &NodeId, session: &SessionId) -> Result<()> {
+        life::agent_left(tx, node, session, self.lost_grace)
+    }
+
+    fn agent_left_at(&self, view: &View, node: &NodeId) -> Result<Option<u64>> {
+        let row = records::NODES.get(view, &node.key())?.map(|found| found.value);
+        Ok(row.filter(|row| row.agent_left).and_then(|row| row.node.disconnected_at_ms))
+    }
+
+    fn is_returning(&self, view: &View, node: &NodeId) -> Result<bool> {
+        let found = records::NODES.get(view, &node.key())?;
+        Ok(found.is_some_and(|found| found.value.returning_until_ms > Some(view.clock().now_ms)))
     }
 
     fn holds_session(&self, tx: &mut Tx, node: &NodeId, session: &SessionId) -> Result<bool> {

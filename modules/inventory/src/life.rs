@@ -68,12 +68,17 @@ pub(crate) fn session_opened(
     session: &NodeSession,
     facts: &HostFacts,
     agent_version: &str,
+    lost_grace: Duration,
 ) -> Result<()> {
     let before = live_node(tx, id)?.ok_or_else(|| gone(id))?;
     let mut after = before.clone();
     after.node.session = Some(session.clone());
     after.node.disconnected_at_ms = None;
     after.awaited_until_ms = None;
+    after.agent_left = false;
+    if before.node.phase == NodePhase::Lost {
+        crate::returning::begin(tx, &mut after, lost_grace)?;
+    }
     // A known problem stands until the agent's first report says otherwise.
     after.node.phase =
         if after.problem.is_some() { NodePhase::Unhealthy } else { NodePhase::Ready };
@@ -106,6 +111,21 @@ pub(crate) fn session_closed(
     disconnect(tx, &before, lost_grace)
 }
 
+/// See [`palisade_contract::ports::Nodes::agent_left`].
+pub(crate) fn agent_left(
+    tx: &mut Tx,
+    id: &NodeId,
+    session: &SessionId,
+    lost_grace: Duration,
+) -> Result<()> {
+    let Some(row) = live_node(tx, id)? else { return Ok(()) };
+    if row.node.session.as_ref().is_none_or(|held| held.id != *session) {
+        return Ok(());
+    }
+    wake_workloads(tx, &row.node)?;
+    disconnect(tx, &NodeRow { agent_left: true, ..row }, lost_grace)
+}
+
 /// See [`palisade_contract::ports::Nodes::holds_session`].
 pub(crate) fn holds_session(tx: &mut Tx, id: &NodeId, session: &SessionId) -> Result<bool> {
     let held = live_node(tx, id)?.and_then(|row| row.node.session);
@@ -118,6 +138,7 @@ pub(crate) fn disconnect(tx: &mut Tx, before: &NodeRow, lost_grace: Duration) ->
     after.node.session = None;
     after.node.disconnected_at_ms = Some(tx.view().clock().now_ms);
     after.node.phase = NodePhase::Unhealthy;
+    after.returning_until_ms = None;
     store(tx, before, &after)?;
     tx.enqueue_after(NODES_KIND, after.node.id.as_str(), millis(lost_grace))?;
     publish(tx, "node.unhealthy", &after.node);

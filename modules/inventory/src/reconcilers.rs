@@ -24,6 +24,13 @@ pub(crate) struct LostNodes {
     pub lost_grace: Duration,
 }
 
+impl LostNodes {
+    /// Does what is due for a node. Returns the milliseconds until the next thing is.
+    fn advance(&self, tx: &mut Tx, id: &NodeId) -> Result<Option<u64>> {
+        Ok(crate::returning::end(tx, id)?.or(life::lose(tx, id, self.lost_grace)?))
+    }
+}
+
 impl Reconciler for LostNodes {
     fn name(&self) -> &'static str {
         life::NODES_KIND
@@ -42,7 +49,7 @@ impl Reconciler for LostNodes {
         Box::pin(async move {
             let Some(id) = NodeId::parse(key) else { return Ok(Run::Done) };
             let mut look = Tx::new(cx.view());
-            if let Some(left_ms) = life::lose(&mut look, &id, self.lost_grace)? {
+            if let Some(left_ms) = self.advance(&mut look, &id)? {
                 return Ok(Run::After(Duration::from_millis(left_ms)));
             }
             if look.is_empty() {
@@ -50,7 +57,7 @@ impl Reconciler for LostNodes {
             }
             // The node may have come back and gone again since the look: then nothing is written,
             // and the enqueue of that going keeps the row.
-            cx.finish(|tx| life::lose(tx, &id, self.lost_grace).map(drop)).await?;
+            cx.finish(|tx| self.advance(tx, &id).map(drop)).await?;
             Ok(Run::Done)
         })
     }

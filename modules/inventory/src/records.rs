@@ -32,6 +32,12 @@ pub(crate) struct NodeRow {
     /// Recent runs of agents with its identity, in the order in which they first connected.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub agents: Vec<AgentRun>,
+    /// Its last session ended on the agent's side.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub agent_left: bool,
+    /// Logical milliseconds before which it takes no new instances, because it was lost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub returning_until_ms: Option<u64>,
 }
 
 impl NodeRow {
@@ -44,6 +50,8 @@ impl NodeRow {
             problem: None,
             awaited_until_ms: None,
             agents: vec![],
+            agent_left: false,
+            returning_until_ms: None,
         }
     }
 }

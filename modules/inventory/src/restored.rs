@@ -37,6 +37,8 @@ pub fn await_agent(tx: &mut Tx, id: &NodeId) -> Result<()> {
     after.node.phase = NodePhase::Unhealthy;
     after.node.disconnected_at_ms = Some(now_ms);
     after.problem = None;
+    after.agent_left = false;
+    after.returning_until_ms = None;
     after.awaited_until_ms = Some(now_ms.saturating_add(millis(RESTORE_GRACE)));
     store(tx, &before, &after)?;
     Ok(tx.enqueue_after(NODES_KIND, id.as_str(), millis(RESTORE_GRACE))?)

@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //! - `WL-1` An instance's record and allocation outlive it on its node.
-//! - `WL-2` An instance on a lost node is replaced once; the old one stays out of its node's spec,
-//!   so that an agent that comes back stops it before anything else.
+//! - `WL-2` An instance on a lost node is replaced once. It leaves its node's spec when the replacement is placed, so an
+//!   agent that returns later stops it, and one that returns earlier keeps it.
 
 mod adopt;
 mod blocked;
@@ -13,6 +13,7 @@ mod limits;
 mod lookup;
 mod methods;
 mod nodes;
+mod port_conflict;
 mod progress;
 mod reconcile;
 mod records;
@@ -27,6 +28,7 @@ mod tenancy;
 mod tests;
 mod told;
 mod trial;
+mod unreachable;
 mod versions;
 
 use std::{collections::BTreeSet, sync::Arc};

@@ -16,6 +16,7 @@ use crate::{
     records::{BY_NODE, INSTANCES, Life, Why},
     report,
     told::Told,
+    unreachable,
 };
 
 /// Instances that one transaction changes at most.
@@ -45,6 +46,9 @@ impl Reconciler for NodeWatch {
 
     fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
         Box::pin(async move {
+            if let Some(wait) = unreachable::wait(&cx.context, &cx.view(), key)? {
+                return Ok(Run::After(wait));
+            }
             cx.finish(|tx| look(&cx.context, tx, key)).await?;
             Ok(Run::Done)
         })
@@ -57,7 +61,10 @@ fn look(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     let is_lost = match node.map(|node| node.phase) {
         None | Some(NodePhase::Retired) => false,
         Some(NodePhase::Lost) => true,
-        Some(_) => return crate::blocked::move_unstarted(cx, tx, key),
+        Some(_) => {
+            unreachable::mark(cx, tx, key)?;
+            return crate::blocked::move_unstarted(cx, tx, key);
+        }
     };
     let mut told = Told::new(view.clone());
     // Finished work stays where it ran, and is not run again.
@@ -77,7 +84,9 @@ fn look(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
             let told = told.holds(&node, &row.id)?;
             row.life = Life::Leaving { why: Why::Replaced, told };
             row.seen.phase = InstancePhase::Lost;
+            row.spared = told && row.stop_at_ms.is_none();
             row.stop_at_ms = None;
+            row.unreachable = false;
             node_spec::invalidate(tx, &node)?;
             tx.put(&INSTANCES, &id, &row)?;
         } else {

@@ -6,6 +6,7 @@
 //! - `ROLL-1`, `ROLL-2` see [`crate::rollout`].
 
 mod finished;
+mod spared;
 mod steps;
 mod stop_first;
 mod update;
@@ -195,6 +196,7 @@ impl<'a> Converge<'a> {
 
     fn run(mut self, tx: &mut Tx) -> Result<()> {
         self.fill(tx)?;
+        self.resolve_spared(tx)?;
         self.end_delays(tx)?;
         self.let_go(tx)?;
         if self.workload.removing {
@@ -380,6 +382,9 @@ impl<'a> Converge<'a> {
                 trial,
                 stop_at_ms: None,
                 finished: false,
+                unreachable: false,
+                spared: false,
+                port_changes: None,
                 created_at_ms: self.view.clock().wall_ms,
             };
             self.rows.insert(id.clone(), row);

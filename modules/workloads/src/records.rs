@@ -252,6 +252,15 @@ pub struct InstanceRow {
     /// Its process ended for good, and its reservation was released.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub finished: bool,
+    /// Its node's agent has left, so `seen` may be out of date.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unreachable: bool,
+    /// Its node was lost, and it stays in the node's spec until a replacement is placed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub spared: bool,
+    /// How often it got another automatic port since it last ran.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port_changes: Option<u32>,
     /// Wall-clock milliseconds.
     pub created_at_ms: u64,
 }
@@ -264,7 +273,7 @@ impl InstanceRow {
 
     /// Whether it belongs in its node's spec.
     pub fn is_assigned(&self) -> bool {
-        self.is_live() || self.stop_at_ms.is_some()
+        self.is_live() || self.stop_at_ms.is_some() || self.spared
     }
 
     /// Whether the last report is about its current generation. An agent that does not say from which
@@ -281,6 +290,11 @@ impl InstanceRow {
             && self.seen.phase == InstancePhase::Healthy
             && self.is_reported()
             && self.stop_at_ms.is_none()
+    }
+
+    /// Whether it is ready and its node responds. Rollouts use [`Self::is_ready`]: a short outage replaces nothing.
+    pub fn is_serving(&self) -> bool {
+        self.is_ready() && !self.unreachable
     }
 
     /// Whether it is ready and, if a rollout started it, has been so for `update.minHealthy`.

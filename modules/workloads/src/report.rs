@@ -9,13 +9,14 @@ use palisade_contract::{
     Context, InstanceId, NodeId, Result,
     node::{InstancePhase, InstanceStatus, NodeStatus},
 };
-use palisade_state::Tx;
+use palisade_state::{Tx, View};
 use serde_json::json;
 
 use crate::{
-    RECONCILE_KIND,
+    RECONCILE_KIND, port_conflict,
     records::{BY_NODE, INSTANCES, InstanceRow, Life, Seen},
     told::Told,
+    versions,
 };
 
 /// Takes a report in. One that says nothing new leaves the transaction empty.
@@ -31,8 +32,9 @@ pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) ->
         let row = row.value;
         let seen = reported.get(&row.id).copied();
         match (row.life, seen) {
-            (Life::Live, Some(seen)) => note(tx, key, row, seen)?,
-            (Life::Live, None) | (Life::Leaving { .. }, Some(_)) => {}
+            (Life::Live, Some(seen)) if port_conflict::resolve(cx, tx, &row, seen)? => {}
+            (_, Some(seen)) if row.is_live() || row.spared => note(tx, key, row, seen)?,
+            (Life::Live, None) | (_, Some(_)) => {}
             (Life::Leaving { told: was_told, .. }, None) => {
                 // The agent follows a spec without it and does not have it. One that was never
                 // told may still be in a spec that is being merged.
@@ -50,10 +52,27 @@ pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) ->
     Ok(())
 }
 
+/// Without a health check, an agent calls a process healthy after one second. `minHealthy: 0s` waives that for its first run.
+fn is_healthy_at_start(view: &View, row: &InstanceRow, seen: &Seen) -> Result<bool> {
+    if seen.phase != InstancePhase::Starting || seen.pid == 0 || seen.restarts > 0 {
+        return Ok(false);
+    }
+    let version = versions::get(view, &row.workload, row.version)?;
+    Ok(version.is_some_and(|version| {
+        version.spec.health.is_none() && version.spec.update.min_healthy.ms() == 0
+    }))
+}
+
 fn note(tx: &mut Tx, key: String, mut row: InstanceRow, seen: &InstanceStatus) -> Result<()> {
-    let seen = Seen::from(seen);
+    let mut seen = Seen::from(seen);
+    if is_healthy_at_start(tx.view(), &row, &seen)? {
+        seen.phase = InstancePhase::Healthy;
+    }
     if row.seen == seen {
         return Ok(());
+    }
+    if seen.pid > 0 {
+        row.port_changes = None;
     }
     let before = std::mem::replace(&mut row.seen, seen);
     let now_ms = tx.view().clock().now_ms;

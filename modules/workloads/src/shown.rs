@@ -15,7 +15,7 @@ use crate::{
     records::{InstanceRow, Life, RolloutRow, Why, WorkloadRow, rfc3339},
     spec::Spec,
     status::{self, WorkloadStatus},
-    versions,
+    unreachable, versions,
 };
 
 /// A workload as REST shows it.
@@ -190,6 +190,11 @@ pub fn instance(
         _ if row.stop_at_ms.is_some() => {
             (InstancePhase::Stopping, "keeps running until its shutdownDelay ends".to_owned())
         }
+        _ if row.spared => (
+            InstancePhase::Lost,
+            "its node is lost; it is kept if the node returns before a replacement is placed"
+                .to_owned(),
+        ),
         Life::Leaving { why: Why::Replaced, .. } => (
             InstancePhase::Lost,
             "its node was lost and another instance took its place".to_owned(),
@@ -198,12 +203,16 @@ pub fn instance(
             (InstancePhase::Stopping, "waits for its agent to let go of it".to_owned())
         }
         Life::Live if lost && !row.finished => (InstancePhase::Lost, "its node is lost".to_owned()),
+        Life::Live if row.unreachable => {
+            (InstancePhase::Unhealthy, unreachable::MESSAGE.to_owned())
+        }
         Life::Live => (row.seen.phase, row.seen.message.clone()),
     };
     let misfits = status::misfits(&**cx.ports.capacity.get()?, view, row)?;
     let message = if message.is_empty() { status::sentence(&misfits) } else { message };
     let (code, message) = match crate::blocked::reason(cx, view, node.as_ref())? {
         Some(reason) if message.is_empty() || !row.is_live() => (reason.code, reason.message),
+        _ if row.unreachable => (unreachable::CODE.to_owned(), message),
         _ => (row.seen.code.clone(), message),
     };
     let place = row.place.clone();

@@ -135,7 +135,7 @@ pub fn of(
         phase,
         desired: workload.spec.count,
         instances: count(rows.len()),
-        healthy: count(live.iter().filter(|row| row.is_ready()).count()),
+        healthy: count(live.iter().filter(|row| row.is_serving()).count()),
         up_to_date: count(up_to_date),
         message,
         misfits: waiting,
@@ -193,8 +193,8 @@ fn judge(
         return offline(live);
     }
     let is_current = |row: &&&InstanceRow| row.version >= workload.template_version;
-    let ready = live.iter().filter(|row| row.is_ready()).count();
-    let ready_current = live.iter().filter(is_current).filter(|row| row.is_ready()).count();
+    let ready = live.iter().filter(|row| row.is_serving()).count();
+    let ready_current = live.iter().filter(is_current).filter(|row| row.is_serving()).count();
     if desired == 0 && live.is_empty() {
         return (Phase::Stopped, "scaled to 0".to_owned());
     }
@@ -250,6 +250,9 @@ fn ended_well(row: &InstanceRow) -> bool {
 }
 
 fn trouble(live: &[&InstanceRow]) -> Option<String> {
+    if let Some(row) = live.iter().find(|row| row.unreachable) {
+        return Some(format!("{} is unreachable: {}", row.name, crate::unreachable::MESSAGE));
+    }
     let word = |phase: InstancePhase| match phase {
         InstancePhase::Failed => Some("has failed"),
         InstancePhase::CrashLoop => Some("ends again and again"),

@@ -11,6 +11,7 @@ mod relay;
 mod secrets;
 mod session;
 mod sessions;
+mod stalls;
 mod sweep;
 
 use std::{

@@ -36,6 +36,7 @@ use super::{
     refusals::Refusals,
     secrets::{self, Wanted},
     sessions::{Ending, SessionHandle},
+    stalls::Stalls,
 };
 use crate::problem::chain;
 
@@ -142,10 +143,14 @@ impl Has {
 impl Session {
     pub(super) async fn run(mut self) {
         let _alive = self.core.sessions.alive(&self.handle.id);
+        let mut stalls = Stalls::default();
         let end = match self.open().await {
-            Ok((hello, has)) => self.serve(hello, has).await,
+            Ok((hello, has)) => self.serve(hello, has, &mut stalls).await,
             Err(end) => end,
         };
+        let agent_left = matches!(end, End::Gone | End::Silent)
+            && self.core.sends_away().is_none()
+            && !stalls.is_recent(self.core.context.rt.now());
         tracing::info!(node = %self.node, session = %self.handle.id, ?end, "agent session ended");
         self.core.sessions.remove(&self.handle);
         self.say_goodbye(end).await;
@@ -153,7 +158,7 @@ impl Session {
         if matches!(end, End::Draining | End::CutOff) {
             self.core.context.rt.sleep(DRAIN_WAIT).await;
         }
-        self.close().await;
+        self.close(agent_left).await;
     }
 
     async fn say_goodbye(&self, end: End) {
@@ -267,7 +272,7 @@ impl Session {
         Ok(Some(Fence { epoch, term: 0, index: committed.revision }))
     }
 
-    async fn serve(&mut self, hello: Hello, mut has: Has) -> End {
+    async fn serve(&mut self, hello: Hello, mut has: Has, stalls: &mut Stalls) -> End {
         let rt = self.core.context.rt.clone();
         let silence_max = self.core.options.heartbeat.saturating_mul(3);
         let refusals = Refusals::new(self.fence.epoch, has.fence);
@@ -293,6 +298,7 @@ impl Session {
             }
             self.start_writing(&mut reports);
             let wake = silence_max.saturating_sub(rt.now().saturating_sub(heard)).min(RECHECK);
+            stalls.tick(rt.now(), wake);
             tokio::select! {
                 biased;
                 () = self.handle.end.raised() => return self.asked(),
@@ -463,10 +469,10 @@ impl Session {
 
     /// Takes the session out of state if it is there. What it cannot do for lack of a quorum is
     /// left to [`Core::sweep`], and so is an opening whose fate was unknown and is decided later.
-    async fn close(&self) {
+    async fn close(&self, agent_left: bool) {
         let mut wait = BACKOFF_FIRST;
         for _ in 0..CLOSE_TRIES {
-            match self.try_close().await {
+            match self.try_close(agent_left).await {
                 Ok(()) => return,
                 Err(error) if error.retryable => {
                     let rt = &self.core.context.rt;
@@ -483,10 +489,10 @@ impl Session {
     }
 
     /// This replica's view may not have the opening yet when it was given up, so another is taken.
-    async fn try_close(&self) -> Result<()> {
+    async fn try_close(&self, agent_left: bool) -> Result<()> {
         let view = self.core.context.store.linearizable().await?;
         let session = (self.node.clone(), self.handle.id.clone());
-        self.core.close_sessions(view, &[session]).await
+        self.core.close_sessions(view, &[session], agent_left).await
     }
 }
 

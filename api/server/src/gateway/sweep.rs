@@ -64,7 +64,7 @@ impl Core {
         let over: Vec<_> =
             nodes.list(&view)?.into_iter().filter_map(|node| self.without_task(node)).collect();
         for batch in over.chunks(BATCH_MAX) {
-            self.close_sessions(view.clone(), batch).await?;
+            self.close_sessions(view.clone(), batch, false).await?;
         }
         Ok(over.len())
     }
@@ -80,11 +80,16 @@ impl Core {
         &self,
         view: View,
         sessions: &[(NodeId, SessionId)],
+        agents_left: bool,
     ) -> Result<()> {
         let nodes = self.context.ports.nodes.get()?.clone();
         let build = |tx: &mut Tx| {
             for (node, session) in sessions {
-                nodes.session_closed(tx, node, session)?;
+                if agents_left {
+                    nodes.agent_left(tx, node, session)?;
+                } else {
+                    nodes.session_closed(tx, node, session)?;
+                }
             }
             self.context.check_tables(tx)
         };

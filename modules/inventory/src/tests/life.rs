@@ -146,7 +146,7 @@ fn a_lost_node_that_comes_back_is_ready_and_wakes_who_must_know() {
     world.drop_work();
     world.open(&id, 1);
     assert_eq!(world.node(&id).phase, NodePhase::Ready);
-    assert_eq!(world.work(), ["capacity.nodes", "workloads.nodes"]);
+    assert_eq!(world.work(), ["capacity.nodes", NODES, "workloads.nodes"]);
     assert_eq!(world.finding("nodes.lost"), None);
 }
 
@@ -219,4 +219,45 @@ fn the_module_passes_the_registration_checks() {
     let module = crate::Inventory::default();
     assert!(palisade_contract::Registry::new(vec![std::sync::Arc::new(module)]).is_ok());
     assert_eq!(world.module.name(), "inventory");
+}
+
+#[test]
+fn a_returning_node_waits_longer_for_new_instances_while_others_are_lost() {
+    let world = World::new();
+    let ids = ["a", "b"].map(|name| world.join(name).id);
+    for id in &ids {
+        world.close(id, &world.open(id, 1));
+    }
+    world.store.advance(30_000);
+    world.beat("1");
+    for id in &ids {
+        world.run(NODES, id.as_str());
+    }
+    for (id, wait_ms) in ids.iter().zip([15_000, 2000]) {
+        world.open(id, 1);
+        assert_eq!(world.run(NODES, id.as_str()).0, Run::After(Duration::from_millis(wait_ms)));
+        assert!(world.nodes.is_returning(&world.view(), id).unwrap());
+        world.store.advance(wait_ms);
+        world.beat("1");
+        world.drop_work();
+        world.run(NODES, id.as_str());
+        assert!(!world.nodes.is_returning(&world.view(), id).unwrap());
+        assert_eq!(world.work(), ["capacity.nodes"]);
+    }
+}
+
+#[test]
+fn an_agent_has_left_only_if_a_replica_saw_it_leave_its_current_session() {
+    let world = World::new();
+    let id = world.join("a").id;
+    let left_at = || world.nodes.agent_left_at(&world.view(), &id).unwrap();
+    let first = world.open(&id, 1);
+    let second = world.open(&id, 2);
+    assert!(world.is_silent(|tx| world.nodes.agent_left(tx, &id, &first)));
+    world.commit(|tx| world.nodes.agent_left(tx, &id, &second)).unwrap();
+    assert_eq!(left_at(), Some(world.view().clock().now_ms));
+    let third = world.open(&id, 1);
+    assert_eq!(left_at(), None);
+    world.close(&id, &third);
+    assert_eq!(left_at(), None);
 }

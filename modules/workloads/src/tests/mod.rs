@@ -8,6 +8,8 @@ mod finished;
 mod inputs;
 mod life;
 mod limits;
+mod node_failures;
+mod ports;
 mod random;
 mod rolling;
 mod rollouts;

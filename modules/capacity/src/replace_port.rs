@@ -1,0 +1,44 @@
+//! Gives an allocation another automatic port when a program that we do not manage uses its own.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use palisade_contract::{InstanceId, Result, ports::Nodes};
+use palisade_state::Tx;
+
+use crate::books::{BOOKS, DEMANDS, DemandState};
+
+/// See [`palisade_contract::ports::Capacity::replace_port`].
+pub(crate) fn replace(
+    nodes: &dyn Nodes,
+    tx: &mut Tx,
+    id: &InstanceId,
+    taken: u16,
+) -> Result<Option<BTreeMap<String, u16>>> {
+    let Some(mut row) = tx.get(&DEMANDS, &id.key())? else { return Ok(None) };
+    let DemandState::Placed { node, ports, .. } = &mut row.state else { return Ok(None) };
+    let mut automatic = row.demand.ports.iter().filter(|request| request.fixed.is_none());
+    let request = automatic.find(|request| ports.get(&request.name) == Some(&taken));
+    let (Some(request), Some(mut ledger), Some(found)) =
+        (request, tx.get(&BOOKS, &node.key())?, nodes.find(tx.view(), node.as_str())?)
+    else {
+        return Ok(None);
+    };
+    let given: BTreeSet<u16> =
+        ledger.allocations.values().flat_map(|held| held.ports.values().copied()).collect();
+    let (first, last) = (found.facts.port_first, found.facts.port_last);
+    let from = if (first..=last).contains(&ledger.port_next) { ledger.port_next } else { first };
+    let Some(free) =
+        (from..=last).chain(first..from).find(|port| *port > 0 && !given.contains(port))
+    else {
+        return Ok(None);
+    };
+    ports.insert(request.name.clone(), free);
+    let ports = ports.clone();
+    ledger.port_next = free.checked_add(1).unwrap_or(0);
+    if let Some(held) = ledger.allocations.get_mut(id.as_str()) {
+        held.ports.clone_from(&ports);
+    }
+    tx.put(&BOOKS, &node.key(), &ledger)?;
+    tx.put(&DEMANDS, &id.key(), &row)?;
+    Ok(Some(ports))
+}
