@@ -34,12 +34,10 @@ pub(super) fn first_specs() -> [Value; 2] {
 
 /// The bad update, once the good version serves.
 pub(super) fn bad_update(view: &View) -> Option<Value> {
-    let rows = all(view, INSTANCES);
-    let mut rows = rows.iter().filter(|(_, row)| text(row, "/workloadName") == GUARDED).peekable();
-    let is_good =
-        |row: &Value| number(row, "/version") == 1 && text(row, "/seen/phase") == "healthy";
-    (rows.peek().is_some() && rows.all(|(_, row)| is_good(row)))
-        .then(|| ending(GUARDED, "/bin/crash"))
+    let serves = |(_, row): &(String, Value)| {
+        text(row, "/workloadName") == GUARDED && text(row, "/seen/phase") == "healthy"
+    };
+    all(view, INSTANCES).iter().any(serves).then(|| ending(GUARDED, "/bin/crash"))
 }
 
 /// After how long and with which signal a process ends by itself.
