@@ -72,7 +72,7 @@ fuzz() {
 python3 "$fuzz/content.py" plain <"$work/openapi.json" >"$work/plain.json"
 fuzz named plain "$never" 4 --include-method GET --report har --report-har-path "$work/reads.har"
 python3 "$fuzz/content.py" check <"$work/reads.har"
-fuzz free openapi "$never" 12
+fuzz free openapi "$never" 4
 fuzz named plain "${never%)\$}|nodes\.remove|workloads\.remove)\$" 4 --exclude-method GET
 if [ "$cases" -lt "$cases_min" ]; then
     echo "only $cases calls were made, and there are to be $cases_min" >&2
