@@ -101,10 +101,10 @@ impl Builder {
             Err(Error::new(Code::InvalidConfig, format!("module {}: {rule}", module.name())))
         };
         if let Some(module) = self.plugins.iter().find(|plugin| plugin.plugin().is_none()) {
-            return refuse(module, "was added as a plugin and has no plugin id");
+            return refuse(module, "was added as a plugin but has no plugin id");
         }
         if let Some(module) = self.modules.iter().find(|module| module.plugin().is_some()) {
-            return refuse(module, "has a plugin id and was not added as a plugin");
+            return refuse(module, "has a plugin id but was not added as a plugin");
         }
         let built_in = settings.built_in();
         let backup: Arc<dyn Module> = Arc::new(Backups::new(settings.backups));

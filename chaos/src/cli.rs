@@ -15,10 +15,9 @@ use palisade_chaos_sim::Sim;
     version,
     arg_required_else_help = true,
     max_term_width = 100,
-    after_help = "Exit codes of run and soak: 0 passed, 1 a claim was not kept, 2 usage, 3 incomplete\n\
-        (a fault was skipped or a check had nothing to look at, for want of privilege or time).\n\
-        Exit codes of sim: 0 passed, 1 a check failed, 2 usage.\n\
-        Exit codes of bench: 0 measured, 2 usage, 3 something could not be measured."
+    after_help = "Exit codes of run and soak: 0 passed, 1 a check failed, 2 usage, 3 incomplete\n(a fault was skipped or a \
+     check had nothing to check, for lack of privileges or time).\nExit codes of sim: 0 passed, 1 a check \
+     failed, 2 usage.\nExit codes of bench: 0 measured, 2 usage, 3 something could not be measured."
 )]
 struct Cli {
     #[command(subcommand)]
@@ -27,13 +26,13 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Faults on real processes while clients work; then everything is checked
+    /// Inject faults into real processes under client load, then check the results
     Run(Run),
-    /// Steady work for a long time, and whether anything grows that should not
+    /// Run a steady load for a long time and check for resource leaks
     Soak(Soak),
-    /// Whole clusters in simulated time, under faults that one seed decides
+    /// Simulate whole clusters in virtual time, with faults determined by a seed
     Sim(Sim),
-    /// Measure
+    /// Run benchmarks
     Bench(Bench),
     /// List the faults and the checks
     List,

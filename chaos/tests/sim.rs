@@ -44,7 +44,7 @@ fn what_it_does_not_know_it_refuses_with_what_it_knows() {
     let old = sim(&["--seed", "0.0.1-9:4"]);
     let said = String::from_utf8_lossy(&old.stderr).into_owned();
     assert_eq!(old.status.code(), Some(2));
-    assert!(said.contains("simulator version 0.0.1-9, and this is"), "{said}");
+    assert!(said.contains("simulator version 0.0.1-9, but this is"), "{said}");
 }
 
 /// What a line of the output that begins so goes on with.

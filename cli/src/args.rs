@@ -7,7 +7,7 @@ pub use palisade_units::{duration::parse_flag as duration, size::parse as size};
 /// A duration that is more than zero.
 pub(crate) fn positive_duration(text: &str) -> Result<Duration, String> {
     let time = duration(text)?;
-    if time.is_zero() { Err("it must be more than 0".to_owned()) } else { Ok(time) }
+    if time.is_zero() { Err("must be greater than 0".to_owned()) } else { Ok(time) }
 }
 
 /// Parses `key=value`.

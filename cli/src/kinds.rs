@@ -67,10 +67,10 @@ pub(super) fn owned<'a>(
 ) -> Outcome<(Option<&'a str>, &'a str)> {
     match (given.split_once('/'), flag) {
         (None | Some(("", _)), _) => Ok((flag, given)),
-        (Some((tenant, _)), Some(flag)) if tenant != flag => {
-            Err(Failure::usage(format!("{given} is of tenant {tenant}, and --tenant says {flag}"))
-                .hint("name the tenant once"))
-        }
+        (Some((tenant, _)), Some(flag)) if tenant != flag => Err(Failure::usage(format!(
+            "{given} belongs to tenant {tenant}, but --tenant is {flag}"
+        ))
+        .hint("specify the tenant only once")),
         (Some((tenant, name)), _) => Ok((Some(tenant), name)),
     }
 }

@@ -29,7 +29,8 @@ pub(super) struct Read {
 }
 
 impl Read {
-    pub const LOCAL_HELP: &str = "As the replica that answers knows it, also without a quorum";
+    pub const LOCAL_HELP: &str =
+        "Read the responding replica's local state; works without a quorum";
 
     /// A read of this path.
     pub fn get(&self, path: impl Into<String>) -> Call {
@@ -40,7 +41,7 @@ impl Read {
     /// Says which revision was read, where it was not the newest.
     pub fn tell(&self, answer: &Answer) {
         if let (Some(at), Some(revision)) = (&self.at, answer.revision) {
-            output::say(format!("as it was at {at}: revision {revision}"));
+            output::say(format!("as of {at}: revision {revision}"));
         }
     }
 }
@@ -180,7 +181,7 @@ impl Session {
             };
             if begin.elapsed() >= limit {
                 let hint = format!(
-                    "it goes on by itself: `{shown_by}` and `palisade doctor` say what it waits for"
+                    "the operation continues in the background: `{shown_by}` and `palisade doctor` show what it is waiting for"
                 );
                 return Err(Failure::new(
                     Exit::TimedOut,
@@ -199,7 +200,7 @@ impl Session {
             return Ok(());
         }
         Err(Failure::usage("the secret is shown only once, and -o name would lose it")
-            .hint(format!("use -o json, or give {flag}")))
+            .hint(format!("use -o json, or pass {flag}")))
     }
 
     /// How data is printed.

@@ -174,7 +174,7 @@ async fn follow(
             Ended::Refused(refusal) => refusal.detail,
             Ended::Broken(why) => why,
         };
-        output::say(format!("the watch broke off ({broken}); asking another replica"));
+        output::say(format!("the watch was interrupted ({broken}); trying another replica"));
         edge::sleep(PAUSE).await;
     }
 }
@@ -203,14 +203,14 @@ async fn listen(
     let (mut events, mut batch) = (Events::default(), Batch::default());
     loop {
         match edge::within(SILENCE_MAX, body.next()).await {
-            None => return Ok(Ended::Broken("it fell silent".to_owned())),
-            Some(None) => return Ok(Ended::Broken("the replica ended it".to_owned())),
-            Some(Some(Err(_))) => return Ok(Ended::Broken("the connection is gone".to_owned())),
+            None => return Ok(Ended::Broken("no data was received".to_owned())),
+            Some(None) => return Ok(Ended::Broken("the replica closed it".to_owned())),
+            Some(Some(Err(_))) => return Ok(Ended::Broken("the connection was lost".to_owned())),
             Some(Some(Ok(bytes))) => events.bytes.extend_from_slice(&bytes),
         }
         while let Some(event) = events.next() {
             let data = serde_json::from_str(&event.data)
-                .map_err(|error| Failure::caused("an event of the watch is no JSON", &error));
+                .map_err(|error| Failure::caused("a watch event is not valid JSON", &error));
             match event.name.as_str() {
                 "put" => batch.told.push(Told::Put(data?)),
                 "delete" => batch.told.push(Told::Delete(id_of(&data?))),
@@ -218,7 +218,7 @@ async fn listen(
                 "mark" => {
                     if batch.is_whole && shown.numbered {
                         output::say(
-                            "what came in between cannot be told any more: these are the newest",
+                            "some entries are no longer available; continuing with the newest",
                         );
                     }
                     shown.mark = event.id.or(shown.mark.take());
@@ -233,7 +233,7 @@ async fn listen(
             }
         }
         if events.bytes.len() > EVENT_BYTES_MAX {
-            return Ok(Ended::Broken(format!("an event has more than {EVENT_BYTES_MAX} bytes")));
+            return Ok(Ended::Broken(format!("an event is larger than {EVENT_BYTES_MAX} bytes")));
         }
     }
 }

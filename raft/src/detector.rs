@@ -269,7 +269,7 @@ impl<R: AsyncRuntime> Watchdog<R> {
             return;
         }
         self.metrics.elections.get_or_create(&CauseLabel { cause: Cause::Start }).inc();
-        tracing::info!(rank, "no leader was heard of since the start: standing for election");
+        tracing::info!(rank, "no leader seen since startup: starting an election");
         for _ in 0..START_TRIES {
             if self.knows_leader() || self.raft.trigger().elect(true).await.is_err() {
                 return;
@@ -285,7 +285,13 @@ impl<R: AsyncRuntime> Watchdog<R> {
         }
         self.metrics.elections.get_or_create(&CauseLabel { cause }).inc();
         let (leader, term, rank) = (suspect.leader, suspect.vote.leader_id.term, suspect.rank);
-        tracing::warn!(leader, term, ?cause, rank, "the leader seems gone: standing for election");
+        tracing::warn!(
+            leader,
+            term,
+            ?cause,
+            rank,
+            "the leader appears to be down: starting an election"
+        );
         let begun = self.rt().now();
         // Addressed to another replica, it only ends the lease of this very vote here.
         let drop_lease = TransferLeaderRequest::new(suspect.vote, leader, None);

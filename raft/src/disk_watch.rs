@@ -16,7 +16,7 @@ use crate::{
     membership::health::Members,
     metrics::Metrics,
     offload::Disk,
-    rivals::Rivals,
+    peer_disks::Rivals,
     sync_times::SyncTimes,
     types::Raft,
 };
@@ -41,8 +41,8 @@ pub(crate) fn warning(times: &SyncTimes, tuning: &Tuning) -> Option<String> {
     let limit = tuning.heartbeat / 3;
     (p99 > limit).then(|| {
         format!(
-            "one in a hundred syncs of the log takes {} ms or more, and a third of the heartbeat is {} ms: put the \
-             data directory on a faster disk, or one that it does not share",
+            "the p99 log sync time is {} ms or more, and a third of the heartbeat interval is {} ms: move the \
+             data directory to a faster or dedicated disk",
             p99.as_millis(),
             limit.as_millis()
         )
@@ -125,7 +125,7 @@ impl<R: AsyncRuntime> DiskWatch<R> {
             let is_due = held.handed.is_none_or(|(at, _)| now >= at + HUNG_PAUSE);
             let to = held.rivals.ahead(members, |id| self.fits(members, id));
             if let Some(to) = to.filter(|_| is_due) {
-                self.hand_over(held, now, to, "a sync of the log hangs", took).await;
+                self.hand_over(held, now, to, "a log sync is hanging", took).await;
             }
             return;
         }
@@ -136,7 +136,7 @@ impl<R: AsyncRuntime> DiskWatch<R> {
             if let Some(to) = to {
                 *slow_not_before = now + SLOW_PAUSE;
                 let took = self.tuning.election_min;
-                self.hand_over(held, now, to, "syncs of the log are slow", took).await;
+                self.hand_over(held, now, to, "log syncs are slow", took).await;
             }
         }
     }
@@ -160,11 +160,11 @@ impl<R: AsyncRuntime> DiskWatch<R> {
                 let shown = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
                 if let Some(quantiles) = self.times.quantiles() {
                     let (p50_us, p99_us) = (shown(quantiles.p50), shown(quantiles.p99));
-                    tracing::info!(p50_us, p99_us, "the disk was measured");
+                    tracing::info!(p50_us, p99_us, "measured disk sync latency");
                 }
             }
             Ok(Err(error)) | Err(error) => {
-                tracing::warn!(error = chain(&error), "the disk was not measured");
+                tracing::warn!(error = chain(&error), "cannot measure disk sync latency");
             }
         }
     }
@@ -178,7 +178,7 @@ impl<R: AsyncRuntime> DiskWatch<R> {
         took: Duration,
     ) {
         let took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
-        tracing::warn!(successor = to, why, took_ms, "handing leadership over");
+        tracing::warn!(successor = to, why, took_ms, "transferring leadership");
         self.metrics.disk_handovers.inc();
         held.handed = Some((now, to));
         if self.raft.trigger().transfer_leader(to).await.is_err() {

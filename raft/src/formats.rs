@@ -38,11 +38,11 @@ fn named(kind: &Kind) -> (u32, &'static str) {
     match kind {
         Kind::Txn(_) => (1, "a transaction"),
         Kind::Tick(_) => (2, "a tick"),
-        Kind::WorkerBeat(_) => (3, "a worker's beat"),
-        Kind::LeaseRelease(_) => (4, "a release of leases"),
-        Kind::Form(_) => (5, "a formation"),
+        Kind::WorkerBeat(_) => (3, "a worker heartbeat"),
+        Kind::LeaseRelease(_) => (4, "a lease release"),
+        Kind::Form(_) => (5, "cluster formation"),
         Kind::Report(_) => (6, "a replica's report"),
-        Kind::RaiseFormat(_) => (7, "a raise of the format"),
+        Kind::RaiseFormat(_) => (7, "a format upgrade"),
         Kind::Trim(_) => (8, "a trim"),
         Kind::ForgetReplica(_) => (9, "a removal of a replica's report"),
     }
@@ -60,8 +60,8 @@ impl Build {
             return Ok(());
         }
         Err(Refusal::Invalid(format!(
-            "{name} needs format {needed}, and this cluster is at format {active} until every member runs a release \
-             that reads {needed}: `palisade cluster status` shows which do not"
+            "{name} needs format {needed}, but this cluster stays at format {active} until every member runs a \
+             release that supports {needed}: `palisade cluster status` shows which do not"
         )))
     }
 }

@@ -15,11 +15,11 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    exile::Exile,
     metrics::Metrics,
     peer::{PeerApi, PeerError, Purpose, wire},
     peers::Peers,
     refusal::Refusal,
+    removal::Exile,
     types::Node,
 };
 

@@ -38,7 +38,11 @@ pub(crate) async fn take_back<R: AsyncRuntime>(raft: &Raft<R>, to: u64) {
     let Some((term, members)) = leading(raft).filter(|(_, members)| members.me != to) else {
         return;
     };
-    tracing::warn!(successor = to, term, "leadership was not taken: standing for election again");
+    tracing::warn!(
+        successor = to,
+        term,
+        "the leadership transfer did not complete: starting another election"
+    );
     let request = VoteRequest {
         vote: make_vote(term + 1, to, false),
         // It is only compared, with the end of this replica's own log.

@@ -58,8 +58,8 @@ impl File {
 pub enum IdentityError {
     /// It belongs to another replica.
     #[error(
-        "{} belongs to replica {} of cluster {} (epoch {}), and this is replica {} of cluster {} (epoch {}): \
-         use that replica's own data directory, or rejoin from the other replicas with `palisade cluster repair`",
+        "{} belongs to replica {} of cluster {} (epoch {}), but this is replica {} of cluster {} (epoch {}): use \
+         that replica's own data directory, or rejoin with `palisade cluster repair`",
         file.display(), found.replica, found.cluster, found.epoch,
         expected.replica, expected.cluster, expected.epoch
     )]
@@ -73,15 +73,15 @@ pub enum IdentityError {
     },
     /// It is gone, and a log lies beside it.
     #[error(
-        "{} is gone, and a log lies beside it: whose that is and of which life of the cluster nothing says any more, so \
-         it is not used; rejoin from the other replicas with `palisade cluster repair`", file.display()
+        "{} is missing, so the log next to it cannot be matched to a replica and epoch and is not used; rejoin \
+         with `palisade cluster repair`", file.display()
     )]
     Missing {
         /// The file.
         file: PathBuf,
     },
     /// It was written by a newer release.
-    #[error("{} has format {found}, and this release knows formats up to {FORMAT}: start the newer release", file.display())]
+    #[error("{} has format {found}, but this release supports formats up to {FORMAT}: start the newer release", file.display())]
     NewerFormat {
         /// The file.
         file: PathBuf,
@@ -90,7 +90,7 @@ pub enum IdentityError {
     },
     /// It cannot be understood.
     #[error(
-        "{} is damaged at byte {offset} ({what}): rejoin from the other replicas with `palisade cluster repair`",
+        "{} is corrupt at byte {offset} ({what}): rejoin with `palisade cluster repair`",
         file.display()
     )]
     Damaged {
@@ -155,7 +155,7 @@ impl Identity {
         let sum = parsed.sum().map_err(damaged)?;
         // Those of the first builds have none.
         if parsed.crc32.as_ref().is_some_and(|kept| *kept != sum) || found == 0 {
-            let what = "its checksum is wrong".to_owned();
+            let what = "checksum mismatch".to_owned();
             return Err(IdentityError::Damaged { file, offset: 0, what });
         }
         Ok(Some(parsed.identity))

@@ -1,11 +1,11 @@
 //! Consensus: openraft, log and snapshots on disk, peers over tonic.
 //!
-//! [`Replica`] is one member of the cluster and the rest of Palisade's way to state: it implements
-//! [`palisade_state::Store`]. A caller gives it a directory, an identity and certificates; several of them, told
-//! of each other by [`Replica::form`], are a cluster.
+//! [`Replica`] is one member of the cluster. It implements [`palisade_state::Store`], through which the rest of
+//! Palisade reads and writes state. A caller gives it a directory, an identity and certificates. [`Replica::form`]
+//! forms a cluster from several replicas.
 //!
-//! **Architecture invariant:** openraft's types do not leave this crate (but for the runtime parameter, which only a
-//! simulation names). This crate knows no HTTP and issues no certificate.
+//! **Architecture invariant:** openraft's types do not leave this crate (except the runtime parameter, which only the
+//! simulator names). This crate does not serve the REST API or issue certificates.
 
 pub mod backup;
 pub mod disk;
@@ -15,14 +15,12 @@ pub mod wal;
 mod addresses;
 mod detector;
 mod disk_watch;
-mod exile;
 mod fault;
 mod formats;
 mod forward;
 mod handover;
 pub mod history;
 mod identity;
-mod known;
 #[cfg(feature = "planted")]
 mod late_tick;
 mod leadership;
@@ -36,7 +34,10 @@ pub mod offline;
 mod offload;
 mod options;
 pub mod peer;
+mod peer_disks;
+mod peer_logs;
 mod peers;
+mod pending_changes;
 mod progress;
 mod proposer;
 mod quorum;
@@ -44,14 +45,13 @@ mod reached;
 mod reads;
 mod recovery;
 mod refusal;
+mod removal;
 mod replica;
 mod reports;
 mod revoked;
-mod rivals;
 mod runtime;
 mod schedule;
 mod snapshots;
-mod standing;
 mod start;
 mod stop;
 #[cfg(test)]

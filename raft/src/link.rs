@@ -92,7 +92,7 @@ impl Link {
         if state.gone_at.is_none() {
             state.gone_at = Some(self.rt.now());
             self.metrics.peers_lost.inc();
-            tracing::warn!(peer = self.peer, why, "a peer cannot be reached");
+            tracing::warn!(peer = self.peer, why, "a peer is unreachable");
         }
     }
 
@@ -106,7 +106,7 @@ impl Link {
             && let Some(since) = state.gone_at.take()
         {
             let away_ms = self.passed_ms(since);
-            tracing::info!(peer = self.peer, away_ms, "a peer can be reached again");
+            tracing::info!(peer = self.peer, away_ms, "a peer is reachable again");
         }
     }
 
@@ -134,7 +134,7 @@ impl Link {
         state.broken = 0;
         if let Some(since) = state.stuck_at.take() {
             let stuck_ms = self.passed_ms(since);
-            tracing::info!(peer = self.peer, stuck_ms, "a peer takes log entries again");
+            tracing::info!(peer = self.peer, stuck_ms, "a peer is accepting log entries again");
         }
     }
 
@@ -159,7 +159,7 @@ impl Link {
                 if state.broken >= BROKEN_MAX && state.stuck_at.is_none() {
                     state.stuck_at = Some(self.rt.now());
                     let why = chain(error);
-                    tracing::warn!(peer = self.peer, why, "a peer takes no log entries");
+                    tracing::warn!(peer = self.peer, why, "a peer is not accepting log entries");
                 }
             }
         }
@@ -197,7 +197,7 @@ impl Beat {
 impl Drop for Beat {
     fn drop(&mut self) {
         if !self.is_over {
-            self.link.missed(&mut self.link.state(), "it does not answer");
+            self.link.missed(&mut self.link.state(), "it is not responding");
         }
     }
 }

@@ -208,7 +208,9 @@ impl LogStore {
 
     async fn read_back(&self, wanted: Wanted, bytes: usize) -> io::Result<Vec<Entry>> {
         let Some((disk, reader)) = self.disk.clone() else {
-            return Err(io::Error::other("entries left memory, and cannot be read back"));
+            return Err(io::Error::other(
+                "entries were evicted from memory and cannot be read back",
+            ));
         };
         let read = disk.run("log-read", move || reader.read(&wanted, bytes)).await?;
         let records: Vec<EntryRecord> = read.map_err(io::Error::from)?;
@@ -412,7 +414,7 @@ impl<R: AsyncRuntime> RaftLogStorage<TypeConfig<R>> for LogStore {
         {
             let mut tail = self.tail();
             if tail.dropped.last.is_some_and(|dropped| dropped.index >= keep) {
-                let what = format!("truncating from {keep} on, which was applied");
+                let what = format!("truncating from entry {keep}, which was already applied");
                 return Err(io::Error::other(what));
             }
             while tail.entries.back().is_some_and(|entry| entry.log_id.index >= keep) {

@@ -82,7 +82,7 @@ impl Shared {
                 waits = true;
                 tracing::warn!(
                     error = chain(&error),
-                    "a received snapshot waits for room: free some space"
+                    "a received snapshot is waiting for disk space: free some space"
                 );
                 self.metrics.snapshots_put_off.inc();
             }
@@ -305,7 +305,7 @@ impl<R: AsyncRuntime> RaftSnapshotBuilder<TypeConfig<R>> for Builder {
                 Ok(Snapshot { meta: self.meta.clone(), snapshot: data })
             }
             Err(error) if error.is_full() => {
-                tracing::warn!(error = chain(&error), "a snapshot was put off");
+                tracing::warn!(error = chain(&error), "a snapshot was postponed");
                 self.shared.metrics.snapshots_put_off.inc();
                 Ok(snapshot_of_nothing())
             }

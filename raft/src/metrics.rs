@@ -121,38 +121,34 @@ impl Metrics {
         let mut add = |name: &str, help: &str, counter: &Counter| {
             registry.register(name, help, counter.clone());
         };
-        add("leader_changes", "Times that another leader was seen", &self.leader_changes);
+        add("leader_changes", "Leader changes seen", &self.leader_changes);
         add("applied", "Log entries applied", &self.applied);
         add("entries_proposed", "Log entries proposed as leader", &self.entries_proposed);
         add("commands_proposed", "Commands proposed as leader", &self.commands_proposed);
         add("commands_forwarded", "Commands forwarded to the leader", &self.commands_forwarded);
-        add("outcomes_unknown", "Commands whose fate is unknown", &self.outcomes_unknown);
+        add("outcomes_unknown", "Commands whose outcome is unknown", &self.outcomes_unknown);
         add("read_rounds", "ReadIndex rounds", &self.read_rounds);
         add("reads", "Linearizable reads", &self.reads);
         add("snapshots_taken", "Snapshots taken", &self.snapshots_taken);
         add(
             "snapshots_put_off",
-            "Snapshots that had to wait for room on the disk",
+            "Snapshots delayed by a lack of disk space",
             &self.snapshots_put_off,
         );
         add("snapshots_installed", "Snapshots installed from a leader", &self.snapshots_installed);
         add("snapshots_sent", "Snapshots sent to a follower", &self.snapshots_sent);
-        add("append_streams", "Append streams begun or tried as leader", &self.append_streams);
+        add("append_streams", "Append streams opened or attempted as leader", &self.append_streams);
         add(
             "entries_dropped",
-            "Log entries that left memory before they were purged",
+            "Log entries evicted from memory before they were purged",
             &self.entries_dropped,
         );
-        add("peers_lost", "Times that a peer could no longer be reached", &self.peers_lost);
+        add("peers_lost", "Times that a peer became unreachable", &self.peers_lost);
         add("watches_reset", "Watches that were too slow and were reset", &self.watches_reset);
-        add(
-            "disk_handovers",
-            "Times that leadership was handed over because the disk was slow",
-            &self.disk_handovers,
-        );
+        add("disk_handovers", "Leadership transfers caused by a slow disk", &self.disk_handovers);
         registry.register(
             "wal_sync_p99_seconds",
-            "What one in a hundred syncs of the log takes",
+            "99th percentile of log sync latency",
             self.wal_sync_p99.clone(),
         );
         registry.register(
@@ -160,10 +156,6 @@ impl Metrics {
             "Elections started by a failure detector, by cause",
             self.elections.clone(),
         );
-        registry.register(
-            "peers_refused",
-            "Peers turned away, by reason",
-            self.peers_refused.clone(),
-        );
+        registry.register("peers_refused", "Peers rejected, by reason", self.peers_refused.clone());
     }
 }

@@ -28,10 +28,10 @@ pub(crate) use self::outflow::Outflow;
 use self::outflow::Sent;
 use crate::{
     fault::chain,
-    known::{self, Known},
     link::{Link, Links, Pace, Way},
     metrics::Metrics,
     peer::{Answer, Answers, PeerApi, PeerError, Purpose, convert, wire},
+    peer_logs::{self, Known},
     peers::Peers,
     snapshots::{SnapshotData, SnapshotStore},
     types::{Node, Snapshot, TypeConfig, Vote},
@@ -123,7 +123,7 @@ impl Network {
         call: Answer<T>,
     ) -> Result<T, Rpc<R>> {
         match timeout(self.factory.rt.as_ref(), limit, call).await {
-            None => Err(network_error(format!("replica {} did not answer in time", self.target))),
+            None => Err(network_error(format!("replica {} did not respond in time", self.target))),
             Some(answer) => answer.map_err(|error| {
                 self.factory.peers.exile().note(&error);
                 rpc_error(&error)
@@ -157,7 +157,7 @@ impl Network {
                 Some(Ok(have)) => Ok(have.bytes),
                 Some(Err(PeerError::Failed(_))) => Ok(0),
                 Some(Err(error)) => Err(error),
-                None => Err(PeerError::Failed("the peer did not answer in time".to_owned())),
+                None => Err(PeerError::Failed("the peer did not respond in time".to_owned())),
             }
         }
         .boxed()
@@ -204,7 +204,7 @@ impl Opening {
         };
         let opened = timeout(self.rt.as_ref(), STREAM_SETUP_LIMIT, call).await;
         let opened = opened.unwrap_or_else(|| {
-            let what = format!("replica {} did not answer in time", self.target);
+            let what = format!("replica {} did not respond in time", self.target);
             Err(PeerError::Failed(what))
         });
         let replies = opened.inspect_err(|error| self.failed(error))?;
@@ -283,7 +283,7 @@ impl Session {
             Err(StreamAppendError::Conflict(at)) => {
                 if let Some(had) = link.had(term).filter(|had| at.index <= *had) {
                     let last = at.index.saturating_sub(1);
-                    return Err(PeerError::Refused(known::lost(*target, last, had)));
+                    return Err(PeerError::Refused(peer_logs::lost(*target, last, had)));
                 }
             }
             Ok(None) | Err(StreamAppendError::HigherVote(_)) => {}
@@ -304,9 +304,9 @@ impl Session {
                 Some(Either::Left(_)) => {}
                 Some(Either::Right((Some(reply), _))) => return Some(reply),
                 Some(Either::Right((None, _))) => {
-                    return if self.owes() { failed("ended the append stream") } else { None };
+                    return if self.owes() { failed("closed the append stream") } else { None };
                 }
-                None if owed => return failed("owes replies on the append stream"),
+                None if owed => return failed("has not replied on the append stream"),
                 None => owed = self.owes(),
             }
         }

@@ -46,7 +46,7 @@ impl Disk {
         self.run(name, move || {
             // Of the calling thread alone, on Linux. Without it the work is only more in the way.
             if is_real && let Err(error) = rustix::process::setpriority_process(None, NICE) {
-                tracing::debug!(%error, thread = name, "a thread keeps its priority");
+                tracing::debug!(%error, thread = name, "cannot change a thread's priority");
             }
             work()
         })

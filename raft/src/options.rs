@@ -209,8 +209,8 @@ pub enum StartError {
     Snapshots(#[from] SnapshotsError),
     /// A new log would be full before its first entry.
     #[error(
-        "the disk under {} has {free_mib} MiB free, and a new replica needs {needed_mib} MiB: free some space, or use \
-         another directory", dir.display()
+        "the disk under {} has {free_mib} MiB free, but a new replica needs {needed_mib} MiB: free some space, \
+         or use another directory", dir.display()
     )]
     NoRoom {
         /// The data directory.
@@ -222,8 +222,8 @@ pub enum StartError {
     },
     /// No good snapshot covers the beginning of the log.
     #[error(
-        "the log begins behind index {purged} and no good snapshot covers that ({damage}): this replica cannot \
-         start from its own data; rejoin from the other replicas with `palisade cluster repair`"
+        "the log starts after index {purged}, and no intact snapshot covers the earlier entries ({damage}): this \
+         replica cannot start from its own data; rejoin with `palisade cluster repair`"
     )]
     Gap {
         /// Up to where the log was purged.
@@ -244,10 +244,10 @@ pub enum StartError {
         source: std::io::Error,
     },
     /// Times that do not fit together.
-    #[error("the consensus settings do not fit together: {0}")]
+    #[error("the consensus settings are inconsistent: {0}")]
     Tuning(String),
     /// Which keys are revoked is not known.
-    #[error("the replica's own state does not say which keys are revoked: {0}")]
+    #[error("cannot read the revoked keys from the replica's state: {0}")]
     Revoked(String),
     /// Consensus did not start.
     #[error("consensus did not start: {0}")]

@@ -7,8 +7,8 @@ use std::{
 
 use crate::{
     addresses::Addresses,
-    exile::Exile,
     peer::{PeerApi, Purpose, Transport},
+    removal::Exile,
     types::Node,
 };
 

@@ -116,7 +116,7 @@ impl Proposer {
         if let Err(refusal) = admit::check(&command, bytes) {
             return answer.send(Err(refusal));
         }
-        let stopping = Refusal::Unavailable("it is stopping".to_owned());
+        let stopping = Refusal::Unavailable("it is shutting down".to_owned());
         let room = u32::try_from(bytes).unwrap_or(u32::MAX);
         let Ok(room) = self.room.clone().acquire_many_owned(room).await else {
             return answer.send(Err(stopping));
@@ -227,7 +227,7 @@ fn answer<R: AsyncRuntime>(
         }
         Err(ClientWriteError::ForwardToLeader(_)) => Refusal::NotLeader,
         Err(error) => {
-            tracing::debug!(error = %error, "the fate of an entry is unknown");
+            tracing::debug!(error = %error, "the outcome of an entry is unknown");
             shared.metrics.outcomes_unknown.inc_by(waiters.len() as u64);
             Refusal::Unknown
         }
@@ -262,7 +262,7 @@ impl<R: AsyncRuntime> Leader<R> {
             };
             if let Some(silence) = quorum::silence(&self.raft, &self.leadership, self.lease) {
                 if !std::mem::replace(&mut is_held_up, true) {
-                    tracing::warn!("writes wait: no majority answers this leader");
+                    tracing::warn!("writes are blocked: no majority is responding to this leader");
                 }
                 match quorum::refusal(silence, self.lease) {
                     Some(refusal) => refuse(waiting.drain(..), &refusal),
@@ -271,7 +271,7 @@ impl<R: AsyncRuntime> Leader<R> {
                 continue;
             }
             if std::mem::take(&mut is_held_up) {
-                tracing::warn!("writes go on: a majority answers this leader again");
+                tracing::warn!("writes resumed: a majority is responding to this leader again");
             }
             if let Some(shortage) = self.wal.shortage(self.me) {
                 refuse(waiting.drain(..), &Refusal::NoSpace(shortage.to_string()));

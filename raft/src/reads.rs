@@ -45,7 +45,7 @@ impl Reads {
     /// The index up to which a view must be applied to contain everything acknowledged before now.
     pub(crate) async fn index(&self) -> Result<u64, Refusal> {
         let (answer, answered) = oneshot::channel();
-        let stopping = || Refusal::Unavailable("it is stopping".to_owned());
+        let stopping = || Refusal::Unavailable("it is shutting down".to_owned());
         self.0.send(answer).await.map_err(|_| stopping())?;
         answered.await.map_err(|_| stopping())?
     }
@@ -120,7 +120,7 @@ impl<R: AsyncRuntime> Rounds<R> {
             }
             Ok(_) => Err(Refusal::NotLeader),
             Err(error) => {
-                tracing::debug!(error = %error, "the leader did not answer a read round");
+                tracing::debug!(error = %error, "the leader did not respond to a read round");
                 self.peers.exile().note(&error);
                 Err(Refusal::NotLeader)
             }

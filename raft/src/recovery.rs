@@ -53,7 +53,7 @@ fn claim(options: &ReplicaOptions) -> Result<Option<DirLock>, StartError> {
     std::fs::create_dir_all(dir).map_err(in_dir)?;
     let lock = DirLock::acquire(dir)?;
     options.identity.claim(dir)?;
-    crate::exile::check(dir, &options.identity)?;
+    crate::removal::check(dir, &options.identity)?;
     Ok(Some(lock))
 }
 
@@ -157,14 +157,14 @@ fn report(recovered: &Recovered, found: &Found, dir: &Path) {
     for error in &found.bad {
         let error = chain(error);
         match found.state {
-            Some(_) => tracing::error!(error, "a snapshot is damaged: an older one is used"),
-            None => tracing::error!(error, "a snapshot is damaged, and there is no older one"),
+            Some(_) => tracing::error!(error, "a snapshot is corrupt: using an older one"),
+            None => tracing::error!(error, "a snapshot is corrupt, and there is no older one"),
         }
     }
     if let Some(cut) = &recovered.cut {
-        tracing::warn!(file = %cut.file.display(), offset = cut.offset, bytes = cut.bytes, "a torn tail was cut");
+        tracing::warn!(file = %cut.file.display(), offset = cut.offset, bytes = cut.bytes, "truncated a torn write at the end of the log");
     }
     let snapshot = found.state.as_ref().map(|(last, ..)| last.index);
     let (entries, segments) = (recovered.entries.len(), recovered.segments);
-    tracing::info!(dir = %dir.display(), snapshot, entries, segments, "the data directory was read");
+    tracing::info!(dir = %dir.display(), snapshot, entries, segments, "loaded the data directory");
 }

@@ -49,7 +49,7 @@ impl From<wire::Refusal> for Refusal {
             // A reason of a newer build: nothing can be assumed.
             Ok(Why::Unknown) | Err(_) => Self::Unknown,
             // An older build does not say more.
-            Ok(Why::NoSpace) if detail.is_empty() => Self::NoSpace("it does not say more".into()),
+            Ok(Why::NoSpace) if detail.is_empty() => Self::NoSpace("no reason given".into()),
             Ok(Why::NoSpace) => Self::NoSpace(detail),
             Ok(Why::TooLarge) => Self::TooLarge(detail),
             Ok(Why::Unavailable) => Self::Unavailable(detail),

@@ -31,11 +31,11 @@ use crate::{
     metrics::Metrics,
     options::{FormError, Member, Tuning, nodes},
     peer::{PeerApi, PeerTls, TlsError, TlsState},
+    pending_changes,
     progress::Progress,
     proposer::Proposer,
     reads::Reads,
     refusal::Refusal,
-    standing,
     stop::Stop,
     sync_times::SyncTimes,
     types::{Raft, TokioExecutor},
@@ -186,7 +186,7 @@ impl<R: AsyncRuntime> Replica<R> {
         let left_out = self.history.left_out();
         if left_out > 0 {
             warnings.push(format!(
-                "history could not keep up {left_out} times: what records were before those changes is not known here"
+                "history fell behind {left_out} times: this replica lacks the record versions that those changes replaced"
             ));
         }
         warnings
@@ -235,7 +235,7 @@ impl<R: AsyncRuntime> Replica<R> {
         if matches!(ticked, Err(StoreError::NoSpace(_))) && self.read().await?.formation().is_some()
         {
             tracing::warn!(
-                "the leader's disk is nearly full: writes are refused until there is room"
+                "the leader's disk is nearly full: writes are rejected until there is free space"
             );
             return Ok(());
         }
@@ -258,7 +258,7 @@ impl<R: AsyncRuntime> Replica<R> {
             return Err(StoreError::Unavailable(reason));
         }
         if self.stop.is_set() {
-            return Err(StoreError::Unavailable("it is stopping".to_owned()));
+            return Err(StoreError::Unavailable("it is shutting down".to_owned()));
         }
         Ok(())
     }
@@ -392,7 +392,7 @@ impl<R: AsyncRuntime> Replica<R> {
         };
         drop(serving);
         if self.raft.shutdown().await.is_err() {
-            tracing::error!("consensus panicked while it stopped");
+            tracing::error!("consensus panicked during shutdown");
         }
         self.progress().close();
         self.published.close();
@@ -400,13 +400,13 @@ impl<R: AsyncRuntime> Replica<R> {
         if let Some(history) = history
             && timeout(self.rt.as_ref(), HISTORY_END_LIMIT, history.ended()).await.is_none()
         {
-            tracing::warn!("history was not waited for: what it has not written is a gap");
+            tracing::warn!("stopped without waiting for history: unwritten entries leave a gap");
         }
         self.wal.close();
         if let Some(wal) = wal
             && self.shared.snapshots.disk.run("wal-stop", move || wal.stop()).await.is_err()
         {
-            tracing::warn!("the log was not waited for");
+            tracing::warn!("stopped without waiting for the log");
         }
         tracing::info!(replica = %self.identity.replica, "this replica has stopped");
     }
@@ -418,11 +418,11 @@ impl<R: AsyncRuntime> Replica<R> {
         let Some(successor) = handover::successor(&self.raft, &view, answered) else {
             return;
         };
-        tracing::info!(successor, "handing leadership over");
+        tracing::info!(successor, "transferring leadership");
         if self.raft.trigger().transfer_leader(successor).await.is_ok() {
             let taken = self.leadership.taken_by_other(me);
             if timeout(self.rt.as_ref(), self.tuning.handover, taken).await.is_none() {
-                tracing::warn!(successor, "nobody took leadership over in time");
+                tracing::warn!(successor, "no replica took over leadership in time");
             }
         }
     }
@@ -485,8 +485,8 @@ impl<R: AsyncRuntime> Store for Replica<R> {
 
     fn status(&self) -> ClusterStatus {
         let shown = self.raft.metrics().borrow_watched().clone();
-        let pending = standing::pending(&self.published.view(), &shown);
-        let change = standing::change(&shown);
+        let pending = pending_changes::pending(&self.published.view(), &shown);
+        let change = pending_changes::change(&shown);
         ClusterStatus {
             cluster: self.identity.cluster.clone(),
             lineage: self.identity.lineage.clone(),

@@ -173,7 +173,7 @@ impl<R: AsyncRuntime> Reporter<R> {
         if let Some(raise) = raise(&view, members, self.build.format_max) {
             let format = raise.format;
             if self.propose(Kind::RaiseFormat(raise)).await {
-                tracing::info!(format, "every member reads a newer format: it is active now");
+                tracing::info!(format, "every member supports a newer format: it is now active");
             }
         }
         for _ in 0..TRIMS_MAX {
@@ -199,7 +199,7 @@ impl<R: AsyncRuntime> Reporter<R> {
         };
         let outcome = timeout(self.rt.as_ref(), self.patience, proposing).await.flatten();
         if let Some(refused) = outcome.as_ref().filter(|outcome| !outcome.is_applied()) {
-            tracing::debug!(verdict = ?refused.verdict, "a report or a duty of the leader was not applied");
+            tracing::debug!(verdict = ?refused.verdict, "a replica report or leader maintenance command was not applied");
         }
         outcome.is_some_and(|outcome| outcome.is_applied())
     }

@@ -31,7 +31,7 @@ fn ahead(view: &View, entries: Vec<Entry>) -> View {
         };
         // Once it is committed it stops the replica, and what it revokes is not known before either.
         if let Err(error) = applied {
-            tracing::warn!(index = at.index, error, "what follows in the log cannot be read ahead");
+            tracing::warn!(index = at.index, error, "cannot read ahead in the log");
             break;
         }
     }

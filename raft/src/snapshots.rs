@@ -41,7 +41,7 @@ pub enum SnapshotsError {
     #[error(transparent)]
     File(#[from] SnapshotError),
     /// Its content.
-    #[error("snapshot file {} holds what this build cannot load", file.display())]
+    #[error("snapshot file {} contains data that this build cannot load", file.display())]
     Load {
         /// The file.
         file: PathBuf,
@@ -57,8 +57,8 @@ pub enum SnapshotsError {
     Nothing,
     /// It does not fit beside what the log keeps free. Not final.
     #[error(
-        "the disk under {} has no room for a snapshot ({free} bytes left, {needed} needed): free some space; it is \
-         tried again by itself", dir.display()
+        "the disk under {} has no space for a snapshot ({free} bytes left, {needed} needed): free some space; \
+         the snapshot is retried automatically", dir.display()
     )]
     NoRoom {
         /// The snapshots' directory.
@@ -72,7 +72,7 @@ pub enum SnapshotsError {
     #[error("a received snapshot was installed twice")]
     Gone,
     /// No thread could be had for it.
-    #[error("no thread for a snapshot")]
+    #[error("cannot start the snapshot thread")]
     Thread(#[from] io::Error),
 }
 
@@ -287,7 +287,7 @@ impl SnapshotStore {
         let _changing = self.changing.lock().await;
         let is_overtaken = |current: &Current| current.meta.last_log_id > Some(last);
         if self.held().as_ref().is_some_and(is_overtaken) {
-            tracing::info!(index = last.index, "a snapshot was overtaken by the leader's");
+            tracing::info!(index = last.index, "a snapshot was superseded by the leader's");
             return Ok(SnapshotData::PutOff);
         }
         let (disk, dir) = (self.disk.clone(), self.dir.clone());

@@ -16,11 +16,9 @@ use crate::{
     addresses::Addresses,
     detector::{Detector, Watchdog},
     disk_watch::DiskWatch,
-    exile::Exile,
     fault::chain,
     forward::Forwarder,
     history::{self, Feed, Feeder, History, Refill, StartHistory},
-    known::Known,
     leadership::{self, Leadership},
     link::Links,
     log_store::LogStore,
@@ -33,11 +31,13 @@ use crate::{
         Boot, Door, HANDSHAKES_MAX, PeerApi, ServeOptions, TlsState, TonicTransport, Transport,
         local::Local, receive::Receiving, serve,
     },
+    peer_logs::Known,
     peers::Peers,
     progress::Progress,
     proposer::{self, Leader, Proposer},
     reads::{Reads, Rounds},
     recovery::{Recovery, recover},
+    removal::Exile,
     replica::{End, Replica},
     reports::Reporter,
     revoked::at_start,
@@ -379,7 +379,7 @@ impl<R: AsyncRuntime> Parts<R> {
         let exiled = async move {
             fault.wait().await;
             if fault.is_barred() && raft.shutdown().await.is_err() {
-                tracing::warn!("consensus panicked while it stopped");
+                tracing::warn!("consensus panicked during shutdown");
             }
         };
         spawn_until(&self.rt, stop.clone(), "exile", exiled);

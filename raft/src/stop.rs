@@ -45,7 +45,7 @@ pub(crate) fn spawn_until(
         let task = std::pin::pin!(task);
         let stopped = std::pin::pin!(stop.wait());
         if let Either::Left(_) = select(task, stopped).await {
-            tracing::debug!(task = name, "a task ended by itself");
+            tracing::debug!(task = name, "a task exited unexpectedly");
         }
     });
     rt.spawn(name, task);

@@ -165,7 +165,7 @@ mod tests {
         for _ in 0..792 {
             times.add(Duration::from_millis(1));
         }
-        assert_eq!(times.slow(limit, minute), Some(8), "one in a hundred");
+        assert_eq!(times.slow(limit, minute), Some(8), "p99");
         times.add(Duration::from_millis(1));
         assert_eq!(times.slow(limit, minute), None);
         rt.advance(minute * 2);

@@ -229,7 +229,7 @@ impl<'de> serde::Deserialize<'de> for Outcomes {
 pub(crate) enum PayloadError {
     #[error("a log entry's payload is empty")]
     Empty,
-    #[error("a log entry is of kind {0}, which this build does not know: run a newer binary")]
+    #[error("a log entry has kind {0}, which this build does not support: run a newer binary")]
     UnknownKind(u8),
     #[error("a membership entry cannot be read")]
     Membership(#[source] serde_json::Error),

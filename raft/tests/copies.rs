@@ -66,7 +66,7 @@ async fn a_copy_beside_its_original_is_told_so_and_stops() {
     };
     let copied: Arc<Replica> = start().await.unwrap();
     let fault = eventually("the copy stops", || copied.fault()).await;
-    assert!(fault.contains("copied data directory must not run beside its original"), "{fault}");
+    assert!(fault.contains("copied data directory must not run alongside the original"), "{fault}");
     let refused = write(copied.as_ref(), "from the copy", b"v").await;
     assert!(refused.is_err());
     let original = cluster.replica(id);

@@ -104,7 +104,7 @@ async fn damage_to_history_stops_nobody_and_is_found() {
     durable(&replica, 21).await;
     assert_eq!(replica.fault(), None);
     let found = eventually("a finding", || replica.history().status().findings.pop()).await;
-    assert!(found.contains("set aside in") && found.contains("history.aside-1"), "{found}");
+    assert!(found.contains("was moved to") && found.contains("history.aside-1"), "{found}");
     let page = replica.history().events(1, 100).await.unwrap();
     assert_eq!(page.items.len(), 21, "the window has refilled it");
     cluster.same_state().await;

@@ -185,7 +185,11 @@ async fn who_may_join_is_shown_and_keeps_its_addresses_for_itself() {
     // It leaves its place to another one.
     let instead = enrolment("k5", addr, Some(id.0));
     let dry = leader.manage(instead.clone(), true).await.unwrap();
-    assert!(dry.note.contains(&format!("instead of replica {id}")), "{}", dry.note);
+    assert!(
+        dry.note.contains(&format!("to replace replica {id}, which never joined")),
+        "{}",
+        dry.note
+    );
     let other = change(&leader, instead).await.unwrap().replica;
     let pending = shown_as_pending(&leader, other).await;
     assert_eq!(pending.replaces, Some(ReplicaId(3)), "in the place of the same member");
@@ -273,7 +277,7 @@ async fn a_removed_replica_says_so_and_never_starts_again() {
     write(leader.as_ref(), "after", b"v").await.unwrap();
     let again = change(&leader, remove(gone, false)).await.unwrap();
     assert!(
-        again.note.contains("never comes back"),
+        again.note.contains("cannot be reused"),
         "removing twice is no mistake: {}",
         again.note
     );
@@ -336,7 +340,7 @@ async fn what_puts_the_quorum_at_risk_is_refused_without_force() {
     // At once: that it answered a moment ago says nothing (`MEMBER-8`).
     let refused = change(&replica, remove(living, false)).await.unwrap_err();
     assert_eq!(refused.why, Why::AtRisk);
-    assert!(refused.detail.contains("only 1 would answer and 2 must"), "{refused}");
+    assert!(refused.detail.contains("only 1 would respond, but 2 are required"), "{refused}");
     assert!(refused.detail.contains("--force"), "{refused}");
     assert_eq!(voters(&replica).len(), 3, "nothing was changed");
     assert_eq!(why(&replica, remove(99, false)).await, Why::UnknownReplica);
@@ -410,7 +414,7 @@ async fn a_drained_replica_does_not_lead() {
     assert_eq!(why(&replica, to_old.clone()).await, Why::Drained);
     let third = (1..=3).find(|id| *id != old && *id != new).unwrap();
     change(&replica, drain(third, false)).await.unwrap();
-    assert_eq!(why(&replica, drain(new, false)).await, Why::AtRisk, "nobody would be left");
+    assert_eq!(why(&replica, drain(new, false)).await, Why::AtRisk, "no replica would be left");
     change(&replica, drain(old, true)).await.unwrap();
     change(&replica, to_old).await.unwrap();
     assert_eq!(cluster.leader().await, old);

@@ -186,8 +186,7 @@ async fn slow_syncs_are_a_warning_and_no_reason_to_step_down() {
         loop {
             write(replica.as_ref(), &n.to_string(), b"v").await.unwrap();
             n += 1;
-            let found =
-                replica.status().warnings.into_iter().find(|w| w.contains("syncs of the log"));
+            let found = replica.status().warnings.into_iter().find(|w| w.contains("log sync time"));
             if let Some(found) = found {
                 break found;
             }
@@ -195,6 +194,6 @@ async fn slow_syncs_are_a_warning_and_no_reason_to_step_down() {
             assert!(n < 50_000, "no warning");
         }
     };
-    assert!(warning.contains("a third of the heartbeat is 33 ms"), "{warning}");
+    assert!(warning.contains("a third of the heartbeat interval is 33 ms"), "{warning}");
     assert_eq!((replica.status().term, replica.is_leader()), (term, true));
 }

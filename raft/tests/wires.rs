@@ -418,7 +418,7 @@ async fn a_transfer_that_nobody_takes_does_not_end_leadership() {
     let to = replicas.iter().find(|other| other.replica() != leader.replica()).unwrap();
     let asked = Change::TransferLeader { to: Some(to.replica()) };
     let refused = leader.manage(asked, false).await.unwrap_err();
-    assert!(refused.detail.contains("did not take leadership in time"), "{refused}");
+    assert!(refused.detail.contains("did not become the leader in time"), "{refused}");
     eventually("it leads again", || {
         (leader.is_leader() && leader.status().term > term).then_some(())
     })
@@ -451,12 +451,12 @@ async fn members_are_changed_by_members_and_bid_farewell_by_voters() {
     ];
     for asked in changes {
         let refused = ask(me, stranger, asked.clone()).await.unwrap_err().to_string();
-        assert!(refused.contains("is no member"), "MEMBER-7: {asked:?}: {refused}");
+        assert!(refused.contains("is not a member"), "MEMBER-7: {asked:?}: {refused}");
     }
     let farewell = || Asked::Farewell(wire::Farewell { why: "lies".into() });
     for to in [me, other] {
         let refused = ask(to, stranger, farewell()).await.unwrap_err().to_string();
-        assert!(refused.contains("does not vote"), "MEMBER-7: {refused}");
+        assert!(refused.contains("is not a voter"), "MEMBER-7: {refused}");
     }
     assert!(replicas.iter().all(|replica| replica.fault().is_none()));
     let drain = Asked::Drain(wire::DrainReplica { replica: other, undo: false });

@@ -111,7 +111,7 @@ pub struct Shim {
 }
 
 fn ports(text: &str) -> Result<(u16, u16), String> {
-    let wrong = || format!("{text:?} is no range of ports: write FIRST-LAST, such as 20000-20999");
+    let wrong = || format!("{text:?} is not a port range: use FIRST-LAST, such as 20000-20999");
     let (first, last) = text.split_once('-').ok_or_else(wrong)?;
     match (first.parse(), last.parse()) {
         (Ok(first), Ok(last)) if first > 0 && first <= last => Ok((first, last)),
@@ -127,7 +127,7 @@ fn ports(text: &str) -> Result<(u16, u16), String> {
 fn milli(text: &str) -> Result<u64, String> {
     match text.parse::<f64>() {
         Ok(cpus) if cpus > 0.0 && cpus <= 100_000.0 => Ok((cpus * 1000.0).round() as u64),
-        _ => Err(format!("{text:?} is no number of CPUs: write 2 or 0.5")),
+        _ => Err(format!("{text:?} is not a number of CPUs: use a value such as 2 or 0.5")),
     }
 }
 
@@ -190,7 +190,7 @@ impl Join {
                 json!({"id": joined.node_id, "name": joined.node_name, "already": joined.already});
             return output::data(output::render_value(global.output, &value)?.as_bytes());
         }
-        let word = if joined.already { "has joined before" } else { "joined" };
+        let word = if joined.already { "has already joined" } else { "joined" };
         output::data(format!("node/{} {word}\n", joined.node_name).as_bytes())?;
         output::say(format!("now run: {}", run_command(&data_dir)));
         Ok(())

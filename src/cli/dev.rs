@@ -99,9 +99,12 @@ async fn run(verb: Verb, global: &Global) -> Outcome {
             output::say(match stopped {
                 Stopped::Supervisor(pid) => format!("stopped (process {pid})"),
                 Stopped::Orphans(count) => {
-                    format!("stopped {} left behind", human::count(count, "process", "processes"))
+                    format!(
+                        "stopped {} left over from an earlier run",
+                        human::count(count, "process", "processes")
+                    )
                 }
-                Stopped::Nothing => "nothing runs there".to_owned(),
+                Stopped::Nothing => "nothing is running".to_owned(),
             });
             Ok(())
         }
@@ -122,9 +125,8 @@ fn print_killed(format: Format, killed: &Killed) -> Outcome {
     }
     output::data(
         format!(
-            "killed replica {} (process {}), the leader of term {}\n\
-             replica {} leads term {} after {:.0} ms\n\
-             a write that was begun right after the kill succeeded after {:.0} ms\n",
+            "killed replica {} (process {}), the leader of term {}\nreplica {} became the leader of term {} \
+             after {:.0} ms\na write sent right after the kill succeeded after {:.0} ms\n",
             killed.replica,
             killed.pid,
             killed.term,
@@ -138,7 +140,7 @@ fn print_killed(format: Format, killed: &Killed) -> Outcome {
 }
 
 fn encode<T: serde::Serialize>(value: &T) -> Outcome<serde_json::Value> {
-    serde_json::to_value(value).map_err(|error| Failure::caused("cannot encode the answer", &error))
+    serde_json::to_value(value).map_err(|error| Failure::caused("cannot encode the output", &error))
 }
 
 fn print_status(format: Format, status: &Status, start: &str) -> Outcome {
@@ -152,8 +154,9 @@ fn print_status(format: Format, status: &Status, start: &str) -> Outcome {
             output::data(names.as_bytes())?;
         }
         Format::Table | Format::Wide => {
-            let who = status.supervisor.map_or("nobody".to_owned(), |pid| format!("process {pid}"));
-            output::say(format!("{}: {}, kept by {who}", status.dir, status.phase));
+            let who =
+                status.supervisor.map_or("no process".to_owned(), |pid| format!("process {pid}"));
+            output::say(format!("{}: {}, supervised by {who}", status.dir, status.phase));
             let mut table = Table::new(&["NAME", "PROCESS", "LOG"]);
             for part in &status.parts {
                 let pid = part.pid.map_or("-".to_owned(), |pid| pid.to_string());
@@ -163,7 +166,7 @@ fn print_status(format: Format, status: &Status, start: &str) -> Outcome {
         }
     }
     if status.phase == "stopped" {
-        return Err(Failure::new(Exit::Unavailable, "it does not run")
+        return Err(Failure::new(Exit::Unavailable, "the cluster is not running")
             .hint(format!("start it with `{start}`")));
     }
     Ok(())

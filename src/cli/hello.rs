@@ -42,7 +42,7 @@ impl Hello {
         let place = format!("{}:{}", self.host, self.port);
         let listener = TcpListener::bind(&place).await.map_err(|error| {
             Failure::caused(format!("cannot listen on {place}"), &error)
-                .hint("give another --port, or PORT")
+                .hint("choose another port with --port or PORT")
         })?;
         let body: Arc<str> = body(&self.message).into();
         println_line(&format!("listening on {place}"))?;

@@ -36,9 +36,9 @@ impl Init {
         if contexts.get(&self.name).is_some() && !self.replace_context {
             return Err(Failure::new(
                 Exit::Conflict,
-                format!("there is a context {:?} in {} already", self.name, path.display()),
+                format!("context {:?} already exists in {}", self.name, path.display()),
             )
-            .hint("give another --as NAME, or --replace-context"));
+            .hint("choose another name with --as NAME, or pass --replace-context"));
         }
         let options = InitOptions {
             dir: self.dir,
@@ -66,16 +66,18 @@ impl Init {
         }
         output::say(format!("cluster {} with pin {}", made.cluster, made.pin));
         output::say(format!(
-            "its first admin is the context {:?} in {}",
+            "the first admin's credentials are in context {:?} in {}",
             self.name,
             path.display()
         ));
         other.into_iter().for_each(output::say);
         output::say(
-            "each replica's pki/backup.key opens this cluster's backups and nothing else does: keep a copy of it safe, \
-             apart from them",
+            "you need pki/backup.key (the same on each replica) to restore this cluster's backups: keep a safe \
+             copy, separate from the backups",
         );
-        output::say("copy each directory to its machine (keep the modes) and run there:");
+        output::say(
+            "copy each directory to its machine, preserving file modes, and run this there:",
+        );
         let lines: String =
             dirs.iter().map(|dir| format!("palisade serve --dir {dir}\n")).collect();
         output::data(lines.as_bytes())

@@ -115,9 +115,7 @@ fn check(args: &[OsString], builder: &Builder) -> Outcome {
     usage::check_utf8(args, std::env::vars_os())?;
     // A test checks the built-in modules, so a start pays for this only if other modules add commands.
     if builder.added().any(|module| !module.cli_groups().is_empty()) {
-        builder
-            .check()
-            .map_err(|error| Failure::caused("cannot put the modules together", &error))?;
+        builder.check().map_err(|error| Failure::caused("cannot assemble the modules", &error))?;
     }
     Ok(())
 }

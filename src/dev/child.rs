@@ -145,7 +145,7 @@ fn describe(status: io::Result<ExitStatus>) -> String {
         Ok(status) => match (status.code(), status.signal()) {
             (Some(code), _) => format!("exit code {code}"),
             (None, Some(signal)) => format!("signal {signal}"),
-            (None, None) => "no reason".to_owned(),
+            (None, None) => "no reason given".to_owned(),
         },
         Err(error) => error.to_string(),
     }

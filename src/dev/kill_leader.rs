@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use palisade_cli::commands::cluster::look;
+use palisade_cli::commands::cluster::view;
 use palisade_cli::output::{self, Exit, Failure, Outcome, number, text};
 use palisade_client::{
     BASE, Call, Client, context_file::Context, edge, secret::NewSecret, segment,
@@ -52,16 +52,16 @@ pub async fn kill_leader(layout: &Layout) -> Outcome<Killed> {
     if matches!(Lock::holder(layout), Holder::Nobody) {
         return Err(Failure::new(
             Exit::Unavailable,
-            format!("the cluster in {} does not run", layout.root().display()),
+            format!("the cluster in {} is not running", layout.root().display()),
         )
         .hint(format!("start it with `{}`", layout.command(""))));
     }
     let all = client(&context, BUDGET)?;
     whole(&all, layout).await?;
-    let status = look::status(&all, false).await?;
-    let Some(replica) = look::leader(&status) else {
+    let status = view::status(&all, false).await?;
+    let Some(replica) = view::leader(&status) else {
         return Err(Failure::new(Exit::Unavailable, "there is no leader to kill")
-            .hint("`palisade cluster status --local` shows what the replicas know"));
+            .hint("`palisade cluster status --local` shows the replicas' local state"));
     };
     let process = ProcessId::read(&layout.pid_file(&format!("replica-{replica}")))
         .filter(ProcessId::is_alive)
@@ -69,7 +69,7 @@ pub async fn kill_leader(layout: &Layout) -> Outcome<Killed> {
             Failure::new(
                 Exit::NotFound,
                 format!(
-                    "replica {replica} leads, and its process is not in {}",
+                    "replica {replica} is the leader, but its process is not listed in {}",
                     layout.root().display()
                 ),
             )
@@ -81,7 +81,10 @@ pub async fn kill_leader(layout: &Layout) -> Outcome<Killed> {
     output::say("killing the leader");
     let began = edge::now();
     if !process.signal(Signal::KILL) {
-        return Err(Failure::new(Exit::Error, format!("process {} is gone already", process.pid)));
+        return Err(Failure::new(
+            Exit::Error,
+            format!("process {} has already exited", process.pid),
+        ));
     }
     let term = number(&status, "/term");
     let watch = async {
@@ -101,7 +104,7 @@ pub async fn kill_leader(layout: &Layout) -> Outcome<Killed> {
         replica,
         pid: process.pid,
         term,
-        new_leader: look::leader(&after).unwrap_or(0),
+        new_leader: view::leader(&after).unwrap_or(0),
         new_term: number(&after, "/term"),
         leader_after_ms: leader_took.as_secs_f64() * 1000.0,
         write_after_ms: write_took.as_secs_f64() * 1000.0,
@@ -127,7 +130,7 @@ async fn whole(client: &Client, layout: &Layout) -> Outcome {
                 ),
             )
             .hint(format!(
-                "`{}` shows which run, and where their logs are",
+                "`{}` shows which are running, and where their logs are",
                 layout.command("status")
             )));
         }
@@ -149,8 +152,8 @@ async fn survivors(context: &Context, status: &Value, leader: u64) -> Outcome<(C
     let mut staying = context.clone();
     staying.addrs.retain(|addr| !addr.ends_with(&gone));
     let (writer, looker) = (client(&staying, BUDGET)?, client(&staying, LOOK_BUDGET)?);
-    look::status(&writer, true).await?;
-    look::status(&looker, true).await?;
+    view::status(&writer, true).await?;
+    view::status(&looker, true).await?;
     Ok((writer, looker))
 }
 
@@ -158,8 +161,8 @@ async fn survivors(context: &Context, status: &Value, leader: u64) -> Outcome<(C
 async fn new_leader(client: &Client, term: u64) -> Outcome<Value> {
     let began = edge::now();
     loop {
-        if let Ok(status) = look::status(client, true).await
-            && look::leader(&status).is_some()
+        if let Ok(status) = view::status(client, true).await
+            && view::leader(&status).is_some()
             && number(&status, "/term") > term
         {
             return Ok(status);

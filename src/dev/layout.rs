@@ -138,9 +138,12 @@ impl Layout {
         if foreign {
             return Err(Failure::new(
                 Exit::Conflict,
-                format!("{} holds something that is not of `palisade dev`", self.root.display()),
+                format!(
+                    "{} contains files that do not belong to `palisade dev`",
+                    self.root.display()
+                ),
             )
-            .hint("give another --dir; nothing was changed"));
+            .hint("choose another --dir; nothing was changed"));
         }
         let mut builder = fs::DirBuilder::new();
         builder.recursive(true);
@@ -170,8 +173,8 @@ impl Layout {
             }
         };
         let record: Record = serde_json::from_str(&text).map_err(|error| {
-            Failure::caused(format!("{} is damaged", path.display()), &error)
-                .hint(format!("`{}` starts over", self.command("--fresh")))
+            Failure::caused(format!("{} is corrupt", path.display()), &error)
+                .hint(format!("start over with `{}`", self.command("--fresh")))
         })?;
         if record.format > FORMAT {
             return Err(Failure::usage(format!(

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use palisade_cli::commands::cluster::look;
+use palisade_cli::commands::cluster::view;
 use palisade_cli::output::{Outcome, human, number, text};
 use palisade_client::{BASE, Call, Client, context_file::Context};
 use serde_json::Value;
@@ -26,14 +26,14 @@ impl Live {
     pub async fn line(&self) -> String {
         match self.look().await {
             Ok(line) => line,
-            Err(failure) => format!("no replica answers: {}", failure.detail),
+            Err(failure) => format!("no replica is responding: {}", failure.detail),
         }
     }
 
     async fn look(&self) -> Outcome<String> {
         let list = |path: &str| self.client.list(Call::get(format!("{BASE}{path}")).local());
         let (status, nodes, workloads, instances) = futures::future::join4(
-            look::status(&self.client, true),
+            view::status(&self.client, true),
             list("/nodes"),
             list("/workloads"),
             list("/instances"),
@@ -44,8 +44,8 @@ impl Live {
 }
 
 fn describe(status: &Value, nodes: &[Value], workloads: &[Value], instances: &[Value]) -> String {
-    let leader = match look::leader(status) {
-        Some(id) => format!("replica {id} leads term {}", number(status, "/term")),
+    let leader = match view::leader(status) {
+        Some(id) => format!("replica {id} is the leader in term {}", number(status, "/term")),
         None => "no leader".to_owned(),
     };
     let healthy =

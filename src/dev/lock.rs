@@ -43,7 +43,7 @@ impl Lock {
                 ),
             )
             .hint(format!(
-                "`{}` ends it; `{}` shows it",
+                "stop it with `{}`, or inspect it with `{}`",
                 layout.command("stop"),
                 layout.command("status")
             )));

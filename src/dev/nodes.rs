@@ -57,7 +57,7 @@ pub(super) async fn forget_removed(layout: &Layout, client: &Client) -> Outcome<
         fs::remove_dir_all(&dir)
             .map_err(|error| Failure::caused(format!("cannot clear {}", dir.display()), &error))?;
         lines.push(format!(
-            "{} was removed from the cluster; agent-{id} joins it anew",
+            "{} was removed from the cluster; agent-{id} is joining again",
             identity.node_name
         ));
     }
@@ -117,7 +117,7 @@ async fn join_agent(
     if status.success() {
         return Ok(());
     }
-    Err(ended_early(layout, &name, &format!("`palisade agent join` ended with {status}")))
+    Err(ended_early(layout, &name, &format!("`palisade agent join` failed with {status}")))
 }
 
 fn join_args(
@@ -186,14 +186,14 @@ fn why_not_ready(identity: &Identity, nodes: &[Value]) -> Option<String> {
         return None;
     }
     let message = text(node, "/status/message").map(|text| format!(": {text}")).unwrap_or_default();
-    Some(format!("{name} is not ready, but {}{message}", cell(node, "/status/phase")))
+    Some(format!("{name} is not ready: it is {}{message}", cell(node, "/status/phase")))
 }
 
 /// Says of each node that is not ready why, with the end of its agent's log.
 pub(super) async fn late(layout: &Layout, client: &Client) -> Vec<String> {
     let missing = match not_ready(layout, client).await {
         Ok(missing) => missing,
-        Err(failure) => return vec![format!("the nodes cannot be seen: {}", failure.detail)],
+        Err(failure) => return vec![format!("cannot list the nodes: {}", failure.detail)],
     };
     let mut lines = Vec::new();
     for (id, why) in missing {
@@ -230,7 +230,7 @@ mod tests {
             |phase: &str| [json!({"id": "nd_1", "status": {"phase": phase, "message": "m"}})];
         assert_eq!(why_not_ready(&identity(false), &node("ready")), None);
         let why = why_not_ready(&identity(false), &node("lost")).unwrap();
-        assert_eq!(why, "node-1 is not ready, but lost: m");
+        assert_eq!(why, "node-1 is not ready: it is lost: m");
         let why = why_not_ready(&identity(false), &[]).unwrap();
         assert_eq!(why, "node-1 was removed from the cluster");
     }

@@ -42,7 +42,7 @@ pub(super) async fn stop_children(layout: &Layout) -> Outcome<usize> {
     if let Some((name, process)) = left.first() {
         return Err(Failure::new(
             Exit::Error,
-            format!("{name}, process {}, cannot be stopped", process.pid),
+            format!("cannot stop {name}, process {}", process.pid),
         ));
     }
     for name in names() {

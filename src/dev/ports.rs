@@ -62,11 +62,11 @@ impl Block {
             Err(error) => Err(Failure::new(
                 Exit::Conflict,
                 format!(
-                    "the ports from {} on, which this directory was given, are taken by another `palisade dev`: {error}",
+                    "the ports assigned to this directory, starting at {}, are in use by another `palisade dev`: {error}",
                     self.base()
                 ),
             )
-            .hint("stop that one, or start over with other ports: `palisade dev --fresh`")),
+            .hint("stop that cluster, or start over with different ports: `palisade dev --fresh`")),
         }
     }
 
@@ -109,7 +109,7 @@ pub(super) fn choose() -> Outcome<(Block, Reservation)> {
         Exit::NoRoom,
         format!("no block of free ports is left between {FIRST} and {}", FIRST + BLOCKS * STEP - 1),
     )
-    .hint("stop another `palisade dev`, or what else listens there"))
+    .hint("stop another `palisade dev`, or whatever else listens on those ports"))
 }
 
 #[cfg(test)]

@@ -105,7 +105,7 @@ pub(super) fn own_context(layout: &Layout) -> Outcome<Context> {
             Exit::NotFound,
             format!("there is no cluster in {}", layout.root().display()),
         )
-        .hint("start one with `palisade dev`, or give its --dir"));
+        .hint("start one with `palisade dev`, or pass its --dir"));
     }
     Ok(Contexts::load(&path)?.named(CONTEXT, &path)?.clone())
 }
@@ -115,10 +115,10 @@ fn check_ports(layout: &Layout, ports: Block) -> Outcome {
         None => Ok(()),
         Some(port) => Err(Failure::new(
             Exit::Conflict,
-            format!("port {port}, which this cluster was given, is taken by another program"),
+            format!("port {port}, which is assigned to this cluster, is in use by another program"),
         )
         .hint(format!(
-            "`ss -ltnp 'sport = :{port}'` shows which; `{}` starts over with other ports",
+            "find it with `ss -ltnp 'sport = :{port}'`, or start over with different ports: `{}`",
             layout.command("--fresh")
         ))),
     }
@@ -203,7 +203,7 @@ impl Cluster {
         }
         say("starting three replicas");
         self.unless_ended(serving(client)).await??;
-        say("the replicas have a leader; starting two agents");
+        say("the replicas elected a leader; starting two agents");
         let layout = self.layout.clone();
         for line in self.unless_ended(nodes::forget_removed(&layout, client)).await?? {
             say(&line);
@@ -242,7 +242,7 @@ impl Cluster {
                         deadline = deadline.min(edge::now() + ENDED_NODES_LIMIT);
                     }
                     if !gone.contains(&ended.name) {
-                        self.late.push(format!("{} ended ({})", ended.name, ended.how));
+                        self.late.push(format!("{} exited ({})", ended.name, ended.how));
                         gone.push(ended.name);
                     }
                 }
@@ -270,7 +270,7 @@ impl Cluster {
             .hint(format!("its logs are in {}", self.layout.root().join("logs").display()))),
             Either::Right((ended, _)) => {
                 let (name, how) = ended.map_or_else(
-                    || ("a child".to_owned(), "no reason".to_owned()),
+                    || ("a child process".to_owned(), "no reason given".to_owned()),
                     |ended| (ended.name, ended.how),
                 );
                 Err(ended_early(&self.layout, &name, &how))
@@ -292,12 +292,11 @@ impl Cluster {
 }
 
 pub(super) fn ended_early(layout: &Layout, name: &str, how: &str) -> Failure {
-    let mut failure =
-        Failure::new(Exit::Error, format!("{name} ended while it was started ({how})"));
+    let mut failure = Failure::new(Exit::Error, format!("{name} exited during startup ({how})"));
     for line in log_tail(layout, name) {
         failure = failure.note(format!("| {line}"));
     }
-    failure.hint(format!("its whole log is {}", layout.log(name).display()))
+    failure.hint(format!("its full log is {}", layout.log(name).display()))
 }
 
 /// Adds what each replica that is not ready says, and the end of the first one's log.

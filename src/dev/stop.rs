@@ -41,8 +41,8 @@ pub fn check_ours(layout: &Layout) -> Outcome {
     if layout.is_ours() {
         return Ok(());
     }
-    let what = format!("{} is no directory of `palisade dev`", layout.root().display());
-    Err(Failure::new(Exit::NotFound, what).hint("give its --dir"))
+    let what = format!("{} is not a `palisade dev` directory", layout.root().display());
+    Err(Failure::new(Exit::NotFound, what).hint("pass the cluster's --dir"))
 }
 
 /// Ends what runs.
@@ -90,7 +90,7 @@ async fn stop_supervisor(layout: &Layout, options: StopOptions) -> Outcome<Stopp
     Err(Failure::new(
         Exit::TimedOut,
         format!(
-            "process {} does not end; it was asked {} s ago",
+            "process {} is still running {} s after it was asked to stop",
             asked.map_or("unknown".to_owned(), |pid| pid.to_string()),
             STOP_LIMIT.as_secs()
         ),

@@ -23,12 +23,12 @@ pub(super) async fn check(layout: &Layout, context_file: &Path, replace: bool) -
     Err(Failure::new(
         Exit::Conflict,
         format!(
-            "the context {CONTEXT:?} in {} leads to another cluster, which runs: {addr} answers",
+            "the context {CONTEXT:?} in {} refers to another running cluster: {addr} is responding",
             context_file.display()
         ),
     )
     .hint(format!(
-        "`{}` points it here; with another PALISADE_CONTEXT_FILE both are kept: \
+        "run `{}` to point it at this cluster, or keep both by using another context file: \
          `PALISADE_CONTEXT_FILE={} {}`",
         layout.command("--replace-context"),
         human::shell(&layout.root().join("contexts.toml")),

@@ -75,8 +75,9 @@ pub async fn supervise(options: UpOptions, own_session: bool) -> Outcome {
 type StopSignal = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
 
 fn stop_signals() -> Outcome<StopSignal> {
-    let listen =
-        |kind| signal(kind).map_err(|error| Failure::caused("cannot listen to signals", &error));
+    let listen = |kind| {
+        signal(kind).map_err(|error| Failure::caused("cannot install signal handlers", &error))
+    };
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;
     let mut hangup = listen(SignalKind::hangup())?;
@@ -107,7 +108,7 @@ async fn run(options: &UpOptions, mut stop: StopSignal, own_session: bool) -> Ou
         Either::Right(((), start)) => {
             drop(start);
             sweep(layout, left).await?;
-            return Err(Failure::new(Exit::Error, "stopped while it was starting"));
+            return Err(Failure::new(Exit::Error, "stopped during startup"));
         }
     };
     let took = began.elapsed();
@@ -140,7 +141,7 @@ async fn clean(options: &UpOptions, progress: &Progress) -> Outcome {
     // Instances stay: their agents adopt them again.
     if let Stopped::Orphans(count) = sweep(layout, StopOptions { keep_instances: true }).await? {
         let processes = human::count(count, "process", "processes");
-        progress.line(&format!("stopped {processes} that an earlier `palisade dev` left behind"));
+        progress.line(&format!("stopped {processes} left over from an earlier `palisade dev`"));
     }
     Ok(())
 }
@@ -161,7 +162,7 @@ fn check_room(plan: &Plan) -> Outcome {
     }
     let (free, needed, kept) = (free >> 20, needed >> 20, sizes.reserve_bytes >> 20);
     let what = format!(
-        "the disk under {} has {free} MiB free, and a new cluster needs {needed} MiB, of which {kept} MiB stay free",
+        "the disk under {} has {free} MiB free, but a new cluster needs {needed} MiB, including {kept} MiB of reserve",
         root.display()
     );
     Err(Failure::new(Exit::Unavailable, what)
@@ -184,8 +185,7 @@ async fn watch(cluster: &mut Cluster, live: &Live, progress: &mut Progress, stop
             Either::Left(_) => return,
             Either::Right((Either::Left((line, _)), _)) => progress.update(&line),
             Either::Right((Either::Right((Some(ended), _)), _)) => {
-                progress
-                    .line(&format!("{} ended ({}); it is started again", ended.name, ended.how));
+                progress.line(&format!("{} exited ({}); restarting it", ended.name, ended.how));
             }
             Either::Right((Either::Right((None, _)), _)) => {}
         }
@@ -237,10 +237,10 @@ fn announce(
 
 fn farewell(dev: &str, keep: bool, stopped: usize) {
     output::say(match (keep, stopped) {
-        (true, _) => format!("stopped; instances go on, and `{dev}` finds them again"),
+        (true, _) => format!("stopped; instances keep running, and `{dev}` adopts them again"),
         (false, 0) => format!("stopped; `{dev}` resumes the same cluster"),
         (false, count) => format!(
-            "stopped, with {}; `{dev}` resumes the same cluster and starts them again",
+            "stopped, along with {}; `{dev}` resumes the same cluster and restarts them",
             human::count(count, "instance", "instances")
         ),
     });
@@ -287,7 +287,9 @@ pub async fn detach(options: UpOptions) -> Outcome {
                 let took = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
                 announce(&options, &addrs, is_new, took, &late)?;
                 let end = layout.command("stop");
-                output::say(format!("process {pid} keeps it running; `{end}` ends it"));
+                output::say(format!(
+                    "running in the background as process {pid}; stop it with `{end}`"
+                ));
                 return Ok(());
             }
             Some(RunState::Failed { pid: failed, exit, message }) if failed == pid => {
@@ -299,7 +301,7 @@ pub async fn detach(options: UpOptions) -> Outcome {
         if let Ok(Some(status)) = child.try_wait() {
             progress.end();
             let mut failure =
-                Failure::new(Exit::Error, format!("the supervisor ended early ({status})"));
+                Failure::new(Exit::Error, format!("the supervisor exited early ({status})"));
             for line in super::child::log_tail(layout, "supervisor") {
                 failure = failure.note(format!("| {line}"));
             }

@@ -19,12 +19,12 @@ pub use repair::{
 pub use restore::{RestoreError, RestoreOptions, Restored, restore};
 pub use source::Source;
 
-pub use crate::replica::stages::MARKER;
+pub use crate::replica::recovery_journal::MARKER;
 
 /// The highest epoch of a cluster: far more lives than one can have, and there is a higher number for whoever asks.
 pub(crate) const EPOCH_MAX: u64 = u32::MAX as u64;
 
 #[cfg(test)]
-mod decay;
+mod corruption;
 #[cfg(test)]
 mod tests;

@@ -58,10 +58,10 @@ fn unusable(error: &BackupError) -> Error {
     if let BackupError::Unfit(_) = error {
         return Error::new(Code::Unavailable, chain(error));
     }
-    Error::new(Code::InvalidConfig, format!("this replica cannot make a backup: {}", chain(error)))
+    Error::new(Code::InvalidConfig, format!("this replica cannot create a backup: {}", chain(error)))
         .hint(
-            "every replica needs the same 32 random bytes in its pki/backup.key (mode 0600): copy the file from \
-             another replica, or make one and copy it to all",
+            "every replica needs the same 32 random bytes in pki/backup.key (mode 0600): copy the file from \
+             another replica, or generate one and copy it to all replicas",
         )
 }
 
@@ -72,7 +72,7 @@ fn encoded(head: BackupHead, view: View) -> ByteStream {
         let sink = |bytes| pieces.blocking_send(Ok(bytes)).map_err(|_| Ended::Gone);
         match Encoder::encode::<Ended>(head, &view, sink) {
             Ok(()) => {}
-            Err(Ended::Gone) => tracing::info!("a backup was given up by whoever asked for it"),
+            Err(Ended::Gone) => tracing::info!("a backup was cancelled by the client"),
             Err(Ended::Failed(error)) => {
                 tracing::error!(error = chain(&error), "a backup failed");
                 let _ = pieces.blocking_send(Err(Error::internal(error)));
@@ -88,14 +88,17 @@ fn encoded(head: BackupHead, view: View) -> ByteStream {
 fn backup(source: Option<Source>, cx: MethodContext) -> BoxFuture<'static, Result<ByteStream>> {
     Box::pin(async move {
         let source = source.ok_or_else(|| {
-            Error::new(Code::Unsupported, "this process makes no backups: ask a replica")
+            Error::new(
+                Code::Unsupported,
+                "this process does not create backups: send the request to a replica",
+            )
         })?;
         // Whatever consistency was asked for: a backup misses nothing that was acknowledged before it.
         let view = cx.context.store.linearizable().await?;
         let status = cx.context.store.status();
         let head = source.head(&status, &view, cx.context.rt.wall_ms());
         let head = head.map_err(|error| unusable(&error))?;
-        tracing::info!(revision = view.revision(), by = cx.principal.name, "a backup begins");
+        tracing::info!(revision = view.revision(), by = cx.principal.name, "a backup started");
         Ok(encoded(head, view))
     })
 }
@@ -124,13 +127,13 @@ impl Module for Backups {
                 backed.key_id = key_file.as_ref().and_then(|file| Some(BackupKey::load(file).ok()?.id()));
                 Ok(backed)
             })
-            .summary("When the last scheduled backup was made, and what went wrong since.")
+            .summary("Get the time of the last scheduled backup, and any failure since.")
             .rest(Verb::Get, "/cluster/backups")
             .on(|_| Resource::cluster("cluster", "")),
             Method::stream("cluster", "backup", BACKUP, move |cx, _, _: Nothing| {
                 backup(source.clone(), cx)
             })
-            .summary("A backup of everything, as one file; what it holds is checked with `palisade cluster backup --inspect`.")
+            .summary("Download a full backup as one file. Verify it with `palisade cluster backup --inspect`.")
             .rest(Verb::Get, "/cluster/backup")
             .media("application/octet-stream")
             .audited()
@@ -158,11 +161,11 @@ impl Module for Backups {
             check: "backup.key".to_owned(),
             severity: Severity::Warning,
             message: format!(
-                "replica {} can make no backup: {}",
+                "replica {} cannot create backups: {}",
                 cx.store.replica(),
                 chain(&error)
             ),
-            fix: "copy pki/backup.key (32 bytes, mode 0600) from another replica, or make one and copy it to all"
+            fix: "copy pki/backup.key (32 bytes, mode 0600) from another replica, or generate one and copy it to all replicas"
                 .to_owned(),
             count: None,
         });

@@ -34,7 +34,7 @@ use crate::replica::{
     dir::{DirError, MemberConfig, ReplicaDir},
     files,
     init::new_id,
-    stages::{Journal, JournalError, JournalMember, MARKER, Stage},
+    recovery_journal::{Journal, JournalError, JournalMember, MARKER, Stage},
 };
 
 pub use abandon::abandon;
@@ -67,22 +67,22 @@ pub enum RecoverError {
     #[error(transparent)]
     Journal(#[from] JournalError),
     /// The backup of what it has.
-    #[error("what this replica has cannot be backed up")]
+    #[error("cannot back up this replica's data")]
     Backup(#[from] BackupError),
     /// The CA's key cannot be sealed for the backup.
-    #[error("the CA's key cannot be sealed for the backup: it needs the cluster's backup key")]
+    #[error("cannot encrypt the CA key for the backup: the cluster's backup key is required")]
     BackupKey(#[source] BackupError),
     /// Another recovery runs.
     #[error(transparent)]
     Lock(#[from] LockError),
     /// No cluster after it could have a higher one.
-    #[error("epoch {given} is too high: the highest is {EPOCH_MAX}")]
+    #[error("epoch {given} is too high: the maximum is {EPOCH_MAX}")]
     EpochTooHigh {
         /// What was given.
         given: u64,
     },
     /// The epoch is not above the old one.
-    #[error("epoch {given} is not above this replica's, {own}")]
+    #[error("epoch {given} must be higher than this replica's epoch, {own}")]
     Epoch {
         /// What was given.
         given: u64,
@@ -90,7 +90,7 @@ pub enum RecoverError {
         own: u64,
     },
     /// A recovery with another epoch was begun.
-    #[error("a recovery to epoch {begun} was begun here, and {given} is another one")]
+    #[error("a recovery to epoch {begun} is already in progress, so epoch {given} cannot be used")]
     Begun {
         /// Of the one that was begun.
         begun: u64,
@@ -98,7 +98,7 @@ pub enum RecoverError {
         given: u64,
     },
     /// The first entries of the new life cannot be built.
-    #[error("the first entries of the new life cannot be built")]
+    #[error("cannot build the first log entries of the new epoch")]
     First(#[source] palisade_contract::Error),
     /// A file cannot be moved or written.
     #[error("cannot {op} {}", path.display())]
@@ -404,8 +404,8 @@ impl Recovery {
     /// `REC-1`.
     fn set_aside(&self) -> Result<(), RecoverError> {
         let (dir, aside) = (&self.dir.path, self.plan.journal.aside(&self.dir.path));
-        fs::create_dir_all(&aside).map_err(io_error("make", &aside))?;
-        files::sync_dir(dir).map_err(io_error("make", &aside))?;
+        fs::create_dir_all(&aside).map_err(io_error("create", &aside))?;
+        files::sync_dir(dir).map_err(io_error("create", &aside))?;
         for name in CONFIGURATION {
             // Durable before the originals are replaced.
             let copy = |bytes: Vec<u8>| files::replace(&aside.join(name), &bytes, 0o644);
@@ -438,7 +438,7 @@ impl Recovery {
 fn remove_begun(next: &Path) -> Result<(), RecoverError> {
     match fs::remove_dir_all(next) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(io_error("remove what was begun in", next)(error))
+            Err(io_error("remove the incomplete data in", next)(error))
         }
         _ => Ok(()),
     }

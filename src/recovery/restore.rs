@@ -86,18 +86,19 @@ pub enum RestoreError {
     Backup(#[from] BackupError),
     /// No key was given.
     #[error(
-        "the CA's key in a backup is sealed: give --key FILE, the pki/backup.key of the cluster that wrote it"
+        "the CA key in a backup is encrypted: pass --key FILE with the pki/backup.key of the cluster that wrote it"
     )]
     NoKey,
     /// No cluster after it could have a higher one.
-    #[error("epoch {given} is too high: the highest is {EPOCH_MAX}")]
+    #[error("epoch {given} is too high: the maximum is {EPOCH_MAX}")]
     EpochTooHigh {
         /// What was given.
         given: u64,
     },
     /// The epoch is not above the backup's.
     #[error(
-        "epoch {given} is not above the backup's, {backup}: agents and replicas would take it for an older life"
+        "epoch {given} must be higher than the backup's epoch, {backup}: otherwise agents and replicas would \
+         treat the new cluster as outdated"
     )]
     Epoch {
         /// What was given.
@@ -107,8 +108,8 @@ pub enum RestoreError {
     },
     /// An id was another replica's.
     #[error(
-        "replica {id} joined the cluster that the backup is of, and its records name it: give the new replica an id that no \
-         replica joined with, such as {free}"
+        "replica id {id} was used to join the backed-up cluster and is still in its records: choose an id that \
+         no replica has joined with, such as {free}"
     )]
     UsedId {
         /// The id.
@@ -126,10 +127,10 @@ pub enum RestoreError {
     #[error(transparent)]
     State(#[from] OfflineError),
     /// The first entries of the new life cannot be built.
-    #[error("the first entries of the new life cannot be built")]
+    #[error("cannot build the first log entries of the new epoch")]
     First(#[source] palisade_contract::Error),
     /// The way in cannot be kept; the directories were taken away again.
-    #[error("the new cluster's context cannot be kept, so nothing was made")]
+    #[error("cannot save the new cluster's context, so nothing was created")]
     Keep(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 

@@ -118,7 +118,7 @@ fn write_one(
         failed_with(format!("cannot {what} {}: {}", directory.display(), chain(error)))
     };
     let lineage = head.lineage.clone();
-    fs::create_dir_all(directory).map_err(|error| failed("make", &error))?;
+    fs::create_dir_all(directory).map_err(|error| failed("create", &error))?;
     let left = listed(directory, &lineage, &format!("{END}.part"));
     for part in left.map_err(|error| failed("list", &error))? {
         // What a replica that ended in the middle left.
@@ -151,7 +151,7 @@ impl Schedule {
         }
         let directory = self.config.directory.clone().unwrap_or_default();
         let work = edge::blocking(move || write_one(&directory, keep, head, &view)).await;
-        let panicked = || failed_with("the thread that writes it panicked");
+        let panicked = || failed_with("the backup writer thread panicked");
         let (path, info) = work.ok_or_else(panicked)??;
         Ok((path.display().to_string(), info))
     }
@@ -303,11 +303,13 @@ fn judged(row: &Scheduled, now_ms: u64, config: &BackupConfig) -> Option<Finding
         fix: fix.to_owned(),
         count: None,
     };
-    let fix = "see that the directory or bucket of [backup] in replica.toml can be written and has room; its replica's log says \
-               more; `palisade cluster backup FILE` makes one meanwhile";
+    let fix = "check that the directory or bucket of [backup] in replica.toml is writable and has free space, and see the \
+     replica's log; meanwhile, back up manually with `palisade cluster backup FILE`";
     let last = match age_ms {
-        Some(age) => format!("the last good backup is {} h old ({})", age / 3_600_000, row.file),
-        None => "there is no good backup yet".to_owned(),
+        Some(age) => {
+            format!("the last successful backup is {} h old ({})", age / 3_600_000, row.file)
+        }
+        None => "there is no successful backup yet".to_owned(),
     };
     if is_overdue(row, now_ms, config) {
         let why = if row.error.is_empty() { String::new() } else { format!(": {}", row.error) };

@@ -113,8 +113,8 @@ impl Source {
             (Some(key), Some(next)) if next.key() == key => (next, None),
             (Some(key), _) if present.key() != key => {
                 return Err(BackupError::Unfit(
-                    "a CA that issues by now, and this replica does not have its key: it gets it by itself; make the \
-                     backup then, or through another replica"
+                    "the current CA, because this replica does not have its key yet: it fetches the key \
+                     automatically; try again later, or use another replica"
                         .to_owned(),
                 ));
             }
@@ -123,12 +123,12 @@ impl Source {
         let head = self.sealed(life, members.collect(), created_ms, (ca, next))?;
         let has = |id: &str| head.secret_keys.iter().any(|f| keyring::id_in(&f.name) == Some(id));
         let needed = palisade_secrets::needed_keys(view)
-            .map_err(|error| BackupError::Unfit(format!("the keys of secrets: {error}")))?;
+            .map_err(|error| BackupError::Unfit(format!("the secret encryption keys: {error}")))?;
         match needed.iter().find(|id| !has(id)) {
             None => Ok(head),
             Some(id) => Err(BackupError::Unfit(format!(
-                "secrets without their key, and pki/{} is not on this replica: it gets it by itself; make the backup \
-                 then, or through another replica",
+                "secrets without their key, and this replica does not have pki/{} yet: it fetches the key \
+                 automatically; try again later, or use another replica",
                 keyring::file_name(id)
             ))),
         }

@@ -166,7 +166,7 @@ fn what_cannot_be_restored_leaves_nothing() {
     let bytes = fs::read(&good.file).unwrap();
     fs::write(&cut, &bytes[..bytes.len() - 1]).unwrap();
     let error = refused(RestoreOptions { file: cut, ..good.clone() });
-    assert!(error.to_string().contains("cut short"), "{error}");
+    assert!(error.to_string().contains("truncated"), "{error}");
     let taken = vec![replica(1), replica(2), replica(3)];
     let error = refused(RestoreOptions { replicas: taken, ..good.clone() });
     assert!(matches!(error, RestoreError::UsedId { id: 2, free: 4 }), "{error}");

@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
     replica::config::{consensus::ConsensusConfig, limits::LimitsConfig, webhooks::WebhooksConfig},
-    replica::{repair_journal::RepairJournal, stages::MARKER},
+    replica::{recovery_journal::MARKER, repair_journal::RepairJournal},
 };
 
 /// Who the replica is; the last file that a directory gets.
@@ -212,7 +212,7 @@ impl From<BootstrapFile> for Bootstrap {
 #[non_exhaustive]
 pub enum DirError {
     /// A file cannot be read.
-    #[error("cannot read {}: is this a replica's directory, made by `palisade init`?", path.display())]
+    #[error("cannot read {}: is this a replica's directory, created by `palisade init`?", path.display())]
     Read {
         /// Which.
         path: PathBuf,
@@ -222,10 +222,10 @@ pub enum DirError {
     },
     /// The replica had a log and has none any more.
     #[error(
-        "{} holds no log, and this replica had one: it may have voted and acknowledged writes that it no longer \
-         knows, so it must not come back under its id, and an older copy of its data is refused, too. Rejoin from the \
-         other replicas with `palisade cluster repair {}`, or let a new one take its place with `palisade cluster join \
-         --replace {replica}`",
+        "{} contains no log, but this replica had one: it may have cast votes and acknowledged writes that it \
+         has now lost, so it must not restart with the same id, and an older copy of its data is also rejected. \
+         Rejoin it with `palisade cluster repair {}`, or replace it with `palisade cluster join --replace \
+         {replica}`",
         log.display(), dir.display()
     )]
     LogGone {
@@ -238,8 +238,8 @@ pub enum DirError {
     },
     /// A recovery was begun and did not end.
     #[error(
-        "a recovery was begun in {} and did not end: end it with `palisade cluster recover {} --yes`, or, if the \
-         others are back, give it up with `palisade cluster recover {} --abandon`",
+        "a recovery in {} did not finish: finish it with `palisade cluster recover {} --yes`, or, if the other \
+         replicas are back, cancel it with `palisade cluster recover {} --abandon`",
         dir.display(), dir.display(), dir.display()
     )]
     Recovering {
@@ -248,7 +248,7 @@ pub enum DirError {
     },
     /// A repair was begun and did not end.
     #[error(
-        "a repair was begun in {} and did not end: end it with `palisade cluster repair {} --yes`",
+        "a repair in {} did not finish: finish it with `palisade cluster repair {} --yes`",
         dir.display(), dir.display()
     )]
     Repairing {
@@ -256,7 +256,7 @@ pub enum DirError {
         dir: PathBuf,
     },
     /// A file does not hold what it should.
-    #[error("{} is not what it should be: {why}", path.display())]
+    #[error("{} is invalid: {why}", path.display())]
     Malformed {
         /// Which.
         path: PathBuf,
@@ -360,7 +360,7 @@ impl ReplicaDir {
         let me = self.identity.replica;
         self.config.members.iter().find(|member| member.id == me.0).map(Into::into).ok_or_else(
             || {
-                let why = format!("replica {me} is not among its members");
+                let why = format!("replica {me} is not listed in its members");
                 DirError::Malformed { path: self.path.join("replica.toml"), why }
             },
         )
@@ -390,8 +390,8 @@ pub(crate) fn read_config(path: &Path) -> Result<ReplicaConfig, DirError> {
     };
     if config.backup.as_ref().is_some_and(|backup| !is_usable(backup)) {
         return Err(malformed(
-            "[backup] needs either an absolute directory or [backup.s3] with endpoint and bucket, and everyHours and \
-             keep of 1 at least"
+            "[backup] needs either an absolute directory or [backup.s3] with endpoint and bucket; everyHours and \
+             keep must be at least 1"
                 .to_owned(),
         ));
     }
@@ -403,7 +403,7 @@ pub(crate) fn read_config(path: &Path) -> Result<ReplicaConfig, DirError> {
     }
     if !config.limits.is_usable() {
         return Err(malformed(format!(
-            "[limits] needs numbers of 1 to {} (which limits nothing)",
+            "[limits] values must be 1 to {} (which means no limit)",
             LimitsConfig::MAX
         )));
     }
@@ -414,7 +414,7 @@ pub(crate) fn read_config(path: &Path) -> Result<ReplicaConfig, DirError> {
     ids.dedup();
     if ids.len() != config.members.len() || ids.is_empty() {
         return Err(malformed(
-            "member ids must be unique, and there must be one at least".to_owned(),
+            "there must be at least one member, and member ids must be unique".to_owned(),
         ));
     }
     Ok(config)
@@ -459,7 +459,7 @@ mod tests {
         assert!(matches!(replica.check_log(), Err(DirError::LogGone { .. })));
         fs::remove_dir_all(replica.data()).unwrap();
         let error = replica.check_log().unwrap_err().to_string();
-        assert!(error.contains("must not come back"), "{error}");
+        assert!(error.contains("must not restart"), "{error}");
         let verbs = format!("cluster repair {}`", dir.path().display());
         assert!(error.contains(&verbs) && error.contains("join --replace 1`"), "{error}");
     }

@@ -77,7 +77,7 @@ pub enum InitError {
     #[error("{0}")]
     Invalid(String),
     /// Something is there.
-    #[error("{} is not empty: it holds {held}", dir.display())]
+    #[error("{} is not empty: it contains {held}", dir.display())]
     NotEmpty {
         /// The directory.
         dir: PathBuf,
@@ -94,7 +94,7 @@ pub enum InitError {
         source: io::Error,
     },
     /// A certificate cannot be made.
-    #[error("cannot make the cluster's certificates")]
+    #[error("cannot create the cluster's certificates")]
     Pki(#[from] PkiError),
     /// The state of a replica cannot be written.
     #[error("cannot write the replica's data")]
@@ -117,7 +117,7 @@ impl NewReplica {
     pub fn parse(text: &str) -> Result<Self, String> {
         let wrong = || {
             format!(
-                "{text:?} is no replica: write ID=HOST:PEERPORT,APIPORT, such as 1=10.0.0.1:7411,7401"
+                "{text:?} is not a valid replica: use ID=HOST:PEERPORT,APIPORT, such as 1=10.0.0.1:7411,7401"
             )
         };
         let (id, rest) = text.split_once('=').ok_or_else(wrong)?;
@@ -197,7 +197,7 @@ pub(crate) fn check(replicas: &[NewReplica]) -> Result<(), InitError> {
     let invalid = |reason: String| Err(InitError::Invalid(reason));
     if replicas.len().is_multiple_of(2) {
         return invalid(format!(
-            "{} replicas cannot outvote each other better than {}: give 1, 3 or 5",
+            "{} replicas tolerate no more failures than {}: specify 1, 3 or 5",
             replicas.len(),
             replicas.len().saturating_sub(1)
         ));
@@ -208,12 +208,12 @@ pub(crate) fn check(replicas: &[NewReplica]) -> Result<(), InitError> {
         let (peer, api) = (replica.addr(replica.peer_port), replica.addr(replica.api_port));
         if palisade_contract::host::is_unspecified(&replica.host) {
             return invalid(format!(
-                "{peer} is where to listen, and nobody is reached there: give a name or an IP"
+                "{peer} is a wildcard listen address that others cannot connect to: use a host name or a specific IP address"
             ));
         }
         for thing in [id, peer, api] {
             if !seen.insert(thing.clone()) {
-                return invalid(format!("{thing} is given twice"));
+                return invalid(format!("{thing} is specified twice"));
             }
         }
     }
@@ -246,7 +246,7 @@ pub(crate) fn claim(dir: &Path) -> Result<(), InitError> {
     names.truncate(NAMED_MAX);
     for name in &mut names {
         if is_half_made(&dir.join(&*name)) {
-            name.push_str(" (begun and never finished, it may be removed)");
+            name.push_str(" (left by an unfinished run; you can remove it)");
         }
     }
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
@@ -267,7 +267,7 @@ impl From<InitError> for palisade_cli::output::Failure {
         match error {
             InitError::Invalid(_) => Self::usage(text),
             InitError::NotEmpty { .. } => Self::new(Exit::Conflict, text)
-                .hint("give another directory: nothing is made over something else"),
+                .hint("choose another directory: existing files are never overwritten"),
             error => Self::new(Exit::of_cause(&error), text),
         }
     }
@@ -324,7 +324,7 @@ mod tests {
             let host = host.to_owned();
             let error =
                 check(&[NewReplica { id: 1, host, peer_port: 1, api_port: 2 }]).unwrap_err();
-            assert!(error.to_string().contains("is where to listen"), "{error}");
+            assert!(error.to_string().contains("is a wildcard listen address"), "{error}");
         }
     }
 
@@ -350,7 +350,7 @@ mod tests {
         let error = claim(dir.path()).unwrap_err().to_string();
         assert!(
             error.contains(
-                "replica-1, replica-2 (begun and never finished, it may be removed), replica-3"
+                "replica-1, replica-2 (left by an unfinished run; you can remove it), replica-3"
             ),
             "{error}"
         );
@@ -369,6 +369,6 @@ mod tests {
         }
         let mut even = options(PathBuf::new());
         even.replicas.pop();
-        assert!(init(&even).unwrap_err().to_string().contains("give 1, 3 or 5"));
+        assert!(init(&even).unwrap_err().to_string().contains("specify 1, 3 or 5"));
     }
 }

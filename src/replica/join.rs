@@ -116,11 +116,13 @@ pub(crate) fn neighbours(dir: &ReplicaDir, advertise: Option<&NewReplica>) -> Ou
 /// What is wrong with it.
 pub(crate) fn advertised(text: &str) -> Result<NewReplica, String> {
     let replica = NewReplica::parse(&format!("1={text}")).map_err(|_| {
-        format!("{text:?} is no address: write HOST:PEERPORT,APIPORT, such as 10.0.0.4:7411,7401")
+        format!(
+            "{text:?} is not a valid address: use HOST:PEERPORT,APIPORT, such as 10.0.0.4:7411,7401"
+        )
     })?;
     if palisade_contract::host::is_unspecified(&replica.host) {
         return Err(format!(
-            "{text:?} is where to listen, and nobody is reached there: give a name or an IP"
+            "{text:?} is a wildcard listen address that others cannot connect to: use a host name or a specific IP address"
         ));
     }
     Ok(replica)
@@ -133,8 +135,8 @@ pub(crate) fn advertised(text: &str) -> Result<NewReplica, String> {
 pub(crate) fn listening(text: &str) -> Result<NewReplica, String> {
     let wrong = || {
         format!(
-            "{text:?} is nowhere to listen: write IP:PEERPORT,APIPORT, such as 0.0.0.0:7411,7401; a name goes into \
-             --advertise"
+            "{text:?} is not a valid listen address: use IP:PEERPORT,APIPORT, such as 0.0.0.0:7411,7401; put \
+             host names in --advertise"
         )
     };
     let replica = NewReplica::parse(&format!("1={text}")).map_err(|_| wrong())?;
@@ -188,8 +190,8 @@ pub(crate) async fn first_steps(dir: &ReplicaDir, rt: Rt, neighbours: &Neighbour
         match error {
             // For good: whoever starts it again and again should not.
             JoinError::Refused { .. } => Failure { exit: Exit::Conflict, ..failure }.hint(format!(
-                "this directory is of no use any more: `palisade cluster status` shows who may come, and \
-                 `palisade cluster join` makes another one instead of {}",
+                "this directory can no longer be used: `palisade cluster status` lists the enrolled replicas, \
+                 and `palisade cluster join` creates a new directory to replace {}",
                 dir.path.display()
             )),
             _ => failure,
@@ -206,9 +208,9 @@ pub(crate) async fn first_steps(dir: &ReplicaDir, rt: Rt, neighbours: &Neighbour
             .map_err(|error| failed(&format!("cannot write {}", path.display()), &error))?;
     }
     if lacks_secrets(dir) {
-        return Err(Failure::new(Exit::Error, "the cluster gave no CA key to this replica"));
+        return Err(Failure::new(Exit::Error, "the cluster did not send a CA key to this replica"));
     }
-    tracing::info!(replica = %dir.identity.replica, "the cluster let this replica in");
+    tracing::info!(replica = %dir.identity.replica, "the cluster admitted this replica");
     Ok(())
 }
 
@@ -222,8 +224,8 @@ fn check_pair(secrets: &[(String, Vec<u8>)]) -> Outcome {
     let (Some(cert), Some(key)) = (text("ca.pem"), text("ca.key")) else { return Ok(()) };
     match palisade_api::pki::Authority::from_pem(cert, key) {
         Ok(_) => Ok(()),
-        Err(error) => Err(Failure::caused("the cluster's CA is being replaced just now", &error)
-            .hint("start this replica again")),
+        Err(error) => Err(Failure::caused("the cluster's CA is being rotated", &error)
+            .hint("restart this replica")),
     }
 }
 

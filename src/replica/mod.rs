@@ -8,6 +8,6 @@ pub mod files;
 pub mod init;
 pub mod join;
 pub mod pki_files;
+pub mod recovery_journal;
 pub mod repair_journal;
 pub mod secret_keys;
-pub mod stages;

@@ -7,7 +7,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::replica::stages::{FORMAT, JournalError, read_journal, write_journal};
+use crate::replica::recovery_journal::{FORMAT, JournalError, read_journal, write_journal};
 
 /// The journal's name in a replica's directory.
 pub(crate) const MARKER: &str = "repair.json";

@@ -139,7 +139,7 @@ impl Store for Batched {
     fn linearizable(&self) -> BoxFuture<'_, Result<View, StoreError>> {
         let store = self.store.clone();
         let read = Box::pin(async move { store.linearizable().await });
-        let stopping = || Err(StoreError::Unavailable("it is stopping".to_owned()));
+        let stopping = || Err(StoreError::Unavailable("it is shutting down".to_owned()));
         Box::pin(async move { self.call(&self.reads, read).await.unwrap_or_else(stopping) })
     }
 

@@ -6,7 +6,7 @@ use palisade_client::edge;
 use palisade_raft::{Neighbours, Replica};
 use palisade_state::Store;
 
-use super::keeper::peer_tls;
+use super::renewer::peer_tls;
 use crate::replica::{dir::ReplicaDir, pki_files};
 
 /// Where a replica is reached, by its record and by what it is started with.

@@ -53,8 +53,8 @@ impl ReplicaHistory {
     }
 }
 
-const ELSEWHERE: &str = "another replica may know more, and is asked with --addr; `palisade doctor` says what is wrong \
-                         with a history, and docs/guides/audit.md how long it is kept";
+const ELSEWHERE: &str = "try another replica with --addr; `palisade doctor` reports problems with history, \
+                         and docs/guides/audit.md describes retention";
 
 fn not_yet(message: String) -> Error {
     Error::invalid(vec![Problem { pointer: "/at".to_owned(), message }])
@@ -70,14 +70,14 @@ fn elsewhere(message: String) -> Error {
 fn error(error: HistoryError) -> Error {
     match error {
         HistoryError::NotReached { revision, current } => {
-            not_yet(format!("revision {revision} is still to come: the newest is {current}"))
+            not_yet(format!("revision {revision} does not exist yet: the latest is {current}"))
         }
         HistoryError::NotYet { now_ms } => not_yet(format!(
-            "that time is not over by the cluster's clock, which is at {}",
+            "that time is in the future: the cluster's clock is at {}",
             rfc3339(now_ms)
         )),
         HistoryError::TooEarly { from_ms: Some(from_ms) } => elsewhere(format!(
-            "that is before this replica's history of records begins, at {}",
+            "that is earlier than this replica's record history, which starts at {}",
             rfc3339(from_ms)
         )),
         gone @ (HistoryError::TooOld { .. }

@@ -33,35 +33,36 @@ fn change(change: MemberChange) -> Change {
 
 fn error(error: ManageError) -> Error {
     let (code, hint) = match error.why {
-        Why::UnknownReplica => (Code::NotFound, "`palisade cluster status` shows the members"),
-        Why::Invalid => (Code::InvalidInput, "`palisade cluster status` shows the members"),
+        Why::UnknownReplica => (Code::NotFound, "`palisade cluster status` lists the members"),
+        Why::Invalid => (Code::InvalidInput, "`palisade cluster status` lists the members"),
         Why::Address => (
             Code::InvalidInput,
-            "write HOST:PEERPORT,APIPORT with two different ports, at which others reach it and no other replica is",
+            "use HOST:PEERPORT,APIPORT with two different ports, reachable by the others and not used by another replica",
         ),
         Why::Drained => (
             Code::InvalidState,
-            "`palisade cluster undrain` lets it lead again; or name another one",
+            "run `palisade cluster undrain` to let it lead again, or choose another replica",
         ),
-        Why::Removed => (Code::InvalidState, "join a new replica with `palisade cluster join`"),
-        Why::LastVoter => (Code::InvalidState, "`palisade cluster join` makes another one"),
+        Why::Removed => (Code::InvalidState, "add a new replica with `palisade cluster join`"),
+        Why::LastVoter => (Code::InvalidState, "create a new replica with `palisade cluster join`"),
         Why::AtRisk => (
             Code::InvalidState,
-            "bring the others back, or join another one, first: `palisade cluster status`",
+            "first bring the other replicas back, or add a new one; see `palisade cluster status`",
         ),
-        Why::NotAVoter | Why::NotHealthy => {
-            (Code::InvalidState, "`palisade cluster status` shows who answers and how far each is")
-        }
+        Why::NotAVoter | Why::NotHealthy => (
+            Code::InvalidState,
+            "`palisade cluster status` shows which replicas respond, and their lag",
+        ),
         Why::Busy => (Code::Conflict, "try again in a moment"),
         Why::NoLeader => (
             Code::NoQuorum,
-            "most replicas must run and reach each other: look at `palisade cluster status --local`",
+            "a majority of replicas must be running and able to reach each other: check `palisade cluster status --local`",
         ),
         Why::Unknown => (
             Code::Unavailable,
-            "`palisade cluster status --local` shows the change and for whom it waits; it cannot be taken back",
+            "`palisade cluster status --local` shows the change and what it is waiting for; it cannot be cancelled",
         ),
-        _ => (Code::Unavailable, "look at `palisade cluster status`, then ask again"),
+        _ => (Code::Unavailable, "check `palisade cluster status`, then try again"),
     };
     let mut told = Error::new(code, error.detail).hint(hint);
     // Asked again at once, a cluster that waits for somebody says less than this.

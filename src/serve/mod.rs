@@ -41,11 +41,11 @@ use crate::{
 mod batched;
 mod certificate;
 mod history_port;
-mod keeper;
 pub mod log;
 mod members;
 #[cfg(debug_assertions)]
 mod rehearsal;
+mod renewer;
 pub(crate) mod spans;
 #[cfg(test)]
 mod tests;
@@ -112,7 +112,7 @@ impl Drop for Island {
 /// What keeps it from starting, or the fault that made it stop.
 pub async fn run(options: ServeOptions, stop: impl Future<Output = ()> + Send) -> Outcome {
     // Before anything opens or is asked of another replica; once more below, with this replica's settings.
-    options.builder.check().map_err(|error| refused("cannot put the modules together", &error))?;
+    options.builder.check().map_err(|error| refused("cannot assemble the modules", &error))?;
     // Before anything is looked at: nobody mends what is being read.
     let only = options.dir.is_dir().then(|| DirLock::acquire(&options.dir)).transpose();
     let _only = only.map_err(|error| failed("cannot start", &error))?;
@@ -127,7 +127,7 @@ pub async fn run(options: ServeOptions, stop: impl Future<Output = ()> + Send) -
         let error = chain(&error);
         tracing::warn!(
             error,
-            "this replica can make no backup: copy pki/backup.key from another replica"
+            "this replica cannot create backups: copy pki/backup.key from another replica"
         );
     }
     let island = Island::start("raft").map_err(|error| failed("cannot start a thread", &error))?;
@@ -151,7 +151,7 @@ pub async fn run(options: ServeOptions, stop: impl Future<Output = ()> + Send) -
     let stopping = replica.clone();
     let stopped = island.handle.spawn(async move { stopping.shutdown().await }).await;
     if stopped.is_err() {
-        tracing::warn!("the replica did not stop cleanly; its log is whole all the same");
+        tracing::warn!("the replica did not stop cleanly, but its log is intact");
     }
     result
 }
@@ -172,7 +172,7 @@ fn assemble(builder: &Builder, dir: &ReplicaDir, source: &Source) -> Outcome<Ass
         node_lost: Duration::from_millis(dir.config.node_lost_ms),
         backups: Some(source.clone()),
     };
-    builder.assemble(settings).map_err(|error| refused("cannot put the modules together", &error))
+    builder.assemble(settings).map_err(|error| refused("cannot assemble the modules", &error))
 }
 
 fn failed(what: &str, error: &(dyn std::error::Error + 'static)) -> Failure {
@@ -196,8 +196,8 @@ fn cannot_start(dir: &Path, error: &DirError) -> Failure {
 
 fn repairable(dir: &Path, failure: Failure) -> Failure {
     failure.hint(format!(
-        "`palisade cluster repair {}` says what it would do: the replica joins again under a new id, from the others, \
-         and what it had is kept",
+        "`palisade cluster repair {}` shows a repair plan: the replica rejoins under a new id and copies the \
+         data from the others; its old data is kept",
         dir.display()
     ))
 }
@@ -227,7 +227,7 @@ async fn start_replica(
     neighbours: Neighbours,
 ) -> Outcome<Arc<Replica>> {
     dir.member().map_err(|error| failed("cannot start", &error))?;
-    let tls = keeper::peer_tls(material);
+    let tls = renewer::peer_tls(material);
     let rt: Rt = Arc::new(TokioRuntime::new(island.handle.clone()));
     let mut options =
         ReplicaOptions::new(dir.data(), dir.identity.clone(), dir.config.peer_listen, tls, rt);
@@ -237,14 +237,14 @@ async fn start_replica(
     #[cfg(debug_assertions)]
     rehearsal::rehearse(&mut options.tuning)?;
     let started = island.handle.spawn(Replica::start(options)).await;
-    let started = started.map_err(|error| failed("the replica's start panicked", &error))?;
+    let started = started.map_err(|error| failed("the replica panicked during startup", &error))?;
     let replica = started.map_err(|error| match error {
         StartError::Removed(told) | StartError::Copy(told) => Failure::new(Exit::Conflict, told),
         StartError::Lost(told) => repairable(&dir.path, Failure::new(Exit::Conflict, told)),
         error @ StartError::Identity(IdentityError::Foreign { .. }) => {
             let failure = failed("cannot start the replica", &error);
             repairable(&dir.path, failure).note(format!(
-                "where nobody put two directories together, the other one, {}, is what is damaged: it has no checksum",
+                "unless files from two directories were mixed, the corrupt file is the other one, {}: it has no checksum",
                 dir.path.join("identity.json").display()
             ))
         }
@@ -263,7 +263,9 @@ fn webhooks(dir: &ReplicaDir, rt: &Rt) -> Outcome<Arc<Https>> {
     let wrong = |why| Failure::new(Exit::Usage, format!("[webhooks] in replica.toml: {why}"));
     let options = dir.config.webhooks.options().map_err(wrong)?;
     let https = Https::new(rt.clone(), &options);
-    https.map(Arc::new).map_err(|error| failed("cannot read which servers are trusted", &error))
+    https
+        .map(Arc::new)
+        .map_err(|error| failed("cannot read the trusted server certificates", &error))
 }
 
 /// Runs everything above consensus.
@@ -280,16 +282,17 @@ async fn with_replica(
     let history = Arc::new(ReplicaHistory::of(&replica));
     let filled = filled.and_then(|()| context.ports.history.fill(history));
     let keys = crate::replica::secret_keys::of(dir, &replica);
-    let keys = keys.map_err(|error| failed("cannot read the keys of secrets in pki/", &error))?;
+    let keys =
+        keys.map_err(|error| failed("cannot read the secret encryption keys in pki/", &error))?;
     let filled = filled.and_then(|()| context.ports.secret_keys.fill(Arc::new(keys)));
     let authority = &pki.material.authority;
     let seal = ClusterSeal::derive(&authority.key_der(), authority.lineage());
     let seal = seal.map_err(|error| failed("cannot start", &error))?;
-    let seal = Arc::new(keeper::LiveSeal::new(seal));
+    let seal = Arc::new(renewer::LiveSeal::new(seal));
     let filled = filled.and_then(|()| context.ports.seal.fill(seal.clone()));
     let webhooks = webhooks(dir, &context.rt)?;
     let filled = filled.and_then(|()| context.ports.webhooks.fill(webhooks));
-    filled.map_err(|error| refused("cannot put the ports together", &error))?;
+    filled.map_err(|error| refused("cannot set up the services that modules use", &error))?;
     let running = Running::start(&assembled.registry, &context).await;
     let running = running.map_err(|error| refused("cannot start the modules", &error))?;
     let result = with_modules(assembled, dir, (pki, seal), context, replica, stop).await;
@@ -311,7 +314,7 @@ fn of_api(context: &Context, replica: &Replica) -> Context {
 async fn with_modules(
     Assembled { registry, server }: Assembled,
     dir: &ReplicaDir,
-    (pki, seal): (Pki, Arc<keeper::LiveSeal>),
+    (pki, seal): (Pki, Arc<renewer::LiveSeal>),
     context: Context,
     replica: Arc<Replica>,
     stop: impl Future<Output = ()> + Send,
@@ -346,7 +349,7 @@ async fn with_modules(
     let unusable = |error| failed("cannot use the replica's certificates", &error);
     live.replace(pki.material).map_err(unusable)?;
     let moving = (pki.neighbours, live);
-    let keeper = keeper::Keeper::new(dir, &context, &replica, moving, (seal, pki.source));
+    let keeper = renewer::Keeper::new(dir, &context, &replica, moving, (seal, pki.source));
     // `JOIN-2`
     let members: Option<Vec<Member>> =
         (!dir.is_joined()).then(|| dir.config.members.iter().map(Into::into).collect());
@@ -391,8 +394,8 @@ async fn fault(rt: &Rt, replica: &Replica) -> Failure {
                 return Failure::new(Exit::Conflict, reason);
             }
             return Failure::new(Exit::Error, format!("the replica stopped: {reason}")).hint(
-                "the other replicas go on; mend what the message names, then start this one again; if it says then that \
-                 its data is damaged, `palisade cluster repair` lets it join again",
+                "the other replicas are not affected; fix the reported problem and restart this one; if it then \
+                 reports corrupt data, rejoin it with `palisade cluster repair`",
             );
         }
         rt.sleep(FAULT_CHECK).await;
@@ -417,7 +420,7 @@ async fn become_ready(
             Ok(()) => match migrate::run(context, registry).await {
                 Ok(()) => return Ok(()),
                 Err(error) if error.retryable => tracing::debug!(%error, "not migrated yet"),
-                Err(error) => return Err(refused("cannot bring the tables up to date", &error)),
+                Err(error) => return Err(refused("cannot migrate the tables", &error)),
             },
             Err(error @ palisade_raft::FormError::NotAMember(_)) => {
                 return Err(failed("cannot form the cluster", &error));

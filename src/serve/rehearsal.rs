@@ -14,10 +14,10 @@ fn parse(text: &str) -> Option<Build> {
 /// Lets the replica run as the release that the environment names, if it names one.
 pub(super) fn rehearse(tuning: &mut Tuning) -> Outcome {
     let Ok(text) = std::env::var(VARIABLE) else { return Ok(()) };
-    let usage = || Failure::usage(format!("{VARIABLE} is VERSION/FORMAT, and {text:?} is not"));
+    let usage = || Failure::usage(format!("{VARIABLE} must be VERSION/FORMAT, got {text:?}"));
     tuning.build = parse(&text).ok_or_else(usage)?;
     let (version, format) = (tuning.build.version.as_str(), tuning.build.format_max);
-    tracing::warn!(version, format, "this replica rehearses another release");
+    tracing::warn!(version, format, "this replica is simulating another release");
     Ok(())
 }
 

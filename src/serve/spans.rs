@@ -17,8 +17,8 @@ pub(crate) fn exported_during(work: impl FnOnce() -> Outcome) -> Outcome {
         return work();
     };
     if !reqwest::Url::parse(&url).is_ok_and(|url| matches!(url.scheme(), "http" | "https")) {
-        return Err(Failure::usage(format!("{variable} is no http:// or https:// URL"))
-            .hint("name the collector's port for OTLP over HTTP, as in http://127.0.0.1:4318, or unset it"));
+        return Err(Failure::usage(format!("{variable} is not an http:// or https:// URL"))
+            .hint("set it to the collector's OTLP/HTTP endpoint, such as http://127.0.0.1:4318, or unset it"));
     }
     export(variable, work)
 }
@@ -32,8 +32,8 @@ fn export(variable: &str, work: impl FnOnce() -> Outcome) -> Outcome {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let exporter = opentelemetry_otlp::SpanExporter::builder().with_http().build();
     let exporter = exporter.map_err(|error| {
-        Failure::usage(format!("spans cannot be sent where {variable} says: {error}"))
-            .hint("look at the variables OTEL_EXPORTER_OTLP_…; the protocol is http/protobuf")
+        Failure::usage(format!("cannot export spans to the endpoint in {variable}: {error}"))
+            .hint("check the OTEL_EXPORTER_OTLP_… variables; the protocol is http/protobuf")
     })?;
     let name = std::env::var("OTEL_SERVICE_NAME").unwrap_or_else(|_| "palisade".to_owned());
     let version = KeyValue::new("service.version", env!("CARGO_PKG_VERSION"));
@@ -41,16 +41,19 @@ fn export(variable: &str, work: impl FnOnce() -> Outcome) -> Outcome {
     let provider =
         SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build();
     opentelemetry::global::set_tracer_provider(provider.clone());
-    tracing::info!(variable, "spans of requests are sent to a collector");
+    tracing::info!(variable, "exporting request spans to a collector");
     let ended = work();
     if let Err(error) = provider.shutdown() {
-        tracing::warn!(%error, "the last spans were not sent");
+        tracing::warn!(%error, "the last spans were not exported");
     }
     ended
 }
 
 #[cfg(not(feature = "otel"))]
 fn export(variable: &str, work: impl FnOnce() -> Outcome) -> Outcome {
-    tracing::warn!(variable, "no spans are sent: this binary was built without the feature `otel`");
+    tracing::warn!(
+        variable,
+        "spans are not exported: this binary was built without the `otel` feature"
+    );
     work()
 }

@@ -96,7 +96,7 @@ async fn modules_that_do_not_fit_are_refused_before_anything_opens() {
     let (builder, log) = plugins(&["twin", "twin"], "");
     let failure = fails(dir.clone(), builder).await;
     assert_eq!(failure.exit, Exit::Usage, "INVALID_CONFIG");
-    assert_eq!(failure.detail, "cannot put the modules together: module twin: is registered twice");
+    assert_eq!(failure.detail, "cannot assemble the modules: module twin: is registered twice");
     assert_eq!(files(&dir), before, "neither a lock nor a log");
     assert_eq!(told(&log), [""; 0], "nothing was started");
 }

@@ -130,9 +130,7 @@ pub fn command(command: &Command) -> Result<(), Malformed> {
         Some(Kind::Report(item)) => report(item),
         Some(Kind::RaiseFormat(item)) => raise(item),
         Some(Kind::Tick(_) | Kind::Trim(_) | Kind::ForgetReplica(_)) => Ok(()),
-        None => {
-            Err(Malformed::Invalid("the command is of a kind that this build does not know".into()))
-        }
+        None => Err(Malformed::Invalid("this build does not support the command's kind".into())),
     }
 }
 
@@ -144,10 +142,10 @@ pub fn txn(txn: &Txn) -> Result<(), Malformed> {
     let rows = txn.writes.iter().filter(|write| !is_index(&write.table)).count();
     counted(|| "a transaction".to_owned(), "writes", rows, TXN_WRITES_MAX)?;
     let steps = txn.enqueues.len() + txn.finishes.len() + txn.requeues.len();
-    counted(|| "a transaction".to_owned(), "wake-ups and ends of runs", steps, TXN_WRITES_MAX)?;
+    counted(|| "a transaction".to_owned(), "work wake-ups and completions", steps, TXN_WRITES_MAX)?;
     counted(|| "a transaction".to_owned(), "events", txn.events.len(), TXN_WRITES_MAX)?;
-    counted(|| "a transaction".to_owned(), "reads of a row", txn.points.len(), TXN_POINTS_MAX)?;
-    counted(|| "a transaction".to_owned(), "reads of a range", txn.ranges.len(), TXN_RANGES_MAX)?;
+    counted(|| "a transaction".to_owned(), "row reads", txn.points.len(), TXN_POINTS_MAX)?;
+    counted(|| "a transaction".to_owned(), "range reads", txn.ranges.len(), TXN_RANGES_MAX)?;
     bytes(|| "a transaction's response".to_owned(), txn.response.len(), RESPONSE_BYTES_MAX)?;
     txn.writes.iter().try_for_each(write)?;
     for point in &txn.points {
@@ -214,7 +212,7 @@ pub fn ends(table: &str, start: &[u8], end: Option<&[u8]>) -> Result<(), Malform
     key(table, end)?;
     rule(start <= end, || {
         let (start, end) = (shown(start), shown(end));
-        format!("a range of table {table} starts at {start}, behind its end {end}")
+        format!("a range of table {table} starts at {start}, after its end {end}")
     })
 }
 
@@ -255,7 +253,7 @@ pub fn work(kind: &str, key: &str) -> Result<(), Malformed> {
     rule(is_kind(kind), || {
         let shown = shown(kind.as_bytes());
         format!(
-            "{shown} is not a kind of work: a letter, then letters, digits, . _ -, 64 at most; all lower case"
+            "{shown} is not a valid work kind: use a lower-case letter, then lower-case letters, digits, . _ or -, at most 64 characters"
         )
     })?;
     rule(!key.is_empty(), || format!("a key of {kind} work is empty"))?;
@@ -292,11 +290,11 @@ fn form(form: &Form) -> Checked {
 }
 
 fn report(report: &ReplicaReport) -> Checked {
-    rule(report.replica != 0, || "a report names no replica".to_owned())?;
-    rule(report.format_max != 0, || "a report names no format".to_owned())?;
+    rule(report.replica != 0, || "a report has no replica id".to_owned())?;
+    rule(report.format_max != 0, || "a report has no format".to_owned())?;
     bytes(|| "a replica's version".to_owned(), report.version.len(), NAME_BYTES_MAX)
 }
 
 fn raise(raise: &RaiseFormat) -> Checked {
-    counted(|| "a raise of the format".to_owned(), "members", raise.members.len(), MEMBERS_MAX)
+    counted(|| "a format upgrade".to_owned(), "members", raise.members.len(), MEMBERS_MAX)
 }

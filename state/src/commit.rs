@@ -28,7 +28,7 @@ pub enum CommitError<E> {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// What it read kept changing.
-    #[error("changed by somebody else, {TRIES_MAX} times over: table {}, key {}", .0.table, String::from_utf8_lossy(&.0.key))]
+    #[error("modified concurrently {TRIES_MAX} times in a row: table {}, key {}", .0.table, String::from_utf8_lossy(&.0.key))]
     Conflict(Conflict),
     /// The lease moved on.
     #[error("the lease {:?} is not held: {}", .0.lease, .0.why)]
@@ -37,10 +37,10 @@ pub enum CommitError<E> {
     #[error("another run of {} for {:?} was committed first", .0.kind, .0.key)]
     Superseded(Superseded),
     /// The idempotency key was used for another request.
-    #[error("this idempotency key was used for another request")]
+    #[error("this idempotency key was used for a different request")]
     IdempotencyMismatch,
     /// The kernel found the command malformed.
-    #[error("the kernel refused the command: {0}")]
+    #[error("the state machine rejected the command: {0}")]
     Invalid(String),
 }
 
@@ -142,8 +142,8 @@ fn judge<E>(outcome: Outcome) -> Result<Committed, CommitError<E>> {
         Some(Verdict::Dropped(_)) => {
             Err(CommitError::Invalid("a transaction is never dropped".to_owned()))
         }
-        None => Err(CommitError::Invalid(
-            "the outcome is of a kind that this build does not know".to_owned(),
-        )),
+        None => {
+            Err(CommitError::Invalid("this build does not support the outcome's kind".to_owned()))
+        }
     }
 }

@@ -41,7 +41,7 @@ pub fn advance(tx: &mut Tx, consumer: &str, seq: u64) -> Result<(), TxError> {
     let last = tx.view().last_event();
     if seq > last {
         return Err(TxError::Invalid(format!(
-            "{consumer} cannot be done with event {seq}, the last one is {last}"
+            "{consumer} cannot acknowledge event {seq}: the last event is {last}"
         )));
     }
     if seq > position(tx, consumer)? {
@@ -64,14 +64,14 @@ pub struct Cursor {
 #[non_exhaustive]
 pub enum CursorError {
     /// Its text is not one.
-    #[error("{text:?} is not a cursor, which looks like 1042@cl_…: begin without one")]
+    #[error("{text:?} is not a valid cursor, such as 1042@cl_…: start without a cursor")]
     Unreadable {
         /// What was given.
         text: String,
     },
     /// Of another cluster, or of this one before a restore.
     #[error(
-        "the cursor is of cluster {theirs}, this is {ours}: read everything again and begin without a cursor"
+        "the cursor belongs to cluster {theirs}, but this is {ours}: list everything again and start without a cursor"
     )]
     OtherCluster {
         /// The cluster that it names.
@@ -81,7 +81,7 @@ pub enum CursorError {
     },
     /// Ahead of the last event.
     #[error(
-        "the cursor is at {seq}, the last one here is {last}: ask a replica that is further on"
+        "the cursor is at {seq}, but this replica's last entry is {last}: use a replica that is further ahead"
     )]
     Ahead {
         /// Where it is.
@@ -91,7 +91,7 @@ pub enum CursorError {
     },
     /// What follows it has left memory.
     #[error(
-        "the cursor is at {seq}, and the oldest in memory is {first}: what is between has left memory, so read everything again and begin at {first}"
+        "the cursor is at {seq}, but the oldest entry in memory is {first}: list everything again and start at {first}"
     )]
     Behind {
         /// Where it is.
@@ -174,7 +174,7 @@ mod tests {
         assert_eq!("1042@cl_1".parse(), Ok(cursor));
         for text in ["", "@", "7", "7@", "@cl", "+7@cl", "-1@cl", "99999999999999999999@cl"] {
             let error = text.parse::<Cursor>().unwrap_err();
-            assert!(error.to_string().contains("is not a cursor"), "{error}");
+            assert!(error.to_string().contains("is not a valid cursor"), "{error}");
         }
     }
 }

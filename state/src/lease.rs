@@ -80,7 +80,7 @@ pub(crate) fn check(state: &State, entry_term: u64, held: &FenceCheck) -> Result
         why: why.to_owned(),
     };
     let Some(lease) = state.leases.get(held.lease.as_str()) else {
-        return Err(refuse(None, "nobody holds it"));
+        return Err(refuse(None, "it has no holder"));
     };
     let fence = held.fence.map(Fence::from).unwrap_or_default();
     if lease.owner.as_ref() != held.worker || lease.incarnation != held.incarnation {
@@ -90,7 +90,10 @@ pub(crate) fn check(state: &State, entry_term: u64, held: &FenceCheck) -> Result
         return Err(refuse(Some(lease.fence), "it was granted again under a newer fence"));
     }
     if fence.term != entry_term {
-        return Err(refuse(Some(lease.fence), "an election came after the fence"));
+        return Err(refuse(
+            Some(lease.fence),
+            "a leader election happened after the fence was issued",
+        ));
     }
     Ok(())
 }
@@ -144,7 +147,7 @@ pub(crate) fn beat(
         return Err(Fenced {
             lease: String::new(),
             current: None,
-            why: "a newer incarnation of this worker lives".to_owned(),
+            why: "a newer incarnation of this worker is running".to_owned(),
         });
     }
     let same_membership = before

@@ -1,11 +1,11 @@
-//! The kernel: one replicated state machine, pure and deterministic.
+//! The replicated state machine. It is pure and deterministic.
 //!
-//! Everything that Palisade remembers lives here, and the kernel knows nothing of nodes, workloads
+//! It holds all replicated state, but knows nothing about nodes, workloads
 //! or tenants. It has seven primitives (tables, transactions, leases, the work queue, the clock,
 //! the outbox and the audit chain); modules build the rest.
 //!
-//! **Architecture invariant:** this crate does no I/O, reads no clock, draws no random number,
-//! spawns nothing and iterates over nothing whose order is not part of state.
+//! **Architecture invariant:** this crate does no I/O, reads no clock, uses no randomness,
+//! spawns no tasks, and iterates only over collections whose order is part of the state.
 
 pub mod audit;
 pub mod change;
@@ -23,13 +23,13 @@ mod lenient;
 pub mod limits;
 pub mod machine;
 pub mod memory;
+mod new_epoch;
 pub mod outbox;
 pub mod past;
 pub mod planted;
 pub mod port;
 pub mod queue;
 mod ranges;
-mod rebirth;
 mod recent;
 mod record;
 pub mod replicas;
@@ -48,8 +48,8 @@ pub use clock::Clock;
 pub use command::{Command, Outcome, Role, Txn, Verdict};
 pub use fence::Fence;
 pub use machine::{ApplyError, Machine, Published, Retired};
+pub use new_epoch::rebirth;
 pub use port::{ReplicaId, Rt, Runtime, SharedStore, Store, StoreError};
-pub use rebirth::rebirth;
 pub use record::{Record, Stamp};
 pub use replicas::ReplicaRow;
 pub use state::{Formation, Name, Position, State};

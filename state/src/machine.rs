@@ -30,7 +30,7 @@ use crate::{
 pub enum ApplyError {
     /// Written by a newer build.
     #[error(
-        "log entry {index} has format {format}, this build reads up to {FORMAT}: run a newer binary"
+        "log entry {index} has format {format}, but this build supports formats up to {FORMAT}: run a newer binary"
     )]
     NewerFormat {
         /// Where.
@@ -39,14 +39,16 @@ pub enum ApplyError {
         format: u32,
     },
     /// A command kind of a newer build.
-    #[error("log entry {index} holds a command that this build does not know: run a newer binary")]
+    #[error(
+        "log entry {index} contains a command that this build does not support: run a newer binary"
+    )]
     UnknownCommand {
         /// Where.
         index: u64,
     },
     /// The cluster moved on to a format that this build does not read.
     #[error(
-        "log entry {index} raises the cluster's format to {format}, this build reads up to {FORMAT}: run a newer binary"
+        "log entry {index} raises the cluster's format to {format}, but this build supports formats up to {FORMAT}: run a newer binary"
     )]
     FormatRaised {
         /// Where.
@@ -318,7 +320,7 @@ impl Machine {
                 Verdict::Applied(vec![])
             }
             Some(Kind::WorkerBeat(beat)) => match Role::try_from(beat.role) {
-                Err(_) => Verdict::Invalid(format!("role {} is not known", beat.role)),
+                Err(_) => Verdict::Invalid(format!("unknown role {}", beat.role)),
                 Ok(role) => {
                     match lease::beat(&mut self.state, at, &beat, role, &mut self.changes) {
                         Ok(()) => Verdict::Applied(vec![]),
@@ -327,7 +329,7 @@ impl Machine {
                 }
             },
             Some(Kind::LeaseRelease(release)) => match Role::try_from(release.role) {
-                Err(_) => Verdict::Invalid(format!("role {} is not known", release.role)),
+                Err(_) => Verdict::Invalid(format!("unknown role {}", release.role)),
                 Ok(role) => {
                     lease::release(&mut self.state, at, &release, role, &mut self.changes);
                     Verdict::Applied(vec![])
@@ -361,7 +363,7 @@ impl Machine {
 
     fn form(&mut self, form: Form) -> Verdict {
         if self.state.formation.is_some() {
-            return Verdict::Invalid("the cluster is formed already".to_owned());
+            return Verdict::Invalid("the cluster is already formed".to_owned());
         }
         let Form { cluster, lineage, epoch } = form;
         self.state.formation = Some(Formation { cluster, lineage, epoch }.into());

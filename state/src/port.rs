@@ -77,7 +77,7 @@ pub fn jittered(rt: &dyn Runtime, base: Duration) -> Duration {
 pub enum StoreError {
     /// No leader with a quorum within the deadline; nothing was proposed, or it is certain that
     /// nothing was applied.
-    #[error("no quorum of replicas answered within {waited_ms} ms")]
+    #[error("no quorum of replicas responded within {waited_ms} ms")]
     NoQuorum {
         /// How long the caller waited.
         waited_ms: u64,
@@ -93,10 +93,10 @@ pub enum StoreError {
     #[error("too large: {0}")]
     TooLarge(String),
     /// What was proposed breaks a rule and would be refused everywhere: a defect of its builder.
-    #[error("the command breaks a rule: {0}")]
+    #[error("invalid command: {0}")]
     Invalid(String),
     /// There is no such revision yet.
-    #[error("revision {revision} is not reached yet; the cluster is at {current}")]
+    #[error("revision {revision} does not exist yet; the cluster is at {current}")]
     NotReached {
         /// What was asked for.
         revision: u64,
@@ -226,7 +226,7 @@ impl Shortage {
     #[must_use]
     pub fn in_brief(&self) -> String {
         let Self { replica, free_bytes, needed_bytes, .. } = self;
-        format!("replica {replica} has {free_bytes} bytes free, and {needed_bytes} must be")
+        format!("replica {replica} has {free_bytes} bytes free, but needs {needed_bytes}")
     }
 }
 
@@ -235,7 +235,7 @@ impl fmt::Display for Shortage {
         let Self { replica, path, free_bytes, needed_bytes } = self;
         write!(
             f,
-            "replica {replica} has {free_bytes} bytes ({} MiB) free under {path}, and {needed_bytes} ({} MiB) must be",
+            "replica {replica} has {free_bytes} bytes ({} MiB) free under {path}, but needs {needed_bytes} ({} MiB)",
             free_bytes >> 20,
             needed_bytes >> 20
         )

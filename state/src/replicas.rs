@@ -59,16 +59,20 @@ pub(crate) fn forget(state: &mut State, forget: ForgetReplica, changes: &mut Cha
 pub(crate) fn may_raise(state: &State, raise: &RaiseFormat) -> Result<(), String> {
     let (wanted, active) = (raise.format, state.format());
     if wanted < active {
-        return Err(format!("the format is {active} already and never goes down"));
+        return Err(format!("the format is already {active} and cannot be lowered"));
     }
     if raise.members.is_empty() {
-        return Err("a format is raised for the members that are named, and none is".to_owned());
+        return Err("a format upgrade must list at least one member".to_owned());
     }
     for member in &raise.members {
         match state.replicas.get(member).map_or(0, |row| row.format_max) {
-            0 => return Err(format!("replica {member} has not reported which formats it reads")),
+            0 => {
+                return Err(format!("replica {member} has not reported which formats it supports"));
+            }
             reads if reads < wanted => {
-                return Err(format!("replica {member} reads formats up to {reads}, not {wanted}"));
+                return Err(format!(
+                    "replica {member} supports formats up to {reads}, not {wanted}"
+                ));
             }
             _ => {}
         }

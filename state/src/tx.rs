@@ -444,7 +444,7 @@ fn index_row(table: &str, index: &str, key: &str, primary: &[u8]) -> Result<KeyB
     if key.contains('\0') {
         let key = key.escape_default();
         return Err(TxError::Invalid(format!(
-            "index {index} of table {table} takes no key with a zero byte: \"{key}\""
+            "index {index} of table {table} does not allow a zero byte in a key: \"{key}\""
         )));
     }
     let row = joined(&[key.as_bytes(), primary]);

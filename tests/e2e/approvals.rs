@@ -43,7 +43,7 @@ impl Acme {
 #[test]
 fn a_removal_waits_until_somebody_else_approves_it() {
     let acme = Acme::new();
-    let next = ["waits for 1 more operator of tenant acme", "palisade approval approve ap_"];
+    let next = ["needs 1 more operator of tenant acme", "palisade approval approve ap_"];
     let held = acme.who("ada", &["-o", "json", "workload", "rm", "web"]).says(&next).json();
     let (id, digest) = (text(&held, "/id").to_owned(), text(&held, "/digest").to_owned());
     assert_eq!(text(&held, "/state"), "held");
@@ -56,7 +56,7 @@ fn a_removal_waits_until_somebody_else_approves_it() {
     acme.admin(&["--timeout", "1s", "approval", "wait", &id]).ends(7);
     // Not on a terminal, nobody is asked: it is shown, and not approved.
     let shown = acme.who("bob", &["approval", "approve", &id]).ends(2);
-    shown.says(&["workloads.remove", "workload/web", "--digest is missing"]);
+    shown.says(&["workloads.remove", "workload/web", "--digest is required"]);
     let approved = acme.who("bob", &approve).ok();
     assert!(approved.stdout.contains("approved and released"), "{}", approved.stdout);
     acme.who("ada", &["approval", "wait", &id]).ok();
@@ -114,7 +114,7 @@ fn the_clusters_own_policy_is_never_there_for_good() {
         text(&shown, "/mode").to_owned()
     };
     set(&["--require", "1=3"]).ok();
-    let held = set(&["--off"]).says(&["waits for 1 more operator of the cluster"]).json();
+    let held = set(&["--off"]).says(&["needs 1 more operator of the cluster"]).json();
     assert_eq!((text(&held, "/state"), mode().as_str()), ("held", "on"), "QUO-6");
     // Whoever has the CA's key is somebody else than whoever has a token.
     let dir = cluster.dir(0);

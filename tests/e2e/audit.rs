@@ -61,7 +61,7 @@ fn what_a_workload_was_and_who_changed_it_is_told_and_the_export_is_verified_wit
     let before = (first - 1).to_string();
     cluster.home.palisade(&["workload", "show", "web", "--at", &before]).ends(3);
     let future = ["workload", "show", "web", "--at", "2199-01-01T00:00:00Z"];
-    cluster.home.palisade(&future).ends(2).says(&["not over"]);
+    cluster.home.palisade(&future).ends(2).says(&["in the future"]);
     cluster.stop(0);
     cluster.spawn(0);
     cluster.ready(0);

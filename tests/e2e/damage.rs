@@ -21,7 +21,7 @@ fn written(segment: &Path) -> u64 {
 #[track_caller]
 fn refused(replicas: &Replicas, segment: &Path, word: &str) {
     let name = segment.file_name().unwrap().to_str().unwrap();
-    let out = replicas.refuses(HURT).ends(1).says(&[name, "damaged", "at byte", "cluster repair"]);
+    let out = replicas.refuses(HURT).ends(1).says(&[name, "corrupt", "at byte", "cluster repair"]);
     assert!(!out.stderr.contains("panicked"), "{out:#?}");
     replicas.write(0, &format!("during-{word}-0"));
     replicas.write(1, &format!("during-{word}-1"));

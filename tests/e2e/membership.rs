@@ -133,7 +133,7 @@ fn a_replica_joins_and_another_is_removed() {
     ]);
     let dir = all.dir(index);
     let shown = all.home.palisade(&["cluster", "repair", dir.to_str().unwrap()]).ends(2);
-    let (why, how) = ("removed: replica 1 was removed", "as one more replica");
+    let (why, how) = ("removed: replica 1 was removed", "as an additional replica");
     assert!(shown.stdout.contains(why) && shown.stdout.contains(how), "{shown:#?}");
     let other = (index + 1) % 3;
     all.write(other, "after");
@@ -196,7 +196,7 @@ fn a_dead_replica_is_replaced_under_load_and_nothing_is_lost() {
     // The dead one wakes up and is told.
     all.spawn(dead);
     assert_eq!(all.ends(dead), 4, "{}", all.log(dead));
-    assert!(all.log(dead).contains("took its place"), "{}", all.log(dead));
+    assert!(all.log(dead).contains("replaced it"), "{}", all.log(dead));
 }
 
 #[test]
@@ -215,7 +215,9 @@ fn leadership_moves_a_replica_is_drained_and_wrong_requests_are_refused() {
     cluster(&["join", "there", "--advertise", "127.0.0.1:1"]).ends(2);
     let taken = all.peer_addr(0);
     let taken = format!("{taken},9");
-    cluster(&["join", "there", "--advertise", &taken]).ends(2).says(&["replica 1 has the address"]);
+    cluster(&["join", "there", "--advertise", &taken])
+        .ends(2)
+        .says(&["replica 1 already has the address"]);
     let mut stranger = all.home.command(&["cluster", "remove", "2"]);
     stranger.env("PALISADE_TOKEN", "pal_nobody_00000000000000000000000000000000");
     crate::support::finish(&mut stranger).ends(5);
@@ -257,7 +259,7 @@ fn leadership_moves_a_replica_is_drained_and_wrong_requests_are_refused() {
     all.home
         .palisade(&["cluster", "remove", &living.to_string()])
         .ends(4)
-        .says(&["only 1 would answer and 2 must", "--force"]);
+        .says(&["only 1 would respond, but 2 are required", "--force"]);
 }
 
 #[test]

@@ -142,7 +142,7 @@ fn the_ca_is_replaced_under_running_servers() {
     let early = create(&all, "early-token", &[]);
     let writer = Writer::start(all.api.clone());
     let began = all.home.palisade(&["pki", "rotate"]).ok();
-    assert!(began.stdout.contains("replacement 1 is adding"), "{began:?}");
+    assert!(began.stdout.contains("rotation 1 has been adding"), "{began:?}");
     all.home.palisade(&["pki", "rotate"]).ends(4).says(&["on its way"]);
     ends(&all, 1);
     let written = writer.end();
@@ -363,9 +363,9 @@ fn a_client_certificate_that_is_revoked_or_out_of_its_time_is_refused_in_words()
     let (over, early) = (made(now_ms - day_ms), made(now_ms + day_ms));
     for index in 0..3 {
         let (status, detail) = whoami(&all, index, (&over.cert_pem, &over.key_pem));
-        assert!(status == 401 && detail.contains("user/admin ended at 20"), "PKI-7: {detail}");
+        assert!(status == 401 && detail.contains("user/admin expired at 20"), "PKI-7: {detail}");
         let (status, detail) = whoami(&all, index, (&early.cert_pem, &early.key_pem));
-        assert!(status == 401 && detail.contains("is valid only from 20"), "PKI-7: {detail}");
+        assert!(status == 401 && detail.contains("is not valid until 20"), "PKI-7: {detail}");
     }
     // A token beside it does not help: the certificate is what the connection was made with.
     let mut api = all.api.clone();

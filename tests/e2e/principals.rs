@@ -114,7 +114,7 @@ fn a_certificate_lets_in_as_its_principal_while_its_key_is_enrolled() {
     };
     certify("nobody", "nobody.crt").ends(3);
     certify("ops", "ops.crt").ok();
-    certify("ops", "ops.crt").ends(2).says(&["exists already"]);
+    certify("ops", "ops.crt").ends(2).says(&["already exists"]);
     let ca = fs::read_to_string(dir.join("pki/ca.pem")).unwrap();
     let whoami = |name: &str| {
         let read = |ending: &str| fs::read_to_string(file(&format!("{name}.{ending}"))).unwrap();
@@ -154,13 +154,13 @@ fn the_command_line_comes_with_a_certificate_and_keeps_it_in_a_context() {
     palisade("principal create eve --client-cert ops.crt").ends(5).says(&["user/ops"]);
     palisade("context add ops --client-cert ops.crt --client-key foreign.key")
         .ends(2)
-        .says(&["another certificate"]);
+        .says(&["does not match the certificate"]);
     palisade("context add ops --client-cert foreign.crt")
         .ends(5)
-        .says(&["refuses the client certificate"]);
+        .says(&["rejected the client certificate"]);
     palisade("context add ops --client-cert ops.crt --api-token-file x")
         .ends(2)
-        .says(&["give one"]);
+        .says(&["pass only one"]);
     palisade("context add ops --client-cert ops.crt").ok();
     palisade("context add ops").ends(4);
     fs::remove_file(cluster.home.path().join("ops.key")).unwrap();

@@ -210,9 +210,9 @@ fn a_backup_that_cannot_be_used_or_written_is_refused_and_changes_nothing() {
     }
     restore(&replicas, 1, &["a.backup", "--dir", "r", "--key", "wrong.key"])
         .ends(1)
-        .says(&["wrong.key", "sealed with the backup key"]);
+        .says(&["wrong.key", "encrypted with backup key"]);
     restore(&replicas, 1, &["a.backup", "--dir", "r"]).ends(2).says(&["--key"]);
-    assert!(!home.path().join("r").exists(), "nothing was made");
+    assert!(!home.path().join("r").exists(), "nothing was created");
     restore(&replicas, 1, &["a.backup", "--dir", "cluster", "--key", &key])
         .ends(4)
         .says(&["not empty", "replica-1"]);
@@ -302,7 +302,7 @@ fn a_schedule_writes_backups_and_the_doctor_says_when_it_cannot() {
             .home
             .palisade(&["doctor"])
             .stdout
-            .contains("the last good backup is 0 h old")
+            .contains("the last successful backup is 0 h old")
             .then_some(())
     });
     let files: Vec<PathBuf> =
@@ -337,12 +337,12 @@ fn the_last_of_three_goes_on_alone_and_its_agents_come_back() {
     }
     replicas.kill(0);
     replicas.kill(2);
-    let shown = recover(&replicas, 1, &[]).ends(2).says(&["nothing was done", "--yes"]);
+    let shown = recover(&replicas, 1, &[]).ends(2).says(&["nothing was changed", "--yes"]);
     assert!(
-        shown.stdout.contains("cannot be reached") && shown.stdout.contains("is lost"),
+        shown.stdout.contains("unreachable") && shown.stdout.contains("are lost"),
         "{shown:#?}"
     );
-    recover(&replicas, 1, &["--yes"]).ok().says(&["the only one", "backup"]);
+    recover(&replicas, 1, &["--yes"]).ok().says(&["the only member", "backup"]);
     recover(&replicas, 1, &["--yes"]).ok().says(&["nothing to recover"]);
     replicas.spawn(1);
     replicas.ready(1);
@@ -441,8 +441,8 @@ fn a_recovery_that_was_begun_is_not_ended_over_a_quorum_and_can_be_given_up() {
         recover(&replicas, 1, flags).ends(4).says(&["majority", "--abandon", "--even-with-quorum"]);
     }
     recover(&replicas, 1, &["--abandon", "--yes"]).ends(2);
-    recover(&replicas, 1, &["--abandon"]).ok().says(&["again what it was"]);
-    recover(&replicas, 1, &["--abandon"]).ok().says(&["nothing to give up"]);
+    recover(&replicas, 1, &["--abandon"]).ok().says(&["again; the backup was kept"]);
+    recover(&replicas, 1, &["--abandon"]).ok().says(&["nothing to abandon"]);
     assert!(!marker.exists());
     replicas.spawn(1);
     replicas.ready(1);

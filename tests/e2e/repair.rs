@@ -63,17 +63,17 @@ fn a_damaged_replica_is_repaired_and_nothing_acknowledged_is_lost() {
     (0..30).for_each(|number| all.write(number % 3, &format!("before-{number}")));
     repair(&all, &["--yes"]).ends(4).says(&["in use", &all.pid(HURT).to_string()]);
     all.stop(HURT);
-    repair(&all, &["--yes"]).ends(4).says(&["is damaged", "palisade serve --dir", "--force"]);
+    repair(&all, &["--yes"]).ends(4).says(&["is corrupt", "palisade serve --dir", "--force"]);
     let segment = all.segment(HURT);
     hurt(&segment);
     let damaged = fs::read(&segment).unwrap();
     let dir = all.dir(HURT);
     let verb = format!("palisade cluster repair {}", dir.display());
-    let refused = all.refuses(HURT).ends(1).says(&["damaged", "at byte", &verb]);
-    repair(&all, &["--replica", "3"]).ends(2).says(&["of replica 2", "--replica says 3"]);
-    let shown = repair(&all, &[]).ends(2).says(&["nothing was done", "--yes"]);
+    let refused = all.refuses(HURT).ends(1).says(&["corrupt", "at byte", &verb]);
+    repair(&all, &["--replica", "3"]).ends(2).says(&["belongs to replica 2", "--replica is 3"]);
+    let shown = repair(&all, &[]).ends(2).says(&["nothing was changed", "--yes"]);
     assert_eq!(place(&refused.stderr), place(&shown.stdout), "serve and repair say the same");
-    assert!(shown.stdout.contains("in the place of replica 2"), "{shown:#?}");
+    assert!(shown.stdout.contains("replacing replica 2"), "{shown:#?}");
     (0..10).for_each(|number| all.write(2 * (number % 2), &format!("during-{number}")));
 
     let done = repair(&all, &["-o", "json", "--yes"]).json();
@@ -112,8 +112,8 @@ fn without_a_quorum_nothing_is_repaired_and_nothing_is_lost() {
     let (log, elsewhere) = (all.dir(HURT).join("data/log"), all.home.path().join("log-that-was"));
     fs::rename(&log, &elsewhere).unwrap();
     all.refuses(HURT).ends(1).says(&[
-        "holds no log",
-        "must not come back",
+        "contains no log",
+        "must not restart",
         "palisade cluster repair",
     ]);
     for flags in [&[][..], &["--yes"]] {
@@ -123,7 +123,7 @@ fn without_a_quorum_nothing_is_repaired_and_nothing_is_lost() {
     assert!(!all.dir(HURT).join("damaged-2").exists());
     // What was not repaired may be put back, and starts.
     fs::rename(&elsewhere, &log).unwrap();
-    repair(&all, &["--yes"]).ends(4).says(&["is damaged"]);
+    repair(&all, &["--yes"]).ends(4).says(&["is corrupt"]);
     all.spawn(HURT);
     all.ready(HURT);
     all.write(HURT, "two-of-three");
@@ -151,7 +151,11 @@ fn a_directory_whose_replica_runs_elsewhere_is_not_repaired() {
     all.ready(HURT);
     fs::remove_dir_all(copy.join("data/log")).unwrap();
     let args = ["cluster", "repair", copy.to_str().unwrap(), "--yes"];
-    all.home.palisade(&args).ends(4).says(&["answers the leader", "copy", "palisade cluster join"]);
+    all.home.palisade(&args).ends(4).says(&[
+        "is responding to the leader",
+        "copy",
+        "palisade cluster join",
+    ]);
     // What is no replica's is left alone.
     let empty = all.home.path().join("empty");
     all.home.palisade(&["cluster", "repair", empty.to_str().unwrap(), "--yes"]).ends(3);
@@ -159,5 +163,5 @@ fn a_directory_whose_replica_runs_elsewhere_is_not_repaired() {
     all.home
         .palisade(&["cluster", "repair", empty.to_str().unwrap(), "--yes"])
         .ends(2)
-        .says(&["which replica it was", "--replica"]);
+        .says(&["cannot determine the replica's id", "--replica"]);
 }

@@ -134,8 +134,8 @@ fn elsewhere_is_refused(home: &Home) {
     std::fs::write(dir.join("chapter-1"), "precious").unwrap();
     let fresh = ["dev", "--detach", "--fresh", "--dir", dir.to_str().unwrap()];
     let refused: Out = home.palisade(&fresh);
-    refused.ends(4).says(&["leads to another cluster", "--replace-context"]);
+    refused.ends(4).says(&["refers to another running cluster", "--replace-context"]);
     let refused: Out = home.palisade(&[&fresh[..], &["--replace-context"]].concat());
-    refused.ends(4).says(&["not of `palisade dev`"]);
+    refused.ends(4).says(&["do not belong to `palisade dev`"]);
     assert_eq!(std::fs::read_to_string(dir.join("chapter-1")).unwrap(), "precious");
 }

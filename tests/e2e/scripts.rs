@@ -59,7 +59,7 @@ fn a_verb_does_all_its_work_and_prints_what_a_script_can_use() {
     run(&dev, "subscription rotate any -o name").ends(2).says(&["--secret-ref"]);
     finish(dev.home.command(&["auth", "whoami"]).env("PALISADE_TOKEN", ""))
         .ends(2)
-        .says(&["set and empty"]);
+        .says(&["set but empty"]);
 }
 
 #[test]
@@ -75,7 +75,9 @@ fn the_name_of_a_tenants_thing_does_not_remove_the_clusters() {
         let listed = run(&dev, &format!("{noun} ls --tenant acme -o name")).ok().stdout;
         let name = listed.trim();
         assert_eq!(run(&dev, &format!("{noun} show {name} -o json")).json()["tenant"], "acme");
-        run(&dev, &format!("{noun} rm {name} --tenant other")).ends(2).says(&["of tenant acme"]);
+        run(&dev, &format!("{noun} rm {name} --tenant other"))
+            .ends(2)
+            .says(&["belongs to tenant acme"]);
         assert_eq!(
             run(&dev, &format!("{noun} rm {name}")).stdout,
             format!("{noun}/acme/x removed\n")
@@ -119,7 +121,7 @@ fn a_log_that_is_followed_says_when_its_replica_has_frozen() {
     says("begun");
     let replicas = ["replica-1", "replica-2", "replica-3"].map(|name| dev.pid(name).unwrap());
     replicas.into_iter().for_each(procs::freeze);
-    says("broke off; asking another");
+    says("was interrupted; trying another");
     assert!(!logs.wait().unwrap().success());
     replicas.into_iter().for_each(procs::kill);
 }
@@ -150,7 +152,7 @@ fn tails_go_on_with_each_record_once_when_their_replica_dies() {
     for (mut tail, path) in tails {
         tail.kill().unwrap();
         let said = String::from_utf8(tail.wait_with_output().unwrap().stderr).unwrap();
-        assert!(said.contains("asking another replica"), "{said}");
+        assert!(said.contains("trying another replica"), "{said}");
         let printed = fs::read_to_string(path).unwrap();
         let seq = |line| number(&serde_json::from_str(line).unwrap(), "/record/seq");
         let numbers: Vec<u64> = printed.lines().map(seq).collect();

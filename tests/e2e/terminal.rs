@@ -141,7 +141,7 @@ fn who_sits_at_a_terminal_is_asked_before_he_approves() {
     terminal.types(&["n", "Enter"]);
     let left = terminal.ended();
     assert_eq!(left.last().unwrap(), &format!("{END}5."), "{left:?}");
-    home.palisade(&["approval", "approve", &approval]).ends(2).says(&["--digest is missing"]);
+    home.palisade(&["approval", "approve", &approval]).ends(2).says(&["--digest is required"]);
 }
 
 #[test]

@@ -190,7 +190,7 @@ fn newer_is_refused(all: &Replicas, file: &Path, change: impl FnOnce(&mut Vec<u8
     fs::write(file, &newer).unwrap();
     let path = file.to_str().unwrap();
     let out = all.refuses(0).ends(1);
-    let out = out.says(&[path, "has format 2", "knows formats up to 1", "newer release"]);
+    let out = out.says(&[path, "has format 2", "supports formats up to 1", "newer release"]);
     assert!(!out.stderr.contains("panicked") && !out.stderr.contains("repair"), "{out:#?}");
     assert_eq!(fs::read(file).unwrap(), newer, "it is left as it is");
     fs::write(file, whole).unwrap();

@@ -135,7 +135,7 @@ fn a_plugin_is_not_added_as_a_module() {
     }
     let error = Builder::new().module(Acme).check().unwrap_err();
     assert_eq!(error.code, Code::InvalidConfig);
-    assert_eq!(error.detail, "module acme-pets: has a plugin id and was not added as a plugin");
+    assert_eq!(error.detail, "module acme-pets: has a plugin id but was not added as a plugin");
     assert!(Builder::new().plugin(Acme).check().is_ok());
 }
 

@@ -54,14 +54,14 @@ impl Peer {
     pub fn at(mut self, now_ms: u64) -> Self {
         let (from, to) = (self.not_before_ms, self.not_after_ms);
         let word = match now_ms {
-            now if now < from => Some(format!("is valid only from {} on", rfc3339(from))),
+            now if now < from => Some(format!("is not valid until {}", rfc3339(from))),
             // The last second is one of it.
-            now if now >= to.saturating_add(1000) => Some(format!("ended at {}", rfc3339(to))),
+            now if now >= to.saturating_add(1000) => Some(format!("expired at {}", rfc3339(to))),
             _ => None,
         };
         self.out_of_time = word.map(|word| {
             format!(
-                "the client certificate of {} {word}, and here it is {}",
+                "the client certificate of {} {word}; the local time is {}",
                 self.uri,
                 rfc3339(now_ms)
             )
@@ -103,7 +103,7 @@ pub fn peer_of(der: &[u8]) -> Result<Peer, PkiError> {
         .collect();
     let [uri] = uris.as_slice() else {
         return Err(PkiError::Certificate(format!(
-            "it has {} palisade:// names and should have one",
+            "it has {} palisade:// names; expected one",
             uris.len()
         )));
     };

@@ -1,9 +1,9 @@
-//! The cluster's certificates: its CA, what it issues, and who a certificate names.
+//! The cluster's certificates: its CA, the certificates that it issues, and the identities in them.
 //!
 //! # Invariants
-//! - `PKI-1` Whoever a certificate is for is in one URI name, `palisade://<lineage>/…`; nothing of
-//!   a signing request but its public key gets into a certificate.
-//! - `PKI-2` A key is certified only for who proved to hold it (the request's self-signature).
+//! - `PKI-1` A certificate's identity is one URI name, `palisade://<lineage>/…`. Only the public key
+//!   of a signing request is copied into a certificate.
+//! - `PKI-2` A key is certified only with proof of possession (the request's self-signature).
 //! - `PKI-4` is in `live.rs`, `PKI-7` in `tls.rs`.
 
 mod ca;
@@ -63,7 +63,7 @@ pub enum PkiError {
         source: std::io::Error,
     },
     /// Not PEM, or PEM of something else.
-    #[error("{what} holds no {wanted} in PEM form")]
+    #[error("{what} contains no {wanted} in PEM format")]
     Pem {
         /// A file or a thing.
         what: String,
@@ -71,12 +71,10 @@ pub enum PkiError {
         wanted: &'static str,
     },
     /// A certificate and a key that do not belong together.
-    #[error(
-        "the certificate and the key of {0} do not belong together: restore the pair from one backup"
-    )]
+    #[error("the certificate and key of {0} do not match: restore both from the same backup")]
     Mismatch(String),
     /// A certificate, key or request could not be made.
-    #[error("cannot make the {what}")]
+    #[error("cannot create the {what}")]
     Make {
         /// What.
         what: &'static str,
@@ -91,10 +89,10 @@ pub enum PkiError {
     #[error("the certificate cannot be used: {0}")]
     Certificate(String),
     /// rustls refuses it.
-    #[error("TLS cannot be set up with this certificate and key")]
+    #[error("cannot set up TLS with this certificate and key")]
     Tls(#[source] rustls::Error),
     /// Clients cannot be verified with this CA.
-    #[error("clients cannot be verified with this CA")]
+    #[error("cannot verify clients with this CA")]
     Verifier(#[source] rustls::server::VerifierBuilderError),
 }
 
@@ -353,7 +351,7 @@ impl Authority {
     ) -> Result<Issued, PkiError> {
         if !palisade_contract::id::is_name(name) {
             return Err(PkiError::Certificate(format!(
-                "{name:?} is no name for an operator: {}",
+                "{name:?} is not a valid operator name: {}",
                 palisade_contract::id::NAME_RULE
             )));
         }

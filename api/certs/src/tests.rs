@@ -37,7 +37,7 @@ fn a_ca_survives_pem() {
 fn a_ca_with_another_key_is_refused() {
     let (one, other) = (Authority::create("a", NOW).unwrap(), Authority::create("a", NOW).unwrap());
     let refused = Authority::from_pem(one.cert_pem(), &other.key_pem()).unwrap_err();
-    assert!(refused.to_string().contains("do not belong together"), "{refused}");
+    assert!(refused.to_string().contains("do not match"), "{refused}");
 }
 
 #[test]
@@ -338,8 +338,8 @@ mod connections {
         };
         let told = |at_ms| shown(&ours, at_ms).unwrap().unwrap().at(now_ms).out_of_time;
         assert_eq!(told(now_ms), None);
-        assert!(told(now_ms - day_ms).unwrap().contains("ended at"), "PKI-7");
-        assert!(told(now_ms + day_ms).unwrap().contains("is valid only from"), "PKI-7");
+        assert!(told(now_ms - day_ms).unwrap().contains("expired at"), "PKI-7");
+        assert!(told(now_ms + day_ms).unwrap().contains("is not valid until"), "PKI-7");
         shown(&theirs, now_ms - day_ms).expect_err("of another CA");
         shown(&theirs, now_ms + day_ms).expect_err("of another CA");
     }

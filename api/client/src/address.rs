@@ -6,10 +6,10 @@ use std::fmt;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
     /// There is no plaintext port.
-    #[error("{0:?} has no TLS: replicas have no plaintext port; write https://host:port")]
+    #[error("{0:?} does not use TLS: replicas have no plaintext port; use https://host:port")]
     Plain(String),
     /// It is not `https://host:port`.
-    #[error("{0:?} is not an address: write host:port or https://host:port")]
+    #[error("{0:?} is not a valid address: use host:port or https://host:port")]
     Malformed(String),
 }
 

@@ -33,7 +33,7 @@ impl Client {
                     if !answers {
                         return Err(io::Error::new(
                             io::ErrorKind::TimedOut,
-                            "the replica answers no more",
+                            "the replica stopped responding",
                         ));
                     }
                     answers = http.get(health.clone()).timeout(patience).send().await.is_ok();

@@ -105,7 +105,7 @@ pub enum ContextError {
         reason: String,
     },
     /// There is no such context.
-    #[error("there is no context {name:?} in {}", path.display())]
+    #[error("context {name:?} not found in {}", path.display())]
     Unknown {
         /// The name.
         name: String,
@@ -115,20 +115,20 @@ pub enum ContextError {
         known: Vec<String>,
     },
     /// Nothing says which cluster is meant.
-    #[error("no cluster is chosen: there is no current context in {}", path.display())]
+    #[error("no cluster is selected: there is no current context in {}", path.display())]
     NoneChosen {
         /// The file.
         path: PathBuf,
     },
     /// A certificate is missing.
-    #[error("the cluster's CA is not known, so its replicas cannot be recognised")]
+    #[error("the cluster's CA is unknown, so its replicas cannot be verified")]
     NoCa,
     /// Flags that say who asks do not fit together.
     #[error("{0}")]
     Credentials(&'static str),
     /// There is no folder for the file.
     #[error(
-        "neither {FILE_VARIABLE}, XDG_CONFIG_HOME nor HOME is set, so there is no place for contexts"
+        "cannot locate the context file: none of {FILE_VARIABLE}, XDG_CONFIG_HOME and HOME is set"
     )]
     NoPlace,
     /// An address cannot be.
@@ -268,7 +268,7 @@ impl Contexts {
         self.put(context);
         let current = self.current.get_or_insert_with(|| name.clone());
         (*current != name).then(|| {
-            format!("the current context is still {current:?}; to change that: palisade context use {name}")
+            format!("the current context is still {current:?}; to switch, run: palisade context use {name}")
         })
     }
 
@@ -359,19 +359,17 @@ impl Overrides {
         let wrong = |why| Err(ContextError::Credentials(why));
         match (&self.client_cert, &self.token_file, &self.token) {
             (Some(_), Some(_), _) => {
-                wrong("--client-cert and --api-token-file both say who asks: give one")
+                wrong("--client-cert and --api-token-file cannot be used together: pass only one")
             }
             (Some(cert), None, _) => {
                 let key = self.client_key.clone().unwrap_or_else(|| cert.with_extension("key"));
                 Ok((None, Some(Secret::new(format!("{}\n{}", read(cert)?, read(&key)?)))))
             }
-            _ if self.client_key.is_some() => {
-                wrong("--client-key is the key of a certificate: give --client-cert too")
-            }
+            _ if self.client_key.is_some() => wrong("--client-key requires --client-cert"),
             (None, Some(path), _) => Ok((Some(Secret::new(read(path)?.trim())), None)),
             // A script that failed to read its token must not go on as whoever the context is.
             (None, None, Some(token)) if token.trim().is_empty() => wrong(
-                "PALISADE_TOKEN is set and empty: put a token in it, or unset it to ask as the context says",
+                "PALISADE_TOKEN is set but empty: set it to a token, or unset it to use the context's credentials",
             ),
             (None, None, Some(token)) => Ok((Some(Secret::new(token.trim())), None)),
             (None, None, None) => {

@@ -61,7 +61,7 @@ impl Refusal {
             return Self {
                 status,
                 code: code_of_status(status).to_owned(),
-                detail: format!("the server answered HTTP {status} without a reason"),
+                detail: format!("the server returned HTTP {status} without a reason"),
                 request_id,
                 ..Self::default()
             };
@@ -72,7 +72,7 @@ impl Refusal {
             detail: wire
                 .detail
                 .or(wire.title)
-                .unwrap_or_else(|| format!("the server answered HTTP {status}")),
+                .unwrap_or_else(|| format!("the server returned HTTP {status}")),
             problems: wire.errors.into_iter().map(|p| (p.pointer, p.message)).collect(),
             hint: wire.hint,
             request_id: wire.request_id.or(request_id),
@@ -122,7 +122,7 @@ pub enum ClientError {
         reason: String,
     },
     /// A replica took the request and said nothing.
-    #[error("{address} did not answer within {}", duration::timeout(*limit))]
+    #[error("{address} did not respond within {}", duration::timeout(*limit))]
     Silent {
         /// The replica.
         address: String,
@@ -130,7 +130,7 @@ pub enum ClientError {
         limit: Duration,
     },
     /// The budget is spent.
-    #[error("no replica of {replicas} answered within {}; the last said: {last}", duration::timeout(*budget))]
+    #[error("no replica (of {replicas}) responded within {}; last error: {last}", duration::timeout(*budget))]
     Spent {
         /// How many were asked.
         replicas: usize,
@@ -140,22 +140,22 @@ pub enum ClientError {
         last: Box<ClientError>,
     },
     /// The answer did not end in time.
-    #[error("the answer did not end within {}", duration::timeout(*budget))]
+    #[error("the response did not complete within {}", duration::timeout(*budget))]
     Slow {
         /// How long it was waited for.
         budget: Duration,
     },
     /// The connection broke in the middle of the answer.
-    #[error("the connection broke in the middle of the answer")]
+    #[error("the connection was lost during the response")]
     Broken(#[source] reqwest::Error),
     /// The answer is no JSON.
-    #[error("the answer is not JSON: is this a Palisade replica?")]
+    #[error("the response is not JSON: is this a Palisade replica?")]
     NotJson(#[source] serde_json::Error),
     /// The answer is no list.
-    #[error("the answer is not a list")]
+    #[error("the response is not a list")]
     NotAList,
     /// A list has more parts than are read.
-    #[error("the list has not ended after {parts} parts: narrow it with --filter")]
+    #[error("the list has more than {parts} pages: narrow it with --filter")]
     Endless {
         /// How many were read.
         parts: usize,
@@ -164,19 +164,21 @@ pub enum ClientError {
     #[error("the client certificate cannot be used: {0}")]
     Identity(String),
     /// A replica does not know who issued the client certificate.
-    #[error("{address} refuses the client certificate: it is not of a CA that this cluster trusts")]
+    #[error(
+        "{address} rejected the client certificate: it was not issued by a CA that this cluster trusts"
+    )]
     Foreign {
         /// The replica.
         address: String,
     },
     /// There is no address.
-    #[error("no replica's address is known")]
+    #[error("no replica addresses are known")]
     NoAddress,
     /// The CA cannot be used.
     #[error("the cluster's CA cannot be used: {0}")]
     Ca(String),
     /// The client could not be built.
-    #[error("the HTTP client could not be made")]
+    #[error("cannot create the HTTP client")]
     Build(#[source] reqwest::Error),
 }
 
@@ -189,7 +191,7 @@ pub(super) fn sending(address: &Address, error: reqwest::Error) -> ClientError {
                 CertificateError::UnknownIssuer => {
                     "its certificate was not issued by this context's CA".into()
                 }
-                other => format!("its certificate is refused ({other})"),
+                other => format!("its certificate was rejected ({other})"),
             };
             ClientError::Untrusted { address, reason }
         }
@@ -198,7 +200,7 @@ pub(super) fn sending(address: &Address, error: reqwest::Error) -> ClientError {
             AlertDescription::UnknownCA | AlertDescription::DecryptError,
         )) => ClientError::Foreign { address },
         _ if error.is_timeout() => {
-            ClientError::Unreachable { address, reason: "it does not answer".into() }
+            ClientError::Unreachable { address, reason: "it is not responding".into() }
         }
         _ => ClientError::Unreachable { address, reason: innermost(&error) },
     }

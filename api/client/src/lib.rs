@@ -1,8 +1,8 @@
-//! The REST client: any replica answers, and one that does not is left for another.
+//! The REST client. Any replica can serve a request; the client fails over when one does not respond.
 //!
 //! # Invariants
-//! - `CLIENT-1` Every try of one write carries the same `Idempotency-Key`, so that a retry through
-//!   a fail-over never does a thing twice.
+//! - `CLIENT-1` Every attempt of a write carries the same `Idempotency-Key`, so that a retry through
+//!   a failover never applies it twice.
 //! - `CLIENT-2` A token is sent only over TLS to a server whose certificate comes from the
 //!   context's CA, and no redirect is followed.
 

@@ -17,7 +17,7 @@ pub(super) fn config(
         roots.add(certificate).map_err(|error| ClientError::Ca(error.to_string()))?;
     }
     if roots.is_empty() {
-        return Err(ClientError::Ca("it holds no PEM certificate".into()));
+        return Err(ClientError::Ca("it contains no PEM certificate".into()));
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider)
@@ -32,12 +32,12 @@ pub(super) fn config(
             let chain =
                 CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
             let chain = chain.ok().filter(|chain| !chain.is_empty());
-            let chain = chain.ok_or_else(|| unusable("it is no PEM certificate"))?;
+            let chain = chain.ok_or_else(|| unusable("it is not a PEM certificate"))?;
             let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())
-                .map_err(|_| unusable("its key is no PEM private key"))?;
+                .map_err(|_| unusable("its key is not a PEM private key"))?;
             builder.with_client_auth_cert(chain, key).map_err(|error| match error {
                 rustls::Error::InconsistentKeys(_) => {
-                    unusable("the key is that of another certificate")
+                    unusable("the key does not match the certificate")
                 }
                 other => unusable(&other.to_string()),
             })?
@@ -65,6 +65,6 @@ mod tests {
     #[test]
     fn a_ca_that_is_none_is_refused() {
         let error = config("hello", None).unwrap_err();
-        assert!(error.to_string().contains("no PEM certificate"), "{error}");
+        assert!(error.to_string().contains("PEM certificate"), "{error}");
     }
 }

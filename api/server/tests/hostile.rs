@@ -42,9 +42,9 @@ async fn a_certificate_counts_only_in_its_time() {
     for path in ["/healthz", "/readyz", "/metrics", "/openapi.json", "/api/compute/widgets"] {
         assert_eq!(answered(&world, &operator(&world, now), path).await.0, 200, "{path}");
         let (status, detail) = answered(&world, &operator(&world, now - DAY_MS), path).await;
-        assert!(status == 401 && detail.contains("ended at"), "{path}: {status} {detail}");
+        assert!(status == 401 && detail.contains("expired at"), "{path}: {status} {detail}");
         let (status, detail) = answered(&world, &operator(&world, now + DAY_MS), path).await;
-        assert!(status == 401 && detail.contains("valid only from"), "{path}: {status} {detail}");
+        assert!(status == 401 && detail.contains("not valid until"), "{path}: {status} {detail}");
     }
 }
 

@@ -341,7 +341,7 @@ async fn a_read_waits_for_a_revision_and_says_when_there_is_none_such() {
     let refused = world.api("GET", "/widgets/a?atRevision=1000000").send().await;
     assert_eq!((refused.status.as_u16(), refused.code().as_str()), (503, "UNAVAILABLE"));
     let detail = refused.json()["detail"].as_str().unwrap().to_owned();
-    let expected = format!("revision 1000000 is not reached yet; the cluster is at {revision}");
+    let expected = format!("revision 1000000 does not exist yet; the cluster is at {revision}");
     assert_eq!(detail, expected);
 }
 

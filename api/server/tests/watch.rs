@@ -242,9 +242,9 @@ async fn what_cannot_be_watched_is_refused_and_says_why() {
         ("/widgets?watch=true&limit=3", "/limit", "leave it out"),
         ("/widgets?watch=true&cursor=x", "/cursor", "leave it out"),
         ("/widgets?watch=true&dryRun=true", "/dryRun", "leave it out"),
-        ("/widgets?watch=true&lastEventId=seven", "/lastEventId", "is not a cursor"),
+        ("/widgets?watch=true&lastEventId=seven", "/lastEventId", "is not a valid cursor"),
         ("/widgets?lastEventId=7@cl_1", "/lastEventId", "add watch=true"),
-        ("/events?watch=true&lastEventId=seven", "/cursor", "is not a cursor"),
+        ("/events?watch=true&lastEventId=seven", "/cursor", "is not a valid cursor"),
     ] {
         let refused = world.api("GET", path).send().await;
         assert_eq!((refused.status.as_u16(), refused.code().as_str()), (400, "INVALID_INPUT"));

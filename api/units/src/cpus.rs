@@ -12,23 +12,23 @@ pub const MAX: u64 = 1_000_000;
 pub fn parse(text: &str) -> Result<u64, String> {
     let text = text.trim();
     if text.starts_with('-') {
-        return Err(format!("must not be negative, is {}", quoted(text)));
+        return Err(format!("must not be negative, got {}", quoted(text)));
     }
     let (number, unit) = match Decimal::split(text) {
         Some((number, "")) => (number, 1000),
         Some((number, "m")) if number.fraction.is_empty() => (number, 1),
         _ => {
             let text = quoted(text);
-            return Err(format!("{text} is not a number of CPUs; write one such as 0.5 or 500m"));
+            return Err(format!("{text} is not a number of CPUs; use a value such as 0.5 or 500m"));
         }
     };
     if number.fraction.len() > 3 {
-        return Err(format!("{} has more than three decimals", quoted(text)));
+        return Err(format!("{} has more than three decimal places", quoted(text)));
     }
     let milli = number.times(unit).and_then(|(milli, _)| u64::try_from(milli).ok());
     milli
         .filter(|milli| milli / 1000 <= MAX)
-        .ok_or_else(|| format!("must be at most {MAX} CPUs, is {}", quoted(text)))
+        .ok_or_else(|| format!("must be at most {MAX} CPUs, got {}", quoted(text)))
 }
 
 fn trimmed(decimal: &str) -> String {

@@ -14,7 +14,10 @@ const UNITS: [(&str, u64); 5] =
 pub fn parse(text: &str) -> Result<u64, String> {
     let shown = || quoted(text);
     let invalid = || {
-        format!("{} is not a duration; write one such as \"10s\", \"1m30s\" or \"250ms\"", shown())
+        format!(
+            "{} is not a duration; use a value such as \"10s\", \"1m30s\" or \"250ms\"",
+            shown()
+        )
     };
     let too_long = || format!("{} is too long a duration", shown());
     let (mut rest, mut total) = (text.trim(), 0_u128);

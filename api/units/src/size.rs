@@ -15,10 +15,14 @@ const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
 pub fn parse(text: &str) -> Result<u64, String> {
     let text = text.trim();
     if text.starts_with('-') {
-        return Err(format!("must not be negative, is {}", quoted(text)));
+        return Err(format!("must not be negative, got {}", quoted(text)));
     }
-    let invalid =
-        || format!("{} is not a size; write bytes or a size such as \"512MB\"", quoted(text));
+    let invalid = || {
+        format!(
+            "{} is not a size; use a number of bytes or a value such as \"512MB\"",
+            quoted(text)
+        )
+    };
     let (number, suffix) = Decimal::split(text).ok_or_else(invalid)?;
     let suffix = suffix.trim().to_ascii_lowercase();
     let shift = match suffix.strip_suffix('b').unwrap_or(&suffix) {

@@ -21,17 +21,17 @@ pub struct Bench {
 
 #[derive(Debug, Subcommand)]
 enum Which {
-    /// The first ten minutes: start, apply, write latency, fail-over
+    /// Measure the first steps: startup, apply, write latency and failover
     Smoke(Smoke),
-    /// The replicas' store beside etcd, in turns on this machine, as ratios
+    /// Compare the replicated store with etcd, alternating on this machine
     Etcd(Box<Etcd>),
-    /// The API beside the kernel below it: changes, lists, watchers
+    /// Compare the API with the state machine below it: writes, lists and watches
     Api(Api),
-    /// The same workload on Palisade and on Nomad, as ratios (needs root)
+    /// Compare the same workload on Palisade and Nomad (needs root)
     Nomad(Nomad),
     /// Many idle instances on one node: start time, CPU and memory (needs root)
     Idle(Idle),
-    /// smoke, etcd and api, one after the other
+    /// Run smoke, etcd and api in sequence
     All(Smoke),
 }
 
@@ -40,7 +40,7 @@ struct Nomad {
     /// Number of instances; the goals apply to the default
     #[arg(long, default_value_t = 100, default_value_if("quick", "true", "20"), value_parser = clap::value_parser!(u16).range(1..=1000))]
     instances: u16,
-    /// The Nomad binary to measure [default: the one on the search path]
+    /// Nomad binary to measure [default: the one in PATH]
     #[arg(long, value_name = "FILE")]
     nomad: Option<PathBuf>,
     #[command(flatten)]
@@ -67,13 +67,13 @@ struct InstanceFlags {
     /// Seconds over which idle CPU is measured
     #[arg(long, default_value_t = 10, default_value_if("quick", "true", "2"), value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
-    /// One JSON object a line: in place of the table, or beside it into a file
+    /// Print one JSON object per line instead of the table, or write them to a file as well
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     json: Option<PathBuf>,
-    /// The binary to measure [default: palisade beside this program]
+    /// Binary to measure [default: palisade next to this program]
     #[arg(long, value_name = "PATH")]
     bin: Option<PathBuf>,
-    /// Where the clusters' files are; must be on a disk [default: the system's temporary directory]
+    /// Directory for cluster data; must be on a disk [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
@@ -93,90 +93,90 @@ impl InstanceFlags {
 
 #[derive(Debug, Parser)]
 struct Api {
-    /// One round, and less of everything: to see that it works
+    /// One short round, to check that it works
     #[arg(long)]
     quick: bool,
-    /// Rounds of each measure
+    /// Rounds per measurement
     #[arg(long, default_value_t = 5, default_value_if("quick", "true", "1"), value_parser = clap::value_parser!(u64).range(1..=100))]
     rounds: u64,
-    /// Seconds of each figure
+    /// Seconds per measurement
     #[arg(long, default_value_t = 3, default_value_if("quick", "true", "1"), value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
-    /// Clients that change something
+    /// Number of writing clients
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=256))]
     clients: u64,
-    /// Nodes that are listed
+    /// Number of nodes to list
     #[arg(long, default_value_t = 10_000, default_value_if("quick", "true", "1000"), value_parser = clap::value_parser!(u64).range(1..=100_000))]
     nodes: u64,
-    /// Clients that watch; a replica serves 1,024 streams of one principal
+    /// Number of watching clients; a replica serves up to 1,024 streams per principal
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=1000))]
     watchers: u64,
-    /// One JSON object a line: in place of the table, or beside it into a file
+    /// Print one JSON object per line instead of the table, or write them to a file as well
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     json: Option<PathBuf>,
-    /// The binary to measure [default: palisade beside this program]
+    /// Binary to measure [default: palisade next to this program]
     #[arg(long, value_name = "PATH")]
     bin: Option<PathBuf>,
-    /// Where the cluster's files are; must be on a disk [default: the system's temporary directory]
+    /// Directory for cluster data; must be on a disk [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
 
 #[derive(Debug, Parser)]
 struct Etcd {
-    /// Which measures, with commas between them [default: all]
+    /// Comma-separated measurements to run [default: all]
     #[arg(long, value_delimiter = ',', value_name = "MEASURE,…")]
     only: Option<Vec<String>>,
-    /// One round, and less of everything: to see that it works
+    /// One short round, to check that it works
     #[arg(long)]
     quick: bool,
-    /// Rounds of each measure
+    /// Rounds per measurement
     #[arg(long, default_value_t = 5, default_value_if("quick", "true", "1"), value_parser = clap::value_parser!(u64).range(1..=100))]
     rounds: u64,
-    /// Seconds of each figure
+    /// Seconds per measurement
     #[arg(long, default_value_t = 3, default_value_if("quick", "true", "1"), value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
-    /// Trials of a fail-over; half as many of a freeze
+    /// Number of failover trials; half as many freeze trials run
     #[arg(long, default_value_t = 20, default_value_if("quick", "true", "2"), value_parser = clap::value_parser!(u64).range(1..=1000))]
     trials: u64,
-    /// Minutes of the saturated run in which no election may happen [default: 20 s]
+    /// Minutes of saturated load during which no election may happen [default: 20 s]
     #[arg(long, default_value_t = 0, hide_default_value = true, value_parser = clap::value_parser!(u64).range(0..=1440))]
     saturate_minutes: u64,
-    /// MiB of state that are snapshotted
+    /// MiB of state to snapshot
     #[arg(long, default_value_t = 1024, default_value_if("quick", "true", "96"), value_name = "MIB", value_parser = clap::value_parser!(u64).range(1..=16384))]
     snapshot_mib: u64,
-    /// Keys for memory and restart
+    /// Number of keys for the memory and restart measurements
     #[arg(long, default_value_t = 1_000_000, default_value_if("quick", "true", "20000"), value_parser = clap::value_parser!(u64).range(1000..=20_000_000))]
     keys: u64,
-    /// Numbers of clients, with commas between them, instead of each measure's own
+    /// Comma-separated client counts, overriding each measurement's own
     #[arg(long, value_delimiter = ',', value_name = "N,…", value_parser = clap::value_parser!(u64).range(1..=1000))]
     clients: Option<Vec<u64>>,
-    /// One JSON object a line: in place of the table, or beside it into a file
+    /// Print one JSON object per line instead of the table, or write them to a file as well
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     json: Option<PathBuf>,
-    /// The binary to measure [default: palisade beside this program]
+    /// Binary to measure [default: palisade next to this program]
     #[arg(long, value_name = "PATH")]
     bin: Option<PathBuf>,
-    /// The etcd to measure [default: the one on the search path]
+    /// etcd binary to measure [default: the one in PATH]
     #[arg(long, value_name = "PATH")]
     etcd: Option<PathBuf>,
-    /// Where the clusters' files are; must be on a disk [default: the system's temporary directory]
+    /// Directory for cluster data; must be on a disk [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Measure without etcd, and so without ratios
+    /// Measure without etcd, and report no ratios
     #[arg(long, conflicts_with = "etcd")]
     ours_only: bool,
 }
 
 #[derive(Debug, clap::Args)]
 struct Smoke {
-    /// One JSON object a line
+    /// Print one JSON object per line
     #[arg(long)]
     json: bool,
-    /// Fewer rounds
+    /// Run fewer rounds
     #[arg(long)]
     quick: bool,
-    /// The binary to drive [default: palisade beside this program]
+    /// Binary to test [default: palisade next to this program]
     #[arg(long, value_name = "PATH")]
     bin: Option<PathBuf>,
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::books::{BookSeen, Books};
+use crate::final_state::{BookSeen, Books};
 
 /// Microseconds since the run began.
 pub type Micros = u64;

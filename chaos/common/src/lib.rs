@@ -3,10 +3,13 @@
 //!
 //! This crate must not depend on the product's crates, because the rig depends on it.
 
-pub mod books;
 pub mod checks;
 pub mod cli;
 pub mod clock;
+pub mod final_state;
 pub mod history;
 pub mod linear;
 pub mod random;
+
+/// The former name of [`final_state`].
+pub use final_state as books;

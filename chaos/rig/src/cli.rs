@@ -15,38 +15,38 @@ const INCOMPLETE: u8 = 3;
 /// Flags of `run`.
 #[derive(Debug, clap::Args)]
 pub struct Run {
-    /// How long faults happen
+    /// How long to inject faults
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
-    /// What decides the faults and what clients do [default: another each time]
+    /// Seed for the faults and client operations [default: random]
     #[arg(long, value_name = "[VERSION:]N", value_parser = seed::parse)]
     seed: Option<u64>,
-    /// How many replicas
+    /// Number of replicas
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=7))]
     replicas: u8,
-    /// How many agents
+    /// Number of agents
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(0..=20))]
     agents: u8,
-    /// How many clients
+    /// Number of clients
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=64))]
     clients: u32,
-    /// Which faults, with commas between them [default: all]
+    /// Comma-separated faults to inject [default: all]
     #[arg(long, value_delimiter = ',', value_name = "FAULT,…")]
     faults: Option<Vec<String>>,
-    /// Which checks, with commas between them [default: all]
+    /// Comma-separated checks to run [default: all]
     #[arg(long, value_delimiter = ',', value_name = "CHECK,…")]
     checks: Option<Vec<String>>,
-    /// Where to write report.html, report.json and history.json; it is tried before anything starts
+    /// Directory for report.html, report.json and history.json; checked before the run starts
     #[arg(long, value_name = "DIR")]
     report: Option<PathBuf>,
-    /// The binary to drive [default: palisade beside this program]
+    /// Binary to test [default: palisade next to this program]
     #[arg(long, value_name = "PATH")]
     bin: Option<PathBuf>,
-    /// The binary that replicas are rolled to, one after the other [default: the same]
+    /// Binary to upgrade the replicas to, one at a time [default: the same binary]
     #[arg(long, value_name = "PATH")]
     bin_next: Option<PathBuf>,
-    /// Keep the cluster's directory at the end: data and log of every process, and the reports if there is no --report.
-    /// It is kept anyway after a violation, and when the run broke off with an error; after Ctrl-C it never is
+    /// Keep the cluster's directory: every process's data and log, and the reports if --report is not set. It is always
+    /// kept after a violation or an error, and never after Ctrl-C
     #[arg(long)]
     keep: bool,
 }
@@ -109,7 +109,7 @@ impl Run {
 /// Whether a program that is to be driven is there; says so if not.
 pub(crate) fn can_drive(bin: Option<&std::path::Path>) -> bool {
     let Some(missing) = bin.filter(|bin| !bin.is_file()) else { return true };
-    eprintln!("error: there is no program {}; nothing was started.", missing.display());
+    eprintln!("error: program {} not found; nothing was started.", missing.display());
     false
 }
 
@@ -118,8 +118,8 @@ pub(crate) fn can_report(dir: Option<&std::path::Path>) -> bool {
     let Some(dir) = dir else { return true };
     let Err(error) = writable(dir) else { return true };
     eprintln!(
-        "error: the report cannot be written to {}: {error:#}; nothing was started. \
-         Give --report a directory that you may write into.",
+        "error: cannot write the report to {}: {error:#}; nothing was started. Pass a writable directory to \
+         --report.",
         dir.display()
     );
     false
@@ -141,11 +141,11 @@ fn checks_of(names: &[String]) -> Result<Vec<checks::Check>, String> {
 }
 
 fn writable(dir: &std::path::Path) -> Result<()> {
-    anyhow::ensure!(dir.is_dir() || !dir.exists(), "it is no directory");
-    std::fs::create_dir_all(dir).context("the directory cannot be made")?;
+    anyhow::ensure!(dir.is_dir() || !dir.exists(), "it is not a directory");
+    std::fs::create_dir_all(dir).context("cannot create the directory")?;
     let probe = dir.join(".palisade-chaos");
-    std::fs::write(&probe, b"").context("no file can be made in it")?;
-    std::fs::remove_file(&probe).context("no file can be removed from it")
+    std::fs::write(&probe, b"").context("cannot create a file in it")?;
+    std::fs::remove_file(&probe).context("cannot remove a file from it")
 }
 
 /// Runs to the end, or to Ctrl-C; either way nothing that was started is left.

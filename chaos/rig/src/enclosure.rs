@@ -47,7 +47,7 @@ impl Means {
     pub(crate) fn find() -> Self {
         let refused = || match REFUSED.get() {
             Some(why) => Err(why.clone()),
-            None => Err("namespaces were not asked for".to_owned()),
+            None => Err("namespaces were not requested".to_owned()),
         };
         let inside = inside();
         let spaces = match &inside {
@@ -107,7 +107,7 @@ pub(crate) fn tool(name: &str) -> Option<PathBuf> {
 
 fn all_there(names: &[&str]) -> Result<(), String> {
     match names.iter().find(|name| tool(name).is_none()) {
-        Some(name) => Err(format!("there is no {name}")),
+        Some(name) => Err(format!("{name} is not installed")),
         None => Ok(()),
     }
 }
@@ -116,7 +116,7 @@ fn loops() -> Result<(), String> {
     if Path::new("/dev/loop-control").exists() {
         return Ok(());
     }
-    Err("there are no loop devices".into())
+    Err("no loop devices are available".into())
 }
 
 fn faketime() -> Result<PathBuf, String> {
@@ -126,7 +126,7 @@ fn faketime() -> Result<PathBuf, String> {
         .chain([PathBuf::from("/usr/lib/faketime/libfaketime.so.1")])
         .find(|path| path.is_file())
         .ok_or_else(|| {
-            "there is no libfaketime, and the product has no switch for its clock".to_owned()
+            "libfaketime is not installed, and the product has no clock override".to_owned()
         })
 }
 
@@ -147,7 +147,7 @@ fn flags(network: bool) -> Vec<&'static str> {
 }
 
 fn allowed(network: bool) -> Result<(), String> {
-    let unshare = tool("unshare").ok_or("there is no unshare")?;
+    let unshare = tool("unshare").ok_or("unshare is not installed")?;
     let tried = Command::new(unshare).args(flags(network)).arg("true").output();
     match tried {
         Ok(output) if output.status.success() => Ok(()),
@@ -183,8 +183,8 @@ pub(crate) fn enter() -> Option<u8> {
 
 fn again(network: bool) -> std::io::Result<u8> {
     let other = |what: &str| std::io::Error::other(what.to_owned());
-    let unshare = tool("unshare").ok_or_else(|| other("there is no unshare"))?;
-    let (pid, ticks) = owner().ok_or_else(|| other("this process has no number"))?;
+    let unshare = tool("unshare").ok_or_else(|| other("unshare is not installed"))?;
+    let (pid, ticks) = owner().ok_or_else(|| other("this process has no pid"))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let mut command = tokio::process::Command::new(unshare);
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn a_tool_that_is_not_there_is_named() {
-        assert_eq!(all_there(&["sh", "no-such-tool"]), Err("there is no no-such-tool".into()));
+        assert_eq!(all_there(&["sh", "no-such-tool"]), Err("no-such-tool is not installed".into()));
         assert_eq!(all_there(&["sh"]), Ok(()));
     }
 }

@@ -139,7 +139,7 @@ impl Http {
             .connect_timeout(Duration::from_secs(1))
             .tcp_nodelay(true)
             .build()
-            .context("cannot make an HTTP client")?;
+            .context("cannot create an HTTP client")?;
         Ok(Self { client, access })
     }
 
@@ -161,7 +161,7 @@ impl Http {
         match clock::within(limit, self.send(address, request)).await {
             Some(tried) => tried,
             None => Tried::Nothing {
-                reason: format!("no answer within {} ms", limit.as_millis()),
+                reason: format!("no response within {} ms", limit.as_millis()),
                 sent: true,
             },
         }
@@ -266,7 +266,7 @@ impl Http {
             let page = format!("{path}{separator}limit={limit}{cursor}");
             let answer = self.ask(&Request::get(page), budget).await?;
             let Some(Value::Array(more)) = answer.body.get("items") else {
-                return Err(anyhow!("{path} answered no list"));
+                return Err(anyhow!("{path} did not return a list"));
             };
             items.extend(more.iter().cloned());
             match answer.body.get("nextCursor").and_then(Value::as_str) {
@@ -274,7 +274,7 @@ impl Http {
                 _ => return Ok(items),
             }
         }
-        Err(anyhow!("{path} has no end"))
+        Err(anyhow!("{path} has too many pages"))
     }
 }
 
@@ -292,12 +292,14 @@ fn chain(error: &dyn std::error::Error) -> String {
 pub fn tls(ca_pem: &str) -> Result<rustls::ClientConfig> {
     let mut roots = rustls::RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(ca_pem.as_bytes()) {
-        roots.add(certificate.context("the CA is no PEM")?).context("the CA is no certificate")?;
+        roots
+            .add(certificate.context("the CA is not valid PEM")?)
+            .context("the CA is not a certificate")?;
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .context("there is no TLS 1.3")?
+        .context("TLS 1.3 is not available")?
         .with_root_certificates(roots)
         .with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];

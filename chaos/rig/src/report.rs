@@ -156,7 +156,7 @@ impl Report {
         for check in &options.checks {
             let verdict = check.judge(history);
             if verdict.subjects == 0 && verdict.violations.is_empty() {
-                incomplete.push(format!("check {} had nothing to look at", check.id));
+                incomplete.push(format!("check {} had nothing to check", check.id));
             }
             incomplete.extend(verdict.undecided);
             checks.push(Judged {
@@ -168,7 +168,7 @@ impl Report {
             violations.extend(verdict.violations);
         }
         if history.ending.is_none() {
-            incomplete.push("what the cluster holds at the end could not be read".into());
+            incomplete.push("the cluster's final state could not be read".into());
         }
         let latency = |wanted: fn(&Operation) -> bool| {
             let chosen = history.operations.iter().filter(|operation| wanted(operation));
@@ -257,8 +257,8 @@ impl Report {
         }
         for check in &self.checks {
             let word = match (check.violations, check.subjects) {
-                (0, 0) => "nothing to look at".to_owned(),
-                (0, subjects) => format!("holds ({subjects} looked at)"),
+                (0, 0) => "nothing to check".to_owned(),
+                (0, subjects) => format!("holds ({subjects} checked)"),
                 (violations, _) => format!("VIOLATED {violations} times"),
             };
             writeln!(out, "{:<10} {word}: {}", check.id, check.claim)?;
@@ -302,7 +302,7 @@ impl Report {
     /// # Errors
     /// The disk refuses.
     pub fn write(&self, dir: &Path, history: &History) -> Result<()> {
-        std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         write(&dir.join("report.json"), self)?;
         write_bytes(&dir.join("report.html"), page::render(self, history).as_bytes())?;
         write(&dir.join("history.json"), history)

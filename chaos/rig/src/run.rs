@@ -149,12 +149,14 @@ async fn drive(
     history.exits.extend(injected.iter().filter_map(|fault| fault.wrong.clone()));
     history.ending = ending(&rig, &history.operations)
         .await
-        .inspect_err(|error| tracing::warn!(error = format!("{error:#}"), "the end cannot be read"))
+        .inspect_err(|error| {
+            tracing::warn!(error = format!("{error:#}"), "cannot read the final state")
+        })
         .ok();
     history.books = rig
         .books()
         .await
-        .inspect_err(|error| tracing::warn!(error = format!("{error:#}"), "no books were read"))
+        .inspect_err(|error| tracing::warn!(error = format!("{error:#}"), "no ledgers were read"))
         .ok();
     if options.agents > 0 {
         seen_by_api(&rig, clock, &mut history).await;
@@ -202,7 +204,7 @@ struct Watchers {
     leaders: Vec<tokio::task::JoinHandle<Vec<palisade_chaos_common::history::LeaderSeen>>>,
     instances: tokio::task::JoinHandle<Vec<InstanceSeen>>,
     exits: tokio::task::JoinHandle<Vec<palisade_chaos_common::history::Exit>>,
-    held: tokio::task::JoinHandle<Vec<palisade_chaos_common::books::BookSeen>>,
+    held: tokio::task::JoinHandle<Vec<palisade_chaos_common::final_state::BookSeen>>,
 }
 
 impl Watchers {

@@ -16,10 +16,10 @@ pub(crate) fn parse(text: &str) -> Result<u64, String> {
     let (version, number) = text.split_once(':').unwrap_or((VERSION, text));
     if version != VERSION {
         return Err(format!(
-            "the seed is of rig version {version}, and this is {VERSION}, in which it decides something else"
+            "the seed is for rig version {version}, but this is version {VERSION}, where it gives a different run"
         ));
     }
-    number.parse().map_err(|_| "a seed is a whole number below 2^64".to_owned())
+    number.parse().map_err(|_| "a seed must be a whole number below 2^64".to_owned())
 }
 
 /// A seed for a run that names none. The number of the process would not do: within namespaces it is the same each time.

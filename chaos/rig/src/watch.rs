@@ -10,8 +10,8 @@ use std::{
 };
 
 use palisade_chaos_common::{
-    books::{self, BookSeen},
     clock::{self, Clock},
+    final_state::{self, BookSeen},
     history::{Exit, InstanceSeen, LeaderSeen, ProcessSeen},
 };
 
@@ -89,7 +89,7 @@ pub(crate) async fn held(rig: Arc<Rig>, stop: Stop) -> Vec<BookSeen> {
     let mut last: Vec<BookSeen> = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         if let Ok(nodes) = rig.http.list(&format!("{BASE}/nodes"), HELD_LIMIT).await {
-            let now: Vec<BookSeen> = nodes.iter().flat_map(books::held).collect();
+            let now: Vec<BookSeen> = nodes.iter().flat_map(final_state::held).collect();
             if now != last {
                 seen.extend(now.iter().cloned());
                 last = now;
@@ -117,7 +117,7 @@ pub(crate) async fn exits(rig: Arc<Rig>, clock: Clock, stop: Stop) -> Vec<Exit> 
             if seen.len() <= RESTARTS_MAX
                 && let Err(error) = member.start()
             {
-                tracing::warn!(member = %member.name, %error, "cannot be started again");
+                tracing::warn!(member = %member.name, %error, "cannot be restarted");
             }
         }
         clock::sleep_ms(PROCESSES_EVERY_MS).await;

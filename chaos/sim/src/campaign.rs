@@ -137,8 +137,8 @@ pub(crate) fn summary(ran: &Ran) -> String {
     let died: Vec<String> =
         ran.died_at.iter().map(|(point, times)| format!("{point} {times}")).collect();
     format!(
-        "{} operations, {} acknowledged, {} unknown; {} terms, {} entries, {} states compared, {} recalled and {} \
-         not known any more; {} stopped by themselves\nended at: {}\n",
+        "{} operations, {} acknowledged, {} unknown; {} terms, {} entries, {} states compared, {} recalled and \
+         {} no longer known; {} stopped by themselves\nended at: {}\n",
         ran.operations,
         ran.acknowledged,
         ran.unknown,

@@ -13,8 +13,8 @@ use palisade_state::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    eyes::{Breach, Eyes},
     leases::Acted,
+    observer::{Breach, Eyes},
     world::Handle,
 };
 
@@ -186,7 +186,7 @@ fn left(last: &View) -> Vec<Breach> {
         if upto != chore.wanted {
             let wanted = chore.wanted;
             let message =
-                format!("chore {key} was asked for {wanted} times and is done up to {upto}");
+                format!("chore {key} was requested {wanted} times and is done up to {upto}");
             breaches.push(Breach { check: "Q1", message });
         }
     }
@@ -223,7 +223,7 @@ pub(crate) fn workers(last: &View) -> Option<Breach> {
     let message = match first_end {
         None => "no worker has a session at the end".to_owned(),
         Some(ms) if ms + palisade_state::limits::SESSION_MS < last.clock().now_ms => {
-            format!("a session that ended at {ms} ms is still there")
+            format!("a session that ended at {ms} ms still exists")
         }
         Some(_) => return None,
     };

@@ -19,52 +19,52 @@ const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-8");
 /// Whole clusters in simulated time
 #[derive(Debug, clap::Args)]
 pub struct Sim {
-    /// What decides everything in a run, `N` or `VERSION:N`; with --seeds the first one
+    /// Seed that determines the whole run, `N` or `VERSION:N`; with --seeds, the first seed
     #[arg(long, default_value = "1", value_parser = seed_of)]
     seed: u64,
-    /// How many seeds, one after the other [default: 1; with --hours as many as there is time for]
+    /// Number of consecutive seeds [default: 1; with --hours, as many as fit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     seeds: Option<u64>,
     /// Simulated minutes with faults; a quiet minute follows
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=600))]
     minutes: u64,
-    /// Runs seeds for so long, in hours of real time; what has begun then is finished
+    /// Run seeds for this many hours of real time; runs in progress are finished
     #[arg(long, value_parser = hours_of)]
     hours: Option<Duration>,
-    /// Print what happens
+    /// Print a trace of the run
     #[arg(long)]
     trace: bool,
-    /// Of the plan only these faults, by their numbers, with commas between them
+    /// Inject only these faults of the plan, as comma-separated numbers
     #[arg(long, value_delimiter = ',', value_name = "N,…")]
     keep: Option<Vec<usize>>,
-    /// Ends the plan after so many milliseconds
+    /// End the plan after this many milliseconds
     #[arg(long, value_name = "MS")]
     until: Option<u64>,
-    /// How many clients [default: as the seed says]
+    /// Number of clients [default: determined by the seed]
     #[arg(long, value_parser = clap::value_parser!(u64).range(0..=16))]
     clients: Option<u64>,
-    /// Instead of what clients do: so many writes a second, to measure the simulator's speed
+    /// Replace the client operations with this many writes per second, to measure the simulator's speed
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=10_000))]
     writes: Option<u64>,
-    /// How many machines with agents, beside the replicas [default: none]
+    /// Number of agent machines, in addition to the replicas [default: none]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(0..=20))]
     agents: Option<u64>,
-    /// Do not look for less that fails as well
+    /// Do not shrink a failure to a smaller plan
     #[arg(long)]
     no_shrink: bool,
-    /// Which faults, with commas between them; `none` for none [default: all]
+    /// Comma-separated faults to inject, or `none` [default: all]
     #[arg(long, value_delimiter = ',', value_name = "FAULT,…")]
     faults: Option<Vec<String>>,
     /// Stop at the first seed that fails
     #[arg(long)]
     stop: bool,
-    /// A defect to put into the product, in a build with the feature `planted`; `all` for one after the other
+    /// Defect to plant in the product, in a build with the `planted` feature; `all` tries each in turn
     #[arg(long, value_name = "DEFECT", hide = !cfg!(feature = "planted"))]
     plant: Option<String>,
-    /// Threads [default: one for each processor]
+    /// Number of threads [default: one per processor]
     #[arg(long)]
     jobs: Option<u64>,
-    /// Puts an error into what clients recorded once a replica has ended, for tests of what is told of a failure
+    /// Corrupt the clients' history once a replica has stopped, to test how failures are reported
     #[arg(long, hide = true)]
     spoil: bool,
 }
@@ -91,8 +91,10 @@ impl Sim {
             Some(name) => name,
         };
         if !cfg!(feature = "planted") {
-            return Err("this build can have no planted defect: build it with --features planted"
-                .to_owned());
+            return Err(
+                "this build does not support planted defects: build it with --features planted"
+                    .to_owned(),
+            );
         }
         if name == "all" {
             return Ok(None);
@@ -128,7 +130,7 @@ impl Sim {
             (allowed.first(), only_machines, self.agents, &self.plant)
         {
             let name = fault.name();
-            return Err(format!("{name} happens only where there are machines: give --agents N"));
+            return Err(format!("{name} requires agent machines: pass --agents N"));
         }
         // A task that panics is a breach, and told as one.
         std::panic::set_hook(Box::new(|_| {}));
@@ -290,18 +292,20 @@ impl Sim {
 fn seed_of(text: &str) -> Result<u64, String> {
     let (version, number) = text.split_once(':').unwrap_or((VERSION, text));
     if version != VERSION {
-        return Err(format!("the seed is of simulator version {version}, and this is {VERSION}"));
+        return Err(format!(
+            "the seed is for simulator version {version}, but this is version {VERSION}"
+        ));
     }
-    number.parse().map_err(|_| "a seed is a whole number below 2^64".to_owned())
+    number.parse().map_err(|_| "a seed must be a whole number below 2^64".to_owned())
 }
 
 /// Hours, also parts of one.
 fn hours_of(text: &str) -> Result<Duration, String> {
-    let hours: f64 = text.parse().map_err(|_| "hours are a number".to_owned())?;
+    let hours: f64 = text.parse().map_err(|_| "hours must be a number".to_owned())?;
     if hours > 0.0 && hours <= 1_000.0 {
         Ok(Duration::from_secs_f64(hours * 3600.0))
     } else {
-        Err("hours are more than 0 and at most 1000".to_owned())
+        Err("hours must be greater than 0 and at most 1000".to_owned())
     }
 }
 
@@ -316,7 +320,7 @@ mod tests {
         let error = seed_of("0.0.9-3:7").unwrap_err();
         assert_eq!(
             error,
-            format!("the seed is of simulator version 0.0.9-3, and this is {VERSION}")
+            format!("the seed is for simulator version 0.0.9-3, but this is version {VERSION}")
         );
         assert!(seed_of("x").is_err());
     }

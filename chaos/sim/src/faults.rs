@@ -123,45 +123,41 @@ impl Fault {
 
     pub(crate) fn describe(self) -> &'static str {
         match self {
-            Self::Kill => "a replica's process ends between two steps of a task",
-            Self::Power => {
-                "a replica's power is cut: what was not synced is lost, whole or in part"
-            }
-            Self::KillAll => "the processes of all replicas end at once",
-            Self::PowerAll => "the power of all replicas is cut at once",
-            Self::Point => "a replica ends at a named place of its code",
-            Self::CutOneWay => "a link carries nothing in one direction",
-            Self::CutBoth => "a link carries nothing",
-            Self::Isolate => "a replica, mostly the leader, is cut off",
+            Self::Kill => "a replica's process crashes between two steps of a task",
+            Self::Power => "a replica loses power: unsynced data is lost, wholly or partly",
+            Self::KillAll => "all replica processes crash at once",
+            Self::PowerAll => "all replicas lose power at once",
+            Self::Point => "a replica crashes at a named point in its code",
+            Self::CutOneWay => "a link drops all traffic in one direction",
+            Self::CutBoth => "a link drops all traffic",
+            Self::Isolate => "a replica, usually the leader, is isolated",
             Self::LongIsolate => {
-                "a replica is cut off for longer than the nodes of its agents are waited for"
+                "a replica is isolated for longer than the grace period of its agents' nodes"
             }
-            Self::Split => "the replicas fall into two parts",
-            Self::Weather => "messages are lost, doubled, late, and streams break",
-            Self::Pause => "a replica's process stands still",
+            Self::Split => "the replicas are partitioned into two groups",
+            Self::Weather => "messages are lost, duplicated or delayed, and streams break",
+            Self::Pause => "a replica's process is paused",
             Self::SlowDisk => "syncs take tens or hundreds of milliseconds",
-            Self::SyncError => "a sync fails, and what it covered is lost",
-            Self::FullDisk => "a disk has no room for a while",
+            Self::SyncError => "a sync fails, and the data that it covered is lost",
+            Self::FullDisk => "a disk is full for a while",
             Self::Drift => "a clock runs up to 5 % fast or slow",
             Self::WallJump => "a wall clock jumps by up to an hour",
             Self::Snapshot => "a replica takes a snapshot",
-            Self::Replace => "a new replica takes the place of another",
-            Self::Shift => "leadership is handed over, or a replica is drained for a while",
+            Self::Replace => "a new replica replaces another",
+            Self::Shift => "leadership is transferred, or a replica is drained for a while",
             Self::Vote => {
-                "a replica loses its power right after it has voted, and whom it voted for is cut off"
+                "a replica loses power right after voting, and the candidate that it voted for is isolated"
             }
             Self::LateReplies => {
-                "replies reach a leader only when another leads, while it is asked for a read"
+                "replies reach a leader only after it was deposed, while it is serving a read"
             }
             Self::RashRemoval => {
-                "one of three voters ends, and it is asked whether another may be removed"
+                "one of three voters stops, and the removal of another is requested"
             }
             Self::WriteError => "a write, or the sync of a directory, fails with EIO",
-            Self::Misread => {
-                "a read is answered with a bit that is another, once, mostly while a replica starts"
-            }
+            Self::Misread => "a read returns a flipped bit once, usually while a replica starts",
             Self::Decay => {
-                "a bit of a file of a stopped replica is another; one that does not start is replaced"
+                "a bit flips in a stopped replica's file; the replica is replaced if it does not start"
             }
             of_agents => agents::faults::describe(of_agents),
         }

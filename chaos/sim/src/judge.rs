@@ -10,8 +10,8 @@ use palisade_state::View;
 use super::{
     chores,
     clients::{self, value_of},
-    eyes::{Breach, Eyes},
     l1,
+    observer::{Breach, Eyes},
     record::{Action, Outcome, Record},
 };
 
@@ -42,14 +42,14 @@ fn writes(records: &[Record], last: &View) -> Vec<Breach> {
             (Outcome::Refused | Outcome::Failed, 0) => {}
             (Outcome::Done(_), 0) => breaches.push(breach(
                 "L2",
-                format!("write {told} was acknowledged at {:?} and is lost", record.ended),
+                format!("write {told} was acknowledged at {:?} but lost", record.ended),
             )),
             (Outcome::Refused | Outcome::Failed, _) => breaches.push(breach(
                 "L2",
-                format!("write {told} was refused at {:?} and is there", record.ended),
+                format!("write {told} was rejected at {:?} but applied", record.ended),
             )),
             (_, times) => {
-                breaches.push(breach("L2", format!("write {told} was done {times} times")));
+                breaches.push(breach("L2", format!("write {told} was applied {times} times")));
             }
         }
     }

@@ -9,9 +9,9 @@ use palisade_state::{
 
 use super::{
     chores,
-    eyes::{Breach, Eyes},
     judge::judge,
     nodes::Nodes,
+    observer::{Breach, Eyes},
     record::{Action, Outcome, Record},
 };
 

@@ -3,7 +3,7 @@
 use palisade_chaos_common::linear::{self, Budget, Expected, Op, Verdict, What};
 
 use super::{
-    eyes::Breach,
+    observer::Breach,
     record::{Action, Outcome, Record},
 };
 

@@ -7,7 +7,7 @@ use std::{
 
 use palisade_state::{Fence, View, lease::Lease};
 
-use super::{eyes::Breach, nodes::lock};
+use super::{nodes::lock, observer::Breach};
 
 /// Who holds a lease.
 type Holder = (String, u64);

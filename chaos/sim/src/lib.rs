@@ -1,7 +1,7 @@
-//! The simulator: a whole cluster of real replicas in one thread, under faults that one seed decides.
+//! The simulator: a whole cluster of real replicas in one thread, with faults determined by a seed.
 //!
-//! What runs is the product: its consensus, log, snapshots, kernel, detectors, membership. What is simulated is what
-//! is around it: time, the network, disks, randomness, tasks. See `docs/internals/chaos.md`.
+//! The product's own consensus, log, snapshots, state machine, failure detectors and membership code run. Time, the
+//! network, disks, randomness and tasks are simulated. See `docs/internals/chaos.md`.
 
 mod agents;
 mod campaign;
@@ -10,7 +10,6 @@ mod cli;
 mod clients;
 mod clock;
 mod disk;
-mod eyes;
 mod faults;
 #[cfg(test)]
 mod faults_tests;
@@ -23,6 +22,7 @@ mod leases;
 mod members;
 mod net;
 mod nodes;
+mod observer;
 mod pace;
 mod past;
 mod planted;
@@ -61,37 +61,40 @@ use self::{
     runtime::{NodesRt, world_sleep},
     world::World,
 };
-pub(crate) use self::{eyes::Breach, faults::Fault};
+pub(crate) use self::{faults::Fault, observer::Breach};
 
 /// What is checked of each run, by its id.
 pub const CHECKS: [(&str, &str); 25] = [
-    ("L1", "each register's reads, writes and swaps have an order that explains them all"),
-    ("L2", "no acknowledged write is lost, none is done twice, and none that was refused"),
-    ("L3", "revisions that a client sees never go back, and a read misses no acknowledged write"),
+    ("L1", "each register's reads, writes and swaps are linearizable"),
+    ("L2", "no acknowledged write is lost or applied twice, and no rejected write is applied"),
+    (
+        "L3",
+        "the revisions that a client sees never decrease, and reads see all acknowledged writes",
+    ),
     ("I1", "each fence of a lease has one holder"),
-    ("I2", "fences only grow"),
-    ("I3", "what a worker commits is under the fence that it holds"),
+    ("I2", "fences only increase"),
+    ("I3", "a worker commits only under the fence that it holds"),
     (
         "I4",
-        "fences and generations on a machine's disk never fall, and nothing is started from elsewhere",
+        "fences and generations on a machine's disk never decrease, and instances start only from the saved spec",
     ),
-    ("I5", "every lease that a live worker can hold has an owner that lives"),
-    ("CLOCK", "logical time is one everywhere, and no faster than time"),
-    ("Q1", "no wake-up is lost: at the end nothing is left to do, and what was asked for is done"),
-    ("Q2", "no generation of a key is done twice"),
-    ("E1", "events are dense and in commit order; the audit chain verifies"),
-    ("H1", "what histories say of earlier revisions is what was"),
-    ("S1", "replicas at one applied index have one state"),
-    ("M1", "at most one leader for each term; no change of members loses the quorum unless forced"),
-    ("C1", "nodes never give away more than they have; their books equal their instances"),
-    ("C2", "a command is carried out at most once, ends once, and is told as it was done"),
-    ("A1", "no instance runs twice; at the end what is wanted runs, and nothing else"),
-    ("A2", "nothing is stopped that nobody wants stopped"),
-    ("A3", "no replica that is cut off from the cluster keeps an agent from going elsewhere"),
-    ("agent", "no agent gives up its session for good"),
-    ("start", "a replica or an agent starts from what a power cut left"),
+    ("I5", "every lease that a live worker can hold has a live owner"),
+    ("CLOCK", "logical time is the same on all replicas, and never runs faster than real time"),
+    ("Q1", "no wake-up is lost: at the end no work is pending, and all requested work is done"),
+    ("Q2", "no generation of a key is processed twice"),
+    ("E1", "events have no gaps and are in commit order; the audit chain verifies"),
+    ("H1", "history returns the true state of earlier revisions"),
+    ("S1", "replicas at the same applied index have the same state"),
+    ("M1", "at most one leader for each term; no membership change loses the quorum unless forced"),
+    ("C1", "nodes are never overcommitted; their ledgers match their instances"),
+    ("C2", "a command runs at most once, finishes once, and its result is reported correctly"),
+    ("A1", "no instance runs twice; at the end exactly the desired instances run"),
+    ("A2", "no instance is stopped unless that was requested"),
+    ("A3", "an isolated replica does not keep an agent from connecting to another"),
+    ("agent", "no agent abandons its session permanently"),
+    ("start", "a replica or agent can restart after a power loss"),
     ("panic", "no task panics"),
-    ("spin", "no task turns in a circle"),
+    ("spin", "no task spins in a busy loop"),
     ("quiet", "when the faults are over, everything converges"),
 ];
 
@@ -382,6 +385,6 @@ fn report(world: &World, end: Ending, keys: u64, converged: bool) -> Ran {
 fn state_of(world: &World, id: u64) -> String {
     match world.view(id) {
         Some(view) => format!("{id} is at {}", view.applied().index),
-        None => format!("{id} does not run"),
+        None => format!("{id} is not running"),
     }
 }

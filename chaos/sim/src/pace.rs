@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::eyes::Breach;
+use super::observer::Breach;
 
 /// How much faster than the world a clock can be, in millionths.
 const FASTEST_PPM: u128 = 50_000;

@@ -9,7 +9,7 @@ use futures::FutureExt;
 use palisade_raft::history::{HistoryError, OldRow, RangeOf};
 use palisade_state::View;
 
-use super::{clients::TABLE, eyes::Breach, nodes::lock, world::World};
+use super::{clients::TABLE, nodes::lock, observer::Breach, world::World};
 
 /// One state in so many is remembered.
 const EVERY: u64 = 64;

@@ -197,7 +197,7 @@ pub(crate) fn world_sleep(time: Duration) -> SimSleep {
 pub(crate) struct NodePort {
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) life: Life,
-    pub(crate) eyes: Arc<super::eyes::Eyes>,
+    pub(crate) eyes: Arc<super::observer::Eyes>,
 }
 
 impl Runtime for NodePort {
@@ -213,7 +213,7 @@ impl Runtime for NodePort {
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         if duration.is_zero() && self.nodes.spins(self.life) {
             let node = self.nodes.state().lives.get(&self.life).map_or(0, |life| life.node);
-            self.eyes.breach("spin", format!("node {node} goes round and round without rest"));
+            self.eyes.breach("spin", format!("node {node} is in a busy loop"));
             self.nodes.doom(self.life, "spin");
         }
         let at = self.nodes.clock(self.life).local(now()) + duration;

@@ -20,10 +20,10 @@ use super::{
     chores,
     clock::NodeClock,
     disk::SimDisk,
-    eyes::{self, Eyes},
     members,
     net::Net,
     nodes::{Life, Nodes, lock, now},
+    observer::{self, Eyes},
     points::End,
     runtime::{NodePort, NodesRt, world_sleep},
     setup::{member, tuning},
@@ -453,7 +453,7 @@ impl World {
                 if let Some(fleet) = &fleet {
                     fleet.look(&view);
                 }
-                if view.applied().index.is_multiple_of(eyes::EVERY) {
+                if view.applied().index.is_multiple_of(observer::EVERY) {
                     eyes.compare(id, &view);
                 }
             }

@@ -95,8 +95,8 @@ impl ApiToken {
 impl Create {
     async fn run(self, session: &Session, client: &Client) -> Outcome {
         if let Some(path) = self.out.as_ref().filter(|path| path.exists()) {
-            return Err(Failure::usage(format!("{} exists already", path.display()))
-                .hint("give another --out; a token is never written over a file"));
+            return Err(Failure::usage(format!("{} already exists", path.display()))
+                .hint("choose another --out; existing files are never overwritten"));
         }
         if self.out.is_none() {
             session.shows_a_secret("--out")?;
@@ -125,18 +125,22 @@ impl Create {
                 let call = Call::delete(format!("{BASE}/api-tokens/{}", segment(&id)));
                 let _ = client.call(call).await;
                 return Err(Failure::caused(format!("cannot write {}", path.display()), &error)
-                    .note(format!("token {id} was revoked again")));
+                    .note(format!("token {id} has been revoked")));
             }
             record["file"] = json!(path.display().to_string());
         }
         match (session.format(), &self.out) {
             (Format::Table | Format::Wide, Some(path)) => {
-                output::say(format!("token {} is in {} (mode 0600)", self.name, path.display()));
+                output::say(format!(
+                    "token {} was written to {} (mode 0600)",
+                    self.name,
+                    path.display()
+                ));
                 Ok(())
             }
             (Format::Table | Format::Wide, None) => {
                 output::say(
-                    "this is shown once; use it as PALISADE_TOKEN or with --api-token-file:",
+                    "this token is shown only once; use it as PALISADE_TOKEN or with --api-token-file:",
                 );
                 output::data(format!("{token}\n").as_bytes())
             }

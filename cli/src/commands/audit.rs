@@ -97,10 +97,10 @@ impl Sink {
             rest.extend_from_slice(&buffer[..read]);
             if progress.bytes == 0 && rest.iter().zip(BEGINNING).any(|(is, wanted)| is != wanted) {
                 return Err(Failure::usage(format!(
-                    "{} exists and is no export of the audit chain",
+                    "{} exists and is not an audit log export",
                     path.display()
                 ))
-                .hint("give another --out; nothing is written over"));
+                .hint("choose another --out; existing files are never overwritten"));
             }
             lines(&mut rest, |line| {
                 progress.take(line);
@@ -174,18 +174,18 @@ impl Export {
                 let (last, to) = (progress.last.unwrap_or_default(), &self.out);
                 let file = to.as_ref().map_or("FILE".to_owned(), |path| path.display().to_string());
                 output::say(format!(
-                    "exported up to record {last}; `palisade audit verify {file} --key KEY` verifies it anywhere"
+                    "exported up to record {last}; verify it offline with `palisade audit verify {file} --key KEY`"
                 ));
                 return Ok(());
             }
             vain = if progress.bytes > before { 0 } else { vain + 1 };
             if vain >= VAIN_MAX {
-                let why = broke.unwrap_or_else(|| "it ended early".to_owned());
+                let why = broke.unwrap_or_else(|| "the stream ended early".to_owned());
                 return Err(Failure::new(
                     Exit::Unavailable,
-                    format!("the export broke off: {why}"),
+                    format!("the export was interrupted: {why}"),
                 )
-                .hint("run it again with --out FILE: what is there is gone on with"));
+                .hint("run the command again with --out FILE to resume the export"));
             }
         }
     }
@@ -209,8 +209,11 @@ fn keys_of(given: &[String]) -> Outcome<Vec<Verifier>> {
             continue;
         }
         let read = fs::read_to_string(text).map_err(|error| {
-            Failure::caused(format!("{text:?} is no key, and no file with one"), &error)
-                .hint("`palisade audit key` prints the key of a cluster that you trust")
+            Failure::caused(
+                format!("{text:?} is neither a key nor a file that contains one"),
+                &error,
+            )
+            .hint("run `palisade audit key` against a cluster that you trust to get its key")
         })?;
         for line in read.lines().filter(|line| !line.trim().is_empty()) {
             let key = line.parse();
@@ -218,8 +221,10 @@ fn keys_of(given: &[String]) -> Outcome<Vec<Verifier>> {
         }
     }
     if keys.is_empty() {
-        return Err(Failure::usage("an export is verified with the cluster's key: give --key")
-            .hint("`palisade audit key` prints the key of a cluster that you trust"));
+        return Err(Failure::usage(
+            "--key is required: an export is verified with the cluster's key",
+        )
+        .hint("run `palisade audit key` against a cluster that you trust to get its key"));
     }
     Ok(keys)
 }
@@ -238,8 +243,8 @@ impl Verify {
             verify(BufReader::new(file), &keys)
         };
         let report = verified.map_err(|flaw| {
-            Failure::new(Exit::Error, format!("{} is not verified: {flaw}", path.display())).hint(
-                "keep it as it is; export again, compare the two, and ask who had the file in between",
+            Failure::new(Exit::Error, format!("{} failed verification: {flaw}", path.display())).hint(
+                "keep the file unchanged; export again, compare the two files, and find out who had access to it",
             )
         })?;
         tell(format, &report)?;
@@ -258,14 +263,11 @@ fn tell(format: Format, report: &Report) -> Outcome {
         return output::data(output::render_value(format, &value)?.as_bytes());
     }
     output::say(format!(
-        "verified: {records} records, {first} to {last}, of {from} to {to}; exported at {exported_at}; {checkpoints} \
-         signed checkpoints"
+        "verified: {records} records, {first} to {last}, from {from} to {to}; exported at {exported_at}; \
+         {checkpoints} signed checkpoints"
     ));
     if *first > 1 {
-        output::say(format!(
-            "records 1 to {} are not in this export, which says so itself",
-            first - 1
-        ));
+        output::say(format!("the export declares that it omits records 1 to {}", first - 1));
     }
     output::data(format!("{head}\n").as_bytes())
 }

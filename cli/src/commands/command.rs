@@ -116,7 +116,7 @@ pub(super) async fn finished(session: &Session, client: &Client, sent: &Value) -
                     Exit::TimedOut,
                     format!("command {id} is still {state} after {} s", limit.as_secs()),
                 )
-                .hint(format!("`palisade command show {id}` says what becomes of it")));
+                .hint(format!("check its progress with `palisade command show {id}`")));
             }
             None => {}
         }
@@ -141,7 +141,9 @@ fn ended(record: &Value) -> Option<Outcome> {
     let (kind, why) = (cell(record, "/kind"), Commands::result(record));
     let failure = Failure::new(exit, format!("{kind} on node {node}: {why}"));
     Some(Err(match exit {
-        Exit::Unavailable => failure.hint("`palisade node ls` shows whether its agent is there"),
+        Exit::Unavailable => {
+            failure.hint("`palisade node ls` shows whether the node's agent is connected")
+        }
         _ => failure,
     }))
 }

@@ -79,9 +79,9 @@ impl Context {
                 if contexts.get(&name).is_some() {
                     return Err(Failure::new(
                         Exit::Conflict,
-                        format!("there is a context {name:?} already"),
+                        format!("context {name:?} already exists"),
                     )
-                    .hint(format!("choose another name, or: palisade context rm {name}")));
+                    .hint(format!("choose another name, or run: palisade context rm {name}")));
                 }
                 let note = contexts.put_new(context);
                 contexts.save(&path)?;
@@ -127,7 +127,7 @@ impl Context {
 /// The context that flags and environment describe, once the cluster has let it in.
 async fn tried(global: &Global, name: &str) -> Outcome<Stored> {
     if !palisade_contract::id::is_name(name) {
-        return Err(Failure::usage("that is no name for a context")
+        return Err(Failure::usage("invalid context name")
             .hint("use lower-case letters, digits and hyphens, such as prod-eu"));
     }
     let resolved = global.overrides().resolve()?;
@@ -146,7 +146,7 @@ async fn tried(global: &Global, name: &str) -> Outcome<Stored> {
 /// Where the replicas of the cluster are and whom to trust, as it says itself to who trusts it already.
 async fn refreshed(global: &Global) -> Outcome<(Vec<String>, String)> {
     let client = super::Session::new(global.clone()).client()?;
-    let status = super::cluster::look::status(&client, false).await?;
+    let status = super::cluster::view::status(&client, false).await?;
     let members = status.get("members").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
     let mut addrs: Vec<String> = members
         .iter()
@@ -156,11 +156,11 @@ async fn refreshed(global: &Global) -> Outcome<(Vec<String>, String)> {
         .collect();
     addrs.sort();
     if addrs.is_empty() {
-        return Err(Failure::new(Exit::Error, "the cluster named no replica's address"));
+        return Err(Failure::new(Exit::Error, "the cluster returned no replica addresses"));
     }
     let trust = client.call(Call::get(format!("{BASE}/cluster/trust"))).await?.body;
     match text(&trust, "/caPem") {
-        None | Some("") => Err(Failure::new(Exit::Error, "the cluster named no CA")),
+        None | Some("") => Err(Failure::new(Exit::Error, "the cluster returned no CA")),
         Some(ca_pem) => Ok((addrs, ca_pem.to_owned())),
     }
 }

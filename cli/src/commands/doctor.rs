@@ -59,7 +59,7 @@ pub(super) async fn look(client: &Client, budget: Duration, context: Option<&str
     let best = seen.best().and_then(Seen::status);
     let answers =
         |place: &Address| seen.0.iter().any(|one| one.address == *place && one.status().is_some());
-    let leader = best.and_then(super::cluster::look::leader_address).filter(answers);
+    let leader = best.and_then(super::cluster::view::leader_address).filter(answers);
     // Whoever knows most says why when nobody leads; one that hangs would say nothing.
     let asked = leader.or_else(|| seen.best().map(|one| one.address.clone()));
     let found = cluster(client, budget, asked).await;
@@ -77,7 +77,7 @@ async fn replica(client: &Client, all: &Survey, one: &Seen) -> Value {
     let address = &one.address;
     let check = format!("replica {}", address.host_port());
     match client.ask(address, "/readyz").await {
-        Ok((200, _)) => finding(&check, "ok", "answers and is ready", ""),
+        Ok((200, _)) => finding(&check, "ok", "reachable and ready", ""),
         Ok((status, body)) => {
             let detail = serde_json::from_str::<Value>(&body)
                 .ok()
@@ -85,25 +85,30 @@ async fn replica(client: &Client, all: &Survey, one: &Seen) -> Value {
                     text(&body, "/reason").or_else(|| text(&body, "/detail")).map(str::to_owned)
                 })
                 .unwrap_or_else(|| body.chars().take(200).collect());
-            let message = format!("answers but is not ready (HTTP {status}): {}", detail.trim());
+            let message = format!("reachable but not ready (HTTP {status}): {}", detail.trim());
             finding(
                 &check,
                 "warning",
                 &message,
-                "most replicas must run and reach each other; its log says more",
+                "a majority of replicas must be running and able to reach each other; check the replica's log",
             )
         }
         Err(error @ ClientError::Untrusted { .. }) => finding(
             &check,
             "error",
             &chain(&error),
-            "the CA in the context is not this server's: compare `palisade context show` with the replica's pki/ca.pem",
+            "the context's CA does not match this server's: compare `palisade context show` with the replica's pki/ca.pem",
         ),
         // Whoever was removed or has moved need not be started.
-        Err(error) if members::is_stale(all, one) => {
-            finding(&check, "warning", &chain(&error), "no member of the cluster is reached there")
+        Err(error) if members::is_stale(all, one) => finding(
+            &check,
+            "warning",
+            &chain(&error),
+            "no cluster member is reachable at that address",
+        ),
+        Err(error) => {
+            finding(&check, "error", &chain(&error), "start the replica, or check its log")
         }
-        Err(error) => finding(&check, "error", &chain(&error), "start it, or look at its log"),
     }
 }
 
@@ -117,16 +122,18 @@ async fn recorded_address(
     let call = Call::get(format!("{BASE}/cluster")).local();
     let why = match client.call_at(recorded, &call, OWN_LIMIT).await {
         Ok(answer) if number(&answer.body, "/replica") == id => return None,
-        Ok(answer) => format!("replica {} answers there", number(&answer.body, "/replica")),
+        Ok(answer) => {
+            format!("replica {} responds at that address", number(&answer.body, "/replica"))
+        }
         Err(error) => chain(&error),
     };
     let message = format!(
-        "replica {id} answers at {}, and is recorded at {}, which agents and clients are told: {why}",
+        "replica {id} responds at {}, but its recorded address, which agents and clients use, is {}: {why}",
         at.host_port(),
         recorded.host_port()
     );
     let fix = format!(
-        "`palisade cluster set-address {id}` records where it is; or mend the way to what is recorded"
+        "record its address with `palisade cluster set-address {id}`, or make the recorded address reachable"
     );
     Some(finding("cluster.address", "error", &message, &fix))
 }
@@ -147,8 +154,8 @@ async fn backup_keys(client: &Client, seen: &Survey) -> Option<Value> {
     }
     let each: Vec<_> =
         keys.iter().map(|(replica, key)| format!("replica {replica} has {key}")).collect();
-    let message = format!("replicas seal backups with different keys: {}", each.join(", "));
-    let fix = "copy the pki/backup.key that is to stay to all of them; keep the others for the backups that they sealed";
+    let message = format!("replicas encrypt backups with different keys: {}", each.join(", "));
+    let fix = "copy one pki/backup.key to all replicas; keep the other keys for the backups that they encrypted";
     Some(finding("backup.keys-differ", "error", &message, fix))
 }
 
@@ -200,13 +207,13 @@ async fn cluster(client: &Client, budget: Duration, first: Option<Address>) -> V
     match asked {
         Ok(answer) => match answer.body.get("findings") {
             Some(Value::Array(findings)) if findings.is_empty() => {
-                vec![finding("cluster", "ok", "finds nothing wrong with itself", "")]
+                vec![finding("cluster", "ok", "passed its self-check", "")]
             }
             Some(Value::Array(findings)) => findings.clone(),
             _ => vec![finding(
                 "cluster",
                 "warning",
-                "answered its self-check with something unknown",
+                "returned an unrecognised self-check response",
                 "",
             )],
         },

@@ -151,7 +151,7 @@ async fn verify(session: &Session) -> Outcome {
         }
         _ => {
             output::say(format!(
-                "{} records, {} to {}: dense and chained, each hash is right",
+                "{} records, {} to {}: no gaps, and the hash chain is valid",
                 records.len(),
                 cell(&checked, "/first"),
                 cell(&checked, "/last"),
@@ -168,20 +168,20 @@ fn check_chain(records: &[Value]) -> Outcome<Value> {
         let seq = number(record, "/seq");
         let broken = |why: &str| {
             Failure::new(Exit::Error, format!("the audit chain is broken at record {seq}: {why}"))
-                .hint("a record was altered, taken out or put in: keep this replica's directory, and ask another with --addr")
+                .hint("a record was altered, removed or inserted: preserve this replica's directory, and query another replica with --addr")
         };
         if let Some(before) = before {
             if number(before, "/seq") + 1 != seq {
                 return Err(broken(&format!("it follows record {}", number(before, "/seq"))));
             }
             if text(before, "/hash") != text(record, "/prevHash") {
-                return Err(broken("it does not name the hash of the record before"));
+                return Err(broken("it does not contain the hash of the previous record"));
             }
         }
         match super::chain::hash(record) {
             Some(hash) if text(record, "/hash") == Some(hash.as_str()) => {}
-            Some(_) => return Err(broken("its hash is not the hash of what it says")),
-            None => return Err(broken("it is not complete")),
+            Some(_) => return Err(broken("its hash does not match its content")),
+            None => return Err(broken("it is incomplete")),
         }
         before = Some(record);
     }
@@ -290,7 +290,7 @@ mod tests {
         let mut altered = chain();
         altered[1]["actor"] = json!("token/b");
         let failure = check_chain(&altered).unwrap_err();
-        assert!(failure.detail.contains("at record 2: its hash is not"), "{failure}");
+        assert!(failure.detail.contains("at record 2: its hash does not match"), "{failure}");
         let mut missing = chain();
         missing.remove(1);
         let failure = check_chain(&missing).unwrap_err();

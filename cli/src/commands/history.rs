@@ -76,16 +76,18 @@ pub(super) fn print_with_files<V: View>(
 /// Says what is not in the list.
 fn tell(answer: &Value) {
     if answer.get("older") == Some(&Value::Bool(true)) {
-        output::say("these are the newest; there are older ones");
+        output::say("showing only the newest changes; older ones exist");
     }
     let from = number(answer, "/knownFrom");
     if from > 0 {
-        output::say(format!("this replica knows what ended at revision {from} or later"));
+        output::say(format!(
+            "this replica has the versions that ended at revision {from} or later"
+        ));
     }
     for gap in answer.get("unknown").and_then(Value::as_array).into_iter().flatten() {
         let (from, to) = (number(gap, "/from"), number(gap, "/to"));
         output::say(format!(
-            "this replica does not know what changed in revisions {from} to {to}: ask another with --addr"
+            "this replica has no history for revisions {from} to {to}: query another replica with --addr"
         ));
     }
 }

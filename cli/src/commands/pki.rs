@@ -131,7 +131,7 @@ impl Pki {
             }
             Verb::Rotate { dry_run } => {
                 output::say(
-                    "whoever has the old CA's key and reaches a replica meanwhile gets the new one: after a theft, see docs/guides/pki.md",
+                    "anyone who has the old CA key and can reach a replica during the rotation can obtain the new key: if the key was stolen, see docs/guides/pki.md",
                 );
                 change(session, Call::post(rotation).json(json!({})), dry_run).await
             }
@@ -170,7 +170,7 @@ async fn change(session: &Session, call: Call, dry_run: bool) -> Outcome {
         return Ok(());
     }
     if dry_run && matches!(session.format(), Format::Table | Format::Wide) {
-        output::say("dry run: this is what it would be");
+        output::say("dry run: showing what the result would be");
     }
     shown(session, &answer.body)
 }
@@ -193,17 +193,17 @@ fn rendered(status: &Value, now: Timestamp) -> String {
     let waiting = number(status, "/rotation/waiting");
     out.push('\n');
     if phase == "idle" {
-        out.push_str("no replacement is on its way\n");
+        out.push_str("no CA rotation is in progress\n");
     } else {
         let since = human::age(text(status, "/rotation/phaseSince"), now);
         let nth = number(status, "/rotation/number");
         out.push_str(&format!(
-            "replacement {nth} is {phase} since {since}, and waits for {waiting}\n"
+            "rotation {nth} has been {phase} for {since}, waiting for {waiting}\n"
         ));
         let waits_for = list("/rotation/waitsFor");
         for one in &waits_for {
             let (id, reason) = (cell(one, "/id"), cell(one, "/reason"));
-            out.push_str(&format!("  {id}: {reason}\n    without it: {}\n", cell(one, "/loses")));
+            out.push_str(&format!("  {id}: {reason}\n    if skipped: {}\n", cell(one, "/loses")));
         }
         let more = usize::try_from(waiting).unwrap_or(0).saturating_sub(waits_for.len());
         if more > 0 {
@@ -211,12 +211,12 @@ fn rendered(status: &Value, now: Timestamp) -> String {
         }
     }
     let count = number(status, "/certificates");
-    out.push_str(&format!("{count} certificates are known"));
+    out.push_str(&format!("{count} known certificates"));
     if status.pointer("/nextEnd/id").is_some() {
         let (id, ends) = (cell(status, "/nextEnd/id"), cell(status, "/nextEnd/notAfter"));
-        out.push_str(&format!("; the first to end is {id}'s, at {ends}"));
+        out.push_str(&format!("; the next to expire is {id}'s, at {ends}"));
     }
-    out.push_str(&format!("\n{} keys are refused\n", number(status, "/revocations")));
+    out.push_str(&format!("\n{} revoked keys\n", number(status, "/revocations")));
     out
 }
 
@@ -255,8 +255,8 @@ fn revoked(format: Format, all: &[Value], dry_run: bool) -> Outcome<String> {
     let note = if dry_run { " (dry run)" } else { "" };
     let line = |one: &Value| {
         let done = match text(one, "/status") {
-            Some("waiting") => "refused once its replica has another key",
-            _ => "refused",
+            Some("waiting") => "will be revoked once its replica has a new key",
+            _ => "revoked",
         };
         format!("{}/{} {done}{note}\n", Revocations::KIND, cell(one, "/id"))
     };
@@ -344,7 +344,7 @@ mod tests {
         assert_eq!(json, json!(all));
         let lines = revoked(Format::Table, &all, true).unwrap();
         assert!(lines.starts_with("certificate/aaaa") && lines.lines().count() == 2, "{lines}");
-        assert!(lines.ends_with("bb refused (dry run)\n"), "{lines}");
+        assert!(lines.ends_with("bb revoked (dry run)\n"), "{lines}");
     }
 
     #[test]
@@ -367,11 +367,11 @@ mod tests {
         aaaaaaaaaaaaaaaa  issuing  2026-01-01T00:00:00.000Z  2036-01-01T00:00:00.000Z
         bbbbbbbbbbbbbbbb  trusted  2026-01-01T00:00:00.000Z  2036-01-01T00:00:00.000Z
 
-        replacement 1 is trusting since 3m, and waits for 1
+        rotation 1 has been trusting for 3m, waiting for 1
           replica/3: it does not hold it
-            without it: its place
-        3 certificates are known; the first to end is node/n_1's, at 2026-01-02T00:00:00.000Z
-        0 keys are refused
+            if skipped: its place
+        3 known certificates; the next to expire is node/n_1's, at 2026-01-02T00:00:00.000Z
+        0 revoked keys
         ");
     }
 }

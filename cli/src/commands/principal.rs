@@ -182,8 +182,8 @@ impl Enrol {
 /// The SHA-256 of the key of the first certificate in a file.
 pub(super) fn key_of(file: &std::path::Path) -> Outcome<String> {
     let refused = |error: &pki::PkiError| {
-        Failure::caused(format!("{} holds no certificate", file.display()), error)
-            .hint("give a PEM file that begins with the client's own certificate")
+        Failure::caused(format!("{} contains no certificate", file.display()), error)
+            .hint("use a PEM file that starts with the client's own certificate")
     };
     let all = pki::load_certificates(file).map_err(|error| refused(&error))?;
     let spki = match all.first() {

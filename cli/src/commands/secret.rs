@@ -25,8 +25,8 @@ use crate::{
     watch::{WatchFlag, watch},
 };
 
-const SHORT: &str = "its value is in a file, or comes from a program: `palisade secret set NAME --from-file FILE`, \
-                     or `PROGRAM | palisade secret set NAME --from-file -`";
+const SHORT: &str = "read the value from a file or a pipe: `palisade secret set NAME --from-file FILE`, or `PROGRAM | palisade \
+ secret set NAME --from-file -`";
 
 /// Flags of `secret`.
 #[derive(Debug, clap::Args)]
@@ -177,13 +177,13 @@ async fn rotate_key(session: &Session, no_wait: bool, dry_run: bool) -> Outcome 
     let asked = client.call(call.dry_run(dry_run)).await?.body;
     let version = number(&asked, "/version");
     if no_wait || dry_run {
-        return print_change::<Keys>(session, &asked, &version.to_string(), "asked for", dry_run);
+        return print_change::<Keys>(session, &asked, &version.to_string(), "requested", dry_run);
     }
     let look = async || {
         Ok(rotation(&client.list(Call::get(format!("{BASE}/secret-keys"))).await?, version))
     };
     let key = session.until("palisade secret keys", look).await?;
-    let done = format!("seals all secrets, version {}", number(&key, "/version"));
+    let done = format!("encrypts all secrets, version {}", number(&key, "/version"));
     print_change::<Keys>(session, &key, &version.to_string(), &done, false)
 }
 
@@ -198,10 +198,13 @@ fn rotation(keys: &[Value], version: u64) -> ControlFlow<Value, String> {
     }
     ControlFlow::Continue(match (before, in_state("pending")) {
         (Some(old), _) if cell(old, "/state") == "retiring" => {
-            format!("the old key still seals {} of the secrets", number(old, "/secrets"))
+            format!("the old key still encrypts {} of the secrets", number(old, "/secrets"))
         }
         (_, Some(new)) if replicas(new, "/lacking") != "-" => {
-            format!("replica {} must get the new key before it is used", replicas(new, "/lacking"))
+            format!(
+                "replica {} must receive the new key before it is used",
+                replicas(new, "/lacking")
+            )
         }
         _ => "the new key is not in use yet".to_owned(),
     })
@@ -212,14 +215,14 @@ impl Set {
     fn source(&self) -> Outcome<&PathBuf> {
         if !self.on_the_command_line.is_empty() || self.value.is_some() {
             return Err(Failure::usage(
-                "a value on the command line is not taken: everybody on this machine sees it there, and the shell \
-                 keeps it in its history",
+                "a secret's value is not accepted on the command line: other users of this machine can see it \
+                 there, and the shell saves it in its history",
             )
-            .hint(format!("{SHORT}; and give it another value than the one that was written here")));
+            .hint(format!("{SHORT}; treat the value that you typed as exposed, and use a different one")));
         }
         self.from_file
             .as_ref()
-            .ok_or_else(|| Failure::usage("nothing says what the secret holds").hint(SHORT))
+            .ok_or_else(|| Failure::usage("no value was given for the secret").hint(SHORT))
     }
 
     fn input(tenant: Option<&str>, content: &SecretBytes) -> Value {
@@ -238,7 +241,7 @@ impl Set {
         let content = read(self.source()?)?;
         let client = session.client()?;
         if content.reveal().ends_with(b"\n") {
-            output::say("note: the value ends with a line feed, which is part of it");
+            output::say("note: the value ends with a newline, which is stored as part of it");
         }
         let (tenant, name) = owned(&self.secret, self.tenant.as_deref())?;
         let mut call = Call::put(path(name)).json(Self::input(tenant, &content));
@@ -268,10 +271,10 @@ fn read(path: &PathBuf) -> Outcome<SecretBytes> {
         file.take(most).read_to_end(&mut bytes).map_err(unreadable)?;
     }
     match bytes.len() {
-        0 => Err(Failure::usage(format!("{} is empty, and a secret is not", path.display()))),
+        0 => Err(Failure::usage(format!("{} is empty; a secret cannot be empty", path.display()))),
         len if len > SECRET_BYTES_MAX => {
             let what = format!(
-                "{} is larger than a secret may be: {SECRET_BYTES_MAX} bytes",
+                "{} is too large for a secret: the limit is {SECRET_BYTES_MAX} bytes",
                 path.display()
             );
             Err(Failure::usage(what))
@@ -387,7 +390,7 @@ mod tests {
         assert!(waits(&["current"]).contains("not in use"));
         assert!(waits(&["current", "pending"]).contains("replica 3"));
         assert!(waits(&["lost", "pending"]).contains("replica 3"));
-        assert!(waits(&["retiring", "current"]).contains("seals 7"));
+        assert!(waits(&["retiring", "current"]).contains("encrypts 7"));
         let seals = |states| number(&seen(states).break_value().unwrap(), "/version");
         assert_eq!(seals(&["dropped", "current"]), 2);
         assert_eq!(seals(&["lost", "current"]), 2);

@@ -46,7 +46,7 @@ pub(super) fn read(path: &Path) -> Outcome<Vec<Spec>> {
     }
     if specs.is_empty() {
         return Err(Failure::usage(format!(
-            "{} holds no .yaml, .yml, .json or .toml file",
+            "{} contains no .yaml, .yml, .json or .toml files",
             path.display()
         )));
     }
@@ -63,7 +63,7 @@ fn files(dir: &Path) -> Outcome<Vec<PathBuf>> {
     }
     if files.len() > FILES_MAX {
         return Err(Failure::usage(format!(
-            "{} holds {} specs, and at most {FILES_MAX} are taken at once",
+            "{} contains {} specs; the limit is {FILES_MAX} at a time",
             dir.display(),
             files.len()
         )));
@@ -85,8 +85,8 @@ fn parse(origin: &str, language: Option<Language>, text: &str) -> Outcome<Vec<Sp
             if are_several { format!("{origin} (spec {position})") } else { origin.to_owned() };
         if !document.value.is_object() {
             let kind = kind(&document.value);
-            return Err(Failure::usage(format!("{origin} holds {kind} where a spec belongs"))
-                .hint("a spec begins with `name: …`; see examples/hello.yaml"));
+            return Err(Failure::usage(format!("{origin} contains {kind} instead of a spec"))
+                .hint("a spec starts with `name: …`; see examples/hello.yaml"));
         }
         specs.push(Spec { value: spec_of(&origin, document), origin });
     }
@@ -126,9 +126,9 @@ fn spec_of(origin: &str, Document { mut value, mut written }: Document) -> Value
 fn kind(value: &Value) -> &'static str {
     match value {
         Value::Null => "nothing",
-        Value::Bool(_) => "true or false",
+        Value::Bool(_) => "a boolean",
         Value::Number(_) => "a number",
-        Value::String(_) => "a text",
+        Value::String(_) => "a string",
         Value::Array(_) => "a list",
         Value::Object(_) => "an object",
     }
@@ -194,19 +194,19 @@ mod tests {
         error: f:2:9: not valid TOML: extra `=`, expected nothing
         ");
         insta::assert_snapshot!(refused(None, "- 1\n- 2\n"), @r"
-        error: f holds a list where a spec belongs
-        hint: a spec begins with `name: …`; see examples/hello.yaml
+        error: f contains a list instead of a spec
+        hint: a spec starts with `name: …`; see examples/hello.yaml
         ");
     }
 
     #[test]
     fn a_key_twice_is_refused_with_its_line() {
         insta::assert_snapshot!(refused(Some(Language::Yaml), "name: a\ncount: 3\nenv:\n  count: 1\ncount: 4\n"), @r"
-        error: f:5: not valid YAML: the key `count` is there twice
+        error: f:5: not valid YAML: the key `count` appears twice
         ");
         let json = refused(Some(Language::Json), "{\"count\": 3,\n\"count\": 4}");
         assert!(json.starts_with("error: f:2:"), "{json}");
-        assert!(json.contains("the key `count` is there twice"), "{json}");
+        assert!(json.contains("the key `count` appears twice"), "{json}");
     }
 
     #[test]
@@ -231,7 +231,7 @@ mod tests {
     #[test]
     fn an_empty_directory_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(read(dir.path()).unwrap_err().detail.contains("holds no .yaml"));
+        assert!(read(dir.path()).unwrap_err().detail.contains("contains no .yaml"));
         assert_eq!(read(&dir.path().join("none")).unwrap_err().exit, Exit::NotFound);
     }
 

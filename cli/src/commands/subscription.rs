@@ -249,7 +249,7 @@ fn print_made(
     match session.format() {
         Format::Table | Format::Wide => {
             output::say(format!(
-                "subscription/{} {done}; what its receiver verifies with is shown this once:",
+                "subscription/{} {done}; its signing secret is shown only once:",
                 qualified(&record)
             ));
             output::data(format!("{secret}\n").as_bytes())
@@ -486,7 +486,7 @@ impl Subscription {
             Verb::Rm(change) => change.remove(session).await,
             Verb::Pause(change) => change.run(session, "/pause", "paused").await,
             Verb::Resume(change) => change.run(session, "/resume", "resumed").await,
-            Verb::Test(change) => change.run(session, "/test", "is sent a test").await,
+            Verb::Test(change) => change.run(session, "/test", "test event queued").await,
             Verb::Rotate(rotate) => rotate.run(session).await,
             Verb::Deliveries(rows) => rows.run::<Deliveries>(session, "/deliveries").await,
             Verb::DeadLetters(rows) => rows.run::<Dead>(session, "/dead-letters").await,

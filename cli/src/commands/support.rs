@@ -66,7 +66,7 @@ impl Support {
         let bundle = bundle(session, &client).await;
         let failed = failures(&bundle, "");
         let text = serde_json::to_string_pretty(&bundle)
-            .map_err(|error| Failure::caused("the bundle cannot be encoded", &error))?
+            .map_err(|error| Failure::caused("cannot encode the bundle", &error))?
             + "\n";
         let stamp: String = made_at().chars().filter(|c| *c != ':').collect();
         let out = out.unwrap_or_else(|| PathBuf::from(format!("palisade-support-{stamp}.json")));
@@ -77,7 +77,7 @@ impl Support {
             told(session, &out, &text)?;
         }
         for (place, why) in &failed {
-            output::say(format!("not in it: {place}: {why}"));
+            output::say(format!("not included: {place}: {why}"));
         }
         Ok(())
     }
@@ -99,7 +99,7 @@ fn told(session: &Session, out: &Path, text: &str) -> Outcome {
         _ => {
             output::data(format!("{path}\n").as_bytes())?;
             output::say(
-                "look at it before you send it: names, addresses and labels are in it as they are",
+                "review the bundle before you share it: names, addresses and labels are not redacted",
             );
             Ok(())
         }
@@ -115,7 +115,7 @@ fn write(path: &Path, text: &str) -> Outcome {
     });
     written.map_err(|error| {
         Failure::caused(format!("cannot write {}", path.display()), &error)
-            .hint("name a new file with --out")
+            .hint("choose a new file with --out")
     })
 }
 
@@ -167,7 +167,7 @@ async fn said(client: &Client, address: &Address, path: &str) -> Value {
     if status < 400 || path == READY {
         return value;
     }
-    let what = output::text(&value, "/detail").unwrap_or("it does not say why");
+    let what = output::text(&value, "/detail").unwrap_or("no reason given");
     not_read(format!("HTTP {status}: {what}"))
 }
 

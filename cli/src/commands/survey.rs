@@ -6,7 +6,7 @@ use futures::future::join_all;
 use palisade_client::{Address, BASE, Call, Client, ClientError};
 use serde_json::Value;
 
-use super::cluster::look::Change;
+use super::cluster::view::Change;
 use crate::output::{number, text};
 
 /// How long a replica may take to say what it knows.

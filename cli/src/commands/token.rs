@@ -106,7 +106,7 @@ async fn ask(client: &Client, mut input: Value, dry_run: bool) -> Outcome<Made> 
     let call = Call::post(format!("{BASE}/join-tokens")).json(input);
     let record = client.call(call.dry_run(dry_run)).await?.body;
     let Some(id) = text(&record, "/id") else {
-        return Err(Failure::new(output::Exit::Error, "the server answered no token id"));
+        return Err(Failure::new(output::Exit::Error, "the server returned no token id"));
     };
     let text = format!("palj1.{id}.{}", secret.reveal());
     Ok(Made { record, text })
@@ -125,7 +125,7 @@ pub async fn pins(client: &Client) -> Outcome<Vec<String>> {
         _ => vec![],
     };
     if pins.is_empty() {
-        return Err(Failure::new(output::Exit::Error, "the server answered no pins"));
+        return Err(Failure::new(output::Exit::Error, "the server returned no pins"));
     }
     Ok(pins)
 }
@@ -173,8 +173,8 @@ impl Create {
 
     async fn run(self, session: &Session, client: &Client) -> Outcome {
         if let Some(path) = self.out.as_ref().filter(|path| path.exists()) {
-            return Err(Failure::usage(format!("{} exists already", path.display()))
-                .hint("give another --out; a token is never written over a file"));
+            return Err(Failure::usage(format!("{} already exists", path.display()))
+                .hint("choose another --out; existing files are never overwritten"));
         }
         if self.dry_run {
             let made = ask(client, self.input(), true).await?;
@@ -189,13 +189,13 @@ impl Create {
             let call = Call::delete(format!("{BASE}/join-tokens/{}", segment(&id)));
             let _ = client.call(call).await;
             return Err(Failure::caused(format!("cannot write {}", path.display()), &error)
-                .note(format!("token {id} was revoked again")));
+                .note(format!("token {id} has been revoked")));
         }
         let command = join_command(client, &pins, &path);
         match session.format() {
             Format::Table | Format::Wide => {
                 output::say(format!(
-                    "token {id} is in {} (mode 0600), good for {} until {}",
+                    "token {id} was written to {} (mode 0600), valid for {} until {}",
                     path.display(),
                     if self.uses == 1 {
                         "one node".to_owned()
@@ -204,7 +204,7 @@ impl Create {
                     },
                     cell(&made.record, "/expiresAt"),
                 ));
-                output::say("copy the file to the node, keep its mode, and run there:");
+                output::say("copy the file to the node, preserving its mode, and run this there:");
                 output::data(format!("{command}\n").as_bytes())
             }
             Format::Name => output::print_one::<Tokens>(Format::Name, &made.record),

@@ -159,7 +159,7 @@ impl Bound {
             command = command.arg(file.value_parser(value_parser!(PathBuf)));
         }
         let is_implied = is_derived && matches!(self.method.handler, Handler::Mutation(_));
-        let implied = is_implied.then_some("Only if the record is at this revision");
+        let implied = is_implied.then_some("Proceed only if the record is at this revision");
         if let Some(help) = self.spec.if_match.or(implied) {
             let flag = Arg::new("if-match").long("if-match").help(help).value_name("REVISION");
             command = command.arg(flag.value_parser(value_parser!(u64)));
@@ -181,7 +181,9 @@ impl Bound {
 
     fn with_change_flags(&self, command: Command) -> Command {
         let no_wait = self.spec.wait.as_ref().map(|wait| switch("no-wait", wait.help));
-        command.args(no_wait).arg(switch("dry-run", "Only say what would be done"))
+        command
+            .args(no_wait)
+            .arg(switch("dry-run", "Show what would happen without changing anything"))
     }
 }
 

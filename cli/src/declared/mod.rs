@@ -68,7 +68,7 @@ impl Declared {
                 |rule| Err(Error::new(Code::InvalidConfig, format!("module {module}: {rule}")));
             let mut names = spec.aliases.iter().chain([&spec.name]);
             if let Some(noun) = names.find(|name| root.find_subcommand(name).is_some()) {
-                return refuse(format!("noun {noun} is one of palisade's own"));
+                return refuse(format!("command {noun} conflicts with a built-in command"));
             }
             for bound in commands {
                 let command = Global::augment_args(bound.command(spec.name));
@@ -77,7 +77,7 @@ impl Declared {
                 if let Some(flag) = flags.find(|flag| !taken.insert(flag)) {
                     let name = format!("{} {}", spec.name, bound.spec.name);
                     return refuse(format!(
-                        "verb {name:?}: --{flag} is taken: give the field another name"
+                        "subcommand {name:?}: --{flag} is already in use: rename the field"
                     ));
                 }
             }
@@ -120,7 +120,7 @@ impl Group {
 
     fn command(&self) -> Command {
         let CliGroup { name, about, aliases, .. } = &self.spec;
-        let default = || format!("The {} of module {}", output::many(name), self.module);
+        let default = || format!("Manage {} (module {})", output::many(name), self.module);
         Command::new(name)
             .about(about.map_or_else(default, str::to_owned))
             .visible_aliases(aliases)

@@ -94,7 +94,7 @@ impl Bound {
         for name in self.binding.parameters() {
             let value = input.remove(name).ok_or_else(|| {
                 Failure::usage(format!("the input has no field {name}"))
-                    .hint(format!("add `{name}: ...` to the file that -f names"))
+                    .hint(format!("add `{name}: ...` to the file given with -f"))
             })?;
             path = path.replace(&format!("{{{name}}}"), &segment(&plain(&value)));
         }
@@ -142,10 +142,7 @@ fn set(input: &mut Input, field: &str, value: Value) {
 fn read(file: &Path) -> Outcome<Input> {
     serde_yaml_ng::from_str(&text::read(file)?).map_err(|error| {
         let line = error.location().map_or(1, |at| at.line());
-        Failure::usage(format!(
-            "{}, line {line}: this is no YAML or JSON object",
-            text::origin(file)
-        ))
-        .hint("write the fields of the method's input, as in `colour: red`")
+        Failure::usage(format!("{}, line {line}: not a YAML or JSON object", text::origin(file)))
+            .hint("list the method's input fields, as in `colour: red`")
     })
 }

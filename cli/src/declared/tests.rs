@@ -103,10 +103,13 @@ fn path(pet: &str) -> String {
 fn nouns_and_flags_of_palisade_are_taken() {
     let root = Command::new("palisade").subcommand(Command::new("workload").alias("wl"));
     let noun = pets(short_form("wl")).check(&root).unwrap_err();
-    assert_eq!(noun.detail, "module pets: noun wl is one of palisade's own");
+    assert_eq!(noun.detail, "module pets: command wl conflicts with a built-in command");
     let clash = Declared::of(&[Arc::new(Pets::<Clash>(short_form("pet"), PhantomData))]);
     let flag = clash.check(&root).unwrap_err();
-    assert!(flag.detail.contains(r#"verb "pet put": --timeout is taken"#), "{flag:?}");
+    assert!(
+        flag.detail.contains(r#"subcommand "pet put": --timeout is already in use"#),
+        "{flag:?}"
+    );
 }
 
 #[test]

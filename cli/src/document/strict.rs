@@ -24,7 +24,7 @@ impl<'de> Visitor<'de> for Whole {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a value with texts as keys")
+        f.write_str("a value with string keys")
     }
 
     fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
@@ -79,7 +79,7 @@ impl<'de> Visitor<'de> for Whole {
         let mut map = Map::new();
         while let Some(key) = entries.next_key::<String>()? {
             if map.contains_key(&key) {
-                return Err(A::Error::custom(format!("the key `{key}` is there twice")));
+                return Err(A::Error::custom(format!("the key `{key}` appears twice")));
             }
             let Strict(value) = entries.next_value()?;
             map.insert(key, value);
@@ -90,7 +90,7 @@ impl<'de> Visitor<'de> for Whole {
 
 /// The key of an error that says that it is there twice.
 pub(super) fn twice(reason: &str) -> Option<&str> {
-    reason.split_once("the key `")?.1.split_once("` is there twice").map(|(key, _)| key)
+    reason.split_once("the key `")?.1.split_once("` appears twice").map(|(key, _)| key)
 }
 
 /// The line of the second `key:` from the line `from` on that is as far to the right as the first.
@@ -186,6 +186,6 @@ mod tests {
         let text = "a: 1\nenv:\n  a: 2\nb: 3\n\"a\": 4\n";
         assert_eq!(second(text, "a", 1), 5);
         assert_eq!(second("{a: 1, a: 2}", "a", 1), 1);
-        assert_eq!(twice("x: the key `a` is there twice at line 1"), Some("a"));
+        assert_eq!(twice("x: the key `a` appears twice at line 1"), Some("a"));
     }
 }

@@ -36,7 +36,7 @@ pub(crate) fn read(path: &Path) -> Outcome<String> {
 fn limited(origin: &str, from: impl Read, size: Option<u64>) -> Outcome<Vec<u8>> {
     let too_large = |size: String| {
         Failure::usage(format!(
-            "{origin} is too large for a spec: it has {size}, and the limit is {}",
+            "{origin} is too large for a spec: it is {size}, and the limit is {}",
             human::bytes(BYTES_MAX)
         ))
         .hint("nothing was sent; large files belong on the nodes or in an image, not in a spec")
@@ -57,10 +57,8 @@ fn limited(origin: &str, from: impl Read, size: Option<u64>) -> Outcome<Vec<u8>>
 /// Decodes UTF-8 or UTF-16, drops a byte order mark, and turns every line ending into `\n`.
 fn decode(origin: &str, bytes: &[u8]) -> Outcome<String> {
     let invalid = |encoding: &str, offset: usize| {
-        Failure::usage(format!(
-            "{origin} is not {encoding}: the byte at offset {offset} is no text"
-        ))
-        .hint("save it as UTF-8; nothing was sent")
+        Failure::usage(format!("{origin} is not valid {encoding}: invalid byte at offset {offset}"))
+            .hint("save it as UTF-8; nothing was sent")
     };
     let utf16 = |unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks::<2>();
@@ -105,11 +103,11 @@ mod tests {
     fn what_is_not_text_is_refused_with_the_offset() {
         assert_eq!(
             decode("f", b"name: \xff").unwrap_err().to_string(),
-            "error: f is not UTF-8: the byte at offset 6 is no text\nhint: save it as UTF-8; nothing was sent"
+            "error: f is not valid UTF-8: invalid byte at offset 6\nhint: save it as UTF-8; nothing was sent"
         );
         for broken in [b"\xff\xfea\0\x00\xd8b\0".as_slice(), b"\xff\xfea\0b"] {
             let error = decode("f", broken).unwrap_err();
-            assert!(error.detail.contains("not UTF-16: the byte at offset 4"), "{error}");
+            assert!(error.detail.contains("not valid UTF-16: invalid byte at offset 4"), "{error}");
         }
     }
 

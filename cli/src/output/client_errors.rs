@@ -14,8 +14,8 @@ impl From<ClientError> for Failure {
                         "check the token: `palisade context show`, or PALISADE_TOKEN".to_owned(),
                     ),
                     "NO_QUORUM" => Some(
-                        "most replicas must run and reach each other: `palisade doctor` asks each one; \
-                         `--local` reads what one replica has"
+                        "a majority of replicas must be running and able to reach each other: `palisade doctor` \
+                         checks each one; `--local` reads from a single replica"
                             .to_owned(),
                     ),
                     "ACCESS_DENIED" => {
@@ -41,16 +41,16 @@ impl From<ClientError> for Failure {
                 .hint("check PALISADE_CACERT and the addresses: `palisade context show`"),
             ClientError::Spent { .. } | ClientError::Unreachable { .. } => {
                 Self::new(Exit::Unavailable, text).hint(
-                    "are the replicas running? `palisade doctor` asks each one; `palisade context show` lists them",
+                    "are the replicas running? `palisade doctor` checks each one; `palisade context show` lists them",
                 )
             }
             ClientError::Silent { .. } | ClientError::Broken(_) => {
                 Self::new(Exit::Unavailable, text)
             }
             ClientError::Foreign { .. } => Self::new(Exit::Denied, text)
-                .hint("`palisade principal certify` makes one, on the machine of a replica"),
+                .hint("create one with `palisade principal certify` on a replica's machine"),
             ClientError::Identity(_) => Self::usage(text)
-                .hint("give --client-cert and --client-key the two files of `palisade principal certify`"),
+                .hint("set --client-cert and --client-key to the two files written by `palisade principal certify`"),
             ClientError::Slow { .. } => Self::new(Exit::TimedOut, text),
             ClientError::NoAddress | ClientError::Ca(_) => Self::usage(text),
             _ => Self::new(Exit::Error, text),
@@ -72,15 +72,15 @@ impl From<ContextError> for Failure {
                     .filter(|near| strsim::jaro(near, &name) > 0.7);
                 let hint = match near {
                     Some(near) => format!("did you mean {near:?}?"),
-                    None if known.is_empty() => "`palisade dev`, `palisade init` and `palisade context add` make contexts".into(),
-                    None => format!("known: {}", known.join(", ")),
+                    None if known.is_empty() => "create a context with `palisade dev`, `palisade init` or `palisade context add`".into(),
+                    None => format!("available: {}", known.join(", ")),
                 };
                 Self::new(Exit::NotFound, text).hint(hint)
             }
             ContextError::NoneChosen { .. } => Self::usage(text).hint(
-                "start one with `palisade dev`, choose one with `palisade context use NAME`, or give --addr and --cacert",
+                "start a cluster with `palisade dev`, select one with `palisade context use NAME`, or pass --addr and --cacert",
             ),
-            ContextError::NoCa => Self::usage(text).hint("give --cacert FILE or PALISADE_CACERT"),
+            ContextError::NoCa => Self::usage(text).hint("pass --cacert FILE or set PALISADE_CACERT"),
             _ => Self::usage(text),
         }
     }

@@ -272,7 +272,7 @@ fn its_verbs_are_like_all_others() {
     for (name, colour) in run("widget ls -o name", 0).lines().zip(["white", "blue"]) {
         assert!(run(&format!("widget show {name}"), 0).contains(colour), "{name}");
     }
-    assert!(run("widget show widget/acme/w1 --tenant other", 2).contains("of tenant acme"));
+    assert!(run("widget show widget/acme/w1 --tenant other", 2).contains("belongs to tenant acme"));
     assert_eq!(run("widget ls --filter colour=green -o name", 0), "");
     let wrong = run("widget put w2 --ttl-seconds soon", 2);
     assert!(wrong.contains("/ttlSeconds") && wrong.contains("/colour"), "{wrong}");

@@ -153,14 +153,14 @@ impl Parser {
             Expect::Head => self.head(file),
             Expect::Chunks => self.chunk(file),
             Expect::Nothing if self.buffer.is_empty() => Ok(None),
-            Expect::Nothing => Err(self.bad(file, "there is something behind the trailer")),
+            Expect::Nothing => Err(self.bad(file, "unexpected data after the trailer")),
         }
     }
 
     /// What is wrong when no more bytes come.
     pub fn cut_short(&self, file: &Path) -> BackupError {
         let at = self.offset + self.buffer.len() as u64;
-        BackupError::corrupt(file, at, "it is cut short: it ends before its trailer does")
+        BackupError::corrupt(file, at, "the file is truncated: its trailer is incomplete")
     }
 
     fn bad(&self, file: &Path, what: &str) -> BackupError {
@@ -175,11 +175,11 @@ impl Parser {
     fn head(&mut self, file: &Path) -> Result<Option<Piece>, BackupError> {
         let magic = &MAGIC[..self.buffer.len().min(MAGIC.len())];
         if !self.buffer.starts_with(magic) {
-            return Err(self.bad(file, "it is no backup of a cluster"));
+            return Err(self.bad(file, "the file is not a cluster backup"));
         }
         let Some(len) = u32_at(&self.buffer, MAGIC.len() + 4) else { return Ok(None) };
         if len as usize > MAX_HEAD {
-            return Err(self.bad(file, "its header is damaged"));
+            return Err(self.bad(file, "the header is corrupt"));
         }
         let end = HEAD_FIXED + len as usize;
         if self.buffer.len() < end + 4 {
@@ -187,7 +187,7 @@ impl Parser {
         }
         let (content, crc) = self.buffer[..end + 4].split_at(end);
         if crc32fast::hash(content).to_le_bytes() != crc {
-            return Err(self.bad(file, "the checksum of its header is wrong"));
+            return Err(self.bad(file, "header checksum mismatch"));
         }
         let found = u32_at(content, MAGIC.len()).unwrap_or_default();
         if found > FORMAT {
@@ -197,9 +197,8 @@ impl Parser {
         let bytes = self.consume(end + 4);
         self.sums.sha.update(&bytes);
         self.expect = Expect::Chunks;
-        let head = serde_json::from_slice(&bytes[HEAD_FIXED..end]).map_err(|error| {
-            BackupError::corrupt(file, 0, format!("its header is senseless: {error}"))
-        })?;
+        let head = serde_json::from_slice(&bytes[HEAD_FIXED..end])
+            .map_err(|error| BackupError::corrupt(file, 0, format!("invalid header: {error}")))?;
         Ok(Some(Piece::Head(Box::new(head))))
     }
 
@@ -211,12 +210,12 @@ impl Parser {
             return self.trailer(file, crc);
         }
         if len == 0 || len as usize > MAX_CHUNK {
-            return Err(self.bad(file, "the length of a chunk is damaged"));
+            return Err(self.bad(file, "a chunk's length is corrupt"));
         }
         let end = CHUNK_HEAD + len as usize;
         let Some(chunk) = self.buffer.get(CHUNK_HEAD..end) else { return Ok(None) };
         if chunk_crc(self.sums.totals.chunks, chunk) != crc {
-            return Err(self.bad(file, "the checksum of a chunk is wrong"));
+            return Err(self.bad(file, "chunk checksum mismatch"));
         }
         let mut framed = self.consume(end);
         self.sums.count(&framed);
@@ -227,10 +226,10 @@ impl Parser {
     fn trailer(&mut self, file: &Path, crc: u32) -> Result<Option<Piece>, BackupError> {
         let Some(content) = self.buffer.get(CHUNK_HEAD..TRAILER) else { return Ok(None) };
         if crc32fast::hash(content) != crc {
-            return Err(self.bad(file, "the checksum of the trailer is wrong"));
+            return Err(self.bad(file, "trailer checksum mismatch"));
         }
         if content != self.sums.trailer_content() {
-            return Err(self.bad(file, "it does not hold what its trailer says"));
+            return Err(self.bad(file, "the content does not match the trailer"));
         }
         self.consume(TRAILER);
         self.expect = Expect::Nothing;

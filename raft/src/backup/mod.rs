@@ -47,7 +47,7 @@ pub enum BackupError {
         source: io::Error,
     },
     /// It is damaged, cut short, or no backup at all.
-    #[error("backup {} is damaged at byte {offset}: {what}; use another backup, nothing was made from this one", file.display())]
+    #[error("backup {} is corrupt at byte {offset}: {what}; nothing was created from it; use another backup", file.display())]
     Corrupt {
         /// The file.
         file: PathBuf,
@@ -58,7 +58,7 @@ pub enum BackupError {
     },
     /// It was written by a newer release.
     #[error(
-        "backup {} has format {found}, and this release knows formats up to {supported}: use the newer release", file.display()
+        "backup {} has format {found}, but this release supports formats up to {supported}: use the newer release", file.display()
     )]
     NewerFormat {
         /// The file.
@@ -69,7 +69,7 @@ pub enum BackupError {
         supported: u32,
     },
     /// Its content cannot be loaded.
-    #[error("backup {} holds what this build cannot load", file.display())]
+    #[error("backup {} contains data that this build cannot load", file.display())]
     Load {
         /// The file.
         file: PathBuf,
@@ -79,8 +79,8 @@ pub enum BackupError {
     },
     /// It was sealed with another key.
     #[error(
-        "the CA key in backup {} was sealed with the backup key {wanted}, and {} is {given}: give the pki/backup.key of \
-         the cluster that wrote it", file.display(), key.display()
+        "the CA key in backup {} was encrypted with backup key {wanted}, but {} is {given}: use the \
+         pki/backup.key of the cluster that wrote it", file.display(), key.display()
     )]
     WrongKey {
         /// The backup.
@@ -93,7 +93,7 @@ pub enum BackupError {
         given: String,
     },
     /// A file that should hold a backup key does not.
-    #[error("{} is no backup key: it has {bytes} bytes, and a key has {}", file.display(), seal::KEY_BYTES)]
+    #[error("{} is not a backup key: it has {bytes} bytes, but a key has {}", file.display(), seal::KEY_BYTES)]
     NoKey {
         /// The file.
         file: PathBuf,
@@ -101,10 +101,10 @@ pub enum BackupError {
         bytes: u64,
     },
     /// The cipher failed.
-    #[error("the CA key cannot be sealed")]
+    #[error("cannot encrypt the CA key")]
     Seal,
     /// Something is too large, or cannot be encoded.
-    #[error("a backup cannot hold {0}")]
+    #[error("cannot back up {0}")]
     Unfit(String),
     /// The state cannot be encoded.
     #[error("the state cannot be encoded")]

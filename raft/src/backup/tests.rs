@@ -162,12 +162,12 @@ fn every_cut_is_found() {
     for length in 0..whole.len() {
         fs::write(&cut, &whole[..length]).unwrap();
         let said = refused(&cut).to_string();
-        assert!(said.contains("cut short") && said.contains(&format!("byte {length}:")), "{said}");
+        assert!(said.contains("truncated") && said.contains(&format!("byte {length}:")), "{said}");
     }
     let mut longer = whole;
     longer.push(0);
     fs::write(&cut, &longer).unwrap();
-    assert!(refused(&cut).to_string().contains("behind the trailer"));
+    assert!(refused(&cut).to_string().contains("after the trailer"));
 }
 
 #[test]

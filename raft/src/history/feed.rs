@@ -15,7 +15,7 @@ use std::{
 use palisade_state::{Clock, Machine};
 use tokio::sync::Notify;
 
-use super::book::{Ended, Moment, Range};
+use super::archive::{Ended, Moment, Range};
 
 /// The memory that a batch keeps from being freed, about.
 fn weight(batch: &Range) -> usize {

@@ -7,23 +7,23 @@
 //! begins with what the window has; ranges that this replica was not there for are known gaps. Audit records and
 //! events that are lacking are asked of the peers.
 //!
-//! Invariants `HIST-1` and `HIST-2` are kept in `sled_shelf.rs`, `HIST-3` to `HIST-5` in `book.rs`, `HIST-6` in
+//! Invariants `HIST-1` and `HIST-2` are kept in `sled_kv.rs`, `HIST-3` to `HIST-5` in `archive.rs`, `HIST-6` in
 //! `feed.rs`, `HIST-9` in `run.rs`.
 
-mod asking;
-mod book;
+mod archive;
+mod directory;
 mod feed;
 mod gaps;
-mod keeper;
 mod keys;
-mod place;
+mod kv;
+mod query;
 mod reading;
 mod refill;
 mod rows;
 mod run;
 mod scrub;
-mod shelf;
-mod sled_shelf;
+mod sled_kv;
+mod writer;
 
 #[cfg(test)]
 mod tests;
@@ -39,20 +39,20 @@ use palisade_state::{Published, Rt, View, audit::AuditRecord, outbox::Event};
 use tokio::sync::{Notify, oneshot};
 
 pub use self::{
-    asking::{Lives, Then, Wanted},
-    book::{Moment, Retention},
+    archive::{Moment, Retention},
+    query::{Lives, Then, Wanted},
     reading::{OldRow, Page, Past, RangeOf, Versions},
     rows::{Gap, Part},
+};
+use self::{
+    directory::Place,
+    kv::{ShelfError, Shelved},
+    reading::{Reader, Unknown},
+    writer::{Keeper, Parts},
 };
 pub(crate) use self::{
     feed::{Feed, Feeder},
     refill::Refill,
-};
-use self::{
-    keeper::{Keeper, Parts},
-    place::Place,
-    reading::{Reader, Unknown},
-    shelf::{ShelfError, Shelved},
 };
 use crate::{Disk, Identity};
 
@@ -86,16 +86,16 @@ impl Default for HistorySizes {
 #[non_exhaustive]
 pub enum HistoryError {
     /// There is none here, or not now.
-    #[error("this replica has no history to read: {0}")]
+    #[error("history is unavailable on this replica: {0}")]
     Unavailable(String),
     /// What was found is damaged; the store is set aside and begun anew.
-    #[error("this replica's history is damaged: {0}; ask another replica")]
+    #[error("this replica's history is corrupt: {0}; try another replica")]
     Damaged(String),
     /// This replica keeps no versions of records.
-    #[error("this replica keeps no versions of records: `versionsDays` in its replica.toml is 0")]
+    #[error("this replica keeps no record versions: `versionsDays` in its replica.toml is 0")]
     NoVersions,
     /// It reaches only so far back.
-    #[error("revision {revision} is too old: this replica's history begins at revision {from}")]
+    #[error("revision {revision} is too old: this replica's history starts at revision {from}")]
     TooOld {
         /// What was asked for.
         revision: u64,
@@ -104,8 +104,8 @@ pub enum HistoryError {
     },
     /// Something between then and now is missing.
     #[error(
-        "revision {revision} cannot be read here: what log entries {from} to {to} replaced is not known to this \
-         replica; ask another replica"
+        "revision {revision} cannot be read here: this replica lacks the versions that log entries {from} to \
+         {to} replaced; try another replica"
     )]
     Missing {
         /// What was asked for.
@@ -116,19 +116,19 @@ pub enum HistoryError {
         to: u64,
     },
     /// It does not reach that far back.
-    #[error("what was then is not known here: it was before this replica's history begins")]
+    #[error("that time is earlier than the start of this replica's history")]
     TooEarly {
         /// The first moment that it knows, Unix milliseconds.
         from_ms: Option<u64>,
     },
     /// That time is not over: what happens in it is not all known.
-    #[error("that is still to come, by the cluster's clock")]
+    #[error("that time is in the future by the cluster's clock")]
     NotYet {
         /// The cluster's clock, Unix milliseconds.
         now_ms: u64,
     },
     /// That is still to come.
-    #[error("revision {revision} is not reached yet; this replica is at {current}")]
+    #[error("revision {revision} does not exist yet; this replica is at {current}")]
     NotReached {
         /// What was asked for.
         revision: u64,
@@ -254,7 +254,7 @@ pub(crate) struct StartHistory {
 fn give_way() {
     const NICE: i32 = 5;
     if let Err(error) = rustix::process::setpriority_process(None, NICE) {
-        tracing::debug!(error = %error, "history runs at the priority of everything else");
+        tracing::debug!(error = %error, "cannot lower the priority of the history thread");
     }
 }
 
@@ -280,7 +280,10 @@ pub(crate) fn start(options: StartHistory) -> (History, Option<Running>) {
             let _ = end.send(());
         });
         if let Err(error) = thread {
-            shared.find("off", format!("no history is kept: no thread for it: {error}"));
+            shared.find(
+                "off",
+                format!("history is not being recorded: cannot start its thread: {error}"),
+            );
         }
         Some(Running { ended })
     } else {

@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, sync::Arc};
 use palisade_state::{Record, Stamp, View, audit::AuditRecord, outbox::Event};
 
 use super::{
-    book::{Moment, read_audit},
+    archive::{Moment, read_audit},
     gaps,
     keys::{self, Numbered, Span},
+    kv::{Pair, Shelf, ShelfError, Shelved},
     rows::{Gap, Part, Progress, StoredEvent, StoredVersion, open},
-    shelf::{Pair, Shelf, ShelfError, Shelved},
 };
 
 /// Rows that one read hands out at most.
@@ -102,7 +102,7 @@ impl Dense<'_> {
             return Ok(false);
         }
         let part = self.part;
-        Err(ShelfError::Broken(format!("number {expected} of the {part} is gone")))
+        Err(ShelfError::Broken(format!("entry {expected} of the {part} is missing")))
     }
 }
 
@@ -142,7 +142,7 @@ impl Reader {
             if let Some(before) = items.last().filter(|_| adjoins)
                 && before.hash != record.prev_hash
             {
-                let what = format!("audit record {seq} does not follow the one before it");
+                let what = format!("audit record {seq} does not follow the previous record");
                 return Err(ShelfError::Broken(what));
             }
             items.push(record);
@@ -177,7 +177,7 @@ impl Reader {
             return Ok(());
         }
         let (next, part) = (dense.next, dense.part);
-        Err(ShelfError::Broken(format!("number {next} of the {part} is gone")))
+        Err(ShelfError::Broken(format!("entry {next} of the {part} is missing")))
     }
 
     fn span(&self, (mut from, to): Span) -> impl Iterator<Item = Shelved<Pair>> + '_ {
@@ -211,7 +211,7 @@ impl Reader {
 
     fn past(key: &[u8], sealed: &[u8]) -> Shelved<(Vec<u8>, Past)> {
         let (row, modified_rev) = keys::split_version(key)
-            .ok_or_else(|| ShelfError::Broken("the key of a version is damaged".to_owned()))?;
+            .ok_or_else(|| ShelfError::Broken("the key of a version is corrupt".to_owned()))?;
         let stored: StoredVersion = open(sealed, "a version of a record")?;
         let StoredVersion { value, created_rev, version, ended_rev, ended_ms } = stored;
         let stamp = Stamp { created_rev, modified_rev, version };

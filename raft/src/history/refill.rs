@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use super::{
     Gap, History, HistoryError, Part, Retention,
-    book::horizon,
+    archive::horizon,
     lock,
     run::{Filled, Run, Sequence},
 };
@@ -46,7 +46,9 @@ impl History {
     ) -> Result<wire::HistoryReply, HistoryError> {
         let wire::HistoryRequest { part, from, to, since_ms } = request;
         let Some(of) = Sequence::ALL.into_iter().find(|of| i32::from(of.part()) == part) else {
-            return Err(HistoryError::Unavailable(format!("it hands out no part {part}")));
+            return Err(HistoryError::Unavailable(format!(
+                "it does not serve history part {part}"
+            )));
         };
         let run = self.read(move |reader| reader.run(of, from, to, since_ms)).await?;
         let rows = run.rows.into_iter().map(Into::into).collect();
@@ -145,7 +147,8 @@ impl Refill {
             let since_ms = horizon(self.history.published.view().clock().wall_ms, kept);
             let asked = peer.history(wire::HistoryRequest { part, from, to, since_ms });
             let reply = timeout(&*self.history.rt, RUN_LIMIT, asked).await?;
-            let said = |error: &_| tracing::debug!(peer = id, %error, "no history from a peer");
+            let said =
+                |error: &_| tracing::debug!(peer = id, %error, "cannot fetch history from a peer");
             let wire::HistoryReply { first, rows } = reply.inspect_err(said).ok()?;
             if rows.is_empty() {
                 break;
@@ -158,7 +161,7 @@ impl Refill {
             }
         }
         if count > 0 {
-            tracing::info!(peer = id, part = %of.part(), from = to + 1, to = gap.to, count, "history was refilled from a peer");
+            tracing::info!(peer = id, part = %of.part(), from = to + 1, to = gap.to, count, "history was backfilled from a peer");
         }
         Some(Filled::Taken)
     }
@@ -172,8 +175,8 @@ impl Refill {
             Some(gap) => shared.find(
                 "gaps",
                 format!(
-                    "history lacks {} {} to {} (gaps in all: {}), and no replica that answers has them; start those \
-                     that are down: they are asked again by themselves",
+                    "history is missing {} {} to {} (total gaps: {}), and no responding replica has them; start \
+                     the replicas that are down, and they are queried again automatically",
                     gap.part(),
                     gap.from,
                     gap.to,
@@ -187,8 +190,8 @@ impl Refill {
         shared.find(
             "misfit",
             format!(
-                "history of a peer does not fit what is kept here, and was not taken ({}); `palisade audit verify` \
-                 with --addr of each replica shows whose was altered",
+                "a peer's history conflicts with this replica's and was not copied ({}); run `palisade audit \
+                 verify` with each replica's --addr to find which was altered",
                 misfits.join("; ")
             ),
         );

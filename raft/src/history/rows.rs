@@ -5,7 +5,7 @@ use std::sync::Arc;
 use palisade_state::outbox::Event;
 use prost::Message;
 
-use super::shelf::{ShelfError, Shelved};
+use super::kv::{ShelfError, Shelved};
 
 /// What a gap is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
@@ -188,7 +188,7 @@ pub(super) fn seal(row: &impl Message) -> Vec<u8> {
 
 /// Reads a row from the shelf; `what` names it if it is not whole.
 pub(super) fn open<T: Message + Default>(sealed: &[u8], what: &str) -> Shelved<T> {
-    let damaged = || ShelfError::Broken(format!("{what} is damaged"));
+    let damaged = || ShelfError::Broken(format!("{what} is corrupt"));
     let (body, crc) = sealed.split_last_chunk::<4>().ok_or_else(damaged)?;
     if crc32fast::hash(body) != u32::from_le_bytes(*crc) {
         return Err(damaged());

@@ -8,12 +8,12 @@
 use palisade_state::{audit::AuditRecord, outbox::Event};
 
 use super::{
-    book::{Book, read_audit},
+    archive::{Book, read_audit},
     gaps,
     keys::Numbered,
+    kv::{ShelfError, Shelved},
     reading::Reader,
     rows::{Gap, Part, Progress, StoredEvent, open},
-    shelf::{ShelfError, Shelved},
 };
 
 /// Rows of one run, and the bytes after which it takes no more.
@@ -129,7 +129,7 @@ impl Reader {
                 Some(_) => break,
                 None => {}
             }
-            let gone = || ShelfError::Broken(format!("number {at} of the {} is gone", of.part()));
+            let gone = || ShelfError::Broken(format!("entry {at} of the {} is missing", of.part()));
             let sealed = self.shelf.get(&of.key(at))?.ok_or_else(gone)?;
             if of.read(at, &sealed)?.at_ms() < since_ms {
                 break;
@@ -182,7 +182,7 @@ fn fits(run: &Run, mut before: Option<Row>, after: Option<Row>) -> Result<(), St
         let row = row.map_err(|error| error.to_string())?;
         if before.is_some_and(|before| !row.follows(&before)) {
             let part = run.of.part();
-            return Err(format!("number {at} of the {part} does not follow the one before it"));
+            return Err(format!("entry {at} of the {part} does not follow the previous entry"));
         }
         before = Some(row);
     }

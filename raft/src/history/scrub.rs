@@ -2,9 +2,9 @@
 
 use super::{
     keys::Numbered,
+    kv::{ShelfError, Shelved},
     reading::Reader,
     rows::{Sheet, open},
-    shelf::{ShelfError, Shelved},
 };
 
 const STEP: usize = 500;
@@ -47,13 +47,13 @@ impl Scrub {
         if number > progress.sheet_last || progress.sheet_last == 0 {
             return Ok(Self::Done);
         }
-        let gone = |what: String| ShelfError::Broken(format!("{what} is gone"));
+        let gone = |what: String| ShelfError::Broken(format!("{what} is missing"));
         let sealed = reader.shelf.get(&Numbered::Sheet.key(number))?;
-        let sealed = sealed.ok_or_else(|| gone(format!("sheet {number}")))?;
-        let sheet: Sheet = open(&sealed, &format!("sheet {number}"))?;
+        let sealed = sealed.ok_or_else(|| gone(format!("change set {number}")))?;
+        let sheet: Sheet = open(&sealed, &format!("change set {number}"))?;
         for key in sheet.versions {
             if reader.shelf.get(&key)?.is_none() {
-                return Err(gone(format!("a version of sheet {number}")));
+                return Err(gone(format!("a version in change set {number}")));
             }
         }
         Ok(Self::Sheets(number + 1))

@@ -49,9 +49,10 @@ pub(crate) fn heard(reply: wire::ManageReply) -> Heard {
                 why => Heard::Answer(Err(ManageError::new(why, refusal.detail))),
             }
         }
-        None => {
-            Heard::Answer(Err(ManageError::new(Why::Unavailable, "an answer of a newer release")))
-        }
+        None => Heard::Answer(Err(ManageError::new(
+            Why::Unavailable,
+            "a response from a newer release",
+        ))),
     }
 }
 
@@ -121,7 +122,7 @@ impl<R: AsyncRuntime> Asking<R> {
                 self.members.exile.note(&error);
                 not_leader()
             }
-            None => Err(ManageError::new(Why::Unknown, "the leader did not answer in time")),
+            None => Err(ManageError::new(Why::Unknown, "the leader did not respond in time")),
         }
     }
 
@@ -172,7 +173,7 @@ impl<R: AsyncRuntime> Asking<R> {
         let request = self.request(wire::manage_request::Change::Hello(hello), false);
         if leader == Some(me) {
             if let Err(error) = self.members.handle(request).await {
-                tracing::warn!(error = %error, "this replica's record was not brought up to date");
+                tracing::warn!(error = %error, "cannot update this replica's record");
             }
             return;
         }
@@ -192,7 +193,7 @@ impl<R: AsyncRuntime> Asking<R> {
                     if error.why == Why::Removed {
                         self.members.exile.begin("");
                     }
-                    tracing::debug!(error = %error, "the leader did not take this replica's addresses");
+                    tracing::debug!(error = %error, "the leader did not accept this replica's addresses");
                 }
                 Ok(_) => {}
                 Err(error) => self.members.exile.note(&error),

@@ -74,7 +74,7 @@ impl Knock {
         let peer = self.transport.peer_at(id, &self.addresses, Purpose::Store);
         let change = Some(wire::manage_request::Change::Hello(self.hello.clone()));
         let request = wire::ManageRequest { from: self.me, dry_run: false, change };
-        let silent = || Failed::ForNow(format!("replica {id} did not answer in time"));
+        let silent = || Failed::ForNow(format!("replica {id} did not respond in time"));
         let failed = |error: PeerError| match error {
             PeerError::Removed(why) => Failed::ForGood(format!("it was removed ({why})")),
             other => Failed::ForNow(format!("replica {id}: {other}")),
@@ -114,7 +114,7 @@ impl Knock {
                     queue.retain(|id| *id != leader);
                     queue.push_front(leader);
                 }
-                Ok(Err(None)) => last = Failed::ForNow("no replica leads".to_owned()),
+                Ok(Err(None)) => last = Failed::ForNow("there is no leader".to_owned()),
                 Err(Failed::ForGood(why)) => return Err(Failed::ForGood(why)),
                 Err(why) => last = why,
             }
@@ -154,7 +154,7 @@ pub async fn join(joining: Joining) -> Result<Secrets, JoinError> {
             }
             Err(Failed::ForNow(why)) => {
                 if !told.contains(&why) {
-                    tracing::info!(why, "waiting for the cluster to let this replica in");
+                    tracing::info!(why, "waiting for the cluster to admit this replica");
                     told.push_front(why);
                     told.truncate(REASONS_KEPT);
                 }

@@ -34,8 +34,7 @@ pub(crate) struct Members {
 }
 
 /// What it means to be the only voter.
-pub(crate) const ALONE: &str = "while it is down nothing can be read or written, and when its disk is lost everything \
-                                since the last backup is lost";
+pub(crate) const ALONE: &str = "while it is down nothing can be read or written, and if its disk is lost, so is everything since the last backup";
 
 pub(crate) fn majority(voters: usize) -> usize {
     voters / 2 + 1
@@ -92,8 +91,8 @@ impl Members {
             let away: Vec<String> =
                 after.iter().filter(|id| !self.answers(**id, limit)).map(u64::to_string).collect();
             return Some(format!(
-                "of the {} voters that remain only {answering} would answer and {needed} must (replica {} does not): \
-                 nothing can be written, and the change itself cannot end, until more of them are back",
+                "of the {} remaining voters, only {answering} would respond, but {needed} are required (replica \
+                 {} is not responding): writes, and this change itself, would be blocked until more are back",
                 after.len(),
                 away.join(", ")
             ));
@@ -142,7 +141,10 @@ mod tests {
     fn a_dead_replica_leaves_without_risk_and_a_living_one_does_not() {
         assert_eq!(risk(&[1, 2, 3], &[3], &[1, 2]), None);
         let told = risk(&[1, 2, 3], &[3], &[1, 3]).unwrap();
-        assert!(told.contains("only 1 would answer and 2 must (replica 3 does not)"), "{told}");
+        assert!(
+            told.contains("only 1 would respond, but 2 are required (replica 3 is not responding)"),
+            "{told}"
+        );
         assert_eq!(risk(&[1, 2, 3], &[], &[1, 2]), None);
         assert!(risk(&[1, 2, 3, 4, 5], &[4, 5], &[1, 2, 4, 5]).is_some());
     }

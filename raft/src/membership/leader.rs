@@ -20,19 +20,18 @@ use palisade_state::{
 
 use super::{
     ManageError, Managed, Result, Vault, Why, health,
-    keeper::{self, Learner},
+    reconciler::{self, Learner},
     reply,
 };
 use crate::{
-    Identity,
-    exile::Exile,
-    handover,
+    Identity, handover,
     leadership::Leadership,
     options::Tuning,
     peer::{Answer, PeerError, Purpose, wire},
     peers::Peers,
     proposer::Proposer,
     refusal::Refusal,
+    removal::Exile,
     types::{Node, Raft},
 };
 
@@ -68,14 +67,18 @@ pub(super) fn managed(replica: u64, note: impl Into<String>) -> Result {
 }
 
 pub(crate) fn not_leader<T>() -> Result<T> {
-    refuse(Why::NoLeader, "no replica leads, or the one that does was not reached: ask again")
+    refuse(Why::NoLeader, "there is no leader, or it is unreachable: try again")
 }
 
 impl From<Refusal> for ManageError {
     fn from(refusal: Refusal) -> Self {
         match refusal {
-            Refusal::NotLeader => Self::new(Why::NoLeader, "this replica leads no more: ask again"),
-            Refusal::Unknown => Self::new(Why::Unknown, "leadership was lost meanwhile: ask again"),
+            Refusal::NotLeader => {
+                Self::new(Why::NoLeader, "this replica is no longer the leader: try again")
+            }
+            Refusal::Unknown => {
+                Self::new(Why::Unknown, "leadership was lost during the request: try again")
+            }
             other => Self::new(Why::Unavailable, other.into_store_error(0).to_string()),
         }
     }
@@ -129,7 +132,8 @@ impl<R: AsyncRuntime> Members<R> {
             if self.raft.as_leader().is_ok() {
                 let is_hello = matches!(request.change, Some(Asked::Hello(_)));
                 if !is_hello && !self.members().nodes.contains_key(&from) {
-                    let why = format!("replica {from} is no member: it may say hello, and no more");
+                    let why =
+                        format!("replica {from} is not a member: it can only send a hello request");
                     return Err(PeerError::Refused(why));
                 }
                 return Ok(reply(self.handle(request).await));
@@ -156,8 +160,8 @@ impl<R: AsyncRuntime> Members<R> {
         if seen.leader == Some(from) || is_new || voters.any(|id| id == from) {
             return Ok(());
         }
-        tracing::warn!(from, "a farewell of somebody who does not lead was refused");
-        Err(PeerError::Refused(format!("replica {from} does not vote: it cannot remove anybody")))
+        tracing::warn!(from, "rejected a removal notice from a replica that is not the leader");
+        Err(PeerError::Refused(format!("replica {from} is not a voter: it cannot remove replicas")))
     }
 
     /// Hands out what only replicas may hold.
@@ -167,12 +171,15 @@ impl<R: AsyncRuntime> Members<R> {
         let vault = self.vault.clone();
         async move {
             if !is_member {
-                let why = format!("replica {from} is no member yet: say hello to the leader first");
+                let why = format!(
+                    "replica {from} is not a member yet: send a hello request to the leader first"
+                );
                 return Err(PeerError::Refused(why));
             }
-            let vault = vault.ok_or_else(|| PeerError::Failed("it holds no secrets".to_owned()))?;
+            let vault = vault
+                .ok_or_else(|| PeerError::Failed("this replica has no keys to share".to_owned()))?;
             let secrets = vault().map_err(|error| PeerError::Failed(error.to_string()))?;
-            tracing::info!(replica = from, "a member was given what only replicas may hold");
+            tracing::info!(replica = from, "sent replica-only keys to a member");
             let secret =
                 |(name, content): (String, Vec<u8>)| wire::Secret { name, content: content.into() };
             Ok(wire::TrustReply { secrets: secrets.into_iter().map(secret).collect() })
@@ -186,7 +193,7 @@ impl<R: AsyncRuntime> Members<R> {
         let within = self.tuning.membership.change_within;
         let changing = timeout(self.rt.as_ref(), within, self.changing.lock()).await;
         let Some(_changing) = changing else {
-            return refuse(Why::Busy, "another change of the members is on its way: ask again");
+            return refuse(Why::Busy, "another membership change is in progress: try again");
         };
         self.hear_all().await;
         match change {
@@ -197,7 +204,7 @@ impl<R: AsyncRuntime> Members<R> {
             Some(Asked::Drain(asked)) => self.drain(asked, dry_run).await,
             Some(Asked::Hello(hello)) => self.hello(from, hello).await,
             Some(Asked::Farewell(_)) | None => {
-                refuse(Why::Invalid, "this release does not know that change")
+                refuse(Why::Invalid, "this release does not support that change")
             }
         }
     }
@@ -235,12 +242,12 @@ impl<R: AsyncRuntime> Members<R> {
                 Some(Verdict::Applied(_) | Verdict::Replayed(_)) => return Ok(outcome.revision),
                 Some(Verdict::Conflict(_)) => {}
                 other => {
-                    let what = format!("the kernel refused the roster's change: {other:?}");
+                    let what = format!("the state machine rejected the roster change: {other:?}");
                     return refuse(Why::Unavailable, what);
                 }
             }
         }
-        refuse(Why::Busy, "the roster kept changing: ask again")
+        refuse(Why::Busy, "the roster kept changing: try again")
     }
 
     /// Changes consensus' membership, and waits for it.
@@ -249,8 +256,8 @@ impl<R: AsyncRuntime> Members<R> {
         let changed = timeout(self.rt.as_ref(), within, self.raft.change_membership(what, false));
         let Some(changed) = changed.await else {
             let what = format!(
-                "the change was begun and was not committed within {} s: too few voters answer; it ends by itself \
-                 once they do",
+                "the change started but was not committed within {} s: too few voters are responding; it \
+                 completes automatically once they respond",
                 within.as_secs()
             );
             return refuse(Why::Unknown, what);
@@ -263,7 +270,7 @@ impl<R: AsyncRuntime> Members<R> {
             RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => not_leader(),
             RaftError::APIError(ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_),
-            )) => refuse(Why::Busy, "another change of the members is on its way: ask again"),
+            )) => refuse(Why::Busy, "another membership change is in progress: try again"),
             RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
                 refuse(Why::Invalid, error.to_string())
             }
@@ -279,10 +286,10 @@ impl<R: AsyncRuntime> Members<R> {
         }
         match roster::known(&self.view(), ReplicaId(id))? {
             Known::Replica(row) if row.standing == Standing::Removed => {
-                refuse(Why::Removed, format!("replica {id} was removed; its id never comes back"))
+                refuse(Why::Removed, format!("replica {id} was removed; its id cannot be reused"))
             }
             Known::Enrolled(_) => {
-                refuse(Why::NotAVoter, format!("replica {id} is enrolled and has not come yet"))
+                refuse(Why::NotAVoter, format!("replica {id} is enrolled but has not joined yet"))
             }
             _ => {
                 let known: Vec<String> = members.nodes.keys().map(u64::to_string).collect();
@@ -302,12 +309,13 @@ impl<R: AsyncRuntime> Members<R> {
         let taken = self.leadership.taken_by_other(self.me());
         match timeout(self.rt.as_ref(), self.tuning.handover, taken).await {
             Some(()) if self.leadership.leader() == Some(to) => Ok(()),
-            Some(()) => {
-                refuse(Why::Unknown, format!("replica {to} did not take leadership, another did"))
-            }
+            Some(()) => refuse(
+                Why::Unknown,
+                format!("another replica became the leader instead of replica {to}"),
+            ),
             None => {
                 handover::take_back(&self.raft, to).await;
-                refuse(Why::NotHealthy, format!("replica {to} did not take leadership in time"))
+                refuse(Why::NotHealthy, format!("replica {to} did not become the leader in time"))
             }
         }
     }
@@ -322,7 +330,7 @@ impl<R: AsyncRuntime> Members<R> {
             }
             if self.rt.now().saturating_sub(begun) >= self.tuning.handover {
                 let lag = last - matched;
-                let what = format!("replica {to} is {lag} entries behind and does not catch up");
+                let what = format!("replica {to} is {lag} entries behind and is not catching up");
                 return refuse(Why::NotHealthy, what);
             }
             self.rt.sleep(HEAR_EVERY).await;
@@ -342,7 +350,7 @@ impl<R: AsyncRuntime> Members<R> {
             .or_else(|| members.successor(self.limit(), &may));
         let Some(best) = best else {
             let what = format!(
-                "replica {} leads and nobody can take over: no other voter answers",
+                "replica {} is the leader and cannot transfer leadership: no other voter is responding",
                 self.me()
             );
             return refuse(Why::NotHealthy, what);
@@ -353,7 +361,7 @@ impl<R: AsyncRuntime> Members<R> {
     /// Publishes an event about a replica; what it tells of has happened whether it is told or not.
     pub(crate) async fn tell(&self, kind: &str, id: u64, data: serde_json::Value) {
         let told = self.commit(|tx| {
-            keeper::publish(tx, kind, id, &data);
+            reconciler::publish(tx, kind, id, &data);
             Ok(())
         });
         if let Err(error) = told.await {

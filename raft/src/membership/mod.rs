@@ -12,19 +12,19 @@
 //!   on. A change that waits for it would stop all writes.
 //! - `MEMBER-7` Changes are taken from members; whoever was enrolled may say hello. A farewell is taken from voters.
 
+pub(crate) mod admission;
 pub(crate) mod ask;
-pub(crate) mod door;
 pub(crate) mod enrol;
 pub(crate) mod health;
-pub(crate) mod keeper;
 pub(crate) mod leader;
+pub(crate) mod reconciler;
 mod requests;
 
 use std::{sync::Arc, time::Duration};
 
 use palisade_state::ReplicaId;
 
-pub(crate) use self::{ask::Asking, door::Doorkeeper, leader::Members};
+pub(crate) use self::{admission::Doorkeeper, ask::Asking, leader::Members};
 use crate::{options::Member, peer::wire, revoked::RevokedKeys};
 
 /// Times and bounds of membership.

@@ -14,8 +14,9 @@ use palisade_state::{
 use serde_json::json;
 
 use super::{
-    Result, Why, health, keeper,
+    Result, Why, health,
     leader::{Members, TRIES_MAX, managed, not_leader, refuse},
+    reconciler,
 };
 use crate::{peer::wire, types::Node};
 
@@ -50,8 +51,8 @@ fn addresses_are_not_promised<'a>(
         for taken in [&row.peer_addr, &row.api_addr] {
             if !taken.is_empty() && (taken == peer_addr || taken == api_addr) {
                 let what = format!(
-                    "replica {id}, which may join and has not come yet, has the address {taken}: \
-                     `palisade cluster remove {id}` takes that back"
+                    "replica {id}, which is enrolled but has not joined yet, has the address {taken}: cancel its \
+                     enrolment with `palisade cluster remove {id}`"
                 );
                 return refuse(Why::Address, what);
             }
@@ -66,10 +67,10 @@ impl<R: AsyncRuntime> Members<R> {
         let members = self.members();
         if let Some(id) = roster::enrolled_as(&self.view(), &key)? {
             if roster::is_removed(&self.view(), id) {
-                let what = format!("replica {id} had this key and was removed: make a new key");
+                let what = format!("replica {id} had this key and was removed: generate a new key");
                 return refuse(Why::Removed, what);
             }
-            return managed(id.0, format!("replica {id} was enrolled with this key before"));
+            return managed(id.0, format!("replica {id} was already enrolled with this key"));
         }
         // One that was enrolled and never came leaves its place, too.
         let pending = roster::pending(&self.view())?;
@@ -85,12 +86,14 @@ impl<R: AsyncRuntime> Members<R> {
         let others = pending.iter().filter(|(id, _)| Some(id.0) != given_up);
         addresses_are_not_promised(others, &peer_addr, &api_addr)?;
         let place = match (given_up, replaces) {
-            (Some(id), _) => format!(" instead of replica {id}, which has not come"),
+            (Some(id), _) => format!(" to replace replica {id}, which never joined"),
             (None, 0) => String::new(),
-            (None, id) => format!(" in the place of replica {id}, which is removed once it votes"),
+            (None, id) => {
+                format!(" to replace replica {id}, which is removed once the new one is a voter")
+            }
         };
         if dry_run {
-            let what = format!("a new replica would be enrolled{place}; it gets its id then");
+            let what = format!("a new replica would be enrolled{place}; its id is assigned then");
             return managed(0, what);
         }
         let at_ms = self.view().clock().now_ms;
@@ -99,7 +102,7 @@ impl<R: AsyncRuntime> Members<R> {
         for _ in 0..TRIES_MAX {
             self.commit(|tx| {
                 if let Some(id) = given_up {
-                    self.forget(tx, id, "another joins in its place")?;
+                    self.forget(tx, id, "replaced by another replica")?;
                 }
                 Ok(roster::enrol(tx, &key, &row)?)
             })
@@ -110,11 +113,11 @@ impl<R: AsyncRuntime> Members<R> {
                 || REPLICAS.get(&self.view(), &id.0)?.is_some();
             if !is_taken {
                 tracing::info!(replica = %id, peer_addr = row.peer_addr, "a replica was enrolled");
-                return managed(id.0, format!("replica {id} may join"));
+                return managed(id.0, format!("replica {id} can join"));
             }
             self.commit(|tx| Ok(tx.delete(&ENROLMENTS, &key)?)).await?;
         }
-        refuse(Why::Busy, "no free id was found: ask again")
+        refuse(Why::Busy, "no free id was found: try again")
     }
 
     /// Whether no member but `but` has one of these addresses.
@@ -128,7 +131,10 @@ impl<R: AsyncRuntime> Members<R> {
         for (id, node) in members.nodes.iter().filter(|(id, _)| **id != but) {
             for taken in [&node.peer_addr, &node.api_addr] {
                 if !taken.is_empty() && (taken == peer_addr || taken == api_addr) {
-                    return refuse(Why::Address, format!("replica {id} has the address {taken}"));
+                    return refuse(
+                        Why::Address,
+                        format!("replica {id} already has the address {taken}"),
+                    );
                 }
             }
         }
@@ -138,12 +144,15 @@ impl<R: AsyncRuntime> Members<R> {
         };
         if let Some(addr) = [peer_addr, api_addr].into_iter().find(|addr| is_anywhere(addr)) {
             let what = format!(
-                "{addr} is where to listen, and nobody is reached there: give a name or an IP"
+                "{addr} is a wildcard listen address that others cannot connect to: use a host name or a specific IP address"
             );
             return refuse(Why::Address, what);
         }
         if !peer_addr.is_empty() && peer_addr == api_addr {
-            return refuse(Why::Address, format!("{peer_addr} cannot be both its addresses"));
+            return refuse(
+                Why::Address,
+                format!("{peer_addr} cannot be both the peer address and the API address"),
+            );
         }
         Ok(())
     }
@@ -166,11 +175,11 @@ impl<R: AsyncRuntime> Members<R> {
                 self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await?;
                 self.settle("removed by an operator").await?;
             }
-            return managed(id, format!("replica {id}, which did not vote, is removed"));
+            return managed(id, format!("replica {id}, which was not a voter, is removed"));
         }
         let after: BTreeSet<u64> = members.voters.iter().copied().filter(|v| *v != id).collect();
         if after.is_empty() {
-            let what = format!("replica {id} is the last voter: join another one first");
+            let what = format!("replica {id} is the last voter: add another replica first");
             return refuse(Why::LastVoter, what);
         }
         let risk = members.risk(&after, self.limit());
@@ -178,7 +187,7 @@ impl<R: AsyncRuntime> Members<R> {
             && !force
         {
             let what =
-                format!("replica {id} is not removed: {risk}; --force removes it all the same");
+                format!("replica {id} was not removed: {risk}; use --force to remove it anyway");
             return refuse(Why::AtRisk, what);
         }
         if dry_run {
@@ -225,7 +234,10 @@ impl<R: AsyncRuntime> Members<R> {
         };
         let has_come = tx.get(&REPLICAS, &id)?.is_some();
         if has_come || self.members().nodes.contains_key(&id) {
-            return refuse(Why::Busy, format!("replica {id} has come meanwhile: ask again"));
+            return refuse(
+                Why::Busy,
+                format!("replica {id} has joined in the meantime: try again"),
+            );
         }
         tx.delete(&ENROLMENTS, &key)?;
         let gone = roster::Replica {
@@ -234,7 +246,7 @@ impl<R: AsyncRuntime> Members<R> {
             ..roster::Replica::default()
         };
         tx.put(&REPLICAS, &id, &gone)?;
-        keeper::publish(tx, "replica.forgotten", id, &json!({ "why": why }));
+        reconciler::publish(tx, "replica.forgotten", id, &json!({ "why": why }));
         Ok(())
     }
 
@@ -249,7 +261,7 @@ impl<R: AsyncRuntime> Members<R> {
             api_addr: or(api_addr, &node.api_addr),
         };
         if new == *node {
-            return managed(id, format!("replica {id} has these addresses already"));
+            return managed(id, format!("replica {id} already has these addresses"));
         }
         self.addresses_are_free(&members, id, &new.peer_addr, &new.api_addr)?;
         let pending = roster::pending(&self.view())?;
@@ -274,39 +286,39 @@ impl<R: AsyncRuntime> Members<R> {
         let drained = |id: u64| roster::is_drained(&view, ReplicaId(id));
         let to = if to == 0 {
             let Some(best) = members.successor(self.limit(), |id| !drained(id)) else {
-                let what = "no other voter answers, is caught up and is not drained";
+                let what = "no other voter is responding, caught up and undrained";
                 return refuse(Why::NotHealthy, what);
             };
             best
         } else {
             self.member(&members, to)?;
             if !members.voters.contains(&to) {
-                let what = format!("replica {to} does not vote yet, so it cannot lead");
+                let what = format!("replica {to} is not a voter yet, so it cannot be the leader");
                 return refuse(Why::NotAVoter, what);
             }
             to
         };
         if to == self.me() {
-            return managed(to, format!("replica {to} leads already"));
+            return managed(to, format!("replica {to} is already the leader"));
         }
         if drained(to) {
-            let what = format!("replica {to} is drained: undo that first");
+            let what = format!("replica {to} is drained: undrain it first");
             return refuse(Why::Drained, what);
         }
         if !members.answers(to, self.limit()) {
-            return refuse(Why::NotHealthy, format!("replica {to} does not answer"));
+            return refuse(Why::NotHealthy, format!("replica {to} is not responding"));
         }
         let lag = members.lag(to);
         if lag > self.tuning.membership.promote_lag {
             let what =
-                format!("replica {to} is {lag} entries behind: ask again when it has caught up");
+                format!("replica {to} is {lag} entries behind: try again when it has caught up");
             return refuse(Why::NotHealthy, what);
         }
         if dry_run {
-            return managed(to, format!("replica {to} would lead"));
+            return managed(to, format!("replica {to} would become the leader"));
         }
         self.hand_over(to).await?;
-        managed(to, format!("replica {to} leads"))
+        managed(to, format!("replica {to} is the leader"))
     }
 
     pub(super) async fn drain(
@@ -325,14 +337,14 @@ impl<R: AsyncRuntime> Members<R> {
         };
         if !undo && members.voters.iter().find(may_work).is_none() {
             let what = format!(
-                "replica {id} is the last voter that answers and is not drained: nobody would be left to lead"
+                "replica {id} is the last voter that is responding and not drained: no replica would be left to lead"
             );
             return refuse(Why::AtRisk, what);
         }
         let note = if undo {
-            format!("replica {id} takes leadership, leases and agents again")
+            format!("replica {id} can take leadership, leases and agents again")
         } else {
-            format!("replica {id} is drained: others lead, hold the leases and keep the agents")
+            format!("replica {id} is drained: leadership, leases and agents move to other replicas")
         };
         if dry_run {
             let what = if undo { "take" } else { "give up" };
@@ -345,7 +357,7 @@ impl<R: AsyncRuntime> Members<R> {
             if row.drained == undo {
                 row.drained = !undo;
                 tx.put(&REPLICAS, &id, &row)?;
-                keeper::publish(tx, kind, id, &json!({}));
+                reconciler::publish(tx, kind, id, &json!({}));
             }
             Ok(())
         })
@@ -394,7 +406,10 @@ impl<R: AsyncRuntime> Members<R> {
         )?;
         self.change(ChangeMembers::AddNodes(BTreeMap::from([(from, node)]))).await?;
         self.note_joined(from).await?;
-        tracing::info!(replica = from, "a replica joins as a learner");
-        managed(from, format!("replica {from} follows, and votes once it has caught up"))
+        tracing::info!(replica = from, "a replica is joining as a learner");
+        managed(
+            from,
+            format!("replica {from} is a learner, and becomes a voter once it has caught up"),
+        )
     }
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::{OfflineError, survivor::load};
-use crate::{Identity, IdentityError, disk::DirLock, exile, identity::has_log};
+use crate::{Identity, IdentityError, disk::DirLock, identity::has_log, removal};
 
 /// A replica's data that can be started from, locked.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub fn examine(data: &Path, identity: &Identity) -> Result<Examined, OfflineErro
         None if has_log(data)? => return Err(IdentityError::Missing { file }.into()),
         _ => {}
     }
-    exile::check(data, identity)?;
+    removal::check(data, identity)?;
     let loaded = load(data, identity)?;
     Ok(Examined { last: loaded.machine.applied().index, _lock: lock })
 }

@@ -7,7 +7,7 @@
 //! - `OFF-2` Reading a survivor loses nothing and acknowledges nothing: it changes no more than a start would.
 
 mod examine;
-mod reborn;
+mod new_epoch;
 mod seed;
 mod survivor;
 
@@ -23,7 +23,7 @@ use crate::{
 };
 
 pub use examine::{Examined, examine};
-pub use reborn::Reborn;
+pub use new_epoch::Reborn;
 pub use seed::seed;
 pub use survivor::{Survivor, SurvivorMember};
 
@@ -91,28 +91,28 @@ pub enum OfflineError {
         source: ApplyError,
     },
     /// It holds no cluster: the replica never was a member of one that was formed.
-    #[error("{} holds no formed cluster: there is nothing to go on from", dir.display())]
+    #[error("{} contains no formed cluster: there is nothing to recover from", dir.display())]
     Nothing {
         /// The data directory.
         dir: PathBuf,
     },
     /// There is a log where none may be.
-    #[error("{} holds a log already", dir.display())]
+    #[error("{} already contains a log", dir.display())]
     Taken {
         /// The data directory.
         dir: PathBuf,
     },
     /// The first entry of the new life cannot be made.
-    #[error("the first entry of the new life cannot be built")]
+    #[error("cannot build the first entry of the new epoch")]
     Build(#[from] TxError),
     /// The kernel refused it.
-    #[error("the kernel refused the first entry of the new life: {0}")]
+    #[error("the state machine rejected the first entry of the new epoch: {0}")]
     Refused(String),
     /// The membership cannot be made.
-    #[error("the membership of the new life cannot be made: {0}")]
+    #[error("cannot create the membership of the new epoch: {0}")]
     Membership(String),
     /// Something cannot be encoded.
-    #[error("the new life's snapshot cannot be encoded")]
+    #[error("cannot encode the snapshot of the new epoch")]
     Encode(#[from] serde_json::Error),
 }
 

@@ -8,9 +8,9 @@ use super::OfflineError;
 use crate::{
     Identity,
     disk::{DirLock, Files, StdFiles},
-    exile,
     offload::Disk,
     recovery::check_gap,
+    removal,
     snapshots::{Found, SnapshotStore},
     types::{EntryPayload, StoredMembership, record_to_entry, term_of},
     wal::{self, Recovered, Wal},
@@ -57,9 +57,9 @@ impl Survivor {
         let unused = || OfflineError::Unused { dir: data.to_owned() };
         let identity = Identity::read(data)?.ok_or_else(unused)?;
         // Whoever has lost something may be all that is left; a removed one and a copy are behind a cluster that went on.
-        let lost = match exile::check(data, &identity) {
+        let lost = match removal::check(data, &identity) {
             Ok(()) => None,
-            Err(exile::Barred::Lost(told)) => Some(told),
+            Err(removal::Barred::Lost(told)) => Some(told),
             Err(barred) => return Err(barred.into()),
         };
         let Loaded { machine, membership, term, committed } = load(data, &identity)?;

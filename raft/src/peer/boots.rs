@@ -174,15 +174,15 @@ impl Seat {
         seen.find_copies(self.boots.hold);
         if seen.copies.contains(&boot) {
             return Err(Kept::Out(format!(
-                "another process runs as replica {replica}, and it was there before this one: a copied data directory \
-                 must not run beside its original"
+                "another process was already running as replica {replica}: a copied data directory must not run \
+                 alongside the original"
             )));
         }
         if seen.connections.range(..boot).next().is_none() {
             return Ok(());
         }
         Err(Kept::Waiting(format!(
-            "an earlier process of replica {replica} still has connections: its successor waits until they end"
+            "an earlier process of replica {replica} still has open connections: the new process waits until they close"
         )))
     }
 }

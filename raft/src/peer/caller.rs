@@ -35,24 +35,24 @@ impl Caller {
             GeneralName::URI(uri) if uri.starts_with("palisade://") => Some(*uri),
             _ => None,
         });
-        Self::parse(lineage, uri.ok_or("it names no palisade identity")?)
+        Self::parse(lineage, uri.ok_or("it has no palisade identity")?)
     }
 
     fn parse(lineage: &str, uri: &str) -> Result<Self, String> {
         let rest = uri.trim_start_matches("palisade://");
         let parts: Vec<_> = rest.split('/').collect();
         let [of, kind @ ("replica" | "gateway"), name] = parts.as_slice() else {
-            return Err(format!("its name {uri} is neither a replica's nor a gateway's"));
+            return Err(format!("its name {uri} is not that of a replica or a gateway"));
         };
         if *of != lineage {
-            return Err(format!("its lineage is {of}, and this is {lineage}"));
+            return Err(format!("its lineage is {of}, but this cluster's is {lineage}"));
         }
         if *kind == "replica" {
             let id = name.parse().map_err(|_| format!("its name {uri} has no replica number"))?;
             return Ok(Self::Replica(id));
         }
         if !is_name(name) {
-            return Err(format!("its name {uri} has no name of a gateway"));
+            return Err(format!("its name {uri} has no gateway name"));
         }
         Ok(Self::Gateway(Arc::from(*name)))
     }

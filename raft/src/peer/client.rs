@@ -34,7 +34,7 @@ use super::{
     tls::server_name,
     wire::{self, admin_client::AdminClient, peer_client::PeerClient, store_client::StoreClient},
 };
-use crate::exile::Exile;
+use crate::removal::Exile;
 
 /// The metadata that each call carries.
 pub(super) const CLUSTER: &str = "palisade-cluster";
@@ -216,7 +216,7 @@ impl Inner {
             let refusals = tls.refusals().clone();
             let tls = Arc::new(move || tls.client());
             if let Err(why) = self.addresses.may_try(&self.rt, self.peer, addr) {
-                let what = format!("{addr}: {why}; it is tried again in a while");
+                let what = format!("{addr}: {why}; retrying later");
                 first.get_or_insert(PeerError::Unreachable(what));
                 continue;
             }
@@ -230,13 +230,13 @@ impl Inner {
                 }
                 Some(Err(error)) => drop(first.get_or_insert(error)),
                 None => {
-                    let what = format!("{addr} did not answer in time");
+                    let what = format!("{addr} did not respond in time");
                     first.get_or_insert(PeerError::Unreachable(what));
                 }
             }
         }
         Err(first.unwrap_or_else(|| {
-            PeerError::Unreachable(format!("no address of replica {} is known", self.peer))
+            PeerError::Unreachable(format!("no address is known for replica {}", self.peer))
         }))
     }
 
@@ -284,14 +284,14 @@ impl Inner {
                         addr = self.addresses.last_good(self.peer),
                         purpose = ?self.purpose,
                         why = status.message(),
-                        "a peer refused this replica"
+                        "a peer rejected this replica"
                     );
                 }
                 let why = status.message().to_owned();
                 if status.metadata().contains_key(COPY)
                     && let Some(exile) = &self.exile
                 {
-                    exile.copied(&format!("replica {} says: {why}", self.peer));
+                    exile.copied(&format!("replica {} reports: {why}", self.peer));
                 }
                 let floor = status.metadata().get(LOST).and_then(|floor| floor.to_str().ok());
                 if let Some(floor) = floor.and_then(|floor| floor.parse().ok()) {
@@ -335,8 +335,10 @@ impl Attempt {
 fn unwanted(error: &std::io::Error) -> Option<String> {
     let cause = error.get_ref()?.downcast_ref::<rustls::Error>()?;
     match cause {
-        rustls::Error::InvalidCertificate(_) => Some(format!("who is there is not it: {cause}")),
-        rustls::Error::AlertReceived(_) => Some(format!("it refused this replica: {cause}")),
+        rustls::Error::InvalidCertificate(_) => {
+            Some(format!("the peer at that address is not the expected replica: {cause}"))
+        }
+        rustls::Error::AlertReceived(_) => Some(format!("it rejected this replica: {cause}")),
         _ => None,
     }
 }
@@ -362,7 +364,7 @@ impl Tag for Dialled {
         if let Some(attempt) = &self.attempt
             && (is_refused || !self.is_in.load(Ordering::Relaxed))
         {
-            let who = if is_refused { "it is refused" } else { "it lets this replica not in" };
+            let who = if is_refused { "it was rejected" } else { "it does not admit this replica" };
             attempt.turned_away(&format!("{who}: {why}"));
         }
     }

@@ -85,9 +85,9 @@ impl Gate {
 
     fn refuse(&self, who: Option<&Caller>, why: Refused, message: String) -> Status {
         self.metrics.peers_refused.get_or_create(&RefusedLabel { why }).inc();
-        let caller = who.map_or_else(|| "nobody".to_owned(), Caller::to_string);
+        let caller = who.map_or_else(|| "no identity".to_owned(), Caller::to_string);
         if let Some(times) = self.said.again(&caller, &message) {
-            tracing::warn!(caller, reason = message, times, "a caller was refused");
+            tracing::warn!(caller, reason = message, times, "a caller was rejected");
         }
         Status::permission_denied(message)
     }
@@ -104,7 +104,7 @@ impl Gate {
         let (theirs, their_epoch, from) = (text(CLUSTER), text(EPOCH), text(FROM));
         if theirs != cluster {
             let message = format!(
-                "replica {replica} is of cluster {cluster}, and the caller is of cluster {theirs:?}: \
+                "replica {replica} belongs to cluster {cluster}, but the caller belongs to cluster {theirs:?}: \
                  it must not use this cluster's addresses"
             );
             return Err(self.refuse(caller, Refused::Cluster, message));
@@ -112,8 +112,8 @@ impl Gate {
         if their_epoch != self.epoch.as_ref() {
             let epoch = &self.epoch;
             let message = format!(
-                "cluster {cluster} is in epoch {epoch}, and the caller is in epoch {their_epoch:?}: the older one \
-                 of the two was recovered or restored and must stay away"
+                "cluster {cluster} is in epoch {epoch}, but the caller is in epoch {their_epoch:?}: the older \
+                 epoch was superseded by a recovery or restore and must not connect"
             );
             return Err(self.refuse(caller, Refused::Epoch, message));
         }
@@ -123,10 +123,9 @@ impl Gate {
                 self.check_boot(text(BOOT), arrival)
             }
             _ => {
-                let named = caller.map_or_else(|| "nobody".to_owned(), Caller::to_string);
-                let message = format!(
-                    "the caller says that it is {from:?}, and its certificate names {named}"
-                );
+                let named = caller.map_or_else(|| "no identity".to_owned(), Caller::to_string);
+                let message =
+                    format!("the caller claims to be {from:?}, but its certificate names {named}");
                 Err(self.refuse(caller, Refused::Replica, message))
             }
         }
@@ -142,7 +141,7 @@ impl Gate {
             Ok(()) => Ok(()),
             Err(Kept::Waiting(why)) => {
                 if let Some(times) = self.said.again(&caller.to_string(), &why) {
-                    tracing::info!(%caller, reason = why, times, "a caller waits");
+                    tracing::info!(%caller, reason = why, times, "a caller must wait");
                 }
                 let mut status = Status::unavailable(why);
                 status.metadata_mut().insert(WAITS, AsciiMetadataValue::from_static("1"));
@@ -160,7 +159,7 @@ impl Gate {
     fn admit(&self, caller: &Caller) -> Result<(), Status> {
         match caller {
             Caller::Gateway(name) if !self.gateways => {
-                let message = format!("gateway {name} may use the Store service, and no other");
+                let message = format!("gateway {name} can use only the Store service");
                 Err(self.refuse(Some(caller), Refused::Service, message))
             }
             Caller::Gateway(_) => Ok(()),
@@ -168,7 +167,7 @@ impl Gate {
                 // A removed replica asks again and again.
                 let label = RefusedLabel { why: Refused::Member };
                 self.metrics.peers_refused.get_or_create(&label).inc();
-                tracing::debug!(reason = %turned, "a replica that is no member was refused");
+                tracing::debug!(reason = %turned, "rejected a replica that is not a member");
                 turned.into()
             }),
         }

@@ -28,7 +28,8 @@ pub(super) trait Tag: Unpin {
 fn refused() -> io::Error {
     io::Error::new(
         io::ErrorKind::ConnectionAborted,
-        "the certificate at the other end was revoked, or is of a CA that this replica does not trust: if the CA was replaced while one of the two was away, that one must be repaired or join anew",
+        "the peer's certificate was revoked, or was issued by a CA that this replica does not trust: if the CA \
+         was rotated while one of the two was offline, repair or rejoin that replica",
     )
 }
 
@@ -68,7 +69,9 @@ impl<S: AsyncRead + Unpin, T: Tag> AsyncRead for Whole<S, T> {
         match &read {
             Poll::Ready(Err(error)) => self.tag.ended(error),
             Poll::Ready(Ok(())) if buf.filled().len() > before => self.tag.received(),
-            Poll::Ready(Ok(())) if buf.remaining() > 0 => self.tag.ended(&"it hung up"),
+            Poll::Ready(Ok(())) if buf.remaining() > 0 => {
+                self.tag.ended(&"it closed the connection")
+            }
             _ => {}
         }
         read

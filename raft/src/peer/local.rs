@@ -8,8 +8,8 @@ use palisade_state::Rt;
 
 use super::{Answer, Answers, Door, PeerApi, PeerError, convert, receive::Receiving, wire};
 use crate::{
-    detector::Detector, exile::Exile, fault::chain, history::History, known::Known,
-    membership::Members, store::Service, types::Raft, wal::Handle,
+    detector::Detector, fault::chain, history::History, membership::Members, peer_logs::Known,
+    removal::Exile, store::Service, types::Raft, wal::Handle,
 };
 
 const FULL_DISK_PAUSE: Duration = Duration::from_millis(200);
@@ -46,7 +46,7 @@ impl<R: AsyncRuntime> PeerApi for Local<R> {
                 let request = convert::append_in::<R>(request);
                 match &request {
                     Ok(request) => word.heard(&request.vote),
-                    Err(error) => tracing::error!(error = chain(error), "an append was refused"),
+                    Err(error) => tracing::error!(error = chain(error), "an append was rejected"),
                 }
                 request.ok()
             })

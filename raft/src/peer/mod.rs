@@ -55,7 +55,7 @@ pub enum PeerError {
     #[error("cannot reach the peer: {0}")]
     Unreachable(String),
     /// The peer turned this replica away.
-    #[error("the peer refused: {0}")]
+    #[error("the peer rejected the request: {0}")]
     Refused(String),
     /// The peer knows that this replica was removed from the cluster.
     #[error("this replica was removed: {0}")]
@@ -69,7 +69,7 @@ pub enum PeerError {
         why: String,
     },
     /// The peer keeps this replica waiting: certain that the request was not looked at.
-    #[error("the peer lets this replica wait: {0}")]
+    #[error("the peer asked this replica to wait: {0}")]
     Waits(String),
     /// The connection or the peer failed; the request may have been received.
     #[error("the call failed: {0}")]
@@ -137,7 +137,9 @@ pub trait PeerApi: Send + Sync + 'static {
 }
 
 fn not_here<T: Send + 'static>() -> Answer<T> {
-    Box::pin(std::future::ready(Err(PeerError::Failed("it does not know this call".to_owned()))))
+    Box::pin(std::future::ready(Err(PeerError::Failed(
+        "the peer does not support this call".to_owned(),
+    ))))
 }
 
 /// What a connection is for. Each purpose has its own, so that none waits behind another.

@@ -107,7 +107,7 @@ impl Receiving {
         let mut slot = self.only()?;
         let vote = self.take(&mut slot, chunks).await?;
         let Some(Partial { mut receiver, .. }) = slot.take() else {
-            return Err(what("a snapshot without a head"));
+            return Err(what("the snapshot has no header"));
         };
         // Now, and not when it is installed: there it would be too late to refuse.
         let work = move || receiver.settle().map(|()| receiver);
@@ -129,24 +129,26 @@ impl Receiving {
         let mut announced = None;
         loop {
             let next = timeout(self.rt.as_ref(), CHUNK_LIMIT, chunks.next()).await;
-            let Some(chunk) = next.ok_or_else(|| what("the sender went silent"))? else { break };
+            let Some(chunk) = next.ok_or_else(|| what("the sender stopped sending"))? else {
+                break;
+            };
             let chunk = chunk?;
             if let Some(head) = &chunk.head {
                 self.announced(slot, head, chunk.offset).await?;
                 announced = chunk.head;
             }
             if announced.is_none() {
-                return Err(what("a snapshot without a head"));
+                return Err(what("the snapshot has no header"));
             }
             if crc32fast::hash(&chunk.data) != chunk.crc {
                 return Err(what(format!(
-                    "the chunk at byte {} was damaged on its way",
+                    "the chunk at byte {} was corrupted in transit",
                     chunk.offset
                 )));
             }
             self.push(slot, chunk).await?;
         }
-        let head = announced.ok_or_else(|| what("a snapshot without a head"))?;
+        let head = announced.ok_or_else(|| what("the snapshot has no header"))?;
         let got = slot.as_ref().map_or(0, |partial| partial.receiver.offset());
         if got != head.bytes {
             return Err(what(format!("the snapshot ended after {got} of {} bytes", head.bytes)));
@@ -202,12 +204,12 @@ impl Receiving {
             return Err(failed(&error));
         }
         let Some(Partial { part, mut receiver }) = slot.take() else {
-            return Err(what("a snapshot without a head"));
+            return Err(what("the snapshot has no header"));
         };
         if chunk.offset != receiver.offset() {
             let (want, got) = (receiver.offset(), chunk.offset);
             *slot = Some(Partial { part, receiver });
-            return Err(what(format!("a chunk at byte {got} where {want} was due")));
+            return Err(what(format!("received a chunk at byte {got}, expected byte {want}")));
         }
         let work = move || {
             let pushed = receiver.push(&chunk.data);
@@ -241,7 +243,8 @@ fn check(last: LogId, vote: &Vote, committed: Option<LogId>) -> Result<(), PeerE
         && last > committed
         && last.index <= committed.index
     {
-        let what = format!("a snapshot up to {last} contradicts what is committed, {committed}");
+        let what =
+            format!("a snapshot up to {last} conflicts with the committed entry {committed}");
         return Err(PeerError::Failed(what));
     }
     Ok(())
@@ -252,7 +255,8 @@ async fn install<R: AsyncRuntime>(
     vote: Vote,
     receiver: Box<SnapshotReceiver>,
 ) -> Result<wire::SnapshotReply, PeerError> {
-    let head = receiver.head().ok_or_else(|| PeerError::Failed("no header came".to_owned()))?;
+    let head =
+        receiver.head().ok_or_else(|| PeerError::Failed("no header was received".to_owned()))?;
     let meta = meta_of_head(head).map_err(|error| failed(&error))?;
     let last: LogId = head.position.into();
     let shown = raft.metrics().borrow_watched().clone();

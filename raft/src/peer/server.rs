@@ -97,16 +97,16 @@ impl Turned {
 
     fn words(self) -> &'static str {
         match self {
-            Self::Silent => "a connection ended before it began",
+            Self::Silent => "a connection closed during the handshake",
             Self::ByCaller => {
-                "a caller hung up when it saw this replica's certificate: it looks for another replica at this address, \
-                 or does not trust this cluster's CA"
+                "a caller disconnected after seeing this replica's certificate: it expects another replica at \
+                 this address, or does not trust this cluster's CA"
             }
             Self::Revoked => {
-                "a connection was refused: the caller's certificate is accepted no more"
+                "a connection was rejected: the caller's certificate is no longer accepted"
             }
             Self::Stranger => {
-                "a connection was refused: neither a replica nor a gateway of this cluster"
+                "a connection was rejected: the caller is not a replica or gateway of this cluster"
             }
         }
     }
@@ -232,7 +232,7 @@ impl Services {
             .keep_alive_timeout(PING_LIMIT)
             .serve_connection(TokioIo::new(io), service);
         if let Err(error) = connection.await {
-            tracing::debug!(%error, "a connection to the peer port broke");
+            tracing::debug!(%error, "a connection to the peer port failed");
         }
     }
 }
@@ -303,7 +303,7 @@ async fn handshake(
     let caller = tls.caller_of(leaf).map_err(stranger)?;
     let watched = Watched { holder: tls.refusals().holder(leaf), refusals: tls.refusals().clone() };
     if watched.is_refused() {
-        let why = format!("the key of {caller} was revoked, or its CA is trusted no more");
+        let why = format!("the key of {caller} was revoked, or its CA is no longer trusted");
         return Err((Turned::Revoked, why));
     }
     Ok(Whole::new(stream, Arrival { caller, seat, watched: Arc::new(watched) }))
@@ -361,9 +361,9 @@ fn is_own(vote: Option<&wire::Vote>, caller: u64) -> Result<(), PeerError> {
             tracing::warn!(
                 caller,
                 speaks_for = vote.node,
-                "a message under another's vote was refused"
+                "rejected a message that carried another replica's vote"
             );
-            let why = format!("replica {caller} speaks for replica {}", vote.node);
+            let why = format!("replica {caller} sent a message as replica {}", vote.node);
             Err(PeerError::Refused(why))
         }
         _ => Ok(()),
@@ -455,7 +455,7 @@ impl Peer for Served {
 fn caller<T>(request: &Request<T>) -> Result<u64, Status> {
     match request.extensions().get::<Arrival>() {
         Some(Arrival { caller: Caller::Replica(id), .. }) => Ok(*id),
-        _ => Err(Status::permission_denied("the caller is no replica")),
+        _ => Err(Status::permission_denied("the caller is not a replica")),
     }
 }
 

@@ -121,7 +121,7 @@ impl Store for Served {
         &self,
         _request: Request<wire::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        Err(Status::internal("watches are served before they come here"))
+        Err(Status::internal("watch requests are not handled by this service"))
     }
 
     type WatchManyStream = Replies<wire::WatchManyReply>;
@@ -130,6 +130,6 @@ impl Store for Served {
         &self,
         _request: Request<Streaming<wire::WatchManyRequest>>,
     ) -> Result<Response<Self::WatchManyStream>, Status> {
-        Err(Status::internal("watches are served before they come here"))
+        Err(Status::internal("watch requests are not handled by this service"))
     }
 }

@@ -248,7 +248,7 @@ async fn a_replica_of_another_cluster_is_told_which() {
     let served = served(&ca).await;
     let other = Identity { cluster: "c2".into(), ..identity(2) };
     let refused = served.ask(ca.replica(2), 2, other).await.unwrap_err().to_string();
-    assert!(refused.contains("of cluster c1") && refused.contains("\"c2\""), "{refused}");
+    assert!(refused.contains("belongs to cluster c1") && refused.contains("\"c2\""), "{refused}");
 }
 
 #[tokio::test]
@@ -314,7 +314,7 @@ async fn a_gateway_is_refused_by_the_peer_service() {
         gateway("edge-1").peer(1, &served.addr.to_string(), ca.gateway("edge-1")).await.unwrap();
     let vote = peer.vote(wire::VoteRequest::default()).await.unwrap_err();
     assert_eq!(vote.code(), tonic::Code::PermissionDenied);
-    assert!(vote.message().contains("gateway edge-1 may use the Store service"), "{vote}");
+    assert!(vote.message().contains("gateway edge-1 can use only the Store service"), "{vote}");
     let append = peer.append(futures::stream::iter([wire::AppendRequest::default()])).await;
     assert_eq!(append.unwrap_err().code(), tonic::Code::PermissionDenied);
     let snapshot = peer.snapshot(futures::stream::iter([wire::SnapshotChunk::default()])).await;
@@ -333,7 +333,7 @@ async fn a_gateway_of_another_name_cluster_or_epoch_is_told() {
     assert!(told.contains("\"gateway/edge-2\"") && told.contains("names gateway edge-1"), "{told}");
     let other = Gateway { cluster: "c2".into(), ..gateway("edge-1") };
     let told = refused(other, ca.gateway("edge-1")).await;
-    assert!(told.contains("of cluster c1"), "{told}");
+    assert!(told.contains("belongs to cluster c1"), "{told}");
     let older = Gateway { epoch: 2, ..gateway("edge-1") };
     let told = refused(older, ca.gateway("edge-1")).await;
     assert!(told.contains("epoch 3"), "{told}");
@@ -432,7 +432,7 @@ async fn nobody_votes_or_leads_under_another_name() {
             peer.snapshot_have(head(node)).await.unwrap_err(),
         ];
         for told in told {
-            let speaks = told.to_string().contains("replica 2 speaks for replica 3");
+            let speaks = told.to_string().contains("replica 2 sent a message as replica 3");
             assert_eq!(speaks, is_refused, "PEER-4: {told}");
         }
     }
@@ -583,7 +583,10 @@ async fn who_is_turned_away_by_who_it_is_calls_again_later_and_not_at_once() {
     }
     assert_eq!(refused(), 1, "ADDR-2");
     let told = election.read_index().await.unwrap_err();
-    assert!(matches!(&told, PeerError::Unreachable(why) if why.contains("tried again")), "{told}");
+    assert!(
+        matches!(&told, PeerError::Unreachable(why) if why.contains("retrying later")),
+        "{told}"
+    );
     for rounds in 2..5 {
         clock.step();
         for _ in 0..10 {

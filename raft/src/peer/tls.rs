@@ -71,7 +71,7 @@ impl PeerTls {
 #[non_exhaustive]
 pub enum TlsError {
     /// It is not PEM.
-    #[error("{what} is not PEM of the right kind")]
+    #[error("{what} is not the expected kind of PEM")]
     Pem {
         /// What it should be.
         what: &'static str,
@@ -89,7 +89,7 @@ pub enum TlsError {
     #[error("peers' certificates cannot be verified with this CA")]
     Verifier(#[source] rustls::server::VerifierBuilderError),
     /// This replica's own certificate names somebody else.
-    #[error("this replica's certificate is not for it: {0}")]
+    #[error("the certificate does not belong to this replica: {0}")]
     NotMine(String),
 }
 

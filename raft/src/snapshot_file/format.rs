@@ -180,14 +180,14 @@ impl Parser {
             Expect::Head => self.head(file),
             Expect::Chunks => self.chunk(file),
             Expect::Nothing if self.buffer.is_empty() => Ok(None),
-            Expect::Nothing => Err(self.bad(file, "there is something behind the trailer")),
+            Expect::Nothing => Err(self.bad(file, "unexpected data after the trailer")),
         }
     }
 
     /// What is wrong when no more bytes come.
     pub fn cut_short(&self, file: &Path) -> SnapshotError {
         let at = self.offset + self.buffer.len() as u64;
-        SnapshotError::corrupt(file, at, "it ends before its trailer does")
+        SnapshotError::corrupt(file, at, "the file is truncated: its trailer is incomplete")
     }
 
     fn bad(&self, file: &Path, what: &str) -> SnapshotError {
@@ -203,13 +203,13 @@ impl Parser {
     fn head_len(&self, file: &Path) -> Result<Option<usize>, SnapshotError> {
         let magic = &MAGIC[..self.buffer.len().min(MAGIC.len())];
         if !self.buffer.starts_with(magic) {
-            return Err(self.bad(file, "it is not a snapshot"));
+            return Err(self.bad(file, "the file is not a snapshot"));
         }
         let mut len = HEAD_FIXED;
         for _ in 0..2 {
             let Some(part) = u32_at(&self.buffer, len) else { return Ok(None) };
             if part as usize > MAX_OPAQUE {
-                return Err(self.bad(file, "its header is damaged"));
+                return Err(self.bad(file, "the header is corrupt"));
             }
             len += 4 + part as usize;
         }
@@ -220,7 +220,7 @@ impl Parser {
         let Some(len) = self.head_len(file)? else { return Ok(None) };
         let (content, crc) = self.buffer[..len].split_at(len - 4);
         if crc32fast::hash(content).to_le_bytes() != crc {
-            return Err(self.bad(file, "the checksum of its header is wrong"));
+            return Err(self.bad(file, "header checksum mismatch"));
         }
         let format = u32_at(content, MAGIC.len()).unwrap_or_default();
         if format > FORMAT {
@@ -233,8 +233,8 @@ impl Parser {
         let bytes = self.consume(len);
         self.sums.crc.update(&bytes);
         self.expect = Expect::Chunks;
-        let head = decode_head(&bytes)
-            .ok_or_else(|| SnapshotError::corrupt(file, 0, "its header is senseless"))?;
+        let head =
+            decode_head(&bytes).ok_or_else(|| SnapshotError::corrupt(file, 0, "invalid header"))?;
         Ok(Some(Piece::Head(head)))
     }
 
@@ -246,12 +246,12 @@ impl Parser {
             return self.trailer(file, crc);
         }
         if len == 0 || len as usize > MAX_CHUNK {
-            return Err(self.bad(file, "the length of a chunk is damaged"));
+            return Err(self.bad(file, "a chunk's length is corrupt"));
         }
         let end = CHUNK_HEAD + len as usize;
         let Some(chunk) = self.buffer.get(CHUNK_HEAD..end) else { return Ok(None) };
         if chunk_crc(self.sums.totals.chunks, chunk) != crc {
-            return Err(self.bad(file, "the checksum of a chunk is wrong"));
+            return Err(self.bad(file, "chunk checksum mismatch"));
         }
         self.sums.add(chunk);
         let mut chunk = self.consume(end);
@@ -262,10 +262,10 @@ impl Parser {
     fn trailer(&mut self, file: &Path, crc: u32) -> Result<Option<Piece>, SnapshotError> {
         let Some(content) = self.buffer.get(CHUNK_HEAD..TRAILER) else { return Ok(None) };
         if crc32fast::hash(content) != crc {
-            return Err(self.bad(file, "the checksum of the trailer is wrong"));
+            return Err(self.bad(file, "trailer checksum mismatch"));
         }
         if content != self.sums.trailer() {
-            return Err(self.bad(file, "it does not hold what its trailer says"));
+            return Err(self.bad(file, "the content does not match the trailer"));
         }
         self.consume(TRAILER);
         self.expect = Expect::Nothing;

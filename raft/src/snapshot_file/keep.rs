@@ -123,14 +123,14 @@ pub fn set_aside(
         name.push(ASIDE);
         let to = PathBuf::from(name);
         if before.iter().any(|(_, path)| *path == to) {
-            tracing::warn!(file = %to.display(), "an older damaged snapshot is replaced");
+            tracing::warn!(file = %to.display(), "replacing an older corrupt snapshot");
         }
         files.rename(file, &to).map_err(SnapshotError::io("rename", file))?;
-        tracing::warn!(file = %to.display(), "a damaged snapshot was set aside under this name");
+        tracing::warn!(file = %to.display(), "a corrupt snapshot was moved aside under this name");
     }
     files.sync_dir(dir).map_err(SnapshotError::io("sync the directory of", dir))?;
     for (_, path) in aside(files, dir)?.into_iter().skip(ASIDE_KEEP) {
-        tracing::warn!(file = %path.display(), "an old damaged snapshot is removed");
+        tracing::warn!(file = %path.display(), "removing an old corrupt snapshot");
         files.remove(&path).map_err(SnapshotError::io("remove", &path))?;
     }
     Ok(())

@@ -45,7 +45,7 @@ pub enum SnapshotError {
         source: Arc<io::Error>,
     },
     /// The bytes are damaged, or fewer or more than they should be.
-    #[error("snapshot file {} is damaged at byte {offset}: {what}", file.display())]
+    #[error("snapshot file {} is corrupt at byte {offset}: {what}", file.display())]
     Corrupt {
         /// The damaged file.
         file: PathBuf,
@@ -55,7 +55,7 @@ pub enum SnapshotError {
         what: String,
     },
     /// It was written by a newer release.
-    #[error("snapshot file {} has format {found}, and this release knows formats up to {supported}: start the newer release", file.display())]
+    #[error("snapshot file {} has format {found}, but this release supports formats up to {supported}: start the newer release", file.display())]
     NewerFormat {
         /// The file.
         file: PathBuf,
@@ -65,13 +65,13 @@ pub enum SnapshotError {
         supported: u32,
     },
     /// It is of another cluster.
-    #[error("snapshot file {} is of another cluster", file.display())]
+    #[error("snapshot file {} belongs to another cluster", file.display())]
     Foreign {
         /// The file.
         file: PathBuf,
     },
     /// The caller gave a chunk that is empty or too large.
-    #[error("a snapshot chunk of {bytes} bytes: it must have 1 to {limit}", limit = MAX_CHUNK)]
+    #[error("a snapshot chunk has {bytes} bytes: it must have 1 to {limit}", limit = MAX_CHUNK)]
     ChunkSize {
         /// Its size.
         bytes: usize,

@@ -86,7 +86,7 @@ fn verify(
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     if position_of(name) != Some(head.position) {
         let what = format!(
-            "it covers index {} of term {}, unlike its name",
+            "it covers index {} of term {}, which does not match its name",
             head.position.index, head.position.term
         );
         return Err(SnapshotError::corrupt(path, 0, what));

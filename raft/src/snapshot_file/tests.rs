@@ -289,7 +289,7 @@ fn a_snapshot_under_another_ones_name_is_refused() {
     let info = write(&files, 1, 1);
     files.rename(&info.path, &dir().join("2-1.snap")).unwrap();
     let error = SnapshotReader::verify_all(&files, &dir().join("2-1.snap")).unwrap_err();
-    assert!(error.to_string().contains("unlike its name"), "{error}");
+    assert!(error.to_string().contains("does not match its name"), "{error}");
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::{path::Path, sync::Arc};
 
 use palisade_state::{Store, Txn, command::Write};
 
-use super::decay::{Rows, assert_all_there, found_in, options_on};
+use super::corruption::{Rows, assert_all_there, found_in, options_on};
 use crate::{
     Disk, Member, Replica,
     disk::{Files, MemFiles},

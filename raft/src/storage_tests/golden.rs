@@ -177,7 +177,7 @@ fn a_newer_segment_is_refused_with_both_formats() {
     assert!(matches!(error, WalError::NewerFormat { found: 2, supported: 1, .. }), "{error}");
     says(
         &error.to_string(),
-        "/data/log/00000002.seg has format 2, and this release knows formats up to 1",
+        "/data/log/00000002.seg has format 2, but this release supports formats up to 1",
     );
 }
 
@@ -195,7 +195,10 @@ fn a_newer_witness_is_refused_with_both_formats() {
         .unwrap();
     let error = open(&files).err().unwrap();
     assert!(matches!(error, WalError::NewerFormat { found: 2, supported: 1, .. }), "{error}");
-    says(&error.to_string(), "/data/log/tail has format 2, and this release knows formats up to 1");
+    says(
+        &error.to_string(),
+        "/data/log/tail has format 2, but this release supports formats up to 1",
+    );
 }
 
 const SNAPSHOT: &str = "900-3.snap";
@@ -251,7 +254,7 @@ fn a_newer_snapshot_is_refused_with_both_formats_and_not_passed_over() {
     assert!(matches!(error, SnapshotError::NewerFormat { found: 2, supported: 1, .. }), "{error}");
     says(
         &error.to_string(),
-        "/data/snapshots/901-3.snap has format 2, and this release knows formats up to 1",
+        "/data/snapshots/901-3.snap has format 2, but this release supports formats up to 1",
     );
 }
 
@@ -281,7 +284,10 @@ fn a_newer_identity_is_refused_with_both_formats_whatever_else_it_holds() {
     std::fs::write(&file, r#"{"format": 2, "members": [1, 2]}"#).unwrap();
     let error = Identity::read(dir.path()).unwrap_err();
     assert!(matches!(error, IdentityError::NewerFormat { found: 2, .. }), "{error}");
-    says(&error.to_string(), "identity.json has format 2, and this release knows formats up to 1");
+    says(
+        &error.to_string(),
+        "identity.json has format 2, but this release supports formats up to 1",
+    );
 }
 
 /// `sha256sum * > SHA256`, for a new file: those that are kept stay as they are, whatever the writers write by then.

@@ -1,6 +1,6 @@
 //! What is on disk, tested as a whole: the log, the snapshots and the identity together.
 
-mod decay;
+mod corruption;
 mod faults;
 mod golden;
 mod nobody;

@@ -45,7 +45,7 @@ pub(crate) fn check_range(table: &str, start: &[u8], end: Option<&[u8]>) -> Resu
     if let Some(end) = end {
         check_key(table, end)?;
         if end < start {
-            let what = format!("a range of table {table} that ends before it begins");
+            let what = format!("a range of table {table} that ends before it starts");
             return Err(Refusal::Invalid(what));
         }
     }
@@ -59,7 +59,8 @@ pub(crate) fn check(command: &Command, bytes: usize) -> Result<(), Refusal> {
         Some(Kind::Txn(txn)) => check_txn(txn),
         Some(_) => Ok(()),
         None => Err(Refusal::Invalid(
-            "a command of a kind that the leader does not know: the caller is newer".to_owned(),
+            "a command kind that the leader does not support: the caller runs a newer release"
+                .to_owned(),
         )),
     }
 }
@@ -68,7 +69,7 @@ pub(crate) fn check(command: &Command, bytes: usize) -> Result<(), Refusal> {
 pub(crate) fn check_from_gateway(command: &Command) -> Result<(), Refusal> {
     match &command.kind {
         Some(Kind::Txn(_)) => Ok(()),
-        _ => Err(Refusal::Invalid("a gateway proposes transactions, and nothing else".to_owned())),
+        _ => Err(Refusal::Invalid("a gateway can propose only transactions".to_owned())),
     }
 }
 
@@ -77,8 +78,8 @@ fn check_txn(txn: &Txn) -> Result<(), Refusal> {
     let writes = txn.writes.iter().filter(|write| !write.table.contains('#')).count();
     bounded(|| "the transaction (writes)".to_owned(), writes, TXN_WRITES_MAX)?;
     let (points, ranges) = (txn.points.len(), txn.ranges.len());
-    bounded(|| "the transaction (reads of a row)".to_owned(), points, TXN_POINTS_MAX)?;
-    bounded(|| "the transaction (reads of a range)".to_owned(), ranges, TXN_RANGES_MAX)?;
+    bounded(|| "the transaction (row reads)".to_owned(), points, TXN_POINTS_MAX)?;
+    bounded(|| "the transaction (range reads)".to_owned(), ranges, TXN_RANGES_MAX)?;
     for write in &txn.writes {
         check_table(&write.table)?;
         check_key(&write.table, &write.key)?;
@@ -144,13 +145,11 @@ mod tests {
         let point = PointCheck { table: "t".into(), key: b"k".to_vec(), ..PointCheck::default() };
         let points = |n| Txn { points: vec![point.clone(); n], ..Txn::default() };
         assert_eq!(judge(points(TXN_POINTS_MAX)), Ok(()));
-        assert!(too_large(judge(points(TXN_POINTS_MAX + 1))).contains("reads of a row) has 20001"));
+        assert!(too_large(judge(points(TXN_POINTS_MAX + 1))).contains("row reads) has 20001"));
         let range = RangeCheck { table: "t".into(), start: b"k".to_vec(), end: None };
         let ranges = |n| Txn { ranges: vec![range.clone(); n], ..Txn::default() };
         assert_eq!(judge(ranges(TXN_RANGES_MAX)), Ok(()));
-        assert!(
-            too_large(judge(ranges(TXN_RANGES_MAX + 1))).contains("reads of a range) has 1001")
-        );
+        assert!(too_large(judge(ranges(TXN_RANGES_MAX + 1))).contains("range reads) has 1001"));
     }
 
     #[test]

@@ -99,7 +99,7 @@ impl State {
                 let more = self.tables.get(table).map_or(1, |spans| spans.weight_of(span));
                 if self.weight + more > WEIGHT_MAX {
                     return Err(Refusal::TooLarge(format!(
-                        "the ranges of table {table} that are watched here lie over each other too much"
+                        "too many watched ranges of table {table} overlap on this replica"
                     )));
                 }
                 let spans = self.tables.entry(table.clone()).or_default();
@@ -170,10 +170,10 @@ impl Hub {
     pub(crate) fn watch(self: &Arc<Self>, topic: Topic, from: u64) -> Result<Watcher, Refusal> {
         let mut state = self.held();
         if state.closed {
-            return Err(Refusal::Unavailable("it is stopping".to_owned()));
+            return Err(Refusal::Unavailable("it is shutting down".to_owned()));
         }
         if state.watchers >= WATCHERS_MAX {
-            let what = format!("{WATCHERS_MAX} watches are open, and that is the most");
+            let what = format!("the limit of {WATCHERS_MAX} open watches is reached");
             return Err(Refusal::TooLarge(what));
         }
         let told = match &state.told {

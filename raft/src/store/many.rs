@@ -49,7 +49,7 @@ impl ManyWatches {
             return Ok(());
         };
         if self.open.contains_key(&id) {
-            return Err(Refusal::Invalid(format!("a watch is open under the id {id}")));
+            return Err(Refusal::Invalid(format!("a watch with id {id} is already open")));
         }
         let watcher = self.store.watch(watch)?;
         let told = watcher.map(move |message| Some(Told { id, what: Ok(message) }));

@@ -1,12 +1,12 @@
 //! The Store service: how followers and gateways reach state. See `proto/peer.proto` for what it promises.
 
 pub(crate) mod admit;
-mod answering;
 mod batch;
 mod hub;
 mod interest;
 mod many;
 mod message;
+mod responder;
 pub(crate) mod rows;
 mod watcher;
 
@@ -22,9 +22,9 @@ use prost::Message;
 use tokio::sync::mpsc;
 
 pub(crate) use self::{
-    answering::Answering,
     hub::{Hub, Topic},
     many::{ManyWatches, Told},
+    responder::Answering,
     rows::At,
     watcher::Watcher,
 };
@@ -184,7 +184,7 @@ impl Service {
             let kind = std::str::from_utf8(&work_kind)
                 .ok()
                 .filter(|kind| table.is_empty() && palisade_state::queue::is_kind(kind))
-                .ok_or_else(|| Refusal::Invalid("no kind of work has this name".to_owned()))?;
+                .ok_or_else(|| Refusal::Invalid("invalid work kind".to_owned()))?;
             Topic::Work { kind: kind.to_owned() }
         };
         self.0.hub().watch(topic, from_revision)

@@ -8,7 +8,7 @@ use std::sync::Arc;
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum WalError {
     /// The disk failed. Final: what it holds now is unknown, so the log stops.
-    #[error("the log cannot {op} {}: this replica stops; check the disk, then restart it", file.display())]
+    #[error("the log cannot {op} {}: this replica is stopping; check the disk, then restart it", file.display())]
     Io {
         /// What was tried.
         op: &'static str,
@@ -20,8 +20,8 @@ pub enum WalError {
     },
     /// Bytes that had been acknowledged are damaged or gone.
     #[error(
-        "log file {} is damaged at byte {offset}: {what}; nothing was changed and this replica does not vote; \
-         rejoin from the other replicas with `palisade cluster repair` (an older copy of the data is refused, too)", file.display()
+        "log file {} is corrupt at byte {offset}: {what}; nothing was changed and this replica does not vote; \
+         rejoin with `palisade cluster repair` (an older copy of the data is also rejected)", file.display()
     )]
     Corrupt {
         /// The damaged file.
@@ -32,8 +32,8 @@ pub enum WalError {
         what: String,
     },
     /// The file belongs to somebody else.
-    #[error("log file {} belongs to {found}, and this is {expected}: use that replica's own data directory, or rejoin from the other replicas with \
-        `palisade cluster repair`", file.display())]
+    #[error("log file {} belongs to {found}, but this is {expected}: use that replica's own data directory, or rejoin \
+     with `palisade cluster repair`", file.display())]
     Foreign {
         /// The file.
         file: PathBuf,
@@ -44,7 +44,7 @@ pub enum WalError {
     },
     /// The file was written by a newer release.
     #[error(
-        "log file {} has format {found}, and this release knows formats up to {supported}: start the newer release", file.display()
+        "log file {} has format {found}, but this release supports formats up to {supported}: start the newer release", file.display()
     )]
     NewerFormat {
         /// The file.
@@ -55,7 +55,7 @@ pub enum WalError {
         supported: u32,
     },
     /// The disk is nearly full; entries are refused, votes are not. Not final.
-    #[error("the disk under {} is nearly full ({free} bytes left, {needed} needed): free some space; writes resume by themselves", dir.display())]
+    #[error("the disk under {} is nearly full ({free} bytes left, {needed} needed): free some space; writes resume automatically", dir.display())]
     NoSpace {
         /// The log's directory.
         dir: PathBuf,
@@ -73,7 +73,7 @@ pub enum WalError {
         limit: u64,
     },
     /// The caller asked for something that would make the log wrong. Not final.
-    #[error("the log refuses {what}")]
+    #[error("the log rejected {what}")]
     Invalid {
         /// What it was.
         what: String,

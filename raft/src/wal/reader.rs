@@ -73,7 +73,7 @@ impl Open {
             Found::Bad(why) => Err(WalError::corrupt(&self.path, self.offset, why)),
             Found::Record(framed) => {
                 let next = self.offset + framed.size() as u64;
-                let senseless = "the record's content is senseless";
+                let senseless = "the record's content is invalid";
                 let record = framed.decode();
                 let record =
                     record.ok_or_else(|| WalError::corrupt(&self.path, self.offset, senseless))?;
@@ -161,7 +161,7 @@ impl LogReader {
                 return Ok(number);
             }
         }
-        let what = format!("no segment holds entry {index}, which was to be kept");
+        let what = format!("no segment contains entry {index}, which should have been retained");
         Err(WalError::corrupt(&self.dir, 0, what))
     }
 }

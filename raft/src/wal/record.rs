@@ -215,7 +215,7 @@ pub(super) fn find_in(rest: &[u8], number: u64, offset: u32) -> Found<'_> {
         return if rest.iter().all(|byte| *byte == 0) {
             Found::Nothing
         } else {
-            Found::Bad("half a header")
+            Found::Bad("incomplete header")
         };
     };
     if head.iter().all(|byte| *byte == 0) {
@@ -225,19 +225,19 @@ pub(super) fn find_in(rest: &[u8], number: u64, offset: u32) -> Found<'_> {
     let (Some(len), Some(synced), Some(crc), Some(kind), Some(0), Some(check)) =
         (reader.u32(), reader.u32(), reader.u32(), reader.u8(), reader.u8(), reader.u16())
     else {
-        return Found::Bad("the record's header is damaged");
+        return Found::Bad("the record's header is corrupt");
     };
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&preamble(number, offset, kind, synced, len));
     if hasher.clone().finalize() as u16 != check {
-        return Found::Bad("the record's header is damaged");
+        return Found::Bad("the record's header is corrupt");
     }
     let Some(body) = rest.get(..len as usize) else {
-        return Found::Bad("the record reaches beyond the end of the file");
+        return Found::Bad("the record extends past the end of the file");
     };
     hasher.update(body);
     if hasher.finalize() != crc {
-        return Found::Bad("the record's checksum is wrong");
+        return Found::Bad("record checksum mismatch");
     }
     // No checksum of its own covers them, and the segment's does.
     let padding = rest.get(len as usize..padded(len as usize) - HEAD).unwrap_or_default();

@@ -146,7 +146,7 @@ fn check_entries(dir: &Path, first: u64, base: State, replay: &Replay) -> Result
         return Ok(());
     }
     let what = format!(
-        "the segment is missing: the log holds entries up to {}, of which those behind {} are not all there",
+        "the segment is missing: the log has entries up to {}, but some after {} are missing",
         replay.state.last.map_or(0, |last| last.index),
         purged.map_or("the beginning".to_owned(), |purged| purged.to_string()),
     );
@@ -190,7 +190,7 @@ impl Replay {
     /// its header alone has the newest; the rest of it the segments before have, too.
     fn enter(&mut self, begins: State, file: &Path) -> Result<(), WalError> {
         if (State { committed: begins.committed, ..self.state }) != begins {
-            let what = "its header contradicts the segments before it";
+            let what = "its header conflicts with the preceding segments";
             return Err(WalError::corrupt(file, 0, what));
         }
         self.state = begins;
@@ -238,9 +238,9 @@ impl Replay {
             let at = offset as u64;
             let record = framed
                 .decode()
-                .ok_or_else(|| WalError::corrupt(file, at, "the record's content is senseless"))?;
+                .ok_or_else(|| WalError::corrupt(file, at, "the record's content is invalid"))?;
             self.apply(record)
-                .map_err(|what| WalError::corrupt(file, at, format!("it holds {what}")))?;
+                .map_err(|what| WalError::corrupt(file, at, format!("it contains {what}")))?;
             offset += framed.size();
         }
         Ok((offset, ""))
@@ -271,8 +271,9 @@ fn read_sealed(
             ));
         }
         (offset, why) => {
-            let what =
-                format!("{why}, and the next segment says that this one is sound up to byte {end}");
+            let what = format!(
+                "{why}, but the next segment records that this one is intact up to byte {end}"
+            );
             return Err(WalError::corrupt(path, offset as u64, what));
         }
     }
@@ -280,7 +281,7 @@ fn read_sealed(
         return Err(WalError::corrupt(
             path,
             HEADER,
-            "its content is not what the next segment vouches for",
+            "its content does not match the checksum in the next segment",
         ));
     }
     Ok(())
@@ -299,7 +300,7 @@ fn read_last(
     // The next segment will vouch for what was read here, all of it: what no record covers is looked at anew.
     let again = Header::decode(&bytes, path, header.number, bytes.len() as u64, header.identity)?;
     if again.state != header.state {
-        return Err(WalError::corrupt(path, 0, "its header is another than a moment ago"));
+        return Err(WalError::corrupt(path, 0, "its header changed between two reads"));
     }
     let (end, why) = replay.scan(&bytes, path, header.number, bytes.len())?;
     let marked = if mark.segment == header.number { mark.offset } else { HEADER };
@@ -310,14 +311,14 @@ fn read_last(
     let data_end = disk::data_end(&bytes).max(end);
     if let Some(proof) = later_proof(&bytes[..data_end], header.number, end) {
         let what = format!(
-            "{why}, although a sound record at byte {proof} proves that it had been durable"
+            "{why}, although an intact record at byte {proof} proves that it had been durable"
         );
         return Err(WalError::corrupt(path, end as u64, what));
     }
     if data_end > end {
         let reread = file.read_all().map_err(WalError::io("read", path))?;
         if reread != bytes {
-            let what = "two readings of it differ: check the disk, then start again";
+            let what = "two reads returned different data: check the disk, then restart";
             return Err(WalError::corrupt(path, end as u64, what));
         }
     }

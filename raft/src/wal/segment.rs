@@ -105,11 +105,7 @@ impl Header {
         }
         let (content, crc) = bytes[..HEADER as usize].split_at(HEADER as usize - 4);
         if crc32fast::hash(content).to_le_bytes() != crc {
-            return Err(WalError::corrupt(
-                file,
-                0,
-                "the checksum of the segment's header is wrong",
-            ));
+            return Err(WalError::corrupt(file, 0, "segment header checksum mismatch"));
         }
         if !content.starts_with(MAGIC) {
             return Err(WalError::corrupt(file, 0, "it is not a log segment"));
@@ -130,12 +126,11 @@ impl Header {
             return Err(WalError::Foreign { file: file.to_owned(), found, expected });
         }
         if header.number != number {
-            let what =
-                format!("it is segment {} under the name of segment {number}", header.number);
+            let what = format!("it is segment {} but is named as segment {number}", header.number);
             return Err(WalError::corrupt(file, 0, what));
         }
         if header.size != len {
-            let what = format!("the file has {len} bytes and should have {}", header.size);
+            let what = format!("the file has {len} bytes, expected {}", header.size);
             return Err(WalError::corrupt(file, len.min(header.size), what));
         }
         Ok(header)

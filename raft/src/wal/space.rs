@@ -158,7 +158,7 @@ impl Drop for Helper {
         self.hurry.store(true, Ordering::Relaxed);
         self.jobs = mpsc::channel().0;
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the thread that makes the log's segments panicked");
+            tracing::error!("the thread that creates log segments panicked");
         }
     }
 }
@@ -222,7 +222,10 @@ impl Ahead {
             helper.hurry.store(true, Ordering::Relaxed);
             let made = match helper.done.try_recv() {
                 Err(mpsc::TryRecvError::Empty) => {
-                    tracing::warn!(segment = order.number, "the log waits for its next segment");
+                    tracing::warn!(
+                        segment = order.number,
+                        "the log is waiting for its next segment"
+                    );
                     helper.done.recv()
                 }
                 made => made.map_err(|_| mpsc::RecvError),

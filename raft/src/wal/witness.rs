@@ -97,7 +97,7 @@ impl Witness {
         let slots = [decode(&bytes), decode(bytes.get(PAGE as usize..).unwrap_or_default())];
         let newest = slots.into_iter().flatten().max_by_key(|slot| slot.sequence);
         let Some(Slot { format, sequence, mark }) = newest else {
-            return Err(WalError::corrupt(&path, 0, "both of its marks are damaged"));
+            return Err(WalError::corrupt(&path, 0, "both of its watermarks are corrupt"));
         };
         if format > FORMAT {
             return Err(WalError::NewerFormat { file: path, found: format, supported: FORMAT });

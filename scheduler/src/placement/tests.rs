@@ -255,7 +255,7 @@ fn junk_in_a_request_is_refused_with_its_pointer() {
         [
             "/resources/cpumem/cpu-bind: cpu-bind is not supported yet",
             "/resources/cpumem/cpu_request: unknown field; did you mean \"cpu-request\"?",
-            "/resources/cpumem/memory-limit: \"lots\" is not a size; write bytes or a size such as \"512MB\"",
+            "/resources/cpumem/memory-limit: \"lots\" is not a size; use a number of bytes or a value such as \"512MB\"",
         ]
     );
 }

@@ -40,11 +40,15 @@ impl Backup {
             return show(session.format(), &self.file, reader.info());
         }
         if self.file.exists() && !self.force {
-            let what = format!("{} is there already", self.file.display());
-            return Err(Failure::new(Exit::Conflict, what).hint("give another name, or --force"));
+            let what = format!("{} already exists", self.file.display());
+            return Err(
+                Failure::new(Exit::Conflict, what).hint("choose another name, or pass --force")
+            );
         }
         let info = write(&session.client()?, &self.file).await?;
-        output::say("this file and the cluster's pki/backup.key restore it; keep them apart");
+        output::say(
+            "to restore, you need this file and the cluster's pki/backup.key; store them separately",
+        );
         show(session.format(), &self.file, &info)
     }
 }
@@ -80,8 +84,11 @@ async fn write(client: &Client, path: &Path) -> Outcome<Info> {
     let mut body = client.chunks(body);
     while let Some(bytes) = body.next().await {
         let bytes = bytes.map_err(|error| {
-            Failure::new(Exit::Unavailable, format!("the backup broke off: {}", chain(&error)))
-                .hint("nothing was left of it; run it again")
+            Failure::new(
+                Exit::Unavailable,
+                format!("the backup was interrupted: {}", chain(&error)),
+            )
+            .hint("no partial file was left; run the command again")
         })?;
         checker.push(&bytes).map_err(unusable)?;
         file.write_all(&bytes).map_err(|error| failed("write", &error))?;
@@ -98,7 +105,7 @@ async fn write(client: &Client, path: &Path) -> Outcome<Info> {
     fs::rename(&part.0, path).map_err(|error| failed("rename", &error))?;
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let synced = fs::File::open(dir).and_then(|dir| dir.sync_all());
-    synced.map_err(|error| failed("make durable", &error))?;
+    synced.map_err(|error| failed("sync", &error))?;
     Ok(info)
 }
 
@@ -132,7 +139,7 @@ pub(super) fn page(file: &Path, info: &Info) -> String {
     let mut page = String::new();
     for (label, value) in [
         ("Backup", file.display().to_string()),
-        ("Made", format!("{} by palisade {}", rfc3339(head.created_ms), head.palisade)),
+        ("Created", format!("{} by palisade {}", rfc3339(head.created_ms), head.palisade)),
         ("Cluster", head.cluster.clone()),
         ("Lineage", head.lineage.clone()),
         ("Epoch", head.epoch.to_string()),

@@ -37,7 +37,7 @@ pub(super) struct Join {
 }
 
 fn pki_failure(error: &pki::PkiError) -> Failure {
-    Failure::caused("cannot make the replica's key", error)
+    Failure::caused("cannot generate the replica's key", error)
 }
 
 impl Join {
@@ -69,7 +69,7 @@ impl Join {
             }
             _ => {
                 output::say(format!(
-                    "replica {id} may join cluster {} within a day; run it here, and it votes once it has caught up:",
+                    "replica {id} can join cluster {} within a day; start it on this machine, and it becomes a voter once it has caught up:",
                     enrolled.identity.cluster
                 ));
                 output::data(format!("palisade serve --dir {dir}\n").as_bytes())
@@ -85,7 +85,7 @@ pub(super) fn enrolled(added: &Value) -> Outcome<Enrolled> {
         found.map(str::to_owned).ok_or_else(|| {
             Failure::new(
                 Exit::Error,
-                format!("the cluster's answer has no {pointer}: it may be of another release"),
+                format!("the cluster's response has no {pointer}: it may run a different release"),
             )
         })
     };

@@ -38,10 +38,10 @@ impl From<RecoverError> for Failure {
                 Self::usage(error.to_string())
             }
             error @ RecoverError::Begun { .. } => Self::new(Exit::Conflict, chain(&error))
-                .hint("end it without --epoch, or give it up with --abandon and begin again"),
+                .hint("finish the recovery without --epoch, or cancel it with --abandon and start again"),
             error @ RecoverError::BackupKey(_) => Self::new(Exit::Error, chain(&error)).hint(
-                "every replica has the same pki/backup.key, and you may have kept a copy: put it there; if it is lost, \
-                 add --without-backup: the old data is renamed and kept in any case",
+                "every replica has the same pki/backup.key: restore it from another replica or from your own \
+                 copy; if it is lost, add --without-backup (the old data is always renamed and kept)",
             ),
             // These are transparent: what they hide is not among their sources.
             RecoverError::Lock(error) => Self::new(Exit::of_cause(&error), chain(&error)),
@@ -65,7 +65,7 @@ impl Recover {
         let plan = recovery.plan().clone();
         if plan.is_alone() {
             output::say(format!(
-                "replica {} is the only one of cluster {}, epoch {}: there is nothing to recover. Run: palisade serve --dir {}",
+                "replica {} is the only member of cluster {}, epoch {}: there is nothing to recover. Run: palisade serve --dir {}",
                 plan.journal.replica,
                 plan.journal.from_cluster,
                 plan.journal.from_epoch,
@@ -76,42 +76,44 @@ impl Recover {
         print(session.format(), &recovery, self.without_backup)?;
         if plan.has_quorum() && !self.even_with_quorum {
             let what = format!(
-                "this replica and the {} that it can reach are a majority of {}: the cluster needs no recovery, and \
-                 there would be two",
+                "this replica and the {} that it can reach are a majority of {}: the cluster needs no recovery, \
+                 and recovering would create a second cluster",
                 plan.reachable(),
                 plan.members.iter().filter(|(member, _)| member.voter).count()
             );
             let instead = if plan.lost.is_some() {
                 format!(
-                    "let it join again from the others instead: `palisade cluster repair {}`",
+                    "rejoin it to the other replicas instead: `palisade cluster repair {}`",
                     self.dir.display()
                 )
             } else if plan.is_resumed {
-                "give up what was begun with --abandon and start this replica again".to_owned()
+                "cancel the recovery with --abandon and restart this replica".to_owned()
             } else {
-                "start this replica again instead".to_owned()
+                "restart this replica instead".to_owned()
             };
             return Err(Failure::new(Exit::Conflict, what).hint(format!(
-                "{instead}; if the others must not be used any more, stop them for good and add --even-with-quorum --yes"
+                "{instead}; if the others must no longer be used, stop them permanently and add --even-with-quorum --yes"
             )));
         }
         if !self.yes {
-            return Err(Failure::usage("nothing was done").hint("read the above, then add --yes"));
+            return Err(
+                Failure::usage("nothing was changed").hint("review the plan above, then add --yes")
+            );
         }
         let (aside, backup) = recovery.places();
         recovery.carry_out()?;
         let journal = plan.journal;
         output::say(format!(
-            "replica {} is now the only one of cluster {}, epoch {}",
+            "replica {} is now the only member of cluster {}, epoch {}",
             journal.replica, journal.cluster, journal.epoch
         ));
         let backup = match backup.exists() {
-            true => format!(", a backup of it in {}", backup.display()),
+            true => format!(", and a backup of it is in {}", backup.display()),
             false => String::new(),
         };
         output::say(format!("the old data is in {}{backup}", aside.display()));
         output::say(
-            "start it, look at it with `palisade doctor`, and let fresh replicas join with `palisade cluster join`:",
+            "start the replica, check it with `palisade doctor`, and add new replicas with `palisade cluster join`:",
         );
         output::data(format!("palisade serve --dir {}\n", self.dir.display()).as_bytes())
     }
@@ -120,12 +122,12 @@ impl Recover {
 fn give_up(dir: &Path) -> Outcome {
     match abandon(dir)? {
         None => output::say(format!(
-            "no recovery is on its way in {}: there is nothing to give up",
+            "no recovery is in progress in {}: there is nothing to abandon",
             dir.display()
         )),
         Some(journal) => {
             output::say(format!(
-                "replica {} is again what it was, one of cluster {}, epoch {}; the backup that was made stays",
+                "replica {} is a member of cluster {}, epoch {} again; the backup was kept",
                 journal.replica, journal.from_cluster, journal.from_epoch
             ));
             output::data(format!("palisade serve --dir {}\n", dir.display()).as_bytes())?;
@@ -154,9 +156,9 @@ fn print(format: Format, recovery: &Recovery, without_backup: bool) -> Outcome {
 
 fn state(reach: Option<&Reach>) -> String {
     match reach {
-        None => "this one".to_owned(),
-        Some(Reach::Answers) => "answers".to_owned(),
-        Some(Reach::Silent(why)) => format!("cannot be reached: {why}"),
+        None => "this replica".to_owned(),
+        Some(Reach::Answers) => "reachable".to_owned(),
+        Some(Reach::Silent(why)) => format!("unreachable: {why}"),
     }
 }
 
@@ -167,9 +169,7 @@ fn page(plan: &Plan, aside: &Path, backup: Option<&Path>) -> String {
         journal.replica, journal.from_cluster, journal.from_epoch
     );
     if plan.is_resumed {
-        page.push_str(
-            "A recovery was begun here and did not end. It is taken up where it stopped.\n\n",
-        );
+        page.push_str("An earlier recovery did not finish. It resumes where it stopped.\n\n");
     }
     let mut table = Table::new(&["REPLICA", "PEER", "STATE"]);
     for (member, reach) in &plan.members {
@@ -180,21 +180,21 @@ fn page(plan: &Plan, aside: &Path, backup: Option<&Path>) -> String {
     if plan.last > 0 {
         let unsure = plan.last.saturating_sub(plan.committed);
         page.push_str(&format!(
-            "\nIt has all entries up to {}. {unsure} of them may never have been acknowledged to anybody: they are kept.\n\
-             What the others acknowledged and never sent to it is lost. It cannot know how much that is: if another\n\
-             replica's disk is readable, recover the one whose last entry is highest.\n",
+            "\nThis replica has all entries up to {}. {unsure} of them may never have been acknowledged: they \
+             are kept.\nWrites that the others acknowledged but never sent to this replica are lost, and it \
+             cannot tell how many.\nIf another replica's disk is readable, recover the one with the highest last \
+             entry.\n",
             plan.last
         ));
     }
     if let Some(lost) = &plan.lost {
-        page.push_str(&format!("\nNot all that it had confirmed is there: {lost}\n"));
+        page.push_str(&format!("\nSome entries that it had acknowledged are missing: {lost}\n"));
     }
-    let backup = backup.map_or_else(|| "left out".to_owned(), |path| path.display().to_string());
+    let backup = backup.map_or_else(|| "skipped".to_owned(), |path| path.display().to_string());
     page.push_str(&format!(
-        "\nWhat is done:\n\
-         1. a backup of what it has: {backup}\n\
-         2. a cluster of one: {}, epoch {}; its agents come back by themselves, replicas of the old cluster are refused\n\
-         3. the old data is renamed, nothing is deleted: {}\n",
+        "\nPlan:\n1. back up this replica's data: {backup}\n2. form a single-replica cluster: {}, epoch {}; \
+         agents reconnect automatically, old replicas are rejected\n3. rename the old data (nothing is deleted): \
+         {}\n",
         journal.cluster,
         journal.epoch,
         aside.display()

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use palisade_cli::{
     Session,
-    commands::{cluster::look, survey::members},
+    commands::{cluster::view, survey::members},
     output::{self, Exit, Failure, Format, Outcome, cell, failure::chain, number, text},
 };
 use palisade_client::{BASE, Call, Client, edge};
@@ -53,7 +53,7 @@ impl From<RepairError> for Failure {
     fn from(error: RepairError) -> Self {
         match &error {
             RepairError::Missing { .. } => Self::new(Exit::NotFound, error.to_string()).hint(
-                "make it where its disk was lost and give --replica ID, or use `palisade cluster join --replace ID`",
+                "if the disk was lost, create the directory and pass --replica ID, or use `palisade cluster join --replace ID`",
             ),
             RepairError::Lock(error) => Self::new(Exit::of_cause(error), chain(error)),
             RepairError::Data(error) => Self::new(Exit::of_cause(error), chain(error)),
@@ -68,8 +68,7 @@ impl RepairArgs {
         if let Some(journal) = repair.resumed() {
             let (wanted, why) = (journal.wanted.clone(), journal.why.clone());
             if !self.yes {
-                let begun =
-                    "a repair was begun here and did not end; it is taken up where it stopped";
+                let begun = "an earlier repair did not finish; it resumes where it stopped";
                 output::say(begun);
                 self.print(session.format(), &repair, &wanted, &why, None)?;
                 return Err(undone());
@@ -81,7 +80,7 @@ impl RepairArgs {
         }
         let why = repair.finding().why().to_owned();
         let client = session.client()?;
-        let status = match look::of_leader(&client).await {
+        let status = match view::of_leader(&client).await {
             Ok(status) => status,
             Err(failure) => {
                 self.print_finding(session.format(), &repair, &why)?;
@@ -115,20 +114,20 @@ impl RepairArgs {
             Finding::Damaged(_) | Finding::Removed(_) => Ok(false),
             Finding::Fresh => {
                 output::say(format!(
-                    "{dir} holds a replica that has never run: there is nothing to repair. Run: palisade serve --dir {dir}"
+                    "{dir} contains a replica that has never run: there is nothing to repair. Run: palisade serve --dir {dir}"
                 ));
                 Ok(true)
             }
             Finding::Sound { last } => Err(Failure::new(
                 Exit::Conflict,
-                format!("nothing in {dir} is damaged: it has all entries up to {last}"),
+                format!("nothing in {dir} is corrupt: it has all entries up to {last}"),
             )
             .hint(format!(
-                "run `palisade serve --dir {dir}`; --force --yes repairs it all the same"
+                "run `palisade serve --dir {dir}`, or add --force --yes to repair it anyway"
             ))),
             Finding::Unable(why) => {
-                Err(Failure::new(Exit::Conflict, format!("this is no damage: {why}"))
-                    .hint("mend what the message names; --force --yes repairs it all the same"))
+                Err(Failure::new(Exit::Conflict, format!("this is not data corruption: {why}"))
+                    .hint("fix the reported problem, or add --force --yes to repair it anyway"))
             }
         }
     }
@@ -138,21 +137,20 @@ impl RepairArgs {
         let dir = self.dir.display();
         let detail = match failure.exit {
             Exit::Unavailable | Exit::TimedOut => format!(
-                "the other replicas have no quorum, or cannot be reached, and without one this replica cannot join \
-                 again: {}",
+                "this replica cannot rejoin, because the other replicas are unreachable or have no quorum: {}",
                 failure.detail
             ),
             _ => failure.detail.clone(),
         };
         let hint = match failure.exit {
             Exit::Unavailable | Exit::TimedOut => Some(
-                "bring the others back and run this again; when they are lost, `palisade cluster recover` on the one \
-                 whose data is good, or `palisade cluster restore` from a backup"
+                "bring the other replicas back and try again; if they are lost, run `palisade cluster recover` \
+                 on one with intact data, or `palisade cluster restore` from a backup"
                     .into(),
             ),
             _ => failure.hint.clone(),
         };
-        let note = format!("nothing was changed: what the replica had is where it was, in {dir}");
+        let note = format!("nothing was changed: the replica's data is still in {dir}");
         Failure { detail, hint, ..failure }.note(note)
     }
 
@@ -163,8 +161,10 @@ impl RepairArgs {
         if let (Some(given), Some(own)) = (self.replica, known.replica)
             && given != own
         {
-            let what = format!("this directory is of replica {own}, and --replica says {given}");
-            return Err(Failure::usage(what).hint("leave --replica out, or give its own directory"));
+            let what = format!("this directory belongs to replica {own}, but --replica is {given}");
+            return Err(
+                Failure::usage(what).hint("omit --replica, or pass that replica's directory")
+            );
         }
         let replica = self.replica.or(known.replica);
         let own = own_address(repair, replica);
@@ -199,18 +199,18 @@ impl RepairArgs {
                 Exit::NotFound,
                 format!("there is no replica {given}: the members are {known}"),
             )
-            .hint("`palisade cluster status` shows them"));
+            .hint("`palisade cluster status` lists them"));
         }
         if replica.is_none() && replaces.is_none() {
             return Err(Failure::usage(format!(
-                "nothing in {} says which replica it was",
+                "cannot determine the replica's id from {}",
                 self.dir.display()
             ))
-            .hint("give --replica ID; `palisade cluster status` shows the members"));
+            .hint("pass --replica ID; `palisade cluster status` lists the members"));
         }
         let to = given.or(recorded).or(own).ok_or_else(|| {
-            Failure::usage("nothing says where this replica is reached")
-                .hint("give --advertise HOST:PEERPORT,APIPORT")
+            Failure::usage("cannot determine this replica's address")
+                .hint("pass --advertise HOST:PEERPORT,APIPORT")
         })?;
         let (peer_listen, api_listen) = self.listen(repair, &to)?;
         let MemberConfig { peer_addr, api_addr, .. } = to;
@@ -227,20 +227,20 @@ impl RepairArgs {
         let port = |address: &str| address.rsplit_once(':').map_or("", |(_, port)| port).to_owned();
         let text = format!("{},{}", to.peer_addr, port(&to.api_addr));
         let parsed = advertised(&text)
-            .map_err(|why| Failure::usage(why).hint("give --listen IP:PEERPORT,APIPORT"))?;
+            .map_err(|why| Failure::usage(why).hint("pass --listen IP:PEERPORT,APIPORT"))?;
         Ok((parsed.listen(parsed.peer_port), parsed.listen(parsed.api_port)))
     }
 
     fn end(&self, format: Format, repair: Repair) -> Outcome {
         let done = repair.carry_out()?;
         let (dir, aside) = (self.dir.display(), done.aside.display());
-        let place = done.replaces.map(|id| format!(" in the place of {id}")).unwrap_or_default();
-        output::say(format!("replica {}{place} may join within a day", done.id));
+        let place = done.replaces.map(|id| format!(" (replacing {id})")).unwrap_or_default();
+        output::say(format!("replica {}{place} can join within a day", done.id));
         output::say(format!(
-            "what it had is in {aside}; keep that until it votes, then it may be deleted"
+            "the old data is in {aside}; keep it until the replica is a voter, then you can delete it"
         ));
         output::say(
-            "run it here; it gets everything from the others, and votes once it has caught up:",
+            "start the replica on this machine; it copies all data from the others and becomes a voter once it has caught up:",
         );
         match format {
             Format::Json | Format::Yaml => {
@@ -290,20 +290,22 @@ impl RepairArgs {
                 let place = match wanted.replaces {
                     Some(id) => match is_member {
                         Some(true) => {
-                            format!("in the place of replica {id}, which is removed once it votes")
+                            format!(
+                                "replacing replica {id}, which is removed once the new one is a voter"
+                            )
                         }
                         Some(false) => {
-                            format!("instead of replica {id}, which was enrolled and has not come")
+                            format!("replacing replica {id}, which was enrolled but never joined")
                         }
-                        None => format!("in the place of replica {id}"),
+                        None => format!("replacing replica {id}"),
                     },
-                    None => "as one more replica: the cluster has none in its place".to_owned(),
+                    None => "as an additional replica: the cluster has none for it to replace"
+                        .to_owned(),
                 };
                 page.push_str(&format!(
-                    "\nWhat is done:\n\
-                     1. the cluster gives it a new id, {place};\n   it is reached at {} and {}\n\
-                     2. what it had is renamed, nothing is deleted: {}\n\
-                     3. at its next start it gets everything from the other replicas\n",
+                    "\nPlan:\n1. get a new id from the cluster, {place};\n   its addresses are {} and {}\n2. \
+                     rename the old data (nothing is deleted): {}\n3. copy all data from the other replicas at \
+                     the next start\n",
                     wanted.peer_addr,
                     wanted.api_addr,
                     aside.display()
@@ -320,7 +322,7 @@ impl RepairArgs {
 }
 
 fn undone() -> Failure {
-    Failure::usage("nothing was done").hint("read the above, then add --yes")
+    Failure::usage("nothing was changed").hint("review the plan above, then add --yes")
 }
 
 fn found(repair: &Repair, given: Option<u64>, why: &str) -> String {
@@ -345,12 +347,11 @@ fn check_life(known: &Known, status: &Value) -> Outcome<bool> {
     let (cluster, lineage) = (cell(status, "/cluster"), cell(status, "/lineage"));
     let epoch = number(status, "/epoch");
     let stranger = |what: String| {
-        Err(Failure::new(Exit::Conflict, what)
-            .hint("choose the context that leads to its own cluster"))
+        Err(Failure::new(Exit::Conflict, what).hint("select the context of this replica's cluster"))
     };
     if let Some(own) = known.lineage.as_ref().filter(|own| **own != lineage) {
         return stranger(format!(
-            "the cluster that answers is of lineage {lineage}, and this replica is of lineage {own}"
+            "the responding cluster has lineage {lineage}, but this replica has lineage {own}"
         ));
     }
     match &known.life {
@@ -358,8 +359,8 @@ fn check_life(known: &Known, status: &Value) -> Outcome<bool> {
         Some((own, _)) if *own == cluster => Ok(true),
         Some((_, own)) if *own < epoch => Ok(false),
         Some((own, own_epoch)) => stranger(format!(
-            "the cluster that answers is {cluster}, epoch {epoch}, and this replica is of {own}, epoch {own_epoch}, \
-             which is no earlier life of it"
+            "the responding cluster is {cluster}, epoch {epoch}, but this replica belongs to {own}, epoch \
+             {own_epoch}, which is not an earlier epoch of that cluster"
         )),
     }
 }
@@ -370,21 +371,21 @@ async fn is_away(client: &Client, mut status: Value, replica: u64) -> Outcome {
     loop {
         let member = members(&status).iter().find(|one| number(one, "/id") == replica);
         let silent = member.and_then(|member| member.get("lastAckMs").and_then(Value::as_u64));
-        let leads = look::leader(&status) == Some(replica);
+        let leads = view::leader(&status) == Some(replica);
         if !leads && silent.is_none_or(|silent| silent > SILENT_MS) {
             return Ok(());
         }
         if edge::now() > deadline {
             let what = format!(
-                "replica {replica} answers the leader: another process runs under that id, and this directory is a \
-                 copy of its own"
+                "replica {replica} is responding to the leader: another process runs with that id, and this \
+                 directory is a copy of its data"
             );
             return Err(Failure::new(Exit::Conflict, what).hint(
-                "leave this directory alone and use `palisade cluster join` with another one; or stop that process \
-                 for good first",
+                "leave this directory unchanged and run `palisade cluster join` with a new one, or permanently \
+                 stop that process first",
             ));
         }
         edge::sleep(POLL).await;
-        status = look::of_leader(client).await?;
+        status = view::of_leader(client).await?;
     }
 }

@@ -61,9 +61,9 @@ impl Restore {
         // Looked at first: without a place for its token the cluster would have no new way in.
         let (mut contexts, _lock) = Contexts::hold(&path)?;
         if contexts.get(&self.name).is_some() && !self.replace_context {
-            let what = format!("there is a context {:?} in {} already", self.name, path.display());
+            let what = format!("context {:?} already exists in {}", self.name, path.display());
             return Err(Failure::new(Exit::Conflict, what)
-                .hint("give another --as NAME, or --replace-context"));
+                .hint("choose another name with --as NAME, or pass --replace-context"));
         }
         let file = self.file.clone();
         let options = RestoreOptions {
@@ -86,7 +86,11 @@ impl Restore {
             "cluster {} of lineage {}, epoch {}, with pin {}",
             made.cluster, made.lineage, made.epoch, made.pin
         ));
-        output::say(format!("its admin is the context {:?} in {}", self.name, path.display()));
+        output::say(format!(
+            "the admin credentials are in context {:?} in {}",
+            self.name,
+            path.display()
+        ));
         other.into_iter().for_each(output::say);
         print(session.format(), &file, &made, self.fork)
     }
@@ -103,23 +107,21 @@ fn print(format: Format, file: &std::path::Path, made: &Restored, fork: bool) ->
     }
     output::say(backup::page(file, &made.info).trim_end());
     if fork {
-        output::say("it has a CA and a backup key of its own; agents must join it anew");
+        output::say("it has its own CA and backup key; agents must join it again");
     } else {
         output::say(
-            "stop what is left of the old cluster for good: agents go to whoever answers under the addresses they know",
+            "permanently stop the remaining replicas of the old cluster: agents connect to any replica that \
+             responds at the addresses they know",
         );
         output::say(format!(
-            "agents have {} min to connect before their nodes are lost; if the replicas have new addresses, restart each \
-             agent with `palisade agent run --server HOST:PORT`",
+            "agents have {} min to connect before their nodes are marked lost; if the replicas have new \
+             addresses, restart each agent with `palisade agent run --server HOST:PORT`",
             palisade_inventory::RESTORE_GRACE.as_secs() / 60
         ));
     }
-    output::say("copy each directory to its machine (keep the modes) and run there:");
+    output::say("copy each directory to its machine, preserving file modes, and run this there:");
     let lines: String = dirs.iter().map(|dir| format!("palisade serve --dir {dir}\n")).collect();
     output::data(lines.as_bytes())?;
-    output::say(format!(
-        "then see that all is well: palisade --context {} doctor",
-        made.context.name
-    ));
+    output::say(format!("then check the cluster: palisade --context {} doctor", made.context.name));
     Ok(())
 }

@@ -11,7 +11,7 @@ use palisade_raft::disk::DirLock;
 use super::{CONFIGURATION, NEXT, RecoverError, io_error, remove_begun};
 use crate::replica::{
     files,
-    stages::{Journal, MARKER, Stage},
+    recovery_journal::{Journal, MARKER, Stage},
 };
 
 /// Undoes what a recovery in a replica's directory has done and removes its journal; the backup stays. Answers the
@@ -70,7 +70,7 @@ fn undo_step_after(dir: &Path, journal: &Journal) -> Result<(), RecoverError> {
             for name in CONFIGURATION {
                 let put_back = |bytes: Vec<u8>| files::replace(&dir.join(name), &bytes, 0o644);
                 let kept = aside.join(name);
-                fs::read(&kept).and_then(put_back).map_err(io_error("put back", &kept))?;
+                fs::read(&kept).and_then(put_back).map_err(io_error("restore", &kept))?;
             }
             Ok(())
         }

@@ -8,7 +8,7 @@ use palisade_state::{
 
 use super::*;
 use crate::{
-    recovery::decay::{CASES, decayed},
+    recovery::corruption::{CASES, decayed},
     replica::{
         dir::DirError,
         init::{InitOptions, NewReplica, init},
@@ -288,7 +288,7 @@ fn a_journal_of_a_newer_release_is_refused_with_both_formats() {
 
 #[test]
 fn a_replica_that_was_removed_or_is_a_copy_is_not_recovered() {
-    for (mark, word) in [("removed.json", "was removed"), ("copy.json", "is a copy")] {
+    for (mark, word) in [("removed.json", "was removed"), ("copy.json", "is an older copy")] {
         let home = tempfile::tempdir().unwrap();
         let path = survivor(home.path());
         let mark = path.join("data").join(mark);

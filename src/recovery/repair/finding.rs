@@ -50,8 +50,8 @@ impl Finding {
     #[must_use]
     pub fn why(&self) -> &str {
         match self {
-            Self::Sound { .. } => "nothing is damaged",
-            Self::Fresh => "it has never run",
+            Self::Sound { .. } => "no corruption found",
+            Self::Fresh => "the replica has never run",
             Self::Damaged(why) | Self::Removed(why) | Self::Unable(why) => why,
         }
     }

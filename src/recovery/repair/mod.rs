@@ -27,7 +27,7 @@ use crate::replica::{
     files,
     init::InitError,
     join::{self, Enrolled, write_secret},
-    stages::JournalError,
+    recovery_journal::JournalError,
 };
 
 pub use self::finding::{Finding, Known};
@@ -57,7 +57,7 @@ const MADE: [&str; 4] = ["pki", "replica.toml", JOINED, "identity.json"];
 #[non_exhaustive]
 pub enum RepairError {
     /// There is no such directory.
-    #[error("there is no directory {}", dir.display())]
+    #[error("directory {} does not exist", dir.display())]
     Missing {
         /// Which.
         dir: PathBuf,
@@ -72,10 +72,10 @@ pub enum RepairError {
     #[error(transparent)]
     Journal(#[from] JournalError),
     /// The new replica's key cannot be made.
-    #[error("cannot make the new replica's key")]
+    #[error("cannot generate the new replica's key")]
     Key(#[from] PkiError),
     /// The new replica's files cannot be made.
-    #[error("cannot make the new replica's files")]
+    #[error("cannot create the new replica's files")]
     Files(#[from] InitError),
     /// A file cannot be moved or written.
     #[error("cannot {op} {}", path.display())]
@@ -89,7 +89,7 @@ pub enum RepairError {
         source: io::Error,
     },
     /// It was not begun.
-    #[error("no repair was begun in {}", dir.display())]
+    #[error("no repair was started in {}", dir.display())]
     NotBegun {
         /// The directory.
         dir: PathBuf,
@@ -237,7 +237,7 @@ impl Repair {
         let next = path.join(NEXT);
         match fs::remove_dir_all(&next) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(io_error("remove what was begun in", &next)(error));
+                return Err(io_error("remove the incomplete data in", &next)(error));
             }
             _ => {}
         }
@@ -294,14 +294,14 @@ impl Repair {
             .recursive(true)
             .mode(0o700)
             .create(aside)
-            .map_err(io_error("make", aside))?;
+            .map_err(io_error("create", aside))?;
         for name in HELD {
             let from = self.path.join(name);
             match fs::symlink_metadata(&from) {
                 Ok(_) => files::rename_once(&from, &aside.join(name))
                     .map_err(io_error("rename", &from))?,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(io_error("look at", &from)(error)),
+                Err(error) => return Err(io_error("inspect", &from)(error)),
             }
         }
         Ok(())

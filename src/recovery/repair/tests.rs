@@ -5,11 +5,11 @@ use palisade_state::ReplicaId;
 
 use super::*;
 use crate::{
-    recovery::decay::{CASES, decayed},
+    recovery::corruption::{CASES, decayed},
     replica::{
         dir::{DirError, ReplicaDir},
         init::{InitOptions, NewReplica, init},
-        stages::JournalError,
+        recovery_journal::JournalError,
     },
 };
 
@@ -200,7 +200,9 @@ fn whose_it_is_is_known_by_whatever_is_left() {
 fn what_is_no_damage_is_said_to_be_none() {
     let home = tempfile::tempdir().unwrap();
     let path = damaged(home.path());
-    assert!(matches!(look(&path).finding(), Finding::Damaged(why) if why.contains("holds no log")));
+    assert!(
+        matches!(look(&path).finding(), Finding::Damaged(why) if why.contains("contains no log"))
+    );
     let config = fs::read(path.join("replica.toml")).unwrap();
     fs::write(path.join("replica.toml"), b"peerListen = 7").unwrap();
     assert!(matches!(look(&path).finding(), Finding::Unable(why) if why.contains("replica.toml")));

@@ -50,11 +50,13 @@ const SYSTEM_CAS: [&str; 3] =
 #[non_exhaustive]
 pub enum S3Error {
     /// The endpoint is no URL, or holds a password; it is not shown.
-    #[error("the endpoint in [backup.s3] must be an http or https URL without user and password")]
+    #[error(
+        "the endpoint in [backup.s3] must be an http or https URL without a user name or password"
+    )]
     Endpoint,
     /// Nobody says who asks.
     #[error(
-        "there are no S3 credentials: set credentialsFile in [backup.s3], or AWS_ACCESS_KEY_ID and \
+        "no S3 credentials found: set credentialsFile in [backup.s3], or AWS_ACCESS_KEY_ID and \
          AWS_SECRET_ACCESS_KEY in the replica's environment"
     )]
     NoCredentials,
@@ -67,19 +69,19 @@ pub enum S3Error {
         mode: u32,
     },
     /// The credentials cannot be understood. What is there is not shown.
-    #[error("{} needs accessKeyId and secretAccessKey, as texts, and at most a sessionToken", file.display())]
+    #[error("{} must contain the strings accessKeyId and secretAccessKey, an optional sessionToken, and nothing else", file.display())]
     Credentials {
         /// The file.
         file: PathBuf,
     },
     /// No CA is known.
-    #[error("no CA certificate is found to check {endpoint} by: set caFile in [backup.s3]")]
+    #[error("no CA certificate found to verify {endpoint}: set caFile in [backup.s3]")]
     NoCa {
         /// The endpoint.
         endpoint: String,
     },
     /// The client cannot be made.
-    #[error("cannot make an HTTP client: {0}")]
+    #[error("cannot create an HTTP client: {0}")]
     Client(String),
     /// The server was not reached, or the connection broke.
     #[error("cannot {op} in {place}")]
@@ -93,7 +95,7 @@ pub enum S3Error {
         source: reqwest::Error,
     },
     /// It took too long.
-    #[error("cannot {op} in {place}: it took longer than {} s", limit.as_secs())]
+    #[error("cannot {op} in {place}: timed out after {} s", limit.as_secs())]
     Slow {
         /// What was tried.
         op: &'static str,
@@ -103,7 +105,7 @@ pub enum S3Error {
         limit: Duration,
     },
     /// The server said no.
-    #[error("cannot {op} in {place}: the server answers {status} {code}")]
+    #[error("cannot {op} in {place}: the server returned {status} {code}")]
     Refused {
         /// What was tried.
         op: &'static str,
@@ -115,7 +117,7 @@ pub enum S3Error {
         code: String,
     },
     /// The listing cannot be read.
-    #[error("the list of objects in {place} cannot be read: {why}")]
+    #[error("cannot read the list of objects in {place}: {why}")]
     List {
         /// Endpoint and bucket.
         place: String,
@@ -123,7 +125,7 @@ pub enum S3Error {
         why: String,
     },
     /// Not all of it is there.
-    #[error("{object} was sent with {sent} bytes, and the server lists {found}")]
+    #[error("{object} was uploaded with {sent} bytes, but the server lists {found}")]
     NotWhole {
         /// The object.
         object: String,
@@ -147,7 +149,7 @@ pub enum S3Error {
         source: io::Error,
     },
     /// A thread here.
-    #[error("a thread that prepares it panicked")]
+    #[error("a thread that prepares the upload panicked")]
     Panicked,
 }
 
@@ -427,7 +429,7 @@ pub(super) async fn write_one(
         Err(error) => {
             // What may be there of it must not count when there are too many, nor be taken for a backup.
             if let Err(left) = store.delete(&object).await {
-                tracing::debug!(error = %left, "what a failed upload may have left was not removed");
+                tracing::debug!(error = %left, "could not clean up after a failed upload");
             }
             return Err(error);
         }
@@ -451,7 +453,7 @@ async fn arrived(
     if found == Some(bytes) {
         return Ok(all);
     }
-    let found = found.map_or("none of it".to_owned(), |found| format!("{found} bytes"));
+    let found = found.map_or("no such object".to_owned(), |found| format!("{found} bytes"));
     Err(S3Error::NotWhole { object: object.to_owned(), sent: bytes, found })
 }
 

@@ -398,7 +398,7 @@ async fn credentials_are_not_read_where_others_can_and_never_shown() {
     assert!(said.contains("mode 0644"), "{said}");
     world.credentials(&format!("{SECRET}\" = \""), 0o600);
     let said = World::said(world.write(1_700_000_000_000).await);
-    assert!(said.contains("s3.toml needs accessKeyId"), "{said}");
+    assert!(said.contains("s3.toml must contain the strings accessKeyId"), "{said}");
     world.credentials(SECRET, 0o600);
     for endpoint in ["ftp://x", "no url", &format!("http://me:{}@x", "sEcReT")] {
         let bad = S3Config { endpoint: endpoint.to_owned(), ..world.config.clone() };

@@ -48,7 +48,7 @@ impl ConsensusConfig {
         let within = |name: &str, ms: u64, least: u64, most: u64, why: &str| {
             let fits = (least..=most).contains(&ms);
             fits.then_some(())
-                .ok_or_else(|| format!("{name} is {ms} and must be {least} to {most}{why}"))
+                .ok_or_else(|| format!("{name} is {ms} but must be {least} to {most}{why}"))
         };
         within("heartbeatMs", self.heartbeat_ms, 10, 1_000, "")?;
         let (least, most) = (3 * self.heartbeat_ms, Self::TIME_MS_MAX);
@@ -57,7 +57,7 @@ impl ConsensusConfig {
             self.election_min_ms,
             least,
             most - 1,
-            ": three heartbeats at least",
+            ": at least three heartbeats",
         )?;
         within(
             "electionMaxMs",
@@ -68,9 +68,13 @@ impl ConsensusConfig {
         )?;
         match self.silence_ms {
             0 => Ok(()),
-            ms => {
-                within("silenceMs", ms, least, most, ": three heartbeats at least, or 0 for none")
-            }
+            ms => within(
+                "silenceMs",
+                ms,
+                least,
+                most,
+                ": at least three heartbeats, or 0 to disable it",
+            ),
         }
     }
 
@@ -104,10 +108,10 @@ mod tests {
             (150, None, false)
         );
         for (text, words) in [
-            ("heartbeatMs = 0", "heartbeatMs is 0 and must be 10 to 1000"),
-            ("heartbeatMs = 300", "electionMinMs is 500 and must be 900 to"),
-            ("electionMinMs = 1000", "electionMaxMs is 1000 and must be 1001 to"),
-            ("heartbeatMs = 150", "silenceMs is 400 and must be 450 to"),
+            ("heartbeatMs = 0", "heartbeatMs is 0 but must be 10 to 1000"),
+            ("heartbeatMs = 300", "electionMinMs is 500 but must be 900 to"),
+            ("electionMinMs = 1000", "electionMaxMs is 1000 but must be 1001 to"),
+            ("heartbeatMs = 150", "silenceMs is 400 but must be 450 to"),
         ] {
             assert!(read(text).unwrap_err().starts_with(words), "{text}");
         }

@@ -113,7 +113,7 @@ pub enum LoadError {
     },
     /// A section of a newer build.
     #[error(
-        "snapshot chunk {chunk} holds a section that this build does not know: run a newer binary"
+        "snapshot chunk {chunk} contains a section that this build does not support: run a newer binary"
     )]
     UnknownSection {
         /// Counted from 0.
@@ -121,14 +121,14 @@ pub enum LoadError {
     },
     /// The cluster moved on to a format that this build does not read.
     #[error(
-        "the snapshot is of a cluster of format {format}, this build reads up to {FORMAT}: run a newer binary"
+        "the snapshot has cluster format {format}, but this build supports formats up to {FORMAT}: run a newer binary"
     )]
     NewerFormat {
         /// The cluster's format.
         format: u32,
     },
     /// The first chunk is missing.
-    #[error("the snapshot has no head")]
+    #[error("the snapshot has no header")]
     NoHead,
 }
 

@@ -120,7 +120,7 @@ fn the_last_conflict_names_the_table_and_the_key() {
         matches!(&error, CommitError::Conflict(at) if at.table == "counts" && at.key == b"c"),
         "{error:?}"
     );
-    assert_eq!(error.to_string(), "changed by somebody else, 8 times over: table counts, key c");
+    assert_eq!(error.to_string(), "modified concurrently 8 times in a row: table counts, key c");
     assert_eq!(store.proposals.load(Ordering::Relaxed), u64::from(TRIES_MAX), "it gives up");
     assert_eq!(store.count(), u64::from(TRIES_MAX), "it wrote nothing");
 }

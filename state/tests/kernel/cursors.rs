@@ -38,7 +38,7 @@ fn a_consumers_cursor_is_a_record_that_never_goes_back() {
     advance(&store, 2).unwrap();
     assert_eq!(position(&store), 3);
     let error = advance(&store, 6).unwrap_err();
-    assert!(error.contains("event 6, the last one is 5"), "{error}");
+    assert!(error.contains("event 6: the last event is 5"), "{error}");
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn a_cursor_of_another_cluster_is_refused_and_both_are_named() {
     assert!(
         matches!(&error, CursorError::OtherCluster { theirs, ours } if theirs == "memory" && ours == "cl_2")
     );
-    assert!(error.to_string().contains("begin without a cursor"), "{error}");
+    assert!(error.to_string().contains("start without a cursor"), "{error}");
 }
 
 #[test]

@@ -164,7 +164,7 @@ fn reads_have_a_limit_and_ranges_that_overlap_are_one() {
     assert!(store.apply(points(TXN_POINTS_MAX).into()).unwrap().is_applied());
     assert_says(
         &refused(&store, points(TXN_POINTS_MAX + 1)),
-        &["a transaction has 20001 reads of a row, the limit is 20000"],
+        &["a transaction has 20001 row reads, the limit is 20000"],
     );
     let range = |n: usize| RangeCheck {
         table: "p".into(),
@@ -173,7 +173,7 @@ fn reads_have_a_limit_and_ranges_that_overlap_are_one() {
     };
     let ranges = |count| Txn { ranges: (0..count).map(range).collect(), ..Txn::default() };
     assert!(store.apply(ranges(TXN_RANGES_MAX).into()).unwrap().is_applied());
-    let told = "a transaction has 1001 reads of a range, the limit is 1000";
+    let told = "a transaction has 1001 range reads, the limit is 1000";
     assert_says(&refused(&store, ranges(TXN_RANGES_MAX + 1)), &[told]);
     // The builder counts what is left when those that overlap are one.
     let scanned = |count: usize, whole: bool| {
@@ -200,7 +200,7 @@ fn a_range_that_starts_behind_its_end_is_refused() {
         Txn { ranges: vec![range], ..Txn::default() }
     };
     let why = refused(&store, range(b"b\xff", b"a"));
-    assert_says(&why, &["a range of table pets starts at \"b\\xff\", behind its end \"a\""]);
+    assert_says(&why, &["a range of table pets starts at \"b\\xff\", after its end \"a\""]);
     assert!(store.apply(range(b"a", b"a").into()).unwrap().is_applied(), "an empty one is one");
     assert!(
         check::ends("pets", b"b", Some(b"a")).is_err() && check::ends("pets", b"b", None).is_ok()
@@ -223,9 +223,9 @@ fn the_queue_takes_only_its_kinds_and_keys() {
     let store = MemoryStore::default();
     let long = "k".repeat(WORK_KEY_BYTES_MAX + 1);
     let cases = [
-        ("Bad Kind", "k", "\"Bad Kind\" is not a kind of work"),
-        ("9lives", "k", "not a kind"),
-        ("", "k", "not a kind"),
+        ("Bad Kind", "k", "\"Bad Kind\" is not a valid work kind"),
+        ("9lives", "k", "not a valid work kind"),
+        ("", "k", "not a valid work kind"),
         ("ok", "", "a key of ok work is empty"),
         ("ok", long.as_str(), "513 bytes, the limit is 512"),
     ];
@@ -328,9 +328,9 @@ fn commands_that_are_no_transactions_have_rules_too() {
         ),
         (
             Kind::Report(ReplicaReport { format_max: 1, ..ReplicaReport::default() }),
-            "names no replica",
+            "has no replica id",
         ),
-        (Kind::Report(ReplicaReport { replica: 1, ..ReplicaReport::default() }), "names no format"),
+        (Kind::Report(ReplicaReport { replica: 1, ..ReplicaReport::default() }), "has no format"),
         (Kind::RaiseFormat(RaiseFormat { format: 1, members: vec![1; 1001] }), "has 1001 members"),
     ];
     for (kind, part) in cases {
@@ -338,7 +338,7 @@ fn commands_that_are_no_transactions_have_rules_too() {
     }
     assert!(check::command(&Kind::Tick(Tick {}).into()).is_ok());
     let unknown = check::command(&Command { kind: None }).unwrap_err().to_string();
-    assert_says(&unknown, &["a kind that this build does not know"]);
+    assert_says(&unknown, &["does not support the command's kind"]);
 }
 
 #[test]

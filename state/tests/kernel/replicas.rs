@@ -121,10 +121,10 @@ fn a_format_is_raised_only_once_every_member_reads_it() {
     rig.report(3, 1);
     for format in [1, 2, FORMAT + 1] {
         let Verdict::Invalid(why) = rig.raise(format, &[]) else { panic!("raised for nobody") };
-        assert!(why.contains("members"), "{why}");
+        assert!(why.contains("at least one member"), "{why}");
     }
     let Verdict::Invalid(why) = rig.raise(2, &[1, 2, 3]) else { panic!("raised over replica 3") };
-    assert!(why.contains("replica 3 reads formats up to 1"), "{why}");
+    assert!(why.contains("replica 3 supports formats up to 1"), "{why}");
     let Verdict::Invalid(why) = rig.raise(2, &[1, 2, 4]) else { panic!("raised over replica 4") };
     assert!(why.contains("replica 4 has not reported"), "{why}");
     assert!(is_applied(&rig.raise(1, &[1, 2, 3])), "what it is already");

@@ -378,7 +378,10 @@ mod tests {
         let refused = next_from(&HERE, cursor.as_str()).unwrap_err();
         let [problem] = refused.problems.as_slice() else { panic!("{refused:?}") };
         assert_eq!(problem.pointer, "/cursor");
-        assert!(problem.message.contains("of cluster cl_2, this is cl_1"), "PAGE-1: {problem:?}");
+        assert!(
+            problem.message.contains("to cluster cl_2, but this is cl_1"),
+            "PAGE-1: {problem:?}"
+        );
     }
 
     #[test]

@@ -25,7 +25,7 @@ impl Bare {
     pub(super) async fn open(access: &Access, replica: usize) -> Result<Self> {
         let address: Uri =
             access.addresses.get(replica).context("there is no such replica")?.parse()?;
-        let authority = address.authority().context("that is no address")?;
+        let authority = address.authority().context("invalid address")?;
         let tcp = TcpStream::connect(authority.as_str()).await.context("cannot connect")?;
         tcp.set_nodelay(true)?;
         let connector = TlsConnector::from(std::sync::Arc::new(tls(&access.ca_pem)?));

@@ -89,7 +89,7 @@ async fn make(bench: &Bench) -> Result<()> {
 fn rows(number: usize) -> Result<[Write; 2]> {
     let name = format!("node-{number:05}");
     let node = Node {
-        id: NodeId::parse(&format!("nd_{number:026}")).context("that is no id")?,
+        id: NodeId::parse(&format!("nd_{number:026}")).context("invalid id")?,
         name: name.clone(),
         pool: "default".into(),
         tenant: String::new(),

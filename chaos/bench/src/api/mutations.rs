@@ -149,7 +149,7 @@ async fn change(access: &Access, leader: usize, plan: Plan, round: usize) -> Res
         })
     });
     let ended = clock::within(plan.warm + plan.measured + LIMIT, try_join_all(tasks)).await;
-    let ended = ended.context("a change was never answered")?.context("a client broke")?;
+    let ended = ended.context("a change got no response")?.context("a client failed")?;
     Ok(Loaded::sum(ended.into_iter().collect::<Result<Vec<_>>>()?))
 }
 

@@ -67,12 +67,12 @@ async fn watch_one(
     let mut stream = http.watch(leader, &path).await.context("a watch was refused")?;
     let mut text = Text::default();
     while text.marks == 0 {
-        let chunk = stream.chunk().await.context("a watch broke")?;
+        let chunk = stream.chunk().await.context("a watch failed")?;
         text.add(&chunk.context("a watch ended")?)?;
     }
     Ok(clock::spawn(async move {
         let mut told = text.puts;
-        while let Some(chunk) = stream.chunk().await.context("a watch broke")? {
+        while let Some(chunk) = stream.chunk().await.context("a watch failed")? {
             text.add(&chunk)?;
             seen.add(text.puts - told);
             told = text.puts;

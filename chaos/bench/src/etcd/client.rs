@@ -56,13 +56,14 @@ pub(crate) struct Caller {
 impl Caller {
     /// A caller in a cluster's epoch.
     pub(super) fn new(cluster: &str, epoch: u64, from: &str) -> Result<Self> {
-        let ascii = |text: &str| text.parse().with_context(|| format!("{text:?} is no metadata"));
+        let ascii =
+            |text: &str| text.parse().with_context(|| format!("{text:?} is not valid metadata"));
         Ok(Self { cluster: ascii(cluster)?, epoch: ascii(&epoch.to_string())?, from: ascii(from)? })
     }
 
     /// The same cluster, called by one of its replicas.
     pub(super) fn as_replica(&self, id: usize) -> Result<Self> {
-        let from = id.to_string().parse().context("that is no replica")?;
+        let from = id.to_string().parse().context("invalid replica")?;
         Ok(Self { from, ..self.clone() })
     }
 }
@@ -231,7 +232,7 @@ pub(super) fn applied(reply: store::ProposeReply) -> Result<Outcome, Failure> {
     };
     match outcome.verdict {
         Some(Verdict::Applied(_) | Verdict::Replayed(_)) => Ok(outcome),
-        other => Err(Failure(format!("the kernel refused: {other:?}"))),
+        other => Err(Failure(format!("the state machine rejected the write: {other:?}"))),
     }
 }
 

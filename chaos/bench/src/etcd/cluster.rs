@@ -89,7 +89,7 @@ impl Cluster {
         let dir = tempfile::Builder::new()
             .prefix(&format!("{}-", side.name()))
             .tempdir_in(parent)
-            .context("cannot make a cluster's directory")?
+            .context("cannot create a cluster's directory")?
             .keep();
         let mut cluster = match side {
             Side::Ours => ours(&programs.ours, &dir).await?,
@@ -113,7 +113,8 @@ impl Cluster {
         }
         let mut ids = vec![];
         for index in 0..self.members.len() {
-            let (header, _) = self.etcd_status(index).await.context("a member does not answer")?;
+            let (header, _) =
+                self.etcd_status(index).await.context("a member is not responding")?;
             ids.push(header);
         }
         self.asker = Asker::Etcd(ids);
@@ -220,7 +221,7 @@ impl Cluster {
         match settled {
             Some(settled) => Ok(settled),
             None => match self.members.iter().find(|member| member.is_over()) {
-                Some(member) => Err(member.complaint("ended by itself")),
+                Some(member) => Err(member.complaint("exited unexpectedly")),
                 None => bail!("{}'s members do not agree on a leader", self.side.name()),
             },
         }
@@ -230,7 +231,12 @@ impl Cluster {
     pub(super) async fn term(&self) -> Result<u64> {
         let asked = (0..self.members.len()).map(|member| self.status(member));
         let terms = futures::future::join_all(asked).await;
-        terms.into_iter().flatten().map(|status| status.term).max().context("no member answers")
+        terms
+            .into_iter()
+            .flatten()
+            .map(|status| status.term)
+            .max()
+            .context("no member is responding")
     }
 
     /// SIGKILL to all that run.

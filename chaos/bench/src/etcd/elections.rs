@@ -94,7 +94,7 @@ impl Throttle {
     fn start_in(root: &Path, disk: &Disk, pids: &[u32], writes: u32) -> Result<Self> {
         let dir = root.join(format!("palisade-chaos-{}", std::process::id()));
         fs::create_dir(&dir).with_context(|| {
-            format!("cannot make {} (needs root and the blkio control groups)", dir.display())
+            format!("cannot create {} (needs root and the blkio control groups)", dir.display())
         })?;
         let throttle = Self(dir);
         let (major, minor) = disk.number;

@@ -168,7 +168,7 @@ async fn one(cluster: &Cluster, pair: &Pair, blow: Blow, trial: usize) -> Result
     let (_, after) = cluster.until_settled().await?;
     let first = first.ok_or_else(|| {
         let why = prober.last_failure.as_deref().unwrap_or("nothing was refused");
-        anyhow!("no write was acknowledged within {TRIAL_LIMIT:?} of the blow; the last: {why}")
+        anyhow!("no write was acknowledged within {TRIAL_LIMIT:?} of the fault; last error: {why}")
     })?;
     Ok((first.as_secs_f64() * 1000.0, after.saturating_sub(term)))
 }
@@ -196,7 +196,7 @@ impl Prober {
             match clock::within(ATTEMPT_LIMIT, client.put((key, value(1)))).await {
                 Some(Ok(_)) => Ok(()),
                 Some(Err(failure)) => Err(failure.to_string()),
-                None => Err("no answer within 100 ms".to_owned()),
+                None => Err("no response within 100 ms".to_owned()),
             }
         }
     }

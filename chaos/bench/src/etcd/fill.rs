@@ -31,7 +31,7 @@ pub(super) async fn fill(cluster: &Cluster, prefix: &str, fill: Fill) -> Result<
         let share = share(fill.rows, number);
         clock::spawn(one(client, keys, share, fill))
     });
-    let done = try_join_all(tasks).await.context("a writer broke")?;
+    let done = try_join_all(tasks).await.context("a writer failed")?;
     done.into_iter().collect()
 }
 

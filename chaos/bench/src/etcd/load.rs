@@ -128,7 +128,7 @@ pub(crate) async fn closed_loop<S: Steps>(
             (loaded, steps)
         })
     });
-    let done = try_join_all(tasks).await.context("a client broke")?;
+    let done = try_join_all(tasks).await.context("a client failed")?;
     let (loaded, steps): (Vec<_>, Vec<_>) = done.into_iter().unzip();
     Ok((Loaded::sum(loaded), steps))
 }
@@ -139,7 +139,7 @@ pub(crate) async fn connect(cluster: &Cluster, member: usize, count: usize) -> R
     for (number, client) in clients.iter_mut().enumerate() {
         let row = (format!("warm/{number}").into_bytes(), value(0));
         if let Err(failure) = client.put(row).await {
-            bail!("{} does not take a write: {failure}", cluster.side.name());
+            bail!("{} rejected a write: {failure}", cluster.side.name());
         }
     }
     Ok(clients)
@@ -159,7 +159,7 @@ pub(super) async fn pipelined(
     let tasks = connections.into_iter().enumerate().map(|(number, client)| {
         clock::spawn(one_stream(client, Keys::new(&prefix, number), open, window))
     });
-    let done = try_join_all(tasks).await.context("a stream's task broke")?;
+    let done = try_join_all(tasks).await.context("a stream's task failed")?;
     Ok(Loaded::sum(done.into_iter().collect::<Result<Vec<_>>>()?))
 }
 
@@ -175,10 +175,10 @@ async fn one_stream(client: Client, mut keys: Keys, open: usize, window: Window)
     let answer = store.propose_stream(receiver).await.context("the stream was refused")?;
     let (mut replies, mut loaded, mut flying) = (answer.into_inner(), Loaded::default(), open);
     while flying > 0 {
-        let reply = replies.message().await.context("the stream broke")?;
+        let reply = replies.message().await.context("the stream failed")?;
         let reply = reply.context("the stream ended")?;
         let place = usize::try_from(reply.id).unwrap_or(usize::MAX);
-        let begin = began.get_mut(place).context("an answer to what was not asked")?;
+        let begin = began.get_mut(place).context("a response without a request")?;
         match applied(reply) {
             Ok(_) => window.note(begin, 1, &mut loaded),
             Err(failure) => loaded.failed(failure),
@@ -277,8 +277,8 @@ impl Steps for Gets {
         let key = self.keys.key((self.state >> 33) % self.rows);
         match client.get(key).await? {
             Some(value) if value.len() == VALUE_BYTES => Ok(1),
-            Some(_) => Err(Failure("a row with another value".into())),
-            None => Err(Failure("a row that was written is not there".into())),
+            Some(_) => Err(Failure("a row has the wrong value".into())),
+            None => Err(Failure("a row that was written is missing".into())),
         }
     }
 }

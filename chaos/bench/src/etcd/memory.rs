@@ -117,7 +117,7 @@ async fn purge(cluster: &Cluster) -> Result<()> {
         };
         let (loaded, _) = load::closed_loop(cluster, leader, plan, make).await?;
         if loaded.units == 0 {
-            return Err(anyhow!("{} takes no writes any more", cluster.side.name()));
+            return Err(anyhow!("{} no longer accepts writes", cluster.side.name()));
         }
         written += loaded.units;
     }
@@ -125,7 +125,7 @@ async fn purge(cluster: &Cluster) -> Result<()> {
     let revision = client.put((b"last".to_vec(), vec![0])).await;
     let revision = revision.map_err(|failure| anyhow!("{failure}"))?;
     if let Client::Etcd { mut kv, .. } = client {
-        let revision = i64::try_from(revision).context("that is no revision")?;
+        let revision = i64::try_from(revision).context("invalid revision")?;
         kv.compact(CompactionRequest { revision, physical: true })
             .await
             .context("cannot compact")?;
@@ -190,12 +190,12 @@ async fn restart(cluster: &Cluster) -> Result<f64> {
     for member in (0..MEMBERS).cycle() {
         let last = match clock::within(READ_LIMIT, clients[member].get(key.clone())).await {
             Some(Ok(Some(_))) => break,
-            Some(Ok(None)) => return Err(anyhow!("a row is gone after the restart")),
+            Some(Ok(None)) => return Err(anyhow!("a row is missing after the restart")),
             Some(Err(failure)) => failure.to_string(),
-            None => "no answer within 100 ms".to_owned(),
+            None => "no response within 100 ms".to_owned(),
         };
         if clock.elapsed() > RESTART_LIMIT {
-            return Err(anyhow!("no read was answered within {RESTART_LIMIT:?}: {last}"));
+            return Err(anyhow!("no read succeeded within {RESTART_LIMIT:?}: {last}"));
         }
         clock::sleep_ms(2).await;
     }

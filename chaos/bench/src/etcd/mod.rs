@@ -150,8 +150,7 @@ impl Bench {
     }
 }
 
-const INSTALL: &str = "install it (Debian: apt-get install etcd-server), or name one with --etcd PATH, or measure \
-    without it with --ours-only";
+const INSTALL: &str = "install it (Debian: apt-get install etcd-server), pass --etcd PATH, or skip it with --ours-only";
 
 async fn etcd_version(program: &Path) -> Result<String> {
     let output = tokio::process::Command::new(program)
@@ -161,7 +160,7 @@ async fn etcd_version(program: &Path) -> Result<String> {
         .with_context(|| format!("cannot run {}", program.display()))?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let version = text.lines().find_map(|line| line.strip_prefix("etcd Version:"));
-    Ok(format!("etcd {}", version.context("it does not say its version")?.trim()))
+    Ok(format!("etcd {}", version.context("it does not report its version")?.trim()))
 }
 
 /// What the loss of the leader costs.

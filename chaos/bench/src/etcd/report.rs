@@ -239,7 +239,7 @@ pub(crate) fn table(lines: &[Line], (ours, peer): (&str, &str)) -> String {
 /// Prints the table. With `json` there is an object for each line: in that file, or for `-` in place of the table.
 pub(crate) fn print(lines: &[Line], sides: (&str, &str), json: Option<&Path>) -> Result<()> {
     let objects = lines.iter().map(|line| Ok(serde_json::to_string(line)? + "\n"));
-    let objects: String = objects.collect::<Result<_>>().context("the lines are no JSON")?;
+    let objects: String = objects.collect::<Result<_>>().context("the lines are not JSON")?;
     if json == Some(Path::new("-")) {
         print!("{objects}");
         return Ok(());

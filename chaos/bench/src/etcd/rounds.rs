@@ -113,7 +113,7 @@ async fn sample(
         Side::Etcd => bench.elections.etcd += passed,
     }
     if loaded.units == 0 {
-        let why = loaded.first_failure.map_or("no call was answered".into(), |why| why.to_string());
+        let why = loaded.first_failure.map_or("no call succeeded".into(), |why| why.to_string());
         bail!("{} did nothing in {name}: {why}", side.name());
     }
     let rate = loaded.units as f64 / plan.measured.as_secs_f64();
@@ -194,7 +194,7 @@ pub(super) async fn point(
         if is_quiet {
             break;
         }
-        eprintln!("    others had more than 5 % of the machine");
+        eprintln!("    other processes used more than 5 % of the machine");
     }
     best.context("nothing was measured")
 }

@@ -70,7 +70,7 @@ pub(super) async fn measure(bench: &mut Bench, mib: u64) -> Result<Vec<Line>> {
         stalled.writes
     );
     if bytes >> 20 < mib * 9 / 10 {
-        bail!("the snapshot has {} MiB, and {mib} were to be in it", bytes >> 20);
+        bail!("the snapshot has {} MiB, expected {mib}", bytes >> 20);
     }
     let passed = cluster.term().await?.saturating_sub(term);
     let name = format!("longest pause of writes while {} MiB are snapshotted", bytes >> 20);
@@ -146,7 +146,7 @@ impl Writer {
 
     async fn stop(self) -> Result<Stall> {
         self.stop.store(true, Ordering::Relaxed);
-        self.task.await.context("the writer broke")?
+        self.task.await.context("the writer failed")?
     }
 }
 

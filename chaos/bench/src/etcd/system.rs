@@ -76,14 +76,14 @@ impl Disk {
     /// The directory lies in memory, where a flush is nothing.
     pub(crate) fn of(dir: &Path) -> Result<Self> {
         let stat =
-            rustix::fs::statfs(dir).with_context(|| format!("cannot look at {}", dir.display()))?;
+            rustix::fs::statfs(dir).with_context(|| format!("cannot inspect {}", dir.display()))?;
         if u64::try_from(stat.f_type).is_ok_and(|kind| kind == TMPFS) {
             bail!(
-                "{} lies in memory (tmpfs), where a flush is nothing: give a directory on a disk with --dir",
+                "{} is in memory (tmpfs), where a flush does nothing: pass a directory on a disk with --dir",
                 dir.display()
             );
         }
-        let device = fs::metadata(dir).context("cannot look at the directory")?.dev();
+        let device = fs::metadata(dir).context("cannot inspect the directory")?.dev();
         let number = (rustix::fs::major(device), rustix::fs::minor(device));
         Ok(Self { number: whole(number).unwrap_or(number) })
     }
@@ -123,7 +123,7 @@ pub(crate) fn find_program(name: &str, given: Option<&Path>) -> Result<PathBuf> 
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).map(|dir| dir.join(name)).find(|path| path.is_file());
-    let found = found.with_context(|| format!("there is no {name} on the search path"))?;
+    let found = found.with_context(|| format!("{name} not found in PATH"))?;
     Ok(std::path::absolute(found)?)
 }
 

@@ -31,8 +31,8 @@ fn leaf(name: &str, sans: Vec<SanType>) -> CertificateParams {
 }
 
 fn issue(params: &CertificateParams, issuer: &Issuer<'_, KeyPair>) -> Result<Issued> {
-    let key = KeyPair::generate().context("cannot make a key")?;
-    let cert = params.signed_by(&key, issuer).context("cannot make a certificate")?;
+    let key = KeyPair::generate().context("cannot generate a key")?;
+    let cert = params.signed_by(&key, issuer).context("cannot create a certificate")?;
     Ok(Issued { cert_pem: cert.pem(), key_pem: key.serialize_pem() })
 }
 
@@ -46,13 +46,13 @@ pub(super) struct Family {
 impl Family {
     /// A new one.
     pub(super) fn new() -> Result<Self> {
-        let key = KeyPair::generate().context("cannot make a key")?;
+        let key = KeyPair::generate().context("cannot generate a key")?;
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, "bench ca");
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let cert = params.self_signed(&key).context("cannot make a CA")?;
+        let cert = params.self_signed(&key).context("cannot create a CA")?;
         let ca_pem = cert.pem();
         let issuer = Issuer::new(params, key);
         let loopback = SanType::IpAddress(std::net::Ipv4Addr::LOCALHOST.into());
@@ -68,10 +68,10 @@ impl Family {
 pub(super) fn gateway(ca_pem: &str, ca_key: &Path, lineage: &str) -> Result<Issued> {
     let text = std::fs::read_to_string(ca_key)
         .with_context(|| format!("there is no {}", ca_key.display()))?;
-    let key = KeyPair::from_pem(&text).context("the CA's key is no key")?;
+    let key = KeyPair::from_pem(&text).context("the CA's key is invalid")?;
     let issuer = Issuer::from_ca_cert_pem(ca_pem, key).context("the CA cannot sign")?;
     let uri = format!("palisade://{lineage}/gateway/bench");
-    let uri = rcgen::string::Ia5String::try_from(uri).context("the lineage is no name")?;
+    let uri = rcgen::string::Ia5String::try_from(uri).context("the lineage is not a valid name")?;
     issue(&leaf("bench", vec![SanType::URI(uri)]), &issuer)
 }
 
@@ -88,19 +88,22 @@ pub(super) fn replica(dir: &Path) -> Result<Issued> {
 pub(super) fn client_config(ca_pem: &str, own: &Issued) -> Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(ca_pem.as_bytes()) {
-        roots.add(certificate.context("the CA is no PEM")?).context("the CA is no certificate")?;
+        roots
+            .add(certificate.context("the CA is not valid PEM")?)
+            .context("the CA is not a certificate")?;
     }
     let chain = CertificateDer::pem_slice_iter(own.cert_pem.as_bytes())
         .collect::<Result<Vec<_>, _>>()
-        .context("the certificate is no PEM")?;
-    let key = PrivateKeyDer::from_pem_slice(own.key_pem.as_bytes()).context("the key is no PEM")?;
+        .context("the certificate is not valid PEM")?;
+    let key = PrivateKeyDer::from_pem_slice(own.key_pem.as_bytes())
+        .context("the key is not valid PEM")?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .context("there is no TLS 1.3")?
+        .context("TLS 1.3 is not available")?
         .with_root_certificates(roots)
         .with_client_auth_cert(chain, key)
-        .context("the certificate and its key do not fit")?;
+        .context("the certificate and its key do not match")?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config))
 }

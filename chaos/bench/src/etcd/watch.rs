@@ -60,7 +60,7 @@ impl Seen {
             let left = EVENT_LIMIT.checked_sub(clock.elapsed());
             let left = left.with_context(|| {
                 let seen = self.deliveries.load(Ordering::Acquire);
-                format!("{seen} of {wanted} deliveries came")
+                format!("{seen} of {wanted} deliveries arrived")
             })?;
             clock::within(left.min(Duration::from_millis(100)), self.bell.notified()).await;
         }
@@ -113,7 +113,7 @@ pub(crate) async fn deliver(
     }
     let (all, expected) = (seen.deliveries.load(Ordering::Acquire), number * plan.clients as u64);
     if all != expected {
-        bail!("{all} deliveries, and {expected} were due");
+        bail!("{all} deliveries, expected {expected}");
     }
     Ok(loaded)
 }
@@ -160,13 +160,13 @@ async fn etcd(
     let mut replies = client.watch(receiver).await.context("the watch was refused")?.into_inner();
     let mut created = 0;
     while created < count {
-        let reply = replies.message().await.context("the watch broke")?;
+        let reply = replies.message().await.context("the watch failed")?;
         created += usize::from(reply.context("the watch ended")?.created);
     }
     Ok(clock::spawn(async move {
         // The stream lives as long as its requests may come.
         let _requests = requests;
-        while let Some(reply) = replies.message().await.context("the watch broke")? {
+        while let Some(reply) = replies.message().await.context("the watch failed")? {
             if reply.canceled {
                 bail!("a watch was cancelled: {}", reply.cancel_reason);
             }
@@ -197,15 +197,15 @@ async fn ours(
     let mut replies = replies.into_inner();
     // The first message of each says where it begins.
     for _ in 0..count {
-        let first = replies.message().await.context("the watches broke")?;
+        let first = replies.message().await.context("the watches failed")?;
         if told(first.context("the watches ended")?)? > 0 {
-            bail!("a watch from now on begins with something older");
+            bail!("a watch of new changes started with an older one");
         }
     }
     Ok(clock::spawn(async move {
         // The stream lives as long as its requests may come.
         let _requests = requests;
-        while let Some(reply) = replies.message().await.context("the watches broke")? {
+        while let Some(reply) = replies.message().await.context("the watches failed")? {
             seen.add(told(reply)?);
         }
         bail!("the watches ended")

@@ -39,7 +39,7 @@ pub(super) struct Target {
 impl Target {
     /// What calls name as their authority.
     pub(super) fn origin(&self) -> Result<Uri> {
-        format!("http://{}", self.addr).parse().context("that is no address")
+        format!("http://{}", self.addr).parse().context("invalid address")
     }
 
     async fn open(self) -> std::io::Result<TlsStream<TcpStream>> {

@@ -94,12 +94,12 @@ async fn over_streams(
     let window = Window::start(&plan);
     let mut tasks = vec![];
     for (place, client) in connections.into_iter().enumerate() {
-        let Client::Ours(mut store) = client else { bail!("the queue is Palisade's") };
+        let Client::Ours(mut store) = client else { bail!("only Palisade has a work queue") };
         let (requests, receiver) = mpsc::channel(0);
         tasks.push(clock::spawn(async move {
             let answer = store.propose_stream(receiver).await.context("the stream was refused")?;
             let mut replies = answer.into_inner();
-            while let Some(reply) = replies.message().await.context("the stream broke")? {
+            while let Some(reply) = replies.message().await.context("the stream failed")? {
                 applied(reply).map_err(|failure| anyhow!("a unit was refused: {failure}"))?;
             }
             Ok(Loaded::default())
@@ -109,7 +109,7 @@ async fn over_streams(
             tasks.push(clock::spawn(producer.run(requests.clone(), window)));
         }
     }
-    let done = futures::future::try_join_all(tasks).await.context("a producer broke")?;
+    let done = futures::future::try_join_all(tasks).await.context("a producer failed")?;
     Ok(Loaded::sum(done.into_iter().collect::<Result<Vec<_>>>()?))
 }
 
@@ -174,7 +174,7 @@ impl Steps for ThreeCommits {
     async fn step(&mut self, client: &mut Client) -> Result<u64, Failure> {
         let (key, unit) = self.0.row();
         let Client::Etcd { kv, .. } = client else {
-            return Err(Failure("three commits are etcd's way".into()));
+            return Err(Failure("only etcd uses three commits".into()));
         };
         let with = |prefix: &str| [prefix.as_bytes(), &key].concat();
         let (queued, claim, done) = (with("queue/"), with("claim/"), with("done/"));
@@ -238,7 +238,7 @@ struct Enqueued {
 impl Steps for Enqueued {
     async fn step(&mut self, client: &mut Client) -> Result<u64, Failure> {
         let Client::Ours(store) = client else {
-            return Err(Failure("the queue is Palisade's".into()));
+            return Err(Failure("only Palisade has a work queue".into()));
         };
         let (key, unit) = self.keys.row();
         let name = String::from_utf8_lossy(&key).into_owned();
@@ -246,7 +246,7 @@ impl Steps for Enqueued {
         propose(store, enqueue(key, unit)).await?;
         match clock::within(UNIT_LIMIT, ended).await {
             Some(Ok(())) => Ok(1),
-            Some(Err(_)) => Err(Failure("the worker has gone".into())),
+            Some(Err(_)) => Err(Failure("the worker has stopped".into())),
             None => Err(Failure("a unit was not finished in time".into())),
         }
     }
@@ -264,7 +264,7 @@ impl Worker {
     ) -> Result<impl Future<Output = Result<()>> + use<>> {
         let (_, term) = cluster.until_settled().await?;
         let Client::Ours(mut store) = cluster.as_replica(leader).await? else {
-            bail!("the queue is ours")
+            bail!("only Palisade has a work queue")
         };
         let incarnation = clock::unix_micros();
         let beat = WorkerBeat {
@@ -288,7 +288,7 @@ impl Worker {
         let watched = store.watch(watch).await.context("the queue cannot be watched")?;
         let mut watched = watched.into_inner();
         // The first message says where it begins: no unit is there yet.
-        watched.message().await.context("the watch of the queue broke")?;
+        watched.message().await.context("the watch of the queue failed")?;
         let (ends, ends_rx) = mpsc::channel(OPEN);
         let keys = Names::default();
         let finish = finish_all(watched, check, ends, keys.clone());
@@ -316,7 +316,7 @@ async fn finish_all(
 ) -> Result<()> {
     let mut next = 0;
     loop {
-        let reply = watched.message().await.context("the watch broke")?;
+        let reply = watched.message().await.context("the watch failed")?;
         let changes = match reply.context("the watch ended")?.event {
             Some(Event::Changes(changes)) => changes,
             Some(Event::Reset(_)) => {
@@ -327,7 +327,7 @@ async fn finish_all(
         for change in changes.work.into_iter().filter(|change| change.generation > 0) {
             let end = end_of(&change.key, change.generation, check.clone());
             names(&keys).insert(next, change.key);
-            ends.send(request(next, &end)).await.context("the stream of ends ended")?;
+            ends.send(request(next, &end)).await.context("the completion stream ended")?;
             next += 1;
         }
     }
@@ -353,13 +353,14 @@ async fn answer_all(
     keys: Names,
     open: Arc<Open>,
 ) -> Result<()> {
-    let answer = store.propose_stream(ends).await.context("the stream of ends was refused")?;
+    let answer = store.propose_stream(ends).await.context("the completion stream was rejected")?;
     let mut replies = answer.into_inner();
     loop {
-        let reply = replies.message().await.context("the stream of ends broke")?;
-        let reply = reply.context("the stream of ends ended")?;
-        let key = names(&keys).remove(&reply.id).context("an end that nobody began")?;
-        applied(reply).map_err(|failure| anyhow!("the end of {key}: {failure}"))?;
+        let reply = replies.message().await.context("the completion stream failed")?;
+        let reply = reply.context("the completion stream ended")?;
+        let key =
+            names(&keys).remove(&reply.id).context("a completion for work that never started")?;
+        applied(reply).map_err(|failure| anyhow!("the completion of {key}: {failure}"))?;
         open.ended(&key);
     }
 }
@@ -371,7 +372,7 @@ async fn beat_on(mut store: OurStore, beat: WorkerBeat) -> Result<()> {
         clock::sleep(BEAT.saturating_sub(last.elapsed())).await;
         last = Clock::start();
         let beaten = propose(&mut store, Kind::WorkerBeat(beat.clone()).into()).await;
-        beaten.map_err(|failure| anyhow!("a beat: {failure}"))?;
+        beaten.map_err(|failure| anyhow!("a heartbeat: {failure}"))?;
     }
 }
 

@@ -93,7 +93,7 @@ impl Nomad {
         if !mounts.is_empty() {
             let status = std::process::Command::new("umount").arg("-l").args(mounts).status();
             let status = status.context("cannot run umount")?;
-            ensure!(status.success(), "umount ended with {status}");
+            ensure!(status.success(), "umount failed with {status}");
         }
         Ok(())
     }
@@ -161,7 +161,7 @@ async fn cli(program: &Path, dir: &Path, args: &[&str]) -> Result<String> {
     let output = output.with_context(|| format!("cannot run {}", program.display()))?;
     let errors = String::from_utf8_lossy(&output.stderr);
     let (args, status) = (args.join(" "), output.status);
-    ensure!(status.success(), "nomad {args} ended with {status}: {}", errors.trim());
+    ensure!(status.success(), "nomad {args} failed with {status}: {}", errors.trim());
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 

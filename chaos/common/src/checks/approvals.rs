@@ -8,13 +8,13 @@ pub(super) const ID: &str = "approvals";
 
 fn wrong(one: &Deployed) -> Option<&'static str> {
     let claims = [
-        (one.asked == "held", "its removal was not held"),
+        (one.asked == "held", "its removal did not require approval"),
         (
             one.count_while_held == Some(3),
-            "it was not as it had been scaled while its removal was held",
+            "it lost its scale while its removal was pending approval",
         ),
-        (one.approved == "released", "its approval released nothing"),
-        (one.is_gone, "it is still there"),
+        (one.approved == "released", "approving its removal had no effect"),
+        (one.is_gone, "it still exists"),
     ];
     claims.into_iter().find(|(holds, _)| !holds).map(|(_, what)| what)
 }

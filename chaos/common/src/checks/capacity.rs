@@ -14,7 +14,7 @@ pub(super) fn judge(history: &History) -> Verdict {
         verdict.subjects += 1;
         if held.capacity.is_some_and(|capacity| held.used > capacity + 1e-9) {
             let message = format!(
-                "node {} holds {} of {}, and has {}",
+                "node {} has allocated {} of {}, but its capacity is {}",
                 held.node,
                 held.used,
                 held.resource,
@@ -27,7 +27,7 @@ pub(super) fn judge(history: &History) -> Verdict {
         verdict.subjects += 1;
         if !places.agree() {
             let message = format!(
-                "the books of node {} have {} instances, and {} are on it",
+                "the ledger of node {} lists {} instances, but {} are on the node",
                 places.node, places.allocations, places.instances
             );
             verdict.add(ID, message, vec![json(places)]);
@@ -39,7 +39,7 @@ pub(super) fn judge(history: &History) -> Verdict {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::books::{BookSeen, Books, PlacesSeen};
+    use crate::final_state::{BookSeen, Books, PlacesSeen};
 
     fn judged(used: f64, allocations: u64) -> usize {
         let held =

@@ -44,7 +44,7 @@ pub fn missing(quiet: &Quiet) -> Vec<String> {
     for (replica, voters) in &quiet.voters {
         if *voters != quiet.seated {
             missing.push(format!(
-                "replica {replica} takes {voters:?} for the voters, and they should be {:?}",
+                "replica {replica} sees the voters {voters:?}, expected {:?}",
                 quiet.seated
             ));
         }
@@ -53,7 +53,7 @@ pub fn missing(quiet: &Quiet) -> Vec<String> {
         missing.push(format!("{} of {} instances are healthy", quiet.healthy, quiet.wanted));
     }
     if quiet.removed == Some(false) {
-        missing.push("instances do not go when their workload is removed".into());
+        missing.push("instances remain after their workload is removed".into());
     }
     missing
 }

@@ -18,10 +18,12 @@ pub(super) fn judge(history: &History) -> Verdict {
             let theirs = copy.lists.get(list).cloned().unwrap_or_default();
             let at = ours.at;
             if theirs.at != at {
-                let what = format!("S1 cannot tell: replica {id} has {list} of another moment");
+                let what = format!(
+                    "S1 is inconclusive: replica {id} returned {list} from a different point in time"
+                );
                 verdict.undecided.push(what);
             } else if theirs.hash != ours.hash {
-                let message = format!("replicas {first_id} and {id} have other {list} at {at}");
+                let message = format!("replicas {first_id} and {id} have different {list} at {at}");
                 verdict.add(ID, message, vec![json(first), json(copy)]);
             }
         }
@@ -32,7 +34,7 @@ pub(super) fn judge(history: &History) -> Verdict {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::books::{Books, Copy, Listed};
+    use crate::final_state::{Books, Copy, Listed};
 
     fn copy(at: u64, hash: &str) -> Copy {
         let listed = Listed { at, hash: hash.to_owned() };
@@ -54,7 +56,7 @@ mod tests {
     #[test]
     fn a_copy_that_differs_is_found() {
         let verdict = judged([copy(7, "a"), copy(7, "b")]);
-        assert_eq!(verdict.violations[0].message, "replicas 1 and 2 have other nodes at 7");
+        assert_eq!(verdict.violations[0].message, "replicas 1 and 2 have different nodes at 7");
     }
 
     #[test]

@@ -26,15 +26,15 @@ fn wrong(damaged: &Damaged) -> Vec<&'static str> {
     let mut wrong = Vec::new();
     match damaged.became {
         Became::Ready => {}
-        Became::Stuck => wrong.push("it neither served nor refused"),
+        Became::Stuck => wrong.push("it neither served nor refused to start"),
         Became::Refused { .. } => {
             if !names(damaged) {
-                wrong.push("it refused and did not say which file");
+                wrong.push("it refused to start without naming the file");
             }
         }
     }
     if damaged.rejoined == Some(false) {
-        wrong.push("it was not brought back by a repair");
+        wrong.push("a repair did not bring it back");
     }
     wrong
 }

@@ -32,12 +32,12 @@ pub(super) fn judge(history: &History) -> Verdict {
             verdict.add(ID, message, vec![json(one), json(next)]);
         }
         if next.revision < one.revision {
-            let message = format!("audit record {} is of an older revision", next.seq);
+            let message = format!("audit record {} has an older revision", next.seq);
             verdict.add(ID, message, vec![json(one), json(next)]);
         }
     }
     if books.audit_verifies == Some(false) {
-        verdict.add(ID, "the cluster says that its audit chain does not verify", vec![]);
+        verdict.add(ID, "the cluster reports that its audit chain fails verification", vec![]);
     }
     verdict
 }
@@ -45,7 +45,7 @@ pub(super) fn judge(history: &History) -> Verdict {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::books::{AuditSeen, Books, EventSeen};
+    use crate::final_state::{AuditSeen, Books, EventSeen};
 
     fn good() -> Books {
         let event = |seq| EventSeen { seq, revision: seq / 2 };

@@ -25,8 +25,13 @@ pub(super) fn judge(history: &History) -> Verdict {
         let later = seen.iter().filter(|seen| seen.at >= first.at);
         if let Some(other) = later.into_iter().find(|seen| seen.process != first.process) {
             let message = match other.process {
-                None => format!("instance {instance} ran and is gone from the {}", other.source),
-                Some(_) => format!("instance {instance} is another process ({})", other.source),
+                None => format!(
+                    "instance {instance} was running and is missing from the {}",
+                    other.source
+                ),
+                Some(_) => {
+                    format!("instance {instance} is now a different process ({})", other.source)
+                }
             };
             verdict.add(ID, message, vec![json(first), json(other)]);
         }
@@ -63,7 +68,7 @@ mod tests {
     fn an_instance_that_went_is_found() {
         assert_eq!(
             messages(vec![seen(0, Some((7, 70))), seen(1, None)]),
-            ["instance web-1 ran and is gone from the process table"]
+            ["instance web-1 was running and is missing from the process table"]
         );
     }
 
@@ -71,7 +76,7 @@ mod tests {
     fn an_instance_that_was_started_again_is_found() {
         assert_eq!(
             messages(vec![seen(0, Some((7, 70))), seen(1, Some((8, 90)))]),
-            ["instance web-1 is another process (process table)"]
+            ["instance web-1 is now a different process (process table)"]
         );
     }
 

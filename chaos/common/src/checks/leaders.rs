@@ -16,7 +16,7 @@ pub(super) fn judge(history: &History) -> Verdict {
         let first = by_term.entry(seen.term).or_insert(seen);
         if first.leader != seen.leader {
             let message = format!(
-                "replicas {} and {} both led in term {}",
+                "replicas {} and {} were both leader in term {}",
                 first.leader, seen.leader, seen.term
             );
             verdict.add(ID, message, vec![json(first), json(seen)]);
@@ -45,7 +45,7 @@ mod tests {
     fn two_leaders_of_one_term_are_found() {
         let leaders = vec![seen(1, 4, 1), seen(2, 4, 2)];
         let verdict = judge(&History { leaders, ..History::default() });
-        assert_eq!(verdict.violations[0].message, "replicas 1 and 2 both led in term 4");
+        assert_eq!(verdict.violations[0].message, "replicas 1 and 2 were both leader in term 4");
         assert_eq!(verdict.violations[0].evidence.len(), 2);
     }
 }

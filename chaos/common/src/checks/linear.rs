@@ -28,7 +28,7 @@ fn judge_within(history: &History, budget: Budget) -> Verdict {
         match found {
             linear::Verdict::Linearizable => {}
             linear::Verdict::Unknown { explored } => verdict.undecided.push(format!(
-                "check {ID} cannot tell whether {key} is linearizable, after {explored} steps"
+                "check {ID} could not decide whether {key} is linearizable in {explored} steps"
             )),
             linear::Verdict::Violation(least) => {
                 let mut evidence: Vec<_> =
@@ -157,8 +157,8 @@ mod tests {
         let verdict = judged(operations);
         assert_eq!(
             verdict.violations[0].message,
-            "hot-0: no order of 5 (of 9) operations explains their answers; read by client 1 that \
-             saw 21 (version 6) finds no place"
+            "hot-0: no order of 5 (of 9) operations explains their results; read by client 1 that \
+             saw 21 (version 6) cannot be ordered"
         );
         let lines = verdict.violations[0].evidence.iter().filter(|item| item.is_string());
         assert_eq!(lines.count(), 5);
@@ -204,7 +204,7 @@ mod tests {
         let verdict = judge_within(&history(good(), &[], None), budget);
         assert_eq!(
             verdict.undecided,
-            ["check L1 cannot tell whether hot-0 is linearizable, after 1 steps"]
+            ["check L1 could not decide whether hot-0 is linearizable in 1 steps"]
         );
     }
 

@@ -72,7 +72,7 @@ impl Check {
 pub const ALL: [Check; 12] = [
     Check {
         id: linear::ID,
-        claim: "each key's reads, writes and compare-and-swaps have an order that explains them all",
+        claim: "each key's reads, writes and compare-and-swaps are linearizable",
         judge: linear::judge,
     },
     Check {
@@ -82,7 +82,7 @@ pub const ALL: [Check; 12] = [
     },
     Check {
         id: revisions::ID,
-        claim: "revisions that a client sees never go back, and a read misses no acknowledged write",
+        claim: "the revisions that a client sees never decrease, and reads see all acknowledged writes",
         judge: revisions::judge,
     },
     Check {
@@ -92,7 +92,7 @@ pub const ALL: [Check; 12] = [
     },
     Check {
         id: capacity::ID,
-        claim: "nodes never hold more than they have; their books equal their instances",
+        claim: "nodes are never overcommitted; their ledgers match their instances",
         judge: capacity::judge,
     },
     Check {
@@ -102,23 +102,19 @@ pub const ALL: [Check; 12] = [
     },
     Check {
         id: copies::ID,
-        claim: "replicas serve the same records of one moment",
+        claim: "replicas return the same records for the same point in time",
         judge: copies::judge,
     },
     Check { id: leaders::ID, claim: "at most one leader for each term", judge: leaders::judge },
     Check {
         id: approvals::ID,
-        claim: "a workload whose removal is held stays as it was scaled, and goes once that is approved",
+        claim: "a workload whose removal is pending approval keeps its scale, and is removed once approved",
         judge: approvals::judge,
     },
-    Check {
-        id: exits::ID,
-        claim: "no replica and no agent ends by itself, or otherwise than it is told to",
-        judge: exits::judge,
-    },
+    Check { id: exits::ID, claim: "no replica or agent exits unexpectedly", judge: exits::judge },
     Check {
         id: damage::ID,
-        claim: "a replica with a damaged file recovers, or refuses by name and comes back by a repair",
+        claim: "a replica with a corrupt file recovers, or names the file, refuses to start and can be repaired",
         judge: damage::judge,
     },
     Check {

@@ -35,8 +35,8 @@ fn judge_rows(operations: &[Operation], ending: &Ending, verdict: &mut Verdict) 
         let rows = ending.rows.get(name).copied().unwrap_or(0);
         verdict.subjects += 1;
         let wrong = match (&operation.outcome, rows) {
-            (Outcome::Ok { .. }, 0) => "was acknowledged and is lost",
-            (Outcome::Refused { .. }, 1) => "was refused and is done all the same",
+            (Outcome::Ok { .. }, 0) => "was acknowledged but lost",
+            (Outcome::Refused { .. }, 1) => "was rejected but applied",
             (_, 0 | 1) => continue,
             (_, _) => "was applied more than once under one idempotency key",
         };
@@ -46,7 +46,7 @@ fn judge_rows(operations: &[Operation], ending: &Ending, verdict: &mut Verdict) 
     for (name, rows) in &ending.rows {
         if !asked.contains(name.as_str()) {
             let evidence = vec![json!({"atTheEnd": {"name": name, "rows": rows}})];
-            verdict.add(ID, format!("there is a row {name} that nobody added"), evidence);
+            verdict.add(ID, format!("row {name} exists but was never added"), evidence);
         }
     }
 }
@@ -143,7 +143,7 @@ impl<'a> Registers<'a> {
         for (register, writes) in &self.0 {
             let missing = !ending.registers.contains_key(*register);
             if let Some((_, write)) = writes.iter().find(|(_, write)| missing && write.is_ok()) {
-                let message = format!("register {register} was written and is not there");
+                let message = format!("register {register} was written but is missing");
                 verdict.add(ID, message, vec![json(write)]);
             }
         }
@@ -160,15 +160,17 @@ impl Wrong<'_> {
     fn say(&self, register: &str, value: u64) -> (String, Vec<Value>) {
         match self {
             Self::Lost(write) => (
-                format!("register {register} showed {value} after a later write was acknowledged"),
+                format!(
+                    "register {register} returned {value} after a later write was acknowledged"
+                ),
                 vec![json(write)],
             ),
             Self::Refused(write) => (
-                format!("register {register} showed {value}, whose write was refused"),
+                format!("register {register} returned {value}, whose write was rejected"),
                 vec![json(write)],
             ),
             Self::Invented => {
-                (format!("register {register} showed {value}, which nobody had written"), vec![])
+                (format!("register {register} returned {value}, which was never written"), vec![])
             }
         }
     }
@@ -201,7 +203,7 @@ mod tests {
     #[test]
     fn a_lost_row_is_found() {
         let history = history(vec![operation(1, (0, 1), add("a"), ok(1))], &[], None);
-        assert_eq!(messages(&history), ["the addition of a was acknowledged and is lost"]);
+        assert_eq!(messages(&history), ["the addition of a was acknowledged but lost"]);
     }
 
     #[test]
@@ -219,13 +221,13 @@ mod tests {
     fn a_refused_row_that_is_there_is_found() {
         let refused = Outcome::Refused { code: "NOT_FOUND".into() };
         let history = history(vec![operation(1, (0, 1), add("a"), refused)], &[("a", 1)], None);
-        assert_eq!(messages(&history), ["the addition of a was refused and is done all the same"]);
+        assert_eq!(messages(&history), ["the addition of a was rejected but applied"]);
     }
 
     #[test]
     fn a_row_of_nobody_is_found() {
         let history = history(vec![], &[("ghost", 1)], None);
-        assert_eq!(messages(&history), ["there is a row ghost that nobody added"]);
+        assert_eq!(messages(&history), ["row ghost exists but was never added"]);
     }
 
     #[test]
@@ -235,7 +237,7 @@ mod tests {
         let history = history(operations, &[], Some((1, 2)));
         assert_eq!(
             messages(&history),
-            ["register r showed 1 after a later write was acknowledged"]
+            ["register r returned 1 after a later write was acknowledged"]
         );
     }
 
@@ -249,7 +251,7 @@ mod tests {
         let history = history(operations, &[], Some((2, 2)));
         assert_eq!(
             messages(&history),
-            ["register r showed 1 after a later write was acknowledged"]
+            ["register r returned 1 after a later write was acknowledged"]
         );
     }
 
@@ -294,7 +296,7 @@ mod tests {
             vec![operation(2, (0, 1), get(), read(1, 7)), operation(1, (2, 3), set(7), ok(2))];
         assert_eq!(
             messages(&history(operations, &[], Some((7, 1)))),
-            ["register r showed 7, which nobody had written"]
+            ["register r returned 7, which was never written"]
         );
     }
 

@@ -40,7 +40,7 @@ impl Op {
             (Outcome::Ok { version: given, .. }, _) => format!("ok{}", version(given)),
             (Outcome::Mismatch, _) => "found something else".into(),
             (Outcome::Failed, _) => "failed".into(),
-            (Outcome::Unknown, _) => "no answer".into(),
+            (Outcome::Unknown, _) => "no response".into(),
         }
     }
 
@@ -55,13 +55,13 @@ impl Counterexample {
     pub fn sentence(&self) -> String {
         let stuck = self.ops.get(self.stuck);
         format!(
-            "{}: no order of {} (of {}) operations explains their answers{}",
+            "{}: no order of {} (of {}) operations explains their results{}",
             self.key,
             self.ops.len(),
             self.of,
             stuck.map_or(String::new(), |op| {
                 format!(
-                    "; {} by client {} that {} finds no place",
+                    "; {} by client {} that {} cannot be ordered",
                     op.asked(),
                     op.client,
                     op.answered()
@@ -79,7 +79,7 @@ impl Display for Counterexample {
         let width = clients.iter().map(String::len).max().unwrap_or(1);
         for (index, (op, client)) in self.ops.iter().zip(&clients).enumerate() {
             let bar = columns.bar(op);
-            let mark = if index == self.stuck { "  <-- no place" } else { "" };
+            let mark = if index == self.stuck { "  <-- cannot be ordered" } else { "" };
             let until = op.end().map_or("?".to_owned(), |ret| ret.to_string());
             writeln!(
                 out,

@@ -133,9 +133,9 @@ fn hurt(dir: &Path, pick: u64) -> Result<(String, String)> {
     kinds.sort_unstable();
     kinds.dedup();
     let at = |pick: u64, length: usize| usize::try_from(pick).unwrap_or(0) % length.max(1);
-    let wanted = *kinds.get(at(pick, kinds.len())).context("there is nothing to damage")?;
+    let wanted = *kinds.get(at(pick, kinds.len())).context("there is no file to corrupt")?;
     found.retain(|path| kind(path) == Some(wanted));
-    let path = found.get(at(pick >> 8, found.len())).context("there is nothing to damage")?;
+    let path = found.get(at(pick >> 8, found.len())).context("there is no file to corrupt")?;
     let what = spoil(path, pick >> 16)?;
     let name = path.strip_prefix(dir).unwrap_or(path).display().to_string();
     Ok((name, what))
@@ -143,32 +143,32 @@ fn hurt(dir: &Path, pick: u64) -> Result<(String, String)> {
 
 /// Within what was written: a segment is full of zeros behind that.
 fn spoil(path: &Path, pick: u64) -> Result<String> {
-    let bytes = fs::read(path).context("cannot read what is to be damaged")?;
+    let bytes = fs::read(path).context("cannot read the file to corrupt")?;
     let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
     if used == 0 {
-        bail!("{} holds nothing", path.display());
+        bail!("{} is empty", path.display());
     }
-    let file = fs::OpenOptions::new().write(true).open(path).context("cannot damage a file")?;
+    let file = fs::OpenOptions::new().write(true).open(path).context("cannot corrupt a file")?;
     let at = pick / 4 % used;
     let what = match pick % 4 {
         0 => {
-            file.set_len(at).context("cannot cut a file")?;
-            format!("cut to {at} of {used} bytes")
+            file.set_len(at).context("cannot truncate a file")?;
+            format!("truncated to {at} of {used} bytes")
         }
         1 => {
             let begin = at - at % PAGE;
             let length = usize::try_from(PAGE.min(bytes.len() as u64 - begin)).unwrap_or(0);
-            file.write_all_at(&vec![0; length], begin).context("cannot damage a file")?;
+            file.write_all_at(&vec![0; length], begin).context("cannot corrupt a file")?;
             format!("{length} zeros at byte {begin}")
         }
         _ => {
             let index = usize::try_from(at).unwrap_or(0);
             let byte = bytes.get(index).copied().unwrap_or(0) ^ (1 << (pick >> 50 & 7));
-            file.write_all_at(&[byte], at).context("cannot damage a file")?;
+            file.write_all_at(&[byte], at).context("cannot corrupt a file")?;
             format!("a bit flipped at byte {at}")
         }
     };
-    file.sync_all().context("cannot damage a file")?;
+    file.sync_all().context("cannot corrupt a file")?;
     Ok(what)
 }
 

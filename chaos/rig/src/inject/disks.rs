@@ -91,7 +91,7 @@ pub(super) async fn trouble(tools: &Tools, injected: &mut Injected) -> Result<()
         }
         Fault::SlowDisk => {
             let syncs = volume.compete(Clock::start(), planned.lasts_ms).await?;
-            injected.note = format!("{syncs} times 4 MiB written and synced by somebody else");
+            injected.note = format!("{syncs} times 4 MiB written and synced by another writer");
         }
         _ => {
             volume.freeze().await?;

@@ -28,9 +28,9 @@ async fn call(rig: &Rig, args: &[std::ffi::OsString]) -> Result<Value> {
     let clock = Clock::start();
     loop {
         match rig.binary.run(&rig.context_file(), args).await {
-            Ok(text) => return serde_json::from_str(&text).context("that is no JSON"),
+            Ok(text) => return serde_json::from_str(&text).context("the output is not JSON"),
             Err(error) if clock.elapsed() > ASK_LIMIT => return Err(error),
-            Err(error) => tracing::debug!(error = format!("{error:#}"), "asked again"),
+            Err(error) => tracing::debug!(error = format!("{error:#}"), "retried"),
         }
         clock::sleep_ms(AGAIN_MS).await;
     }
@@ -68,7 +68,7 @@ pub(super) async fn all_vote(rig: &Rig) -> Result<()> {
         seated.sort_unstable();
         (voters == seated).then_some(())
     });
-    whole.await.context("not every replica votes, and so no other one may lose what it has")
+    whole.await.context("not every replica is a voter, so no other replica may lose its data")
 }
 
 /// While one leader after the other falls nobody gets to vote: after a while the other faults wait.
@@ -80,7 +80,7 @@ pub(super) async fn until_votes(tools: &Tools, seat: &Seat) -> Result<()> {
     }
     let _calm = tools.rig.calm.write().await;
     let voted = votes_within(tools, seat, VOTES_LIMIT).await;
-    voted.ok_or_else(|| seat.member.complaint("joined and does not vote"))
+    voted.ok_or_else(|| seat.member.complaint("joined but is not a voter"))
 }
 
 async fn votes_within(tools: &Tools, seat: &Seat, limit: Duration) -> Option<()> {
@@ -92,7 +92,7 @@ async fn votes_within(tools: &Tools, seat: &Seat, limit: Duration) -> Option<()>
 }
 
 fn id_of(answer: &Value) -> Result<u64> {
-    answer.get("replica").and_then(Value::as_u64).context("the answer names no replica")
+    answer.get("replica").and_then(Value::as_u64).context("the response has no replica id")
 }
 
 fn wipe(dir: &Path) -> Result<()> {
@@ -105,15 +105,15 @@ fn wipe(dir: &Path) -> Result<()> {
 /// The replica that an operator is told to take back: one that was let in by a call whose answer was
 /// lost, and with it the key.
 fn to_take_back(said: &str) -> Option<u64> {
-    let (before, _) = said.split_once("` takes that back")?;
-    before.rsplit_once("palisade cluster remove ")?.1.parse().ok()
+    let (_, after) = said.split_once("`palisade cluster remove ")?;
+    after.split_once('`')?.0.parse().ok()
 }
 
 async fn take_back(rig: &Rig, id: u64) {
     let key = format!("take-back-{id}-{}", clock::unix_micros());
     let request = Request::delete(format!("{BASE}/cluster/replicas/{id}"), key);
     if let Err(error) = rig.http.ask(&request, ASK_LIMIT).await {
-        tracing::debug!(error = format!("{error:#}"), id, "a replica was not taken back");
+        tracing::debug!(error = format!("{error:#}"), id, "cannot cancel a replica's enrolment");
     }
 }
 
@@ -124,7 +124,7 @@ async fn join(tools: &Tools, seat: &Seat, replace: Option<u64>) -> Result<()> {
     let clock = Clock::start();
     let answer = loop {
         match tools.rig.binary.run(&tools.rig.context_file(), &args).await {
-            Ok(text) => break serde_json::from_str(&text).context("that is no JSON")?,
+            Ok(text) => break serde_json::from_str(&text).context("the output is not JSON")?,
             Err(error) if clock.elapsed() > ASK_LIMIT => return Err(error),
             Err(error) => {
                 // What a try that failed left would be in the way, here and in the cluster.
@@ -152,8 +152,11 @@ pub(super) async fn change(tools: &Tools, injected: &mut Injected) -> Result<()>
     let rig = &tools.rig;
     let _one_at_a_time = rig.loss.lock().await;
     all_vote(rig).await?;
-    let free =
-        rig.seats.iter().find(|seat| seat.id().is_none()).context("there is no free seat")?;
+    let free = rig
+        .seats
+        .iter()
+        .find(|seat| seat.id().is_none())
+        .context("there is no free replica slot")?;
     injected.begin(tools, [&free.member]);
     {
         let _guard = free.busy.lock().await;
@@ -163,7 +166,7 @@ pub(super) async fn change(tools: &Tools, injected: &mut Injected) -> Result<()>
     until_votes(tools, free).await?;
     let joined = free.id().unwrap_or(0);
     let leaver = place(rig, injected.planned.target).await?;
-    let seat = rig.seats.get(leaver).context("there is no such seat")?;
+    let seat = rig.seats.get(leaver).context("there is no such replica slot")?;
     let taken = take_seat(seat).await?;
     injected.hit.push(seat.member.name.clone());
     let (left, wrong) = remove(tools, &taken).await?;
@@ -175,7 +178,7 @@ pub(super) async fn change(tools: &Tools, injected: &mut Injected) -> Result<()>
 /// Removes whoever sits there, and sees it end by itself.
 async fn remove(tools: &Tools, taken: &Taken<'_>) -> Result<(u64, Option<Exit>)> {
     let (rig, seat) = (&tools.rig, taken.seat);
-    let id = seat.id().context("nobody sits there")?;
+    let id = seat.id().context("the replica slot is empty")?;
     seat.member.tend(true);
     let clock = Clock::start();
     // It may be refused while too few of the others answer.
@@ -214,7 +217,7 @@ pub(super) async fn replace(tools: &Tools, injected: &mut Injected) -> Result<()
     all_vote(rig).await?;
     let taken = take(rig, injected.planned.target).await?;
     let seat = taken.seat;
-    let old = seat.id().context("nobody sits there")?;
+    let old = seat.id().context("the replica slot is empty")?;
     injected.begin(tools, [&seat.member]);
     seat.member.tend(true);
     seat.member.kill()?;
@@ -223,7 +226,7 @@ pub(super) async fn replace(tools: &Tools, injected: &mut Injected) -> Result<()
     drop(taken);
     joined?;
     until_votes(tools, seat).await?;
-    injected.note = format!("{} in the place of {old}", seat.id().unwrap_or(0));
+    injected.note = format!("{} replaced {old}", seat.id().unwrap_or(0));
     Ok(())
 }
 
@@ -242,7 +245,7 @@ pub(super) async fn transfer(tools: &Tools, injected: &mut Injected) -> Result<(
 pub(super) async fn drain(tools: &Tools, injected: &mut Injected) -> Result<()> {
     let rig = &tools.rig;
     let taken = take(rig, injected.planned.target).await?;
-    let id = taken.seat.id().context("nobody sits there")?;
+    let id = taken.seat.id().context("the replica slot is empty")?;
     injected.begin(tools, [&taken.seat.member]);
     let path = format!("replicas/{id}/drain");
     let drained = post(rig, &path, serde_json::json!({})).await;
@@ -258,13 +261,13 @@ pub(super) async fn roll(tools: &Tools, injected: &mut Injected) -> Result<()> {
     injected.began_ms = tools.clock.millis();
     let mut slow = 0;
     for place in rig.places() {
-        let seat = rig.seats.get(place).context("there is no such seat")?;
+        let seat = rig.seats.get(place).context("there is no such replica slot")?;
         let Ok(taken) = take_seat(seat).await else { continue };
         let member = &taken.seat.member;
         injected.hit.push(member.name.clone());
         // One that another fault has just started has nothing yet that it could end in order.
         if !ready(rig, &[taken.seat]).await {
-            tracing::warn!(member = %member.name, "is not ready and is rolled all the same");
+            tracing::warn!(member = %member.name, "is not ready but is being upgraded anyway");
         }
         member.tend(true);
         member.terminate()?;
@@ -281,13 +284,13 @@ pub(super) async fn roll(tools: &Tools, injected: &mut Injected) -> Result<()> {
             injected.wrong = Some(wrong_exit(tools, member, what));
         }
         if !ready(rig, &[taken.seat]).await {
-            tracing::warn!(member = %member.name, "is not ready after it was rolled");
+            tracing::warn!(member = %member.name, "is not ready after its upgrade");
         }
     }
     injected.note = format!(
         "to {}{}",
         tools.next.path().display(),
-        if slow > 0 { format!("; {slow} did not end within 20 s") } else { String::new() }
+        if slow > 0 { format!("; {slow} did not exit within 20 s") } else { String::new() }
     );
     Ok(())
 }
@@ -298,9 +301,9 @@ mod tests {
 
     #[test]
     fn a_refusal_that_names_a_replica_to_take_back_is_understood() {
-        let said = "error: replica 604, which may join and has not come yet, has the address \
-            10.77.0.1:10081: `palisade cluster remove 604` takes that back\nhint: write HOST";
+        let said = "error: replica 604, which is enrolled but has not joined yet, has the address \
+            10.77.0.1:10081: cancel its enrolment with `palisade cluster remove 604`\nhint: write HOST";
         assert_eq!(to_take_back(said), Some(604));
-        assert_eq!(to_take_back("error: no replica of 3 answered within 10 s"), None);
+        assert_eq!(to_take_back("error: no replica (of 3) responded within 10 s"), None);
     }
 }

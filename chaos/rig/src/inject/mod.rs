@@ -195,7 +195,7 @@ async fn place(rig: &Rig, target: Target) -> Result<usize> {
             let place = places.get(index % places.len().max(1));
             place.copied().context("there is no replica")
         }
-        Target::Agent(_) | Target::AllReplicas => bail!("this fault hits one replica"),
+        Target::Agent(_) | Target::AllReplicas => bail!("this fault targets one replica"),
     }
 }
 
@@ -223,7 +223,7 @@ async fn take(rig: &Rig, target: Target) -> Result<Taken<'_>> {
 async fn take_seat(seat: &Seat) -> Result<Taken<'_>> {
     let guard = seat.busy.lock().await;
     if seat.id().is_none() {
-        bail!("{} has gone", seat.member.name);
+        bail!("{} no longer exists", seat.member.name);
     }
     Ok(Taken { seat, _guard: guard })
 }

@@ -116,7 +116,9 @@ pub(super) async fn cut_agent(tools: &Tools, injected: &mut Injected) -> Result<
     let wires = tools.wires()?;
     let agent = agent_of(tools, injected.planned.target)?;
     injected.begin(tools, [&agent]);
-    let Target::Agent(index) = injected.planned.target else { bail!("this hits an agent") };
+    let Target::Agent(index) = injected.planned.target else {
+        bail!("this fault targets an agent")
+    };
     let me = Host::Agent(index);
     let all = links(&tools.rig).into_iter().filter(|(from, to)| *from == me || *to == me);
     let token = wires.net.begin(rules(all, Rule::CUT));
@@ -186,7 +188,7 @@ pub(super) async fn reset(tools: &Tools, injected: &mut Injected) -> Result<()> 
         }
         clock::sleep_ms(250).await;
     }
-    injected.note = format!("{ended} connections ended");
+    injected.note = format!("{ended} connections closed");
     some(ended)
 }
 

@@ -70,7 +70,7 @@ pub(super) async fn agent(tools: &Tools, injected: &mut Injected) -> Result<()> 
 }
 
 pub(super) fn agent_of(tools: &Tools, target: Target) -> Result<Arc<Member>> {
-    let Target::Agent(index) = target else { anyhow::bail!("this fault hits an agent") };
+    let Target::Agent(index) = target else { anyhow::bail!("this fault targets an agent") };
     tools.rig.agents.get(index).cloned().context("there is no such agent")
 }
 

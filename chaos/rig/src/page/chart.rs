@@ -66,7 +66,7 @@ fn round_up(value: f64) -> f64 {
 /// What was done, not answered and refused in each second, above each other.
 pub(super) fn throughput(out: &mut String, axis: &Axis<'_>) {
     const HEIGHT: f64 = 150.0;
-    svg::begin(out, HEIGHT + 24.0, "Operations that ended, each second");
+    svg::begin(out, HEIGHT + 24.0, "Completed operations per second");
     axis.shade(out, HEIGHT);
     let parts = |band: &Second| {
         [

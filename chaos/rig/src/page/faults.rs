@@ -24,7 +24,7 @@ pub(super) fn lanes(out: &mut String, axis: &Axis<'_>, leaders: &[LeaderSeen]) {
         }
     }
     let height = (lanes.len() + 1) as f64 * ROW;
-    svg::begin(out, height + 24.0, "Faults by whom they hit, and the replica that led");
+    svg::begin(out, height + 24.0, "Faults by target, and the leader");
     led(out, axis, leaders);
     for (row, (name, faults)) in (1..).map(f64::from).zip(&lanes) {
         let y = row * ROW;

@@ -69,7 +69,7 @@ fn sentence(report: &Report) -> String {
             format!("{} {verb} not hold: {happened}.", names.join(", "))
         }
         Verdict::Incomplete => {
-            format!("Nothing wrong was found, but not everything was looked at: {happened}.")
+            format!("No violation was found, but not everything was checked: {happened}.")
         }
     }
 }
@@ -89,7 +89,7 @@ fn about(page: &mut String, report: &Report) {
         ("ended", moment(report.ended_at)),
         ("writes acknowledged", counts.acknowledged_writes.to_string()),
         ("reads answered", counts.answered_reads.to_string()),
-        ("without an answer", counts.unknown.to_string()),
+        ("without a response", counts.unknown.to_string()),
         ("refused", counts.refused.values().sum::<usize>().to_string()),
         ("tries", counts.tries.to_string()),
         ("terms", counts.terms.to_string()),
@@ -183,7 +183,7 @@ fn checks(page: &mut String, checks: &[Judged]) {
     );
     for check in checks {
         let (word, class) = match (check.violations, check.subjects) {
-            (0, 0) => ("nothing to look at".to_owned(), "incomplete"),
+            (0, 0) => ("nothing to check".to_owned(), "incomplete"),
             (0, _) => ("holds".to_owned(), "passed"),
             (count, _) => (format!("violated {count} times"), "violated"),
         };

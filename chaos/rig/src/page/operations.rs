@@ -42,7 +42,7 @@ pub(super) fn draw(out: &mut String, evidence: &[Value]) -> bool {
         svg::label(out, (LEFT - 6.0, y + 14.0), "end", &format!("client {}", one.client));
         let times = match one.ended {
             Some(ended) => format!("{} to {} µs", one.invoked, ended),
-            None => format!("from {} µs, without an answer", one.invoked),
+            None => format!("from {} µs, without a response", one.invoked),
         };
         svg::rect(out, (from, y + 16.0), ((until - from).max(4.0), 8.0), class, &times);
         // From the left edge of the bar, or up to the right edge of the drawing.
@@ -81,7 +81,7 @@ fn operation(item: &Value) -> Option<Drawn> {
             None => "ok".into(),
         },
         "refused" => format!("refused {}", word(item.get("code"))),
-        _ => "no answer".into(),
+        _ => "no response".into(),
     };
     let version =
         number("version").map_or(String::new(), |version| format!(" (version {version})"));

@@ -28,12 +28,12 @@ impl Binary {
         let path = match given {
             Some(path) => path.to_owned(),
             None => std::env::current_exe()
-                .context("cannot tell where this program is; give --bin")?
+                .context("cannot locate this program; pass --bin")?
                 .with_file_name("palisade"),
         };
         let path = path.canonicalize().with_context(|| {
             format!(
-                "there is no binary {}: build it (cargo build --release) or give --bin",
+                "binary {} not found: build it (cargo build --release) or pass --bin",
                 path.display()
             )
         })?;
@@ -59,7 +59,7 @@ impl Binary {
         if !output.status.success() {
             let words: Vec<_> = args.iter().map(|arg| arg.to_string_lossy()).collect();
             bail!(
-                "palisade {} ended with {}: {}",
+                "palisade {} failed with {}: {}",
                 words.join(" "),
                 output.status,
                 String::from_utf8_lossy(&output.stderr).trim()
@@ -178,7 +178,7 @@ pub(crate) fn run_agent(dir: &Path) -> Vec<OsString> {
 
 /// The pins in a token's record.
 pub(crate) fn pins(record: &str) -> Result<Vec<String>> {
-    let record: Value = serde_json::from_str(record).context("the token's record is no JSON")?;
-    let pins = record.get("pins").and_then(Value::as_array).context("it names no pins")?;
+    let record: Value = serde_json::from_str(record).context("the token's record is not JSON")?;
+    let pins = record.get("pins").and_then(Value::as_array).context("it has no pins")?;
     Ok(pins.iter().filter_map(Value::as_str).map(str::to_owned).collect())
 }

@@ -130,7 +130,7 @@ impl Member {
             return Ok(());
         }
         if ENDING.load(Ordering::SeqCst) {
-            bail!("the rig is ending");
+            bail!("the rig is shutting down");
         }
         let log = append(&self.log)?;
         let launch = self.launch();
@@ -156,8 +156,8 @@ impl Member {
 
     fn signal(&self, signal: Signal) -> Result<u32> {
         let child = self.child();
-        let pid = child.as_ref().map(Child::id).context("it does not run")?;
-        let raw = i32::try_from(pid).ok().and_then(Pid::from_raw).context("it has no number")?;
+        let pid = child.as_ref().map(Child::id).context("it is not running")?;
+        let raw = i32::try_from(pid).ok().and_then(Pid::from_raw).context("it has no pid")?;
         kill_process(raw, signal).with_context(|| format!("cannot signal {}", self.name))?;
         Ok(pid)
     }
@@ -165,7 +165,7 @@ impl Member {
     /// SIGKILL. Answers its number.
     pub fn kill(&self) -> Result<u32> {
         // Under one lock, so that nobody takes its end for one of its own.
-        let mut child = self.child().take().context("it does not run")?;
+        let mut child = self.child().take().context("it is not running")?;
         let pid = child.id();
         child.kill().with_context(|| format!("cannot kill {}", self.name))?;
         child.wait().with_context(|| format!("cannot wait for {}", self.name))?;
@@ -212,7 +212,7 @@ impl Member {
     /// Says that it did not do what was expected, with the end of its log.
     pub fn complaint(&self, what: &str) -> anyhow::Error {
         let tail = self.log_tail().join("\n  ");
-        anyhow!("{} {what}; it wrote at last:\n  {tail}", self.name)
+        anyhow!("{} {what}; its last output:\n  {tail}", self.name)
     }
 }
 

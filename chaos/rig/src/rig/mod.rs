@@ -6,8 +6,8 @@
 //!   tree below it.
 #![allow(clippy::disallowed_methods, reason = "the rig drives real processes in real time")]
 
-mod books;
 mod commands;
+mod final_state;
 mod member;
 mod ports;
 mod seat;
@@ -87,7 +87,7 @@ impl Folder {
             Some(parent) => builder.tempdir_in(parent),
             None => builder.tempdir(),
         };
-        let path = dir.context("cannot make a temporary directory")?.keep();
+        let path = dir.context("cannot create a temporary directory")?.keep();
         if let Some((pid, ticks)) = enclosure::owner() {
             std::fs::write(path.join(OWNER), format!("{pid} {ticks}")).context("cannot write")?;
         }
@@ -174,7 +174,7 @@ impl Rig {
             .collect();
         let cluster = dir.join("cluster");
         let logs = dir.join("logs");
-        std::fs::create_dir_all(&logs).context("cannot make the logs' directory")?;
+        std::fs::create_dir_all(&logs).context("cannot create the log directory")?;
         let context_file = dir.join("contexts.toml");
         binary.run(&context_file, &commands::init(&cluster, &ports)).await?;
         let access = Arc::new(access_of(&context_file)?);
@@ -301,7 +301,7 @@ impl Rig {
         match ready {
             Some(()) => Ok(()),
             None => match self.agents.first() {
-                Some(agent) => Err(agent.complaint("or another one is no ready node")),
+                Some(agent) => Err(agent.complaint("or another agent is not a ready node")),
                 None => bail!("there are no agents"),
             },
         }
@@ -320,7 +320,7 @@ impl Rig {
             .await;
             match ready {
                 Some(true) => {}
-                Some(false) => return Err(replica.complaint("ended by itself")),
+                Some(false) => return Err(replica.complaint("exited unexpectedly")),
                 None => return Err(replica.complaint("is not ready")),
             }
         }
@@ -379,7 +379,7 @@ impl Rig {
             }
             clock::sleep(PAUSE).await;
         }
-        bail!("workload {workload} has no {count} healthy instances: {last}")
+        bail!("workload {workload} does not have {count} healthy instances: {last}")
     }
 
     /// The instances of a workload.
@@ -418,7 +418,7 @@ impl Rig {
             }
             clock::sleep(PAUSE).await;
         }
-        bail!("workload {workload} is still there: {last}")
+        bail!("workload {workload} still exists: {last}")
     }
 }
 

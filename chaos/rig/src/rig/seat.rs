@@ -98,7 +98,7 @@ impl Seat {
     /// Takes what is in `made` for its own, and lets it listen where this seat listens.
     pub(crate) async fn move_in(&self, made: &Path) -> Result<()> {
         if made != self.dir {
-            std::fs::create_dir_all(&self.dir).context("cannot make a replica's directory")?;
+            std::fs::create_dir_all(&self.dir).context("cannot create a replica's directory")?;
             tool::copy(made, &self.dir).await?;
             std::fs::remove_dir_all(made).context("cannot remove a directory")?;
         }

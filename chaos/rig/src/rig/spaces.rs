@@ -71,7 +71,7 @@ pub(crate) async fn make(hosts: &[Host]) -> Result<()> {
              link set v{n} type bridge_slave isolated on\nlink set v{n} up\n"
         );
         let inner = format!("link set lo up\naddr add {address}/24 dev eth0\nlink set eth0 up\n");
-        tool::fed("ip", &[&"-batch", &"-"], &text).await.context("cannot make a network")?;
+        tool::fed("ip", &[&"-batch", &"-"], &text).await.context("cannot create a network")?;
         text.clear();
         tool::fed("ip", &[&"-n", &format!("h{n}"), &"-batch", &"-"], &inner).await?;
     }
@@ -114,7 +114,7 @@ pub(crate) async fn drop_packets(
 pub(crate) async fn deliver_packets(hosts: &[Host]) {
     for host in hosts {
         if let Err(error) = nft(*host, &format!("delete table inet {TABLE}\n")).await {
-            tracing::warn!(error = format!("{error:#}"), "rules cannot be taken out");
+            tracing::warn!(error = format!("{error:#}"), "cannot remove the firewall rules");
         }
     }
 }

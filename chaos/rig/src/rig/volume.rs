@@ -32,9 +32,9 @@ impl Volume {
     /// Makes one below `dir` and mounts it.
     pub(crate) async fn make(dir: &Path) -> Result<Self> {
         let volume = Self { image: dir.join("image"), mount: dir.join("mount") };
-        std::fs::create_dir_all(&volume.mount).context("cannot make a mount point")?;
-        let image = File::create(&volume.image).context("cannot make an image")?;
-        image.set_len(BYTES).context("cannot make an image")?;
+        std::fs::create_dir_all(&volume.mount).context("cannot create a mount point")?;
+        let image = File::create(&volume.image).context("cannot create an image")?;
+        image.set_len(BYTES).context("cannot create an image")?;
         tool::run("mkfs.ext4", &[&"-q", &"-F", &"-m", &"0", &volume.image]).await?;
         volume.mount().await?;
         Ok(volume)

@@ -37,7 +37,7 @@ impl Rig {
         adopt_orphans()?;
         let mut means = Means::find();
         if disks == Disks::Shared {
-            means.volumes = Err("file systems for each were not asked for".into());
+            means.volumes = Err("per-replica file systems were not requested".into());
         }
         let seats = options.replicas + 1;
         if means.spaces.is_ok() {
@@ -102,7 +102,7 @@ impl Rig {
 /// `cluster`, `logs` and the context file.
 fn folders(dir: &Path) -> Result<(std::path::PathBuf, std::path::PathBuf, std::path::PathBuf)> {
     let logs = dir.join("logs");
-    std::fs::create_dir_all(&logs).context("cannot make the logs' directory")?;
+    std::fs::create_dir_all(&logs).context("cannot create the log directory")?;
     Ok((dir.join("cluster"), logs, dir.join("contexts.toml")))
 }
 

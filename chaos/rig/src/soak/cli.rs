@@ -14,29 +14,29 @@ use crate::{
 /// Flags of `soak`.
 #[derive(Debug, clap::Args)]
 pub struct Soak {
-    /// How long; the first third is warm-up
+    /// Duration; the first third is warm-up
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     minutes: u64,
-    /// What decides what clients do [default: another each time]
+    /// Seed for the client operations [default: random]
     #[arg(long, value_name = "[VERSION:]N", value_parser = seed::parse)]
     seed: Option<u64>,
-    /// How many replicas
+    /// Number of replicas
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=7))]
     replicas: u8,
-    /// How many agents
+    /// Number of agents
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=20))]
     agents: u8,
-    /// How many clients
+    /// Number of clients
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=64))]
     clients: u32,
-    /// Where to write all samples as soak.json; it is tried before anything starts
+    /// Directory for soak.json, which holds all samples; checked before the run starts
     #[arg(long, value_name = "DIR")]
     report: Option<PathBuf>,
-    /// The binary to drive [default: palisade beside this program]
+    /// Binary to test [default: palisade next to this program]
     #[arg(long, value_name = "PATH")]
     bin: Option<PathBuf>,
-    /// Keep the cluster's directory at the end: data and log of every process. It is kept anyway unless the soak
-    /// passed; after Ctrl-C it never is
+    /// Keep the cluster's directory: every process's data and log. It is always kept if the soak does not pass, and
+    /// never after Ctrl-C
     #[arg(long)]
     keep: bool,
 }

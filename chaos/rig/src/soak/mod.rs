@@ -89,7 +89,7 @@ impl Soaked {
     #[must_use]
     pub fn summary(&self) -> String {
         let mut text = format!(
-            "{} writes acknowledged, {} workloads came and went\n{:<12} {:<8} {:>12} {:>12} {:>12} {:>12}\n",
+            "{} writes acknowledged, {} workloads created and removed\n{:<12} {:<8} {:>12} {:>12} {:>12} {:>12}\n",
             self.writes, self.workloads, "process", "what", "first", "last", "grew by", "bound"
         );
         for one in &self.growth {
@@ -107,11 +107,11 @@ impl Soaked {
             );
         }
         for exit in &self.exits {
-            let _ = writeln!(text, "{} ended by itself: {}", exit.process, exit.status);
+            let _ = writeln!(text, "{} exited unexpectedly: {}", exit.process, exit.status);
             exit.log.iter().for_each(|line| text.push_str(&format!("    {line}\n")));
         }
         for process in &self.undecided {
-            let _ = writeln!(text, "incomplete: {process} did not run long enough to be judged");
+            let _ = writeln!(text, "incomplete: {process} did not run long enough to be evaluated");
         }
         text.push_str(match self.exit() {
             0 => "PASSED\n",
@@ -134,7 +134,7 @@ fn shown(measure: Measure, value: f64) -> String {
 #[must_use]
 pub fn stated() -> String {
     let mut text =
-        String::from("what may grow after the warm-up (a third of the time), by its slope:\n");
+        String::from("allowed growth after the warm-up (the first third of the run), by slope:\n");
     for bound in BOUNDS {
         let show = |value: u64| shown(bound.measure, value as f64);
         let name = format!("{:?}", bound.measure).to_lowercase();
@@ -187,7 +187,7 @@ async fn drive(options: &Options, binary: &Binary, folder: &Folder) -> Result<So
     for client in clients {
         operations.extend(client.await.context("a client ended")?);
     }
-    stir.await.context("the stirring ended")?;
+    stir.await.context("the leadership transfers ended")?;
     let workloads = churn.await.context("the churn ended")?;
     let exits = exits.await.context("a watcher ended")?;
     let warm_ms = options.minutes * 60_000 / 3;
@@ -278,7 +278,10 @@ async fn churn(rig: Arc<Rig>, stop: Arc<AtomicBool>) -> u64 {
         match one_workload(&rig, number).await {
             Ok(()) => done += 1,
             Err(error) => {
-                tracing::warn!(error = format!("{error:#}"), "a workload did not go its way");
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "a workload did not complete its lifecycle"
+                );
                 clock::sleep_ms(500).await;
             }
         }
@@ -308,7 +311,7 @@ async fn stir(rig: Arc<Rig>, clock: Clock, stop: Arc<AtomicBool>) {
         let path = format!("{BASE}/cluster/transfer-leader");
         let request = Request::post(path, key, serde_json::json!({}));
         if let Err(error) = rig.http.ask(&request, Duration::from_secs(10)).await {
-            tracing::warn!(error = format!("{error:#}"), "nobody else was made to lead");
+            tracing::warn!(error = format!("{error:#}"), "leadership was not transferred");
         }
         if let Some(wires) = &rig.wires {
             wires.net.reset(|_| true);

@@ -62,17 +62,21 @@ impl Rig {
     fn check_start(&self, start: &Start) {
         let id = &start.spec.id;
         if self.stored(id).as_ref() != Some(&start.spec) {
-            self.breach("I4", format!("{id} is started from a spec that is not on the disk"));
+            self.breach("I4", format!("{id} was started from a spec that is not on disk"));
         }
         let procs = self.machine.state().procs.clone();
         if let Some(proc) = procs.get(id).filter(|proc| proc.runs()) {
             let (run, other) = (proc.run, start.run);
-            self.breach("A1", format!("run {other} of {id} is started while run {run} goes on"));
+            self.breach(
+                "A1",
+                format!("run {other} of {id} was started while run {run} is still running"),
+            );
         }
         for (other, proc) in procs.iter().filter(|(_, proc)| proc.runs() && !proc.is_leaving) {
             let is_old = now() >= proc.since + SETTLED;
             if is_old && self.stored(other).is_none() {
-                let message = format!("{id} is started before {other}, which the spec has no more");
+                let message =
+                    format!("{id} was started before {other}, which is no longer in the spec");
                 self.breach("A1", format!("{message}, is stopped"));
             }
         }
@@ -97,11 +101,11 @@ impl Rig {
         if is_wanted && proc.stop_asked.is_none() {
             self.breach(
                 "A2",
-                format!("{id} is stopped although the node's spec wants it as it is"),
+                format!("{id} was stopped although the node's spec still includes it unchanged"),
             );
         }
         if self.machine.state().spec.is_none() {
-            self.breach("A2", format!("{id} is stopped by an agent that was told nothing"));
+            self.breach("A2", format!("{id} was stopped by an agent that has received no spec"));
         }
         self.fleet.check_steady(&self.machine, id, &proc);
         if let Some(proc) = self.machine.state().procs.get_mut(id) {
@@ -351,7 +355,7 @@ impl Rig {
             && new < held
         {
             let message = format!(
-                "generation {} under fence {} is taken after {} under {}",
+                "generation {} under fence {} was accepted after {} under {}",
                 new.1, new.0, held.1, held.0
             );
             self.breach("I4", message);

@@ -45,17 +45,17 @@ pub(crate) fn name(fault: Fault) -> &'static str {
 
 pub(crate) fn describe(fault: Fault) -> &'static str {
     match fault {
-        Fault::AgentKill => "an agent's process ends; what it started runs on",
-        Fault::MachinePower => "a machine's power is cut, and with it all that runs on it",
+        Fault::AgentKill => "an agent's process exits; its instances keep running",
+        Fault::MachinePower => "a machine loses power, along with everything that runs on it",
         Fault::AgentCut => {
             "an agent is cut off from some or all replicas, in one direction or both"
         }
-        Fault::AgentPause => "an agent's process stands still",
-        Fault::AgentDisk => "an agent cannot write its disk",
+        Fault::AgentPause => "an agent's process is paused",
+        Fault::AgentDisk => "an agent cannot write to its disk",
         Fault::AgentClock => {
             "a machine's clock runs up to 5 % fast or slow, and its wall clock jumps by up to an hour"
         }
-        _ => "a process of an instance ends by itself",
+        _ => "an instance's process exits unexpectedly",
     }
 }
 

@@ -23,9 +23,9 @@ use super::{
     },
     Fleet,
     driver::Rig,
-    errands,
     machine::Machine,
     replica::pki,
+    test_commands,
 };
 
 const LOOK: Duration = Duration::from_millis(25);
@@ -145,7 +145,7 @@ async fn run(rig: Rig, rt: Rt) {
             return rig.fleet.eyes.breach("start", format!("{name}: no agent runs: {error}"));
         }
     };
-    let mut executors = errands::executors(&rig);
+    let mut executors = test_commands::executors(&rig);
     executors.extend(&Executors::built_in(&drivers, "sim"));
     let (commands, commands_handle) = match Commands::open(&rt, rig.clone(), executors).await {
         Ok(opened) => opened,

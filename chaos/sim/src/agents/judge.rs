@@ -102,7 +102,7 @@ impl Book {
             self.orders.happens(event);
             // Simulated agents restart, reboot and reconnect, and none is ever cloned.
             if event.kind.as_ref() == "node.quarantined" {
-                breaches.push(breach("A2", format!("{} was taken for a clone", event.subject)));
+                breaches.push(breach("A2", format!("{} was mistaken for a clone", event.subject)));
             }
         }
         let newest = newest(view, &[BOOKS, DEMANDS, INSTANCES]);
@@ -129,17 +129,17 @@ fn books(machines: &[Arc<Machine>], view: &View) -> Vec<Breach> {
             cpu += number(held, "/amount/cpuMilli");
             memory += number(held, "/amount/memoryBytes");
             if let Some(other) = entered.insert(id.clone(), node.clone()) {
-                breaches.push(at(&node, format!("{id} is in the books of {other} too")));
+                breaches.push(at(&node, format!("{id} is also in the ledger of {other}")));
             }
             for port in held.get("ports").and_then(Value::as_object).into_iter().flatten() {
                 if !ports.insert(port.1.as_u64()) {
-                    breaches.push(at(&node, format!("port {} is given twice", port.1)));
+                    breaches.push(at(&node, format!("port {} is assigned twice", port.1)));
                 }
             }
         }
         let told = (number(&books, "/used/cpuMilli"), number(&books, "/used/memoryBytes"));
         if told != (cpu, memory) {
-            let sums = format!("the books say {told:?}, the sum is {:?}", (cpu, memory));
+            let sums = format!("the ledger records {told:?}, but the sum is {:?}", (cpu, memory));
             breaches.push(at(&node, sums));
         }
         let machine = machines.iter().find(|machine| machine.node_id().as_ref() == Some(&node));
@@ -147,7 +147,7 @@ fn books(machines: &[Arc<Machine>], view: &View) -> Vec<Breach> {
             && (cpu > machine.cpu_milli || memory > machine.memory_bytes)
         {
             let has = (machine.cpu_milli, machine.memory_bytes);
-            let over = format!("{:?} is given away of {has:?}", (cpu, memory));
+            let over = format!("{:?} is allocated out of {has:?}", (cpu, memory));
             breaches.push(at(&node, over));
         }
     }
@@ -157,14 +157,14 @@ fn books(machines: &[Arc<Machine>], view: &View) -> Vec<Breach> {
         let held = entered.remove(&id).unwrap_or_default();
         if placed != held {
             breaches
-                .push(at(placed, format!("{id} has its place there and is booked on {held:?}")));
+                .push(at(placed, format!("{id} is placed there but is in the ledger of {held:?}")));
         }
         if !instances.contains_key(&id) {
-            breaches.push(at(placed, format!("{id} is no instance and holds a place")));
+            breaches.push(at(placed, format!("{id} is not an instance but has an allocation")));
         }
     }
     for (id, node) in entered {
-        breaches.push(at(&node, format!("{id} is booked and asks for nothing")));
+        breaches.push(at(&node, format!("{id} is in the ledger but has no allocation request")));
     }
     breaches
 }
@@ -196,7 +196,7 @@ pub(crate) fn unsettled(machines: &[Arc<Machine>], view: &View) -> Vec<Breach> {
         let workload = workloads.get(text(&row, "/workload"));
         let is_up = workload.is_some_and(|workload| text(workload, "/spec/wanted") == "up");
         if text(&row, "/life/is") != "live" {
-            breaches.push(breach("A1", format!("{id} is still on its way out of {node}")));
+            breaches.push(breach("A1", format!("{id} is still being removed from {node}")));
         } else if node.is_empty() {
             breaches.extend(waits(machines, view, &nodes, &id));
         } else if row["unreachable"] == true {
@@ -234,7 +234,8 @@ fn updates(view: &View, workloads: &BTreeMap<String, Value>) -> Vec<Breach> {
         let is_old = number(row, "/version") < number(workload, "/templateVersion")
             || number(row, "/restarts") < number(workload, "/restarts");
         if is_old && text(workload, "/spec/wanted") == "up" {
-            behind.insert(name, format!("{id} is of an older version of {name} and stays"));
+            behind
+                .insert(name, format!("{id} has an older version of {name} and was not replaced"));
         }
     }
     behind.retain(|name, _| !waiting.contains(name));
@@ -273,7 +274,8 @@ fn running(machines: &[Arc<Machine>], wanted: &BTreeMap<String, Wanted>) -> Vec<
         let procs = machine.state().procs.clone();
         for (id, proc) in procs.iter().filter(|(_, proc)| proc.runs()) {
             if wanted.get(id).is_none_or(|wanted| wanted.node != node) {
-                breaches.push(breach("A1", format!("{id} runs on {name} and is not wanted there")));
+                breaches
+                    .push(breach("A1", format!("{id} runs on {name} but is not assigned to it")));
             }
             if proc.stop_asked.is_some() {
                 breaches.push(breach("A1", format!("{id} on {name} was asked to stop")));
@@ -284,7 +286,8 @@ fn running(machines: &[Arc<Machine>], wanted: &BTreeMap<String, Wanted>) -> Vec<
             let is_it =
                 |proc: &Proc| proc.spec_version == wanted.generation && proc.fence == wanted.fence;
             if !proc.is_some_and(is_it) {
-                let message = format!("{id} is wanted up on {name} and does not run as it should");
+                let message =
+                    format!("{id} should be running on {name} but is not running correctly");
                 breaches.push(breach("A1", message));
             }
         }
@@ -301,7 +304,7 @@ fn waits(
 ) -> Option<Breach> {
     let demand: Value = serde_json::from_slice(view.row(DEMANDS, id.as_bytes())?.value()).ok()?;
     if text(&demand, "/state/is") != "pending" {
-        return Some(breach("Q1", format!("{id} has a place and was not told of it")));
+        return Some(breach("Q1", format!("{id} was placed but not notified")));
     }
     let cpu = number(&demand, "/limits/cpuRequestMilli");
     let memory = number(&demand, "/limits/memoryRequestBytes");
@@ -315,7 +318,7 @@ fn waits(
     };
     let machine = machines.iter().find(fits)?;
     let name = &machine.name;
-    Some(breach("Q1", format!("{id} waits for a place although {name} has room for it")))
+    Some(breach("Q1", format!("{id} is waiting for placement although {name} has capacity for it")))
 }
 
 /// Whether a machine has so much left by its books.

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 
 use super::{
     super::nodes::{Life, lock, now},
-    errands::Done,
+    test_commands::Done,
 };
 
 /// One instance in the process table.

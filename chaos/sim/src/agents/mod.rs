@@ -4,7 +4,6 @@
 //! the workers. What is simulated is around it: the streams between them, the driver's process table, the agent's disk.
 
 mod driver;
-mod errands;
 pub(super) mod faults;
 mod guarded;
 mod host;
@@ -16,6 +15,7 @@ mod order_tests;
 mod orders;
 mod replica;
 mod rows;
+mod test_commands;
 #[cfg(test)]
 mod tests;
 mod users;
@@ -41,9 +41,9 @@ use self::{
     replica::Held,
 };
 use super::{
-    eyes::Eyes,
     net::Net,
     nodes::{Life, Nodes, lock},
+    observer::Eyes,
     world::{Handle, World},
 };
 
@@ -191,7 +191,7 @@ impl Fleet {
         if super::nodes::now().saturating_sub(since) > BEHIND_MAX {
             let (name, since_ms) = (&machine.name, since.as_millis());
             let message = format!(
-                "replica {replica} keeps {name} although the cluster has gone on without it since {since_ms} ms"
+                "replica {replica} keeps the session of {name} although it has been cut off from the cluster since {since_ms} ms"
             );
             self.eyes.breach("A3", message);
         }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{
     super::{nodes::Entered, world::World},
     driver::Rig,
-    errands::{AGAIN, Done, LAST, ONCE},
+    test_commands::{AGAIN, Done, LAST, ONCE},
     *,
 };
 
@@ -97,7 +97,7 @@ fn a_command_that_ends_twice_or_otherwise_than_it_was_told_is_found() {
     assert!(is_one(&found(rows, twice, |_| {}), "and again as"));
     let rows = || vec![command("c1", "failed", "INTERRUPTED")];
     let told = found(rows(), vec![finished("c1", "succeeded", "")], |_| {});
-    assert!(is_one(&told, "and was told as"), "{told:?}");
+    assert!(is_one(&told, "but was reported as"), "{told:?}");
     let shown = json!({ "id": "c1", "state": "succeeded", "result": { "code": "" } });
     let events = || vec![finished("c1", "failed", "INTERRUPTED")];
     let told = found(rows(), events(), |fleet| lock(&fleet.book).orders.tells(&shown));
@@ -118,7 +118,7 @@ fn a_command_that_is_open_at_the_end_or_was_acknowledged_and_lost_is_found() {
     }
     let shown = json!({ "id": "c2", "state": "pending", "result": null });
     let lost = found(vec![], vec![], |fleet| lock(&fleet.book).orders.tells(&shown));
-    assert!(is_one(&lost, "never ends"), "{lost:?}");
+    assert!(is_one(&lost, "never finished"), "{lost:?}");
 }
 
 #[test]
@@ -162,11 +162,11 @@ fn an_errand_of_which_nobody_was_told_or_that_became_two_commands_is_found() {
     let open = json!({ "node": node, "kind": ONCE, "commands": ["c1"], "ended": null });
     let rows = vec![command("c1", "failed", "X"), row("errands", "e1", &open)];
     let waits = found(rows, vec![finished("c1", "failed", "X")], |_| {});
-    assert!(is_one(&waits, "was not told its end"), "{waits:?}");
+    assert!(is_one(&waits, "was not notified of its result"), "{waits:?}");
     let two = json!({ "node": node, "kind": ONCE, "commands": ["c1", "c2"], "ended": null });
     assert!(is_one(&found(vec![row("errands", "e1", &two)], vec![], |_| {}), "more than one"));
     let unasked = found(vec![], vec![], |fleet| done(fleet, 1, vec![]));
-    assert!(is_one(&unasked, "for which nobody asked"), "{unasked:?}");
+    assert!(is_one(&unasked, "which was never requested"), "{unasked:?}");
     let both = found(vec![], vec![], |fleet| {
         done(fleet, 1, vec![]);
         let copy = fleet.machines[0].state().errands.clone();

@@ -7,9 +7,9 @@ use serde_json::Value;
 
 use super::{
     super::Breach,
-    errands::{Done, ERRANDS, ErrandRow, LAST},
     machine::Machine,
     rows::{all, text},
+    test_commands::{Done, ERRANDS, ErrandRow, LAST},
 };
 
 const COMMANDS: &str = "commands";
@@ -106,7 +106,8 @@ impl Orders {
                 breaches.push(breach(format!("command {id}, {kind}, is still {state}")));
             } else if self.ended.get(id) != Some(&end) {
                 let told = self.ended.get(id);
-                breaches.push(breach(format!("command {id} is {end:?}, and was told as {told:?}")));
+                breaches
+                    .push(breach(format!("command {id} is {end:?}, but was reported as {told:?}")));
             }
         }
         breaches
@@ -118,7 +119,8 @@ impl Orders {
         for (id, told) in &self.told {
             match (self.ended.get(id), told) {
                 (None, _) => {
-                    breaches.push(breach(format!("command {id} was acknowledged and never ends")));
+                    breaches
+                        .push(breach(format!("command {id} was acknowledged but never finished")));
                 }
                 (Some(end), Some(told)) if end != told => {
                     let message = format!("command {id} ended as {end:?}, and a user was told");
@@ -150,7 +152,7 @@ impl Orders {
             breaches.extend(self.errand(&errand, &row, &done));
         }
         for (errand, (name, _)) in done {
-            breaches.push(breach(format!("{name} did errand {errand}, for which nobody asked")));
+            breaches.push(breach(format!("{name} ran errand {errand}, which was never requested")));
         }
         breaches
     }
@@ -161,7 +163,9 @@ impl Orders {
             return Some(breach(format!("errand {errand} is more than one command: {commands:?}")));
         }
         let Some(ended) = &row.ended else {
-            return Some(breach(format!("whoever waits for errand {errand} was not told its end")));
+            return Some(breach(format!(
+                "the caller waiting for errand {errand} was not notified of its result"
+            )));
         };
         let told = row.commands.first().and_then(|id| self.ended.get(id));
         let end = (ended.state.clone(), ended.code.clone());
@@ -195,7 +199,7 @@ impl Orders {
         let more = came.iter().filter(|(signal, times)| **times > asked(signal));
         more.map(|(signal, times)| {
             let ((instance, name), asked) = (signal, asked(signal));
-            breach(format!("{name} came to {instance} {times} times, and was asked for {asked}"))
+            breach(format!("{name} acted on {instance} {times} times, but was asked {asked} times"))
         })
         .collect()
     }

@@ -28,7 +28,7 @@ use super::{
         runtime::world_sleep,
         world::World,
     },
-    Fleet, STEADY, errands, guarded, judge,
+    Fleet, STEADY, guarded, judge, test_commands,
 };
 
 const WORKLOADS: u64 = 5;
@@ -165,9 +165,9 @@ impl User {
                 let errands: Vec<Value> = (0..self.random.within(1, ERRANDS_MAX))
                     .map(|at| {
                         let kind = match self.random.below(8) {
-                            0 => errands::LAST,
-                            1 | 2 => errands::AGAIN,
-                            _ => errands::ONCE,
+                            0 => test_commands::LAST,
+                            1 | 2 => test_commands::AGAIN,
+                            _ => test_commands::ONCE,
                         };
                         let errand = format!("{}-{nth}-{at}", self.number);
                         json!({ "errand": errand, "kind": kind, "node": self.node() })

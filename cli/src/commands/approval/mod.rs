@@ -1,8 +1,8 @@
 //! `palisade approval`: destructive work that waits until others approve it.
 
 mod policy;
+mod render;
 mod request;
-mod shown;
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use clap::Subcommand;
 use palisade_client::{Answer, BASE, Call, Client, edge, segment};
 use serde_json::{Value, json};
 
-use self::shown::{Approvals, page, progress};
+use self::render::{Approvals, page, progress};
 use super::node::print_change;
 use crate::{
     Session,
@@ -166,7 +166,7 @@ async fn approve(
     let record = client.call(call.dry_run(dry_run)).await?.body;
     let done = match text(&record, "/state") {
         Some("released") => "approved and released",
-        Some("failed") => "approved, and could not be done",
+        Some("failed") => "approved, but the operation failed",
         _ => "approved",
     };
     print_change::<Approvals>(session, &record, approval, done, dry_run)?;
@@ -184,11 +184,15 @@ async fn approve(
 fn seen(approval: &str, agreed: Option<bool>) -> Outcome {
     match agreed {
         Some(true) => Ok(()),
-        Some(false) => Err(Failure::new(Exit::Denied, format!("approval {approval} is not approved"))
-            .hint(format!("to say no to it for good: `palisade approval reject {approval}`"))),
-        None => Err(Failure::usage("nothing says what is approved: --digest is missing").hint(format!(
-            "look at it first, and pass the digest that it has: `palisade approval show {approval}`"
-        ))),
+        Some(false) => {
+            Err(Failure::new(Exit::Denied, format!("approval {approval} was not approved")).hint(
+                format!("to reject it permanently, run `palisade approval reject {approval}`"),
+            ))
+        }
+        None => Err(Failure::usage("--digest is required, to identify what you are approving")
+            .hint(format!(
+                "review the request and pass its digest: `palisade approval show {approval}`"
+            ))),
     }
 }
 
@@ -218,8 +222,9 @@ async fn ended(session: &Session, client: &Client, approval: &str) -> Outcome<Va
         if begin.elapsed() >= limit {
             lines.end();
             let detail = format!("after {}, {state}", human::limit(limit));
-            return Err(Failure::new(Exit::TimedOut, detail)
-                .hint(format!("it goes on: `palisade approval wait {approval}` waits again")));
+            return Err(Failure::new(Exit::TimedOut, detail).hint(format!(
+                "the request is still open; run `palisade approval wait {approval}` to keep waiting"
+            )));
         }
         lines.update(&state);
         edge::sleep(pause).await;
@@ -232,9 +237,9 @@ fn end_of(record: &Value) -> Option<Outcome> {
     let (exit, hint) = match text(record, "/state")? {
         "released" => return Some(Ok(())),
         "held" => return None,
-        "rejected" => (Exit::Denied, "talk to who rejected it"),
-        "expired" => (Exit::TimedOut, "ask again: that makes another"),
-        _ => (Exit::Conflict, "ask again: that makes another"),
+        "rejected" => (Exit::Denied, "contact the person who rejected it"),
+        "expired" => (Exit::TimedOut, "run the command again to create a new request"),
+        _ => (Exit::Conflict, "run the command again to create a new request"),
     };
     let (id, state) = (cell(record, "/id"), cell(record, "/state"));
     let why = text(record, "/ended/why").map_or(String::new(), |why| format!(": {why}"));

@@ -49,7 +49,7 @@ pub(super) struct Request {
 fn call(text: &str) -> Result<Value, String> {
     let (method, input) = text.split_once(char::is_whitespace).unwrap_or((text, "{}"));
     let input: Map<String, Value> = serde_json::from_str(input.trim())
-        .map_err(|error| format!("the input of {method} is no JSON object: {error}"))?;
+        .map_err(|error| format!("the input of {method} is not a JSON object: {error}"))?;
     Ok(json!({"method": method, "input": input}))
 }
 
@@ -75,7 +75,7 @@ impl Request {
     pub(super) async fn run(self, session: &Session) -> Outcome {
         let calls = self.all();
         if calls.is_empty() {
-            return Err(Failure::usage("nothing says what is to be done")
+            return Err(Failure::usage("the request contains no operations")
                 .hint("palisade approval request --remove-workload web --remove-workload db"));
         }
         let mut input = json!({ "calls": calls, "reason": self.reason });
@@ -108,6 +108,6 @@ mod tests {
     fn a_call_is_a_method_and_its_input() {
         let read = call(r#"workloads.remove {"workload": "web"}"#).unwrap();
         assert_eq!(read, json!({"method": "workloads.remove", "input": {"workload": "web"}}));
-        assert!(call("workloads.remove web").unwrap_err().contains("no JSON object"));
+        assert!(call("workloads.remove web").unwrap_err().contains("not a JSON object"));
     }
 }

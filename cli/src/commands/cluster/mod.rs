@@ -1,12 +1,15 @@
 //! The subcommands of `palisade cluster` that need nothing but the REST client.
 
 pub mod drain;
-pub mod look;
 pub mod remove;
 pub mod status;
 pub mod transfer;
 pub mod trust;
 pub mod upgrade;
+pub mod view;
+
+/// The former name of [`view`].
+pub use view as look;
 
 use palisade_client::Call;
 use serde_json::Value;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::look::{Change, Look, leader, listed, look};
+use super::view::{Change, Look, leader, listed, look};
 use crate::{
     Session,
     commands::survey::members,
@@ -55,7 +55,7 @@ fn backup_line(backups: &Value) -> Option<String> {
         (None, None) => return Some("none scheduled".to_owned()),
     };
     if let Some(every) = every {
-        line.push_str(&format!(", one every {every} h"));
+        line.push_str(&format!(", every {every} h"));
     }
     if backups.get("overdue").and_then(Value::as_bool) == Some(true) {
         line.push_str(", OVERDUE");
@@ -75,14 +75,14 @@ fn under_way(status: &Value) -> String {
         let away: Vec<u64> = away.into_iter().flatten().filter_map(Value::as_u64).collect();
         let waits = match away.as_slice() {
             [] => String::new(),
-            away => format!("; replica {} does not answer", listed(away)),
+            away => format!("; replica {} is not responding", listed(away)),
         };
-        lines.push_str(&format!("{:<12} {change} is under way{waits}\n", "Members"));
+        lines.push_str(&format!("{:<12} {change} is in progress{waits}\n", "Members"));
     }
     if let Some(path) = text(status, "/noSpace/path") {
         let bytes = |at| number(status, at);
         lines.push_str(&format!(
-            "{:<12} replica {} takes no writes while it leads: {} bytes are free under {path}, and {} must be\n",
+            "{:<12} replica {} refuses writes while it is the leader: {} bytes are free under {path}, {} are required\n",
             "No space",
             cell(status, "/replica"),
             bytes("/noSpace/freeBytes"),
@@ -159,8 +159,8 @@ fn member_table(status: &Value, owned: &Owned) -> Table {
 fn pending_state(join: &Value) -> String {
     let since = i64::try_from(number(join, "/forMs") / 1000).unwrap_or(i64::MAX);
     let place = join.get("replaces").and_then(Value::as_u64);
-    let place = place.map(|id| format!(" in the place of {id}")).unwrap_or_default();
-    format!("may join{place}, not come for {}", human::span(since))
+    let place = place.map(|id| format!(" to replace {id}")).unwrap_or_default();
+    format!("enrolled{place}, not seen for {}", human::span(since))
 }
 
 fn state(member: &Value, is_leader: bool) -> String {
@@ -178,8 +178,8 @@ fn state(member: &Value, is_leader: bool) -> String {
         return format!("{role}{drained}");
     }
     match member.get("lastAckMs").and_then(Value::as_u64) {
-        Some(silent) => format!("{role}, away {} s{drained}", silent / 1000),
-        None => format!("{role}, does not answer{drained}"),
+        Some(silent) => format!("{role}, unreachable for {} s{drained}", silent / 1000),
+        None => format!("{role}, not responding{drained}"),
     }
 }
 
@@ -252,12 +252,12 @@ mod tests {
         Revision     40
         Format       1
         Answered by  replica 2
-        Last backup  2026-11-30T04:00:00Z /kept/ln_1.backup, one every 24 h; failed 2026-12-01T04:00:00Z: no room
+        Last backup  2026-11-30T04:00:00Z /kept/ln_1.backup, every 24 h; failed 2026-12-01T04:00:00Z: no room
 
-        REPLICA  STATE               LAST INDEX  LAG  API             PEER            VERSION  SHARDS
-        1        follower            42          0    127.0.0.1:7401  127.0.0.1:7411  0.1.0    controllers 128, scheduler 86
-        2        leader              42          0    127.0.0.1:7402  127.0.0.1:7412  0.1.0    controllers 128, scheduler 170
-        3        follower, away 9 s  35          7    127.0.0.1:7403  127.0.0.1:7413  0.1.0    controllers 0, scheduler 0
+        REPLICA  STATE                          LAST INDEX  LAG  API             PEER            VERSION  SHARDS
+        1        follower                       42          0    127.0.0.1:7401  127.0.0.1:7411  0.1.0    controllers 128, scheduler 86
+        2        leader                         42          0    127.0.0.1:7402  127.0.0.1:7412  0.1.0    controllers 128, scheduler 170
+        3        follower, unreachable for 9 s  35          7    127.0.0.1:7403  127.0.0.1:7413  0.1.0    controllers 0, scheduler 0
         ");
     }
 
@@ -280,13 +280,13 @@ mod tests {
         Revision     40
         Format       1
         Answered by  replica 2
-        Members      a change of the voters from 1, 2, 3 to 1, 2 is under way; replica 1 does not answer
-        No space     replica 2 takes no writes while it leads: 53000000 bytes are free under /data/log, and 67108864 must be
+        Members      a voter change from 1, 2, 3 to 1, 2 is in progress; replica 1 is not responding
+        No space     replica 2 refuses writes while it is the leader: 53000000 bytes are free under /data/log, 67108864 are required
 
-        REPLICA  STATE                                        LAST INDEX  LAG  API  PEER  VERSION  SHARDS
-        1        follower, does not answer                    -           -    a:1  a:2   -        0
-        2        follower                                     -           -    b:1  b:2   -        0
-        77       may join in the place of 3, not come for 3m  -           -    c:1  c:2   -        -
+        REPLICA  STATE                                   LAST INDEX  LAG  API  PEER  VERSION  SHARDS
+        1        follower, not responding                -           -    a:1  a:2   -        0
+        2        follower                                -           -    b:1  b:2   -        0
+        77       enrolled to replace 3, not seen for 3m  -           -    c:1  c:2   -        -
         ");
     }
 
@@ -296,6 +296,6 @@ mod tests {
         let said = |value: Value| backup_line(&value).unwrap();
         assert_eq!(said(json!({"everyHours": null, "last": null})), "none scheduled");
         let late = json!({"everyHours": 1, "last": null, "overdue": true});
-        assert_eq!(said(late), "none yet, one every 1 h, OVERDUE");
+        assert_eq!(said(late), "none yet, every 1 h, OVERDUE");
     }
 }

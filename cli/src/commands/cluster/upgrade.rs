@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::look::{Change, SILENT_MS, leader, of_leader};
+use super::view::{Change, SILENT_MS, leader, of_leader};
 use crate::{
     Session,
     commands::survey::members,
@@ -33,8 +33,10 @@ fn rank(version: &str) -> (Vec<u64>, bool, String) {
 /// A release that somebody names.
 fn release(text: &str) -> Result<String, String> {
     if text.contains('+') {
-        return Err("builds of one release are not told apart: leave out the `+` and what follows"
-            .to_owned());
+        return Err(
+            "builds of the same release are not distinguished: omit the `+` and what follows"
+                .to_owned(),
+        );
     }
     let (core, before) =
         text.split_once('-').map_or((text, None), |(core, rest)| (core, Some(rest)));
@@ -46,7 +48,7 @@ fn release(text: &str) -> Result<String, String> {
     if is_core && before.is_none_or(|before| before.split('.').all(is_word)) {
         return Ok(text.to_owned());
     }
-    Err("it is no release: write MAJOR.MINOR.PATCH, such as 0.2.0, or 0.2.0-rc.1".to_owned())
+    Err("not a release version: use MAJOR.MINOR.PATCH, such as 0.2.0 or 0.2.0-rc.1".to_owned())
 }
 
 /// Whether two releases are one: what follows a `+` tells no two apart.
@@ -84,10 +86,10 @@ fn trouble(member: &Value, leads: bool) -> Option<String> {
         return None;
     }
     match member.get("lastAckMs").and_then(Value::as_u64) {
-        None => return Some(format!("replica {id} has not answered the leader")),
+        None => return Some(format!("replica {id} has not responded to the leader")),
         Some(silent) if silent > SILENT_MS => {
             return Some(format!(
-                "replica {id} is away: it has not answered for {} s",
+                "replica {id} is unreachable: it has not responded for {} s",
                 silent / 1000
             ));
         }
@@ -99,7 +101,7 @@ fn trouble(member: &Value, leads: bool) -> Option<String> {
     match member.get("lag").and_then(Value::as_u64) {
         Some(lag) if lag <= LAG_MAX => None,
         Some(lag) => Some(format!("replica {id} is {lag} entries behind")),
-        None => Some(format!("how far replica {id} is behind is not known")),
+        None => Some(format!("the lag of replica {id} is unknown")),
     }
 }
 
@@ -118,13 +120,15 @@ fn plan(status: &Value, own: &str, to: Option<&str>) -> Plan {
             false
         }
         Some(id) if asked.is_some_and(|asked| asked != id) => {
-            reasons.push(format!("replica {id} leads, and cannot be asked how far the others are"));
+            reasons.push(format!(
+                "replica {id} is the leader and cannot be queried for the lag of the others"
+            ));
             false
         }
         Some(_) => true,
     };
     if let Some(change) = Change::of(status) {
-        reasons.push(format!("{change} is not over"));
+        reasons.push(format!("{change} is still in progress"));
     }
     for member in members(status) {
         let version = text(member, "/version").map(str::to_owned);
@@ -136,7 +140,7 @@ fn plan(status: &Value, own: &str, to: Option<&str>) -> Plan {
         let trouble = trouble(member, leads(member)).filter(|_| is_known);
         let id = number(member, "/id");
         if version.is_none() && trouble.is_none() {
-            reasons.push(format!("replica {id} has not said yet what it runs"));
+            reasons.push(format!("replica {id} has not reported its version yet"));
         }
         reasons.extend(trouble.clone());
         let is_done = version.as_deref().is_some_and(|version| is_same(version, &target));
@@ -193,30 +197,36 @@ impl Plan {
         let mut lines = vec![];
         let is_alone = self.steps.len() == 1;
         if self.next_leads && !is_alone {
-            lines.push(format!("next: replica {next}, which leads: let another one lead first"));
+            lines.push(format!("next: replica {next}, the leader; transfer leadership first"));
             lines.push("  palisade cluster transfer-leader".to_owned());
-            lines.push("then ask again".to_owned());
+            lines.push("then run this command again".to_owned());
             return lines;
         }
         lines.push(format!("next: replica {next}"));
         if is_alone {
-            lines.push("it is the only one: nobody serves until it is back".to_owned());
+            lines.push(
+                "it is the only replica: the cluster is unavailable until it is back".to_owned(),
+            );
         } else {
             if !self.goes_on {
                 lines.push(
-                    "there are but two voters: nothing is served until it is back".to_owned(),
+                    "there are only two voters: the cluster is unavailable until it is back"
+                        .to_owned(),
                 );
             }
             lines.push(format!("  palisade cluster drain {next}"));
         }
         lines.push(format!(
-            "  on its machine: end it (SIGTERM), put {} in the program's place, start it",
+            "  on its machine: stop it (SIGTERM), replace the binary with {}, start it",
             self.target
         ));
         if !is_alone {
             lines.push(format!("  palisade cluster undrain {next}"));
         }
-        lines.push("then ask again: the next one waits until this one is back".to_owned());
+        lines.push(
+            "then run this command again; the next replica must wait until this one is back"
+                .to_owned(),
+        );
         lines
     }
 
@@ -272,12 +282,12 @@ impl Upgrade {
         }
         let why = plan.reasons.join("; ");
         let what = if plan.is_done() {
-            format!("every replica runs {}, and not all is well: {why}", plan.target)
+            format!("every replica runs {}, but there is a problem: {why}", plan.target)
         } else {
-            format!("it is not safe to take a replica away now: {why}")
+            format!("it is not safe to stop a replica now: {why}")
         };
         Err(Failure::new(Exit::Conflict, what).hint(
-            "mend that and ask again: `palisade cluster status` and `palisade doctor` say more",
+            "fix that and try again; see `palisade cluster status` and `palisade doctor` for details",
         ))
     }
 }
@@ -322,8 +332,8 @@ mod tests {
             plan(&status(&members), "0.1.0", None).reasons.join("; ")
         };
         assert_eq!(of(member(2, "0.1.0", Some(5), Some(LAG_MAX))), "");
-        assert!(of(member(2, "0.1.0", Some(2_600), Some(0))).contains("replica 2 is away"));
-        assert!(of(member(2, "0.1.0", None, None)).contains("replica 2 has not answered"));
+        assert!(of(member(2, "0.1.0", Some(2_600), Some(0))).contains("replica 2 is unreachable"));
+        assert!(of(member(2, "0.1.0", None, None)).contains("replica 2 has not responded"));
         let behind = of(member(2, "0.1.0", Some(5), Some(LAG_MAX + 1)));
         assert_eq!(behind, "replica 2 is 1001 entries behind");
         let mut joins = member(2, "0.1.0", Some(5), Some(0));
@@ -331,14 +341,14 @@ mod tests {
         assert!(of(joins).contains("still joining"));
         let mut silent = member(2, "", Some(5), Some(0));
         silent["version"] = Value::Null;
-        assert!(of(silent).contains("has not said yet"));
+        assert!(of(silent).contains("has not reported its version"));
         let nobody = plan(&json!({"members": []}), "0.1.0", None);
         assert!(!nobody.is_safe(), "there is no leader");
         let mut changing = status(&[leads()]);
         changing["change"] = json!({"from": [1, 2], "to": [1]});
-        assert!(plan(&changing, "0.1.0", None).reasons.concat().contains("is not over"));
+        assert!(plan(&changing, "0.1.0", None).reasons.concat().contains("is still in progress"));
         let hearsay = json!({"leader": 1, "replica": 2, "members": [leads()]});
-        assert!(plan(&hearsay, "0.1.0", None).reasons.concat().contains("cannot be asked"));
+        assert!(plan(&hearsay, "0.1.0", None).reasons.concat().contains("cannot be queried"));
     }
 
     #[test]
@@ -347,9 +357,9 @@ mod tests {
         let of = |members: Vec<Value>| plan(&status(&members), "0.2.0", None);
         let two = of(pair(2));
         assert!(two.is_safe() && !two.goes_on);
-        assert!(two.advice().concat().contains("nothing is served until it is back"));
+        assert!(two.advice().concat().contains("unavailable until it is back"));
         let three = of(pair(3));
-        assert!(three.goes_on && !three.advice().concat().contains("nothing is served"));
+        assert!(three.goes_on && !three.advice().concat().contains("is unavailable"));
         let mut learns = pair(3);
         learns[2]["voter"] = false.into();
         learns[1]["version"] = "0.2.0".into();
@@ -385,7 +395,7 @@ mod tests {
             assert!(release(bad).unwrap_err().contains("MAJOR.MINOR.PATCH"), "{bad}");
         }
         assert_eq!(release("1.2.3-rc.1").as_deref(), Ok("1.2.3-rc.1"));
-        assert!(release("1.2.3+git").unwrap_err().contains("not told apart"));
+        assert!(release("1.2.3+git").unwrap_err().contains("not distinguished"));
         let built = [1, 2].map(|id| member(id, "0.2.0+git", Some(5), Some(0)));
         assert!(
             plan(&status(&built), "0.2.0", None).is_done(),

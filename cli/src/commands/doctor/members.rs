@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::finding;
 use crate::{
     commands::{
-        cluster::look::{Change, listed},
+        cluster::view::{Change, listed},
         survey::{Seen, Survey, members},
     },
     output::{number, text},
@@ -43,8 +43,10 @@ fn change(all: &Survey) -> Option<Value> {
     Some(finding(
         "cluster.change",
         "warning",
-        &format!("{change} is under way, and replica {away} does not answer"),
-        &format!("start replica {away}: the change ends by itself once enough of them answer"),
+        &format!("{change} is in progress, and replica {away} is not responding"),
+        &format!(
+            "start replica {away}: the change completes automatically once enough replicas respond"
+        ),
     ))
 }
 
@@ -66,8 +68,8 @@ fn two_clusters(all: &Survey) -> Option<Value> {
         "error",
         &format!("the addresses belong to {} clusters: {}", clusters.len(), places.join("; ")),
         &format!(
-            "{best} is the newest: stop what is left of the others for good, then `palisade context refresh`; or make \
-             a context for each, if they are meant to be"
+            "{best} is the newest: permanently stop the remaining replicas of the others, then run `palisade \
+             context refresh`; if they are meant to be separate clusters, create a context for each"
         ),
     ))
 }
@@ -99,10 +101,10 @@ fn stale(all: &Survey, context: &str) -> Option<Value> {
         .collect();
     let mut what = vec![];
     if !old.is_empty() {
-        what.push(format!("has {}, where no member is reached", old.join(", ")));
+        what.push(format!("lists {}, where no member is reachable", old.join(", ")));
     }
     if !lacking.is_empty() {
-        what.push(format!("lacks {}", lacking.join(", ")));
+        what.push(format!("is missing {}", lacking.join(", ")));
     }
     if what.is_empty() {
         return None;
@@ -112,7 +114,7 @@ fn stale(all: &Survey, context: &str) -> Option<Value> {
         "warning",
         &format!("the context {context} {}", what.join(", and ")),
         &format!(
-            "`palisade --context {context} context refresh` asks the cluster where its replicas are"
+            "run `palisade --context {context} context refresh` to fetch the current replica addresses"
         ),
     ))
 }
@@ -158,7 +160,7 @@ mod tests {
         let message = cell(&found[0], "/message");
         assert_eq!(
             message,
-            "the context x has 127.0.0.1:7403, where no member is reached, and lacks replica 4 at 127.0.0.1:7404"
+            "the context x lists 127.0.0.1:7403, where no member is reachable, and is missing replica 4 at 127.0.0.1:7404"
         );
         assert!(cell(&found[0], "/fix").contains("palisade --context x context refresh"));
         assert!(findings(&all, None).is_empty(), "a flag gave them");
@@ -189,7 +191,7 @@ mod tests {
         assert_eq!(checks(&found), ["cluster.change"]);
         assert_eq!(
             cell(&found[0], "/message"),
-            "a change of the voters from 1, 2, 3 to 1, 2 is under way, and replica 1 does not answer"
+            "a voter change from 1, 2, 3 to 1, 2 is in progress, and replica 1 is not responding"
         );
         all.0[0] = seen(1, "c", None, &[1, 2, 3]);
         assert!(findings(&all, Some("x")).is_empty());

@@ -90,20 +90,26 @@ impl Log {
             self.printer.end(shared)?;
             let Some(error) = broken else { return Ok(()) };
             if !shared.follow {
-                return Err(Failure::caused(format!("the log of {name} broke off"), &error));
+                return Err(Failure::caused(
+                    format!("the log stream of {name} was interrupted"),
+                    &error,
+                ));
             }
-            output::say(format!("the log of {name} broke off; asking another replica"));
+            output::say(format!(
+                "the log stream of {name} was interrupted; trying another replica"
+            ));
             edge::sleep(Duration::from_millis(100 << attempt.min(5))).await;
         }
-        let detail = format!("the log of {name} broke off {RECONNECTS_MAX} times");
-        Err(Failure::new(Exit::Unavailable, detail).hint("`palisade doctor` says what is wrong"))
+        let detail = format!("the log stream of {name} was interrupted {RECONNECTS_MAX} times");
+        Err(Failure::new(Exit::Unavailable, detail)
+            .hint("run `palisade doctor` to check for problems"))
     }
 
     /// Reports the first failure of a log that will be retried. That its instance was removed is no failure.
     pub fn report_once(&mut self, failure: &Failure) {
         if failure.exit != Exit::NotFound && !std::mem::replace(&mut self.has_reported, true) {
             output::say(format!(
-                "cannot follow {}, trying again: {}",
+                "cannot follow {}, retrying: {}",
                 self.printer.name, failure.detail
             ));
         }

@@ -37,8 +37,9 @@ pub(super) struct Certify {
 }
 
 fn refused(error: &pki::PkiError) -> Failure {
-    Failure::caused("the certificate cannot be made", error)
-        .hint("run it on the machine of a replica, as the user whose the replica's directory is")
+    Failure::caused("cannot create the certificate", error).hint(
+        "run this command on a replica's machine, as the user who owns the replica's directory",
+    )
 }
 
 impl Certify {
@@ -46,8 +47,8 @@ impl Certify {
         let key_path = self.out.with_extension("key");
         for path in [&self.out, &key_path] {
             if path.exists() {
-                return Err(Failure::usage(format!("{} exists already", path.display()))
-                    .hint("give another --out; nothing is written over"));
+                return Err(Failure::usage(format!("{} already exists", path.display()))
+                    .hint("choose another --out; existing files are never overwritten"));
             }
         }
         let client = if self.no_enrol { None } else { Some(session.client()?) };
@@ -72,7 +73,7 @@ impl Certify {
                     )?;
                 }
                 output::say(format!(
-                    "its certificate is in {}, the key in {} (mode 0600)",
+                    "the certificate was written to {}, the key to {} (mode 0600)",
                     self.out.display(),
                     key_path.display()
                 ));

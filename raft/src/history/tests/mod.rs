@@ -1,9 +1,9 @@
 //! History by itself: a machine that applies, a feed, a book.
 
-mod books;
-mod keepers;
+mod archive;
 mod pasts;
 mod runs;
+mod writer;
 
 use std::sync::Arc;
 
@@ -13,9 +13,9 @@ use palisade_state::{
 };
 
 use super::{
-    book::{Book, More, Range},
+    archive::{Book, More, Range},
     feed::{Feed, Feeder},
-    shelf::MemShelf,
+    kv::MemShelf,
 };
 
 /// A state machine and what it tells history.

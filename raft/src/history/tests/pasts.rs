@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::{World, delete, empty, put, told, write};
 use crate::history::{
-    book::{More, Range},
+    archive::{More, Range},
     reading::{RangeOf, Reader, Unknown},
 };
 

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use super::{World, empty, write};
 use crate::history::{
-    book::Book,
+    archive::Book,
     reading::Reader,
     run::{Filled, Run, Sequence},
     scrub::Scrub,
@@ -94,19 +94,19 @@ fn what_does_not_fit_changes_nothing() {
         assert_eq!(ours.shelf.scan(&[0], &[0xff], 100).unwrap(), before);
     };
     let audit = |of: &Reader, from, to| of.run(Sequence::Audit, from, to, 0).unwrap();
-    refused(audit(&forged, 15, 20), "number 21 of the audit records does not follow");
-    refused(audit(&forged, 11, 15), "number 11 of the audit records does not follow");
+    refused(audit(&forged, 15, 20), "entry 21 of the audit records does not follow");
+    refused(audit(&forged, 11, 15), "entry 11 of the audit records does not follow");
     let mut mixed = audit(&right, 11, 20);
     mixed.rows[4] = audit(&forged, 15, 15).rows.remove(0);
-    refused(mixed, "number 15 of the audit records does not follow");
-    refused(Run { first: 12, ..audit(&right, 11, 15) }, "is not what its hash says");
+    refused(mixed, "entry 15 of the audit records does not follow");
+    refused(Run { first: 12, ..audit(&right, 11, 15) }, "does not match its hash");
     refused(audit(&right, 15, 21), "NotLacking");
     for first in [0, u64::MAX] {
         refused(Run { first, ..audit(&right, 11, 15) }, "NotLacking");
     }
     let mut events = right.run(Sequence::Events, 11, 20, 0).unwrap();
     events.rows.swap(2, 3);
-    refused(events.clone(), "number 14 of the events does not follow");
+    refused(events.clone(), "entry 14 of the events does not follow");
     events.rows[0][3] ^= 1;
-    refused(events, "event 11 is damaged");
+    refused(events, "event 11 is corrupt");
 }

@@ -228,7 +228,7 @@ fn a_log_that_left_out_committed_marks_for_want_of_room_opens_again() {
         })
         .unwrap();
     let error = open_with(&files, options).map(|_| ()).unwrap_err().to_string();
-    assert!(error.contains("contradicts the segments before it"), "{error}");
+    assert!(error.contains("conflicts with the preceding segments"), "{error}");
 }
 
 /// Seed 0.1.0-5:15339 of the simulator: entries were refused for want of room, the mark that committed them was taken, and

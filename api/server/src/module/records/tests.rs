@@ -186,7 +186,7 @@ fn a_cursor_from_before_a_restore_is_refused_and_both_clusters_are_named() {
     let restored = Machine::new(rebirth(machine.into_state(), formation)).published().view();
     let (_, pointer, message) = problem(numbers(&cx, &restored, r#"{"cursor": "2@cl_1"}"#));
     assert_eq!(pointer, "/cursor");
-    assert!(message.contains("of cluster cl_1, this is cl_2"), "{message}");
+    assert!(message.contains("to cluster cl_1, but this is cl_2"), "{message}");
     let ahead = numbers(&cx, &restored, r#"{"cursor": "9@cl_2"}"#).unwrap_err();
     assert_eq!((ahead.code, ahead.retryable), (Code::Unavailable, true));
 }

@@ -249,12 +249,12 @@ fn a_counterexample_reads_as_a_timeline() {
     let shown = judge(&ops).counterexample().unwrap().to_string();
     let bar = |from: usize| format!("{:<31}", format!("{}|-----|", " ".repeat(from)));
     let expected = [
-        "x: no order of 3 (of 5) operations explains their answers; read by client 2 that saw 1 \
-         (version 4) finds no place"
+        "x: no order of 3 (of 5) operations explains their results; read by client 2 that saw 1 \
+         (version 4) cannot be ordered"
             .to_owned(),
         format!("client 1 {} write 1: ok (version 4)  [0..10]", bar(0)),
         format!("client 1 {} write 2: ok (version 6)  [20..30]", bar(12)),
-        format!("client 2 {} read: saw 1 (version 4)  [40..45]  <-- no place", bar(24)),
+        format!("client 2 {} read: saw 1 (version 4)  [40..45]  <-- cannot be ordered", bar(24)),
     ];
     assert_eq!(shown.lines().collect::<Vec<_>>(), expected);
 }

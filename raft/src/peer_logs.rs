@@ -1,4 +1,4 @@
-//! What is known of the other replicas' logs: one whose data went back in time is not taken for what it was.
+//! Tracks the other replicas' logs, to detect a replica whose data was rolled back.
 //!
 //! Raft counts on each voter to keep what it has confirmed. A data directory that was put back from an old copy, or a
 //! disk that lost what it had synced, breaks that in silence: together with a replica that was away it would elect a
@@ -75,8 +75,8 @@ impl Known {
 /// What an operator is told of it.
 pub(crate) fn lost(replica: u64, last: u64, floor: u64) -> String {
     format!(
-        "the log of replica {replica} ends at entry {last}, and it had confirmed entry {floor}: an older copy of its data \
-         was put back, or its disk lost what it had synced"
+        "the log of replica {replica} ends at entry {last}, but it had confirmed entry {floor}: an older copy of \
+         its data was restored, or its disk lost synced writes"
     )
 }
 

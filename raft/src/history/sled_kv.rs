@@ -1,4 +1,4 @@
-//! A shelf in sled.
+//! The key-value store of history, implemented with sled.
 //!
 //! # Invariants
 //! - `HIST-1` Nothing that sled does ends this process: every call runs under `catch_unwind`, and a store that has
@@ -21,7 +21,7 @@ use std::{
     },
 };
 
-use super::shelf::{Changes, Pair, Shelf, ShelfError, Shelved};
+use super::kv::{Changes, Pair, Shelf, ShelfError, Shelved};
 
 const CACHE_BYTES: u64 = 32 << 20;
 /// Changes of one batch that are freed together: a step frees up to 512 pieces, and a change replaces some of them.
@@ -66,7 +66,7 @@ fn caught<T>(work: impl FnOnce() -> Result<T, sled::Error>) -> Result<Shelved<T>
     done.map(|result| result.map_err(sled_error)).map_err(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-        format!("sled panicked: {}", text.as_deref().unwrap_or("without a word"))
+        format!("sled panicked: {}", text.as_deref().unwrap_or("no reason given"))
     })
 }
 
@@ -77,7 +77,7 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
 impl SledShelf {
     /// Opens the store in `dir`, or makes one.
     pub(crate) fn open(dir: &Path) -> Shelved<Self> {
-        fs::create_dir_all(dir).map_err(|error| io_error("make", dir, &error))?;
+        fs::create_dir_all(dir).map_err(|error| io_error("create", dir, &error))?;
         let config = sled::Config::default()
             .path(dir)
             .cache_capacity(CACHE_BYTES)
@@ -101,7 +101,7 @@ impl SledShelf {
 
     fn call<T>(&self, work: impl FnOnce(&sled::Db) -> Result<T, sled::Error>) -> Shelved<T> {
         if self.has_panicked.load(Ordering::SeqCst) {
-            return Err(broken("sled has panicked before"));
+            return Err(broken("sled panicked earlier"));
         }
         let Some(db) = &self.db else {
             return Err(broken("it is closed"));
@@ -197,7 +197,7 @@ impl Drop for SledShelf {
             // Closing it would flush, and could hang or panic again.
             std::mem::forget(db);
         } else if catch_unwind(AssertUnwindSafe(move || drop(db))).is_err() {
-            tracing::warn!(dir = %self.dir.display(), "sled panicked while it was closed");
+            tracing::warn!(dir = %self.dir.display(), "sled panicked while closing");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What is under way among the members: who may join and has not come, and a change that is not over.
+//! Pending membership changes: enrolled replicas that have not joined, and an unfinished voter change.
 
 use openraft::AsyncRuntime;
 use palisade_state::{

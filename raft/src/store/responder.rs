@@ -1,4 +1,4 @@
-//! What a replica answers by itself.
+//! The Store requests that a replica serves itself.
 
 use std::{sync::Arc, time::Duration};
 
@@ -88,10 +88,12 @@ impl Reader {
     async fn reached(&self, index: u64) -> Result<(), Refusal> {
         match timeout(self.rt.as_ref(), self.patience, self.progress.wait(index)).await {
             Some(Ok(())) => Ok(()),
-            Some(Err(_)) => Err(Refusal::Unavailable("it is stopping".to_owned())),
+            Some(Err(_)) => Err(Refusal::Unavailable("it is shutting down".to_owned())),
             None => {
                 let applied = self.progress.applied();
-                let what = format!("revision {index} is not here yet: it is at {applied}");
+                let what = format!(
+                    "revision {index} has not been applied yet: this replica is at {applied}"
+                );
                 Err(Refusal::Unavailable(what))
             }
         }
@@ -108,7 +110,7 @@ impl Reader {
                     let _ = timeout(self.rt.as_ref(), PAUSE, changed).await;
                 }
                 Err(Refusal::NotLeader | Refusal::Unknown) => {
-                    let what = "no leader with a quorum answered in time".to_owned();
+                    let what = "no leader with a quorum responded in time".to_owned();
                     return Err(Refusal::Unavailable(what));
                 }
                 Err(refusal) => return Err(refusal),

@@ -1,4 +1,4 @@
-//! A new life for a state: restore and recovery.
+//! Moves a state into a new cluster epoch, for restore and recovery.
 
 use crate::{
     roster::{ENROLMENTS, REPLICAS},

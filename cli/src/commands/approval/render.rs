@@ -1,4 +1,4 @@
-//! How approvals are shown.
+//! Renders approval requests.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -75,7 +75,7 @@ pub(super) fn progress(record: &Value) -> String {
     let left = required.saturating_sub(approved);
     let people = if left == 1 { "operator" } else { "operators" };
     format!(
-        "approval {id} waits for {left} more {people} of {}, other than {}, until {} ({approved} of {required} have \
+        "approval {id} needs {left} more {people} of {}, other than {}, by {} ({approved} of {required} have \
          approved): `palisade approval approve {id}`",
         whose(record),
         cell(record, "/createdBy"),
@@ -191,7 +191,7 @@ mod tests {
         "#);
         assert_eq!(
             progress(&record()),
-            "approval ap_1 waits for 1 more operator of tenant acme, other than user/ada, until \
+            "approval ap_1 needs 1 more operator of tenant acme, other than user/ada, by \
              2026-01-02T00:00:00.000Z (1 of 2 have approved): `palisade approval approve ap_1`"
         );
     }

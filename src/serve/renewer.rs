@@ -1,5 +1,4 @@
-//! The keeper of a replica's certificates: while it serves, it renews its own, follows the replacement of the CA, and
-//! tells the others what it has.
+//! Renews a running replica's certificate, follows CA rotations, and reports its certificates to the other replicas.
 //!
 //! # Invariants
 //! - `KEEP-2` What is told is what is on the disk and in use. What is taken into use is on the disk.
@@ -96,7 +95,7 @@ fn failed(what: &str, error: &(dyn std::error::Error + 'static)) -> Failure {
 }
 
 fn read(error: palisade_contract::Error) -> Failure {
-    failed("the state of certificates cannot be read", &error)
+    failed("cannot read the certificate state", &error)
 }
 
 impl<'a> Keeper<'a> {
@@ -127,7 +126,7 @@ impl<'a> Keeper<'a> {
                 Err(failure) if failure.detail != told => {
                     tracing::warn!(
                         reason = failure.detail,
-                        "the replica's certificates are not as they should be; tried again"
+                        "cannot reconcile the replica's certificates; retrying"
                     );
                     told = failure.detail;
                 }
@@ -192,7 +191,7 @@ impl<'a> Keeper<'a> {
             files::install_next(self.dir)?;
         }
         self.take(material)?;
-        tracing::info!(phase = ?of.phase, issuing = of.issuing.key, "the CAs of this replica were changed");
+        tracing::info!(phase = ?of.phase, issuing = of.issuing.key, "this replica's CAs changed");
         Ok(())
     }
 
@@ -205,7 +204,7 @@ impl<'a> Keeper<'a> {
             Some((_, next)) => next,
             None => {
                 let next = Authority::create(present.lineage(), now_ms)
-                    .map_err(|error| failed("cannot make a new CA", &error))?;
+                    .map_err(|error| failed("cannot create a new CA", &error))?;
                 files::put_next(self.dir, of.rotation, next.cert_pem(), &next.key_pem())?;
                 next
             }
@@ -215,7 +214,7 @@ impl<'a> Keeper<'a> {
             .and_then(|ca| Ok(Ca { cross_pem: present.introduce(&next, now_ms)?, ..ca }));
         let ca = described.map_err(|error| failed("cannot describe the new CA", &error))?;
         let offered = self.context.commit(|tx| certificates.offer(tx, of.rotation, &ca)).await;
-        offered.map(drop).map_err(|error| failed("cannot offer the new CA", &error))
+        offered.map(drop).map_err(|error| failed("cannot propose the new CA", &error))
     }
 
     /// Has the key of a CA, from another replica where it is not here.
@@ -231,7 +230,7 @@ impl<'a> Keeper<'a> {
                     continue;
                 };
                 if Authority::from_pem(&wanted.pem, key).is_ok() {
-                    tracing::info!("the key of the new CA was got from another replica");
+                    tracing::info!("fetched the new CA's key from another replica");
                     return files::put_next(self.dir, rotation, &wanted.pem, key);
                 }
             }
@@ -308,7 +307,7 @@ impl<'a> Keeper<'a> {
         }
         let told =
             self.context.commit(|tx| certificates.report(tx, self.me(), &own, &report)).await;
-        told.map(drop).map_err(|error| failed("cannot tell of this replica's certificates", &error))
+        told.map(drop).map_err(|error| failed("cannot report this replica's certificates", &error))
     }
 }
 
@@ -351,11 +350,11 @@ async fn changed(watch: &mut Watch, mut sleep: BoxFuture<'static, ()>) {
 }
 
 fn lacking() -> Failure {
-    Failure::new(Exit::Unavailable, "no replica that is reached has the key of the cluster's CA")
+    Failure::new(Exit::Unavailable, "no reachable replica has the cluster's CA key")
 }
 
 fn parse(pem: &str) -> Outcome<Vec<CertificateDer<'static>>> {
-    certificates_of(pem).map_err(|error| failed("a CA in state cannot be read", &error))
+    certificates_of(pem).map_err(|error| failed("cannot read a CA in the cluster state", &error))
 }
 
 fn parse_some(pem: &str) -> Outcome<Vec<CertificateDer<'static>>> {

@@ -1,4 +1,4 @@
-//! A state on its way into a new life.
+//! Prepares a state for a new cluster epoch.
 
 use palisade_state::{
     Formation, Machine, Position, ReplicaId, State, Tx, Verdict, View,

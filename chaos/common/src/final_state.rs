@@ -1,5 +1,4 @@
-//! What the cluster says of itself at the end: its tables, its books, its events and its audit
-//! chain, read through its API for the checks.
+//! The cluster's state at the end of a run: its tables, allocation ledgers, events and audit log.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What the leader does about its members by itself.
+//! The membership changes that the leader makes automatically.
 //!
 //! A loop that takes no input: each time it looks at all of them, promotes a learner that is ready, gives up one that
 //! stalls, finishes a change that an earlier leader left half made, marks those that left, and steps aside when it is
@@ -71,14 +71,14 @@ impl Learner {
     fn phase(&self, now: Duration, lag: u64, tuning: &MembershipTuning) -> String {
         if let Some(since) = self.ready_since {
             let left = tuning.promote_after.saturating_sub(now.saturating_sub(since));
-            return format!("caught up, votes in {} s", left.as_secs());
+            return format!("caught up, becomes a voter in {} s", left.as_secs());
         }
         let idle = now.saturating_sub(self.progress_at);
         if idle < Duration::from_secs(5) {
             return format!("catching up, {lag} entries behind");
         }
         let left = tuning.learner_timeout.saturating_sub(idle);
-        format!("no progress for {} s, given up in {} s", idle.as_secs(), left.as_secs())
+        format!("no progress for {} s, will be dropped in {} s", idle.as_secs(), left.as_secs())
     }
 }
 
@@ -114,7 +114,7 @@ impl<R: AsyncRuntime> Members<R> {
             // A change that is being made looks like one that was left half made.
             let Ok(_changing) = self.changing.try_lock() else { continue };
             if let Err(error) = self.look().await {
-                tracing::debug!(error = %error, "the members could not be kept in order now");
+                tracing::debug!(error = %error, "cannot reconcile the membership now");
             }
         }
     }
@@ -122,7 +122,7 @@ impl<R: AsyncRuntime> Members<R> {
     async fn look(&self) -> Result<()> {
         let members = self.members();
         if members.joint && members.committed {
-            tracing::info!("finishing a change of the members that was left half made");
+            tracing::info!("finishing an incomplete membership change");
             self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await?;
             return Ok(());
         }
@@ -137,7 +137,9 @@ impl<R: AsyncRuntime> Members<R> {
             let view = self.view();
             let may = |id| !roster::is_drained(&view, ReplicaId(id));
             if members.successor(self.limit(), may).is_some() {
-                tracing::info!("this replica is drained and leads: it hands leadership over");
+                tracing::info!(
+                    "this replica is drained but is the leader: transferring leadership"
+                );
                 self.step_aside(&members, may).await?;
             }
         }
@@ -222,7 +224,7 @@ impl<R: AsyncRuntime> Members<R> {
             let is_old = view.clock().now_ms.saturating_sub(row.value.at_ms) >= life;
             let has_come = members.nodes.contains_key(&id);
             if is_old && !has_come && REPLICAS.get(&view, &id)?.is_none() {
-                self.forget_enrolment(id, "nobody came with it").await?;
+                self.forget_enrolment(id, "it never joined").await?;
             }
         }
         Ok(())
@@ -258,8 +260,8 @@ impl<R: AsyncRuntime> Members<R> {
 
     async fn give_up(&self, id: u64) -> Result<()> {
         let seconds = self.tuning.membership.learner_timeout.as_secs();
-        let why = format!("it made no progress for {seconds} s while it joined");
-        tracing::warn!(replica = id, why, "a learner is given up");
+        let why = format!("it made no progress for {seconds} s while joining");
+        tracing::warn!(replica = id, why, "dropping a learner");
         self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await?;
         self.tell("replica.stalled", id, json!({ "why": why })).await;
         self.settle(&why).await
@@ -275,7 +277,7 @@ impl<R: AsyncRuntime> Members<R> {
             after.remove(&old);
         }
         if members.risk(&after, self.limit()).is_some() {
-            tracing::debug!(replica = id, "a learner is ready and too few voters answer");
+            tracing::debug!(replica = id, "a learner is ready, but too few voters are responding");
             return Ok(());
         }
         if leaves == Some(self.me()) {
@@ -297,9 +299,9 @@ impl<R: AsyncRuntime> Members<R> {
         };
         self.change(change).await?;
         self.learners().remove(&id);
-        tracing::info!(replica = id, replaces, "a learner votes now");
+        tracing::info!(replica = id, replaces, "a learner was promoted to voter");
         self.tell("replica.promoted", id, json!({ "replaces": leaves })).await;
-        self.settle(&format!("replica {id} took its place")).await
+        self.settle(&format!("replica {id} replaced it")).await
     }
 }
 
@@ -344,8 +346,11 @@ mod tests {
         let mut learner = Learner::new(0, at(0));
         learner.look(at(1), 5, false, &tuning());
         assert_eq!(learner.phase(at(2), 70, &tuning()), "catching up, 70 entries behind");
-        assert_eq!(learner.phase(at(31), 70, &tuning()), "no progress for 30 s, given up in 570 s");
+        assert_eq!(
+            learner.phase(at(31), 70, &tuning()),
+            "no progress for 30 s, will be dropped in 570 s"
+        );
         learner.look(at(40), 75, true, &tuning());
-        assert_eq!(learner.phase(at(43), 0, &tuning()), "caught up, votes in 7 s");
+        assert_eq!(learner.phase(at(43), 0, &tuning()), "caught up, becomes a voter in 7 s");
     }
 }

@@ -1,4 +1,4 @@
-//! History over one shelf: opened and checked, appended to in batches, shortened by age.
+//! The history archive in one key-value store: opened and checked, appended to in batches, trimmed by age.
 //!
 //! # Invariants
 //! - `HIST-3` Numbers are dense: a record that is not there is in a known gap, or the store is damaged.
@@ -12,8 +12,8 @@ use palisade_state::{Clock, audit::AuditRecord, change::Replaced, outbox::Event}
 use super::{
     gaps,
     keys::{self, Numbered},
+    kv::{Changes, Shelf, ShelfError, Shelved},
     rows::{Part, Progress, Sheet, StoredEvent, StoredVersion, open, seal},
-    shelf::{Changes, Shelf, ShelfError, Shelved},
 };
 
 /// Versions on one sheet.
@@ -134,7 +134,7 @@ fn broken(what: String) -> ShelfError {
 pub(super) fn read_audit(seq: u64, sealed: &[u8]) -> Shelved<AuditRecord> {
     let record: AuditRecord = open(sealed, &format!("audit record {seq}"))?;
     if record.seq != seq || !record.is_sound() {
-        return Err(broken(format!("audit record {seq} is not what its hash says")));
+        return Err(broken(format!("audit record {seq} does not match its hash")));
     }
     Ok(record)
 }
@@ -153,7 +153,7 @@ fn follow(progress: &mut Progress, part: Part, number: u64) -> Shelved<bool> {
     }
     let expected = *last + 1;
     if number < expected {
-        return Err(broken(format!("number {number} of the {part} came after {}", expected - 1)));
+        return Err(broken(format!("entry {number} of the {part} came after {}", expected - 1)));
     }
     *last = number;
     if number > expected {
@@ -167,10 +167,10 @@ fn add_audit(progress: &mut Progress, record: &AuditRecord, changes: &mut Change
     let seq = record.seq;
     let adjoins = follow(progress, Part::Audit, seq)?;
     if adjoins && record.prev_hash != progress.audit_hash {
-        return Err(broken(format!("audit record {seq} does not follow the one that is kept")));
+        return Err(broken(format!("audit record {seq} does not follow the last stored record")));
     }
     if !record.is_sound() {
-        return Err(broken(format!("audit record {seq} is not what its hash says")));
+        return Err(broken(format!("audit record {seq} does not match its hash")));
     }
     progress.audit_hash.clone_from(&record.hash);
     changes.push((Numbered::Audit.key(seq), Some(seal(record))));
@@ -224,11 +224,11 @@ impl Book {
     /// Opens what is on a shelf and checks its edges.
     pub(super) fn open(shelf: Arc<dyn Shelf>) -> Shelved<Self> {
         let progress = match shelf.get(keys::PROGRESS)? {
-            Some(sealed) => open(&sealed, "the record of its progress")?,
+            Some(sealed) => open(&sealed, "the progress record")?,
             None => {
                 let first = shelf.scan(&[0], &[0xff], 1)?;
                 if !first.is_empty() {
-                    return Err(broken("the record of its progress is gone".to_owned()));
+                    return Err(broken("the progress record is missing".to_owned()));
                 }
                 Progress::default()
             }
@@ -249,9 +249,11 @@ impl Book {
         }
         let (from, to) = Numbered::Audit.from(audit_last);
         let last = self.shelf.last(&from, &to)?;
-        let last = last.ok_or_else(|| broken(format!("audit record {audit_last} is gone")))?;
+        let last = last.ok_or_else(|| broken(format!("audit record {audit_last} is missing")))?;
         if read_audit(audit_last, &last.1)?.hash != self.progress.audit_hash {
-            return Err(broken(format!("audit record {audit_last} is another one than was kept")));
+            return Err(broken(format!(
+                "audit record {audit_last} differs from the one that was stored"
+            )));
         }
         Ok(())
     }
@@ -260,7 +262,7 @@ impl Book {
     fn check_ends(&self, kind: Numbered, first: u64, last: u64) -> Shelved<()> {
         let (from, to) = kind.all();
         let number =
-            |pair: Option<&super::shelf::Pair>| pair.and_then(|(key, _)| keys::number_of(key));
+            |pair: Option<&super::kv::Pair>| pair.and_then(|(key, _)| keys::number_of(key));
         let found_first = number(self.shelf.scan(&from, &to, 1)?.first());
         let found_last = number(self.shelf.last(&from, &to)?.as_ref());
         let is_empty = last == 0 || first > last;
@@ -269,7 +271,7 @@ impl Book {
             return Ok(());
         }
         Err(broken(format!(
-            "its {kind:?} rows should reach from {:?} to {:?} and reach from {found_first:?} to {found_last:?}",
+            "its {kind:?} rows should span {:?} to {:?} but span {found_first:?} to {found_last:?}",
             expected.0, expected.1
         )))
     }
@@ -364,7 +366,7 @@ impl Book {
         let (from, to) = Numbered::Sheet.from(progress.sheet_first);
         for (key, sealed) in self.shelf.scan(&from, &to, TRIM_SHEETS_MAX)? {
             let number = keys::number_of(&key).unwrap_or_default();
-            let sheet: Sheet = open(&sealed, &format!("sheet {number}"))?;
+            let sheet: Sheet = open(&sealed, &format!("change set {number}"))?;
             if sheet.ended_ms >= horizon {
                 break;
             }

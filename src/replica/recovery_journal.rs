@@ -1,4 +1,4 @@
-//! The journal of a recovery: how far it came, so that it can be taken up again after whatever ended it.
+//! The journal of a recovery. It records progress, so that an interrupted recovery can resume.
 //!
 //! # Invariants
 //! - `STAGE-1` A stage is entered into the journal only when what it says is durable; each step may be done twice.
@@ -105,7 +105,7 @@ pub enum JournalError {
         source: io::Error,
     },
     /// It is not one.
-    #[error("{} is no journal of a recovery or repair", file.display())]
+    #[error("{} is not a recovery or repair journal", file.display())]
     Malformed {
         /// The file.
         file: PathBuf,
@@ -115,8 +115,8 @@ pub enum JournalError {
     },
     /// Its checksum is wrong.
     #[error(
-        "{} is damaged (its checksum is wrong), and nothing is done by what it says: put back a good copy of it, or let \
-         this machine join anew, in another directory, with `palisade cluster join`", file.display()
+        "{} is corrupt (checksum mismatch) and will not be used: restore an intact copy, or rejoin this machine \
+         in a new directory with `palisade cluster join`", file.display()
     )]
     Damaged {
         /// The file.
@@ -124,7 +124,7 @@ pub enum JournalError {
     },
     /// It is of a newer release.
     #[error(
-        "{} has format {found}, and this release knows formats up to {FORMAT}: go on with the newer release", file.display()
+        "{} has format {found}, but this release supports formats up to {FORMAT}: continue with the newer release", file.display()
     )]
     Newer {
         /// The file.

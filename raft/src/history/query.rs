@@ -1,4 +1,4 @@
-//! Asking history: what was at a moment, which lives records had, and when revisions were.
+//! History queries: the state at a point in time, the lifetimes of records, and the times of revisions.
 //!
 //! # Invariants
 //! - `HIST-8` What was at a moment is answered only if every version that ended since is kept here; otherwise it is said
@@ -10,7 +10,7 @@ use palisade_state::View;
 
 use super::{
     History, HistoryError, OldRow, Past,
-    book::Moment,
+    archive::Moment,
     rows::{Gap, Part},
 };
 

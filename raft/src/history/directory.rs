@@ -1,4 +1,4 @@
-//! Where history is on the disk: whose it is, and how it is set aside.
+//! History's directory on disk: which cluster it belongs to, and how it is moved aside.
 //!
 //! ```text
 //! data/history/about.json   format, cluster and lineage
@@ -18,10 +18,10 @@ use std::{
 use crate::Identity;
 
 use super::{
-    book::Book,
+    archive::Book,
+    kv::{ShelfError, Shelved},
     rows::{Progress, Reached, open as open_row, seal},
-    shelf::{ShelfError, Shelved},
-    sled_shelf::SledShelf,
+    sled_kv::SledShelf,
 };
 
 /// The format of the directory and of everything in it.
@@ -85,25 +85,25 @@ impl Place {
     pub(super) fn open(&self) -> Shelved<Opened> {
         match fs::read(self.about()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                self.begin().map_err(|error| self.error("make", &error))?;
+                self.begin().map_err(|error| self.error("create", &error))?;
             }
             Err(error) => return Err(self.error("read", &error)),
             Ok(text) => {
                 let about: About = serde_json::from_slice(&text).map_err(|error| {
                     let file = self.about();
-                    ShelfError::Broken(format!("{} is damaged: {error}", file.display()))
+                    ShelfError::Broken(format!("{} is corrupt: {error}", file.display()))
                 })?;
                 if about.format > FORMAT {
                     return Ok(Opened::Newer(format!(
-                        "{} has format {}, and this release ({}) knows formats up to {FORMAT}: it is left alone and \
-                         no history is kept until the newer release runs again",
+                        "{} has format {}, but this release ({}) supports formats up to {FORMAT}: it is left \
+                         unchanged, and history is not recorded until the newer release runs again",
                         self.dir().display(),
                         about.format,
                         env!("CARGO_PKG_VERSION"),
                     )));
                 }
                 if about.lineage != self.identity.lineage {
-                    let what = format!("it is of another lineage, {}", about.lineage);
+                    let what = format!("it belongs to another lineage, {}", about.lineage);
                     return Err(ShelfError::Broken(what));
                 }
             }
@@ -122,13 +122,13 @@ impl Place {
             read => read.map_err(|error| self.error("read", &error))?,
         };
         // It is written without a sync, so a power cut may leave less than a mark, which then says nothing.
-        let Ok(reached) = open_row::<Reached>(&sealed, "the mark") else { return Ok(()) };
+        let Ok(reached) = open_row::<Reached>(&sealed, "the watermark") else { return Ok(()) };
         if reached.is_within(progress) {
             return Ok(());
         }
         Err(ShelfError::Broken(format!(
-            "it has lost what it had: audit records up to {}, events up to {} and log entries up to {}, where {}, {} \
-             and {} were durable",
+            "it has lost data: it has audit records up to {}, events up to {} and log entries up to {}, but {}, \
+             {} and {} were durable",
             progress.audit_last,
             progress.event_last,
             progress.through,
@@ -148,7 +148,7 @@ impl Place {
             .truncate(false)
             .open(file)
             .and_then(|file| file.write_all_at(&sealed, 0));
-        written.map_err(|error| self.error("write the mark in", &error))
+        written.map_err(|error| self.error("write the watermark in", &error))
     }
 
     fn begin(&self) -> io::Result<()> {
@@ -181,12 +181,13 @@ impl Place {
         let mut aside = self.aside();
         while aside.len() >= ASIDE_MAX {
             let oldest = aside.remove(0);
-            fs::remove_dir_all(&oldest).map_err(|error| self.error("make room beside", &error))?;
+            fs::remove_dir_all(&oldest)
+                .map_err(|error| self.error("free space next to", &error))?;
         }
         let last = aside.last().and_then(|path| number(path.file_name()?.to_str()?));
         let to = self.data.join(format!("{ASIDE}{}", last.unwrap_or(0) + 1));
         let moved = fs::rename(self.dir(), &to).and_then(|()| sync_dir(&self.data));
-        moved.map_err(|error| self.error("set aside", &error))?;
+        moved.map_err(|error| self.error("move aside", &error))?;
         Ok(to)
     }
 }

@@ -1,11 +1,11 @@
-//! Reads the books of a cluster that has come to rest.
+//! Reads the final state of a cluster that has settled.
 
 use std::time::Duration;
 
 use anyhow::Result;
 use palisade_chaos_common::{
-    books::{self, Books, Copy, Listed, PlacesSeen, Records},
     clock::{self, Clock},
+    final_state::{self, Books, Copy, Listed, PlacesSeen, Records},
 };
 use serde_json::Value;
 
@@ -31,15 +31,15 @@ impl Rig {
             self.http.list_by(&format!("{BASE}/{name}?from=0"), RECORDS_MAX, LIMIT).await
         };
         let mut found = Books {
-            events: numbered("events").await?.iter().filter_map(books::event).collect(),
-            audit: numbered("audit").await?.iter().filter_map(books::audit).collect(),
+            events: numbered("events").await?.iter().filter_map(final_state::event).collect(),
+            audit: numbered("audit").await?.iter().filter_map(final_state::audit).collect(),
             ..Books::default()
         };
         let verified = Request::get(format!("{BASE}/audit/verify"));
         let verified = self.http.ask(&verified, LIMIT).await?;
         found.audit_verifies = verified.body.get("ok").and_then(Value::as_bool);
         for node in list("nodes").await? {
-            found.held.extend(books::held(&node));
+            found.held.extend(final_state::held(&node));
         }
         self.copies(&mut found).await;
         self.long_copies(&mut found).await;
@@ -59,7 +59,7 @@ impl Rig {
             for place in self.places() {
                 let Some((applied, copy, records)) = self.copy(place).await else { break };
                 // All of one index, so that books and instances belong together.
-                found.places = books::places(&records);
+                found.places = final_state::places(&records);
                 if applied != *first.get_or_insert(applied) {
                     break;
                 }
@@ -107,7 +107,7 @@ impl Rig {
             record.remove("status");
             record.remove("lastUsedAt");
         }
-        Some(Listed { at, hash: books::hash(&records) })
+        Some(Listed { at, hash: final_state::hash(&records) })
     }
 
     /// A list from a replica's own copy, and its revision.
@@ -137,7 +137,7 @@ impl Rig {
         let (mut copy, mut all) = (Copy::default(), Records::new());
         for list in SHORT {
             let (_, records) = self.own_list(place, list).await?;
-            let hash = books::hash(&records);
+            let hash = final_state::hash(&records);
             copy.lists.insert(list.to_owned(), Listed { at, hash });
             all.insert(list, records);
         }

@@ -1,5 +1,5 @@
-//! Decay of every file of a data directory: what was acknowledged is all there, or the replica refuses to start and
-//! names the file and the place. Never a panic, never silence.
+//! Corrupts each file of a data directory. Either all acknowledged data is intact, or the replica refuses to start and
+//! names the file and offset. It never panics or loses data silently.
 
 use std::{
     collections::BTreeMap,
@@ -297,7 +297,7 @@ fn a_mark_that_bars_a_start_bars_it_however_it_decays() {
             let mut bytes = whole.to_vec();
             let what = format!("{name}: {}", decay(&mut bytes, seed));
             std::fs::write(&file, &bytes).unwrap();
-            let barred = crate::exile::check(dir.path(), &identity()).err();
+            let barred = crate::removal::check(dir.path(), &identity()).err();
             let error = StartError::from(barred.unwrap_or_else(|| panic!("{what}: it starts")));
             let is_it = match name {
                 "removed.json" => matches!(error, StartError::Removed(_)),
@@ -311,5 +311,5 @@ fn a_mark_that_bars_a_start_bars_it_however_it_decays() {
         }
         std::fs::remove_file(&file).unwrap();
     }
-    crate::exile::check(dir.path(), &identity()).map_err(StartError::from).unwrap();
+    crate::removal::check(dir.path(), &identity()).map_err(StartError::from).unwrap();
 }

@@ -1,5 +1,5 @@
-//! The end of a replica that was removed, of a copy of one, and of one that has lost some of its log: it says so, and
-//! never serves again.
+//! Stops a replica that was removed, is a copy of another, or has lost part of its log. It reports why, and never
+//! serves again.
 //!
 //! # Invariants
 //! - `MEMBER-1` A replica that once learnt that it was removed does not start again: the mark is in its data directory
@@ -12,8 +12,8 @@ use std::{fs, io, io::Write, path::Path, path::PathBuf, sync::Arc};
 use palisade_state::ReplicaId;
 
 use crate::{
-    Identity, StartError, fault::Fault, known, log_store::LogStore, offline::OfflineError,
-    peer::PeerError,
+    Identity, StartError, fault::Fault, log_store::LogStore, offline::OfflineError,
+    peer::PeerError, peer_logs,
 };
 
 const REMOVED: &str = "removed.json";
@@ -43,9 +43,9 @@ pub(crate) fn message(identity: &Identity, why: &str) -> String {
     let Identity { cluster, replica, .. } = identity;
     let why = if why.is_empty() { String::new() } else { format!(" ({why})") };
     format!(
-        "replica {replica} was removed from cluster {cluster}{why}: it must not serve again under this id. To let \
-         this machine join again, run `palisade cluster repair` on this directory, or make a new one with `palisade \
-         cluster join`; this one may be deleted"
+        "replica {replica} was removed from cluster {cluster}{why}: it must not run with this id again. To \
+         rejoin this machine, run `palisade cluster repair` on this directory, or create a new directory with \
+         `palisade cluster join` and delete this one"
     )
 }
 
@@ -53,9 +53,9 @@ pub(crate) fn message(identity: &Identity, why: &str) -> String {
 fn copy_message(identity: &Identity, why: &str, dir: &Path) -> String {
     let Identity { cluster, replica, .. } = identity;
     format!(
-        "this data directory is a copy of replica {replica}'s of cluster {cluster} ({why}): it is older, and must not \
-         serve. To use this machine, make a new directory with `palisade cluster join`. If this is the original and the \
-         other one is the copy: stop that one for good, remove {}, and start this one again",
+        "this data directory is an older copy of replica {replica} of cluster {cluster} ({why}) and must not be \
+         used. To use this machine, create a new directory with `palisade cluster join`. If this is the original \
+         and the other is the copy: stop the other permanently, remove {}, and restart this one",
         dir.join(COPY).display()
     )
 }
@@ -64,9 +64,9 @@ fn copy_message(identity: &Identity, why: &str, dir: &Path) -> String {
 fn lost_message(identity: &Identity, why: &str) -> String {
     let Identity { cluster, replica, .. } = identity;
     format!(
-        "replica {replica} of cluster {cluster} must not serve with this data: {why}. If it came back under its id, \
-         writes that the cluster has acknowledged could be lost. Let it join again under a new id, with \
-         `palisade cluster repair` or `palisade cluster join --replace {replica}`"
+        "replica {replica} of cluster {cluster} must not run with this data: {why}. Restarting with the same id \
+         could lose writes that the cluster has acknowledged. Rejoin it under a new id with `palisade cluster \
+         repair` or `palisade cluster join --replace {replica}`"
     )
 }
 
@@ -75,7 +75,7 @@ fn read_mark(dir: &Path, name: &str) -> io::Result<Option<String>> {
     match fs::read(&file) {
         // A mark that cannot be read is one all the same.
         Ok(text) => Ok(Some(serde_json::from_slice::<Mark>(&text).map_or_else(
-            |_| format!("so says {}, which is damaged itself", file.display()),
+            |_| format!("according to {}, which is itself corrupt", file.display()),
             |mark| mark.why,
         ))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -146,7 +146,10 @@ impl Exile {
         match error {
             PeerError::Removed(why) => self.begin(why),
             PeerError::Lost { floor, .. } if self.check(*floor).is_ok() => {
-                tracing::debug!(floor, "a peer judged by what this log was, not by what it is");
+                tracing::debug!(
+                    floor,
+                    "a peer's verdict was based on an outdated view of this log"
+                );
             }
             _ => {}
         }
@@ -161,7 +164,7 @@ impl Exile {
         if last >= floor {
             return Ok(());
         }
-        let why = known::lost(self.identity.replica.0, last, floor);
+        let why = peer_logs::lost(self.identity.replica.0, last, floor);
         self.end(LOST, &why, lost_message(&self.identity, &why));
         Err(PeerError::Refused(why))
     }
@@ -185,7 +188,7 @@ impl Exile {
             && let Err(error) = self.mark(dir, name, why)
         {
             // It is told again at its next start.
-            tracing::error!(error = %error, mark = name, "why this replica must not start again could not be noted");
+            tracing::error!(error = %error, mark = name, "cannot record why this replica must not restart");
         }
         self.fault.bar(told);
     }

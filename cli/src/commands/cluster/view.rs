@@ -1,4 +1,4 @@
-//! What the cluster is like: as its leader knows it, and without a quorum as the replicas that answer know it.
+//! The cluster's status: the leader's view, or without a quorum the view of the replicas that respond.
 
 use std::time::Duration;
 
@@ -61,9 +61,9 @@ impl std::fmt::Display for Change {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let to = listed(&self.to);
         if self.from.is_empty() {
-            return write!(f, "a change of the voters to {to}");
+            return write!(f, "a voter change to {to}");
         }
-        write!(f, "a change of the voters from {} to {to}", listed(&self.from))
+        write!(f, "a voter change from {} to {to}", listed(&self.from))
     }
 }
 
@@ -180,7 +180,7 @@ async fn without_quorum(client: &Client, seen: &Survey) -> Outcome<Look> {
         return Err(ClientError::NoAddress.into());
     };
     let replica = cell(status, "/replica");
-    output::say(format!("without a quorum: as replica {replica} sees it"));
+    output::say(format!("no quorum: showing the local view of replica {replica}"));
     let Seen { address, .. } = best;
     let ask = async |path: &str| {
         let asked = client.call_at(address, &read(path, true), LIMIT).await;

@@ -1,4 +1,4 @@
-//! Who may call this replica: members, those who may become one, and nobody who was.
+//! Which peers may call this replica: members and enrolled replicas, but no removed ones.
 //!
 //! # Invariants
 //! - `MEMBER-4` A replica that this one's state knows as removed, or whose id state should know and does not, is not
@@ -43,8 +43,8 @@ impl Door for Doorkeeper {
         }
         let Identity { cluster, replica, .. } = self.identity.as_ref();
         Err(PeerError::Refused(format!(
-            "replica {replica} of cluster {cluster} knows no replica {caller}: it is no member and was not enrolled \
-             with `palisade cluster join`"
+            "replica {replica} of cluster {cluster} does not know replica {caller}: it is not a member and was \
+             not enrolled with `palisade cluster join`"
         )))
     }
 }

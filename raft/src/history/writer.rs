@@ -1,4 +1,4 @@
-//! The one who writes history: on a thread of its own, or as a task where nothing blocks.
+//! The history writer. It runs on its own thread, or as a task where nothing blocks.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -6,13 +6,13 @@ use palisade_state::{Published, Rt, View};
 
 use super::{
     HistorySizes, Shared,
-    book::{Book, More, Range},
+    archive::{Book, More, Range},
+    directory::{Opened, Place},
     feed::Feed,
+    kv::{MemShelf, ShelfError, Shelved},
     lock,
-    place::{Opened, Place},
     reading::Reader,
     scrub::Scrub,
-    shelf::{MemShelf, ShelfError, Shelved},
 };
 use crate::offload::Disk;
 
@@ -68,7 +68,7 @@ pub(super) struct Keeper {
 impl Keeper {
     /// One that has a book on this shelf already.
     #[cfg(test)]
-    pub(super) fn over(parts: Parts, shelf: Arc<dyn super::shelf::Shelf>) -> Shelved<Self> {
+    pub(super) fn over(parts: Parts, shelf: Arc<dyn super::kv::Shelf>) -> Shelved<Self> {
         Ok(Self { book: Some(Book::open(shelf)?), ..Self::new(parts) })
     }
 
@@ -220,15 +220,16 @@ impl Keeper {
             Opened::Book(book) => {
                 let progress = &book.progress;
                 let (audit, events) = (progress.audit_last, progress.event_last);
-                tracing::info!(audit, events, through = progress.through, "history is open");
+                tracing::info!(audit, events, through = progress.through, "history opened");
                 if let Some(place) = &self.parts.place
                     && let Some(aside) = place.aside().last()
                 {
                     self.parts.shared.find(
                         "aside",
                         format!(
-                            "a history was set aside in {}: it was damaged or did not fit this replica; look at the \
-                             log of that time, and remove the directory when it is not needed",
+                            "a history store was moved to {} because it was corrupt or did not match this \
+                             replica; check the log from that time, and remove the directory when you no longer \
+                             need it",
                             aside.display()
                         ),
                     );
@@ -286,7 +287,7 @@ impl Keeper {
         if let Some(record) = view.audit(last).next().filter(|record| record.seq == last)
             && record.hash != book.progress.audit_hash
         {
-            let what = format!("audit record {last} is another one in the cluster's state");
+            let what = format!("audit record {last} differs from the one in the cluster state");
             return Err(ShelfError::Broken(what));
         }
         self.is_checked = true;
@@ -363,7 +364,7 @@ impl Keeper {
     }
 
     fn turn_off(&mut self, why: String) {
-        tracing::warn!(why, "no history is kept");
+        tracing::warn!(why, "history is not being recorded");
         self.parts.shared.find("off", why);
         self.parts.shared.withdraw();
         self.book = None;
@@ -376,30 +377,32 @@ impl Keeper {
     fn damaged(&mut self, error: &ShelfError) {
         self.not_before = self.parts.rt.now() + RETRY;
         if error.is_passing() {
-            self.parts.shared.find("full", format!("history waits: {error}"));
+            self.parts.shared.find("full", format!("history is stalled: {error}"));
             return;
         }
-        tracing::error!(error = %error, "history is damaged");
+        tracing::error!(error = %error, "history is corrupt");
         self.parts.shared.withdraw();
         self.parts.shared.lose();
         self.book = None;
         self.set_aside += 1;
         let Some(place) = &self.parts.place else {
-            return self.turn_off(format!("history in memory is damaged: {error}"));
+            return self.turn_off(format!("in-memory history is corrupt: {error}"));
         };
         if self.set_aside > ASIDE_MAX {
-            return self.turn_off(format!("history was damaged again and again, at last: {error}"));
+            return self.turn_off(format!("history was corrupted repeatedly; last error: {error}"));
         }
         match place.set_aside() {
             Ok(to) => {
-                tracing::warn!(aside = %to.display(), "history was set aside and begins anew");
+                tracing::warn!(aside = %to.display(), "history was moved aside and restarted");
                 self.not_before = Duration::ZERO;
                 self.since = Some(Duration::ZERO);
                 self.parts.feed.wake();
             }
             Err(failed) if failed.is_passing() => self.set_aside -= 1,
             Err(failed) => {
-                self.turn_off(format!("history is damaged ({error}) and stays that way: {failed}"));
+                self.turn_off(format!(
+                    "history is corrupt ({error}) and cannot be reset: {failed}"
+                ));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! How the others' disks do while a sync of the leader's own log takes long.
+//! Tracks the followers' disks while a sync of the leader's own log is slow.
 
 use std::collections::BTreeMap;
 

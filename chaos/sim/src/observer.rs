@@ -1,4 +1,4 @@
-//! What is seen of every replica while it runs: each applied entry, each leader, the hash of its state.
+//! Observes every running replica: each applied entry, each leader, and the hash of its state.
 
 use std::{
     collections::BTreeMap,
@@ -177,7 +177,7 @@ impl Eyes {
                     self.breach(
                         "S1",
                         format!(
-                            "entry {index} is of term {term} on replica {node} and of term {first} on replica {other}"
+                            "entry {index} has term {term} on replica {node} but term {first} on replica {other}"
                         ),
                     );
                 }
@@ -190,7 +190,7 @@ impl Eyes {
                     self.breach(
                         "M1",
                         format!(
-                            "term {term} has two leaders: {known}, says replica {by}, and {leader}, says replica {node}"
+                            "term {term} has two leaders: {known} according to replica {by}, and {leader} according to replica {node}"
                         ),
                     );
                 }

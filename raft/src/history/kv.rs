@@ -1,4 +1,4 @@
-//! Where history is kept: one ordered map of bytes, behind a small trait.
+//! The key-value store under history: one ordered map of bytes, behind a small trait.
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +15,7 @@ pub(crate) type Changes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ShelfError {
     /// The disk has no room. Not final.
-    #[error("the disk has no room for history")]
+    #[error("the disk has no free space for history")]
     Full,
     /// Somebody else has it open. Not final.
     #[error("the history is in use: {0}")]

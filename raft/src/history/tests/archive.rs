@@ -5,12 +5,12 @@ use std::{sync::Arc, time::Duration};
 use super::{World, empty, put, write};
 use crate::history::{
     Part,
-    book::{Book, More, Range, Retention},
+    archive::{Book, More, Range, Retention},
     keys::{self, Numbered},
+    kv::{Shelf, ShelfError},
     reading::Reader,
     rows::Gap,
     scrub::Scrub,
-    shelf::{Shelf, ShelfError},
 };
 
 fn reader(book: &Book) -> Reader {
@@ -89,7 +89,7 @@ fn an_altered_record_is_found() {
     sealed[3] ^= 1;
     book.shelf.write(vec![(key, Some(sealed))]).unwrap();
     let error = reader(&book).audit(45, 10).unwrap_err();
-    assert_eq!(error, ShelfError::Broken("audit record 50 is damaged".into()));
+    assert_eq!(error, ShelfError::Broken("audit record 50 is corrupt".into()));
 }
 
 #[test]
@@ -178,6 +178,6 @@ fn progress_that_is_gone_is_damage_and_not_a_new_book() {
     let (_, book) = full();
     drop_key(&book, keys::PROGRESS.to_vec());
     assert!(Book::open(book.shelf.clone()).is_err());
-    let shelf: Arc<dyn Shelf> = Arc::new(crate::history::shelf::MemShelf::default());
+    let shelf: Arc<dyn Shelf> = Arc::new(crate::history::kv::MemShelf::default());
     assert!(Book::open(shelf).is_ok());
 }

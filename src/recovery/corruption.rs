@@ -1,4 +1,4 @@
-//! Decay of what is beside a replica's data: its configuration here, the journals with their own tests.
+//! Tests that corrupt a replica's configuration, and helpers for the journals' corruption tests.
 
 use std::fs;
 

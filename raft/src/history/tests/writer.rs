@@ -15,9 +15,9 @@ use crate::{
     history::{
         History, HistoryError, HistorySizes, RangeOf, Running, Shared, StartHistory,
         feed::Feed,
-        keeper::{Keeper, Parts},
-        shelf::{Changes, MemShelf, Pair, Shelf, ShelfError, Shelved},
+        kv::{Changes, MemShelf, Pair, Shelf, ShelfError, Shelved},
         start,
+        writer::{Keeper, Parts},
     },
 };
 
@@ -187,7 +187,7 @@ async fn reads_all_or_says_why(history: &History, data: &Path, last: u64, what: 
     }
     assert!(is_newer() || seen as u64 == last, "{what}: {seen} of {last} are there");
     if aside(data) > 0 {
-        let found = || history.status().findings.iter().any(|found| found.contains("set aside"));
+        let found = || history.status().findings.iter().any(|found| found.contains("was moved to"));
         eventually(&format!("{what}: a finding"), found).await;
     }
 }
@@ -241,7 +241,10 @@ async fn a_newer_history_is_left_alone() {
     world.tell(1);
     eventually("it says so", || !history.status().findings.is_empty()).await;
     let found = history.status().findings.remove(0);
-    assert!(found.contains("has format 7") && found.contains("knows formats up to 1"), "{found}");
+    assert!(
+        found.contains("has format 7") && found.contains("supports formats up to 1"),
+        "{found}"
+    );
     assert!(matches!(history.audit(0, 1).await, Err(HistoryError::Unavailable(_))));
     end(&history, running).await;
     assert_eq!(aside(dir.path()), 0);
@@ -256,8 +259,10 @@ async fn a_history_of_another_lineage_or_another_past_is_set_aside() {
     let (history, running) = begin(dir.path(), &world, other);
     eventually("it is set aside", || aside(dir.path()) == 1).await;
     durable(&history, 300).await;
-    eventually("a finding", || history.status().findings.iter().any(|f| f.contains("set aside")))
-        .await;
+    eventually("a finding", || {
+        history.status().findings.iter().any(|f| f.contains("was moved to"))
+    })
+    .await;
     end(&history, running).await;
 
     let mut past = World::new();
@@ -279,7 +284,7 @@ async fn a_store_that_is_in_use_is_waited_for() {
     let dir = tempfile::tempdir().unwrap();
     let world = written(dir.path()).await;
     let store = dir.path().join("history/store");
-    let held = crate::history::sled_shelf::SledShelf::open(&store).unwrap();
+    let held = crate::history::sled_kv::SledShelf::open(&store).unwrap();
     let (history, running) = begin(dir.path(), &world, identity());
     eventually("it waits", || !history.status().findings.is_empty()).await;
     drop(held);
