@@ -5,7 +5,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use palisade_agent::commands::{Executor, Executors};
+use palisade_agent::{
+    commands::{Executor, Executors},
+    driver::{DriverFactory, docker::DockerFactory},
+};
 use palisade_contract::{Code, Error, Module, Result};
 use palisade_iam::Bootstrap;
 pub use palisade_modules::Assembled;
@@ -18,6 +21,7 @@ pub struct Builder {
     modules: Vec<Arc<dyn Module>>,
     plugins: Vec<Arc<dyn Module>>,
     executors: Executors,
+    drivers: Vec<Arc<dyn DriverFactory>>,
 }
 
 /// What the built-in modules are told.
@@ -73,6 +77,19 @@ impl Builder {
     pub fn on_agent(mut self, executor: impl Executor) -> Self {
         self.executors.add(Arc::new(executor));
         self
+    }
+
+    /// Adds a driver to this binary's `palisade agent run`. Workloads select it with `driver: NAME`.
+    #[must_use]
+    pub fn driver(mut self, factory: impl DriverFactory) -> Self {
+        self.drivers.push(Arc::new(factory));
+        self
+    }
+
+    /// The agent's drivers in addition to `process`.
+    pub(crate) fn drivers(&self) -> Vec<Arc<dyn DriverFactory>> {
+        let docker: Arc<dyn DriverFactory> = Arc::new(DockerFactory);
+        [docker].into_iter().chain(self.drivers.iter().cloned()).collect()
     }
 
     /// What was added: modules, then plugins.

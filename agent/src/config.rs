@@ -34,6 +34,9 @@ pub struct Config {
     pub offered_cpu_milli: u64,
     /// Memory offered to workloads; 0: all.
     pub offered_memory_bytes: u64,
+    /// Settings of drivers, by driver name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub drivers: BTreeMap<String, serde_json::Map<String, serde_json::Value>>,
 }
 
 impl Default for Config {
@@ -48,6 +51,7 @@ impl Default for Config {
             address: String::new(),
             offered_cpu_milli: 0,
             offered_memory_bytes: 0,
+            drivers: BTreeMap::new(),
         }
     }
 }
@@ -195,6 +199,10 @@ impl Layout {
 
     pub(crate) fn commands(&self) -> PathBuf {
         self.dir.join("commands.bin")
+    }
+
+    pub(crate) fn driver(&self, name: &str) -> PathBuf {
+        self.dir.join("drivers").join(name)
     }
 
     pub(crate) fn instances(&self) -> PathBuf {

@@ -1,15 +1,15 @@
 //! The daemon: `palisade agent run`. Puts the parts together and runs until it is told to stop.
 //! Its end, wanted or not, ends no instance.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use futures::future::select;
 
 use crate::{
     commands::{Commands, Executors, FileJournal, JournalError},
     config::{Config, ConfigError, Layout},
-    driver::{ProcessDriver, SharedDriver, ShimCommand, passable},
-    engine::{Drivers, Engine, Parts},
+    driver::{self, DriverFactory, SharedDriver, ShimCommand, passable},
+    engine::{Engine, Parts},
     environment,
     health::NetProber,
     identity::{FileIdentities, Identity, IdentityError},
@@ -62,13 +62,26 @@ pub enum RunError {
     Journal(#[from] JournalError),
 }
 
-/// Runs until `stop` is ready. Instances go on.
+/// Runs with the `process` driver until `stop` is ready. Instances go on.
 ///
 /// # Errors
 /// When it cannot begin; once it runs it does not give up by itself.
 pub async fn run(
     rt: &Rt,
     options: RunOptions,
+    stop: impl Future<Output = ()> + Send,
+) -> Result<(), RunError> {
+    run_with_drivers(rt, options, &[], stop).await
+}
+
+/// As [`run`], with more drivers.
+///
+/// # Errors
+/// As [`run`], and when a driver refuses its settings.
+pub async fn run_with_drivers(
+    rt: &Rt,
+    options: RunOptions,
+    factories: &[Arc<dyn DriverFactory>],
     stop: impl Future<Output = ()> + Send,
 ) -> Result<(), RunError> {
     let RunOptions { config, shim, agent_version, executors: more } = options;
@@ -79,8 +92,7 @@ pub async fn run(
     let layout = Layout::new(&config.data_dir);
     let_users_pass(&config, &layout);
     let identity = identity_of(&config)?;
-    let process: SharedDriver = Arc::new(ProcessDriver::new(layout.instances(), shim));
-    let drivers: Drivers = Arc::new(BTreeMap::from([(process.name().to_owned(), process)]));
+    let drivers = driver::create_all(&config, &identity, shim, factories).await?;
     let facts = {
         let mut config = config.clone();
         if config.servers.is_empty() {
@@ -89,7 +101,7 @@ pub async fn run(
         let all: Vec<SharedDriver> = drivers.values().cloned().collect();
         // What drivers can enforce is found by trying, once.
         let first = inventory::with_drivers(&config, &all);
-        move || crate::inventory::refresh(&config, &first)
+        move || inventory::refresh_with_drivers(&config, &first, &all)
     };
     let address = facts().address;
     let parts = Parts {

@@ -47,14 +47,30 @@ pub fn collect(config: &Config) -> Inventory {
 #[must_use]
 pub fn with_drivers(config: &Config, drivers: &[SharedDriver]) -> Inventory {
     let mut inventory = collect(config);
-    for driver in drivers {
-        inventory.drivers.push(driver.name().to_owned());
-        if driver.takes_secrets() {
-            inventory.drivers.push(format!("{}.secrets", driver.name()));
-        }
-        inventory.isolation.extend(driver.isolation());
-    }
+    inventory.drivers = offered(drivers);
+    inventory.isolation.extend(drivers.iter().flat_map(|driver| driver.isolation()));
     inventory
+}
+
+/// The names under which these drivers can start instances now.
+fn offered(drivers: &[SharedDriver]) -> Vec<String> {
+    let mut names = Vec::new();
+    for driver in drivers.iter().filter(|driver| driver.is_available()) {
+        names.push(driver.name().to_owned());
+        if driver.takes_secrets() {
+            names.push(format!("{}.secrets", driver.name()));
+        }
+    }
+    names
+}
+
+/// As [`refresh`], with the drivers that are available now.
+pub(crate) fn refresh_with_drivers(
+    config: &Config,
+    before: &Inventory,
+    drivers: &[SharedDriver],
+) -> Inventory {
+    Inventory { drivers: offered(drivers), ..refresh(config, before) }
 }
 
 /// The facts of now, with what drivers said before.
@@ -159,7 +175,9 @@ fn interfaces(net: &Path) -> Vec<Interface> {
     let addresses = interface_addresses().unwrap_or_default();
     let read =
         |path: std::path::PathBuf| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
-    let found = names(net).into_iter().filter(|name| name != "lo").map(|name| {
+    // Each container has a `veth` interface, which says nothing about the machine.
+    let is_listed = |name: &String| name != "lo" && !name.starts_with("veth");
+    let found = names(net).into_iter().filter(is_listed).map(|name| {
         let dir = net.join(&name);
         let index = read(dir.join("ifindex")).parse::<u32>().unwrap_or(0);
         let list = addresses.get(&index).into_iter().flatten();

@@ -5,7 +5,7 @@ use std::{fmt::Write as _, path::Path, time::Duration};
 use crate::{
     config::{Config, ConfigError, Layout},
     converge::{Observed, Policy, Seen, Track, plan},
-    driver::{Problem, Process, ProcessDriver, ShimCommand},
+    driver::{Problem, Process, ProcessDriver, ShimCommand, docker},
     fence::Fence,
     identity::{Identity, IdentityError},
     spec::{FileSpecStore, SpecError, instance},
@@ -57,7 +57,8 @@ pub fn describe(data_dir: &Path) -> Result<String, PlanError> {
     );
     let driver = ProcessDriver::new(layout.instances(), ShimCommand::current());
     let mut observed = Observed::new();
-    for one in driver.look().map_err(PlanError::Driver)? {
+    let containers = docker::recorded(&layout.driver(docker::NAME)).map_err(PlanError::Driver)?;
+    for one in driver.look().map_err(PlanError::Driver)?.into_iter().chain(containers) {
         let mut track = Track::default();
         if let Some(wanted) = instance(&spec, &one.id) {
             track.follow(wanted.spec_version);

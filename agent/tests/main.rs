@@ -6,9 +6,12 @@
     reason = "a test fails by panicking"
 )]
 
+mod conformance;
 mod converging;
 mod cost;
+mod docker;
 mod driver;
+mod extension;
 mod joining;
 mod secrets;
 mod sessions;

@@ -19,7 +19,7 @@ use crate::support::{
 };
 
 /// A daemon that joined some gateway.
-struct Node {
+pub struct Node {
     dir: tempfile::TempDir,
     task: Option<tokio::task::AbortHandle>,
 }
@@ -29,7 +29,7 @@ impl Node {
         self.dir.path().join("data")
     }
 
-    async fn joined(gateway: &Fake, ca: &Ca) -> Self {
+    pub async fn joined(gateway: &Fake, ca: &Ca) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut config = Config::new(dir.path().join("data"));
         config.servers = vec![gateway.address.clone()];
@@ -43,7 +43,7 @@ impl Node {
         Self { dir, task: None }
     }
 
-    fn options(&self) -> RunOptions {
+    pub fn options(&self) -> RunOptions {
         RunOptions {
             config: Config::load(&self.data()).unwrap(),
             shim: shim(),

@@ -8,7 +8,6 @@ use std::{
 use clap::Subcommand;
 use palisade_agent::{
     TokioRuntime,
-    commands::Executors,
     config::Config,
     daemon::{self, RunError, RunOptions},
     driver::ShimCommand,
@@ -20,7 +19,9 @@ use palisade_cli::{
     output::{self, Exit, Failure, Format, Outcome, failure::chain, human},
 };
 use palisade_client::edge;
-use serde_json::json;
+use serde_json::{Value, json};
+
+use crate::Builder;
 
 const DATA_DIR: &str = "/var/lib/palisade-agent";
 
@@ -100,6 +101,9 @@ struct Settings {
     /// Memory available to workloads, such as 4GiB [default: all]
     #[arg(long, value_name = "SIZE", value_parser = palisade_cli::args::size)]
     offer_memory: Option<u64>,
+    /// A setting of a driver, such as docker.allowHostNetwork=true; the value is JSON or text
+    #[arg(long = "driver-option", value_name = "DRIVER.KEY=VALUE", value_parser = driver_option)]
+    driver_options: Vec<(String, String, Value)>,
 }
 
 /// Placeholder of the shim's arguments; the shim is started before they are parsed.
@@ -108,6 +112,14 @@ pub struct Shim {
     /// Log level
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     rest: Vec<OsString>,
+}
+
+fn driver_option(text: &str) -> Result<(String, String, Value), String> {
+    let wrong = || "write DRIVER.KEY=VALUE, such as docker.allowHostNetwork=true".to_owned();
+    let (name, value) = text.split_once('=').ok_or_else(wrong)?;
+    let (driver, key) = name.split_once('.').ok_or_else(wrong)?;
+    let value = serde_json::from_str(value).unwrap_or_else(|_| Value::from(value));
+    Ok((driver.to_owned(), key.to_owned(), value))
 }
 
 fn ports(text: &str) -> Result<(u16, u16), String> {
@@ -137,6 +149,9 @@ impl Settings {
             config.node_name = name;
         }
         config.labels.extend(self.labels);
+        for (driver, key, value) in self.driver_options {
+            config.drivers.entry(driver).or_default().insert(key, value);
+        }
         if let Some((first, last)) = self.ports {
             (config.port_first, config.port_last) = (first, last);
         }
@@ -153,10 +168,10 @@ impl Settings {
 }
 
 impl Agent {
-    pub(super) fn run(self, global: &Global, executors: Executors) -> Outcome {
+    pub(super) fn run(self, global: &Global, builder: &Builder) -> Outcome {
         match self.verb {
             Verb::Join(join) => join.run(global),
-            Verb::Run(run) => run.run(executors),
+            Verb::Run(run) => run.run(builder),
             Verb::Plan(place) => {
                 let text = palisade_agent::plan::describe(&place.data_dir)
                     .map_err(|error| Failure::new(Exit::Error, chain(&error)))?;
@@ -216,7 +231,7 @@ fn exit_of(error: &JoinError) -> Exit {
 }
 
 impl Run {
-    fn run(self, executors: Executors) -> Outcome {
+    fn run(self, builder: &Builder) -> Outcome {
         crate::serve::log::start();
         let data_dir = self.place.data_dir;
         let mut config = Config::load(&data_dir).map_err(|error| Failure::usage(chain(&error)))?;
@@ -226,12 +241,13 @@ impl Run {
             config,
             shim: ShimCommand::current(),
             agent_version: VERSION.to_owned(),
-            executors,
+            executors: builder.executors(),
         };
         let runtime = super::large_runtime()?;
         let result = runtime.block_on(async {
             let stop = edge::stop(self.stop_with_stdin);
-            daemon::run(&TokioRuntime::shared(), options, stop).await
+            daemon::run_with_drivers(&TokioRuntime::shared(), options, &builder.drivers(), stop)
+                .await
         });
         // What still blocks a thread must not hold the process.
         runtime.shutdown_background();

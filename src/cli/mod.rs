@@ -139,7 +139,7 @@ fn parse_and_run(args: &[OsString], builder: Builder) -> Result<(Format, Outcome
         Noun::Completion(completion) => completion.run(command(&declared)),
         Noun::Init(init) => init.run(&global),
         Noun::Serve(serve) => serve.run(builder),
-        Noun::Agent(agent) => agent.run(&global, builder.executors()),
+        Noun::Agent(agent) => agent.run(&global, &builder),
         Noun::Hello(hello) => hello.run(),
         Noun::Shim(_) => Ok(()),
     };

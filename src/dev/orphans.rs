@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use palisade_agent::driver::{Driver, Process, ProcessDriver, ShimCommand};
-use palisade_cli::output::{Exit, Failure, Outcome};
+use palisade_agent::driver::{
+    Driver, Problem, Process, ProcessDriver, ShimCommand, docker::DockerDriver,
+};
+use palisade_cli::output::{self, Exit, Failure, Outcome};
 use palisade_client::edge;
 use rustix::process::Signal;
 
@@ -64,15 +66,28 @@ pub(super) async fn stop_instances_of(layout: &Layout, agent: u64) -> Outcome<us
     if !root.is_dir() {
         return Ok(0);
     }
-    let driver = ProcessDriver::new(root, ShimCommand::current());
-    let failed = |problem: palisade_agent::driver::Problem| {
+    let failed = |problem: Problem| {
         Failure::new(Exit::Error, format!("cannot stop the instances of agent-{agent}: {problem}"))
     };
-    driver.cancel_starts().await.map_err(failed)?;
+    let processes = ProcessDriver::new(root, ShimCommand::current());
+    processes.cancel_starts().await.map_err(failed)?;
+    let mut count = stop_all(&processes).await.map_err(failed)?;
+    if let Some(containers) = DockerDriver::of_agent(&layout.agent(agent)).await.map_err(failed)? {
+        if containers.is_available() {
+            count += stop_all(&containers).await.map_err(failed)?;
+        } else {
+            output::say(format!(
+                "warning: the container engine cannot be reached, so the containers of agent-{agent} may still run"
+            ));
+        }
+    }
+    Ok(count)
+}
+
+async fn stop_all(driver: &dyn Driver) -> Result<usize, Problem> {
     let running: Vec<_> = driver
         .list()
-        .await
-        .map_err(failed)?
+        .await?
         .into_iter()
         .filter(|one| matches!(one.process, Process::Running { .. }))
         .collect();
@@ -83,9 +98,8 @@ pub(super) async fn stop_instances_of(layout: &Layout, agent: u64) -> Outcome<us
             driver.kill(&one.id).await?;
             let _ = edge::within(KILL_LIMIT, driver.ended(&one.id)).await;
         }
-        Ok(())
+        Ok::<_, Problem>(())
     }))
-    .await
-    .map_err(failed)?;
+    .await?;
     Ok(running.len())
 }

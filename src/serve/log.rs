@@ -13,6 +13,8 @@ const FILTER_DEFAULT: &str = "info,openraft=error";
 pub fn start() {
     let filter =
         EnvFilter::try_from_env(FILTER_VARIABLE).unwrap_or_else(|_| EnvFilter::new(FILTER_DEFAULT));
+    // bollard logs whole requests, which hold the secrets of containers.
+    let filter = "bollard=off".parse().into_iter().fold(filter, EnvFilter::add_directive);
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)

@@ -19,6 +19,7 @@ mod audit;
 mod clones;
 mod codes;
 mod commands;
+mod containers;
 mod damage;
 mod failover;
 mod full_disk;

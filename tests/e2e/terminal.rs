@@ -34,6 +34,7 @@ impl<'a> Terminal<'a> {
         }
         tmux.env_remove("TMUX")
             .env("HOME", self.home.path())
+            .env("PALISADE_DOCKER_SOCKET", "off")
             .env("PALISADE_CONTEXT_FILE", self.home.context_file())
             .arg("-S")
             .arg(self.home.path().join("tmux"))

@@ -80,6 +80,8 @@ pub struct Track {
     pub kill_at: Option<Duration>,
     /// Why the last action failed.
     pub problem: Option<Problem>,
+    /// What its start is waiting for.
+    pub(crate) pending: Option<Problem>,
     /// It ended too often.
     pub crash_loop: bool,
     /// What its driver said of the run that was seen last.

@@ -65,6 +65,7 @@ pub(crate) fn instance_status(
         status.spec_version = instance.spec_version;
         status.restarts = instance.restarts;
         let details = &seen.track.details;
+        status.image_digest.clone_from(&details.image_digest);
         let last_end = match &instance.process {
             Process::Prepared => details.previous_end.as_ref(),
             Process::Running { pid, started_at_ms } => {
@@ -95,6 +96,9 @@ fn add_warnings(status: &mut InstanceStatus, details: &Details) {
         let separator = if status.message.is_empty() { "" } else { "; " };
         status.message = format!("{}{separator}{text}", status.message);
     };
+    if let Some(warning) = &details.warning {
+        add(&warning.code, warning.message.clone());
+    }
     if !details.not_enforced.is_empty() {
         let reasons = details.not_enforced.join(", ");
         add("LIMIT_NOT_ENFORCED", format!("this node cannot enforce a limit ({reasons})"));
@@ -121,6 +125,13 @@ pub fn phase(
     let up = spec.is_some_and(|spec| spec.wanted() != Wanted::Offline);
     let settled = seen.track.settles_at().is_some_and(|at| at <= now);
     let problem = seen.track.problem.as_ref();
+    let runs =
+        seen.instance.as_ref().is_some_and(|one| matches!(one.process, Process::Running { .. }));
+    if let Some(pending) = seen.track.pending.as_ref().filter(|_| up && !runs) {
+        let before = problem.map(|last| format!("; last attempt: {}", last.message));
+        let message = format!("{}{}", pending.message, before.unwrap_or_default());
+        return (InstancePhase::Pending, pending.code.clone(), message);
+    }
     let Some(instance) = &seen.instance else {
         return match (problem, up) {
             (Some(problem), true) => {
@@ -192,10 +203,13 @@ fn ended(
 fn describe(end: &End) -> (String, String) {
     let (code, message) = match &end.cause {
         Cause::NotStarted(problem) => (problem.code.as_str(), problem.message.clone()),
-        Cause::Rebooted => ("REBOOTED", "the machine was restarted".to_owned()),
+        Cause::Rebooted => {
+            ("REBOOTED", "the machine or its container engine was restarted".to_owned())
+        }
         Cause::Unknown => (
             "EXIT_UNKNOWN",
-            "it has ended, but its shim was killed before and could not see how".to_owned(),
+            "its exit status is unknown: its shim was killed or its container was removed"
+                .to_owned(),
         ),
         Cause::Exited if end.out_of_memory => {
             let what = match end.signal {

@@ -1,6 +1,6 @@
 //! Drivers: what runs instances on a node. Each verb is idempotent and addressed by instance id.
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use palisade_proto::agent as wire;
@@ -8,6 +8,9 @@ use palisade_proto::agent as wire;
 use crate::fence::Fence;
 
 mod cgroup;
+pub mod conformance;
+pub mod docker;
+mod factory;
 mod files;
 mod launch;
 pub mod log;
@@ -22,6 +25,8 @@ mod user;
 mod work;
 
 pub(crate) use cgroup::{Cgroup, oom_kills};
+pub(crate) use factory::create_all;
+pub use factory::{DriverContext, DriverFactory};
 pub(crate) use files::{
     Ended, InstanceDir, Limits, RunConfig, RunState, StopMark, read_json, write_json,
 };
@@ -68,7 +73,7 @@ pub enum Cause {
     Exited,
     /// It could not be started.
     NotStarted(Problem),
-    /// The machine was restarted meanwhile.
+    /// The machine or the container engine was restarted meanwhile.
     Rebooted,
     /// It is gone and nobody saw how: its shim was killed.
     Unknown,
@@ -157,6 +162,19 @@ pub struct Details {
     pub not_enforced: Vec<String>,
     /// How many of its processes the kernel has killed for lack of memory.
     pub oom_kills: u64,
+    /// The image that it was started from.
+    pub image_digest: String,
+    /// A problem that does not end the run, such as an engine that cannot be reached.
+    pub warning: Option<Problem>,
+}
+
+/// Where a port of an instance is reached from its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Endpoint {
+    /// At the instance's own address.
+    Direct(SocketAddr),
+    /// Through a proxy, which accepts connections even if the instance does not.
+    Proxy(SocketAddr),
 }
 
 /// What to start.
@@ -228,6 +246,27 @@ pub trait Driver: Send + Sync + 'static {
     /// Completes when [`Details::oom_kills`] exceeds `known`; never if the driver cannot tell.
     fn oom_killed(&self, _id: &str, _known: u64) -> BoxFuture<'static, ()> {
         Box::pin(std::future::pending())
+    }
+
+    /// Completes when the details of a running instance differ from `known`.
+    fn details_changed(&self, id: &str, known: &Details) -> BoxFuture<'static, ()> {
+        self.oom_killed(id, known.oom_kills)
+    }
+
+    /// Whether it can start instances now. New instances are placed only on nodes where this is true.
+    fn is_available(&self) -> bool {
+        true
+    }
+
+    /// Whether this error of [`Driver::start`] only means "not yet", as during an image pull. The instance is then pending
+    /// with that message, no failure is counted, and `start` is called again at once, so it should take about a second.
+    fn is_pending(&self, _problem: &Problem) -> bool {
+        false
+    }
+
+    /// Where to reach a port, given by its number on the node or in the instance. `None`: on the node's own addresses.
+    fn endpoint(&self, _id: &str, _port: u16) -> Option<Endpoint> {
+        None
     }
 
     /// What it uses, if that can be known.

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{config::ConfigError, environment, fence::Fence};
 
-const STOP_GRACE_MS_DEFAULT: u64 = 10_000;
+pub(super) const STOP_GRACE_MS_DEFAULT: u64 = 10_000;
 const PASSABLE: u32 = 0o711;
 pub(super) const PATH_DEFAULT: &str =
     "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -153,7 +153,7 @@ pub(super) fn ports_are_free(ports: &[wire::Port]) -> Result<(), Problem> {
     Ok(())
 }
 
-fn misconfigured(error: ConfigError) -> Problem {
+pub(super) fn misconfigured(error: ConfigError) -> Problem {
     Problem::new("AGENT_MISCONFIGURED", error.to_string())
 }
 
@@ -207,7 +207,7 @@ fn variables(
     Ok(env)
 }
 
-fn write_file(
+pub(super) fn write_file(
     work: &Path,
     name: &str,
     content: &[u8],

@@ -39,11 +39,11 @@ use crate::edge::blocking;
 
 const START_LIMIT_S: i64 = 20;
 /// Starts under way at one time. More only take the CPU from the node's other processes.
-const STARTS_PER_CPU: usize = 4;
+pub(super) const STARTS_PER_CPU: usize = 4;
 /// How often a shim that could not be replaced is tried again.
 const ATTACH_AGAIN: Duration = Duration::from_secs(5);
-const LOG_BYTES_MAX: u64 = 10 << 20;
-const LOG_FILES_MAX: u32 = 5;
+pub(super) const LOG_BYTES_MAX: u64 = 10 << 20;
+pub(super) const LOG_FILES_MAX: u32 = 5;
 
 /// How this program is run as the shim.
 #[derive(Clone, Debug)]
@@ -415,6 +415,7 @@ impl Inner {
             previous_end: config.and_then(|config| config.previous).map(Ended::end),
             oom_kills: state.as_ref().map_or(0, RunState::oom_kills),
             not_enforced: state.map(|state| state.not_enforced).unwrap_or_default(),
+            ..Details::default()
         })
     }
 }

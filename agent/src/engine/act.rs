@@ -10,6 +10,9 @@ use crate::{
     driver::{Problem, Start},
 };
 
+/// The pause before a pending start is repeated.
+const PENDING_PAUSE: Duration = Duration::from_millis(20);
+
 type Work = BoxFuture<'static, Result<(), Problem>>;
 
 impl Engine {
@@ -28,7 +31,9 @@ impl Engine {
                 return;
             }
         };
-        tracing::info!(%action, "acting");
+        if self.observed.get(&id).is_none_or(|seen| seen.track.pending.is_none()) {
+            tracing::info!(%action, "acting");
+        }
         self.observed.entry(id.clone()).or_default().track.busy = true;
         let inputs = self.to_self.clone();
         let task = async move {
@@ -84,10 +89,18 @@ impl Engine {
     pub(super) async fn done(&mut self, id: &str, problem: Option<Problem>, now: Duration) {
         if let Some(seen) = self.observed.get_mut(id) {
             seen.track.busy = false;
+            seen.track.pending = None;
         }
         self.agenda.now(id);
         self.inspect(id).await;
         if let Some(problem) = problem {
+            if self.driver(id).is_some_and(|driver| driver.is_pending(&problem))
+                && let Some(seen) = self.observed.get_mut(id)
+            {
+                seen.track.pending = Some(problem);
+                seen.track.next_try = Some(now + PENDING_PAUSE);
+                return;
+            }
             self.failed(id, problem, now);
             // A start that timed out, for example, may still take effect.
             self.uncertain.at(id, now + INSPECT_AGAIN);

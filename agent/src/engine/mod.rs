@@ -242,10 +242,13 @@ impl Engine {
             Input::Done(id, problem) => self.done(&id, problem, now).await,
             Input::Changed(id, run) => self.changed(&id, run).await,
             Input::Probed(id, run, result) => {
+                let has_driver = self.driver(&id).is_some_and(|driver| driver.is_available());
                 if let Some(monitor) = self.monitors.get_mut(&id)
                     && monitor.run() == run
                 {
-                    monitor.finish(result, now);
+                    if has_driver || !monitor.skip_without_driver(now) {
+                        monitor.finish(result, now);
+                    }
                     self.agenda.now(&id);
                 }
             }

@@ -9,7 +9,7 @@ use futures::future::{Either, select};
 use super::{Engine, Input};
 use crate::{
     converge::Policy,
-    driver::{Instance, Process, SharedDriver},
+    driver::{Details, Instance, Process, SharedDriver},
 };
 
 /// How long after a failure a driver or an instance is inspected again.
@@ -86,7 +86,7 @@ impl Engine {
                 self.uncertain.at(id, self.parts.rt.now() + INSPECT_AGAIN);
             }
         }
-        let (run, oom_kills) = (instance.run, seen.track.details.oom_kills);
+        let (run, details) = (instance.run, seen.track.details.clone());
         let running = matches!(instance.process, Process::Running { .. });
         if seen.instance.is_none() && instance.process == Process::Prepared {
             // A start that an earlier agent began may still be under way.
@@ -94,7 +94,7 @@ impl Engine {
         }
         seen.instance = Some(instance);
         if running && self.watched.insert(id.to_owned(), run) != Some(run) {
-            self.watch(driver.clone(), id.to_owned(), run, oom_kills);
+            self.watch(driver.clone(), id.to_owned(), run, details);
         }
     }
 
@@ -102,11 +102,11 @@ impl Engine {
         self.instance_spec(id).map_or_else(|| Policy::of(&Default::default()), Policy::of)
     }
 
-    /// Waits, in a task of its own, for the end of a run or an out-of-memory kill in it.
-    fn watch(&self, driver: SharedDriver, id: String, run: u32, oom_kills: u64) {
+    /// Waits, in a task of its own, for the end of a run or a change of its details.
+    fn watch(&self, driver: SharedDriver, id: String, run: u32, details: Details) {
         let (rt, inputs) = (self.parts.rt.clone(), self.to_self.clone());
         let task = async move {
-            let event = select(driver.ended(&id), driver.oom_killed(&id, oom_kills));
+            let event = select(driver.ended(&id), driver.details_changed(&id, &details));
             let ended = matches!(event.await, Either::Left(_));
             // A driver that cannot wait returns at once, which must not become a busy loop.
             if ended && !has_ended(&driver, &id, run).await {

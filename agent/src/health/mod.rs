@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use palisade_proto::agent::{HealthCheck, InstanceSpec, health_check::Kind};
 
+mod endpoint;
 mod probe;
 
 pub use probe::NetProber;
@@ -148,6 +149,15 @@ impl Monitor {
         }
         self.probing = true;
         Some(self.kind.clone())
+    }
+
+    /// Discards the probe under way if it needed the instance's driver, which is not available. Returns whether it did.
+    pub(crate) fn skip_without_driver(&mut self, now: Duration) -> bool {
+        let needs_driver = matches!(self.kind, Kind::Exec(_));
+        if needs_driver {
+            (self.probing, self.next_at) = (false, now + self.interval);
+        }
+        needs_driver
     }
 
     /// Takes the result of the probe under way.

@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use super::{Probe, Prober};
-use crate::driver::SharedDriver;
+use crate::driver::{Endpoint, SharedDriver};
 
 const ANSWER_BYTES_MAX: usize = 4096;
 
@@ -34,8 +34,18 @@ impl NetProber {
 
 impl Prober for NetProber {
     fn probe(&self, probe: Probe) -> BoxFuture<'static, Result<(), String>> {
-        let hosts = self.hosts.clone();
+        let mut probe = probe;
+        let mut hosts = self.hosts.clone();
+        let endpoint = self
+            .drivers
+            .get(&probe.driver)
+            .and_then(|driver| super::endpoint::redirect(driver.as_ref(), &mut probe, &mut hosts));
         match probe.kind {
+            Kind::Tcp(tcp) if matches!(endpoint, Some(Endpoint::Proxy(_))) => {
+                Box::pin(async move {
+                    super::endpoint::stays_open(connect(&hosts, tcp.port).await?).await
+                })
+            }
             Kind::Tcp(tcp) => Box::pin(async move { connect(&hosts, tcp.port).await.map(drop) }),
             Kind::Http(http) => Box::pin(async move { get(&hosts, http.port, &http.path).await }),
             Kind::Exec(exec) => {

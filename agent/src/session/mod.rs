@@ -270,12 +270,16 @@ impl Session {
                     return End::Lost("the stream takes nothing any more".to_owned());
                 }
             }
-            if now >= next_inventory {
+            let is_stale = self.drivers.values().any(|driver| {
+                driver.is_available() != told.drivers.iter().any(|name| name == driver.name())
+            });
+            if now >= next_inventory || is_stale {
                 next_inventory = now + INVENTORY_EVERY;
                 let facts = (self.inventory)();
-                if facts != told {
-                    told.clone_from(&facts);
-                    let _ = link.control.try_send(message(up::Msg::Inventory(facts)));
+                if facts != told
+                    && link.control.try_send(message(up::Msg::Inventory(facts.clone()))).is_ok()
+                {
+                    told = facts;
                 }
             }
             if renewal.due(rt.as_ref()) && self.renew(server, renewal).await {

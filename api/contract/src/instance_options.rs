@@ -2,6 +2,9 @@
 //!
 //! These types gain fields over time. Start from `default()` and set the fields that you need.
 
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Optional settings of one instance.
@@ -24,6 +27,47 @@ pub struct InstanceOptions {
 pub struct Container {
     /// The image reference.
     pub image: String,
+    /// The image to run in place of what the tag means now: `repository@sha256:…`, or an image id.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub digest: String,
+    /// When the image is pulled.
+    pub pull: PullPolicy,
+    /// The entry of the instance's `secret_env` that holds registry credentials.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub pull_secret: String,
+    /// How many items at the start of the instance's `command` replace the image's entrypoint.
+    pub entrypoint_len: u32,
+    /// Ports in the container, by name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub ports: BTreeMap<String, u16>,
+    /// Whether the engine's init program runs as process 1.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub init: bool,
+    /// Whether it uses the node's network.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub host_network: bool,
+    /// Whether it runs in privileged mode.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub privileged: bool,
+    /// Capabilities to add.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub cap_add: Vec<String>,
+    /// Devices of the node.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub devices: Vec<String>,
+}
+
+/// When an image is pulled.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum PullPolicy {
+    /// When the node does not have it.
+    #[default]
+    IfMissing,
+    /// Each time that a new version resolves its tag.
+    Always,
+    /// Never: the node must have it.
+    Never,
 }
 
 /// A directory of the node that an instance can use. It has either `volume` or `host_path`.

@@ -163,6 +163,9 @@ pub struct NodeStatus {
     pub instances: Vec<InstanceStatus>,
     /// What it could not do.
     pub conditions: Vec<Condition>,
+    /// The digest of the image that each container was started from.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub images: BTreeMap<InstanceId, String>,
 }
 
 /// What one instance does, as its agent sees it.

@@ -202,6 +202,7 @@ impl Watch {
         } else if good == wanted && newest < wanted {
             line.push_str(&format!(", {newest} of the newest version"));
         }
+        line.push_str(&pulling(instances));
         let is_odd = matches!(text(workload, "/status/phase"), Some("degraded" | "pending"));
         if let Some(message) = text(workload, "/status/message").filter(|_| is_odd) {
             line.push_str(&format!(" ({message})"));
@@ -316,6 +317,12 @@ impl Watch {
             self.name
         ))
     }
+}
+
+/// The progress of an image pull that an instance waits for, to append to a progress line.
+fn pulling(instances: &[Value]) -> String {
+    let pulling = instances.iter().find(|one| text(one, "/status/code") == Some("IMAGE_PULLING"));
+    pulling.map_or_else(String::new, |one| format!(" ({})", cell(one, "/status/message")))
 }
 
 fn phase(instance: &Value) -> &str {

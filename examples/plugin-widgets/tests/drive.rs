@@ -150,6 +150,7 @@ impl Cluster {
         Command::new(env!("CARGO_BIN_EXE_plugin-widgets"))
             .args(args)
             .env("PALISADE_CONTEXT_FILE", self.context())
+            .env("PALISADE_DOCKER_SOCKET", "off")
             .output()
             .expect("the binary runs")
     }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use palisade_contract::{
     Context, Error, NodeId, Result, WorkloadId,
+    instance_options::InstanceOptions,
     node::{InstanceSpec, Node, Wanted},
     node_spec::NodeSpecPart,
 };
@@ -65,12 +66,20 @@ fn fitting(cx: &Context, view: &View, node: &NodeId) -> Result<(NodeSpecPart, Ve
         let Some(mut instance) = instance(workload, spec, &row) else { continue };
         instance.secret_env = secrets::uses(cx, view, spec)?;
         instance.user = crate::tenancy::user(cx, view, spec)?;
-        let size = serde_json::to_vec(&instance).map_err(Error::internal)?.len();
+        let mut options = InstanceOptions::default();
+        let digest = version.as_ref().map_or("", |version| &version.value.image_digest);
+        options.container = spec.container_options(digest);
+        let options = (options != InstanceOptions::default()).then_some(options);
+        let mut size = serde_json::to_vec(&instance).map_err(Error::internal)?.len();
+        if let Some(options) = &options {
+            size += serde_json::to_vec(options).map_err(Error::internal)?.len();
+        }
         if bytes + size > PART_BYTES_MAX {
             left_out.push(row.name);
             continue;
         }
         bytes += size;
+        part.instance_options.extend(options.map(|options| (row.id.clone(), options)));
         part.instances.insert(row.id, instance);
     }
     Ok((part, left_out))

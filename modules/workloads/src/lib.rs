@@ -8,6 +8,7 @@
 mod adopt;
 mod blocked;
 mod contribution;
+mod digest;
 mod hold;
 mod limits;
 mod lookup;

@@ -63,6 +63,9 @@ pub struct VersionRow {
     /// The rollout that it started, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutRow>,
+    /// The image that all its instances run; empty until one has reported it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub image_digest: String,
 }
 
 /// The state of a rollout.
@@ -153,6 +156,9 @@ pub struct Seen {
     pub code: String,
     /// The generation that its process was started from; 0: not said.
     pub generation: u64,
+    /// The image that its container was started from.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub image_digest: String,
 }
 
 impl Default for Seen {
@@ -166,6 +172,7 @@ impl Default for Seen {
             message: String::new(),
             code: String::new(),
             generation: 0,
+            image_digest: String::new(),
         }
     }
 }
@@ -181,6 +188,7 @@ impl From<&InstanceStatus> for Seen {
             message: status.message.clone(),
             code: status.code.clone(),
             generation: status.spec_version,
+            image_digest: String::new(),
         }
     }
 }

@@ -13,7 +13,7 @@ use palisade_state::{Tx, View};
 use serde_json::json;
 
 use crate::{
-    RECONCILE_KIND, port_conflict,
+    RECONCILE_KIND, digest, port_conflict,
     records::{BY_NODE, INSTANCES, InstanceRow, Life, Seen},
     told::Told,
     versions,
@@ -26,6 +26,7 @@ use crate::{
 pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) -> Result<()> {
     let view = tx.view().clone();
     let mut told = Told::new(view.clone());
+    let mut pins = digest::Pins::default();
     let reported: BTreeMap<&InstanceId, &InstanceStatus> =
         status.instances.iter().map(|instance| (&instance.id, instance)).collect();
     for (key, row) in INSTANCES.by_index(&view, BY_NODE, node.as_str())? {
@@ -33,7 +34,10 @@ pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) ->
         let seen = reported.get(&row.id).copied();
         match (row.life, seen) {
             (Life::Live, Some(seen)) if port_conflict::resolve(cx, tx, &row, seen)? => {}
-            (_, Some(seen)) if row.is_live() || row.spared => note(tx, key, row, seen)?,
+            (_, Some(seen)) if row.is_live() || row.spared => {
+                let image_digest = digest::reported(status, &row.id);
+                note(tx, &mut pins, key, row, Seen { image_digest, ..Seen::from(seen) })?;
+            }
             (Life::Live, None) | (_, Some(_)) => {}
             (Life::Leaving { told: was_told, .. }, None) => {
                 // The agent follows a spec without it and does not have it. One that was never
@@ -63,8 +67,13 @@ fn is_healthy_at_start(view: &View, row: &InstanceRow, seen: &Seen) -> Result<bo
     }))
 }
 
-fn note(tx: &mut Tx, key: String, mut row: InstanceRow, seen: &InstanceStatus) -> Result<()> {
-    let mut seen = Seen::from(seen);
+fn note(
+    tx: &mut Tx,
+    pins: &mut digest::Pins,
+    key: String,
+    mut row: InstanceRow,
+    mut seen: Seen,
+) -> Result<()> {
     if is_healthy_at_start(tx.view(), &row, &seen)? {
         seen.phase = InstancePhase::Healthy;
     }
@@ -78,6 +87,7 @@ fn note(tx: &mut Tx, key: String, mut row: InstanceRow, seen: &InstanceStatus) -
     let now_ms = tx.view().clock().now_ms;
     let affects_rollout =
         row.trial.as_mut().is_some_and(|trial| trial.observe(&before, &row.seen, now_ms));
+    pins.enforce(tx, &mut row, &before)?;
     tx.put(&INSTANCES, &key, &row)?;
     if before.phase == row.seen.phase
         && before.generation == row.seen.generation

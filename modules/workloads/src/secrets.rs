@@ -30,7 +30,10 @@ pub fn require(cx: &Context, tx: &mut Tx, spec: &Spec, problems: &mut Problems) 
         })?;
         match port.require(tx, &spec.tenant, secret) {
             Err(error) if error.code == Code::NotFound => {
-                let at = format!("/task/env/{}/secret", pointer_segment(variable));
+                let at = match *variable == *crate::spec::PULL_SECRET {
+                    true => "/task/container/pullSecret/secret".to_owned(),
+                    false => format!("/task/env/{}/secret", pointer_segment(variable)),
+                };
                 problems.add(at, missing(&spec.tenant, &secret.secret));
             }
             other => other?,

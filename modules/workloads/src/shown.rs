@@ -99,6 +99,9 @@ pub struct InstanceCondition {
     pub started_at: Option<String>,
     /// How its process last ended.
     pub last_exit: Option<ExitRecord>,
+    /// The image that its container was started from: `repository@sha256:…`, or the id of an image without a registry.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image_digest: Option<String>,
     /// Why nodes do not take it while it waits.
     pub misfits: Vec<Misfit>,
 }
@@ -237,6 +240,7 @@ pub fn instance(
             pid: Some(row.seen.pid).filter(|pid| *pid > 0),
             started_at: Some(row.seen.started_at_ms).filter(|ms| *ms > 0).map(rfc3339),
             last_exit: row.seen.last_exit.as_ref().map(ExitRecord::from),
+            image_digest: Some(row.seen.image_digest.clone()).filter(|digest| !digest.is_empty()),
             misfits,
         },
         revision,

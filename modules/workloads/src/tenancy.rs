@@ -70,6 +70,26 @@ pub(crate) fn check_user(
     Ok(())
 }
 
+/// Refuses the container settings with which an isolated tenant could reach the node.
+pub(crate) fn check_container(
+    cx: &Context,
+    view: &View,
+    spec: &Spec,
+    problems: &mut Problems,
+) -> Result<()> {
+    let tenant = &spec.tenant;
+    for field in spec.task.container.privileges() {
+        if isolated_user(cx, view, tenant)?.is_some() {
+            let message = format!(
+                "is not allowed, because tenant {tenant} is isolated: remove it, or ask a cluster-admin to run \
+                 `palisade tenant set-isolation {tenant} off`"
+            );
+            problems.add(format!("/task/container/{field}"), message);
+        }
+    }
+    Ok(())
+}
+
 /// Charges what is there already: a replica of an earlier version charged nothing.
 pub(crate) fn settle(cx: &Context, tx: &mut Tx, workload: &WorkloadRow) -> Result<()> {
     let (tenant, subject) = (&workload.spec.tenant, subject(&workload.id));

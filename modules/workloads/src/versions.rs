@@ -111,7 +111,7 @@ pub fn save_rollout(
 /// # Errors
 /// A record cannot be written.
 pub fn first(tx: &mut Tx, workload: &WorkloadRow, by: &str) -> Result<()> {
-    put(tx, workload, "apply", by, None)?;
+    put(tx, workload, "apply", by, None, String::new())?;
     store(tx, workload, Change::Created, "apply")
 }
 
@@ -137,12 +137,13 @@ pub fn advance(
         ..before.clone()
     };
     let reason = cause.reason();
+    let digest = crate::digest::inherited(tx, before, &after.spec, &cause)?;
     let previous = rollout_in(tx, before)?;
     let rollout = match same {
         true => previous,
         false => start(tx.view(), (before, previous), rows, &after.spec, cause)?,
     };
-    put(tx, &after, &reason, by, rollout.clone().filter(|_| !same))?;
+    put(tx, &after, &reason, by, rollout.clone().filter(|_| !same), digest)?;
     store(tx, &after, Change::Updated, &reason)?;
     trim(tx, &after, rollout.as_ref().and_then(|rollout| rollout.fallback), rows)?;
     Ok((after, rollout))
@@ -189,8 +190,10 @@ fn put(
     reason: &str,
     by: &str,
     rollout: Option<RolloutRow>,
+    image_digest: String,
 ) -> Result<()> {
     let version = VersionRow {
+        image_digest,
         spec: workload.spec.clone(),
         reason: reason.to_owned(),
         by: by.to_owned(),

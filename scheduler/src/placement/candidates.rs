@@ -41,7 +41,13 @@ pub fn misfit(machine: &Machine, class: &Class) -> Option<String> {
         return Some(format!("lacks {word} {}", missing.join(", ")));
     }
     if !machine.drivers.contains(&class.driver) {
-        return Some(format!("lacks driver {}", class.driver));
+        let has_engine = machine.drivers.iter().any(|driver| driver == "docker");
+        return Some(match class.driver.split('.').next() {
+            Some("docker") if !has_engine => {
+                "lacks driver docker: its agent reaches no Docker or Podman engine".to_owned()
+            }
+            _ => format!("lacks driver {}", class.driver),
+        });
     }
     None
 }

@@ -93,7 +93,10 @@ fn every_reason_is_told_in_words() {
     assert_eq!(reason(small(), &wants_ssd), "lacks label disk=ssd");
     let mut docker = ask("1", 1, 1);
     "docker".clone_into(&mut docker.class.driver);
-    assert_eq!(reason(small(), &docker), "lacks driver docker");
+    assert_eq!(
+        reason(small(), &docker),
+        "lacks driver docker: its agent reaches no Docker or Podman engine"
+    );
     let mut excluded = ask("1", 1, 1);
     excluded.class.excludes.push("n".to_owned());
     assert_eq!(reason(small(), &excluded), "among placement.excludes");

@@ -1,6 +1,6 @@
 //! A cluster of `palisade dev`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
@@ -28,8 +28,15 @@ impl Dev {
     /// Starts one and waits until it is ready.
     #[track_caller]
     pub fn start() -> Self {
+        Self::with_engine(Path::new("off"))
+    }
+
+    /// As [`Dev::start`], with agents that use the container engine at this socket.
+    #[track_caller]
+    pub fn with_engine(socket: &Path) -> Self {
         let slot = Slot::take();
-        let dev = Self { home: Home::new(), _slot: slot };
+        let mut dev = Self { home: Home::new(), _slot: slot };
+        dev.home.engine = socket.to_owned();
         dev.up(&[]).ok();
         dev
     }

@@ -85,12 +85,14 @@ impl Drop for Slot {
 /// A directory of its own, with a context file of its own.
 pub struct Home {
     dir: tempfile::TempDir,
+    /// The socket of the container engine that its agents use, or `off`.
+    pub engine: PathBuf,
 }
 
 impl Home {
     pub fn new() -> Self {
         let dir = tempfile::Builder::new().prefix("palisade-e2e-").tempdir().unwrap();
-        Self { dir }
+        Self { dir, engine: "off".into() }
     }
 
     pub fn path(&self) -> &Path {
@@ -118,6 +120,7 @@ impl Home {
             .args(args)
             .current_dir(self.path())
             .env("HOME", self.path())
+            .env("PALISADE_DOCKER_SOCKET", &self.engine)
             .env("PALISADE_CONTEXT_FILE", self.context_file())
             .stdin(Stdio::null());
         command

@@ -26,7 +26,7 @@ fn let_go(world: &World) {
     world.settle();
     for node in world.nodes() {
         let generation = world.generation(&node);
-        world.report(&node, &NodeStatus { generation, instances: vec![], conditions: vec![] });
+        world.report(&node, &NodeStatus { generation, ..NodeStatus::default() });
     }
     world.settle();
 }

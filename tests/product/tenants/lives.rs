@@ -105,7 +105,7 @@ fn agents_let_go(place: &Place) {
     for _ in 0..5 {
         for node in world.nodes() {
             let generation = world.generation(&node);
-            world.report(&node, &NodeStatus { generation, instances: vec![], conditions: vec![] });
+            world.report(&node, &NodeStatus { generation, ..NodeStatus::default() });
         }
         world.settle();
     }

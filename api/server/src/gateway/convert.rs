@@ -68,8 +68,12 @@ pub fn facts_from_wire(inventory: wire::Inventory) -> HostFacts {
 /// What an agent reports. An instance whose id is none of ours is left out.
 #[must_use]
 pub fn status_from_wire(status: wire::Status) -> NodeStatus {
+    let containers = status.instances.iter().filter(|one| !one.image_digest.is_empty());
     NodeStatus {
         generation: status.generation,
+        images: containers
+            .filter_map(|one| Some((InstanceId::parse(&one.id)?, one.image_digest.clone())))
+            .collect(),
         instances: status.instances.into_iter().filter_map(instance_from_wire).collect(),
         conditions: status
             .conditions

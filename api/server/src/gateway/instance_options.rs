@@ -1,11 +1,32 @@
 //! Adds an instance's [`InstanceOptions`] to its spec on the wire.
 
-use palisade_contract::instance_options::InstanceOptions;
+use palisade_contract::instance_options::{Container, InstanceOptions, PullPolicy};
 use palisade_proto::agent as wire;
+
+fn container_to_wire(container: &Container) -> wire::Container {
+    let pull = match container.pull {
+        PullPolicy::IfMissing => wire::PullPolicy::PullIfMissing,
+        PullPolicy::Always => wire::PullPolicy::PullAlways,
+        PullPolicy::Never => wire::PullPolicy::PullNever,
+    };
+    wire::Container {
+        image: container.image.clone(),
+        digest: container.digest.clone(),
+        pull: pull.into(),
+        pull_secret: container.pull_secret.clone(),
+        entrypoint_len: container.entrypoint_len,
+        ports: container.ports.iter().map(|(name, port)| (name.clone(), (*port).into())).collect(),
+        init: container.init,
+        host_network: container.host_network,
+        privileged: container.privileged,
+        cap_add: container.cap_add.clone(),
+        devices: container.devices.clone(),
+    }
+}
 
 pub(super) fn apply(options: &InstanceOptions, spec: &mut wire::InstanceSpec) {
     if let Some(container) = &options.container {
-        spec.container = Some(wire::Container { image: container.image.clone() });
+        spec.container = Some(container_to_wire(container));
     }
 
     let mounts = options.mounts.iter().map(|mount| wire::Mount {

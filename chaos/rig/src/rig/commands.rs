@@ -53,7 +53,7 @@ impl Binary {
         for name in ["PALISADE_ADDR", "PALISADE_TOKEN", "PALISADE_CACERT", "PALISADE_CONTEXT"] {
             command.env_remove(name);
         }
-        command.env("PALISADE_CONTEXT_FILE", context_file);
+        command.env("PALISADE_CONTEXT_FILE", context_file).env("PALISADE_DOCKER_SOCKET", "off");
         let output =
             command.output().await.with_context(|| format!("cannot run {}", self.0.display()))?;
         if !output.status.success() {

@@ -61,11 +61,15 @@ impl Launch {
         let mut words = self.within.iter();
         let Some(first) = words.next() else {
             let mut command = Command::new(&self.program);
-            command.args(&self.args);
+            command.args(&self.args).env("PALISADE_DOCKER_SOCKET", "off");
             return command;
         };
         let mut command = Command::new(first);
-        command.args(words).arg(&self.program).args(&self.args);
+        command
+            .args(words)
+            .arg(&self.program)
+            .args(&self.args)
+            .env("PALISADE_DOCKER_SOCKET", "off");
         command
     }
 }

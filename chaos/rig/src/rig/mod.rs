@@ -152,7 +152,7 @@ pub struct Rig {
     pub(crate) seats: Vec<Seat>,
     /// The processes of the seats.
     pub replicas: Vec<Arc<Member>>,
-    pub(crate) agents: Vec<Arc<Member>>,
+    pub agents: Vec<Arc<Member>>,
     /// How to reach the cluster.
     pub access: Arc<Access>,
     pub(crate) http: Http,

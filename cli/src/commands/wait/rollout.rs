@@ -81,6 +81,7 @@ impl Watch {
                 }
                 let good = number(rollout, "/good");
                 let mut line = format!("{name}: {good} of {wanted} updated, {healthy} healthy");
+                line.push_str(&super::pulling(instances));
                 // A rollout looks blocked for a moment before it stops an old instance to free a port.
                 if state != "blocked" && text(workload, "/status/phase") == Some("degraded") {
                     line.push_str(&format!(" ({})", cell(workload, "/status/message")));

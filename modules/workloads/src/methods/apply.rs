@@ -15,7 +15,7 @@ use crate::{
     records::{BY_NAME, InstanceRow, RolloutRow, WORKLOADS, WorkloadRow},
     secrets,
     shown::{self, WorkloadRecord},
-    spec::Spec,
+    spec::{DOCKER, Spec},
     tenancy,
     versions::{self, Cause},
 };
@@ -57,7 +57,10 @@ pub(super) struct Submitted {
 impl<'de> Deserialize<'de> for Submitted {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let value = Value::deserialize(deserializer)?;
-        let spec = Spec::deserialize(&value).map_err(de::Error::custom)?;
+        let mut spec = Spec::deserialize(&value).map_err(de::Error::custom)?;
+        if spec.task.image.is_some() && value.get("driver").is_none() {
+            DOCKER.clone_into(&mut spec.driver);
+        }
         Ok(Self { spec, has_count: value.get("count").is_some() })
     }
 }
@@ -88,6 +91,7 @@ pub(super) fn apply(cx: &MethodContext, tx: &mut Tx, input: Submitted) -> Result
     cx.context.ports.capacity.get()?.check(&spec.resources, "/resources", &mut problems);
     secrets::require(&cx.context, tx, &spec, &mut problems)?;
     tenancy::check_user(&cx.context, tx.view(), &spec, &mut problems)?;
+    tenancy::check_container(&cx.context, tx.view(), &spec, &mut problems)?;
     let path = spec.workload.take();
     let found = find(tx, &spec)?;
     let is_named = |path: &String| {

@@ -20,7 +20,6 @@ const LABELS_MAX: usize = 64;
 const LABEL_BYTES_MAX: usize = 253;
 const NODES_MAX: usize = 256;
 
-const DRIVERS_LATER: [&str; 4] = ["docker", "oci", "nspawn", "qemu"];
 const SIGNALS: [&str; 8] =
     ["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGUSR1", "SIGUSR2", "SIGKILL", "SIGWINCH"];
 
@@ -79,6 +78,7 @@ impl Check for Spec {
         }
         self.check_driver(at, problems);
         self.task.check(&format!("{at}/task"), problems);
+        self.check_container(at, problems);
         self.check_ports(at, problems);
         self.placement.check(&format!("{at}/placement"), problems);
         if let Some(health) = &self.health {
@@ -103,21 +103,6 @@ impl Check for Spec {
 }
 
 impl Spec {
-    fn check_driver(&self, at: &str, problems: &mut Problems) {
-        let here = format!("{at}/driver");
-        match self.driver.as_str() {
-            "process" => {}
-            known if DRIVERS_LATER.contains(&known) => {
-                problems.add(here, format!("driver {known} is not supported yet; use process"));
-            }
-            other => {
-                let hint = nearest(other, std::iter::once("process").chain(DRIVERS_LATER))
-                    .map_or_else(String::new, |near| format!("; did you mean {near:?}?"));
-                problems.add(here, format!("no such driver; known: process{hint}"));
-            }
-        }
-    }
-
     fn check_ports(&self, at: &str, problems: &mut Problems) {
         at_most(problems, format!("{at}/ports"), self.ports.len(), PORTS_MAX);
         let (mut names, mut numbers) = (BTreeSet::new(), BTreeSet::new());
@@ -171,7 +156,7 @@ impl Spec {
 
 impl Check for Task {
     fn check(&self, at: &str, problems: &mut Problems) {
-        if self.command.first().is_none_or(String::is_empty) {
+        if self.command.first().map_or(self.image.is_none(), String::is_empty) {
             problems.add(format!("{at}/command"), "must name a program");
         }
         at_most(problems, format!("{at}/command"), self.command.len(), ARGS_MAX);
@@ -197,7 +182,7 @@ impl Check for Task {
         no_zero_byte(problems, format!("{at}/workingDir"), &self.working_dir);
         no_zero_byte(problems, format!("{at}/user"), &self.user);
         self.check_files(&format!("{at}/files"), problems);
-        let fields = [("image", &self.image), ("secrets", &self.secrets), ("mounts", &self.mounts)];
+        let fields = [("secrets", &self.secrets), ("mounts", &self.mounts)];
         later(problems, at, &fields);
     }
 }

@@ -56,7 +56,9 @@ impl Spec {
     fn canonical(&self) -> Self {
         let mut spec = self.clone();
         spec.workload = None;
-        spec.task.command.append(&mut spec.task.args);
+        if spec.task.image.is_none() {
+            spec.task.command.append(&mut spec.task.args);
+        }
         spec.ports.sort_by(|a, b| a.name.cmp(&b.name));
         spec.placement = spec.placement.canonical();
         spec.update.canary = spec.update.canary.filter(|canaries| *canaries > 0);

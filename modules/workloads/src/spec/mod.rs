@@ -4,6 +4,7 @@
 //! known here too, so that they are refused as "not supported yet" and never ignored.
 
 mod check;
+mod container;
 mod meaning;
 mod span;
 
@@ -18,6 +19,8 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use container::ContainerSpec;
+pub(crate) use container::{DOCKER, PULL_SECRET};
 pub use span::Span;
 
 /// Instances that one workload may have.
@@ -61,7 +64,7 @@ pub struct Spec {
     /// The pool whose nodes run it.
     #[serde(default = "default_pool")]
     pub pool: String,
-    /// What runs its instances: `process`.
+    /// The driver that runs its instances. Default: `docker` if `task.image` is set, otherwise `process`.
     #[serde(default = "default_driver")]
     pub driver: String,
     /// What its instances are.
@@ -121,7 +124,8 @@ pub struct Spec {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Task {
-    /// The program, and its first arguments.
+    /// The program and its first arguments. Optional with `image`, where it replaces the entrypoint.
+    #[serde(default)]
     pub command: Vec<String>,
     /// More arguments.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -139,9 +143,12 @@ pub struct Task {
     /// Files written into the instance's directory before it starts, by relative path.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub files: BTreeMap<String, String>,
-    /// Not supported yet.
+    /// The container image, such as `redis:7` or `registry.example.com/app@sha256:…`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub image: Option<Later>,
+    pub image: Option<String>,
+    /// More settings of the container.
+    #[serde(default, skip_serializing_if = "ContainerSpec::is_default")]
+    pub container: ContainerSpec,
     /// Not supported yet: secrets are in `env`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secrets: Option<Later>,
@@ -170,6 +177,10 @@ pub struct PortSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 65535))]
     pub port: Option<u16>,
+    /// The port that the container listens on. Default: the same number as on the node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 65535))]
+    pub container_port: Option<u16>,
 }
 
 /// Where instances may run.
@@ -388,12 +399,13 @@ impl Task {
         self.env.iter().filter_map(text).collect()
     }
 
-    /// The variables that are secrets.
+    /// The secrets that it uses, by their keys in an instance's `secret_env`.
     pub fn secrets(&self) -> impl Iterator<Item = (&String, &SecretRef)> {
-        self.env.iter().filter_map(|(name, value)| match value {
+        let variables = self.env.iter().filter_map(|(name, value)| match value {
             EnvValue::Secret(secret) => Some((name, secret)),
             EnvValue::Text(_) => None,
-        })
+        });
+        variables.chain(self.container.pull_secret.iter().map(|secret| (&*PULL_SECRET, secret)))
     }
 }
 

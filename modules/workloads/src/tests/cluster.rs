@@ -102,7 +102,7 @@ impl Cluster {
     fn report(&self, node: &str) -> bool {
         let told = self.world.told(node);
         let instances = told.spec.instances.values().map(|spec| self.status_of(spec)).collect();
-        let status = NodeStatus { generation: told.generation, instances, conditions: vec![] };
+        let status = NodeStatus { generation: told.generation, instances, ..NodeStatus::default() };
         self.world.report_as(node, &status)
     }
 

@@ -4,6 +4,7 @@
 mod blocked;
 mod changes;
 mod cluster;
+mod containers;
 mod finished;
 mod inputs;
 mod life;
@@ -113,6 +114,10 @@ impl World {
 
     /// A node's agent does what it is told and reports; whether that was news.
     fn report(&self, node: &str) -> bool {
+        self.report_as(node, &self.status_of(node))
+    }
+
+    fn status_of(&self, node: &str) -> NodeStatus {
         let told = self.told(node);
         let instances = told.spec.instances.values().map(|spec| InstanceStatus {
             id: spec.id.clone(),
@@ -128,12 +133,11 @@ impl World {
             code: String::new(),
             spec_version: spec.spec_version,
         });
-        let status = NodeStatus {
+        NodeStatus {
             generation: told.generation,
             instances: instances.collect(),
-            conditions: vec![],
-        };
-        self.report_as(node, &status)
+            ..NodeStatus::default()
+        }
     }
 
     fn report_as(&self, node: &str, status: &NodeStatus) -> bool {

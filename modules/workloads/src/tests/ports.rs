@@ -24,8 +24,10 @@ fn refuse(world: &World, port: u16) {
         spec_version: 0,
     });
     let instances = instances.collect();
-    world
-        .report_as("a", &NodeStatus { generation: told.generation, instances, conditions: vec![] });
+    world.report_as(
+        "a",
+        &NodeStatus { generation: told.generation, instances, ..NodeStatus::default() },
+    );
     world.bench.settle();
 }
 

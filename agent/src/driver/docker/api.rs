@@ -1,0 +1,219 @@
+//! Calls of the Engine API.
+//!
+//! Changes and streams go through bollard. Reads decode only the fields that are needed, because bollard's types refuse
+//! values that Podman returns, such as the state `stopped`.
+
+use std::{collections::BTreeMap, fmt::Display, time::Duration};
+
+use bollard::{
+    errors::Error,
+    query_parameters::{KillContainerOptions, RemoveContainerOptions},
+};
+use bytes::Bytes;
+use futures::future::{Either, select};
+use http_body_util::{BodyExt, Empty};
+use hyper::{Request, StatusCode, header::HOST};
+use hyper_util::rt::TokioIo;
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::Value;
+use tokio::{net::UnixStream, time::timeout};
+
+use super::{ENGINE_UNAVAILABLE, connection::Connection};
+use crate::driver::{Problem, SignalName, Usage};
+
+const READ_LIMIT: Duration = Duration::from_secs(60);
+
+pub(super) type Labels = Option<BTreeMap<String, String>>;
+
+/// A container, as the engine inspects it.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Inspected {
+    pub(super) id: String,
+    pub(super) name: String,
+    pub(super) state: State,
+    pub(super) config: Config,
+    pub(super) network_settings: Value,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct State {
+    status: String,
+    running: bool,
+    pub(super) pid: u32,
+    pub(super) exit_code: i32,
+    #[serde(rename = "OOMKilled")]
+    pub(super) oom_killed: bool,
+    pub(super) finished_at: String,
+}
+
+/// The configuration of a container or an image.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Config {
+    pub(super) labels: Labels,
+    pub(super) entrypoint: Option<Vec<String>>,
+    pub(super) cmd: Option<Vec<String>>,
+    pub(super) working_dir: String,
+    pub(super) stop_signal: String,
+}
+
+/// A container in a list.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Listed {
+    pub(super) id: String,
+    pub(super) names: Vec<String>,
+    #[serde(rename = "ImageID")]
+    pub(super) image_id: String,
+    pub(super) state: String,
+    pub(super) labels: Labels,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Image {
+    pub(super) id: String,
+    pub(super) repo_tags: Option<Vec<String>>,
+    pub(super) repo_digests: Option<Vec<String>>,
+    pub(super) config: Option<Config>,
+}
+
+impl State {
+    pub(super) fn is_running(&self) -> bool {
+        self.running || matches!(self.status.as_str(), "paused" | "stopping")
+    }
+
+    pub(super) fn was_never_started(&self) -> bool {
+        matches!(self.status.as_str(), "created" | "configured" | "initialized")
+    }
+}
+
+pub(super) fn unavailable(why: impl Display) -> Problem {
+    Problem::new(ENGINE_UNAVAILABLE, format!("the container engine cannot be reached: {why}"))
+}
+
+/// The HTTP status with which the engine refused a request.
+pub(super) fn status(error: &Error) -> Option<u16> {
+    match error {
+        Error::DockerResponseServerError { status_code, .. } => Some(*status_code),
+        _ => None,
+    }
+}
+
+pub(super) fn problem(what: &str, error: &Error) -> Problem {
+    match error {
+        Error::DockerResponseServerError { message, .. } => {
+            Problem::new("ENGINE_ERROR", format!("{what}: {}", shortened(message)))
+        }
+        other => unavailable(other),
+    }
+}
+
+/// A message of an engine or a registry on one line of limited length, since it ends up in the cluster's state.
+pub(super) fn shortened(message: &str) -> String {
+    message.trim().chars().take(600).map(|c| if c.is_control() { ' ' } else { c }).collect()
+}
+
+/// Reads a resource; `None` if it does not exist.
+pub(super) async fn get<T: DeserializeOwned>(
+    socket: &str,
+    path: &str,
+) -> Result<Option<T>, Problem> {
+    let response = timeout(READ_LIMIT, fetch(socket, path)).await;
+    let (status, body) = response
+        .map_err(|_| unavailable(format!("no response within {} s", READ_LIMIT.as_secs())))?
+        .map_err(|error| unavailable(format!("{socket}: {error}")))?;
+    let failed =
+        |why: &str| Problem::new("ENGINE_ERROR", format!("GET {path}: {}", shortened(why)));
+    match status {
+        StatusCode::NOT_FOUND => Ok(None),
+        StatusCode::OK => serde_json::from_slice(&body).map_err(|error| failed(&error.to_string())),
+        _ => Err(failed(&String::from_utf8_lossy(&body))),
+    }
+}
+
+async fn fetch(
+    socket: &str,
+    path: &str,
+) -> Result<(StatusCode, Bytes), Box<dyn std::error::Error + Send + Sync>> {
+    let stream = TokioIo::new(UnixStream::connect(socket).await?);
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
+    let request = Request::get(path).header(HOST, "engine").body(Empty::<Bytes>::new())?;
+    let response = Box::pin(async move {
+        let response = sender.send_request(request).await?;
+        Ok((response.status(), response.into_body().collect().await?.to_bytes()))
+    });
+    match select(response, connection).await {
+        Either::Left((response, _)) => response,
+        Either::Right((_, response)) => response.await,
+    }
+}
+
+impl Connection {
+    pub(super) async fn inspect(&self, container: &str) -> Result<Option<Inspected>, Problem> {
+        get(&self.socket, &format!("/containers/{container}/json")).await
+    }
+
+    /// All containers of the engine, including those of others.
+    pub(super) async fn containers(&self) -> Result<Vec<Listed>, Problem> {
+        let all = get(&self.socket, "/containers/json?all=true").await?;
+        all.ok_or_else(|| unavailable("it has no list of containers"))
+    }
+
+    pub(super) async fn image(&self, name: &str) -> Result<Option<Image>, Problem> {
+        get(&self.socket, &format!("/images/{name}/json")).await
+    }
+
+    pub(super) async fn usage(&self, container: &str) -> Result<Option<Usage>, Problem> {
+        let path = format!("/containers/{container}/stats?stream=false&one-shot=true");
+        let stats: Option<Value> = get(&self.socket, &path).await?;
+        let number = |pointer| stats.as_ref()?.pointer(pointer)?.as_u64();
+        let both = number("/cpu_stats/cpu_usage/total_usage").zip(number("/memory_stats/usage"));
+        Ok(both.map(|(cpu, memory_bytes)| Usage { cpu: Duration::from_nanos(cpu), memory_bytes }))
+    }
+
+    /// `false` if the container is not running.
+    pub(super) async fn signal(
+        &self,
+        container: &str,
+        signal: SignalName,
+    ) -> Result<bool, Problem> {
+        let options = KillContainerOptions { signal: signal.signal().as_raw().to_string() };
+        let Err(error) = self.docker.kill_container(container, Some(options)).await else {
+            return Ok(true);
+        };
+        // Engines differ in the status that they give for a container which has just ended.
+        match self.inspect(container).await? {
+            Some(found) if found.state.is_running() => {
+                Err(problem("cannot signal the container", &error))
+            }
+            _ => Ok(false),
+        }
+    }
+
+    /// Kills a container if it runs, and removes it with its anonymous volumes.
+    pub(super) async fn remove(&self, container: &str) -> Result<(), Problem> {
+        let options = RemoveContainerOptions { v: true, force: true, link: false };
+        match self.docker.remove_container(container, Some(options)).await {
+            Err(error) if status(&error) != Some(404) => {
+                Err(problem("cannot remove the container", &error))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_state_that_only_podman_has_is_an_exit() {
+        let text = r#"{"State": {"Status": "stopped", "Running": false, "ExitCode": 3}}"#;
+        let state = serde_json::from_str::<Inspected>(text).unwrap().state;
+        assert!(!state.is_running() && !state.was_never_started());
+        assert_eq!(state.exit_code, 3);
+    }
+}

@@ -1,0 +1,155 @@
+//! Finds the engine, follows its events, and finds it again after an outage.
+
+use std::{collections::BTreeSet, path::PathBuf, pin::pin, sync::Arc, time::Duration};
+
+use bollard::{API_DEFAULT_VERSION, Docker, query_parameters::EventsOptions};
+use futures::{StreamExt, future::select};
+use serde_json::Value;
+use tokio::time::{sleep, timeout};
+
+use super::{
+    ENGINE_UNAVAILABLE, Inner,
+    api::{self, unavailable},
+    create::{LABEL_INSTANCE, LABEL_NODE},
+    lock,
+};
+use crate::driver::Problem;
+
+const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+const RECONNECT_PAUSE: Duration = Duration::from_secs(1);
+const SWEEP_EVERY: Duration = Duration::from_secs(30);
+/// How long the engine may take to begin a response. No request waits for a container to stop.
+const REQUEST_LIMIT_S: u64 = 120;
+
+/// An engine that has responded.
+pub(super) struct Connection {
+    pub(super) socket: String,
+    pub(super) docker: Docker,
+    /// Its containers outlive it.
+    pub(super) keeps_containers: bool,
+    /// The addresses of its containers cannot be reached from the node.
+    pub(super) is_rootless: bool,
+    /// Where it stores images.
+    pub(super) data_dir: PathBuf,
+}
+
+impl Connection {
+    async fn open(socket: &str) -> Result<Self, Problem> {
+        let read = async |path| {
+            let value = timeout(CONNECT_LIMIT, api::get::<Value>(socket, path)).await;
+            let value = value.map_err(|_| unavailable(format!("{socket} does not respond")))??;
+            value.ok_or_else(|| unavailable(format!("{socket} is not an Engine API socket")))
+        };
+        let (version, info) = (read("/version").await?, read("/info").await?);
+        let docker = Docker::connect_with_unix(socket, REQUEST_LIMIT_S, API_DEFAULT_VERSION);
+        let is_podman = version["Components"].to_string().contains("Podman");
+        Ok(Self {
+            socket: socket.to_owned(),
+            docker: docker.map_err(unavailable)?,
+            keeps_containers: is_podman || info["LiveRestoreEnabled"] == true,
+            is_rootless: info["SecurityOptions"].to_string().contains("rootless")
+                || info["OperatingSystem"] == "Docker Desktop",
+            data_dir: info["DockerRootDir"].as_str().unwrap_or_default().into(),
+        })
+    }
+}
+
+impl Inner {
+    pub(super) fn engine(&self) -> Result<Arc<Connection>, Problem> {
+        lock(&self.connection).clone()
+    }
+
+    /// Waits until there is an engine.
+    pub(super) async fn connected(&self) {
+        super::until(&self.connection_changed, || self.engine().is_ok()).await;
+    }
+
+    /// Tries each socket once. While containers run, only their engine is tried: another one would report them gone.
+    pub(super) async fn connect(&self) {
+        let running =
+            self.all().into_iter().map(|entry| entry.get()).filter(|one| one.is_running());
+        let used: BTreeSet<String> = running.map(|record| record.socket).collect();
+        let sockets = &self.settings.sockets;
+        let is_bound = sockets.iter().any(|socket| used.contains(socket));
+        let mut first_problem = None;
+        for socket in sockets.iter().filter(|socket| !is_bound || used.contains(*socket)) {
+            match Connection::open(socket).await {
+                Ok(engine) => {
+                    tracing::info!(socket, "container engine found");
+                    return self.set_connection(Ok(Arc::new(engine)));
+                }
+                Err(problem) => _ = first_problem.get_or_insert(problem),
+            }
+        }
+        if let Some(problem) = first_problem {
+            self.set_connection(Err(problem));
+        }
+    }
+
+    fn set_connection(&self, new: Result<Arc<Connection>, Problem>) {
+        let old = std::mem::replace(&mut *lock(&self.connection), new.clone());
+        match (&old, &new) {
+            (Err(old), Err(new)) if old == new => return,
+            (Ok(_), Err(problem)) => tracing::warn!(%problem, "container engine lost"),
+            (_, Err(problem)) => tracing::info!(%problem, "no container engine"),
+            _ => {}
+        }
+        for entry in self.all() {
+            entry.update(|record| record.saw_outage |= new.is_err());
+            entry.check.notify_one();
+        }
+        self.connection_changed.notify_waiters();
+    }
+
+    pub(super) async fn stay_connected(self: Arc<Self>) {
+        loop {
+            if let Ok(engine) = self.engine() {
+                let events = pin!(self.follow_events(&engine));
+                let sweeps = pin!(self.sweep_regularly(&engine));
+                let problem = select(events, sweeps).await.factor_first().0;
+                self.set_connection(Err(problem));
+            }
+            sleep(RECONNECT_PAUSE).await;
+            self.connect().await;
+        }
+    }
+
+    /// Returns when the engine is gone. An event only prompts an inspection, so one that is missed costs time and no more.
+    async fn follow_events(&self, engine: &Connection) -> Problem {
+        let filters = [
+            ("type".to_owned(), vec!["container".to_owned()]),
+            ("label".to_owned(), vec![format!("{LABEL_NODE}={}", self.context.node_id)]),
+        ];
+        let options = EventsOptions { filters: Some(filters.into()), ..EventsOptions::default() };
+        let mut events = pin!(engine.docker.events(Some(options)));
+        loop {
+            let event = match events.next().await {
+                Some(Ok(event)) => event,
+                Some(Err(error)) => return unavailable(error),
+                None => return unavailable("it closed the connection"),
+            };
+            let actor = event.actor.unwrap_or_default();
+            let id = actor.attributes.as_ref().and_then(|labels| labels.get(LABEL_INSTANCE));
+            let Some(entry) = id.and_then(|id| self.entry(id)) else { continue };
+            match event.action.as_deref() {
+                Some("oom") => entry.update(|record| {
+                    record.oom_kills += u64::from(record.container == actor.id);
+                }),
+                Some("die" | "died" | "destroy" | "remove") => entry.check.notify_one(),
+                _ => {}
+            }
+        }
+    }
+
+    /// Returns when the engine does not respond.
+    async fn sweep_regularly(&self, engine: &Connection) -> Problem {
+        loop {
+            match self.sweep(engine).await {
+                Err(problem) if problem.code == ENGINE_UNAVAILABLE => return problem,
+                Err(problem) => tracing::warn!(%problem, "cannot clean up containers and images"),
+                Ok(()) => {}
+            }
+            sleep(SWEEP_EVERY).await;
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! Translates an instance's spec into a container. Only fields of Engine API 1.41 are used.
+
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
+
+use bollard::models::{
+    ContainerCreateBody, DeviceMapping, HealthConfig, HostConfig, HostConfigLogConfig, Mount,
+    MountType, PortBinding,
+};
+use palisade_proto::agent::{Container, InstanceSpec};
+
+use super::api::{Config, Image, Labels};
+use crate::{
+    driver::{
+        DriverContext, Problem, Start, isolated_uid,
+        prepare::{misconfigured, write_file},
+        secret,
+    },
+    environment,
+};
+
+pub(super) const LABEL_NODE: &str = "palisade.node";
+pub(super) const LABEL_INSTANCE: &str = "palisade.instance";
+const LABEL_NAME: &str = "palisade.container";
+const CPU_PERIOD_US: i64 = 100_000;
+
+/// The name of an instance's container.
+pub(super) fn name(spec: &InstanceSpec) -> String {
+    let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
+    format!("palisade-{}-{}", spec.name.chars().map(plain).collect::<String>(), spec.id)
+}
+
+/// `DOCKER-1` The instance of a container that this node created. The name must match as well, because a container
+/// inherits our labels if its image was committed from one of ours.
+pub(super) fn owner<'a>(node_id: &str, name: &str, labels: &'a Labels) -> Option<&'a str> {
+    let label = |key| labels.as_ref()?.get(key).map(String::as_str);
+    let is_ours =
+        label(LABEL_NODE)? == node_id && label(LABEL_NAME)? == name.trim_start_matches('/');
+    label(LABEL_INSTANCE).filter(|_| is_ours)
+}
+
+/// Each port's name, its number on the node, and its number in the container.
+pub(super) fn ports<'a>(
+    spec: &'a InstanceSpec,
+    container: &'a Container,
+) -> impl Iterator<Item = (&'a str, u16, u16)> {
+    let number = |port: u32| u16::try_from(port).unwrap_or(0);
+    spec.ports.iter().map(move |port| {
+        let inner = container.ports.get(&port.name).unwrap_or(&port.port);
+        (port.name.as_str(), number(port.port), number(*inner))
+    })
+}
+
+/// What a container is made of.
+pub(super) struct Plan<'a> {
+    pub(super) context: &'a DriverContext,
+    pub(super) start: &'a Start,
+    pub(super) container: &'a Container,
+    pub(super) image: &'a Image,
+    /// The source of each of the spec's mounts.
+    pub(super) sources: &'a [PathBuf],
+}
+
+impl Plan<'_> {
+    /// Writes the spec's files below `dir`, and returns the request that creates the container.
+    pub(super) fn body(&self, dir: &Path) -> Result<ContainerCreateBody, Problem> {
+        let (spec, config) = (&self.start.spec, self.image.config.clone().unwrap_or_default());
+        let entrypoint = command(&spec.command, self.container.entrypoint_len, &config)?;
+        let labels = [
+            ("palisade.cluster", self.context.cluster.clone()),
+            (LABEL_NODE, self.context.node_id.clone()),
+            (LABEL_INSTANCE, spec.id.clone()),
+            (LABEL_NAME, name(spec)),
+            ("palisade.workload", spec.workload.clone()),
+        ];
+        let mut host = self.host_config()?;
+        host.mounts = Some(self.mounts(dir, &config)?);
+        let exposed = host.port_bindings.iter().flat_map(|ports| ports.keys().cloned());
+        let user = isolated_uid(&spec.user).map_or(spec.user.clone(), |uid| format!("{uid}:{uid}"));
+        Ok(ContainerCreateBody {
+            image: Some(self.image.id.clone()),
+            entrypoint: Some(entrypoint),
+            cmd: Some(Vec::new()),
+            env: Some(self.variables()?),
+            user: Some(user).filter(|user| !user.is_empty()),
+            working_dir: Some(spec.working_dir.clone()).filter(|dir| !dir.is_empty()),
+            labels: Some(labels.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()),
+            exposed_ports: Some(exposed.collect()),
+            // Without a terminal the log keeps standard output and standard error apart.
+            tty: Some(false),
+            healthcheck: Some(HealthConfig {
+                test: Some(vec!["NONE".into()]),
+                ..Default::default()
+            }),
+            host_config: Some(host),
+            ..ContainerCreateBody::default()
+        })
+    }
+
+    fn variables(&self) -> Result<Vec<String>, Problem> {
+        let spec = &self.start.spec;
+        let mut env = BTreeMap::from([
+            ("PALISADE_NODE".to_owned(), self.start.node.clone()),
+            ("PALISADE_INSTANCE".to_owned(), spec.id.clone()),
+            ("PALISADE_INSTANCE_NAME".to_owned(), spec.name.clone()),
+            ("PALISADE_WORKLOAD".to_owned(), spec.workload.clone()),
+        ]);
+        for (name, on_node, inner) in ports(spec, self.container) {
+            let upper =
+                |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
+            let name: String = name.chars().map(upper).collect();
+            env.insert(format!("PORT_{name}"), inner.to_string());
+            env.insert(format!("HOST_PORT_{name}"), on_node.to_string());
+            if spec.ports.len() == 1 {
+                env.insert("PORT".to_owned(), inner.to_string());
+            }
+        }
+        env.extend(spec.env.clone());
+        let mut secrets = self.start.secrets.clone();
+        secrets.retain(|name, _| !name.contains('='));
+        secret::check(&secrets)?;
+        for (name, value) in secrets {
+            let text = String::from_utf8(value.reveal().to_vec()).map_err(|_| {
+                let why = format!(
+                    "the secret for {name} is not UTF-8, which a container's environment must be"
+                );
+                Problem::new("SECRET_NOT_USABLE", why)
+            })?;
+            env.insert(name, text);
+        }
+        Ok(env.into_iter().map(|(name, value)| format!("{name}={value}")).collect())
+    }
+
+    fn host_config(&self) -> Result<HostConfig, Problem> {
+        let (spec, container) = (&self.start.spec, self.container);
+        let resources = spec.resources.unwrap_or_default();
+        let set = |value: u64| i64::try_from(value).ok().filter(|value| *value > 0);
+        let quota = set(resources.cpu_limit_milli).map(|milli| milli.max(10).saturating_mul(100));
+        let pids = match resources.pids_max {
+            0 => environment::pids_default().map_err(misconfigured)?,
+            count => count,
+        };
+        let device = |path: &String| DeviceMapping {
+            path_on_host: Some(path.clone()),
+            path_in_container: Some(path.clone()),
+            cgroup_permissions: Some("rw".to_owned()),
+        };
+        // The engine's log only has to last while the agent is down.
+        let log = [("max-size", "10m"), ("max-file", "2")].map(|(k, v)| (k.into(), v.into()));
+        let is_isolated = isolated_uid(&spec.user).is_some();
+        // A node that is configured to be reached over loopback publishes ports nowhere else.
+        let address = self.context.address.parse().ok().filter(IpAddr::is_loopback);
+        let binding = |(_, on_node, inner): (&str, u16, u16)| {
+            let host_ip = address.map(|_| "127.0.0.1".to_owned());
+            let binding = PortBinding { host_ip, host_port: Some(on_node.to_string()) };
+            (format!("{inner}/tcp"), Some(vec![binding]))
+        };
+        Ok(HostConfig {
+            memory: set(resources.memory_limit_bytes),
+            memory_swap: set(resources.memory_limit_bytes),
+            cpu_period: quota.map(|_| CPU_PERIOD_US),
+            cpu_quota: quota,
+            cpu_shares: set(resources.cpu_request_milli)
+                .map(|milli| (milli.saturating_mul(1024) / 1000).clamp(2, 262_144)),
+            pids_limit: set(pids.into()),
+            network_mode: Some(if container.host_network { "host" } else { "bridge" }.to_owned()),
+            port_bindings: (!container.host_network)
+                .then(|| ports(spec, container).map(binding).collect()),
+            log_config: Some(HostConfigLogConfig {
+                typ: Some("json-file".into()),
+                config: Some(log.into()),
+            }),
+            init: Some(container.init),
+            privileged: Some(container.privileged),
+            cap_add: Some(container.cap_add.clone()),
+            cap_drop: is_isolated.then(|| vec!["ALL".to_owned()]),
+            security_opt: is_isolated.then(|| vec!["no-new-privileges".to_owned()]),
+            devices: Some(container.devices.iter().map(device).collect()),
+            ..HostConfig::default()
+        })
+    }
+
+    fn mounts(&self, dir: &Path, config: &Config) -> Result<Vec<Mount>, Problem> {
+        let spec = &self.start.spec;
+        let working_dir =
+            [&spec.working_dir, &config.working_dir].into_iter().find(|dir| !dir.is_empty());
+        let working_dir = Path::new(working_dir.map_or("/", String::as_str));
+        let bind = |source: &Path, target: &Path, read_only: bool| Mount {
+            typ: Some(MountType::BIND),
+            source: Some(source.display().to_string()),
+            target: Some(working_dir.join(target).display().to_string()),
+            read_only: Some(read_only),
+            ..Mount::default()
+        };
+        let mut mounts = Vec::new();
+        for (mount, source) in spec.mounts.iter().zip(self.sources) {
+            mounts.push(bind(source, Path::new(&mount.path), mount.read_only));
+        }
+        for (name, content) in &spec.files {
+            write_file(dir, name, content, None)?;
+            mounts.push(bind(&dir.join(name), Path::new(name), true));
+        }
+        Ok(mounts)
+    }
+}
+
+/// The whole command line, by the rules of Kubernetes. It is passed as the entrypoint, so that the engine adds nothing.
+fn command(argv: &[String], entrypoint_len: u32, image: &Config) -> Result<Vec<String>, Problem> {
+    let of_image = |part: &Option<Vec<String>>| part.clone().unwrap_or_default();
+    let all = match (entrypoint_len, argv) {
+        (0, []) => [of_image(&image.entrypoint), of_image(&image.cmd)].concat(),
+        (0, args) => [of_image(&image.entrypoint), args.to_vec()].concat(),
+        (_, argv) => argv.to_vec(),
+    };
+    if all.is_empty() {
+        return Err(Problem::new(
+            "COMMAND_NOT_FOUND",
+            "the image has no command; set task.command",
+        ));
+    }
+    Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_and_args_override_the_image_as_in_kubernetes() {
+        let words = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+        let image = Config {
+            entrypoint: Some(words("entry")),
+            cmd: Some(words("cmd")),
+            ..Config::default()
+        };
+        for (argv, len, all) in [
+            ("", 0, "entry cmd"),
+            ("arg", 0, "entry arg"),
+            ("own", 1, "own"),
+            ("own arg", 1, "own arg"),
+        ] {
+            assert_eq!(command(&words(argv), len, &image).unwrap(), words(all));
+        }
+        assert!(command(&[], 0, &Config::default()).is_err());
+    }
+}

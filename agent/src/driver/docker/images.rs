@@ -1,0 +1,230 @@
+//! Decides which image a run gets, remembers the images that this node pulled, and removes those that are not used.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use bollard::query_parameters::RemoveImageOptions;
+use palisade_proto::agent::{Container, PullPolicy};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Inner,
+    api::{self, Image},
+    connection::Connection,
+    lock, now_ms,
+    pull::Request,
+    reference::Reference,
+};
+use crate::{
+    driver::{Problem, Start, passable, prepare::io_problem, read_json, write_json},
+    edge::blocking,
+};
+
+/// An image that was used this recently is kept even when the disk is full, since a restart may be about to need it.
+const PRESSURE_KEEP_MS: u64 = 120_000;
+/// How far the stored time of an image's last use may lag.
+const USE_PRECISION_MS: u64 = 600_000;
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Pulled {
+    /// The references by which it was pulled.
+    names: BTreeSet<String>,
+    used_at_ms: u64,
+    /// The secrets with which it was pulled; `None` stands for a pull without credentials.
+    secrets: BTreeSet<Option<String>>,
+}
+
+/// The images that this node pulled, by id. Others belong to the operator: any workload may use them, and they are kept.
+pub(super) struct Ledger {
+    path: PathBuf,
+    images: BTreeMap<String, Pulled>,
+    saved_at_ms: u64,
+}
+
+impl Ledger {
+    pub(super) fn load(root: &Path) -> Result<Self, Problem> {
+        let path = root.join("images.json");
+        let images = read_json(&path).map_err(|error| io_problem("cannot read images", &error))?;
+        Ok(Self { path, images: images.unwrap_or_default(), saved_at_ms: 0 })
+    }
+
+    async fn save(&mut self) -> Result<(), Problem> {
+        let (path, images) = (self.path.clone(), self.images.clone());
+        self.saved_at_ms = now_ms();
+        let write = move || {
+            path.parent().map(passable).transpose()?;
+            write_json(&path, &images)
+        };
+        blocking(write).await.flatten().map_err(|error| io_problem("cannot record images", &error))
+    }
+
+    pub(super) async fn pulled(
+        &mut self,
+        id: &str,
+        by: &Request,
+        is_new: bool,
+    ) -> Result<(), Problem> {
+        if !is_new && !self.images.contains_key(id) {
+            return Ok(());
+        }
+        let image = self.images.entry(id.to_owned()).or_default();
+        image.names.extend(is_new.then(|| by.reference.full()));
+        image.secrets.insert(by.secret().map(str::to_owned));
+        image.used_at_ms = now_ms();
+        self.save().await
+    }
+
+    /// Whether a workload may use an image without asking the registry: not if only other credentials have pulled it.
+    fn admit(&mut self, id: &str, secret: Option<&str>) -> bool {
+        let Some(image) = self.images.get_mut(id) else { return true };
+        image.used_at_ms = now_ms();
+        image.secrets.iter().any(|known| known.is_none() || known.as_deref() == secret)
+    }
+}
+
+impl Inner {
+    /// The image of a run and its digest, pulled if that is necessary.
+    pub(super) async fn resolve(
+        self: &Arc<Self>,
+        engine: &Arc<Connection>,
+        start: &Start,
+        container: &Container,
+    ) -> Result<(Image, String), Problem> {
+        let pinned = container.digest.as_str();
+        // An image that came from no registry is pinned by its id, which cannot be pulled.
+        let is_id = pinned.strip_prefix("sha256:").is_some_and(|hex| hex::decode(hex).is_ok());
+        let reference =
+            Reference::parse(if pinned.is_empty() || is_id { &container.image } else { pinned })?;
+        let request = request(reference, start, container)?;
+        let (name, id) = (request.reference.full(), &start.spec.id);
+        let never = container.pull() == PullPolicy::PullNever;
+        let may_be_stale = container.pull() == PullPolicy::PullAlways
+            && pinned.is_empty()
+            && !request.reference.is_digest();
+        let mut found = None;
+        if !may_be_stale {
+            found = engine.image(if is_id { pinned } else { &name }).await?;
+        }
+        // Checked in this order, a pull that is just ending is seen either as under way or in the ledger.
+        let is_arriving = lock(&self.pulls).concern(id, &request);
+        let mut ledger = self.ledger.lock().await;
+        let found = found.filter(|image| !is_arriving && ledger.admit(&image.id, request.secret()));
+        drop(ledger);
+        let image = match found {
+            Some(image) => image,
+            None if never => {
+                let name = if is_id { pinned } else { &name };
+                let why = format!("this node does not have {name}, and the pull policy is never");
+                return Err(Problem::new("IMAGE_NOT_FOUND", why));
+            }
+            None => self.pull(engine, id, &request).await?,
+        };
+        if is_id && image.id != pinned {
+            let why = format!("this version runs the image {pinned}, but {name} is {}", image.id);
+            return Err(Problem::new("IMAGE_DIGEST_MISMATCH", why));
+        }
+        let digest =
+            if pinned.is_empty() { digest(&image, &request.reference) } else { pinned.into() };
+        Ok((image, digest))
+    }
+
+    /// Removes pulled images that no container uses: the old ones, and while the disk is too full the least recently used.
+    pub(super) async fn collect_images(
+        &self,
+        engine: &Connection,
+        in_use: &BTreeSet<&str>,
+    ) -> Result<(), Problem> {
+        let mut ledger = self.ledger.lock().await;
+        let now = now_ms();
+        let mut unused = Vec::new();
+        for (id, image) in &mut ledger.images {
+            if in_use.contains(id.as_str()) {
+                image.used_at_ms = now;
+            } else {
+                unused.push((image.used_at_ms, id.clone(), image.names.clone()));
+            }
+        }
+        unused.sort();
+        let mut is_changed = unused.len() < ledger.images.len()
+            && now.saturating_sub(ledger.saved_at_ms) > USE_PRECISION_MS;
+        for (used_at_ms, id, names) in unused {
+            let is_full =
+                || disk_percent(&engine.data_dir) > Some(self.settings.image_disk_percent);
+            let keep_ms = self.settings.image_keep_seconds.saturating_mul(1000);
+            if !is_due(now.saturating_sub(used_at_ms), keep_ms, is_full) {
+                break;
+            }
+            match remove(engine, &id, &names).await {
+                Ok(()) => is_changed |= ledger.images.remove(&id).is_some(),
+                Err(problem) => {
+                    tracing::warn!(image = id, %problem, "cannot remove an unused image")
+                }
+            }
+        }
+        if is_changed { ledger.save().await } else { Ok(()) }
+    }
+}
+
+fn is_due(unused_ms: u64, keep_ms: u64, is_disk_full: impl FnOnce() -> bool) -> bool {
+    unused_ms >= keep_ms || (unused_ms >= PRESSURE_KEEP_MS && is_disk_full())
+}
+
+fn request(reference: Reference, start: &Start, container: &Container) -> Result<Request, Problem> {
+    let key = &container.pull_secret;
+    let login = match start.secrets.get(key).zip(start.spec.secret_env.get(key)) {
+        Some((value, secret)) => reference
+            .credentials(value.reveal())?
+            .map(|credentials| (credentials, format!("{}/{}", secret.tenant, secret.name))),
+        None => None,
+    };
+    Ok(Request { reference, login })
+}
+
+/// `repository@sha256:…`, or the image's id if it did not come from that repository.
+fn digest(image: &Image, reference: &Reference) -> String {
+    if reference.is_digest() {
+        return reference.full();
+    }
+    let known = image.repo_digests.iter().flatten().filter_map(|one| Reference::parse(one).ok());
+    let same = known.filter(|one| one.repository() == reference.repository());
+    same.map(|one| one.full()).next().unwrap_or_else(|| image.id.clone())
+}
+
+/// Removes the names by which an image was pulled. The image stays if somebody has given it another tag.
+async fn remove(engine: &Connection, id: &str, names: &BTreeSet<String>) -> Result<(), Problem> {
+    for name in names.iter().map(String::as_str).chain([id]) {
+        let Some(image) = engine.image(name).await?.filter(|image| image.id == id) else {
+            continue;
+        };
+        if name == id && image.repo_tags.is_some_and(|tags| !tags.is_empty()) {
+            continue;
+        }
+        let removed = engine.docker.remove_image(name, None::<RemoveImageOptions>, None).await;
+        removed.map_err(|error| api::problem("cannot remove the image", &error))?;
+        tracing::info!(image = name, "unused image removed");
+    }
+    Ok(())
+}
+
+fn disk_percent(dir: &Path) -> Option<u64> {
+    let disk = rustix::fs::statvfs(dir).ok()?;
+    let used = disk.f_blocks.saturating_sub(disk.f_bfree);
+    (used * 100).checked_div(used + disk.f_bavail)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_shortens_the_time_for_which_images_are_kept() {
+        let day = 86_400_000;
+        assert!(is_due(day, day, || false) && !is_due(day - 1, day, || false));
+        assert!(is_due(PRESSURE_KEEP_MS, day, || true) && !is_due(1000, day, || true));
+        assert!(disk_percent(&std::env::temp_dir()).is_some_and(|percent| percent <= 100));
+    }
+}

@@ -1,0 +1,355 @@
+//! The `docker` driver: containers of Docker or Podman, through the Engine API socket.
+//!
+//! Each instance has a record on disk, which one task per running container keeps current. Inspecting an instance reads
+//! the record and never waits for the engine.
+//!
+//! # Invariants
+//! - `DOCKER-1` Only a container that this node created is signalled or removed.
+//! - `DOCKER-2` A run ends only when the engine says so. An engine that cannot be reached ends nothing.
+//! - `DOCKER-3` A container gets no access to the node that the node's settings do not allow.
+#![allow(clippy::disallowed_methods, reason = "this driver is never simulated")]
+
+mod api;
+mod connection;
+mod create;
+mod exec;
+mod images;
+mod logs;
+mod pull;
+mod record;
+mod reference;
+mod settings;
+mod start;
+mod supervise;
+mod sweep;
+
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    path::Path,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use futures::{
+    FutureExt,
+    channel::oneshot,
+    future::{BoxFuture, Shared, ready, select},
+};
+use tokio::sync::{Notify, Semaphore};
+
+pub(crate) use self::record::recorded;
+use self::{
+    connection::Connection,
+    images::Ledger,
+    pull::Pulls,
+    record::{Entry, Record},
+    settings::Settings,
+};
+use super::{
+    Details, Driver, DriverContext, DriverFactory, Endpoint, Instance, Problem, SharedDriver,
+    SignalName, Start, Usage, log, prepare::io_problem, process::STARTS_PER_CPU,
+};
+use crate::{
+    Identity,
+    config::{Config, Layout},
+    edge::blocking,
+};
+
+/// The driver's name in specs.
+pub const NAME: &str = "docker";
+/// How long a start waits for a pull or for the engine before it reports what it is waiting for.
+const PENDING_AFTER: Duration = Duration::from_secs(1);
+const IMAGE_PULLING: &str = "IMAGE_PULLING";
+const ENGINE_UNAVAILABLE: &str = "ENGINE_UNAVAILABLE";
+
+/// Creates the [`DockerDriver`] of an agent.
+#[derive(Clone, Copy, Debug)]
+pub struct DockerFactory;
+
+impl DriverFactory for DockerFactory {
+    fn name(&self) -> &'static str {
+        NAME
+    }
+
+    fn create(&self, context: DriverContext) -> BoxFuture<'static, Result<SharedDriver, Problem>> {
+        Box::pin(async { Ok(Arc::new(DockerDriver::open(context).await?) as SharedDriver) })
+    }
+}
+
+/// See the module documentation. Dropping it ends its tasks and leaves its containers running.
+pub struct DockerDriver {
+    inner: Arc<Inner>,
+    _open: oneshot::Sender<()>,
+}
+
+struct Inner {
+    context: DriverContext,
+    settings: Settings,
+    /// The engine, or why there is none.
+    connection: Mutex<Result<Arc<Connection>, Problem>>,
+    connection_changed: Notify,
+    entries: Mutex<BTreeMap<String, Arc<Entry>>>,
+    pulls: Mutex<Pulls>,
+    ledger: tokio::sync::Mutex<Ledger>,
+    starts: Semaphore,
+    closed: Shared<oneshot::Receiver<()>>,
+}
+
+impl DockerDriver {
+    /// Adopts the containers that are recorded in the context's directory. It keeps looking for an engine if there is none.
+    ///
+    /// # Errors
+    /// When the settings are wrong or the directory cannot be read.
+    pub async fn open(context: DriverContext) -> Result<Self, Problem> {
+        let settings = Settings::of(&context)?;
+        let entries = record::load(&context.dir)?;
+        let (open, closed) = oneshot::channel();
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let inner = Arc::new(Inner {
+            connection: Mutex::new(Err(api::unavailable("the docker driver is turned off"))),
+            connection_changed: Notify::new(),
+            entries: Mutex::new(entries),
+            pulls: Mutex::default(),
+            ledger: tokio::sync::Mutex::new(Ledger::load(&context.dir)?),
+            starts: Semaphore::new(STARTS_PER_CPU * cpus.clamp(2, 32)),
+            closed: closed.shared(),
+            context,
+            settings,
+        });
+        if !inner.settings.sockets.is_empty() {
+            inner.connect().await;
+            inner.spawn(inner.clone().stay_connected());
+        }
+        for entry in inner.all().into_iter().filter(|entry| entry.get().is_running()) {
+            inner.spawn(inner.clone().supervise(entry));
+        }
+        Ok(Self { inner, _open: open })
+    }
+
+    /// The driver of an agent that is not running; `None` if it has no running containers on record.
+    ///
+    /// # Errors
+    /// When the agent's directory cannot be read.
+    pub async fn of_agent(data_dir: &Path) -> Result<Option<Self>, Problem> {
+        let entries = record::load(&Layout::new(data_dir).driver(NAME))?;
+        let Some(running) = entries.values().map(|entry| entry.get()).find(Record::is_running)
+        else {
+            return Ok(None);
+        };
+        let damaged = |error: String| Problem::new("STATE_DAMAGED", error);
+        let config = Config::load(data_dir).map_err(|error| damaged(error.to_string()))?;
+        let identity = Identity::load(data_dir).map_err(|error| damaged(error.to_string()))?;
+        let identity = identity.ok_or_else(|| damaged("the agent has no identity".to_owned()))?;
+        let mut context = DriverContext::new(&config, &identity, NAME);
+        context.settings.insert("socket".to_owned(), running.socket.into());
+        Self::open(context).await.map(Some)
+    }
+
+    /// Does now what the driver does twice a minute: removes this node's stray containers and unused images.
+    ///
+    /// # Errors
+    /// When the engine cannot be reached.
+    pub async fn sweep(&self) -> Result<(), Problem> {
+        self.inner.sweep(&*self.inner.engine()?).await
+    }
+
+    fn with_entry<T: Default + Send + 'static, F>(
+        &self,
+        id: &str,
+        work: impl FnOnce(Arc<Inner>, Arc<Entry>) -> F,
+    ) -> BoxFuture<'static, Result<T, Problem>>
+    where
+        F: Future<Output = Result<T, Problem>> + Send + 'static,
+    {
+        match self.inner.entry(id) {
+            Some(entry) => Box::pin(work(self.inner.clone(), entry)),
+            None => Box::pin(ready(Ok(T::default()))),
+        }
+    }
+}
+
+impl Inner {
+    /// Runs a task until it ends or the driver is dropped.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let task: BoxFuture<'static, ()> = Box::pin(task);
+        tokio::spawn(select(self.closed.clone(), task).map(drop));
+    }
+
+    fn entry(&self, id: &str) -> Option<Arc<Entry>> {
+        lock(&self.entries).get(id).cloned()
+    }
+
+    fn all(&self) -> Vec<Arc<Entry>> {
+        lock(&self.entries).values().cloned().collect()
+    }
+
+    fn details(&self, entry: &Entry) -> Details {
+        let record = entry.get();
+        Details {
+            warning: self.engine().err().filter(|_| record.is_running()),
+            previous_end: record.previous.map(super::Ended::end),
+            not_enforced: record.not_enforced,
+            oom_kills: record.oom_kills,
+            image_digest: record.digest,
+        }
+    }
+
+    /// Sends a signal to process 1 of the instance's container; `false` if it is not running.
+    async fn signal(&self, entry: &Entry, signal: SignalName) -> Result<bool, Problem> {
+        let record = entry.get();
+        let Some(container) = record.running_container() else { return Ok(false) };
+        let sent = self.engine()?.signal(container, signal).await;
+        if sent != Ok(true) {
+            entry.check.notify_one();
+        }
+        sent
+    }
+}
+
+impl Driver for DockerDriver {
+    fn name(&self) -> &'static str {
+        NAME
+    }
+
+    fn start(&self, start: Start) -> BoxFuture<'static, Result<(), Problem>> {
+        Box::pin(self.inner.clone().start(start))
+    }
+
+    fn stop(
+        &self,
+        id: &str,
+        signal: SignalName,
+        grace: Duration,
+    ) -> BoxFuture<'static, Result<(), Problem>> {
+        self.with_entry(id, |inner, entry| async move {
+            let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
+            entry
+                .store(|record| {
+                    record.stop_asked_ms = Some(grace_ms);
+                    record.killed |= signal == SignalName::Kill;
+                })
+                .await?;
+            inner.signal(&entry, signal).await.map(drop)
+        })
+    }
+
+    fn signal(&self, id: &str, signal: SignalName) -> BoxFuture<'static, Result<bool, Problem>> {
+        self.with_entry(id, |inner, entry| async move {
+            entry.update(|record| record.killed |= signal == SignalName::Kill);
+            inner.signal(&entry, signal).await
+        })
+    }
+
+    fn kill(&self, id: &str) -> BoxFuture<'static, Result<(), Problem>> {
+        Box::pin(self.signal(id, SignalName::Kill).map(|sent| sent.map(drop)))
+    }
+
+    fn inspect(&self, id: &str) -> BoxFuture<'static, Result<Option<Instance>, Problem>> {
+        self.with_entry(id, |_, entry| async move { Ok(Some(entry.get().instance())) })
+    }
+
+    fn list(&self) -> BoxFuture<'static, Result<Vec<Instance>, Problem>> {
+        Box::pin(ready(Ok(self.inner.all().iter().map(|entry| entry.get().instance()).collect())))
+    }
+
+    fn ended(&self, id: &str) -> BoxFuture<'static, ()> {
+        let ended = self.with_entry(id, |_, entry| async move {
+            let run = entry.get().run;
+            entry.until(|| !entry.read(|record| record.run == run && record.is_running())).await;
+            Ok(())
+        });
+        Box::pin(ended.map(drop))
+    }
+
+    fn details(&self, id: &str) -> BoxFuture<'static, Result<Details, Problem>> {
+        self.with_entry(id, |inner, entry| async move { Ok(inner.details(&entry)) })
+    }
+
+    fn details_changed(&self, id: &str, known: &Details) -> BoxFuture<'static, ()> {
+        let known = known.clone();
+        let changed = self.with_entry(id, |inner, entry| async move {
+            entry.until(|| inner.details(&entry) != known).await;
+            Ok(())
+        });
+        Box::pin(changed.map(drop))
+    }
+
+    fn is_available(&self) -> bool {
+        lock(&self.inner.connection).is_ok()
+    }
+
+    fn is_pending(&self, problem: &Problem) -> bool {
+        problem.code == IMAGE_PULLING || problem.code == start::ENGINE_AWAITED
+    }
+
+    fn endpoint(&self, id: &str, port: u16) -> Option<Endpoint> {
+        self.inner.entry(id)?.read(|record| record.endpoint(port))
+    }
+
+    fn usage(&self, id: &str) -> BoxFuture<'static, Option<Usage>> {
+        let usage = self.with_entry(id, |inner, entry| async move {
+            let record = entry.get();
+            let Some(container) = record.running_container() else { return Ok(None) };
+            inner.engine()?.usage(container).await
+        });
+        Box::pin(usage.map(|usage| usage.ok().flatten()))
+    }
+
+    fn logs(&self, id: &str, tail_lines: u32) -> Result<log::Reader, Problem> {
+        let entry = self.inner.entry(id).ok_or_else(|| unknown(id))?;
+        log::Reader::open(entry.log(), tail_lines)
+            .map_err(|error| io_problem("cannot read the log", &error))
+    }
+
+    fn remove(&self, id: &str) -> BoxFuture<'static, Result<(), Problem>> {
+        self.with_entry(id, |inner, entry| async move {
+            let record = entry.get();
+            if record.is_running() {
+                return Err(Problem::new("STILL_RUNNING", "its container is still running"));
+            }
+            let removed = blocking(move || fs::remove_dir_all(&entry.dir)).await.flatten();
+            if let Some(error) = removed.err().filter(|e| e.kind() != io::ErrorKind::NotFound) {
+                return Err(io_problem("cannot remove the instance's directory", &error));
+            }
+            lock(&inner.entries).remove(&record.id);
+            Ok(())
+        })
+    }
+
+    fn exec(&self, id: &str, command: Vec<String>) -> BoxFuture<'static, Result<i32, Problem>> {
+        Box::pin(self.inner.clone().exec(id.to_owned(), command))
+    }
+
+    fn takes_secrets(&self) -> bool {
+        true
+    }
+
+    fn isolation(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
+    }
+}
+
+fn unknown(id: &str) -> Problem {
+    Problem::new("INSTANCE_UNKNOWN", format!("this node has no instance `{id}`"))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn now_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Waits until `condition` holds. Whatever changes it must call `notify_waiters`.
+async fn until(changed: &Notify, mut condition: impl FnMut() -> bool) {
+    loop {
+        let notified = changed.notified();
+        if condition() {
+            return;
+        }
+        notified.await;
+    }
+}

@@ -1,0 +1,216 @@
+//! Pulls images. All instances that need the same image with the same credentials share one pull.
+
+use std::{
+    collections::BTreeMap,
+    pin::pin,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bollard::{auth::DockerCredentials, errors::Error, query_parameters::CreateImageOptions};
+use futures::{
+    FutureExt, StreamExt,
+    channel::oneshot,
+    future::{Shared, select},
+};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{
+    IMAGE_PULLING, Inner, PENDING_AFTER,
+    api::{self, Image},
+    connection::Connection,
+    lock,
+    reference::Reference,
+};
+use crate::driver::Problem;
+
+/// A pull for which no instance has waited this long is cancelled.
+const ABANDONED_AFTER: Duration = Duration::from_secs(10);
+
+/// What to pull.
+#[derive(Clone)]
+pub(super) struct Request {
+    pub(super) reference: Reference,
+    /// The credentials, and the secret that they come from as `tenant/name`.
+    pub(super) login: Option<(DockerCredentials, String)>,
+}
+
+impl Request {
+    fn is_same(&self, other: &Self) -> bool {
+        self.reference == other.reference && self.login == other.login
+    }
+
+    pub(super) fn secret(&self) -> Option<&str> {
+        self.login.as_ref().map(|(_, secret)| secret.as_str())
+    }
+}
+
+pub(super) struct Pull {
+    request: Request,
+    /// Bytes received and total bytes, by layer.
+    layers: Mutex<BTreeMap<String, (i64, i64)>>,
+    wanted_at: Mutex<Instant>,
+    /// However the task ends, its sender goes away, which wakes all waiters.
+    outcome: Shared<oneshot::Receiver<Result<Image, Problem>>>,
+}
+
+/// The pull that each instance waits for, until it has taken the outcome.
+#[derive(Default)]
+pub(super) struct Pulls(BTreeMap<String, Arc<Pull>>);
+
+impl Pulls {
+    pub(super) fn forget_abandoned(&mut self) {
+        self.0.retain(|_, pull| !pull.is_abandoned());
+    }
+
+    /// Whether the instance waits for this pull, or an image of the repository may be arriving with credentials.
+    pub(super) fn concern(&self, id: &str, request: &Request) -> bool {
+        let repository = request.reference.repository();
+        self.0.get(id).is_some_and(|pull| pull.request.is_same(request))
+            || self.0.values().filter(|pull| pull.is_active()).any(|pull| {
+                pull.request.login.is_some() && pull.request.reference.repository() == repository
+            })
+    }
+}
+
+impl Pull {
+    fn is_active(&self) -> bool {
+        self.outcome.clone().now_or_never().is_none()
+    }
+
+    fn is_abandoned(&self) -> bool {
+        lock(&self.wanted_at).elapsed() > ABANDONED_AFTER
+    }
+
+    fn progress(&self) -> Problem {
+        let sum = |(done, all), layer: &(i64, i64)| (done + (layer.0 >> 10), all + (layer.1 >> 10));
+        let amount = match lock(&self.layers).values().fold((0, 0), sum) {
+            (_, 0) => String::new(),
+            (done, all) if all < 10 << 10 => format!(": {done} of {all} KiB"),
+            (done, all) => format!(": {} of {} MiB", done >> 10, all >> 10),
+        };
+        Problem::new(IMAGE_PULLING, format!("pulling {}{amount}", self.request.reference.full()))
+    }
+
+    /// Reads the engine's response to its end, since an error can come after the status 200.
+    async fn download(&self, engine: &Connection, stall: Duration) -> Result<(), Problem> {
+        let Request { reference, login } = &self.request;
+        let options = CreateImageOptions {
+            from_image: Some(reference.repository()),
+            tag: Some(reference.version.clone()),
+            ..CreateImageOptions::default()
+        };
+        let credentials = login.as_ref().map(|(credentials, _)| credentials.clone());
+        let docker = engine.docker.clone().with_timeout(stall * 2);
+        let mut messages = pin!(docker.create_image(Some(options), None, credentials));
+        let stalled = || {
+            let (name, seconds) = (reference.full(), stall.as_secs());
+            let why =
+                format!("cannot pull {name}: no progress for {seconds} s; check the registry");
+            Problem::new("IMAGE_PULL_STALLED", why)
+        };
+        while let Some(message) = timeout(stall, messages.next()).await.map_err(|_| stalled())? {
+            let message = message.map_err(|error| failure(&self.request, &error))?;
+            let Some(layer) = message.id else { continue };
+            let mut layers = lock(&self.layers);
+            match (message.status.as_deref(), message.progress_detail) {
+                (Some("Downloading"), Some(bytes)) => {
+                    layers.insert(layer, (bytes.current.unwrap_or(0), bytes.total.unwrap_or(0)));
+                }
+                (Some("Download complete"), _) => {
+                    layers.entry(layer).and_modify(|(done, all)| *done = *all);
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Inner {
+    /// Starts or joins a pull and waits a moment for it. `IMAGE_PULLING` means that the caller should come again.
+    pub(super) async fn pull(
+        self: &Arc<Self>,
+        engine: &Arc<Connection>,
+        id: &str,
+        request: &Request,
+    ) -> Result<Image, Problem> {
+        let pull = self.join(engine, id, request);
+        *lock(&pull.wanted_at) = Instant::now();
+        let outcome = timeout(PENDING_AFTER, pull.outcome.clone()).await;
+        let outcome = outcome.map_err(|_| pull.progress())?;
+        lock(&self.pulls).0.remove(id);
+        outcome.unwrap_or_else(|_| Err(pull.progress()))
+    }
+
+    fn join(self: &Arc<Self>, engine: &Arc<Connection>, id: &str, request: &Request) -> Arc<Pull> {
+        let mut pulls = lock(&self.pulls);
+        let is_it = |pull: &&Arc<Pull>| pull.request.is_same(request) && !pull.is_abandoned();
+        let own = pulls.0.get(id).filter(is_it);
+        let found = own.or_else(|| pulls.0.values().filter(is_it).find(|pull| pull.is_active()));
+        let pull = found.cloned().unwrap_or_else(|| self.begin(engine.clone(), request.clone()));
+        pulls.0.insert(id.to_owned(), pull.clone());
+        pull
+    }
+
+    fn begin(self: &Arc<Self>, engine: Arc<Connection>, request: Request) -> Arc<Pull> {
+        tracing::info!(image = request.reference.full(), "pulling");
+        let (done, outcome) = oneshot::channel();
+        let wanted_at = Mutex::new(Instant::now());
+        let pull = Arc::new(Pull {
+            request,
+            layers: Mutex::default(),
+            wanted_at,
+            outcome: outcome.shared(),
+        });
+        let (inner, shared) = (self.clone(), pull.clone());
+        self.spawn(async move {
+            let work = pin!(async { _ = done.send(inner.fetch(&engine, &pull).await) });
+            let abandoned = pin!(async {
+                while !pull.is_abandoned() {
+                    sleep(PENDING_AFTER).await;
+                }
+            });
+            select(work, abandoned).await;
+        });
+        shared
+    }
+
+    async fn fetch(&self, engine: &Connection, pull: &Pull) -> Result<Image, Problem> {
+        let name = pull.request.reference.full();
+        let before = engine.image(&name).await?;
+        pull.download(engine, Duration::from_secs(self.settings.pull_stall_seconds)).await?;
+        let image = engine.image(&name).await?.ok_or_else(|| {
+            Problem::new(
+                "IMAGE_PULL_FAILED",
+                format!("the engine does not have {name} after the pull"),
+            )
+        })?;
+        let is_new = before.is_none_or(|before| before.id != image.id);
+        self.ledger.lock().await.pulled(&image.id, &pull.request, is_new).await?;
+        Ok(image)
+    }
+}
+
+fn failure(request: &Request, error: &Error) -> Problem {
+    let (Error::DockerResponseServerError { message, .. }
+    | Error::DockerStreamError { error: message }) = error
+    else {
+        return api::unavailable(error);
+    };
+    let lower = message.to_lowercase();
+    let has = |words: &[&str]| words.iter().any(|word| lower.contains(word));
+    let (code, hint) = if has(&["unauthorized", "denied", "no basic auth", "invalid username"]) {
+        let hint = match request.login {
+            Some(_) => "; check the name and the credentials in task.container.pullSecret",
+            None => "; check the name, or give credentials in task.container.pullSecret",
+        };
+        ("IMAGE_PULL_DENIED", hint)
+    } else if has(&["manifest unknown", "not found", "name unknown"]) {
+        ("IMAGE_NOT_FOUND", "; check the name and the tag")
+    } else {
+        ("IMAGE_PULL_FAILED", "")
+    };
+    let (name, message) = (request.reference.full(), api::shortened(message));
+    Problem::new(code, format!("cannot pull {name}: {message}{hint}"))
+}

@@ -1,0 +1,146 @@
+//! Image references, and the credentials for their registries.
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bollard::auth::DockerCredentials;
+use serde_json::Value;
+
+use crate::driver::Problem;
+
+const HUB: &str = "docker.io";
+
+/// `[REGISTRY/]PATH[:TAG][@DIGEST]` with its defaults filled in. A digest wins over a tag.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Reference {
+    pub(super) registry: String,
+    path: String,
+    /// A tag or a digest.
+    pub(super) version: String,
+}
+
+impl Reference {
+    pub(super) fn parse(text: &str) -> Result<Self, Problem> {
+        let (name, digest) = text.split_once('@').map_or((text, None), |(n, d)| (n, Some(d)));
+        let (registry, rest) = match name.split_once('/') {
+            Some((host, rest)) if host.contains(['.', ':']) || host == "localhost" => (host, rest),
+            _ => (HUB, name),
+        };
+        let (path, tag) = rest.split_once(':').unwrap_or((rest, "latest"));
+        let version = digest.unwrap_or(tag);
+        // The parts go into the paths of requests.
+        let is_plain = |part: &str| {
+            part.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '_')
+                && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte))
+        };
+        if !path.split('/').chain([registry, version]).all(is_plain) {
+            return Err(Problem::new(
+                "INVALID_SPEC",
+                format!("{text:?} is not an image reference"),
+            ));
+        }
+        let registry = registry_host(registry);
+        let library = if registry == HUB && !path.contains('/') { "library/" } else { "" };
+        Ok(Self {
+            registry: registry.to_owned(),
+            path: format!("{library}{path}"),
+            version: version.to_owned(),
+        })
+    }
+
+    pub(super) fn repository(&self) -> String {
+        format!("{}/{}", self.registry, self.path)
+    }
+
+    pub(super) fn is_digest(&self) -> bool {
+        self.version.contains(':')
+    }
+
+    pub(super) fn full(&self) -> String {
+        format!("{}{}{}", self.repository(), if self.is_digest() { '@' } else { ':' }, self.version)
+    }
+
+    /// The credentials for its registry in a secret, which is `USER:PASSWORD` or a Docker `config.json`.
+    /// `None` if the latter has no entry for the registry: the pull is then anonymous.
+    pub(super) fn credentials(&self, secret: &[u8]) -> Result<Option<DockerCredentials>, Problem> {
+        let unusable = || {
+            let why = "the pull secret must be USER:PASSWORD, or a Docker config.json with `auths`";
+            Problem::new("SECRET_NOT_USABLE", why)
+        };
+        let server =
+            if self.registry == HUB { "https://index.docker.io/v1/" } else { &self.registry };
+        let none =
+            DockerCredentials { serveraddress: Some(server.to_owned()), ..Default::default() };
+        let login = |pair: &[u8]| {
+            let (user, password) = str::from_utf8(pair).ok()?.split_once(':')?;
+            let (username, password) = (Some(user.to_owned()), Some(password.to_owned()));
+            Some(DockerCredentials { username, password, ..none.clone() })
+        };
+        let secret = secret.trim_ascii();
+        if !secret.starts_with(b"{") {
+            return login(secret).map(Some).ok_or_else(unusable);
+        }
+        let config: Value = serde_json::from_slice(secret).map_err(|_| unusable())?;
+        let mut entries = config["auths"].as_object().ok_or_else(unusable)?.iter();
+        let Some((_, entry)) = entries.find(|(key, _)| registry_host(key) == self.registry) else {
+            return Ok(None);
+        };
+        let text = |key: &str| entry[key].as_str().map(str::to_owned);
+        let found = match (text("identitytoken"), text("auth"), text("password")) {
+            (Some(token), ..) => Some(DockerCredentials { identitytoken: Some(token), ..none }),
+            (_, Some(auth), _) => BASE64_STANDARD.decode(auth).ok().and_then(|pair| login(&pair)),
+            (.., Some(password)) => Some(DockerCredentials {
+                username: text("username"),
+                password: Some(password),
+                ..none
+            }),
+            _ => return Ok(None),
+        };
+        found.map(Some).ok_or_else(unusable)
+    }
+}
+
+/// The host of a registry that may be written as a URL.
+fn registry_host(server: &str) -> &str {
+    let rest = server.split_once("://").map_or(server, |(_, rest)| rest);
+    match rest.split('/').next().unwrap_or(rest) {
+        "index.docker.io" | "registry-1.docker.io" => HUB,
+        host => host,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ports_tags_and_digests_are_told_apart() {
+        for (text, full) in [
+            ("redis", "docker.io/library/redis:latest"),
+            ("team/app:1", "docker.io/team/app:1"),
+            ("host:5000/app", "host:5000/app:latest"),
+            ("host:5000/app@sha256:ab", "host:5000/app@sha256:ab"),
+            ("host:5000/app:1@sha256:ab", "host:5000/app@sha256:ab"),
+        ] {
+            assert_eq!(Reference::parse(text).unwrap().full(), full);
+        }
+        for bad in ["", "a/../b", "a?b", "a:", "a@"] {
+            assert!(Reference::parse(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn credentials_are_picked_by_registry() {
+        let config = br#"{"credsStore": "desktop", "auths": {"helper.example.com": {},
+            "https://index.docker.io/v1/": {"auth": "YTpiOmM="},
+            "host:5000": {"username": "d", "password": "e"}}}"#;
+        let password = |image: &str, secret: &[u8]| {
+            let found = Reference::parse(image).unwrap().credentials(secret);
+            found.map(|found| found.and_then(|found| found.password))
+        };
+        assert_eq!(password("redis", config), Ok(Some("b:c".into())));
+        assert_eq!(password("host:5000/app", config), Ok(Some("e".into())));
+        assert_eq!(password("host:5001/app", config), Ok(None));
+        assert_eq!(password("helper.example.com/app", config), Ok(None));
+        assert_eq!(password("redis", b"user:word\n"), Ok(Some("word".into())));
+        assert!(!password("redis", b"canary").unwrap_err().message.contains("canary"));
+    }
+}

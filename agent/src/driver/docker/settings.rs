@@ -1,0 +1,202 @@
+//! The node's settings of the driver, and what they allow a container.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use palisade_proto::agent::InstanceSpec;
+use serde::Deserialize;
+
+use crate::{
+    driver::{DriverContext, Problem, isolated_uid, prepare::misconfigured},
+    environment,
+};
+
+const SOCKET_VARIABLE: &str = "PALISADE_DOCKER_SOCKET";
+
+/// `drivers.docker` in the agent's configuration.
+#[derive(Debug, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub(super) struct Settings {
+    socket: Option<String>,
+    /// Where to look for an engine, in order; empty: the driver is turned off.
+    #[serde(skip)]
+    pub(super) sockets: Vec<String>,
+    allow_host_paths: Vec<PathBuf>,
+    allow_host_network: bool,
+    allow_devices: Vec<String>,
+    allow_capabilities: Vec<String>,
+    allow_privileged: bool,
+    pub(super) pull_stall_seconds: u64,
+    pub(super) image_keep_seconds: u64,
+    pub(super) image_disk_percent: u64,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            socket: None,
+            sockets: Vec::new(),
+            allow_host_paths: Vec::new(),
+            allow_host_network: false,
+            allow_devices: Vec::new(),
+            allow_capabilities: Vec::new(),
+            allow_privileged: false,
+            pull_stall_seconds: 120,
+            image_keep_seconds: 72 * 3600,
+            image_disk_percent: 85,
+        }
+    }
+}
+
+impl Settings {
+    pub(super) fn of(context: &DriverContext) -> Result<Self, Problem> {
+        let mut settings: Self = context.parse_settings()?;
+        let wrong = |message: &str| Err(Problem::new("AGENT_MISCONFIGURED", message));
+        if !settings.allow_host_paths.iter().all(|path| path.is_absolute()) {
+            return wrong("allowHostPaths must be absolute paths");
+        }
+        if !(1..=86_400).contains(&settings.pull_stall_seconds) {
+            return wrong("pullStallSeconds must be 1 to 86400");
+        }
+        if settings.image_disk_percent > 100 {
+            return wrong("imageDiskPercent must be 0 to 100");
+        }
+        let variable = |name| environment::variable(name).map_err(misconfigured);
+        let chosen = settings.socket.take().or(variable(SOCKET_VARIABLE)?);
+        settings.sockets = match chosen.as_deref() {
+            Some("off") => Vec::new(),
+            Some(socket) => match socket.trim_start_matches("unix://") {
+                path if path.starts_with('/') => vec![path.to_owned()],
+                _ => {
+                    return wrong("the socket must be `off` or the absolute path of a Unix socket");
+                }
+            },
+            None => usual_sockets(variable("DOCKER_HOST")?, variable("XDG_RUNTIME_DIR")?),
+        };
+        Ok(settings)
+    }
+
+    /// `DOCKER-3` Refuses a spec that asks for more than is allowed. Returns the source of each of its mounts.
+    pub(super) fn admit(&self, spec: &InstanceSpec) -> Result<Vec<PathBuf>, Problem> {
+        let is_isolated = isolated_uid(&spec.user).is_some();
+        let check = |is_allowed: bool, what: &str, setting: &str| match (is_isolated, is_allowed) {
+            (false, true) => Ok(()),
+            (true, _) => Err(not_allowed(format!("an isolated tenant cannot use {what}"))),
+            (false, false) => Err(not_allowed(format!(
+                "this node does not allow {what}; an operator can allow it with the agent setting docker.{setting}"
+            ))),
+        };
+        let container = spec.container.clone().unwrap_or_default();
+        if container.privileged {
+            check(self.allow_privileged, "privileged mode", "allowPrivileged")?;
+        }
+        if container.host_network {
+            check(self.allow_host_network, "the host network", "allowHostNetwork")?;
+        }
+        for name in &container.cap_add {
+            let bare = name.trim_start_matches("CAP_");
+            let is_allowed =
+                self.allow_capabilities.iter().any(|one| one.trim_start_matches("CAP_") == bare);
+            check(is_allowed, &format!("the capability {name}"), "allowCapabilities")?;
+        }
+        for path in &container.devices {
+            check(
+                self.allow_devices.contains(path),
+                &format!("the device {path}"),
+                "allowDevices",
+            )?;
+        }
+        let mut sources = Vec::new();
+        for mount in &spec.mounts {
+            let path = Path::new(&mount.host_path);
+            let source = fs::canonicalize(path);
+            if mount.volume.is_empty() {
+                // Links are resolved first, so that none leads out of an allowed directory.
+                let is_allowed = self.allow_host_paths.iter().any(|allowed| match &source {
+                    Ok(source) => {
+                        fs::canonicalize(allowed).is_ok_and(|dir| source.starts_with(dir))
+                    }
+                    Err(_) => path.starts_with(allowed),
+                });
+                check(is_allowed, &format!("the host path {}", path.display()), "allowHostPaths")?;
+            }
+            sources.push(source.map_err(|error| {
+                Problem::new("MOUNT_FAILED", format!("cannot mount {}: {error}", path.display()))
+            })?);
+        }
+        Ok(sources)
+    }
+}
+
+fn not_allowed(message: String) -> Problem {
+    Problem::new("NOT_ALLOWED_ON_NODE", message)
+}
+
+fn usual_sockets(docker_host: Option<String>, runtime_dir: Option<String>) -> Vec<String> {
+    if let Some(path) = docker_host.as_deref().and_then(|host| host.strip_prefix("unix://")) {
+        return vec![path.to_owned()];
+    }
+    let dirs = ["/run".to_owned()].into_iter().chain(runtime_dir);
+    dirs.flat_map(|dir| [format!("{dir}/docker.sock"), format!("{dir}/podman/podman.sock")])
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_proto::agent::{Container, Mount};
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn access_to_the_node_needs_a_setting_and_is_never_given_to_an_isolated_tenant() {
+        let none = Container::default;
+        let cases = [
+            (Container { privileged: true, ..none() }, json!({"allowPrivileged": true})),
+            (Container { host_network: true, ..none() }, json!({"allowHostNetwork": true})),
+            (
+                Container { cap_add: vec!["NET_ADMIN".into()], ..none() },
+                json!({"allowCapabilities": ["CAP_NET_ADMIN"]}),
+            ),
+            (
+                Container { devices: vec!["/dev/fuse".into()], ..none() },
+                json!({"allowDevices": ["/dev/fuse"]}),
+            ),
+        ];
+        for (container, settings) in cases {
+            let mut spec = InstanceSpec { container: Some(container), ..InstanceSpec::default() };
+            let name = settings.as_object().unwrap().keys().next().unwrap().clone();
+            assert!(Settings::default().admit(&spec).unwrap_err().message.ends_with(&name));
+            let settings: Settings = serde_json::from_value(settings).unwrap();
+            assert_eq!(settings.admit(&spec), Ok(vec![]));
+            spec.user = "isolated:2100000000".into();
+            assert!(settings.admit(&spec).unwrap_err().message.contains("isolated"), "DOCKER-3");
+        }
+    }
+
+    #[test]
+    fn a_host_path_must_resolve_to_an_allowed_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["allowed/inner", "allowed-not"] {
+            fs::create_dir_all(dir.path().join(name)).unwrap();
+        }
+        std::os::unix::fs::symlink("../allowed-not", dir.path().join("allowed/link")).unwrap();
+        let settings =
+            Settings { allow_host_paths: vec![dir.path().join("allowed")], ..Settings::default() };
+        let code = |name: &str| {
+            let host_path = dir.path().join(name).display().to_string();
+            let mounts = vec![Mount { host_path, ..Mount::default() }];
+            settings
+                .admit(&InstanceSpec { mounts, ..InstanceSpec::default() })
+                .err()
+                .map(|p| p.code)
+        };
+        assert_eq!(code("allowed/inner"), None);
+        assert_eq!(code("allowed/missing").unwrap(), "MOUNT_FAILED");
+        for name in ["allowed-not", "allowed/link", "allowed/../allowed-not", "missing"] {
+            assert_eq!(code(name).unwrap(), "NOT_ALLOWED_ON_NODE", "DOCKER-3: {name}");
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Starts a run: checks the spec, gets the image, creates the container and starts it.
+
+use std::{fs, os::unix::fs::DirBuilderExt, sync::Arc};
+
+use bollard::{models::ContainerCreateBody, query_parameters::CreateContainerOptions};
+use palisade_proto::agent::Container;
+use tokio::time::timeout;
+
+use super::{
+    ENGINE_UNAVAILABLE, Inner, PENDING_AFTER,
+    api::{self, Image},
+    connection::Connection,
+    create::{self, Plan},
+    lock, now_ms,
+    record::{Entry, Record, instances_dir},
+};
+use crate::{
+    driver::{
+        Cause, Problem, SignalName, Start, boot_id_or_empty, id_is_sound,
+        prepare::{STOP_GRACE_MS_DEFAULT, io_problem, ports_are_free},
+    },
+    fence::Fence,
+};
+
+/// The code of an instance whose start waits for the engine.
+pub(super) const ENGINE_AWAITED: &str = "ENGINE_AWAITED";
+
+impl Inner {
+    pub(super) async fn start(self: Arc<Self>, start: Start) -> Result<(), Problem> {
+        // Without an engine the attempt below says why.
+        let _ = timeout(PENDING_AFTER, self.connected()).await;
+        match self.try_start(&start).await {
+            Err(problem) if problem.code == ENGINE_UNAVAILABLE => {
+                if self.engine().is_ok() {
+                    tokio::time::sleep(PENDING_AFTER).await;
+                }
+                Err(Problem::new(ENGINE_AWAITED, problem.message))
+            }
+            other => other,
+        }
+    }
+
+    async fn try_start(self: &Arc<Self>, start: &Start) -> Result<(), Problem> {
+        let spec = &start.spec;
+        let container = spec.container.as_ref().filter(|_| id_is_sound(&spec.id));
+        let container = container.ok_or_else(|| {
+            Problem::new("INVALID_SPEC", "the spec has no image, or an invalid id")
+        })?;
+        if self.entry(&spec.id).map_or(Ok(false), |entry| was_started(&entry.get(), start))? {
+            return Ok(());
+        }
+        let sources = self.settings.admit(spec)?;
+        let engine = self.engine()?;
+        let (image, digest) = self.resolve(&engine, start, container).await?;
+        let record = Record { digest, ..new_record(&engine, start, container, &image)? };
+
+        let dir = instances_dir(&self.context.dir).join(&spec.id);
+        let entry = lock(&self.entries)
+            .entry(spec.id.clone())
+            .or_insert_with(|| Entry::new(dir, Record { run: 0, ..record.clone() }))
+            .clone();
+        let _starting = entry.starting.lock().await;
+        if was_started(&entry.get(), start)? {
+            return Ok(());
+        }
+        let _permit = self.starts.acquire().await;
+        let files = entry.dir.join("files");
+        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&files);
+        made.map_err(|error| io_problem("cannot prepare the instance", &error))?;
+        let plan =
+            Plan { context: &self.context, start, container, image: &image, sources: &sources };
+        let (id, not_enforced) = self.create(&engine, start, plan.body(&files)?).await?;
+        let previous = entry.read(|last| last.end.clone().or_else(|| last.previous.clone()));
+        let (container, started_at_ms) = (Some(id.clone()), now_ms());
+        let record = Record { container, not_enforced, previous, started_at_ms, ..record };
+        let started = self.launch(&engine, &entry, record).await;
+        match &started {
+            Ok(()) if entry.read(Record::is_running) => {
+                self.spawn(self.clone().supervise(entry.clone()))
+            }
+            Ok(()) => {}
+            Err(_) => engine.discard(&id).await,
+        }
+        started
+    }
+
+    /// Returns the new container's id, and the limits that the engine has discarded.
+    async fn create(
+        &self,
+        engine: &Connection,
+        start: &Start,
+        body: ContainerCreateBody,
+    ) -> Result<(String, Vec<String>), Problem> {
+        let name = create::name(&start.spec);
+        if let Some(found) = engine.inspect(&name).await? {
+            let owner = create::owner(&self.context.node_id, &found.name, &found.config.labels);
+            if owner != Some(&start.spec.id) {
+                let why = format!(
+                    "a container named {name} exists and does not belong to this node; rename or remove it"
+                );
+                return Err(Problem::new("CONTAINER_NAME_TAKEN", why));
+            }
+            engine.remove(&found.id).await?;
+        }
+        ports_are_free(&start.spec.ports)?;
+        let options =
+            CreateContainerOptions { name: Some(name), ..CreateContainerOptions::default() };
+        let created = engine.docker.create_container(Some(options), body).await;
+        let created =
+            created.map_err(|error| api::problem("cannot create the container", &error))?;
+        let limits = created.warnings.iter().filter(|text| text.contains("does not support"));
+        Ok((created.id, limits.map(|text| api::shortened(text)).collect()))
+    }
+
+    /// Records a container and starts it.
+    async fn launch(
+        &self,
+        engine: &Connection,
+        entry: &Entry,
+        record: Record,
+    ) -> Result<(), Problem> {
+        let id = record.container.clone().unwrap_or_default();
+        entry.store(|stored| stored.clone_from(&record)).await?;
+        match engine.docker.start_container(&id, None).await {
+            Err(error) if api::status(&error).is_some() => {
+                let problem = not_started(api::problem("cannot start the container", &error));
+                self.finish(engine, entry, Cause::NotStarted(problem), None).await;
+            }
+            // Without a response it may or may not run. Its supervisor finds out.
+            Err(error) => {
+                tracing::warn!(instance = record.id, %error, "the start was not confirmed")
+            }
+            Ok(()) => match engine.inspect(&id).await {
+                Ok(Some(found)) => self.note_running(engine, entry, &found).await,
+                Ok(None) => {}
+                Err(problem) => tracing::warn!(instance = record.id, %problem, "cannot inspect"),
+            },
+        }
+        Ok(())
+    }
+}
+
+/// Whether this run was started before. An error if it cannot follow the recorded one.
+fn was_started(last: &Record, start: &Start) -> Result<bool, Problem> {
+    if last.run > start.run {
+        return Err(Problem::new("STALE_START", "a later run was started before"));
+    }
+    if last.run < start.run && last.is_running() {
+        return Err(Problem::new("STILL_RUNNING", "the previous run's container is still running"));
+    }
+    Ok(last.run == start.run && last.container.is_some())
+}
+
+fn new_record(
+    engine: &Connection,
+    start: &Start,
+    container: &Container,
+    image: &Image,
+) -> Result<Record, Problem> {
+    let spec = &start.spec;
+    let signal = SignalName::parse(&spec.stop_signal).ok_or_else(|| {
+        Problem::new("INVALID_SPEC", format!("unknown stop signal `{}`", spec.stop_signal))
+    })?;
+    let of_image = image.config.as_ref().and_then(|config| SignalName::parse(&config.stop_signal));
+    let ports = create::ports(spec, container).filter(|_| !container.host_network);
+    Ok(Record {
+        id: spec.id.clone(),
+        run: start.run,
+        restarts: start.restarts,
+        spec_version: spec.spec_version,
+        fence: Fence::of(spec.fence.as_ref()),
+        stop_signal: of_image.filter(|_| signal == SignalName::Term).unwrap_or(signal),
+        stop_grace_ms: if spec.stop_grace_ms == 0 {
+            STOP_GRACE_MS_DEFAULT
+        } else {
+            spec.stop_grace_ms
+        },
+        socket: engine.socket.clone(),
+        boot_id: boot_id_or_empty(),
+        ports: ports.map(|(_, on_node, inner)| (on_node, inner)).collect(),
+        ..Record::default()
+    })
+}
+
+/// Gives the engine's refusal the code that the `process` driver has for the same cause.
+fn not_started(problem: Problem) -> Problem {
+    let has = |words: &[&str]| words.iter().any(|word| problem.message.contains(word));
+    let code = if has(&["executable file not found", "exec: \"", "exec: \\\""]) {
+        "COMMAND_NOT_FOUND"
+    } else if has(&["address already in use", "port is already allocated"]) {
+        "PORT_IN_USE"
+    } else if has(&["unable to find user"]) {
+        "USER_UNKNOWN"
+    } else {
+        return problem;
+    };
+    Problem::new(code, problem.message)
+}

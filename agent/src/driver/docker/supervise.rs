@@ -1,0 +1,160 @@
+//! One task for each running container: copies its log, and records how it ends.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use futures::future::{Either, select};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    Inner,
+    api::{Inspected, State},
+    connection::Connection,
+    logs::Copier,
+    now_ms,
+    record::{Entry, Record},
+};
+use crate::driver::{Cause, Ended, boot_id_or_empty};
+
+const PAUSE_FIRST: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// How long the end of a run waits for the rest of its log.
+const DRAIN_LIMIT: Duration = Duration::from_secs(10);
+/// The engine's event of an out-of-memory kill can come after the exit.
+const OOM_EVENT_LIMIT: Duration = Duration::from_millis(300);
+/// The exit code that engines give for `SIGKILL`. A program can also exit with it.
+const KILLED: i32 = 137;
+
+impl Inner {
+    pub(super) async fn supervise(self: Arc<Self>, entry: Arc<Entry>) {
+        let Some(container) = entry.get().container else { return };
+        let mut log = Copier::new(&entry, &container);
+        let mut pause = PAUSE_FIRST;
+        loop {
+            self.connected().await;
+            let Ok(engine) = self.engine() else { continue };
+            // Boxed, so that a task which only waits does not hold the memory of this step.
+            match Box::pin(self.look(&engine, &entry, &container, &mut log)).await {
+                Some(false) => return,
+                Some(true) => {
+                    let (copy, check) =
+                        (Box::pin(log.copy(&engine, true)), pin!(entry.check.notified()));
+                    if let Either::Right(_) = select(copy, check).await {
+                        pause = PAUSE_FIRST;
+                        continue;
+                    }
+                }
+                None => {}
+            }
+            // The log has ended, so the container has probably exited.
+            let _ = timeout(pause, entry.check.notified()).await;
+            pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+
+    /// Whether the container still runs; `None` if the engine does not tell (`DOCKER-2`).
+    async fn look(
+        &self,
+        engine: &Connection,
+        entry: &Entry,
+        container: &str,
+        log: &mut Copier,
+    ) -> Option<bool> {
+        let found = engine.inspect(container).await;
+        let found =
+            found.inspect_err(|problem| tracing::debug!(container, %problem, "cannot inspect"));
+        let record = entry.get();
+        let was_interrupted =
+            record.boot_id != boot_id_or_empty() || (record.saw_outage && !engine.keeps_containers);
+        let unless_interrupted = |cause| if was_interrupted { Cause::Rebooted } else { cause };
+        match found.ok()? {
+            Some(found) if found.state.is_running() => {
+                self.note_running(engine, entry, &found).await;
+                return Some(true);
+            }
+            Some(found) if found.state.was_never_started() && record.pid == 0 => {
+                engine.discard(container).await;
+                let stored = entry.store(|record| record.container = None).await;
+                stored
+                    .inspect_err(|problem| tracing::error!(container, %problem, "cannot record"))
+                    .ok()?;
+            }
+            Some(Inspected { state, .. }) => {
+                if timeout(DRAIN_LIMIT, log.copy(engine, false)).await.is_err() {
+                    tracing::warn!(container, "the end of the log did not arrive in time");
+                }
+                if state.exit_code == KILLED && !state.oom_killed && !record.killed {
+                    let event = entry.until(|| entry.read(|record| record.oom_kills > 0));
+                    let _ = timeout(OOM_EVENT_LIMIT, event).await;
+                }
+                self.finish(engine, entry, unless_interrupted(Cause::Exited), Some(&state)).await;
+            }
+            None => self.finish(engine, entry, unless_interrupted(Cause::Unknown), None).await,
+        }
+        Some(false)
+    }
+
+    /// Records the process and the address of a container that has been started.
+    pub(super) async fn note_running(&self, engine: &Connection, entry: &Entry, found: &Inspected) {
+        let networks = found.network_settings["Networks"].as_object().into_iter().flatten();
+        let address =
+            networks.filter_map(|(_, one)| one["IPAddress"].as_str()?.parse().ok()).next();
+        let (pid, address) = (found.state.pid, address.filter(|_| !engine.is_rootless));
+        let note = |record: &mut Record| {
+            if record.pid == 0 {
+                record.started_at_ms = now_ms();
+            }
+            (record.pid, record.address, record.saw_outage) = (pid, address, false);
+        };
+        let is_new = entry.read(|record| (record.pid, record.address) != (pid, address));
+        entry.update(note);
+        if is_new && let Err(problem) = entry.store(|_| {}).await {
+            tracing::error!(container = found.id, %problem, "cannot record");
+        }
+    }
+
+    /// Records the end of a run and removes its container, which frees its name and the secrets in its configuration.
+    pub(super) async fn finish(
+        &self,
+        engine: &Connection,
+        entry: &Entry,
+        cause: Cause,
+        state: Option<&State>,
+    ) {
+        let _writing = entry.exclusively().await;
+        let record = entry.get();
+        let end = Some(end(&record, cause, state));
+        match entry.write(|record| record.end.clone_from(&end)).await {
+            Ok(()) => engine.discard(record.container.as_deref().unwrap_or_default()).await,
+            Err(problem) => {
+                tracing::error!(instance = record.id, %problem, "cannot record the end")
+            }
+        }
+        entry.update(|record| record.end = end);
+    }
+}
+
+impl Connection {
+    /// Removes a container that is not needed any more. If that fails, a later sweep does it.
+    pub(super) async fn discard(&self, container: &str) {
+        match select(pin!(self.remove(container)), pin!(sleep(DRAIN_LIMIT))).await {
+            Either::Left((Ok(()), _)) => {}
+            Either::Left((Err(problem), _)) => tracing::warn!(container, %problem, "cannot remove"),
+            Either::Right(_) => {
+                tracing::warn!(container, "the engine is slow to remove a container")
+            }
+        }
+    }
+}
+
+fn end(record: &Record, cause: Cause, state: Option<&State>) -> Ended {
+    let finished = state.and_then(|state| state.finished_at.parse::<jiff::Timestamp>().ok());
+    let at_ms =
+        finished.and_then(|at| u64::try_from(at.as_millisecond()).ok()).unwrap_or_else(now_ms);
+    let out_of_memory = record.oom_kills > 0 || state.is_some_and(|state| state.oom_killed);
+    let (code, signal) = match state.map(|state| state.exit_code) {
+        Some(KILLED) if record.killed || out_of_memory => (-1, 9),
+        code => (code.unwrap_or(-1), 0),
+    };
+    let ran_ms = at_ms.saturating_sub(record.started_at_ms);
+    Ended { run: record.run, cause, code, signal, at_ms, out_of_memory, ran_ms }
+}

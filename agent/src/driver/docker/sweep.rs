@@ -1,0 +1,41 @@
+//! Compares the engine's containers with the records, in case an event was missed or a removal failed.
+
+use std::collections::BTreeSet;
+
+use super::{Inner, connection::Connection, create, lock};
+use crate::driver::Problem;
+
+impl Inner {
+    pub(super) async fn sweep(&self, engine: &Connection) -> Result<(), Problem> {
+        lock(&self.pulls).forget_abandoned();
+        let containers = engine.containers().await?;
+        let running = containers.iter().filter(|one| one.state == "running");
+        let running: BTreeSet<&str> = running.map(|one| one.id.as_str()).collect();
+        for entry in self.all() {
+            if entry
+                .read(|record| record.running_container().is_some_and(|id| !running.contains(id)))
+            {
+                entry.check.notify_one();
+            }
+        }
+        for container in &containers {
+            let owner =
+                |name: &String| create::owner(&self.context.node_id, name, &container.labels);
+            let Some(id) = container.names.iter().find_map(owner) else { continue };
+            let is_needed = self.entry(id).is_some_and(|entry| {
+                entry.starting.try_lock().is_err()
+                    || entry.read(|record| record.running_container() == Some(&container.id))
+            });
+            if !is_needed {
+                tracing::info!(
+                    instance = id,
+                    container = container.id,
+                    "removing a stray container"
+                );
+                engine.discard(&container.id).await;
+            }
+        }
+        let in_use = containers.iter().map(|one| one.image_id.as_str()).collect();
+        self.collect_images(engine, &in_use).await
+    }
+}

@@ -1,0 +1,69 @@
+# Runs in new network and mount namespaces, in the engine's directory. $1 is docker or podman.
+# Reads `start` and `stop` from standard input. At the end of the input, which also comes when the
+# test process is killed, it removes everything that it started.
+kind=$1 dir=$PWD
+group=${dir##*/}
+[ /proc/$$/ns/mnt -ef /proc/$PPID/ns/mnt ] && exit 1
+trap '' INT TERM HUP PIPE
+unset HTTP_PROXY HTTPS_PROXY http_proxy https_proxy DOCKER_HOST CONTAINER_HOST
+ip link set lo up
+
+# Hides the machine's own engines, and keeps ours from writing to their directories.
+for path in /run/containerd /run/docker /run/netns /run/runc /run/libpod /etc/docker /var/lib/containers /var/lib/cni; do
+    mkdir -p $path && mount -t tmpfs tmpfs $path
+done
+
+registry() {
+    printf 'version: 0.1\nstorage: {filesystem: {rootdirectory: %s/registry}}\nhttp: {addr: "127.0.0.1:%s"}\n%s\n' \
+        "$dir" "$1" "$2" >"registry-$1.yml"
+    docker-registry serve "registry-$1.yml" >"registry-$1.log" 2>&1 &
+}
+echo 'tester:$2b$04$WKwlFIbcIZExsN0bSz6v9OFwNkY9muX/vPktHBhij5aKRp8Kou/6q' >htpasswd
+registry 5000 ''
+registry 5001 "auth: {htpasswd: {realm: test, path: $dir/htpasswd}}"
+
+mkdir -p networks
+echo '{}' >daemon.json
+printf '[[registry]]\nlocation = "127.0.0.1:%s"\ninsecure = true\n' 5000 5001 5002 >registries.conf
+printf '[containers]\ndefault_ulimits = []\n[engine]\nlock_type = "file"\n' >containers.conf
+
+start() {
+    if [ "$kind" = docker ]; then
+        set -- dockerd --config-file daemon.json --data-root "$dir/data" --exec-root "$dir/exec" \
+            --pidfile "$dir/pid" --cgroup-parent "/$group" --exec-opt native.cgroupdriver=cgroupfs \
+            --shutdown-timeout 2 -H "unix://$dir/socket" "$@"
+    else
+        set -- env CONTAINERS_CONF="$dir/containers.conf" CONTAINERS_REGISTRIES_CONF="$dir/registries.conf" \
+            podman --runtime runc --cgroup-manager cgroupfs --events-backend file --root "$dir/data" \
+            --runroot "$dir/exec" --tmpdir "$dir/tmp" --network-config-dir "$dir/networks" \
+            system service --time 0 "unix://$dir/socket"
+    fi
+    # Containers would inherit the signals that this script ignores.
+    env --default-signal "$@" >>engine.log 2>&1 </dev/null &
+    engine=$!
+}
+
+while read -r verb flags; do
+    case $verb in
+    start) start $flags ;;
+    stop) kill "$engine"; wait "$engine"; engine= ;;
+    esac
+    echo done
+done
+
+if [ -z "$engine" ]; then
+    start --live-restore
+    timeout 20 sh -c 'until docker -H "unix://$0/socket" ps; do sleep 0.2; done' "$dir" >&2
+fi
+timeout 60 sh -c 'docker -H "unix://$0/socket" ps -aq | xargs -r docker -H "unix://$0/socket" kill
+    docker -H "unix://$0/socket" ps -aq | xargs -r docker -H "unix://$0/socket" rm -f' "$dir" >&2
+# What is left in this mount namespace was started by this script.
+for process in /proc/[0-9]*; do
+    if [ "$process" != /proc/$$ ] && [ "$process/ns/mnt" -ef /proc/$$/ns/mnt ]; then
+        kill -KILL "${process#/proc/}"
+    fi
+done
+wait
+rmdir /sys/fs/cgroup/"$group" /sys/fs/cgroup/*/"$group"
+cut -d ' ' -f 2 /proc/$$/mounts | grep -F "$dir/" | sort -r | xargs -r umount -l
+cd / && rm -rf "$dir"

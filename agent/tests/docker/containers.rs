@@ -1,0 +1,145 @@
+//! What a container gets, and which containers the driver touches.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use palisade_agent::{
+    driver::{Cause, Driver, SharedDriver},
+    health::{NetProber, Probe, Prober},
+};
+use palisade_proto::agent::{Port, Resources, TcpCheck, health_check::Kind};
+use palisade_test_engine::{BUSYBOX, Engine};
+use tokio::net::TcpStream;
+
+use super::{Node, container, end, finish, kill, launch, output, run_of};
+use crate::support::until;
+
+async fn ports_and_probes(engine: &Engine) {
+    let node = Node::new(engine, "ports");
+    let driver = Arc::new(node.open().await);
+    let text =
+        "echo $PORT $HOST_PORT_HTTP; until [ -e /go ]; do sleep 0.1; done; exec httpd -f -p $PORT";
+    let mut start = run_of("ports", BUSYBOX, text);
+    start.spec.ports = vec![Port { name: "http".into(), port: 21_000 }];
+    container(&mut start).ports.insert("http".into(), 80);
+    launch(&driver, &start).await.unwrap();
+    let drivers = BTreeMap::from([("docker".to_owned(), driver.clone() as SharedDriver)]);
+    let prober = NetProber::new("127.0.0.1", Arc::new(drivers));
+    let probe = |port| {
+        prober.probe(Probe {
+            id: "ports".into(),
+            driver: "docker".into(),
+            kind: Kind::Tcp(TcpCheck { port }),
+        })
+    };
+    assert!(probe(21_000).await.is_err(), "the port is published, but nothing listens yet");
+    assert_eq!(driver.exec("ports", vec!["touch".into(), "/go".into()]).await, Ok(0));
+    until("a probe that passes", async || probe(21_000).await.ok()).await;
+    assert_eq!(probe(80).await, Ok(()));
+    TcpStream::connect("127.0.0.1:21000").await.unwrap();
+    until("the ports", async || (output(&driver, "ports") == "80 21000\n").then_some(())).await;
+
+    let hangs = driver.exec("ports", ["sh", "-c", "sleep 987 & wait"].map(String::from).to_vec());
+    let sleeps = async || driver.exec("ports", vec!["pidof".into(), "sleep".into()]).await == Ok(0);
+    let appears = until("the command", async || sleeps().await.then_some(()));
+    drop(futures::future::select(hangs, Box::pin(appears)).await);
+    until("the end of an abandoned command", async || (!sleeps().await).then_some(())).await;
+    kill(&driver, "ports").await;
+}
+
+#[tokio::test]
+async fn docker_publishes_ports_and_probes_reach_the_container() {
+    let Some(engine) = palisade_test_engine::docker() else { return };
+    ports_and_probes(&engine).await;
+}
+
+#[tokio::test]
+async fn podman_publishes_ports_and_probes_reach_the_container() {
+    let Some(engine) = palisade_test_engine::podman() else { return };
+    ports_and_probes(&engine).await;
+}
+
+#[tokio::test]
+async fn limits_are_set_and_an_out_of_memory_kill_is_reported() {
+    let Some(engine) = palisade_test_engine::docker() else { return };
+    let node = Node::new(&engine, "limits");
+    let driver = &node.open().await;
+    let text =
+        "tail /dev/zero; echo survived; until [ -e /go ]; do sleep 0.1; done; exec tail /dev/zero";
+    let mut start = run_of("limits", BUSYBOX, text);
+    start.spec.resources = Some(Resources {
+        memory_limit_bytes: 32 << 20,
+        cpu_limit_milli: 1500,
+        cpu_request_milli: 500,
+        pids_max: 40,
+        ..Resources::default()
+    });
+    launch(driver, &start).await.unwrap();
+    let format =
+        "{{with .HostConfig}}{{.MemorySwap}} {{.CpuQuota}} {{.CpuShares}} {{.PidsLimit}}{{end}}";
+    let set = engine.run(&["inspect", "-f", format, "palisade-limits-limits"]);
+    assert_eq!(set, "33554432 150000 512 40");
+    let kills = async || driver.details("limits").await.unwrap().oom_kills;
+    until("the kill of a child", async || (kills().await > 0).then_some(())).await;
+    until("the rest", async || output(driver, "limits").contains("survived").then_some(())).await;
+    // The container may end before this command does.
+    let _ = driver.exec("limits", vec!["touch".into(), "/go".into()]).await;
+    let end = end(driver, "limits").await;
+    assert_eq!((end.signal, end.out_of_memory), (9, true));
+}
+
+#[tokio::test]
+async fn users_and_privileges_follow_the_spec_and_the_nodes_settings() {
+    let Some(engine) = palisade_test_engine::docker() else { return };
+    let node = Node::new(&engine, "users").with("allowHostNetwork", true);
+    let driver = node.open().await;
+    let text = "echo $(id -u; id -g; grep -E 'CapBnd|NoNewPrivs' /proc/self/status)";
+    let mut tenant = run_of("tenant", BUSYBOX, text);
+    tenant.spec.user = "isolated:2100000000".into();
+    let expected = "2100000000 2100000000 CapBnd: 0000000000000000 NoNewPrivs: 1\n";
+    assert_eq!(finish(&driver, &tenant).await, expected);
+
+    let mut host = run_of("host", BUSYBOX, "id -un; ls /sys/class/net");
+    host.spec.user = "nobody".into();
+    container(&mut host).host_network = true;
+    container(&mut host).privileged = true;
+    assert_eq!(launch(&driver, &host).await.unwrap_err().code, "NOT_ALLOWED_ON_NODE", "DOCKER-3");
+    container(&mut host).privileged = false;
+    let text = finish(&driver, &host).await;
+    assert!(text.starts_with("nobody\n") && text.contains("docker0"), "{text}");
+}
+
+#[tokio::test]
+async fn only_this_nodes_containers_are_touched() {
+    let Some(engine) = palisade_test_engine::docker() else { return };
+    let node = Node::new(&engine, "owner");
+    let driver = node.open().await;
+    let ours = run_of("ours", BUSYBOX, "sleep 600");
+    launch(&driver, &ours).await.unwrap();
+    let create = |name: &str, labels: &[&str]| {
+        let labels = labels.iter().flat_map(|label| ["--label", label]);
+        let args = ["create", "--name", name].into_iter().chain(labels);
+        engine.run(&args.chain([BUSYBOX, "true"]).collect::<Vec<_>>())
+    };
+    let labels = ["palisade.node=owner", "palisade.instance=old", "palisade.container=stray"];
+    let foreign = [create("palisade-taken-taken", &[]), create("with-copied-labels", &labels)];
+    let stray = create("stray", &labels);
+    let refused = launch(&driver, &run_of("taken", BUSYBOX, "true")).await.unwrap_err();
+    assert_eq!(refused.code, "CONTAINER_NAME_TAKEN");
+    driver.remove("taken").await.unwrap();
+    let exists = |id: &str| engine.run(&["ps", "-aq", "--no-trunc"]).contains(id);
+    until("the removal of a stray container", async || {
+        driver.sweep().await.unwrap();
+        (!exists(&stray)).then_some(())
+    })
+    .await;
+    assert!(foreign.iter().all(|id| exists(id)), "DOCKER-1");
+    assert_eq!(driver.exec("ours", vec!["true".into()]).await, Ok(0));
+
+    // Somebody removes our container while the agent is down.
+    driver.stop("ours", Default::default(), Duration::from_secs(1)).await.unwrap();
+    drop(driver);
+    engine.run(&["rm", "-f", "palisade-ours-ours", &foreign[0], &foreign[1]]);
+    let driver = node.open().await;
+    assert_eq!(end(&driver, "ours").await.cause, Cause::Unknown);
+    assert!(driver.inspect("ours").await.unwrap().unwrap().stop_asked.is_some());
+}

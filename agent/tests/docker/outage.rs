@@ -1,0 +1,44 @@
+//! An engine that goes away and comes back.
+
+use palisade_agent::driver::{Cause, Driver, SignalName};
+use palisade_test_engine::BUSYBOX;
+
+use super::{Node, end, launch, output, run_of};
+use crate::support::until;
+
+#[tokio::test]
+async fn an_outage_is_a_warning_and_ends_only_what_the_engine_stopped() {
+    let Some(engine) = palisade_test_engine::docker_alone() else { return };
+    let node = Node::new(&engine, "outage");
+    let driver = node.open().await;
+    let text =
+        "trap 'echo hup' HUP; trap 'exit 0' TERM; echo up; while :; do sleep 1 & wait $!; done";
+    launch(&driver, &run_of("stays", BUSYBOX, text)).await.unwrap();
+    let logged = async |text: &str| {
+        until(text, async || (output(&driver, "stays") == text).then_some(())).await
+    };
+    logged("up\n").await;
+    let process = async || driver.inspect("stays").await.unwrap().unwrap().process;
+    let (before, details) = (process().await, driver.details("stays").await.unwrap());
+
+    engine.stop();
+    driver.details_changed("stays", &details).await;
+    assert_eq!(driver.details("stays").await.unwrap().warning.unwrap().code, "ENGINE_UNAVAILABLE");
+    assert!(!driver.is_available());
+    assert!(driver.is_pending(&driver.start(run_of("new", BUSYBOX, "true")).await.unwrap_err()));
+    assert_eq!(process().await, before, "DOCKER-2");
+
+    engine.start(true);
+    until("the engine", async || driver.is_available().then_some(())).await;
+    assert_eq!(driver.signal("stays", SignalName::Hup).await, Ok(true));
+    logged("up\nhup\n").await;
+    assert_eq!((process().await, driver.details("stays").await.unwrap()), (before, details));
+
+    // Without live restore the engine stops the container, which is not the workload's failure or success.
+    engine.stop();
+    until("the outage", async || (!driver.is_available()).then_some(())).await;
+    engine.start(false);
+    assert_eq!(end(&driver, "stays").await.cause, Cause::Rebooted);
+    engine.stop();
+    engine.start(true);
+}

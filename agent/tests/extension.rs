@@ -1,0 +1,174 @@
+//! A third party's driver in the daemon.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use futures::future::{BoxFuture, pending, ready};
+use palisade_agent::{
+    TokioRuntime,
+    daemon::run_with_drivers,
+    driver::{
+        Driver, DriverContext, DriverFactory, Instance, Problem, ProcessDriver, SharedDriver,
+        SignalName, Start, Usage, docker::DockerFactory, log,
+    },
+};
+use palisade_proto::agent::{ExecCheck, HealthCheck, InstancePhase, health_check::Kind};
+use serde_json::json;
+
+use crate::{
+    sessions::Node,
+    support::{
+        gateway::{Ca, Fake, Script},
+        kill_all, node, script, shim, spawn, until,
+    },
+};
+
+type Reply<T> = BoxFuture<'static, Result<T, Problem>>;
+
+/// What [`Remote`] depends on.
+#[derive(Clone, Default)]
+struct Runtime {
+    is_up: Arc<AtomicBool>,
+    probes: Arc<AtomicUsize>,
+}
+
+/// Runs processes while its runtime is up.
+struct Remote(ProcessDriver, Runtime);
+
+impl DriverFactory for Runtime {
+    fn name(&self) -> &'static str {
+        "remote"
+    }
+
+    fn create(&self, context: DriverContext) -> Reply<SharedDriver> {
+        let driver = Remote(ProcessDriver::new(context.dir, shim()), self.clone());
+        Box::pin(ready(Ok(Arc::new(driver) as SharedDriver)))
+    }
+}
+
+impl Driver for Remote {
+    fn name(&self) -> &'static str {
+        "remote"
+    }
+
+    fn is_available(&self) -> bool {
+        self.1.is_up.load(Ordering::SeqCst)
+    }
+
+    fn is_pending(&self, problem: &Problem) -> bool {
+        problem.code == "DOWN"
+    }
+
+    fn start(&self, start: Start) -> Reply<()> {
+        match self.is_available() {
+            true => self.0.start(start),
+            false => Box::pin(ready(Err(Problem::new("DOWN", "the runtime is down")))),
+        }
+    }
+
+    fn exec(&self, _: &str, _: Vec<String>) -> Reply<i32> {
+        self.1.probes.fetch_add(1, Ordering::SeqCst);
+        Box::pin(ready(Ok(i32::from(!self.is_available()))))
+    }
+
+    fn stop(&self, id: &str, signal: SignalName, grace: Duration) -> Reply<()> {
+        self.0.stop(id, signal, grace)
+    }
+
+    fn kill(&self, id: &str) -> Reply<()> {
+        self.0.kill(id)
+    }
+
+    fn inspect(&self, id: &str) -> Reply<Option<Instance>> {
+        self.0.inspect(id)
+    }
+
+    fn list(&self) -> Reply<Vec<Instance>> {
+        self.0.list()
+    }
+
+    fn ended(&self, id: &str) -> BoxFuture<'static, ()> {
+        self.0.ended(id)
+    }
+
+    fn usage(&self, id: &str) -> BoxFuture<'static, Option<Usage>> {
+        self.0.usage(id)
+    }
+
+    fn logs(&self, id: &str, tail_lines: u32) -> Result<log::Reader, Problem> {
+        self.0.logs(id, tail_lines)
+    }
+
+    fn remove(&self, id: &str) -> Reply<()> {
+        self.0.remove(id)
+    }
+
+    fn isolation(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_added_driver_runs_instances_and_its_outage_fails_none() {
+    let mut spec = script("one", "exec sleep 100");
+    spec.driver = "remote".into();
+    let kind = Some(Kind::Exec(ExecCheck::default()));
+    spec.health =
+        Some(HealthCheck { kind, interval_ms: 20, unhealthy_threshold: 2, ..Default::default() });
+    let ca = Ca::new();
+    let script =
+        Script { spec: Some(node(1, 1, vec![spec])), heartbeat_ms: 50, ..Script::default() };
+    let gateway = Fake::start(&ca, script).await;
+    let node = Node::joined(&gateway, &ca).await;
+    let (runtime, options) = (Runtime::default(), node.options());
+    let dir = options.config.data_dir.join("drivers/remote");
+    let factories: [Arc<dyn DriverFactory>; 1] = [Arc::new(runtime.clone())];
+    let task = spawn(async move {
+        run_with_drivers(&TokioRuntime::shared(), options, &factories, pending()).await.unwrap();
+    });
+    let status = || Some(gateway.status()?.instances.first()?.clone());
+    let waiting =
+        until("a pending start", async || status().filter(|one| one.code == "DOWN")).await;
+    assert_eq!(waiting.phase(), InstancePhase::Pending);
+    runtime.is_up.store(true, Ordering::SeqCst);
+    until("health", async || status().filter(|one| one.phase() == InstancePhase::Healthy)).await;
+
+    runtime.is_up.store(false, Ordering::SeqCst);
+    let enough = runtime.probes.load(Ordering::SeqCst) + 10;
+    until("probes that fail", async || {
+        (runtime.probes.load(Ordering::SeqCst) > enough).then_some(())
+    })
+    .await;
+    let phase = status().unwrap().phase();
+    task.abort();
+    kill_all(&dir);
+    assert_eq!(phase, InstancePhase::Healthy);
+}
+
+#[tokio::test]
+async fn wrong_driver_settings_keep_the_agent_from_starting() {
+    let ca = Ca::new();
+    let node = Node::joined(&Fake::start(&ca, Script::default()).await, &ca).await;
+    for (drivers, words) in [
+        (json!({"dokcer": {}}), "dokcer: this agent has no driver"),
+        (
+            json!({"docker": {"socket": "off", "allowAll": true}}),
+            "docker: unknown field `allowAll`",
+        ),
+        (json!({"docker": {"socket": "relative"}}), "absolute path"),
+    ] {
+        let mut options = node.options();
+        options.config.drivers = serde_json::from_value(drivers).unwrap();
+        let factories: [Arc<dyn DriverFactory>; 1] = [Arc::new(DockerFactory)];
+        let refused =
+            run_with_drivers(&TokioRuntime::shared(), options, &factories, ready(())).await;
+        let message = refused.unwrap_err().to_string();
+        assert!(message.contains(words), "{message}");
+    }
+}

@@ -1,0 +1,217 @@
+//! The parts of a spec that choose a driver and describe a container.
+
+use std::{collections::BTreeSet, sync::LazyLock};
+
+use palisade_contract::{
+    Problems, SecretRef,
+    id::{NAME_RULE, is_name},
+    input::nearest,
+    instance_options::{Container, PullPolicy},
+};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::Spec;
+
+/// The driver that `task.image` selects.
+pub(crate) const DOCKER: &str = "docker";
+const PROCESS: &str = "process";
+const IMAGE_BYTES_MAX: usize = 512;
+const LIST_MAX: usize = 64;
+
+/// The key of the registry credentials in an instance's `secret_env`. No variable can have this name.
+pub(crate) static PULL_SECRET: LazyLock<String> = LazyLock::new(|| "pull=secret".to_owned());
+
+/// Settings of a container, in addition to its image.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+pub struct ContainerSpec {
+    /// When to pull the image.
+    pub pull: PullPolicy,
+    /// A secret with registry credentials: `USER:PASSWORD`, or a Docker `config.json`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pull_secret: Option<SecretRef>,
+    /// Run the engine's init program as process 1. It forwards signals and reaps children.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub init: bool,
+    /// Use the node's network. The node must allow it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub host_network: bool,
+    /// Run in privileged mode. The node must allow it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub privileged: bool,
+    /// Capabilities to add, such as `NET_ADMIN`. The node must allow each.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub cap_add: Vec<String>,
+    /// Devices of the node, such as `/dev/fuse`. The node must allow each.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub devices: Vec<String>,
+}
+
+impl ContainerSpec {
+    pub(super) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The names of the fields that are set and give access to the node.
+    pub(crate) fn privileges(&self) -> impl Iterator<Item = &'static str> {
+        let fields = [
+            ("hostNetwork", self.host_network),
+            ("privileged", self.privileged),
+            ("capAdd", !self.cap_add.is_empty()),
+            ("devices", !self.devices.is_empty()),
+        ];
+        fields.into_iter().filter_map(|(name, is_set)| is_set.then_some(name))
+    }
+
+    fn check(&self, at: &str, problems: &mut Problems) {
+        if self.pull_secret.as_ref().is_some_and(|secret| !is_name(&secret.secret)) {
+            problems.add(format!("{at}/pullSecret/secret"), format!("must be {NAME_RULE}"));
+        }
+        let mut list = |field: &str, items: &[String], is_valid: fn(&str) -> bool, rule: &str| {
+            if items.len() > LIST_MAX {
+                let message = format!("must have at most {LIST_MAX} entries, has {}", items.len());
+                return problems.add(format!("{at}/{field}"), message);
+            }
+            for (position, _) in items.iter().enumerate().filter(|(_, item)| !is_valid(item)) {
+                problems.add(format!("{at}/{field}/{position}"), rule);
+            }
+        };
+        let is_capability = |name: &str| {
+            !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_')
+        };
+        list("capAdd", &self.cap_add, is_capability, "must be a capability, such as NET_ADMIN");
+        let is_device = |path: &str| path.starts_with("/dev/") && !path.contains('\0');
+        list("devices", &self.devices, is_device, "must be a path below /dev");
+    }
+}
+
+impl Spec {
+    /// Any name can be a third party's driver, so only a likely misspelling of a built-in one is refused.
+    pub(super) fn check_driver(&self, at: &str, problems: &mut Problems) {
+        let here = format!("{at}/driver");
+        match (self.driver.as_str(), &self.task.image) {
+            (PROCESS, Some(_)) => {
+                problems.add(here, "the process driver cannot run task.image; remove this field");
+            }
+            (DOCKER, None) => {
+                problems.add(format!("{at}/task/image"), "is required by the docker driver");
+            }
+            (PROCESS | DOCKER, _) => {}
+            (other, _) if !is_name(other) || other.contains('.') => {
+                problems.add(here, format!("must be {NAME_RULE}"));
+            }
+            (other, _) => {
+                if let Some(near) = nearest(other, [PROCESS, DOCKER].into_iter()) {
+                    problems.add(here, format!("no such driver; did you mean {near:?}?"));
+                }
+            }
+        }
+    }
+
+    pub(super) fn check_container(&self, at: &str, problems: &mut Problems) {
+        let (image, container) = (&self.task.image, &self.task.container);
+        if let Some(image) = image {
+            if let Err(message) = check_reference(image) {
+                problems.add(format!("{at}/task/image"), message);
+            }
+            if !self.task.working_dir.is_empty() && !self.task.working_dir.starts_with('/') {
+                problems.add(format!("{at}/task/workingDir"), "must be absolute in a container");
+            }
+            container.check(&format!("{at}/task/container"), problems);
+        } else if !container.is_default() {
+            problems.add(format!("{at}/task/container"), "needs task.image");
+        }
+        let mut numbers = BTreeSet::new();
+        for (position, port) in self.ports.iter().enumerate() {
+            let Some(number) = port.container_port else { continue };
+            let message = match () {
+                () if image.is_none() => "needs task.image",
+                () if container.host_network => "cannot be used with hostNetwork; set port instead",
+                () if !numbers.insert(number) => "another port has this number",
+                () => continue,
+            };
+            problems.add(format!("{at}/ports/{position}/containerPort"), message);
+        }
+    }
+
+    /// Its container as agents get it. `digest` is the image that its version is pinned to, or empty.
+    pub(crate) fn container_options(&self, digest: &str) -> Option<Container> {
+        let spec = &self.task.container;
+        let mut container = Container::default();
+        container.image.clone_from(self.task.image.as_ref()?);
+        digest.clone_into(&mut container.digest);
+        container.pull = spec.pull;
+        if spec.pull_secret.is_some() {
+            container.pull_secret.clone_from(&PULL_SECRET);
+        }
+        container.entrypoint_len = u32::try_from(self.task.command.len()).unwrap_or(u32::MAX);
+        let ports = self.ports.iter();
+        container.ports =
+            ports.filter_map(|port| Some((port.name.clone(), port.container_port?))).collect();
+        container.init = spec.init;
+        container.host_network = spec.host_network;
+        container.privileged = spec.privileged;
+        container.cap_add.clone_from(&spec.cap_add);
+        container.devices.clone_from(&spec.devices);
+        Some(container)
+    }
+}
+
+/// Checks the form `[HOST[:PORT]/]PATH[:TAG][@sha256:HEX]`.
+fn check_reference(image: &str) -> Result<(), String> {
+    let wrong = |what: &str| {
+        Err(format!("{what}; write an image such as redis:7 or registry.example.com/team/app:1.2"))
+    };
+    if image.len() > IMAGE_BYTES_MAX {
+        return Err(format!("has {} bytes, the limit is {IMAGE_BYTES_MAX}", image.len()));
+    }
+    let (name, digest) = image.split_once('@').map_or((image, None), |(n, d)| (n, Some(d)));
+    let is_hex = |hex: &str| {
+        hex.len() == 64 && hex.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+    };
+    if digest.is_some_and(|digest| !digest.strip_prefix("sha256:").is_some_and(is_hex)) {
+        return wrong("the digest must be sha256: and 64 hexadecimal digits");
+    }
+    let is_word = |word: &str, more: &[u8]| {
+        word.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '_')
+            && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || more.contains(&byte))
+    };
+    let path = match name.split_once('/') {
+        Some((host, path)) if host.contains(['.', ':']) => {
+            let (host, port) = host.split_once(':').unwrap_or((host, "443"));
+            if !is_word(host, b".-") || port.parse::<u16>().is_err() {
+                return wrong("the registry must be HOST or HOST:PORT, without a scheme");
+            }
+            path
+        }
+        _ => name,
+    };
+    let (path, tag) = path.split_once(':').unwrap_or((path, "latest"));
+    if !is_word(tag, b"._-") || tag.len() > 128 {
+        return wrong("the tag must be 1 to 128 letters, digits, dots, dashes and underscores");
+    }
+    if path.contains(char::is_uppercase) || !path.split('/').all(|part| is_word(part, b"._-")) {
+        return wrong("the name must be lowercase letters, digits, dots, dashes and underscores");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::check_reference;
+
+    #[test]
+    fn image_references_are_checked() {
+        let pinned = format!("127.0.0.1:5000/a/b:v1@sha256:{}", "0".repeat(64));
+        for good in ["redis", "redis:7.2-alpine", "localhost/x", "r.example.com/a/b_c:V1", &pinned]
+        {
+            assert_eq!(check_reference(good), Ok(()), "{good}");
+        }
+        let bad =
+            ["", "Redis", "a b", "a:", "../x", "a/../b", "https://r.io/x", "x@sha256:1", "x?y"];
+        for bad in bad {
+            assert!(check_reference(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! Container specs, their placement, and the digest of a version.
+
+use palisade_contract::instance_options::Container;
+
+use super::*;
+
+fn redis(count: u32) -> Value {
+    json!({
+        "name": "redis", "count": count,
+        "task": {"image": "redis:7", "args": ["--save", ""]},
+        "ports": [{"name": "db", "containerPort": 6379}],
+        "update": {"minHealthy": "0s"},
+    })
+}
+
+impl World {
+    fn add_engine(&self, node: &str) {
+        let kinds = [palisade_capacity::NODES_KIND];
+        self.bench.change_node(node, &kinds, |node| node.facts.drivers.push("docker".into()));
+    }
+
+    /// The spec version and the container of each instance on a node.
+    fn containers(&self, node: &str) -> Vec<(u64, Container)> {
+        let spec = self.told(node).spec;
+        let one = |(id, instance): (_, &palisade_contract::node::InstanceSpec)| {
+            (instance.spec_version, spec.instance_options[id].container.clone().unwrap())
+        };
+        spec.instances.iter().map(one).collect()
+    }
+
+    fn digests(&self, node: &str) -> Vec<(u64, String)> {
+        self.containers(node).into_iter().map(|(version, one)| (version, one.digest)).collect()
+    }
+
+    fn report_digest(&self, node: &str, digest: &str) {
+        let mut status = self.status_of(node);
+        status.images =
+            status.instances.iter().map(|one| (one.id.clone(), digest.into())).collect();
+        self.report_as(node, &status);
+        self.bench.settle();
+    }
+}
+
+#[test]
+fn a_container_waits_for_a_node_with_an_engine() {
+    let world = World::new(&["a"]);
+    assert_eq!(world.apply(redis(1))["spec"]["driver"], "docker");
+    world.settle(&["a"]);
+    let message = world.instances()[0]["status"]["message"].to_string();
+    assert!(message.contains("no Docker or Podman engine"), "{message}");
+    world.add_engine("a");
+    world.settle(&["a"]);
+    let container = &world.containers("a")[0].1;
+    assert_eq!((container.entrypoint_len, container.ports["db"]), (0, 6379));
+    let as_command = json!({"task": {"image": "redis:7", "command": ["--save", ""]}});
+    assert_eq!(world.apply(with(redis(1), &as_command))["change"], "updated");
+}
+
+#[test]
+fn all_instances_of_a_version_run_the_first_digest_that_was_reported() {
+    let world = World::new(&["a", "b"]);
+    world.add_engine("a");
+    world.add_engine("b");
+    world.apply(redis(1));
+    world.bench.settle();
+    // A version that is made before the first report shares the digest as well.
+    world.apply(redis(2));
+    world.bench.settle();
+    world.report_digest("a", "one");
+    world.report_digest("b", "two");
+    assert_eq!(world.digests("a"), [(1, "one".to_owned())]);
+    assert_eq!(world.digests("b"), [(2, "one".to_owned())], "it is restarted with the digest");
+    world.report_digest("b", "one");
+    assert_eq!(world.digests("b"), [(2, "one".to_owned())]);
+    assert!(world.instances().iter().all(|one| one["status"]["imageDigest"] == "one"));
+
+    let pinned = |world: &World| -> Vec<String> {
+        world.settle(&["a", "b"]);
+        ["a", "b"].iter().flat_map(|node| world.digests(node)).map(|one| one.1).collect()
+    };
+    world.apply(redis(3));
+    assert_eq!(pinned(&world), ["one"; 3]);
+    world.apply(with(redis(3), &json!({"task": {"image": "redis:7"}})));
+    assert_eq!(pinned(&world), [""; 3], "a new template resolves the tag again");
+    world.call("workloads.rollback", json!({"workload": "redis"})).unwrap();
+    assert_eq!(pinned(&world), ["one"; 3]);
+}
+
+#[test]
+fn container_fields_are_checked_against_each_other() {
+    let world = World::new(&[]);
+    let host = json!({"image": "x", "container": {"hostNetwork": true}});
+    for (changes, pointer) in [
+        (json!({"driver": "process"}), "/driver"),
+        (json!({"driver": "docker", "task": {"command": ["x"]}}), "/task/image"),
+        (json!({"task": {"image": "https://example.com/x"}}), "/task/image"),
+        (json!({"task": {"image": "x", "workingDir": "relative"}}), "/task/workingDir"),
+        (json!({"task": {"image": "x", "container": {"capAdd": ["a b"]}}}), "/capAdd/0"),
+        (json!({"task": {"command": ["x"], "container": {"init": true}}}), "/task/container"),
+        (json!({"task": {"command": ["x"]}}), "/ports/0/containerPort"),
+        (json!({ "task": host }), "/ports/0/containerPort"),
+    ] {
+        let spec = with(with(redis(1), &changes), &json!({"workload": "redis"}));
+        let refused = format!("{:?}", world.call("workloads.apply", spec).unwrap_err());
+        assert!(refused.contains(pointer), "{changes}: {refused}");
+    }
+    let other = world.apply(with(redis(1), &json!({"driver": "firecracker"})));
+    assert_eq!(other["spec"]["driver"], "firecracker");
+}
