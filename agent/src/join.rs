@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //! - `AGENT-3` The token is sent only over a connection whose server has proven a pinned key.
-//! - `JOIN-1` The node's key is on disk before the first request, so that a lost answer is asked
+//! - `NODEKEY-1` The node's key is on disk before the first request, so that a lost answer is asked
 //!   for again with the same key and answers the same node.
 
 use std::{path::PathBuf, time::Duration};

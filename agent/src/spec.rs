@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //! - `I4` A spec under a fence below the highest one accepted is never taken.
-//! - `SPEC-1` What is on disk is whole: its checksum is compared before anything is done with it.
+//! - `STORED-1` What is on disk is whole: its checksum is compared before anything is done with it.
 
 use std::{collections::BTreeSet, io, path::PathBuf};
 

@@ -1,7 +1,7 @@
 //! The journal of commands: which ones this node has begun, and what became of them.
 //!
 //! # Invariants
-//! - `SPEC-1` (its like) What is on disk is whole: its checksum is compared before it is believed.
+//! - `STORED-1` What is on disk is whole: its checksum is compared before it is believed.
 
 use std::{collections::BTreeMap, io, path::PathBuf};
 

@@ -11,7 +11,7 @@ use palisade_audit::AuditSinks;
 use palisade_contract::{Module, Registry, Result};
 use palisade_iam::Bootstrap;
 
-/// The built-in modules whose relative order is fixed (decision 0015). A module that is not named here may stand
+/// The built-in modules whose relative order is fixed. A module that is not named here may stand
 /// anywhere among them. The operator's modules follow, then plugins.
 pub const ORDER: [&str; 17] = [
     "server",
