@@ -75,6 +75,12 @@ impl Builder {
         main(std::env::args_os(), self)
     }
 
+    /// The whole command tree with these modules' commands, from which to generate documentation.
+    #[must_use]
+    pub fn command(&self) -> clap::Command {
+        command(&Declared::of(&self.unchecked()))
+    }
+
     /// Checks the modules and their commands, as far as that is possible without a replica's directory.
     ///
     /// # Errors

@@ -28,6 +28,7 @@ mod isolation;
 mod kills;
 mod limits;
 mod logs;
+mod manual;
 mod membership;
 mod node_failures;
 mod pki;

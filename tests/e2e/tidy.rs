@@ -54,8 +54,10 @@ fn lines_with(text: &str, words: &[String]) -> Vec<String> {
 fn no_file_is_longer_than_a_person_reads() {
     every(|name, text| {
         let lines = text.lines().count();
-        let is_made =
-            name.ends_with(".lock") || name.contains("openapi") || name.contains("/snapshots/");
+        let is_made = name.ends_with(".lock")
+            || name.ends_with(".schema.json")
+            || name.contains("openapi")
+            || name.contains("/snapshots/");
         if lines > LINES_MAX && !is_made { vec![format!("{lines} lines")] } else { vec![] }
     });
 }

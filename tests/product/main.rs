@@ -7,6 +7,7 @@
 )]
 
 mod assembly;
+mod manual;
 mod matrix;
 mod surface;
 mod tables;

@@ -31,6 +31,8 @@ mod wait;
 mod workload;
 mod workload_history;
 
+pub use spec_file::TEXT_FIELDS;
+
 use crate::{Global, Session, output::Outcome};
 
 /// The top-level commands whose subcommands are all in this crate.

@@ -17,7 +17,7 @@ use crate::{
 
 const FILES_MAX: usize = 1000;
 /// Fields whose value, or each of whose items, is text even if it looks like a number or a boolean.
-const TEXT_FIELDS: [&str; 8] = [
+pub const TEXT_FIELDS: [&str; 8] = [
     "/labels",
     "/placement/labels",
     "/task/command",
