@@ -42,7 +42,9 @@ fn run(home: &Home, page: &Page) {
     let mut shell = Command::new("bash");
     shell.args(["-euxo", "pipefail", "-c", &script]).current_dir(home.path()).env_clear();
     shell.env("PATH", format!("{}:{path}", Path::new(BINARY).parent().unwrap().display()));
-    shell.env("HOME", home.path()).env("PALISADE_CONTEXT_FILE", home.context_file());
+    // The same environment as in every other test: its own contexts, and no container engine.
+    let isolated = home.command::<&str>(&[]);
+    shell.envs(isolated.get_envs().filter_map(|(name, value)| Some((name, value?))));
     let start = std::time::Instant::now();
     let out = finish(shell.stdin(std::process::Stdio::null()));
     eprintln!("{}: {:.1?}", page.path, start.elapsed());
