@@ -29,7 +29,7 @@ enum Which {
     Api(Api),
     /// Compare the same workload on Palisade and Nomad (needs root)
     Nomad(Nomad),
-    /// Many idle instances on one node: start time, CPU and memory (needs root)
+    /// Many idle instances on one machine: start time, CPU and memory (needs root)
     Idle(Idle),
     /// Run smoke, etcd and api in sequence
     All(Smoke),

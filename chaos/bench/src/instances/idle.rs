@@ -1,4 +1,4 @@
-//! `bench idle`: what many idle instances cost one Palisade node.
+//! `bench idle`: what many idle instances cost one machine. It runs as many agents as they need.
 
 use anyhow::{Context as _, Result};
 use palisade_chaos_common::clock;
@@ -47,11 +47,18 @@ pub(crate) fn run(options: &Options) -> u8 {
     })
 }
 
+/// A node takes a limited number of instances.
+fn agents_for(instances: usize) -> Result<usize> {
+    Ok(instances.div_ceil(usize::try_from(palisade_scheduler::placement::ALLOCATIONS_MAX)?))
+}
+
 async fn sample(binary: &Binary, options: &Options) -> Result<Sample> {
     let instances = options.instances;
     let folder = Folder::new_in(options.dir.as_deref())?;
     Disk::of(folder.path())?;
-    let cluster = Palisade::start(binary, folder.path(), 1, REQUEST_MIB).await.context("start")?;
+    let agents = agents_for(instances)?;
+    let cluster =
+        Palisade::start(binary, folder.path(), agents, REQUEST_MIB).await.context("start")?;
     let replicas = cluster.replica_pids();
     let node_memory = || {
         let mut pids = processes::overhead()?;
@@ -82,7 +89,7 @@ fn lines(rounds: &[Sample], instances: usize) -> Vec<Line> {
         line((measure, unit, goal), figures).of("idle").with("instances", instances)
     };
     vec![
-        of(&format!("start {instances} instances on one node"), "s", goal(20.0), |it| it.deploy),
+        of(&format!("start {instances} instances on one machine"), "s", goal(20.0), |it| it.deploy),
         of("idle CPU of agent and shims", "% of a core", goal(2.0), |it| it.node_cpu),
         of("memory of agent and shims for each instance (PSS)", "MiB", goal(1.0), |it| it.each),
         of("idle CPU of the three replicas", "% of a core", Goal::None, |it| it.replica_cpu),
