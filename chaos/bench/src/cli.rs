@@ -31,6 +31,8 @@ enum Which {
     Nomad(Nomad),
     /// Many idle instances on one machine: start time, CPU and memory (needs root)
     Idle(Idle),
+    /// Time to start many containers, beside docker run and Nomad (needs root and dockerd)
+    Containers(Containers),
     /// Run smoke, etcd and api in sequence
     All(Smoke),
 }
@@ -41,6 +43,18 @@ struct Nomad {
     #[arg(long, default_value_t = 100, default_value_if("quick", "true", "20"), value_parser = clap::value_parser!(u16).range(1..=1000))]
     instances: u16,
     /// Nomad binary to measure [default: the one in PATH]
+    #[arg(long, value_name = "FILE")]
+    nomad: Option<PathBuf>,
+    #[command(flatten)]
+    flags: InstanceFlags,
+}
+
+#[derive(Debug, clap::Args)]
+struct Containers {
+    /// Number of containers; the goals apply to the default
+    #[arg(long, default_value_t = 50, default_value_if("quick", "true", "3"), value_parser = clap::value_parser!(u16).range(1..=500))]
+    instances: u16,
+    /// The Nomad binary to measure [default: the one on the search path]
     #[arg(long, value_name = "FILE")]
     nomad: Option<PathBuf>,
     #[command(flatten)]
@@ -192,6 +206,9 @@ impl Bench {
                 instances::compare(&flags.options(instances), nomad.as_deref())
             }
             Which::Idle(Idle { instances, flags }) => instances::idle(&flags.options(instances)),
+            Which::Containers(Containers { instances, nomad, flags }) => {
+                instances::containers(&flags.options(instances), nomad.as_deref())
+            }
             Which::All(flags) => flags.run_all(),
         }
     }

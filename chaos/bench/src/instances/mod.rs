@@ -1,9 +1,10 @@
-//! Benchmarks that run many instances of `/bin/sleep`: `bench nomad` and `bench idle`.
+//! Benchmarks that run many instances of `/bin/sleep`: `bench nomad`, `bench idle` and `bench containers`.
 //!
-//! Both run in the rig's own namespaces, where the process table holds only what they started.
+//! They run in the rig's own namespaces, where the process table holds only what they started.
 //! Instances are counted in that table, so neither system reports on itself.
 
 mod compare;
+mod containers;
 mod idle;
 mod nomad;
 mod palisade;
@@ -15,6 +16,7 @@ use anyhow::{Result, bail};
 use palisade_chaos_common::clock::{self, Clock};
 
 pub(crate) use compare::run as compare;
+pub(crate) use containers::run as containers;
 pub(crate) use idle::run as idle;
 
 use crate::{
@@ -40,7 +42,7 @@ type Version = &'static str;
 const FIRST: Version = "86401";
 const SECOND: Version = "86402";
 
-/// The options of both benchmarks.
+/// The options of these benchmarks.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) instances: usize,
@@ -65,7 +67,7 @@ trait Cluster {
 }
 
 /// One value, and the share of the machine's CPU that others used while it was measured.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Figure {
     value: f64,
     foreign: f64,

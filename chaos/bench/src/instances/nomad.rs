@@ -2,7 +2,7 @@
 //!
 //! Nomad must contact nothing but itself. The network namespace does not cover Unix sockets, so
 //! Nomad also gets an empty environment, and its Consul, Vault and Docker addresses all name a
-//! socket in its own directory that does not exist.
+//! socket in its own directory that does not exist, unless it is given the benchmark's own engine.
 
 use std::{
     ffi::OsString,
@@ -30,6 +30,8 @@ pub(super) struct Nomad {
     agents: Vec<Member>,
     /// The memory that each instance reserves.
     request_mib: u32,
+    /// The socket of the engine in which instances run as containers.
+    engine: Option<PathBuf>,
 }
 
 impl Nomad {
@@ -40,8 +42,28 @@ impl Nomad {
         clients: u16,
         request_mib: u32,
     ) -> Result<Self> {
+        Self::launch((program, dir), clients, request_mib, None).await
+    }
+
+    /// As [`Nomad::start`], with one client that runs the instances in containers of this engine.
+    pub(super) async fn with_engine(
+        program: &Path,
+        dir: &Path,
+        socket: &Path,
+        request_mib: u32,
+    ) -> Result<Self> {
+        Self::launch((program, dir), 1, request_mib, Some(socket.to_owned())).await
+    }
+
+    async fn launch(
+        (program, dir): (&Path, &Path),
+        clients: u16,
+        request_mib: u32,
+        engine: Option<PathBuf>,
+    ) -> Result<Self> {
         let dir = dir.canonicalize().context("cannot resolve Nomad's directory")?;
-        let mut nomad = Self { program: program.to_owned(), dir, agents: vec![], request_mib };
+        let mut nomad =
+            Self { program: program.to_owned(), dir, agents: vec![], request_mib, engine };
         (0..SERVERS).try_for_each(|index| nomad.start_agent(index))?;
         // A client that finds no leader waits half a minute before it tries again.
         nomad.until_listed(&["operator", "raft", "list-peers"], "leader", 1).await?;
@@ -52,8 +74,14 @@ impl Nomad {
 
     fn start_agent(&mut self, index: u16) -> Result<()> {
         let file = self.dir.join(format!("n{index}.json"));
-        std::fs::write(&file, config(&self.dir, index).to_string())
-            .context("cannot write Nomad's configuration")?;
+        let mut config = config(&self.dir, index);
+        if let Some(socket) = self.engine.as_ref().filter(|_| index >= SERVERS) {
+            let endpoint = format!("unix://{}", socket.display());
+            config["plugin"][1]["docker"]["config"] =
+                json!({"endpoint": endpoint, "gc": [{"image": false}]});
+            config["client"]["options"]["driver.allowlist"] = "docker".into();
+        }
+        std::fs::write(&file, config.to_string()).context("cannot write Nomad's configuration")?;
         let mut args = isolated(&self.program, &self.dir);
         args.extend(words(&[&"agent", &"-config", &file]));
         let log = file.with_extension("log");
@@ -101,13 +129,18 @@ impl Nomad {
 
 impl Cluster for Nomad {
     async fn apply(&self, instances: usize, version: Version) -> Result<()> {
-        let task = json!({
+        let mut task = json!({
             "Name": "task",
             "Driver": "raw_exec",
             "Config": {"command": PROGRAM, "args": [version]},
             "LogConfig": {"MaxFiles": 1, "MaxFileSizeMB": 1},
             "Resources": {"CPU": 10, "MemoryMB": self.request_mib},
         });
+        if self.engine.is_some() {
+            task["Driver"] = "docker".into();
+            task["Config"]["image"] = palisade_test_engine::BUSYBOX.into();
+            task["KillSignal"] = "SIGKILL".into();
+        }
         let group = json!({
             "Name": "group",
             "Count": instances,

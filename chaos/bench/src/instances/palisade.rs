@@ -13,6 +13,7 @@ pub(super) struct Palisade {
     rig: Rig,
     /// The memory that each instance reserves.
     request_mib: u32,
+    in_containers: bool,
 }
 
 impl Palisade {
@@ -25,7 +26,28 @@ impl Palisade {
     ) -> Result<Self> {
         let mut rig = Rig::start(binary, dir, &rig::Options { replicas: 3, agents: nodes }).await?;
         rig.join_agents(nodes).await?;
-        Ok(Self { rig, request_mib })
+        Ok(Self { rig, request_mib, in_containers: false })
+    }
+
+    /// As [`Palisade::start`], with one node that runs the instances in containers of this engine.
+    pub(super) async fn with_engine(
+        binary: &Binary,
+        dir: &Path,
+        socket: &Path,
+        request_mib: u32,
+    ) -> Result<Self> {
+        let mut rig = Rig::start(binary, dir, &rig::Options { replicas: 3, agents: 1 }).await?;
+        let (agent, config) =
+            (rig.dir.join("agent-1"), json!({"drivers": {"docker": {"socket": socket}}}));
+        std::fs::create_dir_all(&agent)
+            .and_then(|()| std::fs::write(agent.join("config.json"), config.to_string()))
+            .context("cannot write the agent's configuration")?;
+        rig.join_agents(1).await?;
+        Ok(Self { rig, request_mib, in_containers: true })
+    }
+
+    pub(super) fn agent_pids(&self) -> Vec<u32> {
+        self.rig.agents.iter().filter_map(|agent| agent.pid()).collect()
     }
 
     pub(super) fn replica_pids(&self) -> Vec<u32> {
@@ -39,13 +61,17 @@ impl Palisade {
 
 impl Cluster for Palisade {
     async fn apply(&self, instances: usize, version: Version) -> Result<()> {
-        let spec = json!({
+        let mut spec = json!({
             "name": NAME,
             "count": instances,
             "task": {"command": [PROGRAM, version]},
             "resources": {"cpumem": {"memory-request": format!("{}MiB", self.request_mib)}},
             "update": {"maxSurge": 0, "maxUnavailable": BATCH, "minHealthy": "0s"},
         });
+        if self.in_containers {
+            spec["task"]["image"] = palisade_test_engine::BUSYBOX.into();
+            spec["stopSignal"] = "SIGKILL".into();
+        }
         let file = self.rig.dir.join("workload.json");
         std::fs::write(&file, spec.to_string()).context("cannot write the spec")?;
         self.cli(&words(&[&"workload", &"apply", &"--no-wait", &"-f", &file])).await

@@ -152,6 +152,7 @@ pub struct Rig {
     pub(crate) seats: Vec<Seat>,
     /// The processes of the seats.
     pub replicas: Vec<Arc<Member>>,
+    /// The processes of the agents.
     pub agents: Vec<Arc<Member>>,
     /// How to reach the cluster.
     pub access: Arc<Access>,
