@@ -29,7 +29,7 @@ pub trait DriverFactory: Send + Sync + 'static {
 pub struct DriverContext {
     /// An absolute directory for the driver's state. It may not exist yet.
     pub dir: PathBuf,
-    /// The id of the cluster.
+    /// The cluster's lineage, which a restore from a backup keeps.
     pub cluster: String,
     /// The id of the node.
     pub node_id: String,

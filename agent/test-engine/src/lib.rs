@@ -22,10 +22,11 @@ mod image;
 use std::{
     fs::{self, File},
     io::{BufRead, BufReader, Write},
+    ops::Deref,
     os::{fd::AsFd, unix::process::CommandExt},
     path::PathBuf,
     process::{Child, Command, Stdio},
-    sync::{Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
+    sync::{Mutex, OnceLock, PoisonError, RwLock},
     time::{Duration, Instant},
 };
 
@@ -62,23 +63,31 @@ pub struct Engine {
     network: File,
 }
 
+/// A test's use of a shared engine.
+pub type Lease = Box<dyn Deref<Target = Engine>>;
+
 type Shared = OnceLock<Result<RwLock<Engine>, String>>;
 static DOCKER: Shared = OnceLock::new();
 static PODMAN: Shared = OnceLock::new();
 
 /// The Docker engine of this test binary. `None`, with a message, if the machine cannot run one; that is a failure in CI.
-pub fn docker() -> Option<RwLockReadGuard<'static, Engine>> {
-    Some(shared(&DOCKER, Kind::Docker)?.read().unwrap_or_else(PoisonError::into_inner))
+pub fn docker() -> Option<Lease> {
+    Some(Box::new(shared(&DOCKER, Kind::Docker)?.read().unwrap_or_else(PoisonError::into_inner)))
 }
 
 /// As [`docker`], while no other test uses the engine, so that this one can stop it.
-pub fn docker_alone() -> Option<RwLockWriteGuard<'static, Engine>> {
-    Some(shared(&DOCKER, Kind::Docker)?.write().unwrap_or_else(PoisonError::into_inner))
+pub fn docker_alone() -> Option<Lease> {
+    Some(Box::new(shared(&DOCKER, Kind::Docker)?.write().unwrap_or_else(PoisonError::into_inner)))
 }
 
 /// As [`docker`], for Podman.
-pub fn podman() -> Option<RwLockReadGuard<'static, Engine>> {
-    Some(shared(&PODMAN, Kind::Podman)?.read().unwrap_or_else(PoisonError::into_inner))
+pub fn podman() -> Option<Lease> {
+    Some(Box::new(shared(&PODMAN, Kind::Podman)?.read().unwrap_or_else(PoisonError::into_inner)))
+}
+
+/// As [`docker_alone`], for Podman.
+pub fn podman_alone() -> Option<Lease> {
+    Some(Box::new(shared(&PODMAN, Kind::Podman)?.write().unwrap_or_else(PoisonError::into_inner)))
 }
 
 fn shared(cell: &'static Shared, kind: Kind) -> Option<&'static RwLock<Engine>> {

@@ -1,21 +1,18 @@
 //! An engine that goes away and comes back.
 
-use palisade_agent::driver::{Cause, Driver, SignalName};
-use palisade_test_engine::BUSYBOX;
+use palisade_agent::driver::{Cause, Driver, SignalName, docker::DockerDriver};
+use palisade_test_engine::{BUSYBOX, Engine};
 
-use super::{Node, end, launch, output, run_of};
+use super::{Node, end, kill, launch, output, run_of};
 use crate::support::until;
 
-#[tokio::test]
-async fn an_outage_is_a_warning_and_ends_only_what_the_engine_stopped() {
-    let Some(engine) = palisade_test_engine::docker_alone() else { return };
-    let node = Node::new(&engine, "outage");
-    let driver = node.open().await;
+/// Starts the instance `stays`, and restarts the engine under it.
+async fn outlive_the_engine(engine: &Engine, driver: &DockerDriver) {
     let text =
         "trap 'echo hup' HUP; trap 'exit 0' TERM; echo up; while :; do sleep 1 & wait $!; done";
-    launch(&driver, &run_of("stays", BUSYBOX, text)).await.unwrap();
+    launch(driver, &run_of("stays", BUSYBOX, text)).await.unwrap();
     let logged = async |text: &str| {
-        until(text, async || (output(&driver, "stays") == text).then_some(())).await
+        until(text, async || (output(driver, "stays") == text).then_some(())).await
     };
     logged("up\n").await;
     let process = async || driver.inspect("stays").await.unwrap().unwrap().process;
@@ -33,6 +30,23 @@ async fn an_outage_is_a_warning_and_ends_only_what_the_engine_stopped() {
     assert_eq!(driver.signal("stays", SignalName::Hup).await, Ok(true));
     logged("up\nhup\n").await;
     assert_eq!((process().await, driver.details("stays").await.unwrap()), (before, details));
+}
+
+#[tokio::test]
+async fn an_outage_of_podman_is_a_warning() {
+    let Some(engine) = palisade_test_engine::podman_alone() else { return };
+    let node = Node::new(&engine, "outage");
+    let driver = node.open().await;
+    outlive_the_engine(&engine, &driver).await;
+    kill(&driver, "stays").await;
+}
+
+#[tokio::test]
+async fn an_outage_of_docker_is_a_warning_and_ends_only_what_it_stopped() {
+    let Some(engine) = palisade_test_engine::docker_alone() else { return };
+    let node = Node::new(&engine, "outage");
+    let driver = node.open().await;
+    outlive_the_engine(&engine, &driver).await;
 
     // Without live restore the engine stops the container, which is not the workload's failure or success.
     engine.stop();
