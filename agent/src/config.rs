@@ -37,6 +37,9 @@ pub struct Config {
     /// Settings of drivers, by driver name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub drivers: BTreeMap<String, serde_json::Map<String, serde_json::Value>>,
+    /// Directories and files of this node that containers may mount, with all below them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub allowed_host_paths: Vec<PathBuf>,
 }
 
 impl Default for Config {
@@ -52,6 +55,7 @@ impl Default for Config {
             offered_cpu_milli: 0,
             offered_memory_bytes: 0,
             drivers: BTreeMap::new(),
+            allowed_host_paths: Vec::new(),
         }
     }
 }
@@ -148,6 +152,9 @@ impl Config {
                     self.port_first, self.port_last
                 ),
             );
+        }
+        if let Some(path) = self.allowed_host_paths.iter().find(|path| !path.is_absolute()) {
+            return invalid("allowed host path", format!("{} is not absolute", path.display()));
         }
         for server in &self.servers {
             if split_server(server).is_none() {

@@ -8,7 +8,7 @@ use futures::future::select;
 use crate::{
     commands::{Commands, Executors, FileJournal, JournalError},
     config::{Config, ConfigError, Layout},
-    driver::{self, DriverFactory, SharedDriver, ShimCommand, passable},
+    driver::{self, DriverFactory, SharedDriver, ShimCommand, content::Content, passable},
     engine::{Engine, Parts},
     environment,
     health::NetProber,
@@ -112,7 +112,10 @@ pub async fn run_with_drivers(
         node: identity.node_name.clone(),
     };
     let (engine, handle) = Engine::open(parts).await?;
+    let content = Content::new(&config, &address, drivers.clone());
+    let engine = engine.with_content(content.clone());
     let mut executors = Executors::built_in(&drivers, &agent_version);
+    executors.add(content.volume_deleter());
     executors.extend(&more);
     let journal = Arc::new(FileJournal::new(layout.commands()));
     let (commands, commands_handle) = Commands::open(rt, journal, executors).await?;

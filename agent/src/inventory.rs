@@ -14,10 +14,15 @@ use crate::{
     driver::{SharedDriver, boot_id_or_empty, interface_addresses},
 };
 
+mod allowance;
+mod topology;
+
 /// The facts without the drivers'.
 #[must_use]
 pub fn collect(config: &Config) -> Inventory {
     let cpu = Cpu::parse(&text("/proc/cpuinfo"));
+    let memory_bytes = memory_bytes(&text("/proc/meminfo"));
+    let allowance = allowance::Allowance::read(Path::new("/proc"));
     Inventory {
         hostname: text("/proc/sys/kernel/hostname"),
         os: os_name(&text("/etc/os-release")),
@@ -29,7 +34,7 @@ pub fn collect(config: &Config) -> Inventory {
         sockets: cpu.sockets,
         cores: cpu.cores,
         threads: cpu.threads,
-        memory_bytes: memory_bytes(&text("/proc/meminfo")),
+        memory_bytes,
         disks: disks(Path::new("/sys/block")),
         interfaces: interfaces(Path::new("/sys/class/net")),
         drivers: Vec::new(),
@@ -38,8 +43,10 @@ pub fn collect(config: &Config) -> Inventory {
         address: address(config),
         labels: config.labels.clone().into_iter().collect(),
         isolation: Default::default(),
-        offered_cpu_milli: config.offered_cpu_milli,
-        offered_memory_bytes: config.offered_memory_bytes,
+        offered_cpu_milli: allowance.cpu_offer(config.offered_cpu_milli, cpu.threads),
+        offered_memory_bytes: allowance.memory_offer(config.offered_memory_bytes, memory_bytes),
+        numa_nodes: topology::numa_nodes(Path::new("/sys/devices/system/node")),
+        gpus: topology::gpus(Path::new("/sys/bus/pci/devices")),
     }
 }
 
@@ -59,6 +66,9 @@ fn offered(drivers: &[SharedDriver]) -> Vec<String> {
         names.push(driver.name().to_owned());
         if driver.takes_secrets() {
             names.push(format!("{}.secrets", driver.name()));
+        }
+        if driver.takes_content() {
+            names.push(format!("{}{}", driver.name(), crate::driver::content::SUFFIX));
         }
     }
     names

@@ -7,6 +7,7 @@
 )]
 
 mod conformance;
+mod content;
 mod converging;
 mod cost;
 mod docker;

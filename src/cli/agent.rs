@@ -104,6 +104,9 @@ struct Settings {
     /// A setting of a driver, such as docker.allowHostNetwork=true; the value is JSON or text
     #[arg(long = "driver-option", value_name = "DRIVER.KEY=VALUE", value_parser = driver_option)]
     driver_options: Vec<(String, String, Value)>,
+    /// Let containers mount this path of the node, and anything below it; can be repeated
+    #[arg(long, value_name = "PATH")]
+    allow_host_path: Vec<PathBuf>,
 }
 
 /// Placeholder of the shim's arguments; the shim is started before they are parsed.
@@ -151,6 +154,9 @@ impl Settings {
         config.labels.extend(self.labels);
         for (driver, key, value) in self.driver_options {
             config.drivers.entry(driver).or_default().insert(key, value);
+        }
+        if !self.allow_host_path.is_empty() {
+            config.allowed_host_paths = self.allow_host_path;
         }
         if let Some((first, last)) = self.ports {
             (config.port_first, config.port_last) = (first, last);

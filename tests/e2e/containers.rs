@@ -6,7 +6,9 @@ use std::{
     net::TcpStream,
 };
 
-use palisade_test_engine::{BUSYBOX, CREDENTIALS, Image, PRIVATE_REGISTRY, REGISTRY, which};
+use palisade_test_engine::{
+    BUSYBOX, CREDENTIALS, Engine, Image, PRIVATE_REGISTRY, REGISTRY, which,
+};
 use serde_json::{Value, json};
 
 use crate::support::{Dev, Out, example, lacks_tool, list, number, procs, skipped, text, until};
@@ -14,6 +16,10 @@ use crate::support::{Dev, Out, example, lacks_tool, list, number, procs, skipped
 fn apply(dev: &Dev, spec: &Value, flags: &[&str]) -> Out {
     let file = dev.home.write("spec.json", spec.to_string());
     dev.palisade(&[&["workload", "apply", "-f", file.to_str().unwrap()], flags].concat())
+}
+
+fn read_example(name: &str) -> Value {
+    serde_yaml_ng::from_str(&fs::read_to_string(example(name)).unwrap()).unwrap()
 }
 
 fn instance(dev: &Dev, name: &str) -> Value {
@@ -38,13 +44,14 @@ fn redis(instance: &Value, command: &str) -> String {
 #[test]
 fn redis_runs_from_a_private_registry_and_outlives_its_agent_and_its_engine() {
     let Some(engine) = palisade_test_engine::docker_alone() else { return };
-    if which("redis-server").is_none() {
-        lacks_tool("redis-server");
-        return skipped("it needs redis-server");
+    if let Some(tool) = ["redis-server", "nginx"].into_iter().find(|tool| which(tool).is_none()) {
+        lacks_tool(tool);
+        return skipped(&format!("it needs {tool}"));
     }
-    engine.push(&format!("{REGISTRY}/redis:7"), &Image::busybox().program("redis-server"));
-    let mut spec: Value =
-        serde_yaml_ng::from_str(&fs::read_to_string(example("redis.yaml")).unwrap()).unwrap();
+    let image = Image::busybox().program("redis-server").program("nginx").change("USER nobody");
+    engine.push(&format!("{REGISTRY}/redis:7"), &image);
+    let mut spec = read_example("redis.yaml");
+    spec["update"] = json!({"minHealthy": "0s"});
     spec["task"]["image"] = format!("{PRIVATE_REGISTRY}/redis:7").into();
     spec["task"]["container"] = json!({"pullSecret": {"secret": "login"}});
 
@@ -77,9 +84,65 @@ fn redis_runs_from_a_private_registry_and_outlives_its_agent_and_its_engine() {
             .all(|node| node.to_string().contains("docker.secrets"))
             .then_some(())
     });
+    nginx_serves_its_port_and_a_secret(&dev);
     bad_specs_say_what_is_wrong(&dev);
+    redis_keeps_its_data(&dev, &engine, spec, &later);
     drop(dev);
     assert_eq!(engine.run(&["ps", "-aq"]), "", "`dev stop` removes the containers");
+    // Other tests expect live restore.
+    engine.stop();
+    engine.start(true);
+}
+
+/// Through an update, and through an engine restart that ends its container.
+fn redis_keeps_its_data(dev: &Dev, engine: &Engine, mut spec: Value, before: &Value) {
+    spec["task"]["env"] = json!({"VERSION": "2"});
+    apply(dev, &spec, &[]).ok();
+    let updated = until_status(dev, "redis-1", "healthy", "");
+    assert!(updated["id"] != before["id"] && updated["node"] == before["node"]);
+    assert_eq!(redis(&updated, "INCR visits"), ":3");
+    engine.stop();
+    engine.start(false);
+    until("a new container", || {
+        let now = instance(dev, "redis-1");
+        let is_new = now["status"]["pid"] != updated["status"]["pid"];
+        (is_new && text(&now, "/status/phase") == "healthy").then_some(())
+    });
+    assert_eq!(redis(&updated, "INCR visits"), ":4");
+}
+
+/// As the image's unprivileged user, which alone may read the file.
+fn nginx_serves_its_port_and_a_secret(dev: &Dev) {
+    const TOKEN: &str = "canary-token-83";
+    let file = dev.home.write("token", TOKEN);
+    dev.palisade(&["secret", "set", "site-token", "--from-file", file.to_str().unwrap()]).ok();
+    fs::remove_file(file).unwrap();
+    let mut spec = read_example("nginx.yaml");
+    spec["task"]["image"] = format!("{REGISTRY}/redis:7").into();
+    // Debian's nginx expects these directories.
+    spec["task"]["mounts"] = json!([{"volume": "lib", "path": "/var/lib/nginx"}]);
+    apply(dev, &spec, &[]).ok();
+    let port = u16::try_from(number(&instance(dev, "nginx-1"), "/ports/http")).unwrap();
+    for (token, body) in [(TOKEN, "hello from nginx-1\n"), ("guess", "wrong token\n")] {
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        write!(stream, "GET / HTTP/1.0\r\nX-Token: {token}\r\n\r\n").unwrap();
+        assert!(std::io::read_to_string(stream).unwrap().ends_with(body));
+    }
+    assert!(crate::secrets::holding(dev.home.path(), TOKEN).is_empty(), "SEC-15");
+
+    let command = ["sh", "-c", "grep token /etc/nginx/site.conf; exit 1"];
+    spec["name"] = "checked".into();
+    spec["stopSignal"] = "SIGKILL".into();
+    spec["health"] = json!({
+        "exec": {"command": command}, "interval": "100ms", "startPeriod": "1ms", "restartAfter": "1s",
+    });
+    apply(dev, &spec, &["--no-wait"]).ok();
+    until("a restart, and the check's output without the secret", || {
+        let status = instance(dev, "checked-1")["status"].clone();
+        let has_output = text(&status, "/message").contains(r#"!= "***")"#);
+        (has_output && status["restarts"].as_u64() > Some(0)).then_some(())
+    });
+    dev.palisade(&["workload", "rm", "checked"]).ok();
 }
 
 fn bad_specs_say_what_is_wrong(dev: &Dev) {
@@ -89,7 +152,12 @@ fn bad_specs_say_what_is_wrong(dev: &Dev) {
     apply(dev, &json!({"name": "root", "task": task}), &[])
         .ends(1)
         .says(&["docker.allowPrivileged"]);
+    let mounts = json!([{"hostPath": dev.home.path(), "path": "/host"}]);
+    let host = json!({"image": BUSYBOX, "command": ["true"], "mounts": mounts});
+    apply(dev, &json!({"name": "host", "task": host}), &[]).ends(1).says(&["--allow-host-path"]);
     dev.palisade(&["tenant", "create", "acme"]).ok();
+    let refused = apply(dev, &json!({"name": "host", "tenant": "acme", "task": host}), &[]);
+    refused.ends(2).says(&["hostPath", "tenant acme is isolated"]);
     let refused = apply(dev, &json!({"name": "root", "tenant": "acme", "task": task}), &[]);
     assert_ne!(refused.says(&["privileged", "tenant acme is isolated"]).code, 0);
 

@@ -52,4 +52,5 @@ mod tidy;
 mod tokens;
 mod transcript;
 mod upgrade;
+mod volumes;
 mod webhooks;

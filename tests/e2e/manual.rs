@@ -78,6 +78,9 @@ fn secrets(value: &Value) -> Vec<&str> {
             own.into_iter().chain(fields.values().flat_map(secrets)).collect()
         }
         Value::Array(items) => items.iter().flat_map(secrets).collect(),
+        Value::String(text) => {
+            text.split("${secret:").skip(1).filter_map(|rest| rest.split('}').next()).collect()
+        }
         _ => Vec::new(),
     }
 }

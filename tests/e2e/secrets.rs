@@ -26,7 +26,7 @@ fn got(value: &str) -> String {
 }
 
 /// The files below a directory that hold the text, or the text in base64.
-fn holding(dir: &Path, text: &str) -> Vec<PathBuf> {
+pub fn holding(dir: &Path, text: &str) -> Vec<PathBuf> {
     use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
     let encoded = STANDARD_NO_PAD.encode(text);
     // The last characters depend on what follows.

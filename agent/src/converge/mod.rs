@@ -34,6 +34,14 @@ pub struct Seen {
     pub track: Track,
 }
 
+impl Seen {
+    /// Whether the current run is to be replaced, or was, because it stayed unhealthy.
+    pub(crate) fn is_unhealthy_run(&self) -> bool {
+        let marked = self.instance.as_ref().zip(self.track.unhealthy.as_ref());
+        marked.is_some_and(|(instance, (run, _))| instance.run == *run)
+    }
+}
+
 /// All that the agent knows, by instance id.
 pub type Observed = BTreeMap<String, Seen>;
 
@@ -50,6 +58,8 @@ pub enum StopReason {
     Fenced,
     /// A stop was begun before the agent was restarted.
     Resumed,
+    /// It has failed its health check for `restartAfter`.
+    Unhealthy,
 }
 
 /// One step. Steps of different instances do not depend on each other.
@@ -138,6 +148,7 @@ impl fmt::Display for Action {
                     StopReason::Replaced => "another revision is wanted",
                     StopReason::Fenced => "its fence was superseded",
                     StopReason::Resumed => "its stop was begun before",
+                    StopReason::Unhealthy => "it stayed unhealthy",
                 },
                 grace.as_millis()
             ),
@@ -215,6 +226,9 @@ fn wanted_one(spec: &InstanceSpec, seen: &Seen, now: Duration) -> Option<Action>
             Some(stop(instance, seen, StopReason::Fenced, now))
         }
         Process::Running { .. } if !same => Some(stop(instance, seen, StopReason::Replaced, now)),
+        Process::Running { .. } if seen.is_unhealthy_run() => {
+            Some(stop(instance, seen, StopReason::Unhealthy, now))
+        }
         Process::Running { .. } => {
             // A stop cannot be taken back; its end leads to a new run.
             instance.stop_asked.map(|_| stop(instance, seen, StopReason::Resumed, now))

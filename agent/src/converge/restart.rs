@@ -86,6 +86,8 @@ pub struct Track {
     pub crash_loop: bool,
     /// What its driver said of the run that was seen last.
     pub(crate) details: Details,
+    /// The last run that stayed unhealthy for `restartAfter`, and its check's output.
+    pub(crate) unhealthy: Option<(u32, String)>,
     failures: u32,
     ends: VecDeque<Duration>,
     counted_run: u32,

@@ -71,7 +71,9 @@ pub(crate) fn instance_status(
             Process::Running { pid, started_at_ms } => {
                 status.pid = *pid;
                 status.started_at_ms = *started_at_ms;
-                add_warnings(&mut status, details);
+                let unhealthy = seen.track.unhealthy.as_ref();
+                let cause = unhealthy.filter(|(run, _)| run + 1 == instance.run);
+                add_warnings(&mut status, details, cause.map(|(_, output)| output.as_str()));
                 details.previous_end.as_ref()
             }
             Process::Ended(end) => Some(end),
@@ -87,7 +89,7 @@ pub(crate) fn instance_status(
 }
 
 /// Adds what is wrong with a running instance without affecting its phase. The first code wins.
-fn add_warnings(status: &mut InstanceStatus, details: &Details) {
+fn add_warnings(status: &mut InstanceStatus, details: &Details, failed_check: Option<&str>) {
     let restarted = status.restarts > 0;
     let mut add = |code: &str, text: String| {
         if status.code.is_empty() {
@@ -108,7 +110,9 @@ fn add_warnings(status: &mut InstanceStatus, details: &Details) {
         add("OUT_OF_MEMORY", format!("the kernel killed {count} of its processes: out of memory"));
     }
     let failure = details.previous_end.as_ref().filter(|end| !end.success() || end.out_of_memory);
-    if let Some(end) = failure.filter(|_| restarted) {
+    if let Some(output) = failed_check {
+        add("", format!("restarted after failing its health check: {output}"));
+    } else if let Some(end) = failure.filter(|_| restarted) {
         add("", format!("last exit: {}", describe(end).1));
     }
 }

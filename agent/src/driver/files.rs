@@ -56,6 +56,9 @@ pub(crate) struct RunConfig {
     /// The variables that hold secrets; what they hold is in no file.
     #[serde(default)]
     pub(crate) secret_env: Vec<String>,
+    /// The positions in `command` that hold secrets; their values are in no file either.
+    #[serde(default)]
+    pub(crate) secret_args: Vec<usize>,
     pub(crate) working_dir: PathBuf,
     /// Empty: that of the agent.
     pub(crate) user: String,

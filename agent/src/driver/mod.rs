@@ -9,6 +9,7 @@ use crate::fence::Fence;
 
 mod cgroup;
 pub mod conformance;
+pub mod content;
 pub mod docker;
 mod factory;
 mod files;
@@ -24,7 +25,7 @@ pub(crate) mod tree;
 mod user;
 mod work;
 
-pub(crate) use cgroup::{Cgroup, oom_kills};
+pub(crate) use cgroup::{Cgroup, oom_kills, own_groups};
 pub(crate) use factory::create_all;
 pub use factory::{DriverContext, DriverFactory};
 pub(crate) use files::{
@@ -37,7 +38,7 @@ pub(crate) use prepare::{id_is_sound, passable};
 pub(crate) use process::boot_id_or_empty;
 pub use process::{ProcessDriver, ShimCommand};
 pub use secret::SecretValue;
-pub(crate) use secret::{given as secrets_given, of_run as secrets_of_run};
+pub(crate) use secret::{given as secrets_given, given_command, of_run as secrets_of_run};
 pub use signal::SignalName;
 pub(crate) use user::{User, isolated_uid, lookup as lookup_user};
 
@@ -281,6 +282,21 @@ pub trait Driver: Send + Sync + 'static {
     /// Runs a command in the instance's environment, for health checks; answers its exit code.
     /// Dropping the future kills the command and all that it has started.
     fn exec(&self, id: &str, command: Vec<String>) -> BoxFuture<'static, Result<i32, Problem>>;
+
+    /// As [`Driver::exec`], and also returns the last few kilobytes of the command's output.
+    fn exec_output(
+        &self,
+        id: &str,
+        command: Vec<String>,
+    ) -> BoxFuture<'static, Result<(i32, Vec<u8>), Problem>> {
+        let exec = self.exec(id, command);
+        Box::pin(async move { Ok((exec.await?, Vec::new())) })
+    }
+
+    /// Whether it honours the mounts, files and secrets that [`content`] prepares.
+    fn takes_content(&self) -> bool {
+        false
+    }
 
     /// Whether it can start instances whose environment holds secrets.
     fn takes_secrets(&self) -> bool {

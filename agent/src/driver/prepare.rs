@@ -9,10 +9,12 @@ use std::{
 };
 
 use palisade_proto::agent as wire;
+use palisade_units::template::port_variable;
 
 use super::{
     Problem, SignalName, Start,
     cgroup::Bases,
+    content,
     files::{Ended, InstanceDir, Limits, RunConfig, read_json},
     secret, user, work,
 };
@@ -64,8 +66,9 @@ impl LogLimits {
             }
         }
         for (name, content) in &spec.files {
-            write_file(&dir.work(), name, content, owner)?;
+            put(name, |path| work::write(&dir.work(), path, content, None, owner))?;
         }
+        add_content(&dir.work(), spec, owner)?;
         let resources = spec.resources.unwrap_or_default();
         let working_dir = match spec.working_dir.as_str() {
             "" => dir.work(),
@@ -82,6 +85,7 @@ impl LogLimits {
             command: spec.command.clone(),
             env,
             secret_env: spec.secret_env.keys().cloned().collect(),
+            secret_args: secret::args_in(start),
             working_dir,
             user: spec.user.clone(),
             resolved_user: user,
@@ -186,15 +190,8 @@ fn variables(
         let known = all.into_iter().filter(|(_, value)| !value.is_empty());
         env.extend(known.map(|(variable, value)| (variable.to_owned(), value.clone())));
     }
-    for port in &spec.ports {
-        let name: String = port
-            .name
-            .chars()
-            .map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' })
-            .collect();
-        if !name.is_empty() {
-            env.insert(format!("PORT_{name}"), port.port.to_string());
-        }
+    for port in spec.ports.iter().filter(|port| !port.name.is_empty()) {
+        env.insert(port_variable(&port.name), port.port.to_string());
     }
     if let [only] = spec.ports.as_slice() {
         env.insert("PORT".to_owned(), only.port.to_string());
@@ -207,12 +204,30 @@ fn variables(
     Ok(env)
 }
 
-pub(super) fn write_file(
+/// Writes the files that have a mode, and links volumes and secret files into the working directory.
+fn add_content(
     work: &Path,
-    name: &str,
-    content: &[u8],
+    spec: &wire::InstanceSpec,
     owner: Option<&user::User>,
 ) -> Result<(), Problem> {
+    for file in &spec.file_entries {
+        let content = file.content.as_bytes();
+        put(&file.path, |path| work::write(work, path, content, Some(file.mode), owner))?;
+    }
+    let own = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    content::set_process_owner(&spec.mounts, owner.map_or(own, |user| (user.uid, user.gid)))?;
+    for mount in &spec.mounts {
+        if mount.host_path.is_empty() || (mount.volume.is_empty() && !mount.generated) {
+            let message = format!("a process can mount only a prepared volume at `{}`", mount.path);
+            return Err(Problem::new("INVALID_SPEC", message));
+        }
+        put(&mount.path, |path| work::link(work, path, Path::new(&mount.host_path), owner))?;
+    }
+    Ok(())
+}
+
+/// Creates an entry of the working directory, if `name` is a path inside it.
+pub(super) fn put(name: &str, create: impl FnOnce(&Path) -> io::Result<()>) -> Result<(), Problem> {
     let relative = Path::new(name);
     let plain = relative.components().all(|part| matches!(part, std::path::Component::Normal(_)));
     if name.is_empty() || !plain {
@@ -221,6 +236,5 @@ pub(super) fn write_file(
             format!("the file `{name}` is not a path inside the instance's directory"),
         ));
     }
-    work::write(work, relative, content, owner)
-        .map_err(|error| io_problem(&format!("cannot write the file `{name}`"), &error))
+    create(relative).map_err(|error| io_problem(&format!("cannot write the file `{name}`"), &error))
 }

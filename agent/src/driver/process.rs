@@ -23,7 +23,7 @@ use rustix::{
     fs::{FlockOperation, flock},
     process::Signal,
 };
-use tokio::sync::Semaphore;
+use tokio::{net::unix::pipe, sync::Semaphore};
 
 use super::{
     Cause, Details, Driver, Instance, Problem, Process, SecretValue, SignalName, Start, StopAsked,
@@ -545,10 +545,20 @@ impl Driver for ProcessDriver {
     }
 
     fn exec(&self, id: &str, command: Vec<String>) -> BoxFuture<'static, Result<i32, Problem>> {
+        let exec = self.exec_output(id, command);
+        Box::pin(async move { Ok(exec.await?.0) })
+    }
+
+    fn exec_output(
+        &self,
+        id: &str,
+        command: Vec<String>,
+    ) -> BoxFuture<'static, Result<(i32, Vec<u8>), Problem>> {
         let (inner, id) = (self.inner.clone(), id.to_owned());
         Box::pin(async move {
             let dir = inner.dir(&id)?;
             let fail = |error: io::Error| io_problem("cannot run the command", &error);
+            let (reader, writer) = io::pipe().map_err(fail)?;
             let mut child = tokio::process::Command::new(&inner.shim.program)
                 .args(&inner.shim.args)
                 .arg("--dir")
@@ -556,15 +566,21 @@ impl Driver for ProcessDriver {
                 .args(["--stage", "exec", "--"])
                 .args(command)
                 .stdin(Stdio::piped())
-                .stdout(Stdio::null())
-                .stderr(Stdio::null())
+                .stdout(writer.try_clone().map_err(fail)?)
+                .stderr(writer)
                 .process_group(0)
                 .spawn()
                 .map_err(fail)?;
             // When this closes, the shim kills the command with all that it has started.
             let _cancel = child.stdin.take();
-            Ok(child.wait().await.map_err(fail)?.code().unwrap_or(-1))
+            let reader = pipe::Receiver::from_owned_fd(reader.into()).map_err(fail)?;
+            let output = crate::health::read_tail(reader).await.map_err(fail)?;
+            Ok((child.wait().await.map_err(fail)?.code().unwrap_or(-1), output))
         })
+    }
+
+    fn takes_content(&self) -> bool {
+        true
     }
 
     fn takes_secrets(&self) -> bool {

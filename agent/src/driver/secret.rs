@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use super::{Problem, RunConfig, RunState};
+use super::{Problem, RunConfig, RunState, Start};
 
 /// Before the name of a variable on its way, so that none of them (`LD_PRELOAD`) means anything to the agent's own processes.
 const PREFIX: &str = "PALISADE_SECRET_";
@@ -64,7 +64,32 @@ pub(crate) fn given(config: &RunConfig) -> Result<BTreeMap<String, OsString>, Pr
     collect(config, |variable| std::env::var_os(format!("{PREFIX}{variable}")))
 }
 
-/// The same of a run that goes on, from its shim, or from the workload itself when its shim was replaced.
+/// The key in [`Start::secrets`] of an argument that holds a secret.
+pub(super) fn arg_key(position: usize) -> String {
+    format!("argument:{position}")
+}
+
+/// The positions of the arguments that hold secrets.
+pub(super) fn args_in(start: &Start) -> Vec<usize> {
+    let is_secret =
+        |key: String| start.secrets.contains_key(&key) && !start.spec.secret_env.contains_key(&key);
+    (0..start.spec.command.len()).filter(|position| is_secret(arg_key(*position))).collect()
+}
+
+/// The run's command, with the secret arguments that this process was given by the shim.
+pub(crate) fn given_command(config: &RunConfig) -> Result<Vec<String>, Problem> {
+    let arg = |(position, arg): (usize, &String)| {
+        if !config.secret_args.contains(&position) {
+            return Ok(arg.clone());
+        }
+        std::env::var(format!("{PREFIX}{}", arg_key(position))).map_err(|_| {
+            Problem::new("SECRET_MISSING", format!("the secret in argument {position} is missing"))
+        })
+    };
+    config.command.iter().enumerate().map(arg).collect()
+}
+
+/// As [`given`], of a run that goes on, from its shim, or from the workload itself when its shim was replaced.
 pub(crate) fn of_run(
     config: &RunConfig,
     state: Option<&RunState>,

@@ -4,6 +4,7 @@
 //! time. So every step is relative to an open directory and follows no link.
 
 use std::{
+    ffi::OsStr,
     fs::File,
     io::{self, Write},
     os::{fd::OwnedFd, unix::fs::fchown},
@@ -11,21 +12,52 @@ use std::{
 };
 
 use rustix::{
-    fs::{AtFlags, Mode, OFlags, mkdirat, open, openat, unlinkat},
+    fs::{AtFlags, Mode, OFlags, fchmod, mkdirat, open, openat, symlinkat, unlinkat},
     io::Errno,
 };
 
 use super::user::User;
 
-/// Replaces the file at `relative`, which has only normal components, and creates its directories.
+/// Replaces the file at `relative`, which has only normal components, and creates its directories. Without a `mode` it
+/// gets 0644 less the umask.
 pub(super) fn write(
     work: &Path,
     relative: &Path,
     content: &[u8],
+    mode: Option<u32>,
     owner: Option<&User>,
 ) -> io::Result<()> {
-    let give =
-        |fd: &OwnedFd| owner.map_or(Ok(()), |user| fchown(fd, Some(user.uid), Some(user.gid)));
+    let (parent, name) = clear(work, relative, owner)?;
+    let new = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    let file = openat(&parent, name, new, Mode::from_raw_mode(0o644))?;
+    give(&file, owner)?;
+    if let Some(mode) = mode {
+        fchmod(&file, Mode::from_raw_mode(mode & 0o777))?;
+    }
+    File::from(file).write_all(content)
+}
+
+/// As [`write`], for a symbolic link to `target`.
+pub(super) fn link(
+    work: &Path,
+    relative: &Path,
+    target: &Path,
+    owner: Option<&User>,
+) -> io::Result<()> {
+    let (parent, name) = clear(work, relative, owner)?;
+    Ok(symlinkat(target, &parent, name)?)
+}
+
+fn give(fd: &OwnedFd, owner: Option<&User>) -> io::Result<()> {
+    owner.map_or(Ok(()), |user| fchown(fd, Some(user.uid), Some(user.gid)))
+}
+
+/// Creates the directories of `relative` and removes its last component. Returns that name and its directory.
+fn clear<'a>(
+    work: &Path,
+    relative: &'a Path,
+    owner: Option<&User>,
+) -> io::Result<(OwnedFd, &'a OsStr)> {
     let directory = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let mut parent = open(work, directory, Mode::empty())?;
     for part in relative.parent().into_iter().flatten() {
@@ -39,17 +71,14 @@ pub(super) fn write(
             }
             error => error.into(),
         })?;
-        give(&parent)?;
+        give(&parent, owner)?;
     }
     let name = relative.file_name().unwrap_or_default();
     match unlinkat(&parent, name, AtFlags::empty()) {
         Ok(()) | Err(Errno::NOENT) => {}
         Err(error) => return Err(error.into()),
     }
-    let new = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-    let file = openat(&parent, name, new, Mode::from_raw_mode(0o644))?;
-    give(&file)?;
-    File::from(file).write_all(content)
+    Ok((parent, name))
 }
 
 #[cfg(test)]
@@ -63,9 +92,9 @@ mod tests {
         let (work, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         symlink(outside.path(), work.path().join("dir")).unwrap();
         symlink(outside.path().join("file"), work.path().join("file")).unwrap();
-        assert!(write(work.path(), Path::new("dir/file"), b"x", None).is_err());
+        assert!(write(work.path(), Path::new("dir/file"), b"x", None, None).is_err());
         for name in ["file", "a/b/file", "a/b/file"] {
-            write(work.path(), Path::new(name), b"x", None).unwrap();
+            write(work.path(), Path::new(name), b"x", None, None).unwrap();
             assert_eq!(fs::read(work.path().join(name)).unwrap(), b"x");
         }
         assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);

@@ -13,7 +13,7 @@ use crate::{
 /// The pause before a pending start is repeated.
 const PENDING_PAUSE: Duration = Duration::from_millis(20);
 
-type Work = BoxFuture<'static, Result<(), Problem>>;
+pub(super) type Work = BoxFuture<'static, Result<(), Problem>>;
 
 impl Engine {
     /// Begins an action; its result arrives as [`Input::Done`].
@@ -59,17 +59,18 @@ impl Engine {
                 let spec = self.instance_spec(id).cloned();
                 let spec = spec.ok_or_else(|| Problem::new("NOT_WANTED", "it is not wanted"))?;
                 let before = self.observed.get(id).and_then(|seen| seen.instance.as_ref());
+                let unhealthy = self.observed.get(id).is_some_and(|seen| seen.is_unhealthy_run());
                 let restarts = match before {
                     Some(before) if before.spec_version == spec.spec_version => {
-                        // A stop that was asked for is no restart.
-                        let by_itself = u32::from(before.stop_asked.is_none());
+                        // A stop that was asked for is no restart, unless the health check caused it.
+                        let by_itself = u32::from(before.stop_asked.is_none() || unhealthy);
                         before.restarts.saturating_add(by_itself)
                     }
                     _ => 0,
                 };
                 let node = self.parts.node.clone();
                 let secrets = self.secrets.of(&spec);
-                Ok(driver.start(Start { spec, run: *run, restarts, node, secrets }))
+                self.start(driver, Start { spec, run: *run, restarts, node, secrets })
             }
             Action::Stop { signal, grace, .. } => {
                 self.observed.entry(id.to_owned()).or_default().track.kill_at = Some(now + *grace);

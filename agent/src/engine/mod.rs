@@ -26,15 +26,16 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::{
     converge::{Action, Observed, plan_one},
-    driver::{Problem, Process, SharedDriver},
+    driver::{Problem, Process, SharedDriver, content::Content},
     fence::Fence,
-    health::{Monitor, Probe, Prober},
+    health::{self, Health, Monitor, Probe, Prober},
     port::{Rt, timeout},
     spec::{self, SpecError, SpecStore, Verdict},
 };
 
 mod act;
 mod agenda;
+mod content;
 mod observe;
 mod pace;
 mod report;
@@ -143,6 +144,8 @@ pub struct Engine {
     conditions: BTreeMap<String, Condition>,
     reporter: Reporter,
     secrets: Secrets,
+    /// Prepares volumes and files; see [`Engine::with_content`].
+    content: Option<Content>,
     /// Instances whose start waits for a secret.
     awaiting_secrets: BTreeSet<String>,
     /// When to plan, probe and report each instance.
@@ -177,6 +180,7 @@ impl Engine {
             conditions: BTreeMap::new(),
             reporter: Reporter::new(Pace::default()),
             secrets: Secrets::default(),
+            content: None,
             awaiting_secrets: BTreeSet::new(),
             agenda: Agenda::default(),
             uncertain: Agenda::default(),
@@ -243,6 +247,7 @@ impl Engine {
             Input::Changed(id, run) => self.changed(&id, run).await,
             Input::Probed(id, run, result) => {
                 let has_driver = self.driver(&id).is_some_and(|driver| driver.is_available());
+                let result = result.map_err(|output| self.summarise(&id, &output));
                 if let Some(monitor) = self.monitors.get_mut(&id)
                     && monitor.run() == run
                 {
@@ -354,6 +359,7 @@ impl Engine {
             seen.instance.is_some() || seen.track.busy
         });
         self.driver_of.retain(|id, _| self.observed.contains_key(id));
+        self.remove_unused_files();
     }
 
     fn instance_spec(&self, id: &str) -> Option<&InstanceSpec> {
@@ -371,6 +377,7 @@ impl Engine {
             self.observed.keys().for_each(|id| self.agenda.now(id));
         }
         let due = self.agenda.take_due(now);
+        due.iter().for_each(|id| self.check_restart_after(id, now));
         let plan = |id: &String| {
             // `CONV-2`
             let _ = self.spec.as_ref()?;
@@ -389,7 +396,9 @@ impl Engine {
             self.note_status(&id, now);
             let probe = self.monitors.get(&id).and_then(Monitor::next_at);
             let settles = self.observed.get(&id).and_then(|seen| seen.track.settles_at());
-            for at in probe.into_iter().chain(settles.filter(|at| *at > now)) {
+            let restart = self.monitors.get(&id).and_then(Monitor::restart_at);
+            let later = settles.into_iter().chain(restart).filter(|at| *at > now);
+            for at in probe.into_iter().chain(later) {
                 self.agenda.at(&id, at);
             }
         }
@@ -411,6 +420,22 @@ impl Engine {
         if let Some(at) = self.secrets.late_at().filter(|at| *at > now) {
             self.agenda.at(id, at);
         }
+    }
+
+    /// Marks a run for a restart once it has been unhealthy for `restartAfter`.
+    fn check_restart_after(&mut self, id: &str, now: Duration) {
+        if let Some((monitor, seen)) = self.monitors.get(id).zip(self.observed.get_mut(id))
+            && monitor.restart_at().is_some_and(|at| at <= now)
+            && let Health::Unhealthy { last_error } = monitor.health()
+        {
+            seen.track.unhealthy = Some((monitor.run(), last_error.clone()));
+        }
+    }
+
+    /// A failed probe's output as it may be reported: short, and without the instance's secrets.
+    fn summarise(&self, id: &str, output: &str) -> String {
+        let secrets = self.instance_spec(id).map(|spec| self.secrets.of(spec)).unwrap_or_default();
+        health::summarise(output, secrets.values().map(|secret| secret.reveal()))
     }
 
     /// Begins the instance's probe if one is due. Only a run that is to continue is probed.
@@ -464,5 +489,6 @@ impl Engine {
 /// The driver that a spec names, with secrets or without; none means `process`.
 fn driver_name(spec: &InstanceSpec) -> String {
     let name = spec.driver.strip_suffix(".secrets").unwrap_or(&spec.driver);
+    let name = name.strip_suffix(crate::driver::content::SUFFIX).unwrap_or(name);
     if name.is_empty() { "process".to_owned() } else { name.to_owned() }
 }

@@ -69,6 +69,7 @@ impl Engine {
             if self.instance_spec(id).is_none() {
                 self.observed.remove(id);
                 self.driver_of.remove(id);
+                self.content.iter().for_each(|content| content.remove_files(id));
             } else if let Some(seen) = self.observed.get_mut(id) {
                 seen.instance = None;
             }

@@ -6,8 +6,11 @@ use futures::future::BoxFuture;
 use palisade_proto::agent::{HealthCheck, InstanceSpec, health_check::Kind};
 
 mod endpoint;
+mod http;
+mod output;
 mod probe;
 
+pub(crate) use output::{keep_tail, read_tail, summarise};
 pub use probe::NetProber;
 
 const INTERVAL_MS: u64 = 5_000;
@@ -20,6 +23,8 @@ const QUICK_INITIAL: Duration = Duration::from_millis(10);
 /// The same for probes that start a process, which cost far more.
 const QUICK_INITIAL_EXEC: Duration = Duration::from_millis(40);
 const QUICK_MAX: Duration = Duration::from_secs(1);
+/// How often the output of a check that keeps failing is updated. Each change is a write to the replicated log.
+const OUTPUT_EVERY: Duration = Duration::from_secs(10);
 
 /// What is known about an instance that has a health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,6 +76,10 @@ pub struct Monitor {
     quick: Duration,
     next_at: Duration,
     probing: bool,
+    restart_after: Option<Duration>,
+    unhealthy_since: Option<Duration>,
+    /// When the output of an unhealthy run was last updated.
+    output_at: Duration,
 }
 
 impl Monitor {
@@ -115,6 +124,10 @@ impl Monitor {
             quick: quick.min(interval),
             next_at: now,
             probing: false,
+            restart_after: Some(Duration::from_millis(check.restart_after_ms))
+                .filter(|after| !after.is_zero()),
+            unhealthy_since: None,
+            output_at: now,
         })
     }
 
@@ -140,6 +153,12 @@ impl Monitor {
     #[must_use]
     pub fn next_at(&self) -> Option<Duration> {
         (!self.probing).then_some(self.next_at)
+    }
+
+    /// When the run is to be restarted if it stays unhealthy.
+    #[must_use]
+    pub fn restart_at(&self) -> Option<Duration> {
+        Some(self.unhealthy_since?.saturating_add(self.restart_after?))
     }
 
     /// The probe to make now, if one is due.
@@ -169,7 +188,11 @@ impl Monitor {
                 self.passed = self.passed.saturating_add(1);
                 if self.passed >= self.healthy_threshold {
                     self.health = Health::Healthy;
+                    self.unhealthy_since = None;
                 }
+            }
+            Err(_) if self.unhealthy_since.is_some() && now < self.output_at + OUTPUT_EVERY => {
+                self.passed = 0;
             }
             Err(last_error) => {
                 self.passed = 0;
@@ -183,7 +206,11 @@ impl Monitor {
                     Health::Unknown { .. } if self.failed < self.unhealthy_threshold => {
                         Health::Unknown { last_error }
                     }
-                    _ => Health::Unhealthy { last_error },
+                    _ => {
+                        self.unhealthy_since.get_or_insert(now);
+                        self.output_at = now;
+                        Health::Unhealthy { last_error }
+                    }
                 };
             }
         }
@@ -269,6 +296,21 @@ mod tests {
         monitor.finish(Err("x".into()), at(200));
         monitor.finish(Err("x".into()), at(1200));
         assert!(matches!(monitor.health(), Health::Unhealthy { .. }));
+    }
+
+    #[test]
+    fn restart_after_counts_from_the_start_of_the_failure_and_output_changes_slowly() {
+        let mut monitor = Monitor { restart_after: Some(at(30_000)), ..monitor(1) };
+        let failing = |output: &str| Health::Unhealthy { last_error: output.to_owned() };
+        monitor.finish(Err("one".into()), at(1000));
+        assert_eq!(monitor.restart_at(), None);
+        monitor.finish(Err("two".into()), at(2000));
+        monitor.finish(Err("three".into()), at(3000));
+        assert_eq!(monitor.health(), &failing("two"));
+        monitor.finish(Err("four".into()), at(12_000));
+        assert_eq!((monitor.health(), monitor.restart_at()), (&failing("four"), Some(at(32_000))));
+        monitor.finish(Ok(()), at(13_000));
+        assert_eq!(monitor.restart_at(), None);
     }
 
     #[test]

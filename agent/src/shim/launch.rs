@@ -20,8 +20,8 @@ use super::now_ms;
 use crate::{
     driver::{
         Cgroup, InstanceDir, LaunchError, Limits, Problem, ProcessId, RunConfig, RunState, User,
-        exec_problem, isolated_uid, lookup_user, not_enterable, oom_kills, read_json,
-        resolve_command, secrets_given, secrets_of_run,
+        exec_problem, given_command, isolated_uid, lookup_user, not_enterable, oom_kills,
+        read_json, resolve_command, secrets_given, secrets_of_run,
     },
     durable,
 };
@@ -109,7 +109,8 @@ fn prepare(dir: &InstanceDir, shim: &[OsString]) -> Result<(RunConfig, PathBuf, 
     let failed =
         |what: &str, error: io::Error| Problem::new("START_FAILED", format!("{what}: {error}"));
     let shim = own_shim(shim)?;
-    let config = config(dir)?;
+    let mut config = config(dir)?;
+    config.command = given_command(&config)?;
     rustix::process::setsid().map_err(|error| failed("cannot begin a session", error.into()))?;
     let (file, command) = command(&config, secrets_given(&config)?)?;
     let user = user(&config)?;

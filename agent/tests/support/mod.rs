@@ -15,8 +15,10 @@ use std::{
 use futures::future::BoxFuture;
 use palisade_agent::{
     TokioRuntime,
+    config::Config,
     driver::{
-        Driver, End, Instance, Process, ProcessDriver, SharedDriver, ShimCommand, Start, log,
+        Driver, End, Instance, Process, ProcessDriver, SharedDriver, ShimCommand, Start,
+        content::Content, log,
     },
     engine::{Engine, Handle, Parts, Snapshot},
     health::NetProber,
@@ -241,6 +243,7 @@ impl Runtime for Counting {
 /// An engine over a rig; dropping it ends the engine as SIGKILL ends an agent.
 pub struct Agent {
     pub handle: Handle,
+    pub content: Content,
     task: tokio::task::AbortHandle,
 }
 
@@ -254,6 +257,7 @@ impl Agent {
         let driver: SharedDriver =
             Arc::new(ProcessDriver::new(rig.dir.path().join("instances"), shim()));
         let drivers = Arc::new(BTreeMap::from([("process".to_owned(), driver)]));
+        let content = Content::new(&Config::new(rig.dir.path()), "127.0.0.1", drivers.clone());
         let parts = Parts {
             rt,
             drivers: drivers.clone(),
@@ -262,7 +266,7 @@ impl Agent {
             node: "node-1".into(),
         };
         let (engine, handle) = Engine::open(parts).await.unwrap();
-        Self { handle, task: spawn(engine.run()) }
+        Self { handle, content: content.clone(), task: spawn(engine.with_content(content).run()) }
     }
 
     pub async fn snapshot(&self) -> Snapshot {

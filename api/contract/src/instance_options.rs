@@ -18,6 +18,15 @@ pub struct InstanceOptions {
     /// Volumes and host paths.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub mounts: Vec<Mount>,
+    /// Files that need more than the spec's `files` can express.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub files: Vec<File>,
+    /// Whether the agent expands references in the command and the environment.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub expand: bool,
+    /// More settings of the health check.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthOptions>,
 }
 
 /// Settings of a container.
@@ -75,7 +84,7 @@ pub enum PullPolicy {
 #[serde(rename_all = "camelCase", default)]
 #[non_exhaustive]
 pub struct Mount {
-    /// A named volume.
+    /// The id of a named volume.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub volume: String,
     /// A path on the node.
@@ -85,4 +94,52 @@ pub struct Mount {
     pub path: String,
     /// Whether the instance may only read it.
     pub read_only: bool,
+    /// The volume's name, for messages.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub volume_name: String,
+    /// The volume has been used, so the agent must not create it again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub must_exist: bool,
+}
+
+/// A file that the agent writes before each start.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct File {
+    /// Where the instance sees it.
+    pub path: String,
+    /// Its text.
+    pub content: String,
+    /// Its permission bits.
+    pub mode: u32,
+    /// Whether the agent expands references in `content`.
+    pub expand: bool,
+}
+
+/// More settings of a health check.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct HealthOptions {
+    /// An HTTP check uses TLS.
+    pub tls: bool,
+    /// Request headers of an HTTP check.
+    pub headers: BTreeMap<String, String>,
+    /// Restart an instance that has been unhealthy for this long; 0: never.
+    pub restart_after_ms: u64,
+}
+
+/// The driver name for an instance with mounts, file options, expansion or health options. It implies secrets. Older
+/// agents do not offer it, so they never get an instance whose settings they would ignore.
+#[must_use]
+pub fn with_options(driver: &str) -> String {
+    format!("{driver}.v2")
+}
+
+/// The key in an instance's `secret_env` of a secret that only `${secret:name}` refers to. It cannot be the name of a
+/// variable, and the agent does not put it into the environment.
+#[must_use]
+pub fn reference_key(secret: &str) -> String {
+    format!("=secret:{secret}")
 }

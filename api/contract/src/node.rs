@@ -127,6 +127,40 @@ pub struct HostFacts {
     pub isolation: BTreeMap<String, String>,
     /// Labels from the agent's configuration.
     pub labels: BTreeMap<String, String>,
+    /// NUMA nodes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub numa_nodes: Vec<NumaNode>,
+    /// GPUs and other accelerators on the PCI bus.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub gpus: Vec<Gpu>,
+}
+
+/// A NUMA node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct NumaNode {
+    /// Its number.
+    pub id: u32,
+    /// Its CPU threads, such as `0-7,16-23`.
+    pub cpus: String,
+    /// Its memory in bytes.
+    pub memory_bytes: u64,
+}
+
+/// A GPU or another accelerator.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Gpu {
+    /// Its PCI address.
+    pub address: String,
+    /// Its PCI vendor and device ids, such as `10de:20b0`.
+    pub pci_id: String,
+    /// `NVIDIA`, `AMD` or `Intel`; empty for other vendors.
+    pub vendor: String,
+    /// The kernel driver that is bound to it; empty if there is none.
+    pub driver: String,
+    /// Its NUMA node, if the machine reports one.
+    pub numa_node: Option<u32>,
 }
 
 /// A block device.

@@ -6,6 +6,7 @@
 pub mod cpus;
 pub mod duration;
 pub mod size;
+pub mod template;
 
 /// The user's text for an error message: quoted, escaped and cut to 40 characters.
 fn quoted(text: &str) -> String {

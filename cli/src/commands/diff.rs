@@ -87,6 +87,10 @@ fn page(found: &[Value]) -> String {
         }
         if text(one, "/change") != Some("unchanged") {
             page.push_str(&format!("  instances: {}\n", plan(one)));
+            let warnings = one.pointer("/plan/warnings").and_then(Value::as_array);
+            for warning in warnings.into_iter().flatten().filter_map(Value::as_str) {
+                page.push_str(&format!("  warning: {warning}\n"));
+            }
         }
     }
     output::visible(&page).into_owned()

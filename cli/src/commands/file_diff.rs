@@ -10,7 +10,13 @@ use crate::output::text;
 /// Where a difference lies within `task.files`: `Some("")` for all files, `Some("/name")` for one.
 fn within_files(difference: &Value) -> Option<&str> {
     let pointer = text(difference, "/pointer")?;
-    pointer.strip_prefix("/spec").unwrap_or(pointer).strip_prefix("/task/files")
+    let rest = pointer.strip_prefix("/spec").unwrap_or(pointer).strip_prefix("/task/files")?;
+    // Of a file with settings, only the content gets a line diff.
+    match rest.rsplit_once('/') {
+        Some((file, "content")) if !file.is_empty() => Some(file),
+        Some((file, _)) if !file.is_empty() => None,
+        _ => Some(rest),
+    }
 }
 
 /// Whether a difference between two specs or workload records is about files.
@@ -35,8 +41,17 @@ pub(super) fn render(difference: &Value) -> String {
     }
 }
 
+/// A file's text, after a line for each of its settings.
+fn listing(file: &Value) -> Option<String> {
+    let Value::Object(fields) = file else { return file.as_str().map(str::to_owned) };
+    let settings = fields.iter().filter(|(name, _)| *name != "content");
+    let lines: String = settings.map(|(name, value)| format!("({name}: {value})\n")).collect();
+    Some(lines + text(file, "/content").unwrap_or_default())
+}
+
 fn one(name: &str, before: Option<&Value>, after: Option<&Value>) -> String {
-    let (before, after) = (before.and_then(Value::as_str), after.and_then(Value::as_str));
+    let (before, after) = (before.and_then(listing), after.and_then(listing));
+    let (before, after) = (before.as_deref(), after.as_deref());
     let what = match (before, after) {
         (None, _) => "added",
         (_, None) => "removed",

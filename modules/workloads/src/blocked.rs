@@ -39,6 +39,7 @@ pub(crate) fn move_unstarted(cx: &Context, tx: &mut Tx, key: &str) -> Result<()>
     let mut told = Told::new(view.clone());
     let mut rows = INSTANCES.by_index(&view, BY_NODE, key)?;
     rows.retain(|(_, row)| row.value.is_live() && row.value.seen == Seen::default());
+    rows.retain(|(_, row)| row.value.volumes.is_empty());
     if rows.len() > BATCH_MAX {
         tx.enqueue(NODES_KIND, key)?;
     }

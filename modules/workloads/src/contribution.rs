@@ -66,9 +66,10 @@ fn fitting(cx: &Context, view: &View, node: &NodeId) -> Result<(NodeSpecPart, Ve
         let Some(mut instance) = instance(workload, spec, &row) else { continue };
         instance.secret_env = secrets::uses(cx, view, spec)?;
         instance.user = crate::tenancy::user(cx, view, spec)?;
-        let mut options = InstanceOptions::default();
+        let mut options = spec.shared_options();
         let digest = version.as_ref().map_or("", |version| &version.value.image_digest);
         options.container = spec.container_options(digest);
+        options.mounts = crate::volumes::mounts(view, spec, &row)?;
         let options = (options != InstanceOptions::default()).then_some(options);
         let mut size = serde_json::to_vec(&instance).map_err(Error::internal)?.len();
         if let Some(options) = &options {
@@ -106,7 +107,7 @@ fn instance(workload: &WorkloadRow, spec: &Spec, row: &InstanceRow) -> Option<In
         stop_signal: spec.stop_signal.clone(),
         stop_grace_ms: spec.stop_grace.ms(),
         labels: spec.labels.clone(),
-        files: spec.task.files.clone(),
+        files: spec.task.plain_files(),
         fence: place.fence,
     })
 }

@@ -31,12 +31,14 @@ mod told;
 mod trial;
 mod unreachable;
 mod versions;
+mod volumes;
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use palisade_contract::{
     Catalog, CommandKind, Context, Finding, Method, Module, Reconciler, Result, SecretRef,
     Severity, StatusHandler, Sweep,
+    cli::CliGroup,
     node::Node,
     node_spec::{NodeSpecPart, invalidate},
     secrets::SecretUsers,
@@ -48,6 +50,7 @@ pub use progress::{RolloutState, RolloutStatus};
 pub use records::{Halt, Revert};
 pub use shown::{ExitRecord, InstanceCondition, InstanceRecord, WorkloadRecord};
 pub use status::{Phase, WorkloadStatus};
+pub use volumes::methods::{VolumeRecord, VolumeState};
 
 /// The reconciler that converges workloads; its keys are their ids.
 pub const RECONCILE_KIND: &str = "workloads.reconcile";
@@ -73,7 +76,13 @@ impl Module for WorkloadsModule {
 
     fn tables(&self) -> Vec<Declared> {
         use records::{ANNOUNCED, INSTANCES, VERSIONS, WORKLOADS};
-        vec![WORKLOADS.declared(), VERSIONS.declared(), INSTANCES.declared(), ANNOUNCED.declared()]
+        vec![
+            WORKLOADS.declared(),
+            VERSIONS.declared(),
+            INSTANCES.declared(),
+            ANNOUNCED.declared(),
+            volumes::VOLUMES.declared(),
+        ]
     }
 
     fn kept(&self) -> Vec<Kept> {
@@ -85,12 +94,21 @@ impl Module for WorkloadsModule {
         methods::all()
     }
 
+    fn cli_groups(&self) -> Vec<CliGroup> {
+        vec![volumes::cli::group()]
+    }
+
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {
-        vec![Arc::new(reconcile::Reconcile), Arc::new(reconcile::Timer), Arc::new(nodes::NodeWatch)]
+        vec![
+            Arc::new(reconcile::Reconcile),
+            Arc::new(reconcile::Timer),
+            Arc::new(nodes::NodeWatch),
+            Arc::new(volumes::delete::Delete),
+        ]
     }
 
     fn command_kinds(&self) -> Vec<CommandKind> {
-        vec![methods::signal_kind()]
+        vec![methods::signal_kind(), volumes::delete::command_kind()]
     }
 
     fn node_spec(&self, cx: &Context, view: &View, node: &Node) -> Result<NodeSpecPart> {
@@ -130,8 +148,8 @@ impl Module for WorkloadsModule {
         tenancy::in_use(view)
     }
 
-    fn tenant_deleted(&self, _cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
-        tenancy::removed(tx, tenant)
+    fn tenant_deleted(&self, cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
+        tenancy::removed(cx, tx, tenant)
     }
 
     fn catalog(&self) -> Catalog {
@@ -144,8 +162,10 @@ impl Module for WorkloadsModule {
                 "compute:instances:read",
                 "compute:instances:logs",
                 "compute:instances:signal",
+                "compute:volumes:read",
+                "compute:volumes:remove",
             ],
-            resource_types: vec!["workload", "instance"],
+            resource_types: vec!["workload", "instance", "volume"],
         }
     }
 }

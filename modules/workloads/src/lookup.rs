@@ -5,7 +5,7 @@ use palisade_state::{Tx, Versioned, View};
 
 use crate::records::{BY_NAME, BY_WORKLOAD, INSTANCES, InstanceRow, WORKLOADS, WorkloadRow};
 
-fn one<V>(what: &str, name: &str, mut found: Vec<V>) -> Result<V> {
+pub(crate) fn one<V>(what: &str, name: &str, mut found: Vec<V>) -> Result<V> {
     match (found.pop(), found.is_empty()) {
         (Some(only), true) => Ok(only),
         (None, _) => Err(Error::not_found(what, name)

@@ -79,7 +79,15 @@ fn look(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
         let mut row = row.value;
         let was_live = row.is_live();
         tx.enqueue(RECONCILE_KIND, row.workload.as_str())?;
-        if is_lost {
+        if is_lost && !row.volumes.is_empty() {
+            // It waits for its data. A report from the agent restores its phase.
+            if !was_live || row.seen.phase == InstancePhase::Lost {
+                continue;
+            }
+            (row.seen.phase, row.unreachable) = (InstancePhase::Lost, false);
+            row.seen.message = crate::volumes::lost_message(&row).unwrap_or_default();
+            tx.put(&INSTANCES, &id, &row)?;
+        } else if is_lost {
             let Some(node) = row.node().cloned().filter(|_| was_live) else { continue };
             let told = told.holds(&node, &row.id)?;
             row.life = Life::Leaving { why: Why::Replaced, told };

@@ -10,6 +10,7 @@ mod spared;
 mod steps;
 mod stop_first;
 mod update;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -105,13 +106,19 @@ impl Reconciler for Timer {
 /// What a workload is brought to.
 pub(crate) fn target(workload: &WorkloadRow) -> Target {
     let size = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
+    let update = &workload.spec.update;
+    // A volume has one instance at a time, so the old one stops before the new one starts.
+    let (max_surge, max_unavailable) = match workload.spec.task.has_volumes() {
+        true => (0, update.max_unavailable.max(1)),
+        false => (update.max_surge, update.max_unavailable),
+    };
     Target {
         count: size(workload.spec.count),
         template_version: workload.template_version,
         restarts: workload.restarts,
         up: workload.is_up(),
-        max_surge: size(workload.spec.update.max_surge),
-        max_unavailable: size(workload.spec.update.max_unavailable),
+        max_surge: size(max_surge),
+        max_unavailable: size(max_unavailable),
     }
 }
 
@@ -198,6 +205,7 @@ impl<'a> Converge<'a> {
         self.fill(tx)?;
         self.resolve_spared(tx)?;
         self.end_delays(tx)?;
+        self.tend_volumes(tx)?;
         self.let_go(tx)?;
         if self.workload.removing {
             let live = self.live();
@@ -290,6 +298,7 @@ impl<'a> Converge<'a> {
                 fence,
                 node,
             };
+            self.place_volumes(tx, &id, &place)?;
             node_spec::invalidate(tx, &place.node)?;
             // It may have been lost between the placer's view and now.
             tx.enqueue(NODES_KIND, place.node.as_str())?;
@@ -356,19 +365,24 @@ impl<'a> Converge<'a> {
         let capacity = self.cx.ports.capacity.get()?.clone();
         let taken: BTreeSet<u64> = self.rows.values().map(|row| row.number).collect();
         let mut bytes = 0;
-        for number in free_numbers(&taken).take(count) {
+        // `VOL-1`: another number would be another, empty volume.
+        let highest = source.spec.task.has_volumes().then_some(u64::from(self.workload.spec.count));
+        let is_usable = |number: &u64| highest.is_none_or(|highest| *number <= highest);
+        for number in free_numbers(&taken).take(count).take_while(is_usable) {
             if bytes > BATCH_BYTES_MAX || !self.has_room() {
                 self.again = true;
                 break;
             }
             let id = InstanceId::mint(&*self.cx.rt);
-            let demand = demand(source, id.clone());
-            bytes += ROW_BYTES + serde_json::to_vec(&demand).map_or(0, |bytes| bytes.len());
-            capacity.demand(tx, &demand)?;
             let name = &self.workload.spec.name;
+            let (instance, mut demand) = (format!("{name}-{number}"), demand(source, id.clone()));
+            let volumes = self.attach_volumes(tx, &source.spec, &instance, &mut demand)?;
+            bytes += ROW_BYTES * (1 + volumes.len());
+            bytes += serde_json::to_vec(&demand).map_or(0, |bytes| bytes.len());
+            capacity.demand(tx, &demand)?;
             let row = InstanceRow {
                 id: id.clone(),
-                name: format!("{name}-{number}"),
+                name: instance,
                 number,
                 workload: self.workload.id.clone(),
                 workload_name: name.clone(),
@@ -385,6 +399,7 @@ impl<'a> Converge<'a> {
                 unreachable: false,
                 spared: false,
                 port_changes: None,
+                volumes,
                 created_at_ms: self.view.clock().wall_ms,
             };
             self.rows.insert(id.clone(), row);

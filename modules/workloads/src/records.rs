@@ -269,6 +269,9 @@ pub struct InstanceRow {
     /// How often it got another automatic port since it last ran.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port_changes: Option<u32>,
+    /// The ids of the volumes that it holds, by their names in the spec.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub volumes: BTreeMap<String, String>,
     /// Wall-clock milliseconds.
     pub created_at_ms: u64,
 }
@@ -352,7 +355,7 @@ pub const VERSIONS: Table<String, VersionRow> = Table::new(
 
 /// `<tenant>/<name>` of each secret that a spec names.
 fn secrets_of(spec: &Spec) -> Vec<String> {
-    let all = spec.task.secrets();
+    let all = spec.task.all_secrets().into_iter();
     let keys: BTreeSet<String> =
         all.map(|(_, secret)| secret_key(&spec.tenant, &secret.secret)).collect();
     keys.into_iter().collect()

@@ -41,6 +41,15 @@ pub fn require(cx: &Context, tx: &mut Tx, spec: &Spec, problems: &mut Problems) 
         let facts = port.facts(tx.view(), &spec.tenant, secret)?;
         held += facts.map_or(0, |facts| facts.bytes);
     }
+    for (name, at) in spec.task.referenced_secrets() {
+        let secret = SecretRef { secret: name.to_owned() };
+        match cx.ports.secrets.get()?.require(tx, &spec.tenant, &secret) {
+            Err(error) if error.code == Code::NotFound => {
+                problems.add(format!("/task{at}"), missing(&spec.tenant, name));
+            }
+            other => other?,
+        }
+    }
     if held > SECRETS_MAX {
         let message = format!("the secrets in it hold {held} bytes, and {SECRETS_MAX} is the most");
         problems.add("/task/env", message);
@@ -64,7 +73,7 @@ fn missing(tenant: &str, name: &str) -> String {
 /// A record cannot be read.
 pub fn uses(cx: &Context, view: &View, spec: &Spec) -> Result<BTreeMap<String, SecretUse>> {
     let mut uses = BTreeMap::new();
-    for (variable, secret) in spec.task.secrets() {
+    for (variable, secret) in &spec.task.all_secrets() {
         let facts = match cx.ports.secrets.filled() {
             Some(port) => port.facts(view, &spec.tenant, secret)?,
             None => None,

@@ -205,7 +205,10 @@ pub fn instance(
         Life::Leaving { why: Why::Removed, .. } => {
             (InstancePhase::Stopping, "waits for its agent to let go of it".to_owned())
         }
-        Life::Live if lost && !row.finished => (InstancePhase::Lost, "its node is lost".to_owned()),
+        Life::Live if lost && !row.finished => {
+            let waiting = crate::volumes::lost_message(row);
+            (InstancePhase::Lost, waiting.unwrap_or_else(|| "its node is lost".to_owned()))
+        }
         Life::Live if row.unreachable => {
             (InstancePhase::Unhealthy, unreachable::MESSAGE.to_owned())
         }

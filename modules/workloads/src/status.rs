@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     progress::{RolloutState, RolloutStatus},
     records::{InstanceRow, RolloutRow, WorkloadRow},
+    volumes,
 };
 
 /// How a workload is, in a word.
@@ -71,7 +72,9 @@ pub fn misfits(capacity: &dyn Capacity, view: &View, row: &InstanceRow) -> Resul
         return Ok(vec![]);
     }
     match capacity.allocation(view, &row.id)? {
-        Some(Allocation::Pending { misfits }) => Ok(misfits),
+        Some(Allocation::Pending { misfits }) => {
+            Ok(volumes::explain(&volumes::of(view, row)?, misfits))
+        }
         _ => Ok(vec![]),
     }
 }
@@ -159,7 +162,9 @@ fn rolling(
         }
         (RolloutState::Blocked, _) => {
             let holds_back = |row: &&InstanceRow| row.is_ready() && !workload.is_current(row);
-            if workload.spec.update.max_unavailable > 0 || !live.iter().any(holds_back) {
+            if crate::reconcile::target(workload).max_unavailable > 0
+                || !live.iter().any(holds_back)
+            {
                 return None;
             }
             let message = format!(

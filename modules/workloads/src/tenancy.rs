@@ -52,7 +52,7 @@ pub(crate) fn user(cx: &Context, view: &View, spec: &Spec) -> Result<String> {
     Ok(isolated_user(cx, view, &spec.tenant)?.unwrap_or_else(|| spec.task.user.clone()))
 }
 
-/// Refuses `task.user` in the spec of an isolated tenant.
+/// Refuses `task.user` and host paths in the spec of an isolated tenant.
 pub(crate) fn check_user(
     cx: &Context,
     view: &View,
@@ -60,6 +60,13 @@ pub(crate) fn check_user(
     problems: &mut Problems,
 ) -> Result<()> {
     let tenant = &spec.tenant;
+    let host_mount = spec.task.mounts.iter().position(|mount| mount.host_path.is_some());
+    if let Some(position) = host_mount
+        && isolated_user(cx, view, tenant)?.is_some()
+    {
+        let message = format!("is not allowed, because tenant {tenant} is isolated: use a volume");
+        problems.add(format!("/task/mounts/{position}/hostPath"), message);
+    }
     if !spec.task.user.is_empty() && isolated_user(cx, view, tenant)?.is_some() {
         let message = format!(
             "is not allowed, because tenant {tenant} runs as its own unprivileged user: remove it, or ask a \
@@ -109,10 +116,10 @@ pub(crate) fn in_use(view: &View) -> Result<BTreeSet<String>> {
 }
 
 /// Removes workloads of a deleted tenant as their own people would: agents stop the instances, and only then the records go.
-pub(crate) fn removed(tx: &mut Tx, tenant: &str) -> Result<Sweep> {
+pub(crate) fn removed(cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
     let view = tx.view().clone();
     let is_to_go = |row: &WorkloadRow| row.spec.tenant == tenant && !row.removing;
-    let (ids, _) = rows_of(&view, &WORKLOADS, is_to_go)?;
+    let (ids, more) = rows_of(&view, &WORKLOADS, is_to_go)?;
     for id in &ids {
         let Some(row) = tx.get(&WORKLOADS, id)? else { continue };
         invalidate_all(tx, &instances_of(&view, &row.id)?)?;
@@ -120,5 +127,9 @@ pub(crate) fn removed(tx: &mut Tx, tenant: &str) -> Result<Sweep> {
         store(tx, &row, Change::Updated, "tenant deleted")?;
     }
     let (left, _) = rows_of(&view, &WORKLOADS, |row| row.spec.tenant == tenant)?;
-    Ok(if left.is_empty() { Sweep::Done } else { Sweep::Again })
+    let volumes = match more {
+        Sweep::Done => crate::volumes::delete::of_tenant(cx, tx, tenant)?,
+        Sweep::Again => Sweep::Again,
+    };
+    Ok(if left.is_empty() { volumes } else { Sweep::Again })
 }

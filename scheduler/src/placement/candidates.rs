@@ -46,6 +46,14 @@ pub fn misfit(machine: &Machine, class: &Class) -> Option<String> {
             Some("docker") if !has_engine => {
                 "lacks driver docker: its agent reaches no Docker or Podman engine".to_owned()
             }
+            Some(base) if class.driver.ends_with(".v2") => {
+                match machine.drivers.iter().any(|driver| driver == base) {
+                    true => {
+                        "needs a newer agent for mounts, file options or health options".to_owned()
+                    }
+                    false => format!("lacks driver {base}"),
+                }
+            }
             _ => format!("lacks driver {}", class.driver),
         });
     }

@@ -26,6 +26,7 @@ fn input(method: &str, victim: &Things) -> Value {
     match method {
         "workloads.remove" => json!({"workload": victim.workload}),
         "secrets.remove" => json!({"secret": "ledger-password", "tenant": VICTIM}),
+        "volumes.remove" => json!({"volume": "ledger-1.data", "force": true}),
         "subscriptions.remove" => json!({"subscription": "ledger-pager", "tenant": VICTIM}),
         "deadLetters.drop" => {
             json!({"subscription": "ledger-pager", "tenant": VICTIM, "lost": 1})
@@ -66,7 +67,7 @@ fn every_destructive_transaction_is_held_whoever_calls_it() {
         assert_eq!(record["calls"][0]["input"]["tenant"], VICTIM, "{name}");
         tried += 1;
     }
-    assert_eq!(tried, 6);
+    assert_eq!(tried, 7);
 }
 
 #[test]

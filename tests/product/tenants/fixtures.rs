@@ -103,6 +103,10 @@ fn workloads(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
         json!({"node": "no-such-node"}),
     ];
     all.insert("instances.list", list(Expect::Own, by));
+
+    all.insert("volumes.list", list(Expect::Own, []));
+    all.insert("volumes.get", of("volume", &["ledger-1.data"], &json!({})));
+    all.insert("volumes.remove", of("volume", &["ledger-1.data"], &json!({"force": true})));
 }
 
 fn nodes(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {

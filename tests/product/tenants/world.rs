@@ -200,7 +200,7 @@ impl World {
             hostname: format!("{name}.canary.test"),
             offered_cpu_milli: 2000,
             offered_memory_bytes: 1 << 30,
-            drivers: vec!["process".to_owned()],
+            drivers: vec!["process".to_owned(), "process.v2".to_owned()],
             port_first: 20_000,
             port_last: 20_099,
             address: format!("{name}.test"),
@@ -286,6 +286,7 @@ impl World {
             "task": {
                 "command": [format!("/opt/canary/{workload}")],
                 "env": {"PASSWORD": format!("canary-password-of-{workload}")},
+                "mounts": [{"volume": "data", "path": "data"}],
             },
         });
         let made = self.done(&admin(), "workloads.apply", &spec);

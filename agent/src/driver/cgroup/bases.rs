@@ -115,6 +115,16 @@ impl Bases {
     }
 }
 
+/// The directories of this process's group and of its ancestors, in the hierarchy that has `controller`.
+pub(crate) fn own_groups(own: &str, mounts: &str, controller: &str) -> Vec<PathBuf> {
+    let Some(Ok(place)) = locate(own, mounts, controller).or_else(|| locate(own, mounts, ""))
+    else {
+        return Vec::new();
+    };
+    let groups = place.own.ancestors().take_while(|dir| dir.starts_with(&place.top));
+    groups.map(Path::to_owned).collect()
+}
+
 /// Where a hierarchy is mounted, and the directory of this process's group in it.
 struct Place {
     top: PathBuf,

@@ -21,7 +21,7 @@ mod oom;
 mod tests;
 
 use bases::Base;
-pub(crate) use bases::Bases;
+pub(crate) use bases::{Bases, own_groups};
 pub(crate) use oom::{kills as oom_kills, more_kills as more_oom_kills};
 
 /// Holds the groups of instances. It exists only while there are any.

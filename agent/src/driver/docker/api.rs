@@ -57,6 +57,7 @@ pub(super) struct Config {
     pub(super) cmd: Option<Vec<String>>,
     pub(super) working_dir: String,
     pub(super) stop_signal: String,
+    pub(super) user: String,
 }
 
 /// A container in a list.

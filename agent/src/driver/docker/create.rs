@@ -1,10 +1,6 @@
 //! Translates an instance's spec into a container. Only fields of Engine API 1.41 are used.
 
-use std::{
-    collections::BTreeMap,
-    net::IpAddr,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, net::IpAddr, path::Path};
 
 use bollard::models::{
     ContainerCreateBody, DeviceMapping, HealthConfig, HostConfig, HostConfigLogConfig, Mount,
@@ -16,8 +12,8 @@ use super::api::{Config, Image, Labels};
 use crate::{
     driver::{
         DriverContext, Problem, Start, isolated_uid,
-        prepare::{misconfigured, write_file},
-        secret,
+        prepare::{misconfigured, put},
+        secret, work,
     },
     environment,
 };
@@ -60,8 +56,6 @@ pub(super) struct Plan<'a> {
     pub(super) start: &'a Start,
     pub(super) container: &'a Container,
     pub(super) image: &'a Image,
-    /// The source of each of the spec's mounts.
-    pub(super) sources: &'a [PathBuf],
 }
 
 impl Plan<'_> {
@@ -196,11 +190,11 @@ impl Plan<'_> {
             ..Mount::default()
         };
         let mut mounts = Vec::new();
-        for (mount, source) in spec.mounts.iter().zip(self.sources) {
-            mounts.push(bind(source, Path::new(&mount.path), mount.read_only));
+        for mount in &spec.mounts {
+            mounts.push(bind(Path::new(&mount.host_path), Path::new(&mount.path), mount.read_only));
         }
         for (name, content) in &spec.files {
-            write_file(dir, name, content, None)?;
+            put(name, |path| work::write(dir, path, content, None, None))?;
             mounts.push(bind(&dir.join(name), Path::new(name), true));
         }
         Ok(mounts)

@@ -14,12 +14,12 @@ use crate::driver::{Problem, ProcessId};
 const EXIT_POLL: Duration = Duration::from_millis(20);
 
 impl Inner {
-    /// Returns the command's exit code. Dropping the future kills the command.
+    /// Returns the command's exit code and the end of its output. Dropping the future kills the command.
     pub(super) async fn exec(
         self: Arc<Self>,
         id: String,
         command: Vec<String>,
-    ) -> Result<i32, Problem> {
+    ) -> Result<(i32, Vec<u8>), Problem> {
         let record = self.entry(&id).ok_or_else(|| super::unknown(&id))?.get();
         let container = record.running_container();
         let container =
@@ -35,19 +35,20 @@ impl Inner {
         let exec = engine.docker.create_exec(container, config).await.map_err(fail)?.id;
         let mut running =
             Running { inner: self, container: container.to_owned(), exec: Some(exec.clone()) };
+        let mut tail = Vec::new();
         if let StartExecResults::Attached { mut output, .. } =
             engine.docker.start_exec(&exec, None).await.map_err(fail)?
         {
-            while let Some(Ok(_)) = output.next().await {}
+            while let Some(Ok(chunk)) = output.next().await {
+                crate::health::keep_tail(&mut tail, &chunk.into_bytes());
+            }
         }
         loop {
             let state = engine.exec_state(&exec).await?;
             if state["Running"] != true {
                 running.exec = None;
-                return Ok(state["ExitCode"]
-                    .as_i64()
-                    .and_then(|code| code.try_into().ok())
-                    .unwrap_or(-1));
+                let code = state["ExitCode"].as_i64().and_then(|code| code.try_into().ok());
+                return Ok((code.unwrap_or(-1), tail));
             }
             sleep(EXIT_POLL).await;
         }

@@ -15,6 +15,7 @@ mod create;
 mod exec;
 mod images;
 mod logs;
+mod owner;
 mod pull;
 mod record;
 mod reference;
@@ -318,7 +319,19 @@ impl Driver for DockerDriver {
     }
 
     fn exec(&self, id: &str, command: Vec<String>) -> BoxFuture<'static, Result<i32, Problem>> {
+        Box::pin(self.exec_output(id, command).map(|ended| Ok(ended?.0)))
+    }
+
+    fn exec_output(
+        &self,
+        id: &str,
+        command: Vec<String>,
+    ) -> BoxFuture<'static, Result<(i32, Vec<u8>), Problem>> {
         Box::pin(self.inner.clone().exec(id.to_owned(), command))
+    }
+
+    fn takes_content(&self) -> bool {
+        true
     }
 
     fn takes_secrets(&self) -> bool {

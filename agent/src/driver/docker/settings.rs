@@ -1,10 +1,5 @@
 //! The node's settings of the driver, and what they allow a container.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
-
 use palisade_proto::agent::InstanceSpec;
 use serde::Deserialize;
 
@@ -23,7 +18,6 @@ pub(super) struct Settings {
     /// Where to look for an engine, in order; empty: the driver is turned off.
     #[serde(skip)]
     pub(super) sockets: Vec<String>,
-    allow_host_paths: Vec<PathBuf>,
     allow_host_network: bool,
     allow_devices: Vec<String>,
     allow_capabilities: Vec<String>,
@@ -38,7 +32,6 @@ impl Default for Settings {
         Self {
             socket: None,
             sockets: Vec::new(),
-            allow_host_paths: Vec::new(),
             allow_host_network: false,
             allow_devices: Vec::new(),
             allow_capabilities: Vec::new(),
@@ -54,9 +47,6 @@ impl Settings {
     pub(super) fn of(context: &DriverContext) -> Result<Self, Problem> {
         let mut settings: Self = context.parse_settings()?;
         let wrong = |message: &str| Err(Problem::new("AGENT_MISCONFIGURED", message));
-        if !settings.allow_host_paths.iter().all(|path| path.is_absolute()) {
-            return wrong("allowHostPaths must be absolute paths");
-        }
         if !(1..=86_400).contains(&settings.pull_stall_seconds) {
             return wrong("pullStallSeconds must be 1 to 86400");
         }
@@ -78,8 +68,8 @@ impl Settings {
         Ok(settings)
     }
 
-    /// `DOCKER-3` Refuses a spec that asks for more than is allowed. Returns the source of each of its mounts.
-    pub(super) fn admit(&self, spec: &InstanceSpec) -> Result<Vec<PathBuf>, Problem> {
+    /// `DOCKER-3` Refuses a spec that asks for more than is allowed. Host paths were checked when its content was prepared.
+    pub(super) fn admit(&self, spec: &InstanceSpec) -> Result<(), Problem> {
         let is_isolated = isolated_uid(&spec.user).is_some();
         let check = |is_allowed: bool, what: &str, setting: &str| match (is_isolated, is_allowed) {
             (false, true) => Ok(()),
@@ -108,25 +98,10 @@ impl Settings {
                 "allowDevices",
             )?;
         }
-        let mut sources = Vec::new();
-        for mount in &spec.mounts {
-            let path = Path::new(&mount.host_path);
-            let source = fs::canonicalize(path);
-            if mount.volume.is_empty() {
-                // Links are resolved first, so that none leads out of an allowed directory.
-                let is_allowed = self.allow_host_paths.iter().any(|allowed| match &source {
-                    Ok(source) => {
-                        fs::canonicalize(allowed).is_ok_and(|dir| source.starts_with(dir))
-                    }
-                    Err(_) => path.starts_with(allowed),
-                });
-                check(is_allowed, &format!("the host path {}", path.display()), "allowHostPaths")?;
-            }
-            sources.push(source.map_err(|error| {
-                Problem::new("MOUNT_FAILED", format!("cannot mount {}: {error}", path.display()))
-            })?);
+        if spec.mounts.iter().any(|mount| mount.volume.is_empty() && !mount.generated) {
+            check(true, "host paths", "")?;
         }
-        Ok(sources)
+        Ok(())
     }
 }
 
@@ -145,7 +120,7 @@ fn usual_sockets(docker_host: Option<String>, runtime_dir: Option<String>) -> Ve
 
 #[cfg(test)]
 mod tests {
-    use palisade_proto::agent::{Container, Mount};
+    use palisade_proto::agent::Container;
     use serde_json::json;
 
     use super::*;
@@ -170,33 +145,9 @@ mod tests {
             let name = settings.as_object().unwrap().keys().next().unwrap().clone();
             assert!(Settings::default().admit(&spec).unwrap_err().message.ends_with(&name));
             let settings: Settings = serde_json::from_value(settings).unwrap();
-            assert_eq!(settings.admit(&spec), Ok(vec![]));
+            assert_eq!(settings.admit(&spec), Ok(()));
             spec.user = "isolated:2100000000".into();
             assert!(settings.admit(&spec).unwrap_err().message.contains("isolated"), "DOCKER-3");
-        }
-    }
-
-    #[test]
-    fn a_host_path_must_resolve_to_an_allowed_directory() {
-        let dir = tempfile::tempdir().unwrap();
-        for name in ["allowed/inner", "allowed-not"] {
-            fs::create_dir_all(dir.path().join(name)).unwrap();
-        }
-        std::os::unix::fs::symlink("../allowed-not", dir.path().join("allowed/link")).unwrap();
-        let settings =
-            Settings { allow_host_paths: vec![dir.path().join("allowed")], ..Settings::default() };
-        let code = |name: &str| {
-            let host_path = dir.path().join(name).display().to_string();
-            let mounts = vec![Mount { host_path, ..Mount::default() }];
-            settings
-                .admit(&InstanceSpec { mounts, ..InstanceSpec::default() })
-                .err()
-                .map(|p| p.code)
-        };
-        assert_eq!(code("allowed/inner"), None);
-        assert_eq!(code("allowed/missing").unwrap(), "MOUNT_FAILED");
-        for name in ["allowed-not", "allowed/link", "allowed/../allowed-not", "missing"] {
-            assert_eq!(code(name).unwrap(), "NOT_ALLOWED_ON_NODE", "DOCKER-3: {name}");
         }
     }
 }

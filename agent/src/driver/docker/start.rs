@@ -49,7 +49,7 @@ impl Inner {
         if self.entry(&spec.id).map_or(Ok(false), |entry| was_started(&entry.get(), start))? {
             return Ok(());
         }
-        let sources = self.settings.admit(spec)?;
+        self.settings.admit(spec)?;
         let engine = self.engine()?;
         let (image, digest) = self.resolve(&engine, start, container).await?;
         let record = Record { digest, ..new_record(&engine, start, container, &image)? };
@@ -67,9 +67,14 @@ impl Inner {
         let files = entry.dir.join("files");
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&files);
         made.map_err(|error| io_problem("cannot prepare the instance", &error))?;
-        let plan =
-            Plan { context: &self.context, start, container, image: &image, sources: &sources };
-        let (id, not_enforced) = self.create(&engine, start, plan.body(&files)?).await?;
+        let plan = Plan { context: &self.context, start, container, image: &image };
+        let body = plan.body(&files)?;
+        let user = body.user.clone().or(image.config.map(|config| config.user)).unwrap_or_default();
+        let (id, not_enforced) = self.create(&engine, start, body).await?;
+        if let Err(problem) = engine.give_content(&id, &user, &spec.mounts).await {
+            engine.discard(&id).await;
+            return Err(problem);
+        }
         let previous = entry.read(|last| last.end.clone().or_else(|| last.previous.clone()));
         let (container, started_at_ms) = (Some(id.clone()), now_ms());
         let record = Record { container, not_enforced, previous, started_at_ms, ..record };

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use palisade_contract::{
     InstanceId,
     node::{
-        Condition, Disk, Exit, HealthCheck, HostFacts, InstancePhase, InstanceResources,
-        InstanceSpec, InstanceStatus, Interface, NodeStatus, Probe, RestartMode, RestartPolicy,
-        Wanted,
+        Condition, Disk, Exit, Gpu, HealthCheck, HostFacts, InstancePhase, InstanceResources,
+        InstanceSpec, InstanceStatus, Interface, NodeStatus, NumaNode, Probe, RestartMode,
+        RestartPolicy, Wanted,
     },
     node_spec::NodeSpecRecord,
     secrets::SecretUse,
@@ -62,7 +62,18 @@ pub fn facts_from_wire(inventory: wire::Inventory) -> HostFacts {
         address: inventory.address,
         isolation: inventory.isolation.into_iter().collect(),
         labels: inventory.labels.into_iter().collect(),
+        numa_nodes: inventory.numa_nodes.into_iter().map(numa_node_from_wire).collect(),
+        gpus: inventory.gpus.into_iter().map(gpu_from_wire).collect(),
     }
+}
+
+fn numa_node_from_wire(node: wire::NumaNode) -> NumaNode {
+    NumaNode { id: node.id, cpus: node.cpus, memory_bytes: node.memory_bytes }
+}
+
+fn gpu_from_wire(gpu: wire::Gpu) -> Gpu {
+    let wire::Gpu { address, pci_id, vendor, driver, numa_node } = gpu;
+    Gpu { address, pci_id, vendor, driver, numa_node }
 }
 
 /// What an agent reports. An instance whose id is none of ours is left out.
@@ -196,7 +207,8 @@ fn health_to_wire(check: &HealthCheck) -> wire::HealthCheck {
     use wire::health_check::Kind;
     let kind = match &check.probe {
         Probe::Http { port, path } => {
-            Kind::Http(wire::HttpCheck { path: path.clone(), port: (*port).into() })
+            let (path, port) = (path.clone(), (*port).into());
+            Kind::Http(wire::HttpCheck { path, port, ..wire::HttpCheck::default() })
         }
         Probe::Tcp { port } => Kind::Tcp(wire::TcpCheck { port: (*port).into() }),
         Probe::Exec { command } => Kind::Exec(wire::ExecCheck { command: command.clone() }),
@@ -208,6 +220,7 @@ fn health_to_wire(check: &HealthCheck) -> wire::HealthCheck {
         start_period_ms: check.start_period_ms,
         healthy_threshold: check.healthy_threshold,
         unhealthy_threshold: check.unhealthy_threshold,
+        restart_after_ms: 0,
     }
 }
 
@@ -443,6 +456,8 @@ mod tests {
             offered_cpu_milli: 7,
             offered_memory_bytes: 8,
             labels: [("disk".to_owned(), "ssd".to_owned())].into_iter().collect(),
+            numa_nodes: vec![wire::NumaNode::default()],
+            gpus: vec![wire::Gpu::default()],
         };
         let facts = facts_from_wire(inventory);
         use serde_json::json;

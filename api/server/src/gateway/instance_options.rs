@@ -34,6 +34,24 @@ pub(super) fn apply(options: &InstanceOptions, spec: &mut wire::InstanceSpec) {
         host_path: mount.host_path.clone(),
         path: mount.path.clone(),
         read_only: mount.read_only,
+        volume_name: mount.volume_name.clone(),
+        must_exist: mount.must_exist,
+        generated: false,
     });
     spec.mounts = mounts.collect();
+    let files = options.files.iter().map(|file| wire::File {
+        path: file.path.clone(),
+        content: file.content.clone(),
+        mode: file.mode,
+        expand: file.expand,
+    });
+    spec.file_entries = files.collect();
+    spec.expand = options.expand;
+    if let (Some(options), Some(check)) = (&options.health, &mut spec.health) {
+        check.restart_after_ms = options.restart_after_ms;
+        if let Some(wire::health_check::Kind::Http(http)) = &mut check.kind {
+            http.tls = options.tls;
+            http.headers = options.headers.clone().into_iter().collect();
+        }
+    }
 }

@@ -137,7 +137,9 @@ impl Check for Signal {
     }
 }
 
-fn resource(kind: &'static str) -> impl Fn(&Value) -> Resource + Send + Sync + Copy + 'static {
+pub(crate) fn resource(
+    kind: &'static str,
+) -> impl Fn(&Value) -> Resource + Send + Sync + Copy + 'static {
     move |value| {
         let text = |field| value.get(field).and_then(Value::as_str).unwrap_or_default();
         Resource::of_tenant(kind, text(kind), text("tenant"))
@@ -146,7 +148,10 @@ fn resource(kind: &'static str) -> impl Fn(&Value) -> Resource + Send + Sync + C
 
 /// The methods, in the order of their documentation.
 pub fn all() -> Vec<Method> {
-    [workload_methods(), rollout_methods(), instance_methods()].into_iter().flatten().collect()
+    [workload_methods(), rollout_methods(), instance_methods(), crate::volumes::methods::all()]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 fn workload_methods() -> Vec<Method> {

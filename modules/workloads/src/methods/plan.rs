@@ -12,7 +12,7 @@ use crate::{
     hold,
     reconcile::{copies, demand, free_numbers, target},
     records::{InstanceRow, RolloutRow, WorkloadRow},
-    rollout,
+    rollout, volumes,
 };
 
 /// What a change does to instances, by name.
@@ -35,6 +35,9 @@ pub struct Plan {
     pub stop: Vec<String>,
     /// Why other nodes take none of those that are made.
     pub misfits: Vec<Misfit>,
+    /// Data that the change discards or stops using.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// An instance that will be made.
@@ -67,6 +70,8 @@ pub fn of(
     for row in rows.iter_mut().filter(|row| adopted.contains(&row.id)) {
         row.version = after.version;
     }
+    let is_beyond = |row: &mut InstanceRow| !after.removing && volumes::is_beyond_count(after, row);
+    let beyond: Vec<InstanceRow> = rows.extract_if(.., is_beyond).collect();
     let rows = rows.as_slice();
     let live: Vec<&InstanceRow> = rows.iter().filter(|row| row.is_live()).collect();
     if after.removing {
@@ -93,7 +98,8 @@ pub fn of(
     let replace = &old[..old.len() - surplus];
 
     let mut plan = Plan { replace: names(replace.iter().copied()), ..Plan::default() };
-    plan.stop = names(stop.into_iter());
+    plan.stop = names(stop.into_iter().chain(&beyond));
+    plan.warnings = warnings(after, replace);
     let was_up = before.is_none_or(WorkloadRow::is_up);
     let restarted = |row: &&InstanceRow| goal.up && row.restarts < goal.restarts;
     let (restart, stay): (Vec<&InstanceRow>, Vec<&InstanceRow>) =
@@ -105,7 +111,9 @@ pub fn of(
         (false, true) => plan.resume = stay,
         _ => plan.stay = stay,
     }
-    if missing > 0 {
+    if after.spec.task.has_volumes() {
+        start_numbered(cx, view, after, &current, missing, &mut plan)?;
+    } else if missing > 0 {
         start(cx, view, after, rows, (missing, step.create), &mut plan)?;
     }
     Ok(plan)
@@ -134,4 +142,55 @@ fn start(
         .collect();
     plan.misfits = misfits;
     Ok(())
+}
+
+/// As [`start`], for a workload with volumes: numbers are reused, and an existing volume decides the node.
+fn start_numbered(
+    cx: &Context,
+    view: &View,
+    after: &WorkloadRow,
+    staying: &[&InstanceRow],
+    missing: usize,
+    plan: &mut Plan,
+) -> Result<()> {
+    let taken: BTreeSet<u64> = staying.iter().map(|row| row.number).collect();
+    for number in free_numbers(&taken).take(missing) {
+        let instance = format!("{}-{number}", after.spec.name);
+        let held = volumes::for_instance(view, &after.spec, &instance)?;
+        let node = held.into_iter().find(|volume| volume.node.is_some());
+        plan.start.push(Start { instance, node: node.map(|volume| volume.node_name) });
+    }
+    let free: Vec<&mut Start> = plan.start.iter_mut().filter(|one| one.node.is_none()).collect();
+    if !free.is_empty() {
+        let asked = demand(after, InstanceId::mint(&*cx.rt));
+        let count = u32::try_from(free.len()).unwrap_or(u32::MAX);
+        let (nodes, misfits) = cx.ports.capacity.get()?.dry_run(cx, view, &asked, count)?;
+        free.into_iter().zip(nodes).for_each(|(start, node)| start.node = Some(node));
+        plan.misfits = misfits;
+    }
+    Ok(())
+}
+
+/// What replacing these instances does to their data.
+fn warnings(after: &WorkloadRow, replaced: &[&InstanceRow]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let mut bare = replaced.iter().filter(|row| row.place.is_some() && row.volumes.is_empty());
+    if let Some(first) = bare.next() {
+        let others = match bare.count() {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        warnings.push(format!(
+            "the update discards any files written by {}{others}; only files in a volume (task.mounts) are kept",
+            first.name
+        ));
+    }
+    let held: BTreeSet<&String> = replaced.iter().flat_map(|row| row.volumes.keys()).collect();
+    for name in held.into_iter().filter(|name| !after.spec.task.volumes().any(|kept| kept == *name))
+    {
+        warnings.push(format!(
+            "the new instances do not mount volume {name}; its data is kept until `palisade volume rm`"
+        ));
+    }
+    warnings
 }

@@ -78,6 +78,12 @@ fn freed(place: &Place, fixed: &[u16]) -> Freed {
     (place.limits.cpu_request_milli, place.limits.memory_request_bytes, ports)
 }
 
+/// What a new instance needs in addition to the place of an old one.
+pub(super) fn beyond(asked: &Demand, place: &Place) -> Demand {
+    let fixed: Vec<u16> = asked.ports.iter().filter_map(|port| port.fixed).collect();
+    without(asked, &freed(place, &fixed))
+}
+
 /// What a new instance needs beyond what the old one frees.
 fn without(asked: &Demand, (cpu_milli, memory_bytes, ports): &Freed) -> Demand {
     // The resources were checked when the spec was applied.

@@ -57,6 +57,10 @@ impl Converge<'_> {
         }
         let mut step =
             rollout::next(&target(&self.workload), &copies(&self.workload, self.rows.values()));
+        if let Some(halt) = self.spare_irreplaceable(&mut step)? {
+            rollout.halt = Some(halt);
+            return self.save(tx, rollout, Some("workload.rollout.halted"));
+        }
         if step == Step::default()
             && let Some(id) = stop_first::choose(self.cx, &self.view, &self.workload, &self.rows)?
         {

@@ -13,8 +13,6 @@ use super::{EnvValue, Health, Later, Placement, PortRef, Restart, Span, Spec, Ta
 
 const ARGS_MAX: usize = 1000;
 const ENV_MAX: usize = 500;
-const FILES_MAX: usize = 100;
-const FILES_BYTES_MAX: usize = 64 * 1024;
 const PORTS_MAX: usize = 16;
 const LABELS_MAX: usize = 64;
 const LABEL_BYTES_MAX: usize = 253;
@@ -35,7 +33,7 @@ fn name(problems: &mut Problems, at: String, value: &str) {
     }
 }
 
-fn span(problems: &mut Problems, at: String, value: &Span, least_ms: u64) {
+pub(super) fn span(problems: &mut Problems, at: String, value: &Span, least_ms: u64) {
     match value.parse() {
         Err(message) => problems.add(at, message),
         Ok(ms) if ms < least_ms => {
@@ -45,7 +43,7 @@ fn span(problems: &mut Problems, at: String, value: &Span, least_ms: u64) {
     }
 }
 
-fn at_most(problems: &mut Problems, at: String, size: usize, limit: usize) {
+pub(super) fn at_most(problems: &mut Problems, at: String, size: usize, limit: usize) {
     if size > limit {
         problems.add(at, format!("must have at most {limit} entries, has {size}"));
     }
@@ -88,6 +86,7 @@ impl Check for Spec {
         self.restart.check(&format!("{at}/restart"), problems);
         self.update.check(&format!("{at}/update"), problems);
         self.check_stop(at, problems);
+        self.check_options(at, problems);
         labels(problems, &format!("{at}/labels"), &self.labels);
         if self.priority != 0 {
             problems.add(format!("{at}/priority"), "a priority other than 0 is not supported yet");
@@ -182,27 +181,8 @@ impl Check for Task {
         no_zero_byte(problems, format!("{at}/workingDir"), &self.working_dir);
         no_zero_byte(problems, format!("{at}/user"), &self.user);
         self.check_files(&format!("{at}/files"), problems);
-        let fields = [("secrets", &self.secrets), ("mounts", &self.mounts)];
+        let fields = [("secrets", &self.secrets)];
         later(problems, at, &fields);
-    }
-}
-
-impl Task {
-    fn check_files(&self, at: &str, problems: &mut Problems) {
-        at_most(problems, at.to_owned(), self.files.len(), FILES_MAX);
-        let bytes: usize = self.files.values().map(String::len).sum();
-        if bytes > FILES_BYTES_MAX {
-            problems.add(at, format!("files have {bytes} bytes, the limit is {FILES_BYTES_MAX}"));
-        }
-        for path in self.files.keys() {
-            let plain = |part: &str| !part.is_empty() && part != "." && part != "..";
-            if path.len() > 255 || path.contains('\0') || !path.split('/').all(plain) {
-                problems.add(
-                    format!("{at}/{}", pointer_segment(path)),
-                    "must be a relative path without empty parts, \".\" and \"..\"",
-                );
-            }
-        }
     }
 }
 

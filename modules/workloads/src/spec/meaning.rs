@@ -60,6 +60,8 @@ impl Spec {
             spec.task.command.append(&mut spec.task.args);
         }
         spec.ports.sort_by(|a, b| a.name.cmp(&b.name));
+        spec.task.files = self.task.canonical_files();
+        spec.task.mounts.sort_by(|a, b| a.path.cmp(&b.path));
         spec.placement = spec.placement.canonical();
         spec.update.canary = spec.update.canary.filter(|canaries| *canaries > 0);
         spec.update.auto_revert = spec.update.auto_revert.filter(|on| *on);
@@ -74,6 +76,7 @@ impl Spec {
         ];
         if let Some(health) = &mut spec.health {
             spans.extend([&mut health.interval, &mut health.timeout, &mut health.start_period]);
+            spans.extend(&mut health.restart_after);
         }
         for span in spans {
             *span = Span::of_ms(span.ms());

@@ -5,13 +5,17 @@
 
 mod check;
 mod container;
+mod files;
 mod meaning;
+mod mounts;
+mod options;
 mod span;
 
 use std::collections::BTreeMap;
 
 use palisade_contract::{
     SecretRef,
+    instance_options::with_options,
     node::{HealthCheck, Probe, RestartMode, RestartPolicy, Wanted, with_secrets},
     ports::PortRequest,
 };
@@ -21,6 +25,8 @@ use serde_json::Value;
 
 pub use container::ContainerSpec;
 pub(crate) use container::{DOCKER, PULL_SECRET};
+pub use files::{FileEntry, FileValue};
+pub use mounts::MountSpec;
 pub use span::Span;
 
 /// Instances that one workload may have.
@@ -140,9 +146,9 @@ pub struct Task {
     /// User; absent: the agent's.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub user: String,
-    /// Files written into the instance's directory before it starts, by relative path.
+    /// Files written before each start, by path: absolute in a container, and relative to its directory for a process.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub files: BTreeMap<String, String>,
+    pub files: BTreeMap<String, FileValue>,
     /// The container image, such as `redis:7` or `registry.example.com/app@sha256:…`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
@@ -152,9 +158,12 @@ pub struct Task {
     /// Not supported yet: secrets are in `env`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secrets: Option<Later>,
-    /// Not supported yet.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub mounts: Option<Later>,
+    /// Named volumes and paths of the node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mounts: Vec<MountSpec>,
+    /// Expand `${NAME}` and `${secret:name}` in `command`, `args`, `env` and `files`. `$${` is a literal `${`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub expand: bool,
 }
 
 /// What a variable of the environment holds.
@@ -253,6 +262,9 @@ pub struct Health {
     #[serde(default = "three")]
     #[schemars(range(min = 1, max = 100))]
     pub unhealthy_threshold: u32,
+    /// Restart an instance that has been unhealthy for this long. Default: never.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restart_after: Option<Span>,
 }
 
 /// GET answers 200 to 399.
@@ -264,6 +276,12 @@ pub struct HttpProbe {
     /// The path.
     #[serde(default = "root_path")]
     pub path: String,
+    /// Use HTTPS. The certificate is not verified.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub tls: bool,
+    /// Request headers. `Host` also sets the TLS server name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub headers: BTreeMap<String, String>,
 }
 
 /// A connection is accepted.
@@ -427,6 +445,7 @@ impl Spec {
     #[must_use]
     pub fn wanted_driver(&self) -> String {
         match self.task.secrets().next() {
+            _ if self.has_options() => with_options(&self.driver),
             Some(_) => with_secrets(&self.driver),
             None => self.driver.clone(),
         }

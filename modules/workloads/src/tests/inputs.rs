@@ -54,12 +54,12 @@ fn fields_of_later_versions_are_refused_not_ignored() {
             "disconnect": {"replaceAfter": "60s"},
             "disruptionBudget": 1,
             "priority": 5,
-            "task": {"command": ["x"], "mounts": [], "secrets": {}},
+            "task": {"command": ["x"], "secrets": {}},
             "placement": {"affinity": {}, "constraints": [], "limit": 1, "spread": "zone"},
             "update": {"order": "startFirst", "manualPromote": true},
         }),
     );
-    assert_eq!(found.len(), 11, "{found:#?}");
+    assert_eq!(found.len(), 10, "{found:#?}");
     assert!(found.iter().all(|problem| problem.ends_with("not supported yet")), "{found:#?}");
 }
 

@@ -10,12 +10,15 @@ mod inputs;
 mod life;
 mod limits;
 mod node_failures;
+mod options;
 mod ports;
 mod random;
 mod rolling;
 mod rollouts;
 mod secrets;
 mod signals;
+mod volumes;
+mod volumes_random;
 
 use std::{cell::RefCell, collections::BTreeMap, sync::Arc};
 

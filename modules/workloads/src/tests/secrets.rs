@@ -196,3 +196,27 @@ fn who_removes_a_secret_notices_who_begins_to_use_it() {
     let outcome = world.bench.store.apply(removal.build().unwrap().into()).unwrap();
     assert!(!outcome.is_applied(), "SEC-6: {outcome:?}");
 }
+
+#[test]
+fn secrets_in_files_and_references_must_exist_and_count_as_used() {
+    let world = world();
+    super::volumes::upgrade(&world, "a");
+    let task = json!({
+        "command": ["x", "${secret:token}"], "expand": true, "files": {"key": {"secret": "tls"}},
+    });
+    let spec = json!({"workload": "web", "name": "web", "task": task});
+    let refused = world.call("workloads.apply", spec.clone()).unwrap_err();
+    let places: Vec<&str> = refused.problems.iter().map(|one| one.pointer.as_str()).collect();
+    assert_eq!(places, ["/task/files/key/secret", "/task/command/1"]);
+    put(&world, "/token", 1);
+    put(&world, "/tls", 1);
+    world.apply(spec);
+    world.settle(&["a"]);
+    let told = world.told("a").spec;
+    let keys: Vec<&String> =
+        told.instances.values().flat_map(|one| one.secret_env.keys()).collect();
+    assert_eq!(keys, ["=secret:tls", "=secret:token"]);
+    assert_eq!(told.instance_options.values().next().unwrap().files[0].mode, 0o400);
+    let (mut tx, secret) = (Tx::new(world.bench.view()), SecretRef { secret: "tls".into() });
+    assert!(world.module.secret_users(&mut tx, "", &secret).unwrap().by.contains("workload/web"));
+}

@@ -1,0 +1,150 @@
+//! Prepares an instance's volumes, host paths and files, and expands its references, for any driver.
+//!
+//! The engine does this before [`Driver::start`](super::Driver::start). A driver that returns true from
+//! [`takes_content`](super::Driver::takes_content) then gets a [`Start`] in which:
+//!
+//! - `spec.command` and `spec.env` are expanded. A variable that now holds a secret has moved to `secrets`.
+//! - Each of `spec.mounts` has a `host_path` that exists and is allowed.
+//! - For a container, every file is one of `spec.mounts`. The driver bind-mounts them, and calls [`set_owner`] once it
+//!   knows the container's user.
+//! - For a process, files with a secret are among `spec.mounts`, and the others are in `spec.file_entries`.
+
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+
+use palisade_proto::agent::{InstanceSpec, Mount, health_check::Kind};
+
+use super::{Problem, SharedDriver, Start, prepare::io_problem};
+use crate::{commands::Executor, config::Config, edge::blocking, engine::Drivers};
+
+mod expand;
+mod generated;
+mod host_path;
+mod owner;
+mod volumes;
+
+use expand::Expander;
+use generated::Generated;
+pub use owner::set_owner;
+pub(super) use owner::set_process_owner;
+use volumes::Volumes;
+
+/// Follows the driver's name in the spec of an instance that an older agent must not start.
+pub(crate) const SUFFIX: &str = ".v2";
+
+/// See the module documentation.
+#[derive(Clone)]
+pub struct Content(Arc<Inner>);
+
+struct Inner {
+    address: String,
+    data_dir: PathBuf,
+    allowed_host_paths: Vec<PathBuf>,
+    volumes: Volumes,
+    generated: Generated,
+}
+
+/// Whether a spec has anything that an older agent would ignore.
+pub(crate) fn has_options(spec: &InstanceSpec) -> bool {
+    let in_check = spec.health.as_ref().is_some_and(|check| {
+        check.restart_after_ms > 0
+            || matches!(&check.kind, Some(Kind::Http(http)) if http.tls || !http.headers.is_empty())
+    });
+    in_check || spec.expand || !spec.mounts.is_empty() || !spec.file_entries.is_empty()
+}
+
+impl Content {
+    /// Keeps volumes and files below the agent's data directory. `address` is the node's.
+    #[must_use]
+    pub fn new(config: &Config, address: &str, drivers: Drivers) -> Self {
+        let dir = &config.data_dir;
+        let data_dir = std::path::absolute(dir).unwrap_or_else(|_| dir.clone());
+        Self(Arc::new(Inner {
+            address: address.to_owned(),
+            allowed_host_paths: config.allowed_host_paths.clone(),
+            volumes: Volumes::new(data_dir.join("volumes"), drivers),
+            generated: Generated::new(&data_dir),
+            data_dir,
+        }))
+    }
+
+    /// Carries out the command `volume.delete`.
+    #[must_use]
+    pub fn volume_deleter(&self) -> Arc<dyn Executor> {
+        Arc::new(self.0.volumes.clone())
+    }
+
+    /// Prepares a run and starts it.
+    pub(crate) async fn start(self, driver: SharedDriver, start: Start) -> Result<(), Problem> {
+        // Held until the driver has the run, which `VOL-2` can see from then on.
+        let mut locks = Vec::new();
+        for mount in start.spec.mounts.iter().filter(|mount| !mount.volume.is_empty()) {
+            locks.push(self.0.volumes.lock(&mount.volume, Some(&start.spec.id)).await?);
+        }
+        let name = driver.name();
+        let prepared = blocking(move || self.0.prepare(start, name)).await;
+        let start =
+            prepared.map_err(|error| io_problem("cannot prepare the instance", &error))??;
+        driver.start(start).await
+    }
+
+    /// Deletes the files that were generated for an instance. Its volumes stay.
+    pub(crate) fn remove_files(&self, id: &str) {
+        self.0.generated.remove(id);
+    }
+
+    /// The instances that have generated files.
+    pub(crate) fn instances_with_files(&self) -> Vec<String> {
+        self.0.generated.instances()
+    }
+}
+
+impl Inner {
+    fn prepare(&self, mut start: Start, driver: &str) -> Result<Start, Problem> {
+        let expander = Expander::take_from(&mut start, &self.address);
+        if start.spec.expand {
+            expander.command_and_env(&mut start)?;
+        }
+        let spec = &mut start.spec;
+        let is_container = spec.container.is_some();
+        for mount in &mut spec.mounts {
+            mount.generated = false;
+            let path = match mount.volume.as_str() {
+                "" => {
+                    host_path::resolve(&mount.host_path, &self.allowed_host_paths, &self.data_dir)?
+                }
+                _ => self.volumes.open(mount, (&spec.id, driver), is_container)?,
+            };
+            mount.host_path = text(path)?;
+        }
+        for (position, mut file) in std::mem::take(&mut spec.file_entries).into_iter().enumerate() {
+            let (content, is_secret) = match file.expand {
+                true => expander.bytes(&file.content)?,
+                false => (file.content.clone().into_bytes(), false),
+            };
+            if !is_container && !is_secret {
+                file.content = String::from_utf8_lossy(&content).into_owned();
+                spec.file_entries.push(file);
+                continue;
+            }
+            let path =
+                self.generated.write(&spec.id, position, (&content, file.mode), is_secret)?;
+            spec.mounts.push(Mount {
+                host_path: text(path)?,
+                path: file.path,
+                read_only: true,
+                generated: true,
+                ..Mount::default()
+            });
+        }
+        Ok(start)
+    }
+}
+
+fn text(path: PathBuf) -> Result<String, Problem> {
+    path.into_os_string().into_string().map_err(|path| {
+        Problem::new("INVALID_SPEC", format!("the path {} is not valid UTF-8", path.display()))
+    })
+}
+
+/// Secrets by name.
+type Secrets = BTreeMap<String, super::SecretValue>;

@@ -1,0 +1,106 @@
+//! Expands `${NAME}` and `${secret:name}`. What a reference expands to is never expanded again.
+
+use std::collections::BTreeMap;
+
+use palisade_proto::agent::SecretUse;
+use palisade_units::template::{self, Part, port_variable};
+
+use super::Secrets;
+use crate::driver::{Problem, SecretValue, Start, secret::arg_key};
+
+/// Before the name of a secret in the keys of `secret_env` that are only for references.
+const REFERENCE: &str = "=secret:";
+/// The longest result. A short template can name a large secret many times.
+const BYTES_MAX: usize = 4 << 20;
+
+/// The values of one instance's references.
+pub(super) struct Expander {
+    variables: BTreeMap<String, String>,
+    secrets: Secrets,
+}
+
+impl Expander {
+    /// Takes the secrets that are only for references out of `start`, so that no driver sees them.
+    pub(super) fn take_from(start: &mut Start, address: &str) -> Self {
+        let spec = &mut start.spec;
+        spec.secret_env.retain(|key, _| !key.starts_with(REFERENCE));
+        let taken = start.secrets.extract_if(.., |key, _| key.starts_with(REFERENCE));
+        let secrets = taken.map(|(key, value)| (key.replacen(REFERENCE, "", 1), value)).collect();
+        let number = spec.name.rsplit('-').next().unwrap_or_default();
+        let fixed = [
+            ("PALISADE_ADDRESS", address),
+            ("PALISADE_NODE", &start.node),
+            ("PALISADE_INSTANCE", &spec.id),
+            ("PALISADE_INSTANCE_NAME", &spec.name),
+            ("PALISADE_INSTANCE_NUMBER", number),
+            ("PALISADE_WORKLOAD", &spec.workload),
+        ];
+        let mut variables: BTreeMap<String, String> =
+            fixed.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        for port in &spec.ports {
+            let mapped =
+                spec.container.as_ref().and_then(|container| container.ports.get(&port.name));
+            let (name, inner) =
+                (port_variable(&port.name), mapped.unwrap_or(&port.port).to_string());
+            if spec.ports.len() == 1 {
+                variables.insert("PORT".to_owned(), inner.clone());
+            }
+            variables.insert(format!("HOST_{name}"), port.port.to_string());
+            variables.insert(name, inner);
+        }
+        Self { variables, secrets }
+    }
+
+    /// The expanded text, and whether it holds a secret.
+    pub(super) fn bytes(&self, text: &str) -> Result<(Vec<u8>, bool), Problem> {
+        let invalid = |why: String| Problem::new("INVALID_SPEC", format!("a template {why}"));
+        let unknown = |name: &str| invalid(format!("refers to `{name}`, which is not defined"));
+        let (mut bytes, mut is_secret) = (Vec::new(), false);
+        for part in template::parse(text).map_err(invalid)? {
+            bytes.extend_from_slice(match part {
+                Part::Text(text) => text.as_bytes(),
+                Part::Variable(name) => {
+                    self.variables.get(name).ok_or_else(|| unknown(name))?.as_bytes()
+                }
+                Part::Secret(name) => {
+                    is_secret = true;
+                    self.secrets.get(name).ok_or_else(|| unknown(name))?.reveal()
+                }
+            });
+            if bytes.len() > BYTES_MAX {
+                return Err(invalid(format!("expands to more than {BYTES_MAX} bytes")));
+            }
+        }
+        Ok((bytes, is_secret))
+    }
+
+    fn text(&self, text: &str, place: &str) -> Result<(String, bool), Problem> {
+        let (bytes, is_secret) = self.bytes(text)?;
+        let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
+        let why = || format!("the secret in {place} is not text; put it into a file instead");
+        Ok((text.ok_or_else(|| Problem::new("SECRET_NOT_USABLE", why()))?, is_secret))
+    }
+
+    /// `SEC-12`: a process's arguments and variables that hold a secret move to `start.secrets`.
+    pub(super) fn command_and_env(&self, start: &mut Start) -> Result<(), Problem> {
+        let spec = &mut start.spec;
+        for (position, arg) in spec.command.iter_mut().enumerate() {
+            let (text, is_secret) = self.text(arg, &format!("argument {position}"))?;
+            if is_secret && spec.container.is_none() {
+                start.secrets.insert(arg_key(position), SecretValue::new(text.into_bytes()));
+            } else {
+                *arg = text;
+            }
+        }
+        for (name, value) in std::mem::take(&mut spec.env) {
+            let (text, is_secret) = self.text(&value, &format!("the variable {name}"))?;
+            if is_secret {
+                spec.secret_env.insert(name.clone(), SecretUse::default());
+                start.secrets.insert(name, SecretValue::new(text.into_bytes()));
+            } else {
+                spec.env.insert(name, text);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,111 @@
+//! Files that the agent writes for an instance outside its working directory: on tmpfs if they hold a secret, and below
+//! the data directory otherwise. Each instance has one directory in each place.
+//!
+//! # Invariants
+//! - `SEC-15` A file that holds a secret is written only to a file system in memory.
+
+use std::{
+    fs, io,
+    os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt},
+    path::{Path, PathBuf},
+};
+
+use sha2::{Digest, Sha256};
+
+use crate::{
+    driver::{Problem, prepare::io_problem},
+    durable,
+};
+
+/// Tried in this order. Only root can write to the first.
+const MEMORY_DIRS: [&str; 2] = ["/run", "/dev/shm"];
+/// `TMPFS_MAGIC` and `RAMFS_MAGIC` of statfs(2).
+const MEMORY_TYPES: [u32; 2] = [0x0102_1994, 0x8584_58f6];
+
+pub(super) struct Generated {
+    on_disk: PathBuf,
+    in_memory: Option<PathBuf>,
+    /// Before an instance's id in the name of its directory. Several agents can share a machine.
+    prefix: String,
+}
+
+/// Whether `path` is where some agent on this machine may keep secrets, or is above or below such a place.
+pub(super) fn may_reach_secrets(path: &Path) -> bool {
+    MEMORY_DIRS.iter().filter_map(|dir| fs::canonicalize(dir).ok()).any(|dir| {
+        let below = path.strip_prefix(&dir).ok().and_then(Path::to_str);
+        dir.starts_with(path) || below.is_some_and(|below| below.starts_with("palisade-"))
+    })
+}
+
+fn is_usable_memory(dir: &&str) -> bool {
+    let kind = rustix::fs::statfs(*dir).map(|stat| i128::from(stat.f_type) & 0xffff_ffff);
+    kind.is_ok_and(|kind| MEMORY_TYPES.map(i128::from).contains(&kind))
+        && rustix::fs::access(*dir, rustix::fs::Access::WRITE_OK).is_ok()
+}
+
+impl Generated {
+    pub(super) fn new(data_dir: &Path) -> Self {
+        let sum = hex::encode(Sha256::digest(data_dir.as_os_str().as_encoded_bytes()));
+        Self {
+            on_disk: data_dir.join("files"),
+            in_memory: MEMORY_DIRS.into_iter().find(is_usable_memory).map(PathBuf::from),
+            prefix: format!("palisade-{}-", sum.get(..12).unwrap_or_default()),
+        }
+    }
+
+    fn places(&self) -> impl Iterator<Item = &PathBuf> {
+        self.in_memory.iter().chain([&self.on_disk])
+    }
+
+    /// Writes an instance's file number `position` and returns its path.
+    pub(super) fn write(
+        &self,
+        id: &str,
+        position: usize,
+        (content, mode): (&[u8], u32),
+        is_secret: bool,
+    ) -> Result<PathBuf, Problem> {
+        let place = if is_secret { self.in_memory.as_ref() } else { Some(&self.on_disk) };
+        let place = place.ok_or_else(|| {
+            let message = "a file holds a secret, but this node has no tmpfs for it: mount one at /dev/shm and \
+                 restart the agent";
+            Problem::new("NO_TMPFS", message)
+        })?;
+        let dir = place.join(format!("{}{id}", self.prefix));
+        let path = dir.join(position.to_string());
+        let write = || {
+            private_dir(&dir)?;
+            durable::replace(&path, content, 0o600)?;
+            fs::set_permissions(&path, fs::Permissions::from_mode(mode & 0o777))
+        };
+        write().map_err(|error| io_problem(&format!("cannot write {}", path.display()), &error))?;
+        Ok(path)
+    }
+
+    pub(super) fn remove(&self, id: &str) {
+        for dir in self.places().map(|place| place.join(format!("{}{id}", self.prefix))) {
+            if let Err(error) = fs::remove_dir_all(&dir)
+                && error.kind() != io::ErrorKind::NotFound
+            {
+                tracing::error!(dir = %dir.display(), %error, "cannot delete an instance's files");
+            }
+        }
+    }
+
+    pub(super) fn instances(&self) -> Vec<String> {
+        let entries =
+            self.places().filter_map(|place| fs::read_dir(place).ok()).flatten().flatten();
+        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+        names.filter_map(|name| Some(name.strip_prefix(&self.prefix)?.to_owned())).collect()
+    }
+}
+
+/// Anyone can create entries in `/dev/shm`, so an existing one must be the agent's own directory.
+fn private_dir(dir: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    let found = fs::symlink_metadata(dir)?;
+    if found.is_dir() && found.uid() == rustix::process::geteuid().as_raw() {
+        return Ok(());
+    }
+    Err(io::Error::new(io::ErrorKind::PermissionDenied, "its directory belongs to another user"))
+}

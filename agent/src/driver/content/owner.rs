@@ -1,0 +1,119 @@
+//! Gives volumes and generated files to the user that an instance runs as.
+
+use std::{
+    fs, io,
+    os::{
+        fd::OwnedFd,
+        unix::fs::{PermissionsExt, chown},
+    },
+    path::Path,
+};
+
+use palisade_proto::agent::Mount;
+use rustix::fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, Uid, chownat, fstat, open, openat};
+
+use crate::driver::{Problem, prepare::io_problem, read_json, write_json};
+
+/// A user id and a group id.
+type Owner = (u32, u32);
+
+/// Lets a container's user write its volumes and read its files. Host paths are left alone. This blocks.
+///
+/// # Errors
+/// The file system refuses a change.
+pub fn set_owner(mounts: &[Mount], owner: Owner) -> Result<(), Problem> {
+    each(mounts, |mount, path, dir| {
+        // The engine resolves the path, so no user of the node needs to pass through.
+        set_mode(dir, 0o700)?;
+        if rustix::process::geteuid().is_root() {
+            return give(mount, path, dir, owner);
+        }
+        // Only root can give files away, so open them to all inside the container.
+        let mode = fs::metadata(path)?.permissions().mode() & 0o777;
+        match set_mode(path, if mount.generated { mode | (mode >> 6) } else { 0o777 }) {
+            // The container has taken ownership itself.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+            other => other,
+        }
+    })
+}
+
+/// The same for a process, which reaches them through the node's file system.
+pub(crate) fn set_process_owner(mounts: &[Mount], owner: Owner) -> Result<(), Problem> {
+    if !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    each(mounts, |mount, path, dir| {
+        give(mount, path, dir, owner)?;
+        // The instance cannot change this directory, so no mode that it sets below lets other groups in.
+        chown(dir, None, Some(owner.1))?;
+        set_mode(dir, 0o710)
+    })
+}
+
+/// Calls `change` with each volume and generated file, its path, and the agent's directory that holds it.
+fn each(
+    mounts: &[Mount],
+    change: impl Fn(&Mount, &Path, &Path) -> io::Result<()>,
+) -> Result<(), Problem> {
+    for mount in mounts.iter().filter(|mount| mount.generated || !mount.volume.is_empty()) {
+        let path = Path::new(&mount.host_path);
+        let Some(dir) = path.parent() else { continue };
+        change(mount, path, dir).map_err(|error| {
+            io_problem(&format!("cannot give {} to the instance's user", mount.path), &error)
+        })?;
+    }
+    Ok(())
+}
+
+fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
+    fs::set_permissions(path, fs::Permissions::from_mode(mode))
+}
+
+/// A volume changes hands only when its instance's user changes. Owners that the instance has set are kept.
+fn give(mount: &Mount, path: &Path, dir: &Path, owner: Owner) -> io::Result<()> {
+    if mount.generated {
+        return chown(path, Some(owner.0), Some(owner.1));
+    }
+    let record = dir.join("owner.json");
+    let before = read_json::<Owner>(&record)?;
+    if before == Some(owner) {
+        return Ok(());
+    }
+    if let Some((old_uid, _)) = before {
+        hand_over(&open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?, old_uid, owner, 0)?;
+    }
+    chown(path, Some(owner.0), Some(owner.1))?;
+    write_json(&record, &owner)
+}
+
+/// Deeper trees would exhaust the stack or the open files.
+const DEPTH_MAX: usize = 256;
+
+/// Gives `owner` all that `old_uid` owns at and below `entry`. It follows no link, and checks and changes each entry
+/// through one descriptor, because other processes of the old user may be renaming things.
+fn hand_over(entry: &OwnedFd, old_uid: u32, owner: Owner, depth: usize) -> io::Result<()> {
+    let found = fstat(entry)?;
+    if found.st_uid == old_uid {
+        let (uid, gid) = (Uid::from_raw(owner.0), Gid::from_raw(owner.1));
+        chownat(entry, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH)?;
+    }
+    if FileType::from_raw_mode(found.st_mode) != FileType::Directory {
+        return Ok(());
+    }
+    if depth >= DEPTH_MAX {
+        return Err(io::Error::other(format!(
+            "it has more than {DEPTH_MAX} levels of directories"
+        )));
+    }
+    let listing = openat(entry, ".", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+    for child in Dir::new(listing)? {
+        let child = child?;
+        if ![c".", c".."].contains(&child.file_name()) {
+            let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let child = openat(entry, child.file_name(), flags, Mode::empty())?;
+            hand_over(&child, old_uid, owner, depth + 1)?;
+        }
+    }
+    Ok(())
+}

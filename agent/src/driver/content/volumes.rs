@@ -1,0 +1,156 @@
+//! Named volumes on a node.
+//!
+//! ```text
+//! volumes/<id>/data        what the instance sees
+//! volumes/<id>/user.json   the volume's name, and the instance that was last started with it
+//! volumes/<id>/owner.json  the user and group that it was last given to
+//! ```
+//!
+//! # Invariants
+//! - `VOL-2` A volume is neither given to an instance nor deleted while another instance runs with it.
+//! - `VOL-3` A volume that has been used is never created again.
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    os::unix::fs::{DirBuilderExt, PermissionsExt},
+    path::PathBuf,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use futures::future::BoxFuture;
+use palisade_proto::agent::Mount;
+use serde_json::{Value, json};
+
+use crate::{
+    commands::Executor,
+    driver::{Problem, Process, id_is_sound, passable, prepare::io_problem, read_json, write_json},
+    edge::blocking,
+    engine::Drivers,
+};
+
+/// `user.json`.
+#[derive(PartialEq, serde::Serialize, serde::Deserialize)]
+struct LastUser {
+    volume: String,
+    instance: String,
+    driver: String,
+}
+
+#[derive(Clone)]
+pub(super) struct Volumes {
+    root: PathBuf,
+    drivers: Drivers,
+    /// The volumes for which a start or a deletion is under way.
+    locked: Arc<Mutex<BTreeSet<String>>>,
+}
+
+/// Keeps other starts and deletions away from a volume.
+pub(super) struct Lock {
+    id: String,
+    locked: Arc<Mutex<BTreeSet<String>>>,
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        self.locked.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.id);
+    }
+}
+
+impl Volumes {
+    pub(super) fn new(root: PathBuf, drivers: Drivers) -> Self {
+        Self { root, drivers, locked: Arc::default() }
+    }
+
+    /// `VOL-2`: locks a volume that no instance but `instance` runs with.
+    pub(super) async fn lock(&self, id: &str, instance: Option<&str>) -> Result<Lock, Problem> {
+        if !id_is_sound(id) {
+            return Err(Problem::new("INVALID_SPEC", format!("{id:?} cannot be a volume id")));
+        }
+        let in_use = |why: String| Problem::new("VOLUME_IN_USE", why);
+        if !self.locked.lock().unwrap_or_else(PoisonError::into_inner).insert(id.to_owned()) {
+            return Err(in_use(format!("volume {id} is being prepared or deleted")));
+        }
+        let lock = Lock { id: id.to_owned(), locked: self.locked.clone() };
+        let path = self.root.join(id).join("user.json");
+        let last = blocking(move || read_json::<LastUser>(&path)).await.flatten();
+        let last = last.map_err(|error| io_problem(&format!("cannot read volume {id}"), &error))?;
+        if let Some(last) = last.filter(|last| Some(last.instance.as_str()) != instance)
+            && let Some(driver) = self.drivers.get(&last.driver)
+            && let Some(other) = driver.inspect(&last.instance).await?
+            && !matches!(other.process, Process::Ended(_))
+        {
+            let LastUser { volume, instance, .. } = last;
+            return Err(in_use(format!("volume {volume} is in use until {instance} has stopped")));
+        }
+        Ok(lock)
+    }
+
+    /// Returns the directory of a locked volume, which it creates on first use, and records who uses it.
+    pub(super) fn open(
+        &self,
+        mount: &Mount,
+        (instance, driver): (&str, &str),
+        is_container: bool,
+    ) -> Result<PathBuf, Problem> {
+        let name = &mount.volume_name;
+        let fail = |error: io::Error| io_problem(&format!("cannot prepare volume {name}"), &error);
+        let dir = self.root.join(&mount.volume);
+        let (data, record) = (dir.join("data"), dir.join("user.json"));
+        let last = read_json::<LastUser>(&record).map_err(fail)?;
+        if !data.try_exists().map_err(fail)? {
+            // `VOL-3`
+            if mount.must_exist || last.is_some() {
+                let message = format!(
+                    "volume {name} is missing from this node: restore {}, or run `palisade volume rm {name} \
+                     --force` to start with an empty one",
+                    data.display()
+                );
+                return Err(Problem::new("VOLUME_MISSING", message));
+            }
+            passable(&self.root).map_err(fail)?;
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(&data).map_err(fail)?;
+            if is_container {
+                // Images often start as root and serve as another user.
+                fs::set_permissions(&data, fs::Permissions::from_mode(0o755)).map_err(fail)?;
+            }
+            for made in self.root.ancestors().take(2) {
+                fs::File::open(made).and_then(|made| made.sync_all()).map_err(fail)?;
+            }
+        }
+        let user = LastUser {
+            volume: name.clone(),
+            instance: instance.to_owned(),
+            driver: driver.to_owned(),
+        };
+        if last.as_ref() != Some(&user) {
+            write_json(&record, &user).map_err(fail)?;
+        }
+        Ok(data)
+    }
+}
+
+impl Executor for Volumes {
+    fn kind(&self) -> &'static str {
+        "volume.delete"
+    }
+
+    fn run(&self, payload: Value) -> BoxFuture<'static, Result<Value, Problem>> {
+        let volumes = self.clone();
+        Box::pin(async move {
+            let id = payload.get("volume").and_then(Value::as_str).unwrap_or_default();
+            let lock = volumes.lock(id, None).await?;
+            let dir = volumes.root.join(id);
+            let delete = move || {
+                let _lock = lock;
+                fs::remove_dir_all(dir)
+            };
+            match blocking(delete).await.flatten() {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    Err(io_problem(&format!("cannot delete volume {id}"), &error))
+                }
+                _ => Ok(json!({})),
+            }
+        })
+    }
+}

@@ -1,0 +1,43 @@
+//! Where the engine uses [`Content`]: before a start, and after an instance is gone.
+
+use super::{Engine, act::Work};
+use crate::driver::{
+    Problem, SharedDriver, Start,
+    content::{Content, SUFFIX, has_options},
+};
+
+impl Engine {
+    /// Lets it start instances with mounts, file options and references. Without this it refuses them.
+    #[must_use]
+    pub fn with_content(mut self, content: Content) -> Self {
+        self.content = Some(content);
+        self.remove_unused_files();
+        self
+    }
+
+    pub(super) fn start(&self, driver: SharedDriver, start: Start) -> Result<Work, Problem> {
+        let unsupported = |why: &str| Err(Problem::new("UNSUPPORTED", why));
+        match (has_options(&start.spec), &self.content) {
+            (false, _) if start.spec.driver.ends_with(SUFFIX) => unsupported(
+                "an older replica sent this instance without its mounts, files or health options: upgrade it",
+            ),
+            (false, _) => Ok(driver.start(start)),
+            (true, Some(content)) if driver.takes_content() => {
+                Ok(Box::pin(content.clone().start(driver, start)))
+            }
+            (true, _) => unsupported("its driver takes no mounts, file options or health options"),
+        }
+    }
+
+    /// Deletes the generated files of instances that are neither wanted nor on the node.
+    pub(super) fn remove_unused_files(&self) {
+        // A driver that could not be listed may still have some.
+        let Some(content) = self.content.as_ref().filter(|_| self.adopt_at.is_none()) else {
+            return;
+        };
+        let ids = content.instances_with_files();
+        for id in ids.iter().filter(|id| !self.observed.contains_key(*id)) {
+            content.remove_files(id);
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! The output of a failed health check, from the probe to the instance's status.
+
+use std::io;
+
+use tokio::io::{AsyncRead, AsyncReadExt};
+
+/// How much output a probe keeps.
+pub(super) const BYTES_MAX: usize = 4096;
+/// The characters that a status keeps of the start and of the end of a long message.
+const HEAD: usize = 200;
+const TAIL: usize = 300;
+
+/// Reads to the end and returns the last [`BYTES_MAX`] bytes.
+pub(crate) async fn read_tail(mut reader: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
+    let (mut tail, mut buffer) = (Vec::new(), vec![0; BYTES_MAX]);
+    loop {
+        let read = reader.read(&mut buffer).await?;
+        if read == 0 {
+            return Ok(tail);
+        }
+        keep_tail(&mut tail, buffer.get(..read).unwrap_or_default());
+    }
+}
+
+/// Appends `more` and keeps the last [`BYTES_MAX`] bytes.
+pub(crate) fn keep_tail(tail: &mut Vec<u8>, more: &[u8]) {
+    tail.extend_from_slice(more);
+    tail.drain(..tail.len().saturating_sub(BYTES_MAX));
+}
+
+/// What failed, followed by its output if there is any.
+pub(super) fn with_output(what: String, output: &[u8]) -> String {
+    match output.trim_ascii() {
+        [] => what,
+        output => format!("{what}: {}", String::from_utf8_lossy(output)),
+    }
+}
+
+/// One short line without control characters and without any of `secrets`.
+pub(crate) fn summarise<'a>(message: &str, secrets: impl Iterator<Item = &'a [u8]>) -> String {
+    let mut secrets: Vec<_> =
+        secrets.map(|one| String::from_utf8_lossy(one.trim_ascii())).collect();
+    // One secret may contain another.
+    secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
+    let mut message = message.to_owned();
+    for secret in secrets.iter().filter(|secret| !secret.is_empty()) {
+        message = message.replace(&**secret, "***");
+    }
+    let words = message.split(|c: char| c.is_whitespace() || c.is_control());
+    let line = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
+    let length = line.chars().count();
+    if length <= HEAD + TAIL {
+        return line;
+    }
+    line.chars().take(HEAD).chain(" ... ".chars()).chain(line.chars().skip(length - TAIL)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn long_output_becomes_one_short_line_without_secrets() {
+        let output = format!("{}\n\x1b[31mbad password hunter2\n", "é".repeat(100_000));
+        let tail = read_tail(output.as_bytes()).await.unwrap();
+        assert_eq!(tail.len(), BYTES_MAX);
+        let secrets: [&[u8]; 3] = [b"", b"hunt", b"hunter2\n"];
+        let line = summarise(&with_output("failed".into(), &tail), secrets.into_iter());
+        assert!(line.starts_with("failed: ") && line.ends_with("é [31mbad password ***"), "{line}");
+        assert_eq!(line.chars().count(), HEAD + TAIL + 5);
+    }
+}

@@ -1,0 +1,251 @@
+//! `task.files`, and the references that `task.expand` turns on.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use palisade_contract::{
+    Problems, SecretRef,
+    id::{NAME_RULE, is_name},
+    input::{nearest, pointer_segment},
+    instance_options::{File, reference_key},
+};
+use palisade_units::template::{self, Part, port_variable};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{EnvValue, Spec, Task, mounts::check_path};
+
+const FILES_MAX: usize = 100;
+const BYTES_MAX: usize = 64 * 1024;
+const REFERENCES_MAX: usize = 100;
+
+/// The variables that every instance has. Its ports add more.
+const VARIABLES: [&str; 6] = [
+    "PALISADE_ADDRESS",
+    "PALISADE_INSTANCE",
+    "PALISADE_INSTANCE_NAME",
+    "PALISADE_INSTANCE_NUMBER",
+    "PALISADE_NODE",
+    "PALISADE_WORKLOAD",
+];
+
+/// A file: its text, or an object with more settings.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(untagged)]
+#[schemars(inline)]
+pub enum FileValue {
+    /// Its text.
+    Text(String),
+    /// Its settings.
+    Entry(FileEntry),
+}
+
+/// A file with settings. It has exactly one of `content` and `secret`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+#[schemars(deny_unknown_fields)]
+pub struct FileEntry {
+    /// Its text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub content: Option<String>,
+    /// The secret that it holds. Such a file is kept in memory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub secret: Option<String>,
+    /// Its permissions as octal digits in quotes. Default: `"0644"`, or `"0400"` if it holds a secret.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mode: Option<String>,
+    /// Whether references in `content` are expanded. Default: `task.expand`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expand: Option<bool>,
+}
+
+fn parse_mode(text: &str) -> Option<u32> {
+    let is_digits = matches!(text.len(), 3 | 4) && text.bytes().all(|byte| byte.is_ascii_digit());
+    u32::from_str_radix(text, 8).ok().filter(|mode| is_digits && *mode <= 0o777)
+}
+
+/// The secrets that a template refers to. One that does not parse is refused by the check.
+fn secrets_in(text: &str) -> impl Iterator<Item = &str> {
+    template::parse(text).into_iter().flatten().filter_map(|part| match part {
+        Part::Secret(name) => Some(name),
+        _ => None,
+    })
+}
+
+impl FileValue {
+    fn text(&self) -> &str {
+        match self {
+            Self::Text(text) => text,
+            Self::Entry(entry) => entry.content.as_deref().unwrap_or_default(),
+        }
+    }
+
+    fn entry(&self) -> Option<&FileEntry> {
+        match self {
+            Self::Text(_) => None,
+            Self::Entry(entry) => Some(entry),
+        }
+    }
+
+    fn expands(&self, task: &Task) -> bool {
+        self.entry().and_then(|entry| entry.expand).unwrap_or(task.expand)
+    }
+
+    /// The file as an agent gets it. A secret becomes a template that is only a reference to it.
+    fn resolve(&self, path: &str, task: &Task) -> File {
+        let mut file = File::default();
+        path.clone_into(&mut file.path);
+        (file.content, file.expand) = match self.entry().and_then(|entry| entry.secret.as_ref()) {
+            Some(secret) => (format!("${{secret:{secret}}}"), true),
+            None => (self.text().to_owned(), self.expands(task)),
+        };
+        let is_secret = file.expand && secrets_in(&file.content).next().is_some();
+        let mode = self.entry().and_then(|entry| parse_mode(entry.mode.as_ref()?));
+        file.mode = mode.unwrap_or(if is_secret { 0o400 } else { 0o644 });
+        file
+    }
+}
+
+impl Task {
+    /// Whether every agent can write this file.
+    fn is_plain(&self, file: &FileValue) -> bool {
+        file.entry().is_none() && !self.expand && self.image.is_none()
+    }
+
+    pub(crate) fn plain_files(&self) -> BTreeMap<String, String> {
+        let plain = self.files.iter().filter(|(_, file)| self.is_plain(file));
+        plain.map(|(path, file)| (path.clone(), file.text().to_owned())).collect()
+    }
+
+    pub(super) fn other_files(&self) -> Vec<File> {
+        let others = self.files.iter().filter(|(_, file)| !self.is_plain(file));
+        others.map(|(path, file)| file.resolve(path, self)).collect()
+    }
+
+    /// The files with their defaults written out, for comparison.
+    pub(super) fn canonical_files(&self) -> BTreeMap<String, FileValue> {
+        let canonical = |(path, file): (&String, &FileValue)| {
+            let File { content, mode, expand, .. } = file.resolve(path, self);
+            let (content, mode) = (Some(content), Some(mode.to_string()));
+            let entry = FileEntry { content, secret: None, mode, expand: Some(expand) };
+            (path.clone(), FileValue::Entry(entry))
+        };
+        self.files.iter().map(canonical).collect()
+    }
+
+    /// Each text that is expanded, with its pointer below the task.
+    fn templates(&self) -> Vec<(String, &str)> {
+        let mut all = Vec::new();
+        if self.expand {
+            for (field, list) in [("command", &self.command), ("args", &self.args)] {
+                let items = list.iter().enumerate();
+                all.extend(items.map(|(position, text)| (format!("/{field}/{position}"), &**text)));
+            }
+            all.extend(self.env.iter().filter_map(|(name, value)| match value {
+                EnvValue::Text(text) => Some((format!("/env/{}", pointer_segment(name)), &**text)),
+                EnvValue::Secret(_) => None,
+            }));
+        }
+        let files = self.files.iter().filter(|(_, file)| file.expands(self));
+        all.extend(
+            files.map(|(path, file)| (format!("/files/{}", pointer_segment(path)), file.text())),
+        );
+        all
+    }
+
+    /// The secrets that files and references use, each with the pointer of its first use below the task.
+    pub(crate) fn referenced_secrets(&self) -> BTreeMap<&str, String> {
+        let mut found = BTreeMap::new();
+        for (path, file) in &self.files {
+            if let Some(secret) = file.entry().and_then(|entry| entry.secret.as_deref()) {
+                found
+                    .entry(secret)
+                    .or_insert_with(|| format!("/files/{}/secret", pointer_segment(path)));
+            }
+        }
+        for (at, text) in self.templates() {
+            for secret in secrets_in(text) {
+                found.entry(secret).or_insert_with(|| at.clone());
+            }
+        }
+        found
+    }
+
+    /// All secrets that it uses, by their keys in an instance's `secret_env`.
+    pub(crate) fn all_secrets(&self) -> Vec<(String, SecretRef)> {
+        let named = self.secrets().map(|(key, secret)| (key.clone(), secret.clone()));
+        let referenced = self.referenced_secrets().into_keys();
+        named
+            .chain(
+                referenced.map(|name| (reference_key(name), SecretRef { secret: name.to_owned() })),
+            )
+            .collect()
+    }
+
+    pub(super) fn check_files(&self, at: &str, problems: &mut Problems) {
+        let count = self.files.len();
+        if count > FILES_MAX {
+            problems.add(at, format!("must have at most {FILES_MAX} entries, has {count}"));
+        }
+        let bytes: usize = self.files.values().map(|file| file.text().len()).sum();
+        if bytes > BYTES_MAX {
+            problems.add(at, format!("files have {bytes} bytes, the limit is {BYTES_MAX}"));
+        }
+        for (path, file) in &self.files {
+            let at = format!("{at}/{}", pointer_segment(path));
+            if let Err(message) = check_path(path, self.image.is_some()) {
+                problems.add(at.clone(), message);
+            }
+            let Some(entry) = file.entry() else { continue };
+            if entry.content.is_some() == entry.secret.is_some() {
+                problems.add(at.clone(), "must have exactly one of content and secret");
+            }
+            if entry.mode.as_ref().is_some_and(|mode| parse_mode(mode).is_none()) {
+                problems
+                    .add(format!("{at}/mode"), "must be octal digits up to 0777, such as \"0755\"");
+            }
+            if entry.secret.is_some() && entry.expand == Some(true) {
+                problems.add(
+                    format!("{at}/expand"),
+                    "applies only to content; a secret is never expanded",
+                );
+            }
+        }
+    }
+}
+
+impl Spec {
+    pub(super) fn check_references(&self, at: &str, problems: &mut Problems) {
+        let mut known: BTreeSet<String> = VARIABLES.map(str::to_owned).into();
+        let ports = self.ports.iter().map(|port| port_variable(&port.name));
+        known.extend(ports.flat_map(|name| [format!("HOST_{name}"), name]));
+        known.extend((self.ports.len() == 1).then(|| "PORT".to_owned()));
+        for (place, text) in self.task.templates() {
+            let unknown = template::parse(text).map(|parts| {
+                parts.into_iter().find_map(|part| match part {
+                    Part::Variable(name) if !known.contains(name) => Some(unknown(name, &known)),
+                    _ => None,
+                })
+            });
+            if let Some(message) = unknown.unwrap_or_else(Some) {
+                problems.add(format!("{at}{place}"), message);
+            }
+        }
+        let secrets = self.task.referenced_secrets();
+        for (_, place) in secrets.iter().filter(|(name, _)| !is_name(name)) {
+            problems.add(format!("{at}{place}"), format!("a secret's name must be {NAME_RULE}"));
+        }
+        if secrets.len() > REFERENCES_MAX {
+            let count = secrets.len();
+            problems.add(at, format!("refers to {count} secrets, the limit is {REFERENCES_MAX}"));
+        }
+    }
+}
+
+fn unknown(name: &str, known: &BTreeSet<String>) -> String {
+    let name: String = name.chars().take(40).flat_map(char::escape_debug).collect();
+    let hint = match nearest(&name, known.iter().map(String::as_str)) {
+        Some(near) => format!("did you mean ${{{near}}}?"),
+        None => format!("the variables are {}", Vec::from_iter(known.iter().cloned()).join(", ")),
+    };
+    format!("${{{name}}} is not defined (write $${{{name}}} to keep it as text); {hint}")
+}

@@ -1,0 +1,126 @@
+//! `task.mounts`.
+
+use std::{collections::BTreeSet, path::Path};
+
+use palisade_contract::{
+    Problems,
+    id::{NAME_RULE, is_name},
+};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{Spec, Task};
+
+const MOUNTS_MAX: usize = 16;
+const VOLUMES_MAX: usize = 8;
+const PATH_BYTES_MAX: usize = 255;
+
+/// A named volume or a path of the node. It has exactly one of `volume` and `hostPath`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct MountSpec {
+    /// The name of a volume. Each numbered instance has its own, which stays until `palisade volume rm`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<String>,
+    /// A path on the node. Only for containers, and only if the node's agent allows it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_path: Option<String>,
+    /// Where the instance sees it: absolute in a container, and relative to its directory for a process.
+    pub path: String,
+    /// Mount it read-only. Only for containers.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
+}
+
+/// Checks a path that an instance sees.
+pub(super) fn check_path(path: &str, is_absolute: bool) -> Result<(), &'static str> {
+    let plain = |part: &str| !part.is_empty() && part != "." && part != "..";
+    let rest = if is_absolute { path.strip_prefix('/').unwrap_or_default() } else { path };
+    if path.len() <= PATH_BYTES_MAX && !path.contains('\0') && rest.split('/').all(plain) {
+        return Ok(());
+    }
+    Err(match is_absolute {
+        true => {
+            "must be an absolute path of up to 255 bytes, without empty parts, \".\" and \"..\""
+        }
+        false if path.starts_with('/') => {
+            "must be a relative path: only containers (task.image) have absolute ones"
+        }
+        false => "must be a relative path without empty parts, \".\" and \"..\"",
+    })
+}
+
+impl Task {
+    /// The names of its volumes.
+    pub(crate) fn volumes(&self) -> impl Iterator<Item = &String> {
+        self.mounts.iter().filter_map(|mount| mount.volume.as_ref())
+    }
+
+    pub(crate) fn has_volumes(&self) -> bool {
+        self.volumes().next().is_some()
+    }
+
+    /// A file or an earlier mount that a mount collides with. A container can have one inside a mount; a process cannot.
+    fn collision(&self, position: usize, path: &str) -> Option<&String> {
+        let (path, nests) = (Path::new(path), self.image.is_some());
+        let file = self
+            .files
+            .keys()
+            .find(|file| path.starts_with(file) || (!nests && Path::new(file).starts_with(path)));
+        let mut earlier = self.mounts.iter().take(position).map(|mount| &mount.path);
+        file.or_else(|| {
+            earlier.find(|other| {
+                let is_nested = path.starts_with(other) || Path::new(other).starts_with(path);
+                path == Path::new(other) || (!nests && is_nested)
+            })
+        })
+    }
+}
+
+impl Spec {
+    pub(super) fn check_mounts(&self, at: &str, problems: &mut Problems) {
+        let (task, is_container) = (&self.task, self.task.image.is_some());
+        if task.mounts.len() > MOUNTS_MAX || task.volumes().count() > VOLUMES_MAX {
+            let message =
+                format!("must have at most {MOUNTS_MAX} entries, {VOLUMES_MAX} of them volumes");
+            return problems.add(format!("{at}/task/mounts"), message);
+        }
+        let mut names = BTreeSet::new();
+        for (position, mount) in task.mounts.iter().enumerate() {
+            let mut add = |field: &str, message: &str| {
+                problems.add(format!("{at}/task/mounts/{position}{field}"), message);
+            };
+            match (&mount.volume, &mount.host_path) {
+                (Some(name), None) if !is_name(name) => {
+                    add("/volume", &format!("must be {NAME_RULE}"))
+                }
+                (Some(name), None) if !names.insert(name) => {
+                    add("/volume", "another mount has this volume")
+                }
+                (Some(_), None) => {}
+                (None, Some(_)) if !is_container => {
+                    add(
+                        "/hostPath",
+                        "is only for containers (task.image); a process sees the node's files",
+                    );
+                }
+                (None, Some(path)) => {
+                    check_path(path, true).unwrap_or_else(|message| add("/hostPath", message));
+                }
+                _ => add("", "must have exactly one of volume and hostPath"),
+            }
+            if mount.read_only && !is_container {
+                add("/readOnly", "is only for containers (task.image)");
+            }
+            if let Err(message) = check_path(&mount.path, is_container) {
+                add("/path", message);
+            } else if let Some(other) = task.collision(position, &mount.path) {
+                add("/path", &format!("overlaps the file or mount {other:?}"));
+            }
+        }
+        if task.has_volumes() && self.update.canary.is_some_and(|canaries| canaries > 0) {
+            let message = "cannot be used with volumes: a volume has one instance at a time";
+            problems.add(format!("{at}/update/canary"), message);
+        }
+    }
+}

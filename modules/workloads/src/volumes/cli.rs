@@ -1,0 +1,46 @@
+//! The `palisade volume` commands.
+
+use palisade_contract::cli::{Cell, CliArg, CliColumn, CliCommand, CliGroup, CliWait, Progress};
+use serde_json::Value;
+
+pub(crate) fn group() -> CliGroup {
+    let tenant = || CliArg::flag("tenant", "The tenant").value_name("NAME");
+    let help = "The volume's name, such as db-1.data, or its id";
+    let force = "Delete it even though an instance that cannot run holds it; that instance gets an empty volume";
+    let list = CliCommand::new("ls", "volumes.list").about("List volumes").alias("list");
+    let show = CliCommand::new("show", "volumes.get").about("Show a volume").alias("get");
+    let wait = CliWait::new("show", deletion)
+        .started("is being deleted")
+        .help("Do not wait until its node has deleted the data");
+    let remove = CliCommand::new("rm", "volumes.remove")
+        .about("Delete volumes and their data")
+        .alias("remove")
+        .alias("delete")
+        .args([CliArg::each("volume", help), tenant(), CliArg::switch("force", force)])
+        .wait(wait);
+    CliGroup::new("volume")
+        .about("List and delete named volumes")
+        .alias("volumes")
+        .name_at("/name")
+        .columns([
+            CliColumn::text("NAME", "/name"),
+            CliColumn::text("TENANT", "/tenant"),
+            CliColumn::text("NODE", "/nodeName"),
+            CliColumn::text("STATE", "/state"),
+            CliColumn::new("AGE", Cell::Age("/createdAt")),
+            CliColumn::text("ID", "/id").wide(),
+            CliColumn::text("MESSAGE", "/message"),
+        ])
+        .command(list.args([tenant()]))
+        .command(show.args([CliArg::positional("volume", help), tenant()]))
+        .command(remove.done("deleted"))
+}
+
+fn deletion(volume: &Value) -> Progress {
+    // Otherwise a new volume has taken the name.
+    if volume["state"] != "deleting" {
+        return Progress::Done;
+    }
+    let message = volume["message"].as_str().filter(|message| !message.is_empty());
+    Progress::Waiting(message.unwrap_or("its node is deleting the data").to_owned())
+}

@@ -1,0 +1,216 @@
+//! `volumes.list`, `volumes.get` and `volumes.remove`.
+
+use palisade_contract::{
+    Check, Code, Context, Error, Method, MethodContext, NodeId, Result, Verb, Watched,
+    method::Records,
+    node::{Node, NodePhase},
+    time::rfc3339,
+};
+use palisade_state::{Tx, Versioned, View};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{VOLUMES, VolumeRow, delete};
+use crate::{
+    RECONCILE_KIND, lookup,
+    methods::resource,
+    records::{BY_NAME, INSTANCES, InstanceRow},
+};
+
+/// The state of a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum VolumeState {
+    /// An instance holds it, whether that runs or not.
+    Attached,
+    /// No instance holds it. The next one with its instance's name gets it.
+    Detached,
+    /// Its node is lost or was removed.
+    Unavailable,
+    /// It is being deleted.
+    Deleting,
+}
+
+/// A named volume.
+#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct VolumeRecord {
+    /// Its id. Its files are in `volumes/<id>/data` in the agent's data directory.
+    pub id: String,
+    /// `<instance>.<volume>`, such as `db-1.data`.
+    pub name: String,
+    /// Its tenant; empty for the cluster's own.
+    pub tenant: String,
+    /// The name of the instance that it belongs to.
+    pub instance: String,
+    /// Its node's id; absent until its instance is first placed.
+    pub node: Option<NodeId>,
+    /// Its node's name.
+    pub node_name: String,
+    /// Its state.
+    pub state: VolumeState,
+    /// What is wrong or what it waits for, if anything.
+    pub message: String,
+    /// When it was created.
+    pub created_at: String,
+    /// The revision of its record.
+    pub revision: u64,
+}
+
+/// Input of `volumes.list`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct ListVolumes {
+    /// Only volumes of this tenant.
+    #[serde(default)]
+    tenant: Option<String>,
+}
+
+/// Input of `volumes.get`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct OneVolume {
+    /// Its id or name.
+    volume: String,
+    /// The tenant that it must belong to.
+    #[serde(default)]
+    tenant: Option<String>,
+}
+
+/// Input of `volumes.remove`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct RemoveVolume {
+    /// Its id or name.
+    volume: String,
+    /// The tenant that it must belong to.
+    #[serde(default)]
+    tenant: Option<String>,
+    /// Also delete it if an instance that cannot run holds it. That instance is replaced and gets an empty volume.
+    #[serde(default)]
+    force: bool,
+}
+
+impl Check for ListVolumes {}
+impl Check for OneVolume {}
+impl Check for RemoveVolume {}
+
+pub(crate) fn all() -> Vec<Method> {
+    vec![
+        Method::listing("volumes", "list", "compute:volumes:read", list)
+            .summary("Lists volumes.")
+            .rest(Verb::Get, "/volumes")
+            .watched(Watched::Records)
+            .on(resource("volume")),
+        Method::query("volumes", "get", "compute:volumes:read", get)
+            .summary("Shows a volume.")
+            .rest(Verb::Get, "/volumes/{volume}")
+            .on(resource("volume")),
+        Method::mutation("volumes", "remove", "compute:volumes:remove", remove)
+            .summary("Deletes a volume and its data.")
+            .rest(Verb::Delete, "/volumes/{volume}")
+            .destructive()
+            .on(resource("volume")),
+    ]
+}
+
+/// A name means the volume that is not being deleted, if there is one.
+fn find(view: &View, id_or_name: &str, tenant: Option<&String>) -> Result<Versioned<VolumeRow>> {
+    let named = VOLUMES.by_index(view, BY_NAME, id_or_name)?.into_iter().map(|(_, row)| row);
+    let mut found: Vec<_> = named.chain(VOLUMES.get(view, &id_or_name.to_owned())?).collect();
+    found.retain(|row| tenant.is_none_or(|tenant| *tenant == row.value.tenant));
+    found.sort_by_key(|row| (row.value.tenant.clone(), row.value.deletion.is_some()));
+    found.dedup_by_key(|row| row.value.tenant.clone());
+    lookup::one("volume", id_or_name, found)
+}
+
+fn node_of(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Node>> {
+    let Some(id) = &volume.node else { return Ok(None) };
+    cx.ports.nodes.get()?.find(view, id.as_str())
+}
+
+fn record(cx: &Context, view: &View, volume: VolumeRow, revision: u64) -> Result<VolumeRecord> {
+    let named = INSTANCES.by_index(view, BY_NAME, volume.instance())?;
+    let is_held = named.iter().any(|(_, row)| volume.is_held_by(&row.value));
+    let phase = node_of(cx, view, &volume)?.map_or(NodePhase::Retired, |node| node.phase);
+    let node = &volume.node_name;
+    let (state, message) = match (&volume.deletion, phase) {
+        (Some(_), NodePhase::Lost) => (
+            VolumeState::Deleting,
+            format!(
+                "waits for lost node {node}; if it is gone for good, run `palisade node rm {node}`"
+            ),
+        ),
+        (Some(deletion), _) => (VolumeState::Deleting, deletion.error.clone()),
+        (None, NodePhase::Lost) => (VolumeState::Unavailable, format!("node {node} is lost")),
+        (None, NodePhase::Retired) if volume.node.is_some() => {
+            (VolumeState::Unavailable, format!("node {node} was removed"))
+        }
+        (None, _) if is_held => (VolumeState::Attached, String::new()),
+        (None, _) => (VolumeState::Detached, String::new()),
+    };
+    Ok(VolumeRecord {
+        instance: volume.instance().to_owned(),
+        id: volume.id,
+        name: volume.name,
+        tenant: volume.tenant,
+        node: volume.node,
+        node_name: volume.node_name,
+        state,
+        message,
+        created_at: rfc3339(volume.created_at_ms),
+        revision,
+    })
+}
+
+fn list<'a>(
+    cx: &'a MethodContext,
+    view: &'a View,
+    input: ListVolumes,
+    after: &str,
+) -> Result<Records<'a, VolumeRecord>> {
+    let wanted = move |row: &VolumeRow| input.tenant.as_ref().is_none_or(|own| *own == row.tenant);
+    Ok(Box::new(VOLUMES.behind(view, after).filter_map(move |row| match row {
+        Ok((_, row)) => {
+            wanted(&row.value).then(|| record(&cx.context, view, row.value, row.stamp.modified_rev))
+        }
+        Err(corrupt) => Some(Err(corrupt.into())),
+    })))
+}
+
+fn get(cx: &MethodContext, view: &View, input: OneVolume) -> Result<VolumeRecord> {
+    let found = find(view, &input.volume, input.tenant.as_ref())?;
+    record(&cx.context, view, found.value, found.stamp.modified_rev)
+}
+
+fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolume) -> Result<VolumeRecord> {
+    let id = find(tx.view(), &input.volume, input.tenant.as_ref())?.value.id;
+    let found = tx.get_versioned(&VOLUMES, &id)?;
+    let Versioned { value: mut volume, stamp } =
+        found.ok_or_else(|| Error::not_found("volume", &input.volume))?;
+    cx.check_if_match(stamp.modified_rev)?;
+    if volume.deletion.is_some() {
+        return record(&cx.context, tx.view(), volume, stamp.modified_rev);
+    }
+    if let Some(holder) = delete::holder(tx, &volume)? {
+        let node = node_of(&cx.context, tx.view(), &volume)?;
+        let may_run = holder.seen.pid > 0 && node.is_some_and(|node| node.phase != NodePhase::Lost);
+        if may_run || !input.force {
+            return Err(in_use(&volume, &holder, may_run));
+        }
+        tx.enqueue(RECONCILE_KIND, holder.workload.as_str())?;
+    }
+    delete::begin(tx, &mut volume)?;
+    record(&cx.context, tx.view(), volume, 0)
+}
+
+fn in_use(volume: &VolumeRow, holder: &InstanceRow, may_run: bool) -> Error {
+    let (instance, workload) = (&holder.name, &holder.workload_name);
+    let force = match may_run {
+        true => format!("run `palisade workload stop {workload}` and then add --force"),
+        false => "add --force".to_owned(),
+    };
+    Error::new(Code::InvalidState, format!("volume {} is in use by {instance}", volume.name)).hint(
+        format!("remove workload {workload} or scale it down first; to give {instance} an empty volume, {force}"),
+    )
+}
