@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use palisade_agent::{
-    driver::{Cause, Driver, SharedDriver},
+    driver::{Cause, Driver, SharedDriver, SignalName},
     health::{NetProber, Probe, Prober},
 };
 use palisade_proto::agent::{Port, Resources, TcpCheck, health_check::Kind};
@@ -59,12 +59,11 @@ async fn podman_publishes_ports_and_probes_reach_the_container() {
 }
 
 #[tokio::test]
-async fn limits_are_set_and_an_out_of_memory_kill_is_reported() {
+async fn limits_are_set_and_the_kill_of_a_child_is_reported() {
     let Some(engine) = palisade_test_engine::docker() else { return };
     let node = Node::new(&engine, "limits");
     let driver = &node.open().await;
-    let text =
-        "tail /dev/zero; echo survived; until [ -e /go ]; do sleep 0.1; done; exec tail /dev/zero";
+    let text = "tail /dev/zero; echo survived; sleep 600";
     let mut start = run_of("limits", BUSYBOX, text);
     start.spec.resources = Some(Resources {
         memory_limit_bytes: 32 << 20,
@@ -81,10 +80,60 @@ async fn limits_are_set_and_an_out_of_memory_kill_is_reported() {
     let kills = async || driver.details("limits").await.unwrap().oom_kills;
     until("the kill of a child", async || (kills().await > 0).then_some(())).await;
     until("the rest", async || output(driver, "limits").contains("survived").then_some(())).await;
-    // The container may end before this command does.
-    let _ = driver.exec("limits", vec!["touch".into(), "/go".into()]).await;
-    let end = end(driver, "limits").await;
-    assert_eq!((end.signal, end.out_of_memory), (9, true));
+    kill(driver, "limits").await;
+}
+
+async fn output_isolation_and_memory(engine: &Engine) {
+    let node = Node::new(engine, "output");
+    let driver = node.open().await;
+    let long = run_of("long", BUSYBOX, "seq 5000; printf %040000d 0; echo; printf end");
+    let numbers: String = (1..=5000).map(|number| format!("{number}\n")).collect();
+    let text = finish(&driver, &long).await;
+    let expected = format!("{numbers}{}\nend", "0".repeat(40_000));
+    assert!(text.trim_end() == expected, "{} bytes, {} lines", text.len(), text.lines().count());
+
+    let text = "echo $(id -u; id -g; grep -E 'CapBnd|NoNewPrivs' /proc/self/status)";
+    let mut tenant = run_of("tenant", BUSYBOX, text);
+    tenant.spec.user = "isolated:2100000000".into();
+    let expected = "2100000000 2100000000 CapBnd: 0000000000000000 NoNewPrivs: 1\n";
+    assert_eq!(finish(&driver, &tenant).await, expected);
+
+    let mut hog = run_of("hog", BUSYBOX, "sleep 0.5; exec tail /dev/zero");
+    hog.spec.resources = Some(Resources { memory_limit_bytes: 32 << 20, ..Resources::default() });
+    launch(&driver, &hog).await.unwrap();
+    let end = end(&driver, "hog").await;
+    assert_eq!((end.signal, end.out_of_memory), (9, true), "{end:?}");
+}
+
+#[tokio::test]
+async fn docker_keeps_all_output_isolates_tenants_and_reports_out_of_memory() {
+    let Some(engine) = palisade_test_engine::docker() else { return };
+    output_isolation_and_memory(&engine).await;
+}
+
+#[tokio::test]
+async fn podman_keeps_all_output_isolates_tenants_and_reports_out_of_memory() {
+    let Some(engine) = palisade_test_engine::podman() else { return };
+    output_isolation_and_memory(&engine).await;
+}
+
+#[tokio::test]
+async fn init_forwards_the_images_stop_signal() {
+    let Some(engine) = palisade_test_engine::docker() else { return };
+    let node = Node::new(&engine, "init");
+    let driver = node.open().await;
+    let image = "127.0.0.1:5000/stops:1";
+    let model = engine.run(&["create", "--stop-signal", "SIGUSR1", BUSYBOX, "true"]);
+    engine.run(&["commit", &model, image]);
+    engine.run(&["rm", &model]);
+    let mut start = run_of("init", image, "echo up; exec sleep 600");
+    container(&mut start).init = true;
+    launch(&driver, &start).await.unwrap();
+    until("the program", async || (output(&driver, "init") == "up\n").then_some(())).await;
+    let signal = driver.inspect("init").await.unwrap().unwrap().stop_signal;
+    assert_eq!(signal, SignalName::Usr1);
+    driver.stop("init", signal, Duration::from_secs(600)).await.unwrap();
+    assert_eq!(end(&driver, "init").await.code, 128 + 10);
 }
 
 #[tokio::test]
@@ -92,12 +141,6 @@ async fn users_and_privileges_follow_the_spec_and_the_nodes_settings() {
     let Some(engine) = palisade_test_engine::docker() else { return };
     let node = Node::new(&engine, "users").with("allowHostNetwork", true);
     let driver = node.open().await;
-    let text = "echo $(id -u; id -g; grep -E 'CapBnd|NoNewPrivs' /proc/self/status)";
-    let mut tenant = run_of("tenant", BUSYBOX, text);
-    tenant.spec.user = "isolated:2100000000".into();
-    let expected = "2100000000 2100000000 CapBnd: 0000000000000000 NoNewPrivs: 1\n";
-    assert_eq!(finish(&driver, &tenant).await, expected);
-
     let mut host = run_of("host", BUSYBOX, "id -un; ls /sys/class/net");
     host.spec.user = "nobody".into();
     container(&mut host).host_network = true;

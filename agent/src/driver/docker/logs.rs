@@ -1,10 +1,21 @@
 //! Copies a container's output from the engine to the instance's log, and resumes after an interruption.
 
-use std::{io, path::PathBuf, pin::pin};
+use std::{
+    fs::OpenOptions,
+    io::{self, Write},
+    path::{Path, PathBuf},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
 
 use bollard::{container::LogOutput, query_parameters::LogsOptions};
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::OwnedMutexGuard,
+    time::{Instant, timeout, timeout_at},
+};
 
 use super::{connection::Connection, now_ms, record::Entry};
 use crate::{
@@ -13,12 +24,17 @@ use crate::{
         process::{LOG_BYTES_MAX, LOG_FILES_MAX},
         read_json,
     },
-    durable,
     edge::blocking,
 };
 
-/// Messages that are written at once, if that many have arrived.
-const BATCH_MAX: usize = 64;
+/// Messages that arrive within this time are written together.
+const GATHER: Duration = Duration::from_millis(25);
+const BATCH_BYTES_MAX: usize = 128 * 1024;
+/// How long the log of a container that has exited may be silent.
+const STALL_LIMIT: Duration = Duration::from_secs(30);
+
+/// Its time in milliseconds, whether it is standard error, and its text.
+type Message = (u64, bool, bytes::Bytes);
 
 /// The time of a message in nanoseconds, and how many messages of its stream up to it have that time.
 type Position = (i64, u32);
@@ -35,7 +51,7 @@ pub(super) struct Copier {
     log: PathBuf,
     cursor: Cursor,
     /// Held while a batch is written, which outlasts a copy that is cancelled.
-    writer: std::sync::Arc<tokio::sync::Mutex<log::Writer>>,
+    writer: Arc<tokio::sync::Mutex<log::Writer>>,
 }
 
 impl Copier {
@@ -47,7 +63,7 @@ impl Copier {
         let cursor =
             cursor.unwrap_or(Cursor { container: container.to_owned(), ..Cursor::default() });
         let writer = log::Writer::new(log.clone(), LOG_BYTES_MAX, LOG_FILES_MAX);
-        Self { log, cursor, writer: std::sync::Arc::new(writer.into()) }
+        Self { log, cursor, writer: Arc::new(writer.into()) }
     }
 
     /// Copies what is new, until the engine ends the stream.
@@ -63,32 +79,52 @@ impl Copier {
             ..LogsOptions::default()
         };
         let messages = engine.docker.logs(&self.cursor.container, Some(options));
-        let mut batches = pin!(messages.ready_chunks(BATCH_MAX));
+        // The stream ends at an error. The supervisor finds out why, and reads again.
+        let mut messages = pin!(messages.fuse());
         let mut replay = Replay { at: Default::default(), skips: [true; 2] };
         loop {
-            let mut writer = self.writer.clone().lock_owned().await;
-            let Some(batch) = batches.next().await else { return };
-            let has_failed = batch.iter().any(Result::is_err);
-            let new: Vec<_> = batch
-                .into_iter()
-                .flatten()
-                .filter_map(|one| replay.take(&mut self.cursor, one))
-                .collect();
-            let (path, cursor) = (self.log.with_extension("cursor"), self.cursor.clone());
-            let write = move || -> io::Result<()> {
-                for (at_ms, stderr, data) in new {
-                    writer.write(at_ms, stderr, &data);
-                }
-                durable::replace(&path, &serde_json::to_vec(&cursor)?, 0o600)
+            let first = match follow {
+                true => messages.next().await,
+                false => timeout(STALL_LIMIT, messages.next()).await.unwrap_or_else(|_| {
+                    tracing::warn!(log = %self.log.display(), "the end of the log did not arrive");
+                    None
+                }),
             };
-            if let Err(error) = blocking(write).await.flatten() {
-                tracing::debug!(%error, "cannot store the position in a container's log");
+            let Some(Ok(first)) = first else { return };
+            let (mut bytes, mut batch) = (0, vec![first]);
+            let deadline = Instant::now() + GATHER;
+            while bytes < BATCH_BYTES_MAX
+                && let Ok(Some(Ok(message))) = timeout_at(deadline, messages.next()).await
+            {
+                bytes += message.as_ref().len();
+                batch.push(message);
             }
-            if has_failed {
-                return;
+            let writer = self.writer.clone().lock_owned().await;
+            let new: Vec<_> =
+                batch.into_iter().filter_map(|one| replay.take(&mut self.cursor, one)).collect();
+            let (path, cursor) = (self.log.with_extension("cursor"), self.cursor.clone());
+            if let Err(error) =
+                blocking(move || store(writer, &new, &path, &cursor)).await.flatten()
+            {
+                tracing::debug!(%error, "cannot store the position in a container's log");
             }
         }
     }
+}
+
+fn store(
+    mut writer: OwnedMutexGuard<log::Writer>,
+    messages: &[Message],
+    path: &Path,
+    cursor: &Cursor,
+) -> io::Result<()> {
+    for same in messages.chunk_by(|a, b| (a.0, a.1) == (b.0, b.1)) {
+        let data: Vec<&[u8]> = same.iter().map(|(.., data)| data.as_ref()).collect();
+        writer.write(same[0].0, same[0].1, &data.concat());
+    }
+    // Overwritten in place at a fixed length, because replacing a file makes some file systems wait for the disk.
+    let mut file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
+    file.write_all(format!("{:256}", serde_json::to_string(cursor)?).as_bytes())
 }
 
 /// One reading of the engine's log, which begins with messages that were copied before.
@@ -100,11 +136,7 @@ struct Replay {
 
 impl Replay {
     /// The time, stream and text of a message that is new.
-    fn take(
-        &mut self,
-        cursor: &mut Cursor,
-        output: LogOutput,
-    ) -> Option<(u64, bool, bytes::Bytes)> {
+    fn take(&mut self, cursor: &mut Cursor, output: LogOutput) -> Option<Message> {
         let stderr = matches!(output, LogOutput::StdErr { .. });
         let (stream, message) = (usize::from(stderr), output.into_bytes());
         let stamp = message.iter().position(|byte| *byte == b' ').and_then(|space| {

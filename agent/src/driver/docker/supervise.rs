@@ -17,8 +17,8 @@ use crate::driver::{Cause, Ended, boot_id_or_empty};
 
 const PAUSE_FIRST: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How long the end of a run waits for the rest of its log.
-const DRAIN_LIMIT: Duration = Duration::from_secs(10);
+/// How long the end of a run waits for the removal of its container.
+const REMOVE_LIMIT: Duration = Duration::from_secs(10);
 /// The engine's event of an out-of-memory kill can come after the exit.
 const OOM_EVENT_LIMIT: Duration = Duration::from_millis(300);
 /// The exit code that engines give for `SIGKILL`. A program can also exit with it.
@@ -79,9 +79,7 @@ impl Inner {
                     .ok()?;
             }
             Some(Inspected { state, .. }) => {
-                if timeout(DRAIN_LIMIT, log.copy(engine, false)).await.is_err() {
-                    tracing::warn!(container, "the end of the log did not arrive in time");
-                }
+                log.copy(engine, false).await;
                 if state.exit_code == KILLED && !state.oom_killed && !record.killed {
                     let event = entry.until(|| entry.read(|record| record.oom_kills > 0));
                     let _ = timeout(OOM_EVENT_LIMIT, event).await;
@@ -136,7 +134,7 @@ impl Inner {
 impl Connection {
     /// Removes a container that is not needed any more. If that fails, a later sweep does it.
     pub(super) async fn discard(&self, container: &str) {
-        match select(pin!(self.remove(container)), pin!(sleep(DRAIN_LIMIT))).await {
+        match select(pin!(self.remove(container)), pin!(sleep(REMOVE_LIMIT))).await {
             Either::Left((Ok(()), _)) => {}
             Either::Left((Err(problem), _)) => tracing::warn!(container, %problem, "cannot remove"),
             Either::Right(_) => {
