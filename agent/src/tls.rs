@@ -187,6 +187,16 @@ pub(crate) async fn connect(
     }
 }
 
+/// A connection for a WebSocket, with the same certificates as a session.
+pub(crate) async fn connect_http1(
+    server: &str,
+    identity: &Identity,
+) -> Result<TlsStream<TcpStream>, ConnectError> {
+    let mut config = Arc::unwrap_or_clone(session_config(identity)?);
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    handshake(server, Arc::new(config)).await
+}
+
 async fn handshake(
     server: &str,
     config: Arc<ClientConfig>,

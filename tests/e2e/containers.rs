@@ -66,6 +66,10 @@ fn redis_runs_from_a_private_registry_and_outlives_its_agent_and_its_engine() {
     assert_eq!(redis(&first, "INCR visits"), ":1");
     assert!(dev.palisade(&["instance", "logs", "redis-1"]).ok().stdout.contains("Ready to accept"));
 
+    let exec = dev.palisade(&["instance", "exec", "redis-1", "--", "sh", "-c", "echo in; exit 3"]);
+    assert_eq!(exec.ends(3).stdout, "in\n");
+    assert!(number(&dev.json(&["top", "instances"]), "/0/usage/memoryBytes") > 0);
+
     let agent = text(&first, "/nodeName").replace("node", "agent");
     let old = dev.pid(&agent).unwrap();
     procs::kill(old);

@@ -51,6 +51,7 @@ mod terminal;
 mod tidy;
 mod tokens;
 mod transcript;
+mod tunnels;
 mod upgrade;
 mod volumes;
 mod webhooks;

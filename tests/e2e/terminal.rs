@@ -11,7 +11,7 @@ const COLUMNS: &str = "70";
 const END: &str = "ends with ";
 
 /// A terminal with one command in it.
-struct Terminal<'a> {
+pub(crate) struct Terminal<'a> {
     home: &'a Home,
 }
 
@@ -20,14 +20,19 @@ impl<'a> Terminal<'a> {
     fn run(home: &'a Home, columns: &str, args: &[&str]) -> Self {
         let words: Vec<String> = args.iter().map(|word| format!("'{word}'")).collect();
         let line = format!("'{BINARY}' {}; echo '{END}'$?.; exec sleep 1000", words.join(" "));
+        Self::of_script(home, columns, &line)
+    }
+
+    /// Runs a shell script in one of so many columns.
+    pub(crate) fn of_script(home: &'a Home, columns: &str, line: &str) -> Self {
         let terminal = Self { home };
         let mut tmux = terminal.tmux(&["-f", "/dev/null", "new-session", "-d"]);
-        tmux.args(["-x", columns, "-y", "24", "-c"]).arg(home.path()).args(["sh", "-c", &line]);
+        tmux.args(["-x", columns, "-y", "24", "-c"]).arg(home.path()).args(["sh", "-c", line]);
         support::finish(&mut tmux).ok();
         terminal
     }
 
-    fn tmux(&self, args: &[&str]) -> Command {
+    pub(crate) fn tmux(&self, args: &[&str]) -> Command {
         let mut tmux = Command::new("tmux");
         for name in ["PALISADE_TOKEN", "PALISADE_ADDR", "PALISADE_CACERT", "PALISADE_CONTEXT"] {
             tmux.env_remove(name);
@@ -48,11 +53,11 @@ impl<'a> Terminal<'a> {
         support::finish(&mut self.tmux(&["capture-pane", "-p"])).stdout
     }
 
-    fn shows(&self, words: &str) -> String {
+    pub(crate) fn shows(&self, words: &str) -> String {
         until(words, || Some(self.screen()).filter(|screen| screen.contains(words)))
     }
 
-    fn types(&self, keys: &[&str]) {
+    pub(crate) fn types(&self, keys: &[&str]) {
         let args: Vec<&str> = ["send-keys"].iter().chain(keys).copied().collect();
         support::finish(&mut self.tmux(&args)).ok();
     }
@@ -72,7 +77,7 @@ impl Drop for Terminal<'_> {
 }
 
 /// Says so where there is no tmux.
-fn lacks_tmux() -> bool {
+pub(crate) fn lacks_tmux() -> bool {
     let lacks = Command::new("tmux").arg("-V").stdout(Stdio::null()).status().is_err();
     if lacks {
         lacks_tool("tmux");

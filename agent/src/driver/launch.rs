@@ -21,6 +21,7 @@ pub(crate) fn resolve_command(command: &str, path: &str, dir: &Path) -> Result<P
         return match kind(&file) {
             Kind::Executable => Ok(file),
             Kind::Other(why) => Err(not_executable(&file, why)),
+            Kind::Hidden => Err(not_executable(&file, "a directory in its path cannot be entered")),
             Kind::Missing => Err(Problem::new(
                 "COMMAND_NOT_FOUND",
                 format!("the command `{command}` was not found: there is no {}", file.display()),
@@ -33,7 +34,7 @@ pub(crate) fn resolve_command(command: &str, path: &str, dir: &Path) -> Result<P
         match kind(&file) {
             Kind::Executable => return Ok(file),
             Kind::Other(why) => refused = refused.or(Some(not_executable(&file, why))),
-            Kind::Missing => {}
+            Kind::Hidden | Kind::Missing => {}
         }
     }
     Err(refused.unwrap_or_else(|| {
@@ -47,6 +48,8 @@ pub(crate) fn resolve_command(command: &str, path: &str, dir: &Path) -> Result<P
 enum Kind {
     Executable,
     Other(&'static str),
+    /// It cannot be known whether the file exists.
+    Hidden,
     Missing,
 }
 
@@ -57,9 +60,7 @@ fn kind(file: &Path) -> Kind {
             Kind::Other("it has no execute permission (chmod +x)")
         }
         Ok(_) => Kind::Executable,
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            Kind::Other("a directory on the way to it may not be entered")
-        }
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Kind::Hidden,
         Err(_) => Kind::Missing,
     }
 }

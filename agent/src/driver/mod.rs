@@ -7,6 +7,7 @@ use palisade_proto::agent as wire;
 
 use crate::fence::Fence;
 
+pub mod access;
 mod cgroup;
 pub mod conformance;
 pub mod content;
@@ -14,6 +15,7 @@ pub mod docker;
 mod factory;
 mod files;
 mod launch;
+mod listeners;
 pub mod log;
 mod netlink;
 mod pid;
@@ -272,6 +274,27 @@ pub trait Driver: Send + Sync + 'static {
 
     /// What it uses, if that can be known.
     fn usage(&self, id: &str) -> BoxFuture<'static, Option<Usage>>;
+
+    /// What it has used so far, for `palisade top`; `None` if it is not running.
+    fn counters(&self, id: &str) -> BoxFuture<'static, Option<access::Counters>> {
+        let usage = self.usage(id);
+        Box::pin(async move { usage.await.map(access::Counters::from) })
+    }
+
+    /// Starts a user's command in a running instance, with no more rights than the instance has.
+    fn spawn(
+        &self,
+        _id: &str,
+        _command: access::Command,
+    ) -> BoxFuture<'static, Result<access::Execution, Problem>> {
+        access::unsupported(self.name(), "exec")
+    }
+
+    /// Checks that a port is the instance's own, and returns a future that connects to it when it is awaited. It must
+    /// never lead to another port of the node.
+    fn forward(&self, _id: &str, _port: u16) -> BoxFuture<'static, Result<access::Dial, Problem>> {
+        access::unsupported(self.name(), "port-forward")
+    }
 
     /// Its log, for reading.
     fn logs(&self, id: &str, tail_lines: u32) -> Result<log::Reader, Problem>;

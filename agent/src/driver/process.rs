@@ -28,14 +28,18 @@ use tokio::{net::unix::pipe, sync::Semaphore};
 use super::{
     Cause, Details, Driver, Instance, Problem, Process, SecretValue, SignalName, Start, StopAsked,
     Usage,
+    access::{self, Counters, Dial, Execution},
     cgroup::{self, Bases, Cgroup},
     files::{Ended, InstanceDir, RunConfig, RunState, StopMark, read_json, write_json},
+    listeners::{self, Holder},
     log,
     pid::boot_id,
     prepare::{LogLimits, id_is_sound, io_problem, ports_are_free},
     secret, tree,
 };
 use crate::edge::blocking;
+
+mod spawn;
 
 const START_LIMIT_S: i64 = 20;
 /// Starts under way at one time. More only take the CPU from the node's other processes.
@@ -525,6 +529,30 @@ impl Driver for ProcessDriver {
         let id = id.to_owned();
         let usage = self.run(move |inner| Ok(inner.state(&id)?.as_ref().and_then(tree::usage)));
         Box::pin(async move { usage.await.ok().flatten() })
+    }
+
+    fn counters(&self, id: &str) -> BoxFuture<'static, Option<Counters>> {
+        let id = id.to_owned();
+        let found = self.run(move |inner| Ok(inner.state(&id)?.as_ref().and_then(tree::counters)));
+        Box::pin(async move { found.await.ok().flatten() })
+    }
+
+    fn spawn(
+        &self,
+        id: &str,
+        command: access::Command,
+    ) -> BoxFuture<'static, Result<Execution, Problem>> {
+        Box::pin(spawn::spawn(self.inner.clone(), id.to_owned(), command))
+    }
+
+    fn forward(&self, id: &str, port: u16) -> BoxFuture<'static, Result<Dial, Problem>> {
+        let (inner, id) = (self.inner.clone(), id.to_owned());
+        Box::pin(listeners::forward(port, move || {
+            let state = inner.state(&id)?.filter(|state| state.process.alive());
+            let members = tree::members(&state.ok_or_else(access::not_running)?);
+            let processes = Some(members.iter().map(|member| member.id.pid).collect());
+            Ok(Holder { network_of: None, processes })
+        }))
     }
 
     fn logs(&self, id: &str, tail_lines: u32) -> Result<log::Reader, Problem> {

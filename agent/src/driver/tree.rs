@@ -6,7 +6,9 @@ use std::{collections::BTreeMap, fs, io, path::Path, time::Duration};
 use rustix::process::Signal;
 
 use super::{
-    Usage, cgroup,
+    Usage,
+    access::Counters,
+    cgroup,
     files::RunState,
     pid::{ProcessId, Stat},
 };
@@ -68,6 +70,20 @@ pub(crate) fn usage(state: &RunState) -> Option<Usage> {
         cpu: cpu.unwrap_or_else(|| Duration::from_millis(sum(|s| s.cpu_ticks) * 1000 / ticks_hz)),
         memory_bytes: memory_bytes.unwrap_or_else(|| sum(|stat| stat.rss_pages) * page),
     })
+}
+
+/// As [`usage`], with disk traffic. There are no network counters, because a process shares the node's network.
+pub(crate) fn counters(state: &RunState) -> Option<Counters> {
+    let of = |member: &Member| {
+        let text = fs::read_to_string(format!("/proc/{}/io", member.id.pid)).ok()?;
+        let field = |name: &str| {
+            text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok())
+        };
+        field("read_bytes:").zip(field("write_bytes:"))
+    };
+    // A process's counters include those of the children that it has reaped.
+    let disk = members(state).iter().filter_map(of).reduce(|a, b| (a.0 + b.0, a.1 + b.1));
+    Some(Counters { disk, ..usage(state)?.into() })
 }
 
 /// The live processes below `root`.

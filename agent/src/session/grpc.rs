@@ -8,6 +8,7 @@ use std::{
 
 use futures::{Stream, StreamExt, future::BoxFuture};
 use palisade_proto::agent::{Down, RenewRequest, Up, gateway_client::GatewayClient};
+use palisade_tunnel::Tunnel;
 use tokio::sync::mpsc;
 use tonic::{Response, Status, Streaming, transport::Channel};
 
@@ -90,6 +91,25 @@ impl Transport for GrpcTransport {
                 .map_err(|status| describe(&status))?
                 .into_inner();
             Ok(Renewed { chain_der: answer.chain_der, ca_der: answer.ca_der })
+        })
+    }
+
+    fn tunnel(
+        &self,
+        server: String,
+        identity: Identity,
+        id: u64,
+    ) -> BoxFuture<'static, Result<Tunnel, String>> {
+        let rt = self.rt.clone();
+        let opening = async move {
+            let stream = tls::connect_http1(&server, &identity).await;
+            let stream = stream.map_err(|error| error.to_string())?;
+            let path = format!("/internal/tunnels/{id}");
+            Tunnel::connect(stream, &server, &path).await.map_err(|error| error.to_string())
+        };
+        Box::pin(async move {
+            let opened = timeout(rt.as_ref(), OPEN_LIMIT * 3, opening).await;
+            opened.unwrap_or_else(|| Err("no response in time".to_owned()))
         })
     }
 }

@@ -12,6 +12,7 @@ use palisade_proto::agent::{Down, Goodbye, Heartbeat, Hello, Inventory, Up, Welc
 use tokio::sync::mpsc;
 
 use crate::{
+    access::{self, Access},
     commands,
     engine::{Drivers, Handle},
     fence::Fence,
@@ -62,6 +63,16 @@ pub trait Transport: Send + Sync + 'static {
         identity: Identity,
         csr_der: Vec<u8>,
     ) -> futures::future::BoxFuture<'static, Result<Renewed, String>>;
+
+    /// Opens the tunnel that this server has asked for, on a connection of its own.
+    fn tunnel(
+        &self,
+        _server: String,
+        _identity: Identity,
+        _id: u64,
+    ) -> futures::future::BoxFuture<'static, Result<palisade_tunnel::Tunnel, String>> {
+        Box::pin(std::future::ready(Err("this transport opens no tunnels".to_owned())))
+    }
 }
 
 /// A renewed certificate.
@@ -211,6 +222,10 @@ impl Session {
         self.exchange(server, link, beat, inventory, (servers, renewal)).await
     }
 
+    fn open_tunnel(&self, server: &str, id: u64) -> access::Opening {
+        self.transport.tunnel(server.to_owned(), self.identity.clone(), id)
+    }
+
     async fn hello(&self, inventory: Inventory) -> Hello {
         let snapshot = self.engine.snapshot().await;
         Hello {
@@ -223,6 +238,7 @@ impl Session {
             fence: Some(snapshot.fence.to_wire()),
             status: Some(snapshot.status),
             takes_commands: true,
+            serves_access: true,
         }
     }
 
@@ -253,6 +269,7 @@ impl Session {
     ) -> End {
         let rt = self.rt.clone();
         let mut logs = LogServer::new(rt.clone(), self.drivers.clone(), link.bulk.clone());
+        let mut access = Access::new(rt.clone(), self.drivers.clone(), link.bulk.clone());
         let silence = (beat * 3).max(SILENCE_MIN);
         let mut seq = 0;
         let mut heard = rt.now();
@@ -302,6 +319,10 @@ impl Session {
                         Some(down::Msg::Secret(secret)) => self.engine.secret(secret).await,
                         Some(down::Msg::LogRequest(request)) => logs.request(request),
                         Some(down::Msg::LogCancel(cancel)) => logs.cancel(cancel.request_id),
+                        Some(down::Msg::TunnelRequest(request)) => {
+                            access.tunnel(self.open_tunnel(server, request.id), request);
+                        }
+                        Some(down::Msg::UsageRequest(request)) => access.usage(request.id),
                         Some(down::Msg::Command(command)) => self.commands.command(command).await,
                         Some(down::Msg::CommandQuery(query)) => self.commands.query(query).await,
                         Some(down::Msg::CommandTaken(taken)) => self.commands.taken(taken).await,

@@ -5,7 +5,7 @@ use std::{
     ffi::{OsStr, OsString},
     fs::File,
     io::{self, Write},
-    os::unix::process::CommandExt,
+    os::{fd::OwnedFd, unix::process::CommandExt},
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::Arc,
@@ -63,6 +63,45 @@ pub(super) fn spawn_command(dir: &InstanceDir, argv: &[OsString]) -> Result<u32,
     command.spawn().map(|child| child.id()).map_err(|error| refused(&config, &file, &error))
 }
 
+/// As [`spawn_command`], for a user's command in the run of `state`. It fails rather than run with fewer restrictions
+/// than the workload has. `term` is the default for `TERM`.
+pub(super) fn spawn_interactive(
+    mut config: RunConfig,
+    state: &RunState,
+    (argv, term): (Vec<String>, Option<&str>),
+    [stdin, stdout, stderr]: [OwnedFd; 3],
+) -> Result<u32, Problem> {
+    let failed =
+        |what: &str, error: io::Error| Problem::new("EXEC_FAILED", format!("{what}: {error}"));
+    config.command = argv;
+    if let Some(term) = term {
+        config.env.entry("TERM".to_owned()).or_insert_with(|| term.to_owned());
+    }
+    for group in &state.cgroups {
+        // A group that the workload could not enter either is empty.
+        if let Err(error) = Cgroup::enter(group)
+            && Cgroup::populated(std::slice::from_ref(group))
+        {
+            return Err(failed("cannot join the instance's cgroup", error));
+        }
+    }
+    let mut cgroup = Cgroup { dirs: Vec::new(), not_enforced: state.not_enforced.clone() };
+    limit(&config.limits, &mut cgroup);
+    let (secrets, user) = (secrets_of_run(&config, Some(state))?, user(&config)?);
+    if let Some(user) = &user {
+        // Lets the command open /dev/stdout and its terminal by name.
+        for fd in [&stdin, &stdout, &stderr] {
+            std::os::unix::fs::fchown(fd, Some(user.uid), None)
+                .map_err(|error| failed("cannot hand over the standard streams", error))?;
+        }
+    }
+    // Before the lookup, so that its errors reveal no file that the user cannot see.
+    assume(&config, user.as_ref())?;
+    let (file, mut command) = command(&config, secrets)?;
+    command.stdin(stdin).stdout(stdout).stderr(stderr);
+    command.spawn().map(|child| child.id()).map_err(|error| refused(&config, &file, &error))
+}
+
 /// Why the program could not be executed. This process has the workload's user already, so it sees
 /// what that user may not enter.
 fn refused(config: &RunConfig, file: &Path, error: &io::Error) -> Problem {
@@ -75,7 +114,7 @@ fn refused(config: &RunConfig, file: &Path, error: &io::Error) -> Problem {
         .unwrap_or_else(|| exec_problem(file, error))
 }
 
-fn config(dir: &InstanceDir) -> Result<RunConfig, Problem> {
+pub(super) fn config(dir: &InstanceDir) -> Result<RunConfig, Problem> {
     match read_json::<RunConfig>(&dir.run()) {
         Ok(Some(config)) => Ok(config),
         Ok(None) => Err(Problem::new("START_FAILED", "run.json is not there")),

@@ -53,6 +53,7 @@ use crate::driver::{
 
 mod children;
 mod exec;
+mod interactive;
 mod launch;
 mod pump;
 
@@ -74,6 +75,8 @@ enum Stage {
     Launch,
     /// Run a command beside the workload.
     Exec,
+    /// Run a user's command beside the workload.
+    Interactive,
 }
 
 struct Args {
@@ -85,8 +88,8 @@ struct Args {
 }
 
 /// Runs the shim with the arguments that follow `palisade shim`:
-/// `--dir <instance dir> [--stage detached|attach|launch|exec] [-- more…]`, where more is the
-/// shim's process id and start for `launch`, and the command for `exec`.
+/// `--dir <instance dir> [--stage detached|attach|launch|exec|interactive] [-- more…]`, where more is the
+/// shim's process id and start for `launch`, and the command for the last two.
 ///
 /// Call it before anything else is set up: it must stay one thread.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
@@ -103,6 +106,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Stage::Attach => attach(&args).map(|()| ExitCode::SUCCESS),
         Stage::Launch => Err(launch::become_workload(&args.dir, &args.rest)),
         Stage::Exec => exec::run(&args.dir, &args.rest),
+        Stage::Interactive => interactive::run(&args.dir, &args.rest),
     };
     match result {
         Ok(code) => code,
@@ -127,6 +131,7 @@ fn parse(args: Vec<OsString>) -> Result<Args, String> {
                     Some("attach") => Stage::Attach,
                     Some("launch") => Stage::Launch,
                     Some("exec") => Stage::Exec,
+                    Some("interactive") => Stage::Interactive,
                     other => return Err(format!("unknown stage {other:?}")),
                 };
             }

@@ -1,5 +1,6 @@
 //! The `docker` driver against real engines. Each test is a node of its own on a shared engine.
 
+mod access;
 mod containers;
 mod images;
 mod outage;

@@ -14,6 +14,7 @@ mod error;
 pub mod secret;
 mod tls;
 mod tries;
+mod websocket;
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering},
@@ -64,6 +65,8 @@ pub struct Call {
     body: Option<Value>,
     key: Option<String>,
     if_match: Option<String>,
+    /// The subprotocol, if the request opens a WebSocket.
+    websocket: Option<&'static str>,
 }
 
 /// An answer.
@@ -81,7 +84,7 @@ impl Call {
     fn new(method: Method, path: impl Into<String>) -> Self {
         let path = path.into();
         let key = (method != Method::GET).then(edge::idempotency_key);
-        Self { method, path, query: vec![], body: None, key, if_match: None }
+        Self { method, path, query: vec![], body: None, key, if_match: None, websocket: None }
     }
 
     /// A read.
@@ -426,6 +429,9 @@ impl Client {
         if let Some(revision) = &call.if_match {
             request = request.header(header::IF_MATCH, revision);
         }
+        if let Some(protocol) = call.websocket {
+            request = websocket::ask_for(request, protocol);
+        }
         if let Some(body) = &call.body {
             request = request.json(body);
         }
@@ -441,7 +447,7 @@ impl Client {
             Some(Ok(response)) => response,
         };
         let status = response.status();
-        if status.is_success() {
+        if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(Tried::Done(response));
         }
         let after = retry_after(&response);

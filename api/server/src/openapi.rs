@@ -126,6 +126,12 @@ fn operation(route: &Route, input: &Value, output: &Value, definitions: &Value) 
             "default": { "$ref": "#/components/responses/Problem" },
         },
     });
+    if method.media == palisade_contract::access::TUNNEL {
+        operation["responses"] = json!({
+            "101": { "description": "A WebSocket with the subprotocol `palisade.tunnel.v1`." },
+            "default": { "$ref": "#/components/responses/Problem" },
+        });
+    }
     if method.kind == MethodKind::Destructive && matches!(method.handler, Handler::Mutation(_)) {
         operation["responses"]["202"] = held();
     }

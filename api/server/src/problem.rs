@@ -122,7 +122,7 @@ pub fn document(error: &Error, status: StatusCode, instance: &str, request_id: &
     without_credentials(&text).into_owned().into_bytes()
 }
 
-fn shown(error: &Error) -> String {
+pub(crate) fn shown(error: &Error) -> String {
     match error.code {
         Code::Internal => {
             "an internal error; the replica's log has the cause under the request id".to_owned()

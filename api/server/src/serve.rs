@@ -144,15 +144,6 @@ impl ApiServer {
         let envelope = Envelope::new(&registry, context.clone(), metrics.clone(), &limits);
         let envelope = Arc::new(envelope.map_err(ServeError::Setup)?);
         let (stop, hard_stop) = (Stop::default(), Stop::default());
-        let rest = Rest::new(
-            envelope.clone(),
-            limits.clone(),
-            metrics_registry,
-            sessions.clone(),
-            stop.clone(),
-            options.open.clone(),
-        )
-        .map_err(ServeError::Setup)?;
         let (listener, local_addr) = bind(&listen).await?;
         let lineage = live.authority().lineage().to_owned();
         let core = Core {
@@ -171,6 +162,8 @@ impl ApiServer {
             context: context.clone(),
         };
         let core = core.begin().map_err(ServeError::Setup)?;
+        let rest = Rest::new(envelope.clone(), limits.clone(), metrics_registry, core.clone())
+            .map_err(ServeError::Setup)?;
         let open = Arc::new(AtomicUsize::new(0));
         let shared = Arc::new(Shared {
             rt: rt.clone(),
@@ -444,7 +437,8 @@ async fn serve(
         })
     };
     let builder = builder(&shared, http2);
-    let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
+    let mut connection =
+        std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
     let mut refused =
         std::pin::pin!(refused::comes(&shared.context, &shared.live, holder.as_ref()));
     let mut ending = false;

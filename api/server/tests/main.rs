@@ -19,4 +19,5 @@ mod rates;
 mod rest;
 mod secrets;
 mod support;
+mod tunnels;
 mod watch;

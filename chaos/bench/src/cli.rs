@@ -9,7 +9,7 @@ use palisade_chaos_rig::block_on;
 use crate::{
     api,
     etcd::{self, Measure},
-    instances,
+    instances, tunnels,
 };
 
 /// Flags of `bench`.
@@ -33,6 +33,11 @@ enum Which {
     Idle(Idle),
     /// Time to start many containers, beside docker run and Nomad (needs root and dockerd)
     Containers(Containers),
+    /// Keystroke latency of exec and throughput of port-forward, beside direct connections (needs root)
+    Tunnels(tunnels::Tunnels),
+    /// The instance that `bench tunnels` connects to
+    #[command(hide = true)]
+    TunnelsPeer,
     /// Run smoke, etcd and api in sequence
     All(Smoke),
 }
@@ -209,6 +214,8 @@ impl Bench {
             Which::Containers(Containers { instances, nomad, flags }) => {
                 instances::containers(&flags.options(instances), nomad.as_deref())
             }
+            Which::Tunnels(flags) => flags.run(),
+            Which::TunnelsPeer => block_on(tunnels::peer::serve()),
             Which::All(flags) => flags.run_all(),
         }
     }

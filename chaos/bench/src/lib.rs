@@ -11,6 +11,7 @@ mod failover;
 mod instances;
 mod latency;
 mod start;
+mod tunnels;
 
 use std::path::PathBuf;
 

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::{
     command::{Commands, finished},
     logs::{self, LogFlags},
+    tunnel::{Exec, PortForward},
 };
 use crate::{
     Session,
@@ -78,6 +79,10 @@ enum Verb {
         #[command(flatten)]
         flags: LogFlags,
     },
+    /// Run a command in an instance, and exit with its exit code
+    Exec(Exec),
+    /// Forward local ports to ports of an instance
+    PortForward(PortForward),
 }
 
 impl Instance {
@@ -119,6 +124,8 @@ impl Instance {
                     format => output::print_one::<Commands>(format, &record),
                 }
             }
+            Verb::Exec(exec) => exec.run(&client).await,
+            Verb::PortForward(forward) => forward.run(&client).await,
             Verb::Logs { instance, whose, flags } => {
                 let call = Call::get(format!("{BASE}/instances/{}", segment(&instance)));
                 let record = client.call(whose.say(call)).await?.body;

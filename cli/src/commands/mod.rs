@@ -26,6 +26,8 @@ mod subscription;
 mod support;
 pub mod survey;
 pub mod token;
+mod top;
+mod tunnel;
 pub mod version;
 mod wait;
 mod workload;
@@ -47,6 +49,8 @@ pub enum Command {
     /// Inspect instances, the running copies of workloads
     #[command(visible_alias = "instances")]
     Instance(instance::Instance),
+    /// Show the CPU, memory, network and disk use of nodes and instances
+    Top(top::Top),
     /// Inspect one-off commands sent to agents
     #[command(visible_alias = "commands")]
     Command(command::Command),
@@ -101,6 +105,7 @@ impl Command {
             Self::Node(node) => session.run(node.run(session)),
             Self::Workload(workload) => session.run(workload.run(session)),
             Self::Instance(instance) => session.run(instance.run(session)),
+            Self::Top(top) => session.run(top.run(session)),
             Self::Command(command) => session.run(command.run(session)),
             Self::Token(token) => session.run(token.run(session)),
             Self::ApiToken(token) => session.run(token.run(session)),

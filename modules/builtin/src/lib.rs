@@ -28,8 +28,8 @@ pub const ORDER: [&str; 17] = [
     "events",
     "audit",
     "workloads",
-    "backup",
     "tunnels",
+    "backup",
     "audit-sinks",
 ];
 
@@ -68,6 +68,7 @@ fn built_in(settings: Settings, server: Arc<ServerModule>) -> Vec<Arc<dyn Module
         Arc::new(palisade_events::EventsModule::default()),
         Arc::new(palisade_audit::AuditModule),
         Arc::new(palisade_workloads::WorkloadsModule),
+        Arc::new(palisade_tunnels::TunnelsModule),
     ]
 }
 

@@ -14,6 +14,7 @@ mod limits;
 mod lookup;
 mod methods;
 mod nodes;
+pub mod placed;
 mod port_conflict;
 mod progress;
 mod reconcile;

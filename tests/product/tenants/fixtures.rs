@@ -102,6 +102,9 @@ fn workloads(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
         json!({"node": victim.node}),
         json!({"node": "no-such-node"}),
     ];
+    all.insert("usage.get", list(Expect::Own, by.clone()));
+    all.insert("tunnels.exec", of("instance", &names, &json!({})));
+    all.insert("tunnels.forward", of("instance", &names, &json!({"port": "80"})));
     all.insert("instances.list", list(Expect::Own, by));
 
     all.insert("volumes.list", list(Expect::Own, []));

@@ -9,6 +9,7 @@
 //! - `DOCKER-3` A container gets no access to the node that the node's settings do not allow.
 #![allow(clippy::disallowed_methods, reason = "this driver is never simulated")]
 
+mod access;
 mod api;
 mod connection;
 mod create;
@@ -49,7 +50,11 @@ use self::{
 };
 use super::{
     Details, Driver, DriverContext, DriverFactory, Endpoint, Instance, Problem, SharedDriver,
-    SignalName, Start, Usage, log, prepare::io_problem, process::STARTS_PER_CPU,
+    SignalName, Start, Usage,
+    access::{Command, Counters, Dial, Execution},
+    log,
+    prepare::io_problem,
+    process::STARTS_PER_CPU,
 };
 use crate::{
     Identity,
@@ -295,6 +300,18 @@ impl Driver for DockerDriver {
             inner.engine()?.usage(container).await
         });
         Box::pin(usage.map(|usage| usage.ok().flatten()))
+    }
+
+    fn counters(&self, id: &str) -> BoxFuture<'static, Option<Counters>> {
+        Box::pin(self.inner.clone().counters(id.to_owned()))
+    }
+
+    fn spawn(&self, id: &str, command: Command) -> BoxFuture<'static, Result<Execution, Problem>> {
+        Box::pin(self.inner.clone().attach(id.to_owned(), command))
+    }
+
+    fn forward(&self, id: &str, port: u16) -> BoxFuture<'static, Result<Dial, Problem>> {
+        Box::pin(self.inner.clone().forward(id.to_owned(), port))
     }
 
     fn logs(&self, id: &str, tail_lines: u32) -> Result<log::Reader, Problem> {

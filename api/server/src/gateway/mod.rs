@@ -13,6 +13,8 @@ mod session;
 mod sessions;
 mod stalls;
 mod sweep;
+pub(crate) mod tunnels;
+pub(crate) mod usage;
 
 use std::{
     pin::Pin,
@@ -25,7 +27,8 @@ use std::{
 
 use futures::{Stream, StreamExt, future::Either, stream::BoxStream};
 use palisade_contract::{
-    Code, Context, Error, NodeId, Result, SessionId, StatusHandler, pki::Leaf, ports,
+    Code, Context, Error, NodeId, Result, SessionId, StatusHandler, access::UsageSource, pki::Leaf,
+    ports,
 };
 use palisade_proto::agent::{
     Down, JoinRequest, JoinResponse, RenewRequest, RenewResponse, Up, gateway_server::Gateway,
@@ -109,6 +112,7 @@ impl Core {
     pub(crate) fn begin(self) -> Result<Arc<Self>> {
         let core = Arc::new(self);
         core.context.ports.agents.fill(Arc::new(relay::Relay(Arc::downgrade(&core))))?;
+        core.context.provide::<dyn UsageSource>(Arc::new(usage::Source(Arc::downgrade(&core))))?;
         let rt = &core.context.rt;
         rt.spawn("gateway-watch", Box::pin(core.clone().watch()));
         rt.spawn("gateway-sweep", Box::pin(core.clone().sweep()));

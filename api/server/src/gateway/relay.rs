@@ -44,22 +44,12 @@ impl Agents for Relay {
             if core.sessions.get(&node).is_some() {
                 return core.sessions.open_log(&node, &instance, follow, tail_lines).await;
             }
-            let record = core.context.ports.nodes.get()?.find(&view, node.as_str())?;
-            let record = record.ok_or_else(|| Error::not_found("node", node.as_str()))?;
-            let away = || {
-                Error::new(
-                    Code::Unavailable,
-                    format!("node {} is not connected to the control plane", record.name),
-                )
-                .hint("its logs stay on it: look at `palisade node ls`, and try again when it is back")
-            };
-            let replica = record.session.as_ref().ok_or_else(away)?.replica;
-            if replica == core.context.store.replica().0 {
-                return Err(away());
-            }
-            let members = core.context.store.status().members;
-            let member = members.into_iter().find(|member| member.id.0 == replica);
-            let address = member.ok_or_else(away)?.api_addr;
+            let (replica, address) = holder(&core, &view, &node).map_err(|error| match error.code {
+                Code::Unavailable => error.hint(
+                    "its logs stay on it: look at `palisade node ls`, and try again when it is back",
+                ),
+                _ => error,
+            })?;
             let query = format!("?follow={follow}&tail={tail_lines}");
             let path = format!("/internal/logs/{node}/{instance}{query}");
             fetch(&core, replica, &address, &path).await
@@ -67,7 +57,25 @@ impl Agents for Relay {
     }
 }
 
-fn unreachable(replica: u64, error: impl std::fmt::Display) -> Error {
+/// The id and API address of the other replica that holds a node's session.
+pub(super) fn holder(core: &Core, view: &View, node: &NodeId) -> Result<(u64, String)> {
+    let record = core.context.ports.nodes.get()?.find(view, node.as_str())?;
+    let record = record.ok_or_else(|| Error::not_found("node", node.as_str()))?;
+    let away = || {
+        let detail = format!("node {} is not connected to the control plane", record.name);
+        Error::new(Code::Unavailable, detail)
+            .hint("check `palisade node ls`, and try again when it is back")
+    };
+    let replica = record.session.as_ref().ok_or_else(away)?.replica;
+    if replica == core.context.store.replica().0 {
+        return Err(away());
+    }
+    let members = core.context.store.status().members;
+    let member = members.into_iter().find(|member| member.id.0 == replica);
+    Ok((replica, member.ok_or_else(away)?.api_addr))
+}
+
+pub(super) fn unreachable(replica: u64, error: impl std::fmt::Display) -> Error {
     Error::new(
         Code::Unavailable,
         format!("replica {replica}, which has the node's session, cannot be reached: {error}"),
@@ -75,7 +83,12 @@ fn unreachable(replica: u64, error: impl std::fmt::Display) -> Error {
     .hint("try again: the agent reconnects to another replica by itself")
 }
 
-async fn fetch(core: &Core, replica: u64, address: &str, path: &str) -> Result<ByteStream> {
+pub(super) async fn fetch(
+    core: &Core,
+    replica: u64,
+    address: &str,
+    path: &str,
+) -> Result<ByteStream> {
     let rt = &core.context.rt;
     let connected = timeout(&**rt, CONNECT_TIMEOUT, connect(core, replica, address)).await;
     let stream = match connected {
@@ -113,7 +126,7 @@ async fn fetch(core: &Core, replica: u64, address: &str, path: &str) -> Result<B
     Ok(Box::pin(frames))
 }
 
-async fn connect(
+pub(super) async fn connect(
     core: &Core,
     replica: u64,
     address: &str,

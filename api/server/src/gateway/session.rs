@@ -9,7 +9,7 @@
 //!   last that it knows.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError, atomic::Ordering},
     time::Duration,
 };
 
@@ -204,6 +204,7 @@ impl Session {
             tracing::warn!(node = %self.node, host, address, "refused the session of a cloned agent");
             End::Quarantined
         })?;
+        self.handle.serves_access.store(hello.serves_access, Ordering::Release);
         self.core.sessions.insert(self.handle.clone());
         if let Some(why) = self.core.sends_away() {
             // All sessions may have been asked before this one was there.
@@ -402,6 +403,7 @@ impl Session {
             Some(UpMsg::CommandUpdate(update)) => reports.commands.received(&self.handle, update),
             Some(UpMsg::SecretsWanted(wanted)) => reports.secrets.ask(wanted),
             Some(UpMsg::LogChunk(chunk)) => self.handle.log_chunk(chunk),
+            Some(UpMsg::UsageReport(report)) => self.handle.usage.received(&report),
             Some(UpMsg::SpecRefused(refused)) => {
                 tracing::warn!(
                     node = %self.node,

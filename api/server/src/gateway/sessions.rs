@@ -5,7 +5,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     task::{Context as TaskContext, Poll},
     time::Duration,
@@ -26,7 +26,7 @@ const FIRST_BYTES: Duration = Duration::from_millis(500);
 /// Bytes of one log that wait for their reader.
 const LOG_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -55,6 +55,10 @@ pub(crate) struct SessionHandle {
     pub(crate) over: Stop,
     logs: Mutex<BTreeMap<u64, LogSink>>,
     next_log: AtomicU64,
+    /// Whether the agent opens tunnels and reports usage.
+    pub(super) serves_access: AtomicBool,
+    pub(super) tunnels: super::tunnels::Awaited,
+    pub(super) usage: super::usage::Awaited,
 }
 
 struct LogSink {
@@ -74,6 +78,9 @@ impl SessionHandle {
             over: Stop::default(),
             logs: Mutex::default(),
             next_log: AtomicU64::new(1),
+            serves_access: AtomicBool::new(false),
+            tunnels: Default::default(),
+            usage: Default::default(),
         }
     }
 

@@ -24,6 +24,13 @@ pub(super) fn alive() -> Response<Body> {
     response
 }
 
+pub(super) fn replicas_only(incoming: &Incoming<'_>) -> Result<()> {
+    if incoming.peer.is_some_and(|peer| matches!(peer.role, PeerRole::Replica(_))) {
+        return Ok(());
+    }
+    Err(Error::new(Code::AccessDenied, "this path is for replicas only"))
+}
+
 impl Rest {
     /// Ready: this replica reaches a quorum and has applied what it acknowledged.
     pub(super) async fn ready(&self) -> Response<Body> {
@@ -88,10 +95,7 @@ impl Rest {
         rest: &str,
         query: &request::Query,
     ) -> Result<Response<Body>, Refusal> {
-        let is_replica = incoming.peer.is_some_and(|p| matches!(p.role, PeerRole::Replica(_)));
-        if !is_replica {
-            return Err(Error::new(Code::AccessDenied, "this path is for replicas only").into());
-        }
+        replicas_only(incoming)?;
         let invalid = || Error::new(Code::InvalidInput, "not a node and an instance");
         let (node, instance) = rest.split_once('/').ok_or_else(invalid)?;
         let node = NodeId::parse(node).ok_or_else(invalid)?;
@@ -99,7 +103,23 @@ impl Rest {
         let value = |name: &str| query.fields.iter().find(|f| f.0 == name).map(|f| f.1.as_str());
         let follow = value("follow") == Some("true");
         let tail = value("tail").and_then(|text| text.parse().ok()).unwrap_or(0);
-        let bytes = self.sessions.open_log(&node, &instance, follow, tail).await?;
+        let bytes = self.gateway.sessions.open_log(&node, &instance, follow, tail).await?;
         self.streamed(bytes, palisade_contract::method::TEXT, None)
+    }
+
+    /// `GET /internal/usage/{node},{node}…`, for replicas of this cluster only.
+    pub(super) async fn relayed_usage(
+        &self,
+        incoming: &Incoming<'_>,
+        nodes: &str,
+    ) -> Result<Response<Body>, Refusal> {
+        replicas_only(incoming)?;
+        let nodes: Option<Vec<NodeId>> = nodes.split(',').map(NodeId::parse).collect();
+        let nodes = nodes.ok_or_else(|| Error::new(Code::InvalidInput, "not a list of nodes"))?;
+        let reports = crate::gateway::usage::local(&self.gateway, nodes).await;
+        let bytes = serde_json::to_vec(&reports).map_err(Error::internal)?;
+        let mut response = Response::new(full(bytes));
+        insert(&mut response, header::CONTENT_TYPE, "application/json");
+        Ok(response)
     }
 }

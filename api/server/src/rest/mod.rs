@@ -10,6 +10,7 @@ mod health;
 mod request;
 mod routes;
 mod sse;
+mod tunnel;
 mod watching;
 
 use std::{
@@ -27,7 +28,9 @@ use http::{
     HeaderValue, Method as HttpMethod, Request, Response, StatusCode, header, request::Parts,
 };
 use http_body::Body as HttpBody;
-use palisade_contract::{Code, Error, MethodKind, Result, id, secrets::without_credentials};
+use palisade_contract::{
+    Code, Error, MethodKind, Result, access, id, secrets::without_credentials,
+};
 use prometheus_client::registry::Registry as MetricsRegistry;
 use serde_json::{Map, Value};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -36,7 +39,7 @@ use tracing::Instrument as _;
 use crate::{
     Limits,
     envelope::{Answer, CallOptions, Envelope, Reply, Route, within},
-    gateway::Sessions,
+    gateway::Core,
     json, openapi,
     pki::Peer,
     problem,
@@ -64,7 +67,7 @@ pub(crate) struct Rest {
     limits: Limits,
     openapi: Bytes,
     metrics: MetricsRegistry,
-    sessions: Arc<Sessions>,
+    gateway: Arc<Core>,
     in_flight: Arc<Semaphore>,
     streams: Arc<Semaphore>,
     feeds: Arc<Feeds>,
@@ -108,9 +111,7 @@ impl Rest {
         envelope: Arc<Envelope>,
         limits: Limits,
         metrics: MetricsRegistry,
-        sessions: Arc<Sessions>,
-        stopping: crate::stop::Stop,
-        open: Arc<AtomicBool>,
+        gateway: Arc<Core>,
     ) -> Result<Self> {
         let document = openapi::of_routes(envelope.routes().map(|route| &**route));
         Ok(Self {
@@ -123,9 +124,9 @@ impl Rest {
             envelope,
             limits,
             metrics,
-            sessions,
-            stopping,
-            open,
+            stopping: gateway.stopping.clone(),
+            open: gateway.open.clone(),
+            gateway,
         })
     }
 
@@ -217,6 +218,12 @@ impl Rest {
         if let Some(rest) = path.strip_prefix("/internal/logs/") {
             return Box::pin(self.relayed_logs(incoming, rest, &query)).await;
         }
+        if let Some(rest) = path.strip_prefix("/internal/tunnels/") {
+            return self.internal_tunnel(incoming, rest);
+        }
+        if let Some(nodes) = path.strip_prefix("/internal/usage/") {
+            return Box::pin(self.relayed_usage(incoming, nodes)).await;
+        }
         let Some(below) = path.strip_prefix(BASE).filter(|rest| rest.starts_with('/')) else {
             let error = Error::new(Code::NotFound, "there is nothing at this path");
             return Err(error.hint(format!("the API is below {BASE}; see /openapi.json")).into());
@@ -264,6 +271,11 @@ impl Rest {
             Found::OtherVerbs(allow) => return self.other_verb(incoming, allow),
         };
         let _ = incoming.route.set(route.clone());
+        if route.method.media == access::TUNNEL {
+            let admitted = Admitted { who, credential, pass };
+            let asked = tunnel::Asked { route, parameters, admitted };
+            return Box::pin(self.tunnel(incoming, asked, query, body)).await;
+        }
         let last_event_id = request::last_event_id(headers, &query)?;
         let is_stream = query.watch || route.method.kind == MethodKind::Stream;
         let stream_pass = is_stream.then(|| pass.stream()).transpose()?;
@@ -412,13 +424,16 @@ impl Rest {
         media: &'static str,
         pass: Option<Pass>,
     ) -> Result<Response<Body>, Refusal> {
-        let permit = self.streams.clone().try_acquire_owned().map_err(|_| {
-            Error::new(Code::Unavailable, "this replica serves as many streams as it can")
-                .hint("end another stream, or ask another replica")
-        })?;
-        let mut response = Response::new(holding(stream(bytes), (permit, pass)));
+        let mut response = Response::new(holding(stream(bytes), (self.stream_permit()?, pass)));
         insert(&mut response, header::CONTENT_TYPE, media);
         Ok(response)
+    }
+
+    fn stream_permit(&self) -> Result<OwnedSemaphorePermit> {
+        self.streams.clone().try_acquire_owned().map_err(|_| {
+            Error::new(Code::Unavailable, "this replica serves as many streams as it can")
+                .hint("end another stream, or ask another replica")
+        })
     }
 
     fn refuse(&self, incoming: &Incoming<'_>, refused: Refusal) -> Response<Body> {

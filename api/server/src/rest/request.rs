@@ -46,6 +46,10 @@ pub(crate) fn credential(headers: &HeaderMap, peer: Option<&Peer>) -> Result<Cre
             unauthenticated("the Authorization header is not of the form `Bearer pal_…`")
         });
     }
+    // A browser cannot set that header on a WebSocket.
+    if let Some(token) = protocols(headers).find_map(|one| one.strip_prefix("bearer.")) {
+        return Ok(Credential::Token(token.to_owned()));
+    }
     match peer {
         Some(Peer { uri, role: PeerRole::User(_), key, .. }) => {
             Ok(Credential::Certificate { uri: uri.clone(), key: key.clone() })
@@ -53,6 +57,12 @@ pub(crate) fn credential(headers: &HeaderMap, peer: Option<&Peer>) -> Result<Cre
         Some(_) => Err(unauthenticated("a replica's or node's certificate is no credential here")),
         None => Err(unauthenticated("the request carries no credentials")),
     }
+}
+
+/// The WebSocket subprotocols that the caller offers.
+pub(super) fn protocols(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+    let values = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).into_iter();
+    values.filter_map(|value| value.to_str().ok()).flat_map(|text| text.split(',')).map(str::trim)
 }
 
 fn unauthenticated(detail: &str) -> Error {

@@ -19,6 +19,8 @@ pub(crate) enum Goal {
     RatioAtMost(f64),
     /// Ours must be at most this.
     ValueAtMost(f64),
+    /// Ours must be at least this.
+    ValueAtLeast(f64),
     /// Nothing: it is there to be seen.
     None,
 }
@@ -29,15 +31,17 @@ impl Goal {
             Self::RatioAtLeast(least) => ratio.map(|ratio| ratio >= least),
             Self::RatioAtMost(most) => ratio.map(|ratio| ratio <= most),
             Self::ValueAtMost(most) => Some(ours <= most),
+            Self::ValueAtLeast(least) => Some(ours >= least),
             Self::None => None,
         }
     }
 
     fn number(self) -> Option<f64> {
         match self {
-            Self::RatioAtLeast(number) | Self::RatioAtMost(number) | Self::ValueAtMost(number) => {
-                Some(number)
-            }
+            Self::RatioAtLeast(number)
+            | Self::RatioAtMost(number)
+            | Self::ValueAtMost(number)
+            | Self::ValueAtLeast(number) => Some(number),
             Self::None => None,
         }
     }
@@ -47,6 +51,7 @@ impl Goal {
             Self::RatioAtLeast(least) => format!(">= {least} x"),
             Self::RatioAtMost(most) => format!("<= {most} x"),
             Self::ValueAtMost(most) => format!("<= {most} {unit}"),
+            Self::ValueAtLeast(least) => format!(">= {least} {unit}"),
             Self::None => String::new(),
         }
     }
@@ -131,7 +136,7 @@ impl Line {
             goal: goal.number(),
             goal_of: match goal {
                 Goal::None => None,
-                Goal::ValueAtMost(_) => Some("value"),
+                Goal::ValueAtMost(_) | Goal::ValueAtLeast(_) => Some("value"),
                 Goal::RatioAtLeast(_) | Goal::RatioAtMost(_) => Some("ratio"),
             },
             better,

@@ -1,0 +1,97 @@
+//! Connects a command in an instance to a tunnel.
+
+use std::pin::pin;
+
+use futures::{StreamExt, future::select};
+use palisade_tunnel::{Control, Failure, Message, Start, Tunnel};
+use tokio::io::AsyncWriteExt;
+
+use crate::driver::{SharedDriver, access::Execution};
+
+/// The arguments together, as Linux limits a single one.
+const COMMAND_BYTES_MAX: usize = 128 * 1024;
+/// Ctrl-D, which ends a terminal's input.
+const END_OF_INPUT: u8 = 4;
+
+/// Runs the command until it ends or the client leaves. Returns the tunnel's last message.
+pub(super) async fn run(
+    driver: &SharedDriver,
+    id: &str,
+    command: Start,
+    Tunnel { sender, receiver }: &mut Tunnel,
+) -> Result<Option<Control>, Failure> {
+    check(&command).map_err(|why| Failure::new("INVALID_INPUT", why))?;
+    let has_terminal = command.terminal.is_some();
+    tracing::info!(instance = id, program = command.command.first(), "running a user's command");
+    let Execution { input, mut output, resize, exit } =
+        sender.wait(driver.spawn(id, command)).await??;
+    let inbound = async {
+        // A command may stop reading, so a failed write only ends the input.
+        let mut input = Some(input);
+        while let Some(message) = receiver.next().await? {
+            let is_open = match (message, &mut input) {
+                (Message::Data(data), Some(input)) => {
+                    input.write_all(data.payload()).await.is_ok() && input.flush().await.is_ok()
+                }
+                (Message::Control(Control::Eof), Some(input)) if has_terminal => {
+                    // The first may only complete an unfinished line.
+                    input.write_all(&[END_OF_INPUT; 2]).await.is_ok() && input.flush().await.is_ok()
+                }
+                (Message::Control(Control::Eof), Some(input)) => {
+                    let _ = input.shutdown().await;
+                    false
+                }
+                (Message::Control(Control::Resize(size)), _) if has_terminal => {
+                    if let Err(problem) = resize(size).await {
+                        tracing::debug!(instance = id, %problem, "cannot resize a terminal");
+                    }
+                    true
+                }
+                _ => true,
+            };
+            input.take_if(|_| !is_open);
+        }
+        Ok(None)
+    };
+    let outbound = async {
+        while let Some(data) = sender.wait(output.next()).await? {
+            let lost = |error| Failure::new("IO_ERROR", format!("cannot read the output: {error}"));
+            sender.send(data.map_err(lost)?).await?;
+        }
+        Ok(Some(Control::Exit { code: sender.wait(exit).await?? }))
+    };
+    select(pin!(inbound), pin!(outbound)).await.factor_first().0
+}
+
+fn check(start: &Start) -> Result<(), String> {
+    let words = || start.command.iter().chain(&start.term);
+    let bytes: usize = words().map(|word| word.len() + 1).sum();
+    if start.command.first().is_none_or(String::is_empty) {
+        Err("the command is empty".to_owned())
+    } else if words().any(|word| word.contains('\0')) {
+        Err("the command contains a zero byte".to_owned())
+    } else if bytes > COMMAND_BYTES_MAX {
+        Err(format!("the command has {bytes} bytes; the limit is {COMMAND_BYTES_MAX}"))
+    } else {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_that_cannot_run_is_refused_with_the_reason() {
+        let checked = |words: &[&str]| {
+            check(&Start {
+                command: words.iter().map(|&it| it.into()).collect(),
+                ..Start::default()
+            })
+        };
+        assert_eq!(checked(&["sh", ""]), Ok(()));
+        assert!(checked(&[]).unwrap_err().contains("empty"));
+        assert!(checked(&["a\0"]).unwrap_err().contains("zero byte"));
+        assert!(checked(&["sh", &"x".repeat(COMMAND_BYTES_MAX)]).unwrap_err().contains("limit"));
+    }
+}

@@ -1,0 +1,56 @@
+//! What a driver provides for `instance exec`, `instance port-forward` and `top`.
+
+use std::{io, pin::Pin, time::Duration};
+
+use futures::{future::BoxFuture, stream::BoxStream};
+pub use palisade_tunnel::{Channel, Data, Size, Start as Command};
+use tokio::{io::AsyncWrite, net::TcpStream};
+
+use super::{Problem, Usage};
+
+/// A command that runs in an instance. Dropping it kills the command.
+pub struct Execution {
+    /// Its standard input. The agent shuts it down and drops it when the input ends.
+    pub input: Pin<Box<dyn AsyncWrite + Send>>,
+    /// Its output. The stream ends after the command.
+    pub output: BoxStream<'static, io::Result<Data>>,
+    /// Sets the size of its terminal. It is called only if the command has one.
+    pub resize: Box<dyn Fn(Size) -> BoxFuture<'static, Result<(), Problem>> + Send + Sync>,
+    /// Its exit code, or 128 plus the signal that ended it. It is awaited after `output` has ended.
+    pub exit: BoxFuture<'static, Result<i32, Problem>>,
+}
+
+/// Connects to a port of an instance.
+pub type Dial = BoxFuture<'static, Result<TcpStream, Problem>>;
+
+/// What an instance has used since it started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Counters {
+    /// CPU time.
+    pub cpu: Duration,
+    /// Memory in use now.
+    pub memory_bytes: u64,
+    /// Bytes received and sent, if it has a network of its own.
+    pub network: Option<(u64, u64)>,
+    /// Bytes read from and written to disks, if they are known.
+    pub disk: Option<(u64, u64)>,
+}
+
+impl From<Usage> for Counters {
+    fn from(Usage { cpu, memory_bytes }: Usage) -> Self {
+        Self { cpu, memory_bytes, network: None, disk: None }
+    }
+}
+
+pub(super) fn unsupported<T: Send + 'static>(
+    driver: &str,
+    what: &str,
+) -> BoxFuture<'static, Result<T, Problem>> {
+    let why = format!("the driver {driver} does not support {what}");
+    Box::pin(std::future::ready(Err(Problem::new("UNSUPPORTED", why))))
+}
+
+pub(crate) fn not_running() -> Problem {
+    Problem::new("INVALID_STATE", "the instance is not running")
+}

@@ -1,0 +1,240 @@
+//! `instance exec`, `instance port-forward` and `top` for containers.
+
+use std::{fs, io, sync::Arc, time::Duration};
+
+use bollard::{exec::ResizeExecOptions, models::ExecConfig};
+use bytes::Bytes;
+use futures::{
+    StreamExt,
+    future::join,
+    stream::{self, BoxStream},
+};
+use http_body_util::{BodyExt, Full};
+use hyper::{Request, StatusCode, header, upgrade::Upgraded};
+use hyper_util::rt::TokioIo;
+use palisade_tunnel::Chunks;
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, BufReader},
+    net::{TcpStream, UnixStream},
+    time::{sleep, timeout},
+};
+
+use super::{Inner, api, connection::Connection, exec::Running, record::Record};
+use crate::driver::{
+    Endpoint, Problem, ProcessId,
+    access::{Channel, Command, Counters, Data, Dial, Execution, Size, not_running},
+    listeners::{self, Holder},
+    tree,
+};
+
+const START_LIMIT: Duration = Duration::from_secs(30);
+const EXIT_POLL: Duration = Duration::from_millis(20);
+const PAYLOAD_BYTES_MAX: u64 = 64 * 1024;
+/// The engine holds back the first key of this sequence, and its default starts with Ctrl-P, which shells use.
+const DETACH_KEYS: &str = "ctrl-^,ctrl-],ctrl-^,ctrl-]";
+
+impl Inner {
+    /// The record of a running instance, and its container's id.
+    fn running(&self, id: &str) -> Result<(Record, String), Problem> {
+        let record = self.entry(id).ok_or_else(not_running)?.get();
+        let container = record.running_container().ok_or_else(not_running)?.to_owned();
+        Ok((record, container))
+    }
+
+    /// The engine gives the command the container's user, environment, directory and restrictions.
+    pub(super) async fn attach(
+        self: Arc<Self>,
+        id: String,
+        Command { command, terminal, term }: Command,
+    ) -> Result<Execution, Problem> {
+        let ((_, container), engine) = (self.running(&id)?, self.engine()?);
+        let config = ExecConfig {
+            cmd: Some(command),
+            attach_stdin: Some(true),
+            attach_stdout: Some(true),
+            attach_stderr: Some(true),
+            tty: Some(terminal.is_some()),
+            console_size: terminal.map(|size| vec![size.rows.into(), size.columns.into()]),
+            env: terminal.and(term).map(|term| vec![format!("TERM={term}")]),
+            detach_keys: Some(DETACH_KEYS.to_owned()),
+            ..ExecConfig::default()
+        };
+        let created = engine.docker.create_exec(&container, config).await;
+        let exec = created.map_err(|error| api::problem("cannot run the command", &error))?.id;
+        let running = Running { inner: self, container, exec: Some(exec.clone()) };
+        let started = timeout(START_LIMIT, start(&engine.socket, &exec, terminal)).await;
+        let stream = started.map_err(|_| api::unavailable("it does not start the command"))??;
+        let (output, input) = tokio::io::split(stream);
+        let resize = {
+            let (engine, exec) = (engine.clone(), exec.clone());
+            move |Size { columns, rows }| {
+                let (engine, exec) = (engine.clone(), exec.clone());
+                Box::pin(async move {
+                    let size = ResizeExecOptions { height: rows, width: columns };
+                    let resized = engine.docker.resize_exec(&exec, size).await;
+                    resized.map_err(|error| api::problem("cannot resize the terminal", &error))
+                }) as _
+            }
+        };
+        Ok(Execution {
+            input: Box::pin(input),
+            output: if terminal.is_some() { raw(output) } else { multiplexed(output) },
+            resize: Box::new(resize),
+            exit: Box::pin(exit_code(engine, exec, running)),
+        })
+    }
+
+    /// An agent that can enter the container's network connects from inside, which reaches loopback ports too. Any
+    /// other uses the container's address or a published port.
+    pub(super) async fn forward(self: Arc<Self>, id: String, port: u16) -> Result<Dial, Problem> {
+        let (record, container) = self.running(&id)?;
+        if let Some(main) = visible_process(&record, &container) {
+            let published = record.ports.iter().find(|(on_node, _)| *on_node == port);
+            let has_own_network = record.address.is_some() || !record.ports.is_empty();
+            let holder = move || {
+                if !main.alive() {
+                    return Err(not_running());
+                }
+                let processes = (!has_own_network).then(|| {
+                    let below = tree::descendants(main.pid).into_iter().map(|one| one.id.pid);
+                    below.chain([main.pid]).collect()
+                });
+                Ok(Holder { network_of: Some(main.clone()), processes })
+            };
+            return listeners::forward(published.map_or(port, |(_, inner)| *inner), holder).await;
+        }
+        let Some(Endpoint::Direct(address) | Endpoint::Proxy(address)) = record.endpoint(port)
+        else {
+            let why =
+                format!("port {port} is not published, and the agent cannot enter the container");
+            return Err(Problem::new("NOT_FOUND", why));
+        };
+        Ok(Box::pin(async move {
+            let stream = TcpStream::connect(address).await.map_err(|error| {
+                Problem::new("UNAVAILABLE", format!("cannot connect to port {port}: {error}"))
+            })?;
+            // `TUN-2` The address of a container that has ended may be another's by now.
+            let found = self.engine()?.inspect(&container).await?;
+            let is_same =
+                found.is_some_and(|it| it.state.is_running() && it.state.pid == record.pid);
+            if is_same { Ok(stream) } else { Err(not_running()) }
+        }))
+    }
+
+    pub(super) async fn counters(self: Arc<Self>, id: String) -> Option<Counters> {
+        let ((_, container), engine) = (self.running(&id).ok()?, self.engine().ok()?);
+        let path = format!("/containers/{container}/stats?stream=false&one-shot=true");
+        counters(&api::get(&engine.socket, &path).await.ok()??)
+    }
+}
+
+/// The container's process 1, if this agent runs as root and sees it under that number.
+fn visible_process(record: &Record, container: &str) -> Option<ProcessId> {
+    let process =
+        ProcessId::of(record.pid).ok().filter(|_| rustix::process::geteuid().is_root())?;
+    let groups = fs::read_to_string(format!("/proc/{}/cgroup", record.pid)).ok()?;
+    groups.contains(container).then_some(process)
+}
+
+/// Starts an exec and returns its raw stream. bollard would take a terminal's bytes 0 to 2 for frame headers.
+async fn start(socket: &str, exec: &str, size: Option<Size>) -> Result<TokioIo<Upgraded>, Problem> {
+    let mut body = json!({"Detach": false, "Tty": size.is_some()});
+    if let Some(Size { columns, rows }) = size {
+        // Docker reads the first, and Podman the other two.
+        body["ConsoleSize"] = json!([rows, columns]);
+        (body["h"], body["w"]) = (rows.into(), columns.into());
+    }
+    let request = Request::post(format!("/exec/{exec}/start"))
+        .header(header::HOST, "engine")
+        .header(header::CONTENT_TYPE, "application/json")
+        .header(header::CONNECTION, "Upgrade")
+        .header(header::UPGRADE, "tcp")
+        .body(Full::new(Bytes::from(body.to_string())))
+        .map_err(api::unavailable)?;
+    let stream = TokioIo::new(UnixStream::connect(socket).await.map_err(api::unavailable)?);
+    let handshake = hyper::client::conn::http1::handshake(stream).await;
+    let (mut sender, connection) = handshake.map_err(api::unavailable)?;
+    let upgraded = async move {
+        let response = sender.send_request(request).await.map_err(api::unavailable)?;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            return hyper::upgrade::on(response).await.map(TokioIo::new).map_err(api::unavailable);
+        }
+        let body = response.into_body().collect().await.map_err(api::unavailable)?.to_bytes();
+        let why = api::shortened(&String::from_utf8_lossy(&body));
+        Err(Problem::new("ENGINE_ERROR", format!("cannot run the command: {why}")))
+    };
+    join(upgraded, connection.with_upgrades()).await.0
+}
+
+type Output = BoxStream<'static, io::Result<Data>>;
+
+fn raw(reader: impl AsyncRead + Send + Unpin + 'static) -> Output {
+    let next = |mut chunks: Chunks<_>| async move {
+        Ok(ended_is_eof(chunks.next().await)?.flatten().map(|data| (data, chunks)))
+    };
+    stream::try_unfold(Chunks::new(reader, Channel::Output), next).boxed()
+}
+
+/// Without a terminal, each piece has a header: its stream, three zeros and its length.
+fn multiplexed(reader: impl AsyncRead + Send + Unpin + 'static) -> Output {
+    let first = (BufReader::new(reader), Channel::Output, 0);
+    let all = stream::try_unfold(first, |(mut reader, mut channel, mut left)| async move {
+        while left == 0 {
+            let Some(head) = ended_is_eof(reader.read_u64().await)? else { return Ok(None) };
+            channel = if head >> 56 == 1 { Channel::Output } else { Channel::Error };
+            left = head & u64::from(u32::MAX);
+        }
+        let count = left.min(PAYLOAD_BYTES_MAX);
+        let mut payload = vec![0; count as usize];
+        reader.read_exact(&mut payload).await?;
+        Ok(Some((Data::new(channel, &payload), (reader, channel, left - count))))
+    });
+    all.boxed()
+}
+
+/// The engine resets the stream if the command ends with input unread.
+fn ended_is_eof<T>(read: io::Result<T>) -> io::Result<Option<T>> {
+    use io::ErrorKind::{ConnectionReset, UnexpectedEof};
+    match read {
+        Err(error) if matches!(error.kind(), ConnectionReset | UnexpectedEof) => Ok(None),
+        read => read.map(Some),
+    }
+}
+
+async fn exit_code(
+    engine: Arc<Connection>,
+    exec: String,
+    mut running: Running,
+) -> Result<i32, Problem> {
+    loop {
+        let state = engine.exec_state(&exec).await?;
+        if state["Running"] != true {
+            running.exec = None;
+            let code = state["ExitCode"].as_i64().and_then(|code| code.try_into().ok());
+            return code.ok_or_else(not_running);
+        }
+        sleep(EXIT_POLL).await;
+    }
+}
+
+fn counters(stats: &Value) -> Option<Counters> {
+    let number = |value: &Value| value.as_u64().unwrap_or(0);
+    let network = stats["networks"].as_object().filter(|all| !all.is_empty()).map(|all| {
+        let sum = |field: &str| all.values().map(|one| number(&one[field])).sum();
+        (sum("rx_bytes"), sum("tx_bytes"))
+    });
+    let disk = stats["blkio_stats"]["io_service_bytes_recursive"].as_array().map(|all| {
+        let is = |one: &Value, op: &str| {
+            one["op"].as_str().is_some_and(|it| it.eq_ignore_ascii_case(op))
+        };
+        let sum = |op| all.iter().filter(|one| is(one, op)).map(|one| number(&one["value"])).sum();
+        (sum("read"), sum("write"))
+    });
+    Some(Counters {
+        cpu: Duration::from_nanos(stats["cpu_stats"]["cpu_usage"]["total_usage"].as_u64()?),
+        memory_bytes: stats["memory_stats"]["usage"].as_u64()?,
+        network,
+        disk,
+    })
+}

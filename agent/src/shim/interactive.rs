@@ -1,0 +1,77 @@
+//! Runs a user's command in a running instance, and leaves none of its processes behind.
+//!
+//! Standard input is a socket. The agent sends the command's three standard streams on it, reads whether the command
+//! has started, and closes it to cancel the command. The command also ends with the instance's main process.
+
+use std::{
+    ffi::OsString,
+    io::{self, IoSliceMut, Write},
+    mem::MaybeUninit,
+    net::Shutdown,
+    os::{fd::OwnedFd, unix::net::UnixStream},
+    process::ExitCode,
+    sync::Arc,
+};
+
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2};
+
+use super::{children::Children, exec, launch};
+use crate::driver::{InstanceDir, Problem, RunState, access::not_running, read_json};
+
+/// `args` is the value for `TERM`, then the command.
+pub(super) fn run(dir: &InstanceDir, args: &[OsString]) -> io::Result<ExitCode> {
+    let mut control = UnixStream::from(rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), 3)?);
+    let mut children = Children::adopt()?;
+    let started = start(dir, args, &control);
+    control.write_all(&serde_json::to_vec(&started.as_ref().map(drop))?).ok();
+    // If the agent is gone, the wait below notices it.
+    control.shutdown(Shutdown::Write).ok();
+    let (pid, instance) = started.map_err(io::Error::other)?;
+    children.set_main(pid);
+    exec::supervise(children, Some(&instance))
+}
+
+/// Returns the command's process id, and a descriptor of the instance's main process.
+fn start(
+    dir: &InstanceDir,
+    args: &[OsString],
+    control: &UnixStream,
+) -> Result<(u32, OwnedFd), Problem> {
+    let failed = |error: io::Error| Problem::new("EXEC_FAILED", format!("cannot run it: {error}"));
+    let streams = receive_streams(control).map_err(failed)?;
+    let config = launch::config(dir)?;
+    let state = read_json::<RunState>(&dir.state()).map_err(failed)?;
+    let state = state.filter(|state| state.run == config.run).ok_or_else(not_running)?;
+    let instance = state.process.open().ok_or_else(not_running)?;
+    let has_terminal = begin_session(&streams[0]).map_err(failed)?;
+    let mut args = args.iter().map(|arg| arg.to_string_lossy().into_owned());
+    let term = args.next().filter(|_| has_terminal);
+    let command = (args.collect(), term.as_deref());
+    Ok((launch::spawn_interactive(config, &state, command, streams)?, instance))
+}
+
+fn receive_streams(control: &UnixStream) -> io::Result<[OwnedFd; 3]> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
+    let mut ancillary = RecvAncillaryBuffer::new(&mut space);
+    recvmsg(control, &mut [IoSliceMut::new(&mut [0])], &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
+    let fds: Vec<OwnedFd> = match ancillary.drain().next() {
+        Some(RecvAncillaryMessage::ScmRights(fds)) => fds.collect(),
+        _ => Vec::new(),
+    };
+    fds.try_into().map_err(|_| io::Error::other("the agent sent no standard streams"))
+}
+
+/// Leaves the agent's session and terminal, and takes `stdin` as the terminal if it is one.
+fn begin_session(stdin: &OwnedFd) -> io::Result<bool> {
+    rustix::process::setsid()?;
+    // The command shares this process group and cgroup. Signals from its terminal, or to stop the instance, are for it.
+    for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2] {
+        signal_hook::flag::register(signal, Arc::default())?;
+    }
+    let is_terminal = rustix::termios::isatty(stdin);
+    if is_terminal {
+        rustix::process::ioctl_tiocsctty(stdin)?;
+    }
+    Ok(is_terminal)
+}

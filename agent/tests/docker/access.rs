@@ -1,0 +1,122 @@
+//! Commands, port forwarding and usage in containers.
+
+use futures::{StreamExt, future::join};
+use palisade_agent::driver::{
+    Driver,
+    access::{Channel, Command, Execution, Size},
+    docker::DockerDriver,
+};
+use palisade_proto::agent::Port;
+use palisade_test_engine::{BUSYBOX, Engine};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::{Node, container, kill, launch, run_of};
+use crate::support::until;
+
+const ID: &str = "in_access";
+
+#[tokio::test]
+async fn docker_runs_commands_forwards_ports_and_counts() {
+    let Some(engine) = palisade_test_engine::docker() else { return };
+    all(&engine).await;
+}
+
+#[tokio::test]
+async fn podman_runs_commands_forwards_ports_and_counts() {
+    let Some(engine) = palisade_test_engine::podman() else { return };
+    all(&engine).await;
+}
+
+async fn all(engine: &Engine) {
+    let node = Node::new(engine, "nd_access").with("allowHostNetwork", true);
+    let driver = node.open().await;
+    let serve =
+        |port| format!("echo mine > /tmp/index.html; exec httpd -f -p 127.0.0.1:{port} -h /tmp");
+    let mut start = run_of(ID, BUSYBOX, &serve(28_771));
+    start.spec.user = "1234".into();
+    start.spec.env.insert("COLOR".into(), "red".into());
+    start.spec.ports = vec![Port { name: "http".into(), port: 28_771 }];
+    launch(&driver, &start).await.unwrap();
+    pipes(&driver).await;
+    terminal(&driver).await;
+    only_its_own_port_is_reached(&driver, ID, 28_771).await;
+    let counters = driver.counters(ID).await.unwrap();
+    assert!(counters.memory_bytes > 0 && counters.network.is_some(), "{counters:?}");
+    kill(&driver, ID).await;
+    assert_eq!(driver.spawn(ID, command("true", None)).await.err().unwrap().code, "INVALID_STATE");
+    assert_eq!(driver.counters(ID).await, None);
+
+    let mut shared = run_of("in_host", BUSYBOX, &serve(28_772));
+    container(&mut shared).host_network = true;
+    launch(&driver, &shared).await.unwrap();
+    only_its_own_port_is_reached(&driver, "in_host", 28_772).await;
+    kill(&driver, "in_host").await;
+}
+
+fn command(script: &str, terminal: Option<Size>) -> Command {
+    Command { command: ["sh", "-c", script].map(str::to_owned).into(), terminal, term: None }
+}
+
+/// Reads until the output ends with `end`.
+async fn shows(execution: &mut Execution, end: &[u8]) -> String {
+    let mut seen = vec![];
+    while !seen.ends_with(end) {
+        assert!(seen.len() < 1000, "{}", seen.escape_ascii());
+        let next =
+            tokio::time::timeout(std::time::Duration::from_secs(60), execution.output.next());
+        let Ok(Some(Ok(data))) = next.await else { panic!("{}", seen.escape_ascii()) };
+        seen.extend(data.payload());
+    }
+    String::from_utf8_lossy(&seen).trim().to_owned()
+}
+
+async fn pipes(driver: &DockerDriver) {
+    let script = "cat; echo $(id -u) $COLOR >&2; exit 42";
+    let Execution { mut input, output, exit, .. } =
+        driver.spawn(ID, command(script, None)).await.unwrap();
+    let data: Vec<u8> = (0..=255).cycle().take(500_000).collect();
+    let feed = async {
+        input.write_all(&data).await.unwrap();
+        input.shutdown().await.unwrap();
+    };
+    let ((), output) = join(feed, output.map(Result::unwrap).collect::<Vec<_>>()).await;
+    let of = |channel| -> Vec<u8> {
+        output.iter().filter(|one| one.is(channel)).flat_map(|one| one.payload().to_vec()).collect()
+    };
+    assert_eq!((exit.await, of(Channel::Error)), (Ok(42), b"1234 red\n".to_vec()));
+    assert!(of(Channel::Output) == data);
+}
+
+async fn terminal(driver: &DockerDriver) {
+    let until_size =
+        |size| format!("until [ \"$(stty size 2>&1)\" = '{size}' ]; do sleep 0.02; done");
+    let script = format!(
+        "{}; printf '\\001'; {}; echo $$ resized; exec sleep 600",
+        until_size("24 70"),
+        until_size("30 90")
+    );
+    let size = Size { columns: 70, rows: 24 };
+    let mut execution = driver.spawn(ID, command(&script, Some(size))).await.unwrap();
+    shows(&mut execution, b"\x01").await;
+    (execution.resize)(Size { columns: 90, rows: 30 }).await.unwrap();
+    let line = shows(&mut execution, b" resized\r\n").await;
+    drop(execution);
+    let alive =
+        command(&format!("test -d /proc/{}", line.split(' ').next().unwrap()), None).command;
+    until("the end of the dropped command", async || {
+        (driver.exec(ID, alive.clone()).await == Ok(1)).then_some(())
+    })
+    .await;
+}
+
+async fn only_its_own_port_is_reached(driver: &DockerDriver, id: &str, port: u16) {
+    let dial = until("the listener", async || driver.forward(id, port).await.ok()).await;
+    let mut stream = dial.await.unwrap();
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.ends_with("mine\n"), "{response}");
+    let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let refused = driver.forward(id, other.local_addr().unwrap().port()).await.err().unwrap();
+    assert_eq!(refused.code, "NOT_FOUND", "TUN-2");
+}

@@ -1,0 +1,215 @@
+//! Tunnels: finding the agent's end, and relaying messages between it and a client.
+//!
+//! The replica that holds the node's session asks the agent to connect back. Any other replica opens a tunnel to that
+//! one. Each hop is a connection of its own, so a tunnel never delays the session or another tunnel.
+//!
+//! # Invariants
+//! - `TUN-1` No message is relayed for a caller that has lost its permission, and an idle or blocked tunnel ends within
+//!   [`CHECK_EVERY`] of that.
+
+use std::{
+    collections::BTreeMap,
+    pin::pin,
+    sync::{Arc, Mutex, atomic::Ordering},
+    time::Duration,
+};
+
+use futures::future::{Either, select};
+use palisade_contract::{Code, Error, NodeId, Result, access::TunnelTarget};
+use palisade_proto::agent::{
+    Down, ExecTunnel, PortTunnel, TunnelRequest, down::Msg, tunnel_request::Purpose,
+};
+use palisade_state::port::timeout;
+use palisade_tunnel::{Control, Failure, Tunnel};
+use tokio::sync::oneshot;
+
+use super::{
+    Core, relay,
+    sessions::{SessionHandle, lock},
+};
+use crate::{pki, problem, stop::Stop};
+
+/// How long an agent or another replica may take to connect.
+const OPEN_LIMIT: Duration = Duration::from_secs(10);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// How long a client whose tunnel was cut may take to read why.
+const LAST_WORDS: Duration = Duration::from_secs(5);
+
+/// The tunnels that an agent has been asked for and has not opened yet.
+#[derive(Default)]
+pub(super) struct Awaited(Mutex<BTreeMap<u64, oneshot::Sender<Tunnel>>>);
+
+/// Fails once the client may no longer use its tunnel.
+pub(crate) type Guard = dyn Fn() -> Result<()> + Send + Sync;
+
+/// Which replicas may hold the node's session.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reach {
+    /// For a user.
+    Anywhere,
+    /// For another replica, so that a tunnel is relayed once at most.
+    Here,
+}
+
+impl Core {
+    /// Takes the place that waits for tunnel `id` of a node that holds `key`.
+    pub(crate) fn awaited_tunnel(
+        &self,
+        node: &NodeId,
+        key: &str,
+        id: u64,
+    ) -> Result<oneshot::Sender<Tunnel>> {
+        self.authenticate(&self.context.store.view(), node, key)?;
+        let awaited = self.sessions.get(node).and_then(|one| lock(&one.tunnels.0).remove(&id));
+        awaited.ok_or_else(|| Error::not_found("tunnel", &id.to_string()))
+    }
+
+    /// Connects a client to its target, until either ends or `guard` fails.
+    pub(crate) async fn serve_tunnel(
+        &self,
+        mut client: Tunnel,
+        target: &TunnelTarget,
+        reach: Reach,
+        guard: &Guard,
+    ) {
+        let rt = &*self.context.rt;
+        let session = self.sessions.get(&target.node);
+        let over = session.as_ref().map(|session| session.over.clone()).unwrap_or_default();
+        let check = || self.check_tunnel(&over).and_then(|()| guard()).map_err(failure);
+        let watch = || async {
+            loop {
+                rt.sleep(CHECK_EVERY).await;
+                if let Err(failure) = check() {
+                    return failure;
+                }
+            }
+        };
+        let ended = {
+            let work = async {
+                let opening = self.open_tunnel(session, target, reach);
+                let agent = client.sender.wait(opening).await?.map_err(failure)?;
+                bridge(&mut client, agent, &check).await
+            };
+            match select(pin!(work), pin!(watch())).await {
+                Either::Left((ended, _)) => ended,
+                Either::Right((failure, _)) => Err(failure),
+            }
+        };
+        match ended {
+            Ok(()) => drop(select(pin!(client.close(None)), pin!(watch())).await),
+            Err(failure) => {
+                let (instance, reason) = (&target.instance, &failure.detail);
+                tracing::debug!(%instance, reason, "a tunnel ended early");
+                timeout(rt, LAST_WORDS, client.close(Some(Control::Error(failure)))).await;
+            }
+        }
+    }
+
+    /// A replica that is cut off would not learn of a revocation, so it keeps no tunnel.
+    fn check_tunnel(&self, session_over: &Stop) -> Result<()> {
+        let why = if self.stopping.is_raised() {
+            "the replica is stopping"
+        } else if self.cut_off.load(Ordering::Acquire) {
+            "the replica is cut off from the quorum"
+        } else if session_over.is_raised() {
+            "the node's agent has disconnected"
+        } else {
+            return Ok(());
+        };
+        Err(Error::new(Code::Unavailable, why).hint("try again"))
+    }
+
+    async fn open_tunnel(
+        &self,
+        session: Option<Arc<SessionHandle>>,
+        target: &TunnelTarget,
+        reach: Reach,
+    ) -> Result<Tunnel> {
+        if let Some(session) = session {
+            return self.ask_agent(&session, target).await;
+        }
+        if reach == Reach::Here {
+            return Err(
+                Error::new(Code::Unavailable, "the node's agent is reconnecting").hint("try again")
+            );
+        }
+        let (replica, address) = relay::holder(self, &self.context.store.view(), &target.node)?;
+        let purpose = target.port.map_or("exec".to_owned(), |port| port.to_string());
+        let path = format!("/internal/tunnels/{}/{}/{purpose}", target.node, target.instance);
+        let opening = async {
+            let tls = relay::connect(self, replica, &address).await;
+            let tls = tls.map_err(|why| why.to_string())?;
+            let host = pki::replica_name(replica);
+            Tunnel::connect(tls, &host, &path).await.map_err(|why| why.to_string())
+        };
+        let opened = timeout(&*self.context.rt, OPEN_LIMIT, opening).await;
+        opened
+            .unwrap_or_else(|| Err("it does not respond".to_owned()))
+            .map_err(|why| relay::unreachable(replica, why))
+    }
+
+    async fn ask_agent(&self, session: &SessionHandle, target: &TunnelTarget) -> Result<Tunnel> {
+        if !session.serves_access.load(Ordering::Acquire) {
+            let detail = "the agent on the instance's node is too old for exec and port-forward";
+            return Err(Error::new(Code::Unsupported, detail)
+                .hint("upgrade the agent; its instances keep running meanwhile"));
+        }
+        let (id, (sender, receiver)) = (self.context.rt.random(), oneshot::channel());
+        {
+            let mut awaited = lock(&session.tunnels.0);
+            awaited.retain(|_, waiting| !waiting.is_closed());
+            awaited.insert(id, sender);
+        }
+        let purpose = Some(match target.port {
+            Some(port) => Purpose::Port(PortTunnel { port: port.into() }),
+            None => Purpose::Exec(ExecTunnel {}),
+        });
+        let request = TunnelRequest { id, instance_id: target.instance.to_string(), purpose };
+        let asking = async {
+            session.down().send(Down { msg: Some(Msg::TunnelRequest(request)) }).await.ok()?;
+            receiver.await.ok()
+        };
+        timeout(&*self.context.rt, OPEN_LIMIT, asking).await.flatten().ok_or_else(|| {
+            let seconds = OPEN_LIMIT.as_secs();
+            let detail = format!("the node's agent did not open the tunnel within {seconds} s");
+            Error::new(Code::Unavailable, detail).hint("try again, or check the agent's log")
+        })
+    }
+}
+
+/// Relays both ways until one side has closed.
+async fn bridge(
+    client: &mut Tunnel,
+    mut agent: Tunnel,
+    check: &(impl Fn() -> Result<(), Failure> + Sync),
+) -> Result<(), Failure> {
+    let up = async {
+        while let Ok(next) = agent.sender.wait(client.receiver.next()).await {
+            let Some(message) = next? else { return Ok(()) };
+            check()?;
+            if agent.sender.send(message).await.is_err() {
+                break;
+            }
+        }
+        // The other direction reports the agent's end, after what it sent before.
+        while client.receiver.next().await?.is_some() {}
+        Ok(())
+    };
+    let down = async {
+        let lost = |why| Failure::new("UNAVAILABLE", format!("the node cannot be reached: {why}"));
+        while let Some(message) = client.sender.wait(agent.receiver.next()).await?.map_err(lost)? {
+            check()?;
+            client.sender.send(message).await?;
+        }
+        Ok(())
+    };
+    select(pin!(up), pin!(down)).await.factor_first().0
+}
+
+fn failure(error: Error) -> Failure {
+    problem::log(&error, "tunnel", "");
+    Failure {
+        hint: error.hint.clone(),
+        ..Failure::new(error.code.as_str(), problem::shown(&error))
+    }
+}

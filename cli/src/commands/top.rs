@@ -1,0 +1,195 @@
+//! `palisade top`.
+
+use palisade_client::{BASE, Call};
+use serde_json::Value;
+
+use crate::{
+    Session,
+    output::{self, Format, Outcome, Table, View, cell, human, text},
+    session::Whose,
+};
+
+/// Flags of `top`.
+#[derive(Debug, clap::Args)]
+pub struct Top {
+    /// Show only nodes or only instances
+    #[arg(value_enum)]
+    only: Option<Part>,
+    /// Only this workload's instances, and their nodes
+    #[arg(long, value_name = "NAME")]
+    workload: Option<String>,
+    /// Only this node and its instances
+    #[arg(long, value_name = "NAME")]
+    node: Option<String>,
+    /// Only this pool's nodes and their instances
+    #[arg(long, value_name = "NAME")]
+    pool: Option<String>,
+    /// The order of the rows; cpu and memory put the largest first
+    #[arg(long, value_enum, default_value_t = Order::Name)]
+    sort: Order,
+    #[command(flatten)]
+    whose: Whose,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Part {
+    #[value(alias = "node")]
+    Nodes,
+    #[value(alias = "instance")]
+    Instances,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Order {
+    Name,
+    Cpu,
+    Memory,
+}
+
+impl Top {
+    pub(super) async fn run(self, session: &Session) -> Outcome {
+        let call = Call::get(format!("{BASE}/usage"))
+            .query_some("workload", self.workload.as_ref())
+            .query_some("node", self.node.as_ref())
+            .query_some("pool", self.pool.as_ref());
+        let usage = session.client()?.call(self.whose.say(call)).await?.body;
+        let (nodes, instances) = (self.sorted(&usage["nodes"]), self.sorted(&usage["instances"]));
+        let format = session.format();
+        match (self.only, format) {
+            (Some(Part::Nodes), _) => output::print_list::<Nodes>(format, &nodes)?,
+            (None, Format::Json | Format::Yaml) => {
+                let both = serde_json::json!({ "nodes": nodes, "instances": instances });
+                output::data(output::render_value(format, &both)?.as_bytes())?;
+            }
+            (None, _) if !nodes.is_empty() => {
+                output::print_list::<Nodes>(format, &nodes)?;
+                if format != Format::Name && !instances.is_empty() {
+                    output::data(b"\n")?;
+                }
+                output::print_list::<Instances>(format, &instances)?;
+            }
+            _ => output::print_list::<Instances>(format, &instances)?,
+        }
+        warnings(&nodes, &instances).iter().for_each(output::say);
+        Ok(())
+    }
+
+    fn sorted(&self, records: &Value) -> Vec<Value> {
+        let mut records = output::by_name(records.as_array().cloned().unwrap_or_default());
+        let by = match self.sort {
+            Order::Name => return records,
+            Order::Cpu => "/usage/cpuMilli",
+            Order::Memory => "/usage/memoryBytes",
+        };
+        records.sort_by_key(|record| std::cmp::Reverse(amount(record, by)));
+        records
+    }
+}
+
+/// One line for each node that did not respond.
+fn warnings(nodes: &[Value], instances: &[Value]) -> std::collections::BTreeSet<String> {
+    let named = nodes.iter().map(|one| (one, "/name"));
+    let named = named.chain(instances.iter().map(|one| (one, "/nodeName")));
+    let line = |(record, name): (&Value, &str)| {
+        let why = text(record, "/error")?;
+        Some(format!("warning: node {} did not respond: {why}", cell(record, name)))
+    };
+    named.filter_map(line).collect()
+}
+
+fn amount(record: &Value, pointer: &str) -> Option<u64> {
+    record.pointer(pointer).and_then(Value::as_u64)
+}
+
+const COLUMNS: [&str; 9] =
+    ["CPU", "CPU%", "MEMORY", "MEMORY%", "NET-IN", "NET-OUT", "DISK-READ", "DISK-WRITE", "NOTE"];
+
+/// The cells under [`COLUMNS`]. The percentages are of the amounts at the two pointers.
+fn cells(record: &Value, cpu_of: &str, memory_of: &str) -> Vec<String> {
+    let used = |field: &str| amount(record, &format!("/usage/{field}"));
+    let share = |field: &str, of: &str| {
+        let percent = used(field)?.saturating_mul(100).checked_div(amount(record, of)?)?;
+        Some(format!("{percent}%"))
+    };
+    let rate = |what: &str| {
+        used(&format!("{what}BytesPerSecond")).map(|bytes| format!("{}/s", human::bytes(bytes)))
+    };
+    let note = match (text(record, "/error"), record["usage"].is_null()) {
+        (Some(_), _) => Some("no response"),
+        (None, true) => Some("not running"),
+        (None, false) => None,
+    };
+    let cells = [
+        used("cpuMilli").map(|milli| format!("{milli}m")),
+        share("cpuMilli", cpu_of),
+        used("memoryBytes").map(human::bytes),
+        share("memoryBytes", memory_of),
+        rate("received"),
+        rate("sent"),
+        rate("read"),
+        rate("written"),
+        note.map(str::to_owned),
+    ];
+    cells.into_iter().map(Option::unwrap_or_default).collect()
+}
+
+struct Nodes;
+
+impl View for Nodes {
+    const KIND: &'static str = "node";
+
+    fn table(nodes: &[Value], _wide: bool) -> Table {
+        let mut table = Table::new(&[&["NODE"][..], &COLUMNS].concat());
+        for node in nodes {
+            let usage = cells(node, "/cpuTotalMilli", "/memoryTotalBytes");
+            table.row([vec![cell(node, "/name")], usage].concat());
+        }
+        table
+    }
+}
+
+struct Instances;
+
+impl View for Instances {
+    const KIND: &'static str = "instance";
+
+    fn table(instances: &[Value], wide: bool) -> Table {
+        let names = [("INSTANCE", "/name"), ("NODE", "/nodeName"), ("TENANT", "/tenant")];
+        let has_tenants = instances.iter().any(|one| text(one, "/tenant").is_some());
+        let names = &names[..if wide || has_tenants { 3 } else { 2 }];
+        let header: Vec<&str> = names.iter().map(|(title, _)| *title).chain(COLUMNS).collect();
+        let mut table = Table::new(&header);
+        for instance in instances {
+            let names = names.iter().map(|(_, pointer)| cell(instance, pointer));
+            table
+                .row(names.chain(cells(instance, "/cpuLimitMilli", "/memoryLimitBytes")).collect());
+        }
+        table
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn missing_figures_are_dashes_with_a_reason() {
+        let usage = json!({"cpuMilli": 250, "memoryBytes": 1 << 20, "writtenBytesPerSecond": 2048});
+        let instances = [
+            json!({"name": "web-1", "nodeName": "a", "usage": usage, "memoryLimitBytes": 4 << 20}),
+            json!({"name": "web-2", "nodeName": "a"}),
+            json!({"name": "web-3", "nodeName": "b", "error": "its agent is not connected"}),
+        ];
+        insta::assert_snapshot!(Instances::table(&instances, false).render(), @r"
+        INSTANCE  NODE  CPU   CPU%  MEMORY  MEMORY%  NET-IN  NET-OUT  DISK-READ  DISK-WRITE  NOTE
+        web-1     a     250m  -     1 MiB   25%      -       -        -          2 KiB/s     -
+        web-2     a     -     -     -       -        -       -        -          -           not running
+        web-3     b     -     -     -       -        -       -        -          -           no response
+        ");
+        let nodes = [json!({"name": "b", "error": "its agent is not connected"})];
+        let expected = ["warning: node b did not respond: its agent is not connected"];
+        assert_eq!(Vec::from_iter(warnings(&nodes, &instances)), expected);
+    }
+}

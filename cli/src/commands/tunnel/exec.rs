@@ -1,0 +1,180 @@
+//! `palisade instance exec`.
+
+use std::{
+    io::{self, Read},
+    pin::pin,
+};
+
+use futures::{
+    StreamExt,
+    future::{Either, select, select_all},
+    stream::{self, BoxStream},
+};
+use palisade_client::{BASE, Call, Client, edge, segment};
+use palisade_tunnel::{Channel, Control, Data, Message, Receiver, Start, Tunnel};
+use tokio::{
+    io::{AsyncWrite, AsyncWriteExt},
+    signal::unix::{SignalKind, signal},
+    sync::mpsc,
+};
+
+use super::{
+    open,
+    terminal::{self, RawMode},
+    unexpected,
+};
+use crate::{
+    output::{self, Failure, Outcome},
+    session::Whose,
+};
+
+const READ_BYTES: usize = 64 * 1024;
+/// Exit codes as a shell gives them.
+const NOT_EXECUTABLE: i32 = 126;
+const NOT_FOUND: i32 = 127;
+const SIGNALLED: i32 = 128;
+
+/// Flags of `instance exec`.
+#[derive(Debug, clap::Args)]
+pub struct Exec {
+    /// Name or id
+    instance: String,
+    /// The program and its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    argv: Vec<String>,
+    /// Pass standard input to the command
+    #[arg(short = 'i', long, visible_alias = "interactive")]
+    stdin: bool,
+    /// Run the command on a terminal
+    #[arg(short, long)]
+    tty: bool,
+    #[command(flatten)]
+    whose: Whose,
+}
+
+impl Exec {
+    pub(in crate::commands) async fn run(self, client: &Client) -> Outcome {
+        let call = Call::get(format!("{BASE}/instances/{}/exec", segment(&self.instance)));
+        let mut tunnel = open(client, self.whose.say(call)).await?;
+        let ended = if self.tty && self.stdin {
+            let stop = stop_signal()?;
+            let _raw = RawMode::enter()?;
+            match select(pin!(self.attach(&mut tunnel)), pin!(stop)).await {
+                Either::Left((ended, _)) => ended,
+                Either::Right((signal, _)) => Ok(SIGNALLED + signal),
+            }
+        } else {
+            self.attach(&mut tunnel).await
+        };
+        let code = ended.or_else(|failure| {
+            let code = match output::text(&failure.document(), "/code") {
+                Some("COMMAND_NOT_FOUND") => NOT_FOUND,
+                Some("COMMAND_NOT_EXECUTABLE") => NOT_EXECUTABLE,
+                _ => return Err(failure),
+            };
+            output::say(failure.to_string());
+            Ok(code)
+        })?;
+        // Not one of this program's own exit codes. The terminal is restored and the output is flushed by now.
+        std::process::exit(code)
+    }
+
+    /// Starts the command, copies its streams, and returns its exit code.
+    async fn attach(&self, Tunnel { sender, receiver }: &mut Tunnel) -> Outcome<i32> {
+        let mut outgoing = self.outgoing()?;
+        let terminal = self.tty.then(terminal::size);
+        let term = std::env::var("TERM").ok().filter(|_| self.tty);
+        sender.send(Control::Start(Start { command: self.argv.clone(), terminal, term })).await?;
+        let send = async {
+            while let Ok(Some(message)) = sender.wait(outgoing.next()).await {
+                let message = message.map_err(|why| Failure::caused("cannot read stdin", &why))?;
+                if sender.send(message).await.is_err() {
+                    break;
+                }
+            }
+            // The other direction reports a broken tunnel, after what arrived before.
+            std::future::pending().await
+        };
+        select(pin!(receive(receiver)), pin!(send)).await.factor_first().0
+    }
+
+    /// Input and new terminal sizes. The stream never ends.
+    fn outgoing(&self) -> io::Result<BoxStream<'static, io::Result<Message>>> {
+        let mut all = vec![stream::pending().boxed()];
+        if self.stdin {
+            let mut input = read_stdin();
+            all.push(stream::poll_fn(move |cx| input.poll_recv(cx)).boxed());
+        } else if !self.tty {
+            all.push(stream::iter([Ok(Control::Eof.into())]).boxed());
+        }
+        if self.tty {
+            let mut changes = signal(SignalKind::window_change())?;
+            let changes = stream::poll_fn(move |cx| changes.poll_recv(cx));
+            all.push(changes.map(|()| Ok(Control::Resize(terminal::size()).into())).boxed());
+        }
+        Ok(stream::select_all(all).boxed())
+    }
+}
+
+/// Reads on a thread of its own, which the end of the program does not wait for.
+fn read_stdin() -> mpsc::Receiver<io::Result<Message>> {
+    let (sender, receiver) = mpsc::channel(2);
+    edge::thread(move || {
+        let mut buffer = vec![0; READ_BYTES];
+        let last = loop {
+            match io::stdin().read(&mut buffer) {
+                Ok(0) => break Ok(Control::Eof.into()),
+                Ok(count) => {
+                    let data = Data::new(Channel::Input, &buffer[..count]);
+                    if sender.blocking_send(Ok(data.into())).is_err() {
+                        return;
+                    }
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => break Err(error),
+            }
+        };
+        // It fails only after the command has ended.
+        let _ = sender.blocking_send(last);
+    });
+    receiver
+}
+
+async fn receive(receiver: &mut Receiver) -> Outcome<i32> {
+    let (mut stdout, mut stderr) = (tokio::io::stdout(), tokio::io::stderr());
+    loop {
+        let written = match receiver.next().await? {
+            Some(Message::Data(data)) if data.is(Channel::Error) => write(&mut stderr, &data).await,
+            Some(Message::Data(data)) => write(&mut stdout, &data).await,
+            Some(Message::Control(Control::Exit { code })) => return Ok(code),
+            Some(Message::Control(Control::Unknown)) => Ok(()),
+            other => return Err(unexpected(other)),
+        };
+        match written {
+            // As a local command ends after `| head`.
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+                return Ok(SIGNALLED + SignalKind::pipe().as_raw_value());
+            }
+            other => other.map_err(|error| Failure::caused("cannot write the output", &error))?,
+        }
+    }
+}
+
+async fn write(out: &mut (impl AsyncWrite + Unpin), data: &Data) -> io::Result<()> {
+    out.write_all(data.payload()).await?;
+    out.flush().await
+}
+
+/// Catches the signals that would end the program with the terminal still raw, and yields the first one's number.
+fn stop_signal() -> io::Result<impl Future<Output = i32>> {
+    let mut waits = Vec::new();
+    for kind in [SignalKind::hangup, SignalKind::interrupt, SignalKind::quit, SignalKind::terminate]
+    {
+        let mut caught = signal(kind())?;
+        waits.push(Box::pin(async move {
+            caught.recv().await;
+            kind().as_raw_value()
+        }));
+    }
+    Ok(async { select_all(waits).await.0 })
+}

@@ -1,0 +1,44 @@
+//! `palisade instance exec` and `palisade instance port-forward`.
+
+mod exec;
+mod forward;
+mod terminal;
+
+use palisade_client::{Call, Client};
+use palisade_tunnel::{self as tunnel, Control, Message, PROTOCOL, Role, Tunnel};
+
+pub(super) use self::{exec::Exec, forward::PortForward};
+use crate::output::{Exit, Failure, Outcome};
+
+/// Opens a tunnel, and waits until the agent is ready.
+async fn open(client: &Client, call: Call) -> Outcome<Tunnel> {
+    let mut tunnel = Tunnel::new(client.websocket(call, PROTOCOL).await?, Role::Client).await;
+    match tunnel.next().await? {
+        Some(Message::Control(Control::Ready)) => Ok(tunnel),
+        other => Err(unexpected(other)),
+    }
+}
+
+/// The failure for a message that ends a tunnel early.
+fn unexpected(message: Option<Message>) -> Failure {
+    match message {
+        Some(Message::Control(Control::Error(failure))) => failure.into(),
+        _ => Failure::new(Exit::Unavailable, "the tunnel ended unexpectedly"),
+    }
+}
+
+impl From<tunnel::Failure> for Failure {
+    fn from(tunnel::Failure { code, detail, hint }: tunnel::Failure) -> Self {
+        Self {
+            hint: hint.map(Into::into),
+            problem: Some(Box::new(serde_json::json!({ "type": "about:blank", "code": code }))),
+            ..Self::new(Exit::of_word(&code), detail)
+        }
+    }
+}
+
+impl From<tunnel::Error> for Failure {
+    fn from(error: tunnel::Error) -> Self {
+        tunnel::Failure::from(error).into()
+    }
+}

@@ -1,0 +1,157 @@
+//! `usage.get`: what nodes and instances use, asked of their agents for each call.
+
+use std::collections::BTreeSet;
+
+use futures::future::BoxFuture;
+use palisade_contract::{
+    Check, Code, Error, InstanceId, MethodContext, NodeId, Result,
+    access::{ResourceUsage, UsageReport, UsageReports, UsageSource},
+    node::{Node, NodePhase},
+};
+use palisade_state::View;
+use palisade_workloads::placed::{self, Placed};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Nodes that one call may ask.
+const NODES_MAX: usize = 1000;
+
+/// Input of `usage.get`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(crate) struct GetUsage {
+    /// Only this workload's instances, and their nodes.
+    #[serde(default)]
+    workload: Option<String>,
+    /// Only this node, by name or id, and its instances.
+    #[serde(default)]
+    node: Option<String>,
+    /// Only this pool's nodes, and their instances.
+    #[serde(default)]
+    pool: Option<String>,
+    /// Only this tenant's instances and its own nodes.
+    #[serde(default)]
+    tenant: Option<String>,
+}
+
+impl Check for GetUsage {}
+
+/// What nodes and instances use now.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Usage {
+    nodes: Vec<NodeUsage>,
+    instances: Vec<InstanceUsage>,
+}
+
+/// What a whole machine uses.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct NodeUsage {
+    id: NodeId,
+    name: String,
+    /// The machine's CPU threads, in thousandths.
+    cpu_total_milli: u64,
+    memory_total_bytes: u64,
+    /// Null if the node did not respond.
+    usage: Option<ResourceUsage>,
+    /// Why the node did not respond.
+    error: Option<String>,
+}
+
+/// What an instance uses.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct InstanceUsage {
+    id: InstanceId,
+    name: String,
+    workload: String,
+    tenant: String,
+    node_name: String,
+    /// Null without a limit.
+    cpu_limit_milli: Option<u64>,
+    /// Null without a limit.
+    memory_limit_bytes: Option<u64>,
+    /// Null if the instance is not running, or its node did not respond.
+    usage: Option<ResourceUsage>,
+    /// Why its node did not respond.
+    error: Option<String>,
+}
+
+pub(crate) fn get(
+    cx: MethodContext,
+    view: View,
+    input: GetUsage,
+) -> BoxFuture<'static, Result<Usage>> {
+    Box::pin(async move {
+        let (nodes, instances) = select(&cx, &view, &input)?;
+        let hosts = instances.iter().map(|instance| &instance.node);
+        let asked: BTreeSet<&NodeId> = nodes.iter().map(|node| &node.id).chain(hosts).collect();
+        if asked.len() > NODES_MAX {
+            let detail = format!("this would ask {} nodes; the limit is {NODES_MAX}", asked.len());
+            return Err(Error::new(Code::TooLarge, detail).hint("select a workload, pool or node"));
+        }
+        let source = cx.context.service::<dyn UsageSource>()?;
+        let reports = source.usage(view, asked.into_iter().cloned().collect()).await;
+        Ok(Usage {
+            nodes: nodes.into_iter().map(|node| of_node(node, &reports)).collect(),
+            instances: instances.into_iter().map(|one| of_instance(one, &reports)).collect(),
+        })
+    })
+}
+
+/// The nodes and instances to show. A tenant sees the totals of its own nodes only: a shared node's include others.
+fn select(cx: &MethodContext, view: &View, input: &GetUsage) -> Result<(Vec<Node>, Vec<Placed>)> {
+    let tenant = input.tenant.as_ref();
+    let mut instances = placed::list(view, input.workload.as_deref(), tenant)?;
+    let hosts: BTreeSet<NodeId> = instances.iter().map(|instance| instance.node.clone()).collect();
+    let is_own = |node: &Node| tenant.is_none_or(|tenant| *tenant == node.tenant);
+    let mut nodes = cx.context.ports.nodes.get()?.list(view)?;
+    nodes.retain(|node| {
+        node.phase != NodePhase::Retired && (is_own(node) || hosts.contains(&node.id))
+    });
+    if let Some(name) = &input.node {
+        nodes.retain(|node| node.name == *name || node.id.as_str() == name);
+        if nodes.is_empty() {
+            return Err(Error::not_found("node", name).hint("`palisade node ls` shows all nodes"));
+        }
+    }
+    nodes.retain(|node| input.pool.as_ref().is_none_or(|pool| *pool == node.pool));
+    let selected: BTreeSet<&NodeId> = nodes.iter().map(|node| &node.id).collect();
+    instances.retain(|instance| selected.contains(&instance.node));
+    nodes.retain(|node| is_own(node) && (input.workload.is_none() || hosts.contains(&node.id)));
+    Ok((nodes, instances))
+}
+
+fn report<'a>(reports: &'a UsageReports, node: &NodeId) -> Result<&'a UsageReport, String> {
+    let found = reports.get(node).ok_or("its replica returned nothing for it")?;
+    found.as_ref().map_err(Clone::clone)
+}
+
+fn of_node(node: Node, reports: &UsageReports) -> NodeUsage {
+    let report = report(reports, &node.id);
+    NodeUsage {
+        id: node.id,
+        name: node.name,
+        cpu_total_milli: u64::from(node.facts.threads) * 1000,
+        memory_total_bytes: node.facts.memory_bytes,
+        usage: report.as_ref().ok().map(|report| report.node),
+        error: report.err(),
+    }
+}
+
+fn of_instance(instance: Placed, reports: &UsageReports) -> InstanceUsage {
+    let report = report(reports, &instance.node);
+    let usage = report.as_ref().ok().and_then(|report| report.instances.get(instance.id.as_str()));
+    let limit = |amount: u64| (amount > 0).then_some(amount);
+    InstanceUsage {
+        usage: usage.copied(),
+        error: report.err(),
+        id: instance.id,
+        name: instance.name,
+        workload: instance.workload,
+        tenant: instance.tenant,
+        node_name: instance.node_name,
+        cpu_limit_milli: limit(instance.resources.cpu_limit_milli),
+        memory_limit_bytes: limit(instance.resources.memory_limit_bytes),
+    }
+}

@@ -1,0 +1,79 @@
+//! Where instances run, for modules that reach them through their nodes.
+
+use std::collections::BTreeMap;
+
+use palisade_contract::{Code, Error, InstanceId, NodeId, Result, node::InstanceResources};
+use palisade_state::View;
+
+use crate::{
+    lookup,
+    records::{INSTANCES, InstanceRow},
+};
+
+/// An instance that has a node.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Placed {
+    /// Its id.
+    pub id: InstanceId,
+    /// Its name.
+    pub name: String,
+    /// Its workload's name.
+    pub workload: String,
+    /// Its tenant.
+    pub tenant: String,
+    /// Its node.
+    pub node: NodeId,
+    /// Its node's name.
+    pub node_name: String,
+    /// Its ports on the node, by name.
+    pub ports: BTreeMap<String, u16>,
+    /// Its requests and limits.
+    pub resources: InstanceResources,
+}
+
+fn placed(row: &InstanceRow) -> Option<Placed> {
+    let place = row.place.clone()?;
+    Some(Placed {
+        id: row.id.clone(),
+        name: row.name.clone(),
+        workload: row.workload_name.clone(),
+        tenant: row.tenant.clone(),
+        node: place.node,
+        node_name: place.node_name,
+        ports: place.ports,
+        resources: place.limits,
+    })
+}
+
+/// An instance by id or name, of a tenant or of any.
+///
+/// # Errors
+/// `NOT_FOUND`; `CONFLICT` if several tenants use the name; `INVALID_STATE` if it has no node yet.
+pub fn find(view: &View, id_or_name: &str, tenant: Option<&String>) -> Result<Placed> {
+    let row = lookup::instance(view, id_or_name, tenant)?.value;
+    placed(&row).ok_or_else(|| {
+        Error::new(Code::InvalidState, format!("{} is not running: it waits for a node", row.name))
+            .hint(format!("`palisade instance show {}` says why", row.name))
+    })
+}
+
+/// The placed, unfinished instances of one workload or of all, of a tenant or of any.
+///
+/// # Errors
+/// `NOT_FOUND` or `CONFLICT` for the workload.
+pub fn list(view: &View, workload: Option<&str>, tenant: Option<&String>) -> Result<Vec<Placed>> {
+    let wanted = |row: &InstanceRow| {
+        let is_wanted = !row.finished && tenant.is_none_or(|tenant| *tenant == row.tenant);
+        is_wanted.then(|| placed(row)).flatten()
+    };
+    if let Some(name) = workload {
+        let workload = lookup::workload(view, name, tenant)?.value.id;
+        return Ok(lookup::instances_of(view, &workload)?.iter().filter_map(wanted).collect());
+    }
+    let mut found = Vec::new();
+    for row in INSTANCES.behind(view, "") {
+        found.extend(wanted(&row?.1.value));
+    }
+    Ok(found)
+}
