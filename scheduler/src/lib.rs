@@ -1,7 +1,7 @@
-//! Shard ownership and the reconciler loop, migrations, the node controllers, and placement.
+//! Shard ownership, the reconciler loop, migrations, node controllers and placement.
 //!
-//! **Architecture invariant:** `placement` is pure; the rest touches the world through the ports of
-//! its context alone.
+//! **Architecture invariant:** `placement` is pure. Everything else performs I/O only through the
+//! ports of its context.
 
 pub mod migrate;
 mod node_controllers;

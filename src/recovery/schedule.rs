@@ -223,6 +223,7 @@ fn read(view: &View) -> Result<Scheduled> {
 /// A successful backup.
 #[derive(Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "SuccessfulBackup")]
 struct Good {
     /// When the backup was created.
     at: String,
@@ -236,6 +237,7 @@ struct Good {
 /// A failure with no successful backup since.
 #[derive(Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "FailedBackup")]
 struct Failed {
     at: String,
     error: String,
@@ -244,6 +246,7 @@ struct Failed {
 /// The status of scheduled backups.
 #[derive(Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "BackupStatus")]
 pub(super) struct Backed {
     /// Hours between backups on the responding replica; null if it has no schedule.
     every_hours: Option<u32>,

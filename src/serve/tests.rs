@@ -111,7 +111,7 @@ async fn a_module_that_does_not_start_stops_those_before_it_and_is_told_whole() 
     assert_eq!(failure.exit, Exit::Conflict);
     assert_eq!(
         failure.detail,
-        "cannot start the modules: module three did not start: its port is taken"
+        "cannot start the modules: module three failed to start: its port is taken"
     );
     assert_eq!(failure.hint.as_deref(), Some("choose another port"));
 }

@@ -124,7 +124,7 @@ fn of_two_tenants_workloads_with_one_name_each_is_meant_by_its_tenant() {
         admin(&["workload", "apply", "--no-wait", "--tenant", tenant, "-f", spec]).ok();
     }
     let scale = ["workload", "scale", "web", "2", "--no-wait"];
-    admin(&scale).ends(4).says(&["of several tenants", "name the tenant"]);
+    admin(&scale).ends(4).says(&["more than one tenant", "specify the tenant"]);
     admin(&[&scale[..], &["--tenant", "other"]].concat()).ok();
     let shown = admin(&["-o", "json", "workload", "ls", "--tenant", "other"]).json();
     assert_eq!((list(&shown, "").len(), &shown[0]["count"]), (1, &json!(2)));

@@ -3,11 +3,17 @@
 //!
 //! `PALISADE_GOLDEN=write cargo test -p palisade --test product surface` writes the file of this release when it is missing.
 
-use std::{collections::BTreeSet, fs, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+};
 
 use serde_json::Value;
 
-const RELEASES: [&str; 1] = ["surface-0.1.0.txt"];
+/// Each release's file, and the schemas renamed since: lines of `<released name> <current name>`.
+/// Schema names do not appear on the wire, so a renamed schema is compared under its released name.
+const RELEASES: [(&str, &str); 1] = [("surface-0.1.0.txt", include_str!("renamed_schemas.txt"))];
 
 /// What there is, and what a caller must send.
 #[derive(Default)]
@@ -18,6 +24,8 @@ struct Surface {
 
 struct Walk<'a> {
     doc: &'a Value,
+    /// The released name of each renamed schema, by its current name.
+    released_names: BTreeMap<&'a str, &'a str>,
     surface: Surface,
     /// Schemas by name that were told, as asked or given.
     told: BTreeSet<(&'a str, bool)>,
@@ -34,8 +42,10 @@ impl<'a> Walk<'a> {
     /// `is_asked`: the caller sends it. What has a name is told once.
     fn schema(&mut self, schema: &'a Value, at: &str, is_asked: bool) {
         if let Some(name) = schema["$ref"].as_str().and_then(|at| at.rsplit('/').next()) {
+            let is_first = self.told.insert((name, is_asked));
+            let name = self.released_names.get(name).copied().unwrap_or(name);
             self.surface.there.insert(format!("{at} -> {name}"));
-            if self.told.insert((name, is_asked)) {
+            if is_first {
                 let at = format!("{} {name} ", if is_asked { "ASKED" } else { "GIVEN" });
                 self.schema(self.resolved(schema), &at, is_asked);
             }
@@ -101,8 +111,10 @@ impl<'a> Walk<'a> {
     }
 }
 
-fn surface(doc: &Value) -> Surface {
-    let mut walk = Walk { doc, surface: Surface::default(), told: BTreeSet::new() };
+fn surface(doc: &Value, renamed: &str) -> Surface {
+    let pairs = renamed.lines().map(|line| line.split_once(' ').unwrap());
+    let released_names = pairs.map(|(released, current)| (current, released)).collect();
+    let mut walk = Walk { doc, released_names, surface: Surface::default(), told: BTreeSet::new() };
     for (path, operations) in doc["paths"].as_object().unwrap() {
         for (verb, operation) in operations.as_object().unwrap() {
             walk.operation(&format!("{} {path}", verb.to_uppercase()), operation);
@@ -128,14 +140,28 @@ fn broken(before: &[&str], now: &Surface) -> Vec<String> {
         .collect()
 }
 
-fn today() -> Surface {
-    surface(&serde_json::from_str(include_str!("../../api/server/openapi.json")).unwrap())
+fn document() -> Value {
+    serde_json::from_str(include_str!("../../api/server/openapi.json")).unwrap()
+}
+
+/// The generator appends a number when two types have the same name. Which of them gets the number
+/// depends on the order of the routes, so such a name would change under generated clients.
+#[test]
+fn no_schema_is_a_numbered_duplicate() {
+    let doc = document();
+    let schemas = doc["components"]["schemas"].as_object().unwrap();
+    let is_duplicate = |name: &&String| {
+        let stem = name.trim_end_matches(|c: char| c.is_ascii_digit());
+        stem != *name && schemas.contains_key(stem)
+    };
+    let numbered: Vec<&String> = schemas.keys().filter(is_duplicate).collect();
+    assert!(numbered.is_empty(), "name these with #[schemars(rename = ...)]: {numbered:?}");
 }
 
 #[test]
 fn callers_of_each_release_are_served_as_before() {
-    let now = today();
-    for release in RELEASES {
+    for (release, renamed) in RELEASES {
+        let now = surface(&document(), renamed);
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(release);
         if std::env::var_os("PALISADE_GOLDEN").is_some() && !file.exists() {
             let lines = now.there.iter().chain(&now.must);
@@ -149,13 +175,13 @@ fn callers_of_each_release_are_served_as_before() {
 
 #[test]
 fn what_callers_would_miss_is_found() {
-    let now = today();
+    let now = surface(&document(), "");
     let before: Vec<String> = now.there.iter().chain(&now.must).cloned().collect();
     let before: Vec<&str> = before.iter().map(String::as_str).collect();
     let with = |change: fn(&mut Value)| {
-        let mut doc = serde_json::from_str(include_str!("../../api/server/openapi.json")).unwrap();
+        let mut doc = document();
         change(&mut doc);
-        broken(&before, &surface(&doc))
+        broken(&before, &surface(&doc, ""))
     };
     assert_eq!(with(|_| ()), Vec::<String>::new());
     let gone = with(|doc| {

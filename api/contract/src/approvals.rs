@@ -14,13 +14,14 @@ use crate::{
     method::{Method, Resource},
 };
 
-/// One thing that a batch is to do.
+/// One operation in an approval batch.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "ApprovalScopeItem")]
 pub struct Scoped {
-    /// To what, such as `workload/web`; of a command, `node/<id>`.
+    /// The target, such as `workload/web`, or `node/<id>` for a command.
     pub subject: String,
-    /// What: the name of a method such as `workloads.remove`, or a kind of command.
+    /// The operation: a method name such as `workloads.remove`, or a command kind.
     pub kind: String,
 }
 

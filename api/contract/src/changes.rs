@@ -28,85 +28,92 @@ const CHANGES_MAX: usize = 200;
 /// Differences that are told of one change.
 const DIFFERENCES_MAX: usize = 200;
 
-/// What kind of change.
+/// The kind of change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "ChangeKind")]
 pub enum Became {
-    /// It was made.
+    /// The record was created.
     Created,
-    /// It was changed.
+    /// The record was updated.
     Changed,
-    /// It went.
+    /// The record was removed.
     Removed,
 }
 
-/// A field that differs.
+/// A field that changed.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "FieldChange")]
 pub struct Difference {
-    /// Where in the stored record, a JSON pointer.
+    /// JSON Pointer to the field in the stored record.
     pub pointer: String,
-    /// What was there; null: nothing.
+    /// The old value, or null if there was none.
     pub before: Value,
-    /// What is there; null: nothing.
+    /// The new value, or null if there is none.
     pub after: Value,
 }
 
-/// A call that made a change.
+/// An API call that caused a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "ChangeCause")]
 pub struct By {
-    /// Who called.
+    /// The caller.
     pub actor: String,
-    /// Which method.
+    /// The method that was called.
     pub method: String,
-    /// The request.
+    /// The request ID.
     pub request_id: String,
-    /// Its record in the audit chain.
+    /// Sequence number of the call's audit record.
     pub audit_seq: u64,
 }
 
-/// A change of a record.
+/// One change to a record.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "RecordChange")]
 pub struct Change {
-    /// The record's id.
+    /// The ID of the record.
     pub id: String,
-    /// The revision that made it.
+    /// The revision at which the change was committed.
     pub revision: u64,
-    /// When, by the cluster's clock; absent: not known here.
+    /// Time of the change by the cluster clock. Absent if this replica does not know it.
     pub at: Option<String>,
-    /// What kind of change.
+    /// The kind of change.
     pub what: Became,
-    /// The number of the record's version: 1, 2, 3 …; of the last one where it went.
+    /// The version number of the record, starting at 1. For a removal, the last version.
     pub version: u64,
-    /// The calls that asked for it, none where the control plane made it by itself; absent: not known here.
+    /// The calls that caused the change. Empty if the control plane made the change itself, and
+    /// absent if this replica does not know.
     pub by: Option<Vec<By>>,
-    /// What differs from the version before; absent: that one is not known here.
+    /// Differences from the previous version. Absent if this replica does not have that version.
     pub differences: Option<Vec<Difference>>,
 }
 
 /// A range of revisions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "RevisionRange")]
 pub struct Unknown {
-    /// The first.
+    /// The first revision.
     pub from: u64,
-    /// The last.
+    /// The last revision.
     pub to: u64,
 }
 
-/// What became of a record.
+/// The change history of a record.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "ChangeHistory")]
 pub struct Changes {
-    /// Oldest first; the newest 200.
+    /// The latest 200 changes, oldest first.
     pub items: Vec<Change>,
-    /// There are older ones.
+    /// Whether older changes exist.
     pub older: bool,
-    /// What ended before this revision is not known to the replica that answers.
+    /// The responding replica has no history of versions that ended before this revision.
     pub known_from: u64,
-    /// Nor what ended in these.
+    /// Further revision ranges for which the replica has no history.
     pub unknown: Vec<Unknown>,
 }
 
@@ -153,7 +160,8 @@ impl<V: Serialize + DeserializeOwned + 'static> Subject<V> {
         let names = self.names(table, asked, &versions)?;
         if names.is_empty() {
             return Err(Error::not_found(self.kind, asked).hint(format!(
-                "no {} of this name or id was there since revision {known_from}, from which on this replica knows",
+                "no {} with this name or ID has existed since revision {known_from}, where this \
+                 replica's history starts",
                 self.kind
             )));
         }
@@ -209,8 +217,10 @@ impl<V: Serialize + DeserializeOwned + 'static> Subject<V> {
         }
         if tenants.len() > 1 {
             let kind = self.kind;
-            let message = format!("there is more than one {kind} {asked:?}, of several tenants");
-            return Err(Error::new(Code::Conflict, message).hint("name the tenant, or use the id"));
+            let message = format!("more than one tenant has a {kind} named {asked:?}");
+            return Err(
+                Error::new(Code::Conflict, message).hint("specify the tenant, or use the ID")
+            );
         }
         Ok(names)
     }

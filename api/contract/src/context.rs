@@ -171,9 +171,10 @@ impl MethodContext {
     pub fn check_if_match(&self, revision: u64) -> Result<()> {
         let Some(IfMatch { revision: wanted, held }) = &self.if_match else { return Ok(()) };
         if *wanted != revision {
-            let detail = format!("the record is at revision {revision}, If-Match names {wanted}");
+            let detail =
+                format!("the record is at revision {revision}, but If-Match specifies {wanted}");
             return Err(Error::new(Code::PreconditionFailed, detail)
-                .hint("read it again and repeat the change on what you find"));
+                .hint("read the record again and reapply your change"));
         }
         held.store(true, Ordering::Relaxed);
         Ok(())
@@ -186,10 +187,11 @@ impl MethodContext {
             return Ok(());
         }
         let detail = format!(
-            "If-Match names revision {revision}, and this call has no record to compare it with"
+            "If-Match specifies revision {revision}, but this call has no record to compare it \
+             with"
         );
         Err(Error::new(Code::PreconditionFailed, detail)
-            .hint("nothing was changed; leave If-Match out to make the call without a condition"))
+            .hint("nothing was changed; omit If-Match to make the call unconditionally"))
     }
 }
 

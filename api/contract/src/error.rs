@@ -80,14 +80,14 @@ impl fmt::Display for Code {
     }
 }
 
-/// One problem of the input.
+/// One validation error in the input.
 #[derive(
     Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema,
 )]
 pub struct Problem {
-    /// JSON Pointer (RFC 6901) to the place; empty: the whole document.
+    /// JSON Pointer (RFC 6901) to the invalid value. Empty for the whole document.
     pub pointer: String,
-    /// What is wrong there and what is allowed.
+    /// What is wrong, and which values are allowed.
     pub message: String,
 }
 
@@ -179,7 +179,7 @@ impl Error {
     pub fn internal(source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
         Self::new(
             Code::Internal,
-            "an internal error; the replica's log has the cause under the request id",
+            "internal error; search the replica's log for the request ID to find the cause",
         )
         .caused_by(source)
     }
@@ -216,22 +216,24 @@ impl From<StoreError> for Error {
         let (code, hint) = match &error {
             StoreError::NoQuorum { .. } => (
                 Code::NoQuorum,
-                "most replicas must run and reach each other: look at `palisade cluster status`",
+                "a majority of replicas must be running and able to reach each other; check \
+                 `palisade cluster status`",
             ),
             StoreError::Unknown => (
                 Code::Unavailable,
-                "repeat the request with the same Idempotency-Key: it is never applied twice",
+                "retry the request with the same Idempotency-Key; it will not be applied twice",
             ),
             StoreError::NoSpace(_) => {
-                (Code::NoSpace, "make room on the leader's disk: writes go on by themselves")
+                (Code::NoSpace, "free up space on the leader's disk; writes resume automatically")
             }
             StoreError::NotReached { .. } => (
                 Code::Unavailable,
-                "ask for a revision that the cluster has answered, or wait until it gets there",
+                "request a revision that the cluster has already returned, or wait until it \
+                 reaches this one",
             ),
-            StoreError::Behind { .. } => (Code::Unavailable, "try again, or ask another replica"),
+            StoreError::Behind { .. } => (Code::Unavailable, "try again, or use another replica"),
             StoreError::TooLarge(_) => (Code::TooLarge, "split the request"),
-            _ => (Code::Unavailable, "ask another replica"),
+            _ => (Code::Unavailable, "use another replica"),
         };
         Self::new(code, error.to_string()).hint(hint)
     }

@@ -98,8 +98,8 @@ pub(crate) fn of_kind<T: ?Sized + 'static>(
     let typed = |one: &Extension| {
         one.registered().ok_or_else(|| {
             let wanted = std::any::type_name::<T>();
-            Error::new(Code::InvalidConfig, format!("extension {one} is no {wanted}"))
-                .hint(format!("make it with `Extension::new::<{wanted}>`"))
+            Error::new(Code::InvalidConfig, format!("extension {one} is not a {wanted}"))
+                .hint(format!("create it with `Extension::new::<{wanted}>`"))
         })
     };
     all.iter().filter(|one| one.kind == kind).map(typed).collect()

@@ -47,9 +47,10 @@ pub trait Check {
     fn check(&self, _at: &str, _problems: &mut Problems) {}
 }
 
-/// The input of a method that takes none.
+/// An empty input.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "EmptyRequest")]
 pub struct Nothing {}
 
 impl Check for Nothing {}
@@ -170,8 +171,12 @@ impl Walker<'_> {
             }
         }
         if !has_type(schema, value) {
-            let is = if is_secret(schema) { "something else".to_owned() } else { describe(value) };
-            problems.add(at, format!("must be {}, is {is}", type_words(schema)));
+            let is = if is_secret(schema) {
+                "a value of another type".to_owned()
+            } else {
+                describe(value)
+            };
+            problems.add(at, format!("must be {}, got {is}", type_words(schema)));
             return;
         }
         self.constants(schema, value, at, problems);
@@ -194,23 +199,23 @@ impl Walker<'_> {
         {
             let words: Vec<String> = allowed.iter().map(ToString::to_string).collect();
             problems
-                .add(at, format!("must be one of {}, is {}", words.join(", "), describe(value)));
+                .add(at, format!("must be one of {}, got {}", words.join(", "), describe(value)));
         }
         if let Some(constant) = schema.get("const")
             && constant != value
         {
-            problems.add(at, format!("must be {constant}, is {}", describe(value)));
+            problems.add(at, format!("must be {constant}, got {}", describe(value)));
         }
         if let Some(number) = value.as_f64() {
             if let Some(least) = schema.get("minimum").and_then(Value::as_f64)
                 && number < least
             {
-                problems.add(at, format!("must be at least {least}, is {value}"));
+                problems.add(at, format!("must be at least {least}, got {value}"));
             }
             if let Some(most) = schema.get("maximum").and_then(Value::as_f64)
                 && number > most
             {
-                problems.add(at, format!("must be at most {most}, is {value}"));
+                problems.add(at, format!("must be at most {most}, got {value}"));
             }
         }
     }
@@ -241,11 +246,11 @@ impl Walker<'_> {
             .collect();
         if strings.len() > 1 && !value.is_object() {
             problems
-                .add(at, format!("must be one of {}, is {}", strings.join(", "), describe(value)));
+                .add(at, format!("must be one of {}, got {}", strings.join(", "), describe(value)));
             return;
         }
         if let Some(wanted) = self.types(options, value) {
-            problems.add(at, format!("must be of type {wanted}, is {}", describe(value)));
+            problems.add(at, format!("must be of type {wanted}, got {}", describe(value)));
             return;
         }
         let Problems { found, unknown } = best.unwrap_or_default();
@@ -294,7 +299,7 @@ impl Walker<'_> {
         let required = schema.get("required").and_then(Value::as_array);
         for name in required.into_iter().flatten().filter_map(Value::as_str) {
             if !fields.contains_key(name) {
-                problems.add(At::Field(&at, name), "is required and missing");
+                problems.add(At::Field(&at, name), "is required");
             }
         }
     }
@@ -348,7 +353,7 @@ fn type_words(schema: &Value) -> String {
             let names: Vec<&str> = names.iter().filter_map(Value::as_str).collect();
             format!("of type {}", names.join(" or "))
         }
-        _ => "something else".to_owned(),
+        _ => "a value of another type".to_owned(),
     }
 }
 
@@ -374,6 +379,7 @@ fn describe(value: &Value) -> String {
 /// # Errors
 /// `INVALID_INPUT` with the line and column.
 pub fn parse_json(bytes: &[u8]) -> Result<Value> {
-    serde_json::from_slice(bytes)
-        .map_err(|error| Error::new(Code::InvalidInput, format!("the body is not JSON: {error}")))
+    serde_json::from_slice(bytes).map_err(|error| {
+        Error::new(Code::InvalidInput, format!("the body is not valid JSON: {error}"))
+    })
 }

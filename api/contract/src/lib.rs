@@ -1,7 +1,7 @@
-//! The module contract: what a module is, what it is given, and the words it shares with others.
+//! The module contract: the traits that a module implements, its context, and the shared types.
 //!
-//! **Architecture invariant:** no transport and no consensus in here. A module reaches the rest of
-//! the system only through the ports on its context.
+//! **Architecture invariant:** this crate contains no transport or consensus code. A module reaches
+//! the rest of the system only through the ports on its context.
 
 pub mod access;
 pub mod approvals;
@@ -18,7 +18,7 @@ pub mod host;
 pub mod id;
 pub mod input;
 pub mod instance_options;
-pub mod life;
+pub mod lifecycle;
 pub mod method;
 pub mod module;
 pub mod node;
@@ -40,7 +40,9 @@ pub use events::{CloudEvent, EventSink};
 pub use extension::{Extension, Registered};
 pub use id::{CommandId, InstanceId, NodeId, SessionId, WorkloadId};
 pub use input::{Check, Nothing, Problems};
-pub use life::Running;
+/// The released name of [`lifecycle`].
+pub use lifecycle as life;
+pub use lifecycle::Running;
 pub use method::{Binding, Handler, Method, MethodKind, Resource, Verb, Watched};
 pub use module::{
     Catalog, CliVerb, Finding, Migration, Module, Periodic, Reconciler, Run, Severity, ShardBy,

@@ -285,33 +285,33 @@ pub struct Catalog {
     pub resource_types: Vec<&'static str>,
 }
 
-/// How bad a finding is.
+/// The severity of a finding.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// The report is not ok.
+    /// A problem that makes the report fail.
     Error,
-    /// Look at it.
+    /// A problem that needs attention.
     Warning,
-    /// Good to know.
+    /// For information only.
     Info,
 }
 
-/// Something that an operator can act on.
+/// A problem or notice reported by `palisade doctor`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Finding {
-    /// For example `nodes.lost`.
+    /// The name of the check, such as `nodes.lost`.
     pub check: String,
-    /// How bad it is.
+    /// The severity.
     pub severity: Severity,
-    /// What is so.
+    /// What the check found.
     pub message: String,
-    /// What to do, spelled out.
+    /// How to fix it.
     pub fix: String,
-    /// How many things it concerns.
+    /// Number of affected resources.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
 }

@@ -11,35 +11,35 @@ use crate::{
     secrets::SecretUse,
 };
 
-/// Where a node is in its life. `schedulable` is a separate flag.
+/// The lifecycle phase of a node. `schedulable` is a separate flag.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum NodePhase {
-    /// Its certificate was issued; no session yet.
+    /// The node has a certificate, but its agent has not connected yet.
     Joining,
-    /// It has a session.
+    /// The agent is connected.
     Ready,
-    /// Its session broke and it may come back within the grace, or its agent cannot apply its spec.
+    /// The agent is disconnected but still within the grace period, or it cannot apply its spec.
     Unhealthy,
-    /// It did not come back within the grace.
+    /// The agent did not reconnect within the grace period.
     Lost,
-    /// Its instances are being moved away.
+    /// The node's instances are being moved to other nodes.
     Draining,
-    /// It was removed.
+    /// The node was removed.
     Retired,
 }
 
-/// The session through which a node is reached now.
+/// The current session of a node's agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeSession {
-    /// The session.
+    /// The session ID.
     pub id: SessionId,
-    /// The replica that holds it.
+    /// The replica that holds the session.
     pub replica: u64,
-    /// Which start of the agent.
+    /// Identifies the run of the agent process.
     pub agent_incarnation: String,
 }
 
@@ -47,41 +47,41 @@ pub struct NodeSession {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Node {
-    /// Its id.
+    /// The unique ID.
     pub id: NodeId,
-    /// Its name, unique among nodes that are not retired.
+    /// The node name, unique among nodes that are not retired.
     pub name: String,
-    /// The pool that it belongs to.
+    /// The pool that the node belongs to.
     pub pool: String,
-    /// The tenant that it belongs to; empty: the cluster.
+    /// The owning tenant. Empty for cluster-scoped resources.
     #[serde(default)]
     pub tenant: String,
-    /// Labels from its agent and from operators.
+    /// Labels set by the agent and by operators.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// Where it is in its life.
+    /// The current state.
     pub phase: NodePhase,
-    /// Whether new instances may be placed on it.
+    /// Whether new instances can be placed on the node.
     pub schedulable: bool,
-    /// How it is reached.
+    /// The agent's current session.
     #[serde(default)]
     pub session: Option<NodeSession>,
-    /// Logical milliseconds at which its session broke.
+    /// Time at which the agent disconnected, in logical milliseconds.
     #[serde(default)]
     pub disconnected_at_ms: Option<u64>,
-    /// What the machine is.
+    /// Hardware and system information.
     pub facts: HostFacts,
-    /// SHA-256 of the SPKI of its current certificate, hex; then of the one before.
+    /// Hex SHA-256 hashes of the public keys (SPKI) of the current and the previous certificate.
     #[serde(default)]
     pub keys: Vec<String>,
-    /// Wall-clock milliseconds at which it joined.
+    /// Time at which the node joined, in Unix milliseconds.
     pub joined_at_ms: u64,
-    /// The version of its agent.
+    /// The agent version.
     #[serde(default)]
     pub agent_version: String,
 }
 
-/// What a machine is, as its agent reports it.
+/// Hardware and system information reported by a node's agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct HostFacts {
@@ -93,9 +93,9 @@ pub struct HostFacts {
     pub kernel: String,
     /// Architecture.
     pub arch: String,
-    /// SMBIOS product UUID; empty when it cannot be read.
+    /// SMBIOS product UUID. Empty if it cannot be read.
     pub product_uuid: String,
-    /// The kernel's boot id.
+    /// The kernel's boot ID.
     pub boot_id: String,
     /// CPU model.
     pub cpu_model: String,
@@ -107,23 +107,23 @@ pub struct HostFacts {
     pub threads: u32,
     /// Memory in bytes.
     pub memory_bytes: u64,
-    /// Thousandths of a CPU thread that workloads may have; 0: all.
+    /// CPU available to workloads, in thousandths of a thread. 0 means all.
     pub offered_cpu_milli: u64,
-    /// Memory that workloads may have; 0: all.
+    /// Memory available to workloads, in bytes. 0 means all.
     pub offered_memory_bytes: u64,
     /// Block devices.
     pub disks: Vec<Disk>,
     /// Network interfaces.
     pub interfaces: Vec<Interface>,
-    /// Drivers that work on it.
+    /// Drivers available on the node.
     pub drivers: Vec<String>,
-    /// First port that instances may be given.
+    /// First port of the range assigned to instances.
     pub port_first: u16,
-    /// Last port that instances may be given.
+    /// Last port of the range assigned to instances.
     pub port_last: u16,
-    /// The address under which its instances are reached.
+    /// The address at which the node's instances are reachable.
     pub address: String,
-    /// Isolation features: `enforced`, or why not.
+    /// For each isolation feature, `enforced` or the reason why it is not.
     pub isolation: BTreeMap<String, String>,
     /// Labels from the agent's configuration.
     pub labels: BTreeMap<String, String>,
@@ -167,19 +167,20 @@ pub struct Gpu {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Disk {
-    /// Its name.
+    /// The name.
     pub name: String,
-    /// Its size.
+    /// Size in bytes.
     pub size_bytes: u64,
-    /// Whether it spins.
+    /// Whether the device is a rotational disk.
     pub rotational: bool,
 }
 
 /// A network interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
+#[schemars(rename = "NetworkInterface")]
 pub struct Interface {
-    /// Its name.
+    /// The name.
     pub name: String,
     /// Hardware address.
     pub mac: String,
@@ -187,115 +188,116 @@ pub struct Interface {
     pub addresses: Vec<String>,
 }
 
-/// What an agent reports of its convergence.
+/// The status that an agent reports while applying its spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct NodeStatus {
-    /// The generation that it converges to.
+    /// The spec generation that the agent is applying.
     pub generation: u64,
-    /// Every instance that it knows.
+    /// All instances known to the agent.
     pub instances: Vec<InstanceStatus>,
-    /// What it could not do.
+    /// Problems that the agent encountered.
     pub conditions: Vec<Condition>,
     /// The digest of the image that each container was started from.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub images: BTreeMap<InstanceId, String>,
 }
 
-/// What one instance does, as its agent sees it.
+/// The status of an instance, as reported by its agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct InstanceStatus {
     /// The instance.
     pub id: InstanceId,
-    /// What it does.
+    /// The current phase.
     pub phase: InstancePhase,
-    /// Its process; 0: none.
+    /// The process ID, or 0 if no process is running.
     #[serde(default)]
     pub pid: u32,
-    /// Wall-clock milliseconds of the node at which its process began.
+    /// Start time of the process by the node's clock, in Unix milliseconds.
     #[serde(default)]
     pub started_at_ms: u64,
-    /// How often its process was started again.
+    /// Number of restarts.
     #[serde(default)]
     pub restarts: u32,
-    /// How its process last ended.
+    /// The most recent exit of the process.
     #[serde(default)]
     pub last_exit: Option<Exit>,
-    /// What is wrong; empty: nothing.
+    /// A description of the current problem. Empty if there is none.
     #[serde(default)]
     pub message: String,
-    /// A word for what is wrong, such as `COMMAND_NOT_FOUND`.
+    /// A machine-readable code for the problem, such as `COMMAND_NOT_FOUND`.
     #[serde(default)]
     pub code: String,
-    /// The spec version that its process was started from.
+    /// The spec version that the process was started from.
     #[serde(default)]
     pub spec_version: u64,
 }
 
-/// How a process ended.
+/// How a process exited.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Exit {
     /// Exit code.
     pub code: i32,
-    /// Signal, or 0.
+    /// The signal that ended the process, or 0.
     pub signal: i32,
-    /// Wall-clock milliseconds of the node.
+    /// Exit time by the node's clock, in Unix milliseconds.
     pub at_ms: u64,
-    /// It had more memory than it may.
+    /// Whether the process exceeded its memory limit.
     #[serde(default)]
     pub out_of_memory: bool,
 }
 
-/// What an instance does.
+/// The lifecycle phase of an instance.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "camelCase")]
 pub enum InstancePhase {
-    /// No node yet, or its node has not begun.
+    /// Not placed yet, or not yet started by its node.
     Pending,
-    /// Runs; its health is not known yet.
+    /// Running, with health not yet known.
     Starting,
-    /// Runs and is healthy.
+    /// Running and healthy.
     Healthy,
-    /// Runs and fails its health check.
+    /// Running, but failing its health check.
     Unhealthy,
-    /// Is being stopped.
+    /// Being stopped.
     Stopping,
-    /// Ended with success and is not started again.
+    /// Exited successfully and will not be restarted.
     Exited,
-    /// Ended with an error, or could not start.
+    /// Exited with an error, or failed to start.
     Failed,
-    /// Ended too often; waits before the next try.
+    /// Exited too often, and is waiting for the next restart.
     CrashLoop,
-    /// Wanted offline, and down.
+    /// Stopped because the desired state is `offline`.
     Stopped,
-    /// Its node is lost.
+    /// The instance's node is lost.
     Lost,
 }
 
-/// Something that an agent could not do.
+/// A problem reported by an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Condition {
-    /// A word for it.
+    /// A machine-readable code.
     pub code: String,
-    /// A sentence.
+    /// A human-readable description.
     pub message: String,
 }
 
-/// Whether something is to run.
+/// The desired run state.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "DesiredState")]
 pub enum Wanted {
-    /// It runs.
+    /// Keep the instances running.
     #[default]
     Up,
-    /// It does not.
+    /// Keep the instances stopped.
     Offline,
 }
 
@@ -305,31 +307,31 @@ pub enum Wanted {
 pub struct InstanceSpec {
     /// The instance.
     pub id: InstanceId,
-    /// Its name.
+    /// The name.
     pub name: String,
-    /// The name of its workload.
+    /// The workload name.
     pub workload: String,
-    /// Changes when its process must be replaced.
+    /// Changes when the process must be replaced.
     pub spec_version: u64,
-    /// Whether it is to run.
+    /// The desired run state.
     pub wanted: Wanted,
     /// The driver.
     pub driver: String,
-    /// argv.
+    /// The program and its arguments.
     pub command: Vec<String>,
-    /// Environment.
+    /// Environment variables.
     #[serde(default)]
     pub env: BTreeMap<String, String>,
-    /// Variables of the environment that hold secrets, by name; what they hold is not here.
+    /// Environment variables that refer to secrets. The secret values are not included.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secret_env: BTreeMap<String, SecretUse>,
-    /// Working directory; empty: its own.
+    /// Working directory. Empty means the instance directory.
     #[serde(default)]
     pub working_dir: String,
-    /// User; empty: the agent's.
+    /// The user to run as. Empty means the agent's user.
     #[serde(default)]
     pub user: String,
-    /// Limits.
+    /// Resource requests and limits.
     #[serde(default)]
     pub resources: InstanceResources,
     /// Ports by name.
@@ -342,15 +344,15 @@ pub struct InstanceSpec {
     pub restart: RestartPolicy,
     /// Stop signal, such as `SIGTERM`.
     pub stop_signal: String,
-    /// How long it may take to stop.
+    /// Time allowed for a graceful stop, in milliseconds.
     pub stop_grace_ms: u64,
     /// Labels.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// Files written into its directory before it starts.
+    /// Files written to the instance directory before the instance starts.
     #[serde(default)]
     pub files: BTreeMap<String, String>,
-    /// The fence under which it was allocated.
+    /// The fencing token under which the instance was allocated.
     #[serde(default)]
     #[schemars(with = "FenceShape")]
     pub fence: Fence,
@@ -363,7 +365,7 @@ pub fn with_secrets(driver: &str) -> String {
     format!("{driver}.secrets")
 }
 
-/// The kernel's fence as a schema shows it: the kernel itself knows of no schemas.
+/// A fencing token.
 #[derive(JsonSchema)]
 #[schemars(rename = "Fence")]
 #[expect(dead_code, reason = "a shape for schema generation, never built")]
@@ -373,88 +375,88 @@ struct FenceShape {
     index: u64,
 }
 
-/// Limits of one instance; 0: none.
+/// Resource requests and limits of an instance. 0 means none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct InstanceResources {
-    /// Thousandths of a CPU thread, charged.
+    /// Reserved CPU, in thousandths of a thread.
     pub cpu_request_milli: u64,
-    /// Thousandths of a CPU thread, at most.
+    /// CPU limit, in thousandths of a thread.
     pub cpu_limit_milli: u64,
-    /// Bytes, charged.
+    /// Reserved memory, in bytes.
     pub memory_request_bytes: u64,
-    /// Bytes, at most.
+    /// Memory limit, in bytes.
     pub memory_limit_bytes: u64,
-    /// Processes, at most.
+    /// Maximum number of processes.
     pub pids_max: u32,
 }
 
-/// How an agent finds out whether an instance is healthy.
+/// The health check of an instance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct HealthCheck {
-    /// What is asked.
+    /// The probe to run.
     pub probe: Probe,
-    /// How often.
+    /// Time between probes.
     pub interval_ms: u64,
-    /// How long one probe may take.
+    /// Time limit for one probe.
     pub timeout_ms: u64,
-    /// How long failures do not count after a start.
+    /// Time after a start during which failed probes are ignored.
     pub start_period_ms: u64,
-    /// Successes in a row that make it healthy.
+    /// Consecutive successes needed to mark the instance healthy.
     pub healthy_threshold: u32,
-    /// Failures in a row that make it unhealthy.
+    /// Consecutive failures needed to mark the instance unhealthy.
     pub unhealthy_threshold: u32,
 }
 
-/// One kind of health check.
+/// A health check probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum Probe {
-    /// GET answers 200 to 399.
+    /// Passes if an HTTP GET returns a status from 200 to 399.
     Http {
         /// The port.
         port: u16,
         /// The path.
         path: String,
     },
-    /// A connection is accepted.
+    /// Passes if a TCP connection is accepted.
     Tcp {
         /// The port.
         port: u16,
     },
-    /// A command ends with 0.
+    /// Passes if a command exits with code 0.
     Exec {
-        /// argv.
+        /// The program and its arguments.
         command: Vec<String>,
     },
 }
 
-/// When a process that ended is started again.
+/// When and how quickly a process is restarted after it exits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RestartPolicy {
-    /// In which cases.
+    /// Which exits cause a restart.
     pub mode: RestartMode,
-    /// First delay.
+    /// Delay before the first restart.
     pub backoff_initial_ms: u64,
-    /// Longest delay.
+    /// Maximum delay between restarts.
     pub backoff_max_ms: u64,
-    /// Ends within the window that make a crash loop.
+    /// Number of exits within the crash loop window that count as a crash loop.
     pub crash_loop_threshold: u32,
-    /// The window.
+    /// The period over which exits are counted to detect a crash loop.
     pub crash_loop_window_ms: u64,
 }
 
-/// In which cases a process is started again.
+/// Which exits cause a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartMode {
-    /// However it ended.
+    /// Restart after every exit.
     #[default]
     Always,
-    /// When it ended with an error.
+    /// Restart only after a failure.
     OnFailure,
-    /// Not at all.
+    /// Never restart.
     Never,
 }

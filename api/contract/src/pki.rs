@@ -13,37 +13,38 @@ use crate::{error::Result, id::NodeId};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Ca {
-    /// SHA-256 of its public key (SPKI), hex.
+    /// Hex SHA-256 hash of the CA's public key (SPKI).
     pub key: String,
-    /// Its key identifier, which certificates that it issues name, hex.
+    /// The hex key identifier that appears in certificates issued by this CA.
     pub key_id: String,
-    /// Its certificate.
+    /// The CA certificate.
     pub pem: String,
-    /// A certificate of its key that the CA before it has signed, so that who trusts that one believes this one; empty:
-    /// there is none.
+    /// A certificate for this CA's key, signed by the previous CA, so that clients that trust the
+    /// previous CA accept this one. Empty if there is none.
     pub cross_pem: String,
-    /// Unix milliseconds.
+    /// Start of the validity period, in Unix milliseconds.
     pub not_before_ms: u64,
-    /// Unix milliseconds.
+    /// Start of the validity period, in Unix milliseconds.
     pub not_after_ms: u64,
 }
 
-/// How far a replacement of the cluster CA is.
+/// The phase of a cluster CA rotation.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "CaRotationPhase")]
 pub enum Phase {
-    /// None is on its way.
+    /// No rotation is in progress.
     #[default]
     Idle,
-    /// A new CA is to be made.
+    /// The new CA is being created.
     Adding,
-    /// Replicas get the new CA's key and trust both; the old one issues.
+    /// Replicas receive the new CA's key and trust both CAs. The old CA still issues certificates.
     Trusting,
-    /// The new one issues; both are trusted.
+    /// The new CA issues certificates. Both CAs are trusted.
     Issuing,
-    /// The new one alone is to be trusted.
+    /// The old CA is being removed from the trusted set.
     Dropping,
 }
 

@@ -267,13 +267,13 @@ pub trait Nodes: Send + Sync {
     }
 }
 
-/// A port that an instance asks for.
+/// A port requested by an instance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PortRequest {
-    /// Its name.
+    /// The name.
     pub name: String,
-    /// The port on the node; absent: any free one of the node's range.
+    /// A fixed port on the node. If absent, a free port from the node's range is assigned.
     #[serde(default)]
     pub fixed: Option<u16>,
 }
@@ -312,13 +312,14 @@ pub struct Demand {
     pub wake: (String, String),
 }
 
-/// Why nodes do not fit.
+/// The reason why an instance cannot be placed on a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "PlacementFailure")]
 pub struct Misfit {
-    /// The node's name.
+    /// The node name.
     pub node: String,
-    /// Why, in a clause.
+    /// Why the node was rejected.
     pub reason: String,
 }
 
@@ -346,7 +347,7 @@ pub enum Allocation {
     },
 }
 
-/// What a node holds and could hold.
+/// The capacity and allocations of a node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeCapacity {
@@ -354,7 +355,7 @@ pub struct NodeCapacity {
     pub capacity: BTreeMap<String, Value>,
     /// Resources by plugin.
     pub used: BTreeMap<String, Value>,
-    /// How many allocations it has.
+    /// Number of allocations.
     pub allocations: u64,
 }
 

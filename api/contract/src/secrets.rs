@@ -51,29 +51,30 @@ pub fn without_credentials(text: &str) -> Cow<'_, str> {
     if shown == text { text.into() } else { shown.into() }
 }
 
-/// A reference to a secret of the same tenant as what refers to it.
+/// A reference to a secret in the same tenant.
 #[derive(
     Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SecretRef {
-    /// The secret's name.
+    /// The name of the secret.
     pub secret: String,
 }
 
-/// A reference as it was resolved when a node's spec was written: which secret, and which version of it was there.
+/// A secret reference, resolved to the version that was current when the node's spec was written.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SecretUse {
-    /// The tenant; empty: the cluster.
+    /// The owning tenant. Empty for cluster-scoped resources.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub tenant: String,
-    /// The secret's name.
+    /// The name of the secret.
     pub secret: String,
-    /// Its version; 0: there was none.
+    /// The secret version, or 0 if the secret did not exist.
     #[serde(default)]
     pub version: u64,
-    /// The revision at which that version was set, so that a secret that was removed and set again is another.
+    /// The revision at which that version was set. It distinguishes a secret from an earlier,
+    /// removed one with the same name.
     #[serde(default)]
     pub revision: u64,
 }

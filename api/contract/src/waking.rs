@@ -75,7 +75,7 @@ async fn watch(cx: Context, waker: impl Waker, stop: oneshot::Receiver<()>) {
             Ok(()) => Some(now),
             // The next change is another try.
             Err(error) => {
-                tracing::debug!(%error, whom = waker.whom(), "nobody was woken");
+                tracing::debug!(%error, whom = waker.whom(), "failed to wake a reconciler");
                 None
             }
         };

@@ -1,7 +1,7 @@
-//! The envelope, REST, OpenAPI, and the agent gateway.
+//! The API server: the request pipeline (`envelope`), REST, OpenAPI and the agent gateway.
 //!
-//! **Architecture invariant:** this is the only room that knows REST. Modules reach it through the
-//! contract, state through the `Store` port.
+//! **Architecture invariant:** this is the only crate that serves REST. It reaches modules through
+//! the contract, and state through the `Store` port.
 #![allow(
     clippy::disallowed_macros,
     reason = "both selects of this crate are biased; the lint is raised at the crate, whatever allows stand nearer"
@@ -22,9 +22,9 @@ mod propose;
 mod rate;
 mod refused;
 mod rest;
-mod right;
 mod serve;
 mod stop;
+mod stream_access;
 mod trace;
 mod watch;
 

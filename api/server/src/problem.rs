@@ -125,7 +125,8 @@ pub fn document(error: &Error, status: StatusCode, instance: &str, request_id: &
 pub(crate) fn shown(error: &Error) -> String {
     match error.code {
         Code::Internal => {
-            "an internal error; the replica's log has the cause under the request id".to_owned()
+            "internal error; search the replica's log for the request ID to find the cause"
+                .to_owned()
         }
         _ => error.detail.clone(),
     }

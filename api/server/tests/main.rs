@@ -6,11 +6,11 @@
     reason = "tests and their support end at what they did not expect"
 )]
 
+mod approval;
 mod codes;
 mod commands;
 mod deadline;
 mod gateway;
-mod held;
 mod hostile;
 mod limits;
 mod lists;

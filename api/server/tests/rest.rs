@@ -421,7 +421,7 @@ async fn a_call_from_within_passes_the_same_steps() {
         .call("widgets.put", input, principal("admin"), CallOptions::default())
         .await
         .unwrap();
-    let Reply::Json(value) = made.reply else { panic!("not JSON") };
+    let Reply::Json(value) = made.reply else { panic!("not valid JSON") };
     assert_eq!(value["name"], "a");
     let unknown =
         envelope.call("widgets.putt", json!({}), principal("admin"), CallOptions::default()).await;

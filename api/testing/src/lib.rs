@@ -1,5 +1,5 @@
-//! A bench for tests of modules: the kernel in memory, nodes out of thin air, and reconcilers that
-//! are stepped by hand.
+//! A test harness for modules: an in-memory state machine, fake nodes, and reconcilers that the
+//! test runs step by step.
 #![allow(
     clippy::expect_used,
     clippy::panic,

@@ -157,7 +157,7 @@ fn the_registry_refuses_a_declaration_that_does_not_fit_its_method() {
         (put().args([CliArg::flag("pet", "")]), "field pet has two arguments"),
         (put().args([CliArg::flag("tame", "").required_unless("x")]), "names x"),
         (put().alias("show"), "registered twice"),
-        (put().wait(CliWait::new("put", |_| Progress::Done)), "must show one record"),
+        (put().wait(CliWait::new("put", |_| Progress::Done)), "must return one record"),
         (CliCommand::new("put", "pets.put").args([]), "path parameter pet needs"),
     ] {
         let module = Arc::new(Pets::<Pet>(group(command), PhantomData));

@@ -1,5 +1,5 @@
-//! Widgets that expire: a plugin with a table, methods, verbs, an event, a periodic reconciler, a migration, a self-check and a
-//! tenant's teardown.
+//! An example plugin that manages expiring widgets. It has a table, methods, CLI commands, an
+//! event, a periodic reconciler, a migration, a doctor check and tenant teardown.
 
 use std::{sync::Arc, time::Duration};
 
@@ -55,7 +55,7 @@ impl Shown {
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Put {
-    /// Its name.
+    /// The name.
     widget: String,
     /// Whose it is; filled in for who is bound to a tenant.
     #[serde(default)]
@@ -83,7 +83,7 @@ impl Check for Put {
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct One {
-    /// Its name.
+    /// The name.
     widget: String,
     #[serde(default)]
     tenant: String,

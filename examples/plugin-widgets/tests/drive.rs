@@ -267,7 +267,7 @@ fn its_verbs_are_like_all_others() {
         serde_json::from_str(&run("-o json widget show w1 --tenant acme", 0)).unwrap();
     let guarded = format!("--if-match {}", shown["revision"]);
     run(&format!("{put} blue {guarded}"), 0);
-    assert!(run(&format!("{put} green {guarded}"), 4).contains("If-Match names"));
+    assert!(run(&format!("{put} green {guarded}"), 4).contains("If-Match specifies"));
     assert_eq!(run("widget ls --filter colour=blue -o name", 0), "widget/acme/w1\n");
     run("widget put w1 --ttl-seconds 3600 --colour white", 0);
     for (name, colour) in run("widget ls -o name", 0).lines().zip(["white", "blue"]) {

@@ -23,6 +23,7 @@ const PAGE: usize = 1000;
 /// Which records.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "ExportAudit")]
 pub struct Asked {
     /// The first one; absent: the oldest that is kept.
     #[serde(default)]

@@ -1,4 +1,4 @@
-//! The audit module: signed checkpoints of the chain, its export, and verification without a network.
+//! The audit module: signed checkpoints of the audit chain, export, and offline verification.
 
 mod checkpoint;
 mod export;
@@ -34,10 +34,11 @@ pub struct AuditModule;
 /// The key with which this cluster signs.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "AuditSigningKey")]
 struct Key {
     /// As `palisade audit verify --key` takes it: `<name>+<id>+<base64>`.
     key: String,
-    /// Its name.
+    /// The name.
     name: String,
     /// The Ed25519 public key, hex.
     public_key: String,
@@ -46,6 +47,7 @@ struct Key {
 /// A checkpoint.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "AuditCheckpoint")]
 struct Shown {
     /// The last record.
     id: String,

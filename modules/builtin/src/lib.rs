@@ -1,8 +1,9 @@
-//! The built-in modules, put together in their order: by the binary, by a third party's, and by the simulator.
+//! Assembles the built-in modules in order, for the `palisade` binary, custom binaries and the
+//! simulator.
 //!
 //! # Invariants
-//! - `ORDER-1` The registration order, which is that of migrations, of starting and of merging NodeSpecs, is written in
-//!   one place, here: the built-in modules as [`ORDER`] has them, then whatever is added.
+//! - `ORDER-1` Registration order determines the order of migrations, startup and NodeSpec merging.
+//!   It is defined only here: the built-in modules as listed in [`ORDER`], then any added modules.
 
 use std::{sync::Arc, time::Duration};
 

@@ -10,7 +10,7 @@ use palisade_contract::{
 use palisade_scheduler::placement::cpumem;
 use palisade_state::View;
 
-use crate::books::{BOOKS, DEMANDS, DemandState, NodeBooks};
+use crate::ledger::{BOOKS, DEMANDS, DemandState, NodeBooks};
 
 /// Whether the books balance, agree with the demands, and promise no more than nodes offer.
 pub(crate) fn books(nodes: &dyn Nodes, view: &View) -> Result<Vec<Finding>> {

@@ -1,12 +1,12 @@
-//! The capacity module: what nodes have given away, and who waits for a place.
+//! The capacity module: tracks the allocations on each node and places pending allocation requests.
 //!
 //! # Invariants
-//! - `C1` What a node's books say is given away is the sum of its allocations, each of which is a
-//!   placed demand; what the placer gives never exceeds what the node offered in the view that the
+//! - `C1` The total in a node's ledger is the sum of its allocations, and each allocation is a
+//!   placed request. The placer never allocates more than the node offered in the view that the
 //!   transaction was checked against.
 
-mod books;
 mod check;
+mod ledger;
 mod nodes;
 mod placer;
 mod port;
@@ -43,11 +43,11 @@ impl Module for CapacityModule {
     }
 
     fn tables(&self) -> Vec<Declared> {
-        vec![books::DEMANDS.declared(), books::BOOKS.declared()]
+        vec![ledger::DEMANDS.declared(), ledger::BOOKS.declared()]
     }
 
     fn kept(&self) -> Vec<Kept> {
-        vec![books::DEMANDS.kept(), books::BOOKS.kept()]
+        vec![ledger::DEMANDS.kept(), ledger::BOOKS.kept()]
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {

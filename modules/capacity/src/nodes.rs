@@ -8,7 +8,7 @@ use palisade_state::View;
 
 use crate::{
     NODES_KIND, PLACER_KIND,
-    books::{BOOKS, DEMANDS, PENDING},
+    ledger::{BOOKS, DEMANDS, PENDING},
 };
 
 /// Wakes the placer when a node changed and somebody waits; closes the books of a node that is gone.

@@ -21,7 +21,7 @@ use palisade_state::{
 
 use crate::{
     PLACER_KIND,
-    books::{BOOKS, DEMANDS, DemandRow, DemandState, Held, NodeBooks, PENDING, ask, machine},
+    ledger::{BOOKS, DEMANDS, DemandRow, DemandState, Held, NodeBooks, PENDING, ask, machine},
 };
 
 /// Demands that one transaction changes at most.

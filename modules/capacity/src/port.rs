@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use crate::{
     PLACER_KIND,
-    books::{BOOKS, DEMANDS, DemandRow, DemandState, ask, read},
+    ledger::{BOOKS, DEMANDS, DemandRow, DemandState, ask, read},
     placer::Pool,
 };
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_contract::{InstanceId, Result, ports::Nodes};
 use palisade_state::Tx;
 
-use crate::books::{BOOKS, DEMANDS, DemandState};
+use crate::ledger::{BOOKS, DEMANDS, DemandState};
 
 /// See [`palisade_contract::ports::Capacity::replace_port`].
 pub(crate) fn replace(

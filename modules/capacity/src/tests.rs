@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::{
     CapacityModule, NODES_KIND, PLACER_KIND,
-    books::{BOOKS, DEMANDS},
+    ledger::{BOOKS, DEMANDS},
 };
 
 const GIB: u64 = 1 << 30;

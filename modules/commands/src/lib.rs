@@ -1,21 +1,23 @@
-//! Commands to agents: what a node's agent is to do once, in order, and what became of it.
+//! The commands module: queues one-time commands for node agents, delivers them in order, and
+//! records their results.
 //!
 //! # Invariants
-//! - `CMD-1` Of a node and lane at most one command is in flight (sent or running).
-//! - `CMD-2` A finished command never changes again.
-//! - `CMD-3` What is sent is the oldest pending command of its node and lane.
-//! - `CMD-4` The fences under which a node's commands are sent never fall.
-//! - `CMD-5` A command that is not retry-safe is sent again only when the agent has said that it never began.
-//! - `CMD-6` Whoever waits for a command is woken in the transaction that finishes it.
+//! - `CMD-1` At most one command per node and lane is in flight (sent or running).
+//! - `CMD-2` A finished command never changes.
+//! - `CMD-3` The command that is sent is the oldest pending one of its node and lane.
+//! - `CMD-4` The fences under which a node's commands are sent never decrease.
+//! - `CMD-5` A command that is not retry-safe is resent only if the agent reported that it never
+//!   started.
+//! - `CMD-6` The transaction that finishes a command wakes the reconciler that waits for it.
 
 mod check;
-mod life;
 mod methods;
 mod port;
 mod rows;
 mod sweeper;
 #[cfg(test)]
 mod tests;
+mod transitions;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -44,8 +44,9 @@ impl Check for ListCommands {}
 /// Input of the methods on one command.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "CommandSelector")]
 pub struct OneCommand {
-    /// Its id.
+    /// The unique ID.
     pub command: String,
     /// The tenant that it must belong to.
     #[serde(default)]

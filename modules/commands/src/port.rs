@@ -17,8 +17,8 @@ use serde_json::Value;
 
 use crate::{
     OPEN_MAX, Port,
-    life::Step,
     rows::{self, BY_KEY, COMMANDS, NODES, OPEN, keyed, place},
+    transitions::Step,
 };
 
 /// For how long a command may be sent when its sender does not say.

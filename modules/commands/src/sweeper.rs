@@ -15,8 +15,8 @@ use serde_json::Value;
 
 use crate::{
     KEPT_MAX, Port,
-    life::Step,
     rows::{self, COMMANDS, FINISHED, NODES, place},
+    transitions::Step,
 };
 
 /// Commands that one run changes or forgets at most.

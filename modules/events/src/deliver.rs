@@ -22,7 +22,7 @@ use serde_json::json;
 
 use crate::{
     Sinks,
-    news::{Found, read},
+    backlog::{Found, read},
     outcome::{Attempt, SINK_LIMIT, cloud_event, post, shortened},
     plan::{Item, News, Plan, is_down, plan, probes_anew},
     records::{

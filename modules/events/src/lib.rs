@@ -1,16 +1,17 @@
-//! Events for others: subscriptions with signed webhooks and sinks, in order, at least once, and what could not be delivered.
+//! The events module: delivers events to signed webhooks and sinks, in order and at least once, and
+//! keeps undeliverable events as dead letters.
 //!
 //! # Invariants
-//! - `EVT-1` is in `signature.rs`, `EVT-2` and `EVT-5` in `plan.rs`, `EVT-3` in `settle.rs` and `news.rs`, `EVT-4` in `http/policy.rs`,
+//! - `EVT-1` is in `signature.rs`, `EVT-2` and `EVT-5` in `plan.rs`, `EVT-3` in `settle.rs` and `backlog.rs`, `EVT-4` in `http/policy.rs`,
 //!   `EVT-6` and `EVT-7` in `filter.rs`, `EVT-8` in `deliver.rs`, `EVT-9` in `methods/mod.rs`.
 
+mod backlog;
 mod check;
 mod deliver;
 mod dispatch;
 mod filter;
 pub mod http;
 mod methods;
-mod news;
 mod outcome;
 mod plan;
 mod records;

@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
+    admin_access,
     custom_roles::unknown,
     principals::{check_name, not_found},
     records::{BindingRow, CUSTOM_ROLES, PRINCIPALS, PrincipalRow, ROLE_BINDINGS},
     rights::{Allows, Rights, is_self, prefix},
     roles::Role,
-    ways,
 };
 
 /// Bindings that one principal has at most: each call of its looks at all of them.
@@ -67,8 +67,9 @@ impl Check for ListBindings {}
 /// Input of `roleBindings.get` and `roleBindings.remove`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "BindingSelector")]
 pub struct NameBinding {
-    /// Its id.
+    /// The unique ID.
     pub binding: String,
     /// The tenant in which it must be.
     #[serde(default)]
@@ -93,8 +94,8 @@ pub struct BindingRecord {
     pub created_by: String,
     /// When.
     pub created_at: String,
-    /// The revision of its record; 0 in the answer to the call that changes it, whose own revision
-    /// is the answer's.
+    /// The revision of the record. It is 0 in the response to a call that changes the record; use
+    /// the revision of the response instead.
     pub revision: u64,
 }
 
@@ -251,7 +252,7 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: NameBinding) -> Result<Binding
     }
     tx.delete(&ROLE_BINDINGS, &input.binding)?;
     if row.role == Role::ClusterAdmin.word() {
-        ways::keep_one(tx, &format!("binding {}", input.binding))?;
+        admin_access::keep_one(tx, &format!("binding {}", input.binding))?;
     }
     told(cx, tx, "role-binding.removed", &row);
     Ok(record(&row, 0))

@@ -19,6 +19,7 @@ use crate::{
 /// Input of `auth.canI`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "AccessCheck")]
 pub struct CanI {
     /// `compute:<area>:<verb>`, or a method such as `nodes.cordon`.
     pub action: String,
@@ -30,6 +31,7 @@ pub struct CanI {
 /// What somebody would act on.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+#[schemars(rename = "AccessCheckResource")]
 pub struct OnWhat {
     /// Such as `node`.
     pub kind: String,
@@ -51,6 +53,7 @@ impl Check for CanI {
 /// Whether somebody may.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "AccessCheckResult")]
 pub struct Answer {
     /// Whether it would be allowed now. Nothing is promised: roles may change, and the thing need not be there.
     pub allowed: bool,

@@ -30,7 +30,7 @@ const WRITE: &str = "compute:roles:write";
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct CreateRole {
-    /// Its name.
+    /// The name.
     pub name: String,
     /// What it allows: actions of the catalog, such as `compute:workloads:scale`.
     pub actions: Vec<String>,
@@ -62,8 +62,9 @@ pub type ListRoles = Nothing;
 /// Input of `roles.get` and `roles.remove`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "RoleSelector")]
 pub struct NameRole {
-    /// Its name.
+    /// The name.
     pub role: String,
 }
 
@@ -73,7 +74,7 @@ impl Check for NameRole {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct UpdateRole {
-    /// Its name.
+    /// The name.
     pub role: String,
     /// What it allows, all of it.
     #[serde(default)]
@@ -96,7 +97,7 @@ impl Check for UpdateRole {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RoleRecord {
-    /// Its name.
+    /// The name.
     pub name: String,
     /// Nobody can change it.
     pub built_in: bool,

@@ -3,7 +3,7 @@
 use palisade_contract::{Finding, Result, Severity};
 use palisade_state::View;
 
-use crate::{catalogue::Catalogue, records::CUSTOM_ROLES, ways};
+use crate::{admin_access, catalogue::Catalogue, records::CUSTOM_ROLES};
 
 /// Logical milliseconds before the end of the last way in at which to say so.
 const EXPIRING_MS: u64 = 7 * 24 * 60 * 60 * 1000;
@@ -17,7 +17,7 @@ pub(crate) fn all(catalogue: &Catalogue, view: &View) -> Result<Vec<Finding>> {
 
 fn admins(view: &View) -> Result<Vec<Finding>> {
     let now_ms = view.clock().now_ms;
-    let admins = ways::all(view)?;
+    let admins = admin_access::all(view)?;
     let finding = |check: &str, severity, message: String| {
         Finding {
         check: check.to_owned(),

@@ -1,15 +1,18 @@
-//! Who calls, and what they may do: API tokens, client certificates and roles.
+//! Authentication and role-based access control: API tokens, client certificates, principals and
+//! roles.
 //!
 //! # Invariants
-//! - `IAM-1` Whatever is wrong with a credential, the answer is the same.
-//! - `IAM-2` Of a token's secret only the SHA-256 is known to the cluster.
-//! - `IAM-3` While the token of any cluster-admin is valid, nothing that is revoked, removed, disabled or unbound takes the
-//!   last of them.
-//!
-//! `IAM-4` and `IAM-5` are in `rights.rs`, `IAM-6` is in `uses.rs`, `IAM-8` in `decoded.rs`.
+//! - `IAM-1` Every invalid credential gets the same response.
+//! - `IAM-2` The cluster stores only the SHA-256 hash of a token's secret.
+//! - `IAM-3` While a cluster-admin has a valid token, no call can revoke, remove, disable or unbind
+//!   the last one.
+//! - `IAM-4` and `IAM-5` are in `rights.rs`, `IAM-6` is in `uses.rs`, and `IAM-8` is in
+//!   `decoded.rs`.
 
 mod access;
+mod admin_access;
 mod bindings;
+mod caller_lookup;
 mod can_i;
 mod catalogue;
 mod cli;
@@ -21,10 +24,8 @@ mod principals;
 mod records;
 mod rights;
 mod roles;
-mod standing;
 mod teardown;
 mod uses;
-mod ways;
 
 #[cfg(test)]
 mod tests;
@@ -217,15 +218,15 @@ impl Access for Port {
     }
 
     fn standing(&self, tx: &mut Tx, name: &str) -> Result<Principal> {
-        standing::standing(tx, name)
+        caller_lookup::standing(tx, name)
     }
 
     fn able(&self, view: &View, action: &str, resource: &Resource) -> Result<Vec<String>> {
-        standing::able(view, action, resource)
+        caller_lookup::able(view, action, resource)
     }
 
     fn makers(&self, tx: &mut Tx, name: &str) -> Result<BTreeSet<String>> {
-        standing::makers(tx, name)
+        caller_lookup::makers(tx, name)
     }
 }
 

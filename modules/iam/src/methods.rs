@@ -15,15 +15,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
+    admin_access,
+    caller_lookup::hand_of,
     principals::not_found,
     records::{
         API_TOKENS, PRINCIPALS, Revocation, TOKEN_USES, TokenRow, is_sha256_hex, mint_id, rfc3339,
     },
     rights::{Held, Rights, is_self},
     roles::{ROLES, Role},
-    standing::hand_of,
     uses::Uses,
-    ways,
 };
 
 const TTL_SECONDS_MAX: u64 = 366 * 24 * 60 * 60;
@@ -39,6 +39,7 @@ const OF_ONE_MAX: usize = 64;
 /// Input of `apiTokens.create`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "CreateApiToken")]
 pub struct CreateToken {
     /// SHA-256 of the secret's 32 bytes (not of their text), in lower-case hexadecimal.
     pub secret_sha256: String,
@@ -121,6 +122,7 @@ pub type ListTokens = Nothing;
 /// Input of `apiTokens.revoke`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "RevokeApiToken")]
 pub struct RevokeToken {
     /// Its id or name.
     pub token: String,
@@ -131,6 +133,7 @@ impl Check for RevokeToken {}
 /// An API token as REST shows it; without its secret, which the cluster never had.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "ApiTokenRecord")]
 pub struct TokenRecord {
     /// Its id: the part of its text between `pal_` and the secret.
     pub id: String,
@@ -154,14 +157,15 @@ pub struct TokenRecord {
     pub expires_at: Option<String>,
     /// When it was revoked, and by whom.
     pub revoked: Option<String>,
-    /// The revision of its record; 0 in the answer to the call that changes it, whose own revision
-    /// is the answer's.
+    /// The revision of the record. It is 0 in the response to a call that changes the record; use
+    /// the revision of the response instead.
     pub revision: u64,
 }
 
 /// Who the caller is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "CallerIdentity")]
 pub struct Whoami {
     /// `token/<id>` or `user/<name>`.
     pub name: String,
@@ -348,10 +352,10 @@ fn revoke(cx: &MethodContext, tx: &mut Tx, input: RevokeToken) -> Result<TokenRe
         return Ok(record(&row, now_ms, found.stamp.modified_rev, None));
     }
     take(cx, tx, &row)?;
-    let is_way = ways::is_one(tx, &row, 0)?;
+    let is_way = admin_access::is_one(tx, &row, 0)?;
     let row = revoke_row(cx, tx, row)?;
     if is_way {
-        ways::keep_one(tx, &format!("API token {}", row.id))?;
+        admin_access::keep_one(tx, &format!("API token {}", row.id))?;
     }
     Ok(record(&row, now_ms, 0, None))
 }

@@ -15,11 +15,11 @@ use serde_json::{Value, json};
 
 use crate::{
     access::ADMIN,
+    admin_access,
+    caller_lookup::hand_of,
     methods::revoke_row,
     records::{API_TOKENS, PRINCIPALS, PrincipalRow, ROLE_BINDINGS, is_sha256_hex},
     rights::{Held, Rights, is_self, prefix},
-    standing::hand_of,
-    ways,
 };
 
 /// Keys that one principal has at most.
@@ -105,7 +105,7 @@ impl Check for ListPrincipals {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct GetPrincipal {
-    /// Its name.
+    /// The name.
     pub principal: String,
     /// The tenant that it must belong to.
     #[serde(default)]
@@ -118,7 +118,7 @@ impl Check for GetPrincipal {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct UpdatePrincipal {
-    /// Its name.
+    /// The name.
     pub principal: String,
     /// Whether its certificates and tokens are refused.
     #[serde(default)]
@@ -144,7 +144,7 @@ impl Check for UpdatePrincipal {
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RemovePrincipal {
-    /// Its name.
+    /// The name.
     pub principal: String,
 }
 
@@ -154,9 +154,9 @@ impl Check for RemovePrincipal {}
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PrincipalRecord {
-    /// Its name.
+    /// The name.
     pub name: String,
-    /// The tenant that it belongs to; empty: the cluster.
+    /// The owning tenant. Empty for cluster-scoped resources.
     pub tenant: String,
     /// `active` or `disabled`.
     pub status: String,
@@ -311,8 +311,8 @@ fn update(cx: &MethodContext, tx: &mut Tx, input: UpdatePrincipal) -> Result<Pri
     }
     tx.put(&PRINCIPALS, &row.name, &row)?;
     let closes = (row.disabled && !before.disabled) || row.keys != before.keys;
-    if closes && ways::is_admin(tx, &row)? {
-        ways::keep_one(tx, &format!("principal {}", row.name))?;
+    if closes && admin_access::is_admin(tx, &row)? {
+        admin_access::keep_one(tx, &format!("principal {}", row.name))?;
     }
     told(cx, tx, "principal.changed", &row);
     record(tx.view(), &row, 0)
@@ -329,7 +329,7 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemovePrincipal) -> Result<Pri
     }
     take_all(cx, tx, &row)?;
     let gone = record(tx.view(), &row, 0)?;
-    let was_admin = ways::is_admin(tx, &row)?;
+    let was_admin = admin_access::is_admin(tx, &row)?;
     for (_, token) in tx.by_index(&API_TOKENS, "principal", &row.name)? {
         revoke_row(cx, tx, token)?;
     }
@@ -338,7 +338,7 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemovePrincipal) -> Result<Pri
     }
     tx.delete(&PRINCIPALS, &row.name)?;
     if was_admin {
-        ways::keep_one(tx, &format!("principal {}", row.name))?;
+        admin_access::keep_one(tx, &format!("principal {}", row.name))?;
     }
     told(cx, tx, "principal.removed", &row);
     Ok(gone)

@@ -24,6 +24,7 @@ const USER: &str = "user/";
 /// A role, and where it is held.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "RoleGrant")]
 pub struct Held {
     /// The role.
     pub role: String,

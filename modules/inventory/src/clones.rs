@@ -16,7 +16,7 @@ use palisade_state::Tx;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    life,
+    lifecycle,
     records::{NodeRow, live_node, store},
 };
 
@@ -69,10 +69,10 @@ pub(crate) fn session_confirmed(tx: &mut Tx, id: &NodeId) -> Result<()> {
         Some(first) => {
             for copy in known.filter(|run| !run.quarantined) {
                 (copy.quarantined, copy.seen_ms) = (true, now_ms);
-                let mut data = life::data_of(&before.node);
+                let mut data = lifecycle::data_of(&before.node);
                 data["first"] = first.label().into();
                 data["quarantined"] = copy.label().into();
-                life::publish_with(tx, "node.quarantined", &before.node, data);
+                lifecycle::publish_with(tx, "node.quarantined", &before.node, data);
             }
         }
         None => {

@@ -30,6 +30,7 @@ const LOOK_MAX: usize = 200;
 /// Input of `joinTokens.create`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "CreateJoinToken")]
 pub struct CreateToken {
     /// SHA-256 of the secret's 32 bytes (not of their text), in lower-case hexadecimal.
     pub secret_sha256: String,
@@ -110,6 +111,7 @@ fn check_expect(expect: &Expect, uses: u32, at: &str, problems: &mut Problems) {
 /// Input of `joinTokens.list`.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "ListJoinTokens")]
 pub struct ListTokens {
     /// Only tokens whose nodes are this tenant's.
     #[serde(default)]
@@ -121,8 +123,9 @@ impl Check for ListTokens {}
 /// Input of `joinTokens.revoke`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "RevokeJoinToken")]
 pub struct RevokeToken {
-    /// Its id.
+    /// The unique ID.
     pub token: String,
     /// The tenant that it must belong to.
     #[serde(default)]
@@ -134,6 +137,7 @@ impl Check for RevokeToken {}
 /// A join token as REST shows it; without its secret, which the cluster never had.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "JoinTokenRecord")]
 pub struct TokenRecord {
     /// Its id: the part of its text between the dots.
     pub id: String,
@@ -157,8 +161,8 @@ pub struct TokenRecord {
     pub expires_at: String,
     /// When it was revoked, and by whom or why.
     pub revoked: Option<String>,
-    /// The revision of its record; 0 in the answer to the call that changes it, whose own revision
-    /// is the answer's.
+    /// The revision of the record. It is 0 in the response to a call that changes the record; use
+    /// the revision of the response instead.
     pub revision: u64,
 }
 

@@ -1,9 +1,9 @@
-//! The inventory: machines with agents, how they join, and whether they are there.
+//! The inventory module: nodes, join tokens and node liveness.
 //!
 //! # Invariants
-//! - `INV-1` A join token makes at most as many nodes as it has uses, each for one key.
-//! - `INV-2` A name belongs to at most one node that is not retired; so does a key.
-//! - `INV-3` What does not change is not written: a node in steady state costs no log entries.
+//! - `INV-1` A join token creates at most as many nodes as it has uses, each with one key.
+//! - `INV-2` A name or a key belongs to at most one node that is not retired.
+//! - `INV-3` Unchanged data is not written, so a node in steady state adds no log entries.
 
 mod certificate;
 mod check;
@@ -11,7 +11,7 @@ mod clones;
 mod identity;
 mod join;
 mod join_token_methods;
-mod life;
+mod lifecycle;
 mod node_methods;
 mod problems;
 mod reconcilers;
@@ -191,15 +191,15 @@ impl Nodes for Port {
         facts: &HostFacts,
         agent_version: &str,
     ) -> Result<()> {
-        life::session_opened(tx, node, session, facts, agent_version, self.lost_grace)
+        lifecycle::session_opened(tx, node, session, facts, agent_version, self.lost_grace)
     }
 
     fn session_closed(&self, tx: &mut Tx, node: &NodeId, session: &SessionId) -> Result<()> {
-        life::session_closed(tx, node, session, self.lost_grace)
+        lifecycle::session_closed(tx, node, session, self.lost_grace)
     }
 
     fn agent_left(&self, tx: &mut Tx, node: &NodeId, session: &SessionId) -> Result<()> {
-        life::agent_left(tx, node, session, self.lost_grace)
+        lifecycle::agent_left(tx, node, session, self.lost_grace)
     }
 
     fn agent_left_at(&self, view: &View, node: &NodeId) -> Result<Option<u64>> {
@@ -213,11 +213,11 @@ impl Nodes for Port {
     }
 
     fn holds_session(&self, tx: &mut Tx, node: &NodeId, session: &SessionId) -> Result<bool> {
-        life::holds_session(tx, node, session)
+        lifecycle::holds_session(tx, node, session)
     }
 
     fn facts_changed(&self, tx: &mut Tx, node: &NodeId, facts: &HostFacts) -> Result<()> {
-        life::facts_changed(tx, node, facts)
+        lifecycle::facts_changed(tx, node, facts)
     }
 
     fn problem(&self, view: &View, node: &NodeId) -> Result<Option<Condition>> {

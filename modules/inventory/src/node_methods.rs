@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
-    clones, life, problems,
+    clones, lifecycle, problems,
     records::{self, NODES, NodeRow, rfc3339},
     restored,
 };
@@ -41,6 +41,7 @@ impl Check for ListNodes {}
 /// Input of the methods on one node.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "NodeSelector")]
 pub struct OneNode {
     /// Its id or name.
     pub node: String,
@@ -72,9 +73,9 @@ impl Check for RemoveNode {}
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeRecord {
-    /// Its id.
+    /// The unique ID.
     pub id: NodeId,
-    /// Its name, unique among nodes that are not retired.
+    /// The node name, unique among nodes that are not retired.
     pub name: String,
     /// Its pool.
     pub pool: String,
@@ -82,13 +83,13 @@ pub struct NodeRecord {
     pub tenant: String,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// Whether new instances may be placed on it.
+    /// Whether new instances can be placed on the node.
     pub schedulable: bool,
-    /// The version of its agent.
+    /// The agent version.
     pub agent_version: String,
     /// When it joined.
     pub joined_at: String,
-    /// What the machine is.
+    /// Hardware and system information.
     pub facts: HostFacts,
     /// What it could hold, by resource plugin.
     pub capacity: BTreeMap<String, Value>,
@@ -98,8 +99,8 @@ pub struct NodeRecord {
     pub allocations: u64,
     /// How it is.
     pub status: NodeCondition,
-    /// The revision of its record; 0 in the answer to the call that changes it, whose own revision
-    /// is the answer's.
+    /// The revision of the record. It is 0 in the response to a call that changes the record; use
+    /// the revision of the response instead.
     pub revision: u64,
 }
 
@@ -107,11 +108,11 @@ pub struct NodeRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeCondition {
-    /// Where it is in its life.
+    /// The current state.
     pub phase: NodePhase,
     /// The replica that holds its session.
     pub replica: Option<u64>,
-    /// The address under which its instances are reached.
+    /// The address at which the node's instances are reachable.
     pub address: String,
     /// What to know about the phase; empty: nothing.
     pub message: String,
@@ -209,7 +210,7 @@ fn set_schedulable(
     schedulable: bool,
 ) -> Result<NodeRecord> {
     let found = changeable(cx, tx, input)?;
-    let after = life::set_schedulable(tx, &found.value, schedulable)?;
+    let after = lifecycle::set_schedulable(tx, &found.value, schedulable)?;
     let revision = if after == found.value { found.stamp.modified_rev } else { 0 };
     record(cx, tx.view(), &after, revision)
 }
@@ -236,7 +237,7 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveNode) -> Result<NodeReco
              runs there is left running and out of sight",
         ));
     }
-    let after = life::retire(tx, &found.value, force, instances)?;
+    let after = lifecycle::retire(tx, &found.value, force, instances)?;
     record(cx, tx.view(), &after, 0)
 }
 

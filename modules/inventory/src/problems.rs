@@ -10,7 +10,7 @@ use palisade_contract::{
 use palisade_state::Tx;
 
 use crate::{
-    life::{self, WORKLOADS_KIND},
+    lifecycle::{self, WORKLOADS_KIND},
     records::{NodeRow, live_node, store},
 };
 
@@ -58,16 +58,16 @@ pub(crate) fn take_in(_: &Context, tx: &mut Tx, id: &NodeId, status: &NodeStatus
         return Ok(());
     }
     store(tx, &before, &after)?;
-    life::wake_capacity(tx, &after.node)?;
+    lifecycle::wake_capacity(tx, &after.node)?;
     let Some(problem) = &after.problem else {
-        life::publish(tx, "node.ready", &after.node);
+        lifecycle::publish(tx, "node.ready", &after.node);
         return Ok(());
     };
     tx.enqueue_after(WORKLOADS_KIND, id.as_str(), MOVE_AFTER_MS)?;
-    let mut data = life::data_of(&after.node);
+    let mut data = lifecycle::data_of(&after.node);
     data["code"] = problem.code.as_str().into();
     data["message"] = cause(problem).into();
-    life::publish_with(tx, "node.unhealthy", &after.node, data);
+    lifecycle::publish_with(tx, "node.unhealthy", &after.node, data);
     Ok(())
 }
 

@@ -9,7 +9,7 @@ use palisade_contract::{
 use palisade_state::{Tx, View, key::after_prefix};
 
 use crate::{
-    life,
+    lifecycle,
     records::{NODES, NODES_BY_REPLICA, live_node, phase_word},
 };
 
@@ -27,13 +27,13 @@ pub(crate) struct LostNodes {
 impl LostNodes {
     /// Does what is due for a node. Returns the milliseconds until the next thing is.
     fn advance(&self, tx: &mut Tx, id: &NodeId) -> Result<Option<u64>> {
-        Ok(crate::returning::end(tx, id)?.or(life::lose(tx, id, self.lost_grace)?))
+        Ok(crate::returning::end(tx, id)?.or(lifecycle::lose(tx, id, self.lost_grace)?))
     }
 }
 
 impl Reconciler for LostNodes {
     fn name(&self) -> &'static str {
-        life::NODES_KIND
+        lifecycle::NODES_KIND
     }
 
     fn shard_by(&self) -> ShardBy {
@@ -115,7 +115,7 @@ impl OrphanedSessions {
         let replica = row.node.session.as_ref().map(|session| session.replica.to_string());
         match replica {
             Some(replica) if !tx.view().worker_lives(&replica) => {
-                life::disconnect(tx, &row, self.lost_grace)
+                lifecycle::disconnect(tx, &row, self.lost_grace)
             }
             _ => Ok(()),
         }

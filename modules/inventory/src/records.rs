@@ -69,6 +69,7 @@ pub(crate) struct CloneMark {
 /// Who may redeem a token.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "JoinConstraints")]
 pub struct Expect {
     /// The machine's SMBIOS product UUID, in either byte order.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -6,7 +6,7 @@ use palisade_contract::{NodeId, Result, node::NodePhase};
 use palisade_state::{Tx, View};
 
 use crate::{
-    life::{NODES_KIND, millis},
+    lifecycle::{NODES_KIND, millis},
     records::{NODES, NodeRow, live_node, store},
 };
 

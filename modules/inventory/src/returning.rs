@@ -9,7 +9,7 @@ use palisade_contract::{NodeId, Result, node::NodePhase};
 use palisade_state::{Tx, View, key::after_prefix};
 
 use crate::{
-    life::{NODES_KIND, millis, wake_capacity},
+    lifecycle::{NODES_KIND, millis, wake_capacity},
     records::{NodeRow, live_node, phase_word, store},
 };
 

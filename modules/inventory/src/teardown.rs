@@ -10,7 +10,7 @@ use palisade_contract::{
 use palisade_state::{Tx, View};
 
 use crate::{
-    life,
+    lifecycle,
     records::{JOIN_TOKENS, NODES},
 };
 
@@ -28,7 +28,7 @@ pub(crate) fn removed(cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> 
         if row.node.phase == NodePhase::Retired {
             tx.delete(&NODES, id)?;
         } else {
-            life::retire(tx, &row, false, 0)?;
+            lifecycle::retire(tx, &row, false, 0)?;
         }
     }
     Ok(if nodes.is_empty() { tokens } else { Sweep::Again })

@@ -1,6 +1,7 @@
-//! The cluster's certificates: which CA issues, how it is replaced, who has what, and which keys are refused.
+//! The PKI module: the cluster CA, its rotation, issued certificates and revoked keys.
 //!
-//! Keys and certificates are made where their private halves stay, on replicas and nodes; here is what all must agree on.
+//! Private keys are generated on replicas and nodes and stay there. This module stores what the
+//! whole cluster must agree on.
 //!
 //! # Invariants
 //! - `PKI-3` is in `port.rs`, `PKI-5` and `PKI-6` in `rotation.rs`; `PKI-1`, `PKI-2`, `PKI-4` and `PKI-7` are the server's.

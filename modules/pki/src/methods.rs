@@ -31,6 +31,7 @@ const NAMED_MAX: usize = 20;
 /// Input of `pki.revoke`. One of `key`, `node` and `replica` is given.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "RevokeKey")]
 pub struct Revoke {
     /// SHA-256 (hex) of the public key (SPKI, DER) of which no certificate is accepted any more.
     #[serde(default)]
@@ -73,6 +74,7 @@ impl Check for Revoke {
 /// Input of `pki.revocation`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "KeySelector")]
 pub struct OneKey {
     /// SHA-256 of the public key, hex.
     pub key: String,
@@ -83,6 +85,7 @@ impl Check for OneKey {}
 /// Input of `pki.advance`.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "AdvanceCaRotation")]
 pub struct Advance {
     /// Also without those that are waited for, who lose what `pki.status` says. Says which phase it is that is left.
     #[serde(default)]
@@ -127,6 +130,7 @@ pub struct RevocationRecord {
 /// What was revoked.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "RevocationResult")]
 pub struct Revoked {
     /// What was meant: `node/<id>` with all its keys, or one key.
     pub target: String,
@@ -153,6 +157,7 @@ pub struct CaRecord {
 /// The replacement of the CA.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "CaRotationRecord")]
 pub struct RotationRecord {
     /// `idle`, `adding`, `trusting`, `issuing` or `dropping`.
     pub phase: Phase,
@@ -173,6 +178,7 @@ pub struct RotationRecord {
 /// Answer of `pki.status`.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "PkiStatus")]
 pub struct StatusRecord {
     /// The authorities, the issuing one first.
     pub authorities: Vec<CaRecord>,

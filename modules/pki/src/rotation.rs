@@ -35,6 +35,7 @@ const SWEEP_MAX: usize = 100;
 /// Who keeps a phase from being left.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "CaRotationBlocker")]
 pub struct Blocker {
     /// `replica/<id>` or `node/<id>`.
     pub id: String,

@@ -12,9 +12,8 @@ use palisade_state::Tx;
 use serde_json::Value;
 
 use crate::{
-    digest, expiry,
-    known::Known,
-    life,
+    digest, expiry, lifecycle,
+    operations::Known,
     policy::{LIFE_SECONDS_MAX, wrong},
     records::{BATCHES, BatchRow, HELD, HeldCall, Pin, PolicyRow, Seen, State, WISH, of_tenant},
 };
@@ -125,11 +124,17 @@ pub(crate) fn make(cx: &Context, tx: &mut Tx, new: New<'_>) -> Result<BatchRow> 
     };
     row.digest = digest::of_batch(&row);
     if row.state == State::Held {
-        life::told(tx, &row, "approval.held", &created_by.name, "");
+        lifecycle::told(tx, &row, "approval.held", &created_by.name, "");
         tx.put(&BATCHES, &row.id, &row)?;
         expiry::wake(tx, &row)?;
     } else {
-        life::close(tx, &mut row, State::Released, &created_by.name, "no approval was asked for")?;
+        lifecycle::close(
+            tx,
+            &mut row,
+            State::Released,
+            &created_by.name,
+            "no approval was asked for",
+        )?;
     }
     Ok(row)
 }

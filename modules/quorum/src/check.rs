@@ -4,7 +4,7 @@ use palisade_contract::{Context, Finding, Result, Severity, ports::Access};
 use palisade_state::{Tx, View};
 
 use crate::{
-    hands::{Hand, able, reachable},
+    approvers::{Hand, able, reachable},
     policy::PolicyMode,
     records::{BATCHES, BatchRow, POLICIES, PolicyRow, State},
 };

@@ -7,7 +7,7 @@ use palisade_contract::{ReconcileContext, Reconciler, Result, ShardBy, module::R
 use palisade_state::{Tx, View};
 
 use crate::{
-    life,
+    lifecycle,
     records::{BATCHES, BatchRow, State},
 };
 
@@ -69,7 +69,7 @@ fn look(cx: &ReconcileContext, tx: &mut Tx, key: &String) -> Result<()> {
     if row.state == State::Held {
         let seconds = row.life_ms.div_ceil(1000);
         let why = format!("it was not approved within {seconds} s");
-        return life::end(&cx.context, tx, &mut row, State::Expired, "", &why);
+        return lifecycle::end(&cx.context, tx, &mut row, State::Expired, "", &why);
     }
     Ok(tx.delete(&BATCHES, key)?)
 }

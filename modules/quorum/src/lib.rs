@@ -1,32 +1,37 @@
-//! Approval of destructive work by several operators: batches that wait, who approves them, and their release.
+//! The approvals module: holds batches of destructive operations until enough operators approve
+//! them.
 //!
 //! # Invariants
-//! - `QUO-1` What is held is not done before as many distinct operators as its batch requires have approved exactly what it
-//!   is, by its digest, each of whom may approve at that moment. The hand that made a batch never counts; whose hand
-//!   somebody was when he asked or approved he stays.
-//! - `QUO-2` A release is one transaction: all that the batch holds, under the rights that its maker has at that moment, or
-//!   nothing of it and the end of the batch as `failed`. Each thing is the one that was approved, and not another that was
-//!   made since under its name.
-//! - `QUO-3` An end of a batch is one, and takes back what is held with it.
-//! - `QUO-4` What a held batch requires is what the policy said when it was made; no later policy lowers it.
-//! - `QUO-5` A command that is put in a batch is in its scope, and whoever approved before it came has not approved it.
-//! - `QUO-6` A destructive call that is made past a batch is held by the envelope (`api/server/src/envelope/held.rs`) where
-//!   the policy asks for it; so is a policy that asks for less, when a tenant's own admin sets it, and the cluster's own, whoever does, as
-//!   long as there is anybody who could approve it.
+//! - `QUO-1` A held batch runs only after the required number of distinct operators have approved
+//!   its exact digest, and each of them still has permission to approve. The batch's creator never
+//!   counts. The identity behind a requester or approver is fixed at the time of the request or
+//!   approval.
+//! - `QUO-2` A release is one transaction. Either the whole batch runs, with its creator's current
+//!   permissions, or nothing runs and the batch ends as `failed`. Each target is the resource that
+//!   was approved, not a later one with the same name.
+//! - `QUO-3` Ending a batch is also one transaction, which cancels everything that the batch holds.
+//! - `QUO-4` A batch requires what the policy required when the batch was created. No later policy
+//!   lowers that.
+//! - `QUO-5` A command added to a batch becomes part of its scope. Earlier approvals do not cover
+//!   it.
+//! - `QUO-6` If the policy requires it, the request pipeline
+//!   (`api/server/src/envelope/approval.rs`) holds a destructive call that is made outside a batch.
+//!   Weakening a policy is held too, as long as somebody could approve it: for a tenant's policy
+//!   when the tenant's own admin does it, and for the cluster's policy always.
 
+mod approvers;
 mod batch;
 mod check;
 mod digest;
 mod expiry;
-mod hands;
-mod known;
-mod life;
+mod lifecycle;
 mod methods;
+mod operations;
 mod policy;
 mod port;
 mod records;
 mod release;
-mod shown;
+mod responses;
 #[cfg(test)]
 mod tests;
 
@@ -41,13 +46,13 @@ use palisade_state::{Declared, Tx, View};
 
 pub use batch::{CALLS_MAX, HELD_MAX, HELD_OF_ONE_MAX};
 pub use expiry::EXPIRY_KIND;
-pub use life::ENDED_MAX;
+pub use lifecycle::ENDED_MAX;
 pub use methods::{Approve, CallInput, CreateApproval, EndApproval, ListApprovals, OneApproval};
 pub use policy::{ListPolicies, OnePolicy, PolicyMode, PolicyRecord, SetPolicy, Threshold};
 pub use records::State;
-pub use shown::{ApprovalRecord, ApprovedRecord, CallRecord, EndedRecord};
+pub use responses::{ApprovalRecord, ApprovedRecord, CallRecord, EndedRecord};
 
-use known::Known;
+use operations::Known;
 use records::{BATCHES, POLICIES};
 
 /// The action of whoever approves.

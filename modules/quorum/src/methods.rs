@@ -13,14 +13,14 @@ use serde_json::Value;
 
 use crate::{
     APPROVE,
+    approvers::{self, Hand},
     batch::{self, CALLS_MAX, New},
-    hands::{self, Hand},
-    known::Known,
-    life,
+    lifecycle,
+    operations::Known,
     policy::{check_life, check_required, wrong},
     records::{Approval, BATCHES, BatchRow, HeldCall, State},
     release,
-    shown::{self, ApprovalRecord, not_found},
+    responses::{self, ApprovalRecord, not_found},
 };
 
 /// Characters of a reason.
@@ -31,6 +31,7 @@ const APPROVALS_MAX: usize = 64;
 /// One call of a batch.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "ApprovalCall")]
 pub struct CallInput {
     /// A destructive method, such as `workloads.remove`.
     pub method: String,
@@ -96,8 +97,9 @@ impl Check for ListApprovals {}
 /// Input of `approvals.get`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "ApprovalSelector")]
 pub struct OneApproval {
-    /// Its id.
+    /// The unique ID.
     pub approval: String,
     /// The tenant that it must belong to.
     #[serde(default)]
@@ -109,8 +111,9 @@ impl Check for OneApproval {}
 /// Input of `approvals.approve`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "ApproveBatch")]
 pub struct Approve {
-    /// Its id.
+    /// The unique ID.
     pub approval: String,
     /// The tenant that it must belong to.
     #[serde(default)]
@@ -126,7 +129,7 @@ impl Check for Approve {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct EndApproval {
-    /// Its id.
+    /// The unique ID.
     pub approval: String,
     /// The tenant that it must belong to.
     #[serde(default)]
@@ -239,18 +242,18 @@ fn create(
         most: None,
     };
     if let Some(there) = batch::waiting(tx, &new)? {
-        life::audited(tx, &there);
+        lifecycle::audited(tx, &there);
         return shown_now(cx, tx, &there);
     }
     let calls = new.calls.clone();
     let row = batch::make(&cx.context, tx, new)?;
-    life::audited(tx, &row);
+    lifecycle::audited(tx, &row);
     if row.state == State::Released {
         for call in &calls {
             batch::run(known, cx, tx, who, call)?;
         }
     }
-    shown::record(&cx.context, tx.view(), &row, 0)
+    responses::record(&cx.context, tx.view(), &row, 0)
 }
 
 fn list<'a>(
@@ -265,7 +268,7 @@ fn list<'a>(
     };
     Ok(Box::new(BATCHES.behind(view, after).filter_map(move |found| match found {
         Ok((_, Versioned { value, stamp })) => {
-            wanted(&value).then(|| shown::record(&cx.context, view, &value, stamp.modified_rev))
+            wanted(&value).then(|| responses::record(&cx.context, view, &value, stamp.modified_rev))
         }
         Err(corrupt) => Some(Err(corrupt.into())),
     })))
@@ -284,12 +287,12 @@ fn owned(
 fn get(cx: &MethodContext, view: &View, input: OneApproval) -> Result<ApprovalRecord> {
     let found = BATCHES.get(view, &input.approval)?;
     let found = owned(found, &input.approval, input.tenant.as_ref())?;
-    shown::record(&cx.context, view, &found.value, found.stamp.modified_rev)
+    responses::record(&cx.context, view, &found.value, found.stamp.modified_rev)
 }
 
 fn shown_now(cx: &MethodContext, tx: &mut Tx, row: &BatchRow) -> Result<ApprovalRecord> {
     let revision = tx.get_versioned(&BATCHES, &row.id)?.map_or(0, |found| found.stamp.modified_rev);
-    shown::record(&cx.context, tx.view(), row, revision)
+    responses::record(&cx.context, tx.view(), row, revision)
 }
 
 /// `QUO-1`
@@ -306,11 +309,11 @@ fn approve(
     let who = &cx.principal.name;
     let is_mine = |one: &Approval| one.principal == *who && one.digest == row.digest;
     let again = row.approvals.iter().any(is_mine);
-    life::audited(tx, &row);
+    lifecycle::audited(tx, &row);
     if again && row.state == State::Released {
         return shown_now(cx, tx, &row);
     }
-    life::must_be_held(tx, &row, "approved")?;
+    lifecycle::must_be_held(tx, &row, "approved")?;
     may_count(cx, tx, &row)?;
     if !again {
         if row.approvals.len() >= APPROVALS_MAX {
@@ -319,10 +322,10 @@ fn approve(
         let (at_ms, digest) = (tx.view().clock().wall_ms, row.digest.clone());
         let makers = cx.context.ports.access.get()?.makers(tx, who)?;
         row.approvals.push(Approval { principal: who.clone(), at_ms, digest, makers });
-        life::told(tx, &row, "approval.approved", who, "");
+        lifecycle::told(tx, &row, "approval.approved", who, "");
     }
     release::if_approved(known, cx, tx, &mut row)?;
-    shown::record(&cx.context, tx.view(), &row, 0)
+    responses::record(&cx.context, tx.view(), &row, 0)
 }
 
 /// Nobody approves what he has not seen, or what has changed since.
@@ -354,7 +357,7 @@ fn may_count(cx: &MethodContext, tx: &mut Tx, row: &BatchRow) -> Result<()> {
         let why = if *who == row.created_by { "it asked for it".to_owned() } else { why };
         return Err(refused(why));
     }
-    let counted = hands::counted(&*access, tx, row)?;
+    let counted = approvers::counted(&*access, tx, row)?;
     for (approval, _) in row.approvals.iter().zip(counted).filter(|(_, why)| why.is_none()) {
         let other = Hand::since(&*access, tx, &approval.principal, &approval.makers)?;
         if approval.principal != *who
@@ -371,8 +374,8 @@ fn held(tx: &mut Tx, cx: &MethodContext, input: &EndApproval, what: &str) -> Res
     let found = tx.get_versioned(&BATCHES, &input.approval)?;
     let found = owned(found, &input.approval, input.tenant.as_ref())?;
     cx.check_if_match(found.stamp.modified_rev)?;
-    life::must_be_held(tx, &found.value, what)?;
-    life::audited(tx, &found.value);
+    lifecycle::must_be_held(tx, &found.value, what)?;
+    lifecycle::audited(tx, &found.value);
     Ok(found.value)
 }
 
@@ -383,8 +386,8 @@ fn reject(cx: &MethodContext, tx: &mut Tx, input: EndApproval) -> Result<Approva
         return Err(Error::new(Code::AccessDenied, format!("{who} asked for approval {}", row.id))
             .hint(format!("take it back instead: `palisade approval withdraw {}`", row.id)));
     }
-    life::end(&cx.context, tx, &mut row, State::Rejected, who, &input.reason)?;
-    shown::record(&cx.context, tx.view(), &row, 0)
+    lifecycle::end(&cx.context, tx, &mut row, State::Rejected, who, &input.reason)?;
+    responses::record(&cx.context, tx.view(), &row, 0)
 }
 
 fn withdraw(cx: &MethodContext, tx: &mut Tx, input: EndApproval) -> Result<ApprovalRecord> {
@@ -395,6 +398,6 @@ fn withdraw(cx: &MethodContext, tx: &mut Tx, input: EndApproval) -> Result<Appro
         return Err(Error::new(Code::AccessDenied, detail)
             .hint(format!("say no to it instead: `palisade approval reject {}`", row.id)));
     }
-    life::end(&cx.context, tx, &mut row, State::Withdrawn, who, &input.reason)?;
-    shown::record(&cx.context, tx.view(), &row, 0)
+    lifecycle::end(&cx.context, tx, &mut row, State::Withdrawn, who, &input.reason)?;
+    responses::record(&cx.context, tx.view(), &row, 0)
 }

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::{
     batch::CALLS_MAX,
-    known::Known,
+    operations::Known,
     records::{POLICIES, PolicyRow, policy_key},
 };
 
@@ -40,6 +40,7 @@ const SIZE_MAX: u32 = CALLS_MAX as u32;
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "ApprovalPolicyMode")]
 pub enum PolicyMode {
     /// Nothing is held.
     #[default]
@@ -51,6 +52,7 @@ pub enum PolicyMode {
 /// From a size on so many must approve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "ApprovalThreshold")]
 pub struct Threshold {
     /// Things in the batch, at least.
     pub size: u32,
@@ -82,6 +84,7 @@ impl Check for ListPolicies {}
 /// Input of `approvalPolicies.get`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "PolicySelector")]
 pub struct OnePolicy {
     /// Whose; `_`: the cluster's own.
     pub tenant: String,
@@ -159,7 +162,7 @@ fn check_thresholds(thresholds: &[Threshold], at: &str, problems: &mut Problems)
 pub struct PolicyRecord {
     /// The tenant's name; `_`: the cluster itself.
     pub id: String,
-    /// Whose it is; empty: the cluster's.
+    /// The owning tenant. Empty for cluster-scoped resources.
     pub tenant: String,
     /// Whether anything is held.
     pub mode: PolicyMode,

@@ -12,14 +12,13 @@ use palisade_state::Tx;
 use serde_json::Value;
 
 use crate::{
+    approvers::{self, Hand},
     batch::{self, CALLS_MAX, New},
-    digest,
-    hands::{self, Hand},
-    known::{Known, can_be_held},
-    life,
+    digest, lifecycle,
+    operations::{Known, can_be_held},
     policy::{SET, SetPolicy},
     records::{BATCHES, BatchRow, HeldCall, HeldCommand, POLICIES, PolicyRow, State, policy_key},
-    shown,
+    responses,
 };
 
 /// See the module.
@@ -57,7 +56,7 @@ impl Approvals for Port {
 
     fn admit(&self, tx: &mut Tx, command: &Command) -> Result<bool> {
         let id = command.batch.clone().unwrap_or_default();
-        let mut row = tx.get(&BATCHES, &id)?.ok_or_else(|| shown::not_found(&id))?;
+        let mut row = tx.get(&BATCHES, &id)?.ok_or_else(|| responses::not_found(&id))?;
         let subject = format!("node/{}", command.node);
         let is_in = |one: &Scoped| one.subject == subject && one.kind == command.kind;
         // QUO-5
@@ -70,7 +69,7 @@ impl Approvals for Port {
         if is_free && row.expires_ms > tx.view().clock().now_ms {
             return Ok(false);
         }
-        life::must_be_held(tx, &row, "added to")?;
+        lifecycle::must_be_held(tx, &row, "added to")?;
         if row.commands.len() >= CALLS_MAX {
             let detail = format!("batch {id} has {CALLS_MAX} commands, and takes no more");
             return Err(Error::new(Code::TooLarge, detail).hint("make another batch for the rest"));
@@ -98,7 +97,7 @@ impl Approvals for Port {
     fn hold(&self, cx: &MethodContext, tx: &mut Tx, call: Asked<'_>) -> Result<Value> {
         can_be_held(call.method)?;
         let row = self.held(cx, tx, call)?;
-        let record = shown::record(&cx.context, tx.view(), &row, 0)?;
+        let record = responses::record(&cx.context, tx.view(), &row, 0)?;
         serde_json::to_value(record).map_err(Error::internal)
     }
 }
@@ -129,8 +128,8 @@ fn may_be_approved(cx: &MethodContext, tx: &mut Tx, tenant: &str) -> Result<bool
 fn others(cx: &MethodContext, tx: &mut Tx, tenant: &str) -> Result<u32> {
     let access = &**cx.context.ports.access.get()?;
     let own = Hand::now(access, tx, &cx.principal.name)?;
-    let able = hands::able(access, tx.view(), tenant)?;
-    let others = hands::reachable(access, tx, &able, Some(&own))?;
+    let able = approvers::able(access, tx.view(), tenant)?;
+    let others = approvers::reachable(access, tx, &able, Some(&own))?;
     Ok(u32::try_from(others).unwrap_or(u32::MAX))
 }
 

@@ -15,6 +15,7 @@ use crate::policy::{PolicyMode, Threshold};
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "ApprovalState")]
 pub enum State {
     /// It waits for approvals.
     Held,

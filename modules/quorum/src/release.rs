@@ -4,10 +4,9 @@ use palisade_contract::{Code, Error, MethodContext, Result, tenants::whose_leave
 use palisade_state::Tx;
 
 use crate::{
-    batch,
-    hands::{counted, resource},
-    known::Known,
-    life,
+    approvers::{counted, resource},
+    batch, lifecycle,
+    operations::Known,
     records::{BATCHES, BatchRow, Seen, State},
 };
 
@@ -29,12 +28,12 @@ pub(crate) fn if_approved(
     let by = cx.principal.name.clone();
     match tx.attempt(|tx| carry_out(known, cx, tx, row)) {
         Ok(()) => {
-            life::told(tx, row, "approval.released", &by, "");
-            life::close(tx, row, State::Released, &by, "")
+            lifecycle::told(tx, row, "approval.released", &by, "");
+            lifecycle::close(tx, row, State::Released, &by, "")
         }
         Err(why) if is_final(&why) => {
             let why = format!("{}: {}", why.code, why.detail);
-            life::end(&cx.context, tx, row, State::Failed, &by, &why)
+            lifecycle::end(&cx.context, tx, row, State::Failed, &by, &why)
         }
         Err(error) => Err(error),
     }

@@ -1,4 +1,5 @@
-//! Secrets: values that nobody reads back, sealed under keys that are in no log and no snapshot.
+//! The secrets module: write-only values, encrypted with keys that never appear in the Raft log or
+//! in snapshots.
 //!
 //! # Invariants
 //! - `SEC-1` is in `palisade_contract::secrets`, `SEC-2` and `SEC-3` in `keyring.rs`, `SEC-4` in `records.rs`, `SEC-5` and `SEC-6` in
@@ -6,7 +7,7 @@
 //! - `SEC-11` is in the gateway, `SEC-12` and `SEC-13` in the agent.
 
 mod check;
-mod keeper;
+mod key_sync;
 pub mod keyring;
 mod methods;
 mod port;
@@ -42,8 +43,8 @@ use records::{HOLDERS, RING, SECRETS};
 /// It could not be noted, or a dropped key could not be removed.
 pub async fn look(cx: &Context) -> Result<()> {
     let (view, keys) = (cx.store.view(), port::keys(cx)?);
-    let removed = keeper::remove_dropped(&view, keys);
-    keeper::say(cx, &view, keys).await.and(removed)
+    let removed = key_sync::remove_dropped(&view, keys);
+    key_sync::say(cx, &view, keys).await.and(removed)
 }
 
 /// Fills the port `secrets` of a process that has keys.
@@ -77,7 +78,7 @@ impl Modules {
 #[derive(Default)]
 pub struct SecretsModule {
     modules: Arc<Modules>,
-    keeper: Arc<keeper::Keeper>,
+    keeper: Arc<key_sync::Keeper>,
 }
 
 impl SecretsModule {

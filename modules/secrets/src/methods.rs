@@ -36,9 +36,10 @@ pub const SECRETS_MAX: usize = 256;
 #[derive(Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SetSecret {
-    /// Its name, unique within its tenant.
+    /// The workload name, unique within its tenant: 1 to 63 lower-case letters, digits and hyphens,
+    /// beginning and ending with a letter or digit.
     pub secret: String,
-    /// Whose it is; absent: the cluster's.
+    /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
     #[serde(default)]
     pub tenant: String,
     /// What it holds, as text. This or `base64`. It is never answered.
@@ -99,10 +100,11 @@ impl Check for ListSecrets {}
 /// Input of the methods on one secret.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "SecretSelector")]
 pub struct OneSecret {
-    /// Its name.
+    /// The name.
     pub secret: String,
-    /// Whose it is; absent: the cluster's.
+    /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
     #[serde(default)]
     pub tenant: String,
 }
@@ -115,9 +117,9 @@ impl Check for OneSecret {}
 pub struct SecretRecord {
     /// `<tenant>/<name>`.
     pub id: String,
-    /// Its name.
+    /// The name.
     pub name: String,
-    /// Whose it is; empty: the cluster's.
+    /// The owning tenant. Empty for cluster-scoped resources.
     pub tenant: String,
     /// 1, 2, 3 …
     pub version: u64,
@@ -133,7 +135,8 @@ pub struct SecretRecord {
     pub created_at: String,
     /// When this version was set.
     pub set_at: String,
-    /// The revision of its record; 0 in the answer to the call that changes it, whose own revision is the answer's.
+    /// The revision of the record. It is 0 in the response to a call that changes the record; use
+    /// the revision of the response instead.
     pub revision: u64,
 }
 

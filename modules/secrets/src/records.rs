@@ -87,6 +87,7 @@ impl SecretRow {
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "SecretKeyState")]
 pub enum KeyState {
     /// Not every voter holds it yet: nothing is sealed with it.
     Pending,

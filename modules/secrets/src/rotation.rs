@@ -47,7 +47,7 @@ pub struct SecretKeyRecord {
     pub id: String,
     /// 1, 2, 3 …
     pub version: u64,
-    /// Where it is in its life.
+    /// The current state.
     pub state: KeyState,
     /// How many secrets are sealed with it.
     pub secrets: u64,
@@ -57,13 +57,14 @@ pub struct SecretKeyRecord {
     pub lacking: Vec<u64>,
     /// Who asked for it.
     pub by: String,
-    /// When it was made.
+    /// Creation time.
     pub made_at: String,
 }
 
 /// What a rotation begins with.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "SecretKeyRotation")]
 pub struct RotationRecord {
     /// The version that the next key will have.
     pub version: u64,

@@ -7,7 +7,7 @@ use palisade_contract::{
 use palisade_units::{cpus, size};
 use serde_json::{Value, json};
 
-use crate::shown::threads;
+use crate::responses::threads;
 
 const QUOTAS: [&str; 4] = ["workloads", "instances", "cpu", "memory"];
 

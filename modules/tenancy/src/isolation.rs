@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     methods::{living, write},
-    shown::TenantRecord,
+    responses::TenantRecord,
 };
 
 /// Above the ranges that systemd, `useradd` and SSSD assign by default, and below 2^31.
@@ -36,6 +36,7 @@ pub trait TenantUsers: Send + Sync {
 /// Whether a tenant's processes are isolated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "TenantIsolation")]
 pub struct Isolation {
     /// Its processes run as its own unprivileged user, with `no_new_privs`.
     pub enabled: bool,
@@ -124,7 +125,7 @@ impl TenantUsers for Users {
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SetIsolation {
-    /// Its name.
+    /// The name.
     pub tenant: String,
     /// Whether its processes run as its own unprivileged user. If not, it can run them as any user, including root.
     pub enabled: bool,

@@ -1,9 +1,9 @@
-//! Tenants: who shares the cluster, what each may have, and how one is suspended and torn down.
+//! The tenancy module: tenants, their quotas, suspension and teardown.
 //!
 //! # Invariants
-//! - `TEN-9` and `TEN-3` are in `port.rs`, `TEN-4` and `TEN-5` in `quota.rs`, `TEN-6` and `TEN-7` in `sweep.rs`,
-//!   `TEN-10` in `isolation.rs`.
-//! - `TEN-8` A name is one tenant's for ever: the row of a torn-down tenant stays.
+//! - `TEN-9` and `TEN-3` are in `port.rs`, `TEN-4` and `TEN-5` in `quota.rs`, `TEN-6` and `TEN-7`
+//!   in `sweep.rs`, and `TEN-10` in `isolation.rs`.
+//! - `TEN-8` A tenant name is never reused: the row of a removed tenant is kept.
 
 mod check;
 mod cli;
@@ -12,7 +12,7 @@ mod methods;
 mod port;
 mod quota;
 mod records;
-mod shown;
+mod responses;
 mod sweep;
 
 #[cfg(test)]
@@ -32,7 +32,7 @@ pub use methods::{
     CreateTenant, ListTenants, NewQuotas, OneTenant, RemoveTenant, SuspendTenant, UpdateTenant,
 };
 pub use records::State;
-pub use shown::{
+pub use responses::{
     DeletedRecord, QuotaRecord, SuspendedRecord, TenantRecord, UsageRecord, UsedRecord,
 };
 pub use sweep::{SWEEP_EVERY, SWEEP_KIND};

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::{
     SWEEP_KIND, isolation, port, quota,
     records::{Deletion, Quotas, State, Suspension, TENANTS, TenantRow},
-    shown::{self, TenantRecord, UsageRecord},
+    responses::{self, TenantRecord, UsageRecord},
 };
 
 /// The most of a quota: whole numbers up to here are exact in JSON.
@@ -26,6 +26,7 @@ const REASON_MAX: usize = 500;
 /// What to change about quotas: a number is the new one, null takes the quota away, and what is absent stays.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "QuotaUpdate")]
 pub struct NewQuotas {
     /// Workloads.
     #[serde(default, deserialize_with = "said")]
@@ -130,8 +131,9 @@ impl Check for ListTenants {}
 /// Input of the methods on one tenant.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "TenantSelector")]
 pub struct OneTenant {
-    /// Its name.
+    /// The name.
     pub tenant: String,
 }
 
@@ -141,7 +143,7 @@ impl Check for OneTenant {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct UpdateTenant {
-    /// Its name.
+    /// The name.
     pub tenant: String,
     /// What to change about its quotas.
     pub quotas: NewQuotas,
@@ -157,7 +159,7 @@ impl Check for UpdateTenant {
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SuspendTenant {
-    /// Its name.
+    /// The name.
     pub tenant: String,
     /// Why, which its people are told.
     #[serde(default)]
@@ -177,7 +179,7 @@ impl Check for SuspendTenant {
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RemoveTenant {
-    /// Its name.
+    /// The name.
     pub tenant: String,
     /// Also one that has workloads, which are stopped and removed with it.
     #[serde(default)]
@@ -290,7 +292,7 @@ fn list(cx: &MethodContext, view: &View, input: ListTenants) -> Result<Vec<Tenan
 }
 
 fn shown(cx: &MethodContext, view: &View, row: &TenantRow, revision: u64) -> Result<TenantRecord> {
-    shown::tenant(view, row, cx.principal.tenant.is_empty(), revision)
+    responses::tenant(view, row, cx.principal.tenant.is_empty(), revision)
 }
 
 fn found(view: &View, tenant: &str) -> Result<Versioned<TenantRow>> {
@@ -303,7 +305,7 @@ fn get(cx: &MethodContext, view: &View, input: OneTenant) -> Result<TenantRecord
 }
 
 fn usage(_: &MethodContext, view: &View, input: OneTenant) -> Result<UsageRecord> {
-    shown::usage(view, &found(view, &input.tenant)?.value)
+    responses::usage(view, &found(view, &input.tenant)?.value)
 }
 
 /// A tenant in a transaction, at the revision that `If-Match` names.

@@ -9,8 +9,8 @@ use palisade_state::{Tx, View};
 
 use crate::{
     NODES_KIND, RECONCILE_KIND,
+    node_specs::Told,
     records::{BY_NODE, INSTANCES, Life, Seen, Why},
-    told::Told,
 };
 
 /// Instances that one transaction changes at most.

@@ -1,7 +1,7 @@
-//! The workloads module: what users want running, and the instances that run it.
+//! The workloads module: workload specs, their instances, and rollouts.
 //!
 //! # Invariants
-//! - `WL-1` An instance's record and allocation outlive it on its node.
+//! - `WL-1` An instance's record and allocation are kept until the instance is gone from its node.
 //! - `WL-2` An instance on a lost node is replaced once. It leaves its node's spec when the replacement is placed, so an
 //!   agent that returns later stops it, and one that returns earlier keeps it.
 
@@ -13,6 +13,7 @@ mod hold;
 mod limits;
 mod lookup;
 mod methods;
+mod node_specs;
 mod nodes;
 pub mod placed;
 mod port_conflict;
@@ -20,15 +21,14 @@ mod progress;
 mod reconcile;
 mod records;
 mod report;
+mod responses;
 pub mod rollout;
 mod secrets;
-mod shown;
 pub mod spec;
 mod status;
 mod tenancy;
 #[cfg(test)]
 mod tests;
-mod told;
 mod trial;
 mod unreachable;
 mod versions;
@@ -49,7 +49,7 @@ use palisade_state::{Declared, Tx, View, past::Kept};
 pub use methods::{Applied, Change, Plan, Start};
 pub use progress::{RolloutState, RolloutStatus};
 pub use records::{Halt, Revert};
-pub use shown::{ExitRecord, InstanceCondition, InstanceRecord, WorkloadRecord};
+pub use responses::{ExitRecord, InstanceCondition, InstanceRecord, WorkloadRecord};
 pub use status::{Phase, WorkloadStatus};
 pub use volumes::methods::{VolumeRecord, VolumeState};
 

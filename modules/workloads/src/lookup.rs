@@ -14,7 +14,7 @@ pub(crate) fn one<V>(what: &str, name: &str, mut found: Vec<V>) -> Result<V> {
             Code::Conflict,
             format!("there is more than one {what} {name:?}, of several tenants"),
         )
-        .hint("name the tenant, or use the id")),
+        .hint("specify the tenant, or use the ID")),
     }
 }
 

@@ -13,10 +13,9 @@ use palisade_state::{Tx, View};
 
 use crate::{
     NODES_KIND, RECONCILE_KIND,
+    node_specs::Told,
     records::{BY_NODE, INSTANCES, Life, Why},
-    report,
-    told::Told,
-    unreachable,
+    report, unreachable,
 };
 
 /// Instances that one transaction changes at most.

@@ -28,6 +28,7 @@ use serde_json::json;
 use crate::{
     NODES_KIND, RECONCILE_KIND, TIMER_KIND,
     lookup::instances_of,
+    node_specs::Told,
     records::{
         ANNOUNCED, Announced, INSTANCES, InstanceRow, Life, Place, RolloutRow, Seen, VERSIONS,
         WORKLOADS, WorkloadRow,
@@ -35,7 +36,6 @@ use crate::{
     rollout::{Copy, Target},
     status::{self, Phase},
     tenancy,
-    told::Told,
     trial::Trial,
     versions,
 };

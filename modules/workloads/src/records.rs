@@ -91,6 +91,7 @@ pub struct RolloutRow {
 /// Why a rollout halted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "RolloutHalt")]
 pub struct Halt {
     /// The instance that failed.
     pub instance: InstanceId,
@@ -101,6 +102,7 @@ pub struct Halt {
 /// An automatic return to the last good version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "RolloutRevert")]
 pub struct Revert {
     /// The version that failed.
     pub from: u64,

@@ -13,9 +13,10 @@ use palisade_state::{Tx, View};
 use serde_json::json;
 
 use crate::{
-    RECONCILE_KIND, digest, port_conflict,
+    RECONCILE_KIND, digest,
+    node_specs::Told,
+    port_conflict,
     records::{BY_NODE, INSTANCES, InstanceRow, Life, Seen},
-    told::Told,
     versions,
 };
 

@@ -21,6 +21,7 @@ use crate::{
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "WorkloadPhase")]
 pub enum Phase {
     /// No node has room for some of its instances, and none is healthy.
     Pending,

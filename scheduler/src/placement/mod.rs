@@ -12,13 +12,13 @@ pub mod candidates;
 pub mod capacity;
 pub mod check;
 pub mod cpumem;
-mod misfits;
+mod failures;
 mod planner;
 pub mod size;
 pub mod strategy;
 mod types;
 
-pub use misfits::{MISFITS_MAX, summarised};
+pub use failures::{MISFITS_MAX, summarised};
 pub use planner::{Plan, Planner, plan};
 pub use types::{ALLOCATIONS_MAX, Amount, Ask, Class, Machine, Placement};
 

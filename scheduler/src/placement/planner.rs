@@ -6,7 +6,7 @@ use palisade_contract::ports::{Misfit, PortRequest};
 
 use super::{
     candidates, capacity,
-    misfits::{NO_NODE, summarised},
+    failures::{NO_NODE, summarised},
     strategy,
     types::{Amount, Ask, Class, Machine, Placement},
 };

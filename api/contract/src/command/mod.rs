@@ -84,29 +84,29 @@ impl CommandKind {
     }
 }
 
-/// Where a command is in its life.
+/// The state of a command.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum CommandState {
-    /// In a batch that is not approved yet.
+    /// Part of a batch that is pending approval.
     Held,
-    /// Waits for its turn, or for the node's agent.
+    /// Queued behind other commands, or waiting for the node's agent.
     Pending,
-    /// Handed to a session of the agent; it has not said yet that it began.
+    /// Sent to the agent, which has not yet confirmed that it started.
     Sent,
-    /// The agent has begun.
+    /// The agent has started the command.
     Running,
-    /// The agent has done it.
+    /// The command succeeded.
     Succeeded,
-    /// The agent could not do it, or does not know whether it did.
+    /// The command failed, or the agent does not know its outcome.
     Failed,
-    /// The agent did not answer in time; whether it did it is not known.
+    /// The agent did not respond in time. The outcome is unknown.
     TimedOut,
-    /// It was not sent in time.
+    /// The command expired before it could be sent.
     Expired,
-    /// It was taken back before it was sent.
+    /// The command was cancelled before it was sent.
     Cancelled,
 }
 
@@ -153,17 +153,17 @@ impl CommandState {
     }
 }
 
-/// What became of a command.
+/// The result of a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct CommandResult {
-    /// What went wrong, in a word that programs may depend on; empty: nothing.
+    /// A stable, machine-readable error code. Empty on success.
     #[serde(default)]
     pub code: String,
-    /// The same in a sentence.
+    /// A human-readable description of the error.
     #[serde(default)]
     pub message: String,
-    /// What the agent answered; its shape is the kind's.
+    /// The agent's response. Its structure depends on the command kind.
     #[serde(default)]
     pub data: Value,
 }

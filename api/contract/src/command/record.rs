@@ -13,48 +13,48 @@ use crate::{
     time::rfc3339,
 };
 
-/// A command as REST shows it.
+/// A command sent to a node's agent.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct CommandRecord {
-    /// Its id.
+    /// The unique ID.
     pub id: CommandId,
-    /// The node whose agent carries it out.
+    /// The ID of the node that runs the command.
     pub node: NodeId,
-    /// That node's name.
+    /// The name of that node.
     pub node_name: String,
-    /// Whose it is; empty: the cluster's.
+    /// The owning tenant. Empty for cluster-scoped resources.
     pub tenant: String,
-    /// Its kind.
+    /// The command kind.
     pub kind: String,
-    /// Of a node and lane one command at a time is with the agent.
+    /// The queue on the node. An agent runs one command at a time in each lane.
     pub lane: String,
-    /// The same key on the same node is the same command.
+    /// Deduplication key. Requests with the same key and node refer to the same command.
     pub key: String,
-    /// What the agent is told.
+    /// The parameters sent to the agent.
     pub payload: Value,
-    /// The batch that it was put in.
+    /// The approval batch that contains the command.
     pub batch: Option<String>,
-    /// Where it is in its life.
+    /// The current state.
     pub state: CommandState,
-    /// Who sent it; empty: a reconciler.
+    /// The caller who sent the command. Empty if a reconciler sent it.
     pub created_by: String,
-    /// When it was made.
+    /// Creation time.
     pub created_at: String,
-    /// Until when it may be sent.
+    /// The command expires if it has not been sent by this time.
     pub not_after: String,
-    /// How many milliseconds the agent has.
+    /// Time that the agent has to finish, in milliseconds.
     pub timeout_ms: u64,
-    /// Whether it may be sent again when its fate is unknown.
+    /// Whether the command can be sent again when its outcome is unknown.
     pub retry_safe: bool,
-    /// How often it was sent.
+    /// Number of times the command was sent.
     pub sent: u32,
-    /// When it was finished.
+    /// Completion time.
     pub finished_at: Option<String>,
-    /// What became of it.
+    /// The result.
     pub result: Option<CommandResult>,
-    /// The revision of its record; 0 in the answer to the call that changes it, whose own revision
-    /// is the answer's.
+    /// The revision of the record. It is 0 in the response to a call that changes the record; use
+    /// the revision of the response instead.
     pub revision: u64,
 }
 

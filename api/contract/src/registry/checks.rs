@@ -6,7 +6,7 @@ use palisade_state::{Declared, queue::is_kind};
 
 use super::{
     RESERVED_TABLES, Rule, binding_of,
-    words::{
+    names::{
         SLUG, TABLE, is_method_name, is_slug, is_table, is_version, migration_number, parameters,
         without_parameter_names,
     },
@@ -49,7 +49,7 @@ fn take<K: Ord>(
     match taken.insert(name, module.name()) {
         None => Ok(()),
         Some(other) if other == module.name() => Err(format!("{what} is registered twice")),
-        Some(other) => Err(format!("{what} is module {other}'s already")),
+        Some(other) => Err(format!("{what} already belongs to module {other}")),
     }
 }
 
@@ -92,14 +92,15 @@ impl Taken {
     fn plugin(&mut self, module: &dyn Module, areas: &BTreeMap<String, &'static str>) -> Rule {
         let Some(id) = module.plugin() else { return Ok(()) };
         if !is_slug(id) {
-            return Err(format!("its plugin id {id:?} does not match {SLUG}"));
+            return Err(format!("its plugin ID {id:?} does not match {SLUG}"));
         }
         if let Some(owner) = areas.get(id) {
             return Err(format!(
-                "its plugin id {id} is the area of actions of module {owner}: choose another id"
+                "its plugin ID {id} is already the action namespace of module {owner}; choose \
+                 another ID"
             ));
         }
-        take(&mut self.plugins, id, module, format_args!("plugin id {id}"))
+        take(&mut self.plugins, id, module, format_args!("plugin ID {id}"))
     }
 
     fn tables(&mut self, module: &dyn Module) -> Rule {
@@ -109,14 +110,16 @@ impl Taken {
                 return Err(format!("table {name:?} does not match {TABLE}"));
             }
             if RESERVED_TABLES.contains(&name) {
-                return Err(format!("table {name} is kept for the runtime"));
+                return Err(format!("table name {name} is reserved for the runtime"));
             }
             match &own {
                 Some(own) if name.strip_prefix(own.as_str()).is_none_or(str::is_empty) => {
-                    return Err(format!("table {name} is not named {own}…, as a plugin's are"));
+                    return Err(format!(
+                        "table {name} must start with {own}, because it belongs to a plugin"
+                    ));
                 }
                 None if name.starts_with("plg_") => {
-                    return Err(format!("table {name}: plg_… are the tables of plugins"));
+                    return Err(format!("table {name}: the prefix plg_ is reserved for plugins"));
                 }
                 _ => take(&mut self.tables, name, module, format_args!("table {name}"))?,
             }
@@ -129,7 +132,7 @@ impl Taken {
             let (name, Extension { kind, id, version, .. }) = (one.to_string(), one.clone());
             if !extension::KINDS.contains(&kind) {
                 return Err(format!(
-                    "extension {name}: {kind:?} is none of the kinds {}",
+                    "extension {name}: unknown kind {kind:?}; known kinds: {}",
                     extension::KINDS.join(", ")
                 ));
             }
@@ -137,7 +140,7 @@ impl Taken {
                 return Err(format!("extension {name:?} is not named {kind}:<id>@<version>"));
             }
             if !one.is_of_its_kind() {
-                return Err(format!("extension {name}: its code is of another kind"));
+                return Err(format!("extension {name}: its implementation is of a different kind"));
             }
             let what = format!("extension {name}");
             take(&mut self.extensions, name, module, what)?;
@@ -148,7 +151,7 @@ impl Taken {
     fn verbs(&mut self, module: &dyn Module) -> Rule {
         for group in module.cli_groups() {
             for noun in group.aliases.iter().copied().chain([group.name]) {
-                take(&mut self.nouns, noun, module, format_args!("noun {noun}"))?;
+                take(&mut self.nouns, noun, module, format_args!("command group {noun}"))?;
             }
             super::cli::check(module, &group)?;
         }
@@ -187,7 +190,9 @@ impl Taken {
                 .is_some_and(|area| module.plugin().is_none_or(|plugin| plugin == area));
             if !its_own {
                 let area = module.plugin().unwrap_or("<area>");
-                return Err(format!("action {action:?} is not compute:{area}:<verb>"));
+                return Err(format!(
+                    "action {action:?} does not have the form compute:{area}:<verb>"
+                ));
             }
             take(&mut self.actions, action, module, format_args!("action {action}"))?;
         }
@@ -206,7 +211,7 @@ impl Taken {
             let name = method.full_name();
             for word in [&method.group, &method.name] {
                 if !is_method_name(word) {
-                    return Err(format!("method {name}: {word:?} is not a method name"));
+                    return Err(format!("method {name}: {word:?} is not a valid method name"));
                 }
             }
             let id = format!("{}:{name}", module.plugin().unwrap_or_default());
@@ -221,17 +226,18 @@ impl Taken {
             }
             if method.watched.is_some() && method.audited {
                 return Err(format!(
-                    "method {name} is audited, and what a watch of it tells would not be"
+                    "method {name} is audited, so it cannot be watched: watch events are not \
+                     audited"
                 ));
             }
             if method.watched.is_some() && !(method.list && method.kind == MethodKind::Query) {
                 return Err(format!(
-                    "method {name} is watched, and is not a query that answers a list"
+                    "method {name} is watched, but is not a query that returns a list"
                 ));
             }
             if let Some(open) = fields::open_type(&method) {
                 return Err(format!(
-                    "method {name}: {open} takes unknown fields: give it #[serde(deny_unknown_fields)]"
+                    "method {name}: {open} accepts unknown fields; add #[serde(deny_unknown_fields)]"
                 ));
             }
             self.route(module, &method)?;
@@ -246,7 +252,9 @@ impl Taken {
             parameters(&path).map_err(|why| format!("method {name}: path {path:?}: {why}"))?;
         let is_of_plugins = path == "/plugins" || path.starts_with("/plugins/");
         if is_of_plugins && module.plugin().is_none() {
-            return Err(format!("method {name}: path {path}: /plugins/… are the paths of plugins"));
+            return Err(format!(
+                "method {name}: path {path}: the prefix /plugins/ is reserved for plugins"
+            ));
         }
         let known = fields::names(method);
         if let Some(unknown) = named.iter().find(|parameter| !known.contains(**parameter)) {
@@ -254,7 +262,9 @@ impl Taken {
         }
         match self.routes.insert((verb, without_parameter_names(&path)), name.clone()) {
             None => Ok(()),
-            Some(other) => Err(format!("method {name}: route {verb} {path} is that of {other}")),
+            Some(other) => {
+                Err(format!("method {name}: route {verb} {path} is already used by {other}"))
+            }
         }
     }
 
@@ -263,21 +273,21 @@ impl Taken {
             let name = reconciler.name();
             if !is_kind(name) {
                 return Err(format!(
-                    "{name:?} is not a reconciler name: ^[a-z][a-z0-9._-]{{0,63}}$"
+                    "reconciler name {name:?} does not match ^[a-z][a-z0-9._-]{{0,63}}$"
                 ));
             }
             let owner = RESERVED_KINDS.iter().find(|(kept, _)| *kept == name);
             let is_owners =
                 |(_, owner): &(_, &str)| module.plugin().is_none() && module.name() == *owner;
             if owner.is_some_and(|kept| !is_owners(kept)) {
-                return Err(format!("reconciler name {name} is kept for the runtime"));
+                return Err(format!("reconciler name {name} is reserved for the runtime"));
             }
             take(&mut self.reconcilers, name, module, format_args!("reconciler {name}"))?;
             let too_often = reconciler.periodic().into_iter().find(|p| p.every.as_millis() < 1000);
             if let Some(periodic) = too_often {
                 let key = periodic.key;
                 return Err(format!(
-                    "reconciler {name}: periodic key {key:?} comes back in under 1 s"
+                    "reconciler {name}: periodic key {key:?} has an interval of less than 1 s"
                 ));
             }
         }
@@ -293,7 +303,7 @@ fn migrations(module: &dyn Module) -> Rule {
         let number = migration_number(name, owner)
             .ok_or_else(|| format!("migration {name:?} is not named {owner}/<nnnn>_<slug>"))?;
         if let Some(last) = last.filter(|last| number <= *last) {
-            return Err(format!("migration {name} does not come behind {last:04}"));
+            return Err(format!("migration {name} must have a number greater than {last:04}"));
         }
         last = Some(number);
     }

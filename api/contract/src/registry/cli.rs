@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{
     Rule, binding_of,
-    words::{SLUG, is_slug},
+    names::{SLUG, is_slug},
 };
 use crate::{
     cli::{ArgShape, CliArg, CliCommand, CliGroup},
@@ -17,7 +17,7 @@ pub(super) fn check(module: &dyn Module, group: &CliGroup) -> Rule {
     let methods = module.methods();
     let method_of = |command: &CliCommand| {
         let found = methods.iter().find(|one| one.full_name() == command.method);
-        found.ok_or_else(|| format!("it has no method {}", command.method))
+        found.ok_or_else(|| format!("the module has no method {}", command.method))
     };
     let check_command = |command: &CliCommand| {
         let method = method_of(command)?;
@@ -33,7 +33,7 @@ pub(super) fn check(module: &dyn Module, group: &CliGroup) -> Rule {
             let polled = group.commands.iter().find(|one| one.name == wait.poll);
             let polled = polled.map(method_of).transpose()?;
             if !polled.is_some_and(|one| one.kind == MethodKind::Query && !one.list) {
-                return Err(format!("it polls {:?}, which must show one record", wait.poll));
+                return Err(format!("it polls {:?}, which must return one record", wait.poll));
             }
         }
         command.args.as_deref().map_or(Ok(()), |args| check_args(module, method, command, args))
@@ -43,14 +43,14 @@ pub(super) fn check(module: &dyn Module, group: &CliGroup) -> Rule {
         for word in command.aliases.iter().chain([&command.name]) {
             let name = format!("{} {word}", group.name);
             if !group.aliases.iter().chain([&group.name, word]).all(|word| is_slug(word)) {
-                return Err(format!("verb {name:?}: each word must match {SLUG}"));
+                return Err(format!("command {name:?}: each word must match {SLUG}"));
             }
             if !taken.insert(word) {
-                return Err(format!("verb {name:?} is registered twice"));
+                return Err(format!("command {name:?} is registered twice"));
             }
         }
         let name = format!("{} {}", group.name, command.name);
-        check_command(command).map_err(|rule| format!("verb {name:?}: {rule}"))?;
+        check_command(command).map_err(|rule| format!("command {name:?}: {rule}"))?;
     }
     Ok(())
 }

@@ -3,9 +3,9 @@
 
 mod checks;
 mod cli;
+mod names;
 #[cfg(test)]
 mod tests;
-mod words;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +16,7 @@ use palisade_state::{Declared, past::Kept};
 
 use self::{
     checks::{Taken, area_of},
-    words::is_slug,
+    names::is_slug,
 };
 use crate::{
     error::{Code, Error, Result},

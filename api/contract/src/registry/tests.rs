@@ -177,11 +177,12 @@ fn bad_names() -> Vec<Bad> {
         ),
         (
             vec![acme(), Fake { actions: vec![], ..other(acme()) }],
-            "module other: plugin id acme is module acme-pets's already",
+            "module other: plugin id acme already belongs to module acme-pets",
         ),
         (
             vec![Fake { plugin: Some("pets"), actions: vec![], ..acme() }, pets()],
-            "module acme-pets: its plugin id pets is the area of actions of module pets: choose another id",
+            "module acme-pets: its plugin ID pets is already the action namespace of module pets; \
+             choose another ID",
         ),
     ]
 }
@@ -199,22 +200,25 @@ fn bad_tables() -> Vec<Bad> {
             table("pets#name"),
             r#"module pets: table "pets#name" does not match ^[a-z][a-z0-9_-]{0,95}$"#,
         ),
-        (table("migrations"), "module pets: table migrations is kept for the runtime"),
+        (table("migrations"), "module pets: table name migrations is reserved for the runtime"),
         (
             table("plg_acme_pets"),
-            "module pets: table plg_acme_pets: plg_… are the tables of plugins",
+            "module pets: table plg_acme_pets: the prefix plg_ is reserved for plugins",
         ),
         (
             of_plugin("pets"),
-            "module acme-pets: table pets is not named plg_acme_…, as a plugin's are",
+            "module acme-pets: table pets must start with plg_acme_, because it belongs to a \
+             plugin",
         ),
         (
             of_plugin("plg_acme_"),
-            "module acme-pets: table plg_acme_ is not named plg_acme_…, as a plugin's are",
+            "module acme-pets: table plg_acme_ must start with plg_acme_, because it belongs to a \
+             plugin",
         ),
         (
             of_plugin("plg_acmex_pets"),
-            "module acme-pets: table plg_acmex_pets is not named plg_acme_…, as a plugin's are",
+            "module acme-pets: table plg_acmex_pets must start with plg_acme_, because it belongs \
+             to a plugin",
         ),
         (
             vec![Fake { tables: vec!["a", "a"], ..pets() }],
@@ -225,7 +229,7 @@ fn bad_tables() -> Vec<Bad> {
                 Fake { tables: vec!["a"], ..pets() },
                 Fake { tables: vec!["a"], actions: vec![], ..other(pets()) },
             ],
-            "module other: table a is module pets's already",
+            "module other: table a already belongs to module pets",
         ),
         (
             migrations(&["zoo/0001_a"]),
@@ -241,18 +245,21 @@ fn bad_tables() -> Vec<Bad> {
         ),
         (
             migrations(&["pets/0000_a", "pets/0000_b"]),
-            "module pets: migration pets/0000_b does not come behind 0000",
+            "module pets: migration pets/0000_b must have a number greater than 0000",
         ),
         (
             migrations(&["pets/0002_a", "pets/0002_b"]),
-            "module pets: migration pets/0002_b does not come behind 0002",
+            "module pets: migration pets/0002_b must have a number greater than 0002",
         ),
     ]
 }
 
 fn bad_sinks() -> Vec<Bad> {
     let sink = Fake { extensions: vec![("audit-sink", "x", "1")], ..pets() };
-    vec![(vec![sink], "module pets: extension audit-sink:x@1: its code is of another kind")]
+    vec![(
+        vec![sink],
+        "module pets: extension audit-sink:x@1: its implementation is of a different kind",
+    )]
 }
 
 fn bad_kinds() -> Vec<Bad> {
@@ -298,7 +305,7 @@ fn bad_kinds() -> Vec<Bad> {
                 Fake { kinds: vec![("feed", "a", 1)], ..pets() },
                 Fake { kinds: vec![("feed", "b", 1)], actions: vec![], ..other(pets()) },
             ],
-            "module other: command kind feed is module pets's already",
+            "module other: command kind feed already belongs to module pets",
         ),
         (
             reconciler("Sweep"),
@@ -306,15 +313,15 @@ fn bad_kinds() -> Vec<Bad> {
         ),
         (
             reconciler("command-sweeper"),
-            "module pets: reconciler name command-sweeper is kept for the runtime",
+            "module pets: reconciler name command-sweeper is reserved for the runtime",
         ),
         (
             reconciler("outbox-dispatch"),
-            "module pets: reconciler name outbox-dispatch is kept for the runtime",
+            "module pets: reconciler name outbox-dispatch is reserved for the runtime",
         ),
         (
             reconciler("event-subscribers"),
-            "module pets: reconciler name event-subscribers is kept for the runtime",
+            "module pets: reconciler name event-subscribers is reserved for the runtime",
         ),
         (
             vec![Fake { reconcilers: vec![("sweep", 1_000), ("sweep", 1_000)], ..pets() }],
@@ -345,7 +352,7 @@ fn bad_catalogs() -> Vec<Bad> {
         ),
         (
             vec![pets(), other(pets())],
-            "module other: action compute:pets:read is module pets's already",
+            "module other: action compute:pets:read already belongs to module pets",
         ),
         (
             vec![Fake { types: vec!["Pet"], ..pets() }],
@@ -353,7 +360,7 @@ fn bad_catalogs() -> Vec<Bad> {
         ),
         (
             vec![Fake { types: vec!["pet"], ..pets() }, Fake { types: vec!["pet"], ..acme() }],
-            "module acme-pets: resource type pet is module pets's already",
+            "module acme-pets: resource type pet already belongs to module pets",
         ),
     ]
 }
@@ -371,11 +378,12 @@ fn bad_routes() -> Vec<Bad> {
         ),
         (
             with_method(list().list().audited().watched(crate::Watched::Records)),
-            "module pets: method pets.list is audited, and what a watch of it tells would not be",
+            "module pets: method pets.list is audited, so it cannot be watched: watch events are \
+             not audited",
         ),
         (
             with_method(list().watched(crate::Watched::Records)),
-            "module pets: method pets.list is watched, and is not a query that answers a list",
+            "module pets: method pets.list is watched, but is not a query that returns a list",
         ),
         (
             vec![Fake {
@@ -385,7 +393,7 @@ fn bad_routes() -> Vec<Bad> {
                 ],
                 ..pets()
             }],
-            "module pets: method pets.get: route GET /pets is that of pets.list",
+            "module pets: method pets.get: route GET /pets is already used by pets.list",
         ),
         (
             at("pets"),
@@ -413,11 +421,13 @@ fn bad_routes() -> Vec<Bad> {
         ),
         (
             at("/plugins/acme/x"),
-            "module pets: method pets.get: path /plugins/acme/x: /plugins/… are the paths of plugins",
+            "module pets: method pets.get: path /plugins/acme/x: the prefix /plugins/ is reserved \
+             for plugins",
         ),
         (
             at("/plugins"),
-            "module pets: method pets.get: path /plugins: /plugins/… are the paths of plugins",
+            "module pets: method pets.get: path /plugins: the prefix /plugins/ is reserved for \
+             plugins",
         ),
         (
             with_method(on("1pets", "get", READ)),
@@ -510,7 +520,7 @@ fn a_path_whose_parameter_has_another_name_is_the_same_route() {
     let refused = registered(vec![Fake { methods, ..pets() }]).err().unwrap();
     assert_eq!(
         refused.detail,
-        "module pets: method pets.find: route GET /pets/{name} is that of pets.get"
+        "module pets: method pets.find: route GET /pets/{name} is already used by pets.get"
     );
 }
 
@@ -518,7 +528,10 @@ fn a_path_whose_parameter_has_another_name_is_the_same_route() {
 fn an_event_sink_without_code_is_refused() {
     let sink = Fake { extensions: vec![("event-sink", "x", "1")], ..pets() };
     let refused = Registry::new(vec![Arc::new(sink)]).err().unwrap().to_string();
-    assert_eq!(refused, "module pets: extension event-sink:x@1: its code is of another kind");
+    assert_eq!(
+        refused,
+        "module pets: extension event-sink:x@1: its implementation is of a different kind"
+    );
 }
 
 #[test]
@@ -535,7 +548,7 @@ fn extensions_are_found_by_their_kind_with_their_code() {
     let refused = cx.extensions::<u64>("driver").err().unwrap();
     assert_eq!(
         (refused.code, &*refused.detail),
-        (Code::InvalidConfig, "extension driver:x@1 is no u64")
+        (Code::InvalidConfig, "extension driver:x@1 is not a u64")
     );
 }
 
@@ -550,7 +563,10 @@ fn verbs_that_could_not_work_are_refused() {
             vec![with(vec![CliVerb { verb: "-x", ..ls() }])],
             r#"verb "pet -x": each word must match"#,
         ),
-        (vec![with(vec![CliVerb { method: "pets.all", ..ls() }])], "it has no method pets.all"),
+        (
+            vec![with(vec![CliVerb { method: "pets.all", ..ls() }])],
+            "the module has no method pets.all",
+        ),
         (vec![with(vec![CliVerb { columns: &[("ID", "id")], ..ls() }])], "does not begin with /"),
         (vec![with(vec![ls()]), Fake { verbs: vec![ls()], ..acme() }], "noun pet is module pets's"),
     ] {
@@ -567,6 +583,6 @@ fn an_input_that_would_pass_over_unknown_fields_is_refused() {
     let method = Method::query("pets", "list", READ, |_, _, _: Careless| Ok(String::new()));
     assert_eq!(
         registered(with_method(method)).err().unwrap().to_string(),
-        "module pets: method pets.list: Careless takes unknown fields: give it #[serde(deny_unknown_fields)]"
+        "module pets: method pets.list: Careless accepts unknown fields; add #[serde(deny_unknown_fields)]"
     );
 }

@@ -16,7 +16,7 @@ use palisade_state::command::Idempotency;
 use serde_json::Value;
 
 use super::{Answer, Call, CallOptions, Envelope, Reply, past};
-use crate::propose::{Once, WRITE_BUDGET, commit_once, known};
+use crate::propose::{Once, WRITE_BUDGET, commit_once, fields};
 
 type Run = dyn Fn(MethodContext, Value) -> BoxFuture<'static, Result<Value>> + Send + Sync;
 

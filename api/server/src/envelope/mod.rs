@@ -16,7 +16,7 @@
 //!   that was taken away before he asked.
 
 mod action;
-mod held;
+mod approval;
 mod page;
 mod past;
 mod record;
@@ -373,7 +373,7 @@ impl Envelope {
                 let build = |tx: &mut Tx| {
                     // TEN-9: again, as part of what is read, for a tenant that is suspended at this moment.
                     self.context.ports.tenant_writable(tx, &by_leave_of)?;
-                    held::make_or_hold(&cx, tx, (route, &input, &call.resource), &**run)
+                    approval::make_or_hold(&cx, tx, (route, &input, &call.resource), &**run)
                 };
                 if call.options.dry_run {
                     return dry_run(&self.context, &call.view, build);
@@ -420,7 +420,7 @@ impl Envelope {
         let committed = commit_once(&self.context, call.view.clone(), once, call.deadline, |tx| {
             let value = built.insert(build(tx)?);
             tx.respond(json::bytes(value)?);
-            let mut draft = call.audit(if held::is_held(value) { "held" } else { "ok" });
+            let mut draft = call.audit(if approval::is_held(value) { "held" } else { "ok" });
             if draft.tenant.is_empty() {
                 // Who is bound to none may change a tenant's thing by its id, and not say whose it is.
                 tx.tenant_told().clone_into(&mut draft.tenant);
@@ -519,7 +519,7 @@ fn answered(committed: Committed, built: Option<Value>) -> Result<Answer> {
         Some(built) if !replayed => built,
         _ => serde_json::from_slice(&response).map_err(Error::internal)?,
     };
-    let (mut value, held) = held::answer(kept);
+    let (mut value, held) = approval::answer(kept);
     if let Some(own) = value.get_mut("revision")
         && own.as_u64() == Some(0)
     {

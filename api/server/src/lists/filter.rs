@@ -10,7 +10,7 @@ use serde_json::{Number, Value};
 
 use super::{
     FILTER_CHARS_MAX,
-    known::Known,
+    fields::Known,
     lexer::{Fault, Op, lex},
     parser,
 };

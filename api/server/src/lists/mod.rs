@@ -5,14 +5,14 @@
 //!   can never be, is refused and the nearest is named: it never answers an empty list.
 //! - `LIST-2` Reading a filter takes memory and time in proportion to its length, whatever it says; its depth is bounded.
 
+mod fields;
 mod filter;
-mod known;
 mod lexer;
 mod order;
 mod parser;
 
+pub use fields::Known;
 pub use filter::Filter;
-pub use known::Known;
 pub use order::Order;
 
 /// Characters of a filter at most, so that one fits into the head of a request, whatever alphabet it is in.

@@ -6,8 +6,8 @@ use serde_json::Value;
 
 use super::{
     ORDER_CHARS_MAX, ORDER_FIELDS_MAX,
+    fields::Known,
     filter::{compare_numbers, resolve},
-    known::Known,
     lexer::{Lexeme, lex},
 };
 

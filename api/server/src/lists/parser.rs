@@ -9,8 +9,8 @@
 
 use super::{
     DEPTH_MAX,
+    fields::Known,
     filter::{Expr, Literal},
-    known::Known,
     lexer::{Fault, Lexeme, Op, Token, fault},
 };
 

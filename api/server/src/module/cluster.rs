@@ -13,6 +13,7 @@ use serde::Serialize;
 /// One member of the cluster.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "ClusterMember")]
 pub(super) struct Member {
     id: u64,
     peer_addr: String,
@@ -35,6 +36,7 @@ pub(super) struct Member {
 /// What the answering replica knows of its cluster.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "ClusterStatus")]
 pub(super) struct Status {
     cluster: String,
     lineage: String,
@@ -65,6 +67,7 @@ pub(super) struct Status {
 /// A disk on which less is free than must be.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "DiskShortage")]
 pub(super) struct Shortage {
     path: String,
     free_bytes: u64,
@@ -74,6 +77,7 @@ pub(super) struct Shortage {
 /// A replica that may join and has not come yet.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "PendingReplica")]
 pub(super) struct Pending {
     id: u64,
     peer_addr: String,
@@ -151,6 +155,7 @@ pub(super) fn status(status: ClusterStatus) -> Status {
 /// How many shards a replica's worker holds in a role.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "ShardOwner")]
 pub(super) struct Owner {
     role: String,
     /// The worker, which is named after its replica.
@@ -161,6 +166,7 @@ pub(super) struct Owner {
 /// Who holds which leases.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "ShardAssignments")]
 pub(super) struct Shards {
     /// How many there are in each role.
     total: u64,

@@ -54,6 +54,7 @@ impl Check for AddReplica {
 /// A member as a replica that joins must know it.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "ReplicaPeer")]
 struct Neighbour {
     id: u64,
     peer_addr: String,
@@ -63,6 +64,7 @@ struct Neighbour {
 /// What a replica that joins needs; no secret is among it.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "AddedReplica")]
 struct Added {
     /// Its id: it never had one before, and nobody will have this one again.
     id: u64,
@@ -87,7 +89,7 @@ fn check_id(id: Option<u64>, at: String, problems: &mut Problems) {
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct RemoveReplica {
-    /// Its id.
+    /// The unique ID.
     replica: u64,
     /// Also when that puts the quorum at risk.
     #[serde(default)]
@@ -99,8 +101,9 @@ impl Check for RemoveReplica {}
 /// Input of `cluster.setAddress`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "SetReplicaAddress")]
 struct SetAddress {
-    /// Its id.
+    /// The unique ID.
     replica: u64,
     /// Where its peers reach it, `host:port`; absent: as it is.
     #[serde(default)]
@@ -142,8 +145,9 @@ impl Check for TransferLeader {
 /// Input of `cluster.drain`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "DrainReplica")]
 struct Drain {
-    /// Its id.
+    /// The unique ID.
     replica: u64,
     /// Lets it have leadership, leases and agents again.
     #[serde(default)]
@@ -155,6 +159,7 @@ impl Check for Drain {}
 /// What was done.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "MembershipResult")]
 struct Done {
     /// The replica that it was about; of a transfer, the new leader.
     replica: u64,

@@ -71,6 +71,7 @@ impl ServerModule {
 /// What a client needs to trust this cluster.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "TrustBundle")]
 struct Trust {
     lineage: String,
     cluster: String,
@@ -82,6 +83,7 @@ struct Trust {
 /// The program that answers.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "ServerVersion")]
 struct Version {
     version: String,
     replica: u64,
@@ -99,6 +101,7 @@ fn of_tenant(kind: &'static str) -> impl Fn(&Value) -> Resource + Send + Sync + 
 /// All findings.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "DoctorReport")]
 struct Report {
     /// No finding is an error.
     ok: bool,

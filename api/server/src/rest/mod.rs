@@ -44,7 +44,7 @@ use crate::{
     pki::Peer,
     problem,
     rate::Pass,
-    right::Right,
+    stream_access::Right,
     trace::{self, Exported, Trace},
     watch::Feeds,
 };

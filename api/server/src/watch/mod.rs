@@ -28,8 +28,8 @@ use serde_json::{Map, Value};
 use crate::{
     envelope::{self as steps, Authenticated, Consistency, Envelope, Route},
     lists::Filter,
-    right::Right,
     stop::Stop,
+    stream_access::Right,
 };
 
 pub(crate) use feed::Feeds;

@@ -2,7 +2,7 @@
 
 use palisade_contract::CommandState;
 
-use crate::life::{STEPS, Step, next};
+use crate::transitions::{STEPS, Step, next};
 
 /// From which state a step leads where; whatever is not here is not possible.
 const TABLE: [(CommandState, Step, CommandState); 16] = {

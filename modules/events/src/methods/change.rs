@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::{
     CreateSubscription, OneSubscription, RotateSubscription, SubscriptionRecord,
-    UpdateSubscription, not_found, shown::record,
+    UpdateSubscription, not_found, responses::record,
 };
 use crate::{
     Sinks,

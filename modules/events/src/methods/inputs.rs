@@ -32,9 +32,10 @@ fn overlap_default() -> u64 {
 #[derive(Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct CreateSubscription {
-    /// Its name, unique within its tenant.
+    /// The workload name, unique within its tenant: 1 to 63 lower-case letters, digits and hyphens,
+    /// beginning and ending with a letter or digit.
     pub name: String,
-    /// Whose it is; absent: the cluster's.
+    /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
     #[serde(default)]
     pub tenant: String,
     /// For people.
@@ -70,7 +71,7 @@ pub struct CreateSubscription {
 pub struct UpdateSubscription {
     /// Which.
     pub subscription: String,
-    /// Whose it is; absent: the cluster's.
+    /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
     #[serde(default)]
     pub tenant: String,
     /// For people.
@@ -90,10 +91,11 @@ pub struct UpdateSubscription {
 /// Input of the methods on one subscription.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "SubscriptionSelector")]
 pub struct OneSubscription {
-    /// Its name.
+    /// The name.
     pub subscription: String,
-    /// Whose it is; absent: the cluster's.
+    /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
     #[serde(default)]
     pub tenant: String,
 }
@@ -113,7 +115,7 @@ pub struct ListSubscriptions {
 pub struct RotateSubscription {
     /// Which.
     pub subscription: String,
-    /// Whose it is; absent: the cluster's.
+    /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
     #[serde(default)]
     pub tenant: String,
     /// The new secret. This or `secretRef`. It is never answered.
@@ -132,10 +134,11 @@ pub struct RotateSubscription {
 /// call waits for approval first.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "DropDeadLetters")]
 pub struct DropLetters {
     /// Of which subscription.
     pub subscription: String,
-    /// Whose it is; absent: the cluster's.
+    /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
     #[serde(default)]
     pub tenant: String,
     /// Which, by their ids.
@@ -149,10 +152,11 @@ pub struct DropLetters {
 /// Input of `deadLetters.replay`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "DeadLetterSelector")]
 pub struct SomeLetters {
     /// Of which subscription.
     pub subscription: String,
-    /// Whose it is; absent: the cluster's.
+    /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
     #[serde(default)]
     pub tenant: String,
     /// Which, by their ids; none: all, as far as one call goes.

@@ -4,9 +4,9 @@
 //! - `EVT-9` A subscription begins with what happens after it was made.
 
 mod change;
+mod dead_letters;
 mod inputs;
-mod letters;
-mod shown;
+mod responses;
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ pub(crate) use self::{
         CreateSubscription, DropLetters, ListSubscriptions, OneSubscription, RotateSubscription,
         SomeLetters, UpdateSubscription,
     },
-    shown::{DeliveryRecord, Handled, LetterRecord, SubscriptionRecord},
+    responses::{DeliveryRecord, Handled, LetterRecord, SubscriptionRecord},
 };
 use crate::{
     Sinks,
@@ -41,7 +41,7 @@ fn on(value: &Value) -> Resource {
 pub(crate) fn methods(sinks: &Arc<Sinks>) -> Vec<Method> {
     let mut methods = reading();
     methods.extend(changing(sinks));
-    methods.extend(letters::methods());
+    methods.extend(dead_letters::methods());
     methods
 }
 
@@ -125,7 +125,7 @@ fn list<'a>(
     Ok(Box::new(SUBSCRIPTIONS.behind(view, after).filter_map(move |found| match found {
         Ok((_, found)) if !wanted(&found.value) => None,
         Ok((_, found)) => Some(progress_of(view, &found.value).map(|progress| {
-            shown::record(view, &found.value, &progress, found.stamp.modified_rev)
+            responses::record(view, &found.value, &progress, found.stamp.modified_rev)
         })),
         Err(corrupt) => Some(Err(corrupt.into())),
     })))
@@ -139,7 +139,7 @@ fn find(view: &View, tenant: &str, name: &str) -> Result<(SubscriptionRow, u64)>
 
 fn get(_: &MethodContext, view: &View, input: OneSubscription) -> Result<SubscriptionRecord> {
     let (row, revision) = find(view, &input.tenant, &input.subscription)?;
-    Ok(shown::record(view, &row, &progress_of(view, &row)?, revision))
+    Ok(responses::record(view, &row, &progress_of(view, &row)?, revision))
 }
 
 /// Where a list of a subscription's rows begins: behind `after`, or at the first.
@@ -159,7 +159,7 @@ fn deliveries<'a>(
     let its = all.take_while(move |found| {
         found.as_ref().map_or(true, |(_, found)| found.value.subscription == rows)
     });
-    Ok(Box::new(its.map(move |found| Ok(shown::delivery(view, &found?.1.value)))))
+    Ok(Box::new(its.map(move |found| Ok(responses::delivery(view, &found?.1.value)))))
 }
 
 fn dead<'a>(
@@ -173,5 +173,5 @@ fn dead<'a>(
     let its = all.take_while(move |found| {
         found.as_ref().map_or(true, |(_, found)| found.value.subscription == rows)
     });
-    Ok(Box::new(its.map(|found| Ok(shown::letter(&found?.1)))))
+    Ok(Box::new(its.map(|found| Ok(responses::letter(&found?.1)))))
 }

@@ -1,8 +1,8 @@
 //! The module on the kernel in memory, with a receiver that does as it is told and a clock that is stepped.
 
 mod blocked;
-mod letters;
-mod life;
+mod dead_letters;
+mod lifecycle;
 mod order;
 mod pace;
 mod past;

@@ -1,11 +1,11 @@
+mod admin_access;
 mod bindings;
+mod caller_lookup;
 mod custom_roles;
 mod escalation;
 mod matrix;
 mod principals;
-mod standing;
 mod taking;
 mod tokens;
 mod uses;
-mod ways;
 mod world;

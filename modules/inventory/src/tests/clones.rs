@@ -111,7 +111,7 @@ fn the_copy_takes_over_once_the_node_is_lost() {
     world.close(&id, &world.node(&id).session.unwrap().id);
     assert!(!connects(&world, &id, "copy"));
     world.store.advance(30_000);
-    world.commit(|tx| crate::life::lose(tx, &id, crate::LOST_GRACE)).unwrap();
+    world.commit(|tx| crate::lifecycle::lose(tx, &id, crate::LOST_GRACE)).unwrap();
     assert!(connects(&world, &id, "copy"));
     assert_eq!(world.finding(CHECK), None);
 }

@@ -1,7 +1,7 @@
 mod clones;
 mod joining;
 mod keys;
-mod life;
+mod lifecycle;
 mod methods;
 mod problems;
 mod removal;

@@ -68,7 +68,7 @@ fn a_connected_node_with_a_problem_is_not_lost_and_a_new_session_does_not_make_i
     let (world, id) = connected();
     report(&world, &id, &with("SPEC_NOT_STORED", NO_SPACE));
     world.store.advance(3_600_000);
-    assert!(world.is_silent(|tx| crate::life::lose(tx, &id, crate::LOST_GRACE).map(drop)));
+    assert!(world.is_silent(|tx| crate::lifecycle::lose(tx, &id, crate::LOST_GRACE).map(drop)));
     let session = world.open(&id, 2);
     assert_eq!(world.node(&id).phase, NodePhase::Unhealthy);
     world.close(&id, &session);

@@ -1,9 +1,9 @@
 //! The module on a kernel in memory, beside those that it asks and one that has something to destroy.
 
+mod approvers;
 mod commands;
 mod ends;
 mod findings;
-mod hands;
 mod inputs;
 mod own;
 mod release;

@@ -13,8 +13,8 @@ use crate::{
     RECONCILE_KIND, invalidate_all,
     lookup::{self, instances_of},
     records::{BY_NAME, InstanceRow, RolloutRow, WORKLOADS, WorkloadRow},
+    responses::{self, WorkloadRecord},
     secrets,
-    shown::{self, WorkloadRecord},
     spec::{DOCKER, Spec},
     tenancy,
     versions::{self, Cause},
@@ -26,6 +26,7 @@ const SPEC_BYTES_MAX: usize = 128 * 1024;
 /// What a call did to a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "WorkloadChangeKind")]
 pub enum Change {
     /// It is new.
     Created,
@@ -38,6 +39,7 @@ pub enum Change {
 /// The answer of the methods that change a workload.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "WorkloadChangeResult")]
 pub struct Applied {
     /// The workload.
     #[serde(flatten)]
@@ -224,7 +226,8 @@ pub(super) fn answer(
     (change, revision): (Change, u64),
 ) -> Result<Applied> {
     let plan = plan::of(&cx.context, tx.view(), before, (after, rollout), rows)?;
-    let workload = shown::workload_with(&cx.context, tx.view(), (after, rollout), rows, revision)?;
+    let workload =
+        responses::workload_with(&cx.context, tx.view(), (after, rollout), rows, revision)?;
     Ok(Applied { workload, change, plan })
 }
 

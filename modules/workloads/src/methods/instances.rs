@@ -11,7 +11,7 @@ use super::{ListInstances, Logs, OneInstance};
 use crate::{
     lookup,
     records::{BY_NODE, BY_WORKLOAD, INSTANCES, InstanceRow},
-    shown::{self, InstanceRecord},
+    responses::{self, InstanceRecord},
 };
 
 type Rows<'a> = Box<dyn Iterator<Item = Result<(String, Versioned<InstanceRow>), Corrupt>> + 'a>;
@@ -43,8 +43,9 @@ pub(super) fn list<'a>(
     };
     Ok(Box::new(rows.filter_map(move |row| {
         match row {
-            Ok((_, row)) => wanted(&row.value)
-                .then(|| shown::instance(&cx.context, view, &row.value, row.stamp.modified_rev)),
+            Ok((_, row)) => wanted(&row.value).then(|| {
+                responses::instance(&cx.context, view, &row.value, row.stamp.modified_rev)
+            }),
             Err(corrupt) => Some(Err(corrupt.into())),
         }
     })))
@@ -71,7 +72,7 @@ fn find_node(
 
 pub(super) fn get(cx: &MethodContext, view: &View, input: OneInstance) -> Result<InstanceRecord> {
     let found = lookup::instance(view, &input.instance, input.tenant.as_ref())?;
-    shown::instance(&cx.context, view, &found.value, found.stamp.modified_rev)
+    responses::instance(&cx.context, view, &found.value, found.stamp.modified_rev)
 }
 
 pub(super) fn logs(

@@ -24,6 +24,7 @@ pub(crate) use signal::kind as signal_kind;
 /// Input of the methods on one workload.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "WorkloadSelector")]
 pub struct OneWorkload {
     /// Its id or name.
     pub workload: String,
@@ -37,6 +38,7 @@ impl Check for OneWorkload {}
 /// Input of `workloads.scale`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "ScaleWorkload")]
 pub struct Scale {
     /// Its id or name.
     pub workload: String,
@@ -84,6 +86,7 @@ impl Check for ListInstances {}
 /// Input of the methods on one instance.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "InstanceSelector")]
 pub struct OneInstance {
     /// Its id or name.
     pub instance: String,
@@ -97,6 +100,7 @@ impl Check for OneInstance {}
 /// Input of `instances.logs`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "GetInstanceLogs")]
 pub struct Logs {
     /// Its id or name.
     pub instance: String,
@@ -121,6 +125,7 @@ impl Check for Logs {}
 /// Input of `instances.signal`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "SignalInstance")]
 pub struct Signal {
     /// Its id or name.
     pub instance: String,

@@ -18,6 +18,7 @@ use crate::{
 /// What a change does to instances, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "WorkloadPlan")]
 pub struct Plan {
     /// Stay as they are.
     pub stay: Vec<String>,
@@ -43,6 +44,7 @@ pub struct Plan {
 /// An instance that will be made.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "PlannedInstance")]
 pub struct Start {
     /// The name that it will have.
     pub instance: String,

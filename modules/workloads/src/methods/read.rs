@@ -7,7 +7,7 @@ use super::{ListWorkloads, OneWorkload};
 use crate::{
     lookup::{self, instances_of},
     records::{WORKLOADS, WorkloadRow},
-    shown::{self, WorkloadRecord},
+    responses::{self, WorkloadRecord},
     spec::Spec,
 };
 
@@ -23,7 +23,7 @@ pub(super) fn list<'a>(
     };
     let shown = |row: &Versioned<WorkloadRow>| {
         let instances = instances_of(view, &row.value.id)?;
-        shown::workload(&cx.context, view, &row.value, &instances, row.stamp.modified_rev)
+        responses::workload(&cx.context, view, &row.value, &instances, row.stamp.modified_rev)
     };
     Ok(Box::new(WORKLOADS.behind(view, after).filter_map(move |row| match row {
         Ok((_, row)) => wanted(&row.value.spec).then(|| shown(&row)),
@@ -34,5 +34,5 @@ pub(super) fn list<'a>(
 pub(super) fn get(cx: &MethodContext, view: &View, input: OneWorkload) -> Result<WorkloadRecord> {
     let found = lookup::workload(view, &input.workload, input.tenant.as_ref())?;
     let instances = instances_of(view, &found.value.id)?;
-    shown::workload(&cx.context, view, &found.value, &instances, found.stamp.modified_rev)
+    responses::workload(&cx.context, view, &found.value, &instances, found.stamp.modified_rev)
 }

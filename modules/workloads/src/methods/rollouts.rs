@@ -22,6 +22,7 @@ use crate::{
 /// Input of `workloads.rollback`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "RollbackWorkload")]
 pub struct Rollback {
     /// The workload's id or name.
     pub workload: String,

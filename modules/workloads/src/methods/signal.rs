@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// For how long a signal may be sent: later it would surprise.
 const LIFE: Duration = Duration::from_secs(30);
 
-/// What the agent is told.
+/// The parameters sent to the agent.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Payload {

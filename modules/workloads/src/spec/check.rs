@@ -51,7 +51,7 @@ pub(super) fn at_most(problems: &mut Problems, at: String, size: usize, limit: u
 
 fn no_zero_byte(problems: &mut Problems, at: String, text: &str) {
     if text.contains('\0') {
-        problems.add(at, "must not hold a zero byte");
+        problems.add(at, "must not contain a NUL byte");
     }
 }
 
@@ -61,7 +61,10 @@ fn labels(problems: &mut Problems, at: &str, labels: &BTreeMap<String, String>) 
         if key.is_empty() || key.len() > LABEL_BYTES_MAX || value.len() > LABEL_BYTES_MAX {
             problems.add(
                 format!("{at}/{}", pointer_segment(key)),
-                format!("keys have 1 to {LABEL_BYTES_MAX} bytes, values at most {LABEL_BYTES_MAX}"),
+                format!(
+                    "keys must be 1 to {LABEL_BYTES_MAX} bytes long, and values at most \
+                     {LABEL_BYTES_MAX}"
+                ),
             );
         }
     }
@@ -133,7 +136,10 @@ impl Spec {
                             .map_or_else(String::new, |near| format!("; did you mean {near:?}?"));
                         problems.add(
                             here,
-                            format!("no port of this name; ports: {}{hint}", known.join(", ")),
+                            format!(
+                                "no port has this name; defined ports: {}{hint}",
+                                known.join(", ")
+                            ),
                         );
                     }
                 }
@@ -169,7 +175,7 @@ impl Check for Task {
         for (key, value) in &self.env {
             let here = format!("{at}/env/{}", pointer_segment(key));
             if key.is_empty() || key.contains(['=', '\0']) {
-                problems.add(here.clone(), "a name must not be empty or hold \"=\"");
+                problems.add(here.clone(), "a variable name must not be empty or contain \"=\"");
             }
             match value {
                 EnvValue::Text(text) => no_zero_byte(problems, here, text),
@@ -232,7 +238,7 @@ impl Check for Restart {
         span(problems, format!("{at}/backoffMax"), &self.backoff_max, 1);
         span(problems, format!("{at}/crashLoopWindow"), &self.crash_loop_window, 1000);
         if self.backoff_max.ms() < self.backoff_initial.ms() {
-            problems.add(format!("{at}/backoffMax"), "must not be below backoffInitial");
+            problems.add(format!("{at}/backoffMax"), "must not be less than backoffInitial");
         }
     }
 }
@@ -240,8 +246,10 @@ impl Check for Restart {
 impl Check for Update {
     fn check(&self, at: &str, problems: &mut Problems) {
         if self.max_surge == 0 && self.max_unavailable == 0 {
-            problems
-                .add(at, "maxSurge and maxUnavailable must not both be 0: no update could begin");
+            problems.add(
+                at,
+                "maxSurge and maxUnavailable must not both be 0, because no update could start",
+            );
         }
         span(problems, format!("{at}/healthDeadline"), &self.health_deadline, 1000);
         span(problems, format!("{at}/minHealthy"), &self.min_healthy, 0);

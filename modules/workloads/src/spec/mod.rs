@@ -47,69 +47,76 @@ impl JsonSchema for Later {
     }
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({ "description": "Not supported yet: refused." })
+        json_schema!({ "description": "Not supported yet. A spec that sets this field is rejected." })
     }
 }
 
-/// What is to run.
+/// The specification of a workload: what to run, where, and how many instances.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "WorkloadSpec")]
 pub struct Spec {
-    /// The name in the path of the request; must be `name`.
+    /// The workload name from the request path. It must equal `name`. Omit it in spec files.
     #[serde(default, skip_serializing)]
     pub workload: Option<String>,
-    /// Its name, unique within its tenant.
+    /// The workload name, unique within its tenant: 1 to 63 lower-case letters, digits and hyphens,
+    /// beginning and ending with a letter or digit.
     pub name: String,
-    /// Whose it is; absent: the cluster's.
+    /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub tenant: String,
-    /// How many instances. If absent, a new workload gets 1 and an existing one keeps its count.
+    /// Number of instances, from 0 to 10,000. If absent, a new workload gets 1 and an existing one
+    /// keeps its count.
     #[serde(default = "one")]
     #[schemars(range(min = 0, max = COUNT_MAX))]
     pub count: u32,
-    /// The pool whose nodes run it.
+    /// The node pool to run in. Default: `default`.
     #[serde(default = "default_pool")]
     pub pool: String,
     /// The driver that runs its instances. Default: `docker` if `task.image` is set, otherwise `process`.
     #[serde(default = "default_driver")]
     pub driver: String,
-    /// What its instances are.
+    /// The program that each instance runs, and its environment.
     pub task: Task,
-    /// Ports that each instance gets.
+    /// Ports assigned to each instance, at most 16. Default: none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<PortSpec>,
-    /// What each instance needs, by resource plugin.
+    /// Resources of each instance, by resource plugin. The `cpumem` plugin takes `cpu-request` and
+    /// `cpu-limit` (such as `0.5` or `500m`), and `memory-request` and `memory-limit` (such as
+    /// `512MiB`). Requests are reserved on the node, and limits are enforced at run time. A limit
+    /// without a request also sets the request, and a limit below the request is raised to it.
+    /// Default: no requests or limits.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub resources: BTreeMap<String, Value>,
-    /// Where it may run.
+    /// Restricts the nodes that instances can run on. Default: any node in the pool.
     #[serde(default)]
     pub placement: Placement,
-    /// How to find out whether an instance is healthy; absent: it is while it runs.
+    /// The health check. If absent, an instance is healthy while its process runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<Health>,
-    /// When a process that ended is started again.
+    /// When and how quickly a process is restarted after it exits.
     #[serde(default)]
     pub restart: Restart,
-    /// How a new version takes the place of an old one.
+    /// How a rolling update replaces old instances with new ones.
     #[serde(default)]
     pub update: Update,
-    /// Whether it is to run.
+    /// The desired run state: `up`, or `offline` to stop the instances. Default: `up`.
     #[serde(default)]
     pub wanted: Wanted,
-    /// The signal that asks it to stop.
+    /// The signal that asks an instance to stop. Default: `SIGTERM`.
     #[serde(default = "default_signal")]
     pub stop_signal: String,
-    /// How long it may take to stop before it is killed.
+    /// Time between the stop signal and `SIGKILL`. Default: `10s`.
     #[serde(default = "default_grace")]
     pub stop_grace: Span,
     /// How long an instance keeps running after it is listed as `stopping`, so that load balancers can drop it before it
     /// gets its stop signal. Default: `0s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shutdown_delay: Option<Span>,
-    /// Labels of the workload.
+    /// Labels of the workload, at most 64. Keys and values are limited to 253 bytes. Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Only 0 is supported yet.
+    /// Scheduling priority. Only the default, 0, is supported.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub priority: i64,
     /// Not supported yet.
@@ -126,24 +133,27 @@ pub struct Spec {
     pub requires: Option<Later>,
 }
 
-/// What an instance is.
+/// The program that an instance runs, and its environment.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "TaskSpec")]
 pub struct Task {
     /// The program and its first arguments. Optional with `image`, where it replaces the entrypoint.
     #[serde(default)]
     pub command: Vec<String>,
-    /// More arguments.
+    /// Arguments appended to `command`. Default: none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub args: Vec<String>,
-    /// Environment: texts, and `{"secret": "name"}` for what a secret of the same tenant holds. The agent adds `PORT_<NAME>` for
-    /// each port, and `PORT` when there is one.
+    /// Environment variables, at most 500. A value is a string, or `{"secret": "name"}` to use a
+    /// secret of the same tenant. The agent adds `PORT_<NAME>` for each port, and `PORT` if there
+    /// is exactly one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, EnvValue>,
-    /// Working directory; absent: the instance's own.
+    /// The working directory. Default: the instance directory.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub working_dir: String,
-    /// User; absent: the agent's.
+    /// The user to run as. Default: the agent's user. An isolated tenant cannot set this field,
+    /// because its instances always run as the tenant's own user.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub user: String,
     /// Files written before each start, by path: absolute in a container, and relative to its directory for a process.
@@ -166,23 +176,24 @@ pub struct Task {
     pub expand: bool,
 }
 
-/// What a variable of the environment holds.
+/// The value of an environment variable.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum EnvValue {
-    /// This text.
+    /// A literal string.
     Text(String),
-    /// What a secret of the workload's tenant holds when its process is started.
+    /// The value that a secret of the workload's tenant has when the process starts.
     Secret(SecretRef),
 }
 
-/// A port that each instance gets.
+/// A port assigned to each instance.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct PortSpec {
-    /// Its name.
+    /// The port name, used by health checks and in the `PORT_<NAME>` variable.
     pub name: String,
-    /// The port on the node; absent: a free one. With a fixed one, a node takes one instance.
+    /// A fixed port on the node, which limits the workload to one instance per node. Default: a
+    /// free port from the node's range.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 65535))]
     pub port: Option<u16>,
@@ -192,20 +203,21 @@ pub struct PortSpec {
     pub container_port: Option<u16>,
 }
 
-/// Where instances may run.
+/// Restricts the nodes that instances can run on.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+#[schemars(rename = "PlacementSpec")]
 pub struct Placement {
-    /// How to choose among nodes that fit: `auto`.
+    /// How to choose among eligible nodes. The default and only strategy is `auto`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub strategy: String,
-    /// Labels that the node must have.
+    /// Labels that a node must have. Default: none.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Names of nodes that may be used; empty: all of the pool.
+    /// Names of the only nodes to use, at most 256. Default: all nodes in the pool.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub includes: Vec<String>,
-    /// Names of nodes that may not be used.
+    /// Names of nodes to avoid, at most 256. Default: none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub excludes: Vec<String>,
     /// Not supported yet.
@@ -222,43 +234,44 @@ pub struct Placement {
     pub spread: Option<Later>,
 }
 
-/// A port by name or number.
+/// A port, given by name or number.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum PortRef {
-    /// One of the workload's ports.
+    /// The name of an entry in `ports`.
     Name(String),
-    /// Any port of the node.
+    /// A port number on the node.
     Number(u16),
 }
 
-/// How to find out whether an instance is healthy. Exactly one of `http`, `tcp` and `exec`.
+/// A health check. Set exactly one of `http`, `tcp` and `exec`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "HealthSpec")]
 pub struct Health {
-    /// GET answers 200 to 399.
+    /// Passes if an HTTP GET returns a status from 200 to 399.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http: Option<HttpProbe>,
-    /// A connection is accepted.
+    /// Passes if a TCP connection is accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tcp: Option<TcpProbe>,
-    /// A command ends with 0.
+    /// Passes if a command exits with code 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exec: Option<ExecProbe>,
-    /// How often.
+    /// Time between probes. Default: `5s`.
     #[serde(default = "Span::five_seconds")]
     pub interval: Span,
-    /// How long one probe may take.
+    /// Time limit for one probe. Default: `2s`.
     #[serde(default = "Span::two_seconds")]
     pub timeout: Span,
-    /// How long failures do not count after a start.
+    /// Time after a start during which failed probes are ignored. Default: `10s`.
     #[serde(default = "Span::ten_seconds")]
     pub start_period: Span,
-    /// Successes in a row that make it healthy.
+    /// Consecutive successes needed to mark the instance healthy, from 1 to 100. Default: 1.
     #[serde(default = "one")]
     #[schemars(range(min = 1, max = 100))]
     pub healthy_threshold: u32,
-    /// Failures in a row that make it unhealthy.
+    /// Consecutive failures needed to mark the instance unhealthy, from 1 to 100. Default: 3.
     #[serde(default = "three")]
     #[schemars(range(min = 1, max = 100))]
     pub unhealthy_threshold: u32,
@@ -267,13 +280,13 @@ pub struct Health {
     pub restart_after: Option<Span>,
 }
 
-/// GET answers 200 to 399.
+/// Passes if an HTTP GET returns a status from 200 to 399.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct HttpProbe {
-    /// The port.
+    /// The port to probe: the name of an entry in `ports`, or a number.
     pub port: PortRef,
-    /// The path.
+    /// The request path, starting with `/`. Default: `/`.
     #[serde(default = "root_path")]
     pub path: String,
     /// Use HTTPS. The certificate is not verified.
@@ -284,15 +297,15 @@ pub struct HttpProbe {
     pub headers: BTreeMap<String, String>,
 }
 
-/// A connection is accepted.
+/// Passes if a TCP connection is accepted.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct TcpProbe {
-    /// The port.
+    /// The port to probe: the name of an entry in `ports`, or a number.
     pub port: PortRef,
 }
 
-/// A command ends with 0.
+/// Passes if a command exits with code 0.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ExecProbe {
@@ -300,45 +313,50 @@ pub struct ExecProbe {
     pub command: Vec<String>,
 }
 
-/// When a process that ended is started again.
+/// When and how quickly a process is restarted after it exits.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+#[schemars(rename = "RestartSpec")]
 pub struct Restart {
-    /// In which cases.
+    /// Which exits cause a restart. Default: `always`.
     pub mode: RestartMode,
-    /// First delay.
+    /// Delay before the first restart. Default: `500ms`.
     pub backoff_initial: Span,
-    /// Longest delay.
+    /// Maximum delay between restarts. Default: `1m`.
     pub backoff_max: Span,
-    /// Ends within the window that make a crash loop.
+    /// Number of exits within `crashLoopWindow` that count as a crash loop. Default: 5.
     #[schemars(range(min = 1, max = 1000))]
     pub crash_loop_threshold: u32,
-    /// The window.
+    /// The period over which exits are counted to detect a crash loop. Default: `10m`.
     pub crash_loop_window: Span,
 }
 
-/// How a new version takes the place of an old one.
+/// How a rolling update replaces old instances with new ones.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+#[schemars(rename = "UpdateSpec")]
 pub struct Update {
-    /// Instances above `count` while it lasts.
+    /// Maximum number of instances above `count` during an update. Default: 1.
     #[schemars(range(min = 0, max = COUNT_MAX))]
     pub max_surge: u32,
-    /// Instances below `count` that may be missing while it lasts.
+    /// Maximum number of instances below `count` that can be unavailable during an update. It
+    /// cannot be 0 if `maxSurge` is 0. Default: 0.
     #[schemars(range(min = 0, max = COUNT_MAX))]
     pub max_unavailable: u32,
-    /// How long a new instance may take to become healthy before the update counts as stuck.
+    /// Time that a new instance has to become healthy before the rollout halts. Default: `5m`.
     pub health_deadline: Span,
-    /// How long a new instance must stay healthy without a restart before it takes the place of an old one.
+    /// Time that a new instance must stay healthy, without a restart, before it replaces an old
+    /// one. Default: `10s`.
     pub min_healthy: Span,
     /// Not supported yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub order: Option<Later>,
-    /// New instances to start in addition to the old ones. The rollout then waits for `promote`. Default: 0.
+    /// Number of canary instances to start alongside the old ones. The rollout then waits for
+    /// `promote`. Default: 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = COUNT_MAX))]
     pub canary: Option<u32>,
-    /// Whether a halted rollout goes back to the last good version. Default: false.
+    /// Whether a halted rollout reverts to the last good version. Default: false.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_revert: Option<bool>,
     /// Not supported yet.

@@ -7,9 +7,10 @@ use serde::{Deserialize, Serialize};
 /// The longest span that a spec may name: 30 days.
 const MS_MAX: u64 = 30 * 24 * 60 * 60 * 1000;
 
-/// A span of time such as `10s`, `1m30s` or `250ms`.
+/// A duration such as `10s`, `1m30s` or `250ms`, up to 30 days.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(transparent)]
+#[schemars(rename = "Duration")]
 pub struct Span(String);
 
 impl Span {

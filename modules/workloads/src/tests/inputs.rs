@@ -16,11 +16,11 @@ fn refused(world: &World, changes: &Value) -> Vec<String> {
 fn counts_out_of_range_are_refused_clearly() {
     let world = World::new(&[]);
     for (count, why) in [
-        (json!(-3), "/count: must be at least 0, is -3"),
-        (json!(10_001), "/count: must be at most 10000, is 10001"),
-        (json!(1e30), "/count: must be at most 10000, is 1e+30"),
-        (json!(1.5), "/count: must be of type integer, is 1.5"),
-        (json!("three"), "/count: must be of type integer, is \"three\""),
+        (json!(-3), "/count: must be at least 0, got -3"),
+        (json!(10_001), "/count: must be at most 10000, got 10001"),
+        (json!(1e30), "/count: must be at most 10000, got 1e+30"),
+        (json!(1.5), "/count: must be of type integer, got 1.5"),
+        (json!("three"), "/count: must be of type integer, got \"three\""),
     ] {
         assert_eq!(refused(&world, &json!({ "count": count })), [why]);
     }

@@ -7,7 +7,7 @@ mod cluster;
 mod containers;
 mod finished;
 mod inputs;
-mod life;
+mod lifecycle;
 mod limits;
 mod node_failures;
 mod options;

@@ -25,6 +25,7 @@ const RECORDS_MAX: u64 = 1000;
 /// From where a list of records begins.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "ListRecords")]
 pub(super) struct From {
     /// Only records of this tenant: sequence numbers are the cluster's, so that theirs have holes.
     #[serde(default)]
@@ -54,6 +55,7 @@ impl Check for From {
 /// A part of a list of numbered records.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "{T}Page")]
 pub(super) struct Records<T> {
     items: Vec<T>,
     next_cursor: Option<String>,
@@ -99,6 +101,7 @@ pub(super) struct AuditEntry {
 /// Whether the audit chain is whole.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "AuditVerification")]
 pub(super) struct Verified {
     ok: bool,
     /// Records that are kept and were checked.

@@ -1,4 +1,4 @@
-//! Destructive calls that wait for approval.
+//! Holds destructive calls for approval.
 //!
 //! # Invariants
 //! - `QUO-6` A destructive call is not made where whoever's things it changes asks for approvals: all that it would have

@@ -1,4 +1,4 @@
-//! The right by which a call goes on after it was let in.
+//! Rechecks the caller's permission while a stream or watch is open.
 //!
 //! # Invariants
 //! - `STREAM-1` No bytes of a stream are given to a credential that may not have them at that moment, and a stream that is

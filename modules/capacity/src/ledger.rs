@@ -1,4 +1,4 @@
-//! The tables, and how placement sees their rows.
+//! The allocation ledger: its tables, and their conversion to placement input.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! What happened behind a subscription's cursor: from memory, and from this replica's history where it has left memory.
+//! Reads the events after a subscription's cursor, from memory and from this replica's history.
 //!
 //! # Invariants
 //! - `EVT-3` (its half) Events that can be read no more are a gap that is noted, and never left out without a word.

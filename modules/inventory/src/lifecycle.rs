@@ -1,4 +1,4 @@
-//! The life of a node: sessions, loss, cordon, removal, and who is woken by each.
+//! The node lifecycle: sessions, loss, cordoning and removal, and the reconcilers that each wakes.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Who somebody is who called before: for what is done later on his behalf, and for whether two are of one hand.
+//! Looks up an earlier caller's current permissions and creators, for deferred work and approvals.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What agents have been told: the specs of nodes as they are stored.
+//! Reads the stored node specs, which are what agents have been sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 

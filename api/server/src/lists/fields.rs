@@ -1,4 +1,4 @@
-//! Which fields the records of a list can have, by the schema of its answer.
+//! The fields of a list's records, derived from the response schema.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Dead letters: looked at, sent again, or dropped.
+//! Methods that list, redeliver and drop dead-lettered events.
 
 use palisade_contract::{Code, Error, Method, MethodContext, Problem, Result, Verb, Watched};
 use palisade_state::Tx;

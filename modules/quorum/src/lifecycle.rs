@@ -1,4 +1,4 @@
-//! How a batch ends, and what is told of it.
+//! Ends a batch, and publishes its events.
 
 use palisade_contract::{Code, Context, Error, Result, approvals};
 use palisade_state::Tx;

@@ -1,4 +1,4 @@
-//! Why nodes do not fit, in a bounded form.
+//! Summarises placement failures in a list of bounded size.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Workloads and instances as REST shows them.
+//! Response types for workloads and instances.
 
 use std::collections::BTreeMap;
 
@@ -22,9 +22,10 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct WorkloadRecord {
-    /// Its id.
+    /// The unique ID.
     pub id: WorkloadId,
-    /// Its name, unique within its tenant.
+    /// The workload name, unique within its tenant: 1 to 63 lower-case letters, digits and hyphens,
+    /// beginning and ending with a letter or digit.
     pub name: String,
     /// Its tenant; empty: the cluster.
     pub tenant: String,
@@ -32,20 +33,20 @@ pub struct WorkloadRecord {
     pub pool: String,
     /// The number of its newest spec.
     pub version: u64,
-    /// Whether it is to run.
+    /// The desired run state.
     pub wanted: Wanted,
     /// How many instances are wanted.
     pub count: u32,
     /// Its newest spec.
     pub spec: Spec,
-    /// When it was made.
+    /// Creation time.
     pub created_at: String,
     /// When its spec last changed.
     pub updated_at: String,
     /// How it is.
     pub status: WorkloadStatus,
-    /// The revision of its record; 0 in the answer to the call that changes it, whose own revision
-    /// is the answer's.
+    /// The revision of the record. It is 0 in the response to a call that changes the record; use
+    /// the revision of the response instead.
     pub revision: u64,
 }
 
@@ -53,9 +54,9 @@ pub struct WorkloadRecord {
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct InstanceRecord {
-    /// Its id.
+    /// The unique ID.
     pub id: InstanceId,
-    /// Its name.
+    /// The name.
     pub name: String,
     /// Its workload's name.
     pub workload: String,
@@ -73,7 +74,7 @@ pub struct InstanceRecord {
     pub ports: BTreeMap<String, u16>,
     /// The spec version that it runs.
     pub version: u64,
-    /// When it was made.
+    /// Creation time.
     pub created_at: String,
     /// How it is.
     pub status: InstanceCondition,
@@ -85,9 +86,9 @@ pub struct InstanceRecord {
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct InstanceCondition {
-    /// What it does.
+    /// The current phase.
     pub phase: InstancePhase,
-    /// How often its process was started again.
+    /// Number of restarts.
     pub restarts: u32,
     /// What to know about the phase; empty: nothing.
     pub message: String,
@@ -97,7 +98,7 @@ pub struct InstanceCondition {
     pub pid: Option<u32>,
     /// When its process began, by its node's clock.
     pub started_at: Option<String>,
-    /// How its process last ended.
+    /// The most recent exit of the process.
     pub last_exit: Option<ExitRecord>,
     /// The image that its container was started from: `repository@sha256:…`, or the id of an image without a registry.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -106,17 +107,17 @@ pub struct InstanceCondition {
     pub misfits: Vec<Misfit>,
 }
 
-/// How a process ended.
+/// How a process exited.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ExitRecord {
     /// Exit code.
     pub code: i32,
-    /// Signal, or 0.
+    /// The signal that ended the process, or 0.
     pub signal: i32,
     /// When, by its node's clock.
     pub at: String,
-    /// It had more memory than it may.
+    /// Whether the process exceeded its memory limit.
     pub out_of_memory: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The life of a command: which step leads from which state to which.
+//! The state transitions of a command.
 
 use palisade_contract::{
     Result,

@@ -1,4 +1,4 @@
-//! Starting and stopping the modules of a process.
+//! Starts and stops the modules of a process.
 //!
 //! # Invariants
 //! - `MOD-1` Whatever started is stopped once, in reverse order: when a later module does not
@@ -15,7 +15,7 @@ use crate::{
 
 /// Modules that have started, in order. To be stopped when nothing uses them any more: worker loops
 /// and the API end first.
-#[must_use = "what has started is to be stopped"]
+#[must_use = "started modules must be stopped"]
 pub struct Running {
     modules: Vec<Arc<dyn Module>>,
 }
@@ -31,7 +31,7 @@ impl Running {
         for module in registry.modules() {
             if let Err(error) = module.start(cx).await {
                 started.stop().await;
-                let detail = format!("module {} did not start: {}", module.name(), error.detail);
+                let detail = format!("module {} failed to start: {}", module.name(), error.detail);
                 return Err(Error { detail, ..error });
             }
             started.modules.push(module.clone());
@@ -124,7 +124,7 @@ mod tests {
         let error = block_on(Running::start(&registry, &cx)).err().unwrap();
         assert_eq!(told(&log), ["start a", "start b", "start c", "stop b", "stop a"], "MOD-1");
         assert_eq!(error.code, Code::NoSpace);
-        assert_eq!(error.detail, "module c did not start: no room for its files");
+        assert_eq!(error.detail, "module c failed to start: no room for its files");
         assert_eq!(error.hint.as_deref(), Some("make room"));
         assert_eq!(error.source.unwrap().to_string(), "the disk is full");
     }

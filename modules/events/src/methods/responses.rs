@@ -1,4 +1,4 @@
-//! What the methods answer.
+//! Response types of the subscription and dead letter methods.
 
 use palisade_contract::time::rfc3339;
 use palisade_state::{Versioned, View};
@@ -46,9 +46,9 @@ pub struct Signing {
 pub struct SubscriptionRecord {
     /// `<tenant>/<name>`.
     pub id: String,
-    /// Its name.
+    /// The name.
     pub name: String,
-    /// Whose it is; empty: the cluster's.
+    /// The owning tenant. Empty for cluster-scoped resources.
     pub tenant: String,
     /// For people.
     pub description: String,
@@ -88,7 +88,8 @@ pub struct SubscriptionRecord {
     pub created_by: String,
     /// When.
     pub created_at: String,
-    /// The revision of its record; 0 in the answer to the call that changes it, whose own revision is the answer's.
+    /// The revision of the record. It is 0 in the response to a call that changes the record; use
+    /// the revision of the response instead.
     pub revision: u64,
 }
 

@@ -112,7 +112,7 @@ fn a_node_that_went_away_again_since_the_look_is_not_lost() {
     let session = world.open(&id, 1);
     world.close(&id, &session);
     assert!(world.is_silent(|tx| {
-        let left_ms = crate::life::lose(tx, &id, crate::LOST_GRACE)?;
+        let left_ms = crate::lifecycle::lose(tx, &id, crate::LOST_GRACE)?;
         assert_eq!(left_ms, Some(30_000));
         Ok(())
     }));

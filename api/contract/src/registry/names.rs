@@ -1,4 +1,4 @@
-//! How names may look.
+//! Syntax rules for the names that modules register.
 
 /// Group and method names that would collide with what clients' languages give a meaning to.
 const RESERVED_NAMES: [&str; 8] =
@@ -82,7 +82,7 @@ pub(super) fn parameters(path: &str) -> Result<Vec<&str>, String> {
         }
         if let Some(name) = parameter {
             if found.contains(&name) {
-                return Err(format!("the parameter {name} is there twice"));
+                return Err(format!("the parameter {name} appears twice"));
             }
             found.push(name);
         }

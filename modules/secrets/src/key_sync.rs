@@ -1,4 +1,5 @@
-//! Each replica's own part: it holds the keys that it is to hold, says so, and removes those that were dropped.
+//! Keeps this replica's encryption keys in step with the cluster: fetches, reports and removes
+//! them.
 
 use std::{
     sync::{

@@ -1,4 +1,4 @@
-//! Tenants as REST shows them.
+//! Response types for tenants.
 
 use std::collections::BTreeMap;
 
@@ -30,6 +30,7 @@ pub struct QuotaRecord {
 /// What a tenant takes of it.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "QuotaUsage")]
 pub struct UsedRecord {
     /// Workloads.
     pub workloads: u64,
@@ -44,6 +45,7 @@ pub struct UsedRecord {
 /// Who suspended a tenant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "TenantSuspension")]
 pub struct SuspendedRecord {
     /// When.
     pub at: String,
@@ -56,6 +58,7 @@ pub struct SuspendedRecord {
 /// Who deleted a tenant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "TenantDeletion")]
 pub struct DeletedRecord {
     /// When.
     pub at: String,
@@ -73,7 +76,7 @@ pub struct DeletedRecord {
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct TenantRecord {
-    /// Its name.
+    /// The name.
     pub name: String,
     /// `active`, `suspended`, `deleting` or `deleted`.
     pub state: State,
@@ -102,7 +105,7 @@ pub struct TenantRecord {
 pub struct UsageRecord {
     /// The tenant.
     pub tenant: String,
-    /// Where it is in its life.
+    /// The current state.
     pub state: State,
     /// What it takes.
     pub used: UsedRecord,

@@ -1,4 +1,4 @@
-//! Who is distinct from whom, and who of those that approved counts.
+//! Decides which approvers are distinct, and which approvals count.
 //!
 //! Two principals are of one hand when they are the same, or when one made the other or a token of its, or chose a key of
 //! its, directly or through others: whoever makes somebody can act as him. All tokens of a principal are that principal. Two

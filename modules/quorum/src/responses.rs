@@ -1,4 +1,4 @@
-//! Batches as operators see them.
+//! Response types for approval batches.
 
 use palisade_contract::{CommandId, Context, Error, Result, approvals::Scoped, time::rfc3339};
 use palisade_state::{Tx, View};
@@ -7,15 +7,16 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::{
-    hands::counted,
+    approvers::counted,
     records::{BatchRow, State},
 };
 
 /// A call that is made when its batch is released.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "ApprovalCallRecord")]
 pub struct CallRecord {
-    /// Which method.
+    /// The method that was called.
     pub method: String,
     /// Its input; not kept once the batch has ended.
     pub input: Value,
@@ -26,6 +27,7 @@ pub struct CallRecord {
 /// That somebody approved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "ApprovalVote")]
 pub struct ApprovedRecord {
     /// Who.
     pub principal: String,
@@ -42,6 +44,7 @@ pub struct ApprovedRecord {
 /// How a batch ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "ApprovalOutcome")]
 pub struct EndedRecord {
     /// When.
     pub at: String,
@@ -55,11 +58,11 @@ pub struct EndedRecord {
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ApprovalRecord {
-    /// Its id.
+    /// The unique ID.
     pub id: String,
     /// Whose things it is about; empty: the cluster's.
     pub tenant: String,
-    /// Where it is in its life.
+    /// The current state.
     pub state: State,
     /// All that it does, of what to what.
     pub scope: Vec<Scoped>,
@@ -87,7 +90,8 @@ pub struct ApprovalRecord {
     pub approvals: Vec<ApprovedRecord>,
     /// How it ended.
     pub ended: Option<EndedRecord>,
-    /// The revision of its record; 0 in the answer to the call that changes it, whose own revision is the answer's.
+    /// The revision of the record. It is 0 in the response to a call that changes the record; use
+    /// the revision of the response instead.
     pub revision: u64,
 }
 

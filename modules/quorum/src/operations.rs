@@ -1,4 +1,4 @@
-//! What can be held: the destructive methods of all modules, and the kinds of commands.
+//! The operations that can require approval: destructive methods and command kinds.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

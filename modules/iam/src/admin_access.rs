@@ -1,4 +1,4 @@
-//! The ways in which the cluster can be administrated, and that one is left (`IAM-3`).
+//! Ensures that at least one credential can always administer the cluster (`IAM-3`).
 //!
 //! Only tokens count: nobody knows whether a certificate that was made is still there.
 
