@@ -1,4 +1,4 @@
-# Three instances of a small HTTP server that says who it is.
+# Three instances of a small HTTP server that responds with its own identity.
 #   palisade workload apply -f examples/hello.yaml
 name: hello
 count: 3

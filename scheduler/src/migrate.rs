@@ -55,8 +55,10 @@ fn wrote_its_own(module: &dyn Module, tx: &Tx) -> Result<()> {
     match tx.written_tables().find(|table| !is_own(table)) {
         None => Ok(()),
         Some(table) => {
-            let detail =
-                format!("it writes table {table}, which is none of module {}", module.name());
+            let detail = format!(
+                "it writes table {table}, which does not belong to module {}",
+                module.name()
+            );
             Err(Error::new(Code::InvalidConfig, detail))
         }
     }

@@ -58,10 +58,9 @@ impl Module for NodeControllers {
 
 impl Merge {
     fn merged(&self, cx: &ReconcileContext, view: &View, node: &Node) -> Result<NodeSpecPart> {
-        let modules = self
-            .modules
-            .get()
-            .ok_or_else(|| Error::internal("the node controllers were not told of the registry"))?;
+        let modules = self.modules.get().ok_or_else(|| {
+            Error::internal("the node controllers were not given the module registry")
+        })?;
         let modules = modules.iter().filter_map(Weak::upgrade);
         let parts: Result<Vec<_>> =
             modules.map(|module| module.node_spec(&cx.context, view, node)).collect();

@@ -65,7 +65,7 @@ impl Resync {
                     })
                     .await;
                 if let Err(error) = woken {
-                    tracing::warn!(%error, "keys were not woken; the next resync tries again");
+                    tracing::warn!(%error, "failed to queue keys; the next resync will retry");
                     return;
                 }
             }

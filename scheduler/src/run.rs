@@ -52,11 +52,11 @@ impl Ended {
         match &self.outcome {
             Ok(_) => {}
             Err(error) if error.code == Code::Fenced => {
-                tracing::info!(%kind, %key, %lease, "a run was fenced; the lease's holder runs the key again");
+                tracing::info!(%kind, %key, %lease, "a reconciler run was fenced; the lease holder will run the key again");
             }
             Err(error) => {
                 let error = chain(error);
-                tracing::warn!(%kind, %key, %lease, error, "a run failed and will be tried again");
+                tracing::warn!(%kind, %key, %lease, error, "a reconciler run failed and will be retried");
             }
         }
     }
@@ -124,7 +124,7 @@ async fn run(reconciler: Arc<dyn Reconciler>, cx: &ReconcileContext, attempts: u
 async fn put_off(cx: &ReconcileContext, attempts: u32, error: Error) -> Result<Run> {
     let delay = jittered(&*cx.context.rt, backoff(attempts));
     if let Err(second) = cx.put_off(millis(delay), &chain(&error)).await {
-        tracing::debug!(error = %second, "a failed run could not be put off");
+        tracing::debug!(error = %second, "failed to schedule the retry of a reconciler run");
     }
     Err(error)
 }

@@ -61,7 +61,7 @@ impl Default for Options {
     }
 }
 
-const _: () = assert!(SESSION_MS > 3 * 3_000, "a session must survive two lost beats");
+const _: () = assert!(SESSION_MS > 3 * 3_000, "a session must survive two missed heartbeats");
 
 /// A worker before it runs.
 pub struct Worker {
@@ -224,7 +224,7 @@ impl Loop {
                     None => break,
                 },
                 () = late => {
-                    tracing::warn!(runs = self.running.len(), "runs did not end in time; their fences stop them");
+                    tracing::warn!(runs = self.running.len(), "reconciler runs did not finish in time; fencing will stop them");
                     break;
                 }
             }
@@ -237,7 +237,7 @@ impl Loop {
         )
         .await;
         if !matches!(left, Some(Ok(_))) {
-            tracing::warn!(role = ?self.worker.role, "could not leave; the leases move when the session expires");
+            tracing::warn!(role = ?self.worker.role, "failed to end the worker session; its leases move when it expires");
         }
     }
 

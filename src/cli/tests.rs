@@ -112,9 +112,9 @@ fn json_is_asked_for_also_on_a_line_that_cannot_be_read() {
 #[test]
 fn what_is_no_number_is_told_in_plain_words() {
     for (args, why) in [
-        (&["palisade", "cluster", "remove", "two"][..], "it must be a whole number"),
+        (&["palisade", "cluster", "remove", "two"][..], "must be a whole number"),
         (&["palisade", "cluster", "remove", "99999999999999999999999"], "out of range"),
-        (&["palisade", "event", "ls", "--from", "1x"], "it must be a whole number"),
+        (&["palisade", "event", "ls", "--from", "1x"], "must be a whole number"),
         (&["palisade", "cluster", "transfer-leader", "0"], "0 is not in 1.."),
     ] {
         let said = plain(command().try_get_matches_from(args).unwrap_err()).to_string();

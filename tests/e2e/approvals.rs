@@ -51,7 +51,7 @@ fn a_removal_waits_until_somebody_else_approves_it() {
     let again = acme.who("ada", &["-o", "json", "workload", "rm", "web"]).ok().json();
     assert_eq!(text(&again, "/id"), id, "it is held once");
     acme.who("ada", &["workload", "show", "web"]).ok();
-    acme.who("ada", &approve).ends(5).says(&["it asked for it"]);
+    acme.who("ada", &approve).ends(5).says(&["it created the request"]);
     acme.who("bob", &["approval", "approve", &id, "--digest", "00"]).ends(4);
     acme.admin(&["--timeout", "1s", "approval", "wait", &id]).ends(7);
     // Not on a terminal, nobody is asked: it is shown, and not approved.

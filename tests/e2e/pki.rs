@@ -143,7 +143,7 @@ fn the_ca_is_replaced_under_running_servers() {
     let writer = Writer::start(all.api.clone());
     let began = all.home.palisade(&["pki", "rotate"]).ok();
     assert!(began.stdout.contains("rotation 1 has been adding"), "{began:?}");
-    all.home.palisade(&["pki", "rotate"]).ends(4).says(&["on its way"]);
+    all.home.palisade(&["pki", "rotate"]).ends(4).says(&["already in progress"]);
     ends(&all, 1);
     let written = writer.end();
     assert!(written.len() > 20, "{}", written.len());

@@ -190,7 +190,7 @@ fn the_verbs_of_dead_letters_reach_their_subscription() {
         assert_eq!(all, json!({"handled": 0, "left": 0}));
         run(&dev, &format!("subscription {verb} acme/pager dead-letter/7"))
             .ends(2)
-            .says(&["/letters/0", "is no dead letter"]);
+            .says(&["/letters/0", "is not a dead letter"]);
     }
 }
 

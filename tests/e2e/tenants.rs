@@ -43,7 +43,7 @@ fn a_quota_is_said_with_what_is_used_asked_and_allowed() {
     acme.apply("web", 2).ok();
     let refused = acme.apply("more", 2).ends(8);
     refused.says(&[
-        "instances: 2 used, 2 more asked for, 3 allowed",
+        "instances: 2 used, 2 more requested, 3 allowed",
         "palisade tenant set-quota acme --instances 4",
     ]);
     let mut api = acme.cluster.api.clone();
@@ -80,7 +80,7 @@ fn a_tenant_is_suspended_and_deleted_with_all_that_it_has() {
     assert_eq!(text(&deleted, "/state"), "deleted");
     assert!(list(&acme.admin(&["-o", "json", "workload", "ls"]).json(), "").is_empty());
     acme.operator(&["workload", "ls"]).ends(5);
-    acme.admin(&["tenant", "create", "acme"]).ends(4).says(&["not used again"]);
+    acme.admin(&["tenant", "create", "acme"]).ends(4).says(&["cannot be reused"]);
     let events = acme.admin(&["event", "ls", "--tenant", "acme"]).ok().stdout;
     assert!(events.contains("tenant.torn-down"), "{events}");
     acme.admin(&["tenant", "show", "nobody"]).ends(3);

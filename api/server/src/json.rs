@@ -25,12 +25,12 @@ pub fn parse(bytes: &[u8]) -> Result<Value> {
     parsed.map_err(|error| {
         let text = error.to_string();
         let Some(rest) = text.strip_prefix(DUPLICATE) else {
-            return Error::new(Code::InvalidInput, format!("the body is not JSON: {text}"));
+            return Error::new(Code::InvalidInput, format!("the body is not valid JSON: {text}"));
         };
         let pointer = rest.rsplit_once(" at line ").map_or(rest, |(pointer, _)| pointer);
         Error::invalid(vec![Problem {
             pointer: pointer.to_owned(),
-            message: "stands twice in its object; keep one of them".to_owned(),
+            message: "appears twice in its object; remove one".to_owned(),
         }])
     })
 }

@@ -55,13 +55,14 @@ pub(crate) fn undeclared(registry: &Registry, table: &str) -> Option<Finding> {
         check: "catalog.undeclared".to_owned(),
         severity: Severity::Warning,
         message: format!(
-            "methods that nobody reviewed are served: {}{}, of {}",
+            "the server exposes methods that are not in the reviewed method list: {}{}, from {}",
             named.join(", "),
             if count > NAMED_MAX { " …" } else { "" },
             modules.join(", ")
         ),
-        fix: "only built-in modules have methods outside /plugins/: give a module of your own a plugin id and add it \
-              with `Builder::plugin`; a built-in method belongs in api/server/methods.txt"
+        fix: "only built-in modules can have methods outside /plugins/; give your module a plugin \
+             ID and add it with `Builder::plugin`, or list a built-in method in \
+             api/server/methods.txt"
             .to_owned(),
         count: u64::try_from(count).ok(),
     })
@@ -118,7 +119,11 @@ mod tests {
         let one = pets(1);
         let found = undeclared(&one, TABLE).unwrap();
         assert_eq!((found.check.as_str(), found.count), ("catalog.undeclared", Some(1)));
-        assert_eq!(found.message, "methods that nobody reviewed are served: pets.m00, of pets");
+        assert_eq!(
+            found.message,
+            "the server exposes methods that are not in the reviewed method list: pets.m00, from \
+             pets"
+        );
         let table = table(&one);
         assert_eq!(table, format!("{HEAD}pets m00 query compute:pets:read GET /pets/m00\n"));
         assert!(undeclared(&one, &table).is_none(), "it is declared now");

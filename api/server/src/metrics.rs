@@ -96,33 +96,30 @@ impl Metrics {
         api.register("requests", "Requests by method and code", self.requests.clone());
         api.register(
             "request_duration_seconds",
-            "From the end of a request's headers over REST to the head of its answer, by method and class of status",
+            "Time from the end of a REST request's headers to the start of its response, by \
+             method and status class",
             self.took.0.clone(),
         );
         api.register("connections", "Open connections", self.connections.clone());
         api.register("requests_in_flight", "Requests being served", self.in_flight.clone());
-        api.register(
-            "handshakes_failed",
-            "TLS handshakes that failed",
-            self.handshakes_failed.clone(),
-        );
+        api.register("handshakes_failed", "Failed TLS handshakes", self.handshakes_failed.clone());
         api.register(
             "requests_refused_busy",
-            "Requests refused because too many were in flight",
+            "Requests rejected because too many were in flight",
             self.refused_busy.clone(),
         );
         api.register(
             "requests_limited",
-            "Requests refused with RATE_LIMITED, by which bucket was empty",
+            "Requests rejected with RATE_LIMITED, by exhausted bucket",
             self.limited.clone(),
         );
         api.register(
             "requests_refused",
-            "Requests over REST that were refused, by code, those among them that came no further than the port",
+            "Rejected REST requests by code, including those rejected before reaching a method",
             self.refused.clone(),
         );
         let agents = registry.sub_registry_with_prefix("palisade_gateway");
-        agents.register("sessions", "Sessions of agents", self.agent_sessions.clone());
+        agents.register("sessions", "Open agent sessions", self.agent_sessions.clone());
         agents.register("specs_sent", "NodeSpecs sent", self.specs_sent.clone());
         agents.register(
             "statuses_committed",

@@ -51,7 +51,7 @@ pub(crate) fn of_routes<'a>(routes: impl Iterator<Item = &'a Route>) -> Value {
             "schemas": schemas,
             "parameters": parameters(),
             "responses": { "Problem": {
-                "description": "Any error; `code` says which.",
+                "description": "An error. The `code` field identifies it.",
                 "content": { problem::MEDIA_TYPE: {
                     "schema": { "$ref": "#/components/schemas/ProblemDocument" },
                 } },
@@ -172,23 +172,24 @@ fn success(method: &Method, output: &Value, definitions: &Value) -> Value {
             _ => json!({"type": "string"}),
         };
         let content = json!({media: {"schema": schema}});
-        return json!({"description": "Bytes as they come.", "content": content});
+        return json!({"description": "A stream of bytes.", "content": content});
     }
     let schema = if method.list { list_schema(output, definitions) } else { output.clone() };
     let mut content = json!({ "application/json": { "schema": schema } });
     if let (true, Some(content)) = (method.watched.is_some(), content.as_object_mut()) {
-        let events = "With watch=true: events `put` (a record), `delete` (its id), `reset` (what was told is void, the \
-                      list follows), `mark` (its id is where to go on) and `end` (a problem).";
+        let events = "With watch=true, the events are `put` (a record), `delete` (a record's ID), `reset` \
+             (discard your state; the full list follows), `mark` (a bookmark whose ID you can \
+             resume from) and `end` (a problem document).";
         let schema = json!({"type": "string", "description": events});
         content.insert("text/event-stream".to_owned(), json!({ "schema": schema }));
     }
     json!({
-        "description": "Done.",
+        "description": "Success.",
         "headers": {
             "ETag": { "schema": { "type": "string" }, "description": "The record's revision." },
             "Palisade-Revision": {
                 "schema": { "type": "integer" },
-                "description": "The revision that the answer reflects.",
+                "description": "The revision that the response reflects.",
             },
         },
         "content": content,
@@ -199,10 +200,11 @@ fn success(method: &Method, output: &Value, definitions: &Value) -> Value {
 fn held() -> Value {
     let string = json!({ "type": "string" });
     json!({
-        "description": "It waits for approval, and was not made: the record of what holds it, as `approvals.get` answers it.",
+        "description": "The call is pending approval and has not run. The body is the approval record, as \
+             returned by `approvals.get`.",
         "headers": {
             "ETag": { "schema": string, "description": "The record's revision." },
-            "Location": { "schema": string, "description": "Where the record is." },
+            "Location": { "schema": string, "description": "The URL of the approval record." },
         },
         "content": { "application/json": { "schema": {
             "type": "object",
@@ -242,20 +244,22 @@ fn parameters() -> Value {
     let query = |name: &str, schema: Value, description: &str| json!({"name": name, "in": "query", "schema": schema, "description": description});
     let head = |name: &str, description: &str| json!({"name": name, "in": "header", "schema": {"type": "string"}, "description": description});
     json!({
-        "requestId": head("X-Request-Id", "Echoed; made when absent."),
-        "idempotencyKey": head("Idempotency-Key", "A retry under the same key is answered, not applied again. Kept for 24 h."),
-        "ifMatch": head("If-Match", "The revision that the record must have, as `\"42\"`."),
-        "dryRun": query("dryRun", json!({"type": "boolean"}), "Only say what would be done."),
-        "consistency": query("consistency", json!({"enum": ["linearizable", "local"]}), "`local` reads this replica at once."),
-        "atRevision": query("atRevision", json!({"type": "integer"}), "Wait until the replica has this revision."),
-        "at": query("at", json!({"type": "string"}), "The state as it was: at a revision, or at an RFC 3339 time by the cluster's clock."),
-        "limit": query("limit", json!({"type": "integer", "minimum": 1, "maximum": envelope::LIMIT_MAX, "default": envelope::LIMIT_DEFAULT}), "Records at most."),
-        "cursor": query("cursor", json!({"type": "string"}), "The `nextCursor` of the part before."),
-        "filter": query("filter", json!({"type": "string", "maxLength": lists::FILTER_CHARS_MAX}), "Only the records that match: `status.phase = ready and not name in (a, b)`."),
-        "sort": query("sort", json!({"type": "string", "maxLength": lists::ORDER_CHARS_MAX}), "By which fields, a `-` before what descends: `status.phase,-createdAt`."),
-        "watch": query("watch", json!({"type": "boolean"}), "Go on with what changes in the list, as server-sent events."),
-        "lastEventId": query("lastEventId", json!({"type": "string"}), "As the header `Last-Event-ID`, which counts before it."),
-        "lastEventIdHeader": head("Last-Event-ID", "For a watch: the id of the last event that was seen; it goes on behind it."),
+        "requestId": head("X-Request-Id", "An ID for the request, echoed in the response. Generated if absent."),
+        "idempotencyKey": head("Idempotency-Key", "A retry with the same key returns the original response and is not applied again. \
+             Keys are kept for 24 hours."),
+        "ifMatch": head("If-Match", "Apply the call only if the record is at this revision, such as `\"42\"`."),
+        "dryRun": query("dryRun", json!({"type": "boolean"}), "Return the result without applying the change."),
+        "consistency": query("consistency", json!({"enum": ["linearizable", "local"]}), "With `local`, read this replica's state immediately, even if it is stale."),
+        "atRevision": query("atRevision", json!({"type": "integer"}), "Wait until the replica has reached this revision."),
+        "at": query("at", json!({"type": "string"}), "Read past state, at a revision or at an RFC 3339 time by the cluster clock."),
+        "limit": query("limit", json!({"type": "integer", "minimum": 1, "maximum": envelope::LIMIT_MAX, "default": envelope::LIMIT_DEFAULT}), "Maximum number of records to return."),
+        "cursor": query("cursor", json!({"type": "string"}), "The `nextCursor` of the previous page."),
+        "filter": query("filter", json!({"type": "string", "maxLength": lists::FILTER_CHARS_MAX}), "Return only matching records, such as `status.phase = ready and not name in (a, b)`."),
+        "sort": query("sort", json!({"type": "string", "maxLength": lists::ORDER_CHARS_MAX}), "Comma-separated fields to sort by, with `-` for descending order, such as \
+             `status.phase,-createdAt`."),
+        "watch": query("watch", json!({"type": "boolean"}), "Stream changes to the list as server-sent events."),
+        "lastEventId": query("lastEventId", json!({"type": "string"}), "The same as the `Last-Event-ID` header, which takes precedence."),
+        "lastEventIdHeader": head("Last-Event-ID", "Resume a watch after the event with this ID."),
     })
 }
 

@@ -61,11 +61,11 @@ pub fn grpc_code(code: Code) -> tonic::Code {
 pub fn title_of(code: Code) -> &'static str {
     match code {
         Code::InvalidInput => "The input is invalid",
-        Code::InvalidConfig => "The process is configured wrongly",
+        Code::InvalidConfig => "The configuration is invalid",
         Code::Unauthenticated => "Credentials are missing or not accepted",
         Code::AccessDenied => "Not allowed",
         Code::NotFound => "Not found",
-        Code::Conflict => "In conflict with the present state",
+        Code::Conflict => "Conflict with the current state",
         Code::PreconditionFailed => "The record has changed",
         Code::IdempotencyMismatch => "The idempotency key was used for another request",
         Code::Fenced => "Superseded by a newer owner",
@@ -73,13 +73,13 @@ pub fn title_of(code: Code) -> &'static str {
         Code::InsufficientCapacity => "Not enough capacity",
         Code::NoNodeFitsAll => "No node fits",
         Code::Unsupported => "Not supported",
-        Code::InvalidState => "Not possible in the present state",
+        Code::InvalidState => "Not possible in the current state",
         Code::RateLimited => "Too many requests",
         Code::TooLarge => "Too large",
         Code::NoSpace => "No space left",
         Code::NoQuorum => "No quorum",
-        Code::Unavailable => "Not available now",
-        Code::ProviderError => "An outside service failed",
+        Code::Unavailable => "Temporarily unavailable",
+        Code::ProviderError => "An external service failed",
         Code::Internal => "Internal error",
     }
 }
@@ -137,10 +137,10 @@ pub fn log(error: &Error, method: &str, request_id: &str) {
     let cause = || without_credentials(&chain(error)).into_owned();
     match error.code {
         Code::Internal | Code::InvalidConfig => {
-            tracing::error!(request_id, method, error = %cause(), "a request failed inside");
+            tracing::error!(request_id, method, error = %cause(), "a request failed with an internal error");
         }
         _ if error.source.is_some() => {
-            tracing::debug!(request_id, method, error = %cause(), "a request was refused");
+            tracing::debug!(request_id, method, error = %cause(), "a request was rejected");
         }
         _ => {}
     }

@@ -172,9 +172,8 @@ impl Pass {
         let bucket = self.bucket(&mut table);
         if bucket.streams >= most {
             drop(table);
-            let detail =
-                format!("this replica serves {most} streams of yours already, which is your share");
-            let hint = "end a watch or a log that is followed, or ask another replica";
+            let detail = format!("you have reached your limit of {most} streams on this replica");
+            let hint = "close a watch or a followed log, or use another replica";
             return Err(self.rates.limited(
                 Limited::InFlight,
                 Duration::from_secs(1),
@@ -233,10 +232,11 @@ impl Rates {
         if bucket.held >= self.held_max {
             drop(table);
             let detail = format!(
-                "this replica answers {} requests of {principal} already, which is its share",
+                "{principal} has reached its limit of {} concurrent requests on this replica",
                 self.held_max
             );
-            let hint = "wait for answers before asking more, or ask another replica too";
+            let hint = "wait for responses before sending more requests, or spread them over several \
+                 replicas";
             return Err(self.limited(Limited::InFlight, Duration::from_secs(1), detail, hint));
         }
         let taken = bucket.take(rate, now);
@@ -251,10 +251,11 @@ impl Rates {
             }
             Err(wait) => {
                 let detail = format!(
-                    "{principal} asks this replica more than {} times a second",
+                    "{principal} is sending this replica more than {} requests per second",
                     rate.per_second
                 );
-                let hint = "ask less often, or watch instead of asking again; `[limits]` in replica.toml has the rates";
+                let hint = "send fewer requests, or use a watch instead of polling; `[limits]` in \
+                     replica.toml sets the rates";
                 Err(self.limited(Limited::Principal, wait, detail, hint))
             }
         }
@@ -272,10 +273,10 @@ impl Rates {
         drop(table);
         taken.map_err(|wait| {
             let detail = format!(
-                "{principal} asks more than {} times a second for what it is not allowed",
+                "{principal} is sending more than {} forbidden requests per second",
                 rate.per_second
             );
-            let hint = "it is not allowed and asking again does not help: look at what is refused with ACCESS_DENIED";
+            let hint = "retrying does not help; check which requests fail with ACCESS_DENIED";
             self.limited(Limited::Denied, wait, detail, hint)
         })
     }
@@ -292,10 +293,11 @@ impl Rates {
         drop(table);
         taken.map_err(|wait| {
             let detail = format!(
-                "wrong credentials come from this address more than {} times a second",
+                "this address is sending more than {} requests per second with invalid credentials",
                 rate.per_second
             );
-            let hint = "the credential is wrong, expired or revoked: stop whatever repeats it, and get another";
+            let hint = "the credential is invalid, expired or revoked; stop the client that is retrying \
+                 it, and get a new one";
             self.limited(Limited::Address, wait, detail, hint)
         })
     }

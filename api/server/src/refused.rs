@@ -17,11 +17,16 @@ pub(crate) fn out_of_time(peer: &Peer) -> Option<Error> {
     let words = peer.out_of_time.as_ref()?;
     Some(Error::new(Code::Unauthenticated, words.clone()).hint(match &peer.role {
         PeerRole::Node(_) => {
-            "if the clocks are right, let the machine join again: `palisade node rm`, then `palisade agent join` from an \
-             empty directory with a new token"
+            "if the clocks are correct, rejoin the node: run `palisade node rm`, then `palisade \
+             agent join` with an empty data directory and a new token"
         }
-        PeerRole::Replica(_) => "if the clocks are right, start the replica again: it renews its certificate then",
-        _ => "if the clocks are right, get another one: `palisade principal certify`, on the machine of a replica",
+        PeerRole::Replica(_) => {
+            "if the clocks are correct, restart the replica so that it renews its certificate"
+        }
+        _ => {
+            "if the clocks are correct, get a new certificate by running `palisade principal \
+             certify` on a replica's machine"
+        }
     }))
 }
 
@@ -41,6 +46,6 @@ pub(crate) async fn comes(context: &Context, live: &Live, peer: Option<&Peer>) {
     while !is(context, live, peer) {
         context.rt.sleep(LOOK).await;
     }
-    tracing::warn!(name = peer.uri, "a connection ends: its certificate is accepted no more");
+    tracing::warn!(name = peer.uri, "closing a connection whose certificate is no longer accepted");
     context.rt.sleep(LAST_WORDS).await;
 }

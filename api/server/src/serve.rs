@@ -96,7 +96,7 @@ pub enum ServeError {
     #[error("the API's certificates cannot be used")]
     Pki(#[from] PkiError),
     /// The modules do not fit together.
-    #[error("the API cannot be put together: {0}")]
+    #[error("cannot assemble the API: {0}")]
     Setup(#[source] Error),
 }
 
@@ -179,7 +179,7 @@ impl ApiServer {
             open: open.clone(),
         });
         rt.spawn("api-accept", Box::pin(accept(shared, listener)));
-        tracing::info!(address = %local_addr, "the API serves");
+        tracing::info!(address = %local_addr, "the API is listening");
         Ok(Self { local_addr, rt, core, live, envelope, stop, hard_stop, open })
     }
 
@@ -260,14 +260,14 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
             Ok((tcp, from)) => {
                 let open = Open::new(&shared);
                 if shared.open.load(Ordering::Acquire) > shared.limits.connections_max {
-                    tracing::warn!(%from, "a connection was refused: too many are open");
+                    tracing::warn!(%from, "refused a connection because too many are open");
                     continue;
                 }
                 let task = connection(shared.clone(), tcp, Origin(from.ip()), open);
                 shared.rt.spawn("api-connection", Box::pin(task));
             }
             Err(error) => {
-                tracing::warn!(%error, "a connection could not be accepted");
+                tracing::warn!(%error, "failed to accept a connection");
                 shared.rt.sleep(ACCEPT_PAUSE).await;
             }
         }
@@ -373,7 +373,7 @@ async fn connection(shared: Arc<Shared>, tcp: TcpStream, from: Origin, open: Ope
     };
     match peer(&shared, &stream) {
         Ok(peer) => serve(shared, stream, from, peer).await,
-        Err(error) => tracing::warn!(%error, "a client certificate names nobody"),
+        Err(error) => tracing::warn!(%error, "a client certificate has no valid identity"),
     }
 }
 
@@ -386,7 +386,7 @@ fn peer(shared: &Shared, stream: &TlsStream<TcpStream>) -> Result<Option<Peer>, 
     if peer.lineage == shared.lineage {
         Ok(Some(peer.at(shared.rt.wall_ms())))
     } else {
-        Err(PkiError::Certificate(format!("it is of lineage {:?}", peer.lineage)))
+        Err(PkiError::Certificate(format!("it belongs to cluster lineage {:?}", peer.lineage)))
     }
 }
 
@@ -447,7 +447,7 @@ async fn serve(
             biased;
             ended = connection.as_mut() => {
                 if let Err(error) = ended {
-                    tracing::debug!(%error, "a connection broke");
+                    tracing::debug!(%error, "a connection failed");
                 }
                 return;
             }

@@ -33,9 +33,11 @@ impl Right {
     /// Whether the credential is still that principal's, with the same roles, and may do the action.
     pub(crate) fn holds(&self, context: &Context, view: &View) -> Result<()> {
         if context.ports.access.get()?.authenticate(view, &self.credential)? != self.principal {
-            let detail =
-                format!("what {} may do has changed since this began", self.principal.name);
-            return Err(Error::new(Code::AccessDenied, detail).hint("begin again"));
+            let detail = format!(
+                "the permissions of {} have changed since this stream started",
+                self.principal.name
+            );
+            return Err(Error::new(Code::AccessDenied, detail).hint("repeat the request"));
         }
         self.authorize(context, view)
     }

@@ -66,10 +66,7 @@ async fn what_cannot_match_is_refused_with_its_place_and_what_is_near() {
     let world = widgets().await;
     let wrong = refused(&world, "/widgets?filter=sizeLimt%20%3E%203").await;
     assert_eq!(wrong["pointer"], "/filter");
-    assert_eq!(
-        wrong["message"],
-        "character 1: no record has a field sizeLimt; did you mean sizeLimit?"
-    );
+    assert_eq!(wrong["message"], "character 1: unknown field sizeLimt; did you mean sizeLimit?");
     assert_eq!(refused(&world, "/widgets?sort=sise").await["pointer"], "/sort");
     assert_eq!(refused(&world, "/widgets?sort=name&sort=name").await["pointer"], "/sort");
     assert_eq!(refused(&world, "/widgets/a?filter=name%3Da").await["pointer"], "/filter");

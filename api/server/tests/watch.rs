@@ -239,9 +239,9 @@ async fn what_cannot_be_watched_is_refused_and_says_why() {
     for (path, pointer, words) in [
         ("/widgets/a?watch=true", "/watch", "widgets.get cannot be watched"),
         ("/widgets?watch=maybe", "/watch", "must be true or false"),
-        ("/widgets?watch=true&limit=3", "/limit", "leave it out"),
-        ("/widgets?watch=true&cursor=x", "/cursor", "leave it out"),
-        ("/widgets?watch=true&dryRun=true", "/dryRun", "leave it out"),
+        ("/widgets?watch=true&limit=3", "/limit", "omit it"),
+        ("/widgets?watch=true&cursor=x", "/cursor", "omit it"),
+        ("/widgets?watch=true&dryRun=true", "/dryRun", "omit it"),
         ("/widgets?watch=true&lastEventId=seven", "/lastEventId", "is not a valid cursor"),
         ("/widgets?lastEventId=7@cl_1", "/lastEventId", "add watch=true"),
         ("/events?watch=true&lastEventId=seven", "/cursor", "is not a valid cursor"),

@@ -66,7 +66,7 @@ impl Runtime for TestRuntime {
     }
 
     fn spawn(&self, name: &'static str, _task: BoxFuture<'static, ()>) {
-        panic!("the bench spawns nothing, not even {name}");
+        panic!("the test harness does not spawn tasks, but was asked to spawn {name}");
     }
 
     /// Grows with each call, so that ids sort as they were made.
@@ -121,7 +121,7 @@ impl FakeNodes {
 }
 
 fn unused<T>() -> Result<T> {
-    Err(Error::internal("the bench's nodes do not join"))
+    Err(Error::internal("nodes in the test harness do not join"))
 }
 
 impl Nodes for FakeNodes {

@@ -35,14 +35,14 @@ struct Widget {
     expires_at_ms: u64,
 }
 
-/// A widget as it is answered.
+/// A widget.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 struct Shown {
     id: String,
     tenant: String,
     colour: String,
-    /// Its `ETag`. A mutation answers 0, which becomes the revision that it is committed at.
+    /// The `ETag`. A mutation returns 0, which the server replaces with the committed revision.
     revision: u64,
 }
 
@@ -57,12 +57,12 @@ impl Shown {
 struct Put {
     /// The name.
     widget: String,
-    /// Whose it is; filled in for who is bound to a tenant.
+    /// The owning tenant. Defaults to the caller's tenant.
     #[serde(default)]
     tenant: String,
     /// Any word.
     colour: String,
-    /// For how long it stays, 1 to 86400.
+    /// Time to live in seconds, from 1 to 86400.
     ttl_seconds: u64,
 }
 
@@ -211,15 +211,15 @@ impl Module for AcmeWidgets {
         };
         vec![
             Method::mutation("widgets", "put", "compute:acme:write", put)
-                .summary("Makes a widget, or gives it another colour and time.")
+                .summary("Create a widget, or update its colour and time to live.")
                 .rest(Verb::Put, "/widgets/{widget}")
                 .on(on),
             Method::query("widgets", "get", "compute:acme:read", get)
-                .summary("Shows a widget.")
+                .summary("Get a widget.")
                 .rest(Verb::Get, "/widgets/{widget}")
                 .on(on),
             Method::listing("widgets", "list", "compute:acme:read", list)
-                .summary("Lists the widgets.")
+                .summary("List widgets.")
                 .rest(Verb::Get, "/widgets")
                 .watched(Watched::Records)
                 .on(on),
@@ -242,7 +242,7 @@ impl Module for AcmeWidgets {
             check: "acme.widgets.many".to_owned(),
             severity: Severity::Warning,
             message: format!(
-                "there are {count} widgets, and each run of acme.widgets looks at all"
+                "there are {count} widgets, and each run of acme.widgets scans all of them"
             ),
             fix: "give widgets a shorter ttlSeconds".to_owned(),
             count: Some(count as u64),

@@ -55,7 +55,7 @@ pub static CHECKPOINTS: Table<u64, CheckpointRow> = Table::new("audit_checkpoint
 /// It is not formed, which does not happen to one that is asked.
 pub fn formation(view: &View) -> Result<Formation> {
     let formation = view.formation().cloned();
-    formation.ok_or_else(|| Error::new(Code::Unavailable, "the cluster is not formed yet"))
+    formation.ok_or_else(|| Error::new(Code::Unavailable, "the cluster has not formed yet"))
 }
 
 /// Notes what the chain has come to, if that is not noted.

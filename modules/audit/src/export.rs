@@ -20,16 +20,16 @@ use crate::{
 /// Records that are read and sent together.
 const PAGE: usize = 1000;
 
-/// Which records.
+/// The range of audit records to export.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ExportAudit")]
 pub struct Asked {
-    /// The first one; absent: the oldest that is kept.
+    /// The first record. Default: the oldest retained record.
     #[serde(default)]
     #[schemars(range(min = 1))]
     pub from: Option<u64>,
-    /// The last one; absent: the newest.
+    /// The last record. Default: the newest record.
     #[serde(default)]
     #[schemars(range(min = 1))]
     pub to: Option<u64>,
@@ -45,7 +45,7 @@ impl Check for Asked {
         if let (Some(from), Some(to)) = (self.from, self.to)
             && to < from
         {
-            problems.add(format!("{at}/to"), "must not be before from");
+            problems.add(format!("{at}/to"), "must not be less than from");
         }
     }
 }
@@ -69,10 +69,11 @@ impl Source {
         found.truncate(is_dense);
         if found.is_empty() {
             let message = format!(
-                "record {from} is not known to this replica: it is older than what its history keeps, or it was not there"
+                "this replica does not have record {from}: it is older than the retained history, \
+                 or the replica missed it"
             );
             let mut error = Error::new(Code::Unavailable, message)
-                .hint("another replica may have it, and is asked with --addr; or begin behind it, with --from");
+                .hint("try another replica with --addr, or start at a later record with --from");
             error.retryable = false;
             return Err(error);
         }
@@ -117,7 +118,7 @@ pub(crate) fn export(
         let (from, to) = (asked.from.unwrap_or_else(|| source.first()), asked.to.unwrap_or(last));
         if from > last || to > last {
             let pointer = if from > last { "/from" } else { "/to" };
-            let message = format!("there is no such record yet: the newest is {last}");
+            let message = format!("that record does not exist yet; the newest is {last}");
             return Err(Error::invalid(vec![Problem { pointer: pointer.to_owned(), message }]));
         }
         let (first, end) = (source.one(from).await?, source.one(to).await?);
@@ -163,7 +164,8 @@ impl Export {
                 break;
             }
             if record.prev_hash != self.before || !record.is_sound() {
-                let what = format!("audit record {} does not follow the one before it", record.seq);
+                let what =
+                    format!("audit record {} does not follow the previous record", record.seq);
                 return Err(Error::internal(what));
             }
             lines +=

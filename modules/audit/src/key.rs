@@ -33,7 +33,7 @@ impl KeyType for Seed {
 
 /// The key could not be derived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the key of the audit chain cannot be derived from the CA's key")]
+#[error("cannot derive the audit signing key from the CA key")]
 pub struct NoSeal;
 
 impl ClusterSeal {

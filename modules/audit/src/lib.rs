@@ -31,32 +31,32 @@ const CHAIN_READ: &str = "compute:audit-chain:read";
 #[derive(Debug, Default)]
 pub struct AuditModule;
 
-/// The key with which this cluster signs.
+/// The public key that verifies this cluster's audit signatures.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AuditSigningKey")]
 struct Key {
-    /// As `palisade audit verify --key` takes it: `<name>+<id>+<base64>`.
+    /// The key in the format of `palisade audit verify --key`: `<name>+<id>+<base64>`.
     key: String,
     /// The name.
     name: String,
-    /// The Ed25519 public key, hex.
+    /// The Ed25519 public key, in hex.
     public_key: String,
 }
 
-/// A checkpoint.
+/// A checkpoint of the audit chain.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AuditCheckpoint")]
 struct Shown {
-    /// The last record.
+    /// Sequence number of the last record covered.
     id: String,
-    /// The last record.
+    /// Sequence number of the last record covered.
     size: u64,
-    /// Its hash.
+    /// The hash of that record.
     head: String,
     at: String,
-    /// The signed note; absent: not signed yet.
+    /// The signed note. Absent until the checkpoint is signed.
     note: Option<String>,
 }
 
@@ -92,20 +92,19 @@ impl Module for AuditModule {
         vec![
             Method::stream("audit", "export", CHAIN_READ, export::export)
                 .summary(
-                    "The audit chain as lines of JSON, behind a signed statement of what they are.",
+                    "Export the audit chain as JSON lines, preceded by a signed statement of the \
+                     range.",
                 )
                 .rest(Verb::Get, "/audit/export")
                 .media("application/x-ndjson")
                 .audited()
                 .on(whole),
             Method::query("audit", "key", CHAIN_READ, key)
-                .summary(
-                    "The public key with which the cluster signs what it says of its audit chain.",
-                )
+                .summary("Get the public key that verifies audit checkpoints and exports.")
                 .rest(Verb::Get, "/audit/key")
                 .on(whole),
             Method::query("audit", "checkpoints", CHAIN_READ, checkpoints)
-                .summary("The signed checkpoints of the audit chain, oldest first.")
+                .summary("List the signed checkpoints of the audit chain, oldest first.")
                 .rest(Verb::Get, "/audit/checkpoints")
                 .list()
                 .watched(Watched::Records)
@@ -122,14 +121,16 @@ impl Module for AuditModule {
     }
 
     fn self_check(&self, _: &Context, view: &View) -> Result<Vec<Finding>> {
-        let finding = |size: u64| {
-            Finding {
+        let finding = |size: u64| Finding {
             check: "audit.checkpoint".to_owned(),
             severity: Severity::Error,
-            message: format!("the checkpoint of audit record {size} has another hash than the record"),
-            fix: "keep this replica's directory; compare an export of it with one of another: docs/guides/audit.md".to_owned(),
+            message: format!(
+                "the checkpoint for audit record {size} does not match the record's hash"
+            ),
+            fix: "preserve this replica's data directory, and compare its export with another \
+                 replica's; see docs/guides/audit.md"
+                .to_owned(),
             count: None,
-        }
         };
         Ok(contradicted(view)?.map(finding).into_iter().collect())
     }

@@ -23,18 +23,18 @@ pub struct Verifier {
 #[non_exhaustive]
 pub enum NoteError {
     /// Not a verifier key.
-    #[error("it is no key, which looks like name+1a2b3c4d+AQ…")]
+    #[error("not a valid key; expected the form name+1a2b3c4d+AQ…")]
     Key,
     /// Not a note.
-    #[error("it is no signed note: a text, an empty line, and signatures")]
+    #[error("not a signed note; expected text, an empty line, and signatures")]
     Malformed,
     /// No signature of a key that is known.
     #[error(
-        "it is not signed with the key that was given (where the CA was replaced, give the keys from before and after)"
+        "not signed with the given key (if the CA was rotated, give the keys from before and after the rotation)"
     )]
     Unsigned,
     /// The signature is not of this text.
-    #[error("its signature is not of this text")]
+    #[error("the signature does not match the text")]
     Forged,
 }
 

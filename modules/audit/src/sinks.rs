@@ -133,14 +133,17 @@ async fn fill(cx: &ReconcileContext, sink: &Registered<dyn AuditSink>) -> Result
         let batch = match next(&cx.context, &view, row.done + 1).await {
             Ok(batch) => batch,
             Err(error) => {
-                let why = format!("what it is to be given cannot be read: {}", error.detail);
+                let why = format!("cannot read the records to send: {}", error.detail);
                 return failed(cx, &name, &why).await;
             }
         };
         let given = sink.code.deliver(&cx.context, &batch);
         let taken = match timeout(&*cx.context.rt, LIMIT, given).await {
             Some(taken) => taken.map_err(|error| error.detail),
-            None => Err(format!("it did not take it within {} seconds", LIMIT.as_secs())),
+            None => Err(format!(
+                "the sink did not accept the records within {} seconds",
+                LIMIT.as_secs()
+            )),
         };
         if let Err(why) = taken {
             return failed(cx, &name, &why).await;
@@ -182,7 +185,7 @@ async fn failed(cx: &ReconcileContext, name: &String, why: &str) -> Result<Run> 
         Ok(tx.put(&PROGRESS, name, &row)?)
     })
     .await?;
-    tracing::warn!(sink = %name, tries, why, "an audit sink does not take what it is given");
+    tracing::warn!(sink = %name, tries, why, "an audit sink failed to accept records");
     let [least, most] = BACKOFF_MS;
     let delay = least.saturating_mul(1 << tries.saturating_sub(1).min(16)).min(most);
     Ok(Run::After(Duration::from_millis(delay)))
@@ -251,12 +254,14 @@ fn failing(view: &View, name: &str, row: &ProgressRow) -> Option<Finding> {
         check: "audit.sink-failing".to_owned(),
         severity: Severity::Warning,
         message: format!(
-            "audit sink {name} has taken nothing since {} ({} tries, {behind} records behind): {}",
+            "audit sink {name} has accepted nothing since {} ({} attempts, {behind} records \
+             behind): {}",
             rfc3339(failing.since_wall_ms),
             failing.tries,
             failing.why
         ),
-        fix: "mend what it sends to; what waits is sent in order once it takes it".to_owned(),
+        fix: "fix the sink's destination; queued records are sent in order once it recovers"
+            .to_owned(),
         count: Some(behind),
     })
 }
@@ -266,11 +271,12 @@ fn lacking(name: &str, row: &ProgressRow) -> Option<Finding> {
         check: "audit.sink-missing".to_owned(),
         severity: Severity::Warning,
         message: format!(
-            "audit sink {name} was not given {} records, which the replica that sent did not know",
+            "audit sink {name} missed {} records that the sending replica did not have",
             row.missing
         ),
-        fix: "look for a replica that has them: `palisade audit export`, docs/guides/audit.md"
-            .to_owned(),
+        fix:
+            "run `palisade audit export` against a replica that has them; see docs/guides/audit.md"
+                .to_owned(),
         count: Some(row.missing),
     })
 }

@@ -178,7 +178,7 @@ fn whoever_chains_anew_what_he_altered_has_no_signature_for_it() {
     let forged = forger.export(None, None);
     let records: Vec<&str> = forged.lines().skip(1).collect();
     let flaw = world.verified(&format!("{head}\n{}\n", records.join("\n"))).unwrap_err();
-    assert!(flaw.what.contains("another record than the one that was signed"), "{flaw}");
+    assert!(flaw.what.contains("differs from the one that was signed"), "{flaw}");
     let own = ClusterSeal::derive(b"his own", "memory").unwrap();
     let keyed = Verifier::new(key_name("memory"), own.public());
     assert!(verify(forged.as_bytes(), &[keyed]).unwrap_err().what.contains("not signed"));
@@ -206,7 +206,7 @@ fn what_is_cut_off_or_out_is_found_and_checkpoints_only_add() {
     assert!(tail.what.contains("signed to go to record 9"), "{tail}");
     assert_eq!(tail.seq, Some(8));
     let torn = world.verified(text.trim_end()).unwrap_err();
-    assert!(torn.what.contains("broke off"), "{torn}");
+    assert!(torn.what.contains("was interrupted"), "{torn}");
 }
 
 #[test]

@@ -85,7 +85,7 @@ pub fn verify(mut export: impl BufRead, keys: &[Verifier]) -> Result<Report, Fla
         match read {
             Ok(0) => break,
             Ok(_) => chain.take(&text)?,
-            Err(error) => return Err(chain.flaw(format!("it cannot be read: {error}"))),
+            Err(error) => return Err(chain.flaw(format!("cannot read the line: {error}"))),
         }
     }
     chain.end()
@@ -99,14 +99,14 @@ impl Chain<'_> {
 
     fn take(&mut self, text: &str) -> Result<(), Flaw> {
         let Some(json) = text.strip_suffix('\n') else {
-            return Err(self.flaw("the line is cut short, or too long: the export broke off here"));
+            return Err(
+                self.flaw("the line is truncated or too long; the export was interrupted here")
+            );
         };
         let line: Line = serde_json::from_str(json)
-            .map_err(|error| self.flaw(format!("it is no line of an export: {error}")))?;
+            .map_err(|error| self.flaw(format!("not a valid export line: {error}")))?;
         if line.text().ok().as_deref() != Some(text) {
-            return Err(
-                self.flaw("it is not written as an export writes it: something was changed")
-            );
+            return Err(self.flaw("the line is not in canonical form, so it was modified"));
         }
         match line {
             Line::Export { note } => self.part(&note),
@@ -117,22 +117,23 @@ impl Chain<'_> {
 
     fn open<T>(&self, note: &str, read: impl Fn(&str) -> Option<T>) -> Result<T, Flaw> {
         let text = note::open(note, self.keys)
-            .map_err(|error| self.flaw(format!("the signed note is not good: {error}")))?;
-        read(text).ok_or_else(|| self.flaw("the signed note says something else than belongs here"))
+            .map_err(|error| self.flaw(format!("invalid signed note: {error}")))?;
+        read(text)
+            .ok_or_else(|| self.flaw("the signed note is not the kind of statement expected here"))
     }
 
     /// A part of an export begins.
     fn part(&mut self, note: &str) -> Result<(), Flaw> {
         let extent = self.open(note, Extent::read)?;
         if self.begins.is_some() {
-            return Err(self.flaw("a part of the export has no records"));
+            return Err(self.flaw("a section of the export has no records"));
         }
         if let Some(last) = &self.last
             && (last.seq + 1 != extent.from || last.hash != hex::encode(&extent.prev))
         {
             let (last, from) = (last.seq, extent.from);
             return Err(self.flaw(format!(
-                "a part that begins at record {from} does not follow record {last}"
+                "the section that starts at record {from} does not follow record {last}"
             )));
         }
         let known = self.promised.insert(extent.to, extent.head.clone());
@@ -150,53 +151,54 @@ impl Chain<'_> {
         match (&self.begins, &self.last) {
             (None, None) => {
                 return Err(flaw(
-                    "no signed statement says where the export begins: its first line is gone"
+                    "the first line is missing: no signed statement says where the export starts"
                         .to_owned(),
                 ));
             }
             (Some(begins), _) if begins.from != seq => {
                 return Err(flaw(format!(
-                    "the export begins at record {}: records are gone",
+                    "the export should start at record {}; records are missing",
                     begins.from
                 )));
             }
             (Some(begins), _) if hex::encode(&begins.prev) != entry.prev_hash => {
                 return Err(flaw(
-                    "it does not name the hash that the export begins with".to_owned(),
+                    "its previous hash does not match the hash that the export starts with"
+                        .to_owned(),
                 ));
             }
             (None, Some(last)) if last.seq + 1 != seq => {
                 return Err(flaw(format!(
-                    "it follows record {}: records are gone, or were moved",
+                    "it follows record {}; records are missing or reordered",
                     last.seq
                 )));
             }
             (None, Some(last)) if last.hash != entry.prev_hash => {
-                return Err(flaw("it does not name the hash of the record before".to_owned()));
+                return Err(flaw(
+                    "its previous hash does not match the preceding record".to_owned(),
+                ));
             }
             _ => {}
         }
         let Some(record) = entry.record() else {
-            return Err(flaw("a field of it is not what it should be".to_owned()));
+            return Err(flaw("the record has an invalid field".to_owned()));
         };
         if Entry::from(&record) != entry {
-            return Err(flaw(
-                "a field of it is written otherwise than an export writes it".to_owned(),
-            ));
+            return Err(flaw("a field of the record is not in canonical form".to_owned()));
         }
         if !record.is_sound() {
             return Err(flaw(
-                "its hash is not the hash of what it says: a field was changed".to_owned(),
+                "the record's hash does not match its content, so a field was modified".to_owned(),
             ));
         }
         // AUDIT-3: anybody can chain one more.
         if self.promised.is_empty() {
             return Err(flaw(
-                "it stands behind the last record that was signed for: it was added".to_owned(),
+                "the record comes after the last signed record, so it was added".to_owned(),
             ));
         }
         if self.promised.remove(&seq).is_some_and(|head| head != record.hash) {
-            return Err(flaw("it is another record than the one that was signed".to_owned()));
+            return Err(flaw("the record differs from the one that was signed".to_owned()));
         }
         let report = &mut self.report;
         report.records += 1;
@@ -219,7 +221,7 @@ impl Chain<'_> {
                 .is_some_and(|last| last.seq == size && last.hash == hex::encode(&head));
         if !fits {
             return Err(self.flaw(format!(
-                "the signed checkpoint of record {size} does not fit the record before it"
+                "the signed checkpoint for record {size} does not match the preceding record"
             )));
         }
         self.report.checkpoints += 1;
@@ -229,16 +231,16 @@ impl Chain<'_> {
     fn end(mut self) -> Result<Report, Flaw> {
         let Some(last) = self.last.take() else {
             self.line = self.line.saturating_sub(1).max(1);
-            return Err(self.flaw("there is no record in it: it is empty, or cut"));
+            return Err(self.flaw("the export has no records; it is empty or truncated"));
         };
         if let Some((promised, _)) = self.promised.last_key_value() {
             let what = format!(
-                "the export ends here, and is signed to go to record {promised}: its end is gone, or it was not finished"
+                "the export ends here, but is signed up to record {promised}; it is truncated or incomplete"
             );
             return Err(Flaw { line: self.line.saturating_sub(1), seq: Some(last.seq), what });
         }
         if self.begins.is_some() {
-            return Err(self.flaw("the last part has no records: its end is gone"));
+            return Err(self.flaw("the last section has no records; the export is truncated"));
         }
         Ok(Report { last: last.seq, head: last.hash, ..self.report })
     }

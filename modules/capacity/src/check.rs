@@ -75,8 +75,9 @@ fn broken_books(broken: &[String]) -> Finding {
         check: "capacity.books".to_owned(),
         severity: Severity::Error,
         message: format!("the books do not equal the sum of the allocations: {names}"),
-        fix: "this is a defect of Palisade: keep a snapshot (`palisade cluster backup`) and report it"
-            .to_owned(),
+        fix:
+            "this is a bug in Palisade; take a backup with `palisade cluster backup` and report it"
+                .to_owned(),
         count: u64::try_from(broken.len()).ok(),
     }
 }

@@ -191,7 +191,7 @@ fn a_node_takes_only_so_many_instances() {
     bench.commit(|tx| demands.iter().try_for_each(|d| port(&bench).demand(tx, d)));
     bench.settle();
     let waiting = reasons(&bench, &demands[400].id);
-    assert_eq!(waiting, ["a: has 400 instances, the most that a node takes"]);
+    assert_eq!(waiting, ["a: has 400 instances, the limit per node"]);
 }
 
 fn node_id(bench: &Bench, name: &str) -> String {

@@ -31,11 +31,12 @@ pub(crate) fn findings(view: &View) -> Result<Vec<Finding>> {
         check: "commands.stuck".to_owned(),
         severity: Severity::Warning,
         message: format!(
-            "{count} commands should have ended a minute ago and have not: {}{more}",
+            "{count} commands are more than a minute past their deadline and have not ended: \
+             {}{more}",
             stuck.join(", ")
         ),
-        fix: "the reconciler `command-sweeper` does not get to them: the replicas' logs say why; if they have no room, \
-              or lag behind, mend that first"
+        fix: "the `command-sweeper` reconciler is not processing them; check the replicas' logs, \
+             and first fix any replica that is out of disk space or lagging"
             .to_owned(),
         count: Some(count),
     }])

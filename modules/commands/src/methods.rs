@@ -25,30 +25,30 @@ use crate::{
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ListCommands {
-    /// Only commands of this tenant.
+    /// Return only this tenant's commands.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// Only commands to this node, by id or name.
+    /// Return only commands for this node, given by ID or name.
     #[serde(default)]
     pub node: Option<String>,
-    /// Only commands of this kind.
+    /// Return only commands of this kind.
     #[serde(default)]
     pub kind: Option<String>,
-    /// Only commands in this state.
+    /// Return only commands in this state.
     #[serde(default)]
     pub state: Option<CommandState>,
 }
 
 impl Check for ListCommands {}
 
-/// Input of the methods on one command.
+/// Identifies a command.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "CommandSelector")]
 pub struct OneCommand {
     /// The unique ID.
     pub command: String,
-    /// The tenant that it must belong to.
+    /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
 }
@@ -59,9 +59,9 @@ impl Check for OneCommand {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct PingNode {
-    /// Its id or name.
+    /// The ID or name.
     pub node: String,
-    /// The tenant that it must belong to.
+    /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
 }
@@ -83,20 +83,20 @@ pub(crate) fn all() -> Vec<Method> {
     };
     vec![
         Method::listing("commands", "list", "compute:commands:read", list)
-            .summary("Lists the commands to agents: those that go on, and those that ended lately.")
+            .summary("List active and recently finished agent commands.")
             .rest(Verb::Get, "/commands")
             .watched(Watched::Records)
             .on(one),
         Method::query("commands", "get", "compute:commands:read", get)
-            .summary("Shows a command to an agent.")
+            .summary("Get an agent command.")
             .rest(Verb::Get, "/commands/{command}")
             .on(one),
         Method::mutation("commands", "cancel", "compute:commands:cancel", cancel)
-            .summary("Takes a command back that was not sent to the agent yet.")
+            .summary("Cancel a command that has not been sent to the agent.")
             .rest(Verb::Post, "/commands/{command}/cancel")
             .on(one),
         Method::mutation("nodes", "ping", "compute:nodes:ping", ping)
-            .summary("Has a node's agent answer; the command that is answered says when it has.")
+            .summary("Ping a node's agent. The returned command succeeds when the agent responds.")
             .rest(Verb::Post, "/nodes/{node}/ping")
             .on(node),
     ]
@@ -161,7 +161,7 @@ fn find_node(
     }
     found
         .map(|node| node.id)
-        .ok_or_else(|| Error::not_found("node", name).hint("`palisade node ls` shows all nodes"))
+        .ok_or_else(|| Error::not_found("node", name).hint("run `palisade node ls` to list nodes"))
 }
 
 fn owned(row: Option<Versioned<Command>>, input: &OneCommand) -> Result<Versioned<Command>> {
@@ -181,7 +181,7 @@ fn cancel(cx: &MethodContext, tx: &mut Tx, input: OneCommand) -> Result<CommandR
     let place = row.as_ref().map(crate::rows::place).unwrap_or_default();
     let found = owned(tx.get_versioned(&COMMANDS, &place)?, &input)?;
     cx.check_if_match(found.stamp.modified_rev)?;
-    let why = format!("{} took it back", cx.principal.name);
+    let why = format!("cancelled by {}", cx.principal.name);
     let after = cx.context.ports.commands.get()?.cancel(tx, &id, &why)?;
     CommandRecord::new(&cx.context, tx.view(), &after, 0)
 }
@@ -195,7 +195,7 @@ fn ping(cx: &MethodContext, tx: &mut Tx, input: PingNode) -> Result<CommandRecor
         .filter(|node| node.phase != NodePhase::Retired)
         .filter(|node| input.tenant.as_ref().is_none_or(|tenant| *tenant == node.tenant))
         .ok_or_else(|| {
-            Error::not_found("node", &input.node).hint("`palisade node ls` shows all nodes")
+            Error::not_found("node", &input.node).hint("run `palisade node ls` to list nodes")
         })?;
     let key = format!("nodes.ping:{}", id::mint(&*cx.context.rt, "once"));
     let request = CommandRequest::new(&node.id, PING, json!({}), key)

@@ -57,7 +57,8 @@ impl Port {
             return Err(Error::invalid(vec![Problem {
                 pointer: "/key".to_owned(),
                 message: format!(
-                    "a command's key is 1 to {KEY_BYTES_MAX} bytes without control characters"
+                    "a command key must be 1 to {KEY_BYTES_MAX} bytes long, without control \
+                     characters"
                 ),
             }]));
         }
@@ -68,9 +69,9 @@ impl Port {
         {
             return Err(Error::new(
                 Code::AccessDenied,
-                format!("{} may not send commands of kind {}", principal.name, kind.kind),
+                format!("{} is not allowed to send commands of kind {}", principal.name, kind.kind),
             )
-            .hint(format!("one of these roles may: {}", kind.roles.join(", "))));
+            .hint(format!("one of these roles is required: {}", kind.roles.join(", "))));
         }
         (kind.validate)(&request.payload).map_err(|mut error| {
             for problem in &mut error.problems {
@@ -81,7 +82,7 @@ impl Port {
         if size(&request.payload) > PAYLOAD_BYTES_MAX {
             return Err(Error::new(
                 Code::TooLarge,
-                format!("the payload of a command is at most {PAYLOAD_BYTES_MAX} bytes"),
+                format!("a command payload must not exceed {PAYLOAD_BYTES_MAX} bytes"),
             ));
         }
         Ok(())
@@ -130,7 +131,7 @@ fn found(tx: &mut Tx, id: &CommandId) -> Result<Command> {
 }
 
 pub(crate) fn not_found(id: &str) -> Error {
-    Error::not_found("command", id).hint("`palisade command ls` shows those that are kept")
+    Error::not_found("command", id).hint("run `palisade command ls` to list the retained commands")
 }
 
 fn refused(row: &Command, what: &str) -> Error {
@@ -155,9 +156,11 @@ impl Commands for Port {
         if rows::open(tx, &request.node)?.len() >= OPEN_MAX {
             return Err(Error::new(
                 Code::InvalidState,
-                format!("{OPEN_MAX} commands of node {} are not finished yet", request.node),
+                format!("node {} already has {OPEN_MAX} unfinished commands", request.node),
             )
-            .hint("look at `palisade command ls --node`, and at whether its agent is connected"));
+            .hint(
+                "check `palisade command ls --node`, and whether the node's agent is connected",
+            ));
         }
         let mut command = Self::make(cx, tx, kind, request)?;
         if command.batch.is_some() && cx.ports.approvals.get()?.admit(tx, &command)? {
@@ -177,7 +180,8 @@ impl Commands for Port {
         };
         let cancelled = self.finish(tx, &before, Step::Cancel, result)?;
         cancelled.ok_or_else(|| {
-            refused(&before, "cancelled").hint("only what was not sent yet is taken back")
+            refused(&before, "cancelled")
+                .hint("only a command that has not been sent can be cancelled")
         })
     }
 
@@ -323,7 +327,8 @@ fn bounded(result: &CommandResult) -> CommandResult {
     let bytes = size(&result.data);
     if bytes > DATA_BYTES_MAX {
         result.data = Value::Null;
-        let more = format!("the answer of {bytes} bytes is not kept, {DATA_BYTES_MAX} are");
+        let more =
+            format!("the response of {bytes} bytes was discarded; the limit is {DATA_BYTES_MAX}");
         result.message = [result.message, more]
             .into_iter()
             .filter(|s| !s.is_empty())

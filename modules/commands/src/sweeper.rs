@@ -110,7 +110,7 @@ impl Sweeper {
         let waits = matches!(row.state, CommandState::Held | CommandState::Pending);
         let due_ms = row.sending.as_ref().map_or(row.expires_ms, |sending| sending.deadline_ms);
         let (step, result) = if waits && is_gone {
-            let message = "the node was removed before it was sent".to_owned();
+            let message = "the node was removed before the command was sent".to_owned();
             (Step::Cancel, because("NODE_REMOVED", message))
         } else if due_ms > now_ms {
             swept.comes_back(due_ms);
@@ -119,9 +119,8 @@ impl Sweeper {
             (Step::Expire, because("EXPIRED", expired(row)))
         } else {
             let seconds = row.timeout_ms.div_ceil(1000);
-            let message = format!(
-                "the agent did not answer within {seconds} s: whether it was done is not known"
-            );
+            let message =
+                format!("the agent did not respond within {seconds} s; the outcome is unknown");
             (Step::TimeOut, because("TIMED_OUT", message))
         };
         if self.port.finish(tx, row, step, result)?.is_some() {
@@ -164,11 +163,12 @@ fn because(code: &str, message: String) -> CommandResult {
 fn expired(row: &Command) -> String {
     let seconds = row.not_after_ms.div_ceil(1000);
     if row.state == CommandState::Held {
-        format!("it was not approved within {seconds} s")
+        format!("not approved within {seconds} s")
     } else {
         let lane = &row.lane;
         format!(
-            "it was not sent within {seconds} s: the node's agent was away, or others of lane {lane} came before it"
+            "not sent within {seconds} s: the node's agent was disconnected, or earlier commands \
+             blocked lane {lane}"
         )
     }
 }

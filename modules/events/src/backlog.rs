@@ -97,7 +97,7 @@ enum Past {
 /// Events that have left memory, whose first is `first`.
 async fn past(history: &dyn History, next: u64, first: u64) -> Result<Past> {
     if history.awaits_event(next) {
-        return Err(not_yet("is about to get them from another replica"));
+        return Err(not_yet("is about to fetch them from another replica"));
     }
     let reach = history.reach().events.filter(|(_, last)| *last > 0);
     let Some((oldest, newest)) = reach else {
@@ -107,7 +107,7 @@ async fn past(history: &dyn History, next: u64, first: u64) -> Result<Past> {
         return Ok(Past::Gone { until: oldest.min(first) - 1 });
     }
     if next > newest {
-        return Err(not_yet("has not come so far"));
+        return Err(not_yet("has not caught up to them"));
     }
     let page = match history.events(next, PAGE).await {
         Ok(page) => page,
@@ -130,9 +130,9 @@ async fn past(history: &dyn History, next: u64, first: u64) -> Result<Past> {
 }
 
 fn not_yet(what: &str) -> Error {
-    let detail = format!("events have left memory, and this replica's history {what}");
+    let detail = format!("the events are no longer in memory, and this replica's history {what}");
     Error::new(Code::Unavailable, detail)
-        .hint("it is tried again; `palisade doctor` says what is wrong with a history")
+        .hint("delivery will be retried; `palisade doctor` reports problems with history")
 }
 
 /// Of these events those that the subscription asks for, up to what one run takes up.

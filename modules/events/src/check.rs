@@ -44,7 +44,7 @@ fn fares(view: &View, row: &SubscriptionRow, progress: &ProgressRow) -> Option<F
     if let Some(disabled) = &progress.disabled {
         let message = format!("{} is disabled: {}", called(row), disabled.reason);
         let fix = format!(
-            "{} once its receiver wants events again, or {}",
+            "run {} when the receiver accepts events again, or {}",
             verb(row, "resume"),
             verb(row, "rm")
         );
@@ -59,7 +59,7 @@ fn fares(view: &View, row: &SubscriptionRow, progress: &ProgressRow) -> Option<F
         progress.last_error
     );
     let fix = format!(
-        "mend the receiver, then {}; {} shows what waits",
+        "fix the receiver, then run {}; {} lists the queued events",
         verb(row, "resume"),
         verb(row, "deliveries")
     );
@@ -73,11 +73,12 @@ fn dead(view: &View, row: &SubscriptionRow, progress: &ProgressRow) -> Result<Ve
     let missed: u64 = gaps.map(|(from, to)| to - from + 1).sum();
     if missed > 0 {
         let message = format!(
-            "{missed} events left memory and history before {} came to them: which of them it asked for is not known",
+            "{missed} events expired from memory and history before {} read them; it is unknown \
+             which of them matched its filter",
             called(row)
         );
         let fix = format!(
-            "look at {}, let the receiver read what it needs anew, and drop the gap",
+            "check {}, resynchronise the receiver, and drop the gap",
             verb(row, "dead-letters")
         );
         found.push(finding("subscriptions.gap", message, fix, Some(missed)));
@@ -86,10 +87,10 @@ fn dead(view: &View, row: &SubscriptionRow, progress: &ProgressRow) -> Result<Ve
     if exhausted > 0 || progress.letters_lost > 0 {
         let lost = match progress.letters_lost {
             0 => String::new(),
-            lost => format!(", and {lost} have left by their age or number"),
+            lost => format!(", and {lost} more were discarded by the age or count limit"),
         };
         let message = format!("{} has {exhausted} dead letters{lost}", called(row));
-        let fix = format!("look at {}, and replay or drop them", verb(row, "dead-letters"));
+        let fix = format!("check {}, then replay or drop them", verb(row, "dead-letters"));
         found.push(finding("subscriptions.dead-letters", message, fix, Some(exhausted)));
     }
     Ok(found)
@@ -107,16 +108,16 @@ fn unusable(
     let blocked = progress.blocked.as_ref().filter(|_| is_on).map(|blocked| blocked.reason.clone());
     if !row.sink.is_empty() {
         let lacking = sinks.find(&row.sink).err().map(|why| why.detail);
-        let message = format!("{} is sent nothing: {}", called(row), lacking.or(blocked)?);
-        let fix = "run the same binary on all replicas, or remove it".to_owned();
+        let message = format!("{} is blocked: {}", called(row), lacking.or(blocked)?);
+        let fix = "run the same binary on all replicas, or remove the subscription".to_owned();
         return Some(finding("subscriptions.sink", message, fix, None));
     }
     cx.ports.secrets.filled()?;
     let why = blocked.or_else(|| keys(cx, view, row).err().map(|why| why.detail))?;
-    let message = format!("{} is sent nothing, as it cannot be signed: {why}", called(row));
+    let message = format!("{} is blocked, because its events cannot be signed: {why}", called(row));
     let fix = format!(
-        "set the secret anew with `palisade secret set`, or {}; what waits is sent by itself then. Of a replica that lacks a key \
-         `secrets.key-lacking` says more",
+        "set the secret again with `palisade secret set`, or run {}; queued events are then sent \
+         automatically. If a replica lacks a key, see the `secrets.key-lacking` finding",
         verb(row, "rotate")
     );
     Some(finding("subscriptions.secret", message, fix, None))

@@ -223,7 +223,7 @@ impl Tour<'_> {
                 match timeout(&*cx.rt, SINK_LIMIT, sink.deliver(cx, &event)).await {
                     Some(Ok(())) => Attempt::Delivered,
                     Some(Err(error)) => Attempt::failed(error.to_string()),
-                    None => Attempt::failed("the sink did not take it within 30 seconds"),
+                    None => Attempt::failed("the sink did not accept the event within 30 seconds"),
                 }
             }
         }

@@ -50,7 +50,7 @@ impl Sinks {
             let all: Vec<&str> =
                 known.into_iter().flatten().map(|(name, _)| name.as_str()).collect();
             let all = if all.is_empty() { "none".to_owned() } else { all.join(", ") };
-            Error::new(Code::Unsupported, format!("no module has an event sink {name:?}"))
+            Error::new(Code::Unsupported, format!("no module provides the event sink {name:?}"))
                 .hint(format!("this replica has {all}; all replicas must run the same binary"))
         })
     }

@@ -60,15 +60,12 @@ impl From<Result<Posted, String>> for Attempt {
         let hold_ms = u64::try_from(asked.as_millis()).unwrap_or(u64::MAX).min(RETRY_AFTER_MS_MAX);
         let why = match status {
             200..=299 => return Self::Delivered,
-            300..=399 => {
-                "which redirects: nothing is sent to another place than the one that was named"
-                    .to_owned()
-            }
-            410 => "which asks for no more".to_owned(),
-            _ if excerpt.is_empty() => "with no word".to_owned(),
-            _ => format!("and said {excerpt:?}"),
+            300..=399 => "a redirect, which is never followed".to_owned(),
+            410 => "which asks for no more events".to_owned(),
+            _ if excerpt.is_empty() => "with an empty body".to_owned(),
+            _ => format!("with the body {excerpt:?}"),
         };
-        let error = shortened(&format!("the receiver answered {status}, {why}"));
+        let error = shortened(&format!("the receiver returned {status}, {why}"));
         Self::Failed { error, hold_ms, gone: status == 410 }
     }
 }

@@ -249,14 +249,15 @@ impl DeliveryRow {
     }
 }
 
-/// Why something is a dead letter.
+/// Why an event was dead-lettered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "DeadLetterReason")]
 pub enum Reason {
-    /// It was tried for as long as is tried.
+    /// All retries failed.
     Exhausted,
-    /// The events left memory and history before they could be read: what they were is not known here any more.
+    /// The events expired from memory and history before they could be read, so their content is
+    /// unknown.
     Gap,
 }
 

@@ -23,13 +23,13 @@ pub(crate) enum Named<'a> {
 fn port(cx: &Context) -> Result<&dyn Secrets> {
     let port = cx.ports.secrets.filled().map(|port| &**port);
     port.ok_or_else(|| {
-        Error::new(Code::Unsupported, "this process keeps no secrets: ask a replica")
+        Error::new(Code::Unsupported, "this process has no secret store; use a replica")
     })
 }
 
 fn unusable(name: &str) -> Error {
-    Error::new(Code::InvalidState, format!("secret {name} cannot sign: it {RULE}"))
-        .hint("set it anew with `palisade secret set`, or have one made with `palisade subscription rotate`")
+    Error::new(Code::InvalidState, format!("secret {name} cannot be used for signing: it {RULE}"))
+        .hint("set it again with `palisade secret set`, or generate one with `palisade subscription rotate`")
 }
 
 /// `EVT-1` The keys that sign what a subscription is sent now.

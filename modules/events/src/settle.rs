@@ -127,7 +127,7 @@ impl Left {
             progress.hold_until = progress.hold_until.max(now.logical.saturating_add(hold_ms));
         }
         if gone {
-            let reason = "the receiver answered 410: it asks for no more".to_owned();
+            let reason = "the receiver returned 410, which asks for no more events".to_owned();
             self.disabled = Some(StoppedRow { reason, at_ms: now.wall });
             progress.disabled.clone_from(&self.disabled);
         }

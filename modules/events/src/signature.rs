@@ -15,7 +15,7 @@ pub const PREFIX: &str = "whsec_";
 /// Bytes of a secret at least and at most.
 const BYTES: std::ops::RangeInclusive<usize> = 24..=64;
 /// What a secret must be, for messages.
-pub const RULE: &str = "must be whsec_ and the base64 (with padding) of 24 to 64 random bytes";
+pub const RULE: &str = "must be whsec_ followed by the padded base64 of 24 to 64 random bytes";
 
 /// A secret that something is signed with. It has no `Debug` that shows it: `SEC-1`.
 pub struct SigningKey(hmac::Key);

@@ -16,9 +16,9 @@ pub(crate) const ADMIN: &str = "admin";
 
 /// The one refusal (`IAM-1`).
 fn refused() -> Error {
-    Error::new(Code::Unauthenticated, "the credential is wrong, expired or revoked").hint(
-        "`palisade context show` says which one is used; somebody who is in can make a new one \
-         with `palisade api-token create`",
+    Error::new(Code::Unauthenticated, "the credential is invalid, expired or revoked").hint(
+        "run `palisade context show` to see which credential is in use; an authenticated user can \
+         create a new one with `palisade api-token create`",
     )
 }
 
@@ -98,11 +98,8 @@ pub(crate) fn decide(
         return Ok(());
     }
     let who = described(principal, rights);
-    Err(Error::new(Code::AccessDenied, format!("{who} may not {action} on {resource}")).hint(hint(
-        principal,
-        rights,
-        &resource.tenant,
-    )))
+    Err(Error::new(Code::AccessDenied, format!("{who} is not allowed to {action} on {resource}"))
+        .hint(hint(principal, rights, &resource.tenant)))
 }
 
 /// A principal by its name, with its roles and where it has them.
@@ -114,15 +111,18 @@ fn hint(principal: &Principal, rights: &Rights, owner: &str) -> String {
     let bound = principal.tenant.as_str();
     let tenants = rights.tenants();
     if rights.is_empty() {
-        "it holds no role: somebody who may can give it one with `palisade binding create`"
+        "the caller has no role; an administrator can grant one with `palisade binding create`"
             .to_owned()
     } else if bound.is_empty() && !tenants.contains(&"") {
-        format!("you hold roles in the tenants {}: name one of them", tenants.join(", "))
+        format!("you have roles in the tenants {}; specify one of them", tenants.join(", "))
     } else if bound.is_empty() || bound == owner {
-        "ask a cluster-admin for a token with a role that may".to_owned()
+        "ask a cluster-admin for a token with a role that allows this".to_owned()
     } else if owner.is_empty() {
-        format!("it is the cluster's: only who is bound to no tenant may, and you are to {bound}")
+        format!(
+            "this resource is cluster-scoped, and you are bound to tenant {bound}; use a \
+             credential that is not bound to a tenant"
+        )
     } else {
-        format!("you are bound to tenant {bound}: name that one, or none")
+        format!("you are bound to tenant {bound}; specify that tenant, or none")
     }
 }

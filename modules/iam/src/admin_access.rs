@@ -67,10 +67,10 @@ pub(crate) fn keep_one(tx: &mut Tx, what: &str) -> Result<()> {
         }
     }
     let detail = format!(
-        "{what} is the last way in for whoever administrates the cluster: without it nobody could make another"
+        "{what} provides the last cluster-admin access; without it nobody could create another credential"
     );
-    Err(Error::new(Code::InvalidState, detail)
-        .hint(
-            "make a new one first: `palisade api-token create NAME --role cluster-admin`; one that ends within an hour does not count",
-        ))
+    Err(Error::new(Code::InvalidState, detail).hint(
+        "create a new token first with `palisade api-token create NAME --role cluster-admin`; \
+             a token that expires within an hour does not count",
+    ))
 }

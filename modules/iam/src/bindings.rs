@@ -28,11 +28,12 @@ const WRITE: &str = "compute:role-bindings:write";
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct CreateBinding {
-    /// Who is to hold it.
+    /// The principal to grant the role to.
     pub principal: String,
-    /// The role, built in or not.
+    /// A built-in or custom role.
     pub role: String,
-    /// On whose things; absent: its own tenant's, or the whole cluster's for a principal that belongs to none.
+    /// The tenant in which the role applies. Default: the principal's tenant, or the whole cluster
+    /// if the principal has none.
     #[serde(default)]
     pub tenant: Option<String>,
 }
@@ -51,13 +52,13 @@ impl Check for CreateBinding {
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ListBindings {
-    /// Only those in this tenant.
+    /// Return only resources in this tenant.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// Only those of this principal.
+    /// Return only bindings of this principal.
     #[serde(default)]
     pub principal: Option<String>,
-    /// Only those of this role.
+    /// Return only bindings of this role.
     #[serde(default)]
     pub role: Option<String>,
 }
@@ -71,28 +72,28 @@ impl Check for ListBindings {}
 pub struct NameBinding {
     /// The unique ID.
     pub binding: String,
-    /// The tenant in which it must be.
+    /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
 }
 
 impl Check for NameBinding {}
 
-/// A binding as REST shows it.
+/// A role binding, which grants a role to a principal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct BindingRecord {
-    /// `<principal>.<role>`, and `.<tenant>` behind it where it is in one.
+    /// `<principal>.<role>`, followed by `.<tenant>` for a binding in a tenant.
     pub id: String,
-    /// Who holds it.
+    /// The principal that has the role.
     pub principal: String,
     /// The role.
     pub role: String,
-    /// On whose things; empty: everybody's and the cluster's.
+    /// The tenant in which the role applies. Empty means all tenants and the cluster.
     pub tenant: String,
-    /// Who made it.
+    /// The creator.
     pub created_by: String,
-    /// When.
+    /// The time at which this happened.
     pub created_at: String,
     /// The revision of the record. It is 0 in the response to a call that changes the record; use
     /// the revision of the response instead.
@@ -111,21 +112,21 @@ pub(crate) fn methods() -> Vec<Method> {
     };
     vec![
         Method::mutation("roleBindings", "create", WRITE, create)
-            .summary("Lets a principal hold a role, in a tenant or in the whole cluster.")
+            .summary("Grant a role to a principal, in one tenant or in the whole cluster.")
             .rest(Verb::Post, "/role-bindings")
             .on(on),
         Method::query("roleBindings", "list", READ, list)
-            .summary("Lists who holds which role where.")
+            .summary("List role bindings.")
             .rest(Verb::Get, "/role-bindings")
             .list()
             .watched(Watched::Records)
             .on(on),
         Method::query("roleBindings", "get", READ, get)
-            .summary("Shows a binding.")
+            .summary("Get a role binding.")
             .rest(Verb::Get, "/role-bindings/{binding}")
             .on(on),
         Method::mutation("roleBindings", "remove", WRITE, remove)
-            .summary("Takes a role from a principal, at once.")
+            .summary("Remove a role binding. This takes effect immediately.")
             .rest(Verb::Delete, "/role-bindings/{binding}")
             .on(on),
     ]
@@ -153,7 +154,7 @@ fn place(own: &Rights, asked: &str, principal: Option<PrincipalRow>) -> Option<R
             let name = principal.name;
             Err(wrong(
                 "tenant",
-                format!("{name} belongs to tenant {belongs} and is bound there alone"),
+                format!("{name} belongs to tenant {belongs} and can only have roles there"),
             ))
         }
     })
@@ -167,7 +168,7 @@ fn role(tx: &mut Tx, name: &str, tenant: &str) -> Result<Allows> {
             Err(wrong("role", "tenant-admin needs a tenant"))
         }
         Some(Role::ClusterAdmin) if !tenant.is_empty() => {
-            Err(wrong("role", "cluster-admin cannot be held in a tenant; use tenant-admin"))
+            Err(wrong("role", "cluster-admin cannot be granted within a tenant; use tenant-admin"))
         }
         Some(role) => Ok(Allows::BuiltIn(role)),
         None => match tx.get(&CUSTOM_ROLES, &name.to_owned())? {
@@ -197,9 +198,10 @@ fn create(cx: &MethodContext, tx: &mut Tx, input: CreateBinding) -> Result<Bindi
         return Ok(record(&value, stamp.modified_rev));
     }
     if tx.scan(&ROLE_BINDINGS, prefix(&row.principal).as_bytes())?.len() >= BINDINGS_MAX {
-        let detail = format!("{} holds {BINDINGS_MAX} roles, which is the most", row.principal);
+        let detail =
+            format!("{} has reached the limit of {BINDINGS_MAX} role bindings", row.principal);
         return Err(Error::new(Code::TooLarge, detail)
-            .hint("take one from it that it does not need, or make a role of several"));
+            .hint("remove a binding that it does not need, or combine several roles into one"));
     }
     tx.put(&ROLE_BINDINGS, &id, &row)?;
     told(cx, tx, "role-binding.created", &row);
@@ -232,7 +234,8 @@ fn named(
         input.tenant.as_ref().is_none_or(|tenant| *tenant == found.value.tenant)
     };
     found.filter(is_meant).ok_or_else(|| {
-        Error::not_found("role binding", &input.binding).hint("`palisade binding ls` shows all")
+        Error::not_found("role binding", &input.binding)
+            .hint("run `palisade binding ls` to list role bindings")
     })
 }
 

@@ -17,7 +17,7 @@ const USER: &str = "user/";
 pub(crate) const MAKERS_MAX: usize = 200;
 
 fn gone(name: &str) -> Error {
-    Error::new(Code::Unauthenticated, format!("{name} would not be let in any more"))
+    Error::new(Code::Unauthenticated, format!("{name} can no longer authenticate"))
 }
 
 fn of_token(row: TokenRow) -> Principal {

@@ -23,21 +23,21 @@ use crate::{
 pub struct CanI {
     /// `compute:<area>:<verb>`, or a method such as `nodes.cordon`.
     pub action: String,
-    /// On what; absent: on anything of its kind.
+    /// The resource to check. Default: any resource of the action's kind.
     #[serde(default)]
     pub resource: OnWhat,
 }
 
-/// What somebody would act on.
+/// The resource in an access check.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 #[schemars(rename = "AccessCheckResource")]
 pub struct OnWhat {
-    /// Such as `node`.
+    /// The resource kind, such as `node`.
     pub kind: String,
-    /// Its id or name; empty: any.
+    /// The resource ID or name. Empty means any.
     pub id: String,
-    /// Whose it is; absent: the tenant that the caller is bound to, or the cluster.
+    /// The owning tenant. Default: the caller's tenant, or the cluster if the caller has none.
     pub tenant: Option<String>,
 }
 
@@ -50,20 +50,20 @@ impl Check for CanI {
     }
 }
 
-/// Whether somebody may.
+/// The result of an access check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AccessCheckResult")]
 pub struct Answer {
-    /// Whether it would be allowed now. Nothing is promised: roles may change, and the thing need not be there.
+    /// Whether the action is allowed now. Roles can change later, and the resource might not exist.
     pub allowed: bool,
-    /// The action that was meant.
+    /// The action that was checked.
     pub action: String,
-    /// Whose thing it would be; empty: the cluster's.
+    /// The tenant that was checked. Empty for the cluster.
     pub tenant: String,
-    /// Who may or may not, with which roles, do what.
+    /// An explanation that names the caller, its roles and the action.
     pub why: String,
-    /// What a person could do about it.
+    /// A suggested next step.
     pub hint: Option<String>,
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn method(catalogue: Catalogue) -> Method {
             answer(&catalogue, view, &cx.principal, input)
         },
     )
-    .summary("Says whether the caller may do something, and why.")
+    .summary("Check whether the caller is allowed to perform an action, and why.")
     .rest(Verb::Post, "/auth/can-i")
     .on(|_| Resource::cluster("principal", "self"))
 }
@@ -104,7 +104,7 @@ fn answer(
     Ok(match access::decide(principal, &rights, &action, &on) {
         Ok(()) => {
             let who = access::described(principal, &rights);
-            let why = format!("{who} may {action} on {on}{of}");
+            let why = format!("{who} is allowed to {action} on {on}{of}");
             Answer { allowed: true, action, tenant, why, hint: None }
         }
         Err(refused) => {
@@ -121,7 +121,7 @@ fn fits(asked: &str, area: &str, kinds: &BTreeSet<String>, kind: &str) -> Result
         return Ok(());
     }
     let kinds: Vec<&str> = kinds.iter().map(String::as_str).collect();
-    let message = format!("{asked} is done to {}, not to {kind}", kinds.join(" or "));
+    let message = format!("{asked} applies to {}, not to {kind}", kinds.join(" or "));
     Err(Error::invalid(vec![Problem { pointer: "/resource/kind".to_owned(), message }]))
 }
 

@@ -72,7 +72,7 @@ impl Catalogue {
         }
         let near = nearest(action, self.actions())
             .map_or(String::new(), |near| format!("; did you mean {near:?}?"));
-        Some(format!("must be an action that there is, such as compute:nodes:read{near}"))
+        Some(format!("must be a known action, such as compute:nodes:read{near}"))
     }
 
     /// What is meant by an action or a method.
@@ -93,7 +93,7 @@ impl Catalogue {
         let all = known.iter().flat_map(|one| [one.action.as_str(), one.name.as_str()]);
         let near =
             nearest(asked, all).map_or(String::new(), |near| format!("; did you mean {near:?}?"));
-        let message = format!("must be an action or a method that there is{near}");
+        let message = format!("must be a known action or method{near}");
         Err(Error::invalid(vec![Problem { pointer: "/action".to_owned(), message }]))
     }
 }

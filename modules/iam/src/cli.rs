@@ -3,38 +3,38 @@
 use palisade_contract::cli::{Cell, CliArg, CliColumn, CliCommand, CliGroup};
 
 pub(crate) fn role() -> CliGroup {
-    let name = || CliArg::positional("role", "Its name");
+    let name = || CliArg::positional("role", "Role name");
     let actions = |help| CliArg::flag("actions", help).long("action");
-    let description = || CliArg::flag("description", "What it is for");
+    let description = || CliArg::flag("description", "What the role is for");
     let list = CliCommand::new("ls", "roles.list")
-        .about("List roles, those that are built in too")
+        .about("List built-in and custom roles")
         .alias("list")
         .args([])
         .server_order();
     let show = CliCommand::new("show", "roles.get")
-        .about("Show one role with all that it allows")
+        .about("Show a role and the actions that it allows")
         .alias("get")
         .args([name()]);
-    let create = CliCommand::new("create", "roles.create").about("Make a role").args([
-        CliArg::positional("name", "What to call it"),
-        actions("What it allows, such as compute:workloads:scale; may be repeated").required(),
+    let create = CliCommand::new("create", "roles.create").about("Create a role").args([
+        CliArg::positional("name", "Role name"),
+        actions("Action to allow, such as compute:workloads:scale; may be repeated").required(),
         description(),
     ]);
     let update = CliCommand::new("update", "roles.update")
-        .about("Change what a role allows, for whoever holds it")
+        .about("Update a role; the change applies to everyone who has it")
         .args([
             name().value_name("NAME"),
-            actions("What it allows from now on, all of it; may be repeated")
+            actions("Action to allow; may be repeated, and replaces the current list")
                 .required_unless("description"),
             description(),
         ])
-        .if_match("Only at this revision of it, as `-o json` shows it");
+        .if_match("Apply only if the record is at this revision, as shown by `-o json`");
     let remove = CliCommand::new("rm", "roles.remove")
-        .about("Remove roles that nobody holds")
+        .about("Remove roles that have no bindings")
         .alias("remove")
         .args([CliArg::each("role", "Names")]);
     CliGroup::new("role")
-        .about("What can be held: sets of actions")
+        .about("Manage roles")
         .alias("roles")
         .columns([
             CliColumn::text("NAME", "/name"),
@@ -51,31 +51,33 @@ pub(crate) fn role() -> CliGroup {
 }
 
 pub(crate) fn binding() -> CliGroup {
-    let list =
-        CliCommand::new("ls", "roleBindings.list").about("List bindings").alias("list").args([
-            CliArg::flag("tenant", "Only those in this tenant"),
-            CliArg::flag("principal", "Only those of this principal"),
-            CliArg::flag("role", "Only those of this role"),
+    let list = CliCommand::new("ls", "roleBindings.list")
+        .about("List role bindings")
+        .alias("list")
+        .args([
+            CliArg::flag("tenant", "Show only resources in this tenant"),
+            CliArg::flag("principal", "Show only this principal's bindings"),
+            CliArg::flag("role", "Show only bindings of this role"),
         ]);
     let show = CliCommand::new("show", "roleBindings.get")
-        .about("Show one binding")
+        .about("Show a role binding")
         .alias("get")
-        .args([CliArg::positional("binding", "Its id")]);
+        .args([CliArg::positional("binding", "Binding ID")]);
     let tenant =
-        "On whose things [default: its own tenant's; for one that belongs to none, everybody's]";
+        "Tenant in which the role applies [default: the principal's tenant, or all if it has none]";
     let create = CliCommand::new("create", "roleBindings.create")
-        .about("Let a principal hold a role")
+        .about("Grant a role to a principal")
         .args([
-            CliArg::positional("principal", "Who is to hold it"),
-            CliArg::positional("role", "The role"),
+            CliArg::positional("principal", "Principal to grant the role to"),
+            CliArg::positional("role", "Role to grant"),
             CliArg::flag("tenant", tenant),
         ]);
     let remove = CliCommand::new("rm", "roleBindings.remove")
-        .about("Take roles from principals, at once")
+        .about("Remove role bindings, with immediate effect")
         .alias("remove")
-        .args([CliArg::each("binding", "Ids, such as ci.operator.acme")]);
+        .args([CliArg::each("binding", "Binding IDs, such as ci.operator.acme")]);
     CliGroup::new("binding")
-        .about("Who holds which role where")
+        .about("Manage role bindings (RBAC)")
         .alias("bindings")
         .columns([
             CliColumn::text("PRINCIPAL", "/principal"),

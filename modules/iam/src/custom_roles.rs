@@ -32,9 +32,9 @@ const WRITE: &str = "compute:roles:write";
 pub struct CreateRole {
     /// The name.
     pub name: String,
-    /// What it allows: actions of the catalog, such as `compute:workloads:scale`.
+    /// The actions that the role allows, such as `compute:workloads:scale`.
     pub actions: Vec<String>,
-    /// What it is for.
+    /// A free-form description.
     #[serde(default)]
     pub description: String,
 }
@@ -52,7 +52,7 @@ impl Check for CreateRole {
 
 fn check_count(actions: &[String], at: &str, problems: &mut Problems) {
     if !(1..=ACTIONS_MAX).contains(&actions.len()) {
-        problems.add(format!("{at}/actions"), format!("must be 1 to {ACTIONS_MAX} actions"));
+        problems.add(format!("{at}/actions"), format!("must list 1 to {ACTIONS_MAX} actions"));
     }
 }
 
@@ -70,16 +70,16 @@ pub struct NameRole {
 
 impl Check for NameRole {}
 
-/// Input of `roles.update`. What is absent stays as it is.
+/// Input of `roles.update`. Omitted fields are unchanged.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct UpdateRole {
     /// The name.
     pub role: String,
-    /// What it allows, all of it.
+    /// The complete new list of allowed actions.
     #[serde(default)]
     pub actions: Option<Vec<String>>,
-    /// What it is for.
+    /// A free-form description.
     #[serde(default)]
     pub description: Option<String>,
 }
@@ -93,24 +93,25 @@ impl Check for UpdateRole {
     }
 }
 
-/// A role as REST shows it.
+/// A role: a named set of actions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RoleRecord {
     /// The name.
     pub name: String,
-    /// Nobody can change it.
+    /// Whether the role is built in. Built-in roles cannot be changed.
     pub built_in: bool,
-    /// What it is for.
+    /// A free-form description.
     pub description: String,
-    /// What it allows; of a built-in one, what that comes to in this version, with these modules.
+    /// The allowed actions. For a built-in role, they depend on the version and the installed
+    /// modules.
     pub actions: Vec<String>,
-    /// Who made it; empty: it is built in.
+    /// The creator. Empty if built in.
     pub created_by: String,
-    /// When; absent: it is built in.
+    /// Creation time. Absent if built in.
     pub created_at: Option<String>,
-    /// The revision of its record; 0 in the answer to the call that changes it, whose own revision
-    /// is the answer's, and of one that is built in.
+    /// The revision of the record. It is 0 for a built-in role. It is also 0 in the response to a
+    /// call that changes the record; use the revision of the response instead.
     pub revision: u64,
 }
 
@@ -129,7 +130,7 @@ pub(crate) fn methods(catalogue: &Catalogue) -> Vec<Method> {
             WRITE,
             move |cx: &MethodContext, tx: &mut Tx, input| create(&of_create, cx, tx, input),
         )
-        .summary("Makes a role of actions.")
+        .summary("Create a role from a list of actions.")
         .rest(Verb::Post, "/roles")
         .on(on),
         Method::query(
@@ -138,7 +139,7 @@ pub(crate) fn methods(catalogue: &Catalogue) -> Vec<Method> {
             READ,
             move |_: &MethodContext, view: &View, _: ListRoles| list(&of_list, view),
         )
-        .summary("Lists the roles, those that are built in before the others.")
+        .summary("List roles, built-in ones first.")
         .rest(Verb::Get, "/roles")
         .list()
         .watched(Watched::Records)
@@ -146,7 +147,7 @@ pub(crate) fn methods(catalogue: &Catalogue) -> Vec<Method> {
         Method::query("roles", "get", READ, move |_: &MethodContext, view: &View, input| {
             get(&of_get, view, input)
         })
-        .summary("Shows a role.")
+        .summary("Get a role.")
         .rest(Verb::Get, "/roles/{role}")
         .on(on),
         Method::mutation(
@@ -155,11 +156,11 @@ pub(crate) fn methods(catalogue: &Catalogue) -> Vec<Method> {
             WRITE,
             move |cx: &MethodContext, tx: &mut Tx, input| update(&of_update, cx, tx, input),
         )
-        .summary("Changes what a role allows, at once and for whoever holds it.")
+        .summary("Update a role. The change applies immediately to everyone who has it.")
         .rest(Verb::Patch, "/roles/{role}")
         .on(on),
         Method::mutation("roles", "remove", WRITE, remove)
-            .summary("Removes a role that nobody holds.")
+            .summary("Remove a role that has no bindings.")
             .rest(Verb::Delete, "/roles/{role}")
             .on(on),
     ]
@@ -211,9 +212,9 @@ fn create(
 ) -> Result<RoleRecord> {
     let actions = known_actions(catalogue, input.actions)?;
     if tx.get(&CUSTOM_ROLES, &input.name)?.is_some() {
-        let detail = format!("there is a role {:?} already", input.name);
+        let detail = format!("role {:?} already exists", input.name);
         let error = Error::new(Code::Conflict, detail)
-            .hint("choose another name, or change that one: `palisade role update`");
+            .hint("choose another name, or change the existing role with `palisade role update`");
         // The same request would find the same role.
         return Err(Error { retryable: false, ..error });
     }
@@ -244,15 +245,15 @@ fn get(catalogue: &Catalogue, view: &View, input: NameRole) -> Result<RoleRecord
 }
 
 fn not_found(name: &str) -> Error {
-    Error::not_found("role", name).hint("`palisade role ls` shows all")
+    Error::not_found("role", name).hint("run `palisade role ls` to list roles")
 }
 
 /// A role that can be changed.
 fn find(tx: &mut Tx, name: &str) -> Result<Versioned<RoleRow>> {
     if Role::parse(name).is_some() {
-        let detail = format!("{name} is built in: nobody can change or remove it");
+        let detail = format!("{name} is built in and cannot be changed or removed");
         return Err(Error::new(Code::InvalidState, detail)
-            .hint("make a role of your own: `palisade role create`"));
+            .hint("create a custom role with `palisade role create`"));
     }
     tx.get_versioned(&CUSTOM_ROLES, &name.to_owned())?.ok_or_else(|| not_found(name))
 }
@@ -288,9 +289,9 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: NameRole) -> Result<RoleRecord
             1 => String::new(),
             count => format!(" and {} more", count - 1),
         };
-        let detail = format!("role {} is held: by the binding {first}{more}", row.name);
+        let detail = format!("role {} is in use by the binding {first}{more}", row.name);
         return Err(Error::new(Code::InvalidState, detail).hint(format!(
-            "`palisade binding ls --role {}` shows who holds it; remove those bindings first",
+            "remove its bindings first; `palisade binding ls --role {}` lists them",
             row.name
         )));
     }

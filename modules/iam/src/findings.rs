@@ -18,16 +18,15 @@ pub(crate) fn all(catalogue: &Catalogue, view: &View) -> Result<Vec<Finding>> {
 fn admins(view: &View) -> Result<Vec<Finding>> {
     let now_ms = view.clock().now_ms;
     let admins = admin_access::all(view)?;
-    let finding = |check: &str, severity, message: String| {
-        Finding {
+    let finding = |check: &str, severity, message: String| Finding {
         check: check.to_owned(),
         severity,
         message,
-        fix: "make one that lasts: `palisade api-token create NAME --role cluster-admin`; if no token is left, \
-              with a certificate: `palisade principal certify admin --no-enrol`, on the machine of a replica"
+        fix: "create a long-lived token with `palisade api-token create NAME --role \
+             cluster-admin`; if no token is left, first get a certificate by running `palisade \
+             principal certify admin --no-enrol` on a replica's machine"
             .to_owned(),
         count: None,
-    }
     };
     let lasting = admins
         .iter()
@@ -41,7 +40,7 @@ fn admins(view: &View) -> Result<Vec<Finding>> {
         _ if !lasting => vec![finding(
             "api-tokens.admin-expiring",
             Severity::Warning,
-            "every API token with the role cluster-admin ends within 7 days".to_owned(),
+            "every API token with the role cluster-admin expires within 7 days".to_owned(),
         )],
         _ => vec![],
     })
@@ -56,8 +55,10 @@ fn roles(catalogue: &Catalogue, view: &View) -> Result<Vec<Finding>> {
         all.push(Finding {
             check: "roles.unknown-action".to_owned(),
             severity: Severity::Info,
-            message: format!("role {name} allows {action}, which no module of this replica knows"),
-            fix: format!("say what it is to allow: `palisade role update {name} --action …`"),
+            message: format!(
+                "role {name} allows {action}, which no module of this replica defines"
+            ),
+            fix: format!("set its actions with `palisade role update {name} --action …`"),
             count: None,
         });
     }

@@ -235,9 +235,9 @@ fn first_token(tx: &mut Tx, bootstrap: &Bootstrap) -> Result<()> {
     if !records::is_token_id(token_id) || !records::is_sha256_hex(secret_sha256) {
         return Err(Error::new(
             Code::InvalidConfig,
-            "the bootstrap token is malformed: its id or the SHA-256 of its secret cannot be read",
+            "the bootstrap token is malformed: cannot read its ID or the SHA-256 of its secret",
         )
-        .hint("look at bootstrap.json in the replica's directory; `palisade init` writes it"));
+        .hint("check bootstrap.json in the replica's data directory; `palisade init` writes it"));
     }
     if tx.get(&records::API_TOKENS, token_id)?.is_some() {
         return Ok(());

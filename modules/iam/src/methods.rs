@@ -41,20 +41,23 @@ const OF_ONE_MAX: usize = 64;
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "CreateApiToken")]
 pub struct CreateToken {
-    /// SHA-256 of the secret's 32 bytes (not of their text), in lower-case hexadecimal.
+    /// SHA-256 of the secret's 32 raw bytes (not of their text encoding), in lower-case hex.
     pub secret_sha256: String,
-    /// What to call it; unique among tokens that are not revoked.
+    /// The token name, unique among tokens that are not revoked.
     pub name: String,
-    /// Its roles: viewer, operator, tenant-admin, cluster-admin. A principal's token has none of its own.
+    /// The token's roles: viewer, operator, tenant-admin or cluster-admin. Omit for a principal's
+    /// token.
     #[serde(default)]
     pub roles: Vec<String>,
-    /// The principal as whom it lets in, with what that one may at the time; absent: it stands for itself.
+    /// The principal that the token authenticates as, with that principal's current permissions. If
+    /// absent, the token has its own roles.
     #[serde(default)]
     pub principal: Option<String>,
-    /// The tenant to bind it to; absent: none. A principal's token has its principal's.
+    /// The tenant to bind the token to. Default: none. A principal's token uses the principal's
+    /// tenant.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// How long it is valid; absent: until it is revoked.
+    /// Time to live in seconds. If absent, the token is valid until revoked.
     #[serde(default)]
     pub ttl_seconds: Option<u64>,
 }
@@ -80,14 +83,12 @@ impl Check for CreateToken {
             if !self.roles.is_empty() {
                 problems.add(
                     format!("{at}/roles"),
-                    "must be absent: a principal's token may what its principal may",
+                    "must be omitted, because a principal's token has the principal's permissions",
                 );
             }
         } else if self.roles.is_empty() {
-            problems.add(
-                format!("{at}/roles"),
-                "must name at least one role, or the principal whose it is",
-            );
+            problems
+                .add(format!("{at}/roles"), "must list at least one role, unless principal is set");
         }
         for (position, word) in self.roles.iter().enumerate() {
             self.check_role(word, &format!("{at}/roles/{position}"), problems);
@@ -124,36 +125,36 @@ pub type ListTokens = Nothing;
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "RevokeApiToken")]
 pub struct RevokeToken {
-    /// Its id or name.
+    /// The ID or name.
     pub token: String,
 }
 
 impl Check for RevokeToken {}
 
-/// An API token as REST shows it; without its secret, which the cluster never had.
+/// An API token. The cluster never receives its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ApiTokenRecord")]
 pub struct TokenRecord {
-    /// Its id: the part of its text between `pal_` and the secret.
+    /// The token ID: the part of the token between `pal_` and the secret.
     pub id: String,
-    /// What its maker calls it.
+    /// The token name.
     pub name: String,
-    /// Its roles; none: it has its principal's.
+    /// The token's roles. Empty if it uses its principal's roles.
     pub roles: Vec<String>,
-    /// The tenant that it is bound to, or that its principal belongs to; empty: none.
+    /// The tenant of the token or of its principal. Empty if there is none.
     pub tenant: String,
-    /// The principal as whom it lets in; empty: it stands for itself.
+    /// The principal that the token authenticates as. Empty for a standalone token.
     pub principal: String,
     /// `active`, `expired` or `revoked`.
     pub status: String,
-    /// When it was used last, as far as the replica that answers knows, to the minute; absent: never.
+    /// Time of last use as known to the responding replica, to the minute. Absent if never used.
     pub last_used_at: Option<String>,
-    /// Who made it.
+    /// The creator.
     pub created_by: String,
-    /// When.
+    /// The time at which this happened.
     pub created_at: String,
-    /// When it ends; absent: not by itself.
+    /// Expiry time. Absent if the token does not expire.
     pub expires_at: Option<String>,
     /// When it was revoked, and by whom.
     pub revoked: Option<String>,
@@ -162,18 +163,18 @@ pub struct TokenRecord {
     pub revision: u64,
 }
 
-/// Who the caller is.
+/// The identity of the caller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "CallerIdentity")]
 pub struct Whoami {
     /// `token/<id>` or `user/<name>`.
     pub name: String,
-    /// Its roles, each once, wherever it holds them.
+    /// The caller's distinct roles, across all tenants.
     pub roles: Vec<String>,
-    /// The tenant that it is bound to; empty: none.
+    /// The tenant that the caller is bound to. Empty if there is none.
     pub tenant: String,
-    /// Each role, and where it is held.
+    /// Each role, with the tenant in which it applies.
     pub holds: Vec<Held>,
 }
 
@@ -187,7 +188,7 @@ pub(crate) fn methods(uses: &Arc<Uses>) -> Vec<Method> {
     };
     vec![
         Method::mutation("apiTokens", "create", "compute:api-tokens:write", create)
-            .summary("Makes an API token; the caller keeps its secret.")
+            .summary("Create an API token. The caller generates and keeps the secret.")
             .rest(Verb::Post, "/api-tokens")
             .on(on),
         Method::query(
@@ -196,17 +197,17 @@ pub(crate) fn methods(uses: &Arc<Uses>) -> Vec<Method> {
             "compute:api-tokens:read",
             move |_: &MethodContext, view: &View, _: ListTokens| list(&uses, view),
         )
-        .summary("Lists the API tokens, without secrets.")
+        .summary("List API tokens, without their secrets.")
         .rest(Verb::Get, "/api-tokens")
         .list()
         .watched(Watched::Records)
         .on(on),
         Method::mutation("apiTokens", "revoke", "compute:api-tokens:write", revoke)
-            .summary("Takes an API token back, at once.")
+            .summary("Revoke an API token. This takes effect immediately.")
             .rest(Verb::Delete, "/api-tokens/{token}")
             .on(on),
         Method::query("auth", "whoami", "compute:auth:read", whoami)
-            .summary("Says who the caller is and which roles it has.")
+            .summary("Get the caller's identity and roles.")
             .rest(Verb::Get, "/auth/whoami")
             .on(|_| Resource::cluster("principal", "self")),
     ]
@@ -234,18 +235,18 @@ fn given(cx: &MethodContext, tx: &mut Tx, input: &CreateToken) -> Result<String>
     };
     let principal = tx.get(&PRINCIPALS, name)?.ok_or_else(|| not_found(name))?;
     if input.tenant.as_ref().is_some_and(|tenant| *tenant != principal.tenant) {
-        let message = format!("must be absent, or the tenant that {name} belongs to");
+        let message = format!("must be omitted, or be the tenant that {name} belongs to");
         return Err(Error::invalid(vec![Problem { pointer: "/tenant".to_owned(), message }]));
     }
     if principal.disabled {
         return Err(Error::new(Code::InvalidState, format!("principal {name} is disabled"))
-            .hint(format!("let it in again first: `palisade principal enable {name}`")));
+            .hint(format!("enable it first with `palisade principal enable {name}`")));
     }
     own.give_all(&cx.principal, &Rights::of_row(tx.view(), &principal)?)?;
     if tx.by_index(&API_TOKENS, "principal", name)?.len() >= OF_ONE_MAX {
-        let detail = format!("principal {name} has {OF_ONE_MAX} tokens, which is the most");
+        let detail = format!("principal {name} has reached the limit of {OF_ONE_MAX} tokens");
         return Err(Error::new(Code::TooLarge, detail)
-            .hint("revoke those that are not used: `palisade api-token ls` shows their last use"));
+            .hint("revoke unused tokens; `palisade api-token ls` shows when each was last used"));
     }
     Ok(principal.tenant)
 }
@@ -256,16 +257,18 @@ fn create(cx: &MethodContext, tx: &mut Tx, input: CreateToken) -> Result<TokenRe
     if let Some((taken, _)) = tx.by_index(&API_TOKENS, "name", &input.name)?.into_iter().next() {
         let error = Error::new(
             Code::Conflict,
-            format!("there is an API token {:?} already, with id {taken}", input.name),
+            format!("API token {:?} already exists, with ID {taken}", input.name),
         )
-        .hint("choose another name, or revoke that one first");
+        .hint("choose another name, or revoke the existing token first");
         // The same request would find the same token.
         return Err(Error { retryable: false, ..error });
     }
     cx.context.ports.tenant_open(tx, &tenant)?;
     let id = mint_id(&*cx.context.rt);
     if tx.get(&API_TOKENS, &id)?.is_some() {
-        return Err(Error::new(Code::Conflict, "a new id was taken already").hint("try again"));
+        return Err(
+            Error::new(Code::Conflict, "the generated ID is already in use").hint("try again")
+        );
     }
     let ttl_ms = input.ttl_seconds.map(|ttl| ttl.saturating_mul(1000));
     let row = TokenRow {
@@ -339,7 +342,8 @@ fn find(tx: &mut Tx, id_or_name: &str) -> Result<Versioned<TokenRow>> {
         None => None,
     };
     found.ok_or_else(|| {
-        Error::not_found("API token", id_or_name).hint("`palisade api-token ls` shows all")
+        Error::not_found("API token", id_or_name)
+            .hint("run `palisade api-token ls` to list API tokens")
     })
 }
 

@@ -31,15 +31,16 @@ pub(crate) const DESCRIPTION_MAX: usize = 256;
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct CreatePrincipal {
-    /// Its name, unique in the cluster.
+    /// The name, unique in the cluster.
     pub name: String,
-    /// The tenant that it belongs to and in which alone it can hold roles; absent: the cluster.
+    /// The tenant that the principal belongs to. It can only have roles in that tenant. If absent,
+    /// the principal is cluster-scoped.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// What it is for.
+    /// A free-form description.
     #[serde(default)]
     pub description: String,
-    /// SHA-256 (hex) of the public keys (SPKI, DER) whose client certificates are accepted.
+    /// Hex SHA-256 hashes of the public keys (SPKI, DER) whose client certificates are accepted.
     #[serde(default)]
     pub keys: Vec<String>,
 }
@@ -50,7 +51,8 @@ impl Check for CreatePrincipal {
         if self.name == ADMIN {
             problems.add(
                 format!("{at}/name"),
-                "admin is there already: whoever has a certificate of the CA for that name",
+                "admin already exists: it is the holder of a certificate from the cluster CA with \
+                 that name",
             );
         }
         if let Some(tenant) = &self.tenant {
@@ -78,7 +80,7 @@ pub(crate) fn check_description(text: &str, at: &str, problems: &mut Problems) {
 
 fn check_keys(keys: &[String], at: &str, problems: &mut Problems) {
     if keys.len() > KEYS_MAX {
-        problems.add(format!("{at}/keys"), format!("must be at most {KEYS_MAX} keys"));
+        problems.add(format!("{at}/keys"), format!("must list at most {KEYS_MAX} keys"));
     }
     for (position, key) in keys.iter().enumerate() {
         if !is_sha256_hex(key) {
@@ -94,7 +96,7 @@ fn check_keys(keys: &[String], at: &str, problems: &mut Problems) {
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ListPrincipals {
-    /// Only those that belong to this tenant.
+    /// Return only resources that belong to this tenant.
     #[serde(default)]
     pub tenant: Option<String>,
 }
@@ -107,26 +109,26 @@ impl Check for ListPrincipals {}
 pub struct GetPrincipal {
     /// The name.
     pub principal: String,
-    /// The tenant that it must belong to.
+    /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
 }
 
 impl Check for GetPrincipal {}
 
-/// Input of `principals.update`. What is absent stays as it is.
+/// Input of `principals.update`. Omitted fields are unchanged.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct UpdatePrincipal {
     /// The name.
     pub principal: String,
-    /// Whether its certificates and tokens are refused.
+    /// Whether the principal's certificates and tokens are rejected.
     #[serde(default)]
     pub disabled: Option<bool>,
-    /// What it is for.
+    /// A free-form description.
     #[serde(default)]
     pub description: Option<String>,
-    /// The keys whose client certificates are accepted, all of them.
+    /// The complete new list of keys whose client certificates are accepted.
     #[serde(default)]
     pub keys: Option<Vec<String>>,
 }
@@ -150,7 +152,7 @@ pub struct RemovePrincipal {
 
 impl Check for RemovePrincipal {}
 
-/// A principal as REST shows it.
+/// A principal: a user or service account.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PrincipalRecord {
@@ -160,18 +162,19 @@ pub struct PrincipalRecord {
     pub tenant: String,
     /// `active` or `disabled`.
     pub status: String,
-    /// What it is for.
+    /// A free-form description.
     pub description: String,
-    /// Which roles it holds, and where.
+    /// The principal's roles, with the tenant in which each applies.
     pub roles: Vec<Held>,
-    /// SHA-256 of the keys whose client certificates are accepted; absent: any that the CA certified for its name.
+    /// SHA-256 hashes of the keys whose client certificates are accepted. If absent, any
+    /// certificate that the CA issued for this name is accepted.
     pub keys: Option<Vec<String>>,
-    /// Who made it.
+    /// The creator.
     pub created_by: String,
-    /// When; absent: with the cluster.
+    /// Creation time. Absent if the principal was created with the cluster.
     pub created_at: Option<String>,
-    /// The revision of its record; 0 in the answer to the call that changes it, whose own revision
-    /// is the answer's, and of `admin` until somebody changes it.
+    /// The revision of the record. It is 0 for `admin` until it is first changed. It is also 0 in
+    /// the response to a call that changes the record; use the revision of the response instead.
     pub revision: u64,
 }
 
@@ -187,25 +190,28 @@ pub(crate) fn methods() -> Vec<Method> {
     };
     vec![
         Method::mutation("principals", "create", write, create)
-            .summary("Makes a principal: somebody who holds roles by bindings, and comes with tokens or certificates.")
+            .summary(
+                "Create a principal: a user or service account that gets roles through bindings \
+                 and authenticates with tokens or certificates.",
+            )
             .rest(Verb::Post, "/principals")
             .on(move |value| Resource::cluster("principal", &text(value, "name"))),
         Method::query("principals", "list", read, list)
-            .summary("Lists the principals, with the roles that they hold.")
+            .summary("List principals and their roles.")
             .rest(Verb::Get, "/principals")
             .list()
             .watched(Watched::Records)
             .on(of),
         Method::query("principals", "get", read, get)
-            .summary("Shows a principal.")
+            .summary("Get a principal.")
             .rest(Verb::Get, "/principals/{principal}")
             .on(of),
         Method::mutation("principals", "update", write, update)
-            .summary("Disables a principal or lets it in again, or changes its keys or description.")
+            .summary("Disable or enable a principal, or update its keys or description.")
             .rest(Verb::Patch, "/principals/{principal}")
             .on(move |value| Resource::cluster("principal", &text(value, "principal"))),
         Method::mutation("principals", "remove", write, remove)
-            .summary("Removes a principal with its bindings, and revokes its tokens.")
+            .summary("Remove a principal and its bindings, and revoke its tokens.")
             .rest(Verb::Delete, "/principals/{principal}")
             .on(move |value| Resource::cluster("principal", &text(value, "principal"))),
     ]
@@ -213,7 +219,7 @@ pub(crate) fn methods() -> Vec<Method> {
 
 /// That there is none of this name, in the words that are said of another tenant's too.
 pub(crate) fn not_found(name: &str) -> Error {
-    Error::not_found("principal", name).hint("`palisade principal ls` shows all")
+    Error::not_found("principal", name).hint("run `palisade principal ls` to list principals")
 }
 
 /// A principal as the transaction has left it, with the revision of its row; 0: it has none.
@@ -227,7 +233,7 @@ fn find(tx: &mut Tx, name: &str) -> Result<(PrincipalRow, u64)> {
 
 fn create(cx: &MethodContext, tx: &mut Tx, input: CreatePrincipal) -> Result<PrincipalRecord> {
     if tx.get(&PRINCIPALS, &input.name)?.is_some() {
-        let detail = format!("there is a principal {:?} already", input.name);
+        let detail = format!("principal {:?} already exists", input.name);
         let error = Error::new(Code::Conflict, detail).hint("choose another name");
         // The same request would find the same principal.
         return Err(Error { retryable: false, ..error });
@@ -323,9 +329,10 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemovePrincipal) -> Result<Pri
     cx.check_if_match(revision)?;
     if row.name == ADMIN {
         // Its certificate would be a cluster-admin's again.
-        let detail = "admin cannot be removed: whoever has its certificate would be let in again";
+        let detail =
+            "admin cannot be removed, because its certificate would then be accepted again";
         return Err(Error::new(Code::InvalidState, detail)
-            .hint("disable it: `palisade principal disable admin`"));
+            .hint("disable it instead with `palisade principal disable admin`"));
     }
     take_all(cx, tx, &row)?;
     let gone = record(tx.view(), &row, 0)?;

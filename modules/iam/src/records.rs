@@ -92,7 +92,8 @@ impl PrincipalRow {
         Self {
             name: ADMIN.to_owned(),
             roles: vec![Role::ClusterAdmin.word().to_owned()],
-            description: "whoever has a certificate of the cluster's CA for this name".to_owned(),
+            description: "the holder of a certificate from the cluster CA with this name"
+                .to_owned(),
             created_by: "init".to_owned(),
             ..Self::default()
         }

@@ -21,14 +21,14 @@ use crate::{
 /// What names of principals begin with when they are used as a [`Principal`]'s.
 const USER: &str = "user/";
 
-/// A role, and where it is held.
+/// A role and the scope in which it applies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "RoleGrant")]
 pub struct Held {
     /// The role.
     pub role: String,
-    /// The tenant on whose things; empty: everywhere.
+    /// The tenant in which the role applies. Empty means the whole cluster.
     pub tenant: String,
 }
 
@@ -164,26 +164,29 @@ impl Rights {
                     Allows::BuiltIn(own) => own >= role && (place.is_empty() || place == tenant),
                     Allows::Custom(_) => false,
                 };
-                (!self.0.iter().any(is_enough)).then(|| format!("hold the role {}", role.word()))
+                (!self.0.iter().any(is_enough)).then(|| format!("use the role {}", role.word()))
             }
             Allows::Custom(row) => {
                 let beyond = row.actions.iter().find(|action| !self.may(action, tenant));
-                beyond.map(|action| format!("do {action}"))
+                beyond.map(|action| format!("perform {action}"))
             }
         }
     }
 
     /// Refuses that whoever has these gives `given` away in `tenant`. `IAM-4`
     pub fn give(&self, who: &Principal, given: &Allows, tenant: &str) -> Result<()> {
-        self.own(who, given, tenant, "give").map_err(|refused| {
-            refused.hint("nobody gives away what he does not have: ask a cluster-admin, or choose a role that allows less")
+        self.own(who, given, tenant, "grant").map_err(|refused| {
+            refused.hint(
+                "you cannot grant permissions that you do not have; ask a cluster-admin, or \
+                 choose a role that allows less",
+            )
         })
     }
 
     /// Refuses that whoever has these takes `taken`, which somebody holds in `tenant`, away from him. `IAM-7`
     pub fn take(&self, who: &Principal, taken: &Allows, tenant: &str) -> Result<()> {
-        self.own(who, taken, tenant, "take away").map_err(|refused| {
-            refused.hint("nobody takes away what he could not give: ask a cluster-admin")
+        self.own(who, taken, tenant, "revoke").map_err(|refused| {
+            refused.hint("you cannot revoke a role that you could not grant; ask a cluster-admin")
         })
     }
 
@@ -195,8 +198,10 @@ impl Rights {
             tenant => format!("in tenant {tenant}"),
         };
         let (who, role) = (&who.name, role.name());
-        let detail =
-            format!("{who} may not {verb} the role {role} {place}: it may not {lack} there itself");
+        let detail = format!(
+            "{who} is not allowed to {verb} the role {role} {place}, because it cannot {lack} \
+                 there itself"
+        );
         Err(Error::new(Code::AccessDenied, detail))
     }
 

@@ -59,9 +59,11 @@ impl Role {
     #[must_use]
     pub fn summary(self) -> &'static str {
         match self {
-            Self::Viewer => "reads everything, logs too",
-            Self::Operator => "changes everything but who may what and the cluster itself",
-            Self::TenantAdmin => "what an operator may, and who may what, within its tenant",
+            Self::Viewer => "read access to everything, including logs",
+            Self::Operator => {
+                "write access to everything except access control and the cluster itself"
+            }
+            Self::TenantAdmin => "operator permissions and access control, within one tenant",
             Self::ClusterAdmin => "everything",
         }
     }

@@ -106,7 +106,7 @@ impl Uses {
             }
             if let Err(error) = self.write(cx).await {
                 // Nothing is lost: it is due again.
-                tracing::debug!(%error, "last uses of tokens could not be written");
+                tracing::debug!(%error, "failed to record when tokens were last used");
             }
         }
     }

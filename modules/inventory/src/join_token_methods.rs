@@ -32,7 +32,7 @@ const LOOK_MAX: usize = 200;
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "CreateJoinToken")]
 pub struct CreateToken {
-    /// SHA-256 of the secret's 32 bytes (not of their text), in lower-case hexadecimal.
+    /// SHA-256 of the secret's 32 raw bytes (not of their text encoding), in lower-case hex.
     pub secret_sha256: String,
     /// The pool that its nodes join.
     #[serde(default = "default_pool")]
@@ -127,7 +127,7 @@ impl Check for ListTokens {}
 pub struct RevokeToken {
     /// The unique ID.
     pub token: String,
-    /// The tenant that it must belong to.
+    /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
 }
@@ -153,9 +153,9 @@ pub struct TokenRecord {
     pub nodes: Vec<NodeId>,
     /// Who may redeem it.
     pub expect: Expect,
-    /// Who made it.
+    /// The creator.
     pub created_by: String,
-    /// When.
+    /// The time at which this happened.
     pub created_at: String,
     /// When it ends.
     pub expires_at: String,
@@ -194,7 +194,9 @@ fn create(cx: &MethodContext, tx: &mut Tx, input: CreateToken) -> Result<TokenRe
     let clock = tx.view().clock();
     let id = token::mint_id(&*cx.context.rt);
     if tx.get(&JOIN_TOKENS, &id)?.is_some() {
-        return Err(Error::new(Code::Conflict, "a new id was taken already").hint("try again"));
+        return Err(
+            Error::new(Code::Conflict, "the generated ID is already in use").hint("try again")
+        );
     }
     let ttl_ms = input.ttl_seconds.saturating_mul(1000);
     let row = TokenRow {

@@ -43,9 +43,9 @@ impl Check for ListNodes {}
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "NodeSelector")]
 pub struct OneNode {
-    /// Its id or name.
+    /// The ID or name.
     pub node: String,
-    /// The tenant that it must belong to.
+    /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
 }
@@ -56,9 +56,9 @@ impl Check for OneNode {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RemoveNode {
-    /// Its id or name.
+    /// The ID or name.
     pub node: String,
-    /// The tenant that it must belong to.
+    /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
     /// Also when its agent is there and it holds instances: what runs there is left running and
@@ -255,7 +255,7 @@ fn owned(found: Option<Versioned<NodeRow>>, input: &OneNode) -> Result<Versioned
             input.tenant.as_ref().is_none_or(|tenant| *tenant == found.value.node.tenant)
         })
         .ok_or_else(|| {
-            Error::not_found("node", &input.node).hint("`palisade node ls` shows all nodes")
+            Error::not_found("node", &input.node).hint("run `palisade node ls` to list nodes")
         })
 }
 

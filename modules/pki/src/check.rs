@@ -50,9 +50,9 @@ fn old_files(cx: &Context, view: &View, of: &Authorities) -> Result<Option<Findi
             old.push(format!("replica/{}", member.id));
         }
     }
-    let message = format!("these have certificates of an earlier CA: {}", named(&old));
-    let fix = "one that runs mends that within seconds; one that was away while the CA was replaced by force has to join \
-               again: `palisade cluster repair DIR --force --yes`, on its machine";
+    let message = format!("these have certificates from an earlier CA: {}", named(&old));
+    let fix = "a running replica fixes this within seconds; one that was down during a forced CA \
+         rotation must rejoin: run `palisade cluster repair DIR --force --yes` on its machine";
     Ok((!old.is_empty()).then(|| warning("pki.old-files", message, fix, old.len())))
 }
 
@@ -73,8 +73,8 @@ pub(crate) fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
     if !near.is_empty() {
         found.push(warning(
             "pki.expires",
-            format!("certificates end soon and were not renewed: {}", named(&near)),
-            "look at the logs of those replicas and agents for why; an agent renews by itself while it is connected",
+            format!("certificates expire soon and have not been renewed: {}", named(&near)),
+            "check the logs of those replicas and agents; a connected agent renews its certificate automatically",
             near.len(),
         ));
     }
@@ -87,8 +87,12 @@ pub(crate) fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
     if !waiting.is_empty() {
         found.push(warning(
             "pki.revoking",
-            format!("keys are refused once these have made others: {}", named(&waiting)),
-            "start the replica, or revoke it again with --force, which cuts it off",
+            format!(
+                "revocations are waiting for these replicas to generate new keys: {}",
+                named(&waiting)
+            ),
+            "start the replica, or revoke the key again with --force, which disconnects the \
+             replica",
             waiting.len(),
         ));
     }
@@ -101,10 +105,11 @@ pub(crate) fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
         if now_ms.saturating_sub(row.phase_ms) > SLOW_MS {
             let (phase, since) = (word(row.phase), rfc3339(row.phase_ms));
             let message = format!(
-                "the replacement of the CA is {phase} since {since} and waits for {}",
+                "the CA rotation has been in phase {phase} since {since} and is waiting for {}",
                 named(&waits)
             );
-            let fix = "`palisade pki status` says why, and what it costs to go on without them";
+            let fix = "run `palisade pki status` to see why, and the consequences of continuing without \
+                 them";
             found.push(warning("pki.rotation", message, fix, waits.len()));
         }
     }

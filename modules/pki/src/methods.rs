@@ -28,24 +28,25 @@ const REASON_MAX: usize = 256;
 /// How many of those that are waited for are named.
 const NAMED_MAX: usize = 20;
 
-/// Input of `pki.revoke`. One of `key`, `node` and `replica` is given.
+/// Input of `pki.revoke`. Set exactly one of `key`, `node` and `replica`.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "RevokeKey")]
 pub struct Revoke {
-    /// SHA-256 (hex) of the public key (SPKI, DER) of which no certificate is accepted any more.
+    /// Hex SHA-256 hash of the public key (SPKI, DER) to revoke. All certificates for it are
+    /// rejected.
     #[serde(default)]
     pub key: Option<String>,
-    /// A node by name or id: all keys that it has now.
+    /// A node name or ID. All of its current keys are revoked.
     #[serde(default)]
     pub node: Option<String>,
-    /// A replica by id: the key that it has now.
+    /// A replica ID. Its current key is revoked.
     #[serde(default)]
     pub replica: Option<u64>,
-    /// Why.
+    /// The reason.
     #[serde(default)]
     pub reason: String,
-    /// Also the present key of a member, at once: it is cut off.
+    /// Revoke a member replica's current key immediately, which disconnects it.
     #[serde(default)]
     pub force: bool,
 }
@@ -76,7 +77,7 @@ impl Check for Revoke {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "KeySelector")]
 pub struct OneKey {
-    /// SHA-256 of the public key, hex.
+    /// Hex SHA-256 hash of the public key.
     pub key: String,
 }
 
@@ -87,13 +88,15 @@ impl Check for OneKey {}
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "AdvanceCaRotation")]
 pub struct Advance {
-    /// Also without those that are waited for, who lose what `pki.status` says. Says which phase it is that is left.
+    /// Advance without the replicas and nodes that are not ready. `pki.status` lists the
+    /// consequences for them. Requires `phase` and `rotation`.
     #[serde(default)]
     pub force: bool,
-    /// The phase that is left, as `pki.status` says it: in another one nothing is done. Required with `force`.
+    /// The phase to leave, as reported by `pki.status`. In any other phase the call changes
+    /// nothing. Required with `force`.
     #[serde(default)]
     pub phase: Option<Phase>,
-    /// The replacement that is meant, `rotation.number` of `pki.status`. Required with `force`.
+    /// The rotation to advance: `rotation.number` in `pki.status`. Required with `force`.
     #[serde(default)]
     pub rotation: Option<u64>,
 }
@@ -103,108 +106,108 @@ impl Check for Advance {
         let missing = [("phase", self.phase.is_none()), ("rotation", self.rotation.is_none())];
         for (field, is_missing) in missing {
             if self.force && is_missing {
-                problems.add(format!("{at}/{field}"), "is required with force, and missing");
+                problems.add(format!("{at}/{field}"), "is required with force");
             }
         }
     }
 }
 
-/// A refused key.
+/// A revoked key.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RevocationRecord {
-    /// SHA-256 of the public key, hex.
+    /// Hex SHA-256 hash of the public key.
     pub id: String,
-    /// Whose it was: `node/<id>` or `replica/<id>`; empty: not known.
+    /// The key's owner: `node/<id>` or `replica/<id>`. Empty if unknown.
     pub holder: String,
-    /// Why.
+    /// The reason.
     pub reason: String,
-    /// Who revoked it.
+    /// The caller who revoked the key.
     pub by: String,
-    /// When.
+    /// The time at which this happened.
     pub at: String,
-    /// `refused`, or `waiting` for the replica whose present key it is to make itself another one.
+    /// `refused`, or `waiting` while the replica that uses the key generates a new one.
     pub status: String,
 }
 
-/// What was revoked.
+/// The result of a revocation.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "RevocationResult")]
 pub struct Revoked {
-    /// What was meant: `node/<id>` with all its keys, or one key.
+    /// The target: `node/<id>` for all keys of a node, or a single key.
     pub target: String,
-    /// The keys.
+    /// The revoked keys.
     pub revocations: Vec<RevocationRecord>,
 }
 
-/// A CA.
+/// A certificate authority.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct CaRecord {
-    /// SHA-256 of its public key, hex.
+    /// Hex SHA-256 hash of the CA's public key.
     pub key: String,
-    /// What certificates that it issues name, hex.
+    /// The hex key identifier that appears in certificates issued by this CA.
     pub key_id: String,
-    /// `issuing`, `trusted`, or `former`: trusted no more.
+    /// `issuing`, `trusted`, or `former` (no longer trusted).
     pub role: String,
-    /// From when it is valid.
+    /// Start of the validity period.
     pub not_before: String,
-    /// Until when it is valid.
+    /// End of the validity period.
     pub not_after: String,
 }
 
-/// The replacement of the CA.
+/// The status of CA rotation.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "CaRotationRecord")]
 pub struct RotationRecord {
     /// `idle`, `adding`, `trusting`, `issuing` or `dropping`.
     pub phase: Phase,
-    /// Which replacement it is, from 1; 0: there was none.
+    /// The rotation number, starting at 1. It is 0 if the CA was never rotated.
     pub number: u64,
-    /// Who began it.
+    /// The caller who started the rotation.
     pub by: String,
-    /// When it began.
+    /// Start time.
     pub begun_at: Option<String>,
-    /// Since when it is in its phase.
+    /// When the current phase started.
     pub phase_since: Option<String>,
-    /// How many are waited for.
+    /// Number of replicas and nodes that the rotation is waiting for.
     pub waiting: usize,
-    /// The first of them.
+    /// The first few replicas and nodes that the rotation is waiting for.
     pub waits_for: Vec<Blocker>,
 }
 
-/// Answer of `pki.status`.
+/// Response of `pki.status`.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "PkiStatus")]
 pub struct StatusRecord {
-    /// The authorities, the issuing one first.
+    /// The certificate authorities, the issuing one first.
     pub authorities: Vec<CaRecord>,
-    /// How far a replacement is.
+    /// The status of CA rotation.
     pub rotation: RotationRecord,
-    /// How many certificates are known: of replicas, and of nodes.
+    /// Number of known replica and node certificates.
     pub certificates: usize,
-    /// The certificate that ends first.
+    /// The certificate that expires first.
     pub next_end: Option<CertificateRecord>,
-    /// How many keys are refused.
+    /// Number of revoked keys.
     pub revocations: usize,
 }
 
-/// A certificate that somebody showed last.
+/// The certificate that a replica or node last presented.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct CertificateRecord {
     /// `replica/<id>` or `node/<id>`.
     pub id: String,
-    /// SHA-256 of its public key, hex.
+    /// Hex SHA-256 hash of the CA's public key.
     pub key: String,
-    /// The key identifier of the CA that issued it, hex.
+    /// The hex key identifier of the issuing CA.
     pub issuer: String,
-    /// Until when it is valid.
+    /// End of the validity period.
     pub not_after: String,
-    /// Whether its key is refused.
+    /// Whether the certificate's key is revoked.
     pub revoked: bool,
 }
 
@@ -220,41 +223,43 @@ pub(crate) fn methods() -> Vec<Method> {
     let ca = |_: &Value| Resource::cluster("ca", "");
     vec![
         Method::query("pki", "status", READ, status)
-            .summary("The cluster's authorities, how far a replacement is and for whom it waits.")
+            .summary("Get the cluster's certificate authorities and the status of CA rotation.")
             .rest(Verb::Get, "/pki")
             .on(ca),
         Method::query("pki", "certificates", READ, certificates)
-            .summary("The certificates that replicas and nodes showed last.")
+            .summary("List the certificates that replicas and nodes last presented.")
             .rest(Verb::Get, "/pki/certificates")
             .list()
             .watched(Watched::Records)
             .on(of_key),
         Method::mutation("pki", "rotate", WRITE, rotate)
-            .summary("Begins to replace the cluster CA. It goes on by itself, and can be taken back until the new one issues.")
+            .summary("Start a CA rotation. It proceeds automatically, and can be aborted until the new \
+                 CA starts issuing.")
             .rest(Verb::Post, "/pki/rotation")
             .on(ca),
         Method::mutation("pki", "advance", WRITE, advance)
-            .summary("Takes the replacement of the CA to its next phase; by force without those that are waited for.")
+            .summary("Advance the CA rotation to its next phase. With force, do not wait for replicas \
+                 and nodes that are not ready.")
             .rest(Verb::Post, "/pki/rotation/advance")
             .destructive()
             .on(ca),
         Method::mutation("pki", "abort", WRITE, abort)
-            .summary("Takes a replacement of the CA back that issues nothing yet.")
+            .summary("Abort a CA rotation before the new CA starts issuing.")
             .rest(Verb::Post, "/pki/rotation/abort")
             .on(ca),
         Method::mutation("pki", "revoke", WRITE, revoke)
-            .summary("Refuses a key, for ever: whoever shows a certificate of it is not let in, and who is in is sent away.")
+            .summary("Revoke a key permanently. Its certificates are rejected, and its open connections are closed.")
             .rest(Verb::Post, "/pki/revocations")
             .destructive()
             .pinned("/target")
             .on(of_key),
         Method::listing("pki", "revocations", READ, revocations)
-            .summary("The keys that are refused.")
+            .summary("List revoked keys.")
             .rest(Verb::Get, "/pki/revocations")
             .watched(Watched::Records)
             .on(of_key),
         Method::query("pki", "revocation", READ, revocation)
-            .summary("Shows a key that is refused.")
+            .summary("Get a revoked key.")
             .rest(Verb::Get, "/pki/revocations/{key}")
             .on(of_key),
     ]
@@ -348,9 +353,9 @@ fn advance(cx: &MethodContext, tx: &mut Tx, input: Advance) -> Result<StatusReco
         || input.rotation.is_some_and(|rotation| rotation != row.rotation)
     {
         let (number, now) = (row.rotation, rotation::word(row.phase));
-        let detail = format!("replacement {number} of the CA is in the phase {now} now");
+        let detail = format!("CA rotation {number} is now in phase {now}");
         let error = Error::new(Code::PreconditionFailed, detail);
-        return Err(error.hint("`palisade pki status` shows for whom it waits now, if for anybody"));
+        return Err(error.hint("run `palisade pki status` to see what it is waiting for now"));
     }
     let waits_for = rotation::blockers(&cx.context, tx.view(), &row)?;
     if !input.force
@@ -358,9 +363,9 @@ fn advance(cx: &MethodContext, tx: &mut Tx, input: Advance) -> Result<StatusReco
     {
         let more = waits_for.len() - 1;
         let and = if more > 0 { format!(", and {more} more") } else { String::new() };
-        let detail = format!("it waits for {}: {}{and}", first.id, first.reason);
+        let detail = format!("the rotation is waiting for {}: {}{and}", first.id, first.reason);
         return Err(Error::new(Code::InvalidState, detail).hint(format!(
-            "`palisade pki status` shows all; to go on without costs: {}",
+            "run `palisade pki status` for the full list; if you force it: {}",
             first.loses
         )));
     }
@@ -380,10 +385,10 @@ fn takes_a_quorum_along(cx: &MethodContext, waits_for: &[Blocker]) -> Result<()>
     if ready.len() > behind.len() {
         return Ok(());
     }
-    let detail = format!("without {} no majority of the voters would be left", behind.join(", "));
+    let detail = format!("without {}, no majority of voters would remain", behind.join(", "));
     Err(Error::new(Code::InvalidState, detail).hint(
-        "`palisade pki status` says what they lack; if the replica that made the new CA is lost before it issues, \
-         `palisade pki abort` and begin again",
+        "run `palisade pki status` to see what they lack; if the replica that created the new CA \
+         is lost before that CA issues, run `palisade pki abort` and start again",
     ))
 }
 
@@ -446,11 +451,12 @@ fn keeps_a_quorum(cx: &MethodContext, tx: &mut Tx) -> Result<()> {
         return Ok(());
     }
     let detail = format!(
-        "with {} cut off, fewer than {needed} of {all} voters would be left, and nothing could be written any more",
+        "disconnecting {} would leave fewer than {needed} of {all} voters, and the cluster could \
+         no longer accept writes",
         cut_off.join(", ")
     );
-    let hint = "revoke them without --force, one after the other: each makes itself another key first. One that is \
-                lost is taken out before (`palisade cluster remove`)";
+    let hint = "revoke them one at a time without --force, so that each generates a new key first; \
+         remove a lost replica beforehand with `palisade cluster remove`";
     Err(Error::new(Code::InvalidState, detail).hint(hint))
 }
 
@@ -464,8 +470,8 @@ fn revoke(cx: &MethodContext, tx: &mut Tx, input: Revoke) -> Result<Revoked> {
         meant.first().map(|(key, holder)| if input.node.is_some() { holder } else { key }).cloned();
     for (key, holder) in meant {
         if held(tx)?.is_some_and(|row| is_ca(row, &key)) {
-            return Err(Error::new(Code::InvalidState, "that is the key of the cluster's CA")
-                .hint("a CA is replaced: `palisade pki rotate`"));
+            return Err(Error::new(Code::InvalidState, "that is the key of the cluster CA")
+                .hint("replace the CA with `palisade pki rotate`"));
         }
         let present = member_of(cx, tx, &key)?;
         let member = present.filter(|_| !input.force);
@@ -478,9 +484,12 @@ fn revoke(cx: &MethodContext, tx: &mut Tx, input: Revoke) -> Result<Revoked> {
             Some(row) => RevocationRow { waits_for: None, ..row },
             None => {
                 if tx.view().count(REVOCATIONS.name()) + revocations.len() >= REVOCATIONS_MAX {
-                    let detail = format!("{REVOCATIONS_MAX} keys are refused already");
-                    return Err(Error::new(Code::InvalidState, detail)
-                        .hint("replace the CA: what it issued is refused then as a whole"));
+                    let detail =
+                        format!("the limit of {REVOCATIONS_MAX} revoked keys has been reached");
+                    return Err(Error::new(Code::InvalidState, detail).hint(
+                        "rotate the CA, which invalidates all certificates that the old CA \
+                             issued",
+                    ));
                 }
                 RevocationRow {
                     holder,
@@ -502,7 +511,7 @@ fn revoke(cx: &MethodContext, tx: &mut Tx, input: Revoke) -> Result<Revoked> {
         keeps_a_quorum(cx, tx)?;
     }
     let Some(target) = target else {
-        let message = "has no key that could be refused".to_owned();
+        let message = "has no key to revoke".to_owned();
         return Err(Error::invalid(vec![Problem { pointer: "/node".to_owned(), message }]));
     };
     Ok(Revoked { target, revocations })
@@ -525,7 +534,8 @@ fn revocations<'a>(
 fn revocation(_: &MethodContext, view: &View, input: OneKey) -> Result<RevocationRecord> {
     let found = REVOCATIONS.get(view, &input.key)?;
     let found = found.ok_or_else(|| {
-        Error::not_found("revocation", &input.key).hint("`palisade pki revocations` shows all")
+        Error::not_found("revocation", &input.key)
+            .hint("run `palisade pki revocations` to list revoked keys")
     })?;
     Ok(record(&input.key, &found.value))
 }

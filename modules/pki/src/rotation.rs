@@ -32,21 +32,22 @@ const NODE_LIFE_MS: u64 = 24 * 3600 * 1000;
 /// Rows of nodes that are gone which go in one run.
 const SWEEP_MAX: usize = 100;
 
-/// Who keeps a phase from being left.
+/// A replica or node that blocks the next phase of a CA rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "CaRotationBlocker")]
 pub struct Blocker {
     /// `replica/<id>` or `node/<id>`.
     pub id: String,
-    /// What it has not done.
+    /// What it has not done yet.
     pub reason: String,
-    /// What is lost when it is gone on without it.
+    /// The consequence of advancing without it.
     pub loses: String,
 }
 
 fn replica_lost() -> String {
-    "the others refuse it, and it has to join again: `palisade cluster repair DIR --force --yes`"
+    "the other replicas will reject it, and it must rejoin with `palisade cluster repair DIR \
+     --force --yes`"
         .to_owned()
 }
 
@@ -63,7 +64,7 @@ pub(crate) fn blockers(cx: &Context, view: &View, of: &Authorities) -> Result<Ve
         let reason = match of.phase {
             Phase::Trusting => of.other.as_ref().and_then(|new| {
                 if lacks(&new.key, &row.holds) {
-                    Some("it does not hold the new CA's key yet")
+                    Some("it does not have the new CA's key yet")
                 } else if lacks(&new.key, &row.trusts) {
                     Some("it does not trust the new CA yet")
                 } else {
@@ -71,7 +72,7 @@ pub(crate) fn blockers(cx: &Context, view: &View, of: &Authorities) -> Result<Ve
                 }
             }),
             Phase::Issuing => (row.leaf.issuer != of.issuing.key_id)
-                .then_some("it has no certificate of the new CA yet"),
+                .then_some("it has no certificate from the new CA yet"),
             Phase::Dropping => (row.trusts != of.trusted()).then_some("it still trusts the old CA"),
             Phase::Idle | Phase::Adding => None,
         };
@@ -87,7 +88,7 @@ pub(crate) fn blockers(cx: &Context, view: &View, of: &Authorities) -> Result<Ve
         found.push(Blocker {
             id: "replica/any".to_owned(),
             reason: "no replica has made the new CA yet".to_owned(),
-            loses: "this cannot be gone on without".to_owned(),
+            loses: "the rotation cannot continue without it".to_owned(),
         });
     }
     Ok(found)
@@ -115,7 +116,8 @@ fn nodes_of_old(
                     "{} has no certificate of the new CA yet; its own ends at {ends}",
                     node.name
                 ),
-                loses: "it is refused and has to join again with a new token; its instances go on"
+                loses: "it will be rejected and must rejoin with a new token; its instances keep \
+                     running"
                     .to_owned(),
             });
         }
@@ -124,14 +126,14 @@ fn nodes_of_old(
 }
 
 fn none() -> Error {
-    Error::new(Code::InvalidState, "no replacement of the CA is on its way")
-        .hint("`palisade pki rotate` begins one")
+    Error::new(Code::InvalidState, "no CA rotation is in progress")
+        .hint("start one with `palisade pki rotate`")
 }
 
 /// The authorities, which every cluster has once a replica has told.
 pub(crate) fn known(tx: &mut Tx) -> Result<Authorities> {
     held(tx)?.ok_or_else(|| {
-        Error::new(Code::Unavailable, "no replica has said yet which CA it issues by")
+        Error::new(Code::Unavailable, "no replica has reported its issuing CA yet")
             .hint("try again in a moment")
     })
 }
@@ -153,9 +155,9 @@ pub(crate) fn write(tx: &mut Tx, mut row: Authorities, phase: Phase) -> Result<A
 pub(crate) fn begin(tx: &mut Tx, by: &str) -> Result<Authorities> {
     let mut row = known(tx)?;
     if row.phase != Phase::Idle {
-        let detail = format!("a replacement of the CA is on its way: {}", word(row.phase));
+        let detail = format!("a CA rotation is already in progress: {}", word(row.phase));
         return Err(Error::new(Code::InvalidState, detail)
-            .hint("`palisade pki status` shows for whom it waits"));
+            .hint("run `palisade pki status` to see what it is waiting for"));
     }
     row.rotation += 1;
     by.clone_into(&mut row.by);
@@ -185,9 +187,11 @@ pub(crate) fn abort(tx: &mut Tx) -> Result<Authorities> {
         }
         Phase::Issuing | Phase::Dropping => Err(Error::new(
             Code::InvalidState,
-            "the new CA issues already, so the replacement cannot be taken back",
+            "the new CA is already issuing, so the rotation cannot be aborted",
         )
-        .hint("let it end, then begin another one; `palisade pki status` shows for whom it waits")),
+        .hint(
+            "let it finish, then start another; `palisade pki status` shows what it is waiting for",
+        )),
     }
 }
 
@@ -195,7 +199,7 @@ pub(crate) fn abort(tx: &mut Tx) -> Result<Authorities> {
 pub(crate) fn leave(tx: &mut Tx, mut row: Authorities) -> Result<Authorities> {
     match row.phase {
         Phase::Idle => Err(none()),
-        Phase::Adding => Err(Error::new(Code::InvalidState, "the new CA is not made yet")
+        Phase::Adding => Err(Error::new(Code::InvalidState, "the new CA has not been created yet")
             .hint("try again in a moment")),
         Phase::Trusting => {
             let Some(new) = row.other.take() else { return Err(none()) };

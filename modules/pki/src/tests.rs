@@ -406,7 +406,7 @@ fn a_phase_is_left_once_and_the_first_offer_is_taken() {
     place.says(2, 1, &[1, 4], &[1, 4]);
     place.force().unwrap();
     let refused = place.call("pki.abort", &json!({})).unwrap_err();
-    assert!(refused.code == Code::InvalidState && refused.detail.contains("issues already"));
+    assert!(refused.code == Code::InvalidState && refused.detail.contains("already issuing"));
 }
 
 #[test]

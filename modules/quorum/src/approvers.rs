@@ -46,14 +46,20 @@ impl Hand {
     /// Why it is not distinct from another; `None`: it is.
     pub fn same(&self, other: &Self) -> Option<String> {
         if self.name == other.name {
-            return Some(format!("{} is the same", self.name));
+            return Some(format!("{} is the same identity", self.name));
         }
         for (one, other) in [(self, other), (other, self)] {
             if one.makers.contains(&other.name) {
-                return Some(format!("{} made {}, or a token or key of it", other.name, one.name));
+                return Some(format!(
+                    "{} created {}, or one of its tokens or keys",
+                    other.name, one.name
+                ));
             }
             if one.makers.contains(TOO_MANY_MAKERS) {
-                return Some(format!("too many have made {} to say that it is distinct", one.name));
+                return Some(format!(
+                    "{} has too many creators to prove that it is distinct",
+                    one.name
+                ));
             }
         }
         None
@@ -81,7 +87,7 @@ pub(crate) fn counted(
     for approval in &row.approvals {
         let hand = Hand::since(access, tx, &approval.principal, &approval.makers)?;
         let why = if approval.digest != row.digest {
-            Some("the batch was another then".to_owned())
+            Some("the batch has changed since this approval".to_owned())
         } else if let Some(why) =
             [&creator].into_iter().chain(&counting).find_map(|other| hand.same(other))
         {

@@ -69,7 +69,7 @@ fn differs(row: &BatchRow, new: &New<'_>) -> Option<String> {
         return Some(format!("requires {}", row.required));
     }
     if new.life_seconds.is_some_and(|life| life * 1000 != row.life_ms) {
-        return Some(format!("waits for {} s in all", row.life_ms / 1000));
+        return Some(format!("has a lifetime of {} s", row.life_ms / 1000));
     }
     let is_reason_lost = !new.reason.is_empty() && new.reason != row.reason;
     is_reason_lost.then(|| format!("has the reason {:?}", row.reason))
@@ -77,9 +77,9 @@ fn differs(row: &BatchRow, new: &New<'_>) -> Option<String> {
 
 fn asked_otherwise(row: &BatchRow, what: String) -> Error {
     let id = &row.id;
-    let detail = format!("approval {id} waits for the same already, and {what}");
+    let detail = format!("approval {id} is already pending for the same operations, and {what}");
     let error = Error::new(Code::Conflict, detail).hint(format!(
-        "leave it at that, or take it back first: `palisade approval withdraw {id}`"
+        "keep that one, or withdraw it first with `palisade approval withdraw {id}`"
     ));
     // The same request would find the same one.
     Error { retryable: false, ..error }
@@ -133,7 +133,7 @@ pub(crate) fn make(cx: &Context, tx: &mut Tx, new: New<'_>) -> Result<BatchRow> 
             &mut row,
             State::Released,
             &created_by.name,
-            "no approval was asked for",
+            "no approval was required",
         )?;
     }
     Ok(row)
@@ -142,11 +142,11 @@ pub(crate) fn make(cx: &Context, tx: &mut Tx, new: New<'_>) -> Result<BatchRow> 
 /// Refuses a scope that is empty, too large, or has a thing twice.
 pub(crate) fn check_scope(scope: &[Scoped]) -> Result<()> {
     if scope.is_empty() || scope.len() > CALLS_MAX {
-        return Err(wrong("/scope", format!("must have 1 to {CALLS_MAX} things")));
+        return Err(wrong("/scope", format!("must have 1 to {CALLS_MAX} items")));
     }
     let each: BTreeSet<&Scoped> = scope.iter().collect();
     if each.len() < scope.len() {
-        return Err(wrong("/scope", "must have each thing once"));
+        return Err(wrong("/scope", "must not contain duplicates"));
     }
     Ok(())
 }
@@ -158,14 +158,20 @@ fn check_room(tx: &Tx, tenant: &str, who: &str) -> Result<()> {
     let whose =
         if tenant.is_empty() { "the cluster".to_owned() } else { format!("tenant {tenant}") };
     let (most, of) = if own >= HELD_OF_ONE_MAX {
-        (HELD_OF_ONE_MAX, format!("{whose} that {who} has asked for"))
+        (HELD_OF_ONE_MAX, format!("{whose} requested by {who}"))
     } else if waiting.len() >= HELD_MAX {
         (HELD_MAX, whose)
     } else {
         return Ok(());
     };
-    Err(Error::new(Code::InvalidState, format!("{most} batches of {of} wait for approval"))
-        .hint("approve, reject or withdraw some first: `palisade approval ls --state held`"))
+    Err(Error::new(
+        Code::InvalidState,
+        format!("{most} batches of {of} are already pending approval"),
+    )
+    .hint(
+        "approve, reject or withdraw some first; `palisade approval ls --state held` lists \
+             them",
+    ))
 }
 
 /// A call that was tried: what it is about, and what it changes.
@@ -224,9 +230,9 @@ fn tried(alone: Tx, made: Made, tenant: &str) -> Result<Tried> {
     if alone.is_empty() {
         return Err(Error::new(
             Code::InvalidState,
-            format!("{} of {} changes nothing", made.about.kind, made.about.subject),
+            format!("{} of {} would change nothing", made.about.kind, made.about.subject),
         )
-        .hint("it is done already: leave it out"));
+        .hint("it is already done; remove it from the batch"));
     }
     check_whose(&alone, &made, tenant)?;
     let seen = made.seen(&alone);
@@ -241,14 +247,14 @@ fn check_whose(stage: &Tx, made: &Made, tenant: &str) -> Result<()> {
         return Ok(());
     }
     let of = |tenant: &str| match tenant {
-        "" => "the cluster's".to_owned(),
-        tenant => format!("of tenant {tenant}"),
+        "" => "cluster-scoped".to_owned(),
+        tenant => format!("in tenant {tenant}"),
     };
     Err(Error::new(
         Code::InvalidInput,
-        format!("{} is {}, and the batch {}", made.about.subject, of(&owner), of(tenant)),
+        format!("{} is {}, but the batch is {}", made.about.subject, of(&owner), of(tenant)),
     )
-    .hint("one batch is about things of one tenant: make another for the rest"))
+    .hint("a batch covers the resources of one tenant; create another batch for the rest"))
 }
 
 fn pins(tx: &Tx) -> Vec<Pin> {
@@ -302,7 +308,10 @@ pub(crate) fn run(
     let leave = whose_leave(access, tx.view(), who, &method.action, &resource);
     ports.tenant_writable(tx, &leave)?;
     let Handler::Mutation(handler) = &method.handler else {
-        return Err(Error::new(Code::Unsupported, format!("{} is no transaction", call.method)));
+        return Err(Error::new(
+            Code::Unsupported,
+            format!("{} does not run as a transaction", call.method),
+        ));
     };
     let own = MethodContext {
         principal: who.clone(),

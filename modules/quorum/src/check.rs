@@ -65,11 +65,13 @@ fn unreachable(
         found.push(finding(
             "quorum.unreachable",
             format!(
-                "approvals cannot reach the number that they require, for want of distinct operators: {}",
+                "approvals cannot reach their required count, because there are too few distinct \
+                 approvers: {}",
                 named(&stuck)
             ),
-            "have more people who may approve in that tenant (`palisade binding create --role operator`, made by neither \
-             of them), or withdraw or reject them",
+            "add approvers to that tenant with `palisade binding create --role operator` \
+             (principals that neither the requester nor another approver created), or withdraw or \
+             reject the batches",
             stuck.len(),
         ));
     }
@@ -85,7 +87,7 @@ fn ending(view: &View, held: &[BatchRow], found: &mut Vec<Finding>) {
         found.push(finding(
             "quorum.near-expiry",
             format!("approvals are about to expire: {}", named(&near)),
-            "look at them and approve or reject: `palisade approval show`",
+            "review them with `palisade approval show`, then approve or reject them",
             near.len(),
         ));
     }
@@ -104,17 +106,18 @@ fn policies(access: &dyn Access, view: &View, found: &mut Vec<Finding>) -> Resul
         let least = policy.required_of(1) as usize;
         // Whoever asks does not count, and is one of them as a rule.
         if most < least + 1 {
-            lacking.push(format!("{id} ({least} beside whoever asks, of {most})"));
+            lacking
+                .push(format!("{id} (needs {least} besides the requester, has {most} in total)"));
         }
     }
     if !lacking.is_empty() {
         found.push(finding(
             "quorum.too-few-approvers",
             format!(
-                "what these tenants ask to be approved can hardly be, for want of distinct operators: {}",
+                "these tenants have too few distinct approvers for their approval policy: {}",
                 named(&lacking)
             ),
-            "have more people who may approve there, or ask for fewer: `palisade approval policy set`",
+            "add approvers to those tenants, or require fewer with `palisade approval policy set`",
             lacking.len(),
         ));
     }

@@ -68,7 +68,7 @@ fn look(cx: &ReconcileContext, tx: &mut Tx, key: &String) -> Result<()> {
     }
     if row.state == State::Held {
         let seconds = row.life_ms.div_ceil(1000);
-        let why = format!("it was not approved within {seconds} s");
+        let why = format!("not approved within {seconds} s");
         return lifecycle::end(&cx.context, tx, &mut row, State::Expired, "", &why);
     }
     Ok(tx.delete(&BATCHES, key)?)

@@ -72,13 +72,15 @@ pub(crate) fn must_be_held(tx: &Tx, row: &BatchRow, what: &str) -> Result<()> {
         let why = row.ended.as_ref().map(|ended| ended.why.as_str()).filter(|why| !why.is_empty());
         let why = why.map_or(String::new(), |why| format!(": {why}"));
         let detail = format!("approval {id} is {} and cannot be {what}{why}", row.state.word());
-        return Err(Error::new(Code::InvalidState, detail)
-            .hint("an end is one: ask for the same again, which makes another"));
+        return Err(Error::new(Code::InvalidState, detail).hint(
+            "an approval that has ended cannot be reopened; repeat the request to create a \
+                 new one",
+        ));
     }
     if row.expires_ms <= tx.view().clock().now_ms {
         let detail = format!("approval {id} has expired and cannot be {what}");
         return Err(Error::new(Code::InvalidState, detail)
-            .hint("ask for the same again, which makes another"));
+            .hint("repeat the request to create a new approval"));
     }
     Ok(())
 }

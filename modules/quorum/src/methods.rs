@@ -28,16 +28,16 @@ const REASON_MAX: usize = 500;
 /// Approvals that a batch keeps, at most: of what it was before, too.
 const APPROVALS_MAX: usize = 64;
 
-/// One call of a batch.
+/// One call in an approval batch.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ApprovalCall")]
 pub struct CallInput {
     /// A destructive method, such as `workloads.remove`.
     pub method: String,
-    /// Its input, as the method takes it; the batch's tenant is meant where it names none.
+    /// The method's input. If it names no tenant, the batch's tenant is used.
     pub input: serde_json::Map<String, Value>,
-    /// Only at this revision of what it is about.
+    /// Run the call only if its target is at this revision.
     #[serde(default)]
     pub if_match: Option<u64>,
 }
@@ -46,18 +46,18 @@ pub struct CallInput {
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct CreateApproval {
-    /// Whose things it is about; absent: the cluster's.
+    /// The tenant that owns the targets. If absent, they are cluster-scoped.
     #[serde(default)]
     pub tenant: String,
-    /// What is to be done, in this order, all of it or nothing.
+    /// The calls to run, in order. Either all of them run or none.
     pub calls: Vec<CallInput>,
-    /// Why, for those who approve.
+    /// A justification shown to approvers.
     #[serde(default)]
     pub reason: String,
-    /// How long it waits; absent: as the tenant's policy says.
+    /// How long the batch waits for approval, in seconds. Default: set by the tenant's policy.
     #[serde(default)]
     pub life_seconds: Option<u64>,
-    /// Ask for so many approvals, where the policy asks for fewer.
+    /// Require this many approvals if the policy requires fewer.
     #[serde(default)]
     pub required: Option<u32>,
 }
@@ -65,7 +65,7 @@ pub struct CreateApproval {
 impl Check for CreateApproval {
     fn check(&self, at: &str, problems: &mut Problems) {
         if self.calls.is_empty() || self.calls.len() > CALLS_MAX {
-            problems.add(format!("{at}/calls"), format!("must be 1 to {CALLS_MAX} calls"));
+            problems.add(format!("{at}/calls"), format!("must have 1 to {CALLS_MAX} calls"));
         }
         check_reason(&self.reason, at, problems);
         check_life(self.life_seconds, &format!("{at}/lifeSeconds"), problems);
@@ -75,7 +75,7 @@ impl Check for CreateApproval {
 
 fn check_reason(reason: &str, at: &str, problems: &mut Problems) {
     if reason.chars().count() > REASON_MAX || reason.chars().any(char::is_control) {
-        let rule = format!("must have at most {REASON_MAX} characters, and none of control");
+        let rule = format!("must have at most {REASON_MAX} characters, and no control characters");
         problems.add(format!("{at}/reason"), rule);
     }
 }
@@ -84,10 +84,10 @@ fn check_reason(reason: &str, at: &str, problems: &mut Problems) {
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ListApprovals {
-    /// Only those of this tenant.
+    /// Return only resources of this tenant.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// Only those in this state.
+    /// Return only resources in this state.
     #[serde(default)]
     pub state: Option<State>,
 }
@@ -101,7 +101,7 @@ impl Check for ListApprovals {}
 pub struct OneApproval {
     /// The unique ID.
     pub approval: String,
-    /// The tenant that it must belong to.
+    /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
 }
@@ -115,10 +115,10 @@ impl Check for OneApproval {}
 pub struct Approve {
     /// The unique ID.
     pub approval: String,
-    /// The tenant that it must belong to.
+    /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// The digest that its record had when it was looked at; not needed with `If-Match`.
+    /// The digest of the batch as you reviewed it. Not needed with `If-Match`.
     #[serde(default)]
     pub digest: Option<String>,
 }
@@ -131,10 +131,10 @@ impl Check for Approve {}
 pub struct EndApproval {
     /// The unique ID.
     pub approval: String,
-    /// The tenant that it must belong to.
+    /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// Why, for whoever made it.
+    /// An explanation for the requester.
     #[serde(default)]
     pub reason: String,
 }
@@ -158,32 +158,32 @@ pub(crate) fn methods(known: &Arc<Known>) -> Vec<Method> {
             move |cx: &MethodContext, tx: &mut Tx, input| create(&creating, cx, tx, input)
         })
         .summary(
-            "Asks for several destructive calls at once, which are made all or none, once as many have approved as the \
-             tenant asks for.",
+            "Request approval for a batch of destructive calls. They run atomically once the \
+             tenant's policy is satisfied.",
         )
         .rest(Verb::Post, "/approvals")
         .on(on),
         Method::listing("approvals", "list", read, list)
-            .summary("Lists what waits for approval, and what became of it lately.")
+            .summary("List pending and recently ended approvals.")
             .rest(Verb::Get, "/approvals")
             .watched(Watched::Records)
             .on(on),
         Method::query("approvals", "get", read, get)
-            .summary("Shows what waits for approval, and who has approved.")
+            .summary("Get an approval and its approvers.")
             .rest(Verb::Get, "/approvals/{approval}")
             .on(on),
         Method::mutation("approvals", "approve", APPROVE, {
             move |cx: &MethodContext, tx: &mut Tx, input| approve(&approving, cx, tx, input)
         })
-        .summary("Approves what somebody else asked for; the last approval that it needs releases it.")
+        .summary("Approve another caller's request. The last required approval releases the batch.")
         .rest(Verb::Post, "/approvals/{approval}/approve")
         .on(on),
         Method::mutation("approvals", "reject", APPROVE, reject)
-            .summary("Says no to what somebody else asked for: it is never done.")
+            .summary("Reject another caller's request, so that it never runs.")
             .rest(Verb::Post, "/approvals/{approval}/reject")
             .on(on),
         Method::mutation("approvals", "withdraw", request, withdraw)
-            .summary("Takes back what the caller has asked for.")
+            .summary("Withdraw your own request.")
             .rest(Verb::Post, "/approvals/{approval}/withdraw")
             .on(on),
     ]
@@ -210,7 +210,7 @@ fn calls(
         let given = batch::within(known, &call.method, given, &input.tenant).map_err(at)?;
         let one = HeldCall { method: call.method.clone(), input: given, if_match: call.if_match };
         if !about.insert(batch::about(known, &one).map_err(at)?) {
-            return Err(wrong(&format!("/calls/{position}"), "must have each thing once"));
+            return Err(wrong(&format!("/calls/{position}"), "must not contain duplicates"));
         }
         tried.push(batch::rehearse(known, cx, &mut stage, &input.tenant, &one).map_err(at)?);
         calls.push(one);
@@ -317,7 +317,10 @@ fn approve(
     may_count(cx, tx, &row)?;
     if !again {
         if row.approvals.len() >= APPROVALS_MAX {
-            return Err(Error::new(Code::TooLarge, "so many approvals of one batch are not kept"));
+            return Err(Error::new(
+                Code::TooLarge,
+                "the batch has reached its limit of stored approvals",
+            ));
         }
         let (at_ms, digest) = (tx.view().clock().wall_ms, row.digest.clone());
         let makers = cx.context.ports.access.get()?.makers(tx, who)?;
@@ -335,9 +338,9 @@ fn saw(cx: &MethodContext, row: &BatchRow, revision: u64, digest: Option<&str>) 
             Code::PreconditionFailed,
             format!("approval {} has the digest {}, not {digest}", row.id, row.digest),
         )
-        .hint(format!("look at what it is now: `palisade approval show {}`", row.id))),
+        .hint(format!("review its current content with `palisade approval show {}`", row.id))),
         None if cx.if_match.is_none() => {
-            let rule = "say what is approved: the digest that the record had, or If-Match with its revision";
+            let rule = "specify what you approve: the batch's digest, or its revision in If-Match";
             Err(wrong("/digest", rule))
         }
         _ => cx.check_if_match(revision),
@@ -349,12 +352,12 @@ fn may_count(cx: &MethodContext, tx: &mut Tx, row: &BatchRow) -> Result<()> {
     let access = cx.context.ports.access.get()?.clone();
     let who = &cx.principal.name;
     let refused = |why: String| {
-        Error::new(Code::AccessDenied, format!("{who} does not count for approval {}: {why}", row.id))
-            .hint("somebody else must approve it: nobody approves twice, or what his own hand has asked for")
+        Error::new(Code::AccessDenied, format!("{who} does not count as an approver of {}: {why}", row.id))
+            .hint("another operator must approve it: you cannot approve twice, or approve your own request")
     };
     let own = Hand::now(&*access, tx, who)?;
     if let Some(why) = own.same(&Hand::creator(&*access, tx, row)?) {
-        let why = if *who == row.created_by { "it asked for it".to_owned() } else { why };
+        let why = if *who == row.created_by { "it created the request".to_owned() } else { why };
         return Err(refused(why));
     }
     let counted = approvers::counted(&*access, tx, row)?;
@@ -363,7 +366,10 @@ fn may_count(cx: &MethodContext, tx: &mut Tx, row: &BatchRow) -> Result<()> {
         if approval.principal != *who
             && let Some(why) = own.same(&other)
         {
-            return Err(refused(format!("{} has approved it, and {why}", approval.principal)));
+            return Err(refused(format!(
+                "{} has already approved it, and {why}",
+                approval.principal
+            )));
         }
     }
     // At the release it is asked again whether it may; somebody who is not known by then would never count.
@@ -383,8 +389,8 @@ fn reject(cx: &MethodContext, tx: &mut Tx, input: EndApproval) -> Result<Approva
     let mut row = held(tx, cx, &input, "rejected")?;
     let who = &cx.principal.name;
     if *who == row.created_by {
-        return Err(Error::new(Code::AccessDenied, format!("{who} asked for approval {}", row.id))
-            .hint(format!("take it back instead: `palisade approval withdraw {}`", row.id)));
+        return Err(Error::new(Code::AccessDenied, format!("{who} requested approval {}", row.id))
+            .hint(format!("withdraw it instead with `palisade approval withdraw {}`", row.id)));
     }
     lifecycle::end(&cx.context, tx, &mut row, State::Rejected, who, &input.reason)?;
     responses::record(&cx.context, tx.view(), &row, 0)
@@ -394,9 +400,9 @@ fn withdraw(cx: &MethodContext, tx: &mut Tx, input: EndApproval) -> Result<Appro
     let mut row = held(tx, cx, &input, "withdrawn")?;
     let who = &cx.principal.name;
     if *who != row.created_by {
-        let detail = format!("{who} did not ask for approval {}: {} did", row.id, row.created_by);
+        let detail = format!("{who} did not request approval {}; {} did", row.id, row.created_by);
         return Err(Error::new(Code::AccessDenied, detail)
-            .hint(format!("say no to it instead: `palisade approval reject {}`", row.id)));
+            .hint(format!("reject it instead with `palisade approval reject {}`", row.id)));
     }
     lifecycle::end(&cx.context, tx, &mut row, State::Withdrawn, who, &input.reason)?;
     responses::record(&cx.context, tx.view(), &row, 0)

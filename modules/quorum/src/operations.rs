@@ -63,7 +63,8 @@ impl Known {
             let names = all.into_iter().flat_map(BTreeMap::keys).map(String::as_str);
             return Err(match nearest(name, names) {
                 Some(near) => error.hint(format!("did you mean {near}?")),
-                None => error.hint("what can be held is in the documentation of approvals"),
+                None => error
+                    .hint("docs/guides/approvals.md lists the methods that can require approval"),
             });
         };
         can_be_held(method)?;
@@ -74,14 +75,14 @@ impl Known {
 /// Whether a call of a method can wait: it is a transaction, and holds no secret that would be stored in the clear.
 pub(crate) fn can_be_held(method: &Method) -> Result<()> {
     let why = if !matches!(method.handler, Handler::Mutation(_)) {
-        "it is no transaction"
+        "it does not run as a transaction"
     } else if !method.secret.is_empty() {
-        "its input holds a secret"
+        "its input contains a secret"
     } else {
         return Ok(());
     };
     Err(Error::new(
         Code::Unsupported,
-        format!("{} cannot wait for approval: {why}", method.full_name()),
+        format!("{} cannot be held for approval: {why}", method.full_name()),
     ))
 }

@@ -35,28 +35,28 @@ pub(crate) const REQUIRED_MAX: u32 = 16;
 /// The largest size that a threshold can be about: no batch is larger.
 const SIZE_MAX: u32 = CALLS_MAX as u32;
 
-/// Whether a tenant asks for approvals.
+/// Whether a tenant requires approvals.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "ApprovalPolicyMode")]
 pub enum PolicyMode {
-    /// Nothing is held.
+    /// No approval is required.
     #[default]
     Off,
-    /// What is destructive is held.
+    /// Destructive operations require approval.
     On,
 }
 
-/// From a size on so many must approve.
+/// The number of approvals required from a given batch size upwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ApprovalThreshold")]
 pub struct Threshold {
-    /// Things in the batch, at least.
+    /// The minimum number of operations in the batch.
     pub size: u32,
-    /// Distinct operators who must approve then.
+    /// Number of distinct operators who must approve.
     pub required: u32,
 }
 
@@ -74,7 +74,7 @@ pub(crate) const DEFAULT: [Threshold; 3] = [
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ListPolicies {
-    /// Only this tenant's.
+    /// Return only this tenant's policy.
     #[serde(default)]
     pub tenant: Option<String>,
 }
@@ -86,7 +86,7 @@ impl Check for ListPolicies {}
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "PolicySelector")]
 pub struct OnePolicy {
-    /// Whose; `_`: the cluster's own.
+    /// The tenant, or `_` for the cluster's own policy.
     pub tenant: String,
 }
 
@@ -96,17 +96,19 @@ impl Check for OnePolicy {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SetPolicy {
-    /// Whose; `_`: the cluster's own.
+    /// The tenant, or `_` for the cluster's own policy.
     pub tenant: String,
-    /// Whether anything is held.
+    /// Whether approvals are required.
     pub mode: PolicyMode,
-    /// From which size on how many must approve, sizes rising from 1; absent: 1, from five things on 2, from twenty on 3.
+    /// Required approvals by batch size, with sizes increasing from 1. Default: 1 approval, 2 from
+    /// five operations, and 3 from twenty.
     #[serde(default)]
     pub thresholds: Option<Vec<Threshold>>,
-    /// Of which methods and kinds of commands; absent or empty: of all that are destructive.
+    /// The methods and command kinds that require approval. If absent or empty, all destructive
+    /// ones do.
     #[serde(default)]
     pub kinds: Vec<String>,
-    /// How long what is held waits; absent: a day.
+    /// How long a batch waits for approval, in seconds. Default: one day.
     #[serde(default)]
     pub life_seconds: Option<u64>,
 }
@@ -130,10 +132,10 @@ impl Check for SetPolicy {
 
 fn check_thresholds(thresholds: &[Threshold], at: &str, problems: &mut Problems) {
     if thresholds.is_empty() || thresholds.len() > THRESHOLDS_MAX {
-        problems.add(at, format!("must be 1 to {THRESHOLDS_MAX} thresholds"));
+        problems.add(at, format!("must have 1 to {THRESHOLDS_MAX} thresholds"));
     }
     if thresholds.first().is_some_and(|first| first.size != 1) {
-        problems.add(format!("{at}/0/size"), "must be 1: each batch has a threshold");
+        problems.add(format!("{at}/0/size"), "must be 1, so that every batch has a threshold");
     }
     for (position, one) in thresholds.iter().enumerate() {
         if !(1..=SIZE_MAX).contains(&one.size) {
@@ -147,37 +149,41 @@ fn check_thresholds(thresholds: &[Threshold], at: &str, problems: &mut Problems)
     for (position, pair) in thresholds.windows(2).enumerate() {
         let [one, next] = pair else { continue };
         if next.size <= one.size {
-            problems.add(format!("{at}/{}/size", position + 1), "must be more than the one before");
+            problems.add(
+                format!("{at}/{}/size", position + 1),
+                "must be greater than the previous size",
+            );
         }
         if next.required < one.required {
-            let rule = "must not be less than the one before: what is larger asks for no fewer";
+            let rule = "must not be less than in the previous threshold; a larger batch cannot require \
+                 fewer approvals";
             problems.add(format!("{at}/{}/required", position + 1), rule);
         }
     }
 }
 
-/// A policy as REST shows it.
+/// An approval policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PolicyRecord {
-    /// The tenant's name; `_`: the cluster itself.
+    /// The tenant name, or `_` for the cluster.
     pub id: String,
     /// The owning tenant. Empty for cluster-scoped resources.
     pub tenant: String,
-    /// Whether anything is held.
+    /// Whether approvals are required.
     pub mode: PolicyMode,
-    /// From which size on how many must approve.
+    /// Required approvals by batch size.
     pub thresholds: Vec<Threshold>,
-    /// Of which methods and kinds of commands; none: of all that are destructive.
+    /// The methods and command kinds that require approval. Empty means all destructive ones.
     pub kinds: Vec<String>,
-    /// How long what is held waits.
+    /// How long a batch waits for approval, in seconds.
     pub life_seconds: u64,
-    /// Who set it; empty: nobody has.
+    /// The caller who set the policy. Empty if it was never set.
     pub set_by: String,
-    /// When.
+    /// The time at which this happened.
     pub set_at: Option<String>,
-    /// The revision of its record; 0 in the answer to the call that changes it, whose own revision is the answer's, and
-    /// where nobody has set it.
+    /// The revision of the record. It is 0 if the policy was never set. It is also 0 in the
+    /// response to a call that changes the record; use the revision of the response instead.
     pub revision: u64,
 }
 
@@ -285,22 +291,21 @@ pub(crate) fn methods(known: &Arc<Known>) -> Vec<Method> {
     let known = known.clone();
     vec![
         Method::listing("approvalPolicies", "list", read, list)
-            .summary(
-                "Lists the policies that were set: what is held for approval, and for how many.",
-            )
+            .summary("List the approval policies that have been set.")
             .rest(Verb::Get, "/approval-policies")
             .watched(Watched::Records)
             .on(on),
         Method::query("approvalPolicies", "get", read, get)
-            .summary("Shows what a tenant asks to be approved; off where nobody has said.")
+            .summary("Get a tenant's approval policy. The default is off.")
             .rest(Verb::Get, "/approval-policies/{tenant}")
             .on(on),
         Method::mutation("approvalPolicies", "set", write, {
             move |cx: &MethodContext, tx: &mut Tx, input| set(&known, cx, tx, input)
         })
         .summary(
-            "Says what a tenant asks to be approved. What is held already stays as it is; a tenant's own admin who asks for \
-             less is held himself, and so is whoever asks for less of the cluster's own.",
+            "Set a tenant's approval policy. Pending batches are not affected. Weakening a policy \
+             itself requires approval if the tenant's own admin does it, or if it is the \
+             cluster's policy.",
         )
         .rest(Verb::Put, "/approval-policies/{tenant}")
         .destructive()
@@ -339,16 +344,16 @@ fn set(known: &Known, cx: &MethodContext, tx: &mut Tx, input: SetPolicy) -> Resu
     let mut problems = Problems::default();
     for (position, kind) in input.kinds.iter().enumerate() {
         if input.kinds.iter().take(position).any(|one| one == kind) {
-            problems.add(format!("/kinds/{position}"), "is there already");
+            problems.add(format!("/kinds/{position}"), "is a duplicate");
         } else if input.tenant == CLUSTER && kind == "tenants.remove" {
-            let rule =
-                "is held by the policy of the tenant that is removed, never by the cluster's";
+            let rule = "is governed by the policy of the tenant being removed, never by the cluster's \
+                 policy";
             problems.add(format!("/kinds/{position}"), rule);
         } else if !known.kinds().any(|one| one == kind) {
             let near = nearest(kind, known.kinds())
                 .map_or(String::new(), |near| format!("; did you mean {near:?}?"));
             let rule = format!(
-                "must be a destructive method, such as workloads.remove, or a kind of command{near}"
+                "must be a destructive method, such as workloads.remove, or a command kind{near}"
             );
             problems.add(format!("/kinds/{position}"), rule);
         }

@@ -63,16 +63,18 @@ impl Approvals for Port {
         if row.tenant != command.tenant || !row.scope.iter().any(is_in) {
             let detail = format!("{} on {subject} is not in the scope of batch {id}", command.kind);
             return Err(Error::new(Code::AccessDenied, detail)
-                .hint("make a batch whose scope has all that is put in it"));
+                .hint("create a batch whose scope covers all of its commands"));
         }
         let is_free = row.state == State::Released && row.required == 0;
         if is_free && row.expires_ms > tx.view().clock().now_ms {
             return Ok(false);
         }
-        lifecycle::must_be_held(tx, &row, "added to")?;
+        lifecycle::must_be_held(tx, &row, "extended")?;
         if row.commands.len() >= CALLS_MAX {
-            let detail = format!("batch {id} has {CALLS_MAX} commands, and takes no more");
-            return Err(Error::new(Code::TooLarge, detail).hint("make another batch for the rest"));
+            let detail = format!("batch {id} has reached the limit of {CALLS_MAX} commands");
+            return Err(
+                Error::new(Code::TooLarge, detail).hint("create another batch for the rest")
+            );
         }
         row.commands.push(HeldCommand {
             id: command.id.clone(),

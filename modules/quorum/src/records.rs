@@ -10,24 +10,24 @@ use serde_json::Value;
 
 use crate::policy::{PolicyMode, Threshold};
 
-/// Where a batch is in its life.
+/// The state of an approval batch.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "ApprovalState")]
 pub enum State {
-    /// It waits for approvals.
+    /// Pending approval.
     Held,
-    /// It was approved, and what it held was done; or nobody had to approve it.
+    /// The batch was approved, or needed no approval, and has run.
     Released,
-    /// Somebody who may approve said no.
+    /// An approver rejected the batch.
     Rejected,
-    /// Too few approved in time.
+    /// The batch did not get enough approvals in time.
     Expired,
-    /// Whoever made it took it back.
+    /// The requester withdrew the batch.
     Withdrawn,
-    /// It was approved, and could not be done any more; nothing of it was.
+    /// The batch was approved but could no longer run. Nothing was changed.
     Failed,
 }
 

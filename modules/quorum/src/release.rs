@@ -80,6 +80,6 @@ fn same_thing(then: Option<&Seen>, now: &Seen, subject: &str) -> Result<()> {
     if then.is_some_and(|then| !then.is_other(now)) {
         return Ok(());
     }
-    let detail = format!("{subject} was removed and made again since it was asked for");
+    let detail = format!("{subject} was removed and recreated after approval was requested");
     Err(Error::new(Code::PreconditionFailed, detail))
 }

@@ -11,33 +11,33 @@ use crate::{
     records::{BatchRow, State},
 };
 
-/// A call that is made when its batch is released.
+/// A call that runs when its batch is released.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ApprovalCallRecord")]
 pub struct CallRecord {
     /// The method that was called.
     pub method: String,
-    /// Its input; not kept once the batch has ended.
+    /// The call's input. It is discarded when the batch ends.
     pub input: Value,
-    /// Only at this revision of what it is about.
+    /// Run the call only if its target is at this revision.
     pub if_match: Option<u64>,
 }
 
-/// That somebody approved.
+/// One operator's approval of a batch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ApprovalVote")]
 pub struct ApprovedRecord {
-    /// Who.
+    /// The approver.
     pub principal: String,
-    /// When.
+    /// The time at which this happened.
     pub at: String,
-    /// The digest of what was approved.
+    /// The digest that was approved.
     pub digest: String,
-    /// Whether it counts now.
+    /// Whether the approval currently counts.
     pub counts: bool,
-    /// Why it does not.
+    /// Why the approval does not count.
     pub why: Option<String>,
 }
 
@@ -46,49 +46,50 @@ pub struct ApprovedRecord {
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ApprovalOutcome")]
 pub struct EndedRecord {
-    /// When.
+    /// The time at which this happened.
     pub at: String,
-    /// By whom; empty: by its time.
+    /// The caller who ended the batch. Empty if it expired.
     pub by: String,
-    /// Why.
+    /// The reason.
     pub why: String,
 }
 
-/// What waits for approval, and what became of it.
+/// A batch of operations that requires approval.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ApprovalRecord {
     /// The unique ID.
     pub id: String,
-    /// Whose things it is about; empty: the cluster's.
+    /// The tenant that owns the targets. Empty if they are cluster-scoped.
     pub tenant: String,
     /// The current state.
     pub state: State,
-    /// All that it does, of what to what.
+    /// Every operation in the batch, with its target.
     pub scope: Vec<Scoped>,
-    /// How many things that are.
+    /// Number of operations.
     pub size: u64,
-    /// The calls that are made when it is released.
+    /// The calls that run when the batch is released.
     pub calls: Vec<CallRecord>,
-    /// The commands that are sent when it is released.
+    /// The commands that are sent when the batch is released.
     pub commands: Vec<CommandId>,
-    /// What is approved: of who asks for what and why, SHA-256, hex.
+    /// Hex SHA-256 hash of the requester, the operations and the reason. An approval applies to
+    /// this digest.
     pub digest: String,
-    /// Why, in the words of whoever asked.
+    /// The requester's justification.
     pub reason: String,
-    /// Who asked.
+    /// The requester.
     pub created_by: String,
-    /// When.
+    /// The time at which this happened.
     pub created_at: String,
-    /// Until when it waits.
+    /// When the batch expires.
     pub not_after: String,
-    /// How many distinct operators must approve; never lowered.
+    /// Number of distinct operators who must approve. It never decreases.
     pub required: u32,
-    /// How many of the approvals count now.
+    /// Number of approvals that currently count.
     pub approved: u32,
-    /// Who approved.
+    /// The approvals given.
     pub approvals: Vec<ApprovedRecord>,
-    /// How it ended.
+    /// How the batch ended.
     pub ended: Option<EndedRecord>,
     /// The revision of the record. It is 0 in the response to a call that changes the record; use
     /// the revision of the response instead.
@@ -97,7 +98,8 @@ pub struct ApprovalRecord {
 
 /// The refusal of an id that is no batch's.
 pub(crate) fn not_found(id: &str) -> Error {
-    Error::not_found("approval", id).hint("`palisade approval ls` shows those that are kept")
+    Error::not_found("approval", id)
+        .hint("run `palisade approval ls` to list the retained approvals")
 }
 
 /// Shows a batch.
@@ -147,8 +149,9 @@ fn approvals(cx: &Context, view: &View, row: &BatchRow) -> Result<Vec<ApprovedRe
     let counted = if row.state == State::Held {
         counted(&**cx.ports.access.get()?, &mut Tx::new(view.clone()), row)?
     } else {
-        let other =
-            |digest: &str| (digest != row.digest).then(|| "the batch was another then".to_owned());
+        let other = |digest: &str| {
+            (digest != row.digest).then(|| "the batch has changed since this approval".to_owned())
+        };
         row.approvals.iter().map(|one| other(&one.digest)).collect()
     };
     let shown = |(one, why): (&crate::records::Approval, Option<String>)| ApprovedRecord {

@@ -23,14 +23,15 @@ pub(crate) fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
             check: "secrets.key-lacking".to_owned(),
             severity: Severity::Error,
             message: format!(
-                "replica {} lacks the key of secrets {} (version {}): it opens and seals nothing with it",
+                "replica {} lacks encryption key {} (version {}), so it cannot encrypt or decrypt \
+                 secrets with it",
                 cx.store.replica(),
                 key.id,
                 key.version
             ),
             fix: format!(
-                "it asks the other replicas by itself; if it goes on, copy pki/{} (mode 0600) from another replica into \
-                 its directory and start it again",
+                "the replica fetches the key from its peers automatically; if this persists, copy \
+                 pki/{} (mode 0600) from another replica into its data directory and restart it",
                 file_name(&key.id)
             ),
             count: None,
@@ -55,11 +56,12 @@ fn unfinished(cx: &Context, view: &View, ring: &RingRow, found: &mut Vec<Finding
             check: "secrets.rotation".to_owned(),
             severity: Severity::Warning,
             message: format!(
-                "key {} of secrets is not used yet: replica {} does not hold it",
+                "encryption key {} is not in use yet, because replica {} does not have it",
                 pending.version,
                 lacking.join(", ")
             ),
-            fix: "start it, or take it out with `palisade cluster remove` if it is gone for good"
+            fix: "start the replica, or remove it with `palisade cluster remove` if it is \
+                 permanently gone"
                 .to_owned(),
             count: Some(lacking.len() as u64),
         });
@@ -72,10 +74,12 @@ fn unfinished(cx: &Context, view: &View, ring: &RingRow, found: &mut Vec<Finding
             check: "secrets.rotation".to_owned(),
             severity: Severity::Warning,
             message: format!(
-                "{left} secrets are still sealed with key {}, which is to be dropped",
+                "{left} secrets are still encrypted with the retiring key {}",
                 retiring.version
             ),
-            fix: "it goes on by itself; if the number stays, the replicas' logs say why (`secrets.keys`)".to_owned(),
+            fix: "re-encryption continues automatically; if the number does not fall, search the \
+                 replicas' logs for `secrets.keys`"
+                .to_owned(),
             count: Some(left),
         });
     }
@@ -90,8 +94,11 @@ fn lost(view: &View, ring: &RingRow, found: &mut Vec<Finding>) -> Result<()> {
         found.push(Finding {
             check: "secrets.lost".to_owned(),
             severity: Severity::Error,
-            message: format!("{lost} secrets are sealed with keys that this cluster does not have"),
-            fix: "set each again with `palisade secret set`: what they held is not in a fork, or in a backup without its keys"
+            message: format!(
+                "{lost} secrets are encrypted with keys that this cluster does not have"
+            ),
+            fix: "set each one again with `palisade secret set`; their values do not survive a \
+                 fork, or a restore from a backup without its keys"
                 .to_owned(),
             count: Some(lost),
         });

@@ -53,25 +53,26 @@ impl Keeper {
                                 missing.iter().map(|id| format!("pki/{}", file_name(id))).collect();
                             tracing::warn!(
                                 files = files.join(", "),
-                                "this replica lacks keys of secrets, and no other replica that answers has them: it asks again; \
-                                 put copies of these files into its directory if they are lost elsewhere"
+                                "this replica lacks encryption keys for secrets, and no reachable \
+                                 replica has them; it will keep asking. If they are lost \
+                                 everywhere, copy these files into its data directory"
                             );
                         }
                     }
                     Err(error) => {
                         waits = PATIENCE;
-                        tracing::warn!(%error, "a key of secrets cannot be kept");
+                        tracing::warn!(%error, "failed to store an encryption key");
                     }
                 }
             }
             waits = waits.saturating_sub(1);
             let stuck = remove_dropped(&view, keys).err();
             if let Some(error) = stuck.as_ref().filter(|_| !is_stuck) {
-                tracing::warn!(%error, "a dropped key of secrets is still in pki/; it is tried until it is gone");
+                tracing::warn!(%error, "failed to delete a dropped encryption key from pki/; will retry");
             }
             is_stuck = stuck.is_some();
             if let Err(error) = say(cx, &view, keys).await {
-                tracing::debug!(%error, "which keys this replica holds was not noted; it is tried again");
+                tracing::debug!(%error, "failed to report which encryption keys this replica has; will retry");
             }
         }
     }
@@ -104,7 +105,7 @@ pub(crate) fn remove_dropped(view: &View, keys: &Arc<dyn SecretKeys>) -> Result<
             Ok(()) => tracing::info!(
                 key = key.id,
                 version = key.version,
-                "a dropped key of secrets was removed"
+                "deleted a dropped encryption key"
             ),
             Err(error) => {
                 ended = Err(Error::new(

@@ -129,12 +129,13 @@ fn read(dir: &Path) -> io::Result<BTreeMap<String, Key>> {
             Some(key) => drop(known.insert(id_of(&key), key)),
             None => tracing::error!(
                 file = %dir.join(&name).display(),
-                "this is not the key that its name says, and is not used: the right one is fetched from another replica"
+                "ignoring a key file whose content does not match its name; the correct key will \
+                 be fetched from another replica"
             ),
         }
         let path = dir.join(&name);
         if fs::metadata(&path)?.permissions().mode() & 0o077 != 0 {
-            tracing::warn!(file = %path.display(), "a key that others could read gets the mode 0600");
+            tracing::warn!(file = %path.display(), "a key file was readable by other users; setting its mode to 0600");
             fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
         }
     }
@@ -157,30 +158,27 @@ impl KeyRing {
 
     fn cipher(&self, id: &str) -> Result<LessSafeKey> {
         let key = UnboundKey::new(&CHACHA20_POLY1305, &self.key(id)?);
-        key.map(LessSafeKey::new).map_err(|_| Error::internal("the cipher refuses a key"))
+        key.map(LessSafeKey::new).map_err(|_| Error::internal("the cipher rejected a key"))
     }
 }
 
 /// That this replica lacks a key.
 pub(crate) fn lacking(id: &str) -> Error {
-    Error::new(
-        Code::Unavailable,
-        format!("this replica lacks the key {id}, with which secrets are sealed"),
-    )
-    .hint(format!(
-        "it asks the other replicas for it by itself; if none has it, put a copy of pki/{} into this replica's \
-         directory and start it again",
-        file_name(id)
-    ))
+    Error::new(Code::Unavailable, format!("this replica lacks the encryption key {id} for secrets"))
+        .hint(format!(
+            "the replica fetches the key from its peers automatically; if none has it, copy pki/{} \
+         into this replica's data directory and restart it",
+            file_name(id)
+        ))
 }
 
 fn broken() -> Error {
-    Error::internal("a secret is not what was sealed, or was sealed for something else")
+    Error::internal("cannot decrypt a secret: it is corrupt, or was encrypted for another record")
 }
 
 fn unkept(error: &io::Error) -> Error {
-    Error::new(Code::Unavailable, format!("this replica cannot keep a key of secrets: {error}"))
-        .hint("make room, and look at the permissions of pki/ in its directory")
+    Error::new(Code::Unavailable, format!("this replica cannot store an encryption key: {error}"))
+        .hint("free up disk space, and check the permissions of pki/ in the data directory")
 }
 
 impl SecretKeys for KeyRing {
@@ -192,7 +190,7 @@ impl SecretKeys for KeyRing {
         let mut key = [0; KEY_BYTES];
         SystemRandom::new()
             .fill(&mut key)
-            .map_err(|_| Error::internal("the system has no random bytes"))?;
+            .map_err(|_| Error::internal("the system's random number generator failed"))?;
         let id = id_of(&key);
         write(&self.dir, &file_name(&id), &key).map_err(|error| unkept(&error))?;
         lock(&self.known).insert(id.clone(), key);
@@ -203,7 +201,7 @@ impl SecretKeys for KeyRing {
         let (cipher, mut nonce) = (self.cipher(id)?, [0; 12]);
         SystemRandom::new()
             .fill(&mut nonce)
-            .map_err(|_| Error::internal("the system has no random bytes"))?;
+            .map_err(|_| Error::internal("the system's random number generator failed"))?;
         let mut data = plain.reveal().to_vec();
         cipher
             .seal_in_place_append_tag(
@@ -211,7 +209,7 @@ impl SecretKeys for KeyRing {
                 Aad::from(bound_to),
                 &mut data,
             )
-            .map_err(|_| Error::internal("a secret cannot be sealed"))?;
+            .map_err(|_| Error::internal("cannot encrypt a secret"))?;
         Ok(Sealed { nonce, data })
     }
 

@@ -61,8 +61,9 @@ pub(crate) struct Modules(OnceLock<Vec<Arc<dyn Module>>>);
 
 impl Modules {
     fn users(&self, tx: &mut Tx, tenant: &str, secret: &SecretRef) -> Result<SecretUsers> {
-        let modules =
-            self.0.get().ok_or_else(|| Error::internal("secrets was not told of the modules"))?;
+        let modules = self.0.get().ok_or_else(|| {
+            Error::internal("the secrets module was not given the module registry")
+        })?;
         let mut users = SecretUsers::default();
         for module in modules {
             let mut own = module.secret_users(tx, tenant, secret)?;

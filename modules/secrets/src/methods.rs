@@ -32,7 +32,8 @@ use crate::{
 /// Secrets that one tenant, or the cluster itself, has at most.
 pub const SECRETS_MAX: usize = 256;
 
-/// Input of `secrets.set`. It has no `Debug`: `SEC-1`.
+/// Input of `secrets.set`.
+// Must not derive `Debug`, because it holds a secret (`SEC-1`).
 #[derive(Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SetSecret {
@@ -42,11 +43,11 @@ pub struct SetSecret {
     /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
     #[serde(default)]
     pub tenant: String,
-    /// What it holds, as text. This or `base64`. It is never answered.
+    /// The value as text. Set either this or `base64`. It is never returned.
     #[serde(default)]
     #[schemars(extend("writeOnly" = true))]
     pub value: Option<String>,
-    /// What it holds, as bytes.
+    /// The value as base64-encoded bytes.
     #[serde(default)]
     #[schemars(extend("writeOnly" = true))]
     pub base64: Option<String>,
@@ -71,7 +72,7 @@ impl Check for SetSecret {
         let field = if self.base64.is_some() { "base64" } else { "value" };
         match self.content() {
             None if self.value.is_some() == self.base64.is_some() => {
-                problems.add(at, "give one of value and base64");
+                problems.add(at, "set exactly one of value and base64");
             }
             None => problems.add(format!("{at}/base64"), "must be base64, with padding"),
             Some(content) if content.is_empty() => {
@@ -90,14 +91,14 @@ impl Check for SetSecret {
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ListSecrets {
-    /// Only those of this tenant; empty: the cluster's.
+    /// Return only this tenant's resources. An empty string selects cluster-scoped ones.
     #[serde(default)]
     pub tenant: Option<String>,
 }
 
 impl Check for ListSecrets {}
 
-/// Input of the methods on one secret.
+/// Identifies a secret.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "SecretSelector")]
@@ -111,7 +112,7 @@ pub struct OneSecret {
 
 impl Check for OneSecret {}
 
-/// A secret, without what it holds.
+/// A secret's metadata. The value is never returned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SecretRecord {
@@ -121,17 +122,18 @@ pub struct SecretRecord {
     pub name: String,
     /// The owning tenant. Empty for cluster-scoped resources.
     pub tenant: String,
-    /// 1, 2, 3 …
+    /// The version number, starting at 1.
     pub version: u64,
-    /// The version of the cluster's key that it is sealed with; 0: of one that is not known any more.
+    /// The version of the cluster key that encrypts the secret, or 0 if that key is no longer
+    /// known.
     pub key_version: u64,
-    /// How many bytes it holds.
+    /// Size of the value in bytes.
     pub bytes: u64,
-    /// Who uses it.
+    /// The resources that refer to the secret.
     pub used_by: BTreeSet<String>,
-    /// Who set this version.
+    /// The caller who set this version.
     pub set_by: String,
-    /// When its first version was set.
+    /// When the first version was set.
     pub created_at: String,
     /// When this version was set.
     pub set_at: String,
@@ -155,7 +157,7 @@ pub(crate) fn methods(modules: &Arc<Modules>) -> Vec<Method> {
         Method::mutation("secrets", "set", write, move |cx: &MethodContext, tx: &mut Tx, input| {
             set(&of_set, cx, tx, input)
         })
-        .summary("Makes a secret, or a new version of it. What it holds is never answered.")
+        .summary("Create a secret, or a new version of it. The value is never returned.")
         .rest(Verb::Put, "/secrets/{secret}")
         .secret(&["value", "base64"])
         .on(on),
@@ -164,14 +166,14 @@ pub(crate) fn methods(modules: &Arc<Modules>) -> Vec<Method> {
                 list(of_list.clone(), view, input, after)
             }
         })
-        .summary("Lists the secrets, without what they hold.")
+        .summary("List secrets, without their values.")
         .rest(Verb::Get, "/secrets")
         .watched(Watched::Records)
         .on(on),
         Method::query("secrets", "get", read, move |_: &MethodContext, view: &View, input| {
             get(&of_get, view, input)
         })
-        .summary("Shows a secret, without what it holds.")
+        .summary("Get a secret's metadata.")
         .rest(Verb::Get, "/secrets/{secret}")
         .on(on),
         Method::mutation(
@@ -254,9 +256,9 @@ fn set(
 pub(crate) fn too_many(tenant: &str) -> Error {
     let whose =
         if tenant.is_empty() { "the cluster".to_owned() } else { format!("tenant {tenant}") };
-    let detail = format!("{whose} has {SECRETS_MAX} secrets, and no more are kept of it");
+    let detail = format!("{whose} has reached the limit of {SECRETS_MAX} secrets");
     let error = Error::new(Code::QuotaExceeded, detail);
-    error.hint("remove some that nothing refers to: `palisade secret ls` shows who uses each")
+    error.hint("remove unused secrets; `palisade secret ls` shows what uses each one")
 }
 
 fn told(cx: &MethodContext, tx: &mut Tx, kind: &str, row: &SecretRow) {
@@ -303,7 +305,7 @@ fn remove(
         let more = if used.len() > all.len() { " and others" } else { "" };
         let detail = format!("secret {} is used by {}{more}", input.secret, all.join(", "));
         return Err(Error::new(Code::InvalidState, detail)
-            .hint("apply them without it, or remove them, first"));
+            .hint("first update those resources so that they do not use it, or remove them"));
     }
     tx.delete(&SECRETS, &key)?;
     told(cx, tx, "secret.removed", &found.value);

@@ -18,7 +18,7 @@ pub(crate) struct Port(pub Arc<dyn SecretKeys>);
 
 /// That there is no secret of this name, in the words that are said of another tenant's too.
 pub(crate) fn not_found(name: &str) -> Error {
-    Error::not_found("secret", name).hint("`palisade secret ls` shows all")
+    Error::not_found("secret", name).hint("run `palisade secret ls` to list secrets")
 }
 
 /// The keys of this replica.
@@ -27,19 +27,23 @@ pub(crate) fn not_found(name: &str) -> Error {
 /// `UNSUPPORTED` where there are none.
 pub(crate) fn keys(cx: &Context) -> Result<&Arc<dyn SecretKeys>> {
     cx.ports.secret_keys.filled().ok_or_else(|| {
-        Error::new(Code::Unsupported, "this process holds no keys of secrets: ask a replica")
+        Error::new(
+            Code::Unsupported,
+            "this process has no encryption keys for secrets; use a replica",
+        )
     })
 }
 
 /// That nothing can be sealed yet.
 fn no_key(ring: &RingRow) -> Error {
     let waits = if ring.in_state(KeyState::Pending).is_some() {
-        "the cluster's first key of secrets is not on every replica yet"
+        "the cluster's first encryption key for secrets has not reached every replica yet"
     } else {
-        "the cluster has no key of secrets yet: it makes one by itself"
+        "the cluster has no encryption key for secrets yet; it creates one automatically"
     };
     Error::new(Code::Unavailable, waits).hint(
-        "try again in a moment; if it lasts, `palisade doctor` says which replica is waited for",
+        "try again in a moment; if this persists, `palisade doctor` shows which replica is \
+         missing the key",
     )
 }
 
@@ -59,16 +63,16 @@ pub(crate) fn current(tx: &mut Tx) -> Result<String> {
 fn lost(row: &SecretRow) -> Error {
     Error::new(
         Code::InvalidState,
-        format!("secret {} was sealed with a key that this cluster does not have", row.name),
+        format!("secret {} was encrypted with a key that this cluster does not have", row.name),
     )
-    .hint("set it again: `palisade secret set`")
+    .hint("set it again with `palisade secret set`")
 }
 
 fn of_a_module(name: &str) -> Result<()> {
     if is_kept(name) {
         return Ok(());
     }
-    Err(Error::internal(format!("{name:?} is no name under which a module keeps a secret")))
+    Err(Error::internal(format!("{name:?} is not a valid name for a module-owned secret")))
 }
 
 impl Secrets for Port {

@@ -55,7 +55,8 @@ impl SecretRow {
     /// It is no base64.
     pub fn sealed(&self) -> Result<Sealed> {
         let nonce = STANDARD.decode(&self.nonce).map_err(Error::internal)?;
-        let nonce = nonce.try_into().map_err(|_| Error::internal("a nonce has 12 bytes"))?;
+        let nonce =
+            nonce.try_into().map_err(|_| Error::internal("a nonce must be 12 bytes long"))?;
         Ok(Sealed { nonce, data: STANDARD.decode(&self.sealed).map_err(Error::internal)? })
     }
 
@@ -82,22 +83,22 @@ impl SecretRow {
     }
 }
 
-/// Where a key is in its life.
+/// The state of an encryption key.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "SecretKeyState")]
 pub enum KeyState {
-    /// Not every voter holds it yet: nothing is sealed with it.
+    /// Not every voter has the key yet, so it is not in use.
     Pending,
-    /// What is set is sealed with it.
+    /// New secret values are encrypted with this key.
     Current,
-    /// What is sealed with it is being sealed with the current one.
+    /// Secrets are being re-encrypted from this key to the current one.
     Retiring,
-    /// Nothing is sealed with it; replicas remove it.
+    /// No secret uses the key, and replicas delete it.
     Dropped,
-    /// No replica of this cluster has it: what is sealed with it is lost.
+    /// No replica has the key. Secrets encrypted with it are lost.
     Lost,
 }
 

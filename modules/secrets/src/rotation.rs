@@ -39,36 +39,36 @@ const STEP_BYTES_MAX: usize = 256 * 1024;
 /// Steps of one run.
 const STEPS_MAX: usize = 50;
 
-/// A key of the cluster, without the key.
+/// Metadata of a key that encrypts secrets. The key material is never returned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SecretKeyRecord {
-    /// By what its file is known: `pki/secrets-<id>.key`.
+    /// The key ID, which names its file: `pki/secrets-<id>.key`.
     pub id: String,
-    /// 1, 2, 3 …
+    /// The version number, starting at 1.
     pub version: u64,
     /// The current state.
     pub state: KeyState,
-    /// How many secrets are sealed with it.
+    /// Number of secrets encrypted with the key.
     pub secrets: u64,
-    /// The replicas that hold it.
+    /// The replicas that have the key.
     pub held_by: Vec<u64>,
-    /// The voters for which it waits, or that lack it.
+    /// The voters that do not have the key.
     pub lacking: Vec<u64>,
-    /// Who asked for it.
+    /// The caller who requested the key.
     pub by: String,
     /// Creation time.
     pub made_at: String,
 }
 
-/// What a rotation begins with.
+/// The response to starting a key rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "SecretKeyRotation")]
 pub struct RotationRecord {
     /// The version that the next key will have.
     pub version: u64,
-    /// What happens now, in a sentence.
+    /// A description of what happens next.
     pub note: String,
 }
 
@@ -76,13 +76,19 @@ pub(crate) fn methods() -> Vec<Method> {
     let on = |_: &serde_json::Value| Resource::cluster("secret-key", "");
     vec![
         Method::query("secretKeys", "list", "compute:secret-keys:read", list)
-            .summary("Lists the keys that secrets are sealed with, without the keys, and which replicas hold them.")
+            .summary(
+                "List the keys that encrypt secrets, and which replicas have them. Key material \
+                 is not returned.",
+            )
             .rest(Verb::Get, "/secret-keys")
             .list()
             .watched(Watched::Records)
             .on(on),
         Method::mutation("secretKeys", "rotate", "compute:secret-keys:rotate", rotate)
-            .summary("Makes another key, seals all secrets with it, and then drops the old one.")
+            .summary(
+                "Rotate the encryption key: create a new key, re-encrypt all secrets, and drop \
+                 the old key.",
+            )
             .rest(Verb::Post, "/secret-keys/rotate")
             .on(on),
     ]
@@ -127,9 +133,10 @@ fn rotate(cx: &MethodContext, tx: &mut Tx, _: Nothing) -> Result<RotationRecord>
         || ring.in_state(KeyState::Pending).is_some()
         || ring.in_state(KeyState::Retiring).is_some();
     if is_on_its_way {
-        let error = Error::new(Code::Conflict, "a rotation is on its way and has not ended");
+        let error = Error::new(Code::Conflict, "a key rotation is already in progress");
         let error = error.hint(
-            "`palisade secret keys` shows how far it is, `palisade doctor` what it waits for",
+            "`palisade secret keys` shows its progress, and `palisade doctor` shows what it is \
+             waiting for",
         );
         return Err(Error { retryable: false, ..error });
     }
@@ -139,7 +146,8 @@ fn rotate(cx: &MethodContext, tx: &mut Tx, _: Nothing) -> Result<RotationRecord>
     tx.enqueue(KEYS_KIND, RING_KEY)?;
     Ok(RotationRecord {
         version,
-        note: "a key is made; once every voter holds it, all secrets are sealed with it and the old key is dropped"
+        note: "creating a new key; once every voter has it, all secrets are re-encrypted and the \
+             old key is dropped"
             .to_owned(),
     })
 }
@@ -273,7 +281,7 @@ async fn promote(cx: &ReconcileContext, view: &View, pending: &KeyRow) -> Result
 
 /// Asks for another key in place of one that nobody holds (`SEC-9`). Nothing is sealed with it (`SEC-7`).
 async fn give_up(cx: &ReconcileContext, pending: &KeyRow) -> Result<Step> {
-    tracing::warn!(key = pending.id, "no member holds the new key of secrets: another one is made");
+    tracing::warn!(key = pending.id, "no replica has the new encryption key; creating another");
     cx.commit(|tx| {
         let mut ring = tx.get(&RING, &RING_KEY.to_owned())?.unwrap_or_default();
         if ring.in_state(KeyState::Pending) != Some(pending) {
@@ -327,10 +335,10 @@ async fn reseal(
         (None, Some((id, error))) if is_whole => {
             let key = &retiring.id;
             let detail = format!(
-                "secret {id} is not what was sealed with key {key}, which stays: {}",
+                "secret {id} cannot be decrypted with key {key}, so that key is kept: {}",
                 error.detail
             );
-            return Err(Error { detail, ..error }.hint("set it anew, or remove it"));
+            return Err(Error { detail, ..error }.hint("set the secret again, or remove it"));
         }
         (None, None) if is_whole => return drop_key(cx, retiring).await,
         // What was set meanwhile may be before that place.

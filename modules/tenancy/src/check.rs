@@ -87,7 +87,8 @@ fn teardown(view: &View, row: &TenantRow, found: &mut Vec<Finding>) -> Result<()
             "tenancy.teardown-failed",
             Severity::Error,
             format!("tenant {name} cannot be torn down: {}", why.join("; ")),
-            "the replicas' logs have the cause; once it is mended the teardown goes on by itself, within a minute",
+            "check the replicas' logs for the cause; once it is fixed, the teardown resumes \
+             automatically within a minute",
             why.len(),
         ));
     }
@@ -98,12 +99,14 @@ fn teardown(view: &View, row: &TenantRow, found: &mut Vec<Finding>) -> Result<()
             "tenancy.teardown-slow",
             Severity::Warning,
             format!(
-                "tenant {name} has been torn down for {} minutes, and something is left: {}",
+                "the teardown of tenant {name} has been running for {} minutes, and resources \
+                 remain: {}",
                 for_ms / 60_000,
                 named(&left.waiting)
             ),
-            "instances go when their nodes' agents let go of them: start the agents of nodes that are away, or remove \
-             such a node (`palisade node ls`, `palisade node rm --force`)",
+            "instances are removed once their agents confirm that they stopped; start the agents \
+             of disconnected nodes, or remove those nodes (`palisade node ls`, `palisade node rm \
+             --force`)",
             left.waiting.len(),
         ));
     }
@@ -122,8 +125,11 @@ fn sums(view: &View, found: &mut Vec<Finding>) -> Result<()> {
         found.push(finding(
             "tenancy.usage",
             Severity::Error,
-            format!("what tenants take is not the sum of their charges: {}", named(&wrong)),
-            "this is a defect of Palisade: keep a snapshot (`palisade cluster backup`) and report it",
+            format!(
+                "tenant usage does not equal the sum of the recorded charges: {}",
+                named(&wrong)
+            ),
+            "this is a bug in Palisade; take a backup with `palisade cluster backup` and report it",
             wrong.len(),
         ));
     }
@@ -147,9 +153,13 @@ fn strangers(
         found.push(finding(
             "tenancy.unknown",
             Severity::Warning,
-            format!("there are things of tenants that do not exist: {}", named(unknown.iter().copied())),
-            "a replica of an earlier version made them: once all run this one, make those tenants (`palisade tenant \
-             create`), so that their people can change things",
+            format!(
+                "resources belong to tenants that do not exist: {}",
+                named(unknown.iter().copied())
+            ),
+            "a replica of an earlier version created them; once all replicas run this version, \
+             create those tenants with `palisade tenant create` so that their users can make \
+             changes",
             unknown.len(),
         ));
     }
@@ -159,10 +169,10 @@ fn strangers(
             "tenancy.left-over",
             Severity::Warning,
             format!(
-                "there are things of tenants that were torn down: {}",
+                "resources belong to tenants that were deleted: {}",
                 named(dead.iter().copied())
             ),
-            "a replica of an earlier version made them: remove them one by one",
+            "a replica of an earlier version created them; remove them individually",
             dead.len(),
         ));
     }

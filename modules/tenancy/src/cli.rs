@@ -12,25 +12,28 @@ use crate::responses::threads;
 const QUOTAS: [&str; 4] = ["workloads", "instances", "cpu", "memory"];
 
 pub(crate) fn tenant() -> CliGroup {
-    let name = || CliArg::positional("tenant", "Its name");
-    let state = "Only those in this state: active, suspended, deleting or deleted [default: all but deleted]";
+    let name = || CliArg::positional("tenant", "Tenant name");
+    let state = "Show only tenants in this state: active, suspended, deleting or deleted [default: all \
+         but deleted]";
     let list = CliCommand::new("ls", "tenants.list").about("List tenants").alias("list");
-    let show = CliCommand::new("show", "tenants.get").about("Show one tenant").alias("get");
+    let show = CliCommand::new("show", "tenants.get").about("Show a tenant").alias("get");
     let usage = CliCommand::new("usage", "tenants.usage")
-        .about("Show what a tenant takes of its quotas")
+        .about("Show a tenant's quota usage")
         .rows(usage_rows)
         .columns(
             [("QUOTA", "/0"), ("USED", "/1"), ("ALLOWED", "/2"), ("LEFT", "/3")]
                 .map(|(title, pointer)| CliColumn::text(title, pointer)),
         );
     let create = CliCommand::new("create", "tenants.create")
-        .about("Make a tenant")
-        .args([
-            CliArg::positional("name", "Its name, which no tenant ever had").value_name("TENANT")
-        ])
+        .about("Create a tenant")
+        .args([CliArg::positional(
+            "name",
+            "Tenant name; the names of deleted tenants cannot be reused",
+        )
+        .value_name("TENANT")])
         .args(quota_flags());
     let set_quota = CliCommand::new("set-quota", "tenants.update")
-        .about("Change what a tenant may have; quotas that are not named stay")
+        .about("Set a tenant's quotas; quotas that you omit are unchanged")
         .alias("update")
         .args([name()])
         .args(quota_flags())
@@ -44,23 +47,23 @@ pub(crate) fn tenant() -> CliGroup {
         .args([on_or_off("Whether new tenants are isolated")])
         .columns([CliColumn::text("NEW-TENANTS-ISOLATED", "/enabled")]);
     let suspend = CliCommand::new("suspend", "tenants.suspend")
-        .about("Keep a tenant's people from changing anything; its instances go on")
+        .about("Suspend a tenant: its users become read-only, and its instances keep running")
         .args([name(), CliArg::flag("reason", "Why, which they are told").value_name("TEXT")]);
     let resume = CliCommand::new("resume", "tenants.resume")
-        .about("Let a suspended tenant's people change things again")
+        .about("Resume a suspended tenant, so that its users can make changes again")
         .args([name()]);
-    let force = "Also one that has workloads: they are stopped and removed";
+    let force = "Delete the tenant even if it has workloads; they are stopped and removed";
     let teardown = CliWait::new("show", teardown)
         .started("is being deleted")
-        .help("Do not wait until nothing is left of it");
+        .help("Do not wait for the teardown to finish");
     let remove = CliCommand::new("rm", "tenants.remove")
-        .about("Delete a tenant for good, with all that it has")
+        .about("Permanently delete a tenant and all its resources")
         .alias("remove")
         .alias("delete")
         .args([name(), CliArg::switch("force", force)])
         .wait(teardown);
     CliGroup::new("tenant")
-        .about("Who shares the cluster, and what each may have")
+        .about("Manage tenants and quotas")
         .alias("tenants")
         .name_at("/tenant")
         .columns(columns())
@@ -80,7 +83,7 @@ fn on_or_off(help: &'static str) -> CliArg {
     CliArg::positional("enabled", help).value_name("on|off").parser(|text| match text {
         "on" => Ok(true.into()),
         "off" => Ok(false.into()),
-        _ => Err("it must be on or off".to_owned()),
+        _ => Err("must be on or off".to_owned()),
     })
 }
 
@@ -108,16 +111,19 @@ fn quota_flags() -> [CliArg; 4] {
     }
     fn whole(text: &str) -> Result<Value, String> {
         let count = text.parse::<u64>().map(Value::from);
-        count.map_err(|_| "it must be a whole number, or none".to_owned())
+        count.map_err(|_| "must be a whole number, or none".to_owned())
     }
     let count = |field, help| {
         CliArg::flag(field, help).value_name("COUNT").parser(|text| or_none(text, whole))
     };
-    let cpu = "Threads that its instances may ask for, such as 8 or 0.5, or none for no limit";
-    let memory = "Memory that its instances may ask for, such as 32GiB, or none for no limit";
+    let cpu = "Total CPU that its instances can request, such as 8 or 0.5, or none for no limit";
+    let memory = "Total memory that its instances can request, such as 32GiB, or none for no limit";
     [
-        count("quotas/workloads", "Workloads that it may have, or none for no limit"),
-        count("quotas/instances", "Instances that its workloads may want, or none for no limit"),
+        count("quotas/workloads", "Maximum number of workloads, or none for no limit"),
+        count(
+            "quotas/instances",
+            "Maximum total instance count of its workloads, or none for no limit",
+        ),
         CliArg::flag("quotas/cpu", cpu)
             .value_name("THREADS")
             .parser(|text| or_none(text, cpu_quota)),
@@ -137,8 +143,8 @@ fn cpu_quota(text: &str) -> Result<Value, String> {
 
 fn names_a_quota(input: &Value) -> Result<()> {
     input.get("quotas").map(drop).ok_or_else(|| {
-        Error::new(Code::InvalidInput, "no quota is named")
-            .hint("name at least one of --workloads, --instances, --cpu and --memory")
+        Error::new(Code::InvalidInput, "no quota was specified")
+            .hint("specify at least one of --workloads, --instances, --cpu and --memory")
     })
 }
 
@@ -155,7 +161,7 @@ fn teardown(tenant: &Value) -> Progress {
     let name = tenant["name"].as_str().unwrap_or_default();
     Progress::Waiting(match remaining(tenant).as_str() {
         "" => format!("{name} is being torn down"),
-        left => format!("{name} is being torn down, something is left: {left}"),
+        left => format!("{name} is being torn down; remaining: {left}"),
     })
 }
 
@@ -195,7 +201,7 @@ mod tests {
         let of = |left: Value| teardown(&json!({ "name": "acme", "deleted": { "waiting": left } }));
         let waiting = |text: &str| Progress::Waiting(text.to_owned());
         assert_eq!(of(json!([])), waiting("acme is being torn down"));
-        let left = "acme is being torn down, something is left: workloads, nodes";
+        let left = "acme is being torn down; remaining: workloads, nodes";
         assert_eq!(of(json!(["workloads", "nodes"])), waiting(left));
         assert_eq!(teardown(&json!({ "state": "deleted" })), Progress::Done);
     }

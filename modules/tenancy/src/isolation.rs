@@ -38,9 +38,9 @@ pub trait TenantUsers: Send + Sync {
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "TenantIsolation")]
 pub struct Isolation {
-    /// Its processes run as its own unprivileged user, with `no_new_privs`.
+    /// Whether the tenant's processes run as its own unprivileged user, with `no_new_privs`.
     pub enabled: bool,
-    /// That user's id and group id. Absent until isolation is first enabled.
+    /// The user and group ID of that user. Absent until isolation is first enabled.
     pub uid: Option<u32>,
 }
 
@@ -103,7 +103,7 @@ fn next_uid(tx: &mut Tx) -> Result<u32> {
     let mut settings = settings(tx)?;
     let uid = UIDS.start.saturating_add(settings.uids_assigned);
     if !UIDS.contains(&uid) {
-        return Err(Error::new(Code::InvalidState, "all user ids for tenants have been assigned"));
+        return Err(Error::new(Code::InvalidState, "all user IDs for tenants have been assigned"));
     }
     settings.uids_assigned += 1;
     tx.put(&SETTINGS, &SETTINGS_KEY.to_owned(), &settings)?;
@@ -127,7 +127,8 @@ impl TenantUsers for Users {
 pub struct SetIsolation {
     /// The name.
     pub tenant: String,
-    /// Whether its processes run as its own unprivileged user. If not, it can run them as any user, including root.
+    /// Whether the tenant's processes run as its own unprivileged user. If not, they can run as any
+    /// user, including root.
     pub enabled: bool,
 }
 

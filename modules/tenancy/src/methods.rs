@@ -23,21 +23,21 @@ const CPUS_MAX: f64 = 1_000_000_000.0;
 /// Characters of a reason.
 const REASON_MAX: usize = 500;
 
-/// What to change about quotas: a number is the new one, null takes the quota away, and what is absent stays.
+/// Changes to quotas. A number sets a quota, null removes it, and an omitted field is unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "QuotaUpdate")]
 pub struct NewQuotas {
-    /// Workloads.
+    /// Number of workloads.
     #[serde(default, deserialize_with = "said")]
     pub workloads: Option<Option<u64>>,
-    /// Instances, as workloads want them.
+    /// Total desired instance count of all workloads.
     #[serde(default, deserialize_with = "said")]
     pub instances: Option<Option<u64>>,
-    /// Threads that their instances ask for, such as 0.5.
+    /// Total CPU requested by instances, in threads, such as 0.5.
     #[serde(default, deserialize_with = "said")]
     pub cpu: Option<Option<f64>>,
-    /// Bytes of memory that their instances ask for.
+    /// Total memory requested by instances, in bytes.
     #[serde(default, deserialize_with = "said")]
     pub memory: Option<Option<u64>>,
 }
@@ -92,9 +92,9 @@ const RESERVED: [&str; 2] = ["secret", "subscription"];
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct CreateTenant {
-    /// Its name, which no tenant ever had.
+    /// The tenant name. The names of deleted tenants cannot be reused.
     pub name: String,
-    /// What it may have; what is absent: as much as there is.
+    /// The tenant's quotas. An omitted quota is unlimited.
     #[serde(default)]
     pub quotas: NewQuotas,
 }
@@ -118,17 +118,17 @@ impl Check for CreateTenant {
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ListTenants {
-    /// Only this one.
+    /// Return only this tenant.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// Only those in this state; absent: all but those of which nothing is left.
+    /// Return only tenants in this state. Default: all except deleted tenants.
     #[serde(default)]
     pub state: Option<State>,
 }
 
 impl Check for ListTenants {}
 
-/// Input of the methods on one tenant.
+/// Identifies a tenant.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "TenantSelector")]
@@ -145,7 +145,7 @@ impl Check for OneTenant {}
 pub struct UpdateTenant {
     /// The name.
     pub tenant: String,
-    /// What to change about its quotas.
+    /// The quotas to change.
     pub quotas: NewQuotas,
 }
 
@@ -161,7 +161,7 @@ impl Check for UpdateTenant {
 pub struct SuspendTenant {
     /// The name.
     pub tenant: String,
-    /// Why, which its people are told.
+    /// The reason, which is shown to the tenant's users.
     #[serde(default)]
     pub reason: String,
 }
@@ -169,7 +169,8 @@ pub struct SuspendTenant {
 impl Check for SuspendTenant {
     fn check(&self, at: &str, problems: &mut Problems) {
         if self.reason.chars().count() > REASON_MAX || self.reason.chars().any(char::is_control) {
-            let rule = format!("must have at most {REASON_MAX} characters, and none of control");
+            let rule =
+                format!("must have at most {REASON_MAX} characters, and no control characters");
             problems.add(format!("{at}/reason"), rule);
         }
     }
@@ -181,7 +182,7 @@ impl Check for SuspendTenant {
 pub struct RemoveTenant {
     /// The name.
     pub tenant: String,
-    /// Also one that has workloads, which are stopped and removed with it.
+    /// Delete the tenant even if it has workloads. They are stopped and removed.
     #[serde(default)]
     pub force: bool,
 }
@@ -202,46 +203,46 @@ pub(crate) fn methods() -> Vec<Method> {
     let (read, write) = ("compute:tenants:read", "compute:tenants:write");
     vec![
         Method::mutation("tenants", "create", write, create)
-            .summary("Makes a tenant.")
+            .summary("Create a tenant.")
             .rest(Verb::Post, "/tenants")
             .on(move |value| Resource::cluster("tenant", &text(value, "name"))),
         Method::query("tenants", "list", read, list)
-            .summary("Lists the tenants.")
+            .summary("List tenants.")
             .rest(Verb::Get, "/tenants")
             .list()
             .watched(Watched::Records)
             .on(own),
         Method::query("tenants", "get", read, get)
-            .summary("Shows a tenant.")
+            .summary("Get a tenant.")
             .rest(Verb::Get, "/tenants/{tenant}")
             .on(own),
         Method::query("tenants", "usage", read, usage)
-            .summary("Shows what a tenant takes of its quotas, and what is left.")
+            .summary("Get a tenant's quota usage and remaining quota.")
             .rest(Verb::Get, "/tenants/{tenant}/usage")
             .on(own),
         Method::mutation("tenants", "update", write, update)
-            .summary("Changes what a tenant may have; what it has already it keeps.")
+            .summary("Update a tenant's quotas. Existing resources are not affected.")
             .rest(Verb::Patch, "/tenants/{tenant}")
             .on(granted),
         Method::mutation("tenants", "setIsolation", write, isolation::set)
-            .summary("Sets whether a tenant's processes run as its own unprivileged user, from their next start.")
+            .summary("Set whether a tenant's processes run as its own unprivileged user, from their next start.")
             .rest(Verb::Put, "/tenants/{tenant}/isolation")
             .on(granted),
         Method::mutation("tenants", "setDefaultIsolation", write, isolation::set_default)
-            .summary("Sets whether new tenants are isolated. Existing tenants do not change.")
+            .summary("Set whether new tenants are isolated. Existing tenants do not change.")
             .rest(Verb::Put, "/tenant-defaults/isolation")
             .on(|_| Resource::cluster("tenant", "")),
         Method::mutation("tenants", "suspend", write, suspend)
-            .summary("Keeps a tenant's people from changing anything; what it has goes on.")
+            .summary("Suspend a tenant. Its users become read-only, and its workloads keep running.")
             .rest(Verb::Post, "/tenants/{tenant}/suspend")
             .on(granted),
         Method::mutation("tenants", "resume", write, resume)
-            .summary("Lets a suspended tenant's people change things again.")
+            .summary("Resume a suspended tenant, so that its users can make changes again.")
             .rest(Verb::Post, "/tenants/{tenant}/resume")
             .on(granted),
         Method::mutation("tenants", "remove", write, remove)
             .summary(
-                "Deletes a tenant with all that it has. One that has workloads is deleted by force alone.",
+                "Delete a tenant and all its resources. A tenant that has workloads requires force.",
             )
             .rest(Verb::Delete, "/tenants/{tenant}")
             .destructive()
@@ -264,14 +265,19 @@ fn taken(row: &TenantRow) -> Error {
     let name = &row.name;
     let error = match row.state {
         State::Active | State::Suspended => {
-            Error::new(Code::Conflict, format!("there is a tenant {name:?} already"))
-                .hint("choose another name, or change that one: `palisade tenant set-quota`")
+            Error::new(Code::Conflict, format!("tenant {name:?} already exists")).hint(
+                "choose another name, or change the existing tenant with `palisade tenant \
+                     set-quota`",
+            )
         }
         State::Deleting | State::Deleted => Error::new(
             Code::Conflict,
-            format!("the name {name:?} was that of a tenant that was deleted, and is not used again"),
+            format!("the name {name:?} belonged to a deleted tenant and cannot be reused"),
         )
-        .hint("choose another name: events and audit records of the old one bear this one, and would be the new one's"),
+        .hint(
+            "choose another name; the old tenant's events and audit records carry this name, and \
+             a new tenant would inherit them",
+        ),
     };
     // The same request would find the same tenant.
     Error { retryable: false, ..error }
@@ -329,7 +335,7 @@ pub(crate) fn living(
             Code::InvalidState,
             format!("tenant {tenant} was deleted at {} by {}", rfc3339(deleted.at_ms), deleted.by),
         )
-        .hint("a deletion cannot be taken back")),
+        .hint("a deletion cannot be undone")),
     }
 }
 
@@ -396,7 +402,7 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveTenant) -> Result<Tenant
                 input.tenant, used.workloads, used.instances
             ),
         )
-        .hint("remove them first, or delete it with --force: that cannot be taken back"));
+        .hint("remove them first, or delete the tenant with --force, which cannot be undone"));
     }
     let clock = tx.view().clock();
     let deleted = Some(Deletion {

@@ -37,8 +37,8 @@ impl Tenants for Port {
         };
         Err(Error::new(Code::InvalidState, format!("tenant {tenant} is suspended{why}")).hint(
             format!(
-                "what it has goes on, and can be read; a cluster-admin lets its people change it again: \
-                 `palisade tenant resume {tenant}`"
+                "its workloads keep running and can be read; a cluster-admin can allow changes \
+                 again with `palisade tenant resume {tenant}`"
             ),
         ))
     }
@@ -61,13 +61,15 @@ fn known(tx: &mut Tx, tenant: &str) -> Result<TenantRow> {
 
 /// The refusal of a name that is no tenant's, to whoever would look at one or change it.
 pub(crate) fn not_found(tenant: &str) -> Error {
-    Error::not_found("tenant", tenant).hint("`palisade tenant ls` shows all that you may see")
+    Error::not_found("tenant", tenant)
+        .hint("run `palisade tenant ls` to list the tenants that you can see")
 }
 
 /// The same, to whoever would make something in it.
 pub(crate) fn unknown(tenant: &str) -> Error {
     Error::not_found("tenant", tenant).hint(format!(
-        "`palisade tenant ls` shows all that you may see; a cluster-admin makes one: `palisade tenant create {tenant}`"
+        "run `palisade tenant ls` to list the tenants that you can see; a cluster-admin can \
+         create this one with `palisade tenant create {tenant}`"
     ))
 }
 
@@ -75,14 +77,14 @@ fn is_open(row: &TenantRow) -> Result<()> {
     let name = &row.name;
     match row.state {
         State::Active | State::Suspended => Ok(()),
-        State::Deleting => Err(Error::new(
-            Code::InvalidState,
-            format!("tenant {name} is being deleted"),
-        )
-        .hint(format!(
-            "nothing is made in it any more; `palisade tenant show {name}` says what is left of it"
-        ))),
+        State::Deleting => {
+            Err(Error::new(Code::InvalidState, format!("tenant {name} is being deleted")).hint(
+                format!(
+                    "nothing can be created in it; `palisade tenant show {name}` shows what remains"
+                ),
+            ))
+        }
         State::Deleted => Err(Error::new(Code::InvalidState, format!("tenant {name} was deleted"))
-            .hint("its name is not used again: make a tenant of another name")),
+            .hint("its name cannot be reused; create a tenant with another name")),
     }
 }

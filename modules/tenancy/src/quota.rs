@@ -156,7 +156,7 @@ fn check(tenant: &str, quotas: &Quotas, used: Amounts, after: Amounts) -> Result
         }
         let [more, used, allowed] = [after - used, used, allowed].map(kind.shown);
         broken
-            .push(format!("{}: {used} used, {more} more asked for, {allowed} allowed", kind.name));
+            .push(format!("{}: {used} used, {more} more requested, {allowed} allowed", kind.name));
         flags.push(format!("--{} {}", kind.name, flag(&(kind.shown)(after))));
     }
     if broken.is_empty() {
@@ -168,8 +168,8 @@ fn check(tenant: &str, quotas: &Quotas, used: Amounts, after: Amounts) -> Result
         format!("this exceeds {quota} of tenant {tenant}: {}", broken.join("; ")),
     )
     .hint(format!(
-        "ask for less, scale down or remove another workload of the tenant, or have a cluster-admin allow more: \
-         `palisade tenant set-quota {tenant} {}`",
+        "request less, scale down or remove another of the tenant's workloads, or ask a \
+         cluster-admin to raise the quota with `palisade tenant set-quota {tenant} {}`",
         flags.join(" ")
     )))
 }

@@ -6,20 +6,20 @@ use palisade_contract::tenants::Amounts;
 use palisade_state::Table;
 use serde::{Deserialize, Serialize};
 
-/// Where a tenant is in its life.
+/// The state of a tenant.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "TenantState")]
 pub enum State {
-    /// Its people act in it.
+    /// The tenant's users can read and make changes.
     Active,
-    /// Its people only read; what it has goes on.
+    /// The tenant's users are read-only. Its workloads keep running.
     Suspended,
-    /// What it has is being removed.
+    /// The tenant's resources are being removed.
     Deleting,
-    /// Nothing is left of it but its name, which is never used again.
+    /// Only the name remains, and it cannot be reused.
     Deleted,
 }
 

@@ -13,66 +13,66 @@ use crate::{
     records::{Quotas, State, TEARDOWNS, TenantRow},
 };
 
-/// What a tenant may have; absent: as much as there is.
+/// A tenant's quotas. An absent quota is unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct QuotaRecord {
-    /// Workloads.
+    /// Number of workloads.
     pub workloads: Option<u64>,
-    /// Instances, as workloads want them.
+    /// Total desired instance count of all workloads.
     pub instances: Option<u64>,
-    /// Threads that their instances ask for.
+    /// Total CPU requested by instances, in threads.
     pub cpu: Option<f64>,
-    /// Bytes of memory that their instances ask for.
+    /// Total memory requested by instances, in bytes.
     pub memory: Option<u64>,
 }
 
-/// What a tenant takes of it.
+/// A tenant's current usage.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "QuotaUsage")]
 pub struct UsedRecord {
-    /// Workloads.
+    /// Number of workloads.
     pub workloads: u64,
-    /// Instances, as workloads want them.
+    /// Total desired instance count of all workloads.
     pub instances: u64,
-    /// Threads that their instances ask for.
+    /// Total CPU requested by instances, in threads.
     pub cpu: f64,
-    /// Bytes of memory that their instances ask for.
+    /// Total memory requested by instances, in bytes.
     pub memory: u64,
 }
 
-/// Who suspended a tenant.
+/// Details of a tenant's suspension.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "TenantSuspension")]
 pub struct SuspendedRecord {
-    /// When.
+    /// The time at which this happened.
     pub at: String,
-    /// Who.
+    /// The approver.
     pub by: String,
-    /// Why; empty: it was not said.
+    /// The reason. Empty if none was given.
     pub reason: String,
 }
 
-/// Who deleted a tenant.
+/// Details of a tenant's deletion.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "TenantDeletion")]
 pub struct DeletedRecord {
-    /// When.
+    /// The time at which this happened.
     pub at: String,
-    /// Who.
+    /// The approver.
     pub by: String,
-    /// When nothing was left of it; absent: something is.
+    /// When the teardown finished. Absent while resources remain.
     pub teardown_done_at: Option<String>,
-    /// Modules that had something of it left when they were last asked.
+    /// Modules that still had resources of the tenant at the last check.
     pub waiting: Vec<String>,
-    /// What went wrong when they were, by module; shown to those who are bound to no tenant.
+    /// Errors from the last check, by module. Shown only to callers who are not bound to a tenant.
     pub failures: BTreeMap<String, String>,
 }
 
-/// A tenant as REST shows it.
+/// A tenant.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct TenantRecord {
@@ -80,26 +80,26 @@ pub struct TenantRecord {
     pub name: String,
     /// `active`, `suspended`, `deleting` or `deleted`.
     pub state: State,
-    /// What it may have.
+    /// The quotas.
     pub quotas: QuotaRecord,
-    /// What it takes of it.
+    /// The current usage.
     pub used: UsedRecord,
-    /// Whether its processes run as its own unprivileged user.
+    /// Whether the tenant's processes run as its own unprivileged user.
     pub isolation: Isolation,
-    /// While it is suspended.
+    /// Present while the tenant is suspended.
     pub suspended: Option<SuspendedRecord>,
-    /// Once it was deleted.
+    /// Present once the tenant has been deleted.
     pub deleted: Option<DeletedRecord>,
-    /// Who made it.
+    /// The creator.
     pub created_by: String,
-    /// When.
+    /// The time at which this happened.
     pub created_at: String,
-    /// The revision of its record; 0 in the answer to the call that changes it, whose own revision is the answer's. What it
-    /// takes has no part in it.
+    /// The revision of the record, which does not change with usage. It is 0 in the response to a
+    /// call that changes the record; use the revision of the response instead.
     pub revision: u64,
 }
 
-/// What a tenant takes of each quota, and what is left.
+/// A tenant's usage and remaining amount for each quota.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct UsageRecord {
@@ -107,11 +107,12 @@ pub struct UsageRecord {
     pub tenant: String,
     /// The current state.
     pub state: State,
-    /// What it takes.
+    /// The current usage.
     pub used: UsedRecord,
-    /// What it may have.
+    /// The quotas.
     pub quotas: QuotaRecord,
-    /// What it may still ask for; 0 also when it takes more than it may, as after a quota was lowered.
+    /// The remaining quota. It is also 0 when usage exceeds the quota, for example after the quota
+    /// was lowered.
     pub left: QuotaRecord,
 }
 

@@ -51,10 +51,9 @@ impl Modules {
 
     /// All of them, in order.
     pub fn all(&self) -> Result<Vec<Arc<dyn Module>>> {
-        let modules = self
-            .0
-            .get()
-            .ok_or_else(|| Error::internal("the tenancy module was not told of the registry"))?;
+        let modules = self.0.get().ok_or_else(|| {
+            Error::internal("the tenancy module was not given the module registry")
+        })?;
         Ok(modules.iter().filter_map(Weak::upgrade).collect())
     }
 }
@@ -126,7 +125,7 @@ impl Teardown {
                 Err(error) if error.code == Code::Fenced => return Err(error),
                 Err(error) => {
                     let name = module.name();
-                    tracing::warn!(module = name, tenant, %error, "a module cannot let go of a tenant; it is asked again");
+                    tracing::warn!(module = name, tenant, %error, "a module failed to remove a tenant's resources; will retry");
                     let text = error.to_string().chars().take(FAILURE_CHARS_MAX).collect();
                     found.failures.insert(name.to_owned(), text);
                 }
@@ -162,7 +161,7 @@ async fn ask(cx: &ReconcileContext, module: &dyn Module, tenant: &str) -> Result
 /// One step of a module: one that panics has failed, and the others are asked all the same.
 fn step(cx: &Context, module: &dyn Module, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
     catch_unwind(AssertUnwindSafe(|| module.tenant_deleted(cx, tx, tenant)))
-        .unwrap_or_else(|_| Err(Error::internal("it panicked")))
+        .unwrap_or_else(|_| Err(Error::internal("the module panicked")))
 }
 
 /// Keeps how far it is, when that is another than before.

@@ -13,10 +13,10 @@ pub fn is_hidden(machine: &Machine, class: &Class) -> bool {
 #[must_use]
 pub fn misfit(machine: &Machine, class: &Class) -> Option<String> {
     if !class.includes.is_empty() && !class.includes.contains(&machine.name) {
-        return Some("not among placement.includes".to_owned());
+        return Some("not in placement.includes".to_owned());
     }
     if class.excludes.contains(&machine.name) {
-        return Some("among placement.excludes".to_owned());
+        return Some("listed in placement.excludes".to_owned());
     }
     if !machine.tenant.is_empty() && machine.tenant != class.tenant {
         return Some("belongs to another tenant".to_owned());

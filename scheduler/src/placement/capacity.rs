@@ -25,7 +25,7 @@ pub fn fit(
     };
     let mut reasons = Vec::new();
     if machine.allocations() >= ALLOCATIONS_MAX {
-        reasons.push(format!("has {ALLOCATIONS_MAX} instances, the most that a node takes"));
+        reasons.push(format!("has {ALLOCATIONS_MAX} instances, the limit per node"));
     }
     if need.cpu_milli > free.cpu_milli {
         let word = if need.cpu_milli == 1000 { "CPU" } else { "CPUs" };

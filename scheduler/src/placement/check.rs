@@ -12,10 +12,10 @@ use super::{
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Broken {
     /// It names something that its input does not hold.
-    #[error("the plan names {0}, which its input does not hold")]
+    #[error("the plan refers to {0}, which is not in its input")]
     Unknown(String),
     /// A node may not take one of its demands.
-    #[error("node {node} may not take {id}: {reason}")]
+    #[error("node {node} is not eligible for {id}: {reason}")]
     Misplaced {
         /// The node.
         node: String,
@@ -25,7 +25,7 @@ pub enum Broken {
         reason: String,
     },
     /// A node would have given away more than it offers.
-    #[error("node {node} would give away more {what} than it offers")]
+    #[error("node {node} would allocate more {what} than it offers")]
     Overcommitted {
         /// The node.
         node: String,
@@ -33,7 +33,7 @@ pub enum Broken {
         what: &'static str,
     },
     /// A port would be given twice.
-    #[error("port {port} of node {node} would be given twice")]
+    #[error("port {port} of node {node} would be assigned twice")]
     PortTwice {
         /// The node.
         node: String,

@@ -83,7 +83,7 @@ pub fn resources(map: &BTreeMap<String, Value>, at: &str, problems: &mut Problem
         } else {
             let hint = nearest(plugin, std::iter::once(NAME))
                 .map_or_else(String::new, |near| format!("; did you mean {near:?}?"));
-            problems.add(here, format!("no resource plugin of this name; known: {NAME}{hint}"));
+            problems.add(here, format!("unknown resource plugin; known plugins: {NAME}{hint}"));
         }
     }
     request

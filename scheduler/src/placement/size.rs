@@ -15,7 +15,7 @@ pub fn parse_bytes(value: &Value) -> Result<u64, String> {
     match value {
         Value::Number(number) => {
             number.as_u64().filter(|bytes| *bytes <= BYTES_MAX).ok_or_else(|| {
-                format!("must be a whole number of bytes from 0 to {BYTES_MAX}, is {number}")
+                format!("must be a whole number of bytes from 0 to {BYTES_MAX}, got {number}")
             })
         }
         Value::String(text) if text.trim().is_empty() => Ok(0),

@@ -29,7 +29,7 @@ impl Strategy {
                 let known = std::iter::once("auto").chain(LATER);
                 let hint = nearest(other, known)
                     .map_or_else(String::new, |near| format!("; did you mean {near:?}?"));
-                Err(format!("is no strategy; known: \"auto\"{hint}"))
+                Err(format!("unknown strategy; known strategies: \"auto\"{hint}"))
             }
         }
     }

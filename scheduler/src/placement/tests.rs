@@ -99,7 +99,7 @@ fn every_reason_is_told_in_words() {
     );
     let mut excluded = ask("1", 1, 1);
     excluded.class.excludes.push("n".to_owned());
-    assert_eq!(reason(small(), &excluded), "among placement.excludes");
+    assert_eq!(reason(small(), &excluded), "listed in placement.excludes");
     let theirs = Machine { tenant: "acme".to_owned(), ..small() };
     assert_eq!(reason(theirs, &ask("1", 1, 1)), "belongs to another tenant");
     let none = plan("gpu", &[], &[ask("1", 1, 1)]);
@@ -133,7 +133,7 @@ fn an_unknown_included_node_is_named() {
     wants.class.includes.push("nowhere".to_owned());
     let made = plan("default", &[machine("n", 10, 10)], &[wants]);
     let expected =
-        [("n", "not among placement.includes"), ("nowhere", "no such node in pool default")];
+        [("n", "not in placement.includes"), ("nowhere", "no such node in pool default")];
     let expected = expected.map(|(n, r)| Misfit { node: n.to_owned(), reason: r.to_owned() });
     assert_eq!(made.unplaced["1"], expected);
 }

@@ -81,7 +81,12 @@ impl Loop {
             let applied = match context.store.propose(kind.into()).await {
                 Ok(outcome) if outcome.is_applied() => true,
                 Ok(outcome) => {
-                    tracing::warn!(?role, what, ?outcome, "the kernel refused a worker's command");
+                    tracing::warn!(
+                        ?role,
+                        what,
+                        ?outcome,
+                        "the state machine rejected a worker's command"
+                    );
                     false
                 }
                 Err(error) => {

@@ -219,7 +219,7 @@ fn a_migration_that_writes_a_table_of_another_module_is_refused_and_leaves_nothi
     assert_eq!(error.code, Code::InvalidConfig);
     assert_eq!(
         error.detail,
-        "migration test/0001_stray: it writes table stray, which is none of module test",
+        "migration test/0001_stray: it writes table stray, which does not belong to module test",
         "MIG-2"
     );
     assert_eq!((rig.row("a"), rig.ledger()), (None, vec![]));

@@ -58,8 +58,8 @@ fn people_apply_until_a_quota_says_stop_and_go_on_when_there_is_room() {
         assert_eq!(
             refused.detail,
             format!(
-                "this exceeds quotas of tenant {VICTIM}: instances: 4 used, 2 more asked for, 4 allowed; \
-                 cpu: 1.5 used, 2 more asked for, 3 allowed"
+                "this exceeds quotas of tenant {VICTIM}: instances: 4 used, 2 more requested, 4 \
+                 allowed; cpu: 1.5 used, 2 more requested, 3 allowed"
             )
         );
     }

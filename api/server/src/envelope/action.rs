@@ -16,7 +16,7 @@ use palisade_state::command::Idempotency;
 use serde_json::Value;
 
 use super::{Answer, Call, CallOptions, Envelope, Reply, past};
-use crate::propose::{Once, WRITE_BUDGET, commit_once, fields};
+use crate::propose::{Once, WRITE_BUDGET, commit_once, known};
 
 type Run = dyn Fn(MethodContext, Value) -> BoxFuture<'static, Result<Value>> + Send + Sync;
 
@@ -28,20 +28,20 @@ pub(super) fn check_conditions(method: &Method, options: &CallOptions) -> Result
     let writes = matches!(method.handler, Handler::Mutation(_) | Handler::Action(_));
     // ENV-5
     if writes && options.consistency != super::Consistency::Linearizable {
-        let message = "`consistency` and `atRevision` are for reads: a write is always judged by the newest state";
+        let message = "`consistency` and `atRevision` apply only to reads; a write always uses the latest state";
         return Err(Error::invalid(vec![Problem {
             pointer: String::new(),
             message: message.to_owned(),
         }])
-        .hint("leave them out; `If-Match` makes a write depend on a revision"));
+        .hint("omit them; use `If-Match` to make a write conditional on a revision"));
     }
     if options.if_match.is_none() || !matches!(method.handler, Handler::Action(_)) {
         return Ok(());
     }
     let message =
-        "If-Match is not for this method: what it acts on is no record and has no revision";
+        "this method does not support If-Match, because its target is not a record with a revision";
     Err(Error::invalid(vec![Problem { pointer: String::new(), message: message.to_owned() }])
-        .hint("leave the header out; look at `GET /api/compute/cluster` first, and at the answer afterwards"))
+        .hint("omit the header; check `GET /api/compute/cluster` before the call, and the response afterwards"))
 }
 
 impl Envelope {
@@ -96,7 +96,7 @@ impl Envelope {
             Ok(_) => {}
             // Leadership must be movable away from a full disk. Nothing was noted, and nothing is kept.
             Err(error) if error.code == Code::NoSpace => {
-                tracing::warn!(method = %call.route.id, "there is no room to note the key of an action");
+                tracing::warn!(method = %call.route.id, "no space to record the idempotency key of an action");
                 return Ok(None);
             }
             Err(error) => return Err(error),
@@ -140,7 +140,7 @@ impl Envelope {
             Ok(_) => Ok(self.acted(value, false)),
             Err(error) => {
                 let (request_id, error) = (&call.options.request_id, Error::from(error));
-                tracing::error!(%request_id, %error, "an action could not be audited");
+                tracing::error!(%request_id, %error, "failed to write the audit record of an action");
                 Ok(self.acted(value, false))
             }
         }

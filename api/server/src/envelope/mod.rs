@@ -275,9 +275,9 @@ impl Envelope {
             // In the words of every wrong credential.
             return Err(Error::new(
                 Code::Unauthenticated,
-                "the credential is wrong, expired or revoked",
+                "the credential is invalid, expired or revoked",
             )
-            .hint("a cluster-admin sees with `palisade pki revocations` what was revoked"));
+            .hint("a cluster-admin can list revoked keys with `palisade pki revocations`"));
         }
         Ok(())
     }
@@ -393,7 +393,10 @@ impl Envelope {
         for field in call.route.method.secret {
             if let Some(Value::String(text)) = input.to_mut().get_mut(*field) {
                 let secrets = self.context.ports.secrets.filled().ok_or_else(|| {
-                    Error::new(Code::Unsupported, "this process takes no secrets: ask a replica")
+                    Error::new(
+                        Code::Unsupported,
+                        "this process does not accept secrets; use a replica",
+                    )
                 })?;
                 *text = secrets.blind(&call.view, text)?;
             }

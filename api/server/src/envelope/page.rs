@@ -72,7 +72,7 @@ impl Source<'_> {
         if cursor.cluster != self.cluster {
             let theirs: String = cursor.cluster.chars().take(100).collect();
             let why = format!(
-                "is of cluster {theirs}, this is {}: read the list again, without a cursor",
+                "belongs to cluster {theirs}, but this is {}; restart the list without a cursor",
                 self.cluster
             );
             return Err(invalid("cursor", why));
@@ -133,7 +133,8 @@ impl Page {
         if let Some(cursor) = &wanted.cursor
             && cursor.query != wanted.query
         {
-            let why = "is of another list, or of this one with another filter or sort: go on with the same, or begin without a cursor";
+            let why = "belongs to another list, filter or sort order; repeat the original query, or \
+                 restart without a cursor";
             return Err(invalid("cursor", why));
         }
         Ok(wanted)
@@ -145,7 +146,7 @@ impl Page {
             .decode(text)
             .ok()
             .and_then(|bytes| serde_json::from_slice(&bytes).ok())
-            .ok_or_else(|| invalid("cursor", "is not one that a list was answered with"))?;
+            .ok_or_else(|| invalid("cursor", "is not a cursor that a list returned"))?;
         Ok(Some(cursor))
     }
 
@@ -241,7 +242,7 @@ pub(super) fn etag_of(value: &Value) -> Option<u64> {
 pub(super) fn record(value: Value, view: &View, page: &Page) -> Result<Answer> {
     let given = [("filter", &page.filter), ("sort", &page.sort)];
     if let Some((name, _)) = given.into_iter().find(|(_, given)| given.is_some()) {
-        return Err(invalid(name, "is for lists: leave it out"));
+        return Err(invalid(name, "applies only to lists; omit it"));
     }
     let etag = etag_of(&value);
     Ok(Answer {
@@ -295,14 +296,17 @@ fn frame(value: Value, source: &Source<'_>, wanted: &Wanted) -> Result<Value> {
     let mut fields = match value {
         Value::Array(items) => Map::from_iter([("items".to_owned(), Value::Array(items))]),
         Value::Object(fields) => fields,
-        other => return Err(Error::internal(format!("a list method answered {other}"))),
+        other => return Err(Error::internal(format!("a list method returned {other}"))),
     };
     let Some(Value::Array(mut items)) = fields.remove("items") else {
-        return Err(Error::internal("a list method answered no items"));
+        return Err(Error::internal("a list method returned no items"));
     };
     if fields.contains_key("nextCursor") {
         if wanted.is_ordered {
-            return Err(invalid("sort", "this list is in the order of its numbers: leave it out"));
+            return Err(invalid(
+                "sort",
+                "is not supported, because this list is ordered by sequence number; omit it",
+            ));
         }
         items.retain(|item| wanted.takes(item));
     } else {

@@ -10,10 +10,10 @@ pub(super) fn check(method: &Method) -> Result<()> {
     if method.past && matches!(method.handler, Handler::Query(_)) {
         return Ok(());
     }
-    let message = "this method has no past: it is answered for the present alone";
+    let message = "this method does not support reading past state";
     let problem = Problem { pointer: "/at".to_owned(), message: message.to_owned() };
     Err(Error::invalid(vec![problem])
-        .hint("leave it out; /openapi.json has the parameter `at` where there is one"))
+        .hint("omit it; /openapi.json shows which methods have the `at` parameter"))
 }
 
 /// That something is not there, said of the moment that was asked for.

@@ -20,7 +20,7 @@ impl Envelope {
         }
         if let Err(error) = self.record(call.audit(refused.code.as_str()), call.deadline).await {
             let request_id = &call.options.request_id;
-            tracing::warn!(%request_id, %error, "a refused mutation could not be audited");
+            tracing::warn!(%request_id, %error, "failed to write the audit record of a rejected mutation");
         }
     }
 
@@ -31,7 +31,7 @@ impl Envelope {
             Err(error) if error.code == Code::NoSpace => {
                 let (actor, method) = (&call.principal.name, &call.route.id);
                 let request_id = &call.options.request_id;
-                tracing::warn!(%request_id, %actor, %method, %error, "a call could not be audited");
+                tracing::warn!(%request_id, %actor, %method, %error, "failed to write the audit record of a call");
                 Ok(())
             }
             other => other,

@@ -138,10 +138,10 @@ impl Known {
 
     fn no_value(&self, whole: &str) -> String {
         if self.fields.is_empty() {
-            return format!("{whole} is no value: add a dot and the name of what is in it");
+            return format!("{whole} is a map; add a dot and a key");
         }
         let names: Vec<String> = self.fields.keys().map(|name| format!("{whole}.{name}")).collect();
-        format!("{whole} is not a value but has parts: {}", names.join(", "))
+        format!("{whole} is an object; use one of its fields: {}", names.join(", "))
     }
 
     /// Where else a field of this name is.
@@ -163,17 +163,16 @@ impl Known {
         let names: Vec<&str> = self.fields.keys().map(String::as_str).collect();
         let name = path.get(depth).map_or("", String::as_str);
         if name.is_empty() {
-            return format!("{whole:?} lacks a name beside a dot");
+            return format!("{whole:?} has an empty name next to a dot");
         }
         let near = nearest(name, names.iter().copied()).map(str::to_owned);
         match near.or_else(|| self.elsewhere(name, 0)) {
-            _ if names.is_empty() => format!(
-                "no record has a field {whole}: {} has no parts",
-                before.trim_end_matches('.')
-            ),
-            Some(near) => format!("no record has a field {whole}; did you mean {before}{near}?"),
+            _ if names.is_empty() => {
+                format!("unknown field {whole}: {} has no subfields", before.trim_end_matches('.'))
+            }
+            Some(near) => format!("unknown field {whole}; did you mean {before}{near}?"),
             None => {
-                format!("no record has a field {whole}; there are {before}{{{}}}", names.join(", "))
+                format!("unknown field {whole}; known fields: {before}{{{}}}", names.join(", "))
             }
         }
     }
@@ -191,7 +190,8 @@ impl Known {
             return if is_equality {
                 Ok(())
             } else {
-                Err("null is compared by = and != only; put it in quotes for the text".to_owned())
+                Err("null can only be compared with = and !=; quote it to match the string"
+                    .to_owned())
             };
         }
         if self.anything {
@@ -201,7 +201,7 @@ impl Known {
             return if self.is_text {
                 Ok(())
             } else {
-                Err(format!("{field} is no text: ~ looks for a part of one"))
+                Err(format!("{field} is not a string, and ~ matches substrings"))
             };
         }
         let is_number = self.is_number && value.number().is_some();
@@ -214,15 +214,15 @@ impl Known {
             let what = match (self.is_number, self.is_flag) {
                 (true, _) => "a number",
                 (_, true) if is_equality => "true or false",
-                _ => "true or false, which are compared by = and !=",
+                _ => "true or false, which can only be compared with = and !=",
             };
-            return Err(format!("{field} is {what}; {:?} is not", value.text));
+            return Err(format!("{field} must be {what}, got {:?}", value.text));
         }
         if is_equality && !self.other_words && !self.words.contains(&value.text) {
             let words: Vec<&str> = self.words.iter().map(String::as_str).collect();
             let near = nearest(&value.text, words.iter().copied());
             let near = near.map(|near| format!("; did you mean {near}?")).unwrap_or_default();
-            return Err(format!("{field} is one of {}{near}", words.join(", ")));
+            return Err(format!("{field} must be one of {}{near}", words.join(", ")));
         }
         Ok(())
     }

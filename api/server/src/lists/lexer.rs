@@ -102,7 +102,10 @@ pub(super) fn lex(text: &str) -> Result<Vec<Token>, Fault> {
             '"' | '\'' => Lexeme::Quoted(lexer.quoted(letter)?),
             letter if is_word(letter) => lexer.word()?,
             letter => {
-                return fault(at, format!("{letter:?} has no meaning here: put texts in quotes"));
+                return fault(
+                    at,
+                    format!("unexpected character {letter:?}; put strings in quotes"),
+                );
             }
         };
         tokens.push(Token { at, is });
@@ -134,7 +137,7 @@ impl Lexer {
             (Some('<'), false) => Op::Less,
             (Some('>'), false) => Op::Greater,
             (Some('~'), false) => Op::Contains,
-            _ => return fault(at, "is no comparison; there are = != < <= > >= ~ and in (…)"),
+            _ => return fault(at, "unknown operator; use = != < <= > >= ~ or in (…)"),
         };
         self.next += usize::from(with_equal);
         Ok(Lexeme::Op(op))
@@ -154,7 +157,7 @@ impl Lexer {
                         self.next += 1;
                     }
                     _ => {
-                        return fault(self.next, format!("\\ stands before \\ or {quote} only"));
+                        return fault(self.next, format!("\\ can only escape \\ or {quote}"));
                     }
                 },
                 letter => text.push(letter),

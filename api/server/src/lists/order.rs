@@ -41,11 +41,12 @@ impl Order {
             let path = match lex(name).as_deref() {
                 Ok([token]) => match &token.is {
                     Lexeme::Word { path, .. } => path.clone(),
-                    _ => return Err(format!("{part:?} is no field")),
+                    _ => return Err(format!("{part:?} is not a field")),
                 },
                 _ => {
                     return Err(format!(
-                        "{part:?} is no field: fields, separated by commas, a - before what descends"
+                        "{part:?} is not a field; separate fields with commas, and prefix a field \
+                         with - for descending order"
                     ));
                 }
             };
@@ -53,7 +54,7 @@ impl Order {
             fields.push(By { path, descending });
         }
         if fields.len() > ORDER_FIELDS_MAX {
-            return Err(format!("orders by more than {ORDER_FIELDS_MAX} fields"));
+            return Err(format!("sorts by more than {ORDER_FIELDS_MAX} fields"));
         }
         Ok(Self { fields })
     }

@@ -28,7 +28,7 @@ pub(super) fn parse(tokens: Vec<Token>, letters: usize, known: &Known) -> Result
     match parser.tokens.next() {
         None => Ok(expression),
         Some(Token { at, is }) => {
-            fault(at, format!("{is} is too much here: conditions are joined by and, or"))
+            fault(at, format!("unexpected {is}; join conditions with `and` or `or`"))
         }
     }
 }
@@ -61,10 +61,10 @@ impl Parser<'_> {
     /// `LIST-2`: the only place that goes deeper.
     fn one(&mut self, depth: usize) -> Result<Expr, Fault> {
         let Some(Token { at, is }) = self.tokens.next() else {
-            return fault(self.end, "a condition is missing, such as name = web");
+            return fault(self.end, "expected a condition, such as name = web");
         };
         if depth > DEPTH_MAX {
-            return fault(at, format!("more than {DEPTH_MAX} within each other"));
+            return fault(at, format!("nested more than {DEPTH_MAX} levels deep"));
         }
         match is {
             Lexeme::Open => {
@@ -72,7 +72,7 @@ impl Parser<'_> {
                 match self.tokens.next() {
                     Some(Token { is: Lexeme::Close, .. }) => Ok(inner),
                     Some(Token { at, is }) => {
-                        fault(at, format!("expected ) or and, or; found {is}"))
+                        fault(at, format!("expected `)`, `and` or `or`, found {is}"))
                     }
                     None => fault(self.end, format!("the ( at character {at} is not closed")),
                 }
@@ -86,7 +86,7 @@ impl Parser<'_> {
     fn test(&mut self, at: usize, text: &str, path: Vec<String>) -> Result<Expr, Fault> {
         let field = self.known.find(&path).or_else(|what| fault(at, what))?;
         let Some(token) = self.tokens.next() else {
-            return fault(self.end, format!("{text} is compared with nothing: add = VALUE"));
+            return fault(self.end, format!("{text} has no comparison; add = VALUE"));
         };
         let is_negated = is_word(&token.is, "not");
         let (op, values) = match token.is {
@@ -94,7 +94,7 @@ impl Parser<'_> {
             ref lexeme if is_word(lexeme, "in") => (Op::Equal, self.values()?),
             _ if is_negated && self.takes("in") => (Op::NotEqual, self.values()?),
             other => {
-                let what = format!("expected = != < <= > >= ~ or in behind {text}, found {other}");
+                let what = format!("expected = != < <= > >= ~ or in after {text}, found {other}");
                 return fault(token.at, what);
             }
         };
@@ -113,10 +113,8 @@ impl Parser<'_> {
             Some(Token { at, is: Lexeme::Word { text, .. } }) => {
                 Ok((at, Literal { text, is_quoted: false }))
             }
-            Some(Token { at, is }) => {
-                fault(at, format!("expected a value behind {op}, found {is}"))
-            }
-            None => fault(self.end, format!("a value is missing behind {op}")),
+            Some(Token { at, is }) => fault(at, format!("expected a value after {op}, found {is}")),
+            None => fault(self.end, format!("expected a value after {op}")),
         }
     }
 
@@ -124,9 +122,9 @@ impl Parser<'_> {
         match self.tokens.next() {
             Some(Token { is: Lexeme::Open, .. }) => {}
             Some(Token { at, is }) => {
-                return fault(at, format!("expected ( behind in, found {is}"));
+                return fault(at, format!("expected ( after in, found {is}"));
             }
-            None => return fault(self.end, "expected ( behind in"),
+            None => return fault(self.end, "expected ( after in"),
         }
         let mut values = vec![self.value(Op::Equal)?];
         loop {
@@ -134,7 +132,7 @@ impl Parser<'_> {
                 Some(Token { is: Lexeme::Comma, .. }) => values.push(self.value(Op::Equal)?),
                 Some(Token { is: Lexeme::Close, .. }) => return Ok(values),
                 Some(Token { at, is }) => return fault(at, format!("expected , or ), found {is}")),
-                None => return fault(self.end, "the list behind in is not closed by )"),
+                None => return fault(self.end, "the list after in has no closing )"),
             }
         }
     }

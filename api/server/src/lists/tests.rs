@@ -74,24 +74,21 @@ fn conditions_say_what_they_mean() {
 #[test]
 fn what_is_wrong_is_told_with_its_place() {
     let told = |filter: &str| Filter::read(filter, &Known::anything()).unwrap_err();
-    assert_eq!(told(""), "character 1: a condition is missing, such as name = web");
-    assert_eq!(told("name"), "character 5: name is compared with nothing: add = VALUE");
-    assert_eq!(told("name ="), "character 7: a value is missing behind =");
+    assert_eq!(told(""), "character 1: expected a condition, such as name = web");
+    assert_eq!(told("name"), "character 5: name has no comparison; add = VALUE");
+    assert_eq!(told("name ="), "character 7: expected a value after =");
     assert_eq!(told("name = 'web"), "character 8: the ' here is not closed");
     assert_eq!(told("(name = web"), "character 12: the ( at character 1 is not closed");
     assert_eq!(
         told("name = web count = 3"),
-        "character 12: count is too much here: conditions are joined by and, or"
+        "unexpected character 12: count; join conditions with `and` or `or`"
     );
-    assert_eq!(
-        told("name ! web"),
-        "character 6: is no comparison; there are = != < <= > >= ~ and in (…)"
-    );
-    assert_eq!(told("name = a;"), "character 9: ';' has no meaning here: put texts in quotes");
-    assert_eq!(told("name in web"), "character 9: expected ( behind in, found web");
+    assert_eq!(told("name ! web"), "character 6: unknown operator; use = != < <= > >= ~ or in (…)");
+    assert_eq!(told("name = a;"), "unexpected character character 9: ';'; put strings in quotes");
+    assert_eq!(told("name in web"), "character 9: expected ( after in, found web");
     assert_eq!(
         told("name < null"),
-        "character 8: null is compared by = and != only; put it in quotes for the text"
+        "character 8: null can only be compared with = and !=; quote it to match the string"
     );
     let long = format!("name = {}", "x".repeat(1_000));
     assert_eq!(told(&long), "is longer than 1000 characters");
@@ -102,7 +99,7 @@ fn depth_is_bounded_and_length_is_not_depth() {
     let nested = |deep: usize| format!("{}a = 1{}", "(".repeat(deep), ")".repeat(deep));
     let read = |filter: &str| Filter::read(filter, &Known::anything());
     assert!(read(&nested(DEPTH_MAX)).is_ok());
-    assert!(read(&nested(DEPTH_MAX + 1)).unwrap_err().contains("within each other"), "LIST-2");
+    assert!(read(&nested(DEPTH_MAX + 1)).unwrap_err().contains("levels deep"), "LIST-2");
     assert!(read(&"not ".repeat(DEPTH_MAX + 1).to_string()).is_err());
     let wide = vec!["a = 1"; 100].join(" or ");
     assert!(read(&wide).is_ok());
@@ -181,7 +178,7 @@ proptest! {
         match read {
             Ok(filter) => prop_assert_eq!(filter.expression, expression, "{}", text),
             Err(why) => prop_assert!(
-                why.contains("null is compared") || why.contains("longer than") || why.contains("within each other"),
+                why.contains("null can only be compared") || why.contains("longer than") || why.contains("levels deep"),
                 "{}: {}", text, why
             ),
         }
@@ -296,18 +293,18 @@ mod known {
     fn what_no_record_can_have_is_refused_with_what_is_near() {
         assert_eq!(
             refused("staus.phase = ready"),
-            "character 1: no record has a field staus.phase; did you mean status?"
+            "character 1: unknown field staus.phase; did you mean status?"
         );
         assert_eq!(
             refused("status.phse = ready"),
-            "character 1: no record has a field status.phse; did you mean status.phase?"
+            "character 1: unknown field status.phse; did you mean status.phase?"
         );
         assert!(refused("status = ready").contains("has parts: status.isUp, status.phase"));
         assert_eq!(
             refused("phase = ready"),
-            "character 1: no record has a field phase; did you mean parts.phase?"
+            "character 1: unknown field phase; did you mean parts.phase?"
         );
-        assert!(refused("labels. = 1").contains("lacks a name"));
+        assert!(refused("labels. = 1").contains("has an empty name"));
         assert!(refused("labels = x").contains("add a dot"));
         assert!(refused("id.x = 1").contains("id has no parts"));
         let phase = refused("id = a and status.phase = raedy");
@@ -317,8 +314,8 @@ mod known {
             refused("status.restarts > many"),
             "character 19: status.restarts is a number; \"many\" is not"
         );
-        assert!(refused("parts.isUp > false").contains("compared by = and !="));
-        assert!(refused("status.restarts ~ 1").contains("is no text"));
+        assert!(refused("parts.isUp > false").contains("compared with = and !="));
+        assert!(refused("status.restarts ~ 1").contains("is not a string"));
         assert!(Order::read("staus", &of_nodes()).is_err());
     }
 }

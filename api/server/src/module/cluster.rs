@@ -10,7 +10,7 @@ use palisade_state::{
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// One member of the cluster.
+/// A replica that is a member of the cluster.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ClusterMember")]
@@ -23,17 +23,17 @@ pub(super) struct Member {
     matched_index: Option<u64>,
     lag: Option<u64>,
     last_ack_ms: Option<u64>,
-    /// It takes no leadership, no leases and no agents.
+    /// Whether the replica is drained: it takes no leadership, leases or agents.
     drained: bool,
-    /// How far it is with joining, while it does not vote; the leader alone knows.
+    /// Join progress of a replica that is not yet a voter. Only the leader reports it.
     phase: Option<String>,
-    /// The release that it runs, as it last reported.
+    /// The release that the replica last reported.
     version: Option<String>,
-    /// The newest format that it reads, as it last reported.
+    /// The newest data format that the replica last reported it can read.
     format_max: Option<u32>,
 }
 
-/// What the answering replica knows of its cluster.
+/// The cluster status as seen by the responding replica.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ClusterStatus")]
@@ -41,7 +41,7 @@ pub(super) struct Status {
     cluster: String,
     lineage: String,
     epoch: u64,
-    /// The answering replica.
+    /// The responding replica.
     replica: u64,
     leader: Option<u64>,
     term: u64,
@@ -52,19 +52,20 @@ pub(super) struct Status {
     state: String,
     members: Vec<Member>,
     fault: Option<String>,
-    /// The format in which the log is written: every member reads it.
+    /// The format in which the Raft log is written. Every member can read it.
     format: u32,
-    /// What an operator should know of the answering replica although it serves.
+    /// Warnings about the responding replica that do not stop it from serving.
     warnings: Vec<String>,
-    /// What the answering replica's disk lacks, if it is nearly full: it takes no writes while it leads.
+    /// Present if the responding replica's disk is nearly full. Writes are rejected while it is the
+    /// leader.
     no_space: Option<Shortage>,
-    /// Who may join and has not come yet.
+    /// Replicas that are enrolled but have not joined yet.
     pending: Vec<Pending>,
-    /// A change of the members that is not over: it waits for those of them that do not answer.
+    /// A membership change in progress, which waits for unresponsive members.
     change: Option<VoterChange>,
 }
 
-/// A disk on which less is free than must be.
+/// A disk with less free space than required.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "DiskShortage")]
@@ -74,7 +75,7 @@ pub(super) struct Shortage {
     needed_bytes: u64,
 }
 
-/// A replica that may join and has not come yet.
+/// A replica that is enrolled but has not joined yet.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "PendingReplica")]
@@ -82,19 +83,19 @@ pub(super) struct Pending {
     id: u64,
     peer_addr: String,
     api_addr: String,
-    /// The member whose place it takes.
+    /// The member that it replaces.
     replaces: Option<u64>,
-    /// Milliseconds since it was enrolled, on the cluster's clock.
+    /// Milliseconds since enrolment, by the cluster clock.
     for_ms: u64,
 }
 
-/// A change of the voters that is not over.
+/// A change of voters that is in progress.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct VoterChange {
-    /// Who votes until it is over; empty when that is decided.
+    /// The voters before the change. Empty once the change is committed.
     from: Vec<u64>,
-    /// Who votes then.
+    /// The voters after the change.
     to: Vec<u64>,
 }
 
@@ -152,7 +153,7 @@ pub(super) fn status(status: ClusterStatus) -> Status {
     }
 }
 
-/// How many shards a replica's worker holds in a role.
+/// The number of shards that a replica's worker holds in a role.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ShardOwner")]
@@ -163,15 +164,15 @@ pub(super) struct Owner {
     shards: u64,
 }
 
-/// Who holds which leases.
+/// The owners of shards and other leases.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ShardAssignments")]
 pub(super) struct Shards {
-    /// How many there are in each role.
+    /// Number of shards in each role.
     total: u64,
     owners: Vec<Owner>,
-    /// The owner of each shard of the controllers, by number; null: nobody.
+    /// The owner of each controller shard, by shard number. Null if the shard has no owner.
     controllers: Vec<Option<String>>,
     /// Other leases and their owners.
     singletons: BTreeMap<String, String>,

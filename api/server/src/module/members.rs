@@ -22,13 +22,14 @@ pub(super) const CLUSTER_WRITE: &str = "compute:cluster:write";
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct AddReplica {
-    /// A certificate signing request in PEM, made where the key stays. The same key gets the same id.
+    /// A PEM certificate signing request, created on the machine that keeps the key. The same key
+    /// always gets the same replica ID.
     csr: String,
-    /// Where its peers will reach it, `host:port`.
+    /// The `host:port` at which other replicas reach the new replica.
     peer_addr: String,
-    /// Where operators and agents will reach it, `host:port`.
+    /// The `host:port` at which clients and agents reach the new replica.
     api_addr: String,
-    /// The member whose place it takes once it votes.
+    /// The member to replace once the new replica is a voter.
     #[serde(default)]
     replace: Option<u64>,
 }
@@ -51,7 +52,7 @@ impl Check for AddReplica {
     }
 }
 
-/// A member as a replica that joins must know it.
+/// A member's ID and addresses, as needed by a joining replica.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ReplicaPeer")]
@@ -61,17 +62,17 @@ struct Neighbour {
     api_addr: String,
 }
 
-/// What a replica that joins needs; no secret is among it.
+/// What a new replica needs in order to join. It contains no secrets.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AddedReplica")]
 struct Added {
-    /// Its id: it never had one before, and nobody will have this one again.
+    /// The new replica ID. IDs are never reused.
     id: u64,
     cluster: String,
     lineage: String,
     epoch: u64,
-    /// Its certificate, followed by the CA's. Empty on a dry run.
+    /// The replica's certificate, followed by the CA certificate. Empty on a dry run.
     cert_pem: String,
     ca_pem: String,
     members: Vec<Neighbour>,
@@ -81,7 +82,7 @@ struct Added {
 /// No replica has the id 0, and absent is another thing.
 fn check_id(id: Option<u64>, at: String, problems: &mut Problems) {
     if id == Some(0) {
-        problems.add(at, "must be a replica's id, which is at least 1");
+        problems.add(at, "must be a replica ID, which is at least 1");
     }
 }
 
@@ -91,7 +92,7 @@ fn check_id(id: Option<u64>, at: String, problems: &mut Problems) {
 struct RemoveReplica {
     /// The unique ID.
     replica: u64,
-    /// Also when that puts the quorum at risk.
+    /// Remove the replica even if that puts the quorum at risk.
     #[serde(default)]
     force: bool,
 }
@@ -105,10 +106,10 @@ impl Check for RemoveReplica {}
 struct SetAddress {
     /// The unique ID.
     replica: u64,
-    /// Where its peers reach it, `host:port`; absent: as it is.
+    /// The `host:port` at which other replicas reach the replica. Unchanged if absent.
     #[serde(default)]
     peer_addr: Option<String>,
-    /// Where operators and agents reach it, `host:port`; absent: as it is.
+    /// The `host:port` at which clients and agents reach the replica. Unchanged if absent.
     #[serde(default)]
     api_addr: Option<String>,
 }
@@ -122,7 +123,7 @@ impl Check for SetAddress {
             check_address(address, format!("{at}/apiAddr"), problems);
         }
         if self.peer_addr.is_none() && self.api_addr.is_none() {
-            problems.add(at, "peerAddr or apiAddr must be given");
+            problems.add(at, "set peerAddr, apiAddr or both");
         }
     }
 }
@@ -131,7 +132,7 @@ impl Check for SetAddress {
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct TransferLeader {
-    /// The voter that is to lead; absent: whoever answers and is least behind.
+    /// The voter to make leader. Default: the responsive voter with the least lag.
     #[serde(default)]
     to: Option<u64>,
 }
@@ -149,21 +150,21 @@ impl Check for TransferLeader {
 struct Drain {
     /// The unique ID.
     replica: u64,
-    /// Lets it have leadership, leases and agents again.
+    /// Undo the drain, so that the replica takes leadership, leases and agents again.
     #[serde(default)]
     undo: bool,
 }
 
 impl Check for Drain {}
 
-/// What was done.
+/// The result of a membership operation.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "MembershipResult")]
 struct Done {
-    /// The replica that it was about; of a transfer, the new leader.
+    /// The affected replica. For a leadership transfer, the new leader.
     replica: u64,
-    /// What was done, or what it means, in a sentence.
+    /// A description of the result.
     note: String,
 }
 
@@ -235,7 +236,9 @@ pub(super) fn methods(attached: &Arc<OnceLock<Attached>>) -> Vec<Method> {
         Method::action("cluster", "addReplica", CLUSTER_WRITE, move |cx, input: AddReplica| {
             Box::pin(add(cx, attached.clone(), input))
         })
-        .summary("Enrols a replica: it gets an id and a certificate, and may join with them.")
+        .summary(
+            "Enrol a replica: assign it an ID and issue the certificate that it needs to join.",
+        )
         .rest(Verb::Post, "/cluster/replicas")
         .on(|_| Resource::cluster("replica", "")),
         Method::action(
@@ -249,7 +252,7 @@ pub(super) fn methods(attached: &Arc<OnceLock<Attached>>) -> Vec<Method> {
                 )
             },
         )
-        .summary("Takes a replica out of the cluster for good.")
+        .summary("Permanently remove a replica from the cluster.")
         .rest(Verb::Delete, "/cluster/replicas/{replica}")
         .destructive()
         .on(on_replica),
@@ -260,7 +263,7 @@ pub(super) fn methods(attached: &Arc<OnceLock<Attached>>) -> Vec<Method> {
             let to = MemberChange::SetAddress { replica, peer_addr, api_addr };
             Box::pin(async move { done(change(cx, to).await) })
         })
-        .summary("Notes where a replica is reached now.")
+        .summary("Update a replica's addresses.")
         .rest(Verb::Put, "/cluster/replicas/{replica}/address")
         .on(on_replica),
         Method::action(
@@ -272,14 +275,14 @@ pub(super) fn methods(attached: &Arc<OnceLock<Attached>>) -> Vec<Method> {
                 Box::pin(async move { done(change(cx, MemberChange::TransferLeader { to }).await) })
             },
         )
-        .summary("Lets another replica lead.")
+        .summary("Transfer leadership to another replica.")
         .rest(Verb::Post, "/cluster/transfer-leader")
         .on(|_| Resource::cluster("cluster", "")),
         Method::action("cluster", "drain", CLUSTER_WRITE, move |cx, input: Drain| {
             let Drain { replica, undo } = input;
             Box::pin(async move { done(change(cx, MemberChange::Drain { replica, undo }).await) })
         })
-        .summary("Takes leadership, leases and agents from a replica, or lets it have them again.")
+        .summary("Drain a replica of leadership, leases and agents, or undo a drain.")
         .rest(Verb::Post, "/cluster/replicas/{replica}/drain")
         .on(on_replica),
     ]

@@ -68,19 +68,20 @@ impl ServerModule {
     }
 }
 
-/// What a client needs to trust this cluster.
+/// The CA certificates and pins that a client needs to trust this cluster.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "TrustBundle")]
 struct Trust {
     lineage: String,
     cluster: String,
-    /// `sha256/<base64>` of the CA's key; of both while it is being replaced, the issuing one's first.
+    /// Pins of the CA key, as `sha256/<base64>`. During a rotation there are two, the issuing CA's
+    /// first.
     pins: Vec<String>,
     ca_pem: String,
 }
 
-/// The program that answers.
+/// The version of the responding replica.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ServerVersion")]
@@ -98,12 +99,12 @@ fn of_tenant(kind: &'static str) -> impl Fn(&Value) -> Resource + Send + Sync + 
     }
 }
 
-/// All findings.
+/// The findings of all health checks.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "DoctorReport")]
 struct Report {
-    /// No finding is an error.
+    /// Whether no finding has the severity `error`.
     ok: bool,
     findings: Vec<Finding>,
 }
@@ -114,7 +115,7 @@ fn findings(attached: &Attached, cx: &Context, view: &View) -> Report {
         let checked =
             std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| module.self_check(cx, view)));
         match checked.map_or_else(
-            |_| Err("it panicked".to_owned()),
+            |_| Err("the module panicked".to_owned()),
             |found| found.map_err(|error| error.to_string()),
         ) {
             Ok(found) => findings.extend(found),
@@ -122,7 +123,7 @@ fn findings(attached: &Attached, cx: &Context, view: &View) -> Report {
                 check: format!("module.{}", module.name()),
                 severity: Severity::Error,
                 message: format!("the module's self-check failed: {error}"),
-                fix: "look at the replica's log; what the module holds may be damaged".to_owned(),
+                fix: "check the replica's log; the module's data may be corrupt".to_owned(),
                 count: None,
             }),
         }
@@ -140,11 +141,12 @@ fn forgotten_early((known, early): (usize, u64)) -> Option<Finding> {
         check: "idempotency.forgotten-early".to_owned(),
         severity: Severity::Warning,
         message: format!(
-            "{early} idempotency keys were forgotten before their 24 hours were over, because more than \
-             {IDEMPOTENCY_MAX} were in use: a request that is repeated under one of them is applied again"
+            "{early} idempotency keys were evicted before their 24 hours were over, because more \
+             than {IDEMPOTENCY_MAX} were in use; a request retried with one of them will be \
+             applied again"
         ),
-        fix: "repeat a request within minutes and not hours of the first try; more than 11 writes a second, \
-              day and night, leave no room for 24 hours of keys"
+        fix: "retry requests within minutes rather than hours; above a sustained 11 writes per \
+             second, keys cannot be kept for 24 hours"
             .to_owned(),
         count: Some(early),
     })
@@ -176,19 +178,19 @@ impl Module for ServerModule {
         methods.extend(self.system_methods());
         methods.extend([
             Method::read("events", "list", EVENTS_READ, events)
-                .summary("Events in commit order.")
+                .summary("List events in commit order.")
                 .rest(Verb::Get, "/events")
                 .list()
                 .watched(Watched::Numbered(View::last_event))
                 .on(of_tenant("event")),
             Method::read("audit", "list", AUDIT_READ, audit)
-                .summary("Records of the audit chain in order.")
+                .summary("List audit records in order.")
                 .rest(Verb::Get, "/audit")
                 .list()
                 .watched(Watched::Numbered(View::last_audit))
                 .on(of_tenant("audit")),
             Method::query("audit", "verify", AUDIT_READ, verify)
-                .summary("Checks the audit chain as far as this replica keeps it.")
+                .summary("Verify the part of the audit chain that this replica retains.")
                 .rest(Verb::Get, "/audit/verify")
                 .on(|_| Resource::cluster("audit", "")),
         ]);
@@ -206,12 +208,12 @@ impl Module for ServerModule {
             count: None,
         };
         if let Some(fault) = status.fault {
-            let message = format!("replica {} does not serve: {fault}", status.replica);
+            let message = format!("replica {} is not serving: {fault}", status.replica);
             found.push(finding(
                 "cluster.fault",
                 Severity::Error,
                 message,
-                "look at its log, mend the cause and restart it",
+                "check its log, fix the cause and restart it",
             ));
         }
         for warning in status.warnings {
@@ -219,31 +221,33 @@ impl Module for ServerModule {
                 "cluster.replica",
                 Severity::Warning,
                 format!("replica {}: {warning}", status.replica),
-                "docs/internals/storage.md says what each means; the replica serves all the same",
+                "docs/internals/storage.md explains each warning; the replica is still serving",
             ));
         }
         if let Some(short) = status.no_space {
             found.push(finding(
                 "cluster.no-space",
                 Severity::Error,
-                format!("{short}: while it leads every write is refused"),
-                "make room on that disk: writes go on by themselves; reads and `palisade cluster backup` work meanwhile",
+                format!("{short}; all writes are rejected while it is the leader"),
+                "free up space on that disk, and writes resume automatically; reads and `palisade \
+                 cluster backup` still work",
             ));
         }
         if let Err(broken) = view.verify_audit() {
-            let fix = "compare with an exported chain; do not trust records from there on";
+            let fix =
+                "compare with an exported audit chain; do not trust records from that point on";
             found.push(finding("audit.broken", Severity::Error, broken.to_string(), fix));
         }
         found.extend(self.attached.get().and_then(|attached| attached.undeclared.clone()));
         found.extend(forgotten_early(view.idempotency_keys()));
         let silent = status.members.iter().filter(|m| m.last_ack_ms.is_some_and(|ms| ms > 10_000));
         for member in silent {
-            let message = format!("replica {} ({}) does not answer", member.id, member.peer_addr);
+            let message = format!("replica {} ({}) is not responding", member.id, member.peer_addr);
             found.push(finding(
                 "cluster.member-silent",
                 Severity::Warning,
                 message,
-                "start it, or mend the network between the replicas",
+                "start it, or fix the network between the replicas",
             ));
         }
         let live = self.attached.get().and_then(|attached| attached.live.clone());
@@ -255,7 +259,7 @@ impl Module for ServerModule {
                 "pki.ca-expires",
                 Severity::Warning,
                 message,
-                "replace it before that: `palisade pki rotate`",
+                "rotate it before then with `palisade pki rotate`",
             ));
         }
         Ok(found)
@@ -272,13 +276,13 @@ impl ServerModule {
                 CLUSTER_READ,
                 |cx: &MethodContext, _, _: Nothing| Ok(status(cx.context.store.status())),
             )
-            .summary("The members, the leader and how far each is.")
+            .summary("Get the cluster's members, its leader and their replication progress.")
             .rest(Verb::Get, "/cluster")
             .on(|_| Resource::cluster("cluster", "")),
             Method::query("cluster", "shards", CLUSTER_READ, |_, view: &View, _: Nothing| {
                 Ok(shards(view))
             })
-            .summary("Which replica owns how many shards in each role.")
+            .summary("Get the number of shards that each replica owns in each role.")
             .rest(Verb::Get, "/cluster/shards")
             .on(|_| Resource::cluster("cluster", "")),
             Method::query(
@@ -297,7 +301,7 @@ impl ServerModule {
                     })
                 },
             )
-            .summary("What a client needs to trust this cluster.")
+            .summary("Get the CA certificates and pins that a client needs to trust this cluster.")
             .rest(Verb::Get, "/cluster/trust")
             .on(|_| Resource::cluster("cluster", "")),
         ]
@@ -318,7 +322,7 @@ impl ServerModule {
                     })
                 },
             )
-            .summary("The program that answers.")
+            .summary("Get the version of the responding replica.")
             .rest(Verb::Get, "/version")
             .on(|_| Resource::cluster("system", "")),
             Method::query(
@@ -330,7 +334,7 @@ impl ServerModule {
                     Ok(findings(attached, &cx.context, view))
                 },
             )
-            .summary("What all modules find that an operator could mend.")
+            .summary("Run the health checks of all modules and return their findings.")
             .rest(Verb::Get, "/self-check")
             .on(|_| Resource::cluster("system", "")),
         ]

@@ -64,7 +64,7 @@ fn a_principal_has_its_share_of_what_is_answered_at_once() {
     let (_rt, rates) = rates(&limits(), 100);
     let mut held: Vec<Pass> = (0..3).map(|_| rates.admit("a").unwrap()).collect();
     let Err(refused) = rates.admit("a") else { panic!("a fourth at once") };
-    assert!(refused.detail.contains("its share"), "{refused}");
+    assert!(refused.detail.contains("its limit"), "{refused}");
     assert!(rates.admit("b").is_ok());
     held.pop();
     assert!(rates.admit("a").is_ok());

@@ -70,7 +70,7 @@ const DRAIN_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 fn too_large(limit: usize) -> Error {
     Error::new(Code::TooLarge, format!("the body is larger than {limit} bytes"))
-        .hint(format!("this replica takes bodies of up to {limit} bytes: split the request"))
+        .hint(format!("this replica accepts bodies of up to {limit} bytes; split the request"))
 }
 
 /// Reads a request body.
@@ -93,7 +93,7 @@ where
             Code::InvalidInput,
             format!("the body did not arrive within {} ms", time.as_millis()),
         )
-        .hint("send it at once; the connection is closed")),
+        .hint("send the body without delay; this connection will be closed")),
     }
 }
 
@@ -110,7 +110,7 @@ where
     let mut size: usize = 0;
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| {
-            Error::new(Code::InvalidInput, format!("the body broke off: {error}"))
+            Error::new(Code::InvalidInput, format!("the body was cut short: {error}"))
         })?;
         if let Ok(data) = frame.into_data() {
             size = size.saturating_add(data.remaining());

@@ -198,13 +198,19 @@ impl Rest {
                 Code::Unavailable,
                 "this replica is starting and has no quorum yet",
             )
-            .hint("ask another replica, or try again in a second; `/readyz` says when it is ready");
+            .hint(
+                "use another replica, or try again in a second; `/readyz` reports when this one \
+                 is ready",
+            );
             return Err(starting.into());
         }
         let permit = self.in_flight.clone().try_acquire_owned().map_err(|_| {
             self.envelope.metrics().refused_busy.inc();
-            Error::new(Code::Unavailable, "this replica answers as many requests as it can")
-                .hint("try again in a second, or ask another replica")
+            Error::new(
+                Code::Unavailable,
+                "this replica has reached its limit of concurrent requests",
+            )
+            .hint("try again in a second, or use another replica")
         })?;
         self.envelope.metrics().in_flight.inc();
         let _counted = Counted(&self.envelope.metrics().in_flight);
@@ -226,7 +232,7 @@ impl Rest {
         }
         let Some(below) = path.strip_prefix(BASE).filter(|rest| rest.starts_with('/')) else {
             let error = Error::new(Code::NotFound, "there is nothing at this path");
-            return Err(error.hint(format!("the API is below {BASE}; see /openapi.json")).into());
+            return Err(error.hint(format!("the API is under {BASE}; see /openapi.json")).into());
         };
         self.api(incoming, below, query, body, permit).await
     }
@@ -239,7 +245,7 @@ impl Rest {
         let (count, count_max) = (parts.headers.len(), self.limits.headers_max);
         let detail = if bytes > most {
             format!(
-                "the URL and the headers have {bytes} bytes together, {url} of them the URL; the limit is {most}"
+                "the URL and headers total {bytes} bytes, of which the URL is {url}; the limit is {most}"
             )
         } else if count > count_max {
             // The library counts them in HTTP/1.1 only.
@@ -319,9 +325,9 @@ impl Rest {
             insert(&mut response, header::ALLOW, &allow);
             return Ok(response);
         }
-        let detail = format!("{} is not for this path", incoming.parts.method);
+        let detail = format!("{} is not allowed for this path", incoming.parts.method);
         let mut refused = refusal(StatusCode::METHOD_NOT_ALLOWED, Code::Unsupported, detail);
-        refused.error.hint = Some(format!("allowed here: {allow}"));
+        refused.error.hint = Some(format!("allowed methods: {allow}"));
         refused.allow = Some(allow);
         Err(refused)
     }
@@ -431,8 +437,8 @@ impl Rest {
 
     fn stream_permit(&self) -> Result<OwnedSemaphorePermit> {
         self.streams.clone().try_acquire_owned().map_err(|_| {
-            Error::new(Code::Unavailable, "this replica serves as many streams as it can")
-                .hint("end another stream, or ask another replica")
+            Error::new(Code::Unavailable, "this replica has reached its limit of open streams")
+                .hint("close another stream, or use another replica")
         })
     }
 

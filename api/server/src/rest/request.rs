@@ -54,8 +54,10 @@ pub(crate) fn credential(headers: &HeaderMap, peer: Option<&Peer>) -> Result<Cre
         Some(Peer { uri, role: PeerRole::User(_), key, .. }) => {
             Ok(Credential::Certificate { uri: uri.clone(), key: key.clone() })
         }
-        Some(_) => Err(unauthenticated("a replica's or node's certificate is no credential here")),
-        None => Err(unauthenticated("the request carries no credentials")),
+        Some(_) => Err(unauthenticated(
+            "a replica or node certificate cannot be used as an API credential",
+        )),
+        None => Err(unauthenticated("the request has no credentials")),
     }
 }
 
@@ -67,7 +69,7 @@ pub(super) fn protocols(headers: &HeaderMap) -> impl Iterator<Item = &str> {
 
 fn unauthenticated(detail: &str) -> Error {
     Error::new(Code::Unauthenticated, detail)
-        .hint("send `Authorization: Bearer pal_…`, or a client certificate of an operator")
+        .hint("send `Authorization: Bearer pal_…`, or an operator's client certificate")
 }
 
 /// The query, taken apart: the envelope's own parameters, and the others.
@@ -139,7 +141,8 @@ pub(crate) fn query(text: Option<&str>) -> Result<Query> {
 
 fn set_consistency(query: &mut Query, consistency: Consistency, problems: &mut Problems) {
     if std::mem::replace(&mut query.has_consistency, true) {
-        problems.add("/consistency", "give one of consistency and atRevision, once");
+        problems
+            .add("/consistency", "specify only one of consistency and atRevision, and only once");
     }
     query.consistency = consistency;
 }
@@ -174,7 +177,7 @@ fn read_parameter(query: &mut Query, name: String, value: String, problems: &mut
             let wanted =
                 if name == "filter" { &mut query.page.filter } else { &mut query.page.sort };
             if wanted.replace(value).is_some() {
-                problems.add(format!("/{name}"), "give it once");
+                problems.add(format!("/{name}"), "must be specified only once");
             }
         }
         "at" => match value.parse() {
@@ -190,7 +193,8 @@ fn refuse_secret(name: &str, value: &str) -> Result<()> {
     if is_secret || SECRET_NAMES.contains(&name.to_ascii_lowercase().as_str()) {
         return Err(Error::new(
             Code::InvalidInput,
-            "credentials in a query string end up in logs and histories, and are not read",
+            "credentials are not accepted in a query string, because URLs end up in logs and \
+             shell histories",
         )
         .hint("send `Authorization: Bearer pal_…`, and revoke the token that was in the URL"));
     }
@@ -205,9 +209,11 @@ pub(crate) fn refuse_in_path(path: &str) -> Result<()> {
     if without_credentials(path) == path {
         return Ok(());
     }
-    let why = "credentials in a path end up in logs and histories, and are not read";
+    let why =
+        "credentials are not accepted in a path, because URLs end up in logs and shell histories";
     Err(Error::new(Code::InvalidInput, why).hint(
-        "name a token by its id, as in `pal_<id>_…` and `palj1.<id>.…`, and revoke or replace what was in the URL",
+        "refer to a token by its ID, as in `pal_<id>_…` and `palj1.<id>.…`, and revoke or replace \
+         the credential that was in the URL",
     ))
 }
 
@@ -219,9 +225,10 @@ pub(crate) fn refuse_in_url(secret: &[&str], name: &str) -> Result<()> {
     if !secret.contains(&name) {
         return Ok(());
     }
-    let why = "a secret in a query string ends up in logs and histories, and is not read";
+    let why = "a secret is not accepted in a query string, because URLs end up in logs and shell \
+         histories";
     Err(invalid(&format!("/{name}"), why)
-        .hint("send it in the body, and give the secret another value"))
+        .hint("send it in the body, and change the secret's value"))
 }
 
 /// The caller's idempotency key, quoted (a structured-field string) or bare.
@@ -258,7 +265,7 @@ pub(crate) fn last_event_id(headers: &HeaderMap, query: &Query) -> Result<Option
     let id = header.map(str::to_owned).or_else(|| query.last_event_id.clone());
     match id {
         Some(_) if !query.watch => {
-            Err(invalid("/lastEventId", "is for a watch alone: add watch=true"))
+            Err(invalid("/lastEventId", "applies only to a watch; add watch=true"))
         }
         // An EventSource that has seen none yet.
         Some(id) if id.is_empty() => Ok(None),
@@ -279,7 +286,7 @@ pub(crate) fn if_match(headers: &HeaderMap) -> Result<Option<u64>> {
         return Ok(None);
     };
     entity_tag(value.to_str().unwrap_or_default()).map(Some).ok_or_else(|| {
-        Error::new(Code::InvalidInput, "the If-Match header must name one revision")
+        Error::new(Code::InvalidInput, "the If-Match header must specify one revision")
             .hint("send the ETag of the record as it was read, such as `If-Match: \"42\"`")
     })
 }
@@ -318,7 +325,7 @@ pub(crate) fn merge(
         (Some(present), value) if *present == value => Ok(()),
         (Some(present), value) => Err(invalid(
             &format!("/{}", palisade_contract::input::pointer_segment(name)),
-            format!("is {present} in the body and {value} in the {from}; give it once"),
+            format!("is {present} in the body but {value} in the {from}; specify it only once"),
         )),
     }
 }

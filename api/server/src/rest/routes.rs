@@ -104,8 +104,10 @@ impl Routes {
         let shown: String = path.chars().take(128).collect();
         let error = Error::new(Code::NotFound, format!("there is nothing at {BASE}{shown}"));
         match nearest(&format!("{BASE}{shown}"), self.templates.iter().map(String::as_str)) {
-            Some(near) => error.hint(format!("the nearest path is {near}; /openapi.json has all")),
-            None => error.hint("/openapi.json has all paths"),
+            Some(near) => {
+                error.hint(format!("the closest path is {near}; /openapi.json lists all paths"))
+            }
+            None => error.hint("/openapi.json lists all paths"),
         }
     }
 }

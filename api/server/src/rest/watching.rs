@@ -52,18 +52,29 @@ impl Rest {
         if let Some((field, _)) =
             parts.into_iter().find(|(field, is_given)| *is_given && !has(field))
         {
-            return Err(refused(field, "a watch tells the whole list: leave it out"));
+            return Err(refused(
+                field,
+                "is not supported with watch, which streams the whole list; omit it",
+            ));
         }
         if query.dry_run {
-            return Err(refused("dryRun", "a watch changes nothing: leave it out"));
+            return Err(refused(
+                "dryRun",
+                "is not supported with watch, which changes nothing; omit it",
+            ));
         }
         if query.at.is_some() {
-            return Err(refused("at", "a watch goes on from the present: leave it out"));
+            return Err(refused(
+                "at",
+                "is not supported with watch, which starts from the current state; omit it",
+            ));
         }
         let consistency = query.consistency;
         let filter = query.page.filter.clone();
         let input = self.input(incoming, &route, parameters, query, body).await?;
-        let Value::Object(input) = input else { return Err(Error::internal("no object").into()) };
+        let Value::Object(input) = input else {
+            return Err(Error::internal("the input is not an object").into());
+        };
         let watching = Watching {
             route,
             input,

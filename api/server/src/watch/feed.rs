@@ -168,17 +168,20 @@ impl Feeds {
         }
         if feeds.keys().filter(|other| other.principal == key.principal).count() >= OWN_FEEDS_MAX {
             let detail = format!(
-                "{} watches {OWN_FEEDS_MAX} different lists on this replica, which is its share",
+                "{} has reached its limit of {OWN_FEEDS_MAX} different watched lists on this \
+                 replica",
                 key.principal
             );
-            return Err(Error::new(Code::RateLimited, detail)
-                .hint("watch one list with a wider filter; a list counts for a minute after its last watcher"));
+            return Err(Error::new(Code::RateLimited, detail).hint(
+                "watch one list with a wider filter; a list counts towards the limit for a \
+                     minute after its last watcher leaves",
+            ));
         }
         if feeds.len() >= FEEDS_MAX {
             let full = Error::new(
                 Code::Unavailable,
                 format!(
-                    "{FEEDS_MAX} different lists are watched on this replica, which is all it takes"
+                    "this replica has reached its limit of {FEEDS_MAX} different watched lists"
                 ),
             );
             return Err(full.hint("watch through another replica, or watch fewer different lists"));
@@ -252,16 +255,16 @@ impl Feed {
 
     fn records(&self, view: &View) -> Result<Records> {
         let Handler::Query(run) = &self.route.method.handler else {
-            return Err(Error::internal("what is watched is no query"));
+            return Err(Error::internal("the watched method is not a query"));
         };
         let value = run(&self.context, view, self.input.clone())?;
         let items = match value {
             Value::Array(items) => items,
             Value::Object(mut fields) => match fields.remove("items") {
                 Some(Value::Array(items)) => items,
-                _ => return Err(Error::internal("a list method answered no items")),
+                _ => return Err(Error::internal("a list method returned no items")),
             },
-            _ => return Err(Error::internal("a list method answered no list")),
+            _ => return Err(Error::internal("a list method did not return a list")),
         };
         let items: Vec<Value> = items.into_iter().filter(|item| self.filter.takes(item)).collect();
         if items.len() > RECORDS_MAX {
@@ -269,12 +272,12 @@ impl Feed {
                 Code::TooLarge,
                 format!("the list has {} records; up to {RECORDS_MAX} can be watched", items.len()),
             );
-            return Err(long.hint("narrow it, by a filter"));
+            return Err(long.hint("narrow the list with a filter"));
         }
         let mut records = BTreeMap::new();
         for item in items {
             let id = item.get("id").or_else(|| item.get("name")).and_then(Value::as_str);
-            let id = id.ok_or_else(|| Error::internal("a record of a watched list has no id"))?;
+            let id = id.ok_or_else(|| Error::internal("a record of a watched list has no ID"))?;
             let bytes = serde_json::to_vec(&item).map_err(Error::internal)?;
             records.insert(id.to_owned(), Bytes::from(bytes));
         }

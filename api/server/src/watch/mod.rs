@@ -90,7 +90,7 @@ pub(crate) async fn start(
     let Some(how) = method.watched else {
         return Err(invalid(
             "watch",
-            format!("{} cannot be watched: see /openapi.json for what can", watching.route.id),
+            format!("{} cannot be watched; /openapi.json shows which lists can", watching.route.id),
         ));
     };
     if let (Watched::Numbered(_), Some(since)) = (how, &watching.since) {
@@ -205,5 +205,5 @@ fn end(error: Error) -> Told {
 /// The end of a watch on a replica that stops.
 fn stopped() -> Told {
     let error = Error::new(palisade_contract::Code::Unavailable, "this replica is stopping");
-    end(error.hint("watch through another replica, from the last id on"))
+    end(error.hint("resume the watch on another replica from the last event ID"))
 }

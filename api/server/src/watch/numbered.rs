@@ -106,10 +106,10 @@ impl State {
             page => page?,
         };
         let Value::Object(mut page) = page else {
-            return Err(Error::internal("a list method answered no list"));
+            return Err(Error::internal("a list method did not return a list"));
         };
         let Some(Value::Array(items)) = page.remove("items") else {
-            return Err(Error::internal("a list method answered no items"));
+            return Err(Error::internal("a list method returned no items"));
         };
         let newest = items.last().and_then(|item| item.get("seq")?.as_u64());
         self.told = newest.unwrap_or(self.told);
@@ -153,7 +153,7 @@ impl State {
         match handler {
             Handler::Query(run) => run(&cx, view, input),
             Handler::Read(run) => run(cx, view.clone(), input).await,
-            _ => Err(Error::internal("what is watched is no query")),
+            _ => Err(Error::internal("the watched method is not a query")),
         }
     }
 }

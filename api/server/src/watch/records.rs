@@ -76,7 +76,8 @@ async fn reached(
                 return Err(invalid(
                     "lastEventId",
                     format!(
-                        "is of revision {theirs}, and this replica has {ours}: leave consistency=local out to wait for it"
+                        "is from revision {theirs}, but this replica is at {ours}; omit \
+                         consistency=local to wait for it"
                     ),
                 ));
             }

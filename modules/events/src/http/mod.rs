@@ -58,7 +58,8 @@ const SYSTEM_CAS: [&str; 4] = [
 /// What is wrong with the form of a URL; `None`: nothing.
 #[must_use]
 pub fn url_problem(text: &str) -> Option<String> {
-    let shape = "must be https://HOST[:PORT]/PATH, of at most 2048 visible ASCII characters";
+    let shape =
+        "must have the form https://HOST[:PORT]/PATH, with at most 2048 visible ASCII characters";
     if text.len() > URL_MAX || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Some(shape.to_owned());
     }
@@ -70,11 +71,12 @@ pub fn url_problem(text: &str) -> Option<String> {
         return Some(shape.to_owned());
     }
     if authority.as_str().contains('@') {
-        let why = "must hold no user and password: what is sent is signed instead, and a secret path does as well";
+        let why = "must not contain a user name or password; deliveries are signed instead, and you can \
+             also use a secret path";
         return Some(why.to_owned());
     }
     if text.contains('#') {
-        return Some("must have no fragment: it is not sent".to_owned());
+        return Some("must not contain a fragment, because fragments are not sent".to_owned());
     }
     None
 }
@@ -108,7 +110,8 @@ fn roots(options: &HttpsOptions) -> io::Result<rustls::RootCertStore> {
         let found = CertificateDer::pem_slice_iter(&text).filter_map(Result::ok);
         let (added, _) = roots.add_parsable_certificates(found);
         if added == 0 {
-            let why = io::Error::new(io::ErrorKind::InvalidData, "it holds no PEM certificate");
+            let why =
+                io::Error::new(io::ErrorKind::InvalidData, "the file contains no PEM certificate");
             return Err(named(why));
         }
     }
@@ -124,7 +127,8 @@ impl Https {
         let roots = roots(options)?;
         if roots.is_empty() {
             tracing::warn!(
-                "this system has no CA certificates: no webhook can be sent, unless webhooks.caFile names some"
+                "this system has no CA certificates; webhooks cannot be sent unless \
+                 webhooks.caFile provides some"
             );
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -153,13 +157,13 @@ impl Https {
 
 fn refused(host: &str) -> String {
     format!(
-        "{host} has no address that may be reached: private, loopback, link-local and other addresses that are not public are \
-         refused unless webhooks.allow in replica.toml names their range"
+        "{host} has no allowed address: private, loopback, link-local and other non-public \
+         addresses are refused unless webhooks.allow in replica.toml lists their range"
     )
 }
 
-const PLAIN: &str = "http:// is not sent to: https:// is, and http:// to loopback alone where webhooks.plainToLoopback in replica.toml \
-                     allows it";
+const PLAIN: &str = "http:// is not allowed; use https://, or set webhooks.plainToLoopback in replica.toml to \
+     allow http:// to loopback addresses";
 
 impl Webhooks for Https {
     fn refuses(&self, url: &str) -> Option<String> {
@@ -187,7 +191,7 @@ impl Webhooks for Https {
         Box::pin(async move {
             let sent = timeout(&*rt, limit, sender.send(post)).await;
             let answer = sent.unwrap_or_else(|| {
-                Err(format!("the receiver did not answer within {} s", limit.as_secs()))
+                Err(format!("the receiver did not respond within {} s", limit.as_secs()))
             })?;
             Ok(answer.posted(&*rt).await)
         })
@@ -201,7 +205,7 @@ fn host_of(url: &Uri) -> String {
 
 impl Https {
     async fn send(self, post: Post) -> Result<Answer, String> {
-        let url: Uri = post.url.parse().map_err(|_| "its URL is none".to_owned())?;
+        let url: Uri = post.url.parse().map_err(|_| "the URL is invalid".to_owned())?;
         let is_plain = match url.scheme_str() {
             Some("https") => false,
             Some("http") if self.plain_to_loopback => true,
@@ -214,10 +218,11 @@ impl Https {
         }
         let host = host_of(&url);
         let name = ServerName::try_from(host.clone())
-            .map_err(|_| format!("{host} is no name that a certificate can be for"))?;
+            .map_err(|_| format!("{host} is not a valid TLS server name"))?;
         let connector = TlsConnector::from(self.tls.clone());
         let stream = connector.connect(name, stream).await;
-        let stream = stream.map_err(|error| format!("no TLS with {host}: {error}"))?;
+        let stream =
+            stream.map_err(|error| format!("TLS handshake with {host} failed: {error}"))?;
         exchange(stream, request).await
     }
 
@@ -227,7 +232,7 @@ impl Https {
             (host_of(url), url.port_u16().unwrap_or(if is_plain { 80 } else { 443 }));
         let found = tokio::net::lookup_host((host.as_str(), port)).await;
         let found: Vec<SocketAddr> =
-            found.map_err(|error| format!("{host} has no address: {error}"))?.collect();
+            found.map_err(|error| format!("cannot resolve {host}: {error}"))?.collect();
         let mut problem = refused(&host);
         for address in self.allowed(found, is_plain) {
             match TcpStream::connect(address).await {
@@ -250,7 +255,7 @@ fn request(url: &Uri, post: &Post) -> Result<Request<Full<Bytes>>, String> {
         request = request.header(*name, value);
     }
     let body = Full::new(Bytes::from(post.body.clone()));
-    request.body(body).map_err(|error| format!("the request cannot be made: {error}"))
+    request.body(body).map_err(|error| format!("cannot build the request: {error}"))
 }
 
 /// The head of an answer, and the connection that its body comes over.
@@ -263,7 +268,7 @@ async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     request: Request<Full<Bytes>>,
 ) -> Result<Answer, String> {
-    let failed = |error: hyper::Error| format!("the connection broke: {error}");
+    let failed = |error: hyper::Error| format!("the connection failed: {error}");
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
     let head = pin!(sender.send_request(request));
     match select(head, connection.boxed()).await {

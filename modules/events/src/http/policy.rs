@@ -44,7 +44,7 @@ impl FromStr for Range {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is no range of addresses, such as 10.0.0.0/8 or fd00::/8");
+        let wrong = || format!("{text:?} is not an address range such as 10.0.0.0/8 or fd00::/8");
         let (base, bits) = text.split_once('/').ok_or_else(wrong)?;
         let base: IpAddr = base.parse().map_err(|_| wrong())?;
         let bits: u8 = bits.parse().map_err(|_| wrong())?;

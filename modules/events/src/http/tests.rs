@@ -188,10 +188,10 @@ async fn no_redirect_is_followed_and_of_an_answer_the_beginning_is_shown() {
 async fn an_answer_that_does_not_come_or_is_none_is_a_failure() {
     let silent = Receiver::start("never").await;
     let refused = silent.post(LOOPBACK, Duration::from_millis(200)).await.unwrap_err();
-    assert!(refused.contains("did not answer within"), "{refused}");
+    assert!(refused.contains("did not respond within"), "{refused}");
     let broken = Receiver::start("SMTP ready\r\n").await;
     let refused = broken.post(LOOPBACK, LONG).await.unwrap_err();
-    assert!(refused.contains("the connection broke"), "{refused}");
+    assert!(refused.contains("the connection failed"), "{refused}");
 }
 
 #[tokio::test]

@@ -82,10 +82,9 @@ fn may_be_sent(cx: &MethodContext, url: &str) -> Result<()> {
 fn too_many(tenant: &str) -> Error {
     let whose =
         if tenant.is_empty() { "the cluster".to_owned() } else { format!("tenant {tenant}") };
-    let detail = format!("{whose} has {SUBSCRIPTIONS_MAX} subscriptions, and may have no more");
-    Error::new(Code::QuotaExceeded, detail).hint(
-        "remove one, or let one receiver have the events of several: a filter has up to 32 types",
-    )
+    let detail = format!("{whose} has reached the limit of {SUBSCRIPTIONS_MAX} subscriptions");
+    Error::new(Code::QuotaExceeded, detail)
+        .hint("remove a subscription, or merge several into one; a filter can have up to 32 types")
 }
 
 pub(super) fn create(
@@ -99,7 +98,7 @@ pub(super) fn create(
     may_read_events(cx, &view, &input.tenant)?;
     let key = key_of(&input.tenant, &input.name);
     if tx.get(&SUBSCRIPTIONS, &key)?.is_some() {
-        let detail = format!("there is a subscription {} already", input.name);
+        let detail = format!("subscription {} already exists", input.name);
         return Err(Error::new(Code::Conflict, detail)
             .hint("change it with `palisade subscription update`, or choose another name"));
     }
@@ -182,7 +181,8 @@ pub(super) fn update(
     may_read_events(cx, &view, &input.tenant)?;
     if let Some(url) = input.url {
         if !changed.row.sink.is_empty() {
-            let message = "is not taken by a subscription of a sink: make another one".to_owned();
+            let message =
+                "cannot be set on a sink subscription; create another subscription".to_owned();
             return Err(Error::invalid(vec![Problem { pointer: "/url".to_owned(), message }]));
         }
         may_be_sent(cx, &url)?;
@@ -257,9 +257,9 @@ pub(super) fn has_room(view: &View, row: &SubscriptionRow) -> Result<Room> {
 
 /// That no more may wait.
 pub(super) fn full(row: &SubscriptionRow) -> Error {
-    let detail = format!("so much waits for subscription {} that no more is kept", row.name);
+    let detail = format!("the delivery queue of subscription {} is full", row.name);
     Error::new(Code::InvalidState, detail)
-        .hint("`palisade subscription deliveries` says why it waits")
+        .hint("run `palisade subscription deliveries` to see why events are queued")
 }
 
 pub(super) fn test(
@@ -272,9 +272,9 @@ pub(super) fn test(
     let row = &changed.row;
     if row.paused || changed.progress.disabled.is_some() {
         let state = if row.paused { "paused" } else { "disabled" };
-        let detail = format!("subscription {} is {state}: nothing is sent", row.name);
+        let detail = format!("subscription {} is {state}, so it delivers nothing", row.name);
         return Err(Error::new(Code::InvalidState, detail)
-            .hint(format!("`palisade subscription resume {}`", row.name)));
+            .hint(format!("run `palisade subscription resume {}`", row.name)));
     }
     has_room(&view, row)?;
     let cluster = view.formation().map_or("", |formation| formation.cluster.as_str());
@@ -316,7 +316,10 @@ pub(super) fn rotate(
     let mut changed = Changed::read(cx, tx, &input.tenant, &input.subscription)?;
     cx.context.ports.tenant_open(tx, &input.tenant)?;
     if changed.row.url.is_empty() {
-        let detail = format!("subscription {} is of a sink: nothing is signed", input.subscription);
+        let detail = format!(
+            "subscription {} delivers to a sink, so it has no signing secret",
+            input.subscription
+        );
         return Err(Error::new(Code::InvalidState, detail));
     }
     let before = changed.row.signing.clone();

@@ -25,18 +25,18 @@ const BYTES_MAX: u64 = 384 * 1024;
 pub(super) fn methods() -> Vec<Method> {
     vec![
         Method::listing("deadLetters", "list", READ, dead)
-            .summary("Lists what could not be delivered to a subscription.")
+            .summary("List a subscription's dead letters: the events that could not be delivered.")
             .rest(Verb::Get, "/subscriptions/{subscription}/dead-letters")
             .watched(Watched::Records)
             .on(on),
         Method::mutation("deadLetters", "replay", WRITE, replay)
             .summary(
-                "Sends dead letters again: those that are named, or all, as far as one call goes.",
+                "Redeliver the given dead letters, or all of them up to the limit of one call.",
             )
             .rest(Verb::Post, "/subscriptions/{subscription}/dead-letters/replay")
             .on(on),
         Method::mutation("deadLetters", "drop", WRITE, drop_letters)
-            .summary("Drops the dead letters that are named.")
+            .summary("Drop the given dead letters.")
             .rest(Verb::Post, "/subscriptions/{subscription}/dead-letters/drop")
             .destructive()
             .on(on),
@@ -67,12 +67,13 @@ fn named(tx: &mut Tx, row: SubscriptionRow, names: &[String]) -> Result<Chosen> 
         match tx.get(&LETTERS, &id)?.filter(|_| of == own) {
             Some(_) if letters.iter().any(|(before, _)| *before == id) => problems.push(Problem {
                 pointer: format!("/letters/{position}"),
-                message: "is named twice".to_owned(),
+                message: "is listed twice".to_owned(),
             }),
             Some(letter) => letters.push((id, letter)),
             None => problems.push(Problem {
                 pointer: format!("/letters/{position}"),
-                message: "is no dead letter of this subscription: `palisade subscription dead-letters` shows all"
+                message: "is not a dead letter of this subscription; run `palisade subscription \
+                     dead-letters` to list them"
                     .to_owned(),
             }),
         }
@@ -112,9 +113,10 @@ fn replay(cx: &MethodContext, tx: &mut Tx, input: SomeLetters) -> Result<Handled
     for (id, letter) in chosen.letters {
         let Some(delivery) = letter.delivery else {
             let detail =
-                format!("dead letter {id} is a gap: what happened is not known here any more");
+                format!("dead letter {id} is a gap: its events are no longer available here");
             return Err(Error::new(Code::InvalidState, detail).hint(
-                "read what there is with `palisade event ls --from`, on a replica whose history has it, and drop the letter",
+                "read the events with `palisade event ls --from` on a replica whose history has \
+                 them, then drop the dead letter",
             ));
         };
         bytes += delivery.event.bytes;

@@ -28,7 +28,8 @@ fn overlap_default() -> u64 {
     24 * 60 * 60
 }
 
-/// Input of `subscriptions.create`. It has no `Debug`: `SEC-1`.
+/// Input of `subscriptions.create`.
+// Must not derive `Debug`, because it holds a secret (`SEC-1`).
 #[derive(Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct CreateSubscription {
@@ -38,57 +39,59 @@ pub struct CreateSubscription {
     /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
     #[serde(default)]
     pub tenant: String,
-    /// For people.
+    /// A free-form description.
     #[serde(default)]
     pub description: String,
-    /// Where its events are sent, `https://…`. This or `sink`.
+    /// The `https://` URL that receives events. Set either this or `sink`.
     #[serde(default)]
     pub url: Option<String>,
-    /// `<id>@<version>` of a sink that a module of this binary has.
+    /// An event sink provided by a module, as `<id>@<version>`.
     #[serde(default)]
     pub sink: Option<String>,
-    /// Types of events, or what comes before a dot in them; none: all.
+    /// Event types to deliver, or their prefixes up to a dot. Default: all.
     #[serde(default)]
     pub types: Vec<String>,
-    /// Subjects, or what comes before a slash in them; none: all.
+    /// Subjects to deliver, or their prefixes up to a slash. Default: all.
     #[serde(default)]
     pub subjects: Vec<String>,
-    /// Of the cluster's subscription: only events of this tenant; empty: only the cluster's own.
+    /// For a cluster-scoped subscription, deliver only this tenant's events. An empty string
+    /// selects only cluster-scoped events.
     #[serde(default)]
     pub of_tenant: Option<String>,
-    /// What it is signed with: whsec_ and base64. This or `secretRef`. It is never answered.
+    /// The signing secret: `whsec_` followed by base64. Set either this or `secretRef`. It is never
+    /// returned.
     #[serde(default)]
     #[schemars(extend("writeOnly" = true))]
     pub secret: Option<String>,
-    /// The name of a secret of the same tenant that it is signed with.
+    /// The name of a secret in the same tenant to sign with.
     #[serde(default)]
     pub secret_ref: Option<String>,
 }
 
-/// Input of `subscriptions.update`: what is not named stays.
+/// Input of `subscriptions.update`. Omitted fields are unchanged.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct UpdateSubscription {
-    /// Which.
+    /// The subscription.
     pub subscription: String,
     /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
     #[serde(default)]
     pub tenant: String,
-    /// For people.
+    /// A free-form description.
     #[serde(default)]
     pub description: Option<String>,
-    /// Where its events are sent.
+    /// The URL that receives events.
     #[serde(default)]
     pub url: Option<String>,
-    /// Types of events; an empty list: all.
+    /// Event types to deliver. An empty list means all.
     #[serde(default)]
     pub types: Option<Vec<String>>,
-    /// Subjects; an empty list: all.
+    /// Subjects to deliver. An empty list means all.
     #[serde(default)]
     pub subjects: Option<Vec<String>>,
 }
 
-/// Input of the methods on one subscription.
+/// Identifies a subscription.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "SubscriptionSelector")]
@@ -104,47 +107,49 @@ pub struct OneSubscription {
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ListSubscriptions {
-    /// Only those of this tenant; empty: the cluster's.
+    /// Return only this tenant's resources. An empty string selects cluster-scoped ones.
     #[serde(default)]
     pub tenant: Option<String>,
 }
 
-/// Input of `subscriptions.rotate`. It has no `Debug`: `SEC-1`.
+/// Input of `subscriptions.rotate`.
+// Must not derive `Debug`, because it holds a secret (`SEC-1`).
 #[derive(Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RotateSubscription {
-    /// Which.
+    /// The subscription.
     pub subscription: String,
     /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
     #[serde(default)]
     pub tenant: String,
-    /// The new secret. This or `secretRef`. It is never answered.
+    /// The new signing secret. Set either this or `secretRef`. It is never returned.
     #[serde(default)]
     #[schemars(extend("writeOnly" = true))]
     pub secret: Option<String>,
-    /// The name of a secret of the same tenant.
+    /// The name of a secret in the same tenant.
     #[serde(default)]
     pub secret_ref: Option<String>,
-    /// For so long the old one signs too; a day unless another time is given, a week at most.
+    /// How long deliveries are also signed with the old secret, in seconds. Default: one day.
+    /// Maximum: one week.
     #[serde(default = "overlap_default")]
     pub overlap_seconds: u64,
 }
 
-/// Input of `deadLetters.drop`: what is dropped is named, so that what came later and nobody has looked at stays, also where the
-/// call waits for approval first.
+/// Input of `deadLetters.drop`. Dead letters must be listed explicitly, so that newer ones are
+/// never dropped unseen, even if the call waits for approval.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "DropDeadLetters")]
 pub struct DropLetters {
-    /// Of which subscription.
+    /// The subscription.
     pub subscription: String,
     /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
     #[serde(default)]
     pub tenant: String,
-    /// Which, by their ids.
+    /// The IDs of the dead letters.
     #[serde(default)]
     pub letters: Vec<String>,
-    /// So many that left by their age or number need be told of no more.
+    /// Number of discarded dead letters to acknowledge, so that they are no longer reported.
     #[serde(default)]
     pub lost: u64,
 }
@@ -154,24 +159,25 @@ pub struct DropLetters {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "DeadLetterSelector")]
 pub struct SomeLetters {
-    /// Of which subscription.
+    /// The subscription.
     pub subscription: String,
     /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
     #[serde(default)]
     pub tenant: String,
-    /// Which, by their ids; none: all, as far as one call goes.
+    /// The IDs of the dead letters. Default: all, up to the limit of one call.
     #[serde(default)]
     pub letters: Vec<String>,
 }
 
 fn patterns(all: &[String], at: &str, problems: &mut Problems) {
     if all.len() > PATTERNS_MAX {
-        problems.add(at, format!("must have at most {PATTERNS_MAX}"));
+        problems.add(at, format!("must have at most {PATTERNS_MAX} entries"));
     }
     for (position, pattern) in all.iter().enumerate() {
         let is_word = |c: char| c.is_ascii_graphic() && c != '*';
         if pattern.is_empty() || pattern.len() > PATTERN_MAX || !pattern.chars().all(is_word) {
-            let rule = "must be 1 to 256 visible ASCII characters without *: `instance` is about instance.failed too";
+            let rule = "must be 1 to 256 visible ASCII characters without *; a prefix such as `instance` \
+                 already matches instance.failed";
             problems.add(format!("{at}/{position}"), rule);
         }
     }
@@ -198,7 +204,10 @@ fn secret(made: Option<&String>, named: Option<&String>, at: &str, problems: &mu
         problems.add(format!("{at}/secretRef"), format!("must have {NAME_RULE}"));
     }
     if made.is_some() == named.is_some() {
-        problems.add(at, "give one of secret and secretRef: the CLI makes a secret by itself");
+        problems.add(
+            at,
+            "set exactly one of secret and secretRef (the CLI generates a secret for you)",
+        );
     }
 }
 
@@ -211,7 +220,8 @@ impl Check for CreateSubscription {
         patterns(&self.types, &format!("{at}/types"), problems);
         patterns(&self.subjects, &format!("{at}/subjects"), problems);
         if self.of_tenant.is_some() && !self.tenant.is_empty() {
-            let rule = "is for subscriptions of the cluster: a tenant's has that tenant's events";
+            let rule = "is only for cluster-scoped subscriptions; a tenant's subscription receives that \
+                 tenant's events";
             problems.add(format!("{at}/ofTenant"), rule);
         }
         match (&self.url, &self.sink) {
@@ -221,10 +231,10 @@ impl Check for CreateSubscription {
             }
             (None, Some(_)) if self.secret.is_some() || self.secret_ref.is_some() => {
                 problems
-                    .add(at, "a sink is given events by this process: there is nothing to sign");
+                    .add(at, "a sink receives events in-process, so it takes no signing secret");
             }
             (None, Some(_)) => {}
-            _ => problems.add(at, "give one of url and sink"),
+            _ => problems.add(at, "set exactly one of url and sink"),
         }
     }
 }
@@ -256,7 +266,7 @@ impl Check for RotateSubscription {
 
 fn letters(named: &[String], at: &str, problems: &mut Problems) {
     if named.len() > LETTERS_MAX {
-        problems.add(format!("{at}/letters"), format!("must name at most {LETTERS_MAX}"));
+        problems.add(format!("{at}/letters"), format!("must have at most {LETTERS_MAX} entries"));
     }
 }
 
@@ -270,13 +280,14 @@ impl Check for DropLetters {
     fn check(&self, at: &str, problems: &mut Problems) {
         letters(&self.letters, at, problems);
         if self.letters.is_empty() && self.lost == 0 {
-            let rule = "must name what is dropped, by the ids in the list: what came since was not looked at";
+            let rule = "must list the IDs of the dead letters to drop, so that newer ones are not \
+                 dropped unseen";
             problems.add(format!("{at}/letters"), rule);
         }
         let mut seen = BTreeSet::new();
         for (position, letter) in self.letters.iter().enumerate() {
             if !seen.insert(letter) {
-                problems.add(format!("{at}/letters/{position}"), "is there already");
+                problems.add(format!("{at}/letters/{position}"), "is a duplicate");
             }
         }
     }

@@ -48,16 +48,16 @@ pub(crate) fn methods(sinks: &Arc<Sinks>) -> Vec<Method> {
 fn reading() -> Vec<Method> {
     vec![
         Method::listing("subscriptions", "list", READ, list)
-            .summary("Lists the subscriptions to events.")
+            .summary("List event subscriptions.")
             .rest(Verb::Get, "/subscriptions")
             .watched(Watched::Records)
             .on(on),
         Method::query("subscriptions", "get", READ, get)
-            .summary("Shows a subscription, and how it fares.")
+            .summary("Get a subscription and its delivery status.")
             .rest(Verb::Get, "/subscriptions/{subscription}")
             .on(on),
         Method::listing("subscriptions", "deliveries", READ, deliveries)
-            .summary("Lists the events that wait for a subscription: what is tried again, and what waits behind it.")
+            .summary("List a subscription's queued and retrying deliveries.")
             .rest(Verb::Get, "/subscriptions/{subscription}/deliveries")
             .watched(Watched::Records)
             .on(on),
@@ -72,33 +72,33 @@ fn changing(sinks: &Arc<Sinks>) -> Vec<Method> {
     let of_one = "/subscriptions/{subscription}";
     vec![
         Method::mutation("subscriptions", "create", WRITE, create)
-            .summary("Subscribes a URL or a sink to events that happen from now on.")
+            .summary("Subscribe a URL or a sink to future events.")
             .rest(Verb::Post, "/subscriptions")
             .secret(&["secret"])
             .on(on),
         Method::mutation("subscriptions", "update", WRITE, change::update)
-            .summary("Changes where a subscription's events go, or which they are.")
+            .summary("Update a subscription's destination or filters.")
             .rest(Verb::Patch, of_one)
             .on(on),
         Method::mutation("subscriptions", "remove", WRITE, change::remove)
-            .summary("Removes a subscription, with what waits for it and its dead letters.")
+            .summary("Remove a subscription, its queued events and its dead letters.")
             .rest(Verb::Delete, of_one)
             .destructive()
             .on(on),
         Method::mutation("subscriptions", "pause", WRITE, change::pause)
-            .summary("Sends nothing for now. What happens meanwhile is sent later.")
+            .summary("Pause delivery. Events that occur while paused are delivered later.")
             .rest(Verb::Post, "/subscriptions/{subscription}/pause")
             .on(on),
         Method::mutation("subscriptions", "resume", WRITE, change::resume)
-            .summary("Goes on with a subscription that was paused or disabled, and tries at once what waits.")
+            .summary("Resume a paused or disabled subscription, and retry its queued events immediately.")
             .rest(Verb::Post, "/subscriptions/{subscription}/resume")
             .on(on),
         Method::mutation("subscriptions", "test", WRITE, change::test)
-            .summary("Sends an event subscription.test to a subscription, and to no other.")
+            .summary("Send a subscription.test event to this subscription only.")
             .rest(Verb::Post, "/subscriptions/{subscription}/test")
             .on(on),
         Method::mutation("subscriptions", "rotate", WRITE, change::rotate)
-            .summary("Signs with another secret; for a while with the one before too.")
+            .summary("Rotate the signing secret. The old secret also signs during an overlap period.")
             .rest(Verb::Post, "/subscriptions/{subscription}/rotate")
             .secret(&["secret"])
             .on(on),
@@ -106,7 +106,8 @@ fn changing(sinks: &Arc<Sinks>) -> Vec<Method> {
 }
 
 pub(crate) fn not_found(name: &str) -> Error {
-    Error::not_found("subscription", name).hint("`palisade subscription ls` shows all")
+    Error::not_found("subscription", name)
+        .hint("run `palisade subscription ls` to list subscriptions")
 }
 
 fn progress_of(view: &View, row: &SubscriptionRow) -> Result<ProgressRow> {

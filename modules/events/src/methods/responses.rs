@@ -10,33 +10,34 @@ use crate::records::{
     DeliveryRow, LETTERS, LetterRow, ProgressRow, QUEUE, Reason, SubscriptionRow, count,
 };
 
-/// Where a subscription stands.
+/// The state of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "SubscriptionState")]
 pub enum State {
-    /// What happens is sent.
+    /// Events are being delivered.
     Active,
-    /// Something was not delivered, and is tried again.
+    /// A delivery failed and is being retried.
     Failing,
-    /// What waits cannot be sent: it cannot be signed, or there is no such sink. It goes on by itself once that is mended.
+    /// Events cannot be signed, or the sink does not exist. Delivery resumes automatically once
+    /// that is fixed.
     Blocked,
-    /// Somebody wants nothing sent for now.
+    /// Delivery was paused by a user.
     Paused,
-    /// Its receiver wants no more.
+    /// The receiver asked for no more events.
     Disabled,
 }
 
-/// One of the secrets that sign.
+/// A signing secret of a subscription.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "SubscriptionSigning")]
 pub struct Signing {
-    /// Its name among the tenant's secrets.
+    /// The name of the secret in the tenant.
     pub secret: String,
-    /// It is kept for this subscription alone.
+    /// Whether the secret is managed by this subscription and used only by it.
     pub own: bool,
-    /// It was replaced, and signs no more by itself once the receiver has had time.
+    /// Whether the secret was replaced. It stops signing when the overlap period ends.
     pub retiring: bool,
 }
 
@@ -50,43 +51,43 @@ pub struct SubscriptionRecord {
     pub name: String,
     /// The owning tenant. Empty for cluster-scoped resources.
     pub tenant: String,
-    /// For people.
+    /// A free-form description.
     pub description: String,
-    /// Where its events are sent; empty: to a sink.
+    /// The URL that receives events. Empty for a sink subscription.
     pub url: String,
-    /// The sink; empty: to a URL.
+    /// The sink. Empty for a webhook subscription.
     pub sink: String,
-    /// Types of events; none: all.
+    /// Event types to deliver. Empty means all.
     pub types: Vec<String>,
-    /// Subjects; none: all.
+    /// Subjects to deliver. Empty means all.
     pub subjects: Vec<String>,
-    /// Of the cluster's subscription: only events of this tenant.
+    /// For a cluster-scoped subscription, the only tenant whose events are delivered.
     pub of_tenant: Option<String>,
-    /// What it is signed with, the newest first.
+    /// The signing secrets, newest first.
     pub signing: Vec<Signing>,
-    /// Where it stands.
+    /// The current state.
     pub state: State,
-    /// Why it is disabled or blocked, or what went wrong last; empty: nothing.
+    /// Why the subscription is disabled or blocked, or the last error. Empty if there is none.
     pub reason: String,
-    /// Since when it is failing.
+    /// When deliveries started to fail.
     pub failing_since: Option<String>,
-    /// Events that wait.
+    /// Number of queued events.
     pub waiting: u64,
-    /// Dead letters.
+    /// Number of dead letters.
     pub dead_letters: u64,
-    /// Dead letters that left by their age or number.
+    /// Number of dead letters discarded by the age or count limit.
     pub dead_letters_lost: u64,
-    /// Events that were delivered.
+    /// Number of delivered events.
     pub delivered: u64,
-    /// When the last one was.
+    /// Time of the last delivery.
     pub delivered_at: Option<String>,
-    /// Attempts that failed.
+    /// Number of failed attempts.
     pub failed: u64,
-    /// Of the cluster's subscription: events that it has not looked at yet.
+    /// For a cluster-scoped subscription, the number of events not yet processed.
     pub behind: Option<u64>,
-    /// Who made it.
+    /// The creator.
     pub created_by: String,
-    /// When.
+    /// The time at which this happened.
     pub created_at: String,
     /// The revision of the record. It is 0 in the response to a call that changes the record; use
     /// the revision of the response instead.
@@ -146,29 +147,31 @@ pub(super) fn record(
     }
 }
 
-/// An event that waits for a subscription.
+/// An event queued for a subscription.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "EventDelivery")]
 pub struct DeliveryRecord {
-    /// `<tenant>/<id of the subscription>/<number>`.
+    /// `<tenant>/<subscription ID>/<number>`.
     pub id: String,
-    /// `webhook-id`, and the id of the event.
+    /// The event ID, also sent as the `webhook-id` header.
     pub event: String,
-    /// Its type.
+    /// The event type.
     #[serde(rename = "type")]
     pub kind: String,
-    /// Its subject.
+    /// The event subject.
     pub subject: String,
-    /// When it happened.
+    /// Time of the event.
     pub at: String,
-    /// Attempts that failed; 0: it was not tried yet, or waits behind an earlier one of its subject.
+    /// Number of failed attempts. It is 0 if the event has not been tried, or is queued after an
+    /// earlier event with the same subject.
     pub attempts: u32,
-    /// What went wrong in the last one.
+    /// The error of the last attempt.
     pub error: String,
-    /// Milliseconds until it is tried again, by the cluster's clock; absent: as soon as it is its turn.
+    /// Milliseconds until the next attempt, by the cluster clock. Absent if the event is sent as
+    /// soon as its turn comes.
     pub retry_in_ms: Option<u64>,
-    /// Since when it waits.
+    /// When the event was queued.
     pub waiting_since: String,
 }
 
@@ -187,31 +190,31 @@ pub(super) fn delivery(view: &View, row: &DeliveryRow) -> DeliveryRecord {
     }
 }
 
-/// A dead letter.
+/// An event that could not be delivered.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "DeadLetter")]
 pub struct LetterRecord {
-    /// `<tenant>/<id of the subscription>/<number>`; the part behind the last slash names it too.
+    /// `<tenant>/<subscription ID>/<number>`. The number alone also identifies it.
     pub id: String,
-    /// Why it is one.
+    /// Why the event was dead-lettered.
     pub reason: Reason,
-    /// The id of the event; empty for a gap.
+    /// The event ID. Empty for a gap.
     pub event: String,
-    /// Its type; empty for a gap.
+    /// The event type. Empty for a gap.
     #[serde(rename = "type")]
     pub kind: String,
-    /// Its subject; for a gap the numbers of the events that are not known any more.
+    /// The event subject. For a gap, the sequence numbers of the lost events.
     pub subject: String,
-    /// When it happened.
+    /// Time of the event.
     pub at: Option<String>,
-    /// Attempts that failed.
+    /// Number of failed attempts.
     pub attempts: u32,
-    /// What went wrong in the last one.
+    /// The error of the last attempt.
     pub error: String,
-    /// What it said.
+    /// The event data.
     pub data: Option<Value>,
-    /// When it was given up.
+    /// When delivery was abandoned.
     pub dead_at: String,
 }
 
@@ -235,13 +238,13 @@ pub(super) fn letter(found: &Versioned<LetterRow>) -> LetterRecord {
     }
 }
 
-/// What was done with dead letters.
+/// The result of replaying or dropping dead letters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "DeadLettersHandled")]
 pub struct Handled {
-    /// So many were replayed or dropped.
+    /// Number of dead letters replayed or dropped.
     pub handled: u64,
-    /// So many are left.
+    /// Number of dead letters that remain.
     pub left: u64,
 }

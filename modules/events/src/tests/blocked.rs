@@ -59,7 +59,7 @@ fn a_replica_that_lacks_the_key_says_so_and_goes_on_when_it_has_it() {
     world.run();
     let (state, reason) = stands(&world);
     assert_eq!(state, "blocked");
-    assert!(reason.contains("lacks the key"), "{reason}");
+    assert!(reason.contains("lacks the encryption key"), "{reason}");
     assert_eq!(world.findings(), ["subscriptions.secret"]);
     assert!(world.receivers.take().is_empty());
     world.find_keys();

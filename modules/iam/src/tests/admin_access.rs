@@ -19,7 +19,7 @@ fn the_last_way_in_is_a_principals_token_as_well() {
     for (method, input) in &takes {
         let refused = world.call(method, input.clone()).unwrap_err();
         assert_eq!(refused.code, Code::InvalidState, "IAM-3: {method}");
-        assert!(refused.detail.contains("nobody could make another"), "{refused}");
+        assert!(refused.detail.contains("nobody could create another"), "{refused}");
         assert!(world.present(&token).is_ok(), "{method}");
     }
     world.token(3, "another", "cluster-admin", json!({}));

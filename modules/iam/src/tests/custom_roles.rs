@@ -89,7 +89,7 @@ fn a_role_that_is_held_cannot_be_removed() {
     world.principal(3, "bot", "", &[("ops", "other")]);
     let refused = world.call("roles.remove", json!({"role": "ops"})).unwrap_err();
     assert_eq!(refused.code, Code::InvalidState);
-    assert_eq!(refused.detail, "role ops is held: by the binding bot.ops.other and 1 more");
+    assert_eq!(refused.detail, "role ops is in use by the binding bot.ops.other and 1 more");
     assert!(refused.hint.unwrap().contains("palisade binding ls --role ops"));
     world.call("principals.remove", json!({"principal": "bot"})).unwrap();
     world.call("roleBindings.remove", json!({"binding": "ci.ops.acme"})).unwrap();

@@ -87,7 +87,8 @@ fn a_denial_says_whose_it_is_and_to_whom_one_is_bound() {
     };
     assert_eq!(
         denied(""),
-        "it is the cluster's: only who is bound to no tenant may, and you are to acme"
+        "this resource is cluster-scoped, and you are bound to tenant acme; use a credential that \
+         is not bound to a tenant"
     );
-    assert_eq!(denied("other"), "you are bound to tenant acme: name that one, or none");
+    assert_eq!(denied("other"), "you are bound to tenant acme; specify that tenant, or none");
 }

@@ -98,7 +98,7 @@ fn the_last_cluster_admin_token_cannot_be_revoked() {
     world.store.advance(60_000);
     let refused = world.call("apiTokens.revoke", json!({"token": "boot"})).unwrap_err();
     assert_eq!(refused.code, Code::InvalidState);
-    assert!(refused.detail.contains("nobody could make another"));
+    assert!(refused.detail.contains("nobody could create another"));
     let second = world.token(4, "second", "cluster-admin", json!({}));
     world.call("apiTokens.revoke", json!({"token": "boot"})).unwrap();
     let refused = world.call("apiTokens.revoke", json!({"token": second})).unwrap_err();

@@ -40,7 +40,7 @@ fn it_is_his_hand_through_others_too() {
     let id = world.asked("root", &["lamp"]);
     assert_eq!(world.approve(&sock, &id).unwrap_err().code, Code::AccessDenied, "QUO-1");
     let refused = world.approve("eve", &id).unwrap_err();
-    assert!(refused.detail.contains("or a token or key of it"), "QUO-1: {refused}");
+    assert!(refused.detail.contains("or one of its tokens or keys"), "QUO-1: {refused}");
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn whoever_chose_a_key_of_somebody_is_his_hand() {
     world.as_who("root", "principals.update", &none).unwrap();
     let of_root = world.asked("root", &["chair"]);
     let refused = world.approve("carol", &of_root).unwrap_err();
-    assert!(refused.detail.contains("or a token or key of it"), "QUO-1: {refused}");
+    assert!(refused.detail.contains("or one of its tokens or keys"), "QUO-1: {refused}");
     let closed = |disabled: bool| json!({"principal": "bob", "disabled": disabled});
     world.call("principals.update", &closed(true));
     world.as_who("root", "principals.update", &closed(false)).unwrap();

@@ -49,7 +49,7 @@ fn what_is_put_in_later_was_not_approved() {
         (json!("held"), json!(1)),
         "QUO-5"
     );
-    assert_eq!(shown["approvals"][0]["why"], "the batch was another then");
+    assert_eq!(shown["approvals"][0]["why"], "the batch has changed since this approval");
     assert_eq!(world.command_state(&second), "held");
     assert_eq!(world.approve("bob", &id).unwrap()["state"], "released", "he has seen it now");
 }

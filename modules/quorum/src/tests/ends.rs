@@ -49,7 +49,7 @@ fn it_ends_with_its_time() {
     assert!(late.detail.contains("has expired"), "QUO-3, although nobody has noted it yet: {late}");
     world.pass(1);
     assert_eq!(world.state(&id), "expired");
-    assert_eq!(world.why(&id), "it was not approved within 60 s");
+    assert_eq!(world.why(&id), "not approved within 60 s");
     assert!(world.has("lamp"));
     assert_eq!(world.events(&format!("approval/{id}")), ["approval.held", "approval.expired"]);
 }

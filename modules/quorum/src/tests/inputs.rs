@@ -74,7 +74,7 @@ fn so_many_wait_and_no_more() {
     }
     world.person("erin", "operator");
     let refused = world.ask("erin", &["lamp"]).unwrap_err();
-    assert_eq!(refused.detail, "200 batches of tenant acme wait for approval");
+    assert_eq!(refused.detail, "200 batches of tenant acme are already pending approval");
 }
 
 #[test]
@@ -90,12 +90,15 @@ fn the_same_wish_in_another_way_is_not_lost() {
     };
     for (more, what) in [
         (json!({"required": 2}), "requires 1"),
-        (json!({"lifeSeconds": 60}), "waits for 86400 s in all"),
+        (json!({"lifeSeconds": 60}), "has a lifetime of 86400 s"),
         (json!({"reason": "another"}), "has the reason \"they are old\""),
     ] {
         let refused = ask(more.clone()).unwrap_err();
         assert_eq!((refused.code, refused.retryable), (Code::Conflict, false), "{more}");
-        assert_eq!(refused.detail, format!("approval {id} waits for the same already, and {what}"));
+        assert_eq!(
+            refused.detail,
+            format!("approval {id} is already pending for the same operations, and {what}")
+        );
     }
     for less in [json!({}), json!({"required": 1}), json!({"lifeSeconds": 86_400})] {
         assert_eq!(ask(less).unwrap()["id"], id.as_str(), "nothing of it is lost");

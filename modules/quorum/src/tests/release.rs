@@ -44,7 +44,7 @@ fn whoever_asked_does_not_count() {
     let id = world.asked("ada", &["lamp"]);
     let refused = world.approve("ada", &id).unwrap_err();
     assert_eq!(refused.code, Code::AccessDenied, "QUO-1");
-    assert!(refused.detail.contains("it asked for it"), "{refused}");
+    assert!(refused.detail.contains("it created the request"), "{refused}");
     assert!(world.has("lamp"));
 }
 
@@ -151,7 +151,7 @@ fn whoever_asked_must_still_have_the_right() {
     let disabled = world.asked("dave", &["chair"]);
     world.call("principals.update", &json!({"principal": "dave", "disabled": true}));
     world.approve("bob", &disabled).unwrap();
-    assert_eq!(world.why(&disabled), "UNAUTHENTICATED: user/dave would not be let in any more");
+    assert_eq!(world.why(&disabled), "UNAUTHENTICATED: user/dave can no longer authenticate");
     assert!(world.has("lamp") && world.has("chair"), "QUO-2");
     let again = world.approve("carol", &unbound).unwrap_err();
     assert_eq!(again.code, Code::InvalidState, "QUO-3");

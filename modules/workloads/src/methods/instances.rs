@@ -67,7 +67,7 @@ fn find_node(
     }
     found
         .map(|node| node.id)
-        .ok_or_else(|| Error::not_found("node", name).hint("`palisade node ls` shows all nodes"))
+        .ok_or_else(|| Error::not_found("node", name).hint("run `palisade node ls` to list nodes"))
 }
 
 pub(super) fn get(cx: &MethodContext, view: &View, input: OneInstance) -> Result<InstanceRecord> {

@@ -26,9 +26,9 @@ pub(crate) use signal::kind as signal_kind;
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "WorkloadSelector")]
 pub struct OneWorkload {
-    /// Its id or name.
+    /// The ID or name.
     pub workload: String,
-    /// The tenant that it must belong to.
+    /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
 }
@@ -40,9 +40,9 @@ impl Check for OneWorkload {}
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ScaleWorkload")]
 pub struct Scale {
-    /// Its id or name.
+    /// The ID or name.
     pub workload: String,
-    /// The tenant that it must belong to.
+    /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
     /// How many instances are wanted.
@@ -88,9 +88,9 @@ impl Check for ListInstances {}
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "InstanceSelector")]
 pub struct OneInstance {
-    /// Its id or name.
+    /// The ID or name.
     pub instance: String,
-    /// The tenant that it must belong to.
+    /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
 }
@@ -102,9 +102,9 @@ impl Check for OneInstance {}
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "GetInstanceLogs")]
 pub struct Logs {
-    /// Its id or name.
+    /// The ID or name.
     pub instance: String,
-    /// The tenant that it must belong to.
+    /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
     /// Go on with what it writes from now on.
@@ -127,9 +127,9 @@ impl Check for Logs {}
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "SignalInstance")]
 pub struct Signal {
-    /// Its id or name.
+    /// The ID or name.
     pub instance: String,
-    /// The tenant that it must belong to.
+    /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
     /// Such as `HUP` or `SIGHUP`.

@@ -26,7 +26,7 @@ use crate::{
 pub struct Rollback {
     /// The workload's id or name.
     pub workload: String,
-    /// The tenant that it must belong to.
+    /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
     /// The version to return to. Default: the latest version with different instances whose rollout did not fail.

@@ -111,7 +111,7 @@ fn resources_are_checked_when_they_are_applied() {
     let found =
         refused(&world, &json!({"resources": {"cpumem": {"memory-limit": "hhhh"}, "gpu": {}}}));
     assert!(found[0].starts_with("/resources/cpumem/memory-limit: \"hhhh\" is not a size"));
-    assert_eq!(found[1], "/resources/gpu: no resource plugin of this name; known: cpumem");
+    assert_eq!(found[1], "/resources/gpu: unknown resource plugin; known plugins: cpumem");
 }
 
 #[test]

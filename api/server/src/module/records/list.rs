@@ -218,9 +218,11 @@ impl From {
     fn left_memory(&self, from: u64, oldest: u64) -> Error {
         let message = match &self.tenant {
             None => format!(
-                "{from} has left memory, and the oldest there is {oldest}: begin there, or at 0 for the oldest"
+                "record {from} is no longer in memory, and the oldest available is {oldest}; \
+                 start there, or at 0 for the oldest"
             ),
-            Some(_) => "what is asked for has left memory: begin at 0 for the oldest".to_owned(),
+            Some(_) => "the requested records are no longer in memory; start at 0 for the oldest"
+                .to_owned(),
         };
         invalid(self.pointer(), message)
     }
@@ -235,29 +237,31 @@ impl From {
     /// History is not open, or is off.
     fn no_history(&self, oldest: u64) -> Error {
         let here = match &self.tenant {
-            None => format!(": memory begins at {oldest}"),
+            None => format!("; memory starts at {oldest}"),
             Some(_) => String::new(),
         };
         self.elsewhere(format!(
-            "what is asked for has left memory, and this replica's history cannot be read now{here}"
+            "the requested records are no longer in memory, and this replica's history cannot be \
+             read now{here}"
         ))
-        .hint("ask another replica, or in a moment; `palisade doctor` says what is wrong with a history")
+        .hint("try another replica, or retry in a moment; `palisade doctor` reports problems with history")
     }
 
     /// What this replica does not have, and another may.
     fn unknown(&self, from: u64, to: u64, oldest: u64) -> Error {
         let message = match &self.tenant {
             None if from == to => {
-                format!("record {from} is not in this replica's history; memory begins at {oldest}")
+                format!("record {from} is not in this replica's history; memory starts at {oldest}")
             }
             None => format!(
-                "records {from} to {to} are not in this replica's history: they are older than what it keeps, or it \
-                 was not there; memory begins at {oldest}"
+                "records {from} to {to} are not in this replica's history: they are older than it \
+                 retains, or the replica missed them; memory starts at {oldest}"
             ),
-            Some(_) => "a part of what is asked for is not in this replica's history".to_owned(),
+            Some(_) => "some of the requested records are not in this replica's history".to_owned(),
         };
         let mut error = self.elsewhere(message).hint(
-            "another replica may have it; here, begin at 0 for the oldest that is kept, or behind what is missing",
+            "another replica may have them; on this one, start at 0 for the oldest retained \
+             record, or after the gap",
         );
         error.retryable = false;
         error
@@ -267,7 +271,8 @@ impl From {
         let message = match (&self.tenant, error) {
             (Some(_), CursorError::Ahead { seq, .. }) => {
                 format!(
-                    "the cursor is at {seq}, which is not yet here: ask a replica that is further on"
+                    "the cursor is at {seq}, which this replica has not reached; use a replica \
+                     that is further ahead"
                 )
             }
             _ => error.to_string(),

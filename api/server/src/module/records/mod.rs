@@ -22,21 +22,23 @@ use self::list::{Kept, Numbered};
 const RECORDS_DEFAULT: u64 = 100;
 const RECORDS_MAX: u64 = 1000;
 
-/// From where a list of records begins.
+/// Selects a page of numbered records.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ListRecords")]
 pub(super) struct From {
-    /// Only records of this tenant: sequence numbers are the cluster's, so that theirs have holes.
+    /// Return only this tenant's records. Sequence numbers are cluster-wide, so the result has
+    /// gaps.
     #[serde(default)]
     tenant: Option<String>,
-    /// The first sequence number; 0: the oldest that is kept; absent: the newest records.
+    /// The first sequence number, or 0 for the oldest retained record. If absent, the newest
+    /// records are returned.
     #[serde(default)]
     from: Option<u64>,
-    /// Records at most.
+    /// Maximum number of records to return.
     #[serde(default)]
     limit: Option<u64>,
-    /// The `nextCursor` of the part before.
+    /// The `nextCursor` of the previous page.
     #[serde(default)]
     cursor: Option<String>,
 }
@@ -52,14 +54,15 @@ impl Check for From {
     }
 }
 
-/// A part of a list of numbered records.
+/// A page of numbered records.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "{T}Page")]
 pub(super) struct Records<T> {
     items: Vec<T>,
     next_cursor: Option<String>,
-    /// It begins with the newest records that were asked for, and there may be older ones: ask with `from`.
+    /// Whether the page holds the newest records and older ones may exist. Use `from` to read
+    /// those.
     older: bool,
 }
 
@@ -67,9 +70,9 @@ pub(super) struct Records<T> {
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct EventRecord {
-    /// Its place in the order of all events.
+    /// The sequence number of the event.
     seq: u64,
-    /// The revision that published it.
+    /// The revision that published the event.
     revision: u64,
     kind: String,
     tenant: String,
@@ -82,35 +85,35 @@ pub(super) struct EventRecord {
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct AuditEntry {
-    /// Its place in the chain.
+    /// The sequence number in the audit chain.
     seq: u64,
-    /// The revision that it describes.
+    /// The revision that the record describes.
     revision: u64,
     at: String,
     actor: String,
     method: String,
     resource: String,
     tenant: String,
-    /// `ok` or an error's code.
+    /// `ok` or an error code.
     outcome: String,
     request_id: String,
     prev_hash: String,
     hash: String,
 }
 
-/// Whether the audit chain is whole.
+/// The result of verifying the audit chain.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AuditVerification")]
 pub(super) struct Verified {
     ok: bool,
-    /// Records that are kept and were checked.
+    /// Number of retained records that were checked.
     records: u64,
     first_seq: Option<u64>,
     last_seq: Option<u64>,
     /// The hash of the last record.
     head: String,
-    /// The first record that does not fit.
+    /// The first record that fails verification.
     broken_at: Option<u64>,
 }
 

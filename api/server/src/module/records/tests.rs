@@ -120,12 +120,15 @@ fn without_a_history_what_has_left_memory_is_refused_with_where_memory_begins() 
     let (cx, (_, view)) = (context(None), trimmed());
     let first = |asked: &str| numbers(&cx, &view, asked).unwrap().0[0];
     assert_eq!(first(r#"{"from": 5}"#), 5);
-    assert_eq!(first(r#"{"from": 0}"#), 5, "the oldest there is");
+    assert_eq!(first(r#"{"from": 0}"#), 5, "the oldest available is");
     assert_eq!(first(r#"{"cursor": "4@cl_1"}"#), 5);
     for (asked, at) in [(r#"{"from": 4}"#, "/from"), (r#"{"cursor": "3@cl_1"}"#, "/cursor")] {
         let (code, pointer, message) = problem(numbers(&cx, &view, asked));
         assert_eq!((code, pointer.as_str()), (Code::InvalidInput, at));
-        assert!(message.contains("4 has left memory, and the oldest there is 5"), "{message}");
+        assert!(
+            message.contains("4 is no longer in memory, and the oldest available is 5"),
+            "{message}"
+        );
     }
 }
 
