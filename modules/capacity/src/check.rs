@@ -55,9 +55,9 @@ pub(crate) fn books(nodes: &dyn Nodes, view: &View) -> Result<Vec<Finding>> {
         findings.push(Finding {
             check: "capacity.overcommitted".to_owned(),
             severity: Severity::Warning,
-            message: format!("nodes offer less than they have given away: {}", over.join(", ")),
-            fix: "they offered more before: move workloads away (`palisade node cordon`, then \
-                  restart them), or let the agents offer more"
+            message: format!("nodes have more allocated than they offer: {}", over.join(", ")),
+            fix: "their capacity has shrunk; move workloads away (`palisade node cordon`, then \
+                 restart them), or configure the agents to offer more"
                 .to_owned(),
             count: u64::try_from(over.len()).ok(),
         });
@@ -67,14 +67,16 @@ pub(crate) fn books(nodes: &dyn Nodes, view: &View) -> Result<Vec<Finding>> {
 
 fn broken_books(broken: &[String]) -> Finding {
     let names = if broken.is_empty() {
-        "a placed demand is in no books".to_owned()
+        "an allocation is missing from its node's ledger".to_owned()
     } else {
         broken.join(", ")
     };
     Finding {
         check: "capacity.books".to_owned(),
         severity: Severity::Error,
-        message: format!("the books do not equal the sum of the allocations: {names}"),
+        message: format!(
+            "the allocation ledger does not equal the sum of the allocations: {names}"
+        ),
         fix:
             "this is a bug in Palisade; take a backup with `palisade cluster backup` and report it"
                 .to_owned(),

@@ -40,7 +40,7 @@ impl Capacity for Books {
     fn demand(&self, tx: &mut Tx, demand: &Demand) -> Result<()> {
         let (request, _) = read(demand)?;
         if tx.get(&DEMANDS, &demand.id.key())?.is_some() {
-            let detail = format!("{} asks for a place already", demand.id);
+            let detail = format!("{} already has an allocation request", demand.id);
             return Err(Error::new(Code::Conflict, detail));
         }
         let row = DemandRow {

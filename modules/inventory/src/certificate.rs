@@ -27,7 +27,7 @@ fn unauthenticated(node: &NodeId) -> Error {
         Code::Unauthenticated,
         format!("the certificate of node {node} is not accepted: the node was removed, or has newer keys"),
     )
-    .hint("let the machine join again with a new token from `palisade token create`")
+    .hint("rejoin the machine with a new token from `palisade token create`")
 }
 
 /// See [`palisade_contract::ports::Nodes::authenticate`].
@@ -46,7 +46,7 @@ pub(crate) fn renew(tx: &mut Tx, id: &NodeId, old_key: &str, new_key: &str) -> R
     if !is_sha256_hex(new_key) {
         return Err(Error::new(
             Code::InvalidInput,
-            "the new key must be a SHA-256 in lower-case hexadecimal",
+            "the new key must be a SHA-256 hash in lower-case hexadecimal",
         ));
     }
     let row = live_node(tx, id)?.ok_or_else(|| unauthenticated(id))?;
@@ -65,7 +65,7 @@ pub(crate) fn renew(tx: &mut Tx, id: &NodeId, old_key: &str, new_key: &str) -> R
     }
     if let Some((taken, _)) = tx.by_index(&NODES, "key", new_key)?.into_iter().next() {
         return Err(Error::new(Code::Conflict, format!("the new key is bound to node {taken}"))
-            .hint("renew with a key that was never used"));
+            .hint("renew with a key that has never been used"));
     }
     let mut renewed = row.clone();
     renewed.node.keys = vec![new_key.to_owned(), old_key.to_owned()];
@@ -77,9 +77,9 @@ pub(crate) fn renew(tx: &mut Tx, id: &NodeId, old_key: &str, new_key: &str) -> R
 pub(crate) fn cloned(id: &NodeId) -> Error {
     Error::new(
         Code::InvalidState,
-        format!("node {id} has renewed with a newer key than this one: two machines hold its identity"),
+        format!("node {id} has already renewed with a newer key, so two machines share its identity"),
     )
-    .hint("give the copy an identity of its own: empty its agent directory and let it join with a new token")
+    .hint("give the clone its own identity: empty its agent data directory and join it with a new token")
 }
 
 /// Notes the discovery once per key.
@@ -106,7 +106,7 @@ pub(crate) fn note_clone_later(cx: &Context, id: &NodeId, old_key: &str) {
     let (context, id, old_key) = (cx.clone(), id.clone(), old_key.to_owned());
     let task = async move {
         if let Err(error) = context.commit(|tx| note_clone(tx, &id, &old_key)).await {
-            tracing::error!(node = %id, %error, "could not note that a node was cloned");
+            tracing::error!(node = %id, %error, "failed to record that a node was cloned");
         }
     };
     cx.rt.spawn("note-clone", Box::pin(task));

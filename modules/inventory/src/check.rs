@@ -77,8 +77,8 @@ fn lost(nodes: &[NodeRow]) -> Option<Finding> {
     Some(finding(
         "nodes.lost",
         Severity::Error,
-        format!("nodes are lost, their agents have been away for too long: {who}"),
-        "start their agents again, or remove the nodes for good: `palisade node rm <node>`",
+        format!("nodes are lost, because their agents have been disconnected for too long: {who}"),
+        "restart their agents, or remove the nodes permanently with `palisade node rm <node>`",
         count,
     ))
 }
@@ -127,7 +127,8 @@ fn awaited(nodes: &[NodeRow], view: &View) -> Option<Finding> {
         "nodes.awaited",
         Severity::Warning,
         format!(
-            "agents have not connected since the restore, and their nodes are lost in {seconds} s: {}",
+            "agents have not connected since the restore, and their nodes will be marked lost in \
+             {seconds} s: {}",
             names(who.iter().map(|row| row.node.name.as_str()))
         ),
         "if the replicas have new addresses, restart each agent with `palisade agent run --server \
@@ -145,12 +146,14 @@ fn clones(nodes: &[NodeRow]) -> impl Iterator<Item = Finding> {
             "nodes.cloned",
             Severity::Error,
             format!(
-                "two machines hold the identity of node {name}: key {current} is current, \
-                 key {} tried to renew after it", mark.key
+                "two machines share the identity of node {name}: key {current} is current, and \
+                 key {} tried to renew after it",
+                mark.key
             ),
             format!(
-                "find the copy (a cloned or restored disk), empty its agent directory and let it \
-                 join with a new token; if you cannot tell which is which: `palisade node rm {name}`"
+                "find the clone (a copied or restored disk), empty its agent data directory and \
+                 join it with a new token; if you cannot tell which is the clone, run `palisade \
+                 node rm {name}`"
             ),
             1,
         ))
@@ -171,13 +174,13 @@ fn replays<'a>(tokens: &'a [TokenRow], nodes: &'a [NodeRow]) -> impl Iterator<It
                 "join-tokens.replayed",
                 Severity::Error,
                 format!(
-                    "join token {} was presented again by {:?} after it had made {made}: somebody \
-                     else has it",
+                    "join token {} was presented again by {:?} after it created {made}, so \
+                     somebody else has it",
                     token.id, replay.hostname
                 ),
                 format!(
-                    "make sure that {made} is the machine that you meant, else remove it with \
-                     `palisade node rm`; the token is revoked"
+                    "check that {made} is the machine that you intended, and otherwise remove it \
+                     with `palisade node rm`; the token has been revoked"
                 ),
                 1,
             )
@@ -202,9 +205,9 @@ fn duplicates(nodes: &[NodeRow]) -> impl Iterator<Item = Finding> {
         finding(
             "nodes.duplicate-uuid",
             Severity::Warning,
-            format!("nodes report one product UUID: {who}"),
-            "expected for several agents on one machine; else a board without a UUID of its own \
-             or a cloned virtual machine: give the clone a new UUID",
+            format!("nodes report the same product UUID: {who}"),
+            "this is expected for several agents on one machine; otherwise a mainboard has no \
+             unique UUID, or a virtual machine was cloned and needs a new UUID",
             count,
         )
     })
@@ -220,7 +223,8 @@ fn never_connected(nodes: &[NodeRow], view: &View) -> Option<Finding> {
         "nodes.never-connected",
         Severity::Warning,
         format!("nodes joined more than 10 min ago and have not connected: {who}"),
-        "start `palisade agent run` on them and look at its log, or `palisade node rm <node>`",
+        "start `palisade agent run` on them and check its log, or remove them with `palisade node \
+         rm <node>`",
         count,
     ))
 }
@@ -238,10 +242,10 @@ fn expiring(tokens: &[TokenRow], view: &View) -> Option<Finding> {
             "join-tokens.expiring",
             Severity::Info,
             format!(
-                "join tokens end within 15 min and are not used up: {}",
+                "join tokens with remaining uses expire within 15 min: {}",
                 names(soon.iter().copied())
             ),
-            "use them, or make new ones with `palisade token create`",
+            "use them, or create new ones with `palisade token create`",
             soon.len(),
         )
     })

@@ -37,7 +37,7 @@ pub(crate) fn join(cx: &Context, tx: &mut Tx, request: &JoinRequest) -> Result<N
 fn check(request: &JoinRequest) -> Result<()> {
     let mut problems = Problems::default();
     if !token::is_sha256_hex(&request.key) {
-        problems.add("/key", "must be a SHA-256 in lower-case hexadecimal");
+        problems.add("/key", "must be a SHA-256 hash in lower-case hexadecimal");
     }
     if !request.name.is_empty() && !is_name(&request.name) {
         problems.add("/name", format!("must have {NAME_RULE}"));
@@ -56,7 +56,7 @@ fn refuse(row: &TokenRow, standing: &Standing) -> Error {
             .to_owned(),
     };
     Error::new(Code::Unauthenticated, format!("join token {} {why}", row.id))
-        .hint(format!("make a new one with `palisade token create --pool {}`", row.pool))
+        .hint(format!("create a new one with `palisade token create --pool {}`", row.pool))
 }
 
 /// The answer was lost and the same agent asks again.
@@ -66,16 +66,16 @@ fn again(tx: &mut Tx, id: &NodeId, key: &str) -> Result<Node> {
     let Some(node) = node else {
         return Err(Error::new(
             Code::InvalidState,
-            format!("this join token made node {id}, which was removed since"),
+            format!("this join token created node {id}, which has since been removed"),
         )
-        .hint("make a new one with `palisade token create`"));
+        .hint("create a new one with `palisade token create`"));
     };
     if node.keys.iter().any(|known| known == key) {
         return Ok(node);
     }
     Err(Error::new(
         Code::InvalidState,
-        format!("node {} has renewed its key since it joined; it joins no more", node.name),
+        format!("node {} has renewed its key since it joined, and cannot join again", node.name),
     )
     .hint("start its agent with `palisade agent run`"))
 }
@@ -86,9 +86,9 @@ fn redeem(cx: &Context, tx: &mut Tx, mut token: TokenRow, request: &JoinRequest)
     if let Some((_, taken)) = tx.by_index(&NODES, "key", &request.key)?.into_iter().next() {
         return Err(Error::new(
             Code::Conflict,
-            format!("this agent has joined already, as node {}", taken.node.name),
+            format!("this agent has already joined as node {}", taken.node.name),
         )
-        .hint("start it with `palisade agent run`; to join anew, give it an empty directory"));
+        .hint("start it with `palisade agent run`; to join again, use an empty data directory"));
     }
     let id = NodeId::mint(&*cx.rt);
     let name = choose_name(tx, &id, request)?;
@@ -139,7 +139,7 @@ fn choose_name(tx: &mut Tx, id: &NodeId, request: &JoinRequest) -> Result<String
 
 fn check_expected(tx: &mut Tx, token: &TokenRow, facts: &HostFacts) -> Result<()> {
     let refuse = |what: &str, expected: &str, found: &str| {
-        let found = if found.is_empty() { "none that it can read" } else { found };
+        let found = if found.is_empty() { "none that the agent can read" } else { found };
         Err(Error::new(
             Code::Unauthenticated,
             format!(
@@ -147,7 +147,7 @@ fn check_expected(tx: &mut Tx, token: &TokenRow, facts: &HostFacts) -> Result<()
                 token.id
             ),
         )
-        .hint("use the token on the machine that it was made for, or make another"))
+        .hint("use the token on the machine that it was created for, or create another"))
     };
     if let Some(expected) = &token.expect.address
         && !has_address(facts, expected)
@@ -167,10 +167,10 @@ fn check_expected(tx: &mut Tx, token: &TokenRow, facts: &HostFacts) -> Result<()
         None => Ok(()),
         Some((_, taken)) => Err(Error::new(
             Code::Conflict,
-            format!("node {} has this machine's product UUID already", taken.node.name),
+            format!("node {} already has this machine's product UUID", taken.node.name),
         )
         .hint(format!(
-            "if that is this machine before it was installed anew: `palisade node rm {}`",
+            "if that node is this machine before a reinstall, remove it with `palisade node rm {}`",
             taken.node.name
         ))),
     }

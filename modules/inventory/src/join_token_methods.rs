@@ -34,19 +34,19 @@ const LOOK_MAX: usize = 200;
 pub struct CreateToken {
     /// SHA-256 of the secret's 32 raw bytes (not of their text encoding), in lower-case hex.
     pub secret_sha256: String,
-    /// The pool that its nodes join.
+    /// The pool that the nodes join.
     #[serde(default = "default_pool")]
     pub pool: String,
-    /// The tenant of its nodes; absent: the cluster.
+    /// The tenant that owns the nodes. If absent, they are cluster-scoped.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// How long it is valid.
+    /// Time to live in seconds.
     #[serde(default = "default_ttl")]
     pub ttl_seconds: u64,
-    /// How many nodes it makes at most.
+    /// Maximum number of nodes that can join with the token.
     #[serde(default = "default_uses")]
     pub uses: u32,
-    /// Who may redeem it; absent: whoever has it.
+    /// Restricts which machine can use the token. Default: any machine.
     #[serde(default)]
     pub expect: Option<Expect>,
 }
@@ -93,12 +93,19 @@ fn check_expect(expect: &Expect, uses: u32, at: &str, problems: &mut Problems) {
     if let Some(text) = &expect.product_uuid {
         let pointer = format!("{at}/productUuid");
         match ProductUuid::parse(text) {
-            None => problems.add(pointer, "must be a UUID, as `dmidecode -s system-uuid` shows it"),
-            Some(uuid) if !uuid.identifies() => {
-                problems
-                    .add(pointer, "is a constant that many boards share: it identifies no machine");
+            None => {
+                problems.add(pointer, "must be a UUID, as printed by `dmidecode -s system-uuid`")
             }
-            Some(_) if uses > 1 => problems.add(pointer, "names one machine, so uses must be 1"),
+            Some(uuid) if !uuid.identifies() => {
+                problems.add(
+                    pointer,
+                    "is a placeholder that many mainboards share, so it does not identify a \
+                         machine",
+                );
+            }
+            Some(_) if uses > 1 => {
+                problems.add(pointer, "identifies one machine, so uses must be 1")
+            }
             Some(_) => {}
         }
     }
@@ -113,7 +120,7 @@ fn check_expect(expect: &Expect, uses: u32, at: &str, problems: &mut Problems) {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ListJoinTokens")]
 pub struct ListTokens {
-    /// Only tokens whose nodes are this tenant's.
+    /// Return only tokens for this tenant's nodes.
     #[serde(default)]
     pub tenant: Option<String>,
 }
@@ -134,32 +141,32 @@ pub struct RevokeToken {
 
 impl Check for RevokeToken {}
 
-/// A join token as REST shows it; without its secret, which the cluster never had.
+/// A join token. The cluster does not store its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "JoinTokenRecord")]
 pub struct TokenRecord {
-    /// Its id: the part of its text between the dots.
+    /// The token ID: the part of the token between the dots.
     pub id: String,
-    /// The pool that its nodes join.
+    /// The pool that the nodes join.
     pub pool: String,
-    /// The tenant of its nodes; empty: the cluster.
+    /// The tenant that owns the nodes. Empty if they are cluster-scoped.
     pub tenant: String,
     /// `active`, `used`, `expired` or `revoked`.
     pub status: String,
-    /// How many nodes it makes at most.
+    /// Maximum number of nodes that can join with the token.
     pub uses: u32,
-    /// The nodes that it made.
+    /// The nodes that joined with the token.
     pub nodes: Vec<NodeId>,
-    /// Who may redeem it.
+    /// Restricts which machine can use the token.
     pub expect: Expect,
     /// The creator.
     pub created_by: String,
     /// The time at which this happened.
     pub created_at: String,
-    /// When it ends.
+    /// Expiry time.
     pub expires_at: String,
-    /// When it was revoked, and by whom or why.
+    /// When the token was revoked, and by whom or why.
     pub revoked: Option<String>,
     /// The revision of the record. It is 0 in the response to a call that changes the record; use
     /// the revision of the response instead.
@@ -174,16 +181,19 @@ pub(crate) fn methods() -> Vec<Method> {
     };
     vec![
         Method::mutation("joinTokens", "create", "compute:join-tokens:write", create)
-            .summary("Makes a token with which a machine can join; the caller keeps its secret.")
+            .summary(
+                "Create a token that lets machines join as nodes. The caller generates and keeps \
+                 the secret.",
+            )
             .rest(Verb::Post, "/join-tokens")
             .on(on),
         Method::listing("joinTokens", "list", "compute:join-tokens:read", list)
-            .summary("Lists the join tokens, without secrets.")
+            .summary("List join tokens, without their secrets.")
             .rest(Verb::Get, "/join-tokens")
             .watched(Watched::Records)
             .on(on),
         Method::mutation("joinTokens", "revoke", "compute:join-tokens:write", revoke)
-            .summary("Takes a join token back; nodes that it made stay.")
+            .summary("Revoke a join token. Nodes that already joined are not affected.")
             .rest(Verb::Delete, "/join-tokens/{token}")
             .on(on),
     ]
@@ -262,8 +272,10 @@ fn revoke(cx: &MethodContext, tx: &mut Tx, input: RevokeToken) -> Result<TokenRe
     let found = tx.get_versioned(&JOIN_TOKENS, &input.token)?;
     let found = found.filter(|found| within(input.tenant.as_ref(), &found.value));
     let found = found.ok_or_else(|| {
-        Error::not_found("join token", &input.token)
-            .hint("`palisade token ls` shows all; a token's id is the part between its dots")
+        Error::not_found("join token", &input.token).hint(
+            "run `palisade token ls` to list join tokens; a token's ID is the part between \
+                 its dots",
+        )
     })?;
     cx.check_if_match(found.stamp.modified_rev)?;
     let clock = tx.view().clock();

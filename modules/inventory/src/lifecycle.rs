@@ -58,7 +58,7 @@ fn wake_workloads(tx: &mut Tx, node: &Node) -> Result<()> {
 
 fn gone(id: &NodeId) -> Error {
     Error::new(Code::Unauthenticated, format!("node {id} was removed"))
-        .hint("let the machine join again with a new token from `palisade token create`")
+        .hint("rejoin the machine with a new token from `palisade token create`")
 }
 
 /// See [`palisade_contract::ports::Nodes::session_opened`].

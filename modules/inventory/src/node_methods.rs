@@ -25,20 +25,20 @@ use crate::{
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ListNodes {
-    /// Only nodes of this pool.
+    /// Return only nodes in this pool.
     #[serde(default)]
     pub pool: Option<String>,
-    /// Only nodes of this tenant.
+    /// Return only this tenant's nodes.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// Only nodes in this phase; absent: all but the retired ones.
+    /// Return only nodes in this phase. Default: all except retired nodes.
     #[serde(default)]
     pub phase: Option<NodePhase>,
 }
 
 impl Check for ListNodes {}
 
-/// Input of the methods on one node.
+/// Identifies a node.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "NodeSelector")]
@@ -61,15 +61,15 @@ pub struct RemoveNode {
     /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// Also when its agent is there and it holds instances: what runs there is left running and
-    /// out of sight.
+    /// Remove the node even if its agent is connected and it has instances. They keep running,
+    /// unmanaged.
     #[serde(default)]
     pub force: bool,
 }
 
 impl Check for RemoveNode {}
 
-/// A node as REST shows it.
+/// A node: a machine that runs an agent.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeRecord {
@@ -77,44 +77,44 @@ pub struct NodeRecord {
     pub id: NodeId,
     /// The node name, unique among nodes that are not retired.
     pub name: String,
-    /// Its pool.
+    /// The node pool.
     pub pool: String,
-    /// Its tenant; empty: the cluster.
+    /// The owning tenant. Empty for cluster-scoped resources.
     pub tenant: String,
-    /// Its labels.
+    /// The labels.
     pub labels: BTreeMap<String, String>,
     /// Whether new instances can be placed on the node.
     pub schedulable: bool,
     /// The agent version.
     pub agent_version: String,
-    /// When it joined.
+    /// When the node joined.
     pub joined_at: String,
     /// Hardware and system information.
     pub facts: HostFacts,
-    /// What it could hold, by resource plugin.
+    /// Total capacity, by resource plugin.
     pub capacity: BTreeMap<String, Value>,
-    /// What it holds, by resource plugin.
+    /// Allocated resources, by resource plugin.
     pub used: BTreeMap<String, Value>,
-    /// How many instances have a place on it.
+    /// Number of instances placed on the node.
     pub allocations: u64,
-    /// How it is.
+    /// The current status.
     pub status: NodeCondition,
     /// The revision of the record. It is 0 in the response to a call that changes the record; use
     /// the revision of the response instead.
     pub revision: u64,
 }
 
-/// How a node is.
+/// The status of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeCondition {
     /// The current state.
     pub phase: NodePhase,
-    /// The replica that holds its session.
+    /// The replica that holds the agent's session.
     pub replica: Option<u64>,
     /// The address at which the node's instances are reachable.
     pub address: String,
-    /// What to know about the phase; empty: nothing.
+    /// Details about the phase. Empty if there are none.
     pub message: String,
 }
 
@@ -126,38 +126,36 @@ pub(crate) fn methods() -> Vec<Method> {
     };
     vec![
         Method::listing("nodes", "list", "compute:nodes:read", list)
-            .summary("Lists the nodes.")
+            .summary("List nodes.")
             .rest(Verb::Get, "/nodes")
             .past()
             .watched(Watched::Records)
             .on(one),
         Method::query("nodes", "get", "compute:nodes:read", get)
-            .summary("Shows a node.")
+            .summary("Get a node.")
             .rest(Verb::Get, "/nodes/{node}")
             .past()
             .on(one),
         Method::read("nodes", "history", "compute:nodes:read", history)
-            .summary(
-                "What became of a node: each change, when, what differs, and who asked for it.",
-            )
+            .summary("Get a node's change history: what changed, when, and who requested it.")
             .rest(Verb::Get, "/nodes/{node}/history")
             .on(one),
         Method::mutation("nodes", "cordon", "compute:nodes:write", |cx, tx, input: OneNode| {
             set_schedulable(cx, tx, &input, false)
         })
-        .summary("Keeps new instances off a node; those that it has stay.")
+        .summary("Cordon a node, so that it gets no new instances. Existing instances stay.")
         .rest(Verb::Post, "/nodes/{node}/cordon")
         .on(one),
         Method::mutation("nodes", "uncordon", "compute:nodes:write", |cx, tx, input: OneNode| {
             set_schedulable(cx, tx, &input, true)
         })
-        .summary("Lets new instances onto a node again.")
+        .summary("Uncordon a node, so that it can get new instances again.")
         .rest(Verb::Post, "/nodes/{node}/uncordon")
         .on(one),
         Method::mutation("nodes", "remove", "compute:nodes:remove", remove)
             .summary(
-                "Removes a node for good: its certificates are refused from now on. One that is \
-                 there and holds instances is removed by force alone.",
+                "Permanently remove a node and reject its certificates. A connected node that has \
+                 instances requires force.",
             )
             .rest(Verb::Delete, "/nodes/{node}")
             .destructive()
@@ -228,13 +226,11 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveNode) -> Result<NodeReco
         let plural = if instances == 1 { "instance" } else { "instances" };
         return Err(Error::new(
             Code::InvalidState,
-            format!(
-                "node {name} holds {instances} {plural}, which would run on where nobody sees them"
-            ),
+            format!("node {name} has {instances} {plural}, which would keep running unmanaged"),
         )
         .hint(
-            "cordon it and scale or remove its workloads first, or remove it with --force: what \
-             runs there is left running and out of sight",
+            "cordon it and scale or remove its workloads first, or remove it with --force, which \
+             leaves its instances running unmanaged",
         ));
     }
     let after = lifecycle::retire(tx, &found.value, force, instances)?;
@@ -301,7 +297,9 @@ fn message(view: &View, row: &NodeRow) -> String {
         return problems::explained(problem).message;
     }
     if let Some(left) = restored::seconds_left(row, now_ms) {
-        return format!("its agent has not connected since the restore; it is lost in {left} s");
+        return format!(
+            "its agent has not connected since the restore; it will be marked lost in {left} s"
+        );
     }
     if row.node.session.is_some()
         && let Some(agents) = clones::describe(row, now_ms)
@@ -317,10 +315,12 @@ fn message(view: &View, row: &NodeRow) -> String {
         .disconnected_at_ms
         .map_or(0, |since_ms| view.clock().now_ms.saturating_sub(since_ms) / 1000);
     match row.node.phase {
-        NodePhase::Joining => "has joined; its agent has not connected yet".to_owned(),
-        NodePhase::Unhealthy => format!("its agent has been away for {away} s"),
-        NodePhase::Lost => format!("its agent has been away for {away} s and is given up"),
-        NodePhase::Draining => "its instances are being moved away".to_owned(),
+        NodePhase::Joining => "joined, but its agent has not connected yet".to_owned(),
+        NodePhase::Unhealthy => format!("its agent has been disconnected for {away} s"),
+        NodePhase::Lost => {
+            format!("its agent has been disconnected for {away} s, longer than the grace period")
+        }
+        NodePhase::Draining => "its instances are being moved to other nodes".to_owned(),
         NodePhase::Retired => "was removed".to_owned(),
         NodePhase::Ready => String::new(),
     }

@@ -90,8 +90,12 @@ pub(crate) fn cause(problem: &Condition) -> String {
 /// What the operator can do.
 pub(crate) fn fix(problem: &Condition) -> &'static str {
     match problem.code.as_str() {
-        DISK_FULL => "free space in the agent's data directory; the node then recovers by itself",
-        NOT_STORED => "make the agent's data directory writable; the node then recovers by itself",
+        DISK_FULL => {
+            "free up space in the agent's data directory; the node then recovers automatically"
+        }
+        NOT_STORED => {
+            "make the agent's data directory writable; the node then recovers automatically"
+        }
         FENCED => {
             "if a newer cluster is running, stop this one; otherwise back this one up and restore it \
              with an --epoch above the agent's"

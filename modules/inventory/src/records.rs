@@ -66,7 +66,7 @@ pub(crate) struct CloneMark {
     pub at_ms: u64,
 }
 
-/// Who may redeem a token.
+/// Restricts which machine can use a join token.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "JoinConstraints")]

@@ -17,7 +17,7 @@ const SECRET_BYTES: usize = 32;
 const BASE32: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 
 /// What somebody who does not hold the secret is told, whatever is wrong.
-const REFUSED: &str = "the join token is wrong, used, expired or revoked";
+const REFUSED: &str = "the join token is invalid, used, expired or revoked";
 
 /// A token as it was presented. Has no `Debug`: it holds what follows from the secret.
 pub(crate) struct Presented {
@@ -31,9 +31,9 @@ impl Presented {
         let malformed = || {
             Error::new(
                 Code::InvalidInput,
-                "this is not a join token: one reads palj1.<id>.<secret>, on one line",
+                "this is not a join token; expected palj1.<id>.<secret> on one line",
             )
-            .hint("give the file that `palisade token create` wrote")
+            .hint("use the file that `palisade token create` wrote")
         };
         let parts: Vec<&str> = text.trim().split('.').collect();
         let &[PREFIX, id, secret] = parts.as_slice() else { return Err(malformed()) };
@@ -54,7 +54,7 @@ impl Presented {
         let equal: bool = self.secret_sha256.ct_eq(&wanted).into();
         row.filter(|_| readable && equal).ok_or_else(|| {
             Error::new(Code::Unauthenticated, REFUSED)
-                .hint("make a new one with `palisade token create`")
+                .hint("create a new one with `palisade token create`")
         })
     }
 }

@@ -135,7 +135,7 @@ impl Module for WorkloadsModule {
             check: "workloads.node-spec".to_owned(),
             severity: Severity::Error,
             message: format!(
-                "instances do not run because the specs of their nodes are full: {}",
+                "instances cannot run, because their nodes' specs have reached the size limit: {}",
                 left_out.iter().take(10).cloned().collect::<Vec<_>>().join(", ")
             ),
             fix: "make task.files and task.env smaller, or spread the workload over more nodes"

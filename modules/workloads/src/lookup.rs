@@ -9,10 +9,10 @@ pub(crate) fn one<V>(what: &str, name: &str, mut found: Vec<V>) -> Result<V> {
     match (found.pop(), found.is_empty()) {
         (Some(only), true) => Ok(only),
         (None, _) => Err(Error::not_found(what, name)
-            .hint(format!("`palisade {what} ls` shows all {what}s that you may see"))),
+            .hint(format!("run `palisade {what} ls` to list the {what}s that you can see"))),
         (Some(_), false) => Err(Error::new(
             Code::Conflict,
-            format!("there is more than one {what} {name:?}, of several tenants"),
+            format!("more than one tenant has a {what} named {name:?}"),
         )
         .hint("specify the tenant, or use the ID")),
     }

@@ -34,7 +34,7 @@ pub enum RolloutState {
 pub struct RolloutStatus {
     /// The version that started it.
     pub version: u64,
-    /// Its state.
+    /// The current state.
     pub state: RolloutState,
     /// Up-to-date instances that have stayed healthy for `update.minHealthy`.
     pub good: u32,

@@ -18,7 +18,7 @@ use crate::{
     unreachable, versions,
 };
 
-/// A workload as REST shows it.
+/// A workload: a spec and the instances that run it.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct WorkloadRecord {
@@ -27,30 +27,30 @@ pub struct WorkloadRecord {
     /// The workload name, unique within its tenant: 1 to 63 lower-case letters, digits and hyphens,
     /// beginning and ending with a letter or digit.
     pub name: String,
-    /// Its tenant; empty: the cluster.
+    /// The owning tenant. Empty for cluster-scoped resources.
     pub tenant: String,
-    /// Its pool.
+    /// The node pool.
     pub pool: String,
-    /// The number of its newest spec.
+    /// The version number of the latest spec.
     pub version: u64,
     /// The desired run state.
     pub wanted: Wanted,
-    /// How many instances are wanted.
+    /// The desired number of instances.
     pub count: u32,
-    /// Its newest spec.
+    /// The latest spec.
     pub spec: Spec,
     /// Creation time.
     pub created_at: String,
-    /// When its spec last changed.
+    /// When the spec last changed.
     pub updated_at: String,
-    /// How it is.
+    /// The current status.
     pub status: WorkloadStatus,
     /// The revision of the record. It is 0 in the response to a call that changes the record; use
     /// the revision of the response instead.
     pub revision: u64,
 }
 
-/// An instance as REST shows it.
+/// An instance: one running copy of a workload.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct InstanceRecord {
@@ -58,31 +58,31 @@ pub struct InstanceRecord {
     pub id: InstanceId,
     /// The name.
     pub name: String,
-    /// Its workload's name.
+    /// The workload name.
     pub workload: String,
-    /// Its workload's id.
+    /// The workload ID.
     pub workload_id: WorkloadId,
-    /// Its tenant; empty: the cluster.
+    /// The owning tenant. Empty for cluster-scoped resources.
     pub tenant: String,
-    /// Its node's id.
+    /// The ID of the instance's node.
     pub node: Option<NodeId>,
-    /// Its node's name; empty: it has none yet.
+    /// The name of the instance's node. Empty if it is not placed yet.
     pub node_name: String,
-    /// Where it is reached; empty: it has no node yet.
+    /// The address at which the instance is reachable. Empty if it is not placed yet.
     pub address: String,
     /// Ports by name.
     pub ports: BTreeMap<String, u16>,
-    /// The spec version that it runs.
+    /// The spec version that the instance runs.
     pub version: u64,
     /// Creation time.
     pub created_at: String,
-    /// How it is.
+    /// The current status.
     pub status: InstanceCondition,
-    /// The revision of its record.
+    /// The revision of the record.
     pub revision: u64,
 }
 
-/// How an instance is.
+/// The status of an instance.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct InstanceCondition {
@@ -90,20 +90,21 @@ pub struct InstanceCondition {
     pub phase: InstancePhase,
     /// Number of restarts.
     pub restarts: u32,
-    /// What to know about the phase; empty: nothing.
+    /// Details about the phase. Empty if there are none.
     pub message: String,
-    /// A word for what is wrong; empty: nothing.
+    /// A machine-readable code for the current problem. Empty if there is none.
     pub code: String,
-    /// Its process; absent: none.
+    /// The process ID. Absent if no process is running.
     pub pid: Option<u32>,
-    /// When its process began, by its node's clock.
+    /// Start time of the process, by the node's clock.
     pub started_at: Option<String>,
     /// The most recent exit of the process.
     pub last_exit: Option<ExitRecord>,
-    /// The image that its container was started from: `repository@sha256:…`, or the id of an image without a registry.
+    /// The image that the container was started from: `repository@sha256:…`, or the ID of an image
+    /// without a registry.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_digest: Option<String>,
-    /// Why nodes do not take it while it waits.
+    /// Why nodes cannot take the instance while it is pending.
     pub misfits: Vec<Misfit>,
 }
 
@@ -115,7 +116,7 @@ pub struct ExitRecord {
     pub code: i32,
     /// The signal that ended the process, or 0.
     pub signal: i32,
-    /// When, by its node's clock.
+    /// Exit time, by the node's clock.
     pub at: String,
     /// Whether the process exceeded its memory limit.
     pub out_of_memory: bool,
@@ -199,12 +200,11 @@ pub fn instance(
             "its node is lost; it is kept if the node returns before a replacement is placed"
                 .to_owned(),
         ),
-        Life::Leaving { why: Why::Replaced, .. } => (
-            InstancePhase::Lost,
-            "its node was lost and another instance took its place".to_owned(),
-        ),
+        Life::Leaving { why: Why::Replaced, .. } => {
+            (InstancePhase::Lost, "its node was lost, and another instance replaced it".to_owned())
+        }
         Life::Leaving { why: Why::Removed, .. } => {
-            (InstancePhase::Stopping, "waits for its agent to let go of it".to_owned())
+            (InstancePhase::Stopping, "waiting for its agent to confirm that it stopped".to_owned())
         }
         Life::Live if lost && !row.finished => {
             let waiting = crate::volumes::lost_message(row);

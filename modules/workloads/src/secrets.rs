@@ -26,7 +26,7 @@ pub fn require(cx: &Context, tx: &mut Tx, spec: &Spec, problems: &mut Problems) 
     let mut held = 0;
     for (variable, secret) in spec.task.secrets() {
         let port = cx.ports.secrets.filled().ok_or_else(|| {
-            Error::new(Code::Unsupported, "this process knows no secrets: ask a replica")
+            Error::new(Code::Unsupported, "this process has no secret store; use a replica")
         })?;
         match port.require(tx, &spec.tenant, secret) {
             Err(error) if error.code == Code::NotFound => {
@@ -51,7 +51,8 @@ pub fn require(cx: &Context, tx: &mut Tx, spec: &Spec, problems: &mut Problems) 
         }
     }
     if held > SECRETS_MAX {
-        let message = format!("the secrets in it hold {held} bytes, and {SECRETS_MAX} is the most");
+        let message =
+            format!("the referenced secrets total {held} bytes, but the limit is {SECRETS_MAX}");
         problems.add("/task/env", message);
     }
     Ok(())
@@ -63,7 +64,8 @@ fn missing(tenant: &str, name: &str) -> String {
         tenant => (format!("tenant {tenant}"), format!(" --tenant {tenant}")),
     };
     format!(
-        "{whose} has no secret {name:?}; `palisade secret set {name}{flag} --from-file FILE` makes it"
+        "{whose} has no secret {name:?}; create it with `palisade secret set {name}{flag} \
+         --from-file FILE`"
     )
 }
 

@@ -16,44 +16,44 @@ use crate::{
     volumes,
 };
 
-/// How a workload is, in a word.
+/// The overall phase of a workload.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "WorkloadPhase")]
 pub enum Phase {
-    /// No node has room for some of its instances, and none is healthy.
+    /// Some instances fit on no node, and none is healthy.
     Pending,
-    /// On its way to what is wanted.
+    /// The workload is converging to its desired state.
     Progressing,
-    /// All that is wanted is there and healthy.
+    /// All desired instances are running and healthy.
     Running,
-    /// Something is wrong with some of its instances.
+    /// Some instances have a problem.
     Degraded,
-    /// Wanted offline, and down; or scaled to 0; or all of its instances ended by themselves.
+    /// The workload is stopped, is scaled to 0, or all of its instances have exited.
     Stopped,
-    /// Its instances are being taken down for good.
+    /// The workload and its instances are being removed.
     Removing,
 }
 
-/// How a workload is.
+/// The status of a workload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct WorkloadStatus {
-    /// In a word.
+    /// The overall phase.
     pub phase: Phase,
-    /// Instances wanted.
+    /// Desired number of instances.
     pub desired: u32,
-    /// Instances there are, those on their way out among them.
+    /// Current number of instances, including those being removed.
     pub instances: u32,
-    /// Healthy ones.
+    /// Number of healthy instances.
     pub healthy: u32,
-    /// Those of the newest version.
+    /// Number of instances that run the latest version.
     pub up_to_date: u32,
-    /// What to know about the phase; empty: nothing.
+    /// Details about the phase. Empty if there are none.
     pub message: String,
-    /// Why nodes do not take the instances that wait.
+    /// Why nodes cannot take the pending instances.
     pub misfits: Vec<Misfit>,
     /// The latest rollout. Absent if the current instances came from none, as after the first deployment.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -193,7 +193,7 @@ fn judge(
 ) -> (Phase, String) {
     let desired = usize::try_from(workload.spec.count).unwrap_or(usize::MAX);
     if workload.removing {
-        return (Phase::Removing, format!("{} instances are not gone yet", rows.len()));
+        return (Phase::Removing, format!("{} instances are still being removed", rows.len()));
     }
     if workload.spec.wanted == Wanted::Offline {
         return offline(live);
@@ -210,7 +210,7 @@ fn judge(
     if let Some(message) = trouble(live) {
         let ended = |row: &&InstanceRow| ended_well(row);
         if !live.is_empty() && live.iter().all(ended) {
-            return (Phase::Stopped, "all instances ended by themselves".to_owned());
+            return (Phase::Stopped, "all instances have exited".to_owned());
         }
         return (Phase::Degraded, message);
     }
@@ -247,7 +247,7 @@ fn offline(live: &[&InstanceRow]) -> (Phase, String) {
     if up == 0 {
         (Phase::Stopped, String::new())
     } else {
-        (Phase::Progressing, format!("{up} of {} instances are not down yet", live.len()))
+        (Phase::Progressing, format!("{up} of {} instances have not stopped yet", live.len()))
     }
 }
 
@@ -261,9 +261,9 @@ fn trouble(live: &[&InstanceRow]) -> Option<String> {
     }
     let word = |phase: InstancePhase| match phase {
         InstancePhase::Failed => Some("has failed"),
-        InstancePhase::CrashLoop => Some("ends again and again"),
+        InstancePhase::CrashLoop => Some("is in a crash loop"),
         InstancePhase::Unhealthy => Some("fails its health check"),
-        InstancePhase::Exited => Some("has ended"),
+        InstancePhase::Exited => Some("has exited"),
         InstancePhase::Lost => Some("is on a lost node"),
         _ => None,
     };

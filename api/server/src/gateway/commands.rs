@@ -123,7 +123,7 @@ impl Handover {
         let due = match deliveries.due(&core.context.store.view(), &handle.node) {
             Ok(due) => due,
             Err(error) => {
-                tracing::error!(node = %handle.node, error = %chain(&error), "commands cannot be read");
+                tracing::error!(node = %handle.node, error = %chain(&error), "failed to read commands");
                 self.look = false;
                 return;
             }
@@ -251,7 +251,7 @@ impl Handover {
             }
         };
         let error_chain = chain(&error);
-        tracing::warn!(node = %handle.node, error = %error_chain, "what became of a command could not be written");
+        tracing::warn!(node = %handle.node, error = %error_chain, "failed to record the result of a command");
         let longer = self.backoff.map_or(BACKOFF_FIRST, |pause| pause.saturating_mul(2));
         self.backoff = Some(longer.min(BACKOFF_MAX));
     }
@@ -293,7 +293,7 @@ impl Handover {
                     command = update.id,
                     fence = %self.fence,
                     highest_fence = %convert::fence_from_wire(update.fence.as_ref()),
-                    "an agent refused a command: another session has spoken to it since"
+                    "an agent refused a command, because another session has contacted it since"
                 );
                 return;
             }
@@ -322,7 +322,7 @@ async fn write(
     let build = |tx: &mut Tx| -> Result<()> {
         if !nodes.holds_session(tx, &session.node, &session.id)? {
             // Nothing is noted or acknowledged any more; the agent says it again over its next session.
-            return Err(Error::new(Code::Unavailable, "the node has another session by now"));
+            return Err(Error::new(Code::Unavailable, "the node now has another session"));
         }
         build(tx)?;
         context.check_tables(tx)

@@ -45,13 +45,13 @@ impl Core {
     async fn while_cut_off(&self) {
         tracing::warn!(
             for_ms = CUT_OFF_AFTER.as_millis(),
-            "this replica reaches no quorum, or cannot follow it: its agents go elsewhere; what they run goes on"
+            "this replica cannot reach or follow a quorum; redirecting its agents, whose instances keep running"
         );
         self.cut_off.store(true, Ordering::Release);
         self.send_away(Ending::CutOff, SPREAD).await;
         self.is_current().await;
         self.cut_off.store(false, Ordering::Release);
-        tracing::info!("this replica follows a quorum again, and takes agents");
+        tracing::info!("this replica follows a quorum again and accepts agents");
     }
 
     /// Ends once this replica has applied what a quorum has confirmed since the call.

@@ -27,7 +27,7 @@ impl Core {
             let is_drained = roster::is_drained(&store.view(), store.replica());
             let was_drained = self.drained.swap(is_drained, Ordering::AcqRel);
             if is_drained && !was_drained {
-                tracing::info!("this replica is drained: its agents go elsewhere");
+                tracing::info!("this replica is drained; redirecting its agents");
                 self.send_away(Ending::Draining, SPREAD).await;
             }
         }

@@ -6,8 +6,9 @@ use palisade_state::{Tx, View};
 use super::Core;
 
 fn revoked() -> Error {
-    Error::new(Code::Unauthenticated, "the key of the certificate was revoked").hint(
-        "remove the node (`palisade node rm`), and let its machine join again from an empty directory, with a new token",
+    Error::new(Code::Unauthenticated, "the certificate's key was revoked").hint(
+        "remove the node with `palisade node rm`, then rejoin its machine with an empty data \
+         directory and a new token",
     )
 }
 

@@ -125,7 +125,7 @@ impl Core {
     /// is not there yet must not be called unknown.
     fn check_open(&self) -> Result<(), Status> {
         if self.stopping.is_raised() {
-            return Err(Status::unavailable("this replica stops"));
+            return Err(Status::unavailable("this replica is stopping"));
         }
         if !self.open.load(Ordering::Acquire) {
             return Err(Status::unavailable("this replica is starting"));
@@ -138,7 +138,9 @@ impl Core {
         self.check_open()?;
         match self.sends_away() {
             Some(Ending::CutOff) => Err(Status::unavailable(session::CUT_OFF)),
-            Some(_) => Err(Status::unavailable("this replica sends its agents elsewhere")),
+            Some(_) => {
+                Err(Status::unavailable("this replica is redirecting its agents to other replicas"))
+            }
             None => Ok(()),
         }
     }
@@ -163,7 +165,7 @@ impl Core {
                 return Ok(());
             }
             if rt.now() >= deadline {
-                return Err(Status::unavailable("this replica's worker does not live yet"));
+                return Err(Status::unavailable("this replica's worker is not running yet"));
             }
             rt.sleep(WORKER_POLL).await;
         }
@@ -271,8 +273,8 @@ fn pki_status(error: &PkiError) -> Status {
     match error {
         PkiError::Request(_) => Status::invalid_argument(error.to_string()),
         _ => {
-            tracing::error!(error = %problem::chain(error), "a certificate could not be issued");
-            Status::internal("the certificate could not be issued; the replica's log says why")
+            tracing::error!(error = %problem::chain(error), "failed to issue a certificate");
+            Status::internal("failed to issue the certificate; see the replica's log for the cause")
         }
     }
 }
@@ -297,7 +299,7 @@ fn refused(error: &Error) -> Status {
 fn node_peer<T>(request: &Request<T>) -> Result<(NodeId, Leaf), Status> {
     match request.extensions().get::<Peer>() {
         Some(peer @ Peer { role: PeerRole::Node(node), .. }) => Ok((node.clone(), peer.leaf())),
-        _ => Err(Status::unauthenticated("a node's client certificate is needed")),
+        _ => Err(Status::unauthenticated("a node client certificate is required")),
     }
 }
 
@@ -342,7 +344,7 @@ impl Service {
                 if matches!(error, CommitError::Refused(_))
                     && let Err(error) = self.note_replay(request).await
                 {
-                    tracing::warn!(error = %problem::chain(&error), "a refused join could not be noted");
+                    tracing::warn!(error = %problem::chain(&error), "failed to record a refused join");
                 }
                 return Err(commit_status(error));
             }
@@ -375,7 +377,7 @@ impl Gateway for Service {
         let _permit = self.0.joins.try_acquire().map_err(|_| {
             self.0.metrics.refused_busy.inc();
             Status::resource_exhausted(
-                "this replica answers as many joins as it can: try again in a second",
+                "this replica has reached its limit of concurrent joins; try again in a second",
             )
         })?;
         let request = request.into_inner();

@@ -39,14 +39,14 @@ impl Agents for Relay {
     ) -> BoxFuture<'static, Result<ByteStream>> {
         let core = self.0.upgrade();
         Box::pin(async move {
-            let stopped = || Error::new(Code::Unavailable, "this replica stops");
+            let stopped = || Error::new(Code::Unavailable, "this replica is stopping");
             let core = core.ok_or_else(stopped)?;
             if core.sessions.get(&node).is_some() {
                 return core.sessions.open_log(&node, &instance, follow, tail_lines).await;
             }
             let (replica, address) = holder(&core, &view, &node).map_err(|error| match error.code {
                 Code::Unavailable => error.hint(
-                    "its logs stay on it: look at `palisade node ls`, and try again when it is back",
+                    "logs are stored on the node; check `palisade node ls`, and try again when it reconnects",
                 ),
                 _ => error,
             })?;
@@ -80,7 +80,7 @@ pub(super) fn unreachable(replica: u64, error: impl std::fmt::Display) -> Error 
         Code::Unavailable,
         format!("replica {replica}, which has the node's session, cannot be reached: {error}"),
     )
-    .hint("try again: the agent reconnects to another replica by itself")
+    .hint("try again; the agent reconnects to another replica automatically")
 }
 
 pub(super) async fn fetch(
@@ -93,7 +93,7 @@ pub(super) async fn fetch(
     let connected = timeout(&**rt, CONNECT_TIMEOUT, connect(core, replica, address)).await;
     let stream = match connected {
         Some(connected) => connected.map_err(|error| unreachable(replica, error))?,
-        None => return Err(unreachable(replica, "it does not answer")),
+        None => return Err(unreachable(replica, "it is not responding")),
     };
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
@@ -109,7 +109,7 @@ pub(super) async fn fetch(
     let answered = timeout(&**rt, ANSWER_TIMEOUT, sender.send_request(request)).await;
     let response = match answered {
         Some(answered) => answered.map_err(|error| unreachable(replica, error))?,
-        None => return Err(unreachable(replica, "it does not answer")),
+        None => return Err(unreachable(replica, "it is not responding")),
     };
     let (parts, body) = response.into_parts();
     if parts.status != StatusCode::OK {
@@ -151,6 +151,6 @@ fn problem(replica: u64, bytes: &[u8]) -> Error {
                 None => error,
             }
         }
-        _ => unreachable(replica, "it answered with an error of its own"),
+        _ => unreachable(replica, "it returned an error"),
     }
 }

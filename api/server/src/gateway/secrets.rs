@@ -49,7 +49,7 @@ pub(super) fn answer(ports: &Ports, view: &View, node: &NodeId, asked: SecretUse
             message: String::new(),
         },
         Err(error) => {
-            tracing::warn!(%node, secret = asked.name, tenant = asked.tenant, code = %error.code, reason = error.detail, "an agent does not get a secret");
+            tracing::warn!(%node, secret = asked.name, tenant = asked.tenant, code = %error.code, reason = error.detail, "refused an agent's request for a secret");
             Secret {
                 asked: Some(asked),
                 value: vec![],
@@ -66,7 +66,7 @@ fn open(ports: &Ports, view: &View, node: &NodeId, asked: &SecretUse) -> Result<
     let instances = record.iter().flat_map(|record| record.value.spec.instances.values());
     let mut named = instances.flat_map(|instance| instance.secret_env.values());
     if !named.any(|one| one.tenant == asked.tenant && one.secret == asked.name) {
-        let why = "the spec of this node, as this replica knows it, does not name the secret";
+        let why = "this replica's copy of the node's spec does not refer to the secret";
         return Err(Error::new(Code::AccessDenied, why));
     }
     let secret = SecretRef { secret: asked.name.clone() };

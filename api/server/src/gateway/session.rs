@@ -167,11 +167,11 @@ impl Session {
             End::Silent => ("no heartbeat arrived in time", 0),
             End::Replaced => ("the node has opened another session", 5_000),
             End::Revoked => ("the node or its certificate is no longer accepted", 0),
-            End::Quarantined => ("another agent with this node's identity was there first", 15_000),
-            End::Draining => ("this replica stops", 0),
+            End::Quarantined => ("another agent with this node's identity connected first", 15_000),
+            End::Draining => ("this replica is stopping", 0),
             End::CutOff => (CUT_OFF, 0),
             End::NotOpened => ("this replica cannot open a session now", 1_000),
-            End::Malformed => ("the first message of a session is a hello", 30_000),
+            End::Malformed => ("the first message of a session must be a hello", 30_000),
         };
         let goodbye = Goodbye {
             reason: reason.to_owned(),
@@ -196,7 +196,7 @@ impl Session {
         let facts = convert::facts_from_wire(hello.inventory.take().unwrap_or_default());
         let opened = self.write_opened(&hello, &facts).await.map_err(|error| {
             let error = chain(&error);
-            tracing::warn!(node = %self.node, %error, "an agent session could not be opened");
+            tracing::warn!(node = %self.node, %error, "failed to open an agent session");
             End::NotOpened
         })?;
         self.fence = opened.ok_or_else(|| {
@@ -352,7 +352,7 @@ impl Session {
         match self.authenticate(&view) {
             Ok(()) => {}
             Err(error) if error.code == Code::Internal || error.code == Code::InvalidConfig => {
-                tracing::error!(node = %self.node, error = %chain(&error), "a node cannot be read");
+                tracing::error!(node = %self.node, error = %chain(&error), "failed to read a node");
                 return Ok(None);
             }
             Err(_) => return Err(End::Revoked),
@@ -363,7 +363,7 @@ impl Session {
         match NODE_SPECS.get(&view, &self.node.key()) {
             Ok(record) => Ok(record.map(|r| r.value)),
             Err(error) => {
-                tracing::error!(node = %self.node, error = %chain(&error), "a node spec cannot be read");
+                tracing::error!(node = %self.node, error = %chain(&error), "failed to read a node spec");
                 Ok(None)
             }
         }
@@ -457,7 +457,7 @@ impl Session {
             }
             Err(error) => {
                 let error_chain = chain(&error);
-                tracing::warn!(node = %self.node, error = %error_chain, "a report could not be written");
+                tracing::warn!(node = %self.node, error = %error_chain, "failed to record an agent's report");
                 if !error.retryable {
                     return;
                 }
@@ -482,12 +482,12 @@ impl Session {
                     wait = wait.saturating_mul(2).min(BACKOFF_MAX);
                 }
                 Err(error) => {
-                    tracing::error!(node = %self.node, error = %chain(&error), "a session could not be closed");
+                    tracing::error!(node = %self.node, error = %chain(&error), "failed to close a session");
                     return;
                 }
             }
         }
-        tracing::warn!(node = %self.node, "a session could not be closed yet: no quorum for too long");
+        tracing::warn!(node = %self.node, "cannot close a session yet, because there has been no quorum for too long");
     }
 
     /// This replica's view may not have the opening yet when it was given up, so another is taken.

@@ -119,8 +119,11 @@ impl SessionHandle {
         if !chunk.data.is_empty() {
             let waiting = sink.waiting.fetch_add(chunk.data.len(), Ordering::AcqRel);
             if waiting > LOG_BYTES_MAX {
-                let error = Error::new(Code::Unavailable, "the log came faster than it was read")
-                    .hint("read it again with a smaller tail");
+                let error = Error::new(
+                    Code::Unavailable,
+                    "the log was produced faster than the client read it",
+                )
+                .hint("read it again with a smaller tail");
                 let _ = sink.sender.send(Err(error));
                 logs.remove(&id);
                 drop(logs);
@@ -148,7 +151,7 @@ impl SessionHandle {
 
 fn no_session(node: &NodeId) -> Error {
     Error::new(Code::Unavailable, format!("node {node} has no session with this replica"))
-        .hint("its agent is not connected: look at `palisade node ls`")
+        .hint("its agent is not connected; check `palisade node ls`")
 }
 
 /// All sessions of this replica by node.

@@ -37,13 +37,16 @@ impl Core {
                 match self.sweep_once().await {
                     Ok(0) => {}
                     Ok(count) => {
-                        tracing::warn!(count, "sessions that this replica has no more were closed");
+                        tracing::warn!(
+                            count,
+                            "closed stale sessions that were recorded for this replica"
+                        );
                     }
                     Err(error) if error.retryable => {
-                        tracing::debug!(error = %chain(&error), "sessions could not be looked for");
+                        tracing::debug!(error = %chain(&error), "failed to look for stale sessions");
                     }
                     Err(error) => {
-                        tracing::error!(error = %chain(&error), "sessions could not be looked for");
+                        tracing::error!(error = %chain(&error), "failed to look for stale sessions");
                     }
                 }
                 rt.sleep(EVERY).await;

@@ -4,7 +4,7 @@ use serde_json::json;
 use super::world::{World, detail, key, secret, token_text};
 use palisade_state::Tx;
 
-const UNIFORM: &str = "the join token is wrong, used, expired or revoked";
+const UNIFORM: &str = "the join token is invalid, used, expired or revoked";
 
 fn id_of(token: &str) -> String {
     token.split('.').nth(1).unwrap().to_owned()

@@ -34,7 +34,7 @@ fn a_renewal_with_an_old_key_after_a_newer_one_is_a_clone() {
         let refused =
             world.commit(|tx| world.nodes.renew(tx, &id, &key("a"), &key("x"))).unwrap_err();
         assert_eq!(refused.code, Code::InvalidState);
-        assert!(refused.detail.contains("two machines hold its identity"));
+        assert!(refused.detail.contains("two machines share its identity"));
         world.run_tasks();
     }
     assert_eq!(world.count_events("node.cloned"), 1);

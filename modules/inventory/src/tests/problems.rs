@@ -34,7 +34,7 @@ fn connected() -> (World, NodeId) {
 #[test]
 fn each_problem_makes_the_node_unhealthy_and_says_what_to_do_until_it_ends() {
     for (reported, message, code, fix) in [
-        ("SPEC_NOT_STORED", NO_SPACE, "DISK_FULL", "free space"),
+        ("SPEC_NOT_STORED", NO_SPACE, "DISK_FULL", "free up space"),
         ("SPEC_NOT_STORED", "Read-only file system (os error 30)", "SPEC_NOT_STORED", "writable"),
         ("FENCED", "the agent is at epoch 7", "FENCED", "--epoch"),
         ("SPEC_REFUSED", "INVALID_SPEC: twice", "SPEC_REFUSED", "agent's log"),

@@ -21,7 +21,7 @@ fn what_is_over_a_quota_is_refused_with_each_quota_and_what_to_do() {
     assert_eq!(
         refused.detail,
         "this exceeds quotas of tenant acme: instances: 3 used, 2 more requested, 4 allowed; cpu: \
-         1.5 used, 1 more asked for, 1.5 allowed"
+         1.5 used, 1 more requested, 1.5 allowed"
     );
     let hint = refused.hint.unwrap();
     assert!(hint.contains("palisade tenant set-quota acme --instances 5 --cpu 2.5"), "{hint}");

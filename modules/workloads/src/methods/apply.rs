@@ -23,20 +23,20 @@ use crate::{
 /// Bytes of one spec.
 const SPEC_BYTES_MAX: usize = 128 * 1024;
 
-/// What a call did to a workload.
+/// The effect of a call on a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "WorkloadChangeKind")]
 pub enum Change {
-    /// It is new.
+    /// The workload was created.
     Created,
-    /// It has a new spec, or is restarted or removed.
+    /// The workload got a new spec, or is being restarted or removed.
     Updated,
-    /// It was like that already; nothing was written.
+    /// The workload already matched the request, so nothing was written.
     Unchanged,
 }
 
-/// The answer of the methods that change a workload.
+/// The response of the methods that change a workload.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "WorkloadChangeResult")]
@@ -44,9 +44,9 @@ pub struct Applied {
     /// The workload.
     #[serde(flatten)]
     pub workload: WorkloadRecord,
-    /// What the call did to it.
+    /// The effect of the call on the workload.
     pub change: Change,
-    /// What that does to its instances.
+    /// The effect on the workload's instances.
     pub plan: Plan,
 }
 
@@ -100,11 +100,11 @@ pub(super) fn apply(cx: &MethodContext, tx: &mut Tx, input: Submitted) -> Result
         *path == spec.name || found.as_ref().is_some_and(|row| row.value.id.as_str() == path)
     };
     if path.is_some_and(|path| !is_named(&path)) {
-        problems.add("/name", "must be the name in the path of the request");
+        problems.add("/name", "must match the name in the request path");
     }
     let bytes = serde_json::to_vec(&spec).map_or(0, |bytes| bytes.len());
     if bytes > SPEC_BYTES_MAX {
-        let message = format!("the spec has {bytes} bytes, the limit is {SPEC_BYTES_MAX}");
+        let message = format!("the spec is {bytes} bytes long, but the limit is {SPEC_BYTES_MAX}");
         problems.add("", message);
     }
     problems.into_result()?;
@@ -199,7 +199,7 @@ pub(super) fn changeable<'a>(
             Code::InvalidState,
             format!("workload {} is being removed", found.value.spec.name),
         )
-        .hint("wait until `palisade workload ls` no longer shows it, then apply it anew"));
+        .hint("wait until `palisade workload ls` no longer shows it, then apply it again"));
     }
     Ok(&found.value)
 }

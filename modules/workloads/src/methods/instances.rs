@@ -96,8 +96,8 @@ fn place_of(view: &View, input: &Logs) -> Result<(NodeId, InstanceId)> {
         Some(node) => Ok((node.clone(), row.id)),
         None => Err(Error::new(
             Code::InvalidState,
-            format!("{} has no log yet: it waits for a node", row.name),
+            format!("{} has no log yet, because it is waiting for a node", row.name),
         )
-        .hint(format!("`palisade instance show {}` says why", row.name))),
+        .hint(format!("run `palisade instance show {}` to see why", row.name))),
     }
 }

@@ -21,7 +21,7 @@ pub use apply::{Applied, Change};
 pub use plan::{Plan, Start};
 pub(crate) use signal::kind as signal_kind;
 
-/// Input of the methods on one workload.
+/// Identifies a workload.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "WorkloadSelector")]
@@ -45,7 +45,7 @@ pub struct Scale {
     /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// How many instances are wanted.
+    /// The desired number of instances.
     #[schemars(range(min = 0, max = COUNT_MAX))]
     pub count: u32,
 }
@@ -56,10 +56,10 @@ impl Check for Scale {}
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ListWorkloads {
-    /// Only workloads of this tenant.
+    /// Return only this tenant's workloads.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// Only workloads of this pool.
+    /// Return only workloads in this pool.
     #[serde(default)]
     pub pool: Option<String>,
 }
@@ -70,20 +70,20 @@ impl Check for ListWorkloads {}
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ListInstances {
-    /// Only instances of this tenant.
+    /// Return only this tenant's instances.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// Only instances of this workload, by id or name.
+    /// Return only instances of this workload, given by ID or name.
     #[serde(default)]
     pub workload: Option<String>,
-    /// Only instances on this node, by id or name.
+    /// Return only instances on this node, given by ID or name.
     #[serde(default)]
     pub node: Option<String>,
 }
 
 impl Check for ListInstances {}
 
-/// Input of the methods on one instance.
+/// Identifies an instance.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "InstanceSelector")]
@@ -107,10 +107,10 @@ pub struct Logs {
     /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// Go on with what it writes from now on.
+    /// Keep streaming new output.
     #[serde(default)]
     pub follow: bool,
-    /// Begin with so many of the last lines.
+    /// Start with this many of the most recent lines.
     #[serde(default = "hundred")]
     #[schemars(range(min = 0, max = 100_000))]
     pub tail: u32,
@@ -132,7 +132,7 @@ pub struct Signal {
     /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// Such as `HUP` or `SIGHUP`.
+    /// The signal name, such as `HUP` or `SIGHUP`.
     pub signal: String,
 }
 
@@ -164,44 +164,44 @@ fn workload_methods() -> Vec<Method> {
     let write = "compute:workloads:write";
     vec![
         Method::mutation("workloads", "apply", write, apply::apply)
-            .summary("Makes a workload what its spec says, or says what that would do.")
+            .summary(
+                "Create or update a workload from its spec, or preview the change with a dry run.",
+            )
             .rest(Verb::Put, "/workloads/{workload}")
             .on(workload),
         Method::listing("workloads", "list", "compute:workloads:read", read::list)
-            .summary("Lists the workloads.")
+            .summary("List workloads.")
             .rest(Verb::Get, "/workloads")
             .past()
             .watched(Watched::Records)
             .on(workload),
         Method::query("workloads", "get", "compute:workloads:read", read::get)
-            .summary("Shows a workload.")
+            .summary("Get a workload.")
             .rest(Verb::Get, "/workloads/{workload}")
             .past()
             .on(workload),
         Method::read("workloads", "history", "compute:workloads:read", past::workload)
-            .summary(
-                "What became of a workload: each change, when, what differs, and who asked for it.",
-            )
+            .summary("Get a workload's change history: what changed, when, and who requested it.")
             .rest(Verb::Get, "/workloads/{workload}/history")
             .on(workload),
         Method::mutation("workloads", "scale", "compute:workloads:scale", change::scale)
-            .summary("Changes how many instances a workload has.")
+            .summary("Set the number of instances of a workload.")
             .rest(Verb::Post, "/workloads/{workload}/scale")
             .on(workload),
         Method::mutation("workloads", "start", write, change::start)
-            .summary("Starts the instances of a workload where they are.")
+            .summary("Start a workload's stopped instances on their current nodes.")
             .rest(Verb::Post, "/workloads/{workload}/start")
             .on(workload),
         Method::mutation("workloads", "stop", write, change::stop)
-            .summary("Stops the instances of a workload; they keep their places.")
+            .summary("Stop a workload's instances. They keep their allocations.")
             .rest(Verb::Post, "/workloads/{workload}/stop")
             .on(workload),
         Method::mutation("workloads", "restart", write, change::restart)
-            .summary("Restarts the instances of a workload where they are, a few at a time.")
+            .summary("Restart a workload's instances in place, a few at a time.")
             .rest(Verb::Post, "/workloads/{workload}/restart")
             .on(workload),
         Method::mutation("workloads", "remove", "compute:workloads:remove", change::remove)
-            .summary("Removes a workload once the agents have let go of its instances.")
+            .summary("Remove a workload, after its agents have stopped its instances.")
             .rest(Verb::Delete, "/workloads/{workload}")
             .destructive()
             .on(workload),
@@ -211,27 +211,28 @@ fn workload_methods() -> Vec<Method> {
 fn instance_methods() -> Vec<Method> {
     vec![
         Method::listing("instances", "list", "compute:instances:read", instances::list)
-            .summary("Lists the instances, of all workloads or of one.")
+            .summary("List the instances of all workloads, or of one.")
             .rest(Verb::Get, "/instances")
             .past()
             .watched(Watched::Records)
             .on(resource("instance")),
         Method::query("instances", "get", "compute:instances:read", instances::get)
-            .summary("Shows an instance.")
+            .summary("Get an instance.")
             .rest(Verb::Get, "/instances/{instance}")
             .past()
             .on(resource("instance")),
         Method::read("instances", "history", "compute:instances:read", past::instance)
-            .summary("What became of an instance: each change, when, what differs, and who asked for it.")
+            .summary("Get an instance's change history: what changed, when, and who requested it.")
             .rest(Verb::Get, "/instances/{instance}/history")
             .on(resource("instance")),
         Method::stream("instances", "logs", "compute:instances:logs", instances::logs)
-            .summary("Shows what an instance has written, and goes on with it.")
+            .summary("Read or follow an instance's log.")
             .rest(Verb::Get, "/instances/{instance}/logs")
             .on(resource("instance")),
         Method::mutation("instances", "signal", "compute:instances:signal", signal::signal)
             .summary(
-                "Sends a signal to an instance's process; the command that is answered says when it was sent.",
+                "Send a signal to an instance's process. The returned command succeeds when the \
+                 signal is delivered.",
             )
             .rest(Verb::Post, "/instances/{instance}/signal")
             .on(resource("instance")),
@@ -243,23 +244,23 @@ fn rollout_methods() -> Vec<Method> {
     let write = "compute:workloads:write";
     vec![
         Method::query("workloads", "versions", "compute:workloads:read", rollouts::list_versions)
-            .summary("Lists the versions of a workload, with their specs and the results of their rollouts.")
+            .summary("List the versions of a workload, with their specs and the results of their rollouts.")
             .rest(Verb::Get, "/workloads/{workload}/versions")
             .on(workload),
         Method::mutation("workloads", "pause", write, rollouts::pause)
-            .summary("Pauses the rollout in progress.")
+            .summary("Pause the rollout in progress.")
             .rest(Verb::Post, "/workloads/{workload}/pause")
             .on(workload),
         Method::mutation("workloads", "resume", write, rollouts::resume)
-            .summary("Continues a paused rollout, or tries a halted one again.")
+            .summary("Resume a paused rollout, or retry a halted one.")
             .rest(Verb::Post, "/workloads/{workload}/resume")
             .on(workload),
         Method::mutation("workloads", "promote", write, rollouts::promote)
-            .summary("Accepts the canaries and lets the rollout replace the old instances.")
+            .summary("Promote the canaries, so that the rollout replaces the old instances.")
             .rest(Verb::Post, "/workloads/{workload}/promote")
             .on(workload),
         Method::mutation("workloads", "rollback", write, rollouts::rollback)
-            .summary("Rolls out the spec of an earlier version. The count stays as it is.")
+            .summary("Roll back to the spec of an earlier version. The count is unchanged.")
             .rest(Verb::Post, "/workloads/{workload}/rollback")
             .on(workload),
     ]

@@ -15,40 +15,41 @@ use crate::{
     rollout, volumes,
 };
 
-/// What a change does to instances, by name.
+/// The effect of a change on a workload's instances, listed by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "WorkloadPlan")]
 pub struct Plan {
-    /// Stay as they are.
+    /// Instances that are unchanged.
     pub stay: Vec<String>,
-    /// Are restarted where they are.
+    /// Instances that are restarted in place.
     pub restart: Vec<String>,
-    /// Stop where they are and keep their places.
+    /// Instances that are stopped and keep their allocations.
     pub halt: Vec<String>,
-    /// Start where they are.
+    /// Stopped instances that are started in place.
     pub resume: Vec<String>,
-    /// Are made, and where.
+    /// Instances that are created, with their nodes.
     pub start: Vec<Start>,
-    /// Leave as new ones take their places.
+    /// Instances that are replaced by new ones.
     pub replace: Vec<String>,
-    /// Leave.
+    /// Instances that are removed.
     pub stop: Vec<String>,
-    /// Why other nodes take none of those that are made.
+    /// Why other nodes cannot take the new instances.
     pub misfits: Vec<Misfit>,
     /// Data that the change discards or stops using.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
 
-/// An instance that will be made.
+/// An instance that will be created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "PlannedInstance")]
 pub struct Start {
     /// The name that it will have.
     pub instance: String,
-    /// The node that it would get now; absent: it would wait, or comes later in the update.
+    /// The node that it would be placed on now. Absent if it would have to wait, or is created
+    /// later in the update.
     pub node: Option<String>,
 }
 

@@ -24,7 +24,7 @@ use crate::{
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "RollbackWorkload")]
 pub struct Rollback {
-    /// The workload's id or name.
+    /// The workload ID or name.
     pub workload: String,
     /// The tenant that the resource must belong to.
     #[serde(default)]
@@ -37,7 +37,7 @@ pub struct Rollback {
 
 impl Check for Rollback {}
 
-/// The versions of a workload that are kept.
+/// The retained versions of a workload.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct WorkloadVersions {
@@ -49,11 +49,11 @@ pub struct WorkloadVersions {
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct WorkloadVersion {
-    /// Its number.
+    /// The version number.
     pub version: u64,
-    /// When it was created.
+    /// Creation time.
     pub created_at: String,
-    /// Who created it.
+    /// The creator.
     pub by: String,
     /// What created it, such as `apply`, `scale` or `rollback to 3`.
     pub reason: String,
@@ -61,7 +61,7 @@ pub struct WorkloadVersion {
     pub rollout: Option<RolloutState>,
     /// Why that rollout halted, if it did.
     pub halt: Option<Halt>,
-    /// Its spec.
+    /// The spec of this version.
     pub spec: Spec,
 }
 

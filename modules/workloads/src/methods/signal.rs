@@ -25,9 +25,9 @@ const LIFE: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Payload {
-    /// The instance's id.
+    /// The instance ID.
     instance: String,
-    /// Without its prefix.
+    /// The signal name without the `SIG` prefix.
     signal: String,
 }
 
@@ -60,9 +60,9 @@ pub(super) fn signal(cx: &MethodContext, tx: &mut Tx, input: Signal) -> Result<C
     let Some(node) = row.node() else {
         return Err(Error::new(
             Code::InvalidState,
-            format!("{} does not run: it waits for a node", row.name),
+            format!("{} is not running, because it is waiting for a node", row.name),
         )
-        .hint(format!("`palisade instance show {}` says why", row.name)));
+        .hint(format!("run `palisade instance show {}` to see why", row.name)));
     };
     let payload = json!({ "instance": row.id, "signal": bare(&input.signal) });
     let key = format!("instances.signal:{}", id::mint(&*cx.context.rt, "once"));

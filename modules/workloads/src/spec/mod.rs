@@ -73,7 +73,7 @@ pub struct Spec {
     /// The node pool to run in. Default: `default`.
     #[serde(default = "default_pool")]
     pub pool: String,
-    /// The driver that runs its instances. Default: `docker` if `task.image` is set, otherwise `process`.
+    /// The driver that runs the instances. Default: `docker` if `task.image` is set, otherwise `process`.
     #[serde(default = "default_driver")]
     pub driver: String,
     /// The program that each instance runs, and its environment.
@@ -162,10 +162,10 @@ pub struct Task {
     /// The container image, such as `redis:7` or `registry.example.com/app@sha256:…`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
-    /// More settings of the container.
+    /// Additional container settings.
     #[serde(default, skip_serializing_if = "ContainerSpec::is_default")]
     pub container: ContainerSpec,
-    /// Not supported yet: secrets are in `env`.
+    /// Not supported yet. Refer to secrets in `env`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secrets: Option<Later>,
     /// Named volumes and paths of the node.
