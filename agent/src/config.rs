@@ -74,7 +74,7 @@ pub enum ConfigError {
         source: io::Error,
     },
     /// The file is not a configuration.
-    #[error("{} is not a configuration; correct it, or remove it and join again", path.display())]
+    #[error("{} is not a valid configuration; correct it, or remove it and join again", path.display())]
     Malformed {
         /// The file.
         path: PathBuf,
@@ -135,7 +135,7 @@ impl Config {
     pub fn check(&self) -> Result<(), ConfigError> {
         let invalid = |field, reason: String| Err(ConfigError::Invalid { field, reason });
         if self.data_dir.as_os_str().is_empty() {
-            return invalid("data dir", "must be given".to_owned());
+            return invalid("data dir", "is required".to_owned());
         }
         // Instances get paths below it in their environment.
         let absolute = std::path::absolute(&self.data_dir)
@@ -148,7 +148,7 @@ impl Config {
             return invalid(
                 "port range",
                 format!(
-                    "{}-{} is empty; give a first port that is not above the last",
+                    "{}-{} is empty; the first port must not be higher than the last",
                     self.port_first, self.port_last
                 ),
             );

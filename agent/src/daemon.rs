@@ -48,7 +48,7 @@ pub enum RunError {
     Identity(#[from] IdentityError),
     /// The node has not joined.
     #[error(
-        "{dir} holds no identity: run `palisade agent join` first, with the command that `palisade token create` prints"
+        "{dir} contains no node identity: run `palisade agent join` first, using the command that `palisade token create` prints"
     )]
     NotJoined {
         /// The data directory.
@@ -123,7 +123,7 @@ pub async fn run_with_drivers(
         node = %identity.node_id,
         name = %identity.node_name,
         dir = %config.data_dir.display(),
-        "agent runs"
+        "agent started"
     );
     let session = Session {
         rt: rt.clone(),
@@ -140,7 +140,7 @@ pub async fn run_with_drivers(
     let talk = async {
         if session.identity.revoked {
             tracing::error!(
-                "this node was revoked; instances go on; run `palisade agent join` with a new token"
+                "this node was revoked; its instances keep running; run `palisade agent join` with a new token"
             );
         } else {
             session.run().await;
@@ -150,7 +150,7 @@ pub async fn run_with_drivers(
     let (engine, talk) = (std::pin::pin!(engine.run()), std::pin::pin!(talk));
     let commands = std::pin::pin!(commands.run());
     select(std::pin::pin!(stop), select(engine, select(commands, talk))).await;
-    tracing::info!("agent stops; its instances go on");
+    tracing::info!("agent stopping; its instances keep running");
     Ok(())
 }
 
@@ -158,7 +158,7 @@ pub async fn run_with_drivers(
 fn let_users_pass(config: &Config, layout: &Layout) {
     for dir in [config.data_dir.clone(), layout.instances()] {
         if let Err(error) = passable(&dir) {
-            tracing::warn!(dir = %dir.display(), %error, "cannot let instances' users pass");
+            tracing::warn!(dir = %dir.display(), %error, "cannot make the directory traversable for instance users");
         }
     }
 }

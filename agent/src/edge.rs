@@ -57,5 +57,5 @@ pub(crate) async fn blocking<T: Send + 'static>(
 ) -> Result<T, std::io::Error> {
     tokio::task::spawn_blocking(work)
         .await
-        .map_err(|error| std::io::Error::other(format!("blocking work did not end: {error}")))
+        .map_err(|error| std::io::Error::other(format!("a blocking task did not finish: {error}")))
 }

@@ -32,7 +32,7 @@ pub enum IdentityError {
         source: io::Error,
     },
     /// The file is damaged.
-    #[error("{} is damaged; move it away and join again with a new token", path.display())]
+    #[error("{} is corrupt; move it away and join again with a new token", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -41,10 +41,10 @@ pub enum IdentityError {
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// A key or a request could not be made.
-    #[error("cannot make a key and its signing request")]
+    #[error("cannot generate a key and certificate signing request")]
     Key(#[source] rcgen::Error),
     /// What the control plane answered cannot be used.
-    #[error("the control plane answered with a certificate that cannot be used: {0}")]
+    #[error("the control plane returned an unusable certificate: {0}")]
     Answer(String),
 }
 
@@ -129,7 +129,7 @@ impl Identity {
     /// When the certificate is not for this key or there is nothing to trust.
     pub fn new(grant: Grant, key: &KeyPair) -> Result<Self, IdentityError> {
         if grant.node_id.is_empty() {
-            return Err(IdentityError::Answer("it names no node".to_owned()));
+            return Err(IdentityError::Answer("it does not identify a node".to_owned()));
         }
         let mut identity = Self {
             node_id: grant.node_id,
@@ -159,7 +159,7 @@ impl Identity {
             .first()
             .ok_or_else(|| IdentityError::Answer("its chain is empty".to_owned()))?;
         let (_, parsed) = X509Certificate::from_der(leaf)
-            .map_err(|error| IdentityError::Answer(format!("it does not parse: {error}")))?;
+            .map_err(|error| IdentityError::Answer(format!("it cannot be parsed: {error}")))?;
         if parsed.public_key().raw != rcgen::PublicKeyData::subject_public_key_info(key) {
             return Err(IdentityError::Answer("it is for another key".to_owned()));
         }
@@ -167,7 +167,7 @@ impl Identity {
             self.ca = ca_der.iter().map(|der| STANDARD.encode(der)).collect();
         }
         if self.ca.is_empty() {
-            return Err(IdentityError::Answer("it came with no authority to trust".to_owned()));
+            return Err(IdentityError::Answer("it came without a CA certificate".to_owned()));
         }
         self.chain = chain_der.iter().map(|der| STANDARD.encode(der)).collect();
         self.key_pem = key.serialize_pem();

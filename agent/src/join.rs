@@ -66,11 +66,12 @@ pub enum JoinError {
     Pin(#[from] PinError),
     /// No pin was given.
     #[error(
-        "no --pin was given; the agent sends its token only to a server it can recognise: use the command that `palisade token create` printed"
+        "--pin is required, because the agent sends its token only to a server that it can verify: use the \
+         command that `palisade token create` printed"
     )]
     NoPin,
     /// No server was given.
-    #[error("no --server was given; give host:port of a replica's gateway")]
+    #[error("--server is required; pass the host:port of a replica's gateway")]
     NoServer,
     /// The identity could not be made or stored.
     #[error(transparent)]
@@ -79,7 +80,7 @@ pub enum JoinError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
     /// The control plane refused.
-    #[error("the control plane refused the join (token {token}): {message}; {advice}")]
+    #[error("the control plane rejected the join (token {token}): {message}; {advice}")]
     Refused {
         /// The token's id.
         token: String,
@@ -90,7 +91,7 @@ pub enum JoinError {
     },
     /// No server gave an answer.
     #[error(
-        "no server completed the join; the last answer was: {message}; run the same command again, the same token stays good for this node"
+        "no server completed the join; last error: {message}; run the same command again: the token remains valid for this node"
     )]
     Unavailable {
         /// The last server's words.
@@ -204,7 +205,9 @@ async fn ask_one(
         })?;
     let mut client = GatewayClient::new(channel);
     match timeout(rt.as_ref(), CALL_LIMIT, client.join(request.clone())).await {
-        None => Err(JoinError::Unavailable { message: format!("{server} did not answer in time") }),
+        None => {
+            Err(JoinError::Unavailable { message: format!("{server} did not respond in time") })
+        }
         Some(Ok(answer)) => Ok(answer.into_inner()),
         Some(Err(status)) => Err(refusal(&status, token)),
     }
@@ -223,17 +226,17 @@ fn refusal(status: &tonic::Status, token: &Token) -> JoinError {
             return JoinError::Unavailable { message };
         }
         Code::Unauthenticated | Code::PermissionDenied | Code::NotFound => {
-            "if the token is wrong, used or expired, make a new one with `palisade token create` and run the command it prints"
+            "if the token is wrong, used or expired, create a new one with `palisade token create` and run the command it prints"
         }
         Code::AlreadyExists => {
-            "another node has this name or this token; give another --name, or make a new token"
+            "another node has this name or used this token; choose another --name, or create a new token"
         }
-        Code::InvalidArgument | Code::OutOfRange => "correct the named field and run join again",
+        Code::InvalidArgument | Code::OutOfRange => "correct the reported field and run join again",
         Code::FailedPrecondition => {
-            "change what the message names (the machine, the pool or the clock) and run join again"
+            "fix the reported problem (the machine, the pool or the clock) and run join again"
         }
-        Code::Unimplemented => "the server is no Palisade gateway or is older than this agent",
-        _ => "look at the log of the control plane, which has the same refusal with more detail",
+        Code::Unimplemented => "the server is not a Palisade gateway, or is older than this agent",
+        _ => "check the control plane's log, which has more detail about this error",
     };
     JoinError::Refused {
         token: token.id().to_owned(),

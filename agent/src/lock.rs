@@ -13,7 +13,7 @@ use rustix::fs::{FlockOperation, flock};
 #[non_exhaustive]
 pub enum LockError {
     /// Another agent runs there.
-    #[error("{} is in use by another agent, process {pid}; stop it first or give another --data-dir", dir.display())]
+    #[error("{} is in use by another agent, process {pid}; stop it first or choose another --data-dir", dir.display())]
     Held {
         /// The directory.
         dir: PathBuf,

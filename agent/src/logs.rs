@@ -35,7 +35,7 @@ impl LogServer {
         self.open.retain(|_, cancel| !cancel.is_closed());
         let id = request.request_id;
         if self.open.len() >= REQUESTS_MAX {
-            let why = format!("this node already serves {REQUESTS_MAX} log requests");
+            let why = format!("this node is already serving {REQUESTS_MAX} log requests");
             // Full means that the session has enough to do; the asker has its own time limit.
             let _ = self.bulk.try_send(chunk(id, Vec::new(), false, Some(why)));
             return;

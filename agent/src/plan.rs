@@ -68,7 +68,7 @@ pub fn describe(data_dir: &Path) -> Result<String, PlanError> {
         let state = match &one.process {
             Process::Prepared => "prepared, never started".to_owned(),
             Process::Running { pid, .. } => format!("running, process {pid}"),
-            Process::Ended(end) => format!("ended, code {}, signal {}", end.code, end.signal),
+            Process::Ended(end) => format!("exited, code {}, signal {}", end.code, end.signal),
         };
         let _ = writeln!(text, "seen        {}  {state}, run {}", one.id, one.run);
         observed.insert(one.id.clone(), Seen { instance: Some(one), track });

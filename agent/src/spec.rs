@@ -43,14 +43,14 @@ pub fn judge(held: Option<&NodeSpec>, new: &NodeSpec) -> Result<Verdict, Problem
         if got < have {
             return Err(Problem::new(
                 "FENCED",
-                format!("its fence {got} is below {have}, under which this node has acted"),
+                format!("its fence {got} is below {have}, which this node has already accepted"),
             ));
         }
         if got == have && new.generation < held.generation {
             return Err(Problem::new(
                 "FENCED",
                 format!(
-                    "its generation {} is below {}, which this node has under the same fence {have}",
+                    "its generation {} is below {}, which this node already has under the same fence {have}",
                     new.generation, held.generation
                 ),
             ));
@@ -62,7 +62,7 @@ pub fn judge(held: Option<&NodeSpec>, new: &NodeSpec) -> Result<Verdict, Problem
             return Err(Problem::new(
                 "INVALID_SPEC",
                 format!(
-                    "generation {} under fence {have} was accepted before with other content",
+                    "generation {} under fence {have} was already accepted with different content",
                     new.generation
                 ),
             ));
@@ -78,13 +78,13 @@ fn sound(spec: &NodeSpec) -> Result<(), Problem> {
         if !id_is_sound(&instance.id) {
             return Err(Problem::new(
                 "INVALID_SPEC",
-                format!("`{}` cannot be an instance id", instance.id.escape_default()),
+                format!("`{}` is not a valid instance id", instance.id.escape_default()),
             ));
         }
         if !ids.insert(&instance.id) {
             return Err(Problem::new(
                 "INVALID_SPEC",
-                format!("the instance `{}` is there twice", instance.id),
+                format!("the instance `{}` appears twice", instance.id),
             ));
         }
     }
@@ -112,7 +112,9 @@ pub enum SpecError {
     },
     /// The file is not what was written.
     #[error(
-        "{} is damaged ({reason}), and with it the highest fence that this node has acted under; instances go on running, but the agent does not act on a guess: if no other copy of this node's work can exist, move the file away and start the agent again",
+        "{} is corrupt ({reason}), so the highest fence that this node has accepted is unknown; instances keep \
+         running, but the agent makes no changes: if no other copy of this node's instances can exist, move the \
+         file away and restart the agent",
         path.display()
     )]
     Damaged {
@@ -156,13 +158,13 @@ impl FileSpecStore {
         let (Some(magic), Some(sum), Some(body)) =
             (bytes.get(..8), bytes.get(8..HEADER_BYTES), bytes.get(HEADER_BYTES..))
         else {
-            return Err(damaged(format!("only {} bytes are left of it", bytes.len())));
+            return Err(damaged(format!("it is truncated to {} bytes", bytes.len())));
         };
         if magic != MAGIC {
-            return Err(damaged("it does not begin as one".to_owned()));
+            return Err(damaged("its header is invalid".to_owned()));
         }
         if Sha256::digest(body).as_slice() != sum {
-            return Err(damaged("its checksum is wrong".to_owned()));
+            return Err(damaged("checksum mismatch".to_owned()));
         }
         NodeSpec::decode(body).map(Some).map_err(|error| damaged(error.to_string()))
     }

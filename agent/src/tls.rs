@@ -36,7 +36,7 @@ pub struct Pin([u8; 32]);
 /// A text is not a pin.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error(
-    "`{0}` is not a pin; expected sha256/ and 44 characters of base64, as `palisade token create` prints it"
+    "`{0}` is not a valid pin; expected sha256/ and 44 base64 characters, as printed by `palisade token create`"
 )]
 pub struct PinError(String);
 
@@ -93,7 +93,7 @@ pub enum ConnectError {
         source: io::Error,
     },
     /// It does not answer in time.
-    #[error("{server} did not answer within {waited_ms} ms")]
+    #[error("{server} did not respond within {waited_ms} ms")]
     Timeout {
         /// The server.
         server: String,
@@ -102,7 +102,8 @@ pub enum ConnectError {
     },
     /// The server proved no pinned key.
     #[error(
-        "{server} has not proven a pinned key ({presented}); the token was not sent: check the address and the --pin values printed by `palisade token create`"
+        "{server} did not present a pinned key ({presented}); the token was not sent: check the address and the \
+         --pin values printed by `palisade token create`"
     )]
     Pin {
         /// The server.
@@ -123,7 +124,7 @@ pub enum ConnectError {
     #[error("the node's identity cannot be used: {0}; join again with a new token")]
     Identity(String),
     /// The HTTP/2 connection could not be set up.
-    #[error("the connection to {server} could not be set up")]
+    #[error("cannot connect to {server}")]
     Http2 {
         /// The server.
         server: String,
@@ -223,7 +224,7 @@ async fn channel(server: &str, stream: TlsStream<TcpStream>) -> Result<Channel, 
         async move {
             stream
                 .map(hyper_util::rt::TokioIo::new)
-                .ok_or_else(|| io::Error::other("the connection was used up"))
+                .ok_or_else(|| io::Error::other("the connection was already used"))
         }
     });
     // The scheme is plain because the bytes are already inside our own TLS stream.
@@ -293,11 +294,11 @@ impl PinVerifier {
             std::iter::once(leaf).chain(rest).filter_map(Pin::of_certificate).collect();
         if shown.iter().any(|pin| self.pins.contains(pin)) {
             return format!(
-                "it shows the pinned certificate, but its own is not valid under it: {error}"
+                "it presented the pinned certificate, but its own certificate is not valid under it: {error}"
             );
         }
         let shown: Vec<String> = shown.iter().map(Pin::to_string).collect();
-        format!("it has {}", shown.join(", "))
+        format!("it presented {}", shown.join(", "))
     }
 }
 

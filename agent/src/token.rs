@@ -27,7 +27,7 @@ pub enum TokenError {
         source: io::Error,
     },
     /// It is a symbolic link.
-    #[error("the token file {} is a symbolic link; give the file itself", path.display())]
+    #[error("the token file {} is a symbolic link; pass the file itself", path.display())]
     Link {
         /// The file.
         path: PathBuf,
@@ -51,7 +51,7 @@ pub enum TokenError {
     },
     /// What is in it is not a token.
     #[error(
-        "{} does not hold a join token (expected one line `palj1.<id>.<secret>`): {reason}; make one with `palisade token create`",
+        "{} does not contain a join token (expected one line `palj1.<id>.<secret>`): {reason}; create one with `palisade token create`",
         path.display()
     )]
     Malformed {
@@ -80,19 +80,19 @@ impl Token {
         let (Some(kind), Some(id), Some(secret), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())
         else {
-            return Err("it has not three parts");
+            return Err("it does not have three parts");
         };
         if kind != "palj1" {
-            return Err("it does not begin with palj1");
+            return Err("it does not start with palj1");
         }
         let plain = |part: &str| {
             part.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_')
         };
         if id.is_empty() || !plain(id) {
-            return Err("its id is empty or has characters that no id has");
+            return Err("its id is empty or contains invalid characters");
         }
         if secret.len() < 32 || !plain(secret) {
-            return Err("its secret is too short or has characters that no secret has");
+            return Err("its secret is too short or contains invalid characters");
         }
         Ok(Self { id: id.to_owned(), text: text.to_owned() })
     }
@@ -120,7 +120,7 @@ impl Token {
         let mut bytes = Vec::new();
         file.take(TOKEN_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(io_error)?;
         if bytes.len() as u64 > TOKEN_BYTES_MAX {
-            return Err(malformed("it is larger than any token"));
+            return Err(malformed("it is too large"));
         }
         let text = String::from_utf8(bytes).map_err(|_| malformed("it is not text"))?;
         Self::parse(&text).map_err(malformed)

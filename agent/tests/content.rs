@@ -134,8 +134,8 @@ async fn references_are_expanded_and_secrets_stay_off_the_disk_and_out_of_the_st
     agent.handle.secret(Secret { asked: Some(named), value, ..Secret::default() }).await;
     logged(&rig, &agent, "a", "${X}@127.0.0.1 7 400 0\nsame\n").await;
     let failing =
-        status(&agent, "a failed check", |one| one.message.contains("ended with 3")).await;
-    assert!(failing.message.ends_with("ended with 3: wrong db://***"), "{}", failing.message);
+        status(&agent, "a failed check", |one| one.message.contains("exited with 3")).await;
+    assert!(failing.message.ends_with("exited with 3: wrong db://***"), "{}", failing.message);
     assert_eq!(holding(rig.dir.path(), CANARY), Vec::<String>::new(), "SEC-15");
     let in_memory = fs::canonicalize(rig.instance_dir("a").join("work/key")).unwrap();
     assert_eq!(rustix::fs::statfs(&in_memory).unwrap().f_type, 0x0102_1994);

@@ -109,7 +109,7 @@ async fn a_damaged_spec_is_not_acted_on() {
     drop(agent);
     std::fs::write(&path, b"PALSPEC1 torn").unwrap();
     let store = palisade_agent::spec::FileSpecStore::new(path);
-    assert!(store.read().unwrap_err().to_string().contains("damaged"));
+    assert!(store.read().unwrap_err().to_string().contains("corrupt"));
 }
 
 #[tokio::test]

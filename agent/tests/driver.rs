@@ -280,7 +280,7 @@ async fn a_launcher_whose_shim_is_not_its_parent_starts_nothing() {
         let mut text = String::new();
         report.read_to_string(&mut text).unwrap();
         assert!(!launcher.wait().unwrap().success());
-        assert!(text.contains("START_FAILED") && text.contains("is gone"), "{text}");
+        assert!(text.contains("START_FAILED") && text.contains("exited; the parent"), "{text}");
         assert!(!dir.join("state.json").exists(), "SHIM-2");
     }
 }

@@ -185,7 +185,7 @@ fn a_variable_or_a_directory_that_cannot_be_read_stops_the_daemon_with_its_name(
         ("PALISADE_LOG", odd, plain, "PALISADE_LOG is not valid UTF-8"),
         ("PALISADE_PIDS_MAX", OsStr::new("many"), plain, "PALISADE_PIDS_MAX is `many`"),
         ("OTHER", plain, odd, "/data is not valid UTF-8"),
-        ("OTHER", odd, plain, "holds no identity"),
+        ("OTHER", odd, plain, "contains no node identity"),
     ] {
         std::fs::create_dir_all(dir.path().join(cwd)).unwrap();
         let mut daemon = std::process::Command::new(crate::support::shim().program);

@@ -46,6 +46,6 @@ fn a_hangup_stops_the_agent_in_order_and_no_instance() {
     let (status, log) = agent.hang_up();
     let survived = procs::alive(pid);
     procs::kill(pid);
-    assert!(status.success() && log.contains("agent stops"), "{status}: {log}");
+    assert!(status.success() && log.contains("agent stopping"), "{status}: {log}");
     assert!(survived);
 }

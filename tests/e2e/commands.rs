@@ -8,7 +8,7 @@ fn an_agent_answers_and_an_instance_gets_its_signal_once() {
     dev.nodes_ready();
     let answered = dev.palisade(&["node", "ping", "node-1", "node-2"]).ok().stdout;
     for node in ["node-1", "node-2"] {
-        assert!(answered.contains(&format!("node/{node} answered in ")), "{answered}");
+        assert!(answered.contains(&format!("node/{node} responded in ")), "{answered}");
     }
     dev.palisade(&["node", "ping", "nobody"]).ends(3).says(&["no node \"nobody\""]);
 
@@ -18,7 +18,7 @@ fn an_agent_answers_and_an_instance_gets_its_signal_once() {
     let log = || dev.palisade(&["instance", "logs", "listens-1"]).ok().stdout;
     until("the program listens", || log().contains("is up").then_some(()));
     let told = dev.palisade(&["instance", "signal", "listens-1", "HUP"]).ok().stdout;
-    assert_eq!(told, "instance/listens-1 got HUP\n");
+    assert_eq!(told, "instance/listens-1 received HUP\n");
     until("the signal", || log().contains("has HUP").then_some(()));
     assert_eq!(log().matches("has HUP").count(), 1);
     dev.palisade(&["instance", "signal", "listens-1", "SEGV"]).ends(2).says(&["/signal"]);

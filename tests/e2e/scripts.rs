@@ -45,15 +45,17 @@ fn a_verb_does_all_its_work_and_prints_what_a_script_can_use() {
     dev.home.write("once.yaml", "name: once\ntask: {command: ['true']}\nrestart: {mode: never}\n");
     run(&dev, "workload apply -f once.yaml").ok();
     until("its end", || dev.instances().iter().any(|one| one.phase == "exited").then_some(()));
-    assert_eq!(run(&dev, "workload start once").stdout, "workload/once had ended already\n");
+    assert_eq!(run(&dev, "workload start once").stdout, "workload/once has already finished\n");
 
     specs(&dev, &["c", "c"], "true");
     run(&dev, "workload apply -f specs.json")
         .ends(2)
-        .says(&["specs.json (spec 2): there is a spec of c in specs.json (spec 1)"]);
+        .says(&["specs.json (spec 2): c is already defined in specs.json (spec 1)"]);
     specs(&dev, &["c", "d"], "exec sleep 999");
     run(&dev, "tenant create acme --workloads 1").ok();
-    run(&dev, "workload apply -f specs.json --tenant acme").ends(8).says(&["applied: c; left: d"]);
+    run(&dev, "workload apply -f specs.json --tenant acme")
+        .ends(8)
+        .says(&["applied: c; not applied: d"]);
 
     run(&dev, "api-token create lost --role viewer -o name").ends(2).says(&["--out"]);
     run(&dev, "subscription rotate any -o name").ends(2).says(&["--secret-ref"]);

@@ -82,7 +82,7 @@ fn a_workload_that_no_node_can_hold_says_why_for_each_node() {
     let spec = "name: big\ncount: 2\ntask: {command: [sleep, '9']}\n\
         update: {minHealthy: 0s}\nresources: {cpumem: {cpu-request: 512}}\n";
     apply(&dev, spec).ends(8).says(&[
-        "no node can take 2 of 2",
+        "cannot place 2 of 2",
         "node-1: needs 512 CPUs",
         "node-2: needs 512 CPUs",
     ]);

@@ -130,7 +130,7 @@ fn of_two_tenants_workloads_with_one_name_each_is_meant_by_its_tenant() {
     assert_eq!((list(&shown, "").len(), &shown[0]["count"]), (1, &json!(2)));
     let diff = |tenant| admin(&["workload", "diff", "--tenant", tenant, "-f", spec]).ok().stdout;
     assert!(diff("other").contains("/count: 2 → 1"), "{}", diff("other"));
-    assert_eq!(diff("acme"), "workload/web is like that\n");
+    assert_eq!(diff("acme"), "workload/web is unchanged\n");
     admin(&["workload", "diff", "--exit-code", "--tenant", "other", "-f", spec]).ends(1);
 
     // Errors say what is meant, as JSON too, and what the verb could do.

@@ -120,7 +120,7 @@ fn a_join_token_of_another_cluster_is_not_even_sent() {
     // With its own cluster's pin the agent stops before it says anything.
     let refused = join(&there, "n-1", &token.file, &token.pin);
     assert!(refused.code != 0, "{refused:#?}");
-    refused.says(&["has not proven a pinned key", "the token was not sent"]);
+    refused.says(&["did not present a pinned key", "the token was not sent"]);
     // And with the other's pin, that cluster does not know the token.
     let other = create(&there, "other", &[]);
     join(&there, "n-1", &token.file, &other.pin).ends(5);

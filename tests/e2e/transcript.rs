@@ -130,7 +130,7 @@ fn restarted(dev: &Dev) {
 }
 
 fn removed(dev: &Dev) {
-    dev.palisade(&["workload", "rm", "hello"]).ok().says(&["hello is gone"]);
+    dev.palisade(&["workload", "rm", "hello"]).ok().says(&["hello was removed"]);
     assert!(list(&dev.json(&["workload", "ls"]), "").is_empty());
     assert!(dev.instances().is_empty());
     dev.palisade(&["workload", "show", "hello"]).ends(3).says(&["no workload \"hello\""]);

@@ -76,7 +76,7 @@ impl Journal {
             } else {
                 Some(Problem::new(
                     "INTERRUPTED",
-                    "the agent was ended in the middle of it: whether it was done is not known",
+                    "the agent stopped while running the command: its outcome is unknown",
                 ))
             };
             entry.ended = Some(Ended { problem, data: Value::Null });
@@ -145,7 +145,7 @@ impl FileJournal {
         tracing::error!(
             path = %self.path.display(),
             aside = %aside.display(),
-            "the journal of commands is damaged: of commands that were sent before nothing is known any more"
+            "the command journal is corrupt: the outcomes of earlier commands are lost"
         );
         std::fs::rename(&self.path, aside)?;
         let journal = Journal { lost: true, ..Journal::default() };

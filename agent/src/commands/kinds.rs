@@ -97,14 +97,14 @@ impl Executor for Signal {
                 serde_json::from_value(payload).map_err(|error| unreadable(error.to_string()))?;
             let signal = SignalName::parse(&signal)
                 .filter(|_| !signal.is_empty())
-                .ok_or_else(|| unreadable(format!("{signal:?} is no signal")))?;
+                .ok_or_else(|| unreadable(format!("unknown signal {signal:?}")))?;
             for driver in drivers.values() {
                 let Some(found) = driver.inspect(&instance).await? else { continue };
                 return match found.process {
                     Process::Running { pid, .. } if driver.signal(&instance, signal).await? => {
                         Ok(json!({ "pid": pid }))
                     }
-                    _ => Err(Problem::new("NOT_RUNNING", "the instance does not run")),
+                    _ => Err(Problem::new("NOT_RUNNING", "the instance is not running")),
                 };
             }
             Err(Problem::new("INSTANCE_UNKNOWN", format!("this node has no instance `{instance}`")))

@@ -144,9 +144,9 @@ impl Commands {
             return true;
         }
         let highest = self.journal.fence;
-        tracing::warn!(command = id, %fence, %highest, epoch = self.epoch, "a word from the past was refused");
+        tracing::warn!(command = id, %fence, %highest, epoch = self.epoch, "rejected a stale message");
         let why = format!(
-            "its fence {fence} is below {highest} or of a life of the cluster before epoch {}",
+            "its fence {fence} is below {highest} or predates cluster epoch {}",
             self.epoch
         );
         self.say(
@@ -210,7 +210,8 @@ impl Commands {
         self.journal.fence = self.journal.fence.max(Fence::of(fence.as_ref()));
         if !planted::is(Defect::CommandNotRecorded) && !self.save(&id).await {
             self.journal = before;
-            let why = "the node's disk would not record it, so it was not begun";
+            let why =
+                "the command was not started, because it could not be recorded on the node's disk";
             let problem = Problem::new("NOT_RECORDED", why);
             self.say(&id, CommandOutcome::CommandFailed, Some(problem), &Value::Null);
             return false;
@@ -228,9 +229,11 @@ impl Commands {
                     let work = AssertUnwindSafe(work).catch_unwind();
                     match timeout(rt.as_ref(), limit, Box::pin(work)).await {
                         Some(Ok(result)) => result,
-                        Some(Err(_)) => Err(Problem::new("PANICKED", "a defect of the agent's")),
+                        Some(Err(_)) => {
+                            Err(Problem::new("PANICKED", "internal error in the agent"))
+                        }
                         None => {
-                            let why = format!("it was given up after {timeout_ms} ms");
+                            let why = format!("timed out after {timeout_ms} ms");
                             Err(Problem::new("TIMED_OUT", why))
                         }
                     }
@@ -250,7 +253,10 @@ impl Commands {
     /// Who does a command, and with what.
     fn work(&self, kind: &str, payload: &[u8]) -> Result<(Arc<dyn Executor>, Value), Problem> {
         let executor = self.executors.get(kind).ok_or_else(|| {
-            Problem::new("UNSUPPORTED", format!("this agent knows no commands of kind {kind}"))
+            Problem::new(
+                "UNSUPPORTED",
+                format!("this agent does not support commands of kind {kind}"),
+            )
         })?;
         let payload = match payload {
             [] => Value::Null,
@@ -283,7 +289,7 @@ impl Commands {
             Some(true) => return self.tell(&query.id),
             None if self.journal.lost => {
                 let why =
-                    "the node's journal of commands was damaged: whether it was done is not known";
+                    "the node's command journal was corrupt: the command's outcome is unknown";
                 let problem = Some(Problem::new("JOURNAL_LOST", why));
                 return self.say(&query.id, CommandOutcome::CommandFailed, problem, &Value::Null);
             }
@@ -306,7 +312,7 @@ impl Commands {
             Ok(()) => true,
             Err(error) => {
                 let cause = std::error::Error::source(&error).map(ToString::to_string);
-                tracing::error!(command, %error, cause, "the journal of commands was not stored");
+                tracing::error!(command, %error, cause, "cannot save the command journal");
                 false
             }
         }

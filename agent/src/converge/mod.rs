@@ -143,19 +143,19 @@ impl fmt::Display for Action {
                 f,
                 "stop    {id}  ({}; {signal:?}, then kill after {} ms)",
                 match reason {
-                    StopReason::Removed => "no longer wanted on this node",
-                    StopReason::Offline => "wanted offline",
-                    StopReason::Replaced => "another revision is wanted",
+                    StopReason::Removed => "no longer assigned to this node",
+                    StopReason::Offline => "desired state is offline",
+                    StopReason::Replaced => "replaced by another revision",
                     StopReason::Fenced => "its fence was superseded",
-                    StopReason::Resumed => "its stop was begun before",
+                    StopReason::Resumed => "already stopping",
                     StopReason::Unhealthy => "it stayed unhealthy",
                 },
                 grace.as_millis()
             ),
-            Self::Kill { id } => write!(f, "kill    {id}  (its grace is over)"),
-            Self::Remove { id } => write!(f, "remove  {id}  (ended and no longer wanted)"),
+            Self::Kill { id } => write!(f, "kill    {id}  (grace period expired)"),
+            Self::Remove { id } => write!(f, "remove  {id}  (exited and no longer assigned)"),
             Self::Start { id, run } => write!(f, "start   {id}  (run {run})"),
-            Self::Wait { id, .. } => write!(f, "wait    {id}  (back-off or grace)"),
+            Self::Wait { id, .. } => write!(f, "wait    {id}  (back-off or grace period)"),
             Self::Refuse { id, problem } => write!(f, "refuse  {id}  ({problem})"),
         }
     }
@@ -213,7 +213,8 @@ fn wanted_one(spec: &InstanceSpec, seen: &Seen, now: Duration) -> Option<Action>
     };
     let (have, want) = (instance.fence, Fence::of(spec.fence.as_ref()));
     if want < have {
-        let message = format!("its fence {want} is below {have}, under which it was started here");
+        let message =
+            format!("its fence {want} is below {have}, the fence that it was started with");
         return Some(Action::Refuse {
             id: spec.id.clone(),
             problem: Problem::new("FENCED", message),

@@ -217,17 +217,17 @@ fn describe(end: &End) -> (String, String) {
         ),
         Cause::Exited if end.out_of_memory => {
             let what = match end.signal {
-                9 => "the kernel killed it".to_owned(),
+                9 => "killed by the kernel".to_owned(),
                 0 => format!("exited with code {} after the kernel killed a child", end.code),
-                signal => format!("ended by signal {signal} after the kernel killed a child"),
+                signal => format!("killed by signal {signal} after the kernel killed a child"),
             };
             ("OUT_OF_MEMORY", format!("{what}: out of memory"))
         }
         Cause::Exited if end.signal != 0 => {
-            ("SIGNALED", format!("it was ended by signal {}", end.signal))
+            ("SIGNALED", format!("killed by signal {}", end.signal))
         }
-        Cause::Exited if end.code == 0 => ("", "it has ended with success".to_owned()),
-        Cause::Exited => ("EXIT_CODE", format!("it has ended with exit code {}", end.code)),
+        Cause::Exited if end.code == 0 => ("", "exited successfully".to_owned()),
+        Cause::Exited => ("EXIT_CODE", format!("exited with code {}", end.code)),
     };
     (code.to_owned(), message)
 }

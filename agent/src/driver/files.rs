@@ -200,7 +200,7 @@ pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T
         Some(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| {
             io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("{} is damaged: {error}", path.display()),
+                format!("{} is corrupt: {error}", path.display()),
             )
         }),
     }

@@ -21,10 +21,10 @@ pub(crate) fn resolve_command(command: &str, path: &str, dir: &Path) -> Result<P
         return match kind(&file) {
             Kind::Executable => Ok(file),
             Kind::Other(why) => Err(not_executable(&file, why)),
-            Kind::Hidden => Err(not_executable(&file, "a directory in its path cannot be entered")),
+            Kind::Hidden => Err(not_executable(&file, "a parent directory is not accessible")),
             Kind::Missing => Err(Problem::new(
                 "COMMAND_NOT_FOUND",
-                format!("the command `{command}` was not found: there is no {}", file.display()),
+                format!("the command `{command}` was not found: {} does not exist", file.display()),
             )),
         };
     }
@@ -85,8 +85,7 @@ pub(crate) fn not_enterable(to: &Path, user: &str) -> Option<Problem> {
     Some(Problem::new(
         "DIRECTORY_NOT_ENTERABLE",
         format!(
-            "{who} may not enter {dir} (mode {mode:04o}) on the way to {to}; on this \
-             node, run `chmod o+x {dir}`"
+            "{who} cannot enter {dir} (mode {mode:04o}) to reach {to}; on this node, run `chmod o+x {dir}`"
         ),
     ))
 }
@@ -104,7 +103,7 @@ pub(crate) fn exec_problem(file: &Path, error: &io::Error) -> Problem {
         ),
         io::ErrorKind::PermissionDenied => Problem::new(
             "COMMAND_NOT_EXECUTABLE",
-            format!("{} may not be executed by this user: {error}", file.display()),
+            format!("this user cannot execute {}: {error}", file.display()),
         ),
         _ => Problem::new(
             "EXEC_FAILED",

@@ -60,7 +60,7 @@ impl Writer {
         let mut records = Vec::with_capacity(data.len() + 64);
         if self.lost_bytes > 0 {
             let lost = self.lost_bytes;
-            let note = format!("[{lost} bytes of output were lost: the disk refused them]\n");
+            let note = format!("[{lost} bytes of output were lost: writing to disk failed]\n");
             encode(&mut records, now_ms, true, note.as_bytes());
         }
         encode(&mut records, now_ms, stderr, data);

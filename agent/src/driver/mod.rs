@@ -225,7 +225,7 @@ pub trait Driver: Send + Sync + 'static {
     /// Sends the signal to its process and to no other; `false`: none runs. Not what stops an instance: nothing is
     /// recorded, and what ends because of it is started again as its policy says.
     fn signal(&self, _id: &str, _signal: SignalName) -> BoxFuture<'static, Result<bool, Problem>> {
-        let why = format!("the driver {} sends no signals", self.name());
+        let why = format!("the driver {} does not support signals", self.name());
         Box::pin(std::future::ready(Err(Problem::new("UNSUPPORTED", why))))
     }
 

@@ -108,7 +108,7 @@ impl Stat {
         // The process's name is in it, and may be any bytes.
         let bytes = fs::read(format!("/proc/{pid}/stat"))?;
         Self::parse(&String::from_utf8_lossy(&bytes))
-            .ok_or_else(|| io::Error::other("unexpected form of /proc/<pid>/stat"))
+            .ok_or_else(|| io::Error::other("unexpected format of /proc/<pid>/stat"))
     }
 
     pub(super) fn over(&self) -> bool {

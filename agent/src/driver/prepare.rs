@@ -58,7 +58,11 @@ impl LogLimits {
                 std::os::unix::fs::chown(&path, Some(owner.uid), Some(owner.gid)).map_err(
                     |error| {
                         io_problem(
-                            &format!("cannot give {} to user {}", path.display(), owner.uid),
+                            &format!(
+                                "cannot change the owner of {} to user {}",
+                                path.display(),
+                                owner.uid
+                            ),
                             &error,
                         )
                     },
@@ -142,7 +146,7 @@ pub(super) fn ports_are_free(ports: &[wire::Port]) -> Result<(), Problem> {
         if number == 0 {
             return Err(Problem::new(
                 "INVALID_SPEC",
-                format!("port `{}` has no number that a port can have: {}", port.name, port.port),
+                format!("port `{}` has an invalid number: {}", port.name, port.port),
             ));
         }
         if let Err(error) = TcpListener::bind((Ipv4Addr::UNSPECIFIED, number))

@@ -145,7 +145,7 @@ impl Inner {
 
     fn dir(&self, id: &str) -> Result<InstanceDir, Problem> {
         if !id_is_sound(id) {
-            return Err(Problem::new("INVALID_SPEC", format!("`{id}` cannot be an instance id")));
+            return Err(Problem::new("INVALID_SPEC", format!("`{id}` is not a valid instance id")));
         }
         Ok(InstanceDir::new(self.root.join(id)))
     }
@@ -229,7 +229,7 @@ impl Inner {
 
     /// Starts another shim for a workload that lost its own.
     fn attach(&self, dir: &InstanceDir) -> io::Result<()> {
-        tracing::warn!(dir = %dir.path().display(), "the shim is gone; starting another for its workload");
+        tracing::warn!(dir = %dir.path().display(), "the shim exited; starting a new one for its workload");
         self.spawn_shim(dir, &["--", "attach"], &BTreeMap::new())
     }
 
@@ -263,7 +263,7 @@ impl Inner {
             let mut fds = [PollFd::new(&out, PollFlags::IN)];
             poll(&mut fds, Some(&Timespec { tv_sec: START_LIMIT_S, tv_nsec: 0 }))?;
             if fds.iter().all(|fd| fd.revents().is_empty()) {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, "the shim does not answer"));
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "the shim is not responding"));
             }
             let _ = out.read_to_end(&mut Vec::new());
         }
@@ -275,14 +275,14 @@ impl Inner {
         if let Some(known) = self.inspect(&start.spec.id)? {
             match known.process {
                 _ if known.run > start.run => {
-                    return Err(Problem::new("STALE_START", "a later run was started before"));
+                    return Err(Problem::new("STALE_START", "a later run has already started"));
                 }
                 Process::Prepared => {}
                 _ if known.run == start.run => return Ok(()),
                 Process::Running { pid, .. } => {
                     return Err(Problem::new(
                         "STILL_RUNNING",
-                        format!("the run before is still there, process {pid}"),
+                        format!("the previous run is still running as process {pid}"),
                     ));
                 }
                 Process::Ended(_) => {}
@@ -300,7 +300,10 @@ impl Inner {
                 .open(dir.shim_lock())
                 .map_err(fail)?;
             if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-                return Err(Problem::new("BUSY", "a shim is at work in the instance's directory"));
+                return Err(Problem::new(
+                    "BUSY",
+                    "a shim is already running in the instance's directory",
+                ));
             }
             write_json(&dir.run(), &config).map_err(fail)?;
         }
@@ -312,7 +315,7 @@ impl Inner {
                 let said = fs::read_to_string(dir.shim_log()).unwrap_or_default();
                 Err(Problem::new(
                     "SHIM_FAILED",
-                    format!("the shim started nothing: {}", said.trim()),
+                    format!("the shim did not start the process: {}", said.trim()),
                 ))
             }
         }
@@ -398,7 +401,7 @@ impl Inner {
         if let Some(instance) = self.inspect(id)?
             && let Process::Running { pid, .. } = instance.process
         {
-            return Err(Problem::new("STILL_RUNNING", format!("process {pid} is still there")));
+            return Err(Problem::new("STILL_RUNNING", format!("process {pid} is still running")));
         }
         if let Ok(Some(state)) = self.state(id) {
             Cgroup::remove(&state.cgroups);

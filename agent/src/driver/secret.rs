@@ -45,7 +45,9 @@ pub(super) fn check(secrets: &BTreeMap<String, SecretValue>) -> Result<(), Probl
         None => Ok(()),
         Some((variable, _)) => Err(Problem::new(
             "SECRET_NOT_USABLE",
-            format!("what {variable} is to hold has a zero byte, which no environment can hold"),
+            format!(
+                "the value of {variable} contains a zero byte, which is not allowed in an environment variable"
+            ),
         )),
     }
 }
@@ -117,7 +119,7 @@ fn collect(
         Some(value) => Ok((variable.clone(), value)),
         None => Err(Problem::new(
             "SECRET_MISSING",
-            format!("what the variable {variable} is to hold did not come with it"),
+            format!("the value of the variable {variable} was not delivered"),
         )),
     };
     config.secret_env.iter().map(one).collect()

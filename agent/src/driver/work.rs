@@ -67,7 +67,7 @@ fn clear<'a>(
         }
         parent = openat(&parent, part, directory, Mode::empty()).map_err(|error| match error {
             Errno::NOTDIR | Errno::LOOP => {
-                io::Error::other(format!("{} is no directory", part.display()))
+                io::Error::other(format!("{} is not a directory", part.display()))
             }
             error => error.into(),
         })?;

@@ -57,7 +57,9 @@ impl Engine {
         match action {
             Action::Start { run, .. } => {
                 let spec = self.instance_spec(id).cloned();
-                let spec = spec.ok_or_else(|| Problem::new("NOT_WANTED", "it is not wanted"))?;
+                let spec = spec.ok_or_else(|| {
+                    Problem::new("NOT_WANTED", "the instance is not assigned to this node")
+                })?;
                 let before = self.observed.get(id).and_then(|seen| seen.instance.as_ref());
                 let unhealthy = self.observed.get(id).is_some_and(|seen| seen.is_unhealthy_run());
                 let restarts = match before {

@@ -271,7 +271,7 @@ impl Engine {
                     generation = new.generation,
                     code = %problem.code,
                     reason = %problem.message,
-                    "spec refused"
+                    "spec rejected"
                 );
                 self.reporter.send(up::Msg::SpecRefused(SpecRefused {
                     generation: new.generation,
@@ -309,7 +309,7 @@ impl Engine {
             }
             Err(error) => {
                 let cause = std::error::Error::source(&error).map(ToString::to_string);
-                tracing::error!(error = %error, cause, "spec not stored, so not acted on");
+                tracing::error!(error = %error, cause, "cannot save the spec, so it is not applied");
                 let message = format!("{error}: {}", cause.unwrap_or_default());
                 self.conditions.insert(
                     "SPEC_NOT_STORED".to_owned(),
@@ -465,7 +465,7 @@ impl Engine {
         let task = async move {
             let result = timeout(rt.as_ref(), limit, work)
                 .await
-                .unwrap_or_else(|| Err(format!("no answer within {} ms", limit.as_millis())));
+                .unwrap_or_else(|| Err(format!("no response within {} ms", limit.as_millis())));
             let _ = inputs.send(Input::Probed(probe.id, run, result)).await;
         };
         self.parts.rt.spawn("probe an instance", Box::pin(task));

@@ -71,7 +71,8 @@ impl Secrets {
             let whose = if asked.tenant.is_empty() { "the cluster" } else { &asked.tenant };
             let (name, message) = (&asked.name, secret.message);
             let code = secret.code;
-            let message = format!("the secret {name} of {whose} did not come: {message} ({code})");
+            let message =
+                format!("the secret {name} of {whose} was not delivered: {message} ({code})");
             Have::Refusal(asked.revision, Problem::new("SECRET_REFUSED", message))
         };
         // What came before stays of no use: it was of another version.
@@ -120,7 +121,7 @@ impl Secrets {
     pub(super) fn ready(&self, spec: &InstanceSpec, now: Duration) -> Result<(), Option<Problem>> {
         if spec.secret_env.is_empty() && spec.driver.ends_with(".secrets") {
             let why =
-                "the replica that sent its spec left its secrets out: it is of an earlier release";
+                "the replica that sent the spec omitted its secrets: it runs an earlier release";
             return Err(Some(Problem::new("SECRET_REFUSED", why)));
         }
         let Some(lacking) = spec.secret_env.values().find(|one| self.value(one).is_none()) else {
@@ -133,7 +134,7 @@ impl Secrets {
         }
         let is_late = self.since.is_some_and(|since| now >= since + PATIENCE);
         let why = format!(
-            "the secret {} is only in the memory of agents and replicas, and no replica has answered yet: the agent asks again",
+            "waiting for the secret {}: agents keep secrets only in memory, and no replica has responded yet; retrying",
             lacking.name
         );
         Err(is_late.then(|| Problem::new("SECRET_AWAITED", why)))

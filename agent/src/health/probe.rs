@@ -48,14 +48,14 @@ impl Prober for NetProber {
             Kind::Exec(exec) => {
                 let driver = self.drivers.get(&probe.driver).cloned();
                 Box::pin(async move {
-                    let driver = driver.ok_or_else(|| "its driver is not there".to_owned())?;
+                    let driver = driver.ok_or_else(|| "its driver is not available".to_owned())?;
                     let ended = driver.exec_output(&probe.id, exec.command.clone()).await;
                     match ended.map_err(|problem| problem.to_string())? {
                         (0, _) => Ok(()),
                         (code, output) => {
                             // A long script must leave room for its output.
                             let command: String = exec.command.join(" ").chars().take(80).collect();
-                            Err(with_output(format!("`{command}` ended with {code}"), &output))
+                            Err(with_output(format!("`{command}` exited with {code}"), &output))
                         }
                     }
                 })
@@ -66,7 +66,7 @@ impl Prober for NetProber {
 
 async fn connect(hosts: &[String], port: u32) -> Result<TcpStream, String> {
     let number = u16::try_from(port).ok().filter(|port| *port != 0);
-    let number = number.ok_or_else(|| format!("port {port} cannot be"))?;
+    let number = number.ok_or_else(|| format!("invalid port {port}"))?;
     let mut last = String::new();
     for host in hosts {
         match TcpStream::connect((host.as_str(), number)).await {

@@ -87,7 +87,7 @@ impl Transport for GrpcTransport {
             let call = client.renew(RenewRequest { csr_der });
             let answer = timeout(rt.as_ref(), OPEN_LIMIT * 3, call)
                 .await
-                .ok_or_else(|| "no answer in time".to_owned())?
+                .ok_or_else(|| "no response in time".to_owned())?
                 .map_err(|status| describe(&status))?
                 .into_inner();
             Ok(Renewed { chain_der: answer.chain_der, ca_der: answer.ca_der })

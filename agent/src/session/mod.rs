@@ -123,7 +123,7 @@ impl Session {
         let mut renewal = Renewal::new(&self.identity, self.rt.as_ref());
         loop {
             let Some(server) = servers.turn() else {
-                tracing::error!("no server is known; join again or give --server");
+                tracing::error!("no server is known; join again or pass --server");
                 return;
             };
             let opened = self.transport.open(server.clone(), self.identity.clone()).await;
@@ -155,7 +155,7 @@ impl Session {
         let now_s = i64::try_from(self.rt.wall_ms() / 1000).unwrap_or(i64::MAX);
         if !self.identity.usable(now_s) {
             tracing::error!(
-                "the node's certificate has expired; run `palisade agent join` with a new token. Instances go on"
+                "the node's certificate has expired; run `palisade agent join` with a new token. Instances keep running"
             );
         }
     }
@@ -164,7 +164,8 @@ impl Session {
         tracing::error!(
             node = %self.identity.node_id,
             reason = %goodbye.reason,
-            "the control plane has revoked this node; the agent stops trying. Instances go on; to bring the node back, run `palisade agent join` with a new token"
+            "the control plane has revoked this node, so the agent no longer reconnects. Instances keep running; \
+             to bring the node back, run `palisade agent join` with a new token"
         );
         self.identity.revoked = true;
         self.save();
@@ -182,7 +183,7 @@ impl Session {
 
     fn save(&self) {
         if let Err(error) = self.identities.save(&self.identity) {
-            tracing::error!(error = %error, "identity not stored");
+            tracing::error!(error = %error, "cannot save the node identity");
         }
     }
 
@@ -197,17 +198,21 @@ impl Session {
         let hello = self.hello(inventory.clone()).await;
         let epoch = Fence::of(hello.fence.as_ref()).epoch;
         if !say(&link, up::Msg::Hello(hello)).await {
-            return End::Lost("the stream closed at once".to_owned());
+            return End::Lost("the stream closed immediately".to_owned());
         }
         let welcome = match timeout(self.rt.as_ref(), WELCOME_LIMIT, link.down.recv()).await {
-            None => return End::Lost("no welcome in time".to_owned()),
-            Some(None) => return End::Lost("the stream closed before the welcome".to_owned()),
+            None => return End::Lost("timed out waiting for the welcome message".to_owned()),
+            Some(None) => {
+                return End::Lost("the stream closed before the welcome message".to_owned());
+            }
             Some(Some(Err(reason))) => return End::Lost(reason),
             Some(Some(Ok(Down { msg: Some(down::Msg::Welcome(welcome)) }))) => welcome,
             Some(Some(Ok(Down { msg: Some(down::Msg::Goodbye(goodbye)) }))) => {
                 return End::Goodbye(goodbye);
             }
-            Some(Some(Ok(_))) => return End::Lost("the first message was no welcome".to_owned()),
+            Some(Some(Ok(_))) => {
+                return End::Lost("the first message was not a welcome message".to_owned());
+            }
         };
         tracing::info!(server, session = %welcome.session_id, "session open");
         servers.opened();
@@ -278,13 +283,13 @@ impl Session {
         loop {
             let now = rt.now();
             if now >= heard + silence {
-                return End::Lost(format!("silent for {} ms", silence.as_millis()));
+                return End::Lost(format!("nothing received for {} ms", silence.as_millis()));
             }
             if now >= next_beat {
                 seq += 1;
                 next_beat = now + beat;
                 if link.control.try_send(message(up::Msg::Heartbeat(Heartbeat { seq }))).is_err() {
-                    return End::Lost("the stream takes nothing any more".to_owned());
+                    return End::Lost("the stream no longer accepts messages".to_owned());
                 }
             }
             let is_stale = self.drivers.values().any(|driver| {
@@ -350,7 +355,7 @@ impl Session {
                 true
             }
             Err(reason) => {
-                tracing::warn!(server, reason, "certificate not renewed, tried again later");
+                tracing::warn!(server, reason, "cannot renew the certificate; retrying later");
                 renewal.failed(self.rt.as_ref());
                 false
             }
@@ -365,7 +370,7 @@ impl Session {
         let work = self.transport.renew(server.to_owned(), self.identity.clone(), csr);
         let renewed = timeout(self.rt.as_ref(), Duration::from_secs(15), work)
             .await
-            .unwrap_or_else(|| Err("no answer in time".to_owned()))?;
+            .unwrap_or_else(|| Err("no response in time".to_owned()))?;
         let mut identity = self.identity.clone();
         identity.replace(&renewed.chain_der, &renewed.ca_der, &key).map_err(describe)?;
         self.identities.save(&identity).map_err(describe)?;

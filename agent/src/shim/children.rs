@@ -85,7 +85,7 @@ impl Children {
             }
             std::thread::sleep(Duration::from_millis(round));
         }
-        eprintln!("shim: some processes are still there after SIGKILL");
+        eprintln!("shim: some processes are still running after SIGKILL");
     }
 }
 

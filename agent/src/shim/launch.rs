@@ -117,7 +117,7 @@ fn refused(config: &RunConfig, file: &Path, error: &io::Error) -> Problem {
 pub(super) fn config(dir: &InstanceDir) -> Result<RunConfig, Problem> {
     match read_json::<RunConfig>(&dir.run()) {
         Ok(Some(config)) => Ok(config),
-        Ok(None) => Err(Problem::new("START_FAILED", "run.json is not there")),
+        Ok(None) => Err(Problem::new("START_FAILED", "run.json is missing")),
         Err(error) => Err(Problem::new("START_FAILED", error.to_string())),
     }
 }
@@ -126,7 +126,7 @@ pub(super) fn config(dir: &InstanceDir) -> Result<RunConfig, Problem> {
 fn own_shim(told: &[OsString]) -> Result<ProcessId, Problem> {
     let failed = |why: String| Problem::new("START_FAILED", why);
     set_parent_process_death_signal(Some(Signal::KILL))
-        .map_err(|error| failed(format!("cannot follow the shim's end: {error}")))?;
+        .map_err(|error| failed(format!("cannot set the parent-death signal: {error}")))?;
     // Asked only now: a parent that ended before the call above is not the parent any more.
     let parent =
         getppid().and_then(|pid| u32::try_from(pid.as_raw_nonzero().get()).ok()).unwrap_or(0);
@@ -138,7 +138,7 @@ fn own_shim(told: &[OsString]) -> Result<ProcessId, Problem> {
     }
     let told: Vec<_> = told.iter().map(|part| part.to_string_lossy()).collect();
     Err(failed(format!(
-        "the shim {} is gone, process {} is the parent now",
+        "the shim {} exited; the parent is now process {}",
         told.join("/"),
         parent.pid
     )))
@@ -172,7 +172,7 @@ fn prepare(dir: &InstanceDir, shim: &[OsString]) -> Result<(RunConfig, PathBuf, 
         .map_err(|error| failed("cannot record the process", error))?;
     // The workload is recorded and outlives its shim.
     set_parent_process_death_signal(None)
-        .map_err(|error| failed("cannot outlive the shim", error.into()))?;
+        .map_err(|error| failed("cannot clear the parent-death signal", error.into()))?;
     assume(&config, user.as_ref())?;
     Ok((config, file, command))
 }
@@ -275,9 +275,9 @@ fn user(config: &RunConfig) -> Result<Option<User>, Problem> {
         return Err(Problem::new(
             "USER_NEEDS_ROOT",
             format!(
-                "a tenant's instance runs as the tenant's own user, but the agent runs as user {} and only root may \
-                 change users: run the agent as root, or let the tenant share the agent's user with `palisade \
-                 tenant set-isolation TENANT off`",
+                "a tenant's instance runs as the tenant's own user, but the agent runs as user {} and only root \
+                 can switch users: run the agent as root, or let the tenant share the agent's user with \
+                 `palisade tenant set-isolation TENANT off`",
                 me.as_raw()
             ),
         ));
@@ -286,7 +286,7 @@ fn user(config: &RunConfig) -> Result<Option<User>, Problem> {
         return Err(Problem::new(
             "USER_NEEDS_ROOT",
             format!(
-                "the instance is to run as `{name}`, but the agent runs as user {} and only root may change users",
+                "the instance must run as `{name}`, but the agent runs as user {} and only root can switch users",
                 me.as_raw()
             ),
         ));
@@ -302,6 +302,6 @@ fn assume(config: &RunConfig, user: Option<&User>) -> Result<(), Problem> {
     }
     let Some(user) = user else { return Ok(()) };
     user.assume().map_err(|error| {
-        Problem::new("START_FAILED", format!("cannot become the user `{}`: {error}", user.name))
+        Problem::new("START_FAILED", format!("cannot switch to the user `{}`: {error}", user.name))
     })
 }

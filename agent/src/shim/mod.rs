@@ -139,7 +139,7 @@ fn parse(args: Vec<OsString>) -> Result<Args, String> {
             _ => return Err(format!("unknown argument {}", arg.display())),
         }
     }
-    let dir = dir.ok_or("--dir is missing; the agent starts the shim, people do not")?;
+    let dir = dir.ok_or("--dir is missing; the shim is started by the agent, not by hand")?;
     Ok(Args { stage, dir: InstanceDir::new(dir), prefix, rest: args.collect() })
 }
 
@@ -191,7 +191,7 @@ fn detached(args: &Args) -> io::Result<()> {
     let dir = &args.dir;
     let Some(_lock) = lock(dir)? else { return Ok(()) };
     let config: RunConfig = read_json(&dir.run())?
-        .ok_or_else(|| io::Error::other("run.json is not there; there is nothing to start"))?;
+        .ok_or_else(|| io::Error::other("run.json is missing; there is nothing to start"))?;
     let known = |run: Option<u32>| run == Some(config.run);
     if known(read_json::<RunState>(&dir.state())?.map(|state| state.run))
         || known(read_json::<Ended>(&dir.exit())?.map(|ended| ended.run))
@@ -223,9 +223,9 @@ fn run(
         Problem::new("START_FAILED", format!("{what} in {}: {error}", dir.path().display()))
     };
     let pipes =
-        Pipes::make(dir, config).map_err(|error| failed("cannot make the pipes", &error))?;
+        Pipes::make(dir, config).map_err(|error| failed("cannot create the pipes", &error))?;
     let (mut report, launcher_end) =
-        io::pipe().map_err(|error| failed("cannot make a pipe", &error))?;
+        io::pipe().map_err(|error| failed("cannot create a pipe", &error))?;
     let me =
         ProcessId::of(std::process::id()).map_err(|error| failed("cannot read /proc", &error))?;
     let child = again(args, "launch")
@@ -239,7 +239,7 @@ fn run(
     let mut answer = Vec::new();
     let read = report.read_to_end(&mut answer);
     if let Err(error) = read {
-        return Err(failed("cannot hear the launcher", &error));
+        return Err(failed("cannot read from the launcher", &error));
     }
     let log = log::Writer::new(dir.log(), config.log_bytes_max, config.log_files_max);
     let mut pump = Pump::new(pipes.out, pipes.err, log);

@@ -54,9 +54,11 @@ impl Apply {
             let answer = send(&client, &origin, call.dry_run(self.dry_run)).await;
             // Each was looked at alone; together they may be over a quota.
             let answer = answer.map_err(|failure| match names.split_at(answers.len()) {
-                (done, left) if !done.is_empty() && !self.dry_run => {
-                    failure.note(format!("applied: {}; left: {}", done.join(", "), left.join(", ")))
-                }
+                (done, left) if !done.is_empty() && !self.dry_run => failure.note(format!(
+                    "applied: {}; not applied: {}",
+                    done.join(", "),
+                    left.join(", ")
+                )),
                 _ => failure,
             })?;
             announce(session, &name, &answer.body, self.dry_run)?;
@@ -89,11 +91,11 @@ pub(super) fn calls(file: &Path, tenant: Option<&str>) -> Outcome<Vec<(String, S
     for mut spec in spec_file::read(file)? {
         let Some(name) = text(&spec.value, "/name").map(str::to_owned) else {
             return Err(Failure::usage(format!("{}: the spec has no name", spec.origin))
-                .hint("a spec begins with `name: …`; see examples/hello.yaml"));
+                .hint("a spec starts with `name: …`; see examples/hello.yaml"));
         };
         if !is_name(&name) {
             return Err(Failure::usage(format!(
-                "{}: {:?} is no name: it must be {NAME_RULE}",
+                "{}: {:?} is not a valid name: it must be {NAME_RULE}",
                 spec.origin,
                 palisade_contract::abridged(&name)
             )));
@@ -102,8 +104,8 @@ pub(super) fn calls(file: &Path, tenant: Option<&str>) -> Outcome<Vec<(String, S
         if let Some(first) =
             origins.insert((cell(&spec.value, "/tenant"), name.clone()), spec.origin.clone())
         {
-            let detail = format!("{}: there is a spec of {name} in {first} already", spec.origin);
-            return Err(Failure::usage(detail).hint("keep one of them, or give it another name"));
+            let detail = format!("{}: {name} is already defined in {first}", spec.origin);
+            return Err(Failure::usage(detail).hint("remove one of the specs, or rename it"));
         }
         let path = format!("{BASE}/workloads/{}", segment(&name));
         calls.push((name, spec.origin, Call::put(path).json(spec.value)));
@@ -116,8 +118,8 @@ fn own(tenant: Option<&str>, origin: &str, spec: &mut Value) -> Outcome {
     let Some(tenant) = tenant else { return Ok(()) };
     match text(spec, "/tenant") {
         Some(other) if other != tenant => {
-            let detail = format!("{origin}: the spec is of tenant {other}, not of {tenant}");
-            Err(Failure::usage(detail).hint("leave --tenant out, or name that file alone"))
+            let detail = format!("{origin}: the spec belongs to tenant {other}, not {tenant}");
+            Err(Failure::usage(detail).hint("omit --tenant, or apply that file separately"))
         }
         _ => {
             spec["tenant"] = json!(tenant);

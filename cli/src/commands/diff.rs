@@ -98,8 +98,8 @@ fn page(found: &[Value]) -> String {
 
 fn would(one: &Value) -> &'static str {
     match text(one, "/change") {
-        Some("created") => "would be made",
-        Some("unchanged") => "is like that",
+        Some("created") => "would be created",
+        Some("unchanged") => "is unchanged",
         _ => "would be changed",
     }
 }
@@ -153,8 +153,8 @@ mod tests {
           /count: 2 → 3
           /task/env/A: 1 → {"secret":"db"}
           instances: 2 stay, 1 start
-        workload/api is like that
-        workload/new would be made
+        workload/api is unchanged
+        workload/new would be created
           instances: 1 start
         "#);
     }

@@ -112,9 +112,9 @@ impl Instance {
                 let call = Call::post(path).json(json!({ "signal": signal }));
                 let sent = client.call(whose.say(call).dry_run(dry_run)).await?.body;
                 let (record, got) = match (dry_run, no_wait) {
-                    (true, _) => (sent, "would get"),
-                    (false, true) => (sent, "is sent"),
-                    (false, false) => (finished(session, &client, &sent).await?, "got"),
+                    (true, _) => (sent, "would be sent"),
+                    (false, true) => (sent, "will be sent"),
+                    (false, false) => (finished(session, &client, &sent).await?, "received"),
                 };
                 match session.format() {
                     Format::Table | Format::Wide => {

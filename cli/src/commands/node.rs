@@ -128,7 +128,7 @@ async fn ping(session: &Session, asked: &Ping) -> Outcome {
         let call = asked.whose.say(Call::post(format!("{BASE}/nodes/{}/ping", segment(node))));
         let sent = client.call(call.dry_run(asked.dry_run)).await?.body;
         if asked.dry_run || asked.no_wait {
-            print_change::<Commands>(session, &sent, node, "asked for", asked.dry_run)?;
+            print_change::<Commands>(session, &sent, node, "ping requested", asked.dry_run)?;
             continue;
         }
         let mut record = finished(session, &client, &sent).await?;
@@ -136,7 +136,7 @@ async fn ping(session: &Session, asked: &Ping) -> Outcome {
         match session.format() {
             Format::Table | Format::Wide => {
                 let name = cell(&record, "/nodeName");
-                output::data(format!("node/{name} answered in {ms} ms\n").as_bytes())?;
+                output::data(format!("node/{name} responded in {ms} ms\n").as_bytes())?;
             }
             _ => {
                 record["roundTripMs"] = ms.into();

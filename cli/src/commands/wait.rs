@@ -98,11 +98,11 @@ impl Watch {
             Failure::new(
                 Exit::Conflict,
                 format!(
-                    "{}: version {asked} was superseded by version {now}, which somebody else applied meanwhile",
+                    "{}: version {asked} was superseded by version {now}, which someone else applied in the meantime",
                     self.name
                 ),
             )
-            .hint(format!("see `palisade workload show {}`, and apply again if yours is meant", self.name))
+            .hint(format!("check `palisade workload show {}`, and apply again if you still want your version", self.name))
         })
     }
 
@@ -122,10 +122,10 @@ impl Watch {
     pub fn judge(&mut self, seen: Option<(&Value, &[Value])>, now: Duration) -> Verdict {
         let Some((workload, instances)) = seen else {
             return match self.goal {
-                Goal::Gone => Verdict::Done(format!("{} is gone", self.name)),
+                Goal::Gone => Verdict::Done(format!("{} was removed", self.name)),
                 _ => Verdict::Failed(Failure::new(
                     Exit::NotFound,
-                    format!("workload {:?} was removed while it was waited for", self.name),
+                    format!("workload {:?} was removed during the wait", self.name),
                 )),
             };
         };
@@ -177,7 +177,7 @@ impl Watch {
             && number(workload, "/status/upToDate") >= wanted;
         if settled {
             let rest =
-                if ended > 0 { format!(", {ended} ended with success") } else { String::new() };
+                if ended > 0 { format!(", {ended} completed successfully") } else { String::new() };
             return Verdict::Done(format!("{}: {good} of {wanted} healthy{rest}", self.name));
         }
         if let Some(failure) = self.hopeless(workload, instances, good, wanted, now) {
@@ -200,7 +200,7 @@ impl Watch {
         if before > 0 {
             line.push_str(&format!(", {before} to be restarted"));
         } else if good == wanted && newest < wanted {
-            line.push_str(&format!(", {newest} of the newest version"));
+            line.push_str(&format!(", {newest} on the latest version"));
         }
         line.push_str(&pulling(instances));
         let is_odd = matches!(text(workload, "/status/phase"), Some("degraded" | "pending"));
@@ -278,7 +278,7 @@ impl Watch {
         }
         let first = failed.first().map_or("-".to_owned(), |one| cell(one, "/name"));
         failure.hint(format!(
-            "`palisade instance logs {first}` shows what it said; apply a corrected spec{}",
+            "`palisade instance logs {first}` shows its output; apply a corrected spec{}",
             self.or_remove(healthy)
         ))
     }
@@ -295,13 +295,13 @@ impl Watch {
         let mut failure = Failure::new(
             Exit::NoRoom,
             format!(
-                "{}: no node can take {missing} of {wanted} instances ({good} healthy)",
+                "{}: cannot place {missing} of {wanted} instances on any node ({good} healthy)",
                 self.name
             ),
         );
         failure.notes = misfits;
         failure.hint(format!(
-            "they stay pending and start when a node can take them; ask for less{}",
+            "they stay pending and start when a node can run them; request fewer resources or instances{}",
             self.or_remove(good)
         ))
     }
@@ -310,10 +310,10 @@ impl Watch {
     fn late(&self, last: &str, limit: Duration) -> Failure {
         Failure::new(
             Exit::TimedOut,
-            format!("{} is not there yet after {} s: {last}", self.name, limit.as_secs()),
+            format!("{} is not ready after {} s: {last}", self.name, limit.as_secs()),
         )
         .hint(format!(
-            "it goes on by itself; see `palisade workload show {}`, or wait longer with --timeout",
+            "the change continues in the background; see `palisade workload show {}`, or wait longer with --timeout",
             self.name
         ))
     }
@@ -348,10 +348,10 @@ fn version_kept(workload: &Value, instances: &[Value]) -> u64 {
 fn exit_text(instance: &Value) -> String {
     match instance.pointer("/status/lastExit") {
         Some(exit @ Value::Object(_)) if number(exit, "/signal") != 0 => {
-            format!("ended by signal {}", number(exit, "/signal"))
+            format!("killed by signal {}", number(exit, "/signal"))
         }
-        Some(exit @ Value::Object(_)) => format!("ended with code {}", cell(exit, "/code")),
-        _ => "no reason was given".to_owned(),
+        Some(exit @ Value::Object(_)) => format!("exited with code {}", cell(exit, "/code")),
+        _ => "no reason given".to_owned(),
     }
 }
 

@@ -212,7 +212,9 @@ impl Change {
         }
         let mut record = answer.body;
         if done == "restarted" && Goal::of(&record) == Goal::Stopped {
-            output::say(format!("nothing of it runs: `palisade workload start {name}`"));
+            output::say(format!(
+                "the workload is stopped; start it with `palisade workload start {name}`"
+            ));
             return print_change::<Workloads>(
                 session,
                 &record,
@@ -234,8 +236,8 @@ impl Change {
             if done == "started"
                 && has_not_run(&before, &instances(client, name, &self.whose).await?)
             {
-                output::say(format!("to run it once more: `palisade workload restart {name}`"));
-                done = "had ended already";
+                output::say(format!("to run it again: `palisade workload restart {name}`"));
+                done = "has already finished";
             }
             let as_record = matches!(session.format(), Format::Json | Format::Yaml);
             if !removing && as_record {
@@ -305,7 +307,7 @@ fn page(record: &Value, instances: &[Value], wide: bool) -> Outcome<String> {
     if let Some(Value::Array(misfits)) = record.pointer("/status/misfits")
         && !misfits.is_empty()
     {
-        page.push_str("\nWhy nodes cannot take it:\n");
+        page.push_str("\nPlacement failures:\n");
         for misfit in misfits {
             page.push_str(&format!("  {}: {}\n", cell(misfit, "/node"), cell(misfit, "/reason")));
         }
@@ -430,7 +432,7 @@ mod tests {
         Created   2026-01-01T00:00:00.000Z
         Updated   2026-01-01T00:01:00.000Z
 
-        Why nodes cannot take it:
+        Placement failures:
           node-1: memory: 1 GiB wanted, 0 B free
 
         Spec:

@@ -58,9 +58,10 @@ impl Bases {
                 if let Some(place) = locate(own, mounts, controller) {
                     return Ok(Base { dir: place?.own, unified: false });
                 }
-                let place = locate(own, mounts, "").ok_or("no cgroup hierarchy has it")??;
+                let place = locate(own, mounts, "")
+                    .ok_or("no cgroup hierarchy provides this controller")??;
                 if !lists(&place.top, "cgroup.controllers", controller) {
-                    return Err("no cgroup hierarchy has it".to_owned());
+                    return Err("no cgroup hierarchy provides this controller".to_owned());
                 }
                 let dir = unified.get_or_insert_with(|| bases.settle(&place, pid)).clone()?;
                 Ok(Base { dir, unified: true })
@@ -73,7 +74,7 @@ impl Bases {
     pub(super) fn of(&self, controller: &str) -> io::Result<&Base> {
         match self.controllers.get(controller) {
             Some(base) => base.as_ref().map_err(|reason| io::Error::other(reason.clone())),
-            None => Err(io::Error::other("the agent has named no cgroup")),
+            None => Err(io::Error::other("the agent did not specify a cgroup")),
         }
     }
 
@@ -89,7 +90,7 @@ impl Bases {
                 return Ok(self.fall_back(top, &fix));
             }
             _ if processes(own) != [pid] => {
-                return Ok(self.fall_back(top, "start it in a cgroup of its own"));
+                return Ok(self.fall_back(top, "start the agent in its own cgroup"));
             }
             _ => own,
         };
@@ -108,7 +109,7 @@ impl Bases {
 
     fn fall_back(&mut self, top: &Path, fix: &str) -> PathBuf {
         self.not_delegated = Some(format!(
-            "the agent cannot divide its own cgroup and uses {} instead: {fix}",
+            "the agent cannot create child cgroups in its own cgroup and uses {} instead: {fix}",
             top.display()
         ));
         top.to_owned()

@@ -113,7 +113,7 @@ fn on_v2_a_group_that_cannot_be_divided_is_left_alone_and_the_node_says_why() {
     let shared = Machine::v2("session-1.scope");
     shared.write("cg/session-1.scope/cgroup.procs", "7\n4242\n");
     for (machine, own, fix) in [
-        (shared, "session-1.scope", "a cgroup of its own"),
+        (shared, "session-1.scope", "its own cgroup"),
         (Machine::v2(UNIT), UNIT, "DelegateSubgroup=palisade-agent"),
     ] {
         let bases = machine.bases();

@@ -148,7 +148,7 @@ impl Inner {
 /// Whether this run was started before. An error if it cannot follow the recorded one.
 fn was_started(last: &Record, start: &Start) -> Result<bool, Problem> {
     if last.run > start.run {
-        return Err(Problem::new("STALE_START", "a later run was started before"));
+        return Err(Problem::new("STALE_START", "a later run has already started"));
     }
     if last.run < start.run && last.is_running() {
         return Err(Problem::new("STILL_RUNNING", "the previous run's container is still running"));

@@ -100,7 +100,7 @@ impl Watch {
             "{name}: the rollout of version {version} halted; healthy instances of earlier versions: {serving}"
         );
         Failure::new(Exit::Error, detail).note(cell(rollout, "/halt/reason")).hint(format!(
-            "apply a corrected spec, go back with `palisade workload rollback {name}`, or try again with `palisade workload resume {name}`"
+            "apply a corrected spec, roll back with `palisade workload rollback {name}`, or retry with `palisade workload resume {name}`"
         ))
     }
 
@@ -184,7 +184,7 @@ mod tests {
         insta::assert_snapshot!(failure(judged(&mut apply(), &record, &instances)), @r"
         error: web: the rollout of version 2 halted; healthy instances of earlier versions: 1
           web-2 keeps crashing
-        hint: apply a corrected spec, go back with `palisade workload rollback web`, or try again with `palisade workload resume web`
+        hint: apply a corrected spec, roll back with `palisade workload rollback web`, or retry with `palisade workload resume web`
         ");
         let scaled = judged(&mut Watch::new("web", Goal::Healthy), &record, &instances);
         assert_eq!(scaled, Verdict::Done("web: 1 of 1 healthy (rollout: halted)".into()));

@@ -48,7 +48,7 @@ fn instances_of_an_older_version_do_not_count() {
     let both = [instance("a", "healthy", 1), instance("b", "healthy", 2)];
     let half = workload(json!({"phase": "progressing", "healthy": 2, "upToDate": 1}));
     let verdict = healthy().judge(Some((&half, &both)), seconds(0));
-    assert_eq!(verdict, Verdict::Going("hello: 2 of 2 healthy, 1 of the newest version".into()));
+    assert_eq!(verdict, Verdict::Going("hello: 2 of 2 healthy, 1 on the latest version".into()));
     let verdict = healthy().judge(Some((&workload(FULL()), &both)), seconds(0));
     assert_eq!(verdict, Verdict::Done("hello: 2 of 2 healthy".into()));
 }
@@ -93,7 +93,7 @@ fn a_failed_instance_ends_the_wait_only_when_it_stays_so() {
     insta::assert_snapshot!(failure, @r#"
     error: hello: 1 of 2 instances failed
       b on node-1: COMMAND_NOT_FOUND: the command "x" was not found
-    hint: `palisade instance logs b` shows what it said; apply a corrected spec
+    hint: `palisade instance logs b` shows its output; apply a corrected spec
     "#);
 }
 
@@ -117,10 +117,10 @@ fn no_room_says_why_for_each_node() {
     };
     assert_eq!(failure.exit, Exit::NoRoom);
     insta::assert_snapshot!(failure, @r"
-    error: hello: no node can take 2 of 2 instances (0 healthy)
+    error: hello: cannot place 2 of 2 instances on any node (0 healthy)
       node-1: cpu: 64 wanted, 4 free
       node-2: cordoned
-    hint: they stay pending and start when a node can take them; ask for less, or `palisade workload rm hello`
+    hint: they stay pending and start when a node can run them; request fewer resources or instances, or `palisade workload rm hello`
     ");
 }
 
@@ -176,5 +176,5 @@ fn what_has_ended_with_success_is_not_waited_for_unless_it_is_to_run_again() {
     let mut watch = Watch::restarted("hello", &ended("noon"));
     assert!(matches!(watch.judge(Some((&record, &ended("noon"))), seconds(0)), Verdict::Going(_)));
     let verdict = watch.judge(Some((&record, &ended("night"))), seconds(0));
-    assert_eq!(verdict, Verdict::Done("hello: 0 of 2 healthy, 2 ended with success".into()));
+    assert_eq!(verdict, Verdict::Done("hello: 0 of 2 healthy, 2 completed successfully".into()));
 }
