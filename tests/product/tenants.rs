@@ -219,7 +219,7 @@ fn a_tenants_viewer_sees_the_version_and_what_is_its_tenants() {
     for method in ["system.selfCheck", "cluster.status", "cluster.shards", "audit.verify"] {
         let refused = world.call(viewer, method, &json!({}), false).unwrap_err();
         assert_eq!(refused.code, Code::AccessDenied, "{method}");
-        assert!(refused.hint.unwrap().contains("the cluster's"), "{method}");
+        assert!(refused.hint.unwrap().contains("cluster-scoped"), "{method}");
     }
 }
 
@@ -299,7 +299,7 @@ fn can_i_answers_as_the_call_itself_would() {
     let asked = json!({"action": "nodes.cordon", "resource": {"kind": "workload", "id": "web"}});
     let refused = world.call(&admin(), "auth.canI", &asked, false).unwrap_err();
     assert_eq!(refused.problems[0].pointer, "/resource/kind");
-    assert_eq!(refused.problems[0].message, "nodes.cordon is done to node, not to workload");
+    assert_eq!(refused.problems[0].message, "nodes.cordon applies to node, not to workload");
     for (method, _) in world.registry.methods() {
         let kind = (method.resource)(&json!({})).kind;
         for action in [method.full_name(), method.action.clone()] {

@@ -143,7 +143,10 @@ mod tests {
         assert_eq!(told(&log)[3..], ["stop c", "stop b", "stop a"]);
         let (registry, cx, log) = rig(&["c"], &["b"]);
         let error = block_on(Running::start(&registry, &cx)).err().unwrap();
-        assert!(error.detail.contains("module c did not start"), "the cause, not what came of it");
+        assert!(
+            error.detail.contains("module c failed to start"),
+            "the cause, not what came of it"
+        );
         assert_eq!(told(&log)[3..], ["stop b", "stop a"]);
     }
 }

@@ -128,7 +128,7 @@ mod tests {
         assert_eq!(table, format!("{HEAD}pets m00 query compute:pets:read GET /pets/m00\n"));
         assert!(undeclared(&one, &table).is_none(), "it is declared now");
         let twelve = undeclared(&pets(12), &table).unwrap();
-        assert!(twelve.message.contains("pets.m10 …, of pets"), "{}", twelve.message);
+        assert!(twelve.message.contains("pets.m10 …, from pets"), "{}", twelve.message);
         assert_eq!(twelve.count, Some(11));
     }
 

@@ -539,7 +539,7 @@ async fn a_replica_that_stops_sends_its_agents_elsewhere() {
         stopped
     );
     let Some(Msg::Goodbye(goodbye)) = goodbye else { panic!("no goodbye") };
-    assert!(!goodbye.revoked && goodbye.reason.contains("stops"), "{goodbye:?}");
+    assert!(!goodbye.revoked && goodbye.reason.contains("is stopping"), "{goodbye:?}");
     until("the session is closed", || {
         let row = NODES.get(&memory.view(), &node.id.key()).unwrap().unwrap();
         row.value.session.is_none()

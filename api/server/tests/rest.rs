@@ -368,7 +368,7 @@ async fn the_servers_own_methods_answer() {
     assert_eq!(undeclared["check"], "catalog.undeclared", "{report}");
     assert_eq!((&undeclared["severity"], &undeclared["count"]), (&json!("warning"), &json!(12)));
     let message = undeclared["message"].as_str().unwrap();
-    assert!(message.contains("widgets.put") && message.ends_with("of widgets"), "{message}");
+    assert!(message.contains("widgets.put") && message.ends_with("from widgets"), "{message}");
     let events = world.api("GET", "/events?from=1").send().await.json();
     assert_eq!(events["items"][0]["kind"], "widget.put");
     assert_eq!(world.api("GET", "/cluster/shards").send().await.json()["total"], 256);

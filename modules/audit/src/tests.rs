@@ -199,11 +199,11 @@ fn what_is_cut_off_or_out_is_found_and_checkpoints_only_add() {
     let begin = [&lines[..1], &lines[3..]].concat();
     let flaw = verified(&begin).unwrap_err();
     assert_eq!((flaw.line, flaw.seq), (2, Some(3)), "{flaw}");
-    assert!(flaw.what.contains("begins at record 1"), "{flaw}");
+    assert!(flaw.what.contains("should start at record 1"), "{flaw}");
     let middle = [&lines[..2], &lines[3..]].concat();
     assert_eq!(verified(&middle).unwrap_err().seq, Some(3));
     let tail = verified(&lines[..lines.len() - 1]).unwrap_err();
-    assert!(tail.what.contains("signed to go to record 9"), "{tail}");
+    assert!(tail.what.contains("signed up to record 9"), "{tail}");
     assert_eq!(tail.seq, Some(8));
     let torn = world.verified(text.trim_end()).unwrap_err();
     assert!(torn.what.contains("was interrupted"), "{torn}");

@@ -69,7 +69,7 @@ impl Port {
         {
             return Err(Error::new(
                 Code::AccessDenied,
-                format!("{} is not allowed to send commands of kind {}", principal.name, kind.kind),
+                format!("{} may not send commands of kind {}", principal.name, kind.kind),
             )
             .hint(format!("one of these roles is required: {}", kind.roles.join(", "))));
         }

@@ -98,8 +98,11 @@ pub(crate) fn decide(
         return Ok(());
     }
     let who = described(principal, rights);
-    Err(Error::new(Code::AccessDenied, format!("{who} is not allowed to {action} on {resource}"))
-        .hint(hint(principal, rights, &resource.tenant)))
+    Err(Error::new(Code::AccessDenied, format!("{who} may not {action} on {resource}")).hint(hint(
+        principal,
+        rights,
+        &resource.tenant,
+    )))
 }
 
 /// A principal by its name, with its roles and where it has them.

@@ -104,7 +104,7 @@ fn answer(
     Ok(match access::decide(principal, &rights, &action, &on) {
         Ok(()) => {
             let who = access::described(principal, &rights);
-            let why = format!("{who} is allowed to {action} on {on}{of}");
+            let why = format!("{who} may {action} on {on}{of}");
             Answer { allowed: true, action, tenant, why, hint: None }
         }
         Err(refused) => {

@@ -199,8 +199,7 @@ impl Rights {
         };
         let (who, role) = (&who.name, role.name());
         let detail = format!(
-            "{who} is not allowed to {verb} the role {role} {place}, because it cannot {lack} \
-                 there itself"
+            "{who} may not {verb} the role {role} {place}, because it may not {lack} there itself"
         );
         Err(Error::new(Code::AccessDenied, detail))
     }
@@ -315,7 +314,7 @@ mod tests {
         for role in ROLES {
             let refused = all.give(&somebody, &Allows::BuiltIn(role), "acme").unwrap_err();
             assert_eq!(refused.code, Code::AccessDenied);
-            assert!(refused.detail.contains("user/x may not give the role"), "{refused}");
+            assert!(refused.detail.contains("user/x may not grant the role"), "{refused}");
         }
         let admin = Rights::built_in(&["cluster-admin".to_owned()], "");
         for role in every() {

@@ -88,6 +88,13 @@ fn rows(object: &Value, prefix: &str, out: &mut String) {
             other => format!("`{other}`"),
         };
         let text = cell(field["description"].as_str().unwrap_or_default());
+        // The default has its own column.
+        let text = match text.rsplit_once(" Default: ") {
+            Some((rest, named)) if named.trim_matches(['`', '.']) == default.trim_matches('`') => {
+                rest
+            }
+            _ => &text,
+        };
         writeln!(out, "| `{prefix}{name}` | {} | {default} | {text} |", type_name(field)).unwrap();
         if let Some((inner, list)) = nested(field).filter(|_| !prefix.is_empty()) {
             rows(inner, &format!("{prefix}{name}{list}."), out);

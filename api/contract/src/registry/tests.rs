@@ -173,11 +173,11 @@ fn bad_names() -> Vec<Bad> {
         ),
         (
             vec![Fake { plugin: Some("Acme"), ..acme() }],
-            r#"module acme-pets: its plugin id "Acme" does not match ^[a-z][a-z0-9-]{0,63}$"#,
+            r#"module acme-pets: its plugin ID "Acme" does not match ^[a-z][a-z0-9-]{0,63}$"#,
         ),
         (
             vec![acme(), Fake { actions: vec![], ..other(acme()) }],
-            "module other: plugin id acme already belongs to module acme-pets",
+            "module other: plugin ID acme already belongs to module acme-pets",
         ),
         (
             vec![Fake { plugin: Some("pets"), actions: vec![], ..acme() }, pets()],
@@ -270,7 +270,7 @@ fn bad_kinds() -> Vec<Bad> {
     vec![
         (
             extension("plugin", "x", "1"),
-            r#"module pets: extension plugin:x@1: "plugin" is none of the kinds driver, attestor, provider, placement, pool-policy, event-sink, audit-sink"#,
+            r#"module pets: extension plugin:x@1: unknown kind "plugin"; known kinds: driver, attestor, provider, placement, pool-policy, event-sink, audit-sink"#,
         ),
         (
             extension("driver", "X", "1"),
@@ -309,7 +309,7 @@ fn bad_kinds() -> Vec<Bad> {
         ),
         (
             reconciler("Sweep"),
-            r#"module pets: "Sweep" is not a reconciler name: ^[a-z][a-z0-9._-]{0,63}$"#,
+            r#"module pets: reconciler name "Sweep" does not match ^[a-z][a-z0-9._-]{0,63}$"#,
         ),
         (
             reconciler("command-sweeper"),
@@ -329,7 +329,7 @@ fn bad_kinds() -> Vec<Bad> {
         ),
         (
             vec![Fake { reconcilers: vec![("sweep", 999)], ..pets() }],
-            r#"module pets: reconciler sweep: periodic key "sweep" comes back in under 1 s"#,
+            r#"module pets: reconciler sweep: periodic key "sweep" has an interval of less than 1 s"#,
         ),
     ]
 }
@@ -337,18 +337,21 @@ fn bad_kinds() -> Vec<Bad> {
 fn bad_catalogs() -> Vec<Bad> {
     let action = |action| vec![Fake { actions: vec![action], ..pets() }];
     vec![
-        (action("pets:read"), r#"module pets: action "pets:read" is not compute:<area>:<verb>"#),
+        (
+            action("pets:read"),
+            r#"module pets: action "pets:read" does not have the form compute:<area>:<verb>"#,
+        ),
         (
             action("compute:Pets:read"),
-            r#"module pets: action "compute:Pets:read" is not compute:<area>:<verb>"#,
+            r#"module pets: action "compute:Pets:read" does not have the form compute:<area>:<verb>"#,
         ),
         (
             action("compute:pets:read:all"),
-            r#"module pets: action "compute:pets:read:all" is not compute:<area>:<verb>"#,
+            r#"module pets: action "compute:pets:read:all" does not have the form compute:<area>:<verb>"#,
         ),
         (
             vec![Fake { actions: vec![READ], ..acme() }],
-            r#"module acme-pets: action "compute:pets:read" is not compute:acme:<verb>"#,
+            r#"module acme-pets: action "compute:pets:read" does not have the form compute:acme:<verb>"#,
         ),
         (
             vec![pets(), other(pets())],
@@ -413,7 +416,7 @@ fn bad_routes() -> Vec<Bad> {
         ),
         (
             at("/pets/{pet}/{pet}"),
-            r#"module pets: method pets.get: path "/pets/{pet}/{pet}": the parameter pet is there twice"#,
+            r#"module pets: method pets.get: path "/pets/{pet}/{pet}": the parameter pet appears twice"#,
         ),
         (
             at("/pets/{dog}"),
@@ -431,7 +434,7 @@ fn bad_routes() -> Vec<Bad> {
         ),
         (
             with_method(on("1pets", "get", READ)),
-            r#"module pets: method 1pets.get: "1pets" is not a method name"#,
+            r#"module pets: method 1pets.get: "1pets" is not a valid method name"#,
         ),
     ]
 }
@@ -441,14 +444,14 @@ fn bad_methods() -> Vec<Bad> {
     let reserved =
         ["then", "catch", "finally", "toJSON", "constructor", "prototype", "__proto__", "plugins"];
     let texts = [
-        r#"module pets: method pets.then: "then" is not a method name"#,
-        r#"module pets: method pets.catch: "catch" is not a method name"#,
-        r#"module pets: method pets.finally: "finally" is not a method name"#,
-        r#"module pets: method pets.toJSON: "toJSON" is not a method name"#,
-        r#"module pets: method pets.constructor: "constructor" is not a method name"#,
-        r#"module pets: method pets.prototype: "prototype" is not a method name"#,
-        r#"module pets: method pets.__proto__: "__proto__" is not a method name"#,
-        r#"module pets: method pets.plugins: "plugins" is not a method name"#,
+        r#"module pets: method pets.then: "then" is not a valid method name"#,
+        r#"module pets: method pets.catch: "catch" is not a valid method name"#,
+        r#"module pets: method pets.finally: "finally" is not a valid method name"#,
+        r#"module pets: method pets.toJSON: "toJSON" is not a valid method name"#,
+        r#"module pets: method pets.constructor: "constructor" is not a valid method name"#,
+        r#"module pets: method pets.prototype: "prototype" is not a valid method name"#,
+        r#"module pets: method pets.__proto__: "__proto__" is not a valid method name"#,
+        r#"module pets: method pets.plugins: "plugins" is not a valid method name"#,
     ];
     for (name, text) in reserved.into_iter().zip(texts) {
         bad.push((with_method(on("pets", name, READ)), text));
@@ -558,17 +561,20 @@ fn verbs_that_could_not_work_are_refused() {
     let with = |verbs| Fake { verbs, methods: vec![list()], ..pets() };
     assert!(registered(vec![with(vec![ls(), CliVerb { verb: "list", ..ls() }])]).is_ok());
     for (modules, words) in [
-        (vec![with(vec![ls(), ls()])], r#"module pets: verb "pet ls" is registered twice"#),
+        (vec![with(vec![ls(), ls()])], r#"module pets: command "pet ls" is registered twice"#),
         (
             vec![with(vec![CliVerb { verb: "-x", ..ls() }])],
-            r#"verb "pet -x": each word must match"#,
+            r#"command "pet -x": each word must match"#,
         ),
         (
             vec![with(vec![CliVerb { method: "pets.all", ..ls() }])],
             "the module has no method pets.all",
         ),
         (vec![with(vec![CliVerb { columns: &[("ID", "id")], ..ls() }])], "does not begin with /"),
-        (vec![with(vec![ls()]), Fake { verbs: vec![ls()], ..acme() }], "noun pet is module pets's"),
+        (
+            vec![with(vec![ls()]), Fake { verbs: vec![ls()], ..acme() }],
+            "command group pet already belongs to module pets",
+        ),
     ] {
         let refused = registered(modules).err().unwrap().to_string();
         assert!(refused.contains(words), "{refused}");

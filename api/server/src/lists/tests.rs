@@ -81,10 +81,10 @@ fn what_is_wrong_is_told_with_its_place() {
     assert_eq!(told("(name = web"), "character 12: the ( at character 1 is not closed");
     assert_eq!(
         told("name = web count = 3"),
-        "unexpected character 12: count; join conditions with `and` or `or`"
+        "character 12: unexpected count; join conditions with `and` or `or`"
     );
     assert_eq!(told("name ! web"), "character 6: unknown operator; use = != < <= > >= ~ or in (…)");
-    assert_eq!(told("name = a;"), "unexpected character character 9: ';'; put strings in quotes");
+    assert_eq!(told("name = a;"), "character 9: unexpected character ';'; put strings in quotes");
     assert_eq!(told("name in web"), "character 9: expected ( after in, found web");
     assert_eq!(
         told("name < null"),
@@ -299,20 +299,22 @@ mod known {
             refused("status.phse = ready"),
             "character 1: unknown field status.phse; did you mean status.phase?"
         );
-        assert!(refused("status = ready").contains("has parts: status.isUp, status.phase"));
+        assert!(
+            refused("status = ready").contains("use one of its fields: status.isUp, status.phase")
+        );
         assert_eq!(
             refused("phase = ready"),
             "character 1: unknown field phase; did you mean parts.phase?"
         );
         assert!(refused("labels. = 1").contains("has an empty name"));
         assert!(refused("labels = x").contains("add a dot"));
-        assert!(refused("id.x = 1").contains("id has no parts"));
+        assert!(refused("id.x = 1").contains("id has no subfields"));
         let phase = refused("id = a and status.phase = raedy");
-        assert!(phase.starts_with("character 27: status.phase is one of "), "{phase}");
+        assert!(phase.starts_with("character 27: status.phase must be one of "), "{phase}");
         assert!(phase.ends_with("did you mean ready?"), "{phase}");
         assert_eq!(
             refused("status.restarts > many"),
-            "character 19: status.restarts is a number; \"many\" is not"
+            "character 19: status.restarts must be a number, got \"many\""
         );
         assert!(refused("parts.isUp > false").contains("compared with = and !="));
         assert!(refused("status.restarts ~ 1").contains("is not a string"));

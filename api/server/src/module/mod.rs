@@ -350,7 +350,7 @@ mod tests {
         assert!(forgotten_early((IDEMPOTENCY_MAX, 0)).is_none(), "full, and nothing is lost yet");
         let found = forgotten_early((IDEMPOTENCY_MAX, 3)).unwrap();
         assert_eq!((found.severity, found.count), (Severity::Warning, Some(3)));
-        assert!(found.message.contains("3 idempotency keys were forgotten"), "{}", found.message);
+        assert!(found.message.contains("3 idempotency keys were evicted"), "{}", found.message);
         assert!(forgotten_early((IDEMPOTENCY_MAX - 1_000, 3)).is_some(), "a tick lets some go");
         assert!(forgotten_early((IDEMPOTENCY_MAX / 2, 3)).is_none());
     }

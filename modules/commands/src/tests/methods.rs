@@ -80,7 +80,7 @@ fn who_cancels_is_in_the_record() {
     let id = world.enqueue(&paint(&world.node, "a"));
     let shown = world.call("commands.cancel", json!({"command": id.as_str()})).unwrap();
     assert_eq!(shown["state"], "cancelled");
-    assert_eq!(shown["result"]["message"], "user/ada took it back");
+    assert_eq!(shown["result"]["message"], "cancelled by user/ada");
 }
 
 #[test]

@@ -163,7 +163,7 @@ async fn a_server_that_is_not_trusted_gets_nothing() {
     let url = format!("https://localhost:{}/", receiver.port);
     let post = Post { url, headers: vec![], body: vec![], limit: LONG };
     let refused = other.sender(LOOPBACK).post(post).await.unwrap_err();
-    assert!(refused.contains("no TLS with localhost"), "{refused}");
+    assert!(refused.contains("TLS handshake with localhost failed"), "{refused}");
     assert!(receiver.heads.lock().unwrap().is_empty());
 }
 

@@ -34,7 +34,10 @@ fn a_secret_that_signs_no_more_is_said_and_costs_nothing() {
     world.run();
     let (state, reason) = stands(&world);
     assert_eq!(state, "blocked");
-    assert!(reason.contains("secret hook cannot sign") && !reason.contains("hunter2"), "{reason}");
+    assert!(
+        reason.contains("secret hook cannot be used for signing") && !reason.contains("hunter2"),
+        "{reason}"
+    );
     assert_eq!(world.findings(), ["subscriptions.secret"]);
     assert_eq!(world.told()["subscription.blocked"], 1, "once, and not for each attempt");
     world.pass(Duration::from_secs(7200), Duration::from_secs(60));

@@ -65,7 +65,7 @@ fn what_fails_comes_again_under_its_id_and_then_no_more() {
     assert!((3..=5).contains(&failed.len()), "{}", failed.len());
     let shown = world.shown("pager");
     assert_eq!(shown["state"], "failing");
-    assert_eq!(shown["reason"], "the receiver returned 500, with no word");
+    assert_eq!(shown["reason"], "the receiver returned 500, with an empty body");
     let waiting = world.listed("subscriptions.deliveries", "pager");
     assert_eq!(waiting[0]["attempts"], failed.len());
     world.receivers.answer(|_| answer(200));

@@ -8,7 +8,7 @@ use super::world::{World, hash};
 fn denied(answered: Result<Value>) {
     let refused = answered.expect_err("it gives away what it does not have");
     assert_eq!(refused.code, Code::AccessDenied, "IAM-4: {refused}");
-    assert!(refused.detail.contains("may not give the role"), "{refused}");
+    assert!(refused.detail.contains("may not grant the role"), "{refused}");
 }
 
 /// A world, and its clerk: he may change who may what in the whole cluster, and nothing else.

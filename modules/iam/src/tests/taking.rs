@@ -8,7 +8,7 @@ use super::world::World;
 fn denied(answered: Result<Value>) {
     let refused = answered.expect_err("it takes away what it could not give");
     assert_eq!(refused.code, Code::AccessDenied, "IAM-7: {refused}");
-    assert!(refused.detail.contains("may not take away the role"), "{refused}");
+    assert!(refused.detail.contains("may not revoke the role"), "{refused}");
 }
 
 /// A world with an administrator, somebody who scales, and a clerk who may change who may what and nothing else.

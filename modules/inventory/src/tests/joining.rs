@@ -106,7 +106,7 @@ fn another_key_is_refused_and_its_replay_revokes_the_token_once() {
     assert!(detail(owner).contains("was revoked (presented again with another key)"));
     let finding = world.finding("join-tokens.replayed").unwrap();
     assert_eq!(finding.severity, Severity::Error);
-    assert!(finding.message.contains("\"b\"") && finding.message.contains("made a:"));
+    assert!(finding.message.contains("\"b\"") && finding.message.contains("created a:"));
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn a_key_belongs_to_one_node() {
     let token = world.token(2, json!({}));
     let refused = world.try_join(&world.request(&token, "a", "b")).unwrap_err();
     assert_eq!(refused.code, Code::Conflict);
-    assert!(refused.detail.contains("joined already, as node a"));
+    assert!(refused.detail.contains("already joined as node a"));
 }
 
 #[test]

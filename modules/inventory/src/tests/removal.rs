@@ -67,7 +67,7 @@ fn a_node_that_is_there_and_holds_instances_is_removed_by_force_alone() {
         assert_eq!(world.node(&id).phase, phase);
         let refused = world.call("nodes.remove", json!({"node": "a"})).unwrap_err();
         assert_eq!(refused.code, Code::InvalidState);
-        assert!(refused.detail.contains("holds 3 instances"), "{}", refused.detail);
+        assert!(refused.detail.contains("has 3 instances"), "{}", refused.detail);
         assert!(refused.hint.unwrap().contains("--force"));
         world.close(&id, &session);
     }

@@ -23,7 +23,7 @@ fn what_somebody_made_is_his_own_hand_both_ways() {
     let id = world.asked("root", &["lamp"]);
     let refused = world.approve(&sock, &id).unwrap_err();
     assert_eq!(refused.code, Code::AccessDenied, "QUO-1");
-    assert!(refused.detail.contains("user/root made token/"), "{refused}");
+    assert!(refused.detail.contains("user/root created token/"), "{refused}");
     let id = world.asked(&sock, &["chair"]);
     assert_eq!(world.approve("root", &id).unwrap_err().code, Code::AccessDenied, "QUO-1");
     assert!(world.has("lamp") && world.has("chair"));
@@ -51,7 +51,7 @@ fn of_two_hands_of_one_only_one_approves() {
     let id = world.asked("ada", &["lamp"]);
     world.approve("root", &id).unwrap();
     let refused = world.approve(&sock, &id).unwrap_err();
-    assert!(refused.detail.contains("user/root has approved it"), "QUO-1: {refused}");
+    assert!(refused.detail.contains("user/root has already approved it"), "QUO-1: {refused}");
     assert!(world.has("lamp"), "QUO-1");
 }
 
@@ -73,7 +73,7 @@ fn a_link_that_is_removed_makes_nobody_distinct() {
     let id = world.asked("root", &["lamp"]);
     world.call("principals.remove", &json!({"principal": "one"}));
     let refused = world.approve("two", &id).unwrap_err();
-    assert!(refused.detail.contains("user/root made user/two"), "QUO-1: {refused}");
+    assert!(refused.detail.contains("user/root created user/two"), "QUO-1: {refused}");
     assert!(world.has("lamp"), "QUO-1");
 }
 
@@ -92,7 +92,7 @@ fn whose_hand_somebody_was_when_he_approved_he_stays() {
     world.approve("bob", &id).unwrap();
     world.call("apiTokens.revoke", &json!({"token": "borrowed"}));
     let refused = world.approve("root", &id).unwrap_err();
-    assert!(refused.detail.contains("user/root made user/bob"), "QUO-1: {refused}");
+    assert!(refused.detail.contains("user/root created user/bob"), "QUO-1: {refused}");
     assert!(world.has("lamp"), "QUO-1");
     assert_eq!(world.approve("carol", &id).unwrap()["state"], "released");
 }

@@ -68,7 +68,7 @@ fn so_many_wait_and_no_more() {
     world.thing("lamp", "ok");
     let refused = world.ask("ada", &["lamp"]).unwrap_err();
     assert_eq!(refused.code, Code::InvalidState, "nobody takes the room of all");
-    assert!(refused.detail.contains("that user/ada has asked for"), "{refused}");
+    assert!(refused.detail.contains("requested by user/ada"), "{refused}");
     for n in 0..crate::HELD_MAX - crate::HELD_OF_ONE_MAX {
         world.asked(["bob", "carol", "dave"][n % 3], &[&format!("u{n}")]);
     }

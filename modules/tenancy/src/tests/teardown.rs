@@ -160,7 +160,7 @@ fn a_teardown_that_takes_long_is_told_with_what_is_left() {
         (found[0].check.as_str(), found[0].severity),
         ("tenancy.teardown-slow", Severity::Warning)
     );
-    assert!(found[0].message.ends_with("something is left: things"), "{found:?}");
+    assert!(found[0].message.ends_with("resources remain: things"), "{found:?}");
     world.things.waits.store(false, Ordering::Relaxed);
     world.settle("acme");
     assert_eq!(world.state("acme"), "deleted");
