@@ -96,7 +96,8 @@ impl Rest {
         query: &request::Query,
     ) -> Result<Response<Body>, Refusal> {
         replicas_only(incoming)?;
-        let invalid = || Error::new(Code::InvalidInput, "the path must name a node and an instance");
+        let invalid =
+            || Error::new(Code::InvalidInput, "the path must name a node and an instance");
         let (node, instance) = rest.split_once('/').ok_or_else(invalid)?;
         let node = NodeId::parse(node).ok_or_else(invalid)?;
         let instance = InstanceId::parse(instance).ok_or_else(invalid)?;

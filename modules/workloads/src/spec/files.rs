@@ -10,7 +10,7 @@ use palisade_contract::{
 };
 use palisade_units::template::{self, Part, port_variable};
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{EnvValue, Spec, Task, mounts::check_path};
 
@@ -71,65 +71,91 @@ fn secrets_in(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-impl FileValue {
-    fn text(&self) -> &str {
-        match self {
-            Self::Text(text) => text,
-            Self::Entry(entry) => entry.content.as_deref().unwrap_or_default(),
-        }
-    }
+/// One file of a task, whichever way it was written.
+#[derive(Clone, Copy)]
+pub(super) struct FileRef<'a> {
+    text: &'a str,
+    entry: Option<&'a FileEntry>,
+}
 
-    fn entry(&self) -> Option<&FileEntry> {
-        match self {
-            Self::Text(_) => None,
-            Self::Entry(entry) => Some(entry),
-        }
-    }
-
-    fn expands(&self, task: &Task) -> bool {
-        self.entry().and_then(|entry| entry.expand).unwrap_or(task.expand)
+impl FileRef<'_> {
+    fn expands(self, task: &Task) -> bool {
+        self.entry.and_then(|entry| entry.expand).unwrap_or(task.expand)
     }
 
     /// The file as an agent gets it. A secret becomes a template that is only a reference to it.
-    fn resolve(&self, path: &str, task: &Task) -> File {
+    fn resolve(self, path: &str, task: &Task) -> File {
         let mut file = File::default();
         path.clone_into(&mut file.path);
-        (file.content, file.expand) = match self.entry().and_then(|entry| entry.secret.as_ref()) {
+        (file.content, file.expand) = match self.entry.and_then(|entry| entry.secret.as_ref()) {
             Some(secret) => (format!("${{secret:{secret}}}"), true),
-            None => (self.text().to_owned(), self.expands(task)),
+            None => (self.text.to_owned(), self.expands(task)),
         };
         let is_secret = file.expand && secrets_in(&file.content).next().is_some();
-        let mode = self.entry().and_then(|entry| parse_mode(entry.mode.as_ref()?));
+        let mode = self.entry.and_then(|entry| parse_mode(entry.mode.as_ref()?));
         file.mode = mode.unwrap_or(if is_secret { 0o400 } else { 0o644 });
         file
     }
 }
 
+// A spec has one map of files. `Task` keeps those that are only text apart from the others.
+impl<'de> Deserialize<'de> for Task {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut task = Self::deserialize(deserializer)?;
+        task.file_entries.retain(|path, file| {
+            let FileValue::Text(text) = file else { return true };
+            task.files.insert(path.clone(), std::mem::take(text));
+            false
+        });
+        Ok(task)
+    }
+}
+
+impl Serialize for Task {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut task = self.clone();
+        let texts = std::mem::take(&mut task.files).into_iter();
+        task.file_entries.extend(texts.map(|(path, text)| (path, FileValue::Text(text))));
+        Self::serialize(&task, serializer)
+    }
+}
+
 impl Task {
+    pub(super) fn all_files(&self) -> impl Iterator<Item = (&String, FileRef<'_>)> {
+        let texts = self.files.iter().map(|(path, text)| (path, FileRef { text, entry: None }));
+        texts.chain(self.file_entries.iter().map(|(path, file)| match file {
+            FileValue::Text(text) => (path, FileRef { text, entry: None }),
+            FileValue::Entry(entry) => {
+                let text = entry.content.as_deref().unwrap_or_default();
+                (path, FileRef { text, entry: Some(entry) })
+            }
+        }))
+    }
+
     /// Whether every agent can write this file.
-    fn is_plain(&self, file: &FileValue) -> bool {
-        file.entry().is_none() && !self.expand && self.image.is_none()
+    fn is_plain(&self, file: FileRef) -> bool {
+        file.entry.is_none() && !self.expand && self.image.is_none()
     }
 
     pub(crate) fn plain_files(&self) -> BTreeMap<String, String> {
-        let plain = self.files.iter().filter(|(_, file)| self.is_plain(file));
-        plain.map(|(path, file)| (path.clone(), file.text().to_owned())).collect()
+        let plain = self.all_files().filter(|(_, file)| self.is_plain(*file));
+        plain.map(|(path, file)| (path.clone(), file.text.to_owned())).collect()
     }
 
     pub(super) fn other_files(&self) -> Vec<File> {
-        let others = self.files.iter().filter(|(_, file)| !self.is_plain(file));
+        let others = self.all_files().filter(|(_, file)| !self.is_plain(*file));
         others.map(|(path, file)| file.resolve(path, self)).collect()
     }
 
     /// The files with their defaults written out, for comparison.
     pub(super) fn canonical_files(&self) -> BTreeMap<String, FileValue> {
-        let canonical = |(path, file): (&String, &FileValue)| {
+        let canonical = |(path, file): (&String, FileRef)| {
             let File { content, mode, expand, .. } = file.resolve(path, self);
             let (content, mode) = (Some(content), Some(mode.to_string()));
             let entry = FileEntry { content, secret: None, mode, expand: Some(expand) };
             (path.clone(), FileValue::Entry(entry))
         };
-        self.files.iter().map(canonical).collect()
+        self.all_files().map(canonical).collect()
     }
 
     /// Each text that is expanded, with its pointer below the task.
@@ -145,9 +171,9 @@ impl Task {
                 EnvValue::Secret(_) => None,
             }));
         }
-        let files = self.files.iter().filter(|(_, file)| file.expands(self));
+        let files = self.all_files().filter(|(_, file)| file.expands(self));
         all.extend(
-            files.map(|(path, file)| (format!("/files/{}", pointer_segment(path)), file.text())),
+            files.map(|(path, file)| (format!("/files/{}", pointer_segment(path)), file.text)),
         );
         all
     }
@@ -155,8 +181,8 @@ impl Task {
     /// The secrets that files and references use, each with the pointer of its first use below the task.
     pub(crate) fn referenced_secrets(&self) -> BTreeMap<&str, String> {
         let mut found = BTreeMap::new();
-        for (path, file) in &self.files {
-            if let Some(secret) = file.entry().and_then(|entry| entry.secret.as_deref()) {
+        for (path, file) in self.all_files() {
+            if let Some(secret) = file.entry.and_then(|entry| entry.secret.as_deref()) {
                 found
                     .entry(secret)
                     .or_insert_with(|| format!("/files/{}/secret", pointer_segment(path)));
@@ -182,20 +208,20 @@ impl Task {
     }
 
     pub(super) fn check_files(&self, at: &str, problems: &mut Problems) {
-        let count = self.files.len();
+        let count = self.all_files().count();
         if count > FILES_MAX {
             problems.add(at, format!("must have at most {FILES_MAX} entries, has {count}"));
         }
-        let bytes: usize = self.files.values().map(|file| file.text().len()).sum();
+        let bytes: usize = self.all_files().map(|(_, file)| file.text.len()).sum();
         if bytes > BYTES_MAX {
             problems.add(at, format!("files have {bytes} bytes, the limit is {BYTES_MAX}"));
         }
-        for (path, file) in &self.files {
+        for (path, file) in self.all_files() {
             let at = format!("{at}/{}", pointer_segment(path));
             if let Err(message) = check_path(path, self.image.is_some()) {
                 problems.add(at.clone(), message);
             }
-            let Some(entry) = file.entry() else { continue };
+            let Some(entry) = file.entry else { continue };
             if entry.content.is_some() == entry.secret.is_some() {
                 problems.add(at.clone(), "must have exactly one of content and secret");
             }

@@ -60,7 +60,8 @@ impl Spec {
             spec.task.command.append(&mut spec.task.args);
         }
         spec.ports.sort_by(|a, b| a.name.cmp(&b.name));
-        spec.task.files = self.task.canonical_files();
+        spec.task.files.clear();
+        spec.task.file_entries = self.task.canonical_files();
         spec.task.mounts.sort_by(|a, b| a.path.cmp(&b.path));
         spec.placement = spec.placement.canonical();
         spec.update.canary = spec.update.canary.filter(|canaries| *canaries > 0);

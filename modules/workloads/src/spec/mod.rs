@@ -135,7 +135,7 @@ pub struct Spec {
 
 /// The program that an instance runs, and its environment.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[serde(remote = "Self", rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "TaskSpec")]
 pub struct Task {
     /// The program and its first arguments. Optional with `image`, where it replaces the entrypoint.
@@ -157,8 +157,11 @@ pub struct Task {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub user: String,
     /// Files written before each start, by path: absolute in a container, and relative to its directory for a process.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub files: BTreeMap<String, FileValue>,
+    #[serde(rename = "files", default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub file_entries: BTreeMap<String, FileValue>,
+    /// The files that are only text, by path. After deserialisation they are not in `file_entries`.
+    #[serde(skip)]
+    pub files: BTreeMap<String, String>,
     /// The container image, such as `redis:7` or `registry.example.com/app@sha256:…`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,

@@ -64,8 +64,8 @@ impl Task {
     fn collision(&self, position: usize, path: &str) -> Option<&String> {
         let (path, nests) = (Path::new(path), self.image.is_some());
         let file = self
-            .files
-            .keys()
+            .all_files()
+            .map(|(file, _)| file)
             .find(|file| path.starts_with(file) || (!nests && Path::new(file).starts_with(path)));
         let mut earlier = self.mounts.iter().take(position).map(|mount| &mount.path);
         file.or_else(|| {
