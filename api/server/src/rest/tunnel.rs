@@ -20,7 +20,7 @@ use crate::{
     gateway::tunnels::Reach,
     pki::{Peer, PeerRole},
     refused,
-    right::Right,
+    stream_access::Right,
 };
 
 /// A call of a method that opens a tunnel.
