@@ -280,6 +280,6 @@ fn its_verbs_are_like_all_others() {
     assert!(run("widget put w2 --tenant acne --ttl-seconds 1 --colour red", 3).contains("acne"));
     assert!(run("widget show w2", 3).contains("w2"));
     assert!(run("widgte ls", 2).contains("'widget'"));
-    assert!(run("widget put --help", 0).contains("For how long it stays"));
+    assert!(run("widget put --help", 0).contains("Time to live in seconds"));
     assert!(run("completion bash", 0).contains("--ttl-seconds"));
 }
