@@ -79,8 +79,10 @@ pub(super) async fn stop_instances_of(layout: &Layout, agent: u64) -> Outcome<us
             output::say(format!(
                 "warning: the container engine cannot be reached, so the containers of agent-{agent} may still run"
             ));
+            return Ok(count);
         }
     }
+    palisade_agent::driver::content::remove_generated_files(&layout.agent(agent));
     Ok(count)
 }
 

@@ -91,7 +91,14 @@ fn redis_runs_from_a_private_registry_and_outlives_its_agent_and_its_engine() {
     nginx_serves_its_port_and_a_secret(&dev);
     bad_specs_say_what_is_wrong(&dev);
     redis_keeps_its_data(&dev, &engine, spec, &later);
+    let nginx = text(&instance(&dev, "nginx-1"), "/id").to_owned();
+    let has_secret_file = || {
+        let entries = ["/run", "/dev/shm"].into_iter().flat_map(fs::read_dir).flatten().flatten();
+        entries.into_iter().any(|entry| entry.file_name().to_string_lossy().ends_with(&nginx))
+    };
+    assert!(has_secret_file());
     drop(dev);
+    assert!(!has_secret_file(), "`dev stop` removes the files that hold secrets");
     assert_eq!(engine.run(&["ps", "-aq"]), "", "`dev stop` removes the containers");
     // Other tests expect live restore.
     engine.stop();

@@ -20,7 +20,7 @@ skip() {
 command -v python3 >/dev/null 2>&1 || skip "there is no python3"
 python3 -c 'import ssl, tomllib' 2>/dev/null || skip "python3 is older than 3.11, or has no TLS"
 work=$(mktemp -d /tmp/palisade-fuzz-XXXXXX)
-export PALISADE_CONTEXT_FILE=$work/contexts.toml
+export PALISADE_CONTEXT_FILE=$work/contexts.toml PALISADE_DOCKER_SOCKET=off
 finish() {
     "$palisade" dev stop --dir "$work/dev" >/dev/null 2>&1 || true
     rm -rf "$work"

@@ -67,6 +67,10 @@ impl<'a> Walk<'a> {
         self.surface.there.extend(values.map(|value| format!("{at} = {value}")));
         for (name, field) in schema["properties"].as_object().into_iter().flatten() {
             self.schema(field, &format!("{at}/{name}"), is_asked);
+            // The generator states a default only for a field that is written even then.
+            if !is_asked && field.get("default").is_some() {
+                self.surface.there.insert(format!("always {at}/{name}"));
+            }
         }
         for name in schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str) {
             let line = format!("{at}/{name}");

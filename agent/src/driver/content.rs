@@ -52,6 +52,14 @@ pub(crate) fn has_options(spec: &InstanceSpec) -> bool {
     in_check || spec.expand || !spec.mounts.is_empty() || !spec.file_entries.is_empty()
 }
 
+/// Deletes the generated files of an agent that has ended, as have its instances. Some hold secrets, and are outside its
+/// data directory. The next start of each instance writes them again.
+pub fn remove_generated_files(data_dir: &std::path::Path) {
+    let generated =
+        Generated::new(&std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.into()));
+    generated.instances().iter().for_each(|id| generated.remove(id));
+}
+
 impl Content {
     /// Keeps volumes and files below the agent's data directory. `address` is the node's.
     #[must_use]

@@ -241,8 +241,12 @@ fn after_a_teardown_nothing_names_the_tenant_but_its_tombstone() {
     let out = world.call(&operator, "workloads.list", &json!({}), false).unwrap_err();
     assert_eq!(out.code, Code::Unauthenticated, "its tokens went at once");
     agents_let_go(&place);
-    world.pass(std::time::Duration::from_secs(60));
-    world.settle();
+    // Its volume is deleted once no instance holds it.
+    for _ in 0..3 {
+        world.pass(std::time::Duration::from_secs(60));
+        world.settle();
+        world.carry_out_commands();
+    }
     let shown = world.done(&admin(), "tenants.get", &json!({"tenant": VICTIM}));
     assert_eq!(shown["state"], "deleted", "{shown}");
     let left = named(&place, VICTIM);

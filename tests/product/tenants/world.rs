@@ -361,6 +361,26 @@ impl World {
         }
     }
 
+    /// Each node's agent carries out the commands that are due.
+    pub fn carry_out_commands(&self) {
+        use palisade_contract::{SessionId, command::Answer};
+        let port = self.cx.ports.deliveries.get().unwrap();
+        let done = Answer::Succeeded(palisade_contract::command::CommandResult::default());
+        for node in self.nodes() {
+            let session = (&node, &SessionId::mint(&*self.cx.rt));
+            for command in port.due(&self.view(), &node).unwrap() {
+                let fence = palisade_state::Fence::NONE;
+                block_on(
+                    self.cx
+                        .commit(|tx| port.send(tx, &command.id, session, fence, false).map(drop)),
+                )
+                .unwrap();
+                block_on(self.cx.commit(|tx| port.answered(tx, &command.id, session, &done)))
+                    .unwrap();
+            }
+        }
+    }
+
     /// Runs the reconcilers until none has anything to do.
     pub fn settle(&self) {
         for _ in 0..100 {
