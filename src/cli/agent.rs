@@ -98,7 +98,7 @@ struct Settings {
     /// CPUs available to workloads, such as 1.5 [default: all]
     #[arg(long, value_name = "CPUS", value_parser = milli)]
     offer_cpu: Option<u64>,
-    /// Memory available to workloads, such as 4GiB [default: all]
+    /// Memory available to workloads, such as 4GiB [default: 80% of the memory]
     #[arg(long, value_name = "SIZE", value_parser = palisade_cli::args::size)]
     offer_memory: Option<u64>,
     /// A setting of a driver, such as docker.allowHostNetwork=true; the value is JSON or text

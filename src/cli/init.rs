@@ -76,7 +76,7 @@ impl Init {
              copy, separate from the backups",
         );
         output::say(
-            "copy each directory to its machine, preserving file modes, and run this there:",
+            "copy each directory to its machine, preserving file modes; there, start the palisade service or run:",
         );
         let lines: String =
             dirs.iter().map(|dir| format!("palisade serve --dir {dir}\n")).collect();

@@ -40,6 +40,12 @@ fn an_instance_avoids_a_taken_port_and_is_unhealthy_only_while_its_agent_is_away
         (text(&instance(&replicas), "/status/code") == "NODE_UNREACHABLE").then_some(())
     });
     assert_eq!(text(&instance(&replicas), "/status/phase"), "unhealthy");
+    replicas
+        .home
+        .palisade(&["workload", "logs", "web"])
+        .ends(6)
+        .says(&["cannot read the log of web-1"]);
+    assert!(replicas.home.palisade(&["doctor"]).stdout.contains("nodes.disconnected"));
     let _agent = Agent::run(&replicas, "node", &[]);
     until("a healthy instance", || {
         (instance(&replicas)["status"] == running["status"]).then_some(())

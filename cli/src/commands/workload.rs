@@ -83,7 +83,7 @@ enum Verb {
     Start(Action),
     /// Stop all instances and keep the workload
     Stop(Action),
-    /// Replace all instances with new ones
+    /// Restart the instances in place, a few at a time
     Restart(Action),
     /// List the versions of a workload, their changes and their rollouts
     History {

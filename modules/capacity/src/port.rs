@@ -131,10 +131,12 @@ impl Capacity for Books {
         let told: BTreeSet<String> =
             misfits.iter().map(|m| m.node.clone()).chain(chosen.iter().cloned()).collect();
         let spare = planner.seen(&ask.class).filter(|machine| !told.contains(&machine.name));
-        misfits.extend(spare.map(|machine| Misfit {
-            node: machine.name.clone(),
-            reason:
-                "fits, but the chosen nodes come first: fewer copies, or less loaded".to_owned(),
+        misfits.extend(spare.map(|machine| {
+            Misfit {
+                node: machine.name.clone(),
+                reason: "fits, but another node has fewer instances of this workload or less load"
+                    .to_owned(),
+            }
         }));
         Ok((chosen, summarised(misfits)))
     }

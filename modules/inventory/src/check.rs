@@ -35,6 +35,7 @@ pub(crate) fn findings(view: &View) -> Result<Vec<Finding>> {
         JOIN_TOKENS.all(view)?.into_iter().map(|(_, found)| found.value).collect();
     let mut found = vec![];
     found.extend(lost(&nodes));
+    found.extend(disconnected(&nodes));
     found.extend(not_applying(&nodes));
     found.extend(quarantined(&nodes, view));
     found.extend(awaited(&nodes, view));
@@ -81,6 +82,17 @@ fn lost(nodes: &[NodeRow]) -> Option<Finding> {
         "restart their agents, or remove the nodes permanently with `palisade node rm <node>`",
         count,
     ))
+}
+
+fn disconnected(nodes: &[NodeRow]) -> Option<Finding> {
+    let away = nodes.iter().filter(|row| row.agent_left && row.node.phase == NodePhase::Unhealthy);
+    let who: Vec<&str> = away.map(|row| row.node.name.as_str()).collect();
+    (!who.is_empty()).then(|| {
+        let message = format!("agents have disconnected: {}", names(who.iter().copied()));
+        let fix =
+            "check that they run and can reach a replica, or their instances will be replaced";
+        finding("nodes.disconnected", Severity::Warning, message, fix, who.len())
+    })
 }
 
 /// One finding for each kind of problem, with the first node's details.

@@ -148,9 +148,9 @@ pub(super) fn page(file: &Path, info: &Info) -> String {
         ("Records", format!("{rows} in {} tables", head.tables.len())),
         ("Size", human::bytes(info.file_bytes)),
         ("SHA-256", hex::encode(info.sha256)),
-        ("Backup key", head.ca_key.key_id.clone()),
+        ("Backup key id", head.ca_key.key_id.clone()),
     ] {
-        page.push_str(&format!("{label:<12} {value}\n"));
+        page.push_str(&format!("{label:<13} {value}\n"));
     }
     page
 }

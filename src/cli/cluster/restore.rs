@@ -107,7 +107,7 @@ fn print(format: Format, file: &std::path::Path, made: &Restored, fork: bool) ->
     }
     output::say(backup::page(file, &made.info).trim_end());
     if fork {
-        output::say("it has its own CA and backup key; agents must join it again");
+        output::say("this fork has its own CA and backup key; your existing agents ignore it");
     } else {
         output::say(
             "permanently stop the remaining replicas of the old cluster: agents connect to any replica that \
@@ -119,7 +119,9 @@ fn print(format: Format, file: &std::path::Path, made: &Restored, fork: bool) ->
             palisade_inventory::RESTORE_GRACE.as_secs() / 60
         ));
     }
-    output::say("copy each directory to its machine, preserving file modes, and run this there:");
+    output::say(
+        "copy each directory to its machine, preserving file modes; there, start the palisade service or run:",
+    );
     let lines: String = dirs.iter().map(|dir| format!("palisade serve --dir {dir}\n")).collect();
     output::data(lines.as_bytes())?;
     output::say(format!("then check the cluster: palisade --context {} doctor", made.context.name));

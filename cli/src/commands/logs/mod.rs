@@ -13,7 +13,7 @@ use palisade_client::{BASE, Call, Client, ClientError, edge, segment};
 use serde_json::Value;
 
 use self::stream::{Log, Shared};
-use crate::output::{self, Exit, Outcome, cell, number, text};
+use crate::output::{self, Exit, Failure, Outcome, cell, number, text};
 
 /// How often `--follow` looks for new and finished instances.
 const POLL: Duration = Duration::from_secs(1);
@@ -36,7 +36,10 @@ pub(super) async fn of_instance(client: &Client, instance: &Value, flags: &LogFl
     let shared = Shared::new(client, flags.follow);
     let mut log = Log::new(instance, flags.tail);
     if !flags.follow {
-        return log.print(&shared).await;
+        return match out_of_reach(instance) {
+            Some(failure) => Err(failure),
+            None => log.print(&shared).await,
+        };
     }
     let finished = async {
         let call = Call::get(format!("{BASE}/instances/{}", segment(&cell(instance, "/id"))));
@@ -73,9 +76,24 @@ pub(super) async fn of_workload(
     // One after the other, so that each log stays in one piece, and one that fails hides no other.
     let mut outcome = Ok(());
     for instance in instances {
-        outcome = outcome.and(Log::new(instance, flags.tail).print(&shared).await);
+        let printed = match out_of_reach(instance) {
+            Some(failure) => Err(failure),
+            None => Log::new(instance, flags.tail).print(&shared).await,
+        };
+        outcome = outcome.and(printed);
     }
     outcome
+}
+
+/// Why a log cannot be read. Asking for it would wait for its node until the timeout.
+fn out_of_reach(instance: &Value) -> Option<Failure> {
+    let is_away = text(instance, "/status/phase") == Some("lost")
+        || text(instance, "/status/code") == Some("NODE_UNREACHABLE");
+    is_away.then(|| {
+        let (name, node) = (cell(instance, "/name"), cell(instance, "/nodeName"));
+        Failure::new(Exit::Unavailable, format!("cannot read the log of {name}: node {node} is not connected"))
+            .hint("logs are stored on the node; check `palisade node ls`, and try again when it reconnects")
+    })
 }
 
 /// Follows every instance that the workload has or gets, until all have finished or the workload is removed.

@@ -116,6 +116,11 @@ pub(super) fn promote(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Re
             "`palisade workload resume {name}` tries again; `palisade workload rollback {name}` goes back"
         )));
     }
+    if rollout.paused {
+        let name = &found.value.spec.name;
+        return Err(Error::new(Code::InvalidState, format!("the rollout of {name} is paused"))
+            .hint(format!("run `palisade workload resume {name}` first")));
+    }
     let promoted = RolloutRow { promoted: true, ..rollout.clone() };
     steer(cx, tx, &found, (&rollout, &promoted), "workload.rollout.promoted")
 }

@@ -372,3 +372,13 @@ fn a_large_workload_is_rolled_and_relabelled_in_batches() {
     cluster.apply(super::with(spec("v2", &settings), &json!({"labels": {"a": "b"}})));
     assert_eq!(cluster.processes(), before);
 }
+
+#[test]
+fn a_paused_rollout_is_not_promoted() {
+    let cluster = Cluster::running(&none());
+    cluster.apply(spec("v2", &json!({"update": {"canary": 1, "minHealthy": "0s"}})));
+    cluster.act("pause");
+    assert!(cluster.call("promote", &none()).unwrap_err().detail.ends_with("is paused"));
+    cluster.act("resume");
+    assert_eq!(cluster.state(), "awaitingPromotion");
+}
