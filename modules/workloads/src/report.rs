@@ -88,6 +88,12 @@ fn note(
     let now_ms = tx.view().clock().now_ms;
     let affects_rollout =
         row.trial.as_mut().is_some_and(|trial| trial.observe(&before, &row.seen, now_ms));
+    // `update.healthDeadline` begins again for an instance that was healthy or stopped. A trial has its own record of that.
+    if let (None, Some(place)) = (row.trial, &mut row.place)
+        && matches!(before.phase, InstancePhase::Healthy | InstancePhase::Stopped)
+    {
+        place.since_ms = now_ms;
+    }
     pins.enforce(tx, &mut row, &before)?;
     tx.put(&INSTANCES, &key, &row)?;
     if before.phase == row.seen.phase

@@ -277,6 +277,7 @@ fn trouble(live: &[&InstanceRow]) -> Option<String> {
 /// Logical milliseconds at which an instance that is not ready counts as stuck.
 pub fn overdue_at(workload: &WorkloadRow, row: &InstanceRow) -> u64 {
     match &row.place {
+        _ if row.seen.phase == InstancePhase::Stopped => u64::MAX,
         Some(place) if row.is_live() && !row.is_ready() && row.stop_at_ms.is_none() => {
             place.since_ms.saturating_add(workload.spec.update.health_deadline.ms())
         }

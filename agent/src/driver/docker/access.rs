@@ -65,6 +65,13 @@ impl Inner {
         let running = Running { inner: self, container, exec: Some(exec.clone()) };
         let started = timeout(START_LIMIT, start(&engine.socket, &exec, terminal)).await;
         let stream = started.map_err(|_| api::unavailable("it does not start the command"))??;
+        if let Some(Size { columns, rows }) = terminal {
+            // Docker before 23 ignores the size in the request. This fails if the command has already exited.
+            let size = ResizeExecOptions { height: rows, width: columns };
+            if let Err(error) = engine.docker.resize_exec(&exec, size).await {
+                tracing::debug!(%error, "cannot set the terminal's first size");
+            }
+        }
         let (output, input) = tokio::io::split(stream);
         let resize = {
             let (engine, exec) = (engine.clone(), exec.clone());

@@ -60,13 +60,14 @@ impl Task {
         self.volumes().next().is_some()
     }
 
-    /// A file or an earlier mount that a mount collides with. A container can have one inside a mount; a process cannot.
+    /// A file or an earlier mount that a mount collides with. Only a container can have a mount inside a mount. A file
+    /// inside one would leave entries there that belong to root.
     fn collision(&self, position: usize, path: &str) -> Option<&String> {
         let (path, nests) = (Path::new(path), self.image.is_some());
         let file = self
             .all_files()
             .map(|(file, _)| file)
-            .find(|file| path.starts_with(file) || (!nests && Path::new(file).starts_with(path)));
+            .find(|file| path.starts_with(file) || Path::new(file).starts_with(path));
         let mut earlier = self.mounts.iter().take(position).map(|mount| &mount.path);
         file.or_else(|| {
             earlier.find(|other| {

@@ -129,3 +129,18 @@ fn instances_stored_by_the_first_release_keep_running() {
     assert_eq!(cluster.apply(spec("v1", &json!({})))["change"], "unchanged");
     assert_eq!(cluster.processes(), before);
 }
+
+#[test]
+fn the_health_deadline_begins_again_when_a_workload_is_started() {
+    let world = super::World::new(&["a"]);
+    world.apply(super::web(1));
+    world.settle(&["a"]);
+    world.call("workloads.stop", json!({"workload": "web"})).unwrap();
+    world.settle(&["a"]);
+    world.bench.advance(600_000);
+    world.call("workloads.start", json!({"workload": "web"})).unwrap();
+    assert_eq!(world.phase("web"), "progressing");
+    world.answer(|_| palisade_contract::node::InstancePhase::Starting);
+    world.settle(&["a"]);
+    assert_eq!(world.phase("web"), "progressing");
+}
