@@ -388,7 +388,7 @@ fn every_code_that_a_module_answers_arrives_as_documented_and_changes_nothing() 
         let said = cluster.home.palisade(&["doctor"]).ends(1);
         assert!(said.stdout.contains("module.refuser") && said.stdout.contains(words), "{said:#?}");
     };
-    doctor("it panicked");
+    doctor("the module panicked");
     let before = api.list(0, "/secrets");
     for &code in Code::ALL {
         *refuser.0.lock().unwrap() = Some(code);

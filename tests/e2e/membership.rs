@@ -227,7 +227,7 @@ fn leadership_moves_a_replica_is_drained_and_wrong_requests_are_refused() {
     cluster(&["transfer-leader", &next.to_string(), "--dry-run"]).ok();
     assert_eq!(leader(&all), old, "a dry run does nothing");
     let said = cluster(&["transfer-leader", &next.to_string()]).ok().stdout;
-    assert_eq!(said, format!("replica {next} leads\n"));
+    assert_eq!(said, format!("replica {next} is the leader\n"));
     until("the new leader", || (leader(&all) == next).then_some(()));
 
     cluster(&["drain", &next.to_string()]).ok();

@@ -24,10 +24,10 @@ fn a_bad_spec_is_refused_with_what_is_wrong_and_changes_nothing() {
             "/cuont: unknown field \"cuont\"; did you mean \"count\"?",
             "/task/comand: unknown field \"comand\"; did you mean \"command\"?",
         ]);
-    apply(&dev, counted("-1")).ends(2).says(&["/count: must be at least 0, is -1"]);
+    apply(&dev, counted("-1")).ends(2).says(&["/count: must be at least 0, got -1"]);
     apply(&dev, counted("1000000000000"))
         .ends(2)
-        .says(&["/count: must be at most", "is 1000000000000"]);
+        .says(&["/count: must be at most", "got 1000000000000"]);
     apply(&dev, b"name: \xff\xfe\n").ends(2).says(&["not UTF-8", "offset 6"]);
     apply(&dev, "").ends(2).says(&["is empty"]);
     apply(&dev, "name: [\n").ends(2).says(&["not valid YAML", ":2:"]);
