@@ -185,7 +185,7 @@ fn a_signal_that_comes_more_often_than_it_was_asked_for_is_found() {
         })
     };
     assert_eq!(came(1), [""; 0]);
-    assert!(is_one(&came(2), "came to in_1 2 times"));
+    assert!(is_one(&came(2), "acted on in_1 2 times"));
 }
 
 /// What the machine says when it begins an errand in each of these lives of its agent.

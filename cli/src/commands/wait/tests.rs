@@ -137,7 +137,7 @@ fn gone_means_not_found() {
     let mut watch = Watch::new("hello", Goal::Gone);
     let record = workload(json!({"phase": "removing"}));
     assert!(matches!(watch.judge(Some((&record, &[])), seconds(0)), Verdict::Going(_)));
-    assert_eq!(watch.judge(None, seconds(1)), Verdict::Done("hello is gone".into()));
+    assert_eq!(watch.judge(None, seconds(1)), Verdict::Done("hello was removed".into()));
     assert!(matches!(healthy().judge(None, seconds(0)), Verdict::Failed(_)));
 }
 

@@ -106,7 +106,7 @@ fn another_key_is_refused_and_its_replay_revokes_the_token_once() {
     assert!(detail(owner).contains("was revoked (presented again with another key)"));
     let finding = world.finding("join-tokens.replayed").unwrap();
     assert_eq!(finding.severity, Severity::Error);
-    assert!(finding.message.contains("\"b\"") && finding.message.contains("created a:"));
+    assert!(finding.message.contains("\"b\"") && finding.message.contains("created a,"));
 }
 
 #[test]
