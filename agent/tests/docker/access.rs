@@ -58,6 +58,7 @@ fn command(script: &str, terminal: Option<Size>) -> Command {
 }
 
 /// Reads until the output ends with `end`.
+#[expect(clippy::disallowed_methods, reason = "this test runs against a real engine, in real time")]
 async fn shows(execution: &mut Execution, end: &[u8]) -> String {
     let mut seen = vec![];
     while !seen.ends_with(end) {
