@@ -28,7 +28,7 @@ fn a_bad_spec_is_refused_with_what_is_wrong_and_changes_nothing() {
     apply(&dev, counted("1000000000000"))
         .ends(2)
         .says(&["/count: must be at most", "got 1000000000000"]);
-    apply(&dev, b"name: \xff\xfe\n").ends(2).says(&["not UTF-8", "offset 6"]);
+    apply(&dev, b"name: \xff\xfe\n").ends(2).says(&["not valid UTF-8", "offset 6"]);
     apply(&dev, "").ends(2).says(&["is empty"]);
     apply(&dev, "name: [\n").ends(2).says(&["not valid YAML", ":2:"]);
     let large = dev.home.write("large.yaml", "");
