@@ -57,7 +57,7 @@ fuzz() {
     # It leaves a directory where it runs.
     if ! (cd "$work" && "$work/venv/bin/schemathesis" --config-file "$fuzz/$config.toml" run "$work/$document.json" "$@" \
         -u "$addr" -H "Authorization: Bearer $(cat "$work/token")" --tls-verify "$work/ca.pem" \
-        --phases coverage,fuzzing -n "$examples" --seed 1 --exclude-operation-id-regex "$except" -c "$checks" \
+        --phases "${phases:-coverage,fuzzing}" -n "$examples" --seed 1 --exclude-operation-id-regex "$except" -c "$checks" \
         --request-timeout 20 --continue-on-failure --warnings off) >"$log" 2>&1; then
         cat "$log" >&2
         echo "the API and its document differ: see above" >&2
@@ -72,7 +72,8 @@ fuzz() {
 python3 "$fuzz/content.py" plain <"$work/openapi.json" >"$work/plain.json"
 fuzz named plain "$never" 4 --include-method GET --report har --report-har-path "$work/reads.har"
 python3 "$fuzz/content.py" check <"$work/reads.har"
-fuzz free openapi "$never" 4
+# The systematic phase of this pass takes minutes, so it runs only with FUZZ_ALL set.
+phases=fuzzing${FUZZ_ALL:+,coverage} fuzz free openapi "$never" 6
 fuzz named plain "${never%)\$}|nodes\.remove|workloads\.remove)\$" 4 --exclude-method GET
 if [ "$cases" -lt "$cases_min" ]; then
     echo "only $cases calls were made, and there are to be $cases_min" >&2

@@ -37,7 +37,7 @@ pub struct Plan {
     /// Why other nodes cannot take the new instances.
     pub misfits: Vec<Misfit>,
     /// Data that the change discards or stops using.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
 
