@@ -80,7 +80,7 @@ mod tests {
 
         fn start<'a>(&'a self, _: &'a Context) -> BoxFuture<'a, Result<()>> {
             self.log.lock().unwrap().push(format!("start {}", self.name));
-            let ended = if self.starts { Ok(()) } else { Err(refused("no room for its files")) };
+            let ended = if self.starts { Ok(()) } else { Err(refused("its disk is full")) };
             Box::pin(std::future::ready(ended))
         }
 
@@ -124,7 +124,7 @@ mod tests {
         let error = block_on(Running::start(&registry, &cx)).err().unwrap();
         assert_eq!(told(&log), ["start a", "start b", "start c", "stop b", "stop a"], "MOD-1");
         assert_eq!(error.code, Code::NoSpace);
-        assert_eq!(error.detail, "module c failed to start: no room for its files");
+        assert_eq!(error.detail, "module c failed to start: its disk is full");
         assert_eq!(error.hint.as_deref(), Some("make room"));
         assert_eq!(error.source.unwrap().to_string(), "the disk is full");
     }
