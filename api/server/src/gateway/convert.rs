@@ -138,11 +138,13 @@ pub fn spec_to_wire(record: &NodeSpecRecord) -> wire::NodeSpec {
         }
         instance
     };
+    let plan = record.spec.host_config.get(palisade_plan::KEY);
     wire::NodeSpec {
         generation: record.generation,
         hash: hex::decode(&record.hash).unwrap_or_default(),
         fence: Some(fence_to_wire(record.fence)),
         instances: record.spec.instances.iter().map(instance).collect(),
+        plan: plan.map(|plan| plan.to_string().into_bytes()).unwrap_or_default(),
     }
 }
 
