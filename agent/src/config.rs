@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     io,
+    net::SocketAddr,
     path::{Path, PathBuf},
 };
 
@@ -40,6 +41,27 @@ pub struct Config {
     /// Directories and files of this node that containers may mount, with all below them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub allowed_host_paths: Vec<PathBuf>,
+    /// Where the node's DNS server listens: `IP:PORT`, `off`, or empty for the default.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub dns: String,
+    /// That server answers for the services of all tenants, not only for the cluster's own.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub dns_all_tenants: bool,
+    /// The resolvers for all other names; empty: those of `/etc/resolv.conf`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub dns_upstreams: Vec<SocketAddr>,
+    /// Directories below which bundles may write files.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub file_roots: Vec<PathBuf>,
+    /// How long a reload may take.
+    #[serde(skip_serializing_if = "is_default_reload_timeout")]
+    pub reload_timeout_seconds: u64,
+}
+
+const RELOAD_TIMEOUT_SECONDS: u64 = 30;
+
+fn is_default_reload_timeout(seconds: &u64) -> bool {
+    *seconds == RELOAD_TIMEOUT_SECONDS
 }
 
 impl Default for Config {
@@ -56,6 +78,11 @@ impl Default for Config {
             offered_memory_bytes: 0,
             drivers: BTreeMap::new(),
             allowed_host_paths: Vec::new(),
+            dns: String::new(),
+            dns_all_tenants: false,
+            dns_upstreams: Vec::new(),
+            file_roots: Vec::new(),
+            reload_timeout_seconds: RELOAD_TIMEOUT_SECONDS,
         }
     }
 }
@@ -155,6 +182,15 @@ impl Config {
         }
         if let Some(path) = self.allowed_host_paths.iter().find(|path| !path.is_absolute()) {
             return invalid("allowed host path", format!("{} is not absolute", path.display()));
+        }
+        if let Some(path) = self.file_roots.iter().find(|path| !path.is_absolute()) {
+            return invalid("file root", format!("{} is not absolute", path.display()));
+        }
+        if !["", "off"].contains(&&*self.dns) && self.dns.parse::<SocketAddr>().is_err() {
+            return invalid("dns", format!("`{}` is neither IP:PORT nor `off`", self.dns));
+        }
+        if !(2..=3600).contains(&self.reload_timeout_seconds) {
+            return invalid("reloadTimeoutSeconds", "must be 2 to 3600".to_owned());
         }
         for server in &self.servers {
             if split_server(server).is_none() {

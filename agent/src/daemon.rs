@@ -16,6 +16,7 @@ use crate::{
     inventory,
     lock::{DirLock, LockError},
     port::Rt,
+    services::Services,
     session::{GrpcTransport, Session},
     spec::{FileSpecStore, SpecError},
 };
@@ -113,7 +114,8 @@ pub async fn run_with_drivers(
     };
     let (engine, handle) = Engine::open(parts).await?;
     let content = Content::new(&config, &address, drivers.clone());
-    let engine = engine.with_content(content.clone());
+    let services = Services::open(&config, &address, drivers.clone());
+    let engine = engine.with_content(content.clone()).with_services(services.clone());
     let mut executors = Executors::built_in(&drivers, &agent_version);
     executors.add(content.volume_deleter());
     executors.extend(&more);
@@ -137,21 +139,24 @@ pub async fn run_with_drivers(
         inventory: Arc::new(facts),
         identity,
     };
-    let talk = async {
-        if session.identity.revoked {
-            tracing::error!(
-                "this node was revoked; its instances keep running; run `palisade agent join` with a new token"
-            );
-        } else {
-            session.run().await;
-        }
-        std::future::pending::<()>().await;
-    };
-    let (engine, talk) = (std::pin::pin!(engine.run()), std::pin::pin!(talk));
+    let (engine, talk) = (std::pin::pin!(engine.run()), std::pin::pin!(talk(session)));
     let commands = std::pin::pin!(commands.run());
     select(std::pin::pin!(stop), select(engine, select(commands, talk))).await;
+    services.close().await;
     tracing::info!("agent stopping; its instances keep running");
     Ok(())
+}
+
+/// Keeps a session with the control plane. It never returns.
+async fn talk(session: Session) {
+    if session.identity.revoked {
+        tracing::error!(
+            "this node was revoked; its instances keep running; run `palisade agent join` with a new token"
+        );
+    } else {
+        session.run().await;
+    }
+    std::future::pending::<()>().await;
 }
 
 /// Instances of other users must come to their own directories; each file has its own mode.

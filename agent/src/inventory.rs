@@ -59,7 +59,7 @@ pub fn with_drivers(config: &Config, drivers: &[SharedDriver]) -> Inventory {
     inventory
 }
 
-/// The names under which these drivers can start instances now.
+/// The names under which these drivers can start instances now, and the mark of an agent that follows plans.
 fn offered(drivers: &[SharedDriver]) -> Vec<String> {
     let mut names = Vec::new();
     for driver in drivers.iter().filter(|driver| driver.is_available()) {
@@ -71,6 +71,7 @@ fn offered(drivers: &[SharedDriver]) -> Vec<String> {
             names.push(format!("{}{}", driver.name(), crate::driver::content::SUFFIX));
         }
     }
+    names.push(palisade_plan::CAPABILITY.to_owned());
     names
 }
 

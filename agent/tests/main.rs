@@ -15,6 +15,7 @@ mod driver;
 mod extension;
 mod joining;
 mod secrets;
+mod services;
 mod sessions;
 mod support;
 mod tree;

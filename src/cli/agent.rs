@@ -107,6 +107,18 @@ struct Settings {
     /// Let containers mount this path of the node, and anything below it; can be repeated
     #[arg(long, value_name = "PATH")]
     allow_host_path: Vec<PathBuf>,
+    /// Let bundles write files below this directory, and so run their reload commands; repeatable
+    #[arg(long, value_name = "DIR")]
+    allow_file_root: Vec<PathBuf>,
+    /// Address of the node's DNS server, or `off` [default: 127.0.53.1:8653]
+    #[arg(long, value_name = "IP:PORT")]
+    dns: Option<String>,
+    /// Let the node's DNS server answer for the services of all tenants
+    #[arg(long)]
+    dns_all_tenants: bool,
+    /// Resolver for names outside the cluster; repeatable [default: those of /etc/resolv.conf]
+    #[arg(long, value_name = "IP:PORT")]
+    dns_upstream: Vec<std::net::SocketAddr>,
 }
 
 /// Placeholder of the shim's arguments; the shim is started before they are parsed.
@@ -157,6 +169,16 @@ impl Settings {
         }
         if !self.allow_host_path.is_empty() {
             config.allowed_host_paths = self.allow_host_path;
+        }
+        if !self.allow_file_root.is_empty() {
+            config.file_roots = self.allow_file_root;
+        }
+        if let Some(dns) = self.dns {
+            config.dns = dns;
+        }
+        config.dns_all_tenants |= self.dns_all_tenants;
+        if !self.dns_upstream.is_empty() {
+            config.dns_upstreams = self.dns_upstream;
         }
         if let Some((first, last)) = self.ports {
             (config.port_first, config.port_last) = (first, last);

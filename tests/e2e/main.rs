@@ -21,6 +21,7 @@ mod codes;
 mod commands;
 mod containers;
 mod damage;
+mod discovery;
 mod failover;
 mod full_disk;
 mod golden;

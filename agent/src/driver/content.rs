@@ -7,6 +7,7 @@
 //! - Each of `spec.mounts` has a `host_path` that exists and is allowed.
 //! - For a container, every file is one of `spec.mounts`. The driver bind-mounts them, and calls [`set_owner`] once it
 //!   knows the container's user.
+//! - For a container, each of `spec.file_entries` is a symbolic link to create; its content is the link's target.
 //! - For a process, files with a secret are among `spec.mounts`, and the others are in `spec.file_entries`.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
@@ -81,8 +82,13 @@ impl Content {
         Arc::new(self.0.volumes.clone())
     }
 
-    /// Prepares a run and starts it.
-    pub(crate) async fn start(self, driver: SharedDriver, start: Start) -> Result<(), Problem> {
+    /// Prepares a run and starts it. `finish` adds what needs no preparation.
+    pub(crate) async fn start(
+        self,
+        driver: SharedDriver,
+        start: Start,
+        finish: impl FnOnce(&mut InstanceSpec),
+    ) -> Result<(), Problem> {
         // Held until the driver has the run, which `VOL-2` can see from then on.
         let mut locks = Vec::new();
         for mount in start.spec.mounts.iter().filter(|mount| !mount.volume.is_empty()) {
@@ -90,8 +96,9 @@ impl Content {
         }
         let name = driver.name();
         let prepared = blocking(move || self.0.prepare(start, name)).await;
-        let start =
+        let mut start =
             prepared.map_err(|error| io_problem("cannot prepare the instance", &error))??;
+        finish(&mut start.spec);
         driver.start(start).await
     }
 

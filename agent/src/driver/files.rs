@@ -188,6 +188,11 @@ impl InstanceDir {
         self.0.join("work")
     }
 
+    /// Replaces `/etc/hosts` for the instance, if it exists.
+    pub(crate) fn hosts(&self) -> PathBuf {
+        self.0.join("hosts")
+    }
+
     pub(crate) fn tmp(&self) -> PathBuf {
         self.0.join("tmp")
     }

@@ -36,7 +36,7 @@ pub(crate) use files::{
 pub(crate) use launch::{LaunchError, exec_problem, not_enterable, resolve_command};
 pub(crate) use netlink::interface_addresses;
 pub(crate) use pid::ProcessId;
-pub(crate) use prepare::{id_is_sound, passable};
+pub(crate) use prepare::{PATH_DEFAULT, id_is_sound, passable};
 pub(crate) use process::boot_id_or_empty;
 pub use process::{ProcessDriver, ShimCommand};
 pub use secret::SecretValue;
@@ -269,6 +269,11 @@ pub trait Driver: Send + Sync + 'static {
 
     /// Where to reach a port, given by its number on the node or in the instance. `None`: on the node's own addresses.
     fn endpoint(&self, _id: &str, _port: u16) -> Option<Endpoint> {
+        None
+    }
+
+    /// The id of the running instance that has this address of its own.
+    fn instance_at(&self, _address: std::net::IpAddr) -> Option<String> {
         None
     }
 

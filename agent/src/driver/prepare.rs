@@ -22,7 +22,7 @@ use crate::{config::ConfigError, environment, fence::Fence};
 
 pub(super) const STOP_GRACE_MS_DEFAULT: u64 = 10_000;
 const PASSABLE: u32 = 0o711;
-pub(super) const PATH_DEFAULT: &str =
+pub(crate) const PATH_DEFAULT: &str =
     "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// How much of its output an instance may keep.

@@ -17,15 +17,19 @@ impl Engine {
 
     pub(super) fn start(&self, driver: SharedDriver, start: Start) -> Result<Work, Problem> {
         let unsupported = |why: &str| Err(Problem::new("UNSUPPORTED", why));
-        match (has_options(&start.spec), &self.content) {
-            (false, _) if start.spec.driver.ends_with(SUFFIX) => unsupported(
+        let services = self.services.clone().filter(|services| services.serves(&start.spec.id));
+        match (has_options(&start.spec), &self.content, services) {
+            (false, ..) if start.spec.driver.ends_with(SUFFIX) => unsupported(
                 "an older replica sent this instance without its mounts, files or health options: upgrade it",
             ),
-            (false, _) => Ok(driver.start(start)),
-            (true, Some(content)) if driver.takes_content() => {
-                Ok(Box::pin(content.clone().start(driver, start)))
+            (_, Some(content), Some(services)) if driver.takes_content() => {
+                Ok(Box::pin(services.start(content.clone(), driver, start)))
             }
-            (true, _) => unsupported("its driver takes no mounts, file options or health options"),
+            (false, ..) => Ok(driver.start(start)),
+            (true, Some(content), _) if driver.takes_content() => {
+                Ok(Box::pin(content.clone().start(driver, start, |_| {})))
+            }
+            (true, ..) => unsupported("its driver takes no mounts, file options or health options"),
         }
     }
 

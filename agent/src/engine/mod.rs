@@ -30,6 +30,7 @@ use crate::{
     fence::Fence,
     health::{self, Health, Monitor, Probe, Prober},
     port::{Rt, timeout},
+    services::Services,
     spec::{self, SpecError, SpecStore, Verdict},
 };
 
@@ -40,6 +41,7 @@ mod observe;
 mod pace;
 mod report;
 mod secrets;
+mod services;
 mod suspend;
 
 use agenda::Agenda;
@@ -73,6 +75,7 @@ pub struct Parts {
 enum Input {
     Spec(NodeSpec),
     Suspend,
+    ConditionsChanged,
     Attach(mpsc::Sender<Up>),
     Secret(Secret),
     Snapshot(oneshot::Sender<Snapshot>),
@@ -146,6 +149,8 @@ pub struct Engine {
     secrets: Secrets,
     /// Prepares volumes and files; see [`Engine::with_content`].
     content: Option<Content>,
+    /// Follows the plan; see [`Engine::with_services`].
+    services: Option<Services>,
     /// Instances whose start waits for a secret.
     awaiting_secrets: BTreeSet<String>,
     /// When to plan, probe and report each instance.
@@ -181,6 +186,7 @@ impl Engine {
             reporter: Reporter::new(Pace::default()),
             secrets: Secrets::default(),
             content: None,
+            services: None,
             awaiting_secrets: BTreeSet::new(),
             agenda: Agenda::default(),
             uncertain: Agenda::default(),
@@ -229,6 +235,7 @@ impl Engine {
         let now = self.parts.rt.now();
         match input {
             Input::Spec(spec) => self.resume_with(spec).await,
+            Input::ConditionsChanged => self.reporter.changed(),
             Input::Suspend => self.suspend(),
             Input::Attach(up) => {
                 self.reporter.attach(up);
@@ -360,6 +367,7 @@ impl Engine {
         });
         self.driver_of.retain(|id, _| self.observed.contains_key(id));
         self.remove_unused_files();
+        self.follow_plan();
     }
 
     fn instance_spec(&self, id: &str) -> Option<&InstanceSpec> {
@@ -487,7 +495,7 @@ impl Engine {
 }
 
 /// The driver that a spec names, with secrets or without; none means `process`.
-fn driver_name(spec: &InstanceSpec) -> String {
+pub(crate) fn driver_name(spec: &InstanceSpec) -> String {
     let name = spec.driver.strip_suffix(".secrets").unwrap_or(&spec.driver);
     let name = name.strip_suffix(crate::driver::content::SUFFIX).unwrap_or(name);
     if name.is_empty() { "process".to_owned() } else { name.to_owned() }

@@ -70,6 +70,7 @@ impl Engine {
                 self.observed.remove(id);
                 self.driver_of.remove(id);
                 self.content.iter().for_each(|content| content.remove_files(id));
+                self.services.iter().for_each(|services| services.forget(id));
             } else if let Some(seen) = self.observed.get_mut(id) {
                 seen.instance = None;
             }

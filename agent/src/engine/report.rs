@@ -113,11 +113,12 @@ impl Engine {
     }
 
     fn status(&mut self, now: Duration) -> Status {
+        let of_plan = self.services.iter().flat_map(crate::services::Services::conditions);
         Status {
             generation: self.spec.as_ref().map_or(0, |spec| spec.generation),
             hash: self.spec.as_ref().map(|spec| spec.hash.clone()).unwrap_or_default(),
             instances: self.observed.keys().filter_map(|id| self.status_of(id, now)).collect(),
-            conditions: self.conditions.values().cloned().collect(),
+            conditions: self.conditions.values().cloned().chain(of_plan).collect(),
             seq: self.reporter.next_seq(),
         }
     }

@@ -48,6 +48,7 @@ fn start(
     let mut args = args.iter().map(|arg| arg.to_string_lossy().into_owned());
     let term = args.next().filter(|_| has_terminal);
     let command = (args.collect(), term.as_deref());
+    super::hosts::adopt(dir);
     Ok((launch::spawn_interactive(config, &state, command, streams)?, instance))
 }
 

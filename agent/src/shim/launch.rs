@@ -59,6 +59,7 @@ pub(super) fn spawn_command(dir: &InstanceDir, argv: &[OsString]) -> Result<u32,
         let _ = Cgroup::enter(group);
     }
     let (file, mut command) = command(&config, secrets_of_run(&config, state.as_ref())?)?;
+    super::hosts::adopt(dir);
     assume(&config, user(&config)?.as_ref())?;
     command.spawn().map(|child| child.id()).map_err(|error| refused(&config, &file, &error))
 }
@@ -153,6 +154,7 @@ fn prepare(dir: &InstanceDir, shim: &[OsString]) -> Result<(RunConfig, PathBuf, 
     rustix::process::setsid().map_err(|error| failed("cannot begin a session", error.into()))?;
     let (file, command) = command(&config, secrets_given(&config)?)?;
     let user = user(&config)?;
+    super::hosts::adopt(dir);
     let name = group_name(dir, &config);
     let mut cgroup = Cgroup::create(&config.cgroup_bases, &name, &config.limits, Cgroup::enter);
     limit(&config.limits, &mut cgroup);

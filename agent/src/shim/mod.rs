@@ -53,6 +53,7 @@ use crate::driver::{
 
 mod children;
 mod exec;
+mod hosts;
 mod interactive;
 mod launch;
 mod pump;

@@ -202,7 +202,7 @@ pub fn script(id: &str, script: &str) -> InstanceSpec {
 
 pub fn node(generation: u64, index: u64, instances: Vec<InstanceSpec>) -> NodeSpec {
     let fence = Some(Fence { epoch: 0, term: 1, index });
-    NodeSpec { generation, fence, instances, hash: vec![] }
+    NodeSpec { generation, fence, instances, ..NodeSpec::default() }
 }
 
 /// The runtime port of production, which counts how often somebody waits.

@@ -38,6 +38,8 @@ enum Which {
     /// The instance that `bench tunnels` connects to
     #[command(hide = true)]
     TunnelsPeer,
+    /// DNS answers a second, and the time from a health change to DNS and files (needs root)
+    Dns(instances::Dns),
     /// Run smoke, etcd and api in sequence
     All(Smoke),
 }
@@ -216,6 +218,7 @@ impl Bench {
             }
             Which::Tunnels(flags) => flags.run(),
             Which::TunnelsPeer => block_on(tunnels::peer::serve()),
+            Which::Dns(dns) => dns.run(),
             Which::All(flags) => flags.run_all(),
         }
     }

@@ -37,6 +37,7 @@ pub(crate) fn findings(view: &View) -> Result<Vec<Finding>> {
     found.extend(lost(&nodes));
     found.extend(disconnected(&nodes));
     found.extend(not_applying(&nodes));
+    found.extend(crate::warnings::findings(&nodes));
     found.extend(quarantined(&nodes, view));
     found.extend(awaited(&nodes, view));
     found.extend(clones(&nodes));

@@ -20,6 +20,7 @@ mod restored;
 mod returning;
 mod teardown;
 mod token;
+mod warnings;
 
 #[cfg(test)]
 mod tests;

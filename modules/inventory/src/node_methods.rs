@@ -322,6 +322,6 @@ fn message(view: &View, row: &NodeRow) -> String {
         }
         NodePhase::Draining => "its instances are being moved to other nodes".to_owned(),
         NodePhase::Retired => "was removed".to_owned(),
-        NodePhase::Ready => String::new(),
+        NodePhase::Ready => crate::warnings::describe(row).unwrap_or_default(),
     }
 }

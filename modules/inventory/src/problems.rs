@@ -54,10 +54,14 @@ pub(crate) fn take_in(_: &Context, tx: &mut Tx, id: &NodeId, status: &NodeStatus
         (None, NodePhase::Unhealthy) => NodePhase::Ready,
         (_, phase) => phase,
     };
-    if before == after {
+    let is_same = before == after;
+    after.warnings = crate::warnings::reported(status);
+    if before != after {
+        store(tx, &before, &after)?;
+    }
+    if is_same {
         return Ok(());
     }
-    store(tx, &before, &after)?;
     lifecycle::wake_capacity(tx, &after.node)?;
     let Some(problem) = &after.problem else {
         lifecycle::publish(tx, "node.ready", &after.node);

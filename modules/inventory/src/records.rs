@@ -26,6 +26,9 @@ pub(crate) struct NodeRow {
     /// Why its agent could not apply its spec, as last reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<Condition>,
+    /// The parts of its plan that its agent could not apply, as last reported.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<Condition>,
     /// Logical milliseconds before which it is not lost, because its agent has not connected since a restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub awaited_until_ms: Option<u64>,
@@ -48,6 +51,7 @@ impl NodeRow {
             clone: None,
             retired_at_ms: None,
             problem: None,
+            warnings: Vec::new(),
             awaited_until_ms: None,
             agents: vec![],
             agent_left: false,

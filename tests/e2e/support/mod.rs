@@ -3,6 +3,7 @@
 pub mod agents;
 pub mod dev;
 pub mod http;
+pub mod machines;
 pub mod probe;
 pub mod procs;
 pub mod replicas;

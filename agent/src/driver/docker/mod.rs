@@ -15,6 +15,7 @@ mod connection;
 mod create;
 mod exec;
 mod images;
+mod links;
 mod logs;
 mod owner;
 mod pull;
@@ -291,6 +292,15 @@ impl Driver for DockerDriver {
 
     fn endpoint(&self, id: &str, port: u16) -> Option<Endpoint> {
         self.inner.entry(id)?.read(|record| record.endpoint(port))
+    }
+
+    fn instance_at(&self, address: std::net::IpAddr) -> Option<String> {
+        let has_it = |record: &Record| record.address == Some(address) && record.is_running();
+        let entries = self.inner.all();
+        // The engine may have given the address away before the end of its last holder is recorded.
+        let holders = entries.iter().filter(|entry| entry.read(has_it));
+        let newest = holders.max_by_key(|entry| entry.read(|record| record.started_at_ms))?;
+        Some(newest.read(|record| record.id.clone()))
     }
 
     fn usage(&self, id: &str) -> BoxFuture<'static, Option<Usage>> {

@@ -69,9 +69,15 @@ impl Inner {
         made.map_err(|error| io_problem("cannot prepare the instance", &error))?;
         let plan = Plan { context: &self.context, start, container, image: &image };
         let body = plan.body(&files)?;
-        let user = body.user.clone().or(image.config.map(|config| config.user)).unwrap_or_default();
+        let config = image.config.unwrap_or_default();
+        let user = body.user.clone().unwrap_or(config.user);
+        let working_dir = body.working_dir.clone().unwrap_or(config.working_dir);
         let (id, not_enforced) = self.create(&engine, start, body).await?;
-        if let Err(problem) = engine.give_content(&id, &user, &spec.mounts).await {
+        let fill = async {
+            engine.give_content(&id, &user, &spec.mounts).await?;
+            engine.add_links(&id, &working_dir, &spec.file_entries).await
+        };
+        if let Err(problem) = fill.await {
             engine.discard(&id).await;
             return Err(problem);
         }

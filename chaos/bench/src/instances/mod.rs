@@ -5,6 +5,7 @@
 
 mod compare;
 mod containers;
+mod dns;
 mod idle;
 mod nomad;
 mod palisade;
@@ -17,6 +18,7 @@ use palisade_chaos_common::clock::{self, Clock};
 
 pub(crate) use compare::run as compare;
 pub(crate) use containers::run as containers;
+pub(crate) use dns::Dns;
 pub(crate) use idle::run as idle;
 
 use crate::{

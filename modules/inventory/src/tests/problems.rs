@@ -80,3 +80,19 @@ fn an_unknown_condition_is_no_problem() {
     let (world, id) = connected();
     assert!(world.is_silent(|tx| handle(&world, tx, &id, &with("OF_A_LATER_RELEASE", "text"))));
 }
+
+#[test]
+fn a_part_of_the_plan_that_fails_is_shown_and_leaves_the_node_ready() {
+    let (world, id) = connected();
+    let status = with("PLAN_RELOAD_FAILED", "bundle proxy: the reload failed");
+    report(&world, &id, &status);
+    assert!(world.is_silent(|tx| handle(&world, tx, &id, &status)), "INV-3");
+    assert!(world.work().is_empty());
+    let shown = world.call("nodes.get", json!({"node": "a"})).unwrap()["status"].clone();
+    assert_eq!(shown["phase"], "ready");
+    assert_eq!(shown["message"], "PLAN_RELOAD_FAILED: bundle proxy: the reload failed");
+    assert_eq!(world.finding("nodes.plan-not-applied").unwrap().severity, Severity::Warning);
+    report(&world, &id, &NodeStatus::default());
+    assert_eq!(world.finding("nodes.plan-not-applied"), None);
+    assert_eq!(world.count_events("node.ready"), 1);
+}

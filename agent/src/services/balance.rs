@@ -1,0 +1,120 @@
+//! Carries a connection to a local address on to one of the service's endpoints.
+
+use std::{
+    net::SocketAddr,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle};
+use tokio::{
+    io::copy_bidirectional,
+    net::{TcpListener, TcpStream},
+    time::{Instant, sleep, timeout},
+};
+
+use super::{
+    Inner, lock,
+    view::{Member, port_names},
+};
+
+const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+/// How long a connection waits for an endpoint that accepts it.
+const WAIT_LIMIT: Duration = Duration::from_secs(5);
+const PAUSE: Duration = Duration::from_millis(100);
+const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
+
+/// Which of a service's ports a client wants.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Port {
+    /// The first in alphabetical order.
+    First,
+    Named(String),
+    /// The one with this usual number.
+    Usual(u16),
+}
+
+impl Inner {
+    /// Runs `serve` in a task for each connection.
+    pub(super) async fn accept<F: Future<Output = ()> + Send + 'static>(
+        self: Arc<Self>,
+        listener: TcpListener,
+        serve: impl Fn(Arc<Self>, TcpStream, SocketAddr) -> F,
+    ) {
+        loop {
+            match listener.accept().await {
+                Ok((stream, peer)) => _ = self.spawn(serve(self.clone(), stream, peer)),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept a connection");
+                    sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+
+    pub(super) async fn balance(
+        &self,
+        mut client: TcpStream,
+        member: &Member,
+        link: &str,
+        port: &Port,
+    ) {
+        let Ok(_permit) = self.connections.try_acquire() else {
+            return tracing::warn!(link, "too many connections to local addresses");
+        };
+        let Some(mut server) = self.connect(member, link, port).await else {
+            return tracing::debug!(instance = member.name, link, ?port, "no endpoint accepts");
+        };
+        let carry = async {
+            for stream in [&client, &server] {
+                stream.set_nodelay(true)?;
+                set_socket_keepalive(stream, true)?;
+                set_tcp_keepidle(stream, KEEPALIVE_AFTER)?;
+            }
+            copy_bidirectional(&mut client, &mut server).await
+        };
+        if let Err(error) = carry.await {
+            tracing::debug!(instance = member.name, link, %error, "a connection broke");
+        }
+    }
+
+    async fn connect(&self, member: &Member, link: &str, port: &Port) -> Option<TcpStream> {
+        let (turn, begin) = (member.turns.get(link)?, Instant::now());
+        loop {
+            let mut targets = self.targets(member, link, port)?;
+            let first = turn.fetch_add(1, Ordering::Relaxed).checked_rem(targets.len());
+            targets.rotate_left(first.unwrap_or(0));
+            for target in targets {
+                if let Ok(Ok(stream)) = timeout(CONNECT_LIMIT, TcpStream::connect(target)).await {
+                    return Some(stream);
+                }
+                if begin.elapsed() > WAIT_LIMIT {
+                    return None;
+                }
+            }
+            if begin.elapsed() > WAIT_LIMIT {
+                return None;
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Where the port is served now; `None` if the service does not have it.
+    fn targets(&self, member: &Member, link: &str, port: &Port) -> Option<Vec<(String, u16)>> {
+        let service = lock(&self.view).linked(member, link).cloned();
+        let Some(service) = service.filter(|service| !service.endpoints.is_empty()) else {
+            return Some(Vec::new());
+        };
+        let name = match port {
+            Port::First => port_names(&service).first().copied()?,
+            Port::Named(name) => name,
+            Port::Usual(number) => service.ports.iter().find(|(_, usual)| *usual == number)?.0,
+        };
+        let endpoints = service.endpoints.iter();
+        Some(
+            endpoints
+                .filter_map(|one| Some((one.address.clone(), *one.ports.get(name)?)))
+                .collect(),
+        )
+    }
+}

@@ -1,0 +1,197 @@
+//! Serves DNS over UDP and TCP, and forwards the names that are not the cluster's.
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpStream, UdpSocket},
+    time::{sleep, timeout},
+};
+
+use super::{
+    Inner,
+    answer::{Client, Outcome, answer, encode},
+    lock,
+    redirect::Subnet,
+};
+
+pub(super) const RESOLV_CONF: &str = "/etc/resolv.conf";
+const UPSTREAM_LIMIT: Duration = Duration::from_secs(2);
+const IDLE_LIMIT: Duration = Duration::from_secs(10);
+const QUERY_BYTES_MAX: usize = 4096;
+
+/// Whom a socket serves.
+#[derive(Clone, Copy)]
+pub(super) enum Audience {
+    Node,
+    Containers(Subnet),
+}
+
+impl Inner {
+    pub(super) async fn serve_udp(self: Arc<Self>, socket: UdpSocket, audience: Audience) {
+        let (socket, mut buffer) = (Arc::new(socket), vec![0; QUERY_BYTES_MAX]);
+        loop {
+            let (length, peer) = match socket.recv_from(&mut buffer).await {
+                Ok(received) => received,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot receive a DNS query");
+                    sleep(Duration::from_millis(100)).await;
+                    continue;
+                }
+            };
+            let query = buffer.get(..length).unwrap_or_default();
+            // Most queries need no waiting, and so no task.
+            let may_become_known = self.starting.load(Ordering::SeqCst) > 0;
+            match self.client(peer.ip(), audience).map(|client| self.decide(&client, query)) {
+                Some(Some(Outcome::Respond(response))) => {
+                    send(&socket, encode(&response, true), peer).await;
+                    continue;
+                }
+                Some(Some(Outcome::Forward(_))) => {}
+                None if may_become_known => {}
+                Some(None) | None => continue,
+            }
+            let Ok(permit) = self.queries.clone().try_acquire_owned() else { continue };
+            let (this, socket, query) = (self.clone(), socket.clone(), query.to_vec());
+            self.spawn(async move {
+                send(&socket, this.respond(peer.ip(), audience, &query, true).await, peer).await;
+                drop(permit);
+            });
+        }
+    }
+
+    /// Serves one TCP connection until it is idle.
+    pub(super) async fn serve_stream(&self, mut stream: TcpStream, peer: IpAddr, to: Audience) {
+        let Ok(_permit) = self.queries.try_acquire() else { return };
+        while let Ok(Some(())) = timeout(IDLE_LIMIT, self.exchange(&mut stream, peer, to)).await {}
+    }
+
+    async fn exchange(&self, stream: &mut TcpStream, peer: IpAddr, to: Audience) -> Option<()> {
+        let query = read_frame(stream).await.ok()?;
+        let response = self.respond(peer, to, &query, false).await?;
+        write_frame(stream, &response).await.ok()
+    }
+
+    fn client(&self, peer: IpAddr, audience: Audience) -> Option<Client> {
+        Some(match audience {
+            Audience::Node => Client::Node {
+                all_tenants: self.config.dns_all_tenants,
+                is_loopback: peer.to_canonical().is_loopback(),
+            },
+            Audience::Containers(subnet) => Client::Container(self.container_at(peer)?, subnet),
+        })
+    }
+
+    fn decide(&self, client: &Client, query: &[u8]) -> Option<Outcome> {
+        answer(&lock(&self.view), client, query, self.turn.fetch_add(1, Ordering::Relaxed))
+    }
+
+    async fn respond(
+        &self,
+        peer: IpAddr,
+        audience: Audience,
+        query: &[u8],
+        is_udp: bool,
+    ) -> Option<Vec<u8>> {
+        let client = match audience {
+            Audience::Containers(subnet) => Client::Container(self.identify(peer).await?, subnet),
+            Audience::Node => self.client(peer, audience)?,
+        };
+        let failure = match self.decide(&client, query)? {
+            Outcome::Respond(response) => return encode(&response, is_udp),
+            Outcome::Forward(failure) => failure,
+        };
+        for upstream in self.upstreams() {
+            match timeout(UPSTREAM_LIMIT, forward(upstream, query, is_udp)).await {
+                Ok(Ok(response)) => return Some(response),
+                Ok(Err(error)) => tracing::debug!(%upstream, %error, "cannot forward a DNS query"),
+                Err(_) => tracing::debug!(%upstream, "no response to a DNS query"),
+            }
+        }
+        encode(&failure, is_udp)
+    }
+
+    fn upstreams(&self) -> Vec<SocketAddr> {
+        let mut all = self.config.dns_upstreams.clone();
+        if all.is_empty() {
+            all = nameservers(&std::fs::read_to_string(RESOLV_CONF).unwrap_or_default());
+        }
+        // The node may use this server as its resolver.
+        let own = lock(&self.listeners).dns;
+        let is_own = |upstream: &SocketAddr| {
+            own.is_some_and(|own| {
+                let is_any = own.ip().is_unspecified() && self.is_this_node(upstream.ip());
+                own.port() == upstream.port() && (own.ip() == upstream.ip() || is_any)
+            })
+        };
+        all.retain(|upstream| !is_own(upstream));
+        all
+    }
+
+    pub(super) fn is_this_node(&self, address: IpAddr) -> bool {
+        address.is_loopback() || self.address.parse::<IpAddr>() == Ok(address)
+    }
+}
+
+fn nameservers(resolv_conf: &str) -> Vec<SocketAddr> {
+    let address =
+        |line: &str| line.strip_prefix("nameserver")?.split_whitespace().next()?.parse().ok();
+    resolv_conf.lines().filter_map(address).map(|ip| SocketAddr::new(ip, 53)).take(3).collect()
+}
+
+async fn send(socket: &UdpSocket, response: Option<Vec<u8>>, peer: SocketAddr) {
+    if let Some(response) = response
+        && let Err(error) = socket.send_to(&response, peer).await
+    {
+        tracing::debug!(%peer, %error, "cannot send a DNS response");
+    }
+}
+
+async fn forward(upstream: SocketAddr, query: &[u8], is_udp: bool) -> io::Result<Vec<u8>> {
+    if !is_udp {
+        let mut stream = TcpStream::connect(upstream).await?;
+        write_frame(&mut stream, query).await?;
+        return read_frame(&mut stream).await;
+    }
+    let any: IpAddr = if upstream.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect(upstream).await?;
+    socket.send(query).await?;
+    loop {
+        let mut response = Vec::with_capacity(u16::MAX.into());
+        socket.recv_buf(&mut response).await?;
+        if response.get(..2) == query.get(..2) {
+            return Ok(response);
+        }
+    }
+}
+
+async fn read_frame(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut bytes).await?;
+    Ok(bytes)
+}
+
+async fn write_frame(stream: &mut TcpStream, bytes: &[u8]) -> io::Result<()> {
+    let length = u16::try_from(bytes.len()).map_err(io::Error::other)?;
+    stream.write_all(&[length.to_be_bytes().as_slice(), bytes].concat()).await
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn nameservers_are_read_from_resolv_conf() {
+        let text = "# nameserver 192.0.2.9\nsearch a\nnameserver\t192.0.2.1 # one\nnameserver x\nnameserver ::1";
+        let found: Vec<_> = super::nameservers(text).iter().map(ToString::to_string).collect();
+        assert_eq!(found, ["192.0.2.1:53", "[::1]:53"]);
+    }
+}

@@ -1,0 +1,186 @@
+//! Gives an instance what the plan has for it, before it starts.
+
+use std::{
+    fmt::Write as _,
+    fs,
+    os::unix::fs::PermissionsExt,
+    sync::{Arc, atomic::Ordering},
+};
+
+use palisade_proto::agent::{File, InstanceSpec, Mount};
+use palisade_units::template::port_variable;
+
+use super::{
+    Inner, Services,
+    dns::RESOLV_CONF,
+    listeners::local_port,
+    lock,
+    sync::{Job, Target, mode_of, mounted_name},
+    view::{Member, port_names},
+};
+use crate::{
+    driver::{Problem, SharedDriver, Start, content::Content, passable},
+    durable,
+};
+
+/// Where a container finds the files of the plan. A file that is mounted by itself could not be replaced atomically.
+const MOUNT_PATH: &str = "/.palisade";
+const HOSTS: &str = "/etc/hosts";
+
+/// Counts a container as starting while it exists.
+struct Starting<'a>(&'a Inner);
+
+impl<'a> Starting<'a> {
+    fn new(inner: &'a Inner) -> Self {
+        inner.starting.fetch_add(1, Ordering::SeqCst);
+        Self(inner)
+    }
+}
+
+impl Drop for Starting<'_> {
+    fn drop(&mut self) {
+        self.0.starting.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+impl Services {
+    /// Whether the plan has something for this instance.
+    pub(crate) fn serves(&self, id: &str) -> bool {
+        lock(&self.inner.view).members.contains_key(id)
+    }
+
+    /// Starts a run with its files, names and addresses in place.
+    pub(crate) async fn start(
+        self,
+        content: Content,
+        driver: SharedDriver,
+        mut start: Start,
+    ) -> Result<(), Problem> {
+        let (inner, id) = (&self.inner, start.spec.id.clone());
+        let target = Target::Instance(id.clone());
+        let worker = inner.worker(&target);
+        let _writing = worker.writing.lock().await;
+        // It compares the files with the plan again as soon as the start is over.
+        worker.wake.notify_one();
+        let Some(member) = lock(&inner.view).members.get(&id).cloned() else {
+            return content.start(driver, start, |_| {}).await;
+        };
+        let files = member.consumer.files.clone();
+        if !files.files.is_empty() && !member.is_container && member.driver != "process" {
+            let why = "only processes and containers can get files with endpoints";
+            return Err(Problem::new("UNSUPPORTED", why));
+        }
+        let _starting = member.is_bridged.then(|| Starting::new(inner));
+        if member.is_bridged {
+            inner.add_resolver(&member, &mut start.spec).await?;
+        } else {
+            inner.add_addresses(&member, &mut start.spec)?;
+        }
+        if files.files.is_empty() {
+            return content.start(driver, start, |_| {}).await;
+        }
+        let dir = inner.mounted_dir(&target);
+        inner
+            .write_for_start(Job { target, files: files.clone(), member: Some(member.clone()) })
+            .await?;
+        if member.is_container {
+            fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))
+                .map_err(|error| Problem::new("IO_ERROR", format!("{}: {error}", dir.display())))?;
+        }
+        let add_files = move |spec: &mut InstanceSpec| {
+            for (path, file) in files.files {
+                let mode = mode_of(&file);
+                let link = || format!("{MOUNT_PATH}/{}", mounted_name(&path));
+                let content = if member.is_container { link() } else { file.content };
+                spec.file_entries.push(File { path, content, mode, ..File::default() });
+            }
+            if member.is_container {
+                spec.mounts.push(Mount {
+                    host_path: dir.display().to_string(),
+                    path: MOUNT_PATH.to_owned(),
+                    read_only: true,
+                    generated: true,
+                    ..Mount::default()
+                });
+            }
+        };
+        content.start(driver, start, add_files).await
+    }
+}
+
+impl Inner {
+    /// Makes the agent a container's DNS server. Without that, only a container that requires nothing can start.
+    async fn add_resolver(
+        self: &Arc<Self>,
+        member: &Member,
+        spec: &mut InstanceSpec,
+    ) -> Result<(), Problem> {
+        let subnet = match self.redirect().await {
+            Ok(subnet) => subnet,
+            Err(problem) if !member.addresses.is_empty() => return Err(problem),
+            Err(_) => return Ok(()),
+        };
+        // With `ndots:0` a short name is tried before the node's search domains.
+        let mut text = format!("nameserver {}\noptions ndots:0\n", subnet.dns());
+        let of_node = fs::read_to_string(RESOLV_CONF).unwrap_or_default();
+        text.extend(of_node.split_inclusive('\n').filter(|line| line.starts_with("search")));
+        add_file(spec, RESOLV_CONF, text);
+        Ok(())
+    }
+
+    /// Gives an instance on the node's network its local addresses, in variables and in its own `/etc/hosts`.
+    fn add_addresses(&self, member: &Member, spec: &mut InstanceSpec) -> Result<(), Problem> {
+        let mut variables = Vec::new();
+        variables.extend(
+            lock(&self.listeners).dns.map(|dns| ("PALISADE_DNS".to_owned(), dns.to_string())),
+        );
+        let mut hosts = String::new();
+        for (link, address) in &member.addresses {
+            let _ = writeln!(hosts, "{address} {link}");
+            let prefix = port_variable(link).replacen("PORT", "SERVICE", 1);
+            variables.push((format!("{prefix}_HOST"), address.to_string()));
+            variables.push((format!("{prefix}_PORT"), local_port("").to_string()));
+            let service = lock(&self.view).linked(member, link).cloned().unwrap_or_default();
+            for port in port_names(&service) {
+                variables.push((
+                    format!("{prefix}_{}", port_variable(port)),
+                    local_port(port).to_string(),
+                ));
+            }
+        }
+        for (name, value) in variables {
+            spec.env.entry(name).or_insert(value);
+        }
+        if hosts.is_empty() {
+            return Ok(());
+        }
+        hosts += &fs::read_to_string(HOSTS).unwrap_or_default();
+        if member.is_container {
+            add_file(spec, HOSTS, hosts);
+        } else if member.driver == "process" && rustix::process::geteuid().is_root() {
+            let dir = self.instance_dir(&spec.id);
+            passable(dir.path())
+                .and_then(|()| durable::replace(&dir.hosts(), hosts.as_bytes(), 0o644))
+                .and_then(|()| fs::set_permissions(dir.hosts(), fs::Permissions::from_mode(0o644)))
+                .map_err(|error| {
+                    Problem::new("IO_ERROR", format!("cannot write its hosts file: {error}"))
+                })?;
+        }
+        Ok(())
+    }
+}
+
+/// Adds a file to a container, unless its spec has its own.
+fn add_file(spec: &mut InstanceSpec, path: &str, content: String) {
+    let has_it = spec.files.contains_key(path)
+        || spec.file_entries.iter().any(|file| file.path == path)
+        || spec.mounts.iter().any(|mount| mount.path == path);
+    if !has_it {
+        spec.file_entries.push(File {
+            path: path.to_owned(),
+            content,
+            mode: 0o644,
+            ..File::default()
+        });
+    }
+}

@@ -1,0 +1,155 @@
+//! The plan in force, indexed for lookups.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
+    path::Path,
+    sync::{Arc, atomic::AtomicUsize},
+};
+
+use palisade_plan::{Consumer, Files, Plan, Service};
+use palisade_proto::agent::{InstanceSpec, NodeSpec};
+
+use super::hash;
+
+/// The label in DNS names that stands for the cluster's own workloads.
+pub(super) const CLUSTER_LABEL: &str = "cluster";
+
+/// An instance that has an entry in the plan.
+#[derive(Clone, Debug)]
+pub(super) struct Member {
+    pub(super) consumer: Consumer,
+    pub(super) name: String,
+    pub(super) workload: String,
+    pub(super) driver: String,
+    pub(super) is_container: bool,
+    /// It has a network of its own.
+    pub(super) is_bridged: bool,
+    /// The address of each local link. If it is bridged, only the last byte counts: see [`super::redirect`].
+    pub(super) addresses: BTreeMap<String, Ipv4Addr>,
+    /// Which endpoint gets its next connection, by link.
+    pub(super) turns: BTreeMap<String, Arc<AtomicUsize>>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct View {
+    /// False until the first plan.
+    pub(super) is_known: bool,
+    pub(super) services: BTreeMap<String, Arc<Service>>,
+    /// The keys of `services` by tenant and workload.
+    pub(super) names: BTreeMap<(String, String), String>,
+    pub(super) members: BTreeMap<String, Arc<Member>>,
+    pub(super) bundles: BTreeMap<String, Files>,
+    /// The instances that are wanted or still on the node.
+    pub(super) present: BTreeSet<String>,
+    /// The ports that the node's instances listen on.
+    pub(super) ports: BTreeSet<u32>,
+}
+
+impl View {
+    pub(super) fn new(
+        mut plan: Plan,
+        spec: &NodeSpec,
+        present: BTreeSet<String>,
+        old: &Self,
+        data_dir: &Path,
+    ) -> Self {
+        let mut view = Self { is_known: true, bundles: plan.bundles, present, ..Self::default() };
+        for (key, service) in plan.services {
+            // What a bundle provides has a longer key, and is found only through links.
+            if let [workload] | [workload, _] = key.split('.').collect::<Vec<_>>()[..] {
+                view.names.insert((service.tenant.clone(), workload.to_owned()), key.clone());
+            }
+            view.services.insert(key, Arc::new(service));
+        }
+        let mut leaving = view.present.clone();
+        for instance in &spec.instances {
+            leaving.remove(&instance.id);
+            view.ports.extend(instance.ports.iter().map(|port| port.port));
+            if let Some(consumer) = plan.instances.remove(&instance.id) {
+                let member =
+                    Member::new(consumer, instance, old.members.get(&instance.id), data_dir);
+                view.members.insert(instance.id.clone(), Arc::new(member));
+            }
+        }
+        // An instance that is stopping keeps its links, to finish its work.
+        for (id, member) in old.members.iter().filter(|(id, _)| leaving.contains(*id)) {
+            for link in member.consumer.links.values() {
+                if let Some(service) = old.services.get(&link.service) {
+                    view.services.entry(link.service.clone()).or_insert_with(|| service.clone());
+                }
+            }
+            view.members.insert(id.clone(), member.clone());
+        }
+        view
+    }
+
+    /// The service behind a member's link.
+    pub(super) fn linked(&self, member: &Member, link: &str) -> Option<&Arc<Service>> {
+        self.services.get(&member.consumer.links.get(link)?.service)
+    }
+}
+
+impl Member {
+    fn new(
+        consumer: Consumer,
+        spec: &InstanceSpec,
+        old: Option<&Arc<Self>>,
+        data_dir: &Path,
+    ) -> Self {
+        let is_bridged = spec.container.as_ref().is_some_and(|container| !container.host_network);
+        let (mut addresses, mut turns) = (BTreeMap::new(), BTreeMap::new());
+        let mut used = BTreeSet::new();
+        for name in consumer.links.iter().filter(|(_, link)| link.local).map(|(name, _)| name) {
+            // Derived from names alone, so it survives restarts and a change of provider.
+            let parts: [&str; 4] =
+                [data_dir.to_str().unwrap_or_default(), &consumer.tenant, &spec.workload, name];
+            let [a, b, c, ..] = hash(&parts).to_be_bytes();
+            let mut hosts = (2..=254).cycle().skip(c.into()).take(253);
+            if let Some(host) = hosts.find(|host| used.insert(*host)) {
+                addresses.insert(name.clone(), Ipv4Addr::new(127, 64 + a % 191, b, host));
+            }
+            let turn = old.and_then(|old| old.turns.get(name).cloned());
+            turns.insert(name.clone(), turn.unwrap_or_else(|| Arc::new(usize::from(b).into())));
+        }
+        Self {
+            consumer,
+            name: spec.name.clone(),
+            workload: spec.workload.clone(),
+            driver: crate::engine::driver_name(spec),
+            is_container: spec.container.is_some(),
+            is_bridged,
+            addresses,
+            turns,
+        }
+    }
+}
+
+/// The names of all of a service's ports.
+pub(super) fn port_names(service: &Service) -> BTreeSet<&str> {
+    let served = service.endpoints.iter().flat_map(|endpoint| endpoint.ports.keys());
+    service.ports.keys().chain(served).map(String::as_str).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_instance_that_is_stopping_keeps_its_links() {
+        let plan = r#"{"services": {"db.": {}}, "instances": {"a": {"links": {"db": {"service": "db."}}}}}"#;
+        let (dir, present) = (Path::new("/agent"), || BTreeSet::from(["a".to_owned()]));
+        let instances = vec![InstanceSpec { id: "a".into(), ..InstanceSpec::default() }];
+        let spec = NodeSpec { instances, ..NodeSpec::default() };
+        let plan = Plan::parse(plan.as_bytes()).unwrap();
+        let running = View::new(plan, &spec, present(), &View::default(), dir);
+        let empty =
+            |present, old| View::new(Plan::default(), &NodeSpec::default(), present, old, dir);
+        let stopping = empty(present(), &running);
+        assert!(
+            stopping.linked(&stopping.members["a"], "db").is_some() && stopping.names.is_empty()
+        );
+        let gone = empty(BTreeSet::new(), &stopping);
+        assert!(gone.members.is_empty() && gone.services.is_empty());
+    }
+}

@@ -1,0 +1,45 @@
+//! Gives a process its own `/etc/hosts`, which has the names of its local links.
+
+use std::{
+    io::{self, Write},
+    process::{Command, Stdio},
+};
+
+use rustix::thread::UnshareFlags;
+
+use crate::driver::{InstanceDir, PATH_DEFAULT};
+
+/// Moves this process into a mount namespace with the instance's hosts file, if it has one. A failure is written to the
+/// instance's log and is not fatal, because its variables have the same addresses.
+pub(super) fn adopt(dir: &InstanceDir) {
+    let hosts = dir.hosts();
+    let enter = || {
+        #[expect(deprecated, reason = "only `FILES` makes it unsafe")]
+        rustix::thread::unshare(UnshareFlags::NEWNS)?;
+        // The node's later mounts still arrive here, and ours do not leave.
+        mount(&["--make-rslave", "/"])?;
+        mount(&["--bind", &hosts.to_string_lossy(), "/etc/hosts"])
+    };
+    if hosts.exists()
+        && let Err(error) = enter()
+    {
+        let _ =
+            writeln!(io::stderr(), "palisade: the names of local links will not resolve: {error}");
+    }
+}
+
+fn mount(args: &[&str]) -> io::Result<()> {
+    let mut command = Command::new("mount");
+    let status = command
+        .arg("-n")
+        .args(args)
+        .env_clear()
+        .env("PATH", PATH_DEFAULT)
+        .stdin(Stdio::null())
+        .status()?;
+    if status.success() {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!("mount ended with {status}")))
+    }
+}

@@ -1,0 +1,73 @@
+//! Names, local addresses and files as containers see them.
+
+use std::{process::Command, sync::Arc};
+
+use palisade_agent::driver::{Driver, docker::DockerDriver};
+use palisade_test_engine::{BUSYBOX, which};
+use serde_json::json;
+
+use super::{Agent, endpoint};
+use crate::{
+    docker::{Node, in_container, output},
+    support::{Rig, script, until},
+};
+
+/// The output of an instance, once it ends with this.
+async fn prints(driver: &DockerDriver, id: &str, end: &str) -> String {
+    until(end, async || {
+        driver.inspect(id).await.unwrap()?;
+        Some(output(driver, id)).filter(|text| text.ends_with(end))
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_container_has_its_links_and_files_from_its_first_instant() {
+    let Some(engine) = palisade_test_engine::docker() else { return };
+    let (rig, node) = (Rig::new(), Node::new(&engine, "services"));
+    let driver = Arc::new(node.open().await);
+    let agent = Agent::over(&rig, driver.clone(), |_| {}).await;
+    // The first listens on the port that it also connects to.
+    let first = "nc -ll -p 5432 -e echo itself & nc db 5432 </dev/null; trap 'cat /etc/db.json' HUP; cat /etc/db.json; \
+                 trap exit TERM; while :; do sleep 0.05; done";
+    let second = "for name in db.acme.palisade web.other.palisade web. example.org; do \
+                  echo $name=$(nslookup -type=a $name | sed -n '3,$s/^Address: //p'); done; echo end; \
+                  trap exit TERM; while :; do sleep 0.05; done";
+    let mut instances = [script("a", first), script("b", second)];
+    instances.iter_mut().for_each(|spec| in_container(spec, BUSYBOX));
+    instances[0].user = "nobody".into();
+    let db = endpoint("database").await;
+    let plan = |content: &str| {
+        json!({
+            "services": {
+                "db.acme": {"tenant": "acme", "ports": {"sql": 5432}, "endpoints": [db]},
+                "web.other": {"tenant": "other", "endpoints": [{"address": "10.0.0.3"}]},
+            },
+            "instances": {
+                "a": {
+                    "tenant": "acme",
+                    "links": {"db": {"service": "db.acme", "local": true}},
+                    "files": {"files": {"/etc/db.json": {"content": content, "mode": 0o600}}, "reloadSignal": "SIGHUP"},
+                },
+                "b": {"tenant": "other"},
+            },
+        })
+    };
+    agent.offer(&instances, &plan("one\n")).await;
+    assert_eq!(prints(&driver, "a", "one\n").await, "database\none\n");
+    let names = "db.acme.palisade=\nweb.other.palisade=10.0.0.3\nweb.=10.0.0.3\nexample.org=192.0.2.1\nend\n";
+    assert_eq!(prints(&driver, "b", "end\n").await, names, "PLAN-1");
+    drop(agent);
+
+    let agent = Agent::over(&rig, driver.clone(), |_| {}).await;
+    agent.offer(&instances, &plan("two\n")).await;
+    prints(&driver, "a", "one\ntwo\n").await;
+    let connect = ["sh", "-c", "nc db 5432 </dev/null | grep database"].map(String::from).to_vec();
+    assert_eq!(driver.exec("a", connect).await, Ok(0));
+    agent.reports(&[]).await;
+    agent.offer(&[], &json!({})).await;
+    until("no container", async || driver.list().await.unwrap().is_empty().then_some(())).await;
+    agent.services.close().await;
+    let rules = Command::new(which("iptables-save").unwrap()).output().unwrap();
+    assert!(rules.status.success() && !String::from_utf8_lossy(&rules.stdout).contains("PALISADE"));
+}
