@@ -5,8 +5,9 @@ use std::fmt::Write as _;
 use clap::{Arg, Command};
 
 /// The top-level commands by task. A command that is not named here is listed under "Other commands".
-const GROUPS: [(&str, &[&str]); 6] = [
+const GROUPS: [(&str, &[&str]); 7] = [
     ("Run workloads", &["dev", "workload", "instance", "node", "top", "secret", "volume"]),
+    ("Connect services and configure hosts", &["service", "bundle", "plan", "pin", "unpin"]),
     ("Inspect and troubleshoot", &["event", "history", "command", "doctor", "support"]),
     (
         "Set up and operate a cluster",
@@ -25,6 +26,13 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ("dev", &["--detach"]),
     ("dev stop", &[""]),
     ("workload apply", &["-f web.yaml", "-f specs/ --dry-run"]),
+    ("service ls", &["--watch"]),
+    ("service show", &["web"]),
+    ("bundle apply", &["-f board.yaml"]),
+    ("bundle assign", &["board --label role=web --set title=Lobby"]),
+    ("plan", &["web-1", "web-1 -f board.yaml", "--without db-1"]),
+    ("pin", &["web-1 database db-1", "web-1 database workload/postgres"]),
+    ("unpin", &["web-1 database"]),
     ("workload diff", &["-f web.yaml"]),
     ("workload ls", &["--watch", "--filter 'name ~ web' -o json"]),
     ("workload show", &["web"]),

@@ -27,6 +27,8 @@ enum Which {
     Etcd(Box<Etcd>),
     /// Compare the API with the state machine below it: writes, lists and watches
     Api(Api),
+    /// Resolve many bundles on one node, and announce one change among many nodes
+    Services(crate::services::Services),
     /// Compare the same workload on Palisade and Nomad (needs root)
     Nomad(Nomad),
     /// Many idle instances on one machine: start time, CPU and memory (needs root)
@@ -209,6 +211,7 @@ impl Bench {
             Which::Smoke(smoke) => smoke.run(),
             Which::Etcd(etcd) => etcd.run(),
             Which::Api(api) => api.run(),
+            Which::Services(services) => services.run(),
             Which::Nomad(Nomad { instances, nomad, flags }) => {
                 instances::compare(&flags.options(instances), nomad.as_deref())
             }

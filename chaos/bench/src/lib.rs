@@ -10,6 +10,7 @@ mod etcd;
 mod failover;
 mod instances;
 mod latency;
+mod services;
 mod start;
 mod tunnels;
 

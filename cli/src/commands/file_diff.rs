@@ -49,7 +49,7 @@ fn listing(file: &Value) -> Option<String> {
     Some(lines + text(file, "/content").unwrap_or_default())
 }
 
-fn one(name: &str, before: Option<&Value>, after: Option<&Value>) -> String {
+pub(super) fn one(name: &str, before: Option<&Value>, after: Option<&Value>) -> String {
     let (before, after) = (before.and_then(listing), after.and_then(listing));
     let (before, after) = (before.as_deref(), after.as_deref());
     let what = match (before, after) {

@@ -19,6 +19,7 @@ mod instance;
 mod logs;
 mod node;
 mod pki;
+mod plan;
 mod principal;
 mod secret;
 mod spec_file;
@@ -49,6 +50,12 @@ pub enum Command {
     /// Inspect instances, the running copies of workloads
     #[command(visible_alias = "instances")]
     Instance(instance::Instance),
+    /// Show what a node's bundles and requirements resolve to
+    Plan(plan::Plan),
+    /// Choose the provider that a node uses for a requirement
+    Pin(plan::Pin),
+    /// Remove a pin
+    Unpin(plan::Unpin),
     /// Show the CPU, memory, network and disk use of nodes and instances
     Top(top::Top),
     /// Inspect one-off commands sent to agents
@@ -107,6 +114,9 @@ impl Command {
             Self::Instance(instance) => session.run(instance.run(session)),
             Self::Top(top) => session.run(top.run(session)),
             Self::Command(command) => session.run(command.run(session)),
+            Self::Plan(plan) => session.run(plan.run(session)),
+            Self::Pin(pin) => session.run(pin.run(session)),
+            Self::Unpin(unpin) => session.run(unpin.run(session)),
             Self::Token(token) => session.run(token.run(session)),
             Self::ApiToken(token) => session.run(token.run(session)),
             Self::Principal(principal) => session.run(principal.run(session)),

@@ -69,6 +69,7 @@ fn built_in(settings: Settings, server: Arc<ServerModule>) -> Vec<Arc<dyn Module
         Arc::new(palisade_events::EventsModule::default()),
         Arc::new(palisade_audit::AuditModule),
         Arc::new(palisade_workloads::WorkloadsModule),
+        Arc::new(palisade_services::ServicesModule),
         Arc::new(palisade_tunnels::TunnelsModule),
     ]
 }

@@ -17,7 +17,8 @@ pub enum Role {
 pub const ROLES: [Role; 4] = [Role::Viewer, Role::Operator, Role::TenantAdmin, Role::ClusterAdmin];
 
 /// Areas that operators may only read: who gets in, and what the cluster is made of.
-const GUARDED_AREAS: [&str; 14] = [
+const GUARDED_AREAS: [&str; 15] = [
+    "bundles",
     "join-tokens",
     "api-tokens",
     "auth",

@@ -183,7 +183,8 @@ fn wake_for_facts(tx: &mut Tx, before: &Node, after: &Node) -> Result<()> {
     if before.facts != after.facts {
         wake_capacity(tx, after)?;
     }
-    if before.facts.address != after.facts.address {
+    let (old, new) = (&before.facts, &after.facts);
+    if (&old.address, &old.labels, &old.drivers) != (&new.address, &new.labels, &new.drivers) {
         wake_workloads(tx, after)?;
     }
     Ok(())

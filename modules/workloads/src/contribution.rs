@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Bytes of a node's instances, encoded; the kernel stores 512 KiB in a record.
-const PART_BYTES_MAX: usize = 448 * 1024;
+pub const PART_BYTES_MAX: usize = 448 * 1024;
 
 /// The part of a node's spec that holds its instances.
 ///
@@ -46,7 +46,8 @@ pub fn left_out(cx: &Context, view: &View, nodes: &[Node]) -> Result<Vec<String>
 fn fitting(cx: &Context, view: &View, node: &NodeId) -> Result<(NodeSpecPart, Vec<String>)> {
     let mut part = NodeSpecPart::default();
     let mut left_out = Vec::new();
-    let mut bytes = 0;
+    let discovery = cx.optional_service::<dyn crate::directory::Discovery>();
+    let mut bytes = discovery.map_or(0, |discovery| discovery.reserved_bytes(view, node));
     let mut workloads: BTreeMap<WorkloadId, Option<WorkloadRow>> = BTreeMap::new();
     let found = INSTANCES.by_index(view, BY_NODE, node.as_str())?;
     let mut rows: Vec<InstanceRow> =

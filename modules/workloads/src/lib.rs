@@ -9,6 +9,7 @@ mod adopt;
 mod blocked;
 mod contribution;
 mod digest;
+pub mod directory;
 mod hold;
 mod limits;
 mod lookup;
@@ -36,6 +37,7 @@ mod volumes;
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use futures::future::{BoxFuture, ready};
 use palisade_contract::{
     Catalog, CommandKind, Context, Finding, Method, Module, Reconciler, Result, SecretRef,
     Severity, StatusHandler, Sweep,
@@ -143,6 +145,10 @@ impl Module for WorkloadsModule {
             count: u64::try_from(left_out.len()).ok(),
         });
         Ok(findings)
+    }
+
+    fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
+        Box::pin(ready(cx.provide::<dyn directory::Directory>(Arc::new(directory::Tables))))
     }
 
     fn tenants_in_use(&self, view: &View) -> Result<BTreeSet<String>> {

@@ -55,6 +55,7 @@ impl Reconciler for NodeWatch {
 }
 
 fn look(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
+    crate::directory::node_changed(cx, tx, key)?;
     let view = tx.view().clone();
     let node = cx.ports.nodes.get()?.find(&view, key)?;
     let is_lost = match node.map(|node| node.phase) {

@@ -155,7 +155,10 @@ pub(crate) fn demand(workload: &WorkloadRow, id: InstanceId) -> Demand {
         labels: spec.placement.labels.clone(),
         includes: spec.placement.includes.clone(),
         excludes: spec.placement.excludes.clone(),
-        driver: spec.wanted_driver(),
+        driver: match spec.needs_plan() {
+            true => format!("{}+{}", spec.wanted_driver(), palisade_plan::CAPABILITY),
+            false => spec.wanted_driver(),
+        },
         strategy: spec.placement.strategy.clone(),
         wake: (RECONCILE_KIND.to_owned(), workload.id.key()),
     }
@@ -217,6 +220,8 @@ impl<'a> Converge<'a> {
             self.release_finished(tx)?;
             self.roll(tx)?;
         }
+        let changed = self.dirty.union(&self.gone).filter_map(|id| self.rows.get(id));
+        crate::directory::converged(self.cx, tx, &self.workload, changed)?;
         for id in &self.gone {
             tx.delete(&INSTANCES, &id.key())?;
             self.rows.remove(id);

@@ -37,7 +37,7 @@ pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) ->
             (Life::Live, Some(seen)) if port_conflict::resolve(cx, tx, &row, seen)? => {}
             (_, Some(seen)) if row.is_live() || row.spared => {
                 let image_digest = digest::reported(status, &row.id);
-                note(tx, &mut pins, key, row, Seen { image_digest, ..Seen::from(seen) })?;
+                note(cx, tx, &mut pins, key, row, Seen { image_digest, ..Seen::from(seen) })?;
             }
             (Life::Live, None) | (_, Some(_)) => {}
             (Life::Leaving { told: was_told, .. }, None) => {
@@ -69,6 +69,7 @@ fn is_healthy_at_start(view: &View, row: &InstanceRow, seen: &Seen) -> Result<bo
 }
 
 fn note(
+    cx: &Context,
     tx: &mut Tx,
     pins: &mut digest::Pins,
     key: String,
@@ -106,6 +107,7 @@ fn note(
     if before.phase == row.seen.phase {
         return Ok(());
     }
+    crate::directory::reported(cx, tx, &row)?;
     match row.seen.phase {
         InstancePhase::Healthy => publish(tx, "instance.healthy", &row),
         InstancePhase::Unhealthy => publish(tx, "instance.unhealthy", &row),

@@ -159,7 +159,12 @@ pub fn workload_with(
     rows: &[InstanceRow],
     revision: u64,
 ) -> Result<WorkloadRecord> {
-    let status = status::of(&**cx.ports.capacity.get()?, view, row, rollout, rows)?;
+    let mut status = status::of(&**cx.ports.capacity.get()?, view, row, rollout, rows)?;
+    status.unresolved = crate::directory::unresolved(cx, view, &row.spec)?;
+    if let Some(first) = status.unresolved.first() {
+        let separator = if status.message.is_empty() { "" } else { "; " };
+        status.message.extend([separator, first]);
+    }
     Ok(WorkloadRecord {
         id: row.id.clone(),
         name: row.spec.name.clone(),

@@ -58,6 +58,9 @@ pub struct WorkloadStatus {
     /// The latest rollout. Absent if the current instances came from none, as after the first deployment.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutStatus>,
+    /// Why requirements have no provider, or keep their last good one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unresolved: Vec<String>,
 }
 
 fn count(number: usize) -> u32 {
@@ -144,6 +147,7 @@ pub fn of(
         message,
         misfits: waiting,
         rollout,
+        unresolved: Vec::new(),
     })
 }
 

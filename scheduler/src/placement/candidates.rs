@@ -40,13 +40,16 @@ pub fn misfit(machine: &Machine, class: &Class) -> Option<String> {
         let word = if missing.len() == 1 { "label" } else { "labels" };
         return Some(format!("lacks {word} {}", missing.join(", ")));
     }
-    if !machine.drivers.contains(&class.driver) {
+    // After a plus sign comes what the agent must support besides the driver.
+    let (driver, plans) = class.driver.split_once('+').unwrap_or((&class.driver, ""));
+    let has = |name: &str| machine.drivers.iter().any(|offered| offered == name);
+    if !has(driver) {
         let has_engine = machine.drivers.iter().any(|driver| driver == "docker");
-        return Some(match class.driver.split('.').next() {
+        return Some(match driver.split('.').next() {
             Some("docker") if !has_engine => {
                 "lacks driver docker: its agent reaches no Docker or Podman engine".to_owned()
             }
-            Some(base) if class.driver.ends_with(".v2") => {
+            Some(base) if driver.ends_with(".v2") => {
                 match machine.drivers.iter().any(|driver| driver == base) {
                     true => {
                         "needs a newer agent for mounts, file options or health options".to_owned()
@@ -54,8 +57,9 @@ pub fn misfit(machine: &Machine, class: &Class) -> Option<String> {
                     false => format!("lacks driver {base}"),
                 }
             }
-            _ => format!("lacks driver {}", class.driver),
+            _ => format!("lacks driver {driver}"),
         });
     }
-    None
+    (!plans.is_empty() && !has(plans))
+        .then(|| "needs a newer agent for `requires` or `receives`".to_owned())
 }

@@ -112,6 +112,29 @@ fn workloads(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
     all.insert("volumes.remove", of("volume", &["ledger-1.data"], &json!({"force": true})));
 }
 
+fn services(all: &mut BTreeMap<&'static str, Vec<Case>>) {
+    all.insert("services.list", list(Expect::Own, []));
+    all.insert("services.prometheus", list(Expect::Own, []));
+    all.insert("services.get", of("service", &["ledger"], &json!({})));
+    let (node, bundle) = (json!({"node": "vault-1"}), json!({"bundle": "base"}));
+    for (name, input) in [
+        ("bundles.list", json!({})),
+        ("bundles.get", bundle.clone()),
+        ("bundles.apply", json!({"name": "base"})),
+        ("bundles.remove", bundle),
+        ("bundles.assign", json!({"bundle": "base", "all": true})),
+        ("bundles.unassign", json!({"bundle": "base", "all": true})),
+        ("pins.list", json!({})),
+        ("pins.set", json!({"node": "vault-1", "provision": "db", "from": "shared-1"})),
+        ("pins.remove", json!({"node": "vault-1", "provision": "db"})),
+        ("plans.get", node.clone()),
+        ("plans.dependents", node),
+        ("plans.preview", json!({"node": "vault-1", "bundle": {"name": "base"}})),
+    ] {
+        all.insert(name, refused([input]));
+    }
+}
+
 fn nodes(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
     let names = ["vault-1", victim.node.as_str(), "shared-1"];
     for name in ["nodes.get", "nodes.history", "nodes.cordon", "nodes.uncordon"] {
@@ -313,6 +336,7 @@ pub fn fixtures(victim: &Things) -> BTreeMap<&'static str, Vec<Case>> {
     let mut all = BTreeMap::new();
     workloads(victim, &mut all);
     nodes(victim, &mut all);
+    services(&mut all);
     commands(victim, &mut all);
     cluster(&mut all);
     access(&mut all);

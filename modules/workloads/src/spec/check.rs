@@ -18,7 +18,7 @@ const LABELS_MAX: usize = 64;
 const LABEL_BYTES_MAX: usize = 253;
 const NODES_MAX: usize = 256;
 
-const SIGNALS: [&str; 8] =
+pub(super) const SIGNALS: [&str; 8] =
     ["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGUSR1", "SIGUSR2", "SIGKILL", "SIGWINCH"];
 
 fn later(problems: &mut Problems, at: &str, fields: &[(&str, &Option<Later>)]) {
@@ -27,7 +27,7 @@ fn later(problems: &mut Problems, at: &str, fields: &[(&str, &Option<Later>)]) {
     }
 }
 
-fn name(problems: &mut Problems, at: String, value: &str) {
+pub(super) fn name(problems: &mut Problems, at: String, value: &str) {
     if !is_name(value) {
         problems.add(at, format!("must be {NAME_RULE}"));
     }
@@ -90,16 +90,13 @@ impl Check for Spec {
         self.update.check(&format!("{at}/update"), problems);
         self.check_stop(at, problems);
         self.check_options(at, problems);
+        self.check_relations(at, problems);
         labels(problems, &format!("{at}/labels"), &self.labels);
         if self.priority != 0 {
             problems.add(format!("{at}/priority"), "a priority other than 0 is not supported yet");
         }
-        let fields = [
-            ("disconnect", &self.disconnect),
-            ("disruptionBudget", &self.disruption_budget),
-            ("contributes", &self.contributes),
-            ("requires", &self.requires),
-        ];
+        let fields =
+            [("disconnect", &self.disconnect), ("disruptionBudget", &self.disruption_budget)];
         later(problems, at, &fields);
     }
 }

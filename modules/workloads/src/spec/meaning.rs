@@ -48,6 +48,9 @@ impl Spec {
             update: Update::default(),
             shutdown_delay: None,
             priority: 0,
+            provides: Vec::new(),
+            contributes: Default::default(),
+            discovery: Default::default(),
             ..self.canonical()
         }
     }
@@ -56,6 +59,7 @@ impl Spec {
     fn canonical(&self) -> Self {
         let mut spec = self.clone();
         spec.workload = None;
+        spec.sort_relations();
         if spec.task.image.is_none() {
             spec.task.command.append(&mut spec.task.args);
         }

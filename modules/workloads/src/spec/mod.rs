@@ -9,6 +9,7 @@ mod files;
 mod meaning;
 mod mounts;
 mod options;
+mod relations;
 mod span;
 
 use std::collections::BTreeMap;
@@ -27,6 +28,7 @@ pub use container::ContainerSpec;
 pub(crate) use container::{DOCKER, PULL_SECRET};
 pub use files::{FileEntry, FileValue};
 pub use mounts::MountSpec;
+pub use relations::{DiscoverySpec, Reload, Requirement, RequirementValue};
 pub use span::Span;
 
 /// Instances that one workload may have.
@@ -125,12 +127,24 @@ pub struct Spec {
     /// Not supported yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disruption_budget: Option<Later>,
-    /// Not supported yet.
+    /// Names under which other workloads can require it, besides its own.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub provides: Vec<String>,
+    /// The services that it uses. It starts even if they have no provider yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub requires: Vec<RequirementValue>,
+    /// Values for the providers of these names, which get them with its endpoints. Each name is also required.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub contributes: BTreeMap<String, BTreeMap<String, Value>>,
+    /// The path of a JSON file with the contributions to each of these names. Each name is also provided.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub receives: BTreeMap<String, String>,
+    /// How an instance learns that a file of `requires` or `receives` has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub contributes: Option<Later>,
-    /// Not supported yet.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub requires: Option<Later>,
+    pub reload: Option<Reload>,
+    /// Which instances others can find.
+    #[serde(default, skip_serializing_if = "DiscoverySpec::is_default")]
+    pub discovery: DiscoverySpec,
 }
 
 /// The program that an instance runs, and its environment.

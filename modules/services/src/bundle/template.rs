@@ -1,0 +1,52 @@
+//! References in a bundle's texts, such as `${setting.hostname}`. A value that is put in is not expanded again.
+
+use palisade_units::template::{self, Part};
+use serde_json::Value;
+
+/// Bytes of one expanded text.
+const BYTES_MAX: usize = 128 * 1024;
+
+/// Finds the value of a reference, or says why it has none.
+pub type Lookup<'a> = dyn Fn(&str) -> Result<String, String> + 'a;
+
+/// Words joined by dots. No shell variable looks like that, so scripts need no escaping.
+fn is_reference(name: &str) -> bool {
+    let is_word = |word: &str| {
+        !word.is_empty()
+            && word.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
+    };
+    name.contains('.') && name.split('.').all(is_word)
+}
+
+pub fn expand(text: &str, lookup: &Lookup) -> Result<String, String> {
+    let mut expanded = String::with_capacity(text.len());
+    for part in template::parse(text)? {
+        match part {
+            Part::Text(text) => expanded.push_str(text),
+            Part::Variable(name) if is_reference(name) => expanded.push_str(&lookup(name)?),
+            Part::Variable(name) => expanded.extend(["${", name, "}"]),
+            Part::Secret(_) => {
+                return Err("a bundle cannot refer to secrets; write $${ for a literal ${".into());
+            }
+        }
+        if expanded.len() > BYTES_MAX {
+            return Err(format!("a text has more than {BYTES_MAX} bytes after expansion"));
+        }
+    }
+    Ok(expanded)
+}
+
+/// Expands the strings in a value. They stay strings, whatever they hold.
+pub fn expand_value(value: &Value, lookup: &Lookup) -> Result<Value, String> {
+    Ok(match value {
+        Value::String(text) => expand(text, lookup)?.into(),
+        Value::Array(items) => {
+            items.iter().map(|item| expand_value(item, lookup)).collect::<Result<_, _>>()?
+        }
+        Value::Object(fields) => {
+            let field = |(key, item): (&String, _)| Ok((key.clone(), expand_value(item, lookup)?));
+            Value::Object(fields.iter().map(field).collect::<Result<_, String>>()?)
+        }
+        other => other.clone(),
+    })
+}

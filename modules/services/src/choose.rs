@@ -1,0 +1,65 @@
+//! Chooses the provider of a mesh requirement. Pure: the order of the candidates does not matter.
+
+use crate::{
+    records::{Pin, Provider},
+    some_of,
+};
+
+/// A requirement on one node.
+pub struct Question<'a> {
+    pub tenant: &'a str,
+    pub node: &'a str,
+    pub provision: &'a str,
+    pub pin: Option<&'a Pin>,
+    /// The names of the workloads that have an instance on the pin's node.
+    pub at_pin: &'a [String],
+    /// The bundles that would provide it if they were assigned.
+    pub assignable: &'a [String],
+}
+
+impl Question<'_> {
+    fn admits(&self, provider: &Provider) -> bool {
+        let Some(pin) = self.pin else { return true };
+        match (&pin.from_node, &provider.node) {
+            (Some(pinned), Some(node)) => pinned == node,
+            (Some(_), None) => self.at_pin.contains(&provider.name),
+            (None, Some(_)) => false,
+            (None, None) => pin.from.strip_prefix("workload/") == Some(&provider.name),
+        }
+    }
+
+    /// `SVC-1`: the only candidate, or a refusal that says how to fix it.
+    pub fn choose(&self, candidates: &[Provider]) -> Result<Provider, String> {
+        let Self { node, provision, .. } = self;
+        let mut admitted: Vec<&Provider> = candidates.iter().filter(|p| self.admits(p)).collect();
+        admitted.sort();
+        match (admitted.as_slice(), self.pin) {
+            ([only], _) => Ok((*only).clone()),
+            ([], Some(pin)) => Err(format!(
+                "{provision} is pinned to {}, which does not provide it; run `palisade pin {node} {provision} FROM` \
+                 or `palisade unpin {node} {provision}`",
+                pin.from
+            )),
+            ([], None) => Err(match self.assignable.iter().min() {
+                Some(bundle) => format!(
+                    "nothing provides {provision}; run `palisade bundle assign {bundle} --node NODE`"
+                ),
+                None => format!(
+                    "nothing provides {provision}; apply a workload with this name, or with `provides: [{provision}]`"
+                ),
+            }),
+            ([first, ..], _) => {
+                let names: Vec<String> = admitted.iter().map(ToString::to_string).collect();
+                let fix = match (self.tenant, &first.node) {
+                    ("", Some(_)) => {
+                        format!("`palisade pin {node} {provision} {}`", first.node_name)
+                    }
+                    ("", None) => format!("`palisade pin {node} {provision} {first}`"),
+                    _ => format!("`requires: [{{name: {provision}, from: {}}}]`", first.name),
+                };
+                let (count, names) = (names.len(), some_of(&names, ", "));
+                Err(format!("{provision} has {count} providers ({names}); choose one, as in {fix}"))
+            }
+        }
+    }
+}

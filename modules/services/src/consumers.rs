@@ -1,0 +1,148 @@
+//! Resolves the relations of the workloads on one node.
+
+use std::collections::BTreeMap;
+
+use palisade_contract::Result;
+use palisade_plan::{Consumer, Link, Plan};
+use palisade_workloads::{
+    directory::Resident,
+    spec::{Requirement, Spec},
+};
+
+use crate::{
+    documents,
+    reader::Reader,
+    records::{BINDINGS, Binding, Provider, scoped},
+};
+
+/// The workloads' share of a node's plan, and how it came about.
+#[derive(Default)]
+pub struct Consumers {
+    pub plan: Plan,
+    pub bindings: BTreeMap<String, Binding>,
+    /// The rows without a node, which remember each workload's sole provider.
+    pub defaults: BTreeMap<String, Binding>,
+}
+
+pub fn resolve(reader: &mut Reader, residents: &[Resident]) -> Result<Consumers> {
+    let mut all = Consumers::default();
+    for resident in residents.iter().filter(|one| one.spec.is_related()) {
+        let (spec, own) = (&resident.spec, Provider::workload(&resident.spec.name));
+        let own_key = all.add_service(reader, &spec.tenant, &spec.name, &own)?;
+        if !spec.has_relations() {
+            continue;
+        }
+        let mut consumer = Consumer { tenant: spec.tenant.clone(), ..Consumer::default() };
+        consumer.links.insert(spec.name.clone(), Link { service: own_key, local: false });
+        for requirement in spec.requirements() {
+            all.link(reader, spec, &requirement, &mut consumer)?;
+        }
+        for (provision, path) in &spec.receives {
+            let received = reader.contributions(&spec.tenant, provision, &own)?;
+            consumer.files.files.insert(path.clone(), documents::contributions(received));
+        }
+        if let Some(reload) = &spec.reload {
+            consumer.files.reload_command.clone_from(&reload.command);
+            consumer.files.reload_signal.clone_from(&reload.signal);
+        }
+        all.plan.instances.extend(resident.instances.iter().map(|id| (id.key(), consumer.clone())));
+    }
+    Ok(all)
+}
+
+impl Consumers {
+    /// Adds a provider to the plan, and returns its key there.
+    fn add_service(
+        &mut self,
+        reader: &mut Reader,
+        tenant: &str,
+        provision: &str,
+        provider: &Provider,
+    ) -> Result<String> {
+        let key = match provider.node {
+            // No workload can have this name.
+            Some(_) => format!("{provision}@{}.", provider.node_name),
+            None => format!("{}.{tenant}", provider.name),
+        };
+        if let Some(service) = reader.endpoints(tenant, provision, provider)? {
+            self.plan.services.insert(key.clone(), service);
+        }
+        Ok(key)
+    }
+
+    fn link(
+        &mut self,
+        reader: &mut Reader,
+        spec: &Spec,
+        requirement: &Requirement,
+        consumer: &mut Consumer,
+    ) -> Result<()> {
+        let name = &requirement.name;
+        let binding = self.bind(reader, spec, requirement)?;
+        let service = match &binding.provider {
+            Some(provider) => self.add_service(reader, &spec.tenant, name, provider)?,
+            None => String::new(),
+        };
+        if let Some(path) = &requirement.file {
+            let endpoints = self.plan.services.get(&service).map(|one| one.endpoints.as_slice());
+            let file = documents::endpoints(name, endpoints.unwrap_or_default());
+            consumer.files.files.insert(path.clone(), file);
+        }
+        consumer.links.insert(name.clone(), Link { service, local: requirement.local });
+        self.bindings.insert(binding.key(), binding);
+        Ok(())
+    }
+
+    fn bind(&mut self, reader: &mut Reader, spec: &Spec, wanted: &Requirement) -> Result<Binding> {
+        let (tenant, name) = (&spec.tenant, &wanted.name);
+        let mut default = Binding {
+            tenant: tenant.clone(),
+            consumer: format!("workload/{}", spec.name),
+            provision: name.clone(),
+            ..Binding::default()
+        };
+        let mut binding = Binding {
+            node: Some(reader.node.id.clone()),
+            node_name: reader.node.name.clone(),
+            contribution: spec.contributes.contains_key(name).then(Default::default),
+            ..default.clone()
+        };
+        if let Some(from) = &wanted.from {
+            reader.note(scoped(tenant, from));
+            binding.pinned = true;
+            match reader.service(tenant, from)?.filter(|row| row.provides.contains(name)) {
+                Some(_) => binding.provider = Some(Provider::workload(from)),
+                None => {
+                    binding.refusal = format!(
+                        "{name} is required from workload {from}, which does not provide it; \
+                         apply it with `provides: [{name}]`, or change `from`"
+                    );
+                }
+            }
+            return Ok(binding);
+        }
+        let choice = reader.choice(tenant, name)?;
+        binding.pinned = choice.pinned;
+        match choice.provider {
+            Ok(provider) => {
+                binding.provider = Some(provider.clone());
+                if !choice.pinned {
+                    default.provider = Some(provider);
+                    self.defaults.insert(default.key(), default);
+                }
+            }
+            // `SVC-1`
+            Err(refusal) => {
+                let stored = |row: &Binding| -> Result<Option<Provider>> {
+                    Ok(BINDINGS.get(reader.view, &row.key())?.and_then(|row| row.value.provider))
+                };
+                binding.provider = match stored(&binding)? {
+                    None if !choice.pinned => stored(&default)?,
+                    last => last,
+                };
+                binding.refusal = refusal;
+            }
+        }
+        Ok(binding)
+    }
+}

@@ -1,0 +1,54 @@
+//! What the workloads module calls.
+
+use std::collections::BTreeSet;
+
+use palisade_contract::{NodeId, Result};
+use palisade_state::{Tx, View};
+use palisade_workloads::directory::Discovery;
+
+use crate::{
+    NODES_KIND, publish,
+    records::{
+        ASSIGNMENTS, BINDINGS, DECLARATIONS, PINS, SERVICES, bindings_of, is_involved, scoped,
+    },
+    wake,
+};
+
+/// Refusals in one workload's status.
+const REFUSALS_MAX: usize = 8;
+
+pub struct Hooks;
+
+impl Discovery for Hooks {
+    fn workload_changed(&self, tx: &mut Tx, tenant: &str, name: &str, related: bool) -> Result<()> {
+        let (key, view) = (scoped(tenant, name), tx.view());
+        if related
+            || view.row(SERVICES.name(), key.as_bytes()).is_some()
+            || wake::has_interest(view, &key)
+        {
+            tx.enqueue(publish::KIND, &key)?;
+        }
+        Ok(())
+    }
+
+    fn node_changed(&self, tx: &mut Tx, node: &NodeId, related: bool) -> Result<()> {
+        let view = tx.view();
+        if related
+            || is_involved(view, node)
+            || view.count(ASSIGNMENTS.name()) + view.count(PINS.name()) > 0
+        {
+            tx.enqueue(NODES_KIND, node.as_str())?;
+        }
+        Ok(())
+    }
+
+    fn unresolved(&self, view: &View, tenant: &str, name: &str) -> Result<Vec<String>> {
+        let rows = BINDINGS.with_prefix(view, bindings_of(tenant, name).as_bytes())?;
+        let refusals: BTreeSet<String> = rows.into_iter().map(|row| row.1.value.refusal).collect();
+        Ok(refusals.into_iter().filter(|text| !text.is_empty()).take(REFUSALS_MAX).collect())
+    }
+
+    fn reserved_bytes(&self, view: &View, node: &NodeId) -> usize {
+        view.row(DECLARATIONS.name(), node.as_str().as_bytes()).map_or(0, |row| row.value().len())
+    }
+}

@@ -1,0 +1,39 @@
+//! The REST methods.
+
+mod bundles;
+mod pins;
+mod plans;
+mod services;
+
+use palisade_contract::{
+    Context, Error, Method, Resource, Result,
+    node::{Node, NodePhase},
+};
+use palisade_state::{Tx, View};
+use serde_json::Value;
+
+const READ: &str = "compute:bundles:read";
+const WRITE: &str = "compute:bundles:write";
+
+pub fn all() -> Vec<Method> {
+    [services::all(), bundles::all(), pins::all(), plans::all()].concat()
+}
+
+/// A resource of the cluster whose id is in this field of the input.
+fn cluster(kind: &'static str, field: &'static str) -> impl Fn(&Value) -> Resource + Copy {
+    move |input| Resource::cluster(kind, input[field].as_str().unwrap_or_default())
+}
+
+fn existing(found: Option<Node>, name: &str) -> Result<Node> {
+    let missing = || Error::not_found("node", name).hint("`palisade node ls` lists the nodes");
+    found.filter(|node| node.phase != NodePhase::Retired).ok_or_else(missing)
+}
+
+fn node(cx: &Context, view: &View, name: &str) -> Result<Node> {
+    existing(cx.ports.nodes.get()?.find(view, name)?, name)
+}
+
+/// A node that cannot be removed before the transaction commits.
+fn node_in(cx: &Context, tx: &mut Tx, name: &str) -> Result<Node> {
+    existing(cx.ports.nodes.get()?.find_in(tx, name)?, name)
+}

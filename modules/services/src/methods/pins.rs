@@ -1,0 +1,135 @@
+//! `pins.set`, `pins.remove` and `pins.list`.
+
+use palisade_contract::{
+    Check, Code, Error, Method, MethodContext, Nothing, Problems, Result, Verb, Watched,
+    id::{NAME_RULE, is_name},
+    method::Records,
+};
+use palisade_state::{Tx, View};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{READ, WRITE, cluster, node_in};
+use crate::{
+    reader::Reader,
+    records::{PINS, Pin, scoped},
+    wake,
+};
+
+/// A node's choice among the providers of a name.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct PinRecord {
+    /// `<node id>/<provision>`.
+    id: String,
+    /// The name of the consumers' node.
+    node: String,
+    /// What they require.
+    provision: String,
+    /// The name of the provider's node, or `workload/<name>`.
+    from: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct SetPin {
+    /// The consumers' node.
+    node: String,
+    /// What they require.
+    provision: String,
+    /// The provider's node, or `workload/<name>`.
+    from: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct OnePin {
+    /// The consumers' node.
+    node: String,
+    /// What they require.
+    provision: String,
+}
+
+impl Check for SetPin {
+    fn check(&self, at: &str, problems: &mut Problems) {
+        if !is_name(&self.provision) {
+            problems.add(format!("{at}/provision"), format!("must be {NAME_RULE}"));
+        }
+    }
+}
+
+impl Check for OnePin {}
+
+pub fn all() -> Vec<Method> {
+    vec![
+        Method::listing("pins", "list", READ, list)
+            .summary("Lists pins.")
+            .rest(Verb::Get, "/pins")
+            .watched(Watched::Records)
+            .on(cluster("pin", "node")),
+        Method::mutation("pins", "set", WRITE, set)
+            .summary("Chooses the provider that a node's consumers use.")
+            .rest(Verb::Put, "/pins/{node}/{provision}")
+            .on(cluster("pin", "node")),
+        Method::mutation("pins", "remove", WRITE, remove)
+            .summary("Removes a pin.")
+            .rest(Verb::Delete, "/pins/{node}/{provision}")
+            .on(cluster("pin", "node")),
+    ]
+}
+
+fn record(id: String, Pin { node_name, provision, from, .. }: Pin) -> PinRecord {
+    PinRecord { id, node: node_name, provision, from }
+}
+
+fn list<'a>(
+    _: &'a MethodContext,
+    view: &'a View,
+    _: Nothing,
+    after: &str,
+) -> Result<Records<'a, PinRecord>> {
+    Ok(Box::new(
+        PINS.behind(view, after).map(|row| Ok(row.map(|(id, pin)| record(id, pin.value))?)),
+    ))
+}
+
+fn changed(tx: &mut Tx, kind: &str, id: String, pin: Pin) -> Result<PinRecord> {
+    wake::node(tx, &pin.node)?;
+    let record = record(id, pin);
+    tx.publish(kind, "", format!("pin/{}", record.id), &json!(record));
+    Ok(record)
+}
+
+fn set(cx: &MethodContext, tx: &mut Tx, input: SetPin) -> Result<PinRecord> {
+    let (node, provision) = (node_in(&cx.context, tx, &input.node)?, input.provision);
+    let (from, from_node) = match input.from.starts_with("workload/") {
+        true => (input.from, None),
+        false => node_in(&cx.context, tx, &input.from).map(|from| (from.name, Some(from.id)))?,
+    };
+    let id = scoped(node.id.as_str(), &provision);
+    let pin =
+        Pin { node: node.id.clone(), node_name: node.name.clone(), provision, from, from_node };
+    let reader = Reader::new(&cx.context, tx.view(), &node);
+    if reader.choose("", &pin.provision, Some(&pin))?.is_err() {
+        let Pin { from, provision, .. } = &pin;
+        let detail = format!("{from} does not provide {provision}, or has several providers of it");
+        let hint = match reader.choose("", provision, None)? {
+            Ok(only) => format!("its only provider is {only}"),
+            Err(refusal) => refusal,
+        };
+        return Err(Error::new(Code::InvalidState, detail).hint(hint));
+    }
+    tx.put(&PINS, &id, &pin)?;
+    changed(tx, "pin.set", id, pin)
+}
+
+fn remove(cx: &MethodContext, tx: &mut Tx, input: OnePin) -> Result<PinRecord> {
+    let id = scoped(node_in(&cx.context, tx, &input.node)?.id.as_str(), &input.provision);
+    let pin = tx.get(&PINS, &id)?.ok_or_else(|| {
+        Error::not_found("pin", &scoped(&input.node, &input.provision))
+            .hint("`palisade service pins` lists the pins")
+    })?;
+    tx.delete(&PINS, &id)?;
+    changed(tx, "pin.removed", id, pin)
+}

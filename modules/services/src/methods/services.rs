@@ -1,0 +1,173 @@
+//! `services.list`, `services.get` and `services.prometheus`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::Ipv6Addr,
+};
+
+use palisade_contract::{
+    Check, Error, Method, MethodContext, Resource, Result, Verb, Watched, method::Records,
+};
+use palisade_state::{Versioned, View};
+use palisade_workloads::directory::Directory;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::{
+    publish,
+    records::{Listed, SERVICES, ServiceRow, scoped},
+};
+
+/// A workload's ports, and the instances that serve them.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct ServiceRecord {
+    /// `<tenant>/<name>`.
+    id: String,
+    /// The workload's name.
+    name: String,
+    /// Its tenant; empty for the cluster's own.
+    tenant: String,
+    /// The names under which it can be required.
+    provides: BTreeSet<String>,
+    /// Its ports, each with its `containerPort` or fixed `port` if it has one.
+    ports: BTreeMap<String, Option<u16>>,
+    /// How many instances are listed.
+    listed: usize,
+    /// The first 1,000 of them.
+    endpoints: Vec<Listed>,
+    /// The revision of its record.
+    revision: u64,
+}
+
+/// A group of targets in Prometheus HTTP service discovery.
+#[derive(Serialize, JsonSchema)]
+struct TargetGroup {
+    /// `host:port`.
+    targets: Vec<String>,
+    /// Labels that begin with `__meta_palisade_`.
+    labels: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct ListServices {
+    /// Only services of this tenant.
+    #[serde(default)]
+    tenant: Option<String>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct OneService {
+    /// The workload's name.
+    service: String,
+    /// Its tenant. Default: the caller's, or the cluster.
+    #[serde(default)]
+    tenant: Option<String>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct ListTargets {
+    /// Only services of this tenant.
+    #[serde(default)]
+    tenant: Option<String>,
+    /// Only this service.
+    #[serde(default)]
+    service: Option<String>,
+    /// Only ports of this name, such as `metrics`.
+    #[serde(default)]
+    port: Option<String>,
+}
+
+impl Check for ListServices {}
+impl Check for OneService {}
+impl Check for ListTargets {}
+
+pub fn all() -> Vec<Method> {
+    const READ: &str = "compute:services:read";
+    let on = |input: &Value| {
+        let text = |field: &str| input[field].as_str().unwrap_or_default();
+        Resource::of_tenant("service", text("service"), text("tenant"))
+    };
+    vec![
+        Method::listing("services", "list", READ, list)
+            .summary("Lists services.")
+            .rest(Verb::Get, "/services")
+            .watched(Watched::Records)
+            .on(on),
+        Method::query("services", "get", READ, get)
+            .summary("Shows a service and its endpoints.")
+            .rest(Verb::Get, "/services/{service}")
+            .on(on),
+        Method::query("services", "prometheus", READ, prometheus)
+            .summary("Lists endpoints in the format of Prometheus HTTP service discovery.")
+            .rest(Verb::Get, "/discovery/prometheus")
+            .on(on),
+    ]
+}
+
+fn record(id: String, Versioned { value: row, stamp }: Versioned<ServiceRow>) -> ServiceRecord {
+    let ports = row.ports.into_iter().map(|(name, n)| (name, (n > 0).then_some(n))).collect();
+    let ServiceRow { name, tenant, provides, listed, endpoints, .. } = row;
+    let revision = stamp.modified_rev;
+    ServiceRecord { id, name, tenant, provides, ports, listed, endpoints, revision }
+}
+
+fn list<'a>(
+    _: &'a MethodContext,
+    view: &'a View,
+    input: ListServices,
+    after: &str,
+) -> Result<Records<'a, ServiceRecord>> {
+    let wanted = move |row: &ServiceRow| input.tenant.as_ref().is_none_or(|t| *t == row.tenant);
+    Ok(Box::new(SERVICES.behind(view, after).filter_map(move |row| match row {
+        Ok((id, row)) => wanted(&row.value).then(|| Ok(record(id, row))),
+        Err(corrupt) => Some(Err(corrupt.into())),
+    })))
+}
+
+fn get(_: &MethodContext, view: &View, input: OneService) -> Result<ServiceRecord> {
+    let id = scoped(&input.tenant.unwrap_or_default(), &input.service);
+    let row = SERVICES.get(view, &id)?.ok_or_else(|| {
+        Error::not_found("service", &input.service)
+            .hint("`palisade service ls` lists the services and their tenants")
+    })?;
+    Ok(record(id, row))
+}
+
+fn prometheus(cx: &MethodContext, view: &View, input: ListTargets) -> Result<Vec<TargetGroup>> {
+    let is_wanted = |filter: &Option<String>, text: &str| filter.as_ref().is_none_or(|f| f == text);
+    let prefix = input.tenant.as_ref().map(|tenant| scoped(tenant, "")).unwrap_or_default();
+    let (directory, mut groups) = (cx.context.service::<dyn Directory>()?, Vec::new());
+    for (_, row) in SERVICES.with_prefix(view, prefix.as_bytes())? {
+        let ServiceRow { tenant, name, mut endpoints, listed, .. } = row.value;
+        if !is_wanted(&input.service, &name) {
+            continue;
+        }
+        if listed > endpoints.len()
+            && let Some(workload) = directory.workload(view, &tenant, &name)?
+        {
+            endpoints = publish::endpoints(&cx.context, view, &workload)?;
+        }
+        for Listed { instance, address, ports, node } in endpoints {
+            let is_v6 = address.parse::<Ipv6Addr>().is_ok();
+            let host = if is_v6 { format!("[{address}]") } else { address };
+            for (port, number) in ports.iter().filter(|(port, _)| is_wanted(&input.port, port)) {
+                let labels = [
+                    ("tenant", tenant.as_str()),
+                    ("service", &name),
+                    ("instance", &instance),
+                    ("node", node.as_str()),
+                    ("port", port),
+                ];
+                let labels = labels.map(|(k, v)| (format!("__meta_palisade_{k}"), v.to_owned()));
+                let targets = vec![format!("{host}:{number}")];
+                groups.push(TargetGroup { targets, labels: labels.into() });
+            }
+        }
+    }
+    Ok(groups)
+}

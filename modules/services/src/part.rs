@@ -1,0 +1,83 @@
+//! This module's part of a node's spec: the plan, and the instances of bundles.
+//!
+//! # Invariants
+//! - `SVC-4` The part fits into the node's record beside the workloads' instances. Services are listed with fewer
+//!   endpoints first, and then entries are left out, the newest instances first.
+
+use palisade_contract::{Context, Error, Result, node::Node, node_spec::NodeSpecPart};
+use palisade_plan::{CAPABILITY, KEY, Plan};
+use palisade_state::{View, limits::VALUE_BYTES_MAX};
+use palisade_workloads::directory::Directory;
+
+use crate::{
+    consumers, credentials,
+    reader::Reader,
+    records::{DECLARATIONS, Declaration, is_involved},
+    size,
+};
+
+/// What the workloads' part and this one may take together.
+const RECORD_BYTES_MAX: usize = VALUE_BYTES_MAX - 4096;
+
+/// A part of this size fits beside any workloads.
+const SMALL_BYTES: usize = 8 * 1024;
+
+/// The limits on a service's endpoints that are tried in turn.
+const ENDPOINT_LIMITS: [usize; 5] = [256, 64, 16, 4, 1];
+
+pub fn follows_plans(node: &Node) -> bool {
+    node.facts.drivers.iter().any(|driver| driver == CAPABILITY)
+}
+
+/// The part, and whether its plan had to be shortened.
+pub fn of(cx: &Context, view: &View, node: &Node) -> Result<(NodeSpecPart, bool)> {
+    let mut part = NodeSpecPart::default();
+    credentials::add_commands(cx, view, &node.id, &mut part)?;
+    if !follows_plans(node) || !is_involved(view, &node.id) {
+        return Ok((part, false));
+    }
+    let declared = DECLARATIONS.get(view, &node.id.key())?.map(|row| row.value);
+    let Declaration { bundles, instances } = declared.unwrap_or_default();
+    for instance in instances {
+        let spec = credentials::deliver(cx, view, instance)?;
+        part.instances.extend(spec.map(|spec| (spec.id.clone(), spec)));
+    }
+    let directory = cx.service::<dyn Directory>()?;
+    let residents = directory.on_node(view, &node.id)?;
+    let mut reader = Reader::new(cx, view, node);
+    let mut plan = Plan { bundles, ..consumers::resolve(&mut reader, &residents)?.plan };
+    let (others, mut is_shortened) = (size(&part)?, false);
+    if others + size(&plan)? > SMALL_BYTES {
+        let taken = others + directory.spec_bytes(cx, view, &node.id)?;
+        let budget = RECORD_BYTES_MAX.saturating_sub(taken);
+        for limit in ENDPOINT_LIMITS {
+            if size(&plan)? <= budget {
+                break;
+            }
+            (reader.endpoints_max, is_shortened) = (limit, true);
+            let shorter = consumers::resolve(&mut reader, &residents)?.plan;
+            plan = Plan { bundles: plan.bundles, ..shorter };
+        }
+        leave_out(&mut plan, budget)?;
+    }
+    if plan != Plan::default() {
+        let plan = serde_json::to_value(plan).map_err(Error::internal)?;
+        part.host_config.insert(KEY.to_owned(), plan);
+    }
+    Ok((part, is_shortened))
+}
+
+fn leave_out(plan: &mut Plan, budget: usize) -> Result<()> {
+    let mut bytes = size(plan)?;
+    while bytes > budget {
+        let freed = if let Some((key, entry)) = plan.instances.pop_last() {
+            key.len() + size(&entry)?
+        } else if let Some((key, entry)) = plan.services.pop_last() {
+            key.len() + size(&entry)?
+        } else {
+            break;
+        };
+        bytes = bytes.saturating_sub(freed);
+    }
+    Ok(())
+}
