@@ -3,6 +3,7 @@ name: redis
 provides: [database]
 task:
   command: [redis-server, --port, "${PORT}", --protected-mode, "no", --save, ""]
+  expand: true
 ports:
   - name: redis
 health: {tcp: {port: redis}, interval: 250ms}

@@ -29,5 +29,5 @@ ports:
   - name: http
 health: {tcp: {port: http}, interval: 250ms}
 # Gives the proxy time to drop an instance before it stops.
-shutdownDelay: 2s
+shutdownDelay: 3s
 update: {minHealthy: 0s}

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use tokio::{
     process::Command,
     sync::Notify,
-    time::{sleep, timeout},
+    time::{Instant, timeout},
 };
 
 use super::{
@@ -35,7 +35,8 @@ use crate::{
     edge::blocking,
 };
 
-/// A program gets this long to install its signal handler.
+/// The least time from a start or a reload to the next signal. A program needs it to install its handler, and some, such
+/// as HAProxy, ignore a signal while they reload.
 const SIGNAL_AFTER: Duration = Duration::from_secs(1);
 const RECORD: &str = "record.json";
 
@@ -149,7 +150,7 @@ impl Inner {
     }
 
     async fn work(self: Arc<Self>, target: Target, worker: Arc<Worker>) {
-        let mut pause = Duration::ZERO;
+        let (mut pause, mut backoff, mut reloaded) = (Duration::ZERO, Duration::ZERO, None);
         loop {
             if pause.is_zero() {
                 worker.wake.notified().await;
@@ -157,12 +158,17 @@ impl Inner {
                 let _ = timeout(pause, worker.wake.notified()).await;
             }
             let existed = target.exists(&lock(&self.view));
-            let problem = self.sync(&target, &worker).await.err();
-            pause = match problem {
-                Some(_) => (pause * 2).clamp(Duration::from_secs(1), CHECK_EVERY),
-                None => Duration::ZERO,
+            let outcome = self.sync(&target, &worker, &mut reloaded).await;
+            if let Ok(Some(wait)) = outcome {
+                pause = wait;
+                continue;
+            }
+            backoff = match outcome {
+                Err(_) => (backoff * 2).clamp(Duration::from_secs(1), CHECK_EVERY),
+                Ok(_) => Duration::ZERO,
             };
-            self.report(&format!("{target:?}"), problem);
+            pause = backoff;
+            self.report(&format!("{target:?}"), outcome.err());
             let mut workers = lock(&self.workers);
             if pause.is_zero() && !existed && !target.exists(&lock(&self.view)) {
                 workers.remove(&target);
@@ -171,7 +177,13 @@ impl Inner {
         }
     }
 
-    async fn sync(self: &Arc<Self>, target: &Target, worker: &Worker) -> Result<(), Problem> {
+    /// Writes the files and reloads their reader. If it is too early for a signal, returns how long to wait.
+    async fn sync(
+        self: &Arc<Self>,
+        target: &Target,
+        worker: &Worker,
+        reloaded: &mut Option<Instant>,
+    ) -> Result<Option<Duration>, Problem> {
         let writing = worker.writing.lock().await;
         let (job, exists) = {
             let view = lock(&self.view);
@@ -185,26 +197,32 @@ impl Inner {
         let driver = job.member.as_ref().and_then(|member| self.drivers.get(&member.driver));
         let instance = match (target, driver) {
             (Target::Bundle(_), _) => None,
-            (Target::Instance(_), _) if !exists => return self.discard(&job),
-            (Target::Instance(id), Some(driver)) if age(driver, id).await?.is_some() => {
-                Some((driver, id))
+            (Target::Instance(_), _) if !exists => return self.discard(&job).map(|()| None),
+            (Target::Instance(id), Some(driver)) if let Some(age) = age(driver, id).await? => {
+                Some((driver, id, age))
             }
             // Its next start writes the files.
-            (Target::Instance(_), _) => return Ok(()),
+            (Target::Instance(_), _) => return Ok(None),
         };
         let mut record = self.write(&job).await?;
         drop(writing);
         if record.owes_reload {
+            if let Some((_, _, age)) = instance.filter(|_| !job.files.reload_signal.is_empty()) {
+                let quiet = reloaded.map_or(age, |at| at.elapsed().min(age));
+                if quiet < SIGNAL_AFTER {
+                    return Ok(Some(SIGNAL_AFTER.saturating_sub(quiet)));
+                }
+            }
             let reload = async {
                 match instance {
-                    Some((driver, id)) => reload_instance(driver, id, &job.files).await,
+                    Some((driver, id, _)) => reload_instance(driver, id, &job.files).await,
                     None => run_on_host(&record.reload_command).await,
                 }
             };
             let limit = self.config.reload_timeout_seconds;
             let done = timeout(Duration::from_secs(limit), reload).await;
             match done.unwrap_or_else(|_| Err(format!("it was killed after {limit} s"))) {
-                Ok(()) => {}
+                Ok(()) => *reloaded = Some(Instant::now()),
                 // Its program may have left with it, and nobody could end the condition.
                 Err(why) if !exists => tracing::warn!(?target, why, "the last reload failed"),
                 Err(why) => {
@@ -216,7 +234,7 @@ impl Inner {
             let (this, job, _writing) = (self.clone(), job.clone(), worker.writing.lock().await);
             off_thread(move || this.store(&job, &record)).await?;
         }
-        if exists { Ok(()) } else { self.discard(&job) }
+        if exists { Ok(None) } else { self.discard(&job).map(|()| None) }
     }
 
     /// The directory that a container mounts.
@@ -392,11 +410,13 @@ async fn reload_instance(driver: &SharedDriver, id: &str, files: &Files) -> Resu
     }
     let signal = SignalName::parse(&files.reload_signal);
     let signal = signal.ok_or_else(|| format!("unknown signal `{}`", files.reload_signal))?;
-    let Some(age) = age(driver, id).await.map_err(|problem| problem.message)? else {
+    // A run that has started since the files were written has read them.
+    if age(driver, id)
+        .await
+        .map_err(|problem| problem.message)?
+        .is_none_or(|age| age < SIGNAL_AFTER)
+    {
         return Ok(());
-    };
-    if age < SIGNAL_AFTER {
-        sleep(SIGNAL_AFTER.saturating_sub(age)).await;
     }
     driver.signal(id, signal).await.map(drop).map_err(|problem| problem.message)
 }

@@ -71,7 +71,9 @@ impl Machines {
             let token = all.json(&format!("token create --out token-{number}"));
             network.enter();
             // No name outside the cluster is asked for, and none would leave the node.
-            let (pin, flags) = (text(&token, "/pins/0"), "--dns-upstream 127.0.0.1:9");
+            let root = all.home.path().join("host");
+            let flags = format!("--dns-upstream 127.0.0.1:9 --allow-file-root {}", root.display());
+            let pin = text(&token, "/pins/0");
             all.run(&format!(
                 "agent join --server {HUB}:7002 --pin {pin} --token-file token-{number} --data-dir n{number} \
                  --name n{number} {flags}"

@@ -105,11 +105,12 @@ impl Book {
                 breaches.push(breach("A2", format!("{} was mistaken for a clone", event.subject)));
             }
         }
-        let newest = newest(view, &[BOOKS, DEMANDS, INSTANCES]);
+        let newest = newest(view, &[BOOKS, DEMANDS, INSTANCES, super::relations::BINDINGS]);
         if newest != self.newest {
             self.newest = newest;
             breaches.extend(books(machines, view));
             breaches.extend(self.guarded.check(view));
+            breaches.extend(super::relations::check(view));
         }
         breaches
     }

@@ -180,7 +180,7 @@ impl Machine {
             boot_id: format!("{}-boot-{}", self.name, self.state().boot),
             threads: u32::try_from(self.cpu_milli / 1000).unwrap_or(1),
             memory_bytes: self.memory_bytes * 2,
-            drivers: vec!["process".to_owned()],
+            drivers: vec!["process".to_owned(), palisade_plan::CAPABILITY.to_owned()],
             port_first: 20_000,
             port_last: 20_100,
             address: format!("{}.sim", self.name),

@@ -13,6 +13,7 @@ mod machine;
 #[cfg(test)]
 mod order_tests;
 mod orders;
+mod relations;
 mod replica;
 mod rows;
 mod test_commands;

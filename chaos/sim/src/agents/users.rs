@@ -28,7 +28,7 @@ use super::{
         runtime::world_sleep,
         world::World,
     },
-    Fleet, STEADY, guarded, judge, test_commands,
+    Fleet, STEADY, guarded, judge, relations, test_commands,
 };
 
 const WORKLOADS: u64 = 5;
@@ -63,6 +63,7 @@ impl User {
     pub(crate) async fn run(mut self) {
         let mut nth = 0;
         let mut owes_bad_update = self.number == 1;
+        let mut owes_provider = self.number == 1;
         if self.number == 1 {
             self.found().await;
         }
@@ -75,6 +76,12 @@ impl User {
             {
                 owes_bad_update = false;
                 self.insist("workloads.apply", spec, "bad").await;
+            }
+            if owes_provider
+                && let Some(spec) = self.newest().as_ref().and_then(relations::second_provider)
+            {
+                owes_provider = false;
+                self.insist("workloads.apply", spec, "provider").await;
             }
             let Some((method, input)) = self.wish(nth) else { continue };
             let answer = self.insist(method, input, &format!("{nth}")).await;
@@ -115,6 +122,9 @@ impl User {
         }
         for (nth, spec) in guarded::first_specs().into_iter().enumerate() {
             self.insist("workloads.apply", spec, &format!("guarded-{nth}")).await;
+        }
+        for (nth, spec) in relations::first_specs().into_iter().enumerate() {
+            self.insist("workloads.apply", spec, &format!("related-{nth}")).await;
         }
     }
 
