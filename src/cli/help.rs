@@ -6,7 +6,10 @@ use clap::{Arg, Command};
 
 /// The top-level commands by task. A command that is not named here is listed under "Other commands".
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Run workloads", &["dev", "workload", "instance", "node", "top", "secret", "volume"]),
+    (
+        "Run workloads",
+        &["dev", "workload", "instance", "node", "top", "secret", "volume", "convert"],
+    ),
     ("Connect services and configure hosts", &["service", "bundle", "plan", "pin", "unpin"]),
     ("Inspect and troubleshoot", &["event", "history", "command", "doctor", "support"]),
     (
@@ -25,7 +28,8 @@ const GROUPS: [(&str, &[&str]); 7] = [
 pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ("dev", &["--detach"]),
     ("dev stop", &[""]),
-    ("workload apply", &["-f web.yaml", "-f specs/ --dry-run"]),
+    ("workload apply", &["-f web.yaml", "-f specs/ --dry-run", "-f compose.yaml"]),
+    ("convert", &["-f compose.yaml"]),
     ("service ls", &["--watch"]),
     ("service show", &["web"]),
     ("bundle apply", &["-f board.yaml"]),

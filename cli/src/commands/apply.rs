@@ -10,6 +10,7 @@ use palisade_contract::id::{NAME_RULE, is_name};
 use serde_json::{Value, json};
 
 use super::{
+    compose::Member,
     spec_file,
     wait::{Goal, Watch, wait},
     workload::{Workloads, workload},
@@ -23,7 +24,7 @@ use crate::{
 /// Flags of `workload apply`.
 #[derive(Debug, clap::Args)]
 pub struct Apply {
-    /// Spec file (YAML, JSON or TOML), directory of spec files, or - for standard input
+    /// Spec file (YAML, JSON or TOML), Compose file, directory of spec files, or - for standard input
     #[arg(short, long, required = true, value_name = "FILE|DIR|-")]
     file: PathBuf,
     /// Tenant for specs that do not name one
@@ -41,17 +42,30 @@ impl Apply {
     pub(super) async fn run(self, session: &Session) -> Outcome {
         let calls = calls(&self.file, self.tenant.as_deref())?;
         let client = session.client()?;
+        for (_, origin, call, compose) in &calls {
+            if let Some(member) = compose {
+                member.check_owner(&client, origin, call).await?;
+            }
+        }
         if calls.len() > 1 && !self.dry_run {
             // All are looked at before the first is applied: half of them would be worse than none.
-            for (_, origin, call) in &calls {
+            for (_, origin, call, _) in calls.iter().filter(|(.., compose)| compose.is_none()) {
                 let look = call.clone().dry_run(true).idempotency_key(edge::idempotency_key());
                 send(&client, origin, look).await?;
             }
         }
-        let mut answers = Vec::new();
+        let mut answers: Vec<(String, Value)> = Vec::new();
         let names: Vec<String> = calls.iter().map(|(name, ..)| name.clone()).collect();
-        for (name, origin, call) in calls {
-            let answer = send(&client, &origin, call.dry_run(self.dry_run)).await;
+        for (name, origin, call, compose) in calls {
+            let after = compose.map(|member| member.after).unwrap_or_default();
+            let answer = async {
+                if !after.is_empty() && !self.dry_run && !self.no_wait {
+                    let needed = answers.iter().filter(|(name, _)| after.contains(name));
+                    wait(&client, needed.map(watch).collect(), session).await?;
+                }
+                send(&client, &origin, call.dry_run(self.dry_run)).await
+            };
+            let answer = answer.await;
             // Each was looked at alone; together they may be over a quota.
             let answer = answer.map_err(|failure| match names.split_at(answers.len()) {
                 (done, left) if !done.is_empty() && !self.dry_run => failure.note(format!(
@@ -68,10 +82,6 @@ impl Apply {
             return print(session, answers.into_iter().map(|(_, body)| body).collect());
         }
         if !self.no_wait {
-            let watch = |(name, record): &(String, Value)| {
-                let watch = Watch::new(name, Goal::of(record)).of(record);
-                watch.of_version(number(record, "/version"))
-            };
             let watches = answers.iter().map(watch).collect();
             wait(&client, watches, session).await?;
         }
@@ -84,9 +94,16 @@ impl Apply {
     }
 }
 
+fn watch((name, record): &(String, Value)) -> Watch {
+    Watch::new(name, Goal::of(record)).of(record).of_version(number(record, "/version"))
+}
+
+/// A spec's name, where it is from, the call that applies it, and its place in a Compose file.
+type Prepared = (String, String, Call, Option<Member>);
+
 /// What applies each spec of a file, with its name and where it is from. Everything is read before anything is sent, so that
 /// a typing error sends nothing.
-pub(super) fn calls(file: &Path, tenant: Option<&str>) -> Outcome<Vec<(String, String, Call)>> {
+pub(super) fn calls(file: &Path, tenant: Option<&str>) -> Outcome<Vec<Prepared>> {
     let (mut calls, mut origins) = (Vec::new(), BTreeMap::new());
     for mut spec in spec_file::read(file)? {
         let Some(name) = text(&spec.value, "/name").map(str::to_owned) else {
@@ -108,7 +125,7 @@ pub(super) fn calls(file: &Path, tenant: Option<&str>) -> Outcome<Vec<(String, S
             return Err(Failure::usage(detail).hint("remove one of the specs, or rename it"));
         }
         let path = format!("{BASE}/workloads/{}", segment(&name));
-        calls.push((name, spec.origin, Call::put(path).json(spec.value)));
+        calls.push((name, spec.origin, Call::put(path).json(spec.value), spec.compose));
     }
     Ok(calls)
 }

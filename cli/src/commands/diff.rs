@@ -20,7 +20,7 @@ use crate::{
 /// Flags of `workload diff`.
 #[derive(Debug, clap::Args)]
 pub struct Diff {
-    /// Spec file (YAML, JSON or TOML), directory of spec files, or - for standard input
+    /// Spec file (YAML, JSON or TOML), Compose file, directory of spec files, or - for standard input
     #[arg(short, long, required = true, value_name = "FILE|DIR|-")]
     file: PathBuf,
     /// Tenant for specs that do not name one
@@ -36,13 +36,14 @@ impl Diff {
         let calls = calls(&self.file, self.tenant.as_deref())?;
         let client = session.client()?;
         let mut found = vec![];
-        for (name, origin, call) in calls {
+        for (name, origin, call, compose) in calls {
             let after = send(&client, &origin, call.dry_run(true)).await?.body;
             let before = match (text(&after, "/change"), text(&after, "/id")) {
                 (Some("created"), _) | (_, None) => Value::Null,
                 // By its id: another tenant's may have its name.
                 (_, Some(id)) => workload(&client, id, &Whose::default()).await?,
             };
+            compose.map_or(Ok(()), |member| member.check_replaces(&origin, &before))?;
             found.push(compared(&name, &before, &after));
         }
         let differs = |one: &&Value| text(one, "/change") != Some("unchanged");

@@ -9,6 +9,7 @@ mod chain;
 pub mod cluster;
 mod command;
 pub mod complete;
+mod compose;
 mod context;
 mod diff;
 mod doctor;
@@ -47,6 +48,8 @@ pub enum Command {
     /// Deploy, update and scale workloads
     #[command(visible_aliases = ["workloads", "wl"])]
     Workload(workload::Workload),
+    /// Print the workload specs of a Compose file
+    Convert(compose::Convert),
     /// Inspect instances, the running copies of workloads
     #[command(visible_alias = "instances")]
     Instance(instance::Instance),
@@ -111,6 +114,7 @@ impl Command {
         match self {
             Self::Node(node) => session.run(node.run(session)),
             Self::Workload(workload) => session.run(workload.run(session)),
+            Self::Convert(convert) => convert.run(session),
             Self::Instance(instance) => session.run(instance.run(session)),
             Self::Top(top) => session.run(top.run(session)),
             Self::Command(command) => session.run(command.run(session)),

@@ -7,6 +7,7 @@ use std::{
 
 use serde_json::Value;
 
+use super::compose;
 use crate::{
     document::{
         self, Document, Language,
@@ -33,6 +34,8 @@ pub const TEXT_FIELDS: [&str; 8] = [
 pub(super) struct Spec {
     pub value: Value,
     pub origin: String,
+    /// Set if it is a service of a Compose file.
+    pub compose: Option<compose::Member>,
 }
 
 /// Reads all specs that `path` means; `-` is standard input.
@@ -73,10 +76,11 @@ fn files(dir: &Path) -> Outcome<Vec<PathBuf>> {
 }
 
 fn read_file(path: &Path) -> Outcome<Vec<Spec>> {
-    parse(&text::origin(path), Language::of(path), &text::read(path)?)
+    parse(path, Language::of(path), &text::read(path)?)
 }
 
-fn parse(origin: &str, language: Option<Language>, text: &str) -> Outcome<Vec<Spec>> {
+fn parse(path: impl AsRef<Path>, language: Option<Language>, text: &str) -> Outcome<Vec<Spec>> {
+    let origin = &text::origin(path.as_ref());
     let is_blank = text.trim().is_empty();
     let values = if is_blank { vec![] } else { document::parse(origin, language, text)? };
     let (mut specs, are_several) = (Vec::new(), values.len() > 1);
@@ -88,7 +92,11 @@ fn parse(origin: &str, language: Option<Language>, text: &str) -> Outcome<Vec<Sp
             return Err(Failure::usage(format!("{origin} contains {kind} instead of a spec"))
                 .hint("a spec starts with `name: …`; see examples/hello.yaml"));
         }
-        specs.push(Spec { value: spec_of(&origin, document), origin });
+        if palisade_compose::is_compose(&document.value) {
+            specs.extend(compose::specs(path.as_ref(), &origin, document.written)?);
+            continue;
+        }
+        specs.push(Spec { value: spec_of(&origin, document), origin, compose: None });
     }
     if specs.is_empty() {
         return Err(Failure::usage(format!("{origin} is empty")).hint("see examples/hello.yaml"));

@@ -1,0 +1,219 @@
+//! A place in the document, which reports what is wrong with it under its own path.
+
+use std::{cell::RefCell, collections::BTreeSet, fmt::Display, ops::RangeInclusive};
+
+use palisade_units::duration;
+use serde_json::Value;
+
+use crate::Finding;
+
+const DURATION_MS_MAX: u64 = 30 * 24 * 60 * 60 * 1000;
+
+/// Keys, separated by spaces, and what to say about them.
+pub(crate) type Table = &'static [(&'static str, &'static str)];
+
+#[derive(Default)]
+pub(crate) struct Report {
+    refusals: RefCell<BTreeSet<Finding>>,
+    warnings: RefCell<BTreeSet<Finding>>,
+}
+
+impl Report {
+    pub fn refuse(&self, path: &str, message: impl Into<String>) {
+        let finding = Finding { path: path.to_owned(), message: message.into() };
+        self.refusals.borrow_mut().insert(finding);
+    }
+
+    pub fn warn(&self, path: &str, message: impl Into<String>) {
+        let finding = Finding { path: path.to_owned(), message: message.into() };
+        self.warnings.borrow_mut().insert(finding);
+    }
+
+    pub fn check(&self) -> Result<(), Vec<Finding>> {
+        let refusals = self.refusals.take();
+        if refusals.is_empty() { Ok(()) } else { Err(refusals.into_iter().collect()) }
+    }
+
+    pub fn warnings(&self) -> Vec<Finding> {
+        self.warnings.take().into_iter().collect()
+    }
+}
+
+/// A value that is absent is null. A value of the wrong kind is refused, and then reads as absent.
+#[derive(Clone)]
+pub(crate) struct Node<'a> {
+    pub value: &'a Value,
+    pub path: String,
+    report: &'a Report,
+}
+
+/// The path of a key below `path`.
+pub(crate) fn join(path: &str, key: &str) -> String {
+    let key: String = key.chars().take(100).collect();
+    if path.is_empty() { key } else { format!("{path}.{key}") }
+}
+
+impl<'a> Node<'a> {
+    pub fn root(value: &'a Value, report: &'a Report) -> Self {
+        Self { value, path: String::new(), report }
+    }
+
+    pub fn refuse(&self, message: impl Into<String>) {
+        self.report.refuse(&self.path, message);
+    }
+
+    pub fn warn(&self, message: impl Into<String>) {
+        self.report.warn(&self.path, message);
+    }
+
+    pub fn is_set(&self) -> bool {
+        !self.value.is_null()
+    }
+
+    pub fn has(&self, key: &str) -> bool {
+        self.value.get(key).is_some()
+    }
+
+    pub fn child(&self, key: &str) -> Self {
+        Self { value: &self.value[key], path: join(&self.path, key), report: self.report }
+    }
+
+    /// This node, or another that means the same if this one is absent.
+    pub fn or(self, other: Self) -> Self {
+        if self.is_set() && other.is_set() && self.value != other.value {
+            other.refuse(format!("differs from {}; remove one of them", self.path));
+        }
+        if self.is_set() { self } else { other }
+    }
+
+    fn wrong<T: Default>(&self, wanted: &str) -> T {
+        if self.is_set() {
+            self.refuse(format!("must be {wanted}"));
+        }
+        T::default()
+    }
+
+    pub fn entries(&self) -> Vec<(&'a str, Self)> {
+        let Value::Object(map) = self.value else { return self.wrong("a mapping") };
+        map.keys().map(|key| (key.as_str(), self.child(key))).collect()
+    }
+
+    pub fn items(&self) -> Vec<Self> {
+        let Value::Array(items) = self.value else { return self.wrong("a list") };
+        let item = |(position, value): (usize, &'a Value)| {
+            let item = Self { value, path: format!("{}[{position}]", self.path), ..*self };
+            if value.is_null() {
+                item.refuse("is empty; remove it, or put it in quotes");
+            }
+            Some(item).filter(Self::is_set)
+        };
+        items.iter().enumerate().filter_map(item).collect()
+    }
+
+    /// The items of a list of names, or the entries of a mapping from names to settings.
+    pub fn named(&self) -> Vec<(&'a str, Self)> {
+        if self.value.is_object() {
+            return self.entries();
+        }
+        let named = |item: Self| Some((item.text()?, Self { value: &Value::Null, ..item }));
+        self.items().into_iter().filter_map(named).collect()
+    }
+
+    /// A mapping, or a list of `KEY=VALUE`. A key may have no value.
+    pub fn pairs(&self) -> Vec<(&'a str, Option<&'a str>, Self)> {
+        let pair = |(key, node): (&'a str, Self)| match key.split_once('=') {
+            Some((key, value)) if self.value.is_array() => (key, Some(value), node),
+            _ => (key, node.text(), node),
+        };
+        self.named().into_iter().map(pair).collect()
+    }
+
+    pub fn text(&self) -> Option<&'a str> {
+        self.value.as_str().or_else(|| self.wrong("a single value, not a list or a mapping"))
+    }
+
+    pub fn required(&self) -> Option<&'a str> {
+        if !self.is_set() {
+            self.refuse("is required");
+        }
+        self.text()
+    }
+
+    pub fn texts(&self) -> Vec<&'a str> {
+        self.items().iter().filter_map(Self::text).collect()
+    }
+
+    pub fn parse<T, E: Display>(&self, parse: impl FnOnce(&'a str) -> Result<T, E>) -> Option<T> {
+        parse(self.text()?).map_err(|error| self.refuse(error.to_string())).ok()
+    }
+
+    pub fn flag(&self) -> Option<bool> {
+        self.parse(|text| flag(text).ok_or("must be true or false"))
+    }
+
+    pub fn number(&self, range: RangeInclusive<u64>) -> Option<u64> {
+        let wrong = || format!("must be a number from {} to {}", range.start(), range.end());
+        self.parse(|text| text.parse().ok().filter(|n| range.contains(n)).ok_or_else(wrong))
+    }
+
+    /// In milliseconds.
+    pub fn duration(&self) -> Option<u64> {
+        self.parse(|text| match if text == "0" { 0 } else { duration::parse(text)? } {
+            ms @ ..=DURATION_MS_MAX => Ok(ms),
+            _ => Err("must be at most 30 days".to_owned()),
+        })
+    }
+
+    /// What the text stands for. `choices` lists the texts that are supported.
+    pub fn choice<T: Copy>(&self, choices: &[(&str, T)]) -> Option<T> {
+        self.parse(|text| {
+            let found = choices.iter().find(|(name, _)| *name == text).map(|(_, value)| *value);
+            let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
+            found.ok_or_else(|| format!("this value is not supported; use {}", names.join(" or ")))
+        })
+    }
+
+    /// Reports each key of a mapping that is not in `converted`, a list separated by spaces.
+    pub fn keys(&self, converted: &str, ignored: Table, refused: Table) {
+        let lists = |keys: &str, key: &str| keys.split_whitespace().any(|one| one == key);
+        for (key, node) in self.entries() {
+            let find = |table: Table| table.iter().find(|(keys, _)| lists(keys, key));
+            if key.starts_with("x-") || lists(converted, key) {
+                continue;
+            }
+            if let Some((_, why)) = find(ignored) {
+                node.warn(format!("has no effect: {why}"));
+            } else if let Some((_, what)) = find(refused) {
+                if !node.is_off() {
+                    node.refuse(format!("is not supported; {what}"));
+                }
+            } else {
+                let tables = ignored.iter().chain(refused).map(|(keys, _)| *keys);
+                let known = tables.chain([converted]).flat_map(str::split_whitespace);
+                let near = known.filter(|one| one.len().abs_diff(key.len()) <= 2);
+                node.refuse(match near.map(|one| (strsim::osa_distance(one, key), one)).min() {
+                    Some((..=2, near)) => format!("is not a known key; did you mean {near}?"),
+                    _ => "is not a known key; remove it".to_owned(),
+                });
+            }
+        }
+    }
+
+    /// Whether it asks for nothing.
+    fn is_off(&self) -> bool {
+        match self.value {
+            Value::String(text) => text.is_empty() || flag(text) == Some(false),
+            Value::Array(items) => items.is_empty(),
+            Value::Object(map) => map.is_empty(),
+            other => other.is_null(),
+        }
+    }
+}
+
+fn flag(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "y" | "on" => Some(true),
+        "false" | "no" | "n" | "off" => Some(false),
+        _ => None,
+    }
+}

@@ -1,0 +1,324 @@
+use palisade_contract::{Problems, input::decode};
+use palisade_scheduler::placement::cpumem;
+use palisade_workloads::spec::Spec;
+
+use super::*;
+
+/// Files by path, and variables as `$NAME`.
+struct Fake<'a>(&'a [(&'a str, &'a str)]);
+
+impl Fake<'_> {
+    fn find(&self, key: &str) -> Option<String> {
+        self.0.iter().find(|one| one.0 == key).map(|one| one.1.to_owned())
+    }
+}
+
+impl Host for Fake<'_> {
+    fn directory_name(&self) -> String {
+        "My Shop".to_owned()
+    }
+
+    fn variable(&self, name: &str) -> Option<String> {
+        self.find(&format!("${name}"))
+    }
+
+    fn text(&self, path: &str) -> Result<Option<String>, String> {
+        Ok(self.find(path))
+    }
+
+    fn entry(&self, path: &str, _: usize) -> io::Result<Entry> {
+        if let Some(text) = self.find(path) {
+            return Ok(Entry::File { bytes: text.into(), is_executable: path.ends_with(".sh") });
+        }
+        let below = self.0.iter().filter_map(|one| one.0.strip_prefix(&format!("{path}/")));
+        let names: Vec<String> = below.map(str::to_owned).collect();
+        if names.is_empty() {
+            Err(io::ErrorKind::NotFound.into())
+        } else {
+            Ok(Entry::Directory(names))
+        }
+    }
+}
+
+fn stringify(value: &mut Value) {
+    match value {
+        Value::Bool(_) | Value::Number(_) => *value = value.to_string().into(),
+        Value::Array(items) => items.iter_mut().for_each(stringify),
+        Value::Object(map) => map.values_mut().for_each(stringify),
+        _ => {}
+    }
+}
+
+fn yaml(text: &str) -> Value {
+    serde_yaml_ng::from_str(text).unwrap()
+}
+
+/// Converts, and checks each spec as the server does.
+fn checked(mut document: Value, host: &[(&str, &str)]) -> Result<Project, Vec<Finding>> {
+    stringify(&mut document);
+    let project = convert(document, &Fake(host))?;
+    for workload in &project.workloads {
+        let (mut spec, mut problems) = (workload.spec.clone(), Problems::default());
+        spec["driver"] = json!("docker");
+        decode::<Spec>(&spec).unwrap_or_else(|error| panic!("{error:?} in {spec}"));
+        if let Some(resources) = spec.pointer("/resources/cpumem") {
+            cpumem::parse(resources, "", &mut problems);
+        }
+        problems.into_result().unwrap();
+    }
+    Ok(project)
+}
+
+fn service(keys: &str) -> Value {
+    yaml(&format!("services: {{a: {{image: app, {keys}}}}}\nvolumes: {{v: }}"))
+}
+
+fn spec(keys: &str, host: &[(&str, &str)]) -> Value {
+    checked(service(keys), host).unwrap().workloads.remove(0).spec
+}
+
+fn lines(findings: &[Finding]) -> String {
+    findings.iter().map(|one| format!("{}: {}\n", one.path, one.message)).collect()
+}
+
+const FILES: &[(&str, &str)] = &[
+    ("./site.conf", "root ${x};\r\n"),
+    ("./init/a.sh", "true"),
+    ("./init/b.sql", "select 1"),
+    ("web.env", "A=file\nB=file"),
+    (".env", "TAG=1.2"),
+];
+
+const SHOP: &str = r#"
+version: "3"
+services:
+  app:
+    image: registry.example.com/shop:${TAG}
+    entrypoint: /bin/shop --color
+    command: serve "two words" '' a\ b
+    env_file: [web.env, {path: none.env, required: false}]
+    environment: [B=own=1, TAG, EMPTY=]
+    ports: ["8080:80", {target: 443, published: "8443", protocol: tcp}, "7000-7001"]
+    volumes: ["./site.conf:/etc/site.conf:ro", {type: bind, source: /srv, target: /srv/, read_only: true}]
+    configs: [{source: motd, target: /etc/motd, mode: "0440"}]
+    depends_on: {db: {condition: service_healthy}}
+    user: 1000
+    working_dir: /app/
+    labels: [tier=web]
+    cap_add: [cap_net_admin]
+    stop_signal: quit
+    stop_grace_period: 1m30s
+    deploy:
+      replicas: 2
+      resources: {limits: {cpus: ".5", memory: 1.5G}, reservations: {memory: 64m}}
+      restart_policy: {condition: on-failure, delay: 2m}
+      placement: {constraints: [node.labels.zone == a, node.hostname != n3]}
+      update_config: {parallelism: 2, order: start-first, failure_action: rollback, delay: 5s}
+  db:
+    image: postgres:17
+    container_name: pg
+    restart: unless-stopped
+    volumes: ["db_data:/data", "./init:/init:ro"]
+    secrets: [db_password]
+    healthcheck: {test: pg_isready -U $$USER, interval: 10s, retries: 5, start_period: 5s}
+volumes: {db_data: }
+configs: {motd: {content: "version ${TAG}"}}
+secrets: {db_password: {file: ./password.txt}}
+"#;
+
+#[test]
+fn a_project_becomes_valid_specs_in_the_order_of_its_dependencies() {
+    let project = checked(yaml(SHOP), FILES).unwrap();
+    let [db, app] = &project.workloads[..] else { panic!("{project:?}") };
+    assert_eq!((&db.after[..], &app.after[..]), (&[][..], &["db".to_owned()][..]));
+    let wanted = r#"
+        name: db
+        labels: {com.docker.compose.project: myshop}
+        task:
+          image: postgres:17
+          mounts: [{volume: db-data, path: /data}]
+          files:
+            /init/a.sh: {content: "true", mode: "0755"}
+            /init/b.sql: select 1
+            /run/secrets/db_password: {secret: db-password, mode: "0444"}
+        ports: [{name: tcp-5432, containerPort: 5432}]
+        restart: {mode: always}
+        health:
+          exec: {command: [/bin/sh, -c, pg_isready -U $USER]}
+          interval: 10s
+          timeout: 30s
+          startPeriod: 55s
+          unhealthyThreshold: 5
+        provides: [pg]
+        requires: [{name: app, local: true}]"#;
+    assert_eq!(db.spec, yaml(wanted));
+    let wanted = r##"
+        name: app
+        count: 2
+        labels: {com.docker.compose.project: myshop, tier: web}
+        task:
+          image: registry.example.com/shop:1.2
+          command: [/bin/shop, --color]
+          args: [serve, two words, "", a b]
+          env: {A: file, B: own=1, TAG: "1.2", EMPTY: ""}
+          user: "1000"
+          workingDir: /app
+          container: {capAdd: [NET_ADMIN]}
+          mounts: [{hostPath: /srv, path: /srv, readOnly: true}]
+          files: {/etc/site.conf: "root ${x};\r\n", /etc/motd: {content: version 1.2, mode: "0440"}}
+        ports:
+          - {name: tcp-80, containerPort: 80, port: 8080}
+          - {name: tcp-443, containerPort: 443, port: 8443}
+          - {name: tcp-7000, containerPort: 7000}
+          - {name: tcp-7001, containerPort: 7001}
+        resources: {cpumem: {cpu-limit: "0.5", memory-limit: 1536MiB, memory-request: 64MiB}}
+        restart: {mode: on-failure, backoffInitial: 2m, backoffMax: 2m}
+        placement: {labels: {zone: a}, excludes: [n3]}
+        update: {maxSurge: 2, maxUnavailable: 0, autoRevert: true, minHealthy: 5s}
+        stopSignal: SIGQUIT
+        stopGrace: 90s
+        requires: [{name: db, local: true}, {name: pg, local: true, from: db}]"##;
+    assert_eq!(app.spec, yaml(wanted));
+    let warnings = lines(&project.warnings);
+    for part in ["version: has no effect", "secret set db-password --from-file ./password.txt"] {
+        assert!(warnings.contains(part), "{warnings}");
+    }
+}
+
+/// Replaces each value in turn. Nothing may panic, and what converts must pass the server's check.
+#[test]
+fn whatever_converts_is_a_valid_spec() {
+    fn pointers(at: &str, value: &Value, all: &mut Vec<String>) {
+        all.push(at.to_owned());
+        for (position, item) in value.as_array().into_iter().flatten().enumerate() {
+            pointers(&format!("{at}/{position}"), item, all);
+        }
+        for (key, item) in value.as_object().into_iter().flatten() {
+            pointers(&format!("{at}/{key}"), item, all);
+        }
+    }
+    let (shop, mut all, mut converted) = (yaml(SHOP), Vec::new(), 0);
+    pointers("", &shop, &mut all);
+    let junk =
+        json!([null, "", "0", "-1", "é:é", "/", "70000", "99d", "\0", [], [""], {}, {"": ""}]);
+    for (pointer, junk) in
+        all.iter().flat_map(|at| junk.as_array().unwrap().iter().map(move |j| (at, j)))
+    {
+        let mut document = shop.clone();
+        *document.pointer_mut(pointer).unwrap() = junk.clone();
+        converted += usize::from(checked(document, FILES).is_ok());
+    }
+    assert!(converted > 100, "{converted}");
+}
+
+#[test]
+fn what_cannot_be_honoured_is_refused_with_its_path() {
+    let large = "x".repeat(70_000);
+    let host = [("./big", &*large), ("./dir/a", "a"), ("bad.env", "A=1\n\nB='x\ny'\nhunter 2")];
+    for (keys, wanted) in [
+        ("imag: x", "services.a.imag: is not a known key; did you mean image?"),
+        ("read_only: true", "services.a.read_only: is not supported"),
+        ("ports: ['53:53/udp']", "services.a.ports[0]: only TCP"),
+        ("ports: ['127.0.0.1:80:80']", "ports[0]: cannot be bound to one address"),
+        ("ports: ['80:80', '81:80']", "ports[1]: repeats a port"),
+        ("ports: ['80:80', '80:81']", "ports[1]: repeats a port"),
+        ("expose: ['1-65535']", "expose[0]: has more than 16 ports"),
+        ("command: a && b", "command: is not run by a shell"),
+        ("command: a 'b", "command: has a quote that is never closed"),
+        ("entrypoint: []", "entrypoint: is empty"),
+        ("restart: 'on-failure:3'", "restart: remove the limit"),
+        ("volumes: ['./dir:/d']", "volumes[0]: is a directory of this machine"),
+        ("volumes: ['./big:/d']", "volumes[0]: is over a service's limit"),
+        ("volumes: ['w:/d']", "volumes[0]: is not defined"),
+        ("volumes: ['v:/d', './dir/a:/d/a']", "volumes[1]: overlaps /d"),
+        ("volumes: ['v:/d'], scale: 2", "volumes[0]: is mounted by several replicas"),
+        (
+            "volumes: ['v:/d']}, b: {image: b, volumes: ['v:/e']",
+            "b.volumes[0]: is also mounted by a",
+        ),
+        ("depends_on: [b]}, b: {image: b, links: [a]", "a.depends_on: has a cycle: a → b → a"),
+        ("depends_on: [c]", "depends_on[0]: names no service"),
+        ("init: true}, A: {image: b", "services.a: would be named a, as A is"),
+        ("init: true}, b: {build: .", "services.b.build: images are not built"),
+        ("init: true}, b: {image: 'b:${TAG}'", "services.b.image: must be an image"),
+        ("command: 'x my_db:1'}, my_db: {image: b", "services.a: mentions my_db:1"),
+        ("deploy: {resources: {limits: {pids: 1}}}", "deploy.resources.limits.pids: is not"),
+        ("healthcheck: {interval: 1s}", "healthcheck.test: is required"),
+        ("user: '${U:?who}'", "user: the variable U is required: who"),
+        ("user: '${U'", "user: has an invalid ${"),
+        ("env_file: none", "env_file: there is no file none"),
+        ("env_file: bad.env", "bad.env:5: must be NAME=VALUE"),
+    ] {
+        let refusals = lines(&checked(service(keys), &host).unwrap_err());
+        assert!(refusals.contains(wanted) && !refusals.contains("hunter"), "{keys}: {refusals}");
+    }
+    assert_eq!(spec("read_only: false, dns: [], x-note: 1", &[])["restart"]["mode"], "never");
+    assert_eq!(spec("entrypoint: '', command: 'a #b'", &[])["task"]["command"], json!(["a", "#b"]));
+}
+
+#[test]
+fn variables_are_interpolated_as_compose_does() {
+    let host = [("$A", "shell"), ("$E", ""), (".env", "A=file\nB=${A}-b")];
+    for (text, wanted) in [
+        ("$A ${B} $$A $ $1 $é", "shell shell-b $A $ $1 $é"),
+        ("${E:-x},${E-x},${U-x},${U:-${U:-$A}}", "x,,x,shell"),
+        ("${E:+x},${E+x},${U+x},${A:?no}", ",x,,shell"),
+        ("${U:-{a}}${U}/${COMPOSE_PROJECT_NAME}", "{a}/myshop"),
+    ] {
+        assert_eq!(spec(&format!("user: '{text}'"), &host)["task"]["user"], wanted, "{text}");
+    }
+}
+
+#[test]
+fn expansion_is_bounded() {
+    let doubling = format!("A=x\n{}", "A=$A$A\n".repeat(64));
+    let refusals = checked(service(""), &[(".env", &doubling)]).unwrap_err();
+    assert!(lines(&refusals).contains("expand to more than 8 MiB"));
+    let nested = format!("user: '{}{}'", "${U:-".repeat(1000), "}".repeat(1000));
+    assert!(lines(&checked(service(&nested), &[]).unwrap_err()).contains("nested deeper"));
+}
+
+#[test]
+fn env_files_have_quotes_comments_and_references() {
+    let file = "# note\n export A = a b # note\nB=a#b\nC='$A \\' \\n'\nD=\"$A\\n\\$A \\\"\" # note\n\
+                E='one\ntwo'\nF: yaml\nG=\nH\nI\nexported=1";
+    let wanted = json!({
+        "A": "a b", "B": "a#b", "C": "$A ' \\n", "D": "a b\n$A \"", "E": "one\ntwo", "F": "yaml",
+        "G": "", "H": "shell", "exported": "1",
+    });
+    assert_eq!(spec("env_file: f", &[("f", file), ("$H", "shell")])["task"]["env"], wanted);
+    let raw = spec("env_file: [{path: f, format: raw}]", &[("f", "A='$B' # c")]);
+    assert_eq!(raw["task"]["env"]["A"], "'$B' # c");
+}
+
+#[test]
+fn a_service_requires_those_on_its_networks_that_have_ports() {
+    let file = "
+        services:
+          cache: {image: 'localhost:5000/redis:7', networks: {back: {aliases: [kv]}}}
+          debug: {image: debug, profiles: [tools]}
+          proxy: {image: nginx, networks: [front], environment: {URL: 'http://web:81/'}}
+          web: {image: web, expose: [80], networks: [front, back]}
+          worker: {image: worker, networks: [back]}
+        networks: {front: , back: }";
+    let project = checked(yaml(file), &[]).unwrap();
+    let required = |workload: &Workload| {
+        let all = workload.spec["requires"].as_array().unwrap().iter();
+        all.map(|one| one["name"].as_str().unwrap()).collect::<Vec<_>>().join(" ")
+    };
+    let all: Vec<String> = project.workloads.iter().map(required).collect();
+    assert_eq!(all, ["web", "web", "cache kv proxy", "cache kv web"]);
+    let warnings = lines(&project.warnings);
+    for part in [
+        "services.worker: has no known port",
+        "services.proxy: mentions web:81, which it cannot reach",
+        "services.cache: 6379 will be open",
+        "services.debug.profiles: the service is left out",
+    ] {
+        assert!(warnings.contains(part), "{warnings}");
+    }
+    assert_eq!(
+        checked(yaml(file), &[("$COMPOSE_PROFILES", "a,tools")]).unwrap().workloads.len(),
+        5
+    );
+}

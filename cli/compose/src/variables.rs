@@ -1,0 +1,158 @@
+//! Interpolation of `$NAME` and `${NAME:-default}`, from the environment and `.env`.
+
+use std::{cell::Cell, collections::BTreeMap};
+
+use serde_json::Value;
+
+use crate::{
+    Host, dotenv,
+    node::{Report, join},
+};
+
+const DEPTH_MAX: usize = 16;
+/// Bytes that all variables together may insert.
+const INSERTED_MAX: usize = 8 << 20;
+
+pub(crate) type Values = BTreeMap<String, String>;
+
+pub(crate) struct Variables<'a> {
+    pub host: &'a dyn Host,
+    pub report: &'a Report,
+    /// The project's name, once it is known.
+    pub project: String,
+    dotenv: Values,
+    inserted: Cell<usize>,
+}
+
+impl<'a> Variables<'a> {
+    pub fn new(host: &'a dyn Host, report: &'a Report) -> Self {
+        let (project, dotenv) = (String::new(), Values::new());
+        let mut variables = Self { host, report, project, dotenv, inserted: Cell::new(0) };
+        let mut values = Values::new();
+        match host.text(".env") {
+            Ok(text) => dotenv::read(".env", &text.unwrap_or_default(), &variables, &mut values),
+            Err(why) => report.refuse(".env", why),
+        }
+        variables.dotenv = values;
+        variables
+    }
+
+    pub fn get(&self, name: &str) -> Option<String> {
+        if name == "COMPOSE_PROJECT_NAME" && !self.project.is_empty() {
+            return Some(self.project.clone());
+        }
+        self.host.variable(name).or_else(|| self.dotenv.get(name).cloned())
+    }
+
+    /// Expands every value. Top-level `x-` keys count only where an alias uses them.
+    pub fn interpolate(&self, document: &mut Value) {
+        for (key, value) in document.as_object_mut().into_iter().flatten() {
+            if !key.starts_with("x-") {
+                self.walk(&join("", key), value);
+            }
+        }
+    }
+
+    fn walk(&self, path: &str, value: &mut Value) {
+        match value {
+            Value::String(text) => *text = self.expand(path, text, &Values::new()),
+            Value::Array(items) => {
+                for (position, item) in items.iter_mut().enumerate() {
+                    self.walk(&format!("{path}[{position}]"), item);
+                }
+            }
+            Value::Object(map) => {
+                map.iter_mut().for_each(|(key, value)| self.walk(&join(path, key), value));
+            }
+            _ => {}
+        }
+    }
+
+    /// Expands one text. `fallback` has the variables that an env file has set so far.
+    pub fn expand(&self, path: &str, text: &str, fallback: &Values) -> String {
+        let expanded = self.substitute(path, text, fallback, 0).and_then(|text| {
+            if text.contains('\0') {
+                Err("must not contain a NUL byte".to_owned())
+            } else {
+                Ok(text)
+            }
+        });
+        expanded.map_err(|why| self.report.refuse(path, why)).unwrap_or_default()
+    }
+
+    fn substitute(
+        &self,
+        path: &str,
+        mut rest: &str,
+        fallback: &Values,
+        depth: usize,
+    ) -> Result<String, String> {
+        let invalid = || "has an invalid ${…}; write $$ for a dollar sign".to_owned();
+        if depth > DEPTH_MAX {
+            return Err(format!("has variables nested deeper than {DEPTH_MAX} levels"));
+        }
+        let mut out = String::new();
+        while let Some((before, after)) = rest.split_once('$') {
+            out.push_str(before);
+            let (name, modifier);
+            if let Some(inner) = after.strip_prefix('{') {
+                let end = closing_brace(inner).ok_or_else(invalid)?;
+                (name, modifier) = split_name(&inner[..end]);
+                rest = &inner[end + 1..];
+                if name.is_empty() {
+                    return Err(invalid());
+                }
+            } else {
+                ((name, rest), modifier) = (split_name(after), "");
+                if name.is_empty() {
+                    out.push('$');
+                    rest = after.strip_prefix('$').unwrap_or(after);
+                    continue;
+                }
+            }
+            let value = self.get(name).or_else(|| fallback.get(name).cloned());
+            self.inserted.set(self.inserted.get() + value.as_ref().map_or(0, String::len));
+            if self.inserted.get() > INSERTED_MAX {
+                return Err(format!("variables expand to more than {} MiB", INSERTED_MAX >> 20));
+            }
+            let (value, operation) = match modifier.strip_prefix(':') {
+                Some(operation) => (value.filter(|value| !value.is_empty()), operation),
+                None => (value, modifier),
+            };
+            let nested = |text| self.substitute(path, text, fallback, depth + 1);
+            match (operation.split_at_checked(1), value) {
+                (None, Some(value)) if modifier.is_empty() => out.push_str(&value),
+                (None, None) if modifier.is_empty() => {
+                    let message =
+                        format!("{name} is not set, so it is empty; set it, or add it to .env");
+                    self.report.warn(path, message);
+                }
+                (Some(("-" | "?", _)), Some(value)) => out.push_str(&value),
+                (Some(("-", text)), None) | (Some(("+", text)), Some(_)) => out += &nested(text)?,
+                (Some(("+", _)), None) => {}
+                (Some(("?", text)), None) => {
+                    let why = if text.is_empty() { "set it, or add it to .env" } else { text };
+                    return Err(format!("the variable {name} is required: {}", nested(why)?));
+                }
+                _ => return Err(invalid()),
+            }
+        }
+        Ok(out + rest)
+    }
+}
+
+/// Splits a variable's name from what follows it.
+fn split_name(text: &str) -> (&str, &str) {
+    if text.starts_with(|c: char| c.is_ascii_digit()) {
+        return ("", text);
+    }
+    text.split_at(text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len()))
+}
+
+fn closing_brace(text: &str) -> Option<usize> {
+    let mut depth = 1_usize;
+    text.bytes().position(|byte| {
+        depth = depth + usize::from(byte == b'{') - usize::from(byte == b'}');
+        depth == 0
+    })
+}
