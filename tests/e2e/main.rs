@@ -19,6 +19,7 @@ mod audit;
 mod clones;
 mod codes;
 mod commands;
+mod compose;
 mod containers;
 mod damage;
 mod discovery;

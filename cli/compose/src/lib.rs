@@ -151,7 +151,6 @@ fn project_name(document: &Value, variables: &Variables) -> String {
 fn enabled<'a>(root: &Node<'a>, variables: &Variables) -> Vec<(&'a str, Node<'a>)> {
     let services = root.child("services");
     let mut all = services.entries();
-    all.retain(|(key, _)| !key.starts_with("x-"));
     if all.len() > SERVICES_MAX {
         services.refuse(format!("has {} services; the limit is {SERVICES_MAX}", all.len()));
         return Vec::new();

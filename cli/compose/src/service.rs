@@ -137,6 +137,9 @@ fn split(text: &str) -> Result<Vec<String>, &'static str> {
             (Some(open), _) if letter == open => quote = None,
             (None, '"' | '\'') => (quote, word) = (Some(letter), Some(word.unwrap_or_default())),
             (None, ' ' | '\t' | '\n' | '\r') => words.extend(word.take()),
+            (None, _) if letter.is_whitespace() => {
+                return Err("has a no-break or other special space; type a plain one, or quote it");
+            }
             (None, ';' | '&' | '|' | '<' | '>') => {
                 return Err("is not run by a shell; write sh -c '…', or quote ; & | < and >");
             }

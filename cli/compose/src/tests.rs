@@ -225,6 +225,8 @@ fn what_cannot_be_honoured_is_refused_with_its_path() {
         ("expose: ['1-65535']", "expose[0]: has more than 16 ports"),
         ("command: a && b", "command: is not run by a shell"),
         ("command: a 'b", "command: has a quote that is never closed"),
+        ("command: a\u{a0}b", "command: has a no-break"),
+        ("init: true}, x-ray: {init: true", "services.x-ray.image: is required"),
         ("entrypoint: []", "entrypoint: is empty"),
         ("restart: 'on-failure:3'", "restart: remove the limit"),
         ("volumes: ['./dir:/d']", "volumes[0]: is a directory of this machine"),
