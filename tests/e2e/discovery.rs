@@ -36,9 +36,7 @@ fn services_find_each_other_across_nodes() {
         apply(&cluster, "haproxy.yaml", &["n3"], json!({}));
         until_served(&cluster, "haproxy");
         an_update_fails_no_request(&cluster, "3");
-        if std::env::var_os("TMPC").is_some() {
-            a_compose_file_runs_on_two_nodes(&cluster, [&one, &two]);
-        }
+        a_compose_file_runs_on_two_nodes(&cluster, [&one, &two]);
         a_bundle_gets_its_file_and_a_credential(&cluster);
         a_second_database_needs_a_pin(&cluster);
         Ok::<(), String>(())
@@ -145,7 +143,12 @@ fn a_compose_file_runs_on_two_nodes(cluster: &Machines, engines: [&Engine; 2]) {
     let image = Image::busybox().program("redis-server").program("redis-cli");
     let name = format!("{REGISTRY}/redis:7");
     let file = fs::read_to_string(example("discovery/compose.yaml")).unwrap();
-    cluster.home.write("compose.yaml", file.replace("redis:7", &name));
+    let mut file: Value = serde_yaml_ng::from_str(&file.replace("redis:7", &name)).unwrap();
+    for (service, node) in [("cache", "n1"), ("counter", "n2")] {
+        let constraints = json!([format!("node.hostname == {node}")]);
+        file["services"][service]["deploy"]["placement"]["constraints"] = constraints;
+    }
+    cluster.home.write("compose.yaml", file.to_string());
     engines.iter().for_each(|engine| engine.import(&name, &image));
     cluster.run("workload apply -f compose.yaml --timeout 50s").ok();
     let all = cluster.json("instance ls");
