@@ -60,7 +60,7 @@ pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-static FREE_SLOTS: Mutex<u32> = Mutex::new(2);
+static FREE_SLOTS: Mutex<u32> = Mutex::new(3);
 static SLOT_FREED: Condvar = Condvar::new();
 
 /// The right to run a cluster.
