@@ -11,10 +11,12 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Error, Module, ReconcileContext, Reconciler, Registry, Result, ShardBy,
+    Context, Error, Module, ReconcileContext, Reconciler, Registry, Result, ShardBy,
     module::Run,
     node::{Node, NodePhase},
-    node_spec::{NODE_SPEC_KIND, NODE_SPECS, NodeSpecPart, NodeSpecRecord},
+    node_spec::{
+        self, HEADS, Head, NODE_SPEC_KIND, NODE_SPECS, NodeSpecPart, NodeSpecRecord, PAGES,
+    },
 };
 use palisade_state::{Declared, View};
 
@@ -48,7 +50,7 @@ impl Module for NodeControllers {
     }
 
     fn tables(&self) -> Vec<Declared> {
-        vec![NODE_SPECS.declared()]
+        vec![NODE_SPECS.declared(), HEADS.declared(), PAGES.declared()]
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {
@@ -57,13 +59,13 @@ impl Module for NodeControllers {
 }
 
 impl Merge {
-    fn merged(&self, cx: &ReconcileContext, view: &View, node: &Node) -> Result<NodeSpecPart> {
+    fn merged(&self, cx: &Context, view: &View, node: &Node) -> Result<NodeSpecPart> {
         let modules = self.modules.get().ok_or_else(|| {
             Error::internal("the node controllers were not given the module registry")
         })?;
         let modules = modules.iter().filter_map(Weak::upgrade);
         let parts: Result<Vec<_>> =
-            modules.map(|module| module.node_spec(&cx.context, view, node)).collect();
+            modules.map(|module| module.node_spec(cx, view, node)).collect();
         Ok(NodeSpecPart::merged(parts?))
     }
 }
@@ -78,38 +80,47 @@ impl Reconciler for Merge {
     }
 
     fn keys(&self, view: &View) -> Result<Vec<String>> {
-        Ok(NODE_SPECS.all(view)?.into_iter().map(|(id, _)| id).collect())
+        Ok(node_spec::nodes(view))
+    }
+
+    fn is_settled(&self, cx: &Context, view: &View, key: &str) -> Result<bool> {
+        let Some((node, stored)) = node(cx, view, key)?.zip(node_spec::head(view, key)?) else {
+            return Ok(false);
+        };
+        let epoch = view.formation().map_or(0, |formation| formation.epoch);
+        Ok(stored.fence.epoch == epoch && stored.hash == self.merged(cx, view, &node)?.hash()?)
     }
 
     fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
         Box::pin(async move {
-            let nodes = cx.context.ports.nodes.get()?.clone();
-            let id = key.to_owned();
             cx.finish(|tx| {
-                let stored = tx.get(&NODE_SPECS, &id)?;
                 let view = tx.view().clone();
-                let node = nodes.find(&view, key)?.filter(|node| node.phase != NodePhase::Retired);
-                let Some(node) = node else {
-                    if stored.is_some() {
-                        tx.delete(&NODE_SPECS, &id)?;
-                    }
-                    return Ok(());
+                let Some(node) = node(&cx.context, &view, key)? else {
+                    return node_spec::remove(tx, key);
                 };
-                let spec = self.merged(cx, &view, &node)?;
+                let stored = node_spec::head(&view, key)?;
+                let spec = self.merged(&cx.context, &view, &node)?;
                 let hash = spec.hash()?;
-                let is_same = |stored: &NodeSpecRecord| stored.hash == hash;
+                let is_same = |stored: &Head| stored.hash == hash;
                 // SPEC-2
-                let is_ours = |stored: &NodeSpecRecord| stored.fence.epoch == cx.fence().epoch;
+                let is_ours = |stored: &Head| stored.fence.epoch == cx.fence().epoch;
                 if stored.as_ref().is_some_and(|stored| is_same(stored) && is_ours(stored)) {
                     return Ok(());
                 }
                 let rise = u64::from(!stored.as_ref().is_some_and(is_same));
                 let generation = stored.map_or(0, |stored| stored.generation) + rise;
                 let record = NodeSpecRecord { generation, hash, fence: cx.fence(), spec };
-                Ok(tx.put(&NODE_SPECS, &id, &record)?)
+                if !node_spec::write(tx, key, record)? {
+                    node_spec::invalidate(tx, &node.id)?;
+                }
+                Ok(())
             })
             .await?;
             Ok(Run::Done)
         })
     }
+}
+
+fn node(cx: &Context, view: &View, id: &str) -> Result<Option<Node>> {
+    Ok(cx.ports.nodes.get()?.find(view, id)?.filter(|node| node.phase != NodePhase::Retired))
 }

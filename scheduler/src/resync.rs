@@ -1,14 +1,19 @@
 //! Resync and seeding: the level-trigger's safety net, which heals a wake-up that was missed.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use palisade_contract::Context;
-use palisade_state::port::Runtime;
+use palisade_contract::{Context, Reconciler};
+use palisade_state::{Tx, port::Runtime};
 
 use crate::run::WorkId;
 
 /// Wake-ups of one transaction.
 const BATCH: usize = 1000;
+/// A resync checks so many keys, and then pauses.
+const CHECKS_AT_ONCE: usize = 50;
+const CHECK_PAUSE: Duration = Duration::from_millis(100);
+
+type Reconcilers = BTreeMap<&'static str, Arc<dyn Reconciler>>;
 
 /// When the next resync is, and whether periodic keys may lack a row.
 pub struct Resync {
@@ -53,24 +58,42 @@ impl Resync {
 
     /// Wakes keys, in a task of its own.
     pub fn enqueue(&self, context: &Context, keys: Vec<WorkId>) {
-        if keys.is_empty() {
-            return;
+        if !keys.is_empty() {
+            context.rt.spawn("resync", Box::pin(wake(context.clone(), keys)));
         }
-        let task_context = context.clone();
+    }
+
+    /// Wakes those of the keys that their reconcilers do not find settled, in a task of its own.
+    pub fn check(&self, context: &Context, reconcilers: Reconcilers, keys: Vec<WorkId>) {
+        let cx = context.clone();
         let task = async move {
-            for batch in keys.chunks(BATCH) {
-                let woken = task_context
-                    .commit(|tx| {
-                        batch.iter().try_for_each(|(kind, key)| Ok(tx.enqueue(kind, key)?))
-                    })
-                    .await;
-                if let Err(error) = woken {
-                    tracing::warn!(%error, "failed to queue keys; the next resync will retry");
-                    return;
+            let mut unsettled = Vec::new();
+            for (position, batch) in keys.chunks(CHECKS_AT_ONCE).enumerate() {
+                if position > 0 {
+                    cx.rt.sleep(CHECK_PAUSE).await;
                 }
+                let view = cx.store.view();
+                // The run meets the same error, and reports it.
+                let is_settled = |(kind, key): &WorkId| {
+                    let reconciler = reconcilers.get(kind.as_ref());
+                    reconciler.is_some_and(|one| one.is_settled(&cx, &view, key).unwrap_or(false))
+                };
+                unsettled.extend(batch.iter().filter(|id| !is_settled(id)).cloned());
             }
+            wake(cx, unsettled).await;
         };
         context.rt.spawn("resync", Box::pin(task));
+    }
+}
+
+async fn wake(context: Context, keys: Vec<WorkId>) {
+    for batch in keys.chunks(BATCH) {
+        let enqueue =
+            |tx: &mut Tx| batch.iter().try_for_each(|(kind, key)| Ok(tx.enqueue(kind, key)?));
+        if let Err(error) = context.commit(enqueue).await {
+            tracing::warn!(%error, "failed to queue keys; the next resync will retry");
+            return;
+        }
     }
 }
 

@@ -309,7 +309,7 @@ impl Loop {
         self.seed_periodic(&view);
         if self.resync.is_due(&self.worker.context) {
             let keys = self.all_keys(&view);
-            self.resync.enqueue(&self.worker.context, keys);
+            self.resync.check(&self.worker.context, self.worker.reconcilers.clone(), keys);
         }
     }
 

@@ -3,7 +3,7 @@
 use palisade_client::edge;
 use palisade_contract::{
     Error, Result,
-    node_spec::{NODE_SPEC_KIND, NODE_SPECS},
+    node_spec::{self, NODE_SPEC_KIND},
 };
 use palisade_raft::offline::Reborn;
 use palisade_state::Tx;
@@ -16,8 +16,7 @@ const NODES_BATCH: usize = 10;
 /// Wakes the node controllers for each node that has a spec (`SPEC-2`): a node that acted on the old life's fences hears
 /// of nothing until its spec has a fence of this one.
 pub(super) fn renew_specs(reborn: &mut Reborn) -> Result<()> {
-    let nodes: Vec<String> =
-        NODE_SPECS.all(&reborn.view())?.into_iter().map(|(node, _)| node).collect();
+    let nodes = node_spec::nodes(&reborn.view());
     for batch in nodes.chunks(BATCH) {
         let mut tx = Tx::new(reborn.view());
         for node in batch {

@@ -43,6 +43,7 @@ mod certificate;
 mod history_port;
 pub mod log;
 mod members;
+mod open_files;
 #[cfg(debug_assertions)]
 mod rehearsal;
 mod renewer;
@@ -130,6 +131,7 @@ pub async fn run(options: ServeOptions, stop: impl Future<Output = ()> + Send) -
             "this replica cannot create backups: copy pki/backup.key from another replica"
         );
     }
+    open_files::raise();
     let island = Island::start("raft").map_err(|error| failed("cannot start a thread", &error))?;
     let rt: Rt = Arc::new(TokioRuntime::current().map_err(|error| failed("no runtime", &error))?);
     let neighbours = join::neighbours(&dir, options.advertise.as_ref())?;

@@ -27,6 +27,9 @@ pub struct InstanceOptions {
     /// More settings of the health check.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthOptions>,
+    /// The agent stops the instance when it has been cut off for so many milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stop_after_ms: Option<u64>,
 }
 
 /// Settings of a container.
@@ -135,6 +138,12 @@ pub struct HealthOptions {
 #[must_use]
 pub fn with_options(driver: &str) -> String {
     format!("{driver}.v2")
+}
+
+/// The driver name for an instance with [`InstanceOptions::stop_after_ms`]. It implies [`with_options`].
+#[must_use]
+pub fn with_stop_after(driver: &str) -> String {
+    format!("{driver}.v3")
 }
 
 /// The key in an instance's `secret_env` of a secret that only `${secret:name}` refers to. It cannot be the name of a

@@ -260,6 +260,14 @@ pub trait Reconciler: Send + Sync {
         Ok(vec![])
     }
 
+    /// Whether a run of this key would change nothing. A resync skips such a key, which saves its log entries.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn is_settled(&self, _cx: &Context, _view: &View, _key: &str) -> Result<bool> {
+        Ok(false)
+    }
+
     /// Converges one key.
     fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>>;
 }

@@ -5,6 +5,8 @@
 //! - `I4` (its half) A stored spec's fence never falls: it is written under the lease of the node's
 //!   shard only.
 
+mod storage;
+
 use std::collections::BTreeMap;
 
 use palisade_state::{Fence, Table, Tx};
@@ -17,6 +19,8 @@ use crate::{
     instance_options::InstanceOptions,
     node::InstanceSpec,
 };
+
+pub use storage::{HEADS, Head, PAGES, head, instance_ids, nodes, read, remove, write};
 
 /// The reconciler that merges specs; its keys are node ids.
 pub const NODE_SPEC_KIND: &str = "node-controllers";
@@ -121,8 +125,7 @@ pub struct NodeSpecRecord {
     pub spec: NodeSpecPart,
 }
 
-/// The merged specs by node id. Written by the node controllers, read by whoever holds a node's
-/// session.
+/// The merged specs that are stored as one record, by node id. Use [`read`], which also finds the large ones.
 pub const NODE_SPECS: Table<String, NodeSpecRecord> = Table::new("node_specs", &[]);
 
 /// Says that a contribution to the node's spec may have changed; belongs into the transaction that

@@ -21,7 +21,7 @@ use crate::{
     events::Webhooks,
     id::{InstanceId, NodeId, SessionId},
     method::{ByteStream, Resource},
-    node::{Condition, HostFacts, Node},
+    node::{Condition, HostFacts, Node, NodePhase},
     past::{History, Seal},
     pki::Certificates,
     secrets::{SecretKeys, Secrets},
@@ -256,6 +256,40 @@ pub trait Nodes: Send + Sync {
     /// A record cannot be read.
     fn agent_left_at(&self, _view: &View, _node: &NodeId) -> Result<Option<u64>> {
         Ok(None)
+    }
+
+    /// The nodes that are unhealthy or lost and have no session.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn disconnected(&self, view: &View) -> Result<Vec<Node>> {
+        let is_away = |node: &Node| {
+            node.session.is_none() && matches!(node.phase, NodePhase::Unhealthy | NodePhase::Lost)
+        };
+        Ok(self.list(view)?.into_iter().filter(is_away).collect())
+    }
+
+    /// The number of nodes in a pool.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn pool_size(&self, view: &View, pool: &str) -> Result<usize> {
+        let is_member = |node: &&Node| node.pool == pool && node.phase != NodePhase::Retired;
+        Ok(self.list(view)?.iter().filter(is_member).count())
+    }
+
+    /// The nodes whose sessions are recorded under a replica.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn connected_to(&self, view: &View, replica: u64) -> Result<Vec<NodeId>> {
+        let is_there = |node: &Node| node.session.as_ref().is_some_and(|s| s.replica == replica);
+        Ok(self.list(view)?.into_iter().filter(is_there).map(|node| node.id).collect())
+    }
+
+    /// A value that changes whenever [`Nodes::list`] does, and is cheaper to get. Absent if there is none.
+    fn revision(&self, _view: &View) -> Option<(u64, usize)> {
+        None
     }
 
     /// Whether the node was lost a moment ago, and takes no new instances yet.

@@ -9,6 +9,8 @@ use crate::pki::{Live, Peer, PeerRole};
 
 /// How often a connection's certificate is looked at: what is revoked is refused within a second.
 const LOOK: Duration = Duration::from_millis(400);
+/// The same for a node's connection, of which there are thousands. A revocation ends its session at once (`GATE-1`).
+const NODE_LOOK: Duration = Duration::from_secs(5);
 /// How long whoever is refused gets to be told why.
 const LAST_WORDS: Duration = Duration::from_millis(400);
 
@@ -43,8 +45,9 @@ pub(crate) fn is(context: &Context, live: &Live, peer: &Peer) -> bool {
 /// Ends once the holder of a connection is refused; never where there is no holder.
 pub(crate) async fn comes(context: &Context, live: &Live, peer: Option<&Peer>) {
     let Some(peer) = peer else { return std::future::pending().await };
+    let every = if matches!(peer.role, PeerRole::Node(_)) { NODE_LOOK } else { LOOK };
     while !is(context, live, peer) {
-        context.rt.sleep(LOOK).await;
+        context.rt.sleep(every).await;
     }
     tracing::warn!(name = peer.uri, "closing a connection whose certificate is no longer accepted");
     context.rt.sleep(LAST_WORDS).await;

@@ -443,6 +443,8 @@ async fn serve(
         std::pin::pin!(refused::comes(&shared.context, &shared.live, holder.as_ref()));
     let mut ending = false;
     loop {
+        // A connection that is serving a request cannot be overdue before a whole idle time has passed.
+        let check = if activity.idle().is_some() { CHECK } else { shared.limits.idle_timeout };
         tokio::select! {
             biased;
             ended = connection.as_mut() => {
@@ -456,7 +458,7 @@ async fn serve(
                 ending = true;
                 connection.as_mut().graceful_shutdown();
             }
-            () = shared.rt.sleep(CHECK) => {
+            () = shared.rt.sleep(check) => {
                 if overdue(&shared.limits, &activity) {
                     return;
                 }

@@ -35,7 +35,7 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Catalog, Context, Finding, Method, Module, NodeId, Reconciler, Result, SessionId,
     StatusHandler, Sweep,
-    node::{Condition, HostFacts, Node, NodeSession},
+    node::{Condition, HostFacts, Node, NodePhase, NodeSession},
     ports::{JoinRequest, Nodes},
 };
 use palisade_state::{Declared, Tx, View, past::Kept};
@@ -206,6 +206,30 @@ impl Nodes for Port {
     fn agent_left_at(&self, view: &View, node: &NodeId) -> Result<Option<u64>> {
         let row = records::NODES.get(view, &node.key())?.map(|found| found.value);
         Ok(row.filter(|row| row.agent_left).and_then(|row| row.node.disconnected_at_ms))
+    }
+
+    fn disconnected(&self, view: &View) -> Result<Vec<Node>> {
+        let mut nodes = Vec::new();
+        for phase in [NodePhase::Unhealthy, NodePhase::Lost] {
+            let rows = records::NODES.by_index(view, "phase", records::phase_word(phase))?;
+            nodes.extend(rows.into_iter().map(|(_, row)| row.value.node));
+        }
+        nodes.retain(|node| node.session.is_none());
+        Ok(nodes)
+    }
+
+    fn pool_size(&self, view: &View, pool: &str) -> Result<usize> {
+        Ok(records::ids_under(view, "nodes#pool", pool).len())
+    }
+
+    fn connected_to(&self, view: &View, replica: u64) -> Result<Vec<NodeId>> {
+        Ok(records::ids_under(view, records::NODES_BY_REPLICA, &replica.to_string()))
+    }
+
+    fn revision(&self, view: &View) -> Option<(u64, usize)> {
+        let table = records::NODES.name();
+        let newest = view.rows(table, &[], None).map(|(_, row)| row.stamp().modified_rev).max();
+        Some((newest?, view.count(table)))
     }
 
     fn is_returning(&self, view: &View, node: &NodeId) -> Result<bool> {

@@ -197,6 +197,7 @@ pub(crate) fn set_schedulable(tx: &mut Tx, before: &NodeRow, schedulable: bool) 
     if *before != after {
         store(tx, before, &after)?;
         wake_capacity(tx, &after.node)?;
+        wake_workloads(tx, &after.node)?;
         publish(tx, if schedulable { "node.uncordoned" } else { "node.cordoned" }, &after.node);
     }
     Ok(after)

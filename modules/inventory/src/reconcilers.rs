@@ -10,7 +10,7 @@ use palisade_state::{Tx, View, key::after_prefix};
 
 use crate::{
     lifecycle,
-    records::{NODES, NODES_BY_REPLICA, live_node, phase_word},
+    records::{NODES, NODES_BY_REPLICA, ids_under, live_node, phase_word},
 };
 
 /// Sessions that one transaction takes away at most.
@@ -132,12 +132,9 @@ fn orphans(view: &View) -> Result<Vec<NodeId>> {
         let replica: Vec<u8> = row.iter().copied().take_while(|byte| *byte != 0).collect();
         let replica = String::from_utf8_lossy(&replica).into_owned();
         if !view.worker_lives(&replica) {
-            let held = NODES.by_index(view, "replica", &replica)?;
-            return Ok(held
-                .into_iter()
-                .map(|(_, found)| found.value.node.id)
-                .take(ORPHANS_MAX)
-                .collect());
+            let mut held = ids_under(view, NODES_BY_REPLICA, &replica);
+            held.truncate(ORPHANS_MAX);
+            return Ok(held);
         }
         let Some(next) = after_prefix(&[replica.as_bytes(), &[0]].concat()) else {
             return Ok(vec![]);

@@ -5,7 +5,7 @@ use palisade_contract::{
     id::is_name,
     node::{Condition, Node, NodePhase},
 };
-use palisade_state::{Index, Table, Tx, Versioned, View};
+use palisade_state::{Index, Table, Tx, Versioned, View, key::after_prefix};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -208,6 +208,15 @@ pub(crate) fn find(view: &View, id_or_name: &str) -> Result<Option<Versioned<Nod
     }
     let named = NODES.by_index(view, "name", id_or_name)?;
     Ok(named.into_iter().next().map(|(_, found)| found))
+}
+
+/// The nodes that the table of an index has under a key. No node is decoded.
+pub(crate) fn ids_under(view: &View, index_table: &str, key: &str) -> Vec<NodeId> {
+    let prefix = [key.as_bytes(), &[0]].concat();
+    let end = after_prefix(&prefix);
+    let rows = view.rows(index_table, &prefix, end.as_deref());
+    rows.filter_map(|(row, _)| NodeId::parse(std::str::from_utf8(row.get(prefix.len()..)?).ok()?))
+        .collect()
 }
 
 /// As [`find`], in a transaction.

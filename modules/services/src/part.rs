@@ -1,7 +1,7 @@
 //! This module's part of a node's spec: the plan, and the instances of bundles.
 //!
 //! # Invariants
-//! - `SVC-4` The part fits into the node's record beside the workloads' instances. Services are listed with fewer
+//! - `SVC-4` The part fits into one record. Services are listed with fewer
 //!   endpoints first, and then entries are left out, the newest instances first.
 
 use palisade_contract::{Context, Error, Result, node::Node, node_spec::NodeSpecPart};
@@ -16,11 +16,8 @@ use crate::{
     size,
 };
 
-/// What the workloads' part and this one may take together.
+/// What the part may take.
 const RECORD_BYTES_MAX: usize = VALUE_BYTES_MAX - 4096;
-
-/// A part of this size fits beside any workloads.
-const SMALL_BYTES: usize = 8 * 1024;
 
 /// The limits on a service's endpoints that are tried in turn.
 const ENDPOINT_LIMITS: [usize; 5] = [256, 64, 16, 4, 1];
@@ -46,10 +43,8 @@ pub fn of(cx: &Context, view: &View, node: &Node) -> Result<(NodeSpecPart, bool)
     let residents = directory.on_node(view, &node.id)?;
     let mut reader = Reader::new(cx, view, node);
     let mut plan = Plan { bundles, ..consumers::resolve(&mut reader, &residents)?.plan };
-    let (others, mut is_shortened) = (size(&part)?, false);
-    if others + size(&plan)? > SMALL_BYTES {
-        let taken = others + directory.spec_bytes(cx, view, &node.id)?;
-        let budget = RECORD_BYTES_MAX.saturating_sub(taken);
+    let (budget, mut is_shortened) = (RECORD_BYTES_MAX.saturating_sub(size(&part)?), false);
+    if size(&plan)? > budget {
         for limit in ENDPOINT_LIMITS {
             if size(&plan)? <= budget {
                 break;

@@ -24,10 +24,25 @@ const ENDPOINT_BYTES_MAX: usize = 256 * 1024;
 
 /// Every listed instance of a workload, by name.
 pub fn endpoints(cx: &Context, view: &View, workload: &Published) -> Result<Vec<Listed>> {
+    Ok(first_endpoints(cx, view, workload, usize::MAX)?.0)
+}
+
+/// The first `most` listed instances by name, and how many there are in all. Only their nodes are read.
+fn first_endpoints(
+    cx: &Context,
+    view: &View,
+    workload: &Published,
+    most: usize,
+) -> Result<(Vec<Listed>, usize)> {
     let nodes = cx.ports.nodes.get()?;
+    let mut members: Vec<_> = workload.members.iter().filter(|member| member.is_listed).collect();
+    members.sort_by(|a, b| a.name.cmp(&b.name));
+    let mut members = members.into_iter();
     let mut addresses: BTreeMap<&NodeId, String> = BTreeMap::new();
     let mut listed = Vec::new();
-    for member in workload.members.iter().filter(|member| member.is_listed) {
+    while listed.len() < most
+        && let Some(member) = members.next()
+    {
         if !addresses.contains_key(&member.node) {
             let node = nodes.find(view, member.node.as_str())?;
             let node =
@@ -43,8 +58,8 @@ pub fn endpoints(cx: &Context, view: &View, workload: &Published) -> Result<Vec<
             });
         }
     }
-    listed.sort_by(|a, b| a.instance.cmp(&b.instance));
-    Ok(listed)
+    let all = listed.len() + members.len();
+    Ok((listed, all))
 }
 
 fn nodes_of(workload: &Published) -> Vec<NodeId> {
@@ -53,9 +68,8 @@ fn nodes_of(workload: &Published) -> Vec<NodeId> {
 }
 
 fn row(cx: &Context, view: &View, workload: &Published) -> Result<ServiceRow> {
-    let (spec, mut endpoints) = (&workload.spec, endpoints(cx, view, workload)?);
-    let listed = endpoints.len();
-    endpoints.truncate(ENDPOINTS_MAX);
+    let spec = &workload.spec;
+    let (mut endpoints, listed) = first_endpoints(cx, view, workload, ENDPOINTS_MAX)?;
     while size(&endpoints)? > ENDPOINT_BYTES_MAX {
         endpoints.truncate(endpoints.len() / 2);
     }

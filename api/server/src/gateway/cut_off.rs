@@ -56,7 +56,11 @@ impl Core {
 
     /// Ends once this replica has applied what a quorum has confirmed since the call.
     async fn is_current(&self) {
-        while self.context.store.linearizable().await.is_err() {
+        loop {
+            let asked = self.context.rt.now();
+            if self.context.store.linearizable().await.is_ok() {
+                return self.sessions.confirm(asked);
+            }
             self.context.rt.sleep(AGAIN_AFTER).await;
         }
     }

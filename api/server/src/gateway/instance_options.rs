@@ -47,6 +47,7 @@ pub(super) fn apply(options: &InstanceOptions, spec: &mut wire::InstanceSpec) {
     });
     spec.file_entries = files.collect();
     spec.expand = options.expand;
+    spec.stop_after_ms = options.stop_after_ms.unwrap_or(0);
     if let (Some(options), Some(check)) = (&options.health, &mut spec.health) {
         check.restart_after_ms = options.restart_after_ms;
         if let Some(wire::health_check::Kind::Http(http)) = &mut check.kind {

@@ -1,6 +1,7 @@
 //! The agent gateway: joining, renewing, and the sessions of agents.
 
 mod commands;
+mod contact;
 pub mod convert;
 mod cut_off;
 mod drained;
@@ -27,7 +28,10 @@ use std::{
 
 use futures::{Stream, StreamExt, future::Either, stream::BoxStream};
 use palisade_contract::{
-    Code, Context, Error, NodeId, Result, SessionId, StatusHandler, access::UsageSource, pki::Leaf,
+    Code, Context, Error, NodeId, Result, SessionId, StatusHandler,
+    access::UsageSource,
+    node_spec::{HEADS, NODE_SPECS},
+    pki::Leaf,
     ports,
 };
 use palisade_proto::agent::{
@@ -220,9 +224,10 @@ impl Core {
                     if !changes.everything
                         && changes.keys_of(REVOCATIONS_TABLE).next().is_none() =>
                 {
-                    let specs = palisade_contract::node_spec::NODE_SPECS.name();
+                    let specs =
+                        changes.keys_of(NODE_SPECS.name()).chain(changes.keys_of(HEADS.name()));
                     let commands = changes.keys_of(commands::COMMANDS_TABLE);
-                    let nodes = changes.keys_of(specs).chain(changes.keys_of(NODES_TABLE));
+                    let nodes = specs.chain(changes.keys_of(NODES_TABLE));
                     for key in nodes.chain(commands) {
                         let id = std::str::from_utf8(key).ok().and_then(|key| {
                             NodeId::parse(key.split_once('/').map_or(key, |(node, _)| node))

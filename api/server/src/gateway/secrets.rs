@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{
-    Code, Error, NodeId, Result, SecretBytes, SecretRef, node_spec::NODE_SPECS, ports::Ports,
+    Code, Error, NodeId, Result, SecretBytes, SecretRef, node_spec, ports::Ports,
 };
 use palisade_proto::agent::{Secret, SecretUse, SecretsWanted};
 use palisade_state::View;
@@ -62,8 +62,8 @@ pub(super) fn answer(ports: &Ports, view: &View, node: &NodeId, asked: SecretUse
 
 /// `SEC-11`
 fn open(ports: &Ports, view: &View, node: &NodeId, asked: &SecretUse) -> Result<SecretBytes> {
-    let record = NODE_SPECS.get(view, &node.key())?;
-    let instances = record.iter().flat_map(|record| record.value.spec.instances.values());
+    let record = node_spec::read(view, node.as_str())?;
+    let instances = record.iter().flat_map(|record| record.spec.instances.values());
     let mut named = instances.flat_map(|instance| instance.secret_env.values());
     if !named.any(|one| one.tenant == asked.tenant && one.secret == asked.name) {
         let why = "this replica's copy of the node's spec does not refer to the secret";

@@ -15,9 +15,9 @@ use std::{
 
 use futures::{StreamExt, future::BoxFuture};
 use palisade_contract::{
-    Code, Error, NodeId, Result,
+    Code, NodeId, Result,
     node::{HostFacts, NodeSession, NodeStatus},
-    node_spec::{NODE_SPECS, NodeSpecRecord},
+    node_spec::{self, Head, NodeSpecRecord},
     pki::Leaf,
 };
 use palisade_proto::agent::{
@@ -32,6 +32,7 @@ use tonic::Status;
 use super::{
     Core, Inbound,
     commands::Handover,
+    contact::Contacts,
     convert,
     refusals::Refusals,
     secrets::{self, Wanted},
@@ -49,6 +50,8 @@ const DRAIN_WAIT: Duration = Duration::from_secs(2);
 const BACKOFF_FIRST: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 const CLOSE_TRIES: u32 = 12;
+/// A report that changed so many rows is taken in again, because its handlers may have left some for later.
+const MANY_ROWS: usize = 100;
 /// What an agent is told by `GATE-8`.
 pub(super) const CUT_OFF: &str = "this replica is cut off from the quorum";
 
@@ -106,6 +109,7 @@ impl Exclusive {
 /// What is waiting to be written, and what is being written.
 struct Reports {
     commands: Handover,
+    contacts: Contacts,
     secrets: Wanted,
     refusals: Refusals,
     /// The agent has sent something since its welcome.
@@ -119,7 +123,8 @@ struct Reports {
 
 /// The end of one write, with what is to be tried again.
 struct Written {
-    ended: Result<bool>,
+    /// How many rows it changed; absent if it said nothing new.
+    ended: Result<Option<usize>>,
     facts: Option<HostFacts>,
 }
 
@@ -131,7 +136,7 @@ struct Has {
 }
 
 impl Has {
-    fn lacks(&self, record: &NodeSpecRecord) -> bool {
+    fn lacks(&self, record: &Head) -> bool {
         let newer = record.generation > self.generation || record.fence > self.fence;
         let other = record.generation == self.generation
             && hex::encode(&self.hash) != record.hash
@@ -145,7 +150,7 @@ impl Session {
         let _alive = self.core.sessions.alive(&self.handle.id);
         let mut stalls = Stalls::default();
         let end = match self.open().await {
-            Ok((hello, has)) => self.serve(hello, has, &mut stalls).await,
+            Ok(opened) => self.serve(opened, &mut stalls).await,
             Err(end) => end,
         };
         let agent_left = matches!(end, End::Gone | End::Silent)
@@ -184,7 +189,7 @@ impl Session {
     }
 
     /// Reads the hello, takes the session down in state, and welcomes the agent.
-    async fn open(&mut self) -> Result<(Hello, Has), End> {
+    async fn open(&mut self) -> Result<(Hello, Has, Contacts), End> {
         let rt = self.core.context.rt.clone();
         let first = timeout(&*rt, HELLO_TIMEOUT, self.inbound.next()).await;
         let mut hello = match first {
@@ -194,6 +199,7 @@ impl Session {
             Some(None | Some(Err(_))) => return Err(End::Gone),
         };
         let facts = convert::facts_from_wire(hello.inventory.take().unwrap_or_default());
+        let contacts = Contacts::new(&facts, rt.now(), hello.hash.clone());
         let opened = self.write_opened(&hello, &facts).await.map_err(|error| {
             let error = chain(&error);
             tracing::warn!(node = %self.node, %error, "failed to open an agent session");
@@ -217,7 +223,7 @@ impl Session {
             fence: convert::fence_from_wire(hello.fence.as_ref()),
             hash: std::mem::take(&mut hello.hash),
         };
-        Ok((hello, has))
+        Ok((hello, has, contacts))
     }
 
     /// Welcomes the agent, and tells it later when the replicas are others.
@@ -273,11 +279,13 @@ impl Session {
         Ok(Some(Fence { epoch, term: 0, index: committed.revision }))
     }
 
-    async fn serve(&mut self, hello: Hello, mut has: Has, stalls: &mut Stalls) -> End {
+    async fn serve(&mut self, opened: (Hello, Has, Contacts), stalls: &mut Stalls) -> End {
+        let (hello, mut has, contacts) = opened;
         let rt = self.core.context.rt.clone();
         let silence_max = self.core.options.heartbeat.saturating_mul(3);
         let refusals = Refusals::new(self.fence.epoch, has.fence);
-        let mut reports = Reports::new(Handover::new(hello.takes_commands, self.fence), refusals);
+        let mut reports =
+            Reports::new(Handover::new(hello.takes_commands, self.fence), contacts, refusals);
         if let Some(status) = hello.status {
             reports.take_status(convert::status_from_wire(status));
         }
@@ -303,15 +311,9 @@ impl Session {
             tokio::select! {
                 biased;
                 () = self.handle.end.raised() => return self.asked(),
-                () = self.handle.changed.notified() => match self.look() {
+                () = self.handle.changed.notified() => match self.look(&has, &mut reports) {
                     Err(end) => return end,
-                    Ok(found) => {
-                        reports.again();
-                        if let Some(record) = &found {
-                            reports.refusals.stored(record.fence);
-                        }
-                        spec = found.filter(|record| has.lacks(record)).map(Box::new);
-                    }
+                    Ok(lacking) => spec = lacking.map(Box::new),
                 },
                 Ok(permit) = self.handle.down().reserve(), if spec.is_some() || !reports.secrets.is_empty() => {
                     if let Some(secret) = self.secret(&mut reports.secrets) {
@@ -346,8 +348,9 @@ impl Session {
         }
     }
 
-    /// Looks at the node in this replica's view: whether it still has this session, and what its spec is.
-    fn look(&self) -> Result<Option<NodeSpecRecord>, End> {
+    /// Looks at the node in this replica's view: whether it still has this session, and which spec its agent lacks.
+    fn look(&self, has: &Has, reports: &mut Reports) -> Result<Option<NodeSpecRecord>, End> {
+        reports.again();
         let view = self.core.context.store.view();
         match self.authenticate(&view) {
             Ok(()) => {}
@@ -360,8 +363,14 @@ impl Session {
         if !self.core.holds(&view, &self.node, &self.handle.id) {
             return Err(End::Replaced);
         }
-        match NODE_SPECS.get(&view, &self.node.key()) {
-            Ok(record) => Ok(record.map(|r| r.value)),
+        reports.contacts.send_first(&self.core, &self.handle);
+        let lacking = node_spec::head(&view, self.node.as_str()).and_then(|head| {
+            let Some(head) = head else { return Ok(None) };
+            reports.refusals.stored(head.fence);
+            if has.lacks(&head) { node_spec::read(&view, self.node.as_str()) } else { Ok(None) }
+        });
+        match lacking {
+            Ok(record) => Ok(record),
             Err(error) => {
                 tracing::error!(node = %self.node, error = %chain(&error), "failed to read a node spec");
                 Ok(None)
@@ -391,13 +400,18 @@ impl Session {
         }
         match up.msg {
             Some(UpMsg::Heartbeat(beat)) => {
-                self.handle.try_send(Msg::HeartbeatAck(HeartbeatAck { seq: beat.seq }));
+                reports.contacts.seq = beat.seq;
+                if !reports.contacts.send(&self.core, &self.handle) {
+                    self.handle.try_send(Msg::HeartbeatAck(HeartbeatAck { seq: beat.seq }));
+                }
             }
             Some(UpMsg::Inventory(facts)) => {
                 reports.facts = Some(convert::facts_from_wire(facts));
             }
             Some(UpMsg::Status(status)) => {
                 reports.refusals.reported(&status);
+                reports.contacts.hash.clone_from(&status.hash);
+                reports.contacts.send_first(&self.core, &self.handle);
                 reports.take_status(convert::status_from_wire(status));
             }
             Some(UpMsg::CommandUpdate(update)) => reports.commands.received(&self.handle, update),
@@ -451,8 +465,11 @@ impl Session {
         match written.ended {
             Ok(changed) => {
                 reports.backoff = None;
-                if changed {
+                if changed.is_some() {
                     self.core.metrics.statuses_committed.inc();
+                }
+                if changed >= Some(MANY_ROWS) {
+                    reports.again();
                 }
             }
             Err(error) => {
@@ -509,10 +526,11 @@ impl Has {
 }
 
 impl Reports {
-    fn new(commands: Handover, refusals: Refusals) -> Self {
+    fn new(commands: Handover, contacts: Contacts, refusals: Refusals) -> Self {
         let secrets = Wanted::default();
         Self {
             commands,
+            contacts,
             secrets,
             refusals,
             is_confirmed: false,
@@ -545,14 +563,15 @@ async fn maybe<T>(future: &mut Option<BoxFuture<'static, T>>) -> T {
     }
 }
 
-/// Takes reports into state, in one transaction; says whether they changed anything. `GATE-2`.
+/// Takes reports into state, in one transaction; returns how many rows they changed, if they said anything new.
+/// `GATE-2`.
 async fn take_in(
     core: &Core,
     session: &SessionHandle,
     is_confirmed: bool,
     facts: Option<&HostFacts>,
     status: Option<&NodeStatus>,
-) -> Result<bool> {
+) -> Result<Option<usize>> {
     let context = &core.context;
     let nodes = context.ports.nodes.get()?.clone();
     let build = |tx: &mut Tx| -> Result<()> {
@@ -577,8 +596,19 @@ async fn take_in(
     let mut trial = Tx::new(view.clone());
     build(&mut trial)?;
     if trial.is_empty() {
-        return Ok(false);
+        return Ok(None);
     }
-    commit::run(&*context.store, &*context.rt, view, build).await.map_err(Error::from)?;
-    Ok(true)
+    let rows = trial.changed_rows().count();
+    let mut first = Some(trial);
+    let attempt = |tx: &mut Tx| match first.take() {
+        Some(trial) => {
+            *tx = trial;
+            Ok(())
+        }
+        None => build(tx),
+    };
+    let committed = commit::run(&*context.store, &*context.rt, view, attempt).await?;
+    // The next report is compared with what this one wrote.
+    context.store.at_revision(committed.revision).await?;
+    Ok(Some(rows))
 }

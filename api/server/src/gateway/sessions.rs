@@ -160,6 +160,7 @@ pub struct Sessions {
     metrics: Metrics,
     by_node: Mutex<BTreeMap<NodeId, Arc<SessionHandle>>>,
     alive: Mutex<BTreeSet<SessionId>>,
+    confirmed: Mutex<Duration>,
 }
 
 /// A session has a task as long as this is.
@@ -176,7 +177,22 @@ impl Drop for Alive {
 
 impl Sessions {
     pub(crate) fn new(rt: Rt, metrics: Metrics) -> Self {
-        Self { rt, metrics, by_node: Mutex::default(), alive: Mutex::default() }
+        Self {
+            rt,
+            metrics,
+            by_node: Mutex::default(),
+            alive: Mutex::default(),
+            confirmed: Mutex::default(),
+        }
+    }
+
+    /// The last moment up to which this replica is known to have applied all that the cluster has committed.
+    pub(crate) fn confirmed(&self) -> Duration {
+        *lock(&self.confirmed)
+    }
+
+    pub(crate) fn confirm(&self, at: Duration) {
+        *lock(&self.confirmed) = at;
     }
 
     /// Notes that a session has a task, from before it is recorded until after its end was.

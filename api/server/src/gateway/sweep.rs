@@ -64,8 +64,13 @@ impl Core {
         let view = self.context.store.linearizable().await?;
         // A session has its task before it is recorded, so whatever the view holds had one: if it
         // has none now, it is over.
-        let over: Vec<_> =
-            nodes.list(&view)?.into_iter().filter_map(|node| self.without_task(node)).collect();
+        let mut over = Vec::new();
+        for id in nodes.connected_to(&view, self.context.store.replica().0)? {
+            // A session that is open here ends by itself if another one is recorded.
+            if self.sessions.get(&id).is_none() {
+                over.extend(nodes.find(&view, id.as_str())?.and_then(|n| self.without_task(n)));
+            }
+        }
         for batch in over.chunks(BATCH_MAX) {
             self.close_sessions(view.clone(), batch, false).await?;
         }

@@ -73,7 +73,7 @@ fn a_cordon_wakes_capacity_once() {
     world.drop_work();
     let cordoned = world.call("nodes.cordon", json!({"node": "a"})).unwrap();
     assert_eq!(cordoned["schedulable"], false);
-    assert_eq!(world.work(), ["capacity.nodes"]);
+    assert_eq!(world.work(), ["capacity.nodes", "workloads.nodes"]);
     assert_eq!(world.count_events("node.cordoned"), 1);
     world.call("nodes.cordon", json!({"node": "a"})).unwrap();
     assert_eq!(world.count_events("node.cordoned"), 1);

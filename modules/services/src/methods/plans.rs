@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_contract::{
     Check, Context, Error, Method, MethodContext, Problems, Result, Verb,
     node::{InstancePhase, Node},
-    node_spec::NODE_SPECS,
+    node_spec,
 };
 use palisade_plan::{File, Files, KEY, Plan};
 use palisade_state::View;
@@ -194,7 +194,7 @@ fn credentials(view: &View, node: &Node) -> Result<Vec<PlannedCredential>> {
 fn plan(cx: &Context, view: &View, node: &Node, preview: &Preview) -> Result<PlanRecord> {
     let key = node.id.key();
     let sent =
-        NODE_SPECS.get(view, &key)?.and_then(|mut row| row.value.spec.host_config.remove(KEY));
+        node_spec::read(view, &key)?.and_then(|mut record| record.spec.host_config.remove(KEY));
     let sent = sent.unwrap_or_else(|| json!({}));
     let before = Plan::deserialize(&sent).map_err(Error::internal)?.bundles;
     let mut reader = Reader::new(cx, view, node);

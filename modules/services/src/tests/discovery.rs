@@ -201,7 +201,7 @@ fn a_plan_that_is_too_large_lists_fewer_endpoints() {
     let names: Vec<String> = (0..16).map(|n| format!("d{n}")).collect();
     world.run("database", &["a"; 20], &json!({ "provides": names }));
     world.run("web", &["b"; 20], &spec);
-    assert!(serde_json::to_vec(&world.spec("b")).unwrap().len() <= VALUE_BYTES_MAX, "SVC-4");
+    assert!(serde_json::to_vec(&world.plan("b")).unwrap().len() <= VALUE_BYTES_MAX, "SVC-4");
     assert_eq!(world.plan("b").instances.len(), 20);
     assert!((1..20).contains(&world.database("b").len()));
     assert_eq!(world.findings(), ["services.plan-size"]);

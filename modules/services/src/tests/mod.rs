@@ -12,7 +12,7 @@ use palisade_commands::CommandsModule;
 use palisade_contract::{
     Module, NodeId, Registry, Result,
     node::{InstancePhase, InstanceStatus, Node, NodePhase, NodeStatus, RestartMode},
-    node_spec::{NODE_SPECS, NodeSpecRecord},
+    node_spec::{self, NodeSpecRecord},
 };
 use palisade_plan::{CAPABILITY, KEY, Plan};
 use palisade_scheduler::NodeControllers;
@@ -113,8 +113,7 @@ impl World {
     }
 
     fn spec(&self, node: &str) -> NodeSpecRecord {
-        let row = NODE_SPECS.get(&self.bench.view(), &self.nodes[node].key()).unwrap();
-        row.map(|row| row.value).unwrap_or_default()
+        node_spec::read(&self.bench.view(), self.nodes[node].as_str()).unwrap().unwrap_or_default()
     }
 
     /// The node's plan, as its agent parses it.
