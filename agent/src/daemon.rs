@@ -19,6 +19,7 @@ use crate::{
     services::Services,
     session::{GrpcTransport, Session},
     spec::{FileSpecStore, SpecError},
+    watchdog,
 };
 
 /// What the daemon needs.
@@ -93,7 +94,7 @@ pub async fn run_with_drivers(
     let layout = Layout::new(&config.data_dir);
     let_users_pass(&config, &layout);
     let identity = identity_of(&config)?;
-    let drivers = driver::create_all(&config, &identity, shim, factories).await?;
+    let drivers = driver::create_all(&config, &identity, shim.clone(), factories).await?;
     let facts = {
         let mut config = config.clone();
         if config.servers.is_empty() {
@@ -116,6 +117,8 @@ pub async fn run_with_drivers(
     let content = Content::new(&config, &address, drivers.clone());
     let services = Services::open(&config, &address, drivers.clone());
     let engine = engine.with_content(content.clone()).with_services(services.clone());
+    let watchdogs = watchdog::Processes::new(&config.data_dir.join("watchdogs"), shim);
+    let engine = engine.with_watchdogs(Arc::new(watchdogs));
     let mut executors = Executors::built_in(&drivers, &agent_version);
     executors.add(content.volume_deleter());
     executors.extend(&more);

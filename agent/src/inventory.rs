@@ -69,6 +69,9 @@ fn offered(drivers: &[SharedDriver]) -> Vec<String> {
         }
         if driver.takes_content() {
             names.push(format!("{}{}", driver.name(), crate::driver::content::SUFFIX));
+            if driver.kill_target(&Default::default()).is_some() {
+                names.push(format!("{}{}", driver.name(), crate::watchdog::SUFFIX));
+            }
         }
     }
     names.push(palisade_plan::CAPABILITY.to_owned());

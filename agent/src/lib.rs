@@ -37,6 +37,7 @@ pub mod shim;
 pub mod spec;
 mod tls;
 mod token;
+pub mod watchdog;
 
 pub use edge::TokioRuntime;
 pub use identity::{FileIdentities, Grant, Identity, IdentityError, IdentityStore};

@@ -326,6 +326,11 @@ pub trait Driver: Send + Sync + 'static {
         false
     }
 
+    /// How a watchdog kills this instance. Only a driver that can say so gets instances with `disconnect.stopAfter`.
+    fn kill_target(&self, _spec: &wire::InstanceSpec) -> Option<crate::watchdog::Target> {
+        None
+    }
+
     /// Whether it can start instances whose environment holds secrets.
     fn takes_secrets(&self) -> bool {
         false

@@ -37,7 +37,7 @@ use super::{
     prepare::{LogLimits, id_is_sound, io_problem, ports_are_free},
     secret, tree,
 };
-use crate::edge::blocking;
+use crate::{edge::blocking, watchdog::Target};
 
 mod spawn;
 
@@ -612,6 +612,10 @@ impl Driver for ProcessDriver {
 
     fn takes_content(&self) -> bool {
         true
+    }
+
+    fn kill_target(&self, spec: &palisade_proto::agent::InstanceSpec) -> Option<Target> {
+        Some(Target::Process(self.inner.root.join(&spec.id)))
     }
 
     fn takes_secrets(&self) -> bool {

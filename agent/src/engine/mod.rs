@@ -36,6 +36,7 @@ use crate::{
 
 mod act;
 mod agenda;
+mod contact;
 mod content;
 mod observe;
 mod pace;
@@ -45,6 +46,7 @@ mod services;
 mod suspend;
 
 use agenda::Agenda;
+use contact::Contact;
 use pace::Pace;
 use report::Reporter;
 use secrets::Secrets;
@@ -75,6 +77,7 @@ pub struct Parts {
 enum Input {
     Spec(NodeSpec),
     Suspend,
+    Contact(Duration, Duration),
     ConditionsChanged,
     Attach(mpsc::Sender<Up>),
     Secret(Secret),
@@ -147,6 +150,7 @@ pub struct Engine {
     conditions: BTreeMap<String, Condition>,
     reporter: Reporter,
     secrets: Secrets,
+    contact: Contact,
     /// Prepares volumes and files; see [`Engine::with_content`].
     content: Option<Content>,
     /// Follows the plan; see [`Engine::with_services`].
@@ -171,6 +175,7 @@ impl Engine {
         let (to_self, inputs) = mpsc::channel(INPUTS_MAX);
         let handle = Handle { inputs: to_self.clone() };
         let mut engine = Self {
+            contact: Contact::new(parts.rt.now()),
             parts,
             inputs,
             to_self,
@@ -237,6 +242,7 @@ impl Engine {
             Input::Spec(spec) => self.resume_with(spec).await,
             Input::ConditionsChanged => self.reporter.changed(),
             Input::Suspend => self.suspend(),
+            Input::Contact(sent, age) => self.in_contact(sent, age),
             Input::Attach(up) => {
                 self.reporter.attach(up);
                 self.secrets.ask_anew();
@@ -389,7 +395,9 @@ impl Engine {
         let plan = |id: &String| {
             // `CONV-2`
             let _ = self.spec.as_ref()?;
-            plan_one(id, self.instance_spec(id).filter(|_| !is_lost), self.observed.get(id)?, now)
+            let cut_off = self.cut_off(id, now);
+            let spec = cut_off.as_ref().or(self.instance_spec(id)).filter(|_| !is_lost);
+            plan_one(id, spec, self.observed.get(id)?, now)
         };
         let mut actions: Vec<Action> = due.iter().filter_map(plan).collect();
         actions.sort_by_key(Action::rank);
@@ -405,7 +413,8 @@ impl Engine {
             let probe = self.monitors.get(&id).and_then(Monitor::next_at);
             let settles = self.observed.get(&id).and_then(|seen| seen.track.settles_at());
             let restart = self.monitors.get(&id).and_then(Monitor::restart_at);
-            let later = settles.into_iter().chain(restart).filter(|at| *at > now);
+            let cut_off = self.instance_spec(&id).and_then(|spec| self.contact.ends_at(spec));
+            let later = settles.into_iter().chain(restart).chain(cut_off).filter(|at| *at > now);
             for at in probe.into_iter().chain(later) {
                 self.agenda.at(&id, at);
             }
@@ -498,5 +507,6 @@ impl Engine {
 pub(crate) fn driver_name(spec: &InstanceSpec) -> String {
     let name = spec.driver.strip_suffix(".secrets").unwrap_or(&spec.driver);
     let name = name.strip_suffix(crate::driver::content::SUFFIX).unwrap_or(name);
+    let name = name.strip_suffix(crate::watchdog::SUFFIX).unwrap_or(name);
     if name.is_empty() { "process".to_owned() } else { name.to_owned() }
 }

@@ -69,6 +69,7 @@ impl Engine {
             if self.instance_spec(id).is_none() {
                 self.observed.remove(id);
                 self.driver_of.remove(id);
+                self.contact.forget(id);
                 self.content.iter().for_each(|content| content.remove_files(id));
                 self.services.iter().for_each(|services| services.forget(id));
             } else if let Some(seen) = self.observed.get_mut(id) {

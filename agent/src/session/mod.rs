@@ -5,10 +5,12 @@
 //! - `SESS-2` Every channel is bounded; log bytes never stand before a heartbeat.
 //! - `SESS-3` A session whose replica is silent for three heartbeats is given up.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use futures::future::{Either, select};
-use palisade_proto::agent::{Down, Goodbye, Heartbeat, Hello, Inventory, Up, Welcome, down, up};
+use palisade_proto::agent::{
+    Contact, Down, Goodbye, Heartbeat, Hello, Inventory, Up, Welcome, down, up,
+};
 use tokio::sync::mpsc;
 
 use crate::{
@@ -116,6 +118,28 @@ enum End {
     Renewed,
 }
 
+/// The heartbeats of a session.
+struct Beats {
+    every: Duration,
+    /// When the latest ones were sent, by number. The hello is number 0.
+    sent: VecDeque<(u64, Duration)>,
+}
+
+impl Beats {
+    const KEPT: usize = 8;
+
+    fn new(every: Duration, greeted: Duration) -> Self {
+        Self { every, sent: VecDeque::from([(0, greeted)]) }
+    }
+
+    fn next(&mut self, now: Duration) -> u64 {
+        let seq = self.sent.front().map_or(0, |(last, _)| last + 1);
+        self.sent.push_front((seq, now));
+        self.sent.truncate(Self::KEPT);
+        seq
+    }
+}
+
 impl Session {
     /// Runs until the control plane revokes this node.
     pub async fn run(mut self) {
@@ -197,6 +221,7 @@ impl Session {
         let inventory = (self.inventory)();
         let hello = self.hello(inventory.clone()).await;
         let epoch = Fence::of(hello.fence.as_ref()).epoch;
+        let greeted = self.rt.now();
         if !say(&link, up::Msg::Hello(hello)).await {
             return End::Lost("the stream closed immediately".to_owned());
         }
@@ -224,7 +249,7 @@ impl Session {
             ms => ms.max(HEARTBEAT_MS_MIN),
         };
         let beat = Duration::from_millis(u64::from(interval_ms));
-        self.exchange(server, link, beat, inventory, (servers, renewal)).await
+        self.exchange(server, link, Beats::new(beat, greeted), inventory, (servers, renewal)).await
     }
 
     fn open_tunnel(&self, server: &str, id: u64) -> access::Opening {
@@ -268,15 +293,15 @@ impl Session {
         &mut self,
         server: &str,
         mut link: Link,
-        beat: Duration,
+        mut beats: Beats,
         mut told: Inventory,
         (servers, renewal): (&mut Servers, &mut Renewal),
     ) -> End {
         let rt = self.rt.clone();
         let mut logs = LogServer::new(rt.clone(), self.drivers.clone(), link.bulk.clone());
         let mut access = Access::new(rt.clone(), self.drivers.clone(), link.bulk.clone());
+        let beat = beats.every;
         let silence = (beat * 3).max(SILENCE_MIN);
-        let mut seq = 0;
         let mut heard = rt.now();
         let mut next_beat = rt.now() + beat;
         let mut next_inventory = rt.now() + INVENTORY_EVERY;
@@ -286,7 +311,7 @@ impl Session {
                 return End::Lost(format!("nothing received for {} ms", silence.as_millis()));
             }
             if now >= next_beat {
-                seq += 1;
+                let seq = beats.next(now);
                 next_beat = now + beat;
                 if link.control.try_send(message(up::Msg::Heartbeat(Heartbeat { seq }))).is_err() {
                     return End::Lost("the stream no longer accepts messages".to_owned());
@@ -322,6 +347,7 @@ impl Session {
                     match down.msg {
                         Some(down::Msg::NodeSpec(spec)) => self.engine.offer(spec).await,
                         Some(down::Msg::Secret(secret)) => self.engine.secret(secret).await,
+                        Some(down::Msg::Contact(contact)) => self.contact(&beats, contact).await,
                         Some(down::Msg::LogRequest(request)) => logs.request(request),
                         Some(down::Msg::LogCancel(cancel)) => logs.cancel(cancel.request_id),
                         Some(down::Msg::TunnelRequest(request)) => {
@@ -341,6 +367,12 @@ impl Session {
                     }
                 }
             }
+        }
+    }
+
+    async fn contact(&self, beats: &Beats, contact: Contact) {
+        if let Some((_, sent)) = beats.sent.iter().find(|(seq, _)| *seq == contact.seq) {
+            self.engine.contact(*sent, Duration::from_millis(contact.age_ms)).await;
         }
     }
 

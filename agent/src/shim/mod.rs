@@ -78,6 +78,8 @@ enum Stage {
     Exec,
     /// Run a user's command beside the workload.
     Interactive,
+    /// Kill an instance at its deadline.
+    Watchdog,
 }
 
 struct Args {
@@ -89,7 +91,7 @@ struct Args {
 }
 
 /// Runs the shim with the arguments that follow `palisade shim`:
-/// `--dir <instance dir> [--stage detached|attach|launch|exec|interactive] [-- more…]`, where more is the
+/// `--dir <instance dir> [--stage detached|attach|launch|exec|interactive|watchdog] [-- more…]`, where more is the
 /// shim's process id and start for `launch`, and the command for the last two.
 ///
 /// Call it before anything else is set up: it must stay one thread.
@@ -105,6 +107,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Stage::First => first(&args).map(|()| ExitCode::SUCCESS),
         Stage::Detached => detached(&args).map(|()| ExitCode::SUCCESS),
         Stage::Attach => attach(&args).map(|()| ExitCode::SUCCESS),
+        Stage::Watchdog => watchdog(&args).map(|()| ExitCode::SUCCESS),
         Stage::Launch => Err(launch::become_workload(&args.dir, &args.rest)),
         Stage::Exec => exec::run(&args.dir, &args.rest),
         Stage::Interactive => interactive::run(&args.dir, &args.rest),
@@ -131,6 +134,7 @@ fn parse(args: Vec<OsString>) -> Result<Args, String> {
                     Some("detached") => Stage::Detached,
                     Some("attach") => Stage::Attach,
                     Some("launch") => Stage::Launch,
+                    Some("watchdog") => Stage::Watchdog,
                     Some("exec") => Stage::Exec,
                     Some("interactive") => Stage::Interactive,
                     other => return Err(format!("unknown stage {other:?}")),
@@ -154,8 +158,8 @@ fn again(args: &Args, stage: &str) -> Command {
 /// Leaves the second process behind: it is no child of the agent and leads no group, so it may
 /// begin a session. `--stage attach` is passed on the same way by the agent's second argument.
 fn first(args: &Args) -> io::Result<()> {
-    let stage =
-        if args.rest.first().is_some_and(|arg| arg == "attach") { "attach" } else { "detached" };
+    let asked = args.rest.first().and_then(|arg| arg.to_str());
+    let stage = asked.filter(|stage| ["attach", "watchdog"].contains(stage)).unwrap_or("detached");
     again(args, stage).stdin(Stdio::null()).spawn().map(drop)
 }
 
@@ -166,6 +170,11 @@ fn detach() -> io::Result<Children> {
     std::env::set_current_dir("/")?;
     let _ = std::fs::write("/proc/self/comm", "palisade-shim");
     Children::adopt()
+}
+
+fn watchdog(args: &Args) -> io::Result<()> {
+    detach()?;
+    crate::watchdog::run(args.dir.path())
 }
 
 /// `None` when another shim keeps the instance.

@@ -361,6 +361,14 @@ impl Driver for DockerDriver {
         true
     }
 
+    fn kill_target(
+        &self,
+        spec: &palisade_proto::agent::InstanceSpec,
+    ) -> Option<crate::watchdog::Target> {
+        let sockets = self.inner.settings.sockets.clone();
+        Some(crate::watchdog::Target::Container { sockets, name: create::name(spec) })
+    }
+
     fn takes_secrets(&self) -> bool {
         true
     }
