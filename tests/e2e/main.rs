@@ -21,6 +21,7 @@ mod codes;
 mod commands;
 mod compose;
 mod containers;
+mod cut_off;
 mod damage;
 mod discovery;
 mod failover;

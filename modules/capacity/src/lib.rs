@@ -7,6 +7,7 @@
 
 mod check;
 mod ledger;
+pub mod moves;
 mod nodes;
 mod placer;
 mod port;
@@ -28,6 +29,13 @@ pub const PLACER_KIND: &str = "capacity.placer";
 
 /// The reconciler that looks at nodes that changed; its keys are node ids. Inventory wakes it.
 pub const NODES_KIND: &str = "capacity.nodes";
+
+/// The revision at which an allocation or its request last changed. Nothing is decoded.
+#[must_use]
+pub fn allocation_revision(view: &View, id: &palisade_contract::InstanceId) -> Option<u64> {
+    let record = view.row(ledger::DEMANDS.name(), id.as_str().as_bytes())?;
+    Some(record.stamp().modified_rev)
+}
 
 /// The module.
 #[derive(Debug, Default)]

@@ -35,7 +35,11 @@ pub fn adoptable<'a>(
     let mut by_version: BTreeMap<u64, Option<Difference>> = BTreeMap::new();
     let mut found = Vec::new();
     for row in rows {
-        if !row.is_live() || workload.is_current(row) || needs_another_try(row) {
+        if !row.is_live()
+            || row.lease.is_some()
+            || workload.is_current(row)
+            || needs_another_try(row)
+        {
             continue;
         }
         let difference = match by_version.entry(row.version) {
@@ -71,7 +75,7 @@ fn needs_another_try(row: &InstanceRow) -> bool {
     row.trial.is_some_and(|trial| !trial.passed && (trial.crashes > 0 || !is_fine))
 }
 
-fn allows(spec: &Spec, node: &Node) -> bool {
+pub(crate) fn allows(spec: &Spec, node: &Node) -> bool {
     let rules = &spec.placement;
     node.pool == spec.pool
         && (rules.includes.is_empty() || rules.includes.contains(&node.name))

@@ -1,34 +1,36 @@
 //! The instances of a node, as its agent is told of them.
 //!
 //! # Invariants
-//! - `WL-3` The part stays below what the kernel stores in one record, so that one large instance
-//!   cannot keep a node from being told anything: the newest are left out, and a finding says so.
+//! - `WL-3` The part has a size limit, so that large instances cannot keep a node from being told anything: the newest
+//!   are left out, and a finding says so.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map::Entry};
 
 use palisade_contract::{
-    Context, Error, NodeId, Result, WorkloadId,
+    Context, Error, NodeId, Result,
     instance_options::InstanceOptions,
     node::{InstanceSpec, Node, Wanted},
     node_spec::NodeSpecPart,
+    secrets::SecretUse,
 };
 use palisade_state::View;
 
 use crate::{
-    records::{BY_NODE, INSTANCES, InstanceRow, VERSIONS, WORKLOADS, WorkloadRow, version_key},
+    cache::Cache,
+    records::{InstanceRow, VERSIONS, WORKLOADS, WorkloadRow, version_key},
     secrets,
     spec::Spec,
 };
 
-/// Bytes of a node's instances, encoded; the kernel stores 512 KiB in a record.
-pub const PART_BYTES_MAX: usize = 448 * 1024;
+/// Bytes of a node's instances, encoded.
+pub const PART_BYTES_MAX: usize = 8 << 20;
 
 /// The part of a node's spec that holds its instances.
 ///
 /// # Errors
 /// A record cannot be read.
 pub fn of(cx: &Context, view: &View, node: &NodeId) -> Result<NodeSpecPart> {
-    Ok(fitting(cx, view, node)?.0)
+    Ok(fitting(cx, view, node, PART_BYTES_MAX)?.0)
 }
 
 /// The instances that had to be left out of their nodes' specs.
@@ -38,51 +40,74 @@ pub fn of(cx: &Context, view: &View, node: &NodeId) -> Result<NodeSpecPart> {
 pub fn left_out(cx: &Context, view: &View, nodes: &[Node]) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for node in nodes {
-        names.extend(fitting(cx, view, &node.id)?.1);
+        names.extend(fitting(cx, view, &node.id, PART_BYTES_MAX)?.1);
     }
     Ok(names)
 }
 
-fn fitting(cx: &Context, view: &View, node: &NodeId) -> Result<(NodeSpecPart, Vec<String>)> {
+/// What the instances of one version share.
+struct Shared {
+    workload: WorkloadRow,
+    spec: Spec,
+    secret_env: BTreeMap<String, SecretUse>,
+    user: String,
+    options: InstanceOptions,
+}
+
+impl Shared {
+    fn of(cx: &Context, view: &View, row: &InstanceRow) -> Result<Option<Self>> {
+        let Some(workload) = WORKLOADS.get(view, &row.workload.key())? else { return Ok(None) };
+        let workload = workload.value;
+        let (spec, digest) = match VERSIONS.get(view, &version_key(&workload.id, row.version))? {
+            Some(version) => (version.value.spec, version.value.image_digest),
+            None => (workload.spec.clone(), String::new()),
+        };
+        let mut options = spec.shared_options();
+        options.container = spec.container_options(&digest);
+        let secret_env = secrets::uses(cx, view, &spec)?;
+        let user = crate::tenancy::user(cx, view, &spec)?;
+        Ok(Some(Self { workload, spec, secret_env, user, options }))
+    }
+}
+
+/// The part with at most `bytes_max`, and the names of the instances that it leaves out.
+pub(crate) fn fitting(
+    cx: &Context,
+    view: &View,
+    node: &NodeId,
+    bytes_max: usize,
+) -> Result<(NodeSpecPart, Vec<String>)> {
     let mut part = NodeSpecPart::default();
     let mut left_out = Vec::new();
     let discovery = cx.optional_service::<dyn crate::directory::Discovery>();
     let mut bytes = discovery.map_or(0, |discovery| discovery.reserved_bytes(view, node));
-    let mut workloads: BTreeMap<WorkloadId, Option<WorkloadRow>> = BTreeMap::new();
-    let found = INSTANCES.by_index(view, BY_NODE, node.as_str())?;
-    let mut rows: Vec<InstanceRow> =
-        found.into_iter().map(|(_, row)| row.value).filter(InstanceRow::is_assigned).collect();
+    let mut versions = BTreeMap::new();
+    let found = Cache::of(cx).on_node(view, node)?;
+    let mut rows: Vec<&InstanceRow> = found.values().filter(|row| row.is_assigned()).collect();
     // Those that the agent was told of before come first: none of them may be crowded out.
     rows.sort_by_key(|row| row.place.as_ref().map(|place| place.spec_generation));
     for row in rows {
-        if !workloads.contains_key(&row.workload) {
-            let found = WORKLOADS.get(view, &row.workload.key())?.map(|found| found.value);
-            workloads.insert(row.workload.clone(), found);
-        }
-        let Some(workload) = workloads.get(&row.workload).and_then(Option::as_ref) else {
-            continue;
+        let shared = match versions.entry((&row.workload, row.version)) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => unknown.insert(Shared::of(cx, view, row)?),
         };
-        let version = VERSIONS.get(view, &version_key(&workload.id, row.version))?;
-        let spec = version.as_ref().map_or(&workload.spec, |version| &version.value.spec);
-        let Some(mut instance) = instance(workload, spec, &row) else { continue };
-        instance.secret_env = secrets::uses(cx, view, spec)?;
-        instance.user = crate::tenancy::user(cx, view, spec)?;
-        let mut options = spec.shared_options();
-        let digest = version.as_ref().map_or("", |version| &version.value.image_digest);
-        options.container = spec.container_options(digest);
-        options.mounts = crate::volumes::mounts(view, spec, &row)?;
+        let Some(Shared { workload, spec, secret_env, user, options }) = &*shared else { continue };
+        let Some(mut instance) = instance(workload, spec, row) else { continue };
+        (instance.secret_env, instance.user) = (secret_env.clone(), user.clone());
+        let mut options = options.clone();
+        options.mounts = crate::volumes::mounts(view, spec, row)?;
         let options = (options != InstanceOptions::default()).then_some(options);
         let mut size = serde_json::to_vec(&instance).map_err(Error::internal)?.len();
         if let Some(options) = &options {
             size += serde_json::to_vec(options).map_err(Error::internal)?.len();
         }
-        if bytes + size > PART_BYTES_MAX {
-            left_out.push(row.name);
+        if bytes + size > bytes_max {
+            left_out.push(row.name.clone());
             continue;
         }
         bytes += size;
         part.instance_options.extend(options.map(|options| (row.id.clone(), options)));
-        part.instances.insert(row.id, instance);
+        part.instances.insert(row.id.clone(), instance);
     }
     Ok((part, left_out))
 }

@@ -1,15 +1,15 @@
 //! What this module and service discovery offer each other.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use palisade_contract::{Context, InstanceId, NodeId, Result, WorkloadId, node::InstancePhase};
 use palisade_state::{Tx, View};
 
 pub use crate::contribution::PART_BYTES_MAX as SPEC_BYTES_MAX;
 use crate::{
+    cache::Cache,
     contribution,
-    lookup::instances_of,
-    records::{BY_NAME, BY_NODE, INSTANCES, InstanceRow, WORKLOADS, WorkloadRow},
+    records::{BY_NAME, InstanceRow, WORKLOADS, WorkloadRow},
     spec::Spec,
     versions,
 };
@@ -75,7 +75,7 @@ pub trait Discovery: Send + Sync {
     fn reserved_bytes(&self, view: &View, node: &NodeId) -> usize;
 }
 
-pub(crate) struct Tables;
+pub(crate) struct Tables(pub Arc<Cache>);
 
 fn is_listed(workload: &WorkloadRow, row: &InstanceRow) -> bool {
     let is_peer = || {
@@ -92,21 +92,24 @@ impl Directory for Tables {
         let Some(workload) = named.find(|row| row.spec.tenant == tenant && !row.removing) else {
             return Ok(None);
         };
-        let member = |row: InstanceRow| {
-            let is_listed = is_listed(&workload, &row);
-            let place = row.place?;
-            Some(Member { name: row.name, node: place.node, ports: place.ports, is_listed })
+        let member = |row: &InstanceRow| {
+            let place = row.place.as_ref().filter(|_| row.is_assigned())?;
+            let (node, ports) = (place.node.clone(), place.ports.clone());
+            Some(Member {
+                name: row.name.clone(),
+                node,
+                ports,
+                is_listed: is_listed(&workload, row),
+            })
         };
-        let rows = instances_of(view, &workload.id)?.into_iter().filter(InstanceRow::is_assigned);
-        let members = rows.filter_map(member).collect();
+        let members = self.0.of_workload(view, &workload.id)?.values().filter_map(member).collect();
         Ok(Some(Published { spec: workload.spec, members }))
     }
 
     fn on_node(&self, view: &View, node: &NodeId) -> Result<Vec<Resident>> {
         let mut groups: BTreeMap<(WorkloadId, u64), Vec<InstanceId>> = BTreeMap::new();
-        let rows = INSTANCES.by_index(view, BY_NODE, node.as_str())?.into_iter();
-        for row in rows.map(|(_, row)| row.value).filter(InstanceRow::is_assigned) {
-            groups.entry((row.workload, row.version)).or_default().push(row.id);
+        for row in self.0.on_node(view, node)?.values().filter(|row| row.is_assigned()) {
+            groups.entry((row.workload.clone(), row.version)).or_default().push(row.id.clone());
         }
         let mut residents = Vec::new();
         for ((id, version), instances) in groups {

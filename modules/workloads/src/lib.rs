@@ -7,15 +7,20 @@
 
 mod adopt;
 mod blocked;
+mod cache;
 mod contribution;
 mod digest;
 pub mod directory;
 mod hold;
 mod limits;
 mod lookup;
+mod lost;
 mod methods;
+mod moves;
 mod node_specs;
 mod nodes;
+mod outage;
+mod per_node;
 pub mod placed;
 mod port_conflict;
 mod progress;
@@ -38,6 +43,7 @@ mod volumes;
 use std::{collections::BTreeSet, sync::Arc};
 
 use futures::future::{BoxFuture, ready};
+use palisade_capacity::moves::Mover;
 use palisade_contract::{
     Catalog, CommandKind, Context, Finding, Method, Module, Reconciler, Result, SecretRef,
     Severity, StatusHandler, Sweep,
@@ -61,7 +67,7 @@ pub const RECONCILE_KIND: &str = "workloads.reconcile";
 /// The reconciler that looks at nodes that changed; its keys are node ids. Inventory wakes it.
 pub const NODES_KIND: &str = "workloads.nodes";
 
-/// The reconciler that wakes a workload's when a time has come; its keys are workload ids.
+/// The reconciler that wakes another when a time has come; its keys are the ids of workloads and nodes.
 pub const TIMER_KIND: &str = "workloads.timer";
 
 /// The module.
@@ -106,6 +112,7 @@ impl Module for WorkloadsModule {
             Arc::new(reconcile::Reconcile),
             Arc::new(reconcile::Timer),
             Arc::new(nodes::NodeWatch),
+            Arc::new(outage::Watch),
             Arc::new(volumes::delete::Delete),
         ]
     }
@@ -130,6 +137,7 @@ impl Module for WorkloadsModule {
         let nodes = cx.ports.nodes.get()?.list(view)?;
         let left_out = contribution::left_out(cx, view, &nodes)?;
         let mut findings = Vec::from_iter(limits::finding(view)?);
+        findings.extend(outage::findings(cx, view)?);
         if left_out.is_empty() {
             return Ok(findings);
         }
@@ -148,7 +156,7 @@ impl Module for WorkloadsModule {
     }
 
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
-        Box::pin(ready(cx.provide::<dyn directory::Directory>(Arc::new(directory::Tables))))
+        Box::pin(ready(provide(cx)))
     }
 
     fn tenants_in_use(&self, view: &View) -> Result<BTreeSet<String>> {
@@ -175,6 +183,13 @@ impl Module for WorkloadsModule {
             resource_types: vec!["workload", "instance", "volume"],
         }
     }
+}
+
+fn provide(cx: &Context) -> Result<()> {
+    let cache = Arc::new(cache::Cache::default());
+    cx.provide::<dyn directory::Directory>(Arc::new(directory::Tables(cache.clone())))?;
+    cx.provide::<dyn Mover>(Arc::new(moves::Service(cache.clone())))?;
+    cx.provide(cache)
 }
 
 /// Has the specs of all nodes that hold instances of a workload merged anew.

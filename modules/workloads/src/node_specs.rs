@@ -4,39 +4,38 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{
     InstanceId, NodeId, Result,
-    node_spec::{NODE_SPEC_KIND, NODE_SPECS},
+    node_spec::{self, NODE_SPEC_KIND},
 };
 use palisade_state::View;
 
 /// The specs of nodes in a view, each read once.
 pub(crate) struct Told {
     view: View,
-    specs: BTreeMap<NodeId, (u64, BTreeSet<InstanceId>)>,
+    generations: BTreeMap<NodeId, u64>,
+    instances: BTreeMap<NodeId, BTreeSet<InstanceId>>,
 }
 
 impl Told {
     pub fn new(view: View) -> Self {
-        Self { view, specs: BTreeMap::new() }
-    }
-
-    fn spec(&mut self, node: &NodeId) -> Result<&(u64, BTreeSet<InstanceId>)> {
-        if !self.specs.contains_key(node) {
-            let stored = NODE_SPECS.get(&self.view, &node.key())?.map(|row| row.value);
-            let spec = stored
-                .map(|stored| (stored.generation, stored.spec.instances.into_keys().collect()));
-            self.specs.insert(node.clone(), spec.unwrap_or_default());
-        }
-        Ok(&self.specs[node])
+        Self { view, generations: BTreeMap::new(), instances: BTreeMap::new() }
     }
 
     /// The generation of the node's spec; 0: it has none.
     pub fn generation(&mut self, node: &NodeId) -> Result<u64> {
-        Ok(self.spec(node)?.0)
+        if !self.generations.contains_key(node) {
+            let head = node_spec::head(&self.view, node.as_str())?;
+            self.generations.insert(node.clone(), head.map_or(0, |head| head.generation));
+        }
+        Ok(self.generations[node])
     }
 
     /// Whether the node's spec holds an instance.
     pub fn holds(&mut self, node: &NodeId, instance: &InstanceId) -> Result<bool> {
-        Ok(self.spec(node)?.1.contains(instance))
+        if !self.instances.contains_key(node) {
+            self.instances
+                .insert(node.clone(), node_spec::instance_ids(&self.view, node.as_str())?);
+        }
+        Ok(self.instances[node].contains(instance))
     }
 
     /// Whether no merge of the node's spec is due or running, so that the stored one is the newest.

@@ -1,25 +1,16 @@
 //! The reconciler that looks at nodes that changed: instances on a lost one are replaced once.
 
-use std::collections::BTreeSet;
-
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Context, ReconcileContext, Reconciler, Result, ShardBy,
-    module::Run,
-    node::{InstancePhase, NodePhase},
-    node_spec,
+    Context, NodeId, ReconcileContext, Reconciler, Result, ShardBy, module::Run, node::NodePhase,
 };
 use palisade_state::{Tx, View};
 
 use crate::{
-    NODES_KIND, RECONCILE_KIND,
-    node_specs::Told,
-    records::{BY_NODE, INSTANCES, Life, Why},
-    report, unreachable,
+    NODES_KIND, lost, per_node,
+    records::{BY_NODE, INSTANCES},
+    unreachable,
 };
-
-/// Instances that one transaction changes at most.
-const BATCH_MAX: usize = 200;
 
 /// Replaces instances of lost nodes; its keys are node ids. Inventory wakes it.
 #[derive(Debug, Default)]
@@ -35,12 +26,17 @@ impl Reconciler for NodeWatch {
     }
 
     fn keys(&self, view: &View) -> Result<Vec<String>> {
-        let rows = INSTANCES.all(view)?;
-        let nodes: BTreeSet<String> = rows
-            .into_iter()
-            .filter_map(|(_, row)| row.value.node().map(palisade_contract::NodeId::key))
-            .collect();
-        Ok(nodes.into_iter().collect())
+        let index = view.rows(&format!("{}#{BY_NODE}", INSTANCES.name()), &[], None);
+        let mut nodes: Vec<&[u8]> =
+            index.filter_map(|(row, _)| row.split(|byte| *byte == 0).next()).collect();
+        nodes.dedup();
+        Ok(nodes.into_iter().map(|id| String::from_utf8_lossy(id).into_owned()).collect())
+    }
+
+    fn is_settled(&self, cx: &Context, view: &View, key: &str) -> Result<bool> {
+        let mut trial = Tx::new(view.clone());
+        look(cx, &mut trial, key)?;
+        Ok(trial.is_empty())
     }
 
     fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
@@ -56,54 +52,19 @@ impl Reconciler for NodeWatch {
 
 fn look(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     crate::directory::node_changed(cx, tx, key)?;
-    let view = tx.view().clone();
-    let node = cx.ports.nodes.get()?.find(&view, key)?;
-    let is_lost = match node.map(|node| node.phase) {
-        None | Some(NodePhase::Retired) => false,
-        Some(NodePhase::Lost) => true,
+    let Some(id) = NodeId::parse(key) else { return Ok(()) };
+    // Through the transaction, so that nothing is given up once the node is back.
+    let node = cx.ports.nodes.get()?.find_in(tx, key)?;
+    if let Some(node) = &node {
+        per_node::node_changed(cx, tx, node)?;
+    }
+    match node.as_ref().map(|node| node.phase) {
+        None | Some(NodePhase::Retired | NodePhase::Lost) => {
+            lost::handle(cx, tx, &id, node.as_ref())
+        }
         Some(_) => {
             unreachable::mark(cx, tx, key)?;
-            return crate::blocked::move_unstarted(cx, tx, key);
-        }
-    };
-    let mut told = Told::new(view.clone());
-    // Finished work stays where it ran, and is not run again.
-    let mut rows = INSTANCES.by_index(&view, BY_NODE, key)?;
-    rows.retain(|(_, row)| !(row.value.is_live() && row.value.finished));
-    for (position, (id, row)) in rows.into_iter().enumerate() {
-        if position >= BATCH_MAX && !is_lost {
-            // The row that this run finishes is at a newer generation then, and stays.
-            tx.enqueue(NODES_KIND, key)?;
-            break;
-        }
-        let mut row = row.value;
-        let was_live = row.is_live();
-        tx.enqueue(RECONCILE_KIND, row.workload.as_str())?;
-        if is_lost && !row.volumes.is_empty() {
-            // It waits for its data. A report from the agent restores its phase.
-            if !was_live || row.seen.phase == InstancePhase::Lost {
-                continue;
-            }
-            (row.seen.phase, row.unreachable) = (InstancePhase::Lost, false);
-            row.seen.message = crate::volumes::lost_message(&row).unwrap_or_default();
-            tx.put(&INSTANCES, &id, &row)?;
-        } else if is_lost {
-            let Some(node) = row.node().cloned().filter(|_| was_live) else { continue };
-            let told = told.holds(&node, &row.id)?;
-            row.life = Life::Leaving { why: Why::Replaced, told };
-            row.seen.phase = InstancePhase::Lost;
-            row.spared = told && row.stop_at_ms.is_none();
-            row.stop_at_ms = None;
-            row.unreachable = false;
-            node_spec::invalidate(tx, &node)?;
-            tx.put(&INSTANCES, &id, &row)?;
-        } else {
-            cx.ports.capacity.get()?.release(tx, &row.id)?;
-            tx.delete(&INSTANCES, &id)?;
-        }
-        if was_live {
-            report::publish(tx, "instance.lost", &row);
+            crate::blocked::move_unstarted(cx, tx, key)
         }
     }
-    Ok(())
 }

@@ -49,10 +49,11 @@ impl RolloutStatus {
     pub(crate) fn of(
         workload: &WorkloadRow,
         rollout: &RolloutRow,
-        rows: &[InstanceRow],
+        rows: &[&InstanceRow],
         has_misfits: bool,
     ) -> Self {
-        let good = rows.iter().filter(|row| row.is_good() && workload.is_current(row));
+        let good =
+            rows.iter().filter(|row| row.is_counted() && row.is_good() && workload.is_current(row));
         let good_canaries = good.clone().filter(|row| row.trial.is_some()).count();
         let canaries = hold::canaries(workload, rollout);
         let is_moving = |row: &InstanceRow| match row.life {
@@ -64,7 +65,7 @@ impl RolloutStatus {
             RolloutRow { halt: Some(_), .. } => RolloutState::Halted,
             RolloutRow { paused: true, .. } => RolloutState::Paused,
             _ if canaries > 0 && good_canaries >= canaries => RolloutState::AwaitingPromotion,
-            _ if has_misfits && !rows.iter().any(is_moving) => RolloutState::Blocked,
+            _ if has_misfits && !rows.iter().copied().any(is_moving) => RolloutState::Blocked,
             _ => RolloutState::Progressing,
         };
         Self {

@@ -3,16 +3,21 @@
 //! # Invariants
 //! - `WL-1` An instance's record and allocation outlive it on its node: they go only when the agent
 //!   was seen without it under a spec without it, was never told of it, or is gone itself.
+//! - `WL-6` An instance of an exclusive workload gets its place only while fewer than `count` others may run.
 //! - `ROLL-1`, `ROLL-2` see [`crate::rollout`].
 
 mod finished;
+mod moves;
 mod spared;
 mod steps;
 mod stop_first;
 mod update;
 mod volumes;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cell::OnceCell,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use futures::future::BoxFuture;
 use palisade_contract::{
@@ -27,8 +32,9 @@ use serde_json::json;
 
 use crate::{
     NODES_KIND, RECONCILE_KIND, TIMER_KIND,
-    lookup::instances_of,
+    cache::{Cache, Rows},
     node_specs::Told,
+    per_node::Slots,
     records::{
         ANNOUNCED, Announced, INSTANCES, InstanceRow, Life, Place, RolloutRow, Seen, VERSIONS,
         WORKLOADS, WorkloadRow,
@@ -82,7 +88,7 @@ impl Reconciler for Reconcile {
     }
 }
 
-/// Wakes a workload's reconciler when a time has come.
+/// Wakes the reconciler of a workload or a node when a time has come.
 #[derive(Debug, Default)]
 pub struct Timer;
 
@@ -97,7 +103,8 @@ impl Reconciler for Timer {
 
     fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
         Box::pin(async move {
-            cx.finish(|tx| Ok(tx.enqueue(RECONCILE_KIND, key)?)).await?;
+            let kind = if NodeId::parse(key).is_some() { NODES_KIND } else { RECONCILE_KIND };
+            cx.finish(|tx| Ok(tx.enqueue(kind, key)?)).await?;
             Ok(Run::Done)
         })
     }
@@ -107,13 +114,12 @@ impl Reconciler for Timer {
 pub(crate) fn target(workload: &WorkloadRow) -> Target {
     let size = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
     let update = &workload.spec.update;
-    // A volume has one instance at a time, so the old one stops before the new one starts.
-    let (max_surge, max_unavailable) = match workload.spec.task.has_volumes() {
-        true => (0, update.max_unavailable.max(1)),
-        false => (update.max_surge, update.max_unavailable),
+    let (max_surge, max_unavailable) = match workload.spec.can_surge() {
+        true => (update.max_surge, update.max_unavailable),
+        false => (0, update.max_unavailable.max(1)),
     };
     Target {
-        count: size(workload.spec.count),
+        count: size(workload.count()),
         template_version: workload.template_version,
         restarts: workload.restarts,
         up: workload.is_up(),
@@ -127,7 +133,7 @@ pub(crate) fn copies<'a>(
     workload: &WorkloadRow,
     rows: impl IntoIterator<Item = &'a InstanceRow>,
 ) -> Vec<Copy> {
-    let live = rows.into_iter().filter(|row| row.is_live());
+    let live = rows.into_iter().filter(|row| row.is_counted());
     // An instance that an abandoned rollout left on trial may be all that serves, so it counts unless it has crashed.
     let is_left_over = |row: &InstanceRow| {
         !workload.is_current(row) && row.trial.is_some_and(|trial| trial.crashes == 0)
@@ -169,15 +175,26 @@ pub(crate) fn free_numbers(taken: &BTreeSet<u64>) -> impl Iterator<Item = u64> {
     (1..).filter(|number| !taken.contains(number))
 }
 
+/// Where a new instance is to go.
+#[derive(Clone, Default)]
+struct Spot {
+    /// The name of the only node that it may be placed on.
+    node: Option<String>,
+    /// The moving instance whose place it is to take.
+    replaces: Option<InstanceId>,
+}
+
 /// One run. Rows are read from the view; those that are written join the read set then.
 struct Converge<'a> {
     cx: &'a Context,
     view: View,
     told: Told,
     nodes: BTreeMap<NodeId, Option<Node>>,
+    lost_nodes: OnceCell<BTreeSet<NodeId>>,
+    slots: Option<Slots>,
     workload: WorkloadRow,
     rollout: Option<RolloutRow>,
-    rows: BTreeMap<InstanceId, InstanceRow>,
+    rows: Rows,
     dirty: BTreeSet<InstanceId>,
     gone: BTreeSet<InstanceId>,
     again: bool,
@@ -185,18 +202,22 @@ struct Converge<'a> {
 }
 
 impl<'a> Converge<'a> {
-    fn begin(cx: &'a Context, tx: &mut Tx, workload: WorkloadRow) -> Result<Self> {
+    fn begin(cx: &'a Context, tx: &mut Tx, mut workload: WorkloadRow) -> Result<Self> {
         let rollout = versions::rollout_in(tx, &workload)?;
         let view = tx.view();
-        let rows = instances_of(view, &workload.id)?;
+        let rows = Cache::of(cx).of_workload(view, &workload.id)?;
+        let slots = Slots::of(cx, view, &workload.spec)?;
+        workload.nodes = slots.as_ref().map(|slots| slots.count(rows.values()));
         Ok(Self {
             cx,
             view: view.clone(),
             told: Told::new(view.clone()),
             nodes: BTreeMap::new(),
+            lost_nodes: OnceCell::new(),
+            slots,
             workload,
             rollout,
-            rows: rows.into_iter().map(|row| (row.id.clone(), row)).collect(),
+            rows,
             dirty: BTreeSet::new(),
             gone: BTreeSet::new(),
             again: false,
@@ -213,11 +234,13 @@ impl<'a> Converge<'a> {
         if self.workload.removing {
             let live = self.live();
             self.leave_all(tx, &live)?;
-            // A finished instance may be on a node that will never report again.
-            self.again |= live.iter().any(|id| self.rows.get(id).is_some_and(|row| row.finished));
+            // Some may be on a node that will never report again.
+            self.again |= !live.is_empty();
         } else {
+            self.tend_slots(tx)?;
             tenancy::settle(self.cx, tx, &self.workload)?;
             self.release_finished(tx)?;
+            self.tend_moves(tx)?;
             self.roll(tx)?;
         }
         let changed = self.dirty.union(&self.gone).filter_map(|id| self.rows.get(id));
@@ -275,23 +298,39 @@ impl<'a> Converge<'a> {
         Ok(self.nodes.get(id).and_then(Option::as_ref))
     }
 
+    fn is_on_lost_node(&self, row: &InstanceRow) -> Result<bool> {
+        if self.lost_nodes.get().is_none() {
+            let away = self.cx.ports.nodes.get()?.disconnected(&self.view)?.into_iter();
+            let lost = away.filter(|node| node.phase == NodePhase::Lost).map(|node| node.id);
+            self.lost_nodes.get_or_init(|| lost.collect());
+        }
+        Ok(row.node().zip(self.lost_nodes.get()).is_some_and(|(node, lost)| lost.contains(node)))
+    }
+
     /// Takes in the places that the placer has found.
     fn fill(&mut self, tx: &mut Tx) -> Result<()> {
-        let capacity = self.cx.ports.capacity.get()?.clone();
-        let waiting: Vec<InstanceId> = self
-            .rows
-            .values()
-            .filter(|row| row.is_live() && row.place.is_none())
-            .map(|row| row.id.clone())
-            .collect();
-        for id in waiting {
-            let Some(Allocation::Placed { node, ports, limits, fence }) =
-                capacity.allocation(&self.view, &id)?
-            else {
-                continue;
-            };
+        let mut most = BATCH_MAX + 1;
+        if self.workload.spec.is_exclusive() {
+            // `WL-6`
+            let running = self.rows.values().filter(|row| row.may_run()).count();
+            most = most.min(target(&self.workload).count.saturating_sub(running));
+        }
+        let stops_first = crate::moves::stops_first(&self.workload);
+        let may_start = |row: &InstanceRow| row.replaces.is_none() || !stops_first;
+        let found =
+            Cache::of(self.cx).allocated(self.cx, &self.view, &self.rows, (may_start, most))?;
+        for (id, allocation) in found {
+            let Allocation::Placed { node, ports, limits, fence } = allocation else { continue };
             if !self.has_room() {
                 break;
+            }
+            if !self.nodes.contains_key(&node) {
+                // Through the transaction, so that the node cannot be lost unnoticed in the meantime.
+                let found = self.cx.ports.nodes.get()?.find_in(tx, node.as_str())?;
+                if found.as_ref().is_none_or(|node| node.phase != NodePhase::Ready) {
+                    tx.enqueue(NODES_KIND, node.as_str())?;
+                }
+                self.nodes.insert(node.clone(), found);
             }
             let node_name = self.node(&node)?.map(|node| node.name.clone()).unwrap_or_default();
             let place = Place {
@@ -305,8 +344,6 @@ impl<'a> Converge<'a> {
             };
             self.place_volumes(tx, &id, &place)?;
             node_spec::invalidate(tx, &place.node)?;
-            // It may have been lost between the placer's view and now.
-            tx.enqueue(NODES_KIND, place.node.as_str())?;
             if let Some(row) = self.rows.get_mut(&id) {
                 row.place = Some(place);
                 row.seen = Seen::default();
@@ -319,18 +356,14 @@ impl<'a> Converge<'a> {
     /// Forgets instances on their way out that no agent can still have (`WL-1`). Those that an
     /// agent may have go when it reports; see [`crate::report`].
     fn let_go(&mut self, tx: &mut Tx) -> Result<()> {
-        let leaving: Vec<InstanceRow> =
-            self.rows.values().filter(|row| !row.is_live()).cloned().collect();
-        for row in leaving {
+        let rows = self.rows.clone();
+        for row in rows.values() {
             let (Some(place), Life::Leaving { told, .. }) = (&row.place, row.life) else {
                 continue;
             };
-            let removing = self.workload.removing;
-            let is_gone = match self.node(&place.node)?.map(|node| node.phase) {
-                None | Some(NodePhase::Retired) => true,
-                Some(NodePhase::Lost) => removing || row.finished,
-                Some(_) => false,
-            };
+            let has_stopped = row.stops_within_ms.is_none() || row.fenced;
+            let is_given_up = row.finished || (self.workload.removing && has_stopped);
+            let is_gone = is_given_up && self.is_on_lost_node(row)?;
             if is_gone || (!told && self.never_told(place, &row.id)?) {
                 if !self.has_room() {
                     break;
@@ -356,6 +389,9 @@ impl<'a> Converge<'a> {
 
     fn drop_row(&mut self, tx: &mut Tx, id: &InstanceId) -> Result<()> {
         self.cx.ports.capacity.get()?.release(tx, id)?;
+        if let Some(row) = self.rows.get(id) {
+            crate::moves::wake(tx, row)?;
+        }
         self.gone.insert(id.clone());
         Ok(())
     }
@@ -367,13 +403,30 @@ impl<'a> Converge<'a> {
         count: usize,
         trial: Option<Trial>,
     ) -> Result<()> {
+        let spots = match &self.slots {
+            None => vec![Spot::default(); count.min(BATCH_MAX + 1)],
+            Some(slots) => {
+                let free = slots.free(self.rows.values()).into_iter().take(count);
+                free.map(|node| Spot { node: Some(node), replaces: None }).collect()
+            }
+        };
+        self.create_at(tx, source, spots, trial)
+    }
+
+    fn create_at(
+        &mut self,
+        tx: &mut Tx,
+        source: &WorkloadRow,
+        spots: Vec<Spot>,
+        trial: Option<Trial>,
+    ) -> Result<()> {
         let capacity = self.cx.ports.capacity.get()?.clone();
         let taken: BTreeSet<u64> = self.rows.values().map(|row| row.number).collect();
         let mut bytes = 0;
         // `VOL-1`: another number would be another, empty volume.
         let highest = source.spec.task.has_volumes().then_some(u64::from(self.workload.spec.count));
         let is_usable = |number: &u64| highest.is_none_or(|highest| *number <= highest);
-        for number in free_numbers(&taken).take(count).take_while(is_usable) {
+        for (number, spot) in free_numbers(&taken).take_while(is_usable).zip(spots) {
             if bytes > BATCH_BYTES_MAX || !self.has_room() {
                 self.again = true;
                 break;
@@ -382,6 +435,11 @@ impl<'a> Converge<'a> {
             let name = &self.workload.spec.name;
             let (instance, mut demand) = (format!("{name}-{number}"), demand(source, id.clone()));
             let volumes = self.attach_volumes(tx, &source.spec, &instance, &mut demand)?;
+            let old = spot.replaces.as_ref().and_then(|id| self.rows.get(id)?.place.as_ref());
+            demand.excludes.extend(old.map(|place| place.node_name.clone()));
+            if let Some(node) = &spot.node {
+                crate::volumes::pin_to(&mut demand, node);
+            }
             bytes += ROW_BYTES * (1 + volumes.len());
             bytes += serde_json::to_vec(&demand).map_or(0, |bytes| bytes.len());
             capacity.demand(tx, &demand)?;
@@ -405,6 +463,13 @@ impl<'a> Converge<'a> {
                 spared: false,
                 port_changes: None,
                 volumes,
+                lease: None,
+                moving: None,
+                replaces: spot.replaces,
+                bound_to: spot.node,
+                stops_within_ms: source.spec.stops_within_ms(),
+                cut_off_at_ms: None,
+                fenced: false,
                 created_at_ms: self.view.clock().wall_ms,
             };
             self.rows.insert(id.clone(), row);
@@ -436,10 +501,9 @@ impl<'a> Converge<'a> {
 
     /// Publishes the phase when it is another one than last time.
     fn announce(&self, tx: &mut Tx) -> Result<()> {
-        let rows: Vec<InstanceRow> = self.rows.values().cloned().collect();
+        let (rollout, rows) = (self.rollout.as_ref(), self.rows.values());
         let capacity = self.cx.ports.capacity.get()?;
-        let status =
-            status::of(&**capacity, &self.view, &self.workload, self.rollout.as_ref(), &rows)?;
+        let status = status::of(&**capacity, &self.view, &self.workload, rollout, rows)?;
         let id = self.workload.id.key();
         let before = ANNOUNCED.get(&self.view, &id)?.map(|row| row.value.phase);
         if before == Some(status.phase) {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use palisade_capacity::moves::Move;
 use palisade_contract::{
     InstanceId, NodeId, WorkloadId,
     node::{Exit, InstancePhase, InstanceResources, InstanceStatus, Wanted},
@@ -34,9 +35,17 @@ pub struct WorkloadRow {
     /// It is being removed.
     #[serde(default)]
     pub removing: bool,
+    /// With `mode: perNode`, the number of its nodes in the current view; see [`crate::per_node::sized`].
+    #[serde(skip)]
+    pub nodes: Option<u32>,
 }
 
 impl WorkloadRow {
+    /// The desired number of instances.
+    pub fn count(&self) -> u32 {
+        self.nodes.unwrap_or(self.spec.count)
+    }
+
     /// Whether its instances are to run.
     pub fn is_up(&self) -> bool {
         self.spec.wanted == Wanted::Up && !self.removing
@@ -274,6 +283,28 @@ pub struct InstanceRow {
     /// The ids of the volumes that it holds, by their names in the spec.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: BTreeMap<String, String>,
+    /// The job that holds its lifecycle lease. Until that is released, the reconciler does not restart, replace, move
+    /// or finish it. Removing the workload and losing the node still end it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<String>,
+    /// The request to take it off its node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moving: Option<Move>,
+    /// The moving instance whose place it is to take. Until then it does not count.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<InstanceId>,
+    /// The name of the only node that it may be placed on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bound_to: Option<String>,
+    /// It is exclusive, and has stopped so many milliseconds after its node's disconnection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stops_within_ms: Option<u64>,
+    /// Logical milliseconds at which its node was found gone, if the node has no time of disconnection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cut_off_at_ms: Option<u64>,
+    /// It is exclusive, out of its node's spec, and has stopped by its node's own clock.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fenced: bool,
     /// Wall-clock milliseconds.
     pub created_at_ms: u64,
 }
@@ -282,6 +313,16 @@ impl InstanceRow {
     /// Whether it counts.
     pub fn is_live(&self) -> bool {
         self.life == Life::Live
+    }
+
+    /// Whether it is one of its workload's `count`: live, and not the replacement in a move that is under way.
+    pub fn is_counted(&self) -> bool {
+        self.is_live() && self.replaces.is_none()
+    }
+
+    /// Whether a process of it may exist.
+    pub fn may_run(&self) -> bool {
+        self.place.is_some() && !self.finished && !self.fenced
     }
 
     /// Whether it belongs in its node's spec.
@@ -340,13 +381,23 @@ pub const BY_NAME: &str = "name";
 pub const BY_WORKLOAD: &str = "workload";
 /// The index of versions by the secrets that they name.
 pub const BY_SECRET: &str = "secret";
+/// The index of the workloads with `mode: perNode`, by pool.
+pub const PER_NODE: &str = "per-node";
 /// The index of instances by node.
 pub const BY_NODE: &str = "node";
 
 /// Workloads by id.
 pub const WORKLOADS: Table<String, WorkloadRow> = Table::new(
     "workloads",
-    &[Index { name: BY_NAME, keys: |row: &WorkloadRow| vec![row.spec.name.clone()] }],
+    &[
+        Index { name: BY_NAME, keys: |row: &WorkloadRow| vec![row.spec.name.clone()] },
+        Index {
+            name: PER_NODE,
+            keys: |row: &WorkloadRow| {
+                Vec::from_iter(row.spec.is_per_node().then(|| row.spec.pool.clone()))
+            },
+        },
+    ],
 );
 
 /// Specs by `<workload id>/<version>`, the version in 12 digits.

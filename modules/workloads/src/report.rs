@@ -13,12 +13,17 @@ use palisade_state::{Tx, View};
 use serde_json::json;
 
 use crate::{
-    RECONCILE_KIND, digest,
+    RECONCILE_KIND,
+    cache::Cache,
+    digest,
     node_specs::Told,
     port_conflict,
-    records::{BY_NODE, INSTANCES, InstanceRow, Life, Seen},
+    records::{INSTANCES, InstanceRow, Life, Seen},
     versions,
 };
+
+/// Instances that one transaction changes at most. The gateway presents the report again after so large a change.
+const BATCH_MAX: usize = 200;
 
 /// Takes a report in. One that says nothing new leaves the transaction empty.
 ///
@@ -30,14 +35,26 @@ pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) ->
     let mut pins = digest::Pins::default();
     let reported: BTreeMap<&InstanceId, &InstanceStatus> =
         status.instances.iter().map(|instance| (&instance.id, instance)).collect();
-    for (key, row) in INSTANCES.by_index(&view, BY_NODE, node.as_str())? {
-        let row = row.value;
+    let mut changed = 0;
+    for row in Cache::of(cx).on_node(&view, node)?.values() {
+        if changed >= BATCH_MAX {
+            break;
+        }
         let seen = reported.get(&row.id).copied();
         match (row.life, seen) {
-            (Life::Live, Some(seen)) if port_conflict::resolve(cx, tx, &row, seen)? => {}
+            (Life::Live, Some(seen)) if port_conflict::resolve(cx, tx, row, seen)? => {
+                changed = tx.changed_rows().count();
+            }
             (_, Some(seen)) if row.is_live() || row.spared => {
                 let image_digest = digest::reported(status, &row.id);
-                note(cx, tx, &mut pins, key, row, Seen { image_digest, ..Seen::from(seen) })?;
+                let mut seen = Seen { image_digest, ..Seen::from(seen) };
+                if is_healthy_at_start(&view, row, &seen)? {
+                    seen.phase = InstancePhase::Healthy;
+                }
+                if row.seen != seen {
+                    note(cx, tx, &mut pins, row.clone(), seen)?;
+                    changed += 1;
+                }
             }
             (Life::Live, None) | (_, Some(_)) => {}
             (Life::Leaving { told: was_told, .. }, None) => {
@@ -48,7 +65,9 @@ pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) ->
                     && (was_told || told.is_settled(node));
                 if follows {
                     cx.ports.capacity.get()?.release(tx, &row.id)?;
-                    tx.delete(&INSTANCES, &key)?;
+                    tx.delete(&INSTANCES, &row.id.key())?;
+                    crate::moves::wake(tx, row)?;
+                    changed += 1;
                     tx.enqueue(RECONCILE_KIND, row.workload.as_str())?;
                 }
             }
@@ -72,16 +91,10 @@ fn note(
     cx: &Context,
     tx: &mut Tx,
     pins: &mut digest::Pins,
-    key: String,
     mut row: InstanceRow,
-    mut seen: Seen,
+    seen: Seen,
 ) -> Result<()> {
-    if is_healthy_at_start(tx.view(), &row, &seen)? {
-        seen.phase = InstancePhase::Healthy;
-    }
-    if row.seen == seen {
-        return Ok(());
-    }
+    row.cut_off_at_ms = None;
     if seen.pid > 0 {
         row.port_changes = None;
     }
@@ -96,7 +109,7 @@ fn note(
         place.since_ms = now_ms;
     }
     pins.enforce(tx, &mut row, &before)?;
-    tx.put(&INSTANCES, &key, &row)?;
+    tx.put(&INSTANCES, &row.id.key(), &row)?;
     if before.phase == row.seen.phase
         && before.generation == row.seen.generation
         && !affects_rollout

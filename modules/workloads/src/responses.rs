@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use palisade_contract::{
     Context, InstanceId, NodeId, Result, WorkloadId,
     node::{Exit, InstancePhase, NodePhase, Wanted},
-    ports::Misfit,
+    ports::{Allocation, Misfit},
 };
 use palisade_state::View;
 use schemars::JsonSchema;
@@ -137,11 +137,11 @@ impl From<&Exit> for ExitRecord {
 ///
 /// # Errors
 /// A record cannot be read.
-pub fn workload(
+pub fn workload<'a>(
     cx: &Context,
     view: &View,
     row: &WorkloadRow,
-    rows: &[InstanceRow],
+    rows: impl IntoIterator<Item = &'a InstanceRow> + Clone,
     revision: u64,
 ) -> Result<WorkloadRecord> {
     let rollout = versions::rollout(view, row)?;
@@ -152,13 +152,14 @@ pub fn workload(
 ///
 /// # Errors
 /// A record cannot be read.
-pub fn workload_with(
+pub fn workload_with<'a>(
     cx: &Context,
     view: &View,
     (row, rollout): (&WorkloadRow, Option<&RolloutRow>),
-    rows: &[InstanceRow],
+    rows: impl IntoIterator<Item = &'a InstanceRow> + Clone,
     revision: u64,
 ) -> Result<WorkloadRecord> {
+    let row = &crate::per_node::sized(cx, view, row, rows.clone())?;
     let mut status = status::of(&**cx.ports.capacity.get()?, view, row, rollout, rows)?;
     status.unresolved = crate::directory::unresolved(cx, view, &row.spec)?;
     if let Some(first) = status.unresolved.first() {
@@ -172,7 +173,7 @@ pub fn workload_with(
         pool: row.spec.pool.clone(),
         version: row.version,
         wanted: row.spec.wanted,
-        count: row.spec.count,
+        count: row.count(),
         spec: row.spec.clone(),
         created_at: rfc3339(row.created_at_ms),
         updated_at: rfc3339(row.updated_at_ms),
@@ -196,30 +197,7 @@ pub fn instance(
         None => None,
     };
     let lost = node.as_ref().is_some_and(|node| node.phase == NodePhase::Lost);
-    let (phase, message) = match row.life {
-        _ if row.stop_at_ms.is_some() => {
-            (InstancePhase::Stopping, "keeps running until its shutdownDelay ends".to_owned())
-        }
-        _ if row.spared => (
-            InstancePhase::Lost,
-            "its node is lost; it is kept if the node returns before a replacement is placed"
-                .to_owned(),
-        ),
-        Life::Leaving { why: Why::Replaced, .. } => {
-            (InstancePhase::Lost, "its node was lost, and another instance replaced it".to_owned())
-        }
-        Life::Leaving { why: Why::Removed, .. } => {
-            (InstancePhase::Stopping, "waiting for its agent to confirm that it stopped".to_owned())
-        }
-        Life::Live if lost && !row.finished => {
-            let waiting = crate::volumes::lost_message(row);
-            (InstancePhase::Lost, waiting.unwrap_or_else(|| "its node is lost".to_owned()))
-        }
-        Life::Live if row.unreachable => {
-            (InstancePhase::Unhealthy, unreachable::MESSAGE.to_owned())
-        }
-        Life::Live => (row.seen.phase, row.seen.message.clone()),
-    };
+    let (phase, message) = phase(cx, view, row, lost)?;
     let misfits = status::misfits(&**cx.ports.capacity.get()?, view, row)?;
     let message = if message.is_empty() { status::sentence(&misfits) } else { message };
     let (code, message) = match crate::blocked::reason(cx, view, node.as_ref())? {
@@ -253,5 +231,53 @@ pub fn instance(
             misfits,
         },
         revision,
+    })
+}
+
+/// The phase that is shown for an instance, and its message.
+fn phase(
+    cx: &Context,
+    view: &View,
+    row: &InstanceRow,
+    lost: bool,
+) -> Result<(InstancePhase, String)> {
+    let is_away = || match row.node() {
+        Some(node) if !lost => unreachable::is_away(cx, view, node),
+        _ => Ok(lost),
+    };
+    let is_held_back = || -> Result<bool> {
+        let waits =
+            row.place.is_none() && (row.stops_within_ms.is_some() || row.replaces.is_some());
+        let capacity = cx.ports.capacity.get()?;
+        Ok(waits && matches!(capacity.allocation(view, &row.id)?, Some(Allocation::Placed { .. })))
+    };
+    Ok(match row.life {
+        _ if row.stop_at_ms.is_some() => {
+            (InstancePhase::Stopping, "keeps running until its shutdownDelay ends".to_owned())
+        }
+        _ if row.spared => {
+            (InstancePhase::Lost, "its node is lost; it may be kept if the node returns".to_owned())
+        }
+        Life::Leaving { why: Why::Replaced, .. } => {
+            (InstancePhase::Lost, "its node was lost, and another instance replaced it".to_owned())
+        }
+        Life::Leaving { why: Why::Removed, .. } if is_away()? => (
+            InstancePhase::Lost,
+            "its node is disconnected; it is stopped when the node returns".to_owned(),
+        ),
+        Life::Leaving { why: Why::Removed, .. } => {
+            (InstancePhase::Stopping, "waiting for its agent to confirm that it stopped".to_owned())
+        }
+        Life::Live if lost && !row.finished => {
+            let waiting = (row.seen.phase == InstancePhase::Lost).then(|| row.seen.message.clone());
+            (InstancePhase::Lost, waiting.unwrap_or_else(|| "its node is lost".to_owned()))
+        }
+        Life::Live if row.unreachable => {
+            (InstancePhase::Unhealthy, unreachable::MESSAGE.to_owned())
+        }
+        Life::Live if is_held_back()? => {
+            (row.seen.phase, "waits until the instance that it replaces has stopped".to_owned())
+        }
+        Life::Live => (row.seen.phase, row.seen.message.clone()),
     })
 }

@@ -83,6 +83,9 @@ pub fn misfits(capacity: &dyn Capacity, view: &View, row: &InstanceRow) -> Resul
     }
 }
 
+/// A status has the placement failures of so many of the first waiting instances, and as many of the last.
+const SAMPLES: usize = 16;
+
 /// Nodes that a sentence about misfits names.
 const NAMED_MAX: usize = 3;
 
@@ -116,16 +119,21 @@ pub fn sentence(misfits: &[Misfit]) -> String {
 ///
 /// # Errors
 /// A record cannot be read.
-pub fn of(
+pub fn of<'a>(
     capacity: &dyn Capacity,
     view: &View,
     workload: &WorkloadRow,
     rollout: Option<&RolloutRow>,
-    rows: &[InstanceRow],
+    rows: impl IntoIterator<Item = &'a InstanceRow>,
 ) -> Result<WorkloadStatus> {
-    let live: Vec<&InstanceRow> = rows.iter().filter(|row| row.is_live()).collect();
+    let mut rows: Vec<&InstanceRow> = rows.into_iter().collect();
+    rows.sort_by_key(|row| row.number);
+    let rows = rows.as_slice();
+    let live: Vec<&InstanceRow> = rows.iter().copied().filter(|row| row.is_counted()).collect();
     let mut waiting = Vec::new();
-    for row in &live {
+    let mut unplaced = live.iter().filter(|row| row.place.is_none());
+    let first: Vec<_> = unplaced.by_ref().take(SAMPLES).collect();
+    for row in first.into_iter().chain(unplaced.rev().take(SAMPLES)) {
         waiting.extend(misfits(capacity, view, row)?);
     }
     let waiting = summarised(waiting);
@@ -140,7 +148,7 @@ pub fn of(
     let up_to_date = live.iter().filter(|row| row.version >= workload.template_version).count();
     Ok(WorkloadStatus {
         phase,
-        desired: workload.spec.count,
+        desired: workload.count(),
         instances: count(rows.len()),
         healthy: count(live.iter().filter(|row| row.is_serving()).count()),
         up_to_date: count(up_to_date),
@@ -157,7 +165,7 @@ fn rolling(
     rollout: &RolloutStatus,
     live: &[&InstanceRow],
 ) -> Option<(Phase, String)> {
-    let (version, desired) = (rollout.version, workload.spec.count);
+    let (version, desired) = (rollout.version, workload.count());
     let progress = format!("{} of {desired} instances are up to date and healthy", rollout.good);
     let message = match (rollout.state, &rollout.halt) {
         (RolloutState::Complete | RolloutState::Superseded, _) => return None,
@@ -190,12 +198,12 @@ fn rolling(
 
 fn judge(
     workload: &WorkloadRow,
-    rows: &[InstanceRow],
+    rows: &[&InstanceRow],
     live: &[&InstanceRow],
     waiting: &[Misfit],
     now_ms: u64,
 ) -> (Phase, String) {
-    let desired = usize::try_from(workload.spec.count).unwrap_or(usize::MAX);
+    let desired = usize::try_from(workload.count()).unwrap_or(usize::MAX);
     if workload.removing {
         return (Phase::Removing, format!("{} instances are still being removed", rows.len()));
     }
@@ -206,7 +214,12 @@ fn judge(
     let ready = live.iter().filter(|row| row.is_serving()).count();
     let ready_current = live.iter().filter(is_current).filter(|row| row.is_serving()).count();
     if desired == 0 && live.is_empty() {
-        return (Phase::Stopped, "scaled to 0".to_owned());
+        return match workload.spec.is_per_node() {
+            true => {
+                (Phase::Pending, "no ready node matches its pool, placement and driver".to_owned())
+            }
+            false => (Phase::Stopped, "scaled to 0".to_owned()),
+        };
     }
     if ready_current == desired && live.len() == desired {
         return (Phase::Running, String::new());
@@ -259,7 +272,8 @@ fn ended_well(row: &InstanceRow) -> bool {
     row.seen.phase == InstancePhase::Exited
 }
 
-fn trouble(live: &[&InstanceRow]) -> Option<String> {
+/// What is wrong with the first of these instances that has a problem.
+pub(crate) fn trouble(live: &[&InstanceRow]) -> Option<String> {
     if let Some(row) = live.iter().find(|row| row.unreachable) {
         return Some(format!("{} is unreachable: {}", row.name, crate::unreachable::MESSAGE));
     }

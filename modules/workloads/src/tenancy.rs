@@ -27,7 +27,7 @@ fn subject(workload: &WorkloadId) -> String {
 pub(crate) fn amounts(workload: &WorkloadRow) -> Amounts {
     // The resources were checked when they were applied.
     let need = cpumem::resources(&workload.spec.resources, "", &mut Problems::default()).need();
-    let instances = u64::from(workload.spec.count);
+    let instances = u64::from(workload.count());
     Amounts {
         workloads: 1,
         instances,
@@ -40,7 +40,8 @@ pub(crate) fn amounts(workload: &WorkloadRow) -> Amounts {
 pub(crate) fn ask(cx: &Context, tx: &mut Tx, workload: &WorkloadRow) -> Result<()> {
     let tenant = &workload.spec.tenant;
     cx.ports.tenant_open(tx, tenant)?;
-    cx.ports.charge(tx, tenant, &subject(&workload.id), amounts(workload), Charging::Asked)
+    let amounts = amounts(&crate::per_node::sized(cx, tx.view(), workload, [])?);
+    cx.ports.charge(tx, tenant, &subject(&workload.id), amounts, Charging::Asked)
 }
 
 fn isolated_user(cx: &Context, view: &View, tenant: &str) -> Result<Option<String>> {

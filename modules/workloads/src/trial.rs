@@ -65,6 +65,8 @@ pub enum Fault {
     Crashes,
     /// It cannot start, or failed and is not restarted.
     Failed,
+    /// It exited with success and is not restarted.
+    Exited,
     /// It was not healthy at `update.healthDeadline`.
     Deadline,
 }
@@ -77,6 +79,7 @@ pub fn fails_at(row: &InstanceRow, update: &Update) -> Option<(u64, Fault)> {
         _ if trial.crashes >= CRASHES_MAX => Some((0, Fault::Crashes)),
         InstancePhase::CrashLoop => Some((0, Fault::Crashes)),
         InstancePhase::Failed => Some((trial.changed_at_ms + FAILED_MS_MAX, Fault::Failed)),
+        InstancePhase::Exited => Some((trial.changed_at_ms + FAILED_MS_MAX, Fault::Exited)),
         // The workload was just started, and the agent has not reported since.
         InstancePhase::Stopped => None,
         _ if row.is_ready() || row.stop_at_ms.is_some() => None,
@@ -93,7 +96,7 @@ impl Fault {
         let what = match self {
             Self::Crashes => "keeps crashing",
             Self::Failed => "failed",
-            Self::Deadline if row.seen.phase == InstancePhase::Exited => "exited",
+            Self::Exited => "exited",
             Self::Deadline => "did not become healthy within update.healthDeadline",
         };
         match row.seen.message.as_str() {

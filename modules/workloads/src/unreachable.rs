@@ -30,6 +30,11 @@ fn left_ms(cx: &Context, view: &View, key: &str) -> Result<Option<u64>> {
     Ok(left_at.map(|at_ms| (at_ms + AFTER_MS).saturating_sub(view.clock().now_ms)))
 }
 
+/// Whether the node's agent has been gone for longer than a restart takes.
+pub(crate) fn is_away(cx: &Context, view: &View, node: &NodeId) -> Result<bool> {
+    Ok(left_ms(cx, view, node.as_str())? == Some(0))
+}
+
 /// How long to wait for an agent that has just left.
 pub(crate) fn wait(cx: &Context, view: &View, key: &str) -> Result<Option<Duration>> {
     Ok(left_ms(cx, view, key)?.filter(|ms| *ms > 0).map(Duration::from_millis))

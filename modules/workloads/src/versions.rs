@@ -133,6 +133,7 @@ pub fn advance(
         version,
         template_version: if same { before.template_version } else { version },
         updated_at_ms: tx.view().clock().wall_ms,
+        nodes: before.nodes.filter(|_| spec.is_per_node()),
         spec,
         ..before.clone()
     };

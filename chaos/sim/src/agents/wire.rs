@@ -153,7 +153,10 @@ impl Rig {
             let answer = match api.session(node, key, up).await {
                 Ok(downs) => {
                     let downs = downs.inspect(move |item| {
-                        if let Ok(Down { msg: Some(down::Msg::HeartbeatAck(_)) }) = item {
+                        if let Ok(Down {
+                            msg: Some(down::Msg::HeartbeatAck(_) | down::Msg::Contact(_)),
+                        }) = item
+                        {
                             fleet.check_current(replica, &machine);
                         }
                     });

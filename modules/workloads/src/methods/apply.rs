@@ -110,7 +110,7 @@ pub(super) fn apply(cx: &MethodContext, tx: &mut Tx, input: Submitted) -> Result
     problems.into_result()?;
     match found {
         Some(found) => {
-            if !has_count {
+            if !has_count && !spec.is_per_node() {
                 spec.count = found.value.spec.count;
             }
             accept(cx, tx, &found, spec, Cause::Edit("apply"))
@@ -145,6 +145,7 @@ fn create(cx: &MethodContext, tx: &mut Tx, spec: Spec) -> Result<Applied> {
         created_at_ms: now_ms,
         updated_at_ms: now_ms,
         removing: false,
+        nodes: None,
     };
     tenancy::ask(&cx.context, tx, &row)?;
     versions::first(tx, &row, &cx.principal.name)?;
@@ -225,6 +226,7 @@ pub(super) fn answer(
     rows: &[InstanceRow],
     (change, revision): (Change, u64),
 ) -> Result<Applied> {
+    let after = &crate::per_node::sized(&cx.context, tx.view(), after, rows)?;
     let plan = plan::of(&cx.context, tx.view(), before, (after, rollout), rows)?;
     let workload =
         responses::workload_with(&cx.context, tx.view(), (after, rollout), rows, revision)?;

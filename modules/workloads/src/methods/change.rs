@@ -1,6 +1,6 @@
 //! The methods that change one thing about a workload.
 
-use palisade_contract::{MethodContext, Result, node::Wanted};
+use palisade_contract::{Code, Error, MethodContext, Result, node::Wanted};
 use palisade_state::Tx;
 
 use super::{
@@ -12,6 +12,12 @@ use crate::{invalidate_all, lookup::instances_of, records::WorkloadRow, versions
 pub(super) fn scale(cx: &MethodContext, tx: &mut Tx, input: Scale) -> Result<Applied> {
     let found = named(tx, &input.workload, input.tenant.as_ref())?;
     let mut spec = found.value.spec.clone();
+    if spec.is_per_node() {
+        let message = format!("workload {} has mode perNode, so it has no count to set", spec.name);
+        return Err(
+            Error::new(Code::InvalidState, message).hint("change its placement, or stop it")
+        );
+    }
     spec.count = input.count;
     accept(cx, tx, &found, spec, Cause::Edit("scale"))
 }

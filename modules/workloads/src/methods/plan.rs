@@ -76,7 +76,7 @@ pub fn of(
     let is_beyond = |row: &mut InstanceRow| !after.removing && volumes::is_beyond_count(after, row);
     let beyond: Vec<InstanceRow> = rows.extract_if(.., is_beyond).collect();
     let rows = rows.as_slice();
-    let live: Vec<&InstanceRow> = rows.iter().filter(|row| row.is_live()).collect();
+    let live: Vec<&InstanceRow> = rows.iter().filter(|row| row.is_counted()).collect();
     if after.removing {
         return Ok(Plan { stop: names(live.into_iter()), ..Plan::default() });
     }
@@ -116,6 +116,13 @@ pub fn of(
     }
     if after.spec.task.has_volumes() {
         start_numbered(cx, view, after, &current, missing, &mut plan)?;
+    } else if let Some(slots) = crate::per_node::Slots::of(cx, view, &after.spec)? {
+        let taken: BTreeSet<u64> = rows.iter().map(|row| row.number).collect();
+        let starts = free_numbers(&taken).zip(slots.free(current.iter().copied())).take(missing);
+        let name = &after.spec.name;
+        let start =
+            |(number, node)| Start { instance: format!("{name}-{number}"), node: Some(node) };
+        plan.start = starts.map(start).collect();
     } else if missing > 0 {
         start(cx, view, after, rows, (missing, step.create), &mut plan)?;
     }

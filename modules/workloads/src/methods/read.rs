@@ -5,7 +5,8 @@ use palisade_state::{Versioned, View};
 
 use super::{ListWorkloads, OneWorkload};
 use crate::{
-    lookup::{self, instances_of},
+    cache::Cache,
+    lookup,
     records::{WORKLOADS, WorkloadRow},
     responses::{self, WorkloadRecord},
     spec::Spec,
@@ -22,8 +23,14 @@ pub(super) fn list<'a>(
             && input.pool.as_ref().is_none_or(|pool| *pool == spec.pool)
     };
     let shown = |row: &Versioned<WorkloadRow>| {
-        let instances = instances_of(view, &row.value.id)?;
-        responses::workload(&cx.context, view, &row.value, &instances, row.stamp.modified_rev)
+        let instances = Cache::of(&cx.context).of_workload(view, &row.value.id)?;
+        responses::workload(
+            &cx.context,
+            view,
+            &row.value,
+            instances.values(),
+            row.stamp.modified_rev,
+        )
     };
     Ok(Box::new(WORKLOADS.behind(view, after).filter_map(move |row| match row {
         Ok((_, row)) => wanted(&row.value.spec).then(|| shown(&row)),
@@ -33,6 +40,12 @@ pub(super) fn list<'a>(
 
 pub(super) fn get(cx: &MethodContext, view: &View, input: OneWorkload) -> Result<WorkloadRecord> {
     let found = lookup::workload(view, &input.workload, input.tenant.as_ref())?;
-    let instances = instances_of(view, &found.value.id)?;
-    responses::workload(&cx.context, view, &found.value, &instances, found.stamp.modified_rev)
+    let instances = Cache::of(&cx.context).of_workload(view, &found.value.id)?;
+    responses::workload(
+        &cx.context,
+        view,
+        &found.value,
+        instances.values(),
+        found.stamp.modified_rev,
+    )
 }

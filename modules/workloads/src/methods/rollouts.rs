@@ -177,7 +177,8 @@ pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Resu
             Error::new(Code::InvalidState, message).hint(format!("{hint}; choose one with --to"))
         })?,
     };
-    let spec = Spec { count: now.count, wanted: now.wanted, ..row.spec.clone() };
+    let count = if row.spec.mode == now.mode { now.count } else { row.spec.count };
+    let spec = Spec { count, wanted: now.wanted, ..row.spec.clone() };
     let mut problems = Problems::default();
     secrets::require(&cx.context, tx, &spec, &mut problems)?;
     problems.into_result()?;

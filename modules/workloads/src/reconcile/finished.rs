@@ -17,7 +17,7 @@ impl Converge<'_> {
     pub(super) fn release_finished(&mut self, tx: &mut Tx) -> Result<()> {
         let mut finished: Vec<InstanceId> = Vec::new();
         for row in self.rows.values() {
-            if row.is_live() && !row.finished && self.has_finished(row)? {
+            if row.is_live() && !row.finished && row.lease.is_none() && self.has_finished(row)? {
                 finished.push(row.id.clone());
             }
         }

@@ -17,8 +17,14 @@ impl Converge<'_> {
         spared.sort_by_key(|row| (!is_back(row), row.trial.is_some(), row.number));
         let spared: Vec<(InstanceId, bool)> =
             spared.into_iter().map(|row| (row.id.clone(), is_back(row))).collect();
+        if !self.workload.removing && self.workload.spec.is_per_node() {
+            return spared
+                .iter()
+                .filter(|one| one.1)
+                .try_for_each(|one| self.take_back(tx, &one.0));
+        }
         let (placed, mut waiting): (Vec<_>, Vec<_>) =
-            self.rows.values().filter(|row| row.is_live()).partition(|row| row.place.is_some());
+            self.rows.values().filter(|row| row.is_counted()).partition(|row| row.place.is_some());
         waiting.sort_by_key(|row| row.number);
         let mut waiting: Vec<InstanceId> = waiting.into_iter().map(|row| row.id.clone()).collect();
         let wanted = if self.workload.removing { 0 } else { target(&self.workload).count };
@@ -27,18 +33,15 @@ impl Converge<'_> {
             if missing > 0 && !is_back {
                 break;
             }
-            let Some(row) = self.edit(&id) else { break };
-            row.spared = false;
+            if !self.has_room() {
+                break;
+            }
             if missing == 0 {
-                crate::invalidate_all(tx, std::slice::from_ref(row))?;
+                self.resolve_replaced(tx, &id, is_back)?;
                 continue;
             }
-            row.life = Life::Live;
+            self.take_back(tx, &id)?;
             missing -= 1;
-            // Its node may have been lost again since the report.
-            if let Some(node) = row.node() {
-                tx.enqueue(crate::NODES_KIND, node.as_str())?;
-            }
             if waiting.len() > missing
                 && let Some(replacement) = waiting.pop()
             {
@@ -47,5 +50,46 @@ impl Converge<'_> {
             }
         }
         Ok(())
+    }
+
+    fn take_back(&mut self, tx: &mut Tx, id: &InstanceId) -> Result<()> {
+        let Some(row) = self.edit(id) else { return Ok(()) };
+        (row.spared, row.life) = (false, Life::Live);
+        // Its node may have been lost again since the report.
+        row.node().map_or(Ok(()), |node| Ok(tx.enqueue(crate::NODES_KIND, node.as_str())?))
+    }
+
+    /// An instance whose replacement is placed is given up. With `keep: original` it stays in its node's spec, and if it
+    /// returns, the newest instance goes in its place.
+    fn resolve_replaced(&mut self, tx: &mut Tx, id: &InstanceId, is_back: bool) -> Result<()> {
+        let workload = &self.workload;
+        let original = self.rows.get(id).filter(|row| {
+            workload.spec.keeps_original() && !workload.removing && workload.is_current(row)
+        });
+        let is_newer = |row: &&InstanceRow| {
+            let age = |row: &InstanceRow| (row.created_at_ms, row.id.clone());
+            row.is_counted()
+                && row.lease.is_none()
+                && original.is_some_and(|old| age(row) > age(old))
+        };
+        let newest =
+            self.rows.values().filter(is_newer).max_by_key(|row| (row.created_at_ms, &row.id));
+        let is_starting = original.is_some_and(|row| {
+            matches!(row.seen.phase, InstancePhase::Pending | InstancePhase::Starting)
+        });
+        let is_healthy = original.is_some_and(|row| row.seen.phase == InstancePhase::Healthy);
+        match newest.map(|row| row.id.clone()) {
+            Some(_) if !is_back || is_starting => Ok(()),
+            Some(newest) if is_healthy => {
+                self.take_back(tx, id)?;
+                self.again = true;
+                self.leave_all(tx, &[newest])
+            }
+            _ => {
+                let Some(row) = self.edit(id) else { return Ok(()) };
+                row.spared = false;
+                crate::invalidate_all(tx, std::slice::from_ref(row))
+            }
+        }
     }
 }

@@ -33,6 +33,10 @@ impl Converge<'_> {
                 self.timer_within(SETTLE_MS);
             }
             node_spec::invalidate(tx, &place.node)?;
+            if self.rows.get(id).is_some_and(|row| row.stops_within_ms.is_some()) {
+                // If its node is lost, the time after which it has stopped counts in place of a report.
+                tx.enqueue(crate::NODES_KIND, place.node.as_str())?;
+            }
             let stop_at_ms = self.delay(id);
             if let Some(row) = self.rows.get_mut(id) {
                 row.life = Life::Leaving { why: Why::Removed, told };
@@ -74,8 +78,9 @@ impl Converge<'_> {
         if step.create > 0 {
             self.create(tx, &self.workload.clone(), step.create, trial)?;
         }
+        let is_free = |id: &InstanceId| self.rows.get(id).is_some_and(|row| row.lease.is_none());
         let ids = |names: &[String]| -> Vec<InstanceId> {
-            names.iter().filter_map(|id| InstanceId::parse(id)).collect()
+            names.iter().filter_map(|id| InstanceId::parse(id)).filter(is_free).collect()
         };
         let (up, restarts) = (self.workload.is_up(), self.workload.restarts);
         // A finished instance has no reservation to run with, so a new one takes its place.

@@ -9,7 +9,8 @@ use serde_json::json;
 
 use super::{demand, target};
 use crate::{
-    records::{InstanceRow, Place, WorkloadRow},
+    cache::Rows,
+    records::{Place, WorkloadRow},
     status,
 };
 
@@ -22,18 +23,18 @@ pub(super) fn choose(
     cx: &Context,
     view: &View,
     workload: &WorkloadRow,
-    rows: &BTreeMap<InstanceId, InstanceRow>,
+    rows: &Rows,
 ) -> Result<Option<InstanceId>> {
     let fixed: Vec<u16> = workload.spec.ports.iter().filter_map(|port| port.port).collect();
     let target = target(workload);
-    let good = rows.values().filter(|row| row.is_good()).count();
-    if fixed.is_empty() || good + target.max_unavailable.max(1) <= target.count {
+    let good = || rows.values().filter(|row| row.is_good() && row.is_counted()).count();
+    if fixed.is_empty() || good() + target.max_unavailable.max(1) <= target.count {
         return Ok(None);
     }
     let capacity = cx.ports.capacity.get()?;
     let mut waiting = None;
     let mut holders: BTreeMap<Freed, BTreeMap<String, &InstanceId>> = BTreeMap::new();
-    for row in rows.values() {
+    for row in rows.values().filter(|row| row.replaces.is_none()) {
         let Some(place) = &row.place else {
             if workload.is_current(row) && !status::misfits(&**capacity, view, row)?.is_empty() {
                 waiting = Some(&row.id);

@@ -37,6 +37,9 @@ impl Converge<'_> {
         }
         let Some(mut rollout) = self.rollout.clone().filter(|rollout| !rollout.complete) else {
             self.end_trials();
+            if self.is_steady() {
+                return Ok(());
+            }
             let step =
                 rollout::next(&target(&self.workload), &copies(&self.workload, self.rows.values()));
             return self.take(tx, &step, None);
@@ -79,7 +82,16 @@ impl Converge<'_> {
     }
 
     fn live_rows(&self) -> impl Iterator<Item = &InstanceRow> + Clone {
-        self.rows.values().filter(|row| row.is_live())
+        self.rows.values().filter(|row| row.is_counted())
+    }
+
+    /// Whether there are as many instances as are wanted, and none is to be replaced or restarted.
+    fn is_steady(&self) -> bool {
+        let workload = &self.workload;
+        self.live_rows().count() == target(workload).count
+            && self
+                .live_rows()
+                .all(|row| workload.is_current(row) && row.restarts >= workload.restarts)
     }
 
     /// Moves instances to the newest version where their processes would see no difference.
@@ -171,7 +183,11 @@ impl Converge<'_> {
         }
         let fallback = self.fallback(rollout)?.filter(|(_, spec)| !spec.same_template(now));
         let Some((to, spec)) = fallback else { return Ok(()) };
-        let spec = Spec { count: now.count, wanted: now.wanted, ..spec };
+        // The count goes back too, unless the workload was scaled during the rollout.
+        let failed = versions::get(&self.view, &self.workload.id, self.workload.template_version)?;
+        let was_scaled = failed.is_none_or(|failed| failed.spec.count != now.count);
+        let count = if was_scaled && !spec.is_per_node() { now.count } else { spec.count };
+        let spec = Spec { count, wanted: now.wanted, ..spec };
         let cause = Cause::Revert(Revert { from: self.workload.version, to, halt });
         let rows: Vec<InstanceRow> = self.rows.values().cloned().collect();
         (self.workload, self.rollout) =

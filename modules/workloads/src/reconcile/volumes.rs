@@ -70,7 +70,8 @@ impl Converge<'_> {
 
     /// Marks volumes as used, and removes the instances that are beyond the count or whose volume is being deleted.
     pub(super) fn tend_volumes(&mut self, tx: &mut Tx) -> Result<()> {
-        let holders = self.rows.values().filter(|row| !row.volumes.is_empty());
+        let holders =
+            self.rows.values().filter(|row| !row.volumes.is_empty() && row.lease.is_none());
         let (mut leaving, mut marked) = (Vec::new(), 0);
         for row in holders.cloned().collect::<Vec<InstanceRow>>() {
             let held = volumes::of(&self.view, &row)?;
@@ -87,7 +88,7 @@ impl Converge<'_> {
             let is_given_up = held.iter().any(|volume| volume.deletion.is_some());
             if is_given_up && self.node_phase(&row)? == Some(NodePhase::Lost) {
                 // If the node returns, its agent stops the instance before it deletes the volume (`VOL-2`).
-                if self.has_room() {
+                if self.has_stopped(tx, &row)? && self.has_room() {
                     crate::invalidate_all(tx, std::slice::from_ref(&row))?;
                     self.drop_row(tx, &row.id)?;
                     self.rows.remove(&row.id);
@@ -101,6 +102,14 @@ impl Converge<'_> {
         }
         self.again |= !leaving.is_empty();
         self.leave_all(tx, &leaving)
+    }
+
+    /// `WL-6`: whether an instance on a lost node is not exclusive, or has stopped by its node's own clock.
+    fn has_stopped(&mut self, tx: &mut Tx, row: &InstanceRow) -> Result<bool> {
+        let Some((within_ms, node)) = row.stops_within_ms.zip(row.node()) else { return Ok(true) };
+        let node = self.cx.ports.nodes.get()?.find_in(tx, node.as_str())?;
+        let since_ms = node.and_then(|node| node.disconnected_at_ms).or(row.cut_off_at_ms);
+        Ok(since_ms.is_some_and(|since_ms| self.is_due(since_ms + within_ms)))
     }
 
     fn node_phase(&mut self, row: &InstanceRow) -> Result<Option<NodePhase>> {

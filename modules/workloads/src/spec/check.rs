@@ -89,15 +89,13 @@ impl Check for Spec {
         self.restart.check(&format!("{at}/restart"), problems);
         self.update.check(&format!("{at}/update"), problems);
         self.check_stop(at, problems);
+        self.check_availability(at, problems);
         self.check_options(at, problems);
         self.check_relations(at, problems);
         labels(problems, &format!("{at}/labels"), &self.labels);
         if self.priority != 0 {
             problems.add(format!("{at}/priority"), "a priority other than 0 is not supported yet");
         }
-        let fields =
-            [("disconnect", &self.disconnect), ("disruptionBudget", &self.disruption_budget)];
-        later(problems, at, &fields);
     }
 }
 

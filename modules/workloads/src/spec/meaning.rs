@@ -46,6 +46,8 @@ impl Spec {
             count: 1,
             wanted: Wanted::Up,
             update: Update::default(),
+            disconnect: self.canonical_disconnect(true),
+            disruption_budget: None,
             shutdown_delay: None,
             priority: 0,
             provides: Vec::new(),
@@ -60,6 +62,7 @@ impl Spec {
         let mut spec = self.clone();
         spec.workload = None;
         spec.sort_relations();
+        spec.disconnect = self.canonical_disconnect(false);
         if spec.task.image.is_none() {
             spec.task.command.append(&mut spec.task.args);
         }

@@ -3,6 +3,7 @@
 //! Unknown fields are refused with the nearest known name; fields that later versions will know are
 //! known here too, so that they are refused as "not supported yet" and never ignored.
 
+mod availability;
 mod check;
 mod container;
 mod files;
@@ -16,7 +17,7 @@ use std::collections::BTreeMap;
 
 use palisade_contract::{
     SecretRef,
-    instance_options::with_options,
+    instance_options::{with_options, with_stop_after},
     node::{HealthCheck, Probe, RestartMode, RestartPolicy, Wanted, with_secrets},
     ports::PortRequest,
 };
@@ -24,6 +25,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use availability::{Disconnect, DisruptionBudget, Keep, Mode};
 pub use container::ContainerSpec;
 pub(crate) use container::{DOCKER, PULL_SECRET};
 pub use files::{FileEntry, FileValue};
@@ -72,6 +74,9 @@ pub struct Spec {
     #[serde(default = "one")]
     #[schemars(range(min = 0, max = COUNT_MAX))]
     pub count: u32,
+    /// `replicated` runs `count` instances, and `perNode` one on every matching node. Default: `replicated`.
+    #[serde(default, skip_serializing_if = "Mode::is_default")]
+    pub mode: Mode,
     /// The node pool to run in. Default: `default`.
     #[serde(default = "default_pool")]
     pub pool: String,
@@ -121,12 +126,12 @@ pub struct Spec {
     /// Scheduling priority. Only the default, 0, is supported.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub priority: i64,
-    /// Not supported yet.
+    /// What happens to an instance whose node is cut off. Default: it keeps running, and is replaced when the node is lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub disconnect: Option<Later>,
-    /// Not supported yet.
+    pub disconnect: Option<Disconnect>,
+    /// How many healthy instances a drain, a rebalance or a preemption may stop. Default: `maxUnavailable: 1`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub disruption_budget: Option<Later>,
+    pub disruption_budget: Option<DisruptionBudget>,
     /// Names under which other workloads can require it, besides its own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub provides: Vec<String>,
@@ -480,6 +485,7 @@ impl Spec {
     #[must_use]
     pub fn wanted_driver(&self) -> String {
         match self.task.secrets().next() {
+            _ if self.stop_after_ms().is_some() => with_stop_after(&self.driver),
             _ if self.has_options() => with_options(&self.driver),
             Some(_) => with_secrets(&self.driver),
             None => self.driver.clone(),

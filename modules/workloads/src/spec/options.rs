@@ -28,6 +28,7 @@ impl Spec {
         options.files = self.task.other_files();
         options.expand = self.task.expand;
         options.health = self.health_options();
+        options.stop_after_ms = self.stop_after_ms();
         options
     }
 

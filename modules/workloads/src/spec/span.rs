@@ -20,6 +20,10 @@ impl Span {
         Self(duration::exact(ms))
     }
 
+    pub(super) fn is_never(&self) -> bool {
+        self.0 == "never"
+    }
+
     pub(super) fn two_seconds() -> Self {
         Self::of_ms(2_000)
     }

@@ -51,15 +51,13 @@ fn fields_of_later_versions_are_refused_not_ignored() {
     let found = refused(
         &world,
         &json!({
-            "disconnect": {"replaceAfter": "60s"},
-            "disruptionBudget": 1,
             "priority": 5,
             "task": {"command": ["x"], "secrets": {}},
             "placement": {"affinity": {}, "constraints": [], "limit": 1, "spread": "zone"},
             "update": {"order": "startFirst", "manualPromote": true},
         }),
     );
-    assert_eq!(found.len(), 10, "{found:#?}");
+    assert_eq!(found.len(), 8, "{found:#?}");
     assert!(found.iter().all(|problem| problem.ends_with("not supported yet")), "{found:#?}");
 }
 

@@ -1,5 +1,5 @@
 use palisade_contract::{
-    Code, Module,
+    Code,
     node::{InstancePhase, NodePhase, Probe},
     ports::Misfit,
 };
@@ -22,8 +22,8 @@ fn three_instances_become_healthy_in_a_handful_of_transactions() {
     }
     assert_eq!(world.told("a").spec.instances.len() + world.told("b").spec.instances.len(), 0);
     world.bench.step();
-    // apply; reconcile; place; fill; one merge for each node and one look at each.
-    assert_eq!(world.bench.view().revision() - before, 8);
+    // apply; reconcile; place; fill; one merge for each node.
+    assert_eq!(world.bench.view().revision() - before, 6);
     assert_eq!(world.told("a").spec.instances.len(), 2);
     world.settle(&NODES);
     let shown = world.shown();
@@ -323,9 +323,11 @@ fn a_nodes_spec_is_never_too_large_to_be_stored() {
     let small = json!({"memory-request": 1024});
     world.apply(with(web(10), &json!({"task": task, "resources": {"cpumem": small}})));
     world.settle(&["a"]);
-    assert_eq!(world.ready(), 7);
-    let findings = world.module.self_check(&world.bench.context, &world.bench.view()).unwrap();
-    assert_eq!((findings[0].check.as_str(), findings[0].count), ("workloads.node-spec", Some(3)));
+    assert_eq!(world.ready(), 10, "it takes more than one record, and more than one transaction");
+    let (cx, view) = (&world.bench.context, world.bench.view());
+    let (part, left_out) =
+        crate::contribution::fitting(cx, &view, &world.node_id("a"), 448 * 1024).unwrap();
+    assert_eq!((part.instances.len(), left_out.len()), (7, 3));
 }
 
 #[test]

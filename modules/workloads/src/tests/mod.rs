@@ -5,12 +5,16 @@ mod blocked;
 mod changes;
 mod cluster;
 mod containers;
+mod costs;
+mod disconnect;
 mod finished;
 mod inputs;
 mod lifecycle;
 mod limits;
+mod moves;
 mod node_failures;
 mod options;
+mod per_node;
 mod ports;
 mod random;
 mod rolling;
@@ -27,7 +31,7 @@ use palisade_commands::CommandsModule;
 use palisade_contract::{
     Error, Module, NodeId, Registry, Result,
     node::{InstancePhase, InstanceStatus, NodeStatus, Wanted},
-    node_spec::{NODE_SPECS, NodeSpecRecord},
+    node_spec::{self, NodeSpecRecord},
 };
 use palisade_scheduler::NodeControllers;
 use palisade_state::Tx;
@@ -112,7 +116,7 @@ impl World {
 
     fn told(&self, node: &str) -> NodeSpecRecord {
         let id = self.node_id(node).key();
-        NODE_SPECS.get(&self.bench.view(), &id).unwrap().map(|r| r.value).unwrap_or_default()
+        node_spec::read(&self.bench.view(), &id).unwrap().unwrap_or_default()
     }
 
     /// A node's agent does what it is told and reports; whether that was news.
@@ -188,6 +192,23 @@ impl World {
             .iter()
             .map(|i| (text(&i["name"]), (text(&i["nodeName"]), text(&i["status"]["phase"]))))
             .collect()
+    }
+
+    /// `<name> <node> <phase>` of each instance.
+    fn lines(&self) -> Vec<String> {
+        let line = |(name, (node, phase))| format!("{name} {node} {phase}");
+        self.shown().into_iter().map(line).collect()
+    }
+
+    /// Changes a node as inventory does.
+    fn change_node(&self, name: &str, change: impl FnOnce(&mut palisade_contract::node::Node)) {
+        self.bench.change_node(name, &[crate::NODES_KIND, palisade_capacity::NODES_KIND], change);
+    }
+
+    /// The problems for which a spec is refused.
+    fn refusal(&self, spec: &Value) -> String {
+        let input = with(spec.clone(), &json!({"workload": spec["name"]}));
+        format!("{:?}", self.call("workloads.apply", input).unwrap_err())
     }
 
     fn names(&self) -> Vec<String> {

@@ -382,3 +382,23 @@ fn a_paused_rollout_is_not_promoted() {
     cluster.act("resume");
     assert_eq!(cluster.state(), "awaitingPromotion");
 }
+
+#[test]
+fn auto_revert_restores_the_count_unless_the_workload_was_scaled_since() {
+    for (scale_to, expected) in [(None, 3), (Some(4), 4)] {
+        let cluster = Cluster::running(&none());
+        cluster.apply(spec("crash", &json!({"count": 6, "update": {"autoRevert": true}})));
+        if let Some(count) = scale_to {
+            cluster.call("scale", &json!({"count": count})).unwrap();
+        }
+        cluster.pass(30);
+        assert_eq!(cluster.programs(), vec!["v1"; expected]);
+    }
+}
+
+#[test]
+fn a_new_version_that_exits_with_success_halts_within_seconds() {
+    let cluster = Cluster::running(&none());
+    cluster.apply(spec("done", &json!({"restart": {"mode": "on-failure"}})));
+    assert_eq!((cluster.pass(5), cluster.state()), (3, "halted".into()));
+}

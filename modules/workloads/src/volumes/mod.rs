@@ -105,11 +105,16 @@ pub(crate) fn pin(demand: &mut Demand, volumes: &[VolumeRow]) {
     for node in
         volumes.iter().filter(|volume| volume.node.is_some()).map(|volume| &volume.node_name)
     {
-        if !demand.includes.is_empty() && !demand.includes.contains(node) {
-            demand.excludes.push(node.clone());
-        }
-        demand.includes = vec![node.clone()];
+        pin_to(demand, node);
     }
+}
+
+/// Narrows a request to one node. It fits nowhere if it could not use that node before.
+pub(crate) fn pin_to(demand: &mut Demand, node: &String) {
+    if !demand.includes.is_empty() && !demand.includes.contains(node) {
+        demand.excludes.push(node.clone());
+    }
+    demand.includes = vec![node.clone()];
 }
 
 /// For an instance that is tied to a node, only that node's reason matters.

@@ -1,0 +1,217 @@
+//! Decoded records that are kept between runs, so that a run decodes only what has changed since the last one.
+//!
+//! An entry is used only if the view has the same record, so the cache is right for any view and decides nothing.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    },
+};
+
+use palisade_contract::{
+    Context, InstanceId, NodeId, Result, WorkloadId, node::Node, ports::Allocation,
+};
+use palisade_state::{Record, View, key::after_prefix};
+
+use crate::records::{BY_NODE, BY_WORKLOAD, INSTANCES, InstanceRow};
+
+/// Fewer rows than this are decoded each time.
+const GROUP_MIN: usize = 32;
+/// Rows that are kept at most. The groups that were used longest ago go first.
+const ROWS_MAX: usize = 50_000;
+
+struct Entry {
+    /// What `row` was decoded from; absent if it was changed since.
+    record: Option<Record>,
+    row: InstanceRow,
+    /// The revision of its allocation request when that was last seen pending.
+    pending_at: AtomicU64,
+}
+
+impl Entry {
+    fn new(record: Option<Record>, row: InstanceRow) -> Arc<Self> {
+        Arc::new(Self { record, row, pending_at: AtomicU64::new(0) })
+    }
+}
+
+impl Clone for Entry {
+    fn clone(&self) -> Self {
+        Self { record: None, row: self.row.clone(), pending_at: AtomicU64::new(0) }
+    }
+}
+
+/// Instances by id. Changing one does not affect the cache.
+#[derive(Clone, Default)]
+pub(crate) struct Rows(Vec<Arc<Entry>>);
+
+impl Rows {
+    fn position(&self, id: &InstanceId) -> Result<usize, usize> {
+        self.0.binary_search_by(|entry| entry.row.id.cmp(id))
+    }
+
+    pub fn get(&self, id: &InstanceId) -> Option<&InstanceRow> {
+        Some(&self.0[self.position(id).ok()?].row)
+    }
+
+    pub fn get_mut(&mut self, id: &InstanceId) -> Option<&mut InstanceRow> {
+        let position = self.position(id).ok()?;
+        Some(&mut Arc::make_mut(&mut self.0[position]).row)
+    }
+
+    pub fn insert(&mut self, id: InstanceId, row: InstanceRow) {
+        match self.position(&id) {
+            Ok(position) => self.0[position] = Entry::new(None, row),
+            Err(position) => self.0.insert(position, Entry::new(None, row)),
+        }
+    }
+
+    pub fn remove(&mut self, id: &InstanceId) {
+        if let Ok(position) = self.position(id) {
+            self.0.remove(position);
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn values(&self) -> impl Iterator<Item = &InstanceRow> + Clone {
+        self.0.iter().map(|entry| &entry.row)
+    }
+}
+
+#[derive(Default)]
+struct Groups {
+    /// By index key, with the number of their last use.
+    by_key: BTreeMap<String, (u64, Rows)>,
+    uses: u64,
+    rows: usize,
+}
+
+impl Groups {
+    fn keep(&mut self, key: &str, rows: &Rows) {
+        self.rows -= self.by_key.remove(key).map_or(0, |(_, before)| before.0.len());
+        if rows.0.len() < GROUP_MIN {
+            return;
+        }
+        self.uses += 1;
+        self.rows += rows.0.len();
+        self.by_key.insert(key.to_owned(), (self.uses, rows.clone()));
+        while self.rows > ROWS_MAX
+            && let Some((oldest, _)) = self.by_key.iter().min_by_key(|(_, (used, _))| *used)
+        {
+            self.keep(&oldest.clone(), &Rows::default());
+        }
+    }
+}
+
+/// A list of nodes, and what it is valid for.
+type Listed<K> = Mutex<Option<(K, Arc<Vec<Node>>)>>;
+
+/// The cache of one replica.
+#[derive(Default)]
+pub(crate) struct Cache {
+    groups: Mutex<Groups>,
+    nodes: Listed<(u64, usize)>,
+    disconnected: Listed<u64>,
+    /// Instances and allocations that it has decoded.
+    pub decoded: AtomicUsize,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn listed<K: PartialEq>(
+    slot: &Listed<K>,
+    key: Option<K>,
+    list: impl FnOnce() -> Result<Vec<Node>>,
+) -> Result<Arc<Vec<Node>>> {
+    if let Some((_, nodes)) = lock(slot).as_ref().filter(|(kept, _)| Some(kept) == key.as_ref()) {
+        return Ok(nodes.clone());
+    }
+    let nodes = Arc::new(list()?);
+    *lock(slot) = key.filter(|_| nodes.len() >= GROUP_MIN).map(|key| (key, nodes.clone()));
+    Ok(nodes)
+}
+
+impl Cache {
+    pub fn of(cx: &Context) -> Arc<Self> {
+        cx.optional_service().unwrap_or_default()
+    }
+
+    /// The instances of a workload.
+    pub fn of_workload(&self, view: &View, workload: &WorkloadId) -> Result<Rows> {
+        self.group(view, BY_WORKLOAD, workload.as_str())
+    }
+
+    /// The instances on a node.
+    pub fn on_node(&self, view: &View, node: &NodeId) -> Result<Rows> {
+        self.group(view, BY_NODE, node.as_str())
+    }
+
+    fn group(&self, view: &View, index: &str, key: &str) -> Result<Rows> {
+        let before = lock(&self.groups).by_key.get(key).map(|(_, rows)| rows.clone());
+        let mut before = before.unwrap_or_default().0.into_iter().peekable();
+        let prefix = [key.as_bytes(), &[0]].concat();
+        let (table, end) = (format!("{}#{index}", INSTANCES.name()), after_prefix(&prefix));
+        let mut rows = Rows::default();
+        for (index_row, _) in view.rows(&table, &prefix, end.as_deref()) {
+            let id = &index_row[prefix.len()..];
+            let Some(record) = view.row(INSTANCES.name(), id) else { continue };
+            while before.next_if(|entry| entry.row.id.as_str().as_bytes() < id).is_some() {}
+            rows.0.push(match before.next_if(|entry| entry.record.as_ref() == Some(record)) {
+                Some(entry) => entry,
+                None => {
+                    self.decoded.fetch_add(1, Relaxed);
+                    Entry::new(Some(record.clone()), INSTANCES.read_value(id, record.value())?)
+                }
+            });
+        }
+        lock(&self.groups).keep(key, &rows);
+        Ok(rows)
+    }
+
+    /// The allocations that the placer has found for live instances without a place, at most `most`.
+    pub fn allocated(
+        &self,
+        cx: &Context,
+        view: &View,
+        rows: &Rows,
+        (is_wanted, most): (impl Fn(&InstanceRow) -> bool, usize),
+    ) -> Result<Vec<(InstanceId, Allocation)>> {
+        let (capacity, mut found) = (cx.ports.capacity.get()?, Vec::new());
+        for Entry { row, pending_at, .. } in rows.0.iter().map(Arc::as_ref) {
+            if found.len() >= most {
+                break;
+            }
+            if !row.is_live() || row.place.is_some() || !is_wanted(row) {
+                continue;
+            }
+            let revision = palisade_capacity::allocation_revision(view, &row.id);
+            if revision == Some(pending_at.load(Relaxed)) {
+                continue;
+            }
+            self.decoded.fetch_add(1, Relaxed);
+            match capacity.allocation(view, &row.id)? {
+                Some(placed @ Allocation::Placed { .. }) => found.push((row.id.clone(), placed)),
+                _ => pending_at.store(revision.unwrap_or(0), Relaxed),
+            }
+        }
+        Ok(found)
+    }
+
+    /// All nodes.
+    pub fn nodes(&self, cx: &Context, view: &View) -> Result<Arc<Vec<Node>>> {
+        let nodes = cx.ports.nodes.get()?;
+        listed(&self.nodes, nodes.revision(view), || nodes.list(view))
+    }
+
+    /// The disconnected nodes. Unlike the rest, a long list may be up to a second old.
+    pub fn disconnected(&self, cx: &Context, view: &View) -> Result<Arc<Vec<Node>>> {
+        let nodes = cx.ports.nodes.get()?;
+        listed(&self.disconnected, Some(view.clock().now_ms / 1000), || nodes.disconnected(view))
+    }
+}

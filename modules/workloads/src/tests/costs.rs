@@ -1,0 +1,81 @@
+//! What a change costs, in records that are decoded and written.
+
+use std::sync::atomic::Ordering;
+
+use palisade_contract::{node::InstancePhase, node_spec::PAGES};
+use serde_json::json;
+
+use super::World;
+use crate::cache::Cache;
+
+/// The most instances that a node takes.
+const FULL: usize = 400;
+
+/// Instances and allocations decoded by what `change` sets off, and the sizes of the rows that it writes.
+fn cost(world: &World, change: impl FnOnce()) -> (usize, Vec<usize>) {
+    let decoded = || Cache::of(&world.bench.context).decoded.load(Ordering::Relaxed);
+    let (before, revision) = (decoded(), world.bench.view().revision());
+    change();
+    let view = world.bench.view();
+    let tables = view.tables().filter(|(name, _)| !name.starts_with("capacity"));
+    let rows = tables.flat_map(|(name, _)| view.rows(name, &[], None));
+    let written = rows.filter(|(_, row)| row.stamp().modified_rev > revision);
+    (decoded() - before, written.map(|(_, row)| row.value().len()).collect())
+}
+
+fn scale(world: &World, count: usize) {
+    world.call("workloads.scale", json!({"workload": "web", "count": count})).unwrap();
+}
+
+#[test]
+fn a_change_on_a_full_node_costs_a_few_records() {
+    let world = World::new(&["a"]);
+    let task = json!({"command": ["server"], "env": {"PADDING": "x".repeat(500)}});
+    world.apply(json!({"name": "web", "count": FULL - 1, "task": task}));
+    world.settle(&["a"]);
+    let (decoded, written) = cost(&world, || {
+        scale(&world, FULL);
+        world.settle(&["a"]);
+    });
+    assert_eq!((world.ready(), world.told("a").spec.instances.len()), (FULL, FULL));
+    assert!(decoded <= 10 && written.len() <= 12, "{decoded} {written:?}");
+    assert!(written.iter().sum::<usize>() < 100_000, "{written:?}");
+
+    world.answer(
+        |name| if name == "web-7" { InstancePhase::Unhealthy } else { InstancePhase::Healthy },
+    );
+    let (decoded, written) = cost(&world, || {
+        world.settle(&["a"]);
+        assert_eq!(world.phase("web"), "degraded");
+    });
+    assert!(decoded <= 2 && written.len() <= 2, "{decoded} {written:?}");
+
+    scale(&world, FULL - 10);
+    world.settle(&["a"]);
+    assert_eq!(world.told("a").spec.instances.len(), FULL - 10);
+    world.call("workloads.remove", json!({"workload": "web"})).unwrap();
+    while world.bench.step() > 0 {}
+    assert_eq!((world.told("a").spec.instances.len(), world.count(PAGES.name())), (0, 0));
+}
+
+#[test]
+fn pending_instances_go_quiet_and_are_not_read_again() {
+    let world = World::new(&["a"]);
+    let placement = json!({"labels": {"no": "node"}});
+    let spec =
+        json!({"name": "web", "count": 2000, "task": {"command": ["x"]}, "placement": placement});
+    let (decoded, _) = cost(&world, || {
+        world.apply(spec);
+        while world.bench.step() > 0 {}
+    });
+    assert!(decoded <= 6000, "each instance once, and each request once or twice: {decoded}");
+    world.bench.advance(600_000);
+    assert_eq!(world.bench.view().work_count(), 0);
+    let id = world.workload("web")["id"].as_str().unwrap().to_owned();
+    let resync = cost(&world, || {
+        world.bench.commit(|tx| Ok(tx.enqueue(crate::RECONCILE_KIND, &id)?));
+        assert_eq!(world.bench.settle(), 1);
+        assert_eq!(world.phase("web"), "pending");
+    });
+    assert_eq!(resync, (0, vec![]));
+}
