@@ -3,6 +3,7 @@
 //! They start clusters with the rig. `bench etcd` and `bench api` also speak the replicas' own
 //! protocol, so they build commands with the product's message types.
 
+mod agents;
 mod api;
 mod apply;
 mod cli;

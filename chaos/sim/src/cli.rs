@@ -14,7 +14,7 @@ use super::{
 };
 
 /// Grows with each change of what a seed decides. The product's own changes change runs too.
-const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-8");
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-9");
 
 /// Whole clusters in simulated time
 #[derive(Debug, clap::Args)]

@@ -64,7 +64,7 @@ use self::{
 pub(crate) use self::{faults::Fault, observer::Breach};
 
 /// What is checked of each run, by its id.
-pub const CHECKS: [(&str, &str); 25] = [
+pub const CHECKS: [(&str, &str); 26] = [
     ("L1", "each register's reads, writes and swaps are linearizable"),
     ("L2", "no acknowledged write is lost or applied twice, and no rejected write is applied"),
     (
@@ -91,6 +91,7 @@ pub const CHECKS: [(&str, &str); 25] = [
     ("A1", "no instance runs twice; at the end exactly the desired instances run"),
     ("A2", "no instance is stopped unless that was requested"),
     ("A3", "an isolated replica does not keep an agent from connecting to another"),
+    ("A4", "an exclusive instance never runs beside its replacement"),
     ("agent", "no agent abandons its session permanently"),
     ("start", "a replica or agent can restart after a power loss"),
     ("panic", "no task panics"),

@@ -17,15 +17,15 @@ const TMPFS: u64 = 0x0102_1994;
 
 /// The memory that a process has, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Resident {
+pub(crate) struct Resident {
     /// All of it, mapped files among it.
-    pub(super) all: u64,
+    pub(crate) all: u64,
     /// What no file is behind.
     pub(super) anonymous: u64,
 }
 
 /// The memory that a process has now.
-pub(super) fn resident(pid: u32) -> Option<Resident> {
+pub(crate) fn resident(pid: u32) -> Option<Resident> {
     parse_resident(&fs::read_to_string(format!("/proc/{pid}/status")).ok()?)
 }
 

@@ -355,7 +355,7 @@ impl Rig {
     }
 
     /// Puts a workload there.
-    pub(crate) async fn apply(&self, spec: Value, key: &str) -> Result<()> {
+    pub async fn apply(&self, spec: Value, key: &str) -> Result<()> {
         let name = spec.get("name").and_then(Value::as_str).context("a spec has no name")?;
         let path = format!("{BASE}/workloads/{name}");
         self.http.ask(&Request::put(path, key, spec.clone()), Duration::from_secs(15)).await?;

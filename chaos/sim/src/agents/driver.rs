@@ -11,6 +11,7 @@ use palisade_agent::{
     driver::{Driver, Instance, Problem, SignalName, Start, StopAsked, Usage, log},
     fence::Fence,
     spec::{SpecError, SpecStore},
+    watchdog::Target,
 };
 use palisade_proto::agent::{InstanceSpec, NodeSpec, Wanted};
 use rcgen::KeyPair;
@@ -98,7 +99,7 @@ impl Rig {
                 && spec.spec_version == proc.spec_version
                 && Fence::of(spec.fence.as_ref()) == proc.fence
         });
-        if is_wanted && proc.stop_asked.is_none() {
+        if is_wanted && proc.stop_asked.is_none() && !self.machine.is_cut_off(id) {
             self.breach(
                 "A2",
                 format!("{id} was stopped although the node's spec still includes it unchanged"),
@@ -129,6 +130,7 @@ impl Rig {
             return std::future::pending().await;
         }
         self.machine.begin(&id, run);
+        self.fleet.check_exclusive();
         if let Some((after, signal)) = super::guarded::own_end(&start.spec) {
             let (machine, id) = (self.machine.clone(), id.clone());
             let ends = async move {
@@ -289,6 +291,10 @@ impl Driver for Rig {
             Ok(i32::from(!runs))
         }
         .boxed()
+    }
+
+    fn kill_target(&self, spec: &InstanceSpec) -> Option<Target> {
+        Some(Target::Process(PathBuf::from(&spec.id)))
     }
 
     fn isolation(&self) -> BTreeMap<String, String> {

@@ -106,7 +106,11 @@ impl Strike {
     /// Mostly short; in one of three cases longer than a node is waited for.
     fn away(&mut self) -> Duration {
         let (low, high) = if self.random.below(3) == 0 { (10_000, 20_000) } else { (100, 4_000) };
-        Duration::from_millis(self.random.within(low, high))
+        let away = Duration::from_millis(self.random.within(low, high));
+        match low >= 10_000 && !self.machine.exclusive().is_empty() {
+            true => away + super::exclusive::LONGER,
+            false => away,
+        }
     }
 
     /// The agent's process ends at a named place, if it comes there in time.

@@ -28,8 +28,8 @@ fn ending(name: &str, program: &str) -> Value {
 }
 
 /// The specs that a run begins with.
-pub(super) fn first_specs() -> [Value; 2] {
-    [ending(ONCE, "/bin/finish"), spec(GUARDED, 2, 0, 1 << 20, 0)]
+pub(super) fn first_specs() -> [Value; 3] {
+    [ending(ONCE, "/bin/finish"), spec(GUARDED, 2, 0, 1 << 20, 0), super::exclusive::first_spec()]
 }
 
 /// The bad update, once the good version serves.

@@ -37,6 +37,7 @@ impl Fleet {
         loop {
             world_sleep(LOOK).await;
             for machine in &self.machines {
+                machine.watch();
                 let (life, is_due) = {
                     let state = machine.state();
                     (state.life, state.start_at.is_some_and(|at| at <= now()))
@@ -167,7 +168,7 @@ async fn run(rig: Rig, rt: Rt) {
         inventory: Arc::new(move || machine.inventory()),
         identity,
     };
-    rt.spawn("engine", engine.run().boxed());
+    rt.spawn("engine", engine.with_watchdogs(rig.clone()).run().boxed());
     rt.spawn("commands", commands.run().boxed());
     session.run().await;
     // Nobody is removed in these runs.

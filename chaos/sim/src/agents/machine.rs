@@ -103,6 +103,8 @@ pub(crate) struct State {
     /// The agent's journal of commands, as it is on the disk.
     pub(crate) journal: Journal,
     pub(crate) procs: BTreeMap<String, Proc>,
+    /// When watchdogs kill their instances.
+    pub(crate) deadlines: BTreeMap<String, Duration>,
     /// What was done of errands, by their names.
     pub(crate) errands: BTreeMap<String, Done>,
     /// How often each signal came to each instance.
@@ -139,6 +141,7 @@ impl Machine {
             spec: None,
             journal: Journal::default(),
             procs: BTreeMap::new(),
+            deadlines: BTreeMap::new(),
             errands: BTreeMap::new(),
             signals: BTreeMap::new(),
             heard: vec![],
@@ -180,7 +183,11 @@ impl Machine {
             boot_id: format!("{}-boot-{}", self.name, self.state().boot),
             threads: u32::try_from(self.cpu_milli / 1000).unwrap_or(1),
             memory_bytes: self.memory_bytes * 2,
-            drivers: vec!["process".to_owned(), palisade_plan::CAPABILITY.to_owned()],
+            drivers: vec![
+                "process".to_owned(),
+                "process.v3".to_owned(),
+                palisade_plan::CAPABILITY.to_owned(),
+            ],
             port_first: 20_000,
             port_last: 20_100,
             address: format!("{}.sim", self.name),

@@ -4,6 +4,7 @@
 //! the workers. What is simulated is around it: the streams between them, the driver's process table, the agent's disk.
 
 mod driver;
+mod exclusive;
 pub(super) mod faults;
 mod guarded;
 mod host;

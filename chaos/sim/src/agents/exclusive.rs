@@ -1,0 +1,78 @@
+//! An exclusive workload with one instance (`A4`), and the machines' watchdogs, which outlive their agents.
+
+use std::time::Duration;
+
+use palisade_agent::{
+    driver::Problem,
+    watchdog::{Target, Watchdogs},
+};
+use serde_json::{Value, json};
+
+use super::{super::nodes::now, Fleet, driver::Rig, machine::Machine, users::spec};
+
+const NAME: &str = "single";
+/// Added to a long absence of its machine, so that the instance is replaced meanwhile.
+pub(super) const LONGER: Duration = Duration::from_secs(20);
+/// Its `stopGrace`, and a little for the pace of clocks.
+const GRACE: Duration = Duration::from_millis(1200);
+
+pub(super) fn first_spec() -> Value {
+    let mut spec = spec(NAME, 1, 0, 1 << 20, 0);
+    spec["disconnect"] = json!({ "exclusive": true, "stopAfter": "10s" });
+    spec
+}
+
+impl Machine {
+    /// The instances of the exclusive workload that run here.
+    pub(super) fn exclusive(&self) -> Vec<String> {
+        let state = self.state();
+        let running = state.procs.iter().filter(|(_, proc)| proc.workload == NAME && proc.runs());
+        running.map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Whether an instance's watchdog is so close to its deadline that the agent is to stop it.
+    pub(super) fn is_cut_off(&self, id: &str) -> bool {
+        self.state().deadlines.get(id).is_some_and(|deadline| now() + GRACE >= *deadline)
+    }
+
+    /// Kills the instances whose deadline has passed.
+    pub(super) fn watch(&self) {
+        let due: Vec<(String, u32)> = {
+            let state = self.state();
+            let due = state.deadlines.iter().filter(|(_, deadline)| now() >= **deadline);
+            let procs = due.filter_map(|(id, _)| state.procs.get_key_value(id));
+            procs.filter(|(_, proc)| proc.runs()).map(|(id, proc)| (id.clone(), proc.run)).collect()
+        };
+        due.into_iter().for_each(|(id, run)| self.end(&id, run, 9));
+    }
+}
+
+impl Fleet {
+    /// `A4`, whenever a process has begun.
+    pub(super) fn check_exclusive(&self) {
+        let on = |machine: &Machine| {
+            Vec::from_iter(machine.exclusive().iter().map(|id| format!("{id} on {}", machine.name)))
+        };
+        let running: Vec<String> = self.machines().flat_map(|machine| on(machine)).collect();
+        if running.len() > 1 {
+            let running = running.join(" and ");
+            self.eyes.breach("A4", format!("an exclusive instance runs twice: {running}"));
+        }
+    }
+}
+
+impl Watchdogs for Rig {
+    fn arm(&self, id: &str, _: Target, left: &dyn Fn() -> Duration) -> Result<(), Problem> {
+        let (left, is_gone) = (left(), self.is_gone());
+        let mut state = self.machine.state();
+        if !is_gone {
+            let pace = 1.0 + state.ppm as f64 / 1e6;
+            state.deadlines.insert(id.to_owned(), now() + left.div_f64(pace));
+        }
+        Ok(())
+    }
+
+    fn disarm(&self, id: &str) {
+        self.machine.state().deadlines.remove(id);
+    }
+}
