@@ -10,7 +10,7 @@ use crate::run::WorkId;
 /// Wake-ups of one transaction.
 const BATCH: usize = 1000;
 /// A resync checks so many keys, and then pauses.
-const CHECKS_AT_ONCE: usize = 50;
+const CHECKS_AT_ONCE: usize = 20;
 const CHECK_PAUSE: Duration = Duration::from_millis(100);
 
 type Reconcilers = BTreeMap<&'static str, Arc<dyn Reconciler>>;

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use palisade_agent::{
     driver::{Cause, Driver, SharedDriver, SignalName},
     health::{NetProber, Probe, Prober},
+    watchdog::{Processes, Watchdogs},
 };
 use palisade_proto::agent::{Port, Resources, TcpCheck, health_check::Kind};
 use palisade_test_engine::{BUSYBOX, Engine};
@@ -187,4 +188,20 @@ async fn only_this_nodes_containers_are_touched() {
     let driver = node.open().await;
     assert_eq!(end(&driver, "ours").await.cause, Cause::Unknown);
     assert!(driver.inspect("ours").await.unwrap().unwrap().stop_asked.is_some());
+}
+
+#[tokio::test]
+async fn a_watchdog_kills_a_container_at_its_latest_deadline() {
+    let Some(engine) = palisade_test_engine::docker() else { return };
+    let node = Node::new(&engine, "watchdog");
+    let driver = node.open().await;
+    let watchdogs = Processes::new(&node.context.dir.join("watchdogs"), crate::support::shim());
+    let start = run_of("watched", BUSYBOX, "sleep 300");
+    let arm = |left| watchdogs.arm("watched", driver.kill_target(&start.spec).unwrap(), &|| left);
+    arm(Duration::from_secs(300)).unwrap();
+    launch(&driver, &start).await.unwrap();
+    assert_eq!(driver.exec("watched", vec!["true".into()]).await, Ok(0));
+    arm(Duration::ZERO).unwrap();
+    assert_eq!(end(&driver, "watched").await.code, 137);
+    watchdogs.disarm("watched");
 }

@@ -87,11 +87,12 @@ impl Budget {
                     }
                 };
             };
-            if new.is_serving() || new.finished {
+            if new.is_serving() || new.seen.phase == InstancePhase::Exited {
                 return Ok(Next::Stop);
             }
             let capacity = cx.ports.capacity.get()?;
-            if !matches!(capacity.allocation(view, &new.id)?, Some(Allocation::Placed { .. })) {
+            let allocation = capacity.allocation(view, &new.id)?;
+            if new.place.is_none() && !matches!(allocation, Some(Allocation::Placed { .. })) {
                 let why = status::sentence(&status::misfits(&**capacity, view, new)?);
                 return Ok(Next::Wait((!why.is_empty()).then_some(Blocker::Capacity(why))));
             }

@@ -75,16 +75,24 @@ impl Reconciler for Reconcile {
         Ok(WORKLOADS.all(view)?.into_iter().map(|(id, _)| id).collect())
     }
 
+    fn is_settled(&self, cx: &Context, view: &View, key: &str) -> Result<bool> {
+        let mut trial = Tx::new(view.clone());
+        converge(cx, &mut trial, key)?;
+        Ok(trial.is_empty())
+    }
+
     fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
         Box::pin(async move {
-            let id = key.to_owned();
-            cx.finish(|tx| match tx.get(&WORKLOADS, &id)? {
-                Some(workload) => Converge::begin(&cx.context, tx, workload)?.run(tx),
-                None => Ok(()),
-            })
-            .await?;
+            cx.finish(|tx| converge(&cx.context, tx, key)).await?;
             Ok(Run::Done)
         })
+    }
+}
+
+fn converge(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
+    match tx.get(&WORKLOADS, &key.to_owned())? {
+        Some(workload) => Converge::begin(cx, tx, workload)?.run(tx),
+        None => Ok(()),
     }
 }
 
@@ -362,8 +370,13 @@ impl<'a> Converge<'a> {
                 continue;
             };
             let has_stopped = row.stops_within_ms.is_none() || row.fenced;
-            let is_given_up = row.finished || (self.workload.removing && has_stopped);
-            let is_gone = is_given_up && self.is_on_lost_node(row)?;
+            let is_gone = if row.finished {
+                // Only a finished instance outlives the removal of its node.
+                let phase = self.node(&place.node)?.map(|node| node.phase);
+                matches!(phase, None | Some(NodePhase::Lost | NodePhase::Retired))
+            } else {
+                self.workload.removing && has_stopped && self.is_on_lost_node(row)?
+            };
             if is_gone || (!told && self.never_told(place, &row.id)?) {
                 if !self.has_room() {
                     break;

@@ -2,11 +2,15 @@
 
 use std::sync::atomic::Ordering;
 
-use palisade_contract::{node::InstancePhase, node_spec::PAGES};
+use palisade_contract::{
+    Module,
+    node::{InstancePhase, NodePhase},
+    node_spec::{NODE_SPEC_KIND, PAGES},
+};
 use serde_json::json;
 
 use super::World;
-use crate::cache::Cache;
+use crate::{cache::Cache, records::INSTANCES};
 
 /// The most instances that a node takes.
 const FULL: usize = 400;
@@ -78,4 +82,28 @@ fn pending_instances_go_quiet_and_are_not_read_again() {
         assert_eq!(world.phase("web"), "pending");
     });
     assert_eq!(resync, (0, vec![]));
+}
+
+#[test]
+fn a_resync_wakes_only_what_has_missed_a_change() {
+    let world = World::new(&["a", "b"]);
+    world.apply(super::web(2));
+    world.settle(&["a", "b"]);
+    let controllers = palisade_scheduler::NodeControllers::default();
+    controllers.bind(&world.registry);
+    let unsettled = || {
+        let (cx, view, mut found) = (&world.bench.context, world.bench.view(), Vec::new());
+        for one in world.module.reconcilers().into_iter().chain(controllers.reconcilers()) {
+            let keys = one.keys(&view).unwrap();
+            let count = keys.iter().filter(|key| !one.is_settled(cx, &view, key).unwrap()).count();
+            found.extend(std::iter::repeat_n(one.name(), count));
+        }
+        found
+    };
+    assert_eq!(unsettled(), [""; 0]);
+    let (id, mut row) = INSTANCES.all(&world.bench.view()).unwrap().remove(0);
+    row.value.generation += 1;
+    world.bench.commit(|tx| Ok(tx.put(&INSTANCES, &id, &row.value)?));
+    world.bench.nodes.change("b", |node| node.phase = NodePhase::Lost);
+    assert_eq!(unsettled(), [crate::RECONCILE_KIND, crate::NODES_KIND, NODE_SPEC_KIND]);
 }

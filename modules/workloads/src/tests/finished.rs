@@ -7,6 +7,10 @@ use super::cluster::{Cluster, spec};
 
 fn finished(program: &str, mode: &str) -> Cluster {
     let cluster = Cluster::new(&["a", "b"]);
+    // A real node has a spec from when it joins.
+    let node = cluster.world.node_id("a");
+    cluster.world.bench.commit(|tx| palisade_contract::node_spec::invalidate(tx, &node));
+    cluster.world.bench.settle();
     cluster.apply(spec(program, &json!({"count": 1, "restart": {"mode": mode}})));
     assert_eq!(cluster.world.count("capacity_demands"), 1);
     cluster.pass(2);

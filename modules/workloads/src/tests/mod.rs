@@ -55,7 +55,7 @@ type Answer = dyn Fn(&str) -> InstancePhase;
 struct World {
     bench: Bench,
     module: Arc<WorkloadsModule>,
-    _registry: Registry,
+    registry: Registry,
     phase: RefCell<Box<Answer>>,
 }
 
@@ -81,7 +81,7 @@ impl World {
             bench.node(name, 4000, 4 * GIB);
         }
         let phase: RefCell<Box<Answer>> = RefCell::new(Box::new(|_| InstancePhase::Healthy));
-        Self { bench, module, _registry: registry, phase }
+        Self { bench, module, registry, phase }
     }
 
     /// What agents will say of an instance that is wanted up, by its name.
