@@ -54,13 +54,13 @@ pub fn collect(config: &Config) -> Inventory {
 #[must_use]
 pub fn with_drivers(config: &Config, drivers: &[SharedDriver]) -> Inventory {
     let mut inventory = collect(config);
-    inventory.drivers = offered(drivers);
+    inventory.drivers = offered(config, drivers);
     inventory.isolation.extend(drivers.iter().flat_map(|driver| driver.isolation()));
     inventory
 }
 
-/// The names under which these drivers can start instances now, and the mark of an agent that follows plans.
-fn offered(drivers: &[SharedDriver]) -> Vec<String> {
+/// The names under which these drivers can start instances now, and what the agent accepts in a plan.
+fn offered(config: &Config, drivers: &[SharedDriver]) -> Vec<String> {
     let mut names = Vec::new();
     for driver in drivers.iter().filter(|driver| driver.is_available()) {
         names.push(driver.name().to_owned());
@@ -75,6 +75,8 @@ fn offered(drivers: &[SharedDriver]) -> Vec<String> {
         }
     }
     names.push(palisade_plan::CAPABILITY.to_owned());
+    let roots = config.file_roots.iter();
+    names.extend(roots.map(|root| format!("{}{}", palisade_plan::FILE_ROOT, root.display())));
     names
 }
 
@@ -84,7 +86,7 @@ pub(crate) fn refresh_with_drivers(
     before: &Inventory,
     drivers: &[SharedDriver],
 ) -> Inventory {
-    Inventory { drivers: offered(drivers), ..refresh(config, before) }
+    Inventory { drivers: offered(config, drivers), ..refresh(config, before) }
 }
 
 /// The facts of now, with what drivers said before.

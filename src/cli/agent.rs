@@ -107,7 +107,7 @@ struct Settings {
     /// Let containers mount this path of the node, and anything below it; can be repeated
     #[arg(long, value_name = "PATH")]
     allow_host_path: Vec<PathBuf>,
-    /// Let bundles write files below this directory, and so run their reload commands; repeatable
+    /// Let bundles write files below this directory; repeatable
     #[arg(long, value_name = "DIR")]
     allow_file_root: Vec<PathBuf>,
     /// Address of the node's DNS server, or `off` [default: 127.0.53.1:8653]

@@ -145,6 +145,7 @@ fn join_args(
     push("--data-dir", layout.agent(id).into());
     push("--name", format!("node-{id}").into());
     push("--label", format!("dev/agent={id}").into());
+    push("--allow-file-root", layout.root().join("files").into());
     push("--address", "127.0.0.1".into());
     push("--ports", format!("{first}-{last}").into());
     push("--offer-cpu", format!("{}.{:03}", share.cpu_milli / 1000, share.cpu_milli % 1000).into());

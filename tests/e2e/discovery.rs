@@ -92,6 +92,12 @@ fn a_proxy_serves_the_application(cluster: &Machines) {
     apply(cluster, "database.yaml", &["n1"], json!({}));
     apply(cluster, "nginx.yaml", &["n3"], json!({}));
     assert!(get().unwrap_err().contains("404"));
+    let typo =
+        json!({"name": "typo", "requires": ["databse"], "task": {"command": ["sleep", "300"]}});
+    cluster.home.write("spec.json", typo.to_string());
+    let warned = cluster.run("workload apply -f spec.json").ok().stderr;
+    assert!(warned.contains("warning: typo: nothing provides databse"), "{warned}");
+    cluster.run("workload rm typo").ok();
     apply(cluster, "web.yaml", &["n2", "n3"], json!({}));
     until_served(cluster, "nginx");
 }

@@ -4,7 +4,7 @@
 //! symbolic link.
 
 use std::{
-    ffi::OsStr,
+    ffi::{OsStr, OsString},
     fs::File,
     io::{self, Read, Write},
     os::{
@@ -15,7 +15,7 @@ use std::{
 };
 
 use rustix::{
-    fs::{AtFlags, Mode, OFlags, fchmod, fsync, mkdirat, open, openat, renameat, unlinkat},
+    fs::{AtFlags, Mode, OFlags, fchmod, fsync, linkat, mkdirat, open, openat, renameat, unlinkat},
     io::Errno,
 };
 
@@ -140,6 +140,38 @@ impl Place {
             fsync(&dir)?;
         }
         Ok(())
+    }
+
+    fn original_name(&self) -> OsString {
+        [".".as_ref(), self.name(), ".palisade-original".as_ref()].into_iter().collect()
+    }
+
+    /// Gives the file a second name. Returns whether there is a file.
+    pub(super) fn keep_original(&self) -> io::Result<bool> {
+        let dir = match self.open_parent(false) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            dir => dir?,
+        };
+        match linkat(&dir, self.name(), &dir, self.original_name(), AtFlags::empty()) {
+            Ok(()) | Err(Errno::EXIST) => Ok(fsync(&dir).map(|()| true)?),
+            Err(Errno::NOENT) => Ok(false),
+            Err(error) => Err(io::Error::other(format!("cannot keep what is there now: {error}"))),
+        }
+    }
+
+    /// Does nothing if the original is no longer there.
+    pub(super) fn restore_original(&self) -> io::Result<()> {
+        let dir = match self.open_parent(false) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            dir => dir?,
+        };
+        match renameat(&dir, self.original_name(), &dir, self.name()) {
+            Ok(()) | Err(Errno::NOENT) => {}
+            Err(error) => return Err(error.into()),
+        }
+        // If the file was never replaced, both names are one file, and renaming leaves both.
+        unlink(&dir, &self.original_name())?;
+        Ok(fsync(&dir)?)
     }
 
     pub(super) fn remove(&self) -> io::Result<()> {

@@ -8,6 +8,7 @@
 //! - `PLAN-2` DNS queries are forwarded only for this node's containers and for loopback clients.
 //! - `PLAN-3` A bundle's file is written or removed only below an allowed root, and through no symbolic link.
 //! - `PLAN-4` A reload follows every change of files, also across a crash, and nothing else.
+//! - `PLAN-5` A host file that a bundle replaces is restored when the bundle leaves.
 #![allow(clippy::disallowed_methods, reason = "real sockets and files, which are never simulated")]
 
 mod answer;
@@ -15,6 +16,7 @@ mod balance;
 mod dns;
 mod files;
 mod listeners;
+mod originals;
 mod redirect;
 mod start;
 mod sync;

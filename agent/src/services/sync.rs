@@ -26,6 +26,7 @@ use super::{
     CHECK_EVERY, Inner,
     files::{Owner, Place, Wanted},
     hash, lock,
+    originals::Originals,
     view::{Member, View},
 };
 use crate::{
@@ -330,10 +331,19 @@ impl Inner {
         if old.as_ref() != Some(&record) {
             self.store(job, &record)?;
         }
+        let originals = job.member.is_none().then(|| Originals::of(&self.data_dir));
+        if let Some(originals) = &originals {
+            for path in job.files.files.keys() {
+                let taken =
+                    self.place(job, path).and_then(|place| originals.take_over(path, &place));
+                taken.map_err(|error| job.file_problem(path, &error))?;
+            }
+        }
         for (path, place, wanted) in changes {
-            let changed = match wanted {
-                Some(wanted) => place.replace(&wanted, job.member.is_none()),
-                None => place.remove(),
+            let changed = match (wanted, &originals) {
+                (Some(wanted), _) => place.replace(&wanted, originals.is_some()),
+                (None, Some(originals)) => originals.release(&path, &place),
+                (None, None) => place.remove(),
             };
             changed.map_err(|error| job.file_problem(&path, &error))?;
         }
@@ -447,5 +457,9 @@ async fn run_on_host(command: &[String]) -> Result<(), String> {
     let mut group = Group(child.id().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)));
     let status = child.wait().await.map_err(failed)?;
     group.0 = None;
-    if status.success() { Ok(()) } else { Err(format!("`{program}` ended with {status}")) }
+    match status.code() {
+        Some(0) => Ok(()),
+        Some(code) => Err(format!("`{program}` exited with code {code}")),
+        None => Err(format!("`{program}` was killed ({status})")),
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    os::unix::fs::{MetadataExt, symlink},
+    os::unix::fs::{MetadataExt, PermissionsExt, symlink},
     path::Path,
 };
 
@@ -96,6 +96,29 @@ async fn host_files_follow_their_bundle_across_restarts() {
     holds(&seen, "12.\n2.\n").await;
     agent.offer(&[], &json!({})).await;
     holds(&seen, "12.\n2.\n.\n").await;
+}
+
+#[tokio::test]
+async fn a_replaced_host_file_is_restored_also_after_it_has_moved_to_another_bundle() {
+    let (rig, root) = (Rig::new(), tempfile::tempdir().unwrap());
+    let [old, same, new] = ["old", "same", "new"].map(|name| root.path().join(name));
+    fs::write(&old, "precious").unwrap();
+    fs::write(&same, "1").unwrap();
+    fs::set_permissions(&old, fs::Permissions::from_mode(0o600)).unwrap();
+    fs::set_permissions(&same, fs::Permissions::from_mode(0o604)).unwrap();
+    let agent = Agent::start(&rig, |config| config.file_roots = vec![root.path().to_owned()]).await;
+    for (name, text) in [("a", "1"), ("b", "2")] {
+        let files = bundle(&[(&old, text), (&same, "1"), (&new, text)], "true");
+        agent.offer(&[], &json!({"bundles": {name: files}})).await;
+        holds(&old, text).await;
+        holds(&new, text).await;
+    }
+    agent.offer(&[], &json!({})).await;
+    holds(&old, "precious").await;
+    let left = || fs::read_dir(root.path()).unwrap().count();
+    until("only the originals", async || (left() == 2).then_some(())).await;
+    assert_eq!(fs::metadata(&old).unwrap().mode() & 0o777, 0o600, "PLAN-5");
+    assert_eq!(fs::read_to_string(&same).unwrap(), "1");
 }
 
 #[tokio::test]

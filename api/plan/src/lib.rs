@@ -13,6 +13,9 @@ pub const KEY: &str = "plan";
 /// The entry of a node's `drivers` that says that its agent follows plans.
 pub const CAPABILITY: &str = "plan.v1";
 
+/// Starts an entry of a node's `drivers` that names a directory below which its agent writes the files of bundles.
+pub const FILE_ROOT: &str = "plan.root=";
+
 /// What a node needs to know about services and bundles.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]

@@ -55,6 +55,7 @@ impl Cluster {
             bench.nodes.change(&name, |node| {
                 node.phase = NodePhase::Ready;
                 node.facts.drivers.push(palisade_plan::CAPABILITY.to_owned());
+                node.facts.drivers.push(format!("{}/etc", palisade_plan::FILE_ROOT));
             })
         };
         let nodes = (0..nodes).map(node).collect();

@@ -178,7 +178,9 @@ fn check_names(services: &[Service]) {
     for service in services {
         if let Some(other) = seen.insert(&service.name, service.key) {
             let name = &service.name;
-            service.node.refuse(format!("would be named {name}, as {other} is; rename one"));
+            service.node.refuse(format!(
+                "conflicts with service {other}: both become the workload {name}; rename one"
+            ));
         }
     }
 }

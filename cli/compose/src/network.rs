@@ -172,7 +172,7 @@ fn check_addresses<'a, 'b: 'a>(service: &Service, peers: impl Iterator<Item = &'
         let (key, name) = (peer.key, &peer.name);
         for port in ports_of(key) {
             if !key.eq_ignore_ascii_case(name) {
-                let message = format!("mentions {key}:{port}, which is no host name here");
+                let message = format!("mentions {key}:{port}, which is not a valid host name here");
                 service.node.refuse(format!("{message}; write {name}:{port}"));
             } else if !peer.ports.contains_key(&port) {
                 let message = format!("mentions {key}:{port}, which it cannot reach");

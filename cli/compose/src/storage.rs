@@ -308,7 +308,7 @@ fn secret(key: &str, definition: &Node) -> Result<String, String> {
     let is_plain = |path: &&str| path.chars().all(|c| c.is_alphanumeric() || "./_-".contains(c));
     let file = definition.child("file").text().filter(is_plain).unwrap_or("FILE");
     definition.warn(format!(
-        "is taken from the cluster; store it with `palisade secret set {name} --from-file {file}`"
+        "uses the cluster's secret; if you have not stored it, run `palisade secret set {name} --from-file {file}`"
     ));
     Ok(name)
 }

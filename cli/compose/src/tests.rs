@@ -240,7 +240,7 @@ fn what_cannot_be_honoured_is_refused_with_its_path() {
         ),
         ("depends_on: [b]}, b: {image: b, links: [a]", "a.depends_on: has a cycle: a → b → a"),
         ("depends_on: [c]", "depends_on[0]: names no service"),
-        ("init: true}, A: {image: b", "services.a: would be named a, as A is"),
+        ("init: true}, A: {image: b", "services.a: conflicts with service A"),
         ("init: true}, b: {build: .", "services.b.build: images are not built"),
         ("init: true}, b: {image: 'b:${TAG}'", "services.b.image: must be an image"),
         ("command: 'x my_db:1'}, my_db: {image: b", "services.a: mentions my_db:1"),

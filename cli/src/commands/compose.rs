@@ -100,6 +100,15 @@ pub(super) fn specs(file: &Path, origin: &str, written: Value) -> Outcome<Vec<Sp
     for warning in &project.warnings {
         output::say(format!("warning: {}: {}", warning.path, warning.message));
     }
+    for extension in ["yaml", "yml"] {
+        let other = file.with_extension(format!("override.{extension}"));
+        if other.is_file() {
+            output::say(format!(
+                "warning: {} is not read; merge the files with `docker compose config`",
+                other.display()
+            ));
+        }
+    }
     let spec = |workload: palisade_compose::Workload| Spec {
         value: workload.spec,
         origin: format!("{origin} (service {})", workload.service),

@@ -114,13 +114,14 @@ impl Plan {
             );
         }
         print(session, &plan, || page(&plan))?;
-        match items(&plan, "refusals").len() {
-            0 => Ok(()),
-            _ => Err(Failure::new(
-                Exit::Error,
-                "the node does not resolve, and keeps its last good plan",
-            )),
-        }
+        let problem = match (items(&plan, "refusals"), items(&plan, "failures")) {
+            ([], []) => return Ok(()),
+            ([], _) => "the node's agent cannot apply part of its plan",
+            _ => {
+                "cannot resolve the node's requirements; it keeps its last good plan, which is shown"
+            }
+        };
+        Err(Failure::new(Exit::Error, problem))
     }
 }
 
@@ -161,7 +162,7 @@ fn take(one: &Value) -> String {
         ["/consumer", "/provision", "/provider"].map(|at| cell(one, at));
     let pinned = if one["pinned"] == true { " (pinned)" } else { "" };
     format!(
-        "{consumer}{} takes {name} from {provider}{pinned}",
+        "{consumer}{} uses {name} from {provider}{pinned}",
         optional(one, "/tenant", " of ", "")
     )
 }
@@ -194,14 +195,15 @@ fn page(plan: &Value) -> String {
         state(one, format!("{user} for {consumer} from {provider}"), "/stage")
     };
     let files: String = items(plan, "files").iter().map(file).collect();
-    let refusals = items(plan, "refusals").iter().filter_map(Value::as_str).map(str::to_owned);
+    let texts = |field| items(plan, field).iter().filter_map(Value::as_str).map(str::to_owned);
     let page = [
         section("Bundles", plan["bundles"].as_object().into_iter().flatten().map(bundle)),
         if files.is_empty() { files } else { format!("Files:\n{files}") },
         section("Instances", items(plan, "instances").iter().map(instance)),
         section("Credentials", items(plan, "credentials").iter().map(credential)),
-        section("Takes from elsewhere", items(plan, "takes").iter().map(take)),
-        section("Refused", refusals),
+        section("Provided from elsewhere", items(plan, "takes").iter().map(take)),
+        section("Refused", texts("refusals")),
+        section("Failed on the node", texts("failures")),
     ];
     match page.concat() {
         page if page.is_empty() => {
@@ -230,12 +232,13 @@ mod tests {
                 "provider": "bundle/pg on b", "pinned": true,
             }],
             "refusals": ["nothing provides cache"],
+        "failures": ["PLAN_RELOAD_FAILED: bundle board"],
         });
         let expected = "Bundles:\n  board\n  shell (required by board)\n\
             Files:\n  file /etc/a (board) changed\n    @@ -1,2 +1,2 @@\n     (mode 0644)\n    -x\n    +y\n  \
             file /etc/b (shell) unchanged\n\
-            Takes from elsewhere:\n  bundle/board takes database from bundle/pg on b (pinned)\n\
-            Refused:\n  nothing provides cache\n";
+            Provided from elsewhere:\n  bundle/board uses database from bundle/pg on b (pinned)\n\
+            Refused:\n  nothing provides cache\nFailed on the node:\n  PLAN_RELOAD_FAILED: bundle board\n";
         assert_eq!(page(&plan), expected);
         assert_eq!(page(&json!({"node": "a"})), "a has no bundles or requirements.\n");
     }

@@ -393,6 +393,11 @@ pub(super) async fn wait(client: &Client, mut watches: Vec<Watch>, session: &Ses
         match watch.judge(seen, elapsed) {
             Verdict::Done(text) => {
                 progress.line(&format!("{text} after {:.1} s", elapsed.as_secs_f64()));
+                let unresolved =
+                    seen.and_then(|(one, _)| one.pointer("/status/unresolved")?.as_array());
+                for reason in unresolved.into_iter().flatten().filter_map(Value::as_str) {
+                    progress.line(&format!("warning: {}: {reason}", watch.name));
+                }
                 watches.remove(0);
                 (most_good, log) = (0, Log::default());
                 continue;

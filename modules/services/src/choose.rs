@@ -54,7 +54,11 @@ impl Question<'_> {
                     ("", Some(_)) => {
                         format!("`palisade pin {node} {provision} {}`", first.node_name)
                     }
-                    ("", None) => format!("`palisade pin {node} {provision} {first}`"),
+                    ("", None) => format!(
+                        "`requires: [{{name: {provision}, from: {}}}]` for a whole workload, or \
+                         `palisade pin {node} {provision} {first}` for this node",
+                        first.name
+                    ),
                     _ => format!("`requires: [{{name: {provision}, from: {}}}]`", first.name),
                 };
                 let (count, names) = (names.len(), some_of(&names, ", "));

@@ -17,7 +17,10 @@ pub fn service() -> CliGroup {
     let show = CliCommand::new("show", "services.get")
         .about("List the endpoints of a service")
         .alias("get")
-        .args([CliArg::positional("service", "The workload's name"), tenant()])
+        .args([
+            CliArg::positional("service", "The workload's name, or a name that it provides"),
+            tenant(),
+        ])
         .rows(|record| record["endpoints"].as_array().cloned().unwrap_or_default())
         .columns([
             CliColumn::text("INSTANCE", "/instance"),

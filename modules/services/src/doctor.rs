@@ -51,7 +51,7 @@ pub fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
     let all = [
         ("services.unresolved", "requirements are not resolved", unresolved, details),
         ("bundles.refused", "nodes keep their last good bundles", refused, details),
-        ("bundles.failing", "bundles do not work", failing, details),
+        ("bundles.failing", "instances or credentials of bundles are failing", failing, details),
         (
             "services.plan-size",
             "plans were shortened to fit their nodes' specs",

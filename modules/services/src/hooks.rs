@@ -1,6 +1,6 @@
 //! What the workloads module calls.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{NodeId, Result};
 use palisade_state::{Tx, View};
@@ -11,7 +11,7 @@ use crate::{
     records::{
         ASSIGNMENTS, BINDINGS, DECLARATIONS, PINS, SERVICES, bindings_of, is_involved, scoped,
     },
-    wake,
+    some_of, wake,
 };
 
 /// Refusals in one workload's status.
@@ -44,8 +44,21 @@ impl Discovery for Hooks {
 
     fn unresolved(&self, view: &View, tenant: &str, name: &str) -> Result<Vec<String>> {
         let rows = BINDINGS.with_prefix(view, bindings_of(tenant, name).as_bytes())?;
-        let refusals: BTreeSet<String> = rows.into_iter().map(|row| row.1.value.refusal).collect();
-        Ok(refusals.into_iter().filter(|text| !text.is_empty()).take(REFUSALS_MAX).collect())
+        let mut refusals = BTreeSet::new();
+        let mut providers: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for binding in rows.into_iter().map(|row| row.1.value).filter(|one| one.node.is_some()) {
+            refusals.insert(binding.refusal);
+            let provider = binding.provider.map(|provider| provider.to_string());
+            providers.entry(binding.provision).or_default().extend(provider);
+        }
+        let split = providers.into_iter().filter(|(_, all)| all.len() > 1).map(|(name, all)| {
+            let all = some_of(&Vec::from_iter(all), ", ");
+            format!(
+                "its instances use different providers of {name} ({all}), because pins apply to one node; \
+                 choose one for all with `requires: [{{name: {name}, from: WORKLOAD}}]`"
+            )
+        });
+        Ok(split.chain(refusals).filter(|text| !text.is_empty()).take(REFUSALS_MAX).collect())
     }
 
     fn reserved_bytes(&self, view: &View, node: &NodeId) -> usize {

@@ -303,6 +303,9 @@ pub struct NodeState {
     pub refusal: String,
     /// What the agent last reported of their instances.
     pub instances: BTreeMap<InstanceId, (InstancePhase, String)>,
+    /// What the agent cannot apply of its plan.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failures: Vec<String>,
 }
 
 /// States by node id.

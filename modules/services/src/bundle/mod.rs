@@ -50,7 +50,7 @@ pub struct Resolution {
 }
 
 /// A tenant's agent chooses its own labels, so no selector matches its node.
-fn matches(assignment: &Assignment, node: &Node) -> bool {
+pub fn matches(assignment: &Assignment, node: &Node) -> bool {
     match &assignment.node {
         Some(id) => *id == node.id,
         None => {
@@ -157,6 +157,23 @@ fn mesh(reader: &mut Reader, selection: &Selection) -> Result<Mesh> {
     Ok(mesh)
 }
 
+/// The agent would refuse such a file, and start the bundle's instances without it.
+fn outside_roots(node: &Node, resolved: &Resolved) -> Option<String> {
+    let roots =
+        node.facts.drivers.iter().filter_map(|entry| entry.strip_prefix(palisade_plan::FILE_ROOT));
+    let roots: Vec<&str> = roots.collect();
+    let is_outside =
+        |path: &&String| !roots.iter().any(|root| std::path::Path::new(path).starts_with(root));
+    resolved.declaration.bundles.iter().find_map(|(name, bundle)| {
+        let path = bundle.files.keys().find(is_outside)?;
+        let allowed = if roots.is_empty() { "none".to_owned() } else { crate::some_of(&roots, ", ") };
+        Some(format!(
+            "bundle {name} writes {path}, which is outside the directories that the agent allows ({allowed}); \
+             restart the agent with `--allow-file-root DIR`"
+        ))
+    })
+}
+
 /// A declaration may not crowd out the node's workloads.
 fn fitting(reader: &Reader, resolved: Resolved) -> Result<Result<Resolved, String>> {
     let (view, node, bytes) = (reader.view, &reader.node.id, size(&resolved.declaration)?);
@@ -181,7 +198,11 @@ pub fn resolve(reader: &mut Reader, preview: &Preview) -> Result<Resolution> {
     reader.resolves = true;
     reader.note(wake::BUNDLES_TOPIC.to_owned());
     if !follows_plans(node) {
-        return only(Err("its agent does not support bundles; upgrade it".to_owned()));
+        return only(Err(match node.phase {
+            NodePhase::Joining => "its agent has not run yet; start it with `palisade agent run`",
+            _ => "its agent does not support bundles; upgrade it",
+        }
+        .to_owned()));
     }
     let catalog = catalog(view, &assignments, preview)?;
     let selection = match select::select(&node.name, &catalog, &assignments) {
@@ -190,6 +211,7 @@ pub fn resolve(reader: &mut Reader, preview: &Preview) -> Result<Resolution> {
     };
     reader.set_own_offers(offers(node, &selection));
     let outcome = match render::render(node, &selection, &mesh(reader, &selection)?) {
+        Ok(resolved) if let Some(refusal) = outside_roots(node, &resolved) => Err(refusal),
         Ok(resolved) => fitting(reader, resolved)?,
         refused => refused,
     };

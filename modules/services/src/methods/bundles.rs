@@ -237,7 +237,18 @@ fn changed(
             message.extend(resolution.outcome.err().map(|why| format!("not in effect yet: {why}")));
             wake::node(tx, &node.id)?;
         }
-        None => wake::later(tx, ANY_NODE)?,
+        None => {
+            let nodes = cx.context.ports.nodes.get()?.list(tx.view())?;
+            if preview.assign.is_some()
+                && !nodes.iter().any(|node| bundle::matches(&assignment, node))
+            {
+                "no node matches yet".clone_into(&mut message);
+            }
+            wake::later(tx, ANY_NODE)?;
+        }
+    }
+    if preview.assign.is_none() && message.is_empty() {
+        "unassigned".clone_into(&mut message);
     }
     let kind = if preview.assign.is_some() { "bundle.assigned" } else { "bundle.unassigned" };
     let nodes = assignment.flags();

@@ -113,7 +113,7 @@ fn set(cx: &MethodContext, tx: &mut Tx, input: SetPin) -> Result<PinRecord> {
     let reader = Reader::new(&cx.context, tx.view(), &node);
     if reader.choose("", &pin.provision, Some(&pin))?.is_err() {
         let Pin { from, provision, .. } = &pin;
-        let detail = format!("{from} does not provide {provision}, or has several providers of it");
+        let detail = format!("{from} is not exactly one provider of {provision}");
         let hint = match reader.choose("", provision, None)? {
             Ok(only) => format!("its only provider is {only}"),
             Err(refusal) => refusal,

@@ -39,10 +39,12 @@ struct PlanRecord {
     instances: Vec<PlannedInstance>,
     /// Its bundles' credentials.
     credentials: Vec<PlannedCredential>,
-    /// What it takes from elsewhere.
+    /// Its requirements that are met from elsewhere.
     takes: Vec<Take>,
     /// What does not resolve, and how to fix it.
     refusals: Vec<String>,
+    /// What the agent cannot apply.
+    failures: Vec<String>,
     /// The document that the agent is sent.
     plan: Value,
 }
@@ -217,7 +219,8 @@ fn plan(cx: &Context, view: &View, node: &Node, preview: &Preview) -> Result<Pla
             DECLARATIONS.get(view, &key)?.map(|row| row.value).unwrap_or_default()
         }
     };
-    let mut seen = STATES.get(view, &key)?.map(|row| row.value.instances).unwrap_or_default();
+    let state = STATES.get(view, &key)?.map(|row| row.value).unwrap_or_default();
+    let mut seen = state.instances;
     let instances = declaration.instances.into_iter().map(|one| {
         let (phase, message) =
             seen.remove(&one.spec.id).unwrap_or((InstancePhase::Pending, String::new()));
@@ -232,6 +235,7 @@ fn plan(cx: &Context, view: &View, node: &Node, preview: &Preview) -> Result<Pla
         credentials: credentials(view, node)?,
         takes: bindings.into_iter().filter_map(take).collect(),
         refusals,
+        failures: state.failures,
         plan: sent,
     })
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use palisade_contract::{
-    Check, Error, Method, MethodContext, Resource, Result, Verb, Watched, method::Records,
+    Check, Code, Error, Method, MethodContext, Resource, Result, Verb, Watched, method::Records,
 };
 use palisade_state::{Versioned, View};
 use palisade_workloads::directory::Directory;
@@ -16,7 +16,8 @@ use serde_json::Value;
 
 use crate::{
     publish,
-    records::{Listed, SERVICES, ServiceRow, scoped},
+    records::{BY_PROVISION, Listed, SERVICES, ServiceRow, scoped},
+    some_of,
 };
 
 /// A workload's ports, and the instances that serve them.
@@ -61,7 +62,7 @@ struct ListServices {
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct OneService {
-    /// The workload's name.
+    /// The workload's name, or a name that only it provides.
     service: String,
     /// Its tenant. Default: the caller's, or the cluster.
     #[serde(default)]
@@ -131,11 +132,19 @@ fn list<'a>(
 
 fn get(_: &MethodContext, view: &View, input: OneService) -> Result<ServiceRecord> {
     let id = scoped(&input.tenant.unwrap_or_default(), &input.service);
-    let row = SERVICES.get(view, &id)?.ok_or_else(|| {
+    if let Some(row) = SERVICES.get(view, &id)? {
+        return Ok(record(id, row));
+    }
+    let mut providers = SERVICES.by_index(view, BY_PROVISION, &id)?;
+    if providers.len() > 1 {
+        let names: Vec<&str> = providers.iter().map(|(_, row)| &*row.value.name).collect();
+        let detail = format!("{} has several providers: {}", input.service, some_of(&names, ", "));
+        return Err(Error::new(Code::Conflict, detail).hint("name one of them"));
+    }
+    providers.pop().map(|(id, row)| record(id, row)).ok_or_else(|| {
         Error::not_found("service", &input.service)
-            .hint("`palisade service ls` lists the services and their tenants")
-    })?;
-    Ok(record(id, row))
+            .hint("`palisade service ls` lists the services, and `palisade bundle ls` what bundles provide")
+    })
 }
 
 fn prometheus(cx: &MethodContext, view: &View, input: ListTargets) -> Result<Vec<TargetGroup>> {

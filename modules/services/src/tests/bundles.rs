@@ -53,6 +53,10 @@ fn node_scope_installs_the_only_candidate_and_refusals_keep_the_last_good_plan()
             "bundle bash writes /etc/Board/x",
         ),
         (
+            json!({"name": "bash", "provides": ["shell"], "files": {"/etcetera/x": ""}}),
+            "outside the directories that the agent allows (/etc)",
+        ),
+        (
             json!({"name": "bash", "provides": ["shell"], "settings": {"rc": null}}),
             "`palisade bundle assign bash --node a --set rc=VALUE`",
         ),

@@ -79,6 +79,19 @@ fn only_healthy_instances_are_listed_and_only_nodes_that_need_them_are_woken() {
 }
 
 #[test]
+fn a_workload_says_when_a_pin_splits_it_between_providers() {
+    let world = World::new(&["a", "b", "c", "d"]);
+    world.run("old", &["a"], &is_database());
+    world.run("web", &["b", "d"], &needs_database());
+    let shown = |name: &str| world.call("services.get", json!({"service": name}));
+    assert_eq!(shown("database").unwrap()["name"], "old");
+    world.run("new", &["c"], &is_database());
+    has(&shown("database").unwrap_err().to_string(), "new, old");
+    world.pin("b", "database", "workload/new").unwrap();
+    has(&world.message("web"), "different providers of database (workload/new, workload/old)");
+}
+
+#[test]
 fn a_second_provider_moves_no_consumer_until_it_is_pinned() {
     let world = World::new(&["a", "b", "c", "d"]);
     world.run("old", &["a"], &is_database());

@@ -62,7 +62,12 @@ impl World {
         ]);
         let node = |name: &&'static str| {
             bench.node(name, 1_000_000, 1 << 40);
-            (*name, bench.nodes.change(name, |node| node.facts.drivers.push(CAPABILITY.to_owned())))
+            (
+                *name,
+                bench.nodes.change(name, |node| {
+                    node.facts.drivers.extend([CAPABILITY, "plan.root=/etc"].map(str::to_owned))
+                }),
+            )
         };
         let nodes = names.iter().map(node).collect();
         Self { bench, _registry: registry, nodes, phases: RefCell::default() }
