@@ -111,9 +111,12 @@ fn set(cx: &MethodContext, tx: &mut Tx, input: SetPin) -> Result<PinRecord> {
     let pin =
         Pin { node: node.id.clone(), node_name: node.name.clone(), provision, from, from_node };
     let reader = Reader::new(&cx.context, tx.view(), &node);
-    if reader.choose("", &pin.provision, Some(&pin))?.is_err() {
+    if let Err(refusal) = reader.choose("", &pin.provision, Some(&pin))? {
         let Pin { from, provision, .. } = &pin;
-        let detail = format!("{from} is not exactly one provider of {provision}");
+        let detail = match refusal.starts_with(&format!("{provision} is pinned")) {
+            true => format!("{from} does not provide {provision}"),
+            false => format!("{from} has several providers of {provision}"),
+        };
         let hint = match reader.choose("", provision, None)? {
             Ok(only) => format!("its only provider is {only}"),
             Err(refusal) => refusal,
