@@ -300,10 +300,9 @@ impl Session {
         let rt = self.rt.clone();
         let mut logs = LogServer::new(rt.clone(), self.drivers.clone(), link.bulk.clone());
         let mut access = Access::new(rt.clone(), self.drivers.clone(), link.bulk.clone());
-        let beat = beats.every;
-        let silence = (beat * 3).max(SILENCE_MIN);
+        let silence = (beats.every * 3).max(SILENCE_MIN);
         let mut heard = rt.now();
-        let mut next_beat = rt.now() + beat;
+        let mut next_beat = rt.now() + beats.every;
         let mut next_inventory = rt.now() + INVENTORY_EVERY;
         loop {
             let now = rt.now();
@@ -312,7 +311,7 @@ impl Session {
             }
             if now >= next_beat {
                 let seq = beats.next(now);
-                next_beat = now + beat;
+                next_beat = now + beats.every;
                 if link.control.try_send(message(up::Msg::Heartbeat(Heartbeat { seq }))).is_err() {
                     return End::Lost("the stream no longer accepts messages".to_owned());
                 }

@@ -228,7 +228,11 @@ impl Session {
 
     /// Welcomes the agent, and tells it later when the replicas are others.
     fn welcome(&mut self) {
-        let (servers, ca_der) = (self.core.servers(), self.core.ca_der());
+        // Every session asks every few heartbeats, so they share the answer.
+        let max_age =
+            if self.told.is_some() { self.core.options.heartbeat } else { Duration::ZERO };
+        let servers = self.core.sessions.servers(max_age, || self.core.servers());
+        let ca_der = self.core.ca_der();
         if self.told.as_ref() == Some(&(servers.clone(), ca_der.clone())) {
             return;
         }

@@ -161,6 +161,7 @@ pub struct Sessions {
     by_node: Mutex<BTreeMap<NodeId, Arc<SessionHandle>>>,
     alive: Mutex<BTreeSet<SessionId>>,
     confirmed: Mutex<Duration>,
+    servers: Mutex<Option<(Duration, Vec<String>)>>,
 }
 
 /// A session has a task as long as this is.
@@ -183,12 +184,24 @@ impl Sessions {
             by_node: Mutex::default(),
             alive: Mutex::default(),
             confirmed: Mutex::default(),
+            servers: Mutex::default(),
         }
     }
 
     /// The last moment up to which this replica is known to have applied all that the cluster has committed.
     pub(crate) fn confirmed(&self) -> Duration {
         *lock(&self.confirmed)
+    }
+
+    /// The gateways of all members, as `list` gave them less than `max_age` ago.
+    pub(crate) fn servers(
+        &self,
+        max_age: Duration,
+        list: impl FnOnce() -> Vec<String>,
+    ) -> Vec<String> {
+        let (mut kept, now) = (lock(&self.servers), self.rt.now());
+        kept.take_if(|(at, _)| now.saturating_sub(*at) >= max_age);
+        kept.get_or_insert_with(|| (now, list())).1.clone()
     }
 
     pub(crate) fn confirm(&self, at: Duration) {
