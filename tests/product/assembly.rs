@@ -70,7 +70,9 @@ fn tables_below(dir: &std::path::Path, found: &mut Vec<String>) {
         } else if path.extension().is_some_and(|ext| ext == "rs") && !path.ends_with("tests.rs") {
             let text = std::fs::read_to_string(&path).unwrap();
             let text = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
-            for made in text.split("> = Table::new(").skip(1) {
+            // One without a literal name reads the rows of another table.
+            let is_named = |made: &&str| made.trim_start().starts_with('"');
+            for made in text.split("> = Table::new(").skip(1).filter(is_named) {
                 found.push(made.split('"').nth(1).unwrap().to_owned());
             }
         }

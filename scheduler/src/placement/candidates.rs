@@ -49,6 +49,9 @@ pub fn misfit(machine: &Machine, class: &Class) -> Option<String> {
             Some("docker") if !has_engine => {
                 "lacks driver docker: its agent reaches no Docker or Podman engine".to_owned()
             }
+            Some(base) if driver.ends_with(".v3") && has(base) => {
+                "needs a newer agent for disconnect.stopAfter or exclusive".to_owned()
+            }
             Some(base) if driver.ends_with(".v2") => {
                 match machine.drivers.iter().any(|driver| driver == base) {
                     true => {

@@ -7,13 +7,14 @@ use palisade_contract::{
     node::{InstancePhase, NodePhase},
     node_spec::{NODE_SPEC_KIND, PAGES},
 };
+use palisade_scheduler::placement::ALLOCATIONS_MAX;
 use serde_json::json;
 
 use super::World;
 use crate::{cache::Cache, records::INSTANCES};
 
-/// The most instances that a node takes.
-const FULL: usize = 400;
+/// A thousand instances, unless a node takes fewer.
+const FULL: usize = if ALLOCATIONS_MAX < 1000 { ALLOCATIONS_MAX as usize } else { 1000 };
 
 /// Instances and allocations decoded by what `change` sets off, and the sizes of the rows that it writes.
 fn cost(world: &World, change: impl FnOnce()) -> (usize, Vec<usize>) {
