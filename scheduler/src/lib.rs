@@ -1,8 +1,9 @@
-//! Shard ownership, the reconciler loop, migrations, node controllers and placement.
+//! Shard ownership, the reconciler loop, migrations, node controllers, placement and the job engine.
 //!
-//! **Architecture invariant:** `placement` is pure. Everything else performs I/O only through the
+//! **Architecture invariant:** `dag` and `placement` are pure. Everything else performs I/O only through the
 //! ports of its context.
 
+pub mod dag;
 pub mod migrate;
 mod node_controllers;
 pub mod placement;
