@@ -64,6 +64,9 @@ fn offered(config: &Config, drivers: &[SharedDriver]) -> Vec<String> {
     let mut names = Vec::new();
     for driver in drivers.iter().filter(|driver| driver.is_available()) {
         names.push(driver.name().to_owned());
+        if driver.name() == crate::driver::docker::NAME {
+            names.push(crate::driver::docker::PULL_ONLY.to_owned());
+        }
         if driver.takes_secrets() {
             names.push(format!("{}.secrets", driver.name()));
         }

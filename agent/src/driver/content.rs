@@ -17,6 +17,7 @@ use palisade_proto::agent::{InstanceSpec, Mount, health_check::Kind};
 use super::{Problem, SharedDriver, Start, prepare::io_problem};
 use crate::{commands::Executor, config::Config, edge::blocking, engine::Drivers};
 
+mod builds;
 mod expand;
 mod generated;
 mod host_path;

@@ -44,5 +44,13 @@ impl Engine {
         for id in ids.iter().filter(|id| !self.observed.contains_key(*id)) {
             content.remove_files(id);
         }
+        self.remove_unused_builds();
+    }
+
+    pub(super) fn remove_unused_builds(&self) {
+        // A suspended engine follows an empty spec, which says nothing about what is needed.
+        if let (Some(content), Some(spec), None) = (&self.content, &self.spec, &self.suspended) {
+            content.remove_unused_builds(&self.parts.rt, spec);
+        }
     }
 }

@@ -505,6 +505,9 @@ impl Engine {
 
 /// The driver that a spec names, with secrets or without; none means `process`.
 pub(crate) fn driver_name(spec: &InstanceSpec) -> String {
+    if spec.driver == crate::driver::docker::PULL_ONLY {
+        return crate::driver::docker::NAME.to_owned();
+    }
     let name = spec.driver.strip_suffix(".secrets").unwrap_or(&spec.driver);
     let name = name.strip_suffix(crate::driver::content::SUFFIX).unwrap_or(name);
     let name = name.strip_suffix(crate::watchdog::SUFFIX).unwrap_or(name);

@@ -72,6 +72,7 @@ impl Engine {
                 self.contact.forget(id);
                 self.content.iter().for_each(|content| content.remove_files(id));
                 self.services.iter().for_each(|services| services.forget(id));
+                self.remove_unused_builds();
             } else if let Some(seen) = self.observed.get_mut(id) {
                 seen.instance = None;
             }

@@ -65,6 +65,8 @@ use crate::{
 
 /// The driver's name in specs.
 pub const NAME: &str = "docker";
+/// Its name in the spec of a run that only gets its image, and then ends with success.
+pub(crate) const PULL_ONLY: &str = "docker.pull";
 /// How long a start waits for a pull or for the engine before it reports what it is waiting for.
 const PENDING_AFTER: Duration = Duration::from_secs(1);
 const IMAGE_PULLING: &str = "IMAGE_PULLING";

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     driver::{
-        Cause, Problem, SignalName, Start, boot_id_or_empty, id_is_sound,
+        Cause, Ended, Problem, SignalName, Start, boot_id_or_empty, id_is_sound,
         prepare::{STOP_GRACE_MS_DEFAULT, io_problem, ports_are_free},
     },
     fence::Fence,
@@ -62,6 +62,9 @@ impl Inner {
         let _starting = entry.starting.lock().await;
         if was_started(&entry.get(), start)? {
             return Ok(());
+        }
+        if spec.driver == super::PULL_ONLY {
+            return pulled(&entry, record).await;
         }
         let _permit = self.starts.acquire().await;
         let files = entry.dir.join("files");
@@ -149,6 +152,16 @@ impl Inner {
         }
         Ok(())
     }
+}
+
+/// Ends a run whose only purpose was to get its image.
+async fn pulled(entry: &Entry, record: Record) -> Result<(), Problem> {
+    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&entry.dir);
+    made.map_err(|error| io_problem("cannot prepare the instance", &error))?;
+    let (run, cause, at_ms) = (record.run, Cause::Exited, now_ms());
+    let end =
+        Some(Ended { run, cause, code: 0, signal: 0, at_ms, out_of_memory: false, ran_ms: 0 });
+    entry.store(|stored| *stored = Record { end: end.clone(), ..record.clone() }).await
 }
 
 /// Whether this run was started before. An error if it cannot follow the recorded one.
