@@ -68,7 +68,10 @@ fn built_in(settings: Settings, server: Arc<ServerModule>) -> Vec<Arc<dyn Module
         Arc::new(palisade_pki::PkiModule::default()),
         Arc::new(palisade_events::EventsModule::default()),
         Arc::new(palisade_audit::AuditModule),
+        Arc::new(palisade_jobs::JobsModule::default()),
         Arc::new(palisade_workloads::WorkloadsModule),
+        Arc::new(palisade_batch::BatchModule),
+        Arc::new(palisade_drain::DrainModule),
         Arc::new(palisade_services::ServicesModule),
         Arc::new(palisade_tunnels::TunnelsModule),
     ]

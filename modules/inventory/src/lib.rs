@@ -8,6 +8,7 @@
 mod certificate;
 mod check;
 mod clones;
+mod cordon;
 mod identity;
 mod join;
 mod join_token_methods;
@@ -40,6 +41,7 @@ use palisade_contract::{
 };
 use palisade_state::{Declared, Tx, View, past::Kept};
 
+pub use cordon::Cordon;
 pub use identity::ProductUuid;
 pub use join_token_methods::{CreateToken, ListTokens, RevokeToken, TokenRecord};
 pub use node_methods::{ListNodes, NodeCondition, NodeRecord, OneNode, RemoveNode};
@@ -140,6 +142,7 @@ impl Module for Inventory {
         Box::pin(async move {
             if self.port.context.set(cx.clone()).is_ok() {
                 cx.ports.nodes.fill(self.port.clone())?;
+                cx.provide::<dyn Cordon>(Arc::new(cordon::Service))?;
             }
             Ok(())
         })

@@ -121,6 +121,7 @@ pub(crate) fn make(cx: &Context, tx: &mut Tx, new: New<'_>) -> Result<BatchRow> 
         required,
         approvals: vec![],
         ended: None,
+        wake: None,
     };
     row.digest = digest::of_batch(&row);
     if row.state == State::Held {

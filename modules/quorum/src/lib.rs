@@ -24,6 +24,7 @@ mod batch;
 mod check;
 mod digest;
 mod expiry;
+pub mod gates;
 mod lifecycle;
 mod methods;
 mod operations;
@@ -126,7 +127,11 @@ impl Module for QuorumModule {
         Box::pin(ready(match cx.ports.approvals.filled() {
             // Started before; a port of somebody else's is a mistake of the composition.
             Some(filled) if Arc::ptr_eq(filled, &self.port) => Ok(()),
-            _ => cx.ports.approvals.fill(self.port.clone()),
+            _ => cx
+                .ports
+                .approvals
+                .fill(self.port.clone())
+                .and_then(|()| cx.provide(Arc::new(gates::Gates))),
         }))
     }
 

@@ -35,6 +35,9 @@ pub(crate) fn close(
     row.calls.iter_mut().for_each(|call| call.input = Value::Null);
     row.seen.clear();
     tx.put(&BATCHES, &row.id, row)?;
+    if let Some((kind, key)) = &row.wake {
+        tx.enqueue(kind, key)?;
+    }
     make_room(tx, row)?;
     crate::expiry::wake(tx, row)
 }

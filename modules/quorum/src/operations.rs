@@ -32,6 +32,7 @@ impl Known {
             }
             all.kinds.extend(module.command_kinds().into_iter().map(|kind| kind.kind.to_owned()));
         }
+        all.kinds.extend([crate::gates::DEPLOY, crate::gates::PIPELINE].map(str::to_owned));
         let _ = self.0.set(all);
     }
 

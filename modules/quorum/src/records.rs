@@ -204,6 +204,9 @@ pub(crate) struct BatchRow {
     /// Once it has ended.
     #[serde(default)]
     pub ended: Option<Ended>,
+    /// The reconciler and key to wake when it ends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wake: Option<(String, String)>,
 }
 
 /// What a tenant asks for.

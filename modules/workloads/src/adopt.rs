@@ -37,6 +37,7 @@ pub fn adoptable<'a>(
     for row in rows {
         if !row.is_live()
             || row.lease.is_some()
+            || row.ops.job.is_some()
             || workload.is_current(row)
             || needs_another_try(row)
         {

@@ -96,6 +96,7 @@ pub(crate) fn fitting(
         (instance.secret_env, instance.user) = (secret_env.clone(), user.clone());
         let mut options = options.clone();
         options.mounts = crate::volumes::mounts(view, spec, row)?;
+        row.ops.apply(spec, &mut instance, &mut options);
         let options = (options != InstanceOptions::default()).then_some(options);
         let mut size = serde_json::to_vec(&instance).map_err(Error::internal)?.len();
         if let Some(options) = &options {

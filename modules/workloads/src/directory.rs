@@ -79,7 +79,11 @@ pub(crate) struct Tables(pub Arc<Cache>);
 
 fn is_listed(workload: &WorkloadRow, row: &InstanceRow) -> bool {
     let is_peer = || {
-        let is_leaving = !row.is_live() || row.stop_at_ms.is_some() || row.finished;
+        let is_leaving = !row.is_live()
+            || row.stop_at_ms.is_some()
+            || row.finished
+            || row.ops.down
+            || row.ops.draining;
         !is_leaving && !row.unreachable && row.seen.phase != InstancePhase::Lost
     };
     workload.is_up()

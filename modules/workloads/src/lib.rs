@@ -19,6 +19,7 @@ mod methods;
 mod moves;
 mod node_specs;
 mod nodes;
+mod ops;
 mod outage;
 mod per_node;
 pub mod placed;
@@ -32,6 +33,7 @@ pub mod rollout;
 mod secrets;
 pub mod spec;
 mod status;
+pub mod tasks;
 mod tenancy;
 #[cfg(test)]
 mod tests;
@@ -177,6 +179,8 @@ impl Module for WorkloadsModule {
                 "compute:instances:read",
                 "compute:instances:logs",
                 "compute:instances:signal",
+                ops::methods::ACTION,
+                methods::deploy::ACTION,
                 "compute:volumes:read",
                 "compute:volumes:remove",
             ],
@@ -189,6 +193,7 @@ fn provide(cx: &Context) -> Result<()> {
     let cache = Arc::new(cache::Cache::default());
     cx.provide::<dyn directory::Directory>(Arc::new(directory::Tables(cache.clone())))?;
     cx.provide::<dyn Mover>(Arc::new(moves::Service(cache.clone())))?;
+    cx.optional_service().inspect(|jobs| ops::register(jobs));
     cx.provide(cache)
 }
 

@@ -7,6 +7,7 @@
 //! - `ROLL-1`, `ROLL-2` see [`crate::rollout`].
 
 mod finished;
+mod jobs;
 mod moves;
 mod spared;
 mod steps;
@@ -150,7 +151,9 @@ pub(crate) fn copies<'a>(
         id: row.id.key(),
         number: row.number,
         version: row.version,
-        ready: row.is_good() || (row.is_ready() && is_left_over(row)),
+        // An instance that a user has stopped holds nothing up, and one that is about to be updated is not relied on.
+        ready: row.ops.stopped
+            || (row.ops.job.is_none() && (row.is_good() || (row.is_ready() && is_left_over(row)))),
         restarts: row.restarts,
     })
     .collect()
@@ -247,6 +250,7 @@ impl<'a> Converge<'a> {
         } else {
             self.tend_slots(tx)?;
             tenancy::settle(self.cx, tx, &self.workload)?;
+            self.tend_jobs(tx)?;
             self.release_finished(tx)?;
             self.tend_moves(tx)?;
             self.roll(tx)?;
@@ -477,6 +481,7 @@ impl<'a> Converge<'a> {
                 port_changes: None,
                 volumes,
                 lease: None,
+                ops: crate::ops::Ops::of_new(&source.spec),
                 moving: None,
                 replaces: spot.replaces,
                 bound_to: spot.node,

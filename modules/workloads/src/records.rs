@@ -11,7 +11,7 @@ use palisade_state::{Fence, Index, Table};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{spec::Spec, trial::Trial};
+use crate::{ops::Ops, spec::Spec, trial::Trial};
 
 /// A workload.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -95,6 +95,12 @@ pub struct RolloutRow {
     pub halt: Option<Halt>,
     /// The rollout that it reverts.
     pub revert: Option<Revert>,
+    /// Whether it updates instances in place, once the reconciler has decided that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub in_place: Option<bool>,
+    /// The step of the deploy that started it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deploy: Option<palisade_jobs::StepRef>,
 }
 
 /// Why a rollout halted.
@@ -287,6 +293,9 @@ pub struct InstanceRow {
     /// or finish it. Removing the workload and losing the node still end it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<String>,
+    /// What jobs keep about it.
+    #[serde(default, skip_serializing_if = "Ops::is_default")]
+    pub ops: Ops,
     /// The request to take it off its node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<Move>,
@@ -344,6 +353,8 @@ impl InstanceRow {
             && self.seen.phase == InstancePhase::Healthy
             && self.is_reported()
             && self.stop_at_ms.is_none()
+            && !self.ops.down
+            && !self.ops.draining
     }
 
     /// Whether it is ready and its node responds. Rollouts use [`Self::is_ready`]: a short outage replaces nothing.

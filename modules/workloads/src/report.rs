@@ -109,6 +109,7 @@ fn note(
         place.since_ms = now_ms;
     }
     pins.enforce(tx, &mut row, &before)?;
+    crate::ops::reported(cx, tx, &row, &before)?;
     tx.put(&INSTANCES, &row.id.key(), &row)?;
     if before.phase == row.seen.phase
         && before.generation == row.seen.generation

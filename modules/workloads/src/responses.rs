@@ -104,6 +104,9 @@ pub struct InstanceCondition {
     /// without a registry.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_digest: Option<String>,
+    /// The downtime of the update in place that brought the instance to its version, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub downtime_ms: Option<u64>,
     /// Why nodes cannot take the instance while it is pending.
     pub misfits: Vec<Misfit>,
 }
@@ -205,6 +208,9 @@ pub fn instance(
         _ if row.unreachable => (unreachable::CODE.to_owned(), message),
         _ => (row.seen.code.clone(), message),
     };
+    let of_job = row.ops.shown(phase).filter(|_| row.is_live() && !lost && !row.unreachable);
+    let (phase, code, message) =
+        of_job.map_or((phase, code, message), |(phase, code, text)| (phase, code.to_owned(), text));
     let place = row.place.clone();
     let (node_name, ports) = place.map(|place| (place.node_name, place.ports)).unwrap_or_default();
     Ok(InstanceRecord {
@@ -228,6 +234,7 @@ pub fn instance(
             started_at: Some(row.seen.started_at_ms).filter(|ms| *ms > 0).map(rfc3339),
             last_exit: row.seen.last_exit.as_ref().map(ExitRecord::from),
             image_digest: Some(row.seen.image_digest.clone()).filter(|digest| !digest.is_empty()),
+            downtime_ms: row.ops.downtime_ms,
             misfits,
         },
         revision,

@@ -224,6 +224,11 @@ fn judge(
     if ready_current == desired && live.len() == desired {
         return (Phase::Running, String::new());
     }
+    let stopped = live.iter().filter(|row| row.ops.stopped && row.ops.down).count();
+    if stopped > 0 && ready_current + stopped == desired && live.len() == desired {
+        let phase = if stopped == desired { Phase::Stopped } else { Phase::Running };
+        return (phase, format!("{stopped} of {desired} instances are stopped"));
+    }
     if let Some(message) = trouble(live) {
         let ended = |row: &&InstanceRow| ended_well(row);
         if !live.is_empty() && live.iter().all(ended) {
@@ -276,6 +281,9 @@ fn ended_well(row: &InstanceRow) -> bool {
 pub(crate) fn trouble(live: &[&InstanceRow]) -> Option<String> {
     if let Some(row) = live.iter().find(|row| row.unreachable) {
         return Some(format!("{} is unreachable: {}", row.name, crate::unreachable::MESSAGE));
+    }
+    if let Some(row) = live.iter().find(|row| !row.ops.build_error.is_empty()) {
+        return Some(format!("the build of {} failed: {}", row.name, row.ops.build_error));
     }
     let word = |phase: InstancePhase| match phase {
         InstancePhase::Failed => Some("has failed"),

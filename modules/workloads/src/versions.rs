@@ -162,7 +162,9 @@ fn start(
     let serving = rows.iter().any(InstanceRow::is_ready);
     let fallback = match previous {
         Some(open) if !open.complete => match cause {
-            Cause::Retry => return Ok(Some(RolloutRow { paused: false, halt: None, ..open })),
+            Cause::Retry => {
+                return Ok(Some(RolloutRow { paused: false, halt: None, deploy: None, ..open }));
+            }
             // A new label must not lift a halt or a pause.
             Cause::Edit(_) if same_process => return Ok(Some(open)),
             _ => open.fallback,

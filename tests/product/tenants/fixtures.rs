@@ -150,6 +150,32 @@ fn nodes(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
     all.insert("joinTokens.revoke", revoke);
 }
 
+fn jobs(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
+    let ids = [victim.job.as_str()];
+    for name in ["jobs.get", "jobs.steps", "jobs.cancel"] {
+        all.insert(name, of("job", &ids, &json!({})));
+    }
+    all.insert("jobs.logs", of("job", &ids, &json!({"step": "task"})));
+    all.insert("jobs.list", list(Expect::Own, [json!({"job": victim.job})]));
+    let steps = json!([{"name": "task", "task": {"command": ["true"]}}]);
+    let pipeline = |tenant| json!({"name": "nightly", "tenant": tenant, "steps": steps, "schedule": {"cron": "@daily"}});
+    for name in ["jobs.run", "schedules.apply"] {
+        all.insert(name, refused([VICTIM, ""].map(pipeline)));
+    }
+    all.insert("schedules.list", list(Expect::Own, []));
+    all.insert("schedules.get", of("name", &["nightly"], &json!({})));
+    all.insert("schedules.remove", of("name", &["nightly"], &json!({})));
+    for name in ["instances.start", "instances.stop", "instances.restart", "instances.rebuild"] {
+        let mut cases = of("workload", &["ledger", &victim.workload], &json!({}));
+        cases.extend(refused(victim.instances.iter().map(|one| json!({"instances": [one["id"]]}))));
+        all.insert(name, cases);
+    }
+    let spec = json!({"name": "ledger", "task": {"command": ["true"]}});
+    let deploy = |tenant| json!({"workload": "ledger", "tenant": tenant, "spec": spec});
+    all.insert("workloads.deploy", refused([VICTIM, ""].map(deploy)));
+    all.insert("nodes.drain", of("node", &["vault-1", &victim.node, "shared-1"], &json!({})));
+}
+
 fn commands(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
     let ids = [victim.command.as_str()];
     all.insert("commands.get", of("command", &ids, &json!({})));
@@ -338,6 +364,7 @@ pub fn fixtures(victim: &Things) -> BTreeMap<&'static str, Vec<Case>> {
     nodes(victim, &mut all);
     services(&mut all);
     commands(victim, &mut all);
+    jobs(victim, &mut all);
     cluster(&mut all);
     access(&mut all);
     tenants(&mut all);

@@ -58,6 +58,7 @@ pub struct Things {
     pub join_token: String,
     pub node: String,
     pub command: String,
+    pub job: String,
     pub approval: String,
     /// Of whoever is in its tenant, by role.
     pub credentials: BTreeMap<&'static str, Caller>,
@@ -298,7 +299,25 @@ impl World {
         let workload = made["id"].as_str().unwrap().to_owned();
         let command = self.command(&node, tenant);
         let approval = self.approval(&credentials["operator"], &principal);
-        Things { workload, instances, api_token, join_token, node, command, approval, credentials }
+        let steps =
+            json!([{"name": "task", "task": {"command": [format!("/opt/canary/{tenant}")]}}]);
+        let job = self.done(
+            &admin(),
+            "jobs.run",
+            &json!({"name": "once", "tenant": tenant, "steps": steps}),
+        );
+        let job = job["id"].as_str().unwrap().to_owned();
+        Things {
+            workload,
+            instances,
+            api_token,
+            join_token,
+            node,
+            command,
+            job,
+            approval,
+            credentials,
+        }
     }
 
     /// Something of a tenant's that waits for approval, under a policy of its own.

@@ -52,8 +52,8 @@ pub struct Applied {
 
 /// Input of `workloads.apply`: a spec, and whether it names a count.
 pub(super) struct Submitted {
-    spec: Spec,
-    has_count: bool,
+    pub spec: Spec,
+    pub has_count: bool,
 }
 
 impl<'de> Deserialize<'de> for Submitted {

@@ -2,6 +2,7 @@
 
 mod apply;
 mod change;
+pub(crate) mod deploy;
 mod instances;
 mod past;
 mod plan;
@@ -153,10 +154,17 @@ pub(crate) fn resource(
 
 /// The methods, in the order of their documentation.
 pub fn all() -> Vec<Method> {
-    [workload_methods(), rollout_methods(), instance_methods(), crate::volumes::methods::all()]
-        .into_iter()
-        .flatten()
-        .collect()
+    [
+        workload_methods(),
+        rollout_methods(),
+        instance_methods(),
+        crate::volumes::methods::all(),
+        crate::ops::methods::all(),
+        vec![deploy::method()],
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
 
 fn workload_methods() -> Vec<Method> {

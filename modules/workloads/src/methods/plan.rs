@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::{
     adopt::adoptable,
-    hold,
+    hold, ops,
     reconcile::{copies, demand, free_numbers, target},
     records::{InstanceRow, RolloutRow, WorkloadRow},
     rollout, volumes,
@@ -73,6 +73,7 @@ pub fn of(
     for row in rows.iter_mut().filter(|row| adopted.contains(&row.id)) {
         row.version = after.version;
     }
+    let in_place = updated_in_place(cx, view, (after, rollout), &mut rows)?;
     let is_beyond = |row: &mut InstanceRow| !after.removing && volumes::is_beyond_count(after, row);
     let beyond: Vec<InstanceRow> = rows.extract_if(.., is_beyond).collect();
     let rows = rows.as_slice();
@@ -104,7 +105,9 @@ pub fn of(
     plan.stop = names(stop.into_iter().chain(&beyond));
     plan.warnings = warnings(after, replace);
     let was_up = before.is_none_or(WorkloadRow::is_up);
-    let restarted = |row: &&InstanceRow| goal.up && row.restarts < goal.restarts;
+    let restarted = |row: &&InstanceRow| {
+        goal.up && (row.restarts < goal.restarts || in_place.contains(&row.id))
+    };
     let (restart, stay): (Vec<&InstanceRow>, Vec<&InstanceRow>) =
         stay.into_iter().partition(restarted);
     plan.restart = names(restart.into_iter());
@@ -203,4 +206,29 @@ fn warnings(after: &WorkloadRow, replaced: &[&InstanceRow]) -> Vec<String> {
         ));
     }
     warnings
+}
+
+/// Gives the new version to the rows that will be updated in place, and returns their ids.
+fn updated_in_place(
+    cx: &Context,
+    view: &View,
+    (after, rollout): (&WorkloadRow, Option<&RolloutRow>),
+    rows: &mut [InstanceRow],
+) -> Result<BTreeSet<InstanceId>> {
+    let mut ids = BTreeSet::new();
+    let Some(open) = rollout.filter(|open| !open.paused && open.halt.is_none()) else {
+        return Ok(ids);
+    };
+    if rows.iter().all(|row| after.is_current(row))
+        || !ops::is_in_place(cx, view, after, open.in_place)?
+    {
+        return Ok(ids);
+    }
+    for row in rows.iter_mut().filter(|row| row.is_live() && !after.is_current(row)) {
+        if ops::fits(cx, view, row, &after.spec)? {
+            row.version = after.version;
+            ids.extend((!row.ops.stopped).then(|| row.id.clone()));
+        }
+    }
+    Ok(ids)
 }

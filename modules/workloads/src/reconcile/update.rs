@@ -9,12 +9,12 @@ use palisade_contract::{
 };
 use palisade_state::Tx;
 
-use super::{Converge, copies, stop_first, target};
+use super::{Converge, stop_first, target};
 use crate::{
     adopt::adoptable,
     hold,
     records::{Halt, InstanceRow, Revert, RolloutRow, WorkloadRow},
-    rollout::{self, Step},
+    rollout::Step,
     spec::Spec,
     trial::{self, Trial},
     versions::{self, Cause},
@@ -29,6 +29,7 @@ const CONTROL_PLANE: &str = "(control plane)";
 impl Converge<'_> {
     /// Moves the instances one step towards the newest spec.
     pub(super) fn roll(&mut self, tx: &mut Tx) -> Result<()> {
+        self.choose_strategy(tx)?;
         self.adopt(tx)?;
         self.judge_trials()?;
         if self.again {
@@ -40,8 +41,7 @@ impl Converge<'_> {
             if self.is_steady() {
                 return Ok(());
             }
-            let step =
-                rollout::next(&target(&self.workload), &copies(&self.workload, self.rows.values()));
+            let step = self.next_step(tx)?;
             return self.take(tx, &step, None);
         };
         if self.is_complete(&rollout) {
@@ -58,8 +58,7 @@ impl Converge<'_> {
         if hold::is_held(&self.workload, &rollout) {
             return self.hold(tx, &rollout);
         }
-        let mut step =
-            rollout::next(&target(&self.workload), &copies(&self.workload, self.rows.values()));
+        let mut step = self.next_step(tx)?;
         if let Some(halt) = self.spare_irreplaceable(&mut step)? {
             rollout.halt = Some(halt);
             return self.save(tx, rollout, Some("workload.rollout.halted"));
@@ -73,7 +72,12 @@ impl Converge<'_> {
         self.take(tx, &step, Some(Trial::default()))
     }
 
-    fn save(&mut self, tx: &mut Tx, rollout: RolloutRow, event: Option<&str>) -> Result<()> {
+    pub(super) fn save(
+        &mut self,
+        tx: &mut Tx,
+        rollout: RolloutRow,
+        event: Option<&str>,
+    ) -> Result<()> {
         if self.rollout.as_ref() != Some(&rollout) {
             versions::save_rollout(tx, &self.workload, &rollout, event)?;
             self.rollout = Some(rollout);
@@ -130,7 +134,7 @@ impl Converge<'_> {
     }
 
     fn end_trials(&mut self) {
-        let on_trial = self.live_rows().filter(|row| row.trial.is_some());
+        let on_trial = self.live_rows().filter(|row| row.trial.is_some() && row.lease.is_none());
         let ids: Vec<InstanceId> = on_trial.map(|row| row.id.clone()).collect();
         for id in ids {
             let Some(row) = self.edit(&id) else { break };
@@ -142,7 +146,8 @@ impl Converge<'_> {
     fn is_complete(&self, rollout: &RolloutRow) -> bool {
         let count = target(&self.workload).count;
         let is_settled = |row: &InstanceRow| {
-            self.workload.is_current(row) && (row.trial.is_none() || row.is_done())
+            let is_done = self.workload.is_current(row) && (row.trial.is_none() || row.is_done());
+            row.ops.stopped || (is_done && row.ops.job.is_none())
         };
         let awaits_promotion = hold::canaries(&self.workload, rollout) > 0
             && self.live_rows().any(|row| row.trial.is_some());
@@ -162,6 +167,9 @@ impl Converge<'_> {
         let judged = self.live_rows().filter(|row| {
             self.workload.is_current(row) && (has_old || row.seen.phase != InstancePhase::Exited)
         });
+        // A job judges the instance that it works on.
+        let judged =
+            judged.filter(|row| row.lease.is_none() && row.ops.job.is_none() && !row.ops.down);
         let update = &self.workload.spec.update;
         let faults = judged.filter_map(|row| Some((row, trial::fails_at(row, update)?)));
         let (row, (at_ms, fault)) = faults.min_by_key(|(row, (at_ms, _))| (*at_ms, row.number))?;
@@ -176,7 +184,7 @@ impl Converge<'_> {
     }
 
     /// Goes back to the last good version if the spec asks for that. A revert is never reverted.
-    fn revert(&mut self, tx: &mut Tx, rollout: &RolloutRow, halt: Halt) -> Result<()> {
+    pub(super) fn revert(&mut self, tx: &mut Tx, rollout: &RolloutRow, halt: Halt) -> Result<()> {
         let now = &self.workload.spec;
         if now.update.auto_revert != Some(true) || rollout.revert.is_some() {
             return Ok(());

@@ -31,6 +31,18 @@ impl Spec {
         self.pool == other.pool && self.placement.canonical() == other.placement.canonical()
     }
 
+    /// Whether an instance of one spec can run the other with the node, resources, ports and volumes that it has.
+    pub(crate) fn same_allocation(&self, other: &Self) -> bool {
+        let (old, new) = (self.canonical(), other.canonical());
+        old.resources == new.resources
+            && old.port_requests() == new.port_requests()
+            && (&old.driver, old.mode) == (&new.driver, new.mode)
+            && old.task.volumes().collect::<std::collections::BTreeSet<_>>()
+                == new.task.volumes().collect()
+            && self.stops_within_ms() == other.stops_within_ms()
+            && self.same_placement(other)
+    }
+
     fn process(&self) -> Self {
         Self {
             labels: Default::default(),
@@ -86,6 +98,7 @@ impl Spec {
             spans.extend([&mut health.interval, &mut health.timeout, &mut health.start_period]);
             spans.extend(&mut health.restart_after);
         }
+        spans.extend(spec.task.build.iter_mut().flat_map(|build| &mut build.timeout));
         for span in spans {
             *span = Span::of_ms(span.ms());
         }

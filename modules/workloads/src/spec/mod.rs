@@ -7,6 +7,7 @@ mod availability;
 mod check;
 mod container;
 mod files;
+mod in_place;
 mod meaning;
 mod mounts;
 mod options;
@@ -29,6 +30,8 @@ pub use availability::{Disconnect, DisruptionBudget, Keep, Mode};
 pub use container::ContainerSpec;
 pub(crate) use container::{DOCKER, PULL_SECRET};
 pub use files::{FileEntry, FileValue};
+pub(crate) use in_place::PREPARE_MS;
+pub use in_place::{Build, UpdateStrategy};
 pub use mounts::MountSpec;
 pub use relations::{DiscoverySpec, Reload, Requirement, RequirementValue};
 pub use span::Span;
@@ -196,6 +199,9 @@ pub struct Task {
     /// Expand `${NAME}` and `${secret:name}` in `command`, `args`, `env` and `files`. `$${` is a literal `${`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expand: bool,
+    /// A command that runs on the node before an instance first starts a version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub build: Option<Build>,
 }
 
 /// The value of an environment variable.
@@ -370,6 +376,9 @@ pub struct Update {
     /// Time that a new instance must stay healthy, without a restart, before it replaces an old
     /// one. Default: `10s`.
     pub min_healthy: Span,
+    /// `rolling` or `inPlace`. Default: `inPlace` where a new instance cannot run beside an old one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub strategy: Option<UpdateStrategy>,
     /// Not supported yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub order: Option<Later>,
@@ -438,6 +447,7 @@ impl Default for Update {
             max_unavailable: 0,
             health_deadline: Span::of_ms(300_000),
             min_healthy: Span::ten_seconds(),
+            strategy: None,
             order: None,
             canary: None,
             auto_revert: None,

@@ -33,11 +33,14 @@ impl Spec {
     }
 
     pub(super) fn has_options(&self) -> bool {
-        !self.task.mounts.is_empty() || self.shared_options() != InstanceOptions::default()
+        !self.task.mounts.is_empty()
+            || self.task.build.is_some()
+            || self.shared_options() != InstanceOptions::default()
     }
 
     pub(super) fn check_options(&self, at: &str, problems: &mut Problems) {
         self.check_mounts(at, problems);
+        self.check_in_place(at, problems);
         self.check_references(&format!("{at}/task"), problems);
         let Some(health) = &self.health else { return };
         if let Some(after) = &health.restart_after {

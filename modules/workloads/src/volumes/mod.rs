@@ -167,3 +167,14 @@ pub(crate) fn is_beyond_count(workload: &WorkloadRow, row: &InstanceRow) -> bool
         && workload.spec.task.has_volumes()
         && row.number > u64::from(workload.spec.count)
 }
+
+/// A spec's mounts of the node's own paths.
+pub(crate) fn host_mounts(spec: &Spec) -> Vec<Mount> {
+    let mounts = spec.task.mounts.iter().filter_map(|wanted| {
+        let mut mount = Mount::default();
+        mount.host_path = wanted.host_path.clone()?;
+        (mount.path, mount.read_only) = (wanted.path.clone(), wanted.read_only);
+        Some(mount)
+    });
+    mounts.collect()
+}

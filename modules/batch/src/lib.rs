@@ -1,0 +1,96 @@
+//! The batch module: pipelines of tasks that run to completion, once or on a schedule.
+//!
+//! # Invariants
+//! - `CRON-1` A schedule submits at most one job for each due time, in the transaction that moves it to the next.
+
+mod pipeline;
+mod schedule;
+mod task;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use futures::future::{BoxFuture, ready};
+use palisade_contract::{
+    Catalog, Code, Context, Error, Method, MethodContext, Module, Reconciler, Resource, Result,
+    Sweep, Verb, cli::CliGroup, tenants,
+};
+use palisade_jobs::{JobRecord, Jobs};
+use palisade_state::{Declared, Tx, View};
+pub use pipeline::Pipeline;
+use schedule::SCHEDULES;
+
+/// The module.
+#[derive(Debug, Default)]
+pub struct BatchModule;
+
+fn run(cx: &MethodContext, tx: &mut Tx, pipeline: Pipeline) -> Result<JobRecord> {
+    if pipeline.schedule.is_some() {
+        return Err(Error::new(
+            Code::InvalidInput,
+            "a pipeline with a schedule is not run directly",
+        )
+        .hint("send it to PUT /schedules/{name}, or remove its schedule"));
+    }
+    pipeline.admit(&cx.context, tx)?;
+    pipeline.check_quota(&cx.context, tx)?;
+    let mut request = pipeline.job(None)?;
+    request.created_by.clone_from(&cx.principal.name);
+    cx.context.service::<Jobs>()?.submit(&cx.context, tx, request)
+}
+
+impl Module for BatchModule {
+    fn name(&self) -> &'static str {
+        "batch"
+    }
+
+    fn requires(&self) -> &[&'static str] {
+        &["jobs", "workloads"]
+    }
+
+    fn tables(&self) -> Vec<Declared> {
+        vec![SCHEDULES.declared()]
+    }
+
+    fn methods(&self) -> Vec<Method> {
+        let run = Method::mutation("jobs", "run", "compute:jobs:run", run)
+            .summary("Run a pipeline of batch tasks as a job.")
+            .rest(Verb::Post, "/jobs")
+            .on(|input| {
+                Resource::of_tenant("job", "", input["tenant"].as_str().unwrap_or_default())
+            });
+        [run].into_iter().chain(schedule::methods::all()).collect()
+    }
+
+    fn cli_groups(&self) -> Vec<CliGroup> {
+        vec![schedule::methods::commands()]
+    }
+
+    fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {
+        vec![Arc::new(schedule::Clock)]
+    }
+
+    fn catalog(&self) -> Catalog {
+        Catalog {
+            actions: vec!["compute:jobs:run", "compute:schedules:read", "compute:schedules:write"],
+            resource_types: vec!["schedule"],
+        }
+    }
+
+    fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
+        Box::pin(ready(cx.service::<Jobs>().map(|jobs| {
+            jobs.register(task::KIND, task::run);
+            jobs.register(task::JOIN, task::join);
+        })))
+    }
+
+    fn tenants_in_use(&self, view: &View) -> Result<BTreeSet<String>> {
+        let tenants = SCHEDULES.all(view)?.into_iter().map(|(_, row)| row.value.pipeline.tenant);
+        Ok(tenants.filter(|tenant| !tenant.is_empty()).collect())
+    }
+
+    fn tenant_deleted(&self, _cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
+        tenants::sweep(tx, &SCHEDULES, |row| row.pipeline.tenant == tenant)
+    }
+}

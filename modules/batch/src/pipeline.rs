@@ -1,0 +1,290 @@
+//! The pipeline file, and the job that it becomes.
+
+use std::collections::BTreeMap;
+
+use palisade_contract::{
+    Check, Context, Error, Problems, Result,
+    approvals::Scoped,
+    id::{NAME_RULE, is_name},
+    input::{nearest, pointer_segment},
+    tenants::Charging,
+};
+use palisade_jobs::{Dag, Edge, JobRequest, PlanError, STEPS_MAX, StepSpec, approval_step};
+use palisade_state::Tx;
+use palisade_workloads::{
+    spec::{Placement, Span, Spec, Task},
+    tasks,
+};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::{schedule::ScheduleSpec, task};
+
+const BYTES_MAX: usize = 256 * 1024;
+const STEP_BYTES_MAX: usize = 32 * 1024;
+/// The kind that an approval policy knows a pipeline's approvals by.
+const APPROVAL_KIND: &str = "jobs.approve";
+
+/// A pipeline: batch tasks and the order in which they run.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "PipelineSpec")]
+pub struct Pipeline {
+    /// Its name: 1 to 63 lower-case letters, digits and hyphens.
+    pub name: String,
+    /// The tenant that owns it and is charged for its tasks. If absent, it is cluster-scoped.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub tenant: String,
+    /// How many tasks may hold each named slot at once. All jobs of a tenant share a slot of the same name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    slots: BTreeMap<String, u32>,
+    /// When it runs. Only for schedules.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) schedule: Option<ScheduleSpec>,
+    /// Its steps. Steps without dependencies start at once.
+    steps: Vec<PipelineStep>,
+}
+
+/// A step of a pipeline. It has either `task` or `approvals`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(crate) struct PipelineStep {
+    /// Its name, unique within the pipeline.
+    pub name: String,
+    /// Steps that must succeed first. If one does not, this step is cancelled.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    after: Vec<String>,
+    /// Steps that must finish first, in any way.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    after_any: Vec<String>,
+    /// The program to run, as in a workload spec, without volumes or a build.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    task: Option<Task>,
+    /// Wait until this many other operators have approved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 16))]
+    approvals: Option<u32>,
+    /// Run this many copies of the task, each with its own `PALISADE_TASK_INDEX` from 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 4000))]
+    count: Option<u32>,
+    /// How often a failed task is tried again. Default: 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 0, max = 100))]
+    pub retries: Option<u32>,
+    /// The pause before a retry. Default: `1s`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retry_delay: Option<Span>,
+    /// The time limit of one attempt, from when it has a node. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout: Option<Span>,
+    /// The entry of `slots` that each task holds while it runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    slot: Option<String>,
+    /// The node pool to run in. Default: `default`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pool: Option<String>,
+    /// Resources of each task, as in a workload spec.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    resources: BTreeMap<String, Value>,
+    /// Restricts the nodes that tasks can run on, as in a workload spec.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    placement: Option<Placement>,
+}
+
+impl PipelineStep {
+    /// Its task as the spec of a workload.
+    pub fn spec(&self, tenant: &str) -> Result<Option<Spec>> {
+        let Some(task) = &self.task else { return Ok(None) };
+        let spec = json!({
+            "name": self.name,
+            "tenant": tenant,
+            "driver": if task.image.is_some() { "docker" } else { "process" },
+            "task": task,
+            "pool": self.pool.as_deref().unwrap_or("default"),
+            "resources": self.resources,
+            "placement": self.placement.clone().unwrap_or_default(),
+        });
+        serde_json::from_value(spec).map(Some).map_err(Error::internal)
+    }
+
+    fn check(&self, pipeline: &Pipeline, at: &str, problems: &mut Problems) {
+        match (self.spec(""), self.approvals) {
+            (Ok(Some(spec)), None) => tasks::check(&spec, at, problems),
+            (Ok(None), Some(_)) => self.check_approval(at, problems),
+            (Err(error), _) => problems.add(at, error.detail),
+            _ => problems.add(at, "must have exactly one of task and approvals"),
+        }
+        for (field, span) in [("retryDelay", &self.retry_delay), ("timeout", &self.timeout)] {
+            match span.as_ref().map(Span::parse) {
+                Some(Err(message)) => problems.add(format!("{at}/{field}"), message),
+                Some(Ok(0)) if field == "timeout" => {
+                    problems.add(
+                        format!("{at}/timeout"),
+                        "must be greater than 0; omit it for no limit",
+                    );
+                }
+                _ => {}
+            }
+        }
+        if let Some(slot) = self.slot.as_ref().filter(|slot| !pipeline.slots.contains_key(*slot)) {
+            problems.add(format!("{at}/slot"), format!("slots has no entry {slot:?}"));
+        }
+        if bytes(self) > STEP_BYTES_MAX {
+            problems.add(
+                at,
+                format!("is {} bytes long, but the limit is {STEP_BYTES_MAX}", bytes(self)),
+            );
+        }
+    }
+
+    fn check_approval(&self, at: &str, problems: &mut Problems) {
+        if !is_name(&self.name) {
+            problems.add(format!("{at}/name"), format!("must be {NAME_RULE}"));
+        }
+        let fields = json!(self);
+        let is_for_tasks =
+            |field: &&String| !["name", "after", "afterAny", "approvals"].contains(&field.as_str());
+        for field in fields.as_object().into_iter().flat_map(|all| all.keys()).filter(is_for_tasks)
+        {
+            problems.add(format!("{at}/{field}"), "applies only to a step with a task");
+        }
+    }
+
+    fn ordered(&self, step: StepSpec) -> StepSpec {
+        let step = self.after.iter().fold(step, |step, one| step.after(one, Edge::AfterOk));
+        self.after_any.iter().fold(step, |step, one| step.after(one, Edge::AfterAny))
+    }
+}
+
+fn bytes(value: &impl Serialize) -> usize {
+    serde_json::to_vec(value).map_or(0, |bytes| bytes.len())
+}
+
+impl Check for Pipeline {
+    fn check(&self, at: &str, problems: &mut Problems) {
+        if !is_name(&self.name) {
+            problems.add(format!("{at}/name"), format!("must be {NAME_RULE}"));
+        }
+        if !self.tenant.is_empty() && !is_name(&self.tenant) {
+            problems.add(format!("{at}/tenant"), format!("must be {NAME_RULE}"));
+        }
+        let count: usize =
+            self.steps.iter().map(|step| step.count.map_or(1, |n| n as usize + 1)).sum();
+        if count > STEPS_MAX {
+            let error = PlanError::TooMany { what: "steps and copies", count, limit: STEPS_MAX };
+            return problems.add(format!("{at}/steps"), error.to_string());
+        }
+        if bytes(self) > BYTES_MAX {
+            let size = bytes(self);
+            return problems.add(
+                at,
+                format!("the pipeline is {size} bytes long, but the limit is {BYTES_MAX}"),
+            );
+        }
+        for (name, _) in self.slots.iter().filter(|(name, limit)| !is_name(name) || **limit == 0) {
+            let rule = format!("must be at least 1, under a name of {NAME_RULE}");
+            problems.add(format!("{at}/slots/{}", pointer_segment(name)), rule);
+        }
+        for (position, step) in self.steps.iter().enumerate() {
+            step.check(self, &format!("{at}/steps/{position}"), problems);
+        }
+        if let Some(schedule) = &self.schedule {
+            schedule.check(&format!("{at}/schedule"), problems);
+        }
+        self.check_order(&format!("{at}/steps"), problems);
+    }
+}
+
+impl Pipeline {
+    fn check_order(&self, at: &str, problems: &mut Problems) {
+        let steps = self.steps.iter().map(|step| step.ordered(StepSpec::new(&step.name, "")));
+        let Err(error) = Dag::new(steps.collect()) else { return };
+        match &error {
+            PlanError::Duplicate { position, .. } => {
+                problems.add(format!("{at}/{position}/name"), error.to_string());
+            }
+            PlanError::Unknown { position, missing, .. } => {
+                let near = nearest(missing, self.steps.iter().map(|step| step.name.as_str()));
+                let hint = near.map(|near| format!("; did you mean {near:?}?")).unwrap_or_default();
+                let is_plain = self.steps[*position].after.contains(missing);
+                let field = if is_plain { "after" } else { "afterAny" };
+                problems.add(format!("{at}/{position}/{field}"), format!("{error}{hint}"));
+            }
+            _ => problems.add(at, error.to_string()),
+        }
+    }
+
+    /// Checks what depends on the cluster: resources, secrets and the tenant's isolation.
+    pub(crate) fn admit(&self, cx: &Context, tx: &mut Tx) -> Result<()> {
+        cx.ports.tenant_open(tx, &self.tenant)?;
+        let mut problems = Problems::default();
+        for (position, step) in self.steps.iter().enumerate() {
+            let Some(spec) = step.spec(&self.tenant)? else { continue };
+            match tasks::admit(cx, tx, &spec) {
+                Err(error) if !error.problems.is_empty() => {
+                    for one in error.problems {
+                        problems.add(format!("/steps/{position}{}", one.pointer), one.message);
+                    }
+                }
+                other => other?,
+            }
+        }
+        problems.into_result()
+    }
+
+    /// Refuses a pipeline with a task for which the tenant's quota has no room now.
+    pub(crate) fn check_quota(&self, cx: &Context, tx: &Tx) -> Result<()> {
+        let mut trial = Tx::new(tx.view().clone());
+        for step in &self.steps {
+            let Some(spec) = step.spec(&self.tenant)? else { continue };
+            let amounts = tasks::amounts(cx, &spec);
+            cx.ports.charge(&mut trial, &self.tenant, "task/trial", amounts, Charging::Asked)?;
+        }
+        Ok(())
+    }
+
+    /// The job that runs it. Jobs with the same `lease` run one after another.
+    pub(crate) fn job(&self, lease: Option<&str>) -> Result<JobRequest> {
+        let mut steps = Vec::new();
+        for (position, step) in self.steps.iter().enumerate() {
+            if let Some(least) = step.approvals {
+                let subject = format!("pipeline/{}", self.name);
+                let scope = Scoped { subject, kind: APPROVAL_KIND.to_owned() };
+                let reason = format!("step {} of pipeline {}", step.name, self.name);
+                steps.push(step.ordered(approval_step(&step.name, &scope, &reason, least)));
+                continue;
+            }
+            let copy = |id: String, index: u32| {
+                let task =
+                    step.ordered(StepSpec::new(id, task::KIND)).input(json!([position, index]));
+                match step.slot.as_ref().and_then(|name| self.slots.get_key_value(name)) {
+                    Some((name, limit)) => {
+                        task.slot(format!("slot/{}/{name}", self.tenant), *limit)
+                    }
+                    None => task,
+                }
+            };
+            let Some(count) = step.count else {
+                steps.push(copy(step.name.clone(), 0));
+                continue;
+            };
+            // Other steps depend on this one, which stands for all copies.
+            let mut join = StepSpec::new(&step.name, task::JOIN);
+            for index in 0..count {
+                steps.push(copy(format!("{}.{index}", step.name), index));
+                join = join.after(format!("{}.{index}", step.name), Edge::AfterOk);
+            }
+            steps.push(join);
+        }
+        if let Some(lease) = lease {
+            steps = steps.into_iter().map(|step| step.on(lease).leased()).collect();
+        }
+        let template = if self.schedule.is_some() { "schedule" } else { "pipeline" };
+        let mut request = JobRequest::new(template, &self.name, steps)?;
+        request.tenant.clone_from(&self.tenant);
+        request.data = json!({ "name": self.name, "steps": self.steps });
+        Ok(request)
+    }
+}

@@ -1,0 +1,209 @@
+//! Schedules: pipelines that run at the times of a cron expression.
+
+pub mod methods;
+
+use std::time::Duration;
+
+use croner::Cron;
+use futures::future::BoxFuture;
+use jiff::{Timestamp, tz::TimeZone};
+use palisade_contract::{
+    Code, Context, Problems, ReconcileContext, Reconciler, Result, Run, ShardBy, time::rfc3339,
+};
+use palisade_jobs::Jobs;
+use palisade_state::{Table, Tx, View};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::Pipeline;
+
+/// The reconciler that submits scheduled jobs. Its keys are those of [`SCHEDULES`].
+const KIND: &str = "batch.schedule";
+/// A run that is later than this counts as missed.
+const GRACE_MS: u64 = 2 * 60 * 1000;
+/// Timers use the cluster's clock, which stands still without a leader. So the wall clock is checked this often.
+const CHECK_MS: u64 = 60_000;
+const CRON_BYTES_MAX: usize = 256;
+
+/// When a pipeline runs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct ScheduleSpec {
+    /// A cron expression of five fields, of six with seconds first, or an alias such as `@daily`.
+    cron: String,
+    /// The IANA time zone of the expression, such as `Europe/Berlin`. Default: UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    time_zone: Option<String>,
+    /// What happens to runs that are more than two minutes late, as after an outage. Default: `once`.
+    #[serde(default)]
+    missed: Missed,
+    /// What happens when the previous run has not ended. Default: `allow`.
+    #[serde(default)]
+    overlap: Overlap,
+}
+
+/// What happens to missed runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "MissedRunPolicy")]
+enum Missed {
+    /// One run makes up for all of them.
+    #[default]
+    Once,
+    /// None of them runs.
+    Skip,
+    /// Each of them runs.
+    All,
+}
+
+/// What happens when the previous run has not ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "OverlapPolicy")]
+enum Overlap {
+    /// Both run.
+    #[default]
+    Allow,
+    /// The new one does not run.
+    Skip,
+    /// The new one waits.
+    Queue,
+    /// The previous one is cancelled, and the new one waits for its end.
+    Replace,
+}
+
+impl ScheduleSpec {
+    fn zone(&self) -> Result<TimeZone, String> {
+        let Some(name) = &self.time_zone else { return Ok(TimeZone::UTC) };
+        let unknown =
+            || format!("there is no time zone {name:?}; use a name such as Europe/Berlin");
+        TimeZone::get(name).ok().filter(|zone| !zone.is_unknown()).ok_or_else(unknown)
+    }
+
+    fn parsed(&self) -> Result<Cron, String> {
+        if self.cron.len() > CRON_BYTES_MAX || !self.cron.is_ascii() {
+            return Err(format!("must be at most {CRON_BYTES_MAX} ASCII characters"));
+        }
+        self.cron
+            .parse()
+            .map_err(|error| format!("is not a cron expression such as \"30 2 * * *\": {error}"))
+    }
+
+    pub fn check(&self, at: &str, problems: &mut Problems) {
+        for (field, problem) in [("cron", self.parsed().err()), ("timeZone", self.zone().err())] {
+            if let Some(message) = problem {
+                problems.add(format!("{at}/{field}"), message);
+            }
+        }
+    }
+
+    /// The first due time after a time, in wall-clock milliseconds; nothing if there is none.
+    pub(crate) fn next_after(&self, wall_ms: u64) -> Result<Option<u64>> {
+        let invalid = |why| palisade_contract::Error::new(Code::InvalidInput, why);
+        let (cron, zone) = (self.parsed().map_err(invalid)?, self.zone().map_err(invalid)?);
+        let from =
+            i64::try_from(wall_ms / 1000).ok().and_then(|at| Timestamp::from_second(at).ok());
+        let next =
+            from.and_then(|from| cron.find_next_occurrence(&from.to_zoned(zone), false).ok());
+        Ok(next.and_then(|next| u64::try_from(next.timestamp().as_millisecond()).ok()))
+    }
+}
+
+/// A schedule. Times are wall-clock milliseconds.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ScheduleRow {
+    pub pipeline: Pipeline,
+    created_by: String,
+    next_ms: Option<u64>,
+    #[serde(default)]
+    last_job: Option<String>,
+    /// Why the latest due time got no run.
+    #[serde(default)]
+    message: String,
+}
+
+/// Schedules by `<tenant>/<name>`.
+pub const SCHEDULES: Table<String, ScheduleRow> = Table::new("batch_schedules", &[]);
+
+/// Submits the jobs that are due.
+pub struct Clock;
+
+impl Reconciler for Clock {
+    fn name(&self) -> &'static str {
+        KIND
+    }
+
+    fn shard_by(&self) -> ShardBy {
+        ShardBy::Key
+    }
+
+    fn keys(&self, view: &View) -> Result<Vec<String>> {
+        Ok(SCHEDULES.all(view)?.into_iter().map(|(key, _)| key).collect())
+    }
+
+    fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
+        Box::pin(async move {
+            let (key, view) = (key.to_owned(), cx.view());
+            let Some(next_ms) = SCHEDULES.get(&view, &key)?.and_then(|row| row.value.next_ms)
+            else {
+                return Ok(Run::Done);
+            };
+            let left_ms = next_ms.saturating_sub(view.clock().wall_ms);
+            if left_ms > 0 {
+                return Ok(Run::After(Duration::from_millis(left_ms.min(CHECK_MS))));
+            }
+            cx.go_on(0, |tx| fire(&cx.context, tx, &key)).await?;
+            Ok(Run::Again)
+        })
+    }
+}
+
+/// `CRON-1`: handles one due time.
+fn fire(cx: &Context, tx: &mut Tx, key: &String) -> Result<()> {
+    let now_ms = tx.view().clock().wall_ms;
+    let Some(mut row) = tx.get(&SCHEDULES, key)? else { return Ok(()) };
+    let due = row.next_ms.filter(|due_ms| *due_ms <= now_ms).zip(row.pipeline.schedule.clone());
+    let Some((due_ms, spec)) = due else { return Ok(()) };
+    let is_missed = now_ms - due_ms > GRACE_MS && spec.missed != Missed::All;
+    row.next_ms = spec.next_after(if is_missed { now_ms - GRACE_MS } else { due_ms })?;
+    // A later time that is due now makes up for the missed ones too.
+    let is_covered = row.next_ms.is_some_and(|next_ms| next_ms <= now_ms);
+    let refusal = match is_missed && (spec.missed == Missed::Skip || is_covered) {
+        true => Some("it was missed".to_owned()),
+        false => submit(cx, tx, (key, &mut row), spec.overlap, due_ms)?,
+    };
+    let skipped = |why| format!("the run of {} was skipped: {why}", rfc3339(due_ms));
+    row.message = refusal.map(skipped).unwrap_or_default();
+    Ok(tx.put(&SCHEDULES, key, &row)?)
+}
+
+/// Returns why no job was submitted, if none was.
+fn submit(
+    cx: &Context,
+    tx: &mut Tx,
+    (key, row): (&str, &mut ScheduleRow),
+    overlap: Overlap,
+    due_ms: u64,
+) -> Result<Option<String>> {
+    let jobs = cx.service::<Jobs>()?;
+    match (&row.last_job, overlap) {
+        (Some(last), Overlap::Skip) if jobs.is_open(tx.view(), last)? => {
+            return Ok(Some(format!("job {last} had not ended")));
+        }
+        (Some(last), Overlap::Replace) => jobs.cancel(tx, last, "the next run of its schedule")?,
+        _ => {}
+    }
+    let lease =
+        matches!(overlap, Overlap::Queue | Overlap::Replace).then(|| format!("schedule/{key}"));
+    let mut request = row.pipeline.job(lease.as_deref())?;
+    request.data["dueAt"] = rfc3339(due_ms).into();
+    request.subject = format!("{} at {}", row.pipeline.name, rfc3339(due_ms).replace(".000", ""));
+    request.created_by.clone_from(&row.created_by);
+    match jobs.submit(cx, tx, request) {
+        Ok(job) => row.last_job = Some(job.id),
+        Err(error) if error.code == Code::InvalidState => return Ok(Some(error.detail)),
+        Err(error) => return Err(error),
+    }
+    Ok(None)
+}

@@ -1,0 +1,112 @@
+//! The step that runs one batch task, with its retries and its time limit.
+
+use palisade_contract::{Code, Error, Result};
+use palisade_jobs::{
+    Outcome, Step,
+    process::{Phase, Process, Site},
+};
+use palisade_state::Tx;
+use palisade_workloads::{spec::Span, tasks};
+use serde::Deserialize;
+
+use crate::pipeline::PipelineStep;
+
+pub const KIND: &str = "batch.task";
+pub const JOIN: &str = "batch.join";
+
+const RETRY_DELAY_MS: u64 = 1000;
+/// How often a task checks whether its tenant's quota has room.
+const QUOTA_POLL_MS: u64 = 2000;
+
+/// Stands for all copies of a task.
+pub fn join(_: &mut Step<'_>, _: &mut Tx) -> Result<Outcome> {
+    Ok(Outcome::Done)
+}
+
+/// Its memo is the time of the next attempt, while it waits for that.
+pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+    let (position, index): (usize, u32) = step.input()?;
+    let spec = PipelineStep::deserialize(&step.data["steps"][position]).map_err(Error::internal)?;
+    if let Some(process) = step.process(tx)? {
+        if process.phase != Phase::Ended {
+            return supervise(step, tx, &spec, &process).map(|()| Outcome::Waiting);
+        }
+        step.output("exitCode", process.exit_code);
+        if process.has_succeeded() {
+            step.say(format!("succeeded on {}", process.node_name));
+            return Ok(Outcome::Done);
+        }
+        let (attempt, most) = (step.attempts(), spec.retries.unwrap_or(0) as usize + 1);
+        let why = match most {
+            1 => process.message,
+            _ => format!("attempt {attempt} of {most} failed: {}", process.message),
+        };
+        if attempt >= most && !step.cancelling {
+            return Ok(Outcome::Failed(why));
+        }
+        let delay_ms = spec.retry_delay.as_ref().map_or(RETRY_DELAY_MS, Span::ms);
+        let at_ms = step.memo()?.unwrap_or(step.now_ms + delay_ms);
+        step.remember(&at_ms)?;
+        step.say(why);
+        if !step.cancelling && !step.is_due(at_ms) {
+            return Ok(Outcome::Waiting);
+        }
+    }
+    if step.cancelling {
+        return Ok(Outcome::Cancelled);
+    }
+    start(step, tx, &spec, index).map(|()| Outcome::Waiting)
+}
+
+fn supervise(
+    step: &mut Step<'_>,
+    tx: &mut Tx,
+    spec: &PipelineStep,
+    process: &Process,
+) -> Result<()> {
+    let node = &process.node_name;
+    step.say(match (process.phase, process.message.as_str()) {
+        (Phase::Placing, "") => "waiting for a node".to_owned(),
+        (Phase::Running, _) => format!("running on {node}"),
+        (Phase::Stopping, why) => format!("stopping on {node}: {why}"),
+        (_, "") => format!("starting on {node}"),
+        (_, why) => why.to_owned(),
+    });
+    let limit = spec.timeout.as_ref().zip(process.assigned_ms);
+    if step.cancelling {
+        step.stop_process(tx, "the job was cancelled")
+    } else if limit.is_some_and(|(limit, since_ms)| step.is_due(since_ms + limit.ms())) {
+        step.stop_process(tx, "it exceeded its timeout")
+    } else {
+        Ok(())
+    }
+}
+
+fn start(step: &mut Step<'_>, tx: &mut Tx, spec: &PipelineStep, index: u32) -> Result<()> {
+    let task = spec.spec(step.tenant)?.ok_or_else(|| Error::internal("the step has no task"))?;
+    // Secrets and the tenant's isolation may have changed since the submit.
+    tasks::admit(step.cx, tx, &task)?;
+    let name = format!("{}.{}", step.data["name"].as_str().unwrap_or_default(), step.spec.id);
+    let (mut instance, options) = tasks::instance(step.cx, tx.view(), &task, &name, "")?;
+    let variables = [
+        ("PALISADE_JOB", step.reference.job.clone()),
+        ("PALISADE_STEP", spec.name.clone()),
+        ("PALISADE_TASK_INDEX", index.to_string()),
+        ("PALISADE_ATTEMPT", (step.attempts() + 1).to_string()),
+        ("PALISADE_SCHEDULED_AT", step.data["dueAt"].as_str().unwrap_or_default().to_owned()),
+    ];
+    let variables = variables.into_iter().filter(|(_, value)| !value.is_empty());
+    instance.env.extend(variables.map(|(name, value)| (name.to_owned(), value)));
+    let site = Site::Placed(
+        Box::new(tasks::demand(step.cx, &task, &instance.id)),
+        tasks::amounts(step.cx, &task),
+    );
+    match step.start_process(tx, (instance, options), site) {
+        Err(error) if error.code == Code::QuotaExceeded => {
+            step.say(format!("waiting, because {}", error.detail));
+            step.poll_within(QUOTA_POLL_MS);
+            Ok(())
+        }
+        started => started.and_then(|()| step.remember(&())),
+    }
+}

@@ -1,0 +1,63 @@
+//! Draining a node.
+
+use palisade_contract::node::NodePhase;
+use serde_json::json;
+
+use super::world::World;
+
+#[test]
+fn replacements_start_first_and_per_node_instances_go_last() {
+    let world = World::with_web(&json!({}));
+    world.apply("agent", &json!({"name": "logs", "mode": "perNode", "count": 1}));
+    world.pass(1);
+    world.take_effects();
+    let drain = world.submit("nodes.drain", json!({"node": "a"}));
+    world.pass(3);
+    assert_eq!(world.result(&drain), "done");
+    assert_eq!(world.take_effects(), ["start web-3 v1", "stop web-1", "stop logs-1"]);
+    assert!(world.instances().iter().all(|line| line.contains(" b ")));
+    world.assert_idle(3);
+}
+
+#[test]
+fn with_nowhere_to_go_it_names_the_blockers_and_fails_at_its_deadline() {
+    let world = World::new(&["a"]);
+    world.apply("v1", &json!({"count": 1}));
+    world.apply("v1", &json!({"name": "db", "count": 1, "task": {"mounts": [{"volume": "data", "path": "data"}]}}));
+    world.call(
+        "jobs.run",
+        json!({"name": "p", "steps": [{"name": "long", "task": {"command": ["slow"]}}]}),
+    );
+    world.pass(1);
+    let drain = world.submit("nodes.drain", json!({"node": "a", "deadlineSeconds": 3}));
+    world.pass(4);
+    let error = world.job(&drain)["error"].to_string();
+    for part in [
+        "deadline has passed: 3 instances left",
+        "web-1: its replacement fits on no node",
+        "db-1: it holds volume",
+        "task p.long",
+    ] {
+        assert!(error.contains(part), "{error}");
+    }
+    assert_eq!(world.instances(), ["db-1 a 1 healthy", "web-1 a 1 healthy"]);
+
+    let forced =
+        world.submit("nodes.drain", json!({"node": "a", "deadlineSeconds": 0, "force": true}));
+    world.pass(2);
+    assert_eq!(world.result(&forced), "done");
+    assert_eq!(world.jobs()[0], "pipeline p failed");
+}
+
+#[test]
+fn it_is_not_done_until_the_agent_confirms() {
+    let world = World::with_web(&json!({}));
+    world.disconnect("a", NodePhase::Unhealthy);
+    let drain = world.submit("nodes.drain", json!({"node": "a"}));
+    world.pass(5);
+    let message = world.job(&drain)["message"].to_string();
+    assert!(message.contains("1 instance left; the node's agent is not ready"), "{message}");
+    world.call("jobs.cancel", json!({ "job": drain }));
+    world.settle();
+    assert_eq!(world.result(&drain), "cancelled");
+}

@@ -1,0 +1,8 @@
+//! Jobs from end to end on the state machine in memory: the real modules, and agents that record what they do.
+
+mod drains;
+mod failover;
+mod instances;
+mod pipelines;
+mod schedules;
+mod world;

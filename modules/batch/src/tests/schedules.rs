@@ -1,0 +1,112 @@
+//! Schedules: due times, missed runs, overlap and daylight saving.
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::world::{Kills, World};
+use crate::schedule::ScheduleSpec;
+
+fn pipeline(program: &str, schedule: &Value) -> Value {
+    json!({"name": "p", "schedule": schedule, "steps": [{"name": "s", "task": {"command": [program]}}]})
+}
+
+fn scheduled(program: &str, schedule: &Value) -> World {
+    let world = World::new(&["a"]);
+    world.call("schedules.apply", pipeline(program, schedule));
+    world
+}
+
+#[test]
+fn each_due_time_runs_once_while_leaders_are_killed() {
+    for kills in [Kills::BeforeCommit, Kills::AfterCommit] {
+        let world = scheduled("true", &json!({"cron": "*/2 * * * * *"}));
+        world.kills.set(kills);
+        world.pass(5);
+        // No reconciler runs for some due times.
+        world.bench.advance(6000);
+        world.pass(2);
+        let expected: Vec<String> = (22..=32)
+            .step_by(2)
+            .map(|at| format!("schedule p at 2023-11-14T22:13:{at}Z done"))
+            .collect();
+        assert_eq!(world.jobs(), expected);
+        assert_eq!(world.take_effects().len(), expected.len());
+    }
+}
+
+#[test]
+fn missed_runs_follow_their_policy() {
+    for (missed, runs) in [("skip", 0), ("once", 1), ("all", 3)] {
+        let world = scheduled("true", &json!({"cron": "*/10 * * * *", "missed": missed}));
+        world.bench.advance(31 * 60 * 1000);
+        world.settle();
+        assert_eq!(world.jobs().len(), runs, "{missed}");
+        assert_eq!(
+            world.call("schedules.get", json!({"name": "p"}))["nextRunAt"],
+            "2023-11-14T22:50:00.000Z"
+        );
+    }
+}
+
+#[test]
+fn overlapping_runs_follow_their_policy() {
+    let cases = [
+        ("allow", &["running", "running"][..]),
+        ("skip", &["running"]),
+        ("queue", &["running", "queued"]),
+        ("replace", &["cancelled", "running"]),
+    ];
+    for (overlap, states) in cases {
+        let world = scheduled("slow", &json!({"cron": "*/2 * * * * *", "overlap": overlap}));
+        world.pass(5);
+        assert_eq!(world.lines("jobs.list", json!({}), &["/state"]), states, "{overlap}");
+        world.call("schedules.remove", json!({"name": "p"}));
+        world.pass(3);
+        assert_eq!(world.jobs().len(), states.len());
+    }
+}
+
+#[test]
+fn a_fixed_time_runs_once_on_the_days_when_the_clocks_change() {
+    let due = |cron: &str, from: &str| {
+        let spec: ScheduleSpec =
+            serde_json::from_value(json!({"cron": cron, "timeZone": "Europe/Berlin"})).unwrap();
+        let mut at = u64::try_from(from.parse::<Timestamp>().unwrap().as_millisecond()).unwrap();
+        [(); 3].map(|()| {
+            at = spec.next_after(at).unwrap().unwrap();
+            palisade_contract::time::rfc3339(at)[5..16].to_owned()
+        })
+    };
+    // 02:30 does not exist on 29 March, and exists twice on 25 October.
+    assert_eq!(
+        due("30 2 * * *", "2026-03-28T00:00Z"),
+        ["03-28T01:30", "03-29T01:00", "03-30T00:30"]
+    );
+    assert_eq!(
+        due("30 2 * * *", "2026-10-24T00:00Z"),
+        ["10-24T00:30", "10-25T00:30", "10-26T01:30"]
+    );
+    assert_eq!(
+        due("30 * * * *", "2026-10-25T00:00Z"),
+        ["10-25T00:30", "10-25T01:30", "10-25T02:30"]
+    );
+}
+
+#[test]
+fn bad_schedules_are_refused() {
+    let world = World::new(&["a"]);
+    let cases = [
+        (json!({"cron": "0 0 30 2 *"}), "/schedule/cron: matches no future time"),
+        (json!({"cron": "61 * * * *"}), "/schedule/cron: is not a cron expression"),
+        (json!({"cron": ""}), "/schedule/cron: is not a cron expression"),
+        (
+            json!({"cron": "@daily", "timeZone": "Mars/Olympus"}),
+            "/schedule/timeZone: there is no time zone",
+        ),
+        (Value::Null, "/schedule: is required"),
+    ];
+    for (schedule, expected) in cases {
+        let refusal = world.refusal("schedules.apply", pipeline("true", &schedule));
+        assert!(refusal.contains(expected), "{refusal}");
+    }
+}

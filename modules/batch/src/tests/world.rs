@@ -1,0 +1,404 @@
+//! A cluster in which time passes, and whose programs behave as their names say.
+//!
+//! `true` exits with 0, `false` with 3, `flaky` with 3 on its first attempt only, `missing` cannot start, and `sick` never
+//! becomes healthy. Any other program runs until it is stopped.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use futures::executor::block_on;
+use palisade_contract::{
+    Code, InstanceId, Module, NodeId, Principal, ReconcileContext, Reconciler, Registry, Resource,
+    Result, Run,
+    node::{Exit, InstancePhase, InstanceSpec, InstanceStatus, NodePhase, NodeStatus, Wanted},
+    node_spec,
+    ports::{Access, Credential},
+};
+use palisade_state::{Tx, View};
+use palisade_testing::{Bench, FakeNodes};
+use serde_json::{Value, json};
+
+struct Stub(&'static str);
+
+impl Module for Stub {
+    fn name(&self) -> &'static str {
+        self.0
+    }
+}
+
+/// Everybody may do everything.
+struct Open;
+
+pub fn user(name: &str) -> Principal {
+    Principal {
+        name: name.to_owned(),
+        roles: vec!["cluster-admin".to_owned()],
+        tenant: String::new(),
+    }
+}
+
+impl Access for Open {
+    fn authenticate(&self, _: &View, _: &Credential) -> Result<Principal> {
+        Ok(user("user/ada"))
+    }
+
+    fn authorize(&self, _: &View, _: &Principal, _: &str, _: &Resource) -> Result<()> {
+        Ok(())
+    }
+
+    fn roles(&self, _: &View, principal: &Principal, _: &str) -> Result<Vec<String>> {
+        Ok(principal.roles.clone())
+    }
+
+    fn standing(&self, _: &mut Tx, name: &str) -> Result<Principal> {
+        Ok(user(name))
+    }
+
+    fn able(&self, _: &View, _: &str, _: &Resource) -> Result<Vec<String>> {
+        Ok(vec!["user/ada".to_owned(), "user/bob".to_owned()])
+    }
+
+    fn makers(&self, _: &mut Tx, _: &str) -> Result<BTreeSet<String>> {
+        Ok(BTreeSet::new())
+    }
+}
+
+struct Cordon(Arc<FakeNodes>);
+
+impl palisade_drain::Cordon for Cordon {
+    fn cordon(&self, tx: &mut Tx, node: &NodeId) -> Result<()> {
+        let name = palisade_contract::ports::Nodes::find(&*self.0, tx.view(), node.as_str())?
+            .unwrap()
+            .name;
+        self.0.change(&name, |node| node.schedulable = false);
+        Ok(())
+    }
+}
+
+/// When the leader is killed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kills {
+    Never,
+    /// In each run of a reconciler, after it has read the state and before its transaction is committed.
+    BeforeCommit,
+    /// After each commit, before the old leader learns of it, so that it tries again.
+    AfterCommit,
+}
+
+/// A run of a program on a node.
+struct Started {
+    name: String,
+    version: u64,
+    /// What became of it; `Stopped` if the agent stopped it.
+    phase: InstancePhase,
+}
+
+pub struct World {
+    pub bench: Bench,
+    registry: Registry,
+    reconcilers: Vec<Arc<dyn Reconciler>>,
+    /// The runs of each node whose agent is connected.
+    agents: RefCell<BTreeMap<&'static str, BTreeMap<InstanceId, Started>>>,
+    /// What the agents did, in order.
+    pub effects: RefCell<Vec<String>>,
+    pub kills: Cell<Kills>,
+    pub killed: Cell<usize>,
+}
+
+impl World {
+    pub fn new(nodes: &[&'static str]) -> Self {
+        let registry = Registry::new(vec![
+            Arc::new(palisade_scheduler::NodeControllers::default()),
+            Arc::new(Stub("inventory")),
+            Arc::new(palisade_capacity::CapacityModule),
+            Arc::new(Stub("iam")),
+            Arc::new(palisade_tenancy::Tenancy::default()),
+            Arc::new(palisade_commands::CommandsModule::default()),
+            Arc::new(palisade_quorum::QuorumModule::default()),
+            Arc::new(palisade_jobs::JobsModule::default()),
+            Arc::new(palisade_workloads::WorkloadsModule),
+            Arc::new(crate::BatchModule),
+            Arc::new(palisade_drain::DrainModule),
+        ])
+        .unwrap();
+        let modules: Vec<&dyn Module> = registry.modules().iter().map(|module| &**module).collect();
+        modules.iter().for_each(|module| module.on_registered(&registry));
+        let bench = Bench::new(&modules);
+        bench.context.ports.access.fill(Arc::new(Open)).unwrap();
+        bench
+            .context
+            .provide::<dyn palisade_drain::Cordon>(Arc::new(Cordon(bench.nodes.clone())))
+            .unwrap();
+        for name in nodes {
+            bench.node(name, 4000, 4 << 30);
+            let drivers = ["process", "process.v2", "docker", "docker.v2", "docker.pull"];
+            bench.nodes.change(name, |node| node.facts.drivers = drivers.map(str::to_owned).into());
+        }
+        Self {
+            bench,
+            reconcilers: registry.reconcilers(),
+            registry,
+            agents: RefCell::new(nodes.iter().map(|name| (*name, BTreeMap::new())).collect()),
+            effects: RefCell::default(),
+            kills: Cell::new(Kills::Never),
+            killed: Cell::new(0),
+        }
+    }
+
+    /// Two nodes that run the workload `web`, with no effects recorded yet.
+    pub fn with_web(changes: &Value) -> Self {
+        let world = Self::new(&["a", "b"]);
+        world.apply("v1", changes);
+        world.pass(1);
+        world.take_effects();
+        world
+    }
+
+    pub fn web(program: &str, changes: &Value) -> Value {
+        let mut spec = json!({"name": "web", "count": 2, "task": {"command": [program]}, "update": {"minHealthy": "1s"}});
+        for (field, value) in changes.as_object().unwrap() {
+            match (&mut spec[field], value) {
+                (Value::Object(fields), Value::Object(more)) => fields.extend(more.clone()),
+                (slot, value) => *slot = value.clone(),
+            }
+        }
+        spec
+    }
+
+    pub fn apply(&self, program: &str, changes: &Value) -> Value {
+        self.call("workloads.apply", Self::web(program, changes))
+    }
+
+    #[track_caller]
+    pub fn call(&self, method: &str, input: Value) -> Value {
+        self.bench.call(method, input).unwrap()
+    }
+
+    /// Calls a method that submits a job, and returns its id.
+    #[track_caller]
+    pub fn submit(&self, method: &str, input: Value) -> String {
+        self.call(method, input)["id"].as_str().unwrap().to_owned()
+    }
+
+    /// The code, the detail and the problems of a refused call.
+    #[track_caller]
+    pub fn refusal(&self, method: &str, input: Value) -> String {
+        let error = self.bench.call(method, input).unwrap_err();
+        let problems =
+            error.problems.iter().map(|one| format!("; {}: {}", one.pointer, one.message));
+        format!("{} {}{}", error.code, error.detail, problems.collect::<String>())
+    }
+
+    pub fn job(&self, id: &str) -> Value {
+        self.call("jobs.get", json!({ "job": id }))
+    }
+
+    /// The state of a job that has ended.
+    #[track_caller]
+    pub fn result(&self, id: &str) -> String {
+        let job = self.job(id);
+        assert!(job["finishedAt"].is_string(), "{job:#} {:#?}", self.steps(id));
+        job["state"].as_str().unwrap().to_owned()
+    }
+
+    /// Some fields of each record of a list, joined by spaces.
+    pub fn lines(&self, method: &str, input: Value, pointers: &[&str]) -> Vec<String> {
+        let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let line = |record: &Value| {
+            let cells = pointers.iter().map(|at| record.pointer(at).map(text).unwrap_or_default());
+            cells.collect::<Vec<_>>().join(" ")
+        };
+        self.call(method, input).as_array().unwrap().iter().map(line).collect()
+    }
+
+    pub fn steps(&self, id: &str) -> Vec<String> {
+        self.lines("jobs.steps", json!({ "job": id }), &["/name", "/state"])
+    }
+
+    pub fn jobs(&self) -> Vec<String> {
+        self.lines("jobs.list", json!({}), &["/template", "/subject", "/state"])
+    }
+
+    pub fn instances(&self) -> Vec<String> {
+        let mut lines = self.lines(
+            "instances.list",
+            json!({}),
+            &["/name", "/nodeName", "/version", "/status/phase"],
+        );
+        lines.sort();
+        lines
+    }
+
+    pub fn status(&self) -> Value {
+        self.call("workloads.get", json!({"workload": "web"}))["status"].clone()
+    }
+
+    pub fn take_effects(&self) -> Vec<String> {
+        self.effects.take()
+    }
+
+    /// Approves the only pending approval as another user.
+    pub fn approve(&self) -> Result<Value> {
+        let approval = self.call("approvals.list", json!({}))[0].clone();
+        let input = json!({"approval": approval["id"], "digest": approval["digest"]});
+        self.bench.request("approvals.approve", input).by(&user("user/bob")).send()
+    }
+
+    /// Silences a node's agent.
+    pub fn disconnect(&self, name: &str, phase: NodePhase) {
+        self.agents.borrow_mut().remove(name);
+        let kinds = [palisade_workloads::NODES_KIND, palisade_capacity::NODES_KIND];
+        self.bench.change_node(name, &kinds, |node| node.phase = phase);
+    }
+
+    pub fn pass(&self, seconds: u64) {
+        self.settle();
+        for _ in 0..seconds * 2 {
+            self.bench.advance(500);
+            self.settle();
+        }
+    }
+
+    /// Lets everything happen that needs no time.
+    pub fn settle(&self) {
+        for _ in 0..2000 {
+            let ran = self.reconcile();
+            let nodes: Vec<&str> = self.agents.borrow().keys().copied().collect();
+            if nodes.into_iter().filter(|node| self.report(node)).count() + ran == 0 {
+                return;
+            }
+        }
+        panic!("the cluster never settles: {:?}", self.bench.view().all_work().collect::<Vec<_>>());
+    }
+
+    /// Runs each key that is due once.
+    pub fn reconcile(&self) -> usize {
+        let view = self.bench.view();
+        let due = view.all_work().filter(|(_, row)| row.due_ms <= view.clock().now_ms);
+        let mut ran = 0;
+        for ((kind, key), _) in due {
+            let Some(reconciler) = self.reconcilers.iter().find(|one| one.name() == &**kind) else {
+                continue;
+            };
+            let old = self.bench.begin(kind, key);
+            if self.kills.get() == Kills::AfterCommit {
+                run(&**reconciler, &self.bench.begin(kind, key)).unwrap();
+            }
+            if self.kills.get() != Kills::Never {
+                self.bench.store.elect();
+                self.bench.beat();
+                self.killed.set(self.killed.get() + 1);
+                assert_eq!(
+                    run(&**reconciler, &old).unwrap_err().code,
+                    Code::Fenced,
+                    "{kind} {key}"
+                );
+            }
+            if self.kills.get() != Kills::AfterCommit {
+                run(&**reconciler, &self.bench.begin(kind, key)).unwrap();
+            }
+            ran += 1;
+        }
+        ran
+    }
+
+    /// An agent follows its spec and reports. Returns whether that was news.
+    fn report(&self, node: &str) -> bool {
+        let (view, cx) = (self.bench.view(), &self.bench.context);
+        let id = cx.ports.nodes.get().unwrap().find(&view, node).unwrap().unwrap().id;
+        let told = node_spec::read(&view, id.as_str()).unwrap().unwrap_or_default();
+        let mut agents = self.agents.borrow_mut();
+        let runs = agents.get_mut(node).unwrap();
+        for (id, run) in runs.iter_mut() {
+            let spec = told.spec.instances.get(id);
+            let stays = spec
+                .is_some_and(|spec| spec.wanted == Wanted::Up && spec.spec_version == run.version);
+            if !stays
+                && std::mem::replace(&mut run.phase, InstancePhase::Stopped)
+                    == InstancePhase::Healthy
+            {
+                self.effects.borrow_mut().push(format!("stop {}", run.name));
+            }
+        }
+        let instances = told.spec.instances.values().map(|spec| self.follow(spec, runs)).collect();
+        let status = NodeStatus { generation: told.generation, instances, ..NodeStatus::default() };
+        let mut tx = Tx::new(view);
+        for handler in self.registry.modules().iter().flat_map(|module| module.status_handlers()) {
+            (handler.handle)(cx, &mut tx, &id, &status).unwrap();
+        }
+        !tx.is_empty() && self.bench.store.apply(tx.build().unwrap().into()).unwrap().is_applied()
+    }
+
+    fn follow(
+        &self,
+        spec: &InstanceSpec,
+        runs: &mut BTreeMap<InstanceId, Started>,
+    ) -> InstanceStatus {
+        let program = spec.command.first().map_or("pull", String::as_str);
+        if spec.wanted == Wanted::Up
+            && runs.get(&spec.id).is_none_or(|run| run.version != spec.spec_version)
+        {
+            let phase = match program {
+                "flaky" if spec.env["PALISADE_ATTEMPT"] == "1" => InstancePhase::Failed,
+                "true" | "flaky" | "pull" => InstancePhase::Exited,
+                "false" | "missing" => InstancePhase::Failed,
+                "sick" => InstancePhase::Starting,
+                _ => InstancePhase::Healthy,
+            };
+            runs.insert(
+                spec.id.clone(),
+                Started { name: spec.name.clone(), version: spec.spec_version, phase },
+            );
+            self.effects.borrow_mut().push(format!("start {} {program}", spec.name));
+        }
+        let (phase, spec_version) =
+            runs.get(&spec.id).map_or((InstancePhase::Stopped, 0), |run| (run.phase, run.version));
+        let code = if phase == InstancePhase::Failed { 3 } else { 0 };
+        let has_exited =
+            program != "missing" && matches!(phase, InstancePhase::Failed | InstancePhase::Exited);
+        InstanceStatus {
+            id: spec.id.clone(),
+            phase,
+            pid: matches!(phase, InstancePhase::Healthy | InstancePhase::Starting).into(),
+            started_at_ms: 1,
+            restarts: 0,
+            last_exit: has_exited.then_some(Exit {
+                code,
+                signal: 0,
+                at_ms: 1,
+                out_of_memory: false,
+            }),
+            message: if code == 0 { String::new() } else { format!("{program} failed") },
+            code: if code == 0 { String::new() } else { "FAILED".to_owned() },
+            spec_version,
+        }
+    }
+
+    /// Nothing of a job is left in the queue, and no capacity is held but by `instances`.
+    #[track_caller]
+    pub fn assert_idle(&self, instances: u64) {
+        let (view, ports) = (self.bench.view(), &self.bench.context.ports);
+        for table in ["job_wakes", "job_resources", "job_tickets", "job_lanes"] {
+            assert_eq!(view.count(table), 0, "{table}");
+        }
+        let nodes = ports.nodes.get().unwrap().list(&view).unwrap();
+        let held = nodes
+            .iter()
+            .map(|node| ports.capacity.get().unwrap().node(&view, &node.id).unwrap().allocations);
+        assert_eq!(held.sum::<u64>(), instances);
+    }
+}
+
+/// What a worker does with one key.
+fn run(reconciler: &dyn Reconciler, cx: &ReconcileContext) -> Result<()> {
+    let delay_ms = match block_on(reconciler.run(cx, &cx.work.key))? {
+        _ if cx.is_finished() => return Ok(()),
+        Run::Done => return block_on(cx.finish(|_| Ok(()))).map(drop),
+        Run::Again => 50,
+        Run::After(delay) => u64::try_from(delay.as_millis()).unwrap(),
+    };
+    block_on(cx.put_off(delay_ms, "")).map(drop)
+}

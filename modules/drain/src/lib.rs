@@ -1,0 +1,159 @@
+//! The drain module: a job that cordons a node and moves its instances away within their disruption budgets.
+//!
+//! # Invariants
+//! - `DRAIN-1` A drain succeeds only when the node has no instance, task or allocation left. Each of them is kept until
+//!   the node's agent has confirmed that it is gone.
+
+mod steps;
+
+use std::{sync::Arc, time::Duration};
+
+use futures::future::{BoxFuture, ready};
+use palisade_contract::{
+    Catalog, Check, Context, Error, Method, MethodContext, Module, Resource, Result, Verb,
+    node::{Node, NodePhase},
+};
+pub use palisade_inventory::Cordon;
+use palisade_jobs::{Edge, JobRecord, JobRequest, Jobs, StepSpec};
+use palisade_state::Tx;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::json;
+
+/// How to drain a node. Start from `default()` and set the fields that you need.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct DrainOptions {
+    /// How long it may take. Default: one hour.
+    pub deadline: Duration,
+    /// At the deadline, stop what is left instead of failing.
+    pub force: bool,
+    /// The principal that asks for it; empty for a reconciler.
+    pub created_by: String,
+    /// The reconciler and key to wake when it ends.
+    pub wake: Option<(String, String)>,
+}
+
+impl Default for DrainOptions {
+    fn default() -> Self {
+        let deadline = Duration::from_hours(1);
+        Self { deadline, force: false, created_by: String::new(), wake: None }
+    }
+}
+
+/// Drains nodes: `cx.service::<Drains>()`.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Drains;
+
+impl Drains {
+    /// Submits a drain. Follow it with [`Jobs::get`] and cancel it with [`Jobs::cancel`]. The node is empty once the job's
+    /// state is `done`. It stays cordoned however the job ends.
+    ///
+    /// # Errors
+    /// Those of [`Jobs::submit`].
+    pub fn start(
+        &self,
+        cx: &Context,
+        tx: &mut Tx,
+        node: &Node,
+        options: DrainOptions,
+    ) -> Result<JobRecord> {
+        let limit_ms = u64::try_from(options.deadline.as_millis()).unwrap_or(u64::MAX);
+        let deadline_ms = tx.view().clock().now_ms.saturating_add(limit_ms);
+        let step = |id, kind| StepSpec::new(id, kind).on(node.id.as_str()).leased();
+        let evict = |id, per_node: bool| {
+            let input =
+                json!({ "deadlineMs": deadline_ms, "force": options.force, "perNode": per_node });
+            step(id, steps::EVICT).input(input)
+        };
+        let steps = vec![
+            step("cordon", steps::CORDON),
+            evict("move", false).after("cordon", Edge::AfterOk),
+            // Instances of `mode: perNode` go last, because the others may need them.
+            evict("empty", true).after("move", Edge::AfterOk),
+        ];
+        let mut request = JobRequest::new("drain", &node.name, steps)?;
+        (request.tenant, request.created_by) = (node.tenant.clone(), options.created_by);
+        request.wake.extend(options.wake);
+        cx.service::<Jobs>()?.submit(cx, tx, request)
+    }
+}
+
+/// Input of `nodes.drain`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct DrainNode {
+    /// The ID or name.
+    node: String,
+    /// The tenant that the resource must belong to.
+    #[serde(default)]
+    tenant: Option<String>,
+    /// How long the drain may take, up to 30 days. Default: 3600.
+    #[serde(default)]
+    #[schemars(range(min = 0, max = 2_592_000))]
+    deadline_seconds: Option<u64>,
+    /// At the deadline, stop the remaining instances and tasks, whatever blocks them. Otherwise the drain fails then.
+    #[serde(default)]
+    force: bool,
+}
+
+impl Check for DrainNode {}
+
+fn drain(cx: &MethodContext, tx: &mut Tx, input: DrainNode) -> Result<JobRecord> {
+    let is_meant = |node: &Node| {
+        node.phase != NodePhase::Retired
+            && input.tenant.as_ref().is_none_or(|tenant| *tenant == node.tenant)
+    };
+    let found = cx.context.ports.nodes.get()?.find_in(tx, &input.node)?.filter(is_meant);
+    let node = found.ok_or_else(|| {
+        Error::not_found("node", &input.node).hint("run `palisade node ls` to list nodes")
+    })?;
+    let defaults = DrainOptions::default();
+    let options = DrainOptions {
+        deadline: input.deadline_seconds.map_or(defaults.deadline, Duration::from_secs),
+        force: input.force,
+        created_by: cx.principal.name.clone(),
+        wake: None,
+    };
+    Drains.start(&cx.context, tx, &node, options)
+}
+
+/// The module.
+#[derive(Debug, Default)]
+pub struct DrainModule;
+
+impl Module for DrainModule {
+    fn name(&self) -> &'static str {
+        "drain"
+    }
+
+    fn requires(&self) -> &[&'static str] {
+        &["inventory", "jobs", "workloads"]
+    }
+
+    fn methods(&self) -> Vec<Method> {
+        let on = |value: &serde_json::Value| {
+            let text = |field| value[field].as_str().unwrap_or_default();
+            Resource::of_tenant("node", text("node"), text("tenant"))
+        };
+        vec![
+            Method::mutation("nodes", "drain", "compute:nodes:drain", drain)
+                .summary("Start a job that cordons a node and moves its instances to other nodes.")
+                .rest(Verb::Post, "/nodes/{node}/drain")
+                .on(on),
+        ]
+    }
+
+    fn catalog(&self) -> Catalog {
+        Catalog { actions: vec!["compute:nodes:drain"], resource_types: vec![] }
+    }
+
+    fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
+        Box::pin(ready(cx.service::<Jobs>().and_then(|jobs| {
+            jobs.register(steps::CORDON, steps::cordon);
+            jobs.register(steps::EVICT, steps::evict);
+            cx.provide(Arc::new(Drains))
+        })))
+    }
+}

@@ -1,0 +1,182 @@
+//! The steps of a drain.
+
+use palisade_capacity::moves::{Move, Mover, Occupant, Progress};
+use palisade_contract::{
+    Error, InstanceId, Result,
+    node::{Node, NodePhase},
+};
+use palisade_inventory::Cordon;
+use palisade_jobs::{Outcome, Step, process};
+use palisade_state::Tx;
+use serde::{Deserialize, Serialize};
+
+pub const CORDON: &str = "node.cordon";
+pub const EVICT: &str = "node.evict";
+
+/// The most instances that one poll changes.
+const BATCH_MAX: usize = 100;
+/// How often a drain looks at what does not wake it, such as tasks.
+const POLL_MS: u64 = 1000;
+/// The most blockers that a message names.
+const NAMED_MAX: usize = 3;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Input {
+    deadline_ms: u64,
+    force: bool,
+    /// Whether it also takes the instances of `mode: perNode`.
+    per_node: bool,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Memo {
+    /// The last instance whose move was forced or withdrawn.
+    cursor: Option<InstanceId>,
+    /// Why it fails once all moves are withdrawn.
+    failure: Option<String>,
+}
+
+fn node(step: &Step<'_>, tx: &Tx) -> Result<Node> {
+    let found = step.cx.ports.nodes.get()?.find(tx.view(), &step.spec.target)?;
+    let found = found.filter(|node| node.phase != NodePhase::Retired);
+    found.ok_or_else(|| Error::not_found("node", &step.spec.target))
+}
+
+pub fn cordon(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+    if step.memo::<bool>()?.is_none() {
+        step.cx.service::<dyn Cordon>()?.cordon(tx, &node(step, tx)?.id)?;
+        step.remember(&true)?;
+        // The next step reads the node, so it starts once this is committed.
+        step.jobs.wake(tx, &step.reference)?;
+        return Ok(Outcome::Waiting);
+    }
+    Ok(Outcome::Done)
+}
+
+pub fn evict(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+    let (input, node) = (step.input::<Input>()?, node(step, tx)?);
+    let (mover, mut memo) =
+        (step.cx.service::<dyn Mover>()?, step.memo::<Memo>()?.unwrap_or_default());
+    let mut occupants = mover.occupants(tx.view(), &node.id)?;
+    occupants.retain(|one| input.per_node || !one.per_node);
+    if memo.failure.is_none() {
+        let is_late = step.is_due(input.deadline_ms);
+        let mut request = Move::default();
+        (request.reason, request.wake) = ("drain".to_owned(), Some(step.waker()));
+        request.force = is_late && input.force;
+        let Some(left) = describe(step, tx, &node, &occupants, input.per_node)? else {
+            step.say(if input.per_node {
+                "no instance is left"
+            } else {
+                "all instances have moved"
+            });
+            return Ok(Outcome::Done);
+        };
+        let failure = if step.cancelling {
+            String::new()
+        } else if node.schedulable {
+            format!("node {} was uncordoned", node.name)
+        } else if is_late && !input.force {
+            format!("the deadline has passed: {left}")
+        } else {
+            step.say(left);
+            step.poll_within(POLL_MS);
+            move_out(step, tx, (&node, &occupants), &request, &mut memo)?;
+            step.remember(&memo)?;
+            return Ok(Outcome::Waiting);
+        };
+        memo = Memo { cursor: None, failure: Some(failure) };
+    }
+    if !in_batches(step, tx, &occupants, &mut memo, |tx, id| mover.cancel(tx, id))? {
+        step.remember(&memo)?;
+        return Ok(Outcome::Waiting);
+    }
+    Ok(memo.failure.filter(|why| !why.is_empty()).map_or(Outcome::Cancelled, Outcome::Failed))
+}
+
+fn move_out(
+    step: &Step<'_>,
+    tx: &mut Tx,
+    (node, occupants): (&Node, &[Occupant]),
+    request: &Move,
+    memo: &mut Memo,
+) -> Result<()> {
+    let (mover, view) = (step.cx.service::<dyn Mover>()?, tx.view().clone());
+    if request.force {
+        for (id, _) in process::active_on(&view, &node.id)?.iter().take(BATCH_MAX) {
+            process::stop(step.cx, tx, id, &format!("node {} was drained", node.name))?;
+        }
+        if !in_batches(step, tx, occupants, memo, |tx, id| mover.request(tx, id, request))? {
+            return Ok(());
+        }
+    }
+    let mut requested = 0;
+    for one in occupants {
+        if mover.progress(step.cx, &view, &one.id)? == Progress::Staying {
+            mover.request(tx, &one.id, request)?;
+            requested += 1;
+        }
+        if requested == BATCH_MAX {
+            return step.jobs.wake(tx, &step.reference);
+        }
+    }
+    Ok(())
+}
+
+/// Acts on the next occupants after the cursor. Returns whether that was the last of them; if not, the step is woken.
+fn in_batches(
+    step: &Step<'_>,
+    tx: &mut Tx,
+    occupants: &[Occupant],
+    memo: &mut Memo,
+    act: impl Fn(&mut Tx, &InstanceId) -> Result<()>,
+) -> Result<bool> {
+    let rest = occupants.iter().map(|one| &one.id).filter(|id| Some(*id) > memo.cursor.as_ref());
+    let mut rest: Vec<&InstanceId> = rest.collect();
+    rest.sort();
+    for id in rest.iter().take(BATCH_MAX) {
+        act(tx, id)?;
+        memo.cursor = Some((*id).clone());
+    }
+    if rest.len() > BATCH_MAX {
+        step.jobs.wake(tx, &step.reference)?;
+    }
+    Ok(rest.len() <= BATCH_MAX)
+}
+
+/// What is left on the node and what blocks it; nothing if the node is empty (`DRAIN-1`).
+fn describe(
+    step: &Step<'_>,
+    tx: &Tx,
+    node: &Node,
+    occupants: &[Occupant],
+    is_last: bool,
+) -> Result<Option<String>> {
+    let (mover, view) = (step.cx.service::<dyn Mover>()?, tx.view());
+    let tasks = process::active_on(view, &node.id)?;
+    let mut left = (occupants.len() + tasks.len()) as u64;
+    if is_last {
+        // This includes instances that have a place here and do not know it yet.
+        left = left.max(step.cx.ports.capacity.get()?.node(view, &node.id)?.allocations);
+    }
+    if left == 0 {
+        return Ok(None);
+    }
+    let mut blockers = Vec::new();
+    if matches!(node.phase, NodePhase::Unhealthy | NodePhase::Lost) {
+        blockers
+            .push("the node's agent is not ready, and cannot confirm that they stopped".to_owned());
+    }
+    for one in occupants {
+        if let Progress::Blocked(why) = mover.progress(step.cx, view, &one.id)? {
+            blockers.push(format!("{}: {why}", one.name));
+        }
+    }
+    blockers.extend(tasks.iter().map(|(_, name)| format!("task {name} is still running")));
+    let more = blockers.len().saturating_sub(NAMED_MAX);
+    blockers.truncate(NAMED_MAX);
+    blockers.extend((more > 0).then(|| format!("and {more} more")));
+    let count = format!("{left} {} left", if left == 1 { "instance" } else { "instances" });
+    Ok(Some([count].into_iter().chain(blockers).collect::<Vec<_>>().join("; ")))
+}

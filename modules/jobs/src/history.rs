@@ -1,0 +1,89 @@
+//! Deletes finished jobs that the history no longer keeps, and the jobs of a deleted tenant.
+
+use palisade_contract::{Context, Result, Sweep, tenants::SWEEP_MAX};
+use palisade_scheduler::dag::history::{KEPT_MS, expired};
+use palisade_state::Tx;
+
+use crate::{
+    Jobs, process,
+    records::{BY_TENANT, CANCELS, FINISHED, JOBS, JobRow, PAGES, PLANS, STEPS},
+};
+
+/// Its keys are `<tenant>/<template>`.
+pub const KIND: &str = "jobs.history";
+/// Wakes the former.
+pub const TIMER_KIND: &str = "jobs.history-timer";
+
+/// About so many rows are deleted in one transaction.
+const ROWS_MAX: usize = 2000;
+/// A sweep reads all finished jobs of its template, so it waits at least this long for the next one to expire.
+const PAUSE_MS: u64 = 10 * 60 * 1000;
+
+/// Arranges a sweep for when a job that has just ended is a day old.
+pub fn schedule(tx: &mut Tx, row: &JobRow) -> Result<()> {
+    Ok(tx.enqueue_after(TIMER_KIND, &row.history_key(), KEPT_MS)?)
+}
+
+pub fn timer(_: &Context, tx: &mut Tx, key: &str) -> Result<()> {
+    Ok(tx.enqueue(KIND, key)?)
+}
+
+pub fn sweep(_: &Context, tx: &mut Tx, key: &str) -> Result<()> {
+    let (view, mut room) = (tx.view().clone(), ROWS_MAX);
+    let finished = JOBS.by_index_behind(&view, FINISHED, key, "");
+    let finished = finished.map(|found| found.map(|(id, row)| (row.value.ended_ms, id)));
+    let now_ms = view.clock().now_ms;
+    let (old, next_ms) = expired(finished.collect::<Result<_, _>>()?, now_ms);
+    let mut delay_ms = next_ms.map(|at_ms| (at_ms - now_ms).max(PAUSE_MS));
+    for id in &old {
+        if !purge(tx, id, &mut room)? {
+            delay_ms = Some(if room == 0 { 0 } else { PAUSE_MS });
+        }
+        if room == 0 {
+            delay_ms = Some(0);
+            break;
+        }
+    }
+    delay_ms.map_or(Ok(()), |delay_ms| Ok(tx.enqueue_after(TIMER_KIND, key, delay_ms)?))
+}
+
+/// Deletes a finished job, as far as `room` allows. Returns whether it is gone.
+fn purge(tx: &mut Tx, id: &String, room: &mut usize) -> Result<bool> {
+    let (view, prefix) = (tx.view().clone(), format!("{id}/"));
+    for (key, row) in STEPS.with_prefix(&view, prefix.as_bytes())? {
+        if *room == 0 {
+            return Ok(false);
+        }
+        *room = room.saturating_sub(1 + 3 * row.value.processes.len());
+        for process in &row.value.processes {
+            if !process::delete(tx, process)? {
+                return Ok(false);
+            }
+        }
+        tx.delete(&STEPS, &key)?;
+    }
+    for (key, _) in PAGES.with_prefix(&view, prefix.as_bytes())? {
+        tx.delete(&PAGES, &key)?;
+    }
+    tx.delete(&PLANS, id)?;
+    tx.delete(&CANCELS, id)?;
+    tx.delete(&JOBS, id)?;
+    *room = room.saturating_sub(6);
+    Ok(true)
+}
+
+/// Cancels a deleted tenant's jobs, and deletes them once they have ended.
+pub fn remove_tenant(jobs: &Jobs, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
+    let (view, mut room, mut left) = (tx.view().clone(), ROWS_MAX, Sweep::Done);
+    for (position, found) in JOBS.by_index_behind(&view, BY_TENANT, tenant, "").enumerate() {
+        let (id, row) = found?;
+        if position == SWEEP_MAX || room == 0 {
+            return Ok(Sweep::Again);
+        }
+        jobs.cancel(tx, &id, "the deletion of its tenant")?;
+        if !row.value.state.ended || !purge(tx, &id, &mut room)? {
+            left = Sweep::Again;
+        }
+    }
+    Ok(left)
+}

@@ -1,0 +1,299 @@
+//! Keeps the engine's state in a transaction, and polls steps for it.
+
+use std::{collections::BTreeMap, rc::Rc};
+
+use palisade_contract::{Context, Error, Result};
+use palisade_scheduler::dag::{self, Host, Outcome, Progress, Resource, State, Ticket};
+use palisade_state::{Fence, Tx};
+
+use crate::{
+    Jobs, Step, StepRef, history, process,
+    records::{
+        self, CANCELS, JOBS, JobRow, LANES, LaneRow, PAGE_STEPS, PLANS, PlanRow, RESOURCES, STEPS,
+        StepRow, TICKETS, WAKES, WakeRow, lane, numbered,
+    },
+    runner::TIMER_KIND,
+    service::{publish, wake_now, wake_step},
+    step::shortened,
+};
+
+/// Steps whose poll returned an error in an earlier attempt to build the transaction.
+#[derive(Default)]
+pub struct Faults {
+    pub errors: BTreeMap<StepRef, String>,
+    /// The step that was polled last.
+    pub last: Option<StepRef>,
+}
+
+/// One attempt to build the runner's transaction.
+pub struct TxHost<'a> {
+    pub tx: &'a mut Tx,
+    cx: &'a Context,
+    jobs: &'a Jobs,
+    fence: Fence,
+    faults: &'a mut Faults,
+    /// Each job as it was read, and as it is now.
+    rows: BTreeMap<String, (JobRow, JobRow)>,
+    plans: BTreeMap<String, Rc<PlanRow>>,
+    pages: BTreeMap<(String, u32), Vec<Rc<dag::Step>>>,
+    /// The tickets that this transaction added or removed, which the view does not show.
+    tickets: BTreeMap<String, Option<Ticket>>,
+}
+
+fn ticket_key(name: &str, ticket: &Ticket) -> String {
+    format!("{name} {:020} {} {:05}", ticket.order, ticket.job, ticket.step.unwrap_or(0))
+}
+
+impl<'a> TxHost<'a> {
+    pub fn new(
+        cx: &'a Context,
+        jobs: &'a Jobs,
+        tx: &'a mut Tx,
+        fence: Fence,
+        faults: &'a mut Faults,
+    ) -> Self {
+        let (rows, plans, pages, tickets) = Default::default();
+        Self { tx, cx, jobs, fence, faults, rows, plans, pages, tickets }
+    }
+
+    /// Writes the jobs that changed.
+    pub fn flush(mut self, tenant: &str) -> Result<()> {
+        let (mut admitted, mut ended) = (0, 0);
+        for (id, (before, mut row)) in std::mem::take(&mut self.rows) {
+            admitted += u64::from(before.state.order == 0);
+            if row.state.ended && !before.state.ended {
+                ended += 1;
+                self.end(&mut row)?;
+            }
+            if row != before {
+                self.tx.put(&JOBS, &id, &row)?;
+            }
+        }
+        if admitted != ended {
+            let open = self.tx.get(&LANES, &lane(tenant))?.unwrap_or_default().open;
+            match (open + admitted).saturating_sub(ended) {
+                0 => self.tx.delete(&LANES, &lane(tenant))?,
+                open => {
+                    let row = LaneRow { tenant: tenant.to_owned(), open };
+                    self.tx.put(&LANES, &lane(tenant), &row)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn end(&mut self, row: &mut JobRow) -> Result<()> {
+        let clock = self.tx.view().clock();
+        (row.finished_at_ms, row.ended_ms) = (Some(clock.wall_ms), clock.now_ms);
+        for (kind, key) in &self.plan(&row.id)?.wake {
+            self.tx.enqueue(kind, key)?;
+        }
+        if let Some(parent) = &row.parent {
+            wake_step(self.tx, parent)?;
+        }
+        publish(self.tx, "job.finished", row);
+        history::schedule(self.tx, row)
+    }
+
+    fn row(&mut self, id: &str) -> Result<&mut JobRow> {
+        let row = self.rows.get_mut(id).map(|(_, row)| row);
+        row.ok_or_else(|| Error::internal(format!("job {id} was not read")))
+    }
+
+    fn plan(&mut self, id: &str) -> Result<Rc<PlanRow>> {
+        if let Some(plan) = self.plans.get(id) {
+            return Ok(plan.clone());
+        }
+        let found = PLANS.get(self.tx.view(), &id.to_owned())?;
+        let plan = Rc::new(found.map(|row| row.value).unwrap_or_default());
+        self.plans.insert(id.to_owned(), plan.clone());
+        Ok(plan)
+    }
+
+    fn step_row(&mut self, id: &str, at: u32) -> Result<StepRow> {
+        Ok(self.tx.get(&STEPS, &numbered(id, at))?.unwrap_or_default())
+    }
+
+    fn execute(&mut self, at: &StepRef, row: &mut StepRow, cancelling: bool) -> Result<Outcome> {
+        if let Some(error) = self.faults.errors.get(at) {
+            return Ok(Outcome::Failed(error.clone()));
+        }
+        let (spec, plan) = (self.step(&at.job, at.step)?, self.plan(&at.job)?);
+        let job = self.row(&at.job)?;
+        let (tenant, created_by) = (job.tenant.clone(), job.created_by.clone());
+        let mut step = Step {
+            cx: self.cx,
+            jobs: self.jobs,
+            reference: at.clone(),
+            spec: &spec,
+            data: &plan.data,
+            tenant: &tenant,
+            created_by: &created_by,
+            cancelling,
+            now_ms: self.tx.view().clock().now_ms,
+            fence: self.fence,
+            row,
+        };
+        self.faults.last = Some(at.clone());
+        let polled = self.jobs.kind(&spec.kind).and_then(|kind| kind.poll(&mut step, self.tx));
+        polled.inspect_err(|error| {
+            let cause = error.source.as_ref().map(|cause| format!("internal error: {cause}"));
+            self.faults.errors.insert(at.clone(), cause.unwrap_or_else(|| error.detail.clone()));
+        })
+    }
+
+    fn move_timer(&mut self, at: &StepRef, from: Option<u64>, to: Option<u64>) -> Result<()> {
+        let tenant = self.row(&at.job)?.tenant.clone();
+        let wake = |due_ms| WakeRow { job: at.job.clone(), step: Some(at.step), due_ms };
+        if let Some(old) = from.map(wake) {
+            self.tx.delete(&WAKES, &old.key(&tenant, 0))?;
+        }
+        if let Some(new) = to.map(wake) {
+            self.tx.put(&WAKES, &new.key(&tenant, 0), &new)?;
+            let delay_ms = new.due_ms.saturating_sub(self.tx.view().clock().now_ms);
+            self.tx.enqueue_after(TIMER_KIND, &lane(&tenant), delay_ms)?;
+        }
+        Ok(())
+    }
+}
+
+impl Host for TxHost<'_> {
+    type Error = Error;
+
+    fn job(&mut self, id: &str) -> Result<Option<dag::Job>> {
+        if !self.rows.contains_key(id) {
+            let Some(found) = self.tx.get_versioned(&JOBS, &id.to_owned())? else {
+                return Ok(None);
+            };
+            let mut row = found.value.clone();
+            if row.state.order == 0 {
+                row.state.order = found.stamp.created_rev;
+            }
+            self.rows.insert(id.to_owned(), (found.value, row));
+        }
+        Ok(Some(self.row(id)?.state.clone()))
+    }
+
+    fn set_job(&mut self, id: &str, job: dag::Job) -> Result<()> {
+        self.row(id)?.state = job;
+        Ok(())
+    }
+
+    fn is_cancel_requested(&mut self, id: &str) -> Result<bool> {
+        Ok(self.tx.get(&CANCELS, &id.to_owned())?.is_some())
+    }
+
+    fn leases(&mut self, id: &str) -> Result<Vec<String>> {
+        Ok(self.plan(id)?.leases.clone())
+    }
+
+    fn step(&mut self, id: &str, at: u32) -> Result<Rc<dag::Step>> {
+        let key = (id.to_owned(), at / PAGE_STEPS);
+        if !self.pages.contains_key(&key) {
+            let steps = records::page(self.tx.view(), id, key.1)?;
+            self.pages.insert(key.clone(), steps.into_iter().map(Rc::new).collect());
+        }
+        let step = self.pages.get(&key).and_then(|page| page.get((at % PAGE_STEPS) as usize));
+        step.cloned().ok_or_else(|| Error::internal(format!("job {id} has no step {at}")))
+    }
+
+    fn progress(&mut self, id: &str, at: u32) -> Result<Progress> {
+        Ok(self.step_row(id, at)?.progress)
+    }
+
+    fn set_progress(&mut self, id: &str, at: u32, progress: Progress) -> Result<()> {
+        let now = Some(self.tx.view().clock().wall_ms);
+        let mut row = StepRow { progress, ..self.step_row(id, at)? };
+        match progress.state {
+            State::Queued => {}
+            State::Running => {
+                row.started_at_ms = now;
+                let job = self.row(id)?;
+                job.started_at_ms = job.started_at_ms.or(now);
+            }
+            _ => (row.finished_at_ms, row.memo) = (now, serde_json::Value::Null),
+        }
+        Ok(self.tx.put(&STEPS, &numbered(id, at), &row)?)
+    }
+
+    fn resource(&mut self, name: &str) -> Result<Resource> {
+        Ok(self.tx.get(&RESOURCES, &name.to_owned())?.unwrap_or_default())
+    }
+
+    fn set_resource(&mut self, name: &str, resource: Resource) -> Result<()> {
+        match resource == Resource::default() {
+            true => Ok(self.tx.delete(&RESOURCES, &name.to_owned())?),
+            false => Ok(self.tx.put(&RESOURCES, &name.to_owned(), &resource)?),
+        }
+    }
+
+    fn set_ticket(&mut self, name: &str, ticket: &Ticket, waits: bool) -> Result<()> {
+        let key = ticket_key(name, ticket);
+        match waits {
+            true => self.tx.put(&TICKETS, &key, ticket)?,
+            false => self.tx.delete(&TICKETS, &key)?,
+        }
+        self.tickets.insert(key, waits.then(|| ticket.clone()));
+        Ok(())
+    }
+
+    /// The queue is read from the view. Each change to it also writes the resource's row, which is in the read set.
+    fn first_ticket(&mut self, name: &str) -> Result<Option<Ticket>> {
+        let prefix = format!("{name} ");
+        let own = self.tickets.range(prefix.clone()..);
+        let mut own = own.take_while(|(key, _)| key.starts_with(&prefix));
+        let added = own.find_map(|(_, ticket)| ticket.clone());
+        for found in TICKETS.behind(self.tx.view(), &prefix) {
+            let (key, stored) = found?;
+            if !key.starts_with(&prefix) {
+                break;
+            }
+            if !self.tickets.contains_key(&key) {
+                return Ok(added.into_iter().chain([stored.value]).min());
+            }
+        }
+        Ok(added)
+    }
+
+    fn wake(&mut self, id: &str, at: Option<u32>) -> Result<()> {
+        match self.rows.get(id) {
+            Some((_, row)) => wake_now(self.tx, row, at),
+            None => JOBS
+                .get(self.tx.view(), &id.to_owned())?
+                .map_or(Ok(()), |row| wake_now(self.tx, &row.value, at)),
+        }
+    }
+
+    fn poll(&mut self, id: &str, at: u32, cancelling: bool) -> Result<Outcome> {
+        let (reference, before) =
+            (StepRef { job: id.to_owned(), step: at }, self.step_row(id, at)?);
+        let mut row = StepRow { timer_ms: None, ..before.clone() };
+        let outcome = self.execute(&reference, &mut row, cancelling)?;
+        if let Outcome::Failed(why) = &outcome {
+            row.message = shortened(why);
+        }
+        if outcome != Outcome::Waiting {
+            row.timer_ms = None;
+            // A step leaves no process behind, even if it failed with an error.
+            if let Some(last) = row.processes.last() {
+                process::stop(self.cx, self.tx, last, "its step has ended")?;
+            }
+        }
+        if row.timer_ms != before.timer_ms {
+            self.move_timer(&reference, before.timer_ms, row.timer_ms)?;
+        }
+        let has_failed = matches!(outcome, Outcome::Failed(_));
+        if has_failed || row.message != before.message {
+            let line = format!("{}: {}", self.step(id, at)?.id, row.message);
+            let job = self.row(id)?;
+            if has_failed && job.error.is_empty() {
+                job.error.clone_from(&line);
+            }
+            job.message = line;
+        }
+        if row != before {
+            self.tx.put(&STEPS, &numbered(id, at), &row)?;
+        }
+        Ok(outcome)
+    }
+}

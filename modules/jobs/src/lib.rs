@@ -1,0 +1,104 @@
+//! The jobs module: stores DAGs of steps in the replicated state, and runs them with the engine of
+//! [`palisade_scheduler::dag`]. Other modules add kinds of steps and submit jobs through [`Jobs`].
+//!
+//! # Invariants
+//! - `JOB-5` A step acts only by writing to the fenced transaction that also stores its progress. So a change of
+//!   leader loses no job and repeats no effect.
+//! - `JOB-6` A process is stored before its agent hears of it, under an id that the agent starts once.
+
+mod approve;
+mod history;
+mod host;
+mod logs;
+mod methods;
+pub mod process;
+mod records;
+mod responses;
+mod runner;
+mod service;
+mod step;
+
+use std::{collections::BTreeSet, sync::Arc};
+
+pub use approve::approval_step;
+use futures::future::{BoxFuture, ready};
+use palisade_contract::{
+    Catalog, Context, Method, Module, Reconciler, Result, SecretRef, StatusHandler, Sweep,
+    node::Node, node_spec::NodeSpecPart, secrets::SecretUsers,
+};
+pub use palisade_scheduler::dag::{Dag, Edge, Outcome, PlanError, STEPS_MAX, StepSpec};
+use palisade_state::{Declared, Tx, View};
+pub use records::StepRef;
+pub use responses::{JobRecord, JobState, StepCounts};
+pub use runner::RUN_KIND;
+pub use service::{JobRequest, Jobs, OPEN_MAX};
+pub use step::{Step, StepKind};
+
+/// The module.
+#[derive(Default)]
+pub struct JobsModule {
+    jobs: Arc<Jobs>,
+}
+
+impl Module for JobsModule {
+    fn name(&self) -> &'static str {
+        "jobs"
+    }
+
+    fn requires(&self) -> &[&'static str] {
+        &["inventory", "capacity"]
+    }
+
+    fn tables(&self) -> Vec<Declared> {
+        records::declared()
+    }
+
+    fn methods(&self) -> Vec<Method> {
+        methods::all()
+    }
+
+    fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {
+        vec![
+            Arc::new(runner::Runner),
+            runner::Simple::shared(runner::TIMER_KIND, runner::timer),
+            runner::Simple::shared(runner::WAKE_KIND, runner::wake),
+            runner::Simple::shared(history::KIND, history::sweep),
+            runner::Simple::shared(history::TIMER_KIND, history::timer),
+            runner::Simple::shared(process::PLACE_KIND, process::place),
+            Arc::new(process::NodeWatch),
+        ]
+    }
+
+    fn node_spec(&self, cx: &Context, view: &View, node: &Node) -> Result<NodeSpecPart> {
+        process::contribution(cx, view, &node.id)
+    }
+
+    fn status_handlers(&self) -> Vec<StatusHandler> {
+        vec![StatusHandler { name: "jobs", handle: Arc::new(process::take_in) }]
+    }
+
+    fn secret_users(&self, tx: &mut Tx, tenant: &str, secret: &SecretRef) -> Result<SecretUsers> {
+        process::secret_users(tx, tenant, secret)
+    }
+
+    fn catalog(&self) -> Catalog {
+        Catalog {
+            actions: vec!["compute:jobs:read", "compute:jobs:logs", "compute:jobs:cancel"],
+            resource_types: vec!["job"],
+        }
+    }
+
+    fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
+        self.jobs.register(approve::KIND, approve::run);
+        Box::pin(ready(cx.provide::<Jobs>(self.jobs.clone())))
+    }
+
+    fn tenants_in_use(&self, view: &View) -> Result<BTreeSet<String>> {
+        let lanes = records::LANES.all(view)?.into_iter().map(|(_, lane)| lane.value.tenant);
+        Ok(lanes.filter(|tenant| !tenant.is_empty()).collect())
+    }
+
+    fn tenant_deleted(&self, _cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
+        history::remove_tenant(&self.jobs, tx, tenant)
+    }
+}

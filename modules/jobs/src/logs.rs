@@ -1,0 +1,158 @@
+//! Streams the log of a step's process from its node. A followed log ends when the process has ended.
+
+use std::time::Duration;
+
+use futures::{
+    StreamExt,
+    future::{BoxFuture, Either, select},
+    stream,
+};
+use palisade_contract::{
+    Check, Code, Context, Error, InstanceId, MethodContext, Result, method::ByteStream,
+};
+use palisade_state::View;
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use crate::{
+    methods::find,
+    process::{self, Phase, Process},
+    records,
+};
+
+/// How often a followed process is checked for its start or its end.
+const POLL: Duration = Duration::from_millis(20);
+/// A log of less than this has not been rotated, so it can be read again from a known offset.
+const REREAD_MAX: u64 = 4 << 20;
+/// A longer log is complete when its process has ended and it has been silent for this long.
+const QUIET: Duration = Duration::from_secs(2);
+
+/// Input of `jobs.logs`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct GetJobLogs {
+    /// The job's ID.
+    job: String,
+    /// The step's name.
+    step: String,
+    /// The tenant that the resource must belong to.
+    #[serde(default)]
+    tenant: Option<String>,
+    /// The attempt, from 1. Default: the latest.
+    #[serde(default)]
+    attempt: Option<u32>,
+    /// Keep streaming until the attempt has ended.
+    #[serde(default)]
+    follow: bool,
+    /// Skip this many bytes, to resume an interrupted stream.
+    #[serde(default)]
+    offset: u64,
+}
+
+impl Check for GetJobLogs {}
+
+fn process_of(view: &View, input: &GetJobLogs) -> Result<InstanceId> {
+    let job = find(view, &input.job, input.tenant.as_ref())?.value.id;
+    let hint = format!("`palisade job show {job}` lists its steps and their attempts");
+    let steps = records::all_steps(view, &job)?;
+    let (at, _) = (0..)
+        .zip(steps)
+        .find(|(_, step)| step.id == input.step)
+        .ok_or_else(|| Error::not_found("step", &input.step).hint(&hint))?;
+    let all = records::step_row(view, &job, at)?.processes;
+    let attempt = input.attempt.map_or(all.len(), |attempt| attempt as usize);
+    all.get(attempt.wrapping_sub(1)).cloned().ok_or_else(|| {
+        let detail = format!("step {} has no such log: it made {} attempts", input.step, all.len());
+        Error::new(Code::NotFound, detail).hint(hint)
+    })
+}
+
+pub fn open(
+    cx: MethodContext,
+    view: View,
+    input: GetJobLogs,
+) -> BoxFuture<'static, Result<ByteStream>> {
+    Box::pin(async move {
+        let mut log = Log {
+            id: process_of(&view, &input)?,
+            cx: cx.context,
+            follow: input.follow,
+            position: 0,
+            sent: input.offset,
+            source: None,
+        };
+        // A log that cannot be read is reported before the response begins.
+        log.connect().await?;
+        let chunks = stream::try_unfold(log, |mut log| async {
+            Ok(log.next().await?.map(|chunk| (chunk, log)))
+        });
+        Ok(Box::pin(chunks) as ByteStream)
+    })
+}
+
+struct Log {
+    cx: Context,
+    id: InstanceId,
+    follow: bool,
+    /// Bytes read from `source`.
+    position: u64,
+    /// Bytes that the caller has.
+    sent: u64,
+    source: Option<ByteStream>,
+}
+
+impl Log {
+    fn process(&self) -> Result<Process> {
+        let found = process::get(&self.cx.store.view(), &self.id)?;
+        found.ok_or_else(|| Error::new(Code::NotFound, "the job has left the history"))
+    }
+
+    /// Opens the log from its start, if the process has one by now.
+    async fn connect(&mut self) -> Result<()> {
+        let process = self.process()?;
+        self.follow &= process.phase != Phase::Ended;
+        (self.source, self.position) = (None, 0);
+        if process.forgotten {
+            let detail = format!("node {} no longer keeps this log", process.node_name);
+            return Err(Error::new(Code::NotFound, detail)
+                .hint(format!("a node keeps the logs of its last {} tasks", process::LOGS_KEPT)));
+        }
+        if let Some(node) = process.node.filter(|_| process.has_log) {
+            let (agents, view) = (self.cx.ports.agents.get()?, self.cx.store.view());
+            self.source = Some(agents.logs(view, node, self.id.clone(), self.follow, 0).await?);
+        }
+        Ok(())
+    }
+
+    async fn next(&mut self) -> Result<Option<Vec<u8>>> {
+        loop {
+            let has_ended = self.follow && self.process()?.phase == Phase::Ended;
+            if has_ended && self.position < REREAD_MAX {
+                // Only a stream that does not follow says where the log ends.
+                self.connect().await?;
+            }
+            let Some(source) = &mut self.source else {
+                if !self.follow {
+                    return Ok(None);
+                }
+                self.cx.rt.sleep(POLL).await;
+                self.connect().await?;
+                continue;
+            };
+            let pause = self.cx.rt.sleep(if has_ended { QUIET } else { POLL });
+            let chunk = match select(source.next(), pause).await {
+                Either::Left((chunk, _)) => chunk,
+                Either::Right(_) if has_ended && self.follow => None,
+                Either::Right(_) => continue,
+            };
+            let Some(mut chunk) = chunk.transpose()? else { return Ok(None) };
+            let known = usize::try_from(self.sent.saturating_sub(self.position));
+            self.position += chunk.len() as u64;
+            self.sent = self.sent.max(self.position);
+            chunk.drain(..known.unwrap_or(usize::MAX).min(chunk.len()));
+            if !chunk.is_empty() {
+                return Ok(Some(chunk));
+            }
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! The methods `jobs.*`.
+
+use palisade_contract::{
+    Check, Code, Error, Method, MethodContext, Resource, Result, Verb, Watched, method::Records,
+};
+use palisade_state::{Tx, Versioned, View};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::{
+    JobRecord, Jobs, logs,
+    records::{self, BY_PARENT, BY_TENANT, JOBS, JobRow},
+    responses::{self, StepRecord},
+};
+
+/// Input of `jobs.list`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct ListJobs {
+    /// Return only this tenant's jobs.
+    #[serde(default)]
+    tenant: Option<String>,
+    /// Return only this job and the jobs that it fanned out.
+    #[serde(default)]
+    job: Option<String>,
+    /// Return only jobs that have not ended.
+    #[serde(default)]
+    active: bool,
+}
+
+/// Identifies a job.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "JobSelector")]
+struct OneJob {
+    /// The ID.
+    job: String,
+    /// The tenant that the resource must belong to.
+    #[serde(default)]
+    tenant: Option<String>,
+}
+
+/// Input of `jobs.cancel`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct CancelJob {
+    /// The ID.
+    job: String,
+    /// The tenant that the resource must belong to.
+    #[serde(default)]
+    tenant: Option<String>,
+    /// Also cancel the jobs that it fanned out.
+    #[serde(default)]
+    children: bool,
+}
+
+impl Check for ListJobs {}
+impl Check for OneJob {}
+impl Check for CancelJob {}
+
+pub fn all() -> Vec<Method> {
+    let on = |value: &Value| {
+        let text = |field| value.get(field).and_then(Value::as_str).unwrap_or_default();
+        Resource::of_tenant("job", text("job"), text("tenant"))
+    };
+    let read = "compute:jobs:read";
+    vec![
+        Method::listing("jobs", "list", read, list)
+            .summary("List unfinished and recently finished jobs.")
+            .rest(Verb::Get, "/jobs")
+            .watched(Watched::Records)
+            .on(on),
+        Method::query("jobs", "get", read, get)
+            .summary("Get a job.")
+            .rest(Verb::Get, "/jobs/{job}")
+            .on(on),
+        Method::listing("jobs", "steps", read, steps)
+            .summary("List the steps of a job.")
+            .rest(Verb::Get, "/jobs/{job}/steps")
+            .watched(Watched::Records)
+            .on(on),
+        Method::stream("jobs", "logs", "compute:jobs:logs", logs::open)
+            .summary("Read or follow the log of a step that runs a task or a build.")
+            .rest(Verb::Get, "/jobs/{job}/steps/{step}/logs")
+            .on(on),
+        Method::mutation("jobs", "cancel", "compute:jobs:cancel", cancel)
+            .summary("Cancel a job. No more steps start, and running steps are interrupted where that is safe.")
+            .rest(Verb::Post, "/jobs/{job}/cancel")
+            .on(on),
+    ]
+}
+
+pub fn find(view: &View, id: &String, tenant: Option<&String>) -> Result<Versioned<JobRow>> {
+    let found = JOBS.get(view, id)?;
+    found.filter(|row| tenant.is_none_or(|tenant| *tenant == row.value.tenant)).ok_or_else(|| {
+        Error::not_found("job", id).hint("run `palisade job ls` to list the jobs that are kept")
+    })
+}
+
+fn list<'a>(
+    _: &'a MethodContext,
+    view: &'a View,
+    ListJobs { tenant, job, active }: ListJobs,
+    after: &str,
+) -> Result<Records<'a, JobRecord>> {
+    let rows: Box<dyn Iterator<Item = _>> = match (job, &tenant) {
+        (Some(id), _) => {
+            let mut family = JOBS.by_index(view, BY_PARENT, &id)?;
+            family.push((id.clone(), find(view, &id, tenant.as_ref())?));
+            family.retain(|(id, _)| id.as_str() > after);
+            family.sort_by(|a, b| a.0.cmp(&b.0));
+            Box::new(family.into_iter().map(Ok))
+        }
+        (None, Some(tenant)) => Box::new(JOBS.by_index_behind(view, BY_TENANT, tenant, after)),
+        (None, None) => Box::new(JOBS.behind(view, after)),
+    };
+    let is_wanted = move |row: &JobRow| {
+        !(active && row.state.ended) && tenant.as_ref().is_none_or(|tenant| *tenant == row.tenant)
+    };
+    Ok(Box::new(rows.filter_map(move |found| match found {
+        Ok((_, Versioned { value, stamp })) => {
+            is_wanted(&value).then(|| responses::job(view, &value, stamp.modified_rev))
+        }
+        Err(corrupt) => Some(Err(corrupt.into())),
+    })))
+}
+
+fn get(_: &MethodContext, view: &View, input: OneJob) -> Result<JobRecord> {
+    let found = find(view, &input.job, input.tenant.as_ref())?;
+    responses::job(view, &found.value, found.stamp.modified_rev)
+}
+
+fn steps<'a>(
+    _: &'a MethodContext,
+    view: &'a View,
+    input: OneJob,
+    after: &str,
+) -> Result<Records<'a, StepRecord>> {
+    let job = find(view, &input.job, input.tenant.as_ref())?.value;
+    let steps = records::all_steps(view, &job.id)?;
+    let first = after.parse::<u32>().map_or(0, |at| at.saturating_add(1));
+    Ok(Box::new((first..job.state.steps).map(move |at| responses::step(view, &job.id, &steps, at))))
+}
+
+fn cancel(cx: &MethodContext, tx: &mut Tx, input: CancelJob) -> Result<JobRecord> {
+    let found = find(tx.view(), &input.job, input.tenant.as_ref())?;
+    cx.check_if_match(found.stamp.modified_rev)?;
+    let (jobs, row, by) = (cx.context.service::<Jobs>()?, found.value, &cx.principal.name);
+    let children = if input.children { jobs.open_children(tx.view(), &row.id)? } else { vec![] };
+    let mut record = responses::job(tx.view(), &row, found.stamp.modified_rev)?;
+    if row.state.ended && children.is_empty() && record.cancelled_by.is_none() {
+        let detail = format!("job {} has already ended, so it cannot be cancelled", row.id);
+        return Err(Error::new(Code::InvalidState, detail)
+            .hint(format!("`palisade job show {}` shows its result", row.id)));
+    }
+    for id in children.iter().chain([&row.id]) {
+        jobs.cancel(tx, id, by)?;
+    }
+    if !row.state.ended {
+        record.cancelled_by.get_or_insert_with(|| by.clone());
+    }
+    Ok(record)
+}

@@ -1,0 +1,198 @@
+//! Takes processes to their nodes, and takes in what becomes of them there.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures::future::BoxFuture;
+use palisade_contract::{
+    Context, NodeId, ReconcileContext, Reconciler, Result, Run, SecretRef, ShardBy,
+    instance_options::InstanceOptions,
+    node::{InstancePhase, InstanceStatus, NodePhase, NodeStatus},
+    node_spec::{self, NodeSpecPart},
+    ports::Allocation,
+    secrets::SecretUsers,
+};
+use palisade_state::{Tx, View};
+
+use super::{ACTIVE, BY_SECRET, KEPT, LOGS_KEPT, PLACING, PROCESSES, Phase, Process};
+use crate::step::shortened;
+
+/// Takes in the places that the placer has found. Its keys are job ids.
+pub const PLACE_KIND: &str = "jobs.place";
+/// Its keys are node ids.
+pub const NODES_KIND: &str = "jobs.nodes";
+/// How often a node with active processes is checked for its loss.
+pub const CHECK_MS: u64 = 5000;
+
+/// The most processes that one transaction changes.
+const BATCH_MAX: usize = 200;
+/// The most bytes of processes that one transaction writes, about.
+const BATCH_BYTES_MAX: usize = 400 * 1024;
+
+pub fn place(cx: &Context, tx: &mut Tx, job: &str) -> Result<()> {
+    let (view, mut changed, mut bytes) = (tx.view().clone(), 0, 0);
+    for found in PROCESSES.by_index_behind(&view, PLACING, job, "") {
+        let (key, mut row) = found.map(|(key, row)| (key, row.value))?;
+        match cx.ports.capacity.get()?.allocation(&view, &row.spec.id)? {
+            Some(Allocation::Placed { node, limits, fence, .. }) => {
+                let name = cx.ports.nodes.get()?.find(&view, node.as_str())?.map(|node| node.name);
+                (row.spec.resources, row.spec.fence) = (limits, fence);
+                row.assign(tx, &node, &name.unwrap_or_default())?;
+            }
+            // Only the first reason is kept: its figures change with every placement.
+            Some(Allocation::Pending { misfits }) if row.message.is_empty() => {
+                let Some(first) = misfits.first() else { continue };
+                let node =
+                    if first.node == "*" { String::new() } else { format!("{}: ", first.node) };
+                row.message = shortened(&format!("no node has room: {node}{}", first.reason));
+            }
+            _ => continue,
+        }
+        row.save(tx)?;
+        changed += 1;
+        bytes += view.row(PROCESSES.name(), key.as_bytes()).map_or(0, |row| row.value().len());
+        if changed == BATCH_MAX || bytes > BATCH_BYTES_MAX {
+            return Ok(tx.enqueue(PLACE_KIND, job)?);
+        }
+    }
+    Ok(())
+}
+
+pub fn contribution(cx: &Context, view: &View, node: &NodeId) -> Result<NodeSpecPart> {
+    let mut part = NodeSpecPart::default();
+    for index in [ACTIVE, KEPT] {
+        for (_, row) in PROCESSES.by_index(view, index, node.as_str())? {
+            let Process { mut spec, options, .. } = row.value;
+            for one in spec.secret_env.values_mut() {
+                let secret = SecretRef { secret: one.secret.clone() };
+                let facts = cx.ports.secrets.get()?.facts(view, &one.tenant, &secret)?;
+                (one.version, one.revision) =
+                    facts.map_or((0, 0), |facts| (facts.version, facts.revision));
+            }
+            if options != InstanceOptions::default() {
+                part.instance_options.insert(spec.id.clone(), options);
+            }
+            part.instances.insert(spec.id.clone(), spec);
+        }
+    }
+    Ok(part)
+}
+
+pub fn secret_users(tx: &mut Tx, tenant: &str, secret: &SecretRef) -> Result<SecretUsers> {
+    let mut users = SecretUsers::default();
+    for (_, row) in tx.by_index(&PROCESSES, BY_SECRET, &format!("{tenant}/{}", secret.secret))? {
+        users.by.insert(format!("job/{}", row.step.job));
+        users.nodes.extend(row.node);
+    }
+    Ok(users)
+}
+
+/// Takes in an agent's report. One that says nothing new leaves the transaction empty.
+pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) -> Result<()> {
+    let active = PROCESSES.by_index(tx.view(), ACTIVE, node.as_str())?;
+    if active.is_empty() {
+        return Ok(());
+    }
+    let reported: BTreeMap<_, _> = status.instances.iter().map(|one| (&one.id, one)).collect();
+    let (mut changed, mut bytes) = (0, 0);
+    for (key, before) in active {
+        let Some(seen) = reported.get(&before.value.spec.id) else { continue };
+        let mut row = before.value.clone();
+        observe(cx, tx, &mut row, seen)?;
+        if row == before.value {
+            continue;
+        }
+        row.image_digest =
+            status.images.get(&seen.id).map(|text| shortened(text)).unwrap_or_default();
+        row.save(tx)?;
+        changed += 1;
+        bytes += tx.view().row(PROCESSES.name(), key.as_bytes()).map_or(0, |row| row.value().len());
+        if changed == BATCH_MAX || bytes > BATCH_BYTES_MAX {
+            // The rest is in the next report, which an ended process causes at the latest.
+            break;
+        }
+    }
+    Ok(())
+}
+
+fn observe(cx: &Context, tx: &mut Tx, row: &mut Process, seen: &InstanceStatus) -> Result<()> {
+    let is_stopping = row.phase == Phase::Stopping;
+    let exit = seen.last_exit.as_ref();
+    row.has_log |= seen.pid > 0 || exit.is_some();
+    let has_ended = match seen.phase {
+        InstancePhase::Exited => true,
+        InstancePhase::Failed => exit.is_some(),
+        InstancePhase::Stopped => is_stopping,
+        _ => false,
+    };
+    if has_ended {
+        let code = exit.map(|exit| if exit.signal > 0 { 128 + exit.signal } else { exit.code });
+        row.exit_code = code.filter(|code| *code >= 0);
+        let message = match seen.phase {
+            InstancePhase::Exited => String::new(),
+            _ if is_stopping => row.message.clone(),
+            _ => format!("{} ({})", seen.message, seen.code),
+        };
+        return row.end(cx, tx, &message);
+    }
+    match seen.phase {
+        _ if is_stopping => {}
+        // The agent would try the start again, so the attempt is over only when it has heard that it must not.
+        InstancePhase::Failed if seen.code != "SECRET_AWAITED" => {
+            row.turn_off(tx, Phase::Stopping, &format!("{} ({})", seen.message, seen.code))?;
+        }
+        _ if seen.pid > 0 => (row.phase, row.message) = (Phase::Running, String::new()),
+        _ => row.message = shortened(&seen.message),
+    }
+    Ok(())
+}
+
+/// Ends the processes of a lost node, and drops the oldest logs of a node that has too many.
+pub struct NodeWatch;
+
+impl Reconciler for NodeWatch {
+    fn name(&self) -> &'static str {
+        NODES_KIND
+    }
+
+    fn shard_by(&self) -> ShardBy {
+        ShardBy::Node
+    }
+
+    fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
+        Box::pin(async move {
+            let is_needed = {
+                let view = cx.view();
+                let has = |index, count| {
+                    PROCESSES.by_index_behind(&view, index, key, "").nth(count).is_some()
+                };
+                has(ACTIVE, 0) || has(KEPT, LOGS_KEPT)
+            };
+            if !is_needed {
+                return Ok(Run::Done);
+            }
+            cx.go_on(CHECK_MS, |tx| check(&cx.context, tx, key)).await?;
+            Ok(Run::After(Duration::from_millis(CHECK_MS)))
+        })
+    }
+}
+
+fn check(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
+    let view = tx.view().clone();
+    let phase = cx.ports.nodes.get()?.find(&view, key)?.map(|node| node.phase);
+    if matches!(phase, None | Some(NodePhase::Lost | NodePhase::Retired)) {
+        for found in PROCESSES.by_index_behind(&view, ACTIVE, key, "").take(BATCH_MAX) {
+            let mut row = found?.1.value;
+            row.has_log = false;
+            row.end(cx, tx, &format!("node {} was lost", row.node_name))?;
+            row.save(tx)?;
+        }
+    }
+    let mut kept = PROCESSES.by_index(&view, KEPT, key)?;
+    kept.sort_by_key(|(_, row)| row.stamp.modified_rev);
+    let surplus = kept.len().saturating_sub(LOGS_KEPT).min(BATCH_MAX);
+    for (id, row) in kept.into_iter().take(surplus) {
+        row.value.node.as_ref().map_or(Ok(()), |node| node_spec::invalidate(tx, node))?;
+        tx.put(&PROCESSES, &id, &Process { forgotten: true, ..row.value })?;
+    }
+    Ok(())
+}

@@ -1,0 +1,200 @@
+//! The tables.
+
+use std::{collections::BTreeMap, fmt};
+
+use palisade_contract::{Error, InstanceId, Result};
+use palisade_scheduler::dag::{self, Progress, Resource, Ticket};
+use palisade_state::{Declared, Index, Table, View};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// Names one step of one job.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct StepRef {
+    /// The job's id.
+    pub job: String,
+    /// The step's position.
+    pub step: u32,
+}
+
+impl fmt::Display for StepRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&numbered(&self.job, self.step))
+    }
+}
+
+/// A job. After the submit, only the runner writes it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct JobRow {
+    pub id: String,
+    pub tenant: String,
+    pub template: String,
+    pub subject: String,
+    pub created_by: String,
+    pub parent: Option<StepRef>,
+    /// `order` is 0 until the runner has seen the job.
+    pub state: dag::Job,
+    /// The latest message of a step.
+    pub message: String,
+    /// The first failure of a step.
+    pub error: String,
+    /// Wall-clock milliseconds, as are the next two.
+    pub created_at_ms: u64,
+    pub started_at_ms: Option<u64>,
+    pub finished_at_ms: Option<u64>,
+    /// Logical milliseconds.
+    pub ended_ms: u64,
+}
+
+/// The part of a job that never changes, except for its steps.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PlanRow {
+    pub leases: Vec<String>,
+    pub data: Value,
+    pub wake: Vec<(String, String)>,
+}
+
+/// The state of a step. A step to which nothing has happened has no row.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct StepRow {
+    pub progress: Progress,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub started_at_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub finished_at_ms: Option<u64>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub message: String,
+    /// What the executor keeps between polls.
+    #[serde(skip_serializing_if = "Value::is_null")]
+    pub memo: Value,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub output: BTreeMap<String, Value>,
+    /// Logical milliseconds at which it is polled again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timer_ms: Option<u64>,
+    /// The processes that it started, oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub processes: Vec<InstanceId>,
+}
+
+/// A request that the runner attend to a job or a step.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct WakeRow {
+    pub job: String,
+    pub step: Option<u32>,
+    /// Logical milliseconds.
+    pub due_ms: u64,
+}
+
+impl WakeRow {
+    /// `revision` is that of the writer's view, so a new wake-up never rewrites a row that the runner is deleting.
+    pub fn key(&self, tenant: &str, revision: u64) -> String {
+        let step = self.step.map(|step| format!("{step:05}")).unwrap_or_default();
+        format!("{tenant}/{:013}/{revision:013}/{}/{step}", self.due_ms, self.job)
+    }
+}
+
+/// A request to cancel. It has its own row, so that it does not conflict with the runner of a busy job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CancelRow {
+    pub by: String,
+}
+
+/// The count of a tenant's unfinished jobs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LaneRow {
+    pub tenant: String,
+    pub open: u64,
+}
+
+pub const BY_TENANT: &str = "tenant";
+pub const BY_PARENT: &str = "parent";
+/// Finished jobs by `<tenant>/<template>`.
+pub const FINISHED: &str = "finished";
+
+/// Jobs by id.
+pub const JOBS: Table<String, JobRow> = Table::new(
+    "jobs",
+    &[
+        Index { name: BY_TENANT, keys: |row: &JobRow| vec![row.tenant.clone()] },
+        Index {
+            name: BY_PARENT,
+            keys: |row: &JobRow| row.parent.iter().map(|parent| parent.job.clone()).collect(),
+        },
+        Index {
+            name: FINISHED,
+            keys: |row: &JobRow| Vec::from_iter(row.state.ended.then(|| row.history_key())),
+        },
+    ],
+);
+/// By job id.
+pub const PLANS: Table<String, PlanRow> = Table::new("job_plans", &[]);
+/// The steps of jobs, [`PAGE_STEPS`] in a row, by `<job>/<page>`.
+pub const PAGES: Table<String, Vec<dag::Step>> = Table::new("job_pages", &[]);
+pub const PAGE_STEPS: u32 = 32;
+/// By `<job>/<position>`.
+pub const STEPS: Table<String, StepRow> = Table::new("job_steps", &[]);
+/// By [`WakeRow::key`].
+pub const WAKES: Table<String, WakeRow> = Table::new("job_wakes", &[]);
+/// By job id.
+pub const CANCELS: Table<String, CancelRow> = Table::new("job_cancels", &[]);
+/// Leases and slots that are held or awaited, by name.
+pub const RESOURCES: Table<String, Resource> = Table::new("job_resources", &[]);
+/// Their queues, by `<resource> <order> <job> <step>`.
+pub const TICKETS: Table<String, Ticket> = Table::new("job_tickets", &[]);
+/// By [`lane`].
+pub const LANES: Table<String, LaneRow> = Table::new("job_lanes", &[]);
+
+pub fn declared() -> Vec<Declared> {
+    vec![
+        JOBS.declared(),
+        PLANS.declared(),
+        PAGES.declared(),
+        STEPS.declared(),
+        WAKES.declared(),
+        CANCELS.declared(),
+        RESOURCES.declared(),
+        TICKETS.declared(),
+        LANES.declared(),
+        crate::process::PROCESSES.declared(),
+    ]
+}
+
+impl JobRow {
+    pub fn history_key(&self) -> String {
+        format!("{}/{}", self.tenant, self.template)
+    }
+}
+
+/// The runner's key for a tenant, which is also the prefix of the tenant's wake-ups.
+pub fn lane(tenant: &str) -> String {
+    format!("{tenant}/")
+}
+
+/// The key of a job's step or page.
+pub fn numbered(job: &str, number: u32) -> String {
+    format!("{job}/{number:05}")
+}
+
+/// One page of a job's steps.
+pub fn page(view: &View, job: &str, number: u32) -> Result<Vec<dag::Step>> {
+    let key = numbered(job, number);
+    let found = PAGES.get(view, &key)?;
+    found.map(|row| row.value).ok_or_else(|| Error::internal(format!("page {key} is missing")))
+}
+
+/// All steps of a job.
+pub fn all_steps(view: &View, job: &str) -> Result<Vec<dag::Step>> {
+    let pages = PAGES.with_prefix(view, format!("{job}/").as_bytes())?;
+    Ok(pages.into_iter().flat_map(|(_, row)| row.value).collect())
+}
+
+/// The state of a step.
+pub fn step_row(view: &View, job: &str, at: u32) -> Result<StepRow> {
+    Ok(STEPS.get(view, &numbered(job, at))?.map(|row| row.value).unwrap_or_default())
+}

@@ -1,0 +1,202 @@
+//! Jobs and steps as the API shows them.
+
+use std::collections::BTreeMap;
+
+use palisade_contract::{Result, time::rfc3339};
+use palisade_scheduler::dag::{self, Leasing, State};
+use palisade_state::View;
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::{
+    process::{self, Phase, Process},
+    records::{self, CANCELS, JobRow, RESOURCES},
+};
+
+/// The state of a job or of a step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum JobState {
+    /// It waits for a dependency, a lease or a slot.
+    Queued,
+    /// It is running.
+    Running,
+    /// It succeeded.
+    Done,
+    /// It failed. Other steps of a failed job may still be running.
+    Failed,
+    /// It was cancelled, or a dependency did not succeed.
+    Cancelled,
+}
+
+impl From<State> for JobState {
+    fn from(state: State) -> Self {
+        match state {
+            State::Queued => Self::Queued,
+            State::Running => Self::Running,
+            State::Done => Self::Done,
+            State::Failed => Self::Failed,
+            State::Cancelled => Self::Cancelled,
+        }
+    }
+}
+
+/// How many steps of a job are in each state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[schemars(rename = "JobStepCounts")]
+#[non_exhaustive]
+pub struct StepCounts {
+    /// All steps.
+    pub total: u32,
+    /// Steps that have not started.
+    pub queued: u32,
+    /// Running steps.
+    pub running: u32,
+    /// Steps that succeeded.
+    pub done: u32,
+    /// Steps that failed.
+    pub failed: u32,
+    /// Cancelled steps.
+    pub cancelled: u32,
+}
+
+/// A job: an operation that runs as a DAG of steps.
+#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct JobRecord {
+    /// The unique ID.
+    pub id: String,
+    /// The owning tenant. Empty for cluster-scoped resources.
+    pub tenant: String,
+    /// The kind of operation, such as `restart`, `drain` or `pipeline`.
+    pub template: String,
+    /// What it works on.
+    pub subject: String,
+    /// The roll-up of its steps: failed if any failed, else running, queued, cancelled or done.
+    pub state: JobState,
+    /// Its steps by state.
+    pub steps: StepCounts,
+    /// What it is doing or waiting for, or the last thing that it did.
+    pub message: String,
+    /// The first failure of a step. Empty if there is none.
+    pub error: String,
+    /// The ID of the job that fanned it out.
+    pub parent: Option<String>,
+    /// Who submitted it. Empty if the control plane did.
+    pub created_by: String,
+    /// Who cancelled it.
+    pub cancelled_by: Option<String>,
+    /// When it was submitted.
+    pub created_at: String,
+    /// When its first step started.
+    pub started_at: Option<String>,
+    /// When its last step finished. Until then the job has not ended, whatever its state.
+    pub finished_at: Option<String>,
+    /// The revision of the record. It is 0 in the response to a call that changes the record; use
+    /// the revision of the response instead.
+    pub revision: u64,
+}
+
+impl JobRecord {
+    /// Whether all its steps have finished.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        self.finished_at.is_some()
+    }
+}
+
+/// A step of a job.
+#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "JobStepRecord")]
+pub struct StepRecord {
+    /// Its position in the job, in five digits.
+    pub id: String,
+    /// Its name, unique within the job.
+    pub name: String,
+    /// What runs it, such as `instance.swap` or `batch.task`.
+    pub kind: String,
+    /// Its state.
+    pub state: JobState,
+    /// The names of its dependencies.
+    pub after: Vec<String>,
+    /// What it is doing, what it did, or why it failed.
+    pub message: String,
+    /// How many attempts it has made to run a process.
+    pub attempts: usize,
+    /// How many of those have a log to read. The latest has one once it has started or ended.
+    pub logs: usize,
+    /// The name of the node of its latest process.
+    pub node: Option<String>,
+    /// Its results, such as `exitCode` or `downtimeMs`.
+    pub output: BTreeMap<String, Value>,
+    /// When it started.
+    pub started_at: Option<String>,
+    /// When it finished.
+    pub finished_at: Option<String>,
+}
+
+pub fn job(view: &View, row: &JobRow, revision: u64) -> Result<JobRecord> {
+    let state = &row.state;
+    let message = match &state.leasing {
+        Leasing::Waiting(lease) if state.running == 0 => {
+            match RESOURCES.get(view, lease)?.filter(|lease| lease.value.held > 0) {
+                Some(lease) => format!("waiting for job {}", lease.value.holder),
+                None => "waiting for an earlier job".to_owned(),
+            }
+        }
+        _ if state.order > 0
+            && state.running == 0
+            && state.cursor == state.steps
+            && !state.ended =>
+        {
+            "waiting for a slot".to_owned()
+        }
+        _ => row.message.clone(),
+    };
+    let dag::Job { steps: total, running, done, failed, cancelled, .. } = *state;
+    Ok(JobRecord {
+        id: row.id.clone(),
+        tenant: row.tenant.clone(),
+        template: row.template.clone(),
+        subject: row.subject.clone(),
+        state: state.state().into(),
+        steps: StepCounts { total, queued: state.queued(), running, done, failed, cancelled },
+        message,
+        error: row.error.clone(),
+        parent: row.parent.as_ref().map(|parent| parent.job.clone()),
+        created_by: row.created_by.clone(),
+        cancelled_by: CANCELS.get(view, &row.id)?.map(|cancel| cancel.value.by),
+        created_at: rfc3339(row.created_at_ms),
+        started_at: row.started_at_ms.map(rfc3339),
+        finished_at: row.finished_at_ms.map(rfc3339),
+        revision,
+    })
+}
+
+pub fn step(view: &View, job: &str, steps: &[dag::Step], at: u32) -> Result<StepRecord> {
+    let (spec, row) = (&steps[at as usize], records::step_row(view, job, at)?);
+    let last = row.processes.last().map(|id| process::get(view, id)).transpose()?.flatten();
+    let is_awaited = |last: &Process| !last.has_log && last.phase != Phase::Ended;
+    let message = match row.progress {
+        dag::Progress { awaits_slot: true, .. } => "waiting for a slot".to_owned(),
+        dag::Progress { doomed: true, .. } => "a dependency did not succeed".to_owned(),
+        _ => row.message,
+    };
+    Ok(StepRecord {
+        id: format!("{at:05}"),
+        name: spec.id.clone(),
+        kind: spec.kind.clone(),
+        state: row.progress.state.into(),
+        after: spec.after.iter().map(|one| steps[*one as usize].id.clone()).collect(),
+        message,
+        attempts: row.processes.len(),
+        logs: row.processes.len() - usize::from(last.as_ref().is_some_and(is_awaited)),
+        node: last.map(|process| process.node_name).filter(|name| !name.is_empty()),
+        output: row.output,
+        started_at: row.started_at_ms.map(rfc3339),
+        finished_at: row.finished_at_ms.map(rfc3339),
+    })
+}

@@ -1,0 +1,188 @@
+//! The service by which modules add kinds of steps, and submit and follow jobs.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, PoisonError, RwLock},
+};
+
+use palisade_contract::{Code, Context, Error, Result, id};
+use palisade_scheduler::dag::{self, Dag, PlanError, StepSpec};
+use palisade_state::{Tx, View};
+use serde_json::{Value, json};
+
+use crate::{
+    JobRecord, RUN_KIND, StepKind, StepRef,
+    records::{
+        BY_PARENT, CANCELS, CancelRow, JOBS, JobRow, LANES, PAGE_STEPS, PAGES, PLANS, PlanRow,
+        RESOURCES, WAKES, WakeRow, lane, numbered,
+    },
+    responses,
+};
+
+/// The most unfinished jobs of a tenant, above which users cannot submit more.
+pub const OPEN_MAX: u64 = 20_000;
+
+/// A job to submit. Start from [`JobRequest::new`] and set the fields that you need.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct JobRequest {
+    /// The kind of operation, such as `restart`. History is kept by template.
+    pub template: &'static str,
+    /// What it works on, for people: `web-1`, `node-2`.
+    pub subject: String,
+    /// Its steps.
+    pub dag: Dag,
+    /// Its tenant; empty for the cluster.
+    pub tenant: String,
+    /// The principal that asked for it; empty for a reconciler.
+    pub created_by: String,
+    /// The step that fanned it out, which is woken when it ends.
+    pub parent: Option<StepRef>,
+    /// Input that all its steps share.
+    pub data: Value,
+    /// The reconcilers and keys to wake when it ends.
+    pub wake: Vec<(String, String)>,
+}
+
+impl JobRequest {
+    /// A cluster-scoped job of these steps.
+    ///
+    /// # Errors
+    /// `INVALID_INPUT` if they do not form a DAG, and `TOO_LARGE` if they exceed a limit.
+    pub fn new(template: &'static str, subject: &str, steps: Vec<StepSpec>) -> Result<Self> {
+        let dag = Dag::new(steps).map_err(|error| match error {
+            PlanError::TooMany { .. } => Error::new(Code::TooLarge, error.to_string()),
+            _ => Error::new(Code::InvalidInput, error.to_string()),
+        })?;
+        Ok(Self {
+            template,
+            subject: subject.to_owned(),
+            dag,
+            tenant: String::new(),
+            created_by: String::new(),
+            parent: None,
+            data: Value::Null,
+            wake: Vec::new(),
+        })
+    }
+}
+
+/// The job queue: `cx.service::<Jobs>()`. Each call is part of the caller's transaction.
+#[derive(Default)]
+pub struct Jobs {
+    kinds: RwLock<BTreeMap<&'static str, Arc<dyn StepKind>>>,
+}
+
+#[expect(clippy::missing_errors_doc, reason = "each method fails if a record cannot be read")]
+impl Jobs {
+    /// Adds a kind of step, named `<area>.<what>`. Call it in [`start`](palisade_contract::Module::start).
+    pub fn register(&self, kind: &'static str, executor: impl StepKind + 'static) {
+        self.kinds.write().unwrap_or_else(PoisonError::into_inner).insert(kind, Arc::new(executor));
+    }
+
+    pub(crate) fn kind(&self, kind: &str) -> Result<Arc<dyn StepKind>> {
+        let kinds = self.kinds.read().unwrap_or_else(PoisonError::into_inner);
+        kinds.get(kind).cloned().ok_or_else(|| {
+            Error::new(Code::Unsupported, format!("no module runs steps of kind {kind:?}"))
+        })
+    }
+
+    /// Queues a job. It fails with `UNSUPPORTED` for an unknown kind of step, and with `INVALID_STATE` if the tenant is
+    /// being deleted or has too many unfinished jobs.
+    pub fn submit(&self, cx: &Context, tx: &mut Tx, request: JobRequest) -> Result<JobRecord> {
+        let JobRequest { template, subject, dag, tenant, created_by, parent, data, wake } = request;
+        dag.steps().iter().try_for_each(|step| self.kind(&step.kind).map(drop))?;
+        if !created_by.is_empty() {
+            cx.ports.tenant_open(tx, &tenant)?;
+            if LANES.get(tx.view(), &lane(&tenant))?.is_some_and(|row| row.value.open >= OPEN_MAX) {
+                let detail = format!("{OPEN_MAX} jobs are unfinished, which is the limit");
+                return Err(Error::new(Code::InvalidState, detail)
+                    .hint("wait for some, or cancel them; see `palisade job ls --active`"));
+            }
+        }
+        let steps = u32::try_from(dag.steps().len()).map_err(Error::internal)?;
+        let row = JobRow {
+            id: id::mint(&*cx.rt, "jb"),
+            tenant,
+            template: template.to_owned(),
+            subject,
+            created_by,
+            parent,
+            state: dag::Job { steps, ..dag::Job::default() },
+            created_at_ms: tx.view().clock().wall_ms,
+            ..JobRow::default()
+        };
+        for (number, page) in (0..).zip(dag.steps().chunks(PAGE_STEPS as usize)) {
+            tx.put(&PAGES, &numbered(&row.id, number), &page.to_vec())?;
+        }
+        tx.put(&PLANS, &row.id, &PlanRow { leases: dag.leases().to_vec(), data, wake })?;
+        tx.put(&JOBS, &row.id, &row)?;
+        wake_now(tx, &row, None)?;
+        publish(tx, "job.submitted", &row);
+        responses::job(tx.view(), &row, 0)
+    }
+
+    /// A job, unless it has left the history. It has ended once [`JobRecord::is_finished`].
+    pub fn get(&self, view: &View, id: &str) -> Result<Option<JobRecord>> {
+        let found = JOBS.get(view, &id.to_owned())?;
+        found.map(|row| responses::job(view, &row.value, row.stamp.modified_rev)).transpose()
+    }
+
+    /// Whether a job exists and has not ended.
+    pub fn is_open(&self, view: &View, id: &str) -> Result<bool> {
+        Ok(JOBS.get(view, &id.to_owned())?.is_some_and(|row| !row.value.state.ended))
+    }
+
+    /// The ids of the unfinished jobs that a job fanned out.
+    pub fn open_children(&self, view: &View, id: &str) -> Result<Vec<String>> {
+        let children = JOBS.by_index(view, BY_PARENT, id)?.into_iter();
+        Ok(children.filter(|(_, row)| !row.value.state.ended).map(|(id, _)| id).collect())
+    }
+
+    /// Cancels a job, unless it has ended or is cancelled already. No more of its steps start.
+    pub fn cancel(&self, tx: &mut Tx, id: &str, by: &str) -> Result<()> {
+        let id = id.to_owned();
+        let Some(row) = JOBS.get(tx.view(), &id)? else { return Ok(()) };
+        if row.value.state.ended || tx.get(&CANCELS, &id)?.is_some() {
+            return Ok(());
+        }
+        tx.put(&CANCELS, &id, &CancelRow { by: by.to_owned() })?;
+        publish(tx, "job.cancelling", &row.value);
+        wake_now(tx, &row.value, None)
+    }
+
+    /// Has a step polled again. Nothing happens if its job has ended.
+    pub fn wake(&self, tx: &mut Tx, step: &StepRef) -> Result<()> {
+        wake_step(tx, step)
+    }
+
+    /// The id of the job that holds a lease.
+    pub fn lease_holder(&self, view: &View, lease: &str) -> Result<Option<String>> {
+        let row = RESOURCES.get(view, &lease.to_owned())?;
+        Ok(row.map(|row| row.value.holder).filter(|holder| !holder.is_empty()))
+    }
+}
+
+pub(crate) fn wake_step(tx: &mut Tx, step: &StepRef) -> Result<()> {
+    match JOBS.get(tx.view(), &step.job)? {
+        Some(row) if !row.value.state.ended => wake_now(tx, &row.value, Some(step.step)),
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn wake_now(tx: &mut Tx, job: &JobRow, step: Option<u32>) -> Result<()> {
+    let wake = WakeRow { job: job.id.clone(), step, due_ms: tx.view().clock().now_ms };
+    tx.put(&WAKES, &wake.key(&job.tenant, tx.view().applied().index), &wake)?;
+    Ok(tx.enqueue(RUN_KIND, &lane(&job.tenant))?)
+}
+
+pub(crate) fn publish(tx: &mut Tx, kind: &str, row: &JobRow) {
+    let data = json!({
+        "job": row.id,
+        "template": row.template,
+        "subject": row.subject,
+        "state": row.state.state(),
+        "error": row.error,
+    });
+    tx.publish(kind, &row.tenant, format!("job/{}", row.id), &data);
+}

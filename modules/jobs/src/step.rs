@@ -1,0 +1,114 @@
+//! What the executor of a step implements, and what it is given.
+
+use palisade_contract::{Context, Error, Result};
+use palisade_scheduler::dag::{self, Outcome};
+use palisade_state::{Fence, Tx};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::Value;
+
+use crate::{JobRecord, JobRequest, Jobs, StepRef, records::StepRow, runner::WAKE_KIND};
+
+const MESSAGE_BYTES_MAX: usize = 600;
+
+/// Runs one kind of step. A function with the signature of [`StepKind::poll`] is one.
+pub trait StepKind: Send + Sync {
+    /// Called when the step starts, whenever it is woken, and sometimes without a reason. It acts only by writing to
+    /// `tx`, which may be built several times and is committed with the step's progress. Before it returns
+    /// [`Outcome::Waiting`] it arranges to be woken.
+    ///
+    /// # Errors
+    /// An error undoes this poll's writes and fails the step. [`Outcome::Failed`] keeps them.
+    fn poll(&self, step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome>;
+}
+
+impl<F: Fn(&mut Step<'_>, &mut Tx) -> Result<Outcome> + Send + Sync> StepKind for F {
+    fn poll(&self, step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+        self(step, tx)
+    }
+}
+
+/// One poll of a running step.
+pub struct Step<'a> {
+    /// The ports.
+    pub cx: &'a Context,
+    /// The job queue.
+    pub jobs: &'a Jobs,
+    /// Names this step, for [`Jobs::wake`].
+    pub reference: StepRef,
+    /// The step as it was submitted: its id, target and input.
+    pub spec: &'a dag::Step,
+    /// [`JobRequest::data`].
+    pub data: &'a Value,
+    /// The job's tenant.
+    pub tenant: &'a str,
+    /// The principal that submitted the job; empty for a reconciler.
+    pub created_by: &'a str,
+    /// The job is cancelled. An interruptible step cleans up and returns [`Outcome::Cancelled`]; others continue.
+    pub cancelling: bool,
+    /// Logical milliseconds.
+    pub now_ms: u64,
+    pub(crate) fence: Fence,
+    pub(crate) row: &'a mut StepRow,
+}
+
+pub(crate) fn shortened(text: &str) -> String {
+    let end = text.floor_char_boundary(MESSAGE_BYTES_MAX);
+    format!("{}{}", &text[..end], if end < text.len() { "…" } else { "" })
+}
+
+#[expect(clippy::missing_errors_doc, reason = "each fails if a value cannot be read or written")]
+impl Step<'_> {
+    /// The step's input.
+    pub fn input<T: DeserializeOwned>(&self) -> Result<T> {
+        T::deserialize(&self.spec.input).map_err(Error::internal)
+    }
+
+    /// What an earlier poll stored with [`Step::remember`].
+    pub fn memo<T: DeserializeOwned>(&self) -> Result<Option<T>> {
+        Option::deserialize(&self.row.memo).map_err(Error::internal)
+    }
+
+    /// Stores a value for later polls.
+    pub fn remember(&mut self, memo: &impl Serialize) -> Result<()> {
+        self.row.memo = serde_json::to_value(memo).map_err(Error::internal)?;
+        Ok(())
+    }
+
+    /// Sets the line that tells users what the step is doing, or what it did.
+    pub fn say(&mut self, message: impl AsRef<str>) {
+        self.row.message = shortened(message.as_ref());
+    }
+
+    /// Sets a result that the API shows with the step.
+    pub fn output(&mut self, name: &str, value: impl Into<Value>) {
+        self.row.output.insert(name.to_owned(), value.into());
+    }
+
+    /// Whether a time has come, in logical milliseconds. If not, the step is polled again then. Each poll sets its
+    /// timers anew.
+    pub fn is_due(&mut self, at_ms: u64) -> bool {
+        if at_ms > self.now_ms {
+            self.row.timer_ms = Some(self.row.timer_ms.map_or(at_ms, |other| other.min(at_ms)));
+        }
+        at_ms <= self.now_ms
+    }
+
+    /// Polls the step again after at most so many milliseconds.
+    pub fn poll_within(&mut self, ms: u64) {
+        self.is_due(self.now_ms.saturating_add(ms.max(1)));
+    }
+
+    /// A reconciler and key that wake this step. For a command to an agent, use the key `<reconciler>:<key>:<any>`.
+    #[must_use]
+    pub fn waker(&self) -> (String, String) {
+        (WAKE_KIND.to_owned(), self.reference.to_string())
+    }
+
+    /// Submits a child job in the same tenant. This step is woken when the child ends.
+    pub fn fan_out(&self, tx: &mut Tx, mut child: JobRequest) -> Result<JobRecord> {
+        child.parent = Some(self.reference.clone());
+        self.tenant.clone_into(&mut child.tenant);
+        self.created_by.clone_into(&mut child.created_by);
+        self.jobs.submit(self.cx, tx, child)
+    }
+}

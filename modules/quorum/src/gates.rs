@@ -1,0 +1,87 @@
+//! Approvals that hold no call: a job waits at the gate, and continues or fails by the approval's result.
+
+use palisade_contract::{Context, Principal, Result, approvals::Scoped};
+use palisade_state::Tx;
+
+use crate::{
+    batch::{self, New},
+    lifecycle,
+    records::{BATCHES, State},
+    responses::not_found,
+};
+
+/// The kind of the gate between the two phases of a deploy.
+pub const DEPLOY: &str = "workloads.deploy";
+/// The kind of an approval step in a pipeline.
+pub const PIPELINE: &str = "jobs.approve";
+
+/// An approval to ask for.
+#[derive(Clone, Debug)]
+pub struct Gate<'a> {
+    /// The tenant whose policy applies; empty for the cluster.
+    pub tenant: &'a str,
+    /// The principal that asks, and so cannot approve.
+    pub created_by: &'a str,
+    /// What is approved.
+    pub scope: Scoped,
+    /// Why, for the approvers.
+    pub reason: String,
+    /// The fewest approvers, whatever the policy requires.
+    pub least: u32,
+    /// The reconciler and key to wake when the approval ends.
+    pub wake: (String, String),
+}
+
+/// The service: `cx.service::<Gates>()`. Each call is part of the caller's transaction.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Gates;
+
+impl Gates {
+    /// Creates an approval and returns its id. It is released at once if nobody has to approve.
+    ///
+    /// # Errors
+    /// `INVALID_STATE` if too many approvals are pending.
+    pub fn open(&self, cx: &Context, tx: &mut Tx, gate: Gate<'_>) -> Result<String> {
+        let Gate { tenant, created_by, scope, reason, least, wake } = gate;
+        let creator =
+            Principal { name: created_by.to_owned(), roles: vec![], tenant: String::new() };
+        let new = New {
+            tenant,
+            created_by: &creator,
+            scope: vec![scope],
+            calls: vec![],
+            seen: vec![],
+            reason,
+            life_seconds: None,
+            least,
+            most: None,
+        };
+        let mut row = batch::make(cx, tx, new)?;
+        row.wake = Some(wake);
+        tx.put(&BATCHES, &row.id, &row)?;
+        Ok(row.id)
+    }
+
+    /// The state of an approval, and why it ended.
+    ///
+    /// # Errors
+    /// `NOT_FOUND` if it is no longer kept.
+    pub fn state(&self, tx: &mut Tx, id: &str) -> Result<(State, String)> {
+        let row = tx.get(&BATCHES, &id.to_owned())?.ok_or_else(|| not_found(id))?;
+        Ok((row.state, row.ended.map(|ended| ended.why).unwrap_or_default()))
+    }
+
+    /// Withdraws an approval, unless it has ended.
+    ///
+    /// # Errors
+    /// A record cannot be read or written.
+    pub fn withdraw(&self, cx: &Context, tx: &mut Tx, id: &str, why: &str) -> Result<()> {
+        match tx.get(&BATCHES, &id.to_owned())? {
+            Some(mut row) if row.state == State::Held => {
+                lifecycle::end(cx, tx, &mut row, State::Withdrawn, "", why)
+            }
+            _ => Ok(()),
+        }
+    }
+}

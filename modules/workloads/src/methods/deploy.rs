@@ -1,0 +1,208 @@
+//! `workloads.deploy`: an apply in two phases. The first prepares the new version on the nodes and changes nothing that
+//! runs. The second commits it, once it is approved, and follows the rollout. If the job ends in between, what it
+//! prepared is discarded.
+
+use std::collections::BTreeSet;
+
+use palisade_contract::{
+    Check, Error, Method, MethodContext, Problems, Resource, Result, Verb, WorkloadId,
+    approvals::Scoped,
+};
+use palisade_jobs::{Edge, JobRecord, Jobs, Outcome, Step, StepRef, StepSpec, approval_step};
+use palisade_state::Tx;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::apply::{Submitted, apply};
+use crate::{
+    Phase, RolloutState,
+    lookup::{self, instances_of},
+    ops::templates::{self, Chain},
+    records::{RolloutRow, WORKLOADS},
+    responses, versions,
+};
+
+pub const ACTION: &str = "compute:workloads:deploy";
+const COMMIT: &str = "workload.commit";
+const FAN_OUT: &str = "workload.fanOut";
+/// How often a deploy looks at its rollout.
+const POLL_MS: u64 = 500;
+
+/// Input of `workloads.deploy`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct DeployWorkload {
+    /// The workload's name. It must equal the name in the spec.
+    workload: String,
+    /// The owning tenant. It must equal the tenant in the spec, if that names one.
+    #[serde(default)]
+    tenant: String,
+    /// The new spec.
+    spec: Submitted,
+    /// Require at least this many approvals, whatever the tenant's policy says. Default: 0.
+    #[serde(default)]
+    #[schemars(range(min = 0, max = 16))]
+    approvals: u32,
+}
+
+impl Check for DeployWorkload {
+    fn check(&self, at: &str, problems: &mut Problems) {
+        self.spec.check(&format!("{at}/spec"), problems);
+        let spec = &self.spec.spec;
+        if spec.name != self.workload {
+            problems.add(format!("{at}/spec/name"), "must match the name in the request path");
+        }
+        if !spec.tenant.is_empty() && spec.tenant != self.tenant {
+            problems.add(format!("{at}/spec/tenant"), "must match the tenant of the request");
+        }
+    }
+}
+
+pub fn method() -> Method {
+    Method::mutation("workloads", "deploy", ACTION, deploy)
+        .summary("Submit a job that prepares a spec on its nodes, waits for approval, and then applies it.")
+        .rest(Verb::Post, "/workloads/{workload}/deploy")
+        .on(super::resource("workload"))
+}
+
+pub fn register(jobs: &Jobs) {
+    jobs.register(COMMIT, commit);
+    jobs.register(FAN_OUT, follow);
+}
+
+/// The template version of a workload; 0 if there is none.
+fn template_of(tx: &mut Tx, name: &str, tenant: &String) -> Result<u64> {
+    match lookup::workload_in(tx, name, Some(tenant)) {
+        Err(error) if error.code == palisade_contract::Code::NotFound => Ok(0),
+        found => Ok(found?.value.template_version),
+    }
+}
+
+fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployWorkload) -> Result<JobRecord> {
+    let DeployWorkload {
+        workload: name,
+        tenant,
+        spec: Submitted { mut spec, has_count },
+        approvals,
+    } = input;
+    spec.tenant.clone_from(&tenant);
+    // What the commit would refuse is refused now.
+    let mut trial = Tx::new(tx.view().clone());
+    let applied = apply(cx, &mut trial, Submitted { spec: spec.clone(), has_count })?.workload;
+    let before = WORKLOADS.get(tx.view(), &applied.id.key())?.map(|row| row.value);
+    let mut rows = instances_of(tx.view(), &applied.id)?;
+    // Each instance needs its own build. Otherwise one instance shows that its node can prepare the version.
+    let each = spec.task.build.is_some() && spec.updates_in_place() == Some(true);
+    let mut nodes = BTreeSet::new();
+    rows.retain(|row| {
+        row.is_live() && row.node().is_some_and(|node| nodes.insert(node.clone()) || each)
+    });
+    let mut steps = Vec::new();
+    if let Some(before) = before.as_ref().filter(|before| !before.spec.same_process(&spec)) {
+        steps.extend(
+            rows.iter().flat_map(|row| Chain::new(row, before, None).prepare("prepare", 0).steps),
+        );
+    }
+    let scope = Scoped { subject: format!("workload/{name}"), kind: "workloads.deploy".to_owned() };
+    let what = spec.task.image.clone().unwrap_or_else(|| spec.argv().join(" "));
+    let reason = format!(
+        "deploy {name}: {}",
+        what.chars().filter(|c| !c.is_control()).take(300).collect::<String>()
+    );
+    let approve = approval_step("approve", &scope, &reason, approvals);
+    steps.push(
+        steps.iter().fold(approve, |step, one: &StepSpec| step.after(one.id(), Edge::AfterOk)),
+    );
+    steps.push(StepSpec::new("commit", COMMIT).after("approve", Edge::AfterOk));
+    steps.push(StepSpec::new("fan-out", FAN_OUT).after("commit", Edge::AfterOk));
+    let mut request = templates::job("deploy", &name, steps, &rows)?;
+    let base = before.map_or(0, |before| before.template_version);
+    request.data = json!({ "spec": spec, "hasCount": has_count, "base": base });
+    (request.tenant, request.created_by) = (tenant, cx.principal.name.clone());
+    cx.context.service::<Jobs>()?.submit(&cx.context, tx, request)
+}
+
+/// Applies the spec with the permissions that the job's creator has now.
+fn commit(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+    if step.memo::<bool>()?.is_some() {
+        return Ok(Outcome::Done);
+    }
+    let spec: crate::spec::Spec =
+        Deserialize::deserialize(&step.data["spec"]).map_err(Error::internal)?;
+    let base = template_of(tx, &spec.name, &spec.tenant)?;
+    if step.data["base"] != base {
+        return Ok(Outcome::Failed(format!(
+            "{} was changed after this deploy began; deploy again",
+            spec.name
+        )));
+    }
+    let access = step.cx.ports.access.get()?;
+    let principal = access.standing(tx, step.created_by)?;
+    access.authorize(
+        tx.view(),
+        &principal,
+        ACTION,
+        &Resource::of_tenant("workload", &spec.name, &spec.tenant),
+    )?;
+    step.cx.ports.tenant_writable(tx, &principal.tenant)?;
+    let request_id = step.reference.job.clone();
+    let cx = MethodContext {
+        context: step.cx.clone(),
+        principal,
+        request_id,
+        dry_run: false,
+        if_match: None,
+    };
+    let applied =
+        apply(&cx, tx, Submitted { spec, has_count: step.data["hasCount"] == true })?.workload;
+    let workload =
+        tx.get(&WORKLOADS, &applied.id.key())?.filter(|row| row.template_version != base);
+    if let Some(workload) = workload
+        && let Some(rollout) = versions::rollout_in(tx, &workload)?
+    {
+        let deploy = Some(StepRef { step: step.reference.step + 1, ..step.reference.clone() });
+        versions::save_rollout(tx, &workload, &RolloutRow { deploy, ..rollout }, None)?;
+    }
+    step.output("version", applied.version);
+    step.say(format!("applied as version {}", applied.version));
+    // The next step reads the workload, so it starts once this is committed.
+    step.remember(&true)?;
+    step.jobs.wake(tx, &step.reference)?;
+    Ok(Outcome::Waiting)
+}
+
+/// Follows the rollout. The reconciler paces it, and makes its jobs children of this step.
+fn follow(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+    if step.cancelling {
+        return Ok(Outcome::Cancelled);
+    }
+    let (view, name) = (tx.view(), step.data["spec"]["name"].as_str().unwrap_or_default());
+    let workload = lookup::workload(view, name, Some(&step.tenant.to_owned()))?.value;
+    let ours: (WorkloadId, u64) =
+        step.memo()?.unwrap_or((workload.id.clone(), workload.template_version));
+    step.remember(&ours)?;
+    let rows = instances_of(view, &workload.id)?;
+    let status = responses::workload(step.cx, view, &workload, &rows, 0)?.status;
+    let state = status.rollout.as_ref().map(|rollout| rollout.state);
+    if ours != (workload.id, workload.template_version) {
+        return Ok(Outcome::Failed(match status.rollout.and_then(|rollout| rollout.revert) {
+            Some(revert) => format!("reverted to version {}: {}", revert.to, revert.halt.reason),
+            None => format!("version {} has superseded it", workload.version),
+        }));
+    }
+    Ok(match (state, status.phase) {
+        (Some(RolloutState::Halted), _) | (None, Phase::Degraded) => {
+            Outcome::Failed(status.message)
+        }
+        (Some(RolloutState::Complete), _) | (None, Phase::Running | Phase::Stopped) => {
+            step.say(format!("{} of {} instances are healthy", status.healthy, status.desired));
+            Outcome::Done
+        }
+        _ => {
+            step.say(status.message);
+            step.poll_within(POLL_MS);
+            Outcome::Waiting
+        }
+    })
+}

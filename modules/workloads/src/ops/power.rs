@@ -1,0 +1,215 @@
+//! The steps that stop and start an instance.
+
+use palisade_contract::{Result, node::InstancePhase};
+use palisade_jobs::{Outcome, Step};
+use palisade_state::Tx;
+use serde::{Deserialize, Serialize};
+
+use super::{needs_build, spec_of};
+use crate::records::{InstanceRow, WorkloadRow};
+
+/// The longest that a job waits for an instance's `shutdownDelay`.
+const DRAIN_MS_MAX: u64 = 3 * 60 * 1000;
+/// How long after `stopGrace` an agent has to confirm a stop.
+const CONFIRM_MS: u64 = 60_000;
+
+/// Each change of power is a new generation, so that the agent forgets earlier failures and its reports can be told apart.
+pub(super) fn set_down(row: &mut InstanceRow, down: bool, now_ms: u64) {
+    row.ops.draining = false;
+    if std::mem::replace(&mut row.ops.down, down) != down
+        && let Some(place) = &mut row.place
+    {
+        row.generation += 1;
+        place.since_ms = now_ms;
+    }
+}
+
+/// The time at which a step stops waiting, which is fixed by its first poll.
+fn deadline(step: &mut Step<'_>, limit_ms: u64) -> Result<u64> {
+    let at_ms = step.memo()?.unwrap_or(step.now_ms + limit_ms);
+    step.remember(&at_ms)?;
+    Ok(at_ms)
+}
+
+fn has_stopped(row: &InstanceRow) -> bool {
+    row.place.is_none() || row.seen.phase == InstancePhase::Stopped
+}
+
+fn stop_limit_ms(tx: &Tx, row: &InstanceRow, workload: &WorkloadRow) -> Result<u64> {
+    Ok(spec_of(tx.view(), row, workload)?.stop_grace.ms() + CONFIRM_MS)
+}
+
+fn await_stop(step: &mut Step<'_>, row: &InstanceRow, deadline_ms: u64) -> Outcome {
+    if has_stopped(row) {
+        step.say("stopped");
+        Outcome::Done
+    } else if step.is_due(deadline_ms) {
+        Outcome::Failed("its agent has not confirmed the stop; see `palisade node ls`".to_owned())
+    } else {
+        step.say("stopping");
+        Outcome::Waiting
+    }
+}
+
+/// Ends the downtime of an instance that is healthy again, and returns it.
+pub(super) fn back_up(step: &mut Step<'_>, row: &mut InstanceRow) -> Option<u64> {
+    let ms = step.now_ms.saturating_sub(row.ops.down_at_ms.take()?);
+    step.output("downtimeMs", ms);
+    Some(ms)
+}
+
+pub(super) fn downtime(ms: Option<u64>) -> String {
+    ms.map(|ms| format!(" after {}.{} s of downtime", ms / 1000, ms % 1000 / 100))
+        .unwrap_or_default()
+}
+
+/// Records what is wanted. Nothing stops or starts yet.
+pub(super) fn set_wanted(
+    step: &mut Step<'_>,
+    _: &mut Tx,
+    row: &mut InstanceRow,
+    _: &WorkloadRow,
+) -> Result<Outcome> {
+    row.ops.stopped = step.spec.input == "offline";
+    row.ops.down_at_ms = None;
+    Ok(Outcome::Done)
+}
+
+/// Takes a running instance out of service discovery.
+pub(super) fn signal(
+    _: &mut Step<'_>,
+    _: &mut Tx,
+    row: &mut InstanceRow,
+    _: &WorkloadRow,
+) -> Result<Outcome> {
+    row.ops.draining = !row.ops.down && row.seen.pid > 0;
+    Ok(Outcome::Done)
+}
+
+/// Gives clients the `shutdownDelay` to go elsewhere.
+pub(super) fn drain(
+    step: &mut Step<'_>,
+    _: &mut Tx,
+    row: &mut InstanceRow,
+    workload: &WorkloadRow,
+) -> Result<Outcome> {
+    if step.cancelling {
+        (row.ops.draining, row.ops.stopped) = (false, row.ops.stopped && row.ops.down);
+        return Ok(Outcome::Cancelled);
+    }
+    let at_ms = deadline(step, workload.spec.shutdown_delay_ms().min(DRAIN_MS_MAX))?;
+    if !row.ops.draining || row.seen.pid == 0 || step.is_due(at_ms) {
+        return Ok(Outcome::Done);
+    }
+    step.say("out of service discovery; waiting for its shutdownDelay");
+    Ok(Outcome::Waiting)
+}
+
+/// Stops the process without changing what is wanted.
+pub(super) fn stop_for_update(
+    step: &mut Step<'_>,
+    tx: &mut Tx,
+    row: &mut InstanceRow,
+    workload: &WorkloadRow,
+) -> Result<Outcome> {
+    let at_ms = match step.memo()? {
+        Some(at_ms) => at_ms,
+        None => {
+            row.ops.down_at_ms = (!row.ops.down && row.seen.pid > 0).then_some(step.now_ms);
+            set_down(row, true, step.now_ms);
+            deadline(step, stop_limit_ms(tx, row, workload)?)?
+        }
+    };
+    Ok(await_stop(step, row, at_ms))
+}
+
+#[derive(Serialize, Deserialize)]
+struct Start {
+    deadline_ms: u64,
+    /// The workload's template when the step began.
+    template: u64,
+    first_error: Option<String>,
+}
+
+/// Starts or stops an instance to match what is wanted.
+pub(super) fn reconcile(
+    step: &mut Step<'_>,
+    tx: &mut Tx,
+    row: &mut InstanceRow,
+    workload: &WorkloadRow,
+) -> Result<Outcome> {
+    row.ops.draining = false;
+    let memo = step.memo::<Start>()?;
+    let is_first = memo.is_none();
+    if is_first && !row.ops.stopped && !row.ops.down {
+        return Ok(Outcome::Done);
+    }
+    let mut memo = match memo {
+        Some(memo) => memo,
+        None => Start {
+            deadline_ms: step.now_ms + stop_limit_ms(tx, row, workload)?,
+            template: workload.template_version,
+            first_error: None,
+        },
+    };
+    let outcome = if row.ops.stopped {
+        set_down(row, true, step.now_ms);
+        await_stop(step, row, memo.deadline_ms)
+    } else if is_first && needs_build(tx.view(), row, workload)? {
+        Outcome::Failed("it cannot start, because it has not been built".to_owned())
+    } else {
+        start(step, (row, workload), &mut memo)
+    };
+    step.remember(&memo)?;
+    Ok(outcome)
+}
+
+/// After a failed start, the agent stops and kills what is left, and starts afresh once more.
+fn start(
+    step: &mut Step<'_>,
+    (row, workload): (&mut InstanceRow, &WorkloadRow),
+    memo: &mut Start,
+) -> Outcome {
+    if row.ops.down {
+        if !has_stopped(row) && !step.is_due(memo.deadline_ms) {
+            return Outcome::Waiting;
+        }
+        set_down(row, false, step.now_ms);
+        memo.deadline_ms = step.now_ms + workload.spec.update.health_deadline.ms();
+    }
+    let failure = match row.seen.phase {
+        _ if !workload.is_up() || row.place.is_none() => {
+            step.say("it starts when its workload runs and it has a node");
+            return Outcome::Done;
+        }
+        InstancePhase::Healthy | InstancePhase::Exited if row.is_reported() => {
+            let downtime = downtime(back_up(step, row));
+            step.say(format!("running version {}{downtime}", row.version));
+            return Outcome::Done;
+        }
+        InstancePhase::Failed | InstancePhase::CrashLoop => row.seen.message.clone(),
+        _ if step.cancelling => return Outcome::Cancelled,
+        _ if workload.template_version != memo.template => {
+            step.say("started; a newer version of its workload takes over");
+            return Outcome::Done;
+        }
+        _ if step.is_due(memo.deadline_ms) => {
+            return Outcome::Failed(
+                "it did not become healthy within update.healthDeadline".to_owned(),
+            );
+        }
+        _ => {
+            step.say("starting");
+            return Outcome::Waiting;
+        }
+    };
+    if let Some(first) = &memo.first_error {
+        return Outcome::Failed(format!(
+            "it failed to start: {first}; and after a full stop: {failure}"
+        ));
+    }
+    step.say(format!("it failed to start, and is tried once more: {failure}"));
+    set_down(row, true, step.now_ms);
+    (memo.first_error, memo.deadline_ms) = (Some(failure), step.now_ms + CONFIRM_MS);
+    Outcome::Waiting
+}

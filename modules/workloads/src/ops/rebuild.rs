@@ -1,0 +1,264 @@
+//! The steps that prepare a version on an instance's node and switch the instance to it.
+
+use palisade_contract::{
+    Error, Result, id,
+    instance_options::InstanceOptions,
+    node::{InstancePhase, InstanceSpec, Node},
+};
+use palisade_jobs::{
+    Outcome, Step,
+    process::{Phase, Process, Site},
+};
+use palisade_state::Tx;
+use palisade_units::template::port_variable;
+use serde::Deserialize;
+
+use super::{
+    Prepared, build_mount, can_run, fits,
+    power::{back_up, downtime, set_down},
+};
+use crate::{
+    records::{InstanceRow, VERSIONS, VersionRow, WorkloadRow, version_key},
+    spec::{PREPARE_MS, PULL_SECRET, Span, Spec},
+    tasks,
+    trial::{self, Trial},
+    versions,
+};
+
+/// The driver of a run that only pulls its image. Older agents do not offer it, and pull when they start.
+pub(crate) const PULL_ONLY: &str = "docker.pull";
+
+/// What this job has prepared for the instance.
+fn entry<'a>(step: &Step<'_>, row: &'a mut InstanceRow) -> &'a mut Prepared {
+    let (job, all) = (&step.reference.job, &mut row.ops.prepared);
+    let position = all.iter().position(|one| one.job == *job).unwrap_or_else(|| {
+        all.push(Prepared { job: job.clone(), ..Prepared::default() });
+        all.len() - 1
+    });
+    &mut all[position]
+}
+
+fn version(tx: &Tx, row: &InstanceRow, number: u64) -> Result<VersionRow> {
+    let found = versions::get(tx.view(), &row.workload, number)?;
+    found.ok_or_else(|| Error::not_found("workload version", &number.to_string()))
+}
+
+/// Records the version that the instance is to run, and takes over what a deploy has built for it.
+pub(super) fn write_config(
+    step: &mut Step<'_>,
+    tx: &mut Tx,
+    row: &mut InstanceRow,
+    workload: &WorkloadRow,
+) -> Result<Outcome> {
+    let number: u64 = step.input()?;
+    let deploy = versions::rollout(tx.view(), workload)?.and_then(|rollout| rollout.deploy);
+    let deploy = deploy.filter(|_| number >= workload.template_version).map(|step| step.job);
+    let built = row.ops.prepared.iter().find(|one| Some(&one.job) == deploy.as_ref());
+    let build = built.map(|one| one.build.clone()).unwrap_or_default();
+    *entry(step, row) = Prepared { job: step.reference.job.clone(), version: number, build };
+    Ok(Outcome::Done)
+}
+
+/// Pulls the image and runs the build of the version in its input. Version 0 is the spec in the job's data.
+pub(super) fn prepare(
+    step: &mut Step<'_>,
+    tx: &mut Tx,
+    row: &mut InstanceRow,
+    _: &WorkloadRow,
+) -> Result<Outcome> {
+    let number: u64 = step.input()?;
+    if let Some(process) = step.process(tx)? {
+        return supervise(step, tx, row, (number, &process));
+    }
+    let (spec, digest) = match number {
+        0 => (Spec::deserialize(&step.data["spec"]).map_err(Error::internal)?, String::new()),
+        _ => version(tx, row, number).map(|version| (version.spec, version.image_digest))?,
+    };
+    entry(step, row).version = number;
+    let node = row.node().map(|node| step.cx.ports.nodes.get()?.find(tx.view(), node.as_str()));
+    let node = node.transpose()?.flatten().filter(|node| can_run(node, &spec));
+    let is_built = !entry(step, row).build.is_empty();
+    let Some(node) = node.filter(|node| !is_built && has_work(node, &spec)) else {
+        step.say(if is_built { "the deploy has built it" } else { "nothing to pull or build" });
+        return Ok(Outcome::Done);
+    };
+    let name = format!("{}.prepare", row.name);
+    let mut run = tasks::instance(step.cx, tx.view(), &spec, &name, &digest)?;
+    if spec.task.build.is_some() {
+        let id = id::mint(&*step.cx.rt, "build").replace('_', "-");
+        as_build(&mut run, row, &spec, &id);
+        entry(step, row).build = id;
+    } else {
+        as_pull(&mut run);
+    }
+    let timeout = spec.task.build.as_ref().and_then(|build| build.timeout.as_ref());
+    step.remember(&(step.now_ms + timeout.map_or(PREPARE_MS, Span::ms)))?;
+    step.start_process(tx, run, Site::Node(&node))?;
+    row.ops.preparing = format!("preparing on {}", node.name);
+    step.say(&row.ops.preparing);
+    Ok(Outcome::Waiting)
+}
+
+pub(crate) fn has_work(node: &Node, spec: &Spec) -> bool {
+    let can_pull = node.facts.drivers.iter().any(|driver| driver == PULL_ONLY);
+    spec.task.build.is_some() || (spec.driver == crate::spec::DOCKER && can_pull)
+}
+
+/// A build has the instance's environment, files, user and limits, but neither its ports nor its volumes.
+fn as_build(
+    (run, options): &mut (InstanceSpec, InstanceOptions),
+    row: &InstanceRow,
+    spec: &Spec,
+    id: &str,
+) {
+    run.command = spec.task.build.as_ref().map(|build| build.command.clone()).unwrap_or_default();
+    options.mounts.push(build_mount(spec, id, false));
+    if let Some(container) = &mut options.container {
+        container.entrypoint_len = u32::try_from(run.command.len()).unwrap_or(u32::MAX);
+        container.ports.clear();
+    }
+    let Some(place) = &row.place else { return };
+    run.resources = place.limits.clone();
+    for (name, port) in &place.ports {
+        for variable in [port_variable(name), "PORT".to_owned()] {
+            run.env.entry(variable).or_insert_with(|| port.to_string());
+        }
+    }
+}
+
+fn as_pull((run, options): &mut (InstanceSpec, InstanceOptions)) {
+    PULL_ONLY.clone_into(&mut run.driver);
+    (run.command, run.env, run.files) = Default::default();
+    run.secret_env.retain(|name, _| *name == *PULL_SECRET);
+    let mut only_image = InstanceOptions::default();
+    only_image.container = options.container.take();
+    *options = only_image;
+}
+
+fn supervise(
+    step: &mut Step<'_>,
+    tx: &mut Tx,
+    row: &mut InstanceRow,
+    (number, process): (u64, &Process),
+) -> Result<Outcome> {
+    if process.phase != Phase::Ended {
+        if step.cancelling {
+            step.stop_process(tx, "the job was cancelled")?;
+        } else if step.memo()?.is_some_and(|at_ms| step.is_due(at_ms)) {
+            step.stop_process(tx, "it exceeded its timeout")?;
+        }
+        if process.phase == Phase::Running {
+            row.ops.preparing = format!("building on {}", process.node_name);
+        } else if !process.message.is_empty() {
+            row.ops.preparing.clone_from(&process.message);
+        }
+        step.say(&row.ops.preparing);
+        return Ok(Outcome::Waiting);
+    }
+    row.ops.preparing.clear();
+    if !process.has_succeeded() {
+        let failure = Outcome::Failed(process.message.clone());
+        return Ok(if step.cancelling { Outcome::Cancelled } else { failure });
+    }
+    // The swap must start the image that was pulled, and not ask the registry again.
+    let key = version_key(&row.workload, number);
+    let unpinned = tx.get(&VERSIONS, &key)?.filter(|version| version.image_digest.is_empty());
+    if let Some(version) = unpinned.filter(|_| !process.image_digest.is_empty()) {
+        tx.put(
+            &VERSIONS,
+            &key,
+            &VersionRow { image_digest: process.image_digest.clone(), ..version },
+        )?;
+    }
+    step.say(format!("prepared on {}", process.node_name));
+    Ok(Outcome::Done)
+}
+
+/// Gives a new instance its first build.
+pub(super) fn install(
+    step: &mut Step<'_>,
+    _: &mut Tx,
+    row: &mut InstanceRow,
+    _: &WorkloadRow,
+) -> Result<Outcome> {
+    row.ops.build = std::mem::take(&mut entry(step, row).build);
+    Ok(Outcome::Done)
+}
+
+/// Exchanges the instance's version and build with the prepared ones. Doing it twice undoes it.
+fn exchange(step: &Step<'_>, row: &mut InstanceRow) {
+    let (version, build) = (row.version, std::mem::take(&mut row.ops.build));
+    let other = entry(step, row);
+    (row.version, row.ops.build) = (
+        std::mem::replace(&mut other.version, version),
+        std::mem::replace(&mut other.build, build),
+    );
+    (row.trial, row.ops.downtime_ms) = (None, None);
+}
+
+/// Switches a stopped instance to the prepared version. If it is wanted up, the new version must then stay healthy for
+/// `update.minHealthy` (`OPS-2`).
+pub(super) fn swap(
+    step: &mut Step<'_>,
+    tx: &mut Tx,
+    row: &mut InstanceRow,
+    workload: &WorkloadRow,
+) -> Result<Outcome> {
+    let update = &workload.spec.update;
+    let Some(deadline_ms) = step.memo::<u64>()? else { return begin_swap(step, tx, row, workload) };
+    if row.is_ready() {
+        row.ops.downtime_ms = back_up(step, row).or(row.ops.downtime_ms);
+        step.say(format!("running version {}{}", row.version, downtime(row.ops.downtime_ms)));
+    }
+    let has_exited = row.seen.phase == InstancePhase::Exited && row.is_reported();
+    let has_passed =
+        row.is_ready() && trial::passes_at(row, update).is_none_or(|at_ms| step.is_due(at_ms));
+    if has_passed || !workload.is_up() || (row.is_ready() && step.cancelling) {
+        return Ok(Outcome::Done);
+    }
+    let outcome = match trial::fails_at(row, update).filter(|(at_ms, _)| step.is_due(*at_ms)) {
+        Some((_, fault)) => Outcome::Failed(fault.describe(row)),
+        None if has_exited => Outcome::Failed(format!("{} exited", row.name)),
+        None if row.is_ready() => return Ok(Outcome::Waiting),
+        None if step.cancelling || !workload.is_current(row) => Outcome::Cancelled,
+        None if row.seen.phase == InstancePhase::Stopped && step.is_due(deadline_ms) => {
+            Outcome::Failed(format!("the agent of {} has not started it", row.name))
+        }
+        None => return Ok(Outcome::Waiting),
+    };
+    set_down(row, true, step.now_ms);
+    exchange(step, row);
+    Ok(outcome)
+}
+
+fn begin_swap(
+    step: &mut Step<'_>,
+    tx: &Tx,
+    row: &mut InstanceRow,
+    workload: &WorkloadRow,
+) -> Result<Outcome> {
+    let Prepared { version: number, build, .. } = entry(step, row).clone();
+    if number < row.version {
+        step.say(format!("it already has the newer version {}", row.version));
+        return Ok(Outcome::Done);
+    }
+    let spec = version(tx, row, number)?.spec;
+    if !fits(step.cx, tx.view(), row, &spec)? || (spec.task.build.is_some() && build.is_empty()) {
+        return Ok(Outcome::Failed(format!(
+            "version {number} cannot run in the place of {}",
+            row.name
+        )));
+    }
+    exchange(step, row);
+    row.restarts = workload.restarts;
+    row.ops.build_error.clear();
+    if row.ops.stopped || !workload.is_up() {
+        step.say(format!("it has version {number}, and stays stopped"));
+        return Ok(Outcome::Done);
+    }
+    set_down(row, false, step.now_ms);
+    row.trial = Some(Trial::default());
+    step.remember(&(step.now_ms + workload.spec.update.health_deadline.ms()))?;
+    step.say(format!("starting version {number}"));
+    Ok(Outcome::Waiting)
+}

@@ -1,0 +1,137 @@
+//! The shapes of the operations on one instance.
+//!
+//! | template | steps |
+//! |---|---|
+//! | `rebuild` | prepare, \[signal, drain,\] stop-for-update, swap, and in any case reconcile |
+//! | `update` | write-config, then as `rebuild` |
+//! | `stop` | set-wanted, \[signal, drain,\] reconcile |
+//! | `restart` | set-wanted, \[signal, drain,\] stop-for-update, reconcile |
+//! | `start` | set-wanted, then reconcile, or as `rebuild` if the instance is down and stale |
+//! | `spawn` | create, write-config, reconcile |
+
+use std::collections::BTreeSet;
+
+use palisade_contract::Result;
+use palisade_jobs::{Edge, JobRequest, StepSpec};
+use serde_json::Value;
+
+pub(crate) use super::rebuild::has_work;
+use crate::{
+    RECONCILE_KIND,
+    records::{InstanceRow, WorkloadRow},
+};
+
+pub const SET_WANTED: &str = "instance.setWanted";
+pub const SIGNAL: &str = "instance.signal";
+pub const DRAIN: &str = "instance.drain";
+pub const STOP_FOR_UPDATE: &str = "instance.stopForUpdate";
+pub const RECONCILE: &str = "instance.reconcile";
+pub const WRITE_CONFIG: &str = "instance.writeConfig";
+pub const PREPARE: &str = "instance.prepare";
+pub const SWAP: &str = "instance.swap";
+pub const INSTALL: &str = "instance.install";
+pub const FAN_OUT: &str = "instance.fanOut";
+
+/// The steps for one instance, each after the one before.
+pub struct Chain<'a> {
+    row: &'a InstanceRow,
+    /// Whether the instance leaves service discovery some time before it stops.
+    is_graceful: bool,
+    last: Option<String>,
+    pub steps: Vec<StepSpec>,
+}
+
+impl<'a> Chain<'a> {
+    /// A chain that starts once the step `after` has succeeded.
+    pub fn new(row: &'a InstanceRow, workload: &WorkloadRow, after: Option<String>) -> Self {
+        let is_graceful =
+            workload.spec.shutdown_delay_ms() > 0 && !row.ops.down && workload.is_up();
+        Self { row, is_graceful, last: after, steps: Vec::new() }
+    }
+
+    fn push(mut self, step: StepSpec, edge: Edge) -> Self {
+        let before = self.last.replace(step.id().to_owned());
+        self.steps.push(before.into_iter().fold(step, |step, before| step.after(before, edge)));
+        self
+    }
+
+    fn step(&self, name: &str, kind: &str) -> StepSpec {
+        StepSpec::new(format!("{}.{name}", self.row.name), kind).on(self.row.id.as_str())
+    }
+
+    fn leased(self, name: &str, kind: &str, input: impl Into<Value>) -> Self {
+        let step = self.step(name, kind).leased().input(input.into());
+        self.push(step, Edge::AfterOk)
+    }
+
+    /// It takes no lease, and one at a time runs on a node.
+    pub fn prepare(self, name: &str, version: u64) -> Self {
+        let slot =
+            format!("build/{}", self.row.node().map(|node| node.as_str()).unwrap_or_default());
+        let step = self.step(name, PREPARE).slot(slot, 1).input(version.into());
+        self.push(step, Edge::AfterOk)
+    }
+
+    fn quiesce(self) -> Self {
+        match self.is_graceful {
+            true => self.leased("signal", SIGNAL, ()).leased("drain", DRAIN, ()),
+            false => self,
+        }
+    }
+
+    pub fn want(self, wanted: &str) -> Self {
+        self.leased("set-wanted", SET_WANTED, wanted)
+    }
+
+    pub fn reconcile(self) -> Self {
+        self.leased("reconcile", RECONCILE, ())
+    }
+
+    pub fn stop(self) -> Self {
+        self.want("offline").quiesce().reconcile()
+    }
+
+    pub fn restart(self) -> Self {
+        self.want("up").quiesce().leased("stop-for-update", STOP_FOR_UPDATE, ()).reconcile()
+    }
+
+    pub fn rebuild(self, version: u64) -> Self {
+        let stopped = self.prepare("prepare", version).quiesce().leased(
+            "stop-for-update",
+            STOP_FOR_UPDATE,
+            (),
+        );
+        let swapped = stopped.leased("swap", SWAP, ());
+        let last = swapped.step("reconcile", RECONCILE).leased();
+        swapped.push(last, Edge::AfterAny)
+    }
+
+    pub fn update(self, version: u64) -> Self {
+        let first = self.step("write-config", WRITE_CONFIG).input(version.into());
+        self.push(first, Edge::AfterOk).rebuild(version)
+    }
+
+    pub fn spawn(self) -> Self {
+        let version = self.row.version;
+        self.prepare("create", version).leased("write-config", INSTALL, ()).reconcile()
+    }
+
+    /// The job of this chain alone.
+    pub fn job(self, template: &'static str) -> Result<JobRequest> {
+        job(template, &self.row.name, self.steps, std::slice::from_ref(self.row))
+    }
+}
+
+/// A job on instances of one tenant. Its end wakes their reconcilers, which release their leases.
+pub fn job(
+    template: &'static str,
+    subject: &str,
+    steps: Vec<StepSpec>,
+    rows: &[InstanceRow],
+) -> Result<JobRequest> {
+    let mut request = JobRequest::new(template, subject, steps)?;
+    request.tenant = rows.first().map(|row| row.tenant.clone()).unwrap_or_default();
+    let workloads: BTreeSet<String> = rows.iter().map(|row| row.workload.key()).collect();
+    request.wake = workloads.into_iter().map(|id| (RECONCILE_KIND.to_owned(), id)).collect();
+    Ok(request)
+}
