@@ -8,16 +8,18 @@ use serde_json::Value;
 use crate::output::{Failure, Outcome, text};
 
 /// An argument that is called as one of these names such a thing.
-const KINDS: [&str; 13] = [
+const KINDS: [&str; 15] = [
     "api-token",
     "approval",
     "binding",
     "command",
     "context",
     "instance",
+    "job",
     "node",
     "principal",
     "role",
+    "schedule",
     "secret",
     "subscription",
     "tenant",

@@ -8,7 +8,10 @@ use clap::{Arg, Command};
 const GROUPS: [(&str, &[&str]); 7] = [
     (
         "Run workloads",
-        &["dev", "workload", "instance", "node", "top", "secret", "volume", "convert"],
+        &[
+            "dev", "workload", "run", "job", "schedule", "instance", "node", "top", "secret",
+            "volume", "convert",
+        ],
     ),
     ("Connect services and configure hosts", &["service", "bundle", "plan", "pin", "unpin"]),
     ("Inspect and troubleshoot", &["event", "history", "command", "doctor", "support"]),
@@ -46,6 +49,11 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ("workload rollback", &["web", "web --to 3"]),
     ("workload rm", &["web"]),
     ("instance ls", &["--workload web", "--node node-1 -o wide"]),
+    ("instance restart", &["web-1", "--workload web --parallel 2"]),
+    ("run", &["-- uname -a", "--image alpine:3 --memory 64MiB -- df -h"]),
+    ("job run", &["-f pipeline.yaml"]),
+    ("job ls", &["--active"]),
+    ("node drain", &["node-1", "node-1 --deadline 10m --force"]),
     ("instance exec", &["-it web-1 -- sh", "db-1 -- cat config.ini"]),
     ("instance port-forward", &["web-1 8080:http", "db-1 5432 :9187"]),
     ("top", &["", "instances --workload web --sort cpu"]),

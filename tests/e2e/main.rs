@@ -28,6 +28,7 @@ mod failover;
 mod full_disk;
 mod golden;
 mod isolation;
+mod jobs;
 mod kills;
 mod limits;
 mod logs;

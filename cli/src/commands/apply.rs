@@ -131,7 +131,7 @@ pub(super) fn calls(file: &Path, tenant: Option<&str>) -> Outcome<Vec<Prepared>>
 }
 
 /// Fills in the tenant that the command line names.
-fn own(tenant: Option<&str>, origin: &str, spec: &mut Value) -> Outcome {
+pub(super) fn own(tenant: Option<&str>, origin: &str, spec: &mut Value) -> Outcome {
     let Some(tenant) = tenant else { return Ok(()) };
     match text(spec, "/tenant") {
         Some(other) if other != tenant => {

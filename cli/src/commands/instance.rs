@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     command::{Commands, finished},
+    job::Operate,
     logs::{self, LogFlags},
     tunnel::{Exec, PortForward},
 };
@@ -54,6 +55,14 @@ enum Verb {
         #[command(flatten)]
         read: Read,
     },
+    /// Start stopped instances
+    Start(Operate),
+    /// Stop instances; they keep their nodes, ports and volumes
+    Stop(Operate),
+    /// Stop instances and start them again
+    Restart(Operate),
+    /// Pull or build the latest version, then switch instances to it in place
+    Rebuild(Operate),
     /// Send a signal to an instance; if it exits, the workload's restart policy applies
     Signal {
         /// Name or ID
@@ -124,6 +133,10 @@ impl Instance {
                     format => output::print_one::<Commands>(format, &record),
                 }
             }
+            Verb::Start(operate) => operate.run(session, "start").await,
+            Verb::Stop(operate) => operate.run(session, "stop").await,
+            Verb::Restart(operate) => operate.run(session, "restart").await,
+            Verb::Rebuild(operate) => operate.run(session, "rebuild").await,
             Verb::Exec(exec) => exec.run(&client).await,
             Verb::PortForward(forward) => forward.run(&client).await,
             Verb::Logs { instance, whose, flags } => {

@@ -17,6 +17,7 @@ mod event;
 mod file_diff;
 mod history;
 mod instance;
+mod job;
 mod logs;
 mod node;
 mod pki;
@@ -50,9 +51,14 @@ pub enum Command {
     Workload(workload::Workload),
     /// Print the workload specs of a Compose file
     Convert(compose::Convert),
-    /// Inspect instances, the running copies of workloads
+    /// Inspect, stop and start instances, the running copies of workloads
     #[command(visible_alias = "instances")]
     Instance(instance::Instance),
+    /// Run one command on the cluster, print its output and exit with its exit code
+    Run(job::Run),
+    /// Run pipelines, and follow or cancel jobs
+    #[command(visible_alias = "jobs")]
+    Job(job::Job),
     /// Show what a node's bundles and requirements resolve to
     Plan(plan::Plan),
     /// Choose the provider that a node uses for a requirement
@@ -116,6 +122,8 @@ impl Command {
             Self::Workload(workload) => session.run(workload.run(session)),
             Self::Convert(convert) => convert.run(session),
             Self::Instance(instance) => session.run(instance.run(session)),
+            Self::Run(run) => session.run(run.run(session)),
+            Self::Job(job) => session.run(job.run(session)),
             Self::Top(top) => session.run(top.run(session)),
             Self::Command(command) => session.run(command.run(session)),
             Self::Plan(plan) => session.run(plan.run(session)),

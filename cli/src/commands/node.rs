@@ -53,6 +53,8 @@ enum Verb {
     Cordon(Change),
     /// Resume scheduling new instances on nodes
     Uncordon(Change),
+    /// Cordon a node and move its instances to other nodes
+    Drain(super::job::Drain),
     /// Remove nodes from the cluster
     #[command(visible_alias = "remove")]
     Rm(Removal),
@@ -112,6 +114,7 @@ impl Node {
                 read.tell(&answer);
                 output::print_one::<Nodes>(session.format(), &answer.body)
             }
+            Verb::Drain(drain) => drain.run(session).await,
             Verb::Ping(asked) => ping(session, &asked).await,
             Verb::Cordon(change) => change.each(session, "cordon", "cordoned", false).await,
             Verb::Uncordon(change) => change.each(session, "uncordon", "uncordoned", false).await,

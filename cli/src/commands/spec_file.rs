@@ -18,11 +18,12 @@ use crate::{
 
 const FILES_MAX: usize = 1000;
 /// Fields whose value, or each of whose items, is text even if it looks like a number or a boolean.
-pub const TEXT_FIELDS: [&str; 8] = [
+pub const TEXT_FIELDS: [&str; 9] = [
     "/labels",
     "/placement/labels",
     "/task/command",
     "/task/args",
+    "/task/build/command",
     "/task/env",
     "/task/files",
     "/task/user",
@@ -123,8 +124,11 @@ fn spec_of(origin: &str, Document { mut value, mut written }: Document) -> Value
     if let Value::Object(fields) = &mut value {
         fields.retain(|name, _| !name.starts_with("x-"));
     }
-    for field in TEXT_FIELDS {
-        if let (Some(value), Some(written)) = (value.pointer_mut(field), written.pointer(field)) {
+    // Each step of a pipeline has some of a spec's fields.
+    let steps = (0..value["steps"].as_array().map_or(0, Vec::len)).map(|at| format!("/steps/{at}"));
+    let prefixes: Vec<String> = [String::new()].into_iter().chain(steps).collect();
+    for field in prefixes.iter().flat_map(|at| TEXT_FIELDS.map(|field| format!("{at}{field}"))) {
+        if let (Some(value), Some(written)) = (value.pointer_mut(&field), written.pointer(&field)) {
             value.clone_from(written);
         }
     }

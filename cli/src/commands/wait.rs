@@ -61,6 +61,8 @@ pub(super) struct Watch {
     goal: Goal,
     /// The version that is waited for; a later one is somebody else's.
     version: Option<u64>,
+    /// The command changed the workload.
+    is_change: bool,
     /// Processes that are to be replaced, by instance.
     before: BTreeMap<String, String>,
     /// Since when a reason to give up stands, by what it is about.
@@ -74,6 +76,7 @@ impl Watch {
             id: name.to_owned(),
             goal,
             version: None,
+            is_change: false,
             before: BTreeMap::new(),
             standing: BTreeMap::new(),
         }
@@ -81,8 +84,9 @@ impl Watch {
 
     /// Waits for this very one: others may have its name.
     pub fn of(self, workload: &Value) -> Self {
+        let is_change = text(workload, "/change") == Some("updated");
         match text(workload, "/id") {
-            Some(id) => Self { id: id.to_owned(), ..self },
+            Some(id) => Self { id: id.to_owned(), is_change, ..self },
             None => self,
         }
     }
@@ -169,15 +173,18 @@ impl Watch {
                 as u64
         };
         let (good, ended) = (count("healthy"), count("exited"));
+        let is_stopped = |one: &&Value| text(one, "/status/code") == Some("INSTANCE_STOPPED");
+        let stopped = instances.iter().filter(is_stopped).count() as u64;
         // A lost instance is listed until its node recovers, which may be never.
         let present = instances.iter().filter(|one| phase(one) != "lost").count() as u64;
-        let settled = good + ended == wanted
+        let settled = good + ended + stopped == wanted
             && present == wanted
             && number(workload, "/status/healthy") >= good
-            && number(workload, "/status/upToDate") >= wanted;
+            && number(workload, "/status/upToDate") + stopped >= wanted;
         if settled {
             let rest =
                 if ended > 0 { format!(", {ended} completed successfully") } else { String::new() };
+            let rest = if stopped > 0 { format!("{rest}, {stopped} stopped") } else { rest };
             return Verdict::Done(format!("{}: {good} of {wanted} healthy{rest}", self.name));
         }
         if let Some(failure) = self.hopeless(workload, instances, good, wanted, now) {
@@ -321,7 +328,9 @@ impl Watch {
 
 /// The progress of an image pull that an instance waits for, to append to a progress line.
 fn pulling(instances: &[Value]) -> String {
-    let pulling = instances.iter().find(|one| text(one, "/status/code") == Some("IMAGE_PULLING"));
+    let is_preparing =
+        |one: &&Value| matches!(text(one, "/status/code"), Some("IMAGE_PULLING" | "PREPARING"));
+    let pulling = instances.iter().find(is_preparing);
     pulling.map_or_else(String::new, |one| format!(" ({})", cell(one, "/status/message")))
 }
 
@@ -392,6 +401,9 @@ pub(super) async fn wait(client: &Client, mut watches: Vec<Watch>, session: &Ses
         }
         match watch.judge(seen, elapsed) {
             Verdict::Done(text) => {
+                for line in seen.map(|(_, all)| watch.downtimes(all)).unwrap_or_default() {
+                    progress.line(&line);
+                }
                 progress.line(&format!("{text} after {:.1} s", elapsed.as_secs_f64()));
                 let unresolved =
                     seen.and_then(|(one, _)| one.pointer("/status/unresolved")?.as_array());

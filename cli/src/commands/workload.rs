@@ -33,6 +33,8 @@ pub struct Workload {
 enum Verb {
     /// Create or update workloads from spec files
     Apply(Apply),
+    /// Prepare a new version on its nodes, wait for approval if required, then apply it
+    Deploy(super::job::Deploy),
     /// Show what applying specs would change, and the effect on instances
     Diff(Diff),
     /// List workloads
@@ -138,6 +140,7 @@ impl Workload {
     pub(super) async fn run(self, session: &Session) -> Outcome {
         match self.verb {
             Verb::Apply(apply) => apply.run(session).await,
+            Verb::Deploy(deploy) => deploy.run(session).await,
             Verb::Diff(diff) => diff.run(session).await,
             Verb::Ls { whose, read, narrow, flag } => {
                 let call = whose.say(narrow.say(read.get(format!("{BASE}/workloads"))));

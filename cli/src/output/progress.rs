@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::{is_live, on_one_line, say};
 
@@ -26,6 +26,12 @@ impl Progress {
     #[must_use]
     pub fn new() -> Self {
         Self { bar: is_live().then(live_line), last: String::new() }
+    }
+
+    /// One of several lines.
+    pub(crate) fn among(lines: &MultiProgress) -> Self {
+        let bar = is_live().then(|| styled(lines.add(ProgressBar::no_length())));
+        Self { bar, last: String::new() }
     }
 
     /// What is going on now.
@@ -65,7 +71,10 @@ impl Drop for Progress {
 }
 
 fn live_line() -> ProgressBar {
-    let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
+    styled(ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr()))
+}
+
+fn styled(bar: ProgressBar) -> ProgressBar {
     if let Ok(style) = ProgressStyle::with_template("{spinner} {wide_msg} {elapsed:>4}") {
         bar.set_style(style);
     }

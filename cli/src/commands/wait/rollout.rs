@@ -32,6 +32,22 @@ pub(super) fn endangered<'a>(workload: &Value, instances: &'a [Value]) -> Option
 }
 
 impl Watch {
+    /// A line for each instance that the change updated in place.
+    pub(super) fn downtimes(&self, instances: &[Value]) -> Vec<String> {
+        let line = |one: &Value| {
+            let seconds =
+                Duration::from_millis(one.pointer("/status/downtimeMs")?.as_u64()?).as_secs_f64();
+            let is_ours = self.is_change && Some(number(one, "/version")) == self.version;
+            is_ours.then(|| {
+                format!(
+                    "{} was updated in place, with {seconds:.1} s of downtime",
+                    cell(one, "/name")
+                )
+            })
+        };
+        instances.iter().filter_map(line).collect()
+    }
+
     /// The failure to report if the version that is waited for was reverted automatically.
     pub(super) fn reverted(&self, workload: &Value) -> Option<Failure> {
         let (asked, rollout) = (self.version?, workload.pointer("/status/rollout")?);

@@ -1,0 +1,172 @@
+//! Waits for a job, with one live line for it and for each job that it fans out.
+
+use std::{collections::BTreeMap, pin::pin, time::Duration};
+
+use futures::future::{Either, select};
+use indicatif::MultiProgress;
+use jiff::Timestamp;
+use palisade_client::{BASE, Call, Client, edge};
+use serde_json::Value;
+
+use super::{Jobs, duration, steps_done};
+use crate::{
+    Session,
+    commands::node::print_change,
+    output::{self, Exit, Failure, Format, Outcome, Progress, cell, human, text},
+    session::Whose,
+};
+
+const POLL_FIRST: Duration = Duration::from_millis(10);
+const POLL_MAX: Duration = Duration::from_millis(250);
+/// The most live lines at once.
+const LINES_MAX: usize = 12;
+
+/// The flags of a command that submits a job.
+#[derive(Debug, clap::Args)]
+pub(super) struct Submit {
+    #[command(flatten)]
+    pub whose: Whose,
+    /// Print the job's ID and return, without waiting for its end
+    #[arg(long)]
+    pub no_wait: bool,
+    /// Show what would happen without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+impl Submit {
+    pub async fn send(&self, session: &Session, call: Call) -> Outcome {
+        let client = session.client()?;
+        let job = client.call(self.whose.say(call).dry_run(self.dry_run)).await?.body;
+        self.announce_and_wait(session, &client, &job).await
+    }
+
+    pub async fn announce_and_wait(
+        &self,
+        session: &Session,
+        client: &Client,
+        job: &Value,
+    ) -> Outcome {
+        let returns = self.no_wait || self.dry_run;
+        if returns || matches!(session.format(), Format::Table | Format::Wide) {
+            print_change::<Jobs>(session, job, "-", "submitted", self.dry_run)?;
+        }
+        if returns { Ok(()) } else { to_end(session, client, job).await }
+    }
+
+    pub async fn cancel(&self, session: &Session, call: Call, children: bool) -> Outcome {
+        let client = session.client()?;
+        let job = client.call(self.whose.say(call).dry_run(self.dry_run)).await?.body;
+        if self.no_wait || self.dry_run {
+            return print_change::<Jobs>(session, &job, "-", "is being cancelled", self.dry_run);
+        }
+        let ended = interruptible(session, &job, watch(&client, &job, children)).await?;
+        let state =
+            if text(&ended[0], "/state") == Some("cancelled") { "cancelled" } else { "has ended" };
+        print_change::<Jobs>(session, &ended[0], "-", state, false)
+    }
+}
+
+/// Pauses between polls: briefly at first, so that a short job is not kept waiting.
+pub(super) async fn pause(since: edge::Moment) {
+    edge::sleep((since.elapsed() / 10).clamp(POLL_FIRST, POLL_MAX)).await;
+}
+
+/// Waits for `work`. Ctrl-C and `--timeout` end the wait, and leave the job running.
+pub(super) async fn interruptible<T>(
+    session: &Session,
+    job: &Value,
+    work: impl Future<Output = Outcome<T>>,
+) -> Outcome<T> {
+    let id = cell(job, "/id");
+    let stopped = async {
+        let Some(limit) = session.timeout() else {
+            edge::stop_signal().await;
+            return Failure::new(Exit::Error, format!("interrupted; job {id} continues"));
+        };
+        match edge::within(limit, edge::stop_signal()).await {
+            Some(()) => Failure::new(Exit::Error, format!("interrupted; job {id} continues")),
+            None => Failure::new(
+                Exit::TimedOut,
+                format!("job {id} has not ended after {}, and continues", human::limit(limit)),
+            ),
+        }
+    };
+    match select(pin!(stopped), pin!(work)).await {
+        Either::Left((failure, _)) => Err(failure.hint(format!(
+            "follow it with `palisade job watch {id}`, or stop it with `palisade job cancel {id}`"
+        ))),
+        Either::Right((outcome, _)) => outcome,
+    }
+}
+
+/// Waits for a job and its children, and fails unless all succeed.
+pub(super) async fn to_end(session: &Session, client: &Client, job: &Value) -> Outcome {
+    let family = interruptible(session, job, watch(client, job, true)).await?;
+    if !matches!(session.format(), Format::Table | Format::Wide) {
+        session.print::<Jobs>(&family[0])?;
+    }
+    family
+        .iter()
+        .find(|one| text(one, "/state") != Some("done"))
+        .map_or(Ok(()), |one| Err(failure(one)))
+}
+
+pub(super) fn failure(job: &Value) -> Failure {
+    let id = cell(job, "/id");
+    let detail = match (text(job, "/error"), text(job, "/cancelledBy")) {
+        (Some(error), _) => format!("{} failed: {error}", title(job)),
+        (None, Some(by)) => format!("{} was cancelled by {by}", title(job)),
+        (None, None) => format!("{} was cancelled", title(job)),
+    };
+    Failure::new(Exit::Error, detail)
+        .hint(format!("see `palisade job show {id}` and `palisade job logs {id}`"))
+}
+
+fn title(job: &Value) -> String {
+    format!("{} {}", cell(job, "/template"), cell(job, "/subject"))
+}
+
+fn line(job: &Value) -> String {
+    let state = match (text(job, "/finishedAt"), text(job, "/startedAt")) {
+        (Some(_), Some(_)) => {
+            format!("{} after {}", cell(job, "/state"), duration(job, Timestamp::now()))
+        }
+        (None, _) if text(job, "/cancelledBy").is_some() => "cancelling".to_owned(),
+        _ => cell(job, "/state"),
+    };
+    let message = text(job, "/message").map(|_| format!(" ({})", cell(job, "/message")));
+    format!("{}: {state}, {} steps{}", title(job), steps_done(job), message.unwrap_or_default())
+}
+
+/// Returns the job, and then its children.
+async fn watch(client: &Client, job: &Value, children: bool) -> Outcome<Vec<Value>> {
+    let (id, begin, screen) = (cell(job, "/id"), edge::now(), MultiProgress::new());
+    let call = Call::get(format!("{BASE}/jobs"))
+        .query("job", &id)
+        .query_some("tenant", text(job, "/tenant"));
+    // A job that has ended has no line any more.
+    let mut lines: BTreeMap<String, Option<Progress>> = BTreeMap::new();
+    loop {
+        let mut family = client.list(call.clone()).await?;
+        family.retain(|one| children || cell(one, "/id") == id);
+        family.sort_by_key(|one| cell(one, "/id") != id);
+        let (ended, open): (Vec<&Value>, Vec<&Value>) =
+            family.iter().partition(|one| text(one, "/finishedAt").is_some());
+        // A parent ends after its children.
+        for one in ended.iter().filter(|one| cell(one, "/id") != id).chain(ended.iter().take(1)) {
+            if !matches!(lines.insert(cell(one, "/id"), None), Some(None)) {
+                screen.suspend(|| output::say(line(one)));
+            }
+        }
+        for one in open.iter().take(LINES_MAX) {
+            let shown =
+                lines.entry(cell(one, "/id")).or_insert_with(|| Some(Progress::among(&screen)));
+            shown.iter_mut().for_each(|shown| shown.update(&line(one)));
+        }
+        if open.is_empty() && !family.is_empty() {
+            return Ok(family);
+        }
+        pause(begin).await;
+    }
+}

@@ -1,0 +1,96 @@
+//! Prints the logs of a job's steps, one attempt after another.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures::StreamExt;
+use palisade_client::{Client, edge, segment};
+use serde_json::Value;
+
+use super::{below, follow::pause};
+use crate::output::{self, Exit, Failure, Outcome, cell, number, text};
+
+/// How often in a row a log is asked for again without progress.
+const RECONNECTS_MAX: u32 = 5;
+
+/// Whether a step will make no more attempts.
+pub(super) fn has_finished(step: &Value) -> bool {
+    text(step, "/finishedAt").is_some()
+}
+
+/// Prints one attempt's log. With `follow`, it returns when the attempt has ended.
+pub(super) async fn attempt(
+    client: &Client,
+    (job, step): (&Value, &Value),
+    attempt: u64,
+    follow: bool,
+) -> Outcome {
+    let name = cell(step, "/name");
+    let call = below(job, &format!("/steps/{}/logs", segment(&name)));
+    let call = call.query("attempt", attempt).query("follow", follow);
+    let (mut offset, mut failures) = (0, 0);
+    'connect: loop {
+        let mut body = client.chunks(client.stream(call.clone().query("offset", offset)).await?);
+        while let Some(chunk) = body.next().await {
+            match chunk {
+                Ok(bytes) => {
+                    (offset, failures) = (offset + bytes.len(), 0);
+                    output::data(&bytes)?;
+                }
+                Err(error) if failures == RECONNECTS_MAX => {
+                    return Err(Failure::caused(
+                        format!("the log of {name} was interrupted"),
+                        &error,
+                    ));
+                }
+                Err(_) => {
+                    failures += 1;
+                    edge::sleep(Duration::from_millis(100 << failures)).await;
+                    continue 'connect;
+                }
+            }
+        }
+        return Ok(());
+    }
+}
+
+/// `job logs`. A log that cannot be read hides no other.
+pub(super) async fn print(
+    client: &Client,
+    job: &Value,
+    only: Option<&str>,
+    follow: bool,
+) -> Outcome {
+    // From here on, a closed pipe ends the process.
+    output::stream(b"")?;
+    let (mut printed, mut outcome) = (BTreeMap::new(), Ok(()));
+    let begin = edge::now();
+    loop {
+        let mut steps = client.list(below(job, "/steps")).await?;
+        steps.retain(|step| only.is_none_or(|only| cell(step, "/name") == only));
+        if let Some(name) = only.filter(|_| steps.is_empty()) {
+            return Err(Failure::new(Exit::NotFound, format!("the job has no step {name:?}"))
+                .hint(format!("`palisade job show {}` lists its steps", cell(job, "/id"))));
+        }
+        steps.sort_by_key(|step| cell(step, "/startedAt"));
+        for step in &steps {
+            let (name, count) = (cell(step, "/name"), number(step, "/logs"));
+            for number in printed.insert(name.clone(), count).unwrap_or(0) + 1..=count {
+                if number > 1 {
+                    output::data(format!("==> {name}, attempt {number} <==\n").as_bytes())?;
+                } else if steps.len() > 1 {
+                    output::data(format!("==> {name} <==\n").as_bytes())?;
+                }
+                outcome = outcome.and(attempt(client, (job, step), number, follow).await);
+            }
+        }
+        if !follow || steps.iter().all(has_finished) {
+            if printed.values().all(|count| *count == 0) {
+                output::say(
+                    "no step has a log; only tasks and builds have one, once they have started",
+                );
+            }
+            return outcome;
+        }
+        pause(begin).await;
+    }
+}

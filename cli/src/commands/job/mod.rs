@@ -1,0 +1,238 @@
+//! `palisade job`, `palisade run`, and the commands of other groups that submit a job.
+
+mod follow;
+mod logs;
+mod operations;
+mod run;
+
+use std::path::PathBuf;
+
+use clap::Subcommand;
+use jiff::Timestamp;
+use palisade_client::{BASE, Call, segment};
+use serde_json::{Value, json};
+
+use self::follow::Submit;
+pub(super) use self::operations::{Deploy, Drain, Operate};
+pub use self::run::Run;
+use super::spec_file;
+use crate::{
+    Session,
+    output::{self, Failure, Format, Outcome, Table, View, cell, human, number, text},
+    session::{Narrow, Whose},
+    watch::{WatchFlag, watch},
+};
+
+/// Flags of `job`.
+#[derive(Debug, clap::Args)]
+pub struct Job {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, clap::Args)]
+struct One {
+    /// The job's ID
+    job: String,
+    #[command(flatten)]
+    whose: Whose,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Run a pipeline of batch tasks, or create its schedule if it has one
+    Run {
+        /// Pipeline file (YAML, JSON or TOML), or - for standard input
+        #[arg(short, long, required = true, value_name = "FILE|-")]
+        file: PathBuf,
+        /// Run it once now, and ignore its schedule
+        #[arg(long)]
+        now: bool,
+        #[command(flatten)]
+        submit: Submit,
+    },
+    /// List jobs, oldest first
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Only jobs that have not ended
+        #[arg(long)]
+        active: bool,
+        #[command(flatten)]
+        whose: Whose,
+        #[command(flatten)]
+        narrow: Narrow,
+        #[command(flatten)]
+        flag: WatchFlag,
+    },
+    /// Show a job and its steps
+    #[command(visible_alias = "get")]
+    Show(One),
+    /// Wait for a job and show its progress; fails if the job does
+    Watch(One),
+    /// Print the logs of a job's tasks and builds
+    #[command(visible_alias = "log")]
+    Logs {
+        #[command(flatten)]
+        one: One,
+        /// Only this step
+        step: Option<String>,
+        /// Stream new output until the job ends
+        #[arg(short, long)]
+        follow: bool,
+    },
+    /// Cancel a job
+    Cancel {
+        /// The job's ID
+        job: String,
+        /// Also cancel the jobs that it fanned out
+        #[arg(long)]
+        children: bool,
+        #[command(flatten)]
+        submit: Submit,
+    },
+}
+
+fn path(id: &str) -> String {
+    format!("{BASE}/jobs/{}", segment(id))
+}
+
+/// A read below a job's path, in the job's tenant.
+fn below(job: &Value, rest: &str) -> Call {
+    Call::get(format!("{}{rest}", path(&cell(job, "/id"))))
+        .query_some("tenant", text(job, "/tenant"))
+}
+
+impl One {
+    async fn read(&self, session: &Session) -> Outcome<Value> {
+        Ok(session.client()?.call(self.whose.say(Call::get(path(&self.job)))).await?.body)
+    }
+}
+
+impl Job {
+    pub(super) async fn run(self, session: &Session) -> Outcome {
+        match self.verb {
+            Verb::Run { file, now, submit } => run_file(session, &file, now, &submit).await,
+            Verb::Ls { active, whose, narrow, flag } => {
+                let call =
+                    Call::get(format!("{BASE}/jobs")).query_some("active", active.then_some(true));
+                let call = whose.say(narrow.say(call));
+                if flag.watch {
+                    return watch::<Jobs>(session, call).await;
+                }
+                output::print_list::<Jobs>(session.format(), &session.client()?.list(call).await?)
+            }
+            Verb::Show(one) => show(session, one.read(session).await?).await,
+            Verb::Watch(one) => {
+                let job = one.read(session).await?;
+                follow::to_end(session, &session.client()?, &job).await
+            }
+            Verb::Logs { one, step, follow } => {
+                let (job, client) = (one.read(session).await?, session.client()?);
+                logs::print(&client, &job, step.as_deref(), follow).await
+            }
+            Verb::Cancel { job, children, submit } => {
+                let call = Call::post(format!("{}/cancel", path(&job)));
+                submit.cancel(session, call.json(json!({ "children": children })), children).await
+            }
+        }
+    }
+}
+
+/// The only document of a file, in the tenant of the command line.
+fn only_document(file: &std::path::Path, tenant: Option<&str>) -> Outcome<spec_file::Spec> {
+    let mut documents = spec_file::read(file)?;
+    let (Some(mut document), true) = (documents.pop(), documents.is_empty()) else {
+        return Err(Failure::usage(format!("{} contains more than one document", file.display()))
+            .hint("a job takes one; put each in its own file"));
+    };
+    super::apply::own(tenant, &document.origin, &mut document.value)?;
+    Ok(document)
+}
+
+async fn run_file(
+    session: &Session,
+    file: &std::path::Path,
+    now: bool,
+    submit: &Submit,
+) -> Outcome {
+    let spec_file::Spec { mut value, origin, .. } =
+        only_document(file, submit.whose.tenant.as_deref())?;
+    if let Some(fields) = value.as_object_mut().filter(|_| now) {
+        fields.remove("schedule");
+    }
+    let client = session.client()?;
+    let name = text(&value, "/name").filter(|name| palisade_contract::id::is_name(name));
+    // Without a valid name, the other route reports what is wrong with the file.
+    let Some(name) = name.filter(|_| !value["schedule"].is_null()) else {
+        let call = Call::post(format!("{BASE}/jobs")).json(value).dry_run(submit.dry_run);
+        let job = super::apply::send(&client, &origin, call).await?.body;
+        return submit.announce_and_wait(session, &client, &job).await;
+    };
+    let call = Call::put(format!("{BASE}/schedules/{name}")).json(value.clone());
+    let record = super::apply::send(&client, &origin, call.dry_run(submit.dry_run)).await?.body;
+    let done = format!("applied; the next run is at {}", cell(&record, "/nextRunAt"));
+    let layout = output::Layout::new("schedule", |_, _| Table::default(), output::name_or_id);
+    session.print_change(&layout, &record, name, &done, submit.dry_run)
+}
+
+async fn show(session: &Session, mut job: Value) -> Outcome {
+    let steps = session.client()?.list(below(&job, "/steps")).await?;
+    if !matches!(session.format(), Format::Table | Format::Wide) {
+        job["steps"]["items"] = steps.into();
+        return output::print_one::<Jobs>(session.format(), &job);
+    }
+    let mut table = Table::new(&["STEP", "STATE", "NODE", "ATTEMPTS", "DURATION", "MESSAGE"]);
+    let now = Timestamp::now();
+    for step in &steps {
+        let [name, state, node, message] =
+            ["/name", "/state", "/node", "/message"].map(|at| cell(step, at));
+        let attempts = Some(number(step, "/attempts")).filter(|count| *count > 0);
+        let attempts = attempts.map(|count| count.to_string()).unwrap_or_default();
+        table.row(vec![name, state, node, attempts, duration(step, now), message]);
+    }
+    let head = Jobs::table(&[job], true).render();
+    output::data(format!("{head}\n{}", table.render()).as_bytes())
+}
+
+/// For how long a job or a step ran, or has been running.
+fn duration(record: &Value, now: Timestamp) -> String {
+    let time = |pointer| text(record, pointer).and_then(|text| text.parse::<Timestamp>().ok());
+    let Some(start) = time("/startedAt") else { return "-".to_owned() };
+    match time("/finishedAt").unwrap_or(now).duration_since(start).as_secs_f64().max(0.0) {
+        seconds if seconds < 100.0 => format!("{seconds:.1}s"),
+        seconds => human::span(seconds as i64),
+    }
+}
+
+/// `<succeeded>/<all>`
+fn steps_done(job: &Value) -> String {
+    format!("{}/{}", number(job, "/steps/done"), number(job, "/steps/total"))
+}
+
+/// How jobs are shown.
+struct Jobs;
+
+impl View for Jobs {
+    const KIND: &'static str = "job";
+
+    fn table(jobs: &[Value], wide: bool) -> Table {
+        let mut header = vec!["ID", "TEMPLATE", "SUBJECT", "STATE", "STEPS", "AGE", "DURATION"];
+        header.extend(if wide { &["TENANT", "BY", "PARENT", "MESSAGE"][..] } else { &["MESSAGE"] });
+        let (mut table, now) = (Table::new(&header), Timestamp::now());
+        for job in jobs {
+            let mut row =
+                Vec::from(["/id", "/template", "/subject", "/state"].map(|at| cell(job, at)));
+            row.extend([
+                steps_done(job),
+                human::age(text(job, "/createdAt"), now),
+                duration(job, now),
+            ]);
+            if wide {
+                row.extend(["/tenant", "/createdBy", "/parent"].map(|at| cell(job, at)));
+            }
+            row.push(cell(job, if text(job, "/error").is_some() { "/error" } else { "/message" }));
+            table.row(row);
+        }
+        table
+    }
+}

@@ -1,0 +1,92 @@
+//! `instance start`, `stop`, `restart` and `rebuild`, `node drain` and `workload deploy`.
+
+use std::{path::PathBuf, time::Duration};
+
+use palisade_client::{BASE, Call, segment};
+use serde_json::json;
+
+use super::{follow::Submit, only_document};
+use crate::{
+    Session,
+    args::duration,
+    commands::apply,
+    output::{Failure, Outcome, text},
+};
+
+/// Flags of an operation on instances.
+#[derive(Debug, clap::Args)]
+pub struct Operate {
+    /// Names or IDs
+    #[arg(value_name = "INSTANCE", required_unless_present = "workload")]
+    instances: Vec<String>,
+    /// All instances of this workload
+    #[arg(long, value_name = "NAME", conflicts_with = "instances")]
+    workload: Option<String>,
+    /// At most this many at a time [default: all; 1 for a rebuild]
+    #[arg(long, value_name = "COUNT")]
+    parallel: Option<u32>,
+    #[command(flatten)]
+    submit: Submit,
+}
+
+impl Operate {
+    pub async fn run(self, session: &Session, operation: &str) -> Outcome {
+        let input = json!({ "instances": self.instances, "workload": self.workload, "parallel": self.parallel });
+        let call = Call::post(format!("{BASE}/instance-operations/{operation}")).json(input);
+        self.submit.send(session, call).await
+    }
+}
+
+/// Flags of `node drain`.
+#[derive(Debug, clap::Args)]
+pub struct Drain {
+    /// Name or ID
+    node: String,
+    /// How long the drain may take
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "1h")]
+    deadline: Duration,
+    /// At the deadline, stop what is left instead of failing
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    submit: Submit,
+}
+
+impl Drain {
+    pub async fn run(self, session: &Session) -> Outcome {
+        let seconds = self.deadline.as_secs() + u64::from(self.deadline.subsec_nanos() > 0);
+        let call = Call::post(format!("{BASE}/nodes/{}/drain", segment(&self.node)));
+        self.submit
+            .send(session, call.json(json!({ "deadlineSeconds": seconds, "force": self.force })))
+            .await
+    }
+}
+
+/// Flags of `workload deploy`.
+#[derive(Debug, clap::Args)]
+pub struct Deploy {
+    /// Spec file (YAML, JSON or TOML), or - for standard input
+    #[arg(short, long, required = true, value_name = "FILE|-")]
+    file: PathBuf,
+    /// Require at least this many approvals, whatever the policy says
+    #[arg(long, value_name = "COUNT", default_value_t = 0)]
+    approvals: u32,
+    #[command(flatten)]
+    submit: Submit,
+}
+
+impl Deploy {
+    pub async fn run(self, session: &Session) -> Outcome {
+        let spec = only_document(&self.file, self.submit.whose.tenant.as_deref())?;
+        let name = text(&spec.value, "/name").ok_or_else(|| {
+            Failure::usage(format!("{}: the spec has no name", spec.origin))
+                .hint("a spec starts with `name: …`; see examples/hello.yaml")
+        })?;
+        let call = Call::post(format!("{BASE}/workloads/{}/deploy", segment(name)))
+            .query_some("tenant", text(&spec.value, "/tenant"))
+            .json(json!({ "spec": spec.value, "approvals": self.approvals }));
+        let client = session.client()?;
+        let job = apply::send(&client, &spec.origin, call.dry_run(self.submit.dry_run)).await?.body;
+        self.submit.announce_and_wait(session, &client, &job).await
+    }
+}

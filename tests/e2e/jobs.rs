@@ -1,0 +1,159 @@
+//! Jobs from the command line, on real replicas and agents.
+
+use std::{collections::BTreeSet, fs, process::Stdio};
+
+use palisade_test_engine::{Image, REGISTRY};
+use serde_json::{Value, json};
+
+use crate::support::{Dev, Out, example, list, number, probe, text, until};
+
+fn run(dev: &Dev, line: &str) -> Out {
+    dev.palisade(&shlex::split(line).unwrap().iter().map(String::as_str).collect::<Vec<_>>())
+}
+
+fn with_file(dev: &Dev, command: &str, document: &Value) -> Out {
+    let file = dev.home.write("document.json", document.to_string());
+    run(dev, &format!("{command} -f {}", file.display()))
+}
+
+#[test]
+fn tasks_updates_drains_and_schedules_on_one_cluster() {
+    let dev = Dev::start();
+    tasks(&dev);
+    updates_in_place(&dev);
+    drain_under_load(&dev);
+    schedule_across_a_failover(&dev);
+}
+
+fn tasks(dev: &Dev) {
+    let out =
+        run(dev, "run -e WHO=you -- sh -c 'echo hello $WHO; sleep 0.3; seq 3; exit 42'").ends(42);
+    assert_eq!(out.stdout, "hello you\n1\n2\n3\n");
+    run(dev, "run -- no-such-program").ends(1).says(&["COMMAND_NOT_FOUND"]);
+    let job =
+        run(dev, &format!("-o json job run -f {}", example("pipeline.yaml").display())).json();
+    let id = text(&job, "/id");
+    let logs = run(dev, &format!("job logs {id}")).ok().stdout;
+    let end = "==> transform <==\nattempt 1\n==> transform, attempt 2 <==\nattempt 2\n==> publish <==\npublished\n";
+    assert!(logs.contains("extracted part 1") && logs.ends_with(end), "{logs}");
+    assert!(run(dev, &format!("job show {id}")).ok().stdout.contains("5/5"));
+    run(dev, &format!("job cancel {id}")).ends(4);
+    let slow = run(dev, "-o name run --no-wait -- sleep 100").ok().stdout;
+    run(dev, &format!("job cancel {slow}")).ok();
+    run(dev, &format!("job watch {slow}")).ends(1).says(&["was cancelled by"]);
+}
+
+fn updates_in_place(dev: &Dev) {
+    let spec = |last_line: &str| {
+        let script = format!(
+            "#!/bin/sh\necho start >> data/starts\necho $(wc -l < data/starts) starts\n{last_line}\n"
+        );
+        let task = json!({
+            "command": ["build/run"],
+            "env": {"SCRIPT": script},
+            "build": {"command": ["sh", "-c", "echo \"$SCRIPT\" > build/run && chmod +x build/run"]},
+            "mounts": [{"volume": "data", "path": "data"}],
+        });
+        json!({"name": "db", "task": task, "update": {"minHealthy": "1s"}})
+    };
+    with_file(dev, "workload apply", &spec("exec sleep 1000")).ok();
+    let before = dev.json(&["instance", "show", "db-1"]);
+    with_file(dev, "workload apply", &spec("exec sleep 2000"))
+        .ok()
+        .says(&["db-1 was updated in place, with", "s of downtime"]);
+    assert!(run(dev, "instance logs db-1").ok().stdout.ends_with("2 starts\n"));
+    with_file(dev, "workload apply", &spec("exit 1")).ends(1).says(&["halted", "db-1.swap"]);
+    let after = dev.json(&["instance", "show", "db-1"]);
+    assert_eq!((text(&after, "/id"), number(&after, "/version")), (text(&before, "/id"), 2));
+    assert_eq!(text(&after, "/status/phase"), "healthy");
+    run(dev, "instance stop db-1").ok().says(&["stop db-1: done"]);
+    let drain = format!("node drain {} --deadline 1s", text(&after, "/nodeName"));
+    run(dev, &drain).ends(1).says(&["db-1: it holds volume db-1.data"]);
+    run(dev, &format!("node uncordon {}", text(&after, "/nodeName"))).ok();
+    run(dev, "workload rm db").ok();
+    let entries = |dir| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    until("the builds are removed", || {
+        let volumes: Vec<_> =
+            entries(dev.dir()).flat_map(|node| entries(node.join("volumes"))).collect();
+        (volumes.len() == 1).then_some(())
+    });
+}
+
+/// The client asks the instances that were listed as healthy a moment ago, as a load balancer does.
+fn drain_under_load(dev: &Dev) {
+    let mut spec: Value =
+        serde_yaml_ng::from_str(&fs::read_to_string(example("hello.yaml")).unwrap()).unwrap();
+    spec["shutdownDelay"] = "2s".into();
+    with_file(dev, "workload apply", &spec).ok();
+    let node = text(&dev.json(&["instance", "show", "hello-1"]), "/nodeName").to_owned();
+    let mut drain =
+        dev.home.command(&["node", "drain", &node]).stdout(Stdio::null()).spawn().unwrap();
+    let status = until("the drain ends", || {
+        let healthy: Vec<_> =
+            dev.instances().into_iter().filter(|one| one.phase == "healthy").collect();
+        assert!(healthy.len() >= 3, "{healthy:?}");
+        healthy.iter().for_each(|one| probe::ask(one).unwrap());
+        drain.try_wait().unwrap()
+    });
+    assert!(status.success());
+    assert!(list(&dev.json(&["instance", "ls", "--node", &node]), "").is_empty());
+}
+
+fn schedule_across_a_failover(dev: &Dev) {
+    let steps = json!([{"name": "task", "task": {"command": ["true"]}}]);
+    with_file(
+        dev,
+        "job run",
+        &json!({"name": "tick", "schedule": {"cron": "* * * * * *"}, "steps": steps}),
+    )
+    .ok();
+    let due = || -> Vec<i64> {
+        let jobs = dev.json(&["job", "ls", "--filter", "template = schedule"]);
+        let at =
+            |job| text(job, "/subject")["tick at ".len()..].parse::<jiff::Timestamp>().unwrap();
+        list(&jobs, "").iter().map(|job| at(job).as_second()).collect()
+    };
+    until("the first run", || due().first().copied());
+    dev.dev("kill-leader", &[]).ok();
+    let now = jiff::Timestamp::now().as_second();
+    until("the schedule catches up", || due().into_iter().find(|at| *at > now));
+    run(dev, "schedule rm tick").ok();
+    let all = due();
+    let distinct: BTreeSet<i64> = all.iter().copied().collect();
+    assert_eq!(distinct.len(), all.len(), "{all:?}");
+    assert!(distinct.iter().zip(distinct.iter().skip(1)).all(|(a, b)| b - a == 1), "{all:?}");
+}
+
+#[test]
+fn containers_pull_before_they_stop_and_run_as_tasks() {
+    let Some(engine) = palisade_test_engine::docker_alone() else { return };
+    let image = |tag: &str| format!("{REGISTRY}/app:{tag}");
+    for tag in ["1", "2"] {
+        engine.push(&image(tag), &Image::busybox().change(&format!("ENV TAG={tag}")));
+    }
+    let dev = Dev::with_engine(&engine.socket());
+    let out =
+        run(&dev, &format!("run --image {} -- sh -c 'echo tag $TAG; exit 3'", image("1"))).ends(3);
+    assert_eq!(out.stdout, "tag 1\n");
+    let spec = |tag: &str| {
+        let command =
+            ["sh", "-c", "echo $TAG >> /data/tags; cat /data/tags /build/tag; exec sleep 1000"];
+        let task = json!({"image": image(tag), "command": command, "mounts": [{"volume": "data", "path": "/data"}]});
+        json!({"name": "app", "task": task, "stopSignal": "SIGKILL", "update": {"minHealthy": "0s"}})
+    };
+    let pid = || number(&dev.json(&["instance", "show", "app-1"]), "/status/pid");
+    with_file(&dev, "workload apply", &spec("1")).ok();
+    let before = pid();
+    with_file(&dev, "workload apply", &spec("absent"))
+        .ends(1)
+        .says(&["app-1.prepare", "IMAGE_NOT_FOUND"]);
+    assert_eq!(pid(), before);
+    with_file(&dev, "workload apply", &spec("2")).ok().says(&["app-1 was updated in place"]);
+    let mut built = spec("2");
+    built["task"]["build"] = json!({"command": ["sh", "-c", "echo built $TAG > /build/tag"]});
+    with_file(&dev, "workload deploy", &built).ok();
+    until("the build's file", || {
+        run(&dev, "instance logs app-1").stdout.ends_with("1\n2\n2\nbuilt 2\n").then_some(())
+    });
+    run(&dev, "workload rm app").ok();
+}
