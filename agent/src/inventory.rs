@@ -59,6 +59,9 @@ pub fn with_drivers(config: &Config, drivers: &[SharedDriver]) -> Inventory {
     inventory
 }
 
+/// The mark of an agent that applies cores, devices and new limits.
+const ASSIGNMENTS: &str = "assignments";
+
 /// The names under which these drivers can start instances now, and what the agent accepts in a plan.
 fn offered(config: &Config, drivers: &[SharedDriver]) -> Vec<String> {
     let mut names = Vec::new();
@@ -77,7 +80,7 @@ fn offered(config: &Config, drivers: &[SharedDriver]) -> Vec<String> {
             }
         }
     }
-    names.push(palisade_plan::CAPABILITY.to_owned());
+    names.extend([palisade_plan::CAPABILITY, ASSIGNMENTS].map(str::to_owned));
     let roots = config.file_roots.iter();
     names.extend(roots.map(|root| format!("{}{}", palisade_plan::FILE_ROOT, root.display())));
     names

@@ -106,7 +106,7 @@ async fn a_spec_becomes_healthy_instances_and_logs_quickly() {
     let inventory = first.inventory.unwrap();
     assert_eq!(
         inventory.drivers,
-        ["process", "process.secrets", "process.v2", "process.v3", "plan.v1"]
+        ["process", "process.secrets", "process.v2", "process.v3", "plan.v1", "assignments"]
     );
     assert_eq!(inventory.address, "127.0.0.1");
     assert!(inventory.isolation.contains_key("memory"));

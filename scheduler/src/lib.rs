@@ -7,6 +7,7 @@ pub mod dag;
 pub mod migrate;
 mod node_controllers;
 pub mod placement;
+pub mod resources;
 mod resync;
 mod run;
 pub mod worker;

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use clap::{Arg, Command};
 
 /// The top-level commands by task. A command that is not named here is listed under "Other commands".
-const GROUPS: [(&str, &[&str]); 7] = [
+const GROUPS: [(&str, &[&str]); 8] = [
     (
         "Run workloads",
         &[
@@ -14,6 +14,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         ],
     ),
     ("Connect services and configure hosts", &["service", "bundle", "plan", "pin", "unpin"]),
+    ("Manage capacity", &["pool", "reservation", "offer", "rebalance"]),
     ("Inspect and troubleshoot", &["event", "history", "command", "doctor", "support"]),
     (
         "Set up and operate a cluster",
@@ -59,6 +60,7 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ("top", &["", "instances --workload web --sort cpu"]),
     ("node ls", &["-o wide"]),
     ("node show", &["node-1"]),
+    ("node set", &["node-1 --label zone=a", "node-1 --memory 4G --subtract"]),
     ("node cordon", &["node-1"]),
     ("secret set", &["db-password --from-file password.txt"]),
     ("event ls", &["--last 20"]),

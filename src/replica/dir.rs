@@ -26,7 +26,10 @@ use palisade_state::ReplicaId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
-    replica::config::{consensus::ConsensusConfig, limits::LimitsConfig, webhooks::WebhooksConfig},
+    replica::config::{
+        consensus::ConsensusConfig, limits::LimitsConfig, plugins::ResourcePluginsConfig,
+        webhooks::WebhooksConfig,
+    },
     replica::{recovery_journal::MARKER, repair_journal::RepairJournal},
 };
 
@@ -73,6 +76,9 @@ pub struct ReplicaConfig {
     /// How soon it misses a leader.
     #[serde(default, skip_serializing_if = "ConsensusConfig::is_default")]
     pub consensus: ConsensusConfig,
+    /// Its resource plugins.
+    #[serde(default, skip_serializing_if = "ResourcePluginsConfig::is_default")]
+    pub resource_plugins: ResourcePluginsConfig,
 }
 
 /// `[history]` in `replica.toml`.
@@ -439,6 +445,7 @@ mod tests {
             history: HistoryConfig::default(),
             limits: LimitsConfig::default(),
             webhooks: WebhooksConfig::default(),
+            resource_plugins: ResourcePluginsConfig::default(),
             consensus: ConsensusConfig::default(),
         };
         ReplicaDir { path: path.to_owned(), identity, config, bootstrap: None }

@@ -16,7 +16,10 @@ use palisade_raft::{Identity, backup::BackupKey, offline::OfflineError};
 use palisade_state::ReplicaId;
 
 use crate::replica::{
-    config::{consensus::ConsensusConfig, limits::LimitsConfig, webhooks::WebhooksConfig},
+    config::{
+        consensus::ConsensusConfig, limits::LimitsConfig, plugins::ResourcePluginsConfig,
+        webhooks::WebhooksConfig,
+    },
     dir::{BootstrapFile, HistoryConfig, MemberConfig, ReplicaConfig},
     init::{InitError, NewReplica},
 };
@@ -65,6 +68,7 @@ impl Life<'_> {
             history: HistoryConfig::default(),
             limits: LimitsConfig::default(),
             webhooks: WebhooksConfig::default(),
+            resource_plugins: ResourcePluginsConfig::default(),
             consensus: ConsensusConfig::default(),
         }
     }

@@ -13,7 +13,10 @@ use palisade_secrets::keyring;
 use palisade_state::{ReplicaId, Rt};
 
 use crate::replica::{
-    config::{consensus::ConsensusConfig, limits::LimitsConfig, webhooks::WebhooksConfig},
+    config::{
+        consensus::ConsensusConfig, limits::LimitsConfig, plugins::ResourcePluginsConfig,
+        webhooks::WebhooksConfig,
+    },
     dir::{HistoryConfig, MemberConfig, ReplicaConfig, ReplicaDir},
     epoch::{NewFile, encode, flush, io_error, write, write_dir},
     init::{InitError, NewReplica, claim},
@@ -57,6 +60,7 @@ pub(crate) fn plain_config(peer_listen: SocketAddr, api_listen: SocketAddr) -> R
         history: HistoryConfig::default(),
         limits: LimitsConfig::default(),
         webhooks: WebhooksConfig::default(),
+        resource_plugins: ResourcePluginsConfig::default(),
         consensus: ConsensusConfig::default(),
         members: vec![],
     }

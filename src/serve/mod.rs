@@ -9,12 +9,13 @@ use std::{
     time::Duration,
 };
 
-use futures::FutureExt;
+use futures::{FutureExt, TryFutureExt};
 use palisade_api::{
     ApiOptions, ApiServer, GatewayOptions,
     pki::{Authority, Identity as Certificate, Material},
 };
 use palisade_audit::key::ClusterSeal;
+use palisade_capacity::plugins;
 use palisade_cli::output::{Exit, Failure, Outcome, failure::chain};
 use palisade_contract::{Context, Running};
 use palisade_events::http::Https;
@@ -294,6 +295,9 @@ async fn with_replica(
     let filled = filled.and_then(|()| context.ports.seal.fill(seal.clone()));
     let webhooks = webhooks(dir, &context.rt)?;
     let filled = filled.and_then(|()| context.ports.webhooks.fill(webhooks));
+    let plugins = dir.config.resource_plugins.load(&dir.path);
+    let plugins = plugins.map_err(|error| failed("cannot load the resource plugins", &error))?;
+    let filled = filled.and_then(|()| context.provide(Arc::new(plugins)));
     filled.map_err(|error| refused("cannot set up the services that modules use", &error))?;
     let running = Running::start(&assembled.registry, &context).await;
     let running = running.map_err(|error| refused("cannot start the modules", &error))?;
@@ -331,6 +335,7 @@ async fn with_modules(
     let open = Arc::new(AtomicBool::new(is_current.unwrap_or(false)));
     let mut metrics = Metrics::default();
     replica.metrics().register(&mut metrics);
+    plugins::register_metrics(&context, &mut metrics);
     let api = ApiServer::start(ApiOptions {
         listen: dir.config.api_listen.to_string(),
         authority: pki.material.authority.clone(),
@@ -419,7 +424,10 @@ async fn become_ready(
             None => replica.join().await,
         };
         match formed {
-            Ok(()) => match migrate::run(context, registry).await {
+            Ok(()) => match migrate::run(context, registry)
+                .and_then(|()| plugins::announce(context))
+                .await
+            {
                 Ok(()) => return Ok(()),
                 Err(error) if error.retryable => tracing::debug!(%error, "not migrated yet"),
                 Err(error) => return Err(refused("cannot migrate the tables", &error)),

@@ -40,6 +40,7 @@ mod principals;
 mod privileges;
 mod recovery;
 mod repair;
+mod resources;
 mod resume;
 mod rollouts;
 mod scripts;

@@ -39,6 +39,28 @@ pub(crate) struct Limits {
     /// The node's limit for an instance without `pids_max`; 0: none.
     #[serde(default)]
     pub(crate) pids_default: u32,
+    /// The CPUs that it may run on; empty: all.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) cpus: String,
+    /// The NUMA nodes that its memory comes from; empty: all.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) memory_nodes: String,
+}
+
+impl Limits {
+    pub(super) fn of(size: super::Size, pids_max: u32, pids_default: u32) -> Self {
+        let super::Size { cpu_milli, weight_milli, memory_bytes, cpus, memory_nodes } = size;
+        let cpu_request_milli = weight_milli;
+        Self {
+            cpu_milli,
+            cpu_request_milli,
+            memory_bytes,
+            pids_max,
+            pids_default,
+            cpus,
+            memory_nodes,
+        }
+    }
 }
 
 /// `run.json`.

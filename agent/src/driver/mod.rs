@@ -23,6 +23,7 @@ mod prepare;
 mod process;
 mod secret;
 mod signal;
+mod size;
 pub(crate) mod tree;
 mod user;
 mod work;
@@ -42,6 +43,7 @@ pub use process::{ProcessDriver, ShimCommand};
 pub use secret::SecretValue;
 pub(crate) use secret::{given as secrets_given, given_command, of_run as secrets_of_run};
 pub use signal::SignalName;
+pub(crate) use size::Size;
 pub(crate) use user::{User, isolated_uid, lookup as lookup_user};
 
 /// What went wrong, for a machine and for a person.
@@ -227,6 +229,15 @@ pub trait Driver: Send + Sync + 'static {
     fn signal(&self, _id: &str, _signal: SignalName) -> BoxFuture<'static, Result<bool, Problem>> {
         let why = format!("the driver {} does not support signals", self.name());
         Box::pin(std::future::ready(Err(Problem::new("UNSUPPORTED", why))))
+    }
+
+    /// Gives a running instance the `resources`, `cpus` and `memory_nodes` of this spec, unless it has them.
+    /// `None`: the driver cannot.
+    fn resize(
+        &self,
+        _spec: &wire::InstanceSpec,
+    ) -> Option<BoxFuture<'static, Result<(), Problem>>> {
+        None
     }
 
     /// Ends it and all it has started, at once.

@@ -93,13 +93,11 @@ impl LogLimits {
             working_dir,
             user: spec.user.clone(),
             resolved_user: user,
-            limits: Limits {
-                cpu_request_milli: resources.cpu_request_milli,
-                pids_default: environment::pids_default().map_err(misconfigured)?,
-                cpu_milli: resources.cpu_limit_milli,
-                memory_bytes: resources.memory_limit_bytes,
-                pids_max: resources.pids_max,
-            },
+            limits: Limits::of(
+                super::Size::of(spec),
+                resources.pids_max,
+                environment::pids_default().map_err(misconfigured)?,
+            ),
             cgroup_bases: bases.clone(),
             open_files: environment::open_files_before(),
             previous: read_json::<Ended>(&dir.exit()).map_err(fail)?,

@@ -39,6 +39,7 @@ use super::{
 };
 use crate::{edge::blocking, watchdog::Target};
 
+mod resize;
 mod spawn;
 
 const START_LIMIT_S: i64 = 20;
@@ -457,6 +458,14 @@ impl Driver for ProcessDriver {
     fn signal(&self, id: &str, signal: SignalName) -> BoxFuture<'static, Result<bool, Problem>> {
         let id = id.to_owned();
         self.run(move |inner| inner.signal(&id, signal))
+    }
+
+    fn resize(
+        &self,
+        spec: &palisade_proto::agent::InstanceSpec,
+    ) -> Option<BoxFuture<'static, Result<(), Problem>>> {
+        let (id, size) = (spec.id.clone(), super::Size::of(spec));
+        Some(self.run(move |inner| inner.resize(&id, size)))
     }
 
     fn kill(&self, id: &str) -> BoxFuture<'static, Result<(), Problem>> {

@@ -70,6 +70,7 @@ impl Engine {
                     }
                     _ => 0,
                 };
+                self.sizes.starts(&spec);
                 let node = self.parts.node.clone();
                 let secrets = self.secrets.of(&spec);
                 self.start(driver, Start { spec, run: *run, restarts, node, secrets })

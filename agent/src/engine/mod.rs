@@ -41,6 +41,7 @@ mod content;
 mod observe;
 mod pace;
 mod report;
+mod resize;
 mod secrets;
 mod services;
 mod suspend;
@@ -83,6 +84,7 @@ enum Input {
     Secret(Secret),
     Snapshot(oneshot::Sender<Snapshot>),
     Done(String, Option<Problem>),
+    Resized(String, Option<Problem>),
     Changed(String, u32),
     Probed(String, u32, Result<(), String>),
 }
@@ -150,6 +152,7 @@ pub struct Engine {
     conditions: BTreeMap<String, Condition>,
     reporter: Reporter,
     secrets: Secrets,
+    sizes: resize::Sizes,
     contact: Contact,
     /// Prepares volumes and files; see [`Engine::with_content`].
     content: Option<Content>,
@@ -190,6 +193,7 @@ impl Engine {
             conditions: BTreeMap::new(),
             reporter: Reporter::new(Pace::default()),
             secrets: Secrets::default(),
+            sizes: resize::Sizes::default(),
             content: None,
             services: None,
             awaiting_secrets: BTreeSet::new(),
@@ -257,6 +261,7 @@ impl Engine {
                 let _ = answer.send(self.snapshot(now));
             }
             Input::Done(id, problem) => self.done(&id, problem, now).await,
+            Input::Resized(id, problem) => self.resized(&id, problem, now).await,
             Input::Changed(id, run) => self.changed(&id, run).await,
             Input::Probed(id, run, result) => {
                 let has_driver = self.driver(&id).is_some_and(|driver| driver.is_available());
@@ -372,6 +377,7 @@ impl Engine {
             seen.instance.is_some() || seen.track.busy
         });
         self.driver_of.retain(|id, _| self.observed.contains_key(id));
+        self.forget_unused_sizes();
         self.remove_unused_files();
         self.follow_plan();
     }
@@ -410,6 +416,7 @@ impl Engine {
         for id in due {
             self.probe(&id, now);
             self.note_status(&id, now);
+            self.resize(&id, now);
             let probe = self.monitors.get(&id).and_then(Monitor::next_at);
             let settles = self.observed.get(&id).and_then(|seen| seen.track.settles_at());
             let restart = self.monitors.get(&id).and_then(Monitor::restart_at);

@@ -29,6 +29,8 @@ enum Which {
     Api(Api),
     /// Resolve many bundles on one node, and announce one change among many nodes
     Services(crate::services::Services),
+    /// Placements a second, in memory and committed through three replicas
+    Place(crate::place::Place),
     /// Many simulated agents on three replicas: idle cost, memory, a lost node and a lost replica
     Agents(crate::agents::Agents),
     /// Compare the same workload on Palisade and Nomad (needs root)
@@ -214,6 +216,7 @@ impl Bench {
             Which::Etcd(etcd) => etcd.run(),
             Which::Api(api) => api.run(),
             Which::Services(services) => services.run(),
+            Which::Place(place) => place.run(),
             Which::Agents(agents) => agents.run(),
             Which::Nomad(Nomad { instances, nomad, flags }) => {
                 instances::compare(&flags.options(instances), nomad.as_deref())

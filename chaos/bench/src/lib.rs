@@ -11,6 +11,7 @@ mod etcd;
 mod failover;
 mod instances;
 mod latency;
+mod place;
 mod services;
 mod start;
 mod tunnels;

@@ -111,12 +111,13 @@ fn plan(one: &Value) -> String {
         let all = one.pointer(&format!("/plan/{field}")).and_then(Value::as_array);
         (all.map_or(0, Vec::len), field.to_owned())
     };
-    let words: Vec<String> = ["stay", "restart", "halt", "resume", "start", "replace", "stop"]
-        .map(count)
-        .into_iter()
-        .filter(|(count, _)| *count > 0)
-        .map(|(count, word)| format!("{count} {word}"))
-        .collect();
+    let words: Vec<String> =
+        ["stay", "resize", "restart", "halt", "resume", "start", "replace", "stop"]
+            .map(count)
+            .into_iter()
+            .filter(|(count, _)| *count > 0)
+            .map(|(count, word)| format!("{count} {word}"))
+            .collect();
     if words.is_empty() { "none".to_owned() } else { words.join(", ") }
 }
 

@@ -20,6 +20,7 @@ mod instance;
 mod job;
 mod logs;
 mod node;
+mod node_resources;
 mod pki;
 mod plan;
 mod principal;

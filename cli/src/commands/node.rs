@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::{
     approval::is_held,
     command::{Commands, finished},
+    node_resources,
 };
 use crate::{
     Session,
@@ -47,6 +48,10 @@ enum Verb {
         #[command(flatten)]
         read: Read,
     },
+    /// Change the labels or the capacity of a node
+    Set(node_resources::Set),
+    /// Rewrite the resource ledgers of nodes from their instances
+    Fix(Change),
     /// Ping the agents of nodes and show the round-trip time
     Ping(Ping),
     /// Stop scheduling new instances on nodes
@@ -112,7 +117,15 @@ impl Node {
                 let call = whose.say(read.get(format!("{BASE}/nodes/{}", segment(&node))));
                 let answer = session.client()?.call(call).await?;
                 read.tell(&answer);
-                output::print_one::<Nodes>(session.format(), &answer.body)
+                output::print_one::<Nodes>(session.format(), &answer.body)?;
+                node_resources::warn(session, &node, &whose).await
+            }
+            Verb::Set(set) => set.run(session).await,
+            Verb::Fix(change) => {
+                for node in session.each(&change.nodes) {
+                    node_resources::fix(session, node, &change.whose, change.dry_run).await?;
+                }
+                Ok(())
             }
             Verb::Drain(drain) => drain.run(session).await,
             Verb::Ping(asked) => ping(session, &asked).await,

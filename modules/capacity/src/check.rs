@@ -1,85 +1,90 @@
-//! The self-check of the books (`C1`).
+//! The module's findings for `palisade doctor`.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
-use palisade_contract::{
-    Finding, Result, Severity,
-    node::{Node, NodePhase},
-    ports::Nodes,
-};
-use palisade_scheduler::placement::cpumem;
+use palisade_contract::{Finding, Result, Severity, node::NodePhase};
+use palisade_scheduler::resources::excess;
 use palisade_state::View;
 
-use crate::ledger::{BOOKS, DEMANDS, DemandState, NodeBooks};
+use crate::{
+    Engine,
+    ledger::{Ledger, NodeResources, on_node},
+    plugins::INSTALLED,
+    pools,
+};
 
-/// Whether the books balance, agree with the demands, and promise no more than nodes offer.
-pub(crate) fn books(nodes: &dyn Nodes, view: &View) -> Result<Vec<Finding>> {
-    let nodes: BTreeMap<String, Node> = nodes
-        .list(view)?
-        .into_iter()
-        .filter(|node| node.phase != NodePhase::Retired)
-        .map(|node| (node.id.key(), node))
-        .collect();
-    let mut placed: BTreeMap<String, String> = BTreeMap::new();
-    for (id, row) in DEMANDS.all(view)? {
-        if let DemandState::Placed { node, .. } = row.value.state {
-            placed.insert(id, node.key());
+const NAMED_MAX: usize = 10;
+
+pub(crate) fn findings(engine: &Engine, view: &View) -> Result<Vec<Finding>> {
+    let (mut broken, mut over, mut failing) = (Vec::new(), Vec::new(), Vec::new());
+    for node in engine.nodes.list(view)?.iter().filter(|node| node.phase != NodePhase::Retired) {
+        let (id, name) = (node.id.as_str(), &node.name);
+        let (ledger, resources) = (Ledger::of(view, id)?, NodeResources::of(view, node)?);
+        if !ledger.differences(&Ledger::sum(&on_node(view, id)?, 0)).is_empty() {
+            broken.push(name.clone());
+        }
+        let (offered, topology) = resources.capacity(node, &pools::policy(view, &node.pool)?);
+        if ledger.used.minus(offered) != Default::default() || ledger.pinned.exceeds(&topology) {
+            over.push(name.clone());
+        }
+        for (plugin, state) in &resources.plugins {
+            over.extend(
+                (!excess(&state.capacity, &state.usage).is_empty())
+                    .then(|| format!("{name} ({plugin})")),
+            );
+            let is_failing =
+                !state.error.is_empty() && engine.manager.plugins().contains_key(plugin);
+            failing.extend(is_failing.then(|| format!("{name} ({})", state.error)));
         }
     }
-    let mut broken: Vec<String> = Vec::new();
-    let mut over: Vec<String> = Vec::new();
-    let mut entered = 0_usize;
-    for (id, row) in BOOKS.all(view)? {
-        let name = nodes.get(&id).map_or(id.as_str(), |node| node.name.as_str());
-        let agrees =
-            |books: &NodeBooks| books.allocations.keys().all(|held| placed.get(held) == Some(&id));
-        if !row.value.balance() || !agrees(&row.value) {
-            broken.push(name.to_owned());
-        }
-        entered += row.value.allocations.len();
-        if let Some(node) = nodes.get(&id) {
-            let offered = cpumem::offered(&node.facts);
-            if row.value.used.cpu_milli > offered.cpu_milli
-                || row.value.used.memory_bytes > offered.memory_bytes
-            {
-                over.push(name.to_owned());
-            }
-        }
-    }
-    let missing = placed.values().filter(|node| nodes.contains_key(*node)).count();
-    let mut findings = Vec::new();
-    if !broken.is_empty() || missing > entered {
-        findings.push(broken_books(&broken));
-    }
-    if !over.is_empty() {
-        findings.push(Finding {
-            check: "capacity.overcommitted".to_owned(),
-            severity: Severity::Warning,
-            message: format!("nodes have more allocated than they offer: {}", over.join(", ")),
-            fix: "their capacity has shrunk; move workloads away (`palisade node cordon`, then \
-                 restart them), or configure the agents to offer more"
-                .to_owned(),
-            count: u64::try_from(over.len()).ok(),
-        });
-    }
-    Ok(findings)
+    let all = [
+        (
+            ("capacity.books", Severity::Error, broken),
+            "the allocation ledger does not equal the sum of the allocations",
+            "run `palisade node fix NODE`, and report it as a bug in Palisade",
+        ),
+        (
+            ("capacity.overcommitted", Severity::Warning, over),
+            "nodes have more allocated than they offer",
+            "their capacity has shrunk, and nothing is evicted; move workloads away, or raise it with `palisade node set`",
+        ),
+        (
+            ("capacity.plugin-failing", Severity::Warning, failing),
+            "resource plugins fail for nodes",
+            "fix the plugin; it is called again every 15 seconds",
+        ),
+        (
+            ("capacity.plugin-missing", Severity::Error, missing(engine, view)?),
+            "resource plugins are not installed on all replicas",
+            "install the same plugins on every replica, and restart it",
+        ),
+    ];
+    let found = all.into_iter().filter(|((.., names), ..)| !names.is_empty());
+    let finding =
+        |((check, severity, names), what, fix): ((&str, _, Vec<String>), &str, &str)| Finding {
+            check: check.to_owned(),
+            severity,
+            message: format!("{what}: {}", names[..names.len().min(NAMED_MAX)].join(", ")),
+            fix: fix.to_owned(),
+            count: Some(names.len() as u64),
+        };
+    Ok(found.map(finding).collect())
 }
 
-fn broken_books(broken: &[String]) -> Finding {
-    let names = if broken.is_empty() {
-        "an allocation is missing from its node's ledger".to_owned()
-    } else {
-        broken.join(", ")
-    };
-    Finding {
-        check: "capacity.books".to_owned(),
-        severity: Severity::Error,
-        message: format!(
-            "the allocation ledger does not equal the sum of the allocations: {names}"
-        ),
-        fix:
-            "this is a bug in Palisade; take a backup with `palisade cluster backup` and report it"
-                .to_owned(),
-        count: u64::try_from(broken.len()).ok(),
+/// The plugins that some members have and others lack.
+fn missing(engine: &Engine, view: &View) -> Result<Vec<String>> {
+    let mut installed = Vec::new();
+    for member in engine.store.status().members {
+        installed.push((
+            member.id,
+            INSTALLED.get(view, &member.id.to_string())?.map(|row| row.value).unwrap_or_default(),
+        ));
     }
+    let all: BTreeSet<&String> = installed.iter().flat_map(|(_, own)| own).collect();
+    let lacking = installed.iter().flat_map(|(replica, own)| {
+        all.iter()
+            .filter(|name| !own.contains(**name))
+            .map(move |name| format!("replica {replica} lacks {name}"))
+    });
+    Ok(lacking.collect())
 }

@@ -1,15 +1,22 @@
-//! The allocation ledger: its tables, and their conversion to placement input.
+//! The allocation ledger: a row for each request, and a row of totals for each node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use palisade_contract::{
-    NodeId, Problems, Result,
-    node::{InstanceResources, Node, NodePhase},
+    NodeId, Result,
+    node::{InstanceResources, Node},
     ports::{Demand, Misfit},
 };
-use palisade_scheduler::placement::{Amount, Ask, Class, Machine, cpumem, strategy::Strategy};
-use palisade_state::{Fence, Index, Table};
+use palisade_scheduler::placement::{
+    Amount,
+    cores::{Pin, Pinned},
+    topology::{Settings, Topology},
+};
+use palisade_state::{Fence, Index, Table, Tx, View};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::pools::Policy;
 
 /// A demand and where it stands.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -21,6 +28,44 @@ pub struct DemandRow {
     pub limits: InstanceResources,
     /// Where it stands.
     pub state: DemandState,
+    /// Wall-clock milliseconds since which it is pending.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since_ms: Option<u64>,
+    /// Its cores.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pin: Option<Pin>,
+    /// What plugins other than `cpumem` gave it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub grants: BTreeMap<String, Grant>,
+    /// It is being evicted for a higher priority.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub preempted: bool,
+}
+
+/// What one plugin gave to an allocation.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Grant {
+    /// What is charged.
+    pub resource: Value,
+    /// What the driver is told.
+    pub engine: Value,
+}
+
+impl DemandRow {
+    /// What it is charged of `cpumem`.
+    pub fn amount(&self) -> Amount {
+        let limits = &self.limits;
+        Amount { cpu_milli: limits.cpu_request_milli, memory_bytes: limits.memory_request_bytes }
+    }
+
+    /// Its node, once it is placed.
+    pub fn node(&self) -> Option<&NodeId> {
+        match &self.state {
+            DemandState::Placed { node, .. } => Some(node),
+            DemandState::Pending { .. } => None,
+        }
+    }
 }
 
 /// Where a demand stands.
@@ -30,7 +75,7 @@ pub enum DemandState {
     /// Waits for a place.
     #[serde(rename_all = "camelCase")]
     Pending {
-        /// Why it still does; empty: nobody has looked yet.
+        /// The reasons that release 0.1 wrote. They are now in [`crate::waits`].
         misfits: Vec<Misfit>,
     },
     /// Has one.
@@ -45,29 +90,64 @@ pub enum DemandState {
     },
 }
 
-/// What one node has given away.
+/// The totals of one node. Every transaction that changes the node's allocations writes it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct NodeBooks {
+pub struct Ledger {
     /// The sum of its allocations.
     pub used: Amount,
     /// Where the next search for a free port begins.
     pub port_next: u16,
-    /// Its allocations by instance.
-    pub allocations: BTreeMap<String, Held>,
+    /// Release 0.1 lists each allocation here. We write one entry for all, so that its sums stay right during an upgrade.
+    allocations: BTreeMap<String, Held>,
+    /// How many allocations it has. Absent if release 0.1 wrote the row.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    count: Option<u64>,
+    /// The cores that are taken.
+    #[serde(skip_serializing_if = "Pinned::is_empty")]
+    pub pinned: Pinned,
+    /// How many allocations have cores or resources of plugins.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub assigned: Option<u64>,
 }
 
-/// One allocation.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Held {
-    /// What it was spread over.
-    pub group: String,
-    /// What it is charged.
-    pub amount: Amount,
-    /// Ports by name.
+struct Held {
+    group: String,
+    amount: Amount,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub ports: BTreeMap<String, u16>,
+    ports: BTreeMap<String, u16>,
+}
+
+/// What an operator and the plugins have said about a node's capacity.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct NodeResources {
+    /// The node's name, which plugins know it by.
+    pub name: String,
+    /// Its pool.
+    pub pool: String,
+    /// What is set of `cpumem`.
+    pub cpumem: Settings,
+    /// The other plugins.
+    pub plugins: BTreeMap<String, PluginState>,
+}
+
+/// One plugin's view of one node.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PluginState {
+    /// Null until the plugin has added the node.
+    pub capacity: Value,
+    /// The usage without allocations.
+    pub idle: Value,
+    /// The usage that it last reported.
+    pub usage: Value,
+    /// Engine parameters that replace those of some allocations.
+    pub remapped: BTreeMap<String, Value>,
+    /// Why the last call for this node failed.
+    pub error: String,
 }
 
 /// The index of pending demands by pool.
@@ -96,103 +176,114 @@ pub const DEMANDS: Table<String, DemandRow> = Table::new(
     ],
 );
 
-/// Books by node id.
-pub const BOOKS: Table<String, NodeBooks> = Table::new("capacity_nodes", &[]);
+/// Totals by node id.
+pub const LEDGERS: Table<String, Ledger> = Table::new("capacity_nodes", &[]);
 
-impl NodeBooks {
-    /// The sum of its allocations, computed anew.
-    pub fn sum(&self) -> Amount {
-        self.allocations.values().fold(Amount::default(), |sum, held| sum.plus(held.amount))
+/// Configured capacity by node id.
+pub const RESOURCES: Table<String, NodeResources> = Table::new("capacity_resources", &[]);
+
+/// The allocations of a node.
+pub fn on_node(view: &View, node: &str) -> Result<Vec<DemandRow>> {
+    DEMANDS.by_index_behind(view, NODE, node, "").map(|row| Ok(row?.1.value)).collect()
+}
+
+impl Ledger {
+    /// A node's totals in a view.
+    pub fn of(view: &View, node: &str) -> Result<Self> {
+        Self::current(view, node, LEDGERS.get(view, &node.to_owned())?.map(|row| row.value))
     }
 
-    /// Whether the books balance: the sum is right and no port is given twice (`C1`).
-    pub fn balance(&self) -> bool {
-        let ports = || self.allocations.values().flat_map(|held| held.ports.values());
-        let distinct: BTreeSet<&u16> = ports().collect();
-        self.sum() == self.used && distinct.len() == ports().count()
+    /// A node's totals, as part of what the transaction has read.
+    pub fn read(tx: &mut Tx, node: &str) -> Result<Self> {
+        let stored = tx.get(&LEDGERS, &node.to_owned())?;
+        Self::current(tx.view(), node, stored)
     }
 
-    /// Enters an allocation.
-    pub fn enter(&mut self, id: &str, held: Held) {
-        self.used = self.used.plus(held.amount);
-        self.allocations.insert(id.to_owned(), held);
-        debug_assert!(self.balance(), "C1");
-    }
-
-    /// Strikes an allocation out; nothing happens when there is none.
-    pub fn strike(&mut self, id: &str) {
-        if self.allocations.remove(id).is_some() {
-            self.used = self.sum();
+    /// Release 0.1 does not subtract an allocation that it has not listed, so its rows are added up again.
+    fn current(view: &View, node: &str, stored: Option<Self>) -> Result<Self> {
+        match stored {
+            Some(old) if old.count.is_none() => Ok(Self::sum(&on_node(view, node)?, old.port_next)),
+            stored => Ok(stored.unwrap_or_default()),
         }
-        debug_assert!(self.balance(), "C1");
+    }
+
+    /// The totals of these allocations.
+    pub fn sum(rows: &[DemandRow], port_next: u16) -> Self {
+        let mut ledger = Self { port_next, ..Self::default() };
+        rows.iter().for_each(|row| ledger.enter(row));
+        ledger
+    }
+
+    /// Stores it.
+    pub fn write(mut self, tx: &mut Tx, node: &str) -> Result<()> {
+        let all = ("*".to_owned(), Held { amount: self.used, ..Held::default() });
+        self.allocations = (self.count() > 0).then_some(all).into_iter().collect();
+        self.count = Some(self.count());
+        Ok(tx.put(&LEDGERS, &node.to_owned(), &self)?)
+    }
+
+    /// How many allocations it has.
+    pub fn count(&self) -> u64 {
+        self.count.unwrap_or(0)
+    }
+
+    /// Adds an allocation.
+    pub fn enter(&mut self, row: &DemandRow) {
+        (self.used, self.count) = (self.used.plus(row.amount()), Some(self.count() + 1));
+        row.pin.iter().for_each(|pin| self.pinned.add(pin, row.amount().memory_bytes));
+        if row.pin.is_some() || !row.grants.is_empty() {
+            self.assigned = Some(self.assigned.unwrap_or(0) + 1);
+        }
+    }
+
+    /// Subtracts an allocation.
+    pub fn strike(&mut self, row: &DemandRow) {
+        self.used = self.used.minus(row.amount());
+        self.count = Some(self.count().saturating_sub(1));
+        row.pin.iter().for_each(|pin| self.pinned.remove(pin, row.amount().memory_bytes));
+        if row.pin.is_some() || !row.grants.is_empty() {
+            self.assigned = self.assigned.filter(|count| *count > 1).map(|count| count - 1);
+        }
+    }
+
+    /// Whether so much more stays within what is offered. Work that requests nothing fits on an overcommitted node.
+    pub fn has_room(&self, need: Amount, offered: Amount) -> bool {
+        let free = offered.minus(self.used);
+        need.cpu_milli <= free.cpu_milli && need.memory_bytes <= free.memory_bytes
+    }
+
+    /// How it differs from the true totals.
+    pub fn differences(&self, truth: &Self) -> Vec<String> {
+        use palisade_scheduler::placement::cores::differences;
+        let mut lines = differences((self.used, &self.pinned), (truth.used, &truth.pinned));
+        if (self.count(), self.assigned) != (truth.count(), truth.assigned) {
+            let (recorded, held) = (self.count(), truth.count());
+            lines.push(format!("allocations: the ledger has {recorded}, the node has {held}"));
+        }
+        lines
     }
 }
 
-/// A node as placement sees it.
-pub fn machine(node: &Node, books: &NodeBooks) -> Machine {
-    let mut groups = BTreeMap::new();
-    for held in books.allocations.values() {
-        *groups.entry(held.group.clone()).or_default() += 1;
+impl NodeResources {
+    /// The row of a node; an empty one if it has none.
+    pub fn of(view: &View, node: &Node) -> Result<Self> {
+        Ok(Self::or_empty(RESOURCES.get(view, &node.id.key())?.map(|row| row.value), node))
     }
-    let phase = match node.phase {
-        NodePhase::Joining => "joining",
-        NodePhase::Ready => "ready",
-        NodePhase::Unhealthy => "unhealthy",
-        NodePhase::Lost => "lost",
-        NodePhase::Draining => "draining",
-        NodePhase::Retired => "retired",
-    };
-    Machine {
-        name: node.name.clone(),
-        tenant: node.tenant.clone(),
-        labels: node.labels.clone(),
-        ready: node.phase == NodePhase::Ready,
-        phase: phase.to_owned(),
-        schedulable: node.schedulable,
-        drivers: node.facts.drivers.clone(),
-        offered: cpumem::offered(&node.facts),
-        used: books.used,
-        port_first: node.facts.port_first,
-        port_last: node.facts.port_last,
-        port_next: books.port_next,
-        ports: books.allocations.values().flat_map(|held| held.ports.values().copied()).collect(),
-        groups,
+
+    /// The same, as part of what the transaction has read.
+    pub fn read(tx: &mut Tx, node: &Node) -> Result<Self> {
+        Ok(Self::or_empty(tx.get(&RESOURCES, &node.id.key())?, node))
     }
-}
 
-/// A demand's resources and strategy, read.
-///
-/// # Errors
-/// `INVALID_INPUT` with every problem.
-pub fn read(demand: &Demand) -> Result<(cpumem::Request, Strategy)> {
-    let mut problems = Problems::default();
-    let request = cpumem::resources(&demand.resources, "/resources", &mut problems);
-    let strategy = Strategy::parse(&demand.strategy).unwrap_or_else(|message| {
-        problems.add("/strategy", message);
-        Strategy::default()
-    });
-    problems.into_result()?;
-    Ok((request, strategy))
-}
+    fn or_empty(stored: Option<Self>, node: &Node) -> Self {
+        let (name, pool) = (node.name.clone(), node.pool.clone());
+        Self { name, pool, ..stored.unwrap_or_default() }
+    }
 
-/// A demand as placement sees it.
-pub fn ask(demand: &Demand, limits: &InstanceResources) -> Ask {
-    Ask {
-        id: demand.id.key(),
-        group: demand.group.clone(),
-        class: Class {
-            tenant: demand.tenant.clone(),
-            labels: demand.labels.clone(),
-            includes: demand.includes.clone(),
-            excludes: demand.excludes.clone(),
-            driver: demand.driver.clone(),
-            // It was checked when the demand was made; a strategy of a later build falls back.
-            strategy: Strategy::parse(&demand.strategy).unwrap_or_default(),
-        },
-        need: Amount {
-            cpu_milli: limits.cpu_request_milli,
-            memory_bytes: limits.memory_request_bytes,
-        },
-        ports: demand.ports.clone(),
+    /// What the node offers of `cpumem` under its pool's policy.
+    pub fn capacity(&self, node: &Node, policy: &Policy) -> (Amount, Topology) {
+        let offered = self.cpumem.offered(&node.facts, policy.memory_percent);
+        let topology = self.cpumem.topology(&node.facts, offered);
+        (offered, Topology { max_shared: policy.max_shared_cores, ..topology })
     }
 }

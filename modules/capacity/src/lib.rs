@@ -1,25 +1,41 @@
-//! The capacity module: tracks the allocations on each node and places pending allocation requests.
+//! The capacity module: pools, the allocations on each node, and the placement of pending allocation requests.
 //!
 //! # Invariants
 //! - `C1` The total in a node's ledger is the sum of its allocations, and each allocation is a
 //!   placed request. The placer never allocates more than the node offered in the view that the
-//!   transaction was checked against.
+//!   transaction was checked against, of any plugin.
 
+mod assignments;
 mod check;
+mod cli;
+mod fit;
 mod ledger;
+mod mirror;
 pub mod moves;
+mod node_methods;
 mod nodes;
 mod placer;
+pub mod plugins;
+pub mod pools;
 mod port;
+mod rebalance;
 mod replace_port;
+mod request;
+mod resize;
+pub mod service;
 #[cfg(test)]
 mod tests;
+mod waits;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures::future::{BoxFuture, ready};
-use palisade_contract::{Context, Finding, Module, Reconciler, Result};
-use palisade_state::{Declared, View, past::Kept};
+use palisade_contract::{
+    Catalog, Context, Finding, Method, Module, Reconciler, Result, Sweep, cli::CliGroup,
+    node::Node, node_spec::NodeSpecPart, ports::Nodes,
+};
+use palisade_scheduler::{placement::rules, resources::Manager};
+use palisade_state::{Declared, SharedStore, Tx, View, past::Kept};
 
 pub use nodes::NodeWatch;
 pub use placer::Placer;
@@ -37,7 +53,33 @@ pub fn allocation_revision(view: &View, id: &palisade_contract::InstanceId) -> O
     Some(record.stamp().modified_rev)
 }
 
-/// The module.
+/// The reconciler that calls resource plugins; its keys are pools.
+pub const PLUGINS_KIND: &str = "capacity.plugins";
+
+/// The reconciler that wakes the placer when a time has come; its keys are pools.
+const TIMER_KIND: &str = "capacity.timer";
+
+/// What the module keeps in memory on one replica.
+struct Engine {
+    store: SharedStore,
+    nodes: Arc<dyn Nodes>,
+    manager: Arc<Manager>,
+    mirror: Mutex<mirror::Mirror>,
+    ledgers: Mutex<plugins::Synced>,
+    subscribers: Mutex<Vec<&'static str>>,
+}
+
+impl Engine {
+    fn of(cx: &Context) -> Result<Arc<Self>> {
+        cx.service()
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The module. It uses the resource plugins of the [`Manager`] that is provided as a service before it starts.
 #[derive(Debug, Default)]
 pub struct CapacityModule;
 
@@ -51,15 +93,62 @@ impl Module for CapacityModule {
     }
 
     fn tables(&self) -> Vec<Declared> {
-        vec![ledger::DEMANDS.declared(), ledger::BOOKS.declared()]
+        let own = [
+            ledger::DEMANDS.declared(),
+            ledger::LEDGERS.declared(),
+            ledger::RESOURCES.declared(),
+            waits::WAITS.declared(),
+            plugins::INSTALLED.declared(),
+        ];
+        own.into_iter().chain(pools::tables()).collect()
     }
 
     fn kept(&self) -> Vec<Kept> {
-        vec![ledger::DEMANDS.kept(), ledger::BOOKS.kept()]
+        use ledger::{DEMANDS, LEDGERS, RESOURCES};
+        vec![
+            DEMANDS.kept(),
+            LEDGERS.kept(),
+            RESOURCES.kept(),
+            waits::WAITS.kept(),
+            pools::POOLS.kept(),
+        ]
+    }
+
+    fn methods(&self) -> Vec<Method> {
+        [pools::methods(), vec![fit::method()], node_methods::all(), rebalance::methods()].concat()
+    }
+
+    fn cli_groups(&self) -> Vec<CliGroup> {
+        cli::groups()
+    }
+
+    fn catalog(&self) -> Catalog {
+        Catalog {
+            actions: vec![
+                "compute:capacity:read",
+                "compute:capacity:write",
+                "compute:pools:read",
+                "compute:pools:write",
+                "compute:reservations:read",
+                "compute:reservations:write",
+                "compute:offers:read",
+                "compute:offers:write",
+            ],
+            resource_types: vec!["pool", "reservation", "offer"],
+        }
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {
-        vec![Arc::new(Placer), Arc::new(NodeWatch)]
+        vec![
+            Arc::new(Placer),
+            Arc::new(NodeWatch),
+            Arc::new(plugins::Caller),
+            Arc::new(placer::Timer),
+        ]
+    }
+
+    fn node_spec(&self, _: &Context, view: &View, node: &Node) -> Result<NodeSpecPart> {
+        Ok(NodeSpecPart { devices: assignments::of(view, node)?, ..NodeSpecPart::default() })
     }
 
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
@@ -67,7 +156,11 @@ impl Module for CapacityModule {
     }
 
     fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
-        check::books(&**cx.ports.nodes.get()?, view)
+        check::findings(&*Engine::of(cx)?, view)
+    }
+
+    fn tenant_deleted(&self, _: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
+        pools::tenant_deleted(tx, tenant)
     }
 }
 
@@ -75,6 +168,17 @@ fn fill(cx: &Context) -> Result<()> {
     if cx.ports.capacity.get().is_ok() {
         return Ok(());
     }
-    let nodes = cx.ports.nodes.get()?.clone();
-    cx.ports.capacity.fill(Arc::new(port::Books::new(nodes)))
+    cx.extensions::<dyn rules::PlacementExtension>(rules::EXTENSION)?;
+    cx.extensions::<dyn pools::PolicyValidator>(pools::POLICY_EXTENSION)?;
+    let engine = Arc::new(Engine {
+        store: cx.store.clone(),
+        nodes: cx.ports.nodes.get()?.clone(),
+        manager: cx.optional_service().unwrap_or_default(),
+        mirror: Mutex::default(),
+        ledgers: Mutex::default(),
+        subscribers: Mutex::default(),
+    });
+    cx.provide(engine.clone())?;
+    cx.provide::<dyn service::Pools>(engine.clone())?;
+    cx.ports.capacity.fill(engine)
 }

@@ -2,16 +2,16 @@
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    ReconcileContext, Reconciler, Result, ShardBy, module::Run, node::NodePhase,
+    Context, ReconcileContext, Reconciler, Result, ShardBy, module::Run, node::NodePhase, node_spec,
 };
-use palisade_state::View;
+use palisade_state::{Tx, View};
 
 use crate::{
-    NODES_KIND, PLACER_KIND,
-    ledger::{BOOKS, DEMANDS, PENDING},
+    Engine, NODES_KIND, PLACER_KIND, PLUGINS_KIND,
+    ledger::{DEMANDS, LEDGERS, Ledger, PENDING, RESOURCES},
 };
 
-/// Wakes the placer when a node changed and somebody waits; closes the books of a node that is gone.
+/// Wakes the placer when a node changed and a request is pending, and deletes the records of a node that is gone.
 #[derive(Debug, Default)]
 pub struct NodeWatch;
 
@@ -25,30 +25,51 @@ impl Reconciler for NodeWatch {
     }
 
     fn keys(&self, view: &View) -> Result<Vec<String>> {
-        Ok(BOOKS.all(view)?.into_iter().map(|(id, _)| id).collect())
+        let keys = view.rows(LEDGERS.name(), &[], None);
+        Ok(keys.map(|(key, _)| String::from_utf8_lossy(key).into_owned()).collect())
+    }
+
+    fn is_settled(&self, cx: &Context, view: &View, key: &str) -> Result<bool> {
+        let mut trial = Tx::new(view.clone());
+        follow(&*Engine::of(cx)?, &mut trial, &key.to_owned())?;
+        Ok(trial.is_empty())
     }
 
     fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
         Box::pin(async move {
-            let nodes = cx.context.ports.nodes.get()?.clone();
-            let id = key.to_owned();
-            cx.finish(|tx| {
-                let view = tx.view().clone();
-                let found = nodes.find(&view, key)?;
-                let Some(node) = found.filter(|node| node.phase != NodePhase::Retired) else {
-                    if tx.get(&BOOKS, &id)?.is_some() {
-                        tx.delete(&BOOKS, &id)?;
-                    }
-                    return Ok(());
-                };
-                // A demand made after this view wakes the placer itself, which sees the node then.
-                if !DEMANDS.by_index(&view, PENDING, &node.pool)?.is_empty() {
-                    tx.enqueue(PLACER_KIND, &node.pool)?;
-                }
-                Ok(())
-            })
-            .await?;
+            let engine = Engine::of(&cx.context)?;
+            cx.finish(|tx| follow(&engine, tx, &key.to_owned())).await?;
             Ok(Run::Done)
         })
     }
+}
+
+fn follow(engine: &Engine, tx: &mut Tx, id: &String) -> Result<()> {
+    let view = tx.view().clone();
+    let resources = RESOURCES.get(&view, id)?.map(|row| row.value);
+    let found = engine.nodes.find(&view, id)?;
+    let Some(node) = found.filter(|node| node.phase != NodePhase::Retired) else {
+        if tx.get(&LEDGERS, id)?.is_some() {
+            tx.delete(&LEDGERS, id)?;
+        }
+        match resources {
+            Some(row) if row.plugins.is_empty() => tx.delete(&RESOURCES, id)?,
+            Some(row) => tx.enqueue(PLUGINS_KIND, &row.pool)?,
+            None => {}
+        }
+        return Ok(());
+    };
+    let is_known = |name| resources.as_ref().is_some_and(|row| row.plugins.contains_key(name));
+    if !engine.manager.plugins().keys().all(is_known) {
+        tx.enqueue(PLUGINS_KIND, &node.pool)?;
+    }
+    // The cores that unpinned instances share depend on the node's capacity.
+    if !Ledger::of(&view, id)?.pinned.is_empty() {
+        node_spec::invalidate(tx, &node.id)?;
+    }
+    // A request that is made after this view wakes the placer itself, which sees the node then.
+    if DEMANDS.by_index_behind(&view, PENDING, &node.pool, "").next().is_some() {
+        tx.enqueue(PLACER_KIND, &node.pool)?;
+    }
+    Ok(())
 }

@@ -1,44 +1,32 @@
-//! What other modules may ask of capacity.
+//! The contract's capacity port.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::BTreeMap;
 
 use palisade_contract::{
     Code, Context, Error, InstanceId, NodeId, Problems, Result,
     node::NodePhase,
-    ports::{Allocation, Capacity, Demand, Misfit, NodeCapacity, Nodes},
+    node_spec,
+    ports::{Allocation, Capacity, Demand, Misfit, NodeCapacity},
 };
-use palisade_scheduler::placement::{cpumem, summarised};
+use palisade_scheduler::placement::{cpumem, rules::Rules, strategy::Strategy, summarised};
 use palisade_state::{Tx, View};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{
-    PLACER_KIND,
-    ledger::{BOOKS, DEMANDS, DemandRow, DemandState, ask, read},
-    placer::Pool,
+    Engine, PLACER_KIND, fit,
+    ledger::{DEMANDS, DemandRow, DemandState, LEDGERS, Ledger, NodeResources},
+    pools, request, waits,
 };
 
-/// The books as other modules see them.
-pub(crate) struct Books {
-    nodes: Arc<dyn Nodes>,
-}
-
-impl Books {
-    pub fn new(nodes: Arc<dyn Nodes>) -> Self {
-        Self { nodes }
-    }
-
-    fn is_gone(&self, view: &View, node: &NodeId) -> Result<bool> {
-        let node = self.nodes.find(view, node.as_str())?;
-        Ok(node.is_none_or(|node| node.phase == NodePhase::Retired))
-    }
-}
-
-impl Capacity for Books {
+impl Capacity for Engine {
     fn demand(&self, tx: &mut Tx, demand: &Demand) -> Result<()> {
-        let (request, _) = read(demand)?;
+        // A plugin that this replica lacks is not an error here: the request waits, and says why.
+        let (request, mut problems) = request::limits(demand);
+        if let Err(message) = Strategy::parse(&demand.strategy) {
+            problems.add("/strategy", message);
+        }
+        problems.into_result()?;
+        Rules::of(demand)?;
         if tx.get(&DEMANDS, &demand.id.key())?.is_some() {
             let detail = format!("{} already has an allocation request", demand.id);
             return Err(Error::new(Code::Conflict, detail));
@@ -47,6 +35,10 @@ impl Capacity for Books {
             demand: demand.clone(),
             limits: request.limits(),
             state: DemandState::Pending { misfits: vec![] },
+            since_ms: Some(tx.view().clock().wall_ms),
+            pin: None,
+            grants: BTreeMap::new(),
+            preempted: false,
         };
         tx.put(&DEMANDS, &demand.id.key(), &row)?;
         Ok(tx.enqueue(PLACER_KIND, &demand.pool)?)
@@ -57,19 +49,25 @@ impl Capacity for Books {
             return Ok(());
         };
         tx.delete(&DEMANDS, &id.key())?;
-        let DemandState::Placed { node, .. } = &row.state else {
-            return Ok(());
-        };
-        if let Some(mut books) = tx.get(&BOOKS, &node.key())? {
-            books.strike(id.as_str());
-            if books.allocations.is_empty() && self.is_gone(tx.view(), node)? {
-                tx.delete(&BOOKS, &node.key())?;
-            } else {
-                tx.put(&BOOKS, &node.key(), &books)?;
-            }
-        }
         // Whether anybody waits is not asked: a demand made meanwhile would not be seen.
-        Ok(tx.enqueue(PLACER_KIND, &row.demand.pool)?)
+        tx.enqueue(PLACER_KIND, &row.demand.pool)?;
+        let Some(node) = row.node() else { return Ok(()) };
+        let mut ledger = Ledger::read(tx, node.as_str())?;
+        if ledger.count() == 0 {
+            return Ok(());
+        }
+        if ledger.assigned.is_some() {
+            node_spec::invalidate(tx, node)?;
+        }
+        ledger.strike(&row);
+        let is_gone = |view: &View| -> Result<bool> {
+            let found = self.nodes.find(view, node.as_str())?;
+            Ok(found.is_none_or(|node| node.phase == NodePhase::Retired))
+        };
+        match ledger.count() == 0 && is_gone(tx.view())? {
+            true => Ok(tx.delete(&LEDGERS, &node.key())?),
+            false => ledger.write(tx, node.as_str()),
+        }
     }
 
     fn replace_port(
@@ -82,62 +80,52 @@ impl Capacity for Books {
     }
 
     fn allocation(&self, view: &View, id: &InstanceId) -> Result<Option<Allocation>> {
-        let row = DEMANDS.get(view, &id.key())?.map(|row| row.value);
-        Ok(row.map(|row| match row.state {
-            DemandState::Pending { misfits } => Allocation::Pending { misfits },
+        let Some(row) = DEMANDS.get(view, &id.key())? else { return Ok(None) };
+        let reasons = if row.value.node().is_none() { waits::reasons(view, &row)? } else { None };
+        Ok(Some(match row.value.state {
+            DemandState::Pending { misfits } => {
+                Allocation::Pending { misfits: reasons.unwrap_or(misfits) }
+            }
             DemandState::Placed { node, ports, fence } => {
-                Allocation::Placed { node, ports, limits: row.limits, fence }
+                Allocation::Placed { node, ports, limits: row.value.limits, fence }
             }
         }))
     }
 
-    fn node(&self, view: &View, node: &NodeId) -> Result<NodeCapacity> {
-        let books = BOOKS.get(view, &node.key())?.map(|row| row.value).unwrap_or_default();
-        let offered = self
-            .nodes
-            .find(view, node.as_str())?
-            .map(|node| cpumem::offered(&node.facts))
-            .unwrap_or_default();
+    fn node(&self, view: &View, id: &NodeId) -> Result<NodeCapacity> {
+        let ledger = Ledger::of(view, id.as_str())?;
+        let (mut resources, mut offered) = Default::default();
+        if let Some(node) = self.nodes.find(view, id.as_str())? {
+            resources = NodeResources::of(view, &node)?;
+            let percent = pools::policy(view, &node.pool)?.memory_percent;
+            offered = resources.cpumem.offered(&node.facts, percent);
+        }
+        let mut used = cpumem::shown(ledger.used);
+        if !ledger.pinned.is_empty() {
+            used["pinned"] = json!(ledger.pinned);
+        }
         let by_plugin = |value| BTreeMap::from([(cpumem::NAME.to_owned(), value)]);
-        Ok(NodeCapacity {
-            capacity: by_plugin(cpumem::shown(offered)),
-            used: by_plugin(cpumem::shown(books.used)),
-            allocations: u64::try_from(books.allocations.len()).unwrap_or(u64::MAX),
-        })
+        let (mut capacity, mut used) = (by_plugin(cpumem::shown(offered)), by_plugin(used));
+        for (name, state) in resources.plugins.into_iter().filter(|one| one.1.capacity.is_object())
+        {
+            capacity.insert(name.clone(), state.capacity);
+            used.insert(name, state.usage);
+        }
+        Ok(NodeCapacity { capacity, used, allocations: ledger.count() })
     }
 
     fn check(&self, resources: &BTreeMap<String, Value>, at: &str, problems: &mut Problems) {
-        cpumem::resources(resources, at, problems);
+        request::check(&self.manager, resources, at, problems);
     }
 
     fn dry_run(
         &self,
-        _cx: &Context,
+        cx: &Context,
         view: &View,
         demand: &Demand,
         count: u32,
     ) -> Result<(Vec<String>, Vec<Misfit>)> {
-        let (request, _) = read(demand)?;
-        let ask = ask(demand, &request.limits());
-        let mut planner = Pool::read(&*self.nodes, view, &demand.pool)?.planner;
-        let mut chosen = Vec::new();
-        for _ in 0..count {
-            match planner.place(&ask) {
-                Ok(placement) => chosen.push(placement.node),
-                Err(misfits) => return Ok((chosen, misfits)),
-            }
-        }
-        let mut misfits = planner.misfits(&ask);
-        let told: BTreeSet<String> =
-            misfits.iter().map(|m| m.node.clone()).chain(chosen.iter().cloned()).collect();
-        let spare = planner.seen(&ask.class).filter(|machine| !told.contains(&machine.name));
-        misfits.extend(spare.map(|machine| {
-            Misfit {
-                node: machine.name.clone(),
-                reason: "fits, but another node has fewer instances of this workload or less load"
-                    .to_owned(),
-            }
-        }));
-        Ok((chosen, summarised(misfits)))
+        let (nodes, misfits) = fit::dry_run(self, cx, view, demand, count)?;
+        Ok((nodes, summarised(misfits)))
     }
 }

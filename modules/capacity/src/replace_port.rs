@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_contract::{InstanceId, Result, ports::Nodes};
 use palisade_state::Tx;
 
-use crate::ledger::{BOOKS, DEMANDS, DemandState};
+use crate::ledger::{DEMANDS, DemandState, Ledger, on_node};
 
 /// See [`palisade_contract::ports::Capacity::replace_port`].
 pub(crate) fn replace(
@@ -18,13 +18,17 @@ pub(crate) fn replace(
     let DemandState::Placed { node, ports, .. } = &mut row.state else { return Ok(None) };
     let mut automatic = row.demand.ports.iter().filter(|request| request.fixed.is_none());
     let request = automatic.find(|request| ports.get(&request.name) == Some(&taken));
-    let (Some(request), Some(mut ledger), Some(found)) =
-        (request, tx.get(&BOOKS, &node.key())?, nodes.find(tx.view(), node.as_str())?)
-    else {
+    let (Some(request), Some(found)) = (request, nodes.find(tx.view(), node.as_str())?) else {
         return Ok(None);
     };
-    let given: BTreeSet<u16> =
-        ledger.allocations.values().flat_map(|held| held.ports.values().copied()).collect();
+    let mut ledger = Ledger::read(tx, node.as_str())?;
+    // Those of this transaction's own earlier calls are behind `port_next`.
+    let mut given = BTreeSet::new();
+    for other in on_node(tx.view(), node.as_str())? {
+        if let DemandState::Placed { ports, .. } = other.state {
+            given.extend(ports.into_values());
+        }
+    }
     let (first, last) = (found.facts.port_first, found.facts.port_last);
     let from = if (first..=last).contains(&ledger.port_next) { ledger.port_next } else { first };
     let Some(free) =
@@ -35,10 +39,7 @@ pub(crate) fn replace(
     ports.insert(request.name.clone(), free);
     let ports = ports.clone();
     ledger.port_next = free.checked_add(1).unwrap_or(0);
-    if let Some(held) = ledger.allocations.get_mut(id.as_str()) {
-        held.ports.clone_from(&ports);
-    }
-    tx.put(&BOOKS, &node.key(), &ledger)?;
+    ledger.write(tx, node.as_str())?;
     tx.put(&DEMANDS, &id.key(), &row)?;
     Ok(Some(ports))
 }

@@ -12,6 +12,7 @@ mod cordon;
 mod identity;
 mod join;
 mod join_token_methods;
+mod labels;
 mod lifecycle;
 mod node_methods;
 mod problems;

@@ -52,7 +52,7 @@ pub(crate) fn wake_capacity(tx: &mut Tx, node: &Node) -> Result<()> {
     Ok(tx.enqueue(CAPACITY_KIND, node.id.as_str())?)
 }
 
-fn wake_workloads(tx: &mut Tx, node: &Node) -> Result<()> {
+pub(crate) fn wake_workloads(tx: &mut Tx, node: &Node) -> Result<()> {
     Ok(tx.enqueue(WORKLOADS_KIND, node.id.as_str())?)
 }
 
@@ -84,7 +84,7 @@ pub(crate) fn session_opened(
         if after.problem.is_some() { NodePhase::Unhealthy } else { NodePhase::Ready };
     agent_version.clone_into(&mut after.node.agent_version);
     facts.clone_into(&mut after.node.facts);
-    facts.labels.clone_into(&mut after.node.labels);
+    after.relabel();
     store(tx, &before, &after)?;
     wake_for_facts(tx, &before.node, &after.node)?;
     if before.node.phase != after.node.phase || after.problem.is_some() {
@@ -174,7 +174,7 @@ pub(crate) fn facts_changed(tx: &mut Tx, id: &NodeId, facts: &HostFacts) -> Resu
     let Some(before) = live_node(tx, id)? else { return Ok(()) };
     let mut after = before.clone();
     facts.clone_into(&mut after.node.facts);
-    facts.labels.clone_into(&mut after.node.labels);
+    after.relabel();
     store(tx, &before, &after)?;
     wake_for_facts(tx, &before.node, &after.node)
 }

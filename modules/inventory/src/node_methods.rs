@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
-    clones, lifecycle, problems,
+    clones, labels, lifecycle, problems,
     records::{self, NODES, NodeRow, rfc3339},
     restored,
 };
@@ -152,6 +152,10 @@ pub(crate) fn methods() -> Vec<Method> {
         .summary("Uncordon a node, so that it can get new instances again.")
         .rest(Verb::Post, "/nodes/{node}/uncordon")
         .on(one),
+        Method::mutation("nodes", "setLabels", "compute:nodes:write", set_labels)
+            .summary("Set or remove labels of a node. They outlast restarts of its agent.")
+            .rest(Verb::Post, "/nodes/{node}/labels")
+            .on(one),
         Method::mutation("nodes", "remove", "compute:nodes:remove", remove)
             .summary(
                 "Permanently remove a node and reject its certificates. A connected node that has \
@@ -209,6 +213,14 @@ fn set_schedulable(
 ) -> Result<NodeRecord> {
     let found = changeable(cx, tx, input)?;
     let after = lifecycle::set_schedulable(tx, &found.value, schedulable)?;
+    let revision = if after == found.value { found.stamp.modified_rev } else { 0 };
+    record(cx, tx.view(), &after, revision)
+}
+
+fn set_labels(cx: &MethodContext, tx: &mut Tx, input: labels::SetLabels) -> Result<NodeRecord> {
+    let found =
+        changeable(cx, tx, &OneNode { node: input.node.clone(), tenant: input.tenant.clone() })?;
+    let after = labels::set(tx, &found.value, input)?;
     let revision = if after == found.value { found.stamp.modified_rev } else { 0 };
     record(cx, tx.view(), &after, revision)
 }

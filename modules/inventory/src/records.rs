@@ -1,5 +1,7 @@
 //! What is stored of nodes and join tokens, and by what it is found.
 
+use std::collections::BTreeMap;
+
 use palisade_contract::{
     NodeId, Result,
     id::is_name,
@@ -41,6 +43,9 @@ pub(crate) struct NodeRow {
     /// Logical milliseconds before which it takes no new instances, because it was lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub returning_until_ms: Option<u64>,
+    /// Labels that an operator has set, or removed (`None`).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub label_overrides: BTreeMap<String, Option<String>>,
 }
 
 impl NodeRow {
@@ -56,6 +61,7 @@ impl NodeRow {
             agents: vec![],
             agent_left: false,
             returning_until_ms: None,
+            label_overrides: BTreeMap::new(),
         }
     }
 }

@@ -6,10 +6,12 @@ use palisade_contract::{
     Context, InstanceId, Result,
     node::{InstancePhase, Node},
 };
+use palisade_scheduler::placement::rules::{Affinity, Candidate, Constraint};
 use palisade_state::View;
 
 use crate::{
-    records::{InstanceRow, WorkloadRow},
+    hold,
+    records::{InstanceRow, RolloutRow, WorkloadRow},
     spec::Spec,
     versions,
 };
@@ -19,19 +21,30 @@ use crate::{
 struct Difference {
     placement: bool,
     restart_mode: bool,
+    size: bool,
 }
 
-/// The live instances of older versions whose processes would see no difference in the newest version.
+/// An instance that can move to the newest version.
+pub struct Adoptable {
+    pub id: InstanceId,
+    /// Only if its allocation can be resized where it is.
+    pub resizes: bool,
+}
+
+/// The live instances of older versions whose processes would see no difference in the newest version, or only
+/// other CPU and memory.
 ///
 /// # Errors
 /// A record cannot be read.
 pub fn adoptable<'a>(
     cx: &Context,
     view: &View,
-    workload: &WorkloadRow,
+    (workload, rollout): (&WorkloadRow, Option<&RolloutRow>),
     rows: impl IntoIterator<Item = &'a InstanceRow>,
-) -> Result<Vec<InstanceId>> {
+) -> Result<Vec<Adoptable>> {
     let spec = &workload.spec;
+    let is_held =
+        rollout.is_some_and(|rollout| hold::is_held(workload, rollout) || rollout.deploy.is_some());
     let mut by_version: BTreeMap<u64, Option<Difference>> = BTreeMap::new();
     let mut found = Vec::new();
     for row in rows {
@@ -47,7 +60,10 @@ pub fn adoptable<'a>(
             Entry::Occupied(known) => *known.get(),
             Entry::Vacant(unknown) => {
                 let old = versions::get(view, &workload.id, row.version)?.map(|old| old.spec);
-                *unknown.insert(old.filter(|old| old.same_process(spec)).map(|old| Difference {
+                let is_alike =
+                    |old: &Spec| old.same_but_for_size(spec) && demands(old) == demands(spec);
+                *unknown.insert(old.filter(is_alike).map(|old| Difference {
+                    size: !old.same_process(spec),
                     placement: !old.same_placement(spec),
                     restart_mode: old.restart.mode != spec.restart.mode,
                 }))
@@ -58,6 +74,9 @@ pub fn adoptable<'a>(
         if row.finished && difference.restart_mode {
             continue;
         }
+        if difference.size && (is_held || row.finished || row.place.is_none()) {
+            continue;
+        }
         if difference.placement && !row.finished {
             let Some(node) = row.node() else { continue };
             let node = cx.ports.nodes.get()?.find(view, node.as_str())?;
@@ -65,9 +84,16 @@ pub fn adoptable<'a>(
                 continue;
             }
         }
-        found.push(row.id.clone());
+        found.push(Adoptable { id: row.id.clone(), resizes: difference.size });
     }
     Ok(found)
+}
+
+/// The rules that depend on other instances. Only placing an instance anew shows whether they hold.
+fn demands(spec: &Spec) -> (u32, Vec<&Affinity>) {
+    let rules = spec.placement.affinity.iter();
+    let required = rules.filter(|rule| rule.workload().is_some() && !rule.preferred);
+    (spec.placement.limit.unwrap_or(0), required.collect())
 }
 
 /// An instance that did not get through an earlier rollout is replaced, so that its failures do not halt the next one.
@@ -78,8 +104,12 @@ fn needs_another_try(row: &InstanceRow) -> bool {
 
 pub(crate) fn allows(spec: &Spec, node: &Node) -> bool {
     let rules = &spec.placement;
+    let candidate = Candidate::new(&node.name, &node.labels, &node.facts);
+    let holds = |text: &String| Constraint::parse(text).is_ok_and(|rule| rule.matches(candidate));
     node.pool == spec.pool
         && (rules.includes.is_empty() || rules.includes.contains(&node.name))
         && !rules.excludes.contains(&node.name)
         && rules.labels.iter().all(|(key, value)| node.labels.get(key) == Some(value))
+        && rules.spread.iter().all(|key| node.labels.contains_key(key))
+        && rules.constraints.iter().all(holds)
 }

@@ -38,7 +38,7 @@ pub(crate) fn inherited(
         return Ok(String::new());
     }
     let source = match cause {
-        _ if before.spec.same_process(spec) => before.version,
+        _ if before.spec.same_but_for_size(spec) => before.version,
         Cause::Rollback(version) => *version,
         Cause::Revert(revert) => revert.to,
         Cause::Edit(_) | Cause::Retry => return Ok(String::new()),
@@ -93,7 +93,7 @@ impl Pins {
         }
         // The neighbouring versions that run the same process share instances with this one.
         let all = versions::all(tx.view(), &row.workload)?;
-        let mut groups = all.chunk_by(|a, b| a.1.spec.same_process(&b.1.spec));
+        let mut groups = all.chunk_by(|a, b| a.1.spec.same_but_for_size(&b.1.spec));
         let group = groups.find(|group| group.iter().any(|(number, _)| *number == row.version));
         for (number, _) in group.unwrap_or_default() {
             let key = version_key(&row.workload, *number);

@@ -23,6 +23,7 @@ mod ops;
 mod outage;
 mod per_node;
 pub mod placed;
+mod placement;
 mod port_conflict;
 mod progress;
 mod reconcile;
@@ -194,6 +195,7 @@ fn provide(cx: &Context) -> Result<()> {
     cx.provide::<dyn directory::Directory>(Arc::new(directory::Tables(cache.clone())))?;
     cx.provide::<dyn Mover>(Arc::new(moves::Service(cache.clone())))?;
     cx.optional_service().inspect(|jobs| ops::register(jobs));
+    cx.provide::<dyn palisade_capacity::service::Groups>(Arc::new(placement::Named))?;
     cx.provide(cache)
 }
 

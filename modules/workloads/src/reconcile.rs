@@ -161,8 +161,13 @@ pub(crate) fn copies<'a>(
 
 /// What an instance of a workload's newest spec asks for.
 pub(crate) fn demand(workload: &WorkloadRow, id: InstanceId) -> Demand {
+    demand_for(workload, id, false)
+}
+
+/// As [`demand`]. If it `replaces` older instances, those do not count for balance.
+pub(crate) fn demand_for(workload: &WorkloadRow, id: InstanceId, replaces: bool) -> Demand {
     let spec = &workload.spec;
-    Demand {
+    let mut demand = Demand {
         id,
         group: workload.id.key(),
         tenant: spec.tenant.clone(),
@@ -178,7 +183,11 @@ pub(crate) fn demand(workload: &WorkloadRow, id: InstanceId) -> Demand {
         },
         strategy: spec.placement.strategy.clone(),
         wake: (RECONCILE_KIND.to_owned(), workload.id.key()),
-    }
+    };
+    let mut rules = crate::placement::rules(workload);
+    rules.replaces = replaces;
+    rules.attach(&mut demand);
+    demand
 }
 
 /// The smallest numbers that are free.
@@ -450,7 +459,8 @@ impl<'a> Converge<'a> {
             }
             let id = InstanceId::mint(&*self.cx.rt);
             let name = &self.workload.spec.name;
-            let (instance, mut demand) = (format!("{name}-{number}"), demand(source, id.clone()));
+            let instance = format!("{name}-{number}");
+            let mut demand = demand_for(source, id.clone(), trial.is_some());
             let volumes = self.attach_volumes(tx, &source.spec, &instance, &mut demand)?;
             let old = spot.replaces.as_ref().and_then(|id| self.rows.get(id)?.place.as_ref());
             demand.excludes.extend(old.map(|place| place.node_name.clone()));
@@ -488,6 +498,7 @@ impl<'a> Converge<'a> {
                 stops_within_ms: source.spec.stops_within_ms(),
                 cut_off_at_ms: None,
                 fenced: false,
+                priority: source.spec.priority,
                 created_at_ms: self.view.clock().wall_ms,
             };
             self.rows.insert(id.clone(), row);

@@ -314,6 +314,9 @@ pub struct InstanceRow {
     /// It is exclusive, out of its node's spec, and has stopped by its node's own clock.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fenced: bool,
+    /// The priority that its allocation has.
+    #[serde(default, skip_serializing_if = "crate::spec::is_zero")]
+    pub priority: i64,
     /// Wall-clock milliseconds.
     pub created_at_ms: u64,
 }

@@ -55,6 +55,9 @@ pub struct WorkloadStatus {
     pub message: String,
     /// Why nodes cannot take the pending instances.
     pub misfits: Vec<Misfit>,
+    /// Since when the oldest of them has been pending, in RFC 3339. Absent if none is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pending_since: Option<String>,
     /// The latest rollout. Absent if the current instances came from none, as after the first deployment.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutStatus>,
@@ -146,7 +149,10 @@ pub fn of<'a>(
         .and_then(|rollout| rolling(workload, rollout, &live))
         .unwrap_or_else(|| judge(workload, rows, &live, &waiting, now_ms));
     let up_to_date = live.iter().filter(|row| row.version >= workload.template_version).count();
+    let unplaced = live.iter().filter(|row| row.place.is_none() && !waiting.is_empty());
+    let since_ms = unplaced.map(|row| row.created_at_ms).min();
     Ok(WorkloadStatus {
+        pending_since: since_ms.map(palisade_contract::time::rfc3339),
         phase,
         desired: workload.count(),
         instances: count(rows.len()),

@@ -23,7 +23,7 @@ pub fn check(spec: &Spec, at: &str, problems: &mut Problems) {
     }
 }
 
-/// Checks what depends on the cluster: resources, secrets and the tenant's isolation.
+/// Checks what depends on the cluster: resources, secrets, the tenant's isolation and the pool's policy.
 ///
 /// # Errors
 /// `INVALID_INPUT` with the problems.
@@ -33,7 +33,8 @@ pub fn admit(cx: &Context, tx: &mut Tx, spec: &Spec) -> Result<()> {
     secrets::require(cx, tx, spec, &mut problems)?;
     tenancy::check_user(cx, tx.view(), spec, &mut problems)?;
     tenancy::check_container(cx, tx.view(), spec, &mut problems)?;
-    problems.into_result()
+    problems.into_result()?;
+    crate::placement::check_policy(cx, tx.view(), spec)
 }
 
 /// A new instance of a spec, without ports, volumes or limits. `digest` pins its image, unless it is empty.

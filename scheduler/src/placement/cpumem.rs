@@ -20,8 +20,8 @@ use super::{
 /// The name of the plugin.
 pub const NAME: &str = "cpumem";
 
-const FIELDS: [&str; 4] = ["cpu-request", "cpu-limit", "memory-request", "memory-limit"];
-const LATER: [&str; 2] = ["cpu-bind", "keep-cpu-bind"];
+const FIELDS: [&str; 5] = ["cpu-request", "cpu-limit", "memory-request", "memory-limit", BIND];
+const BIND: &str = "cpu-bind";
 
 /// A normalised request; 0: none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,8 +97,8 @@ pub fn parse(value: &Value, at: &str, problems: &mut Problems) -> Request {
     };
     for name in fields.keys().filter(|name| !FIELDS.contains(&name.as_str())) {
         let here = format!("{at}/{}", pointer_segment(name));
-        if LATER.contains(&name.as_str()) {
-            problems.add(here, format!("{name} is not supported yet"));
+        if name == "keep-cpu-bind" {
+            problems.add(here, "set cpu-bind instead: a resized instance keeps its cores");
         } else {
             let hint = nearest(name, FIELDS.into_iter()).map_or_else(
                 || format!("; known fields: {}", FIELDS.join(", ")),
@@ -113,13 +113,30 @@ pub fn parse(value: &Value, at: &str, problems: &mut Problems) -> Request {
             0
         })
     };
-    Request {
+    let mut request = Request {
         cpu_request_milli: amount("cpu-request", parse_cpus),
         cpu_limit_milli: amount("cpu-limit", parse_cpus),
         memory_request_bytes: amount("memory-request", parse_bytes),
         memory_limit_bytes: amount("memory-limit", parse_bytes),
     }
-    .normalised()
+    .normalised();
+    match fields.get(BIND) {
+        None | Some(Value::Bool(false)) => {}
+        Some(Value::Bool(true)) => {
+            request.cpu_request_milli = request.cpu_request_milli.max(request.cpu_limit_milli);
+            if super::cores::pieces(request.cpu_request_milli) == 0 {
+                problems.add(format!("{at}/{BIND}"), "needs a cpu-request of at least 0.01");
+            }
+        }
+        Some(_) => problems.add(format!("{at}/{BIND}"), "must be true or false"),
+    }
+    request
+}
+
+/// Whether a map of resources asks for cores of its own.
+#[must_use]
+pub fn is_pinned(map: &BTreeMap<String, Value>) -> bool {
+    map.get(NAME).is_some_and(|request| request[BIND] == true)
 }
 
 fn read_field(

@@ -35,6 +35,7 @@ pub fn summarised(mut misfits: Vec<Misfit>) -> Vec<Misfit> {
 /// A reason without its numbers, so that equal ones can be counted.
 fn kind(reason: &str) -> &str {
     match reason {
+        r if r.starts_with("does not match") || r.starts_with("plugin ") => r,
         r if r.contains("of memory") => "too little memory",
         r if r.contains("CPU") => "too little CPU",
         r if r.contains("port") => "no port",

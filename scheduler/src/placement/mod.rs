@@ -1,8 +1,10 @@
 //! Placement: which node each demand gets, as a pure function of what is known.
 //!
-//! The pipeline has named stages, each in its own file: [`candidates`] (may the node take it at
-//! all), [`capacity`] (has it room and ports), [`strategy`] (which of those that fit), [`check`]
-//! (did the plan keep its promises). Committing is the caller's.
+//! The stages are [`candidates`] and [`rules`] (may the node take it at all), [`capacity`] and [`cores`] (has it room),
+//! [`strategy`] and [`divide`] (which of those that fit). Committing is the caller's.
+//!
+//! [`index::Index`] makes the decisions of a cluster. [`Planner`] scans all nodes for each decision, and knows neither
+//! rules nor pinning: it is the reference that the index is tested against.
 //!
 //! # Invariants
 //! - `C1` No plan gives a node more than it offers, nor one port twice.
@@ -11,11 +13,16 @@
 pub mod candidates;
 pub mod capacity;
 pub mod check;
+pub mod cores;
 pub mod cpumem;
+pub mod divide;
 mod failures;
+pub mod index;
 mod planner;
+pub mod rules;
 pub mod size;
 pub mod strategy;
+pub mod topology;
 mod types;
 
 pub use failures::{MISFITS_MAX, summarised};
@@ -24,3 +31,5 @@ pub use types::{ALLOCATIONS_MAX, Amount, Ask, Class, Machine, Placement};
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod vectors;

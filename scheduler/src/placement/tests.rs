@@ -252,13 +252,13 @@ fn requests_are_normalised() {
 
 #[test]
 fn junk_in_a_request_is_refused_with_its_pointer() {
-    let problems = read(json!({"cpu_request": 1, "memory-limit": "lots", "cpu-bind": true}));
+    let problems = read(json!({"cpu_request": 1, "memory-limit": "lots", "cpu-bind": 1}));
     assert_eq!(
         problems.unwrap_err(),
         [
-            "/resources/cpumem/cpu-bind: cpu-bind is not supported yet",
             "/resources/cpumem/cpu_request: unknown field; did you mean \"cpu-request\"?",
             "/resources/cpumem/memory-limit: \"lots\" is not a size; use a number of bytes or a value such as \"512MB\"",
+            "/resources/cpumem/cpu-bind: must be true or false",
         ]
     );
 }
@@ -290,9 +290,9 @@ fn amounts_in_records_are_cpus_and_bytes() {
 }
 
 #[test]
-fn strategies_of_later_are_told_from_nonsense() {
+fn an_unknown_strategy_is_refused_with_the_nearest() {
     assert_eq!(Strategy::parse("auto"), Ok(Strategy::Auto));
-    assert!(Strategy::parse("binpack").unwrap_err().contains("not supported yet"));
+    assert_eq!(Strategy::parse("binpack"), Ok(Strategy::Binpack));
     assert!(Strategy::parse("atuo").unwrap_err().contains("did you mean \"auto\"?"));
 }
 
@@ -342,6 +342,30 @@ fn asks_of() -> impl Strategy2<Value = Vec<Ask>> {
 use proptest::strategy::Strategy as Strategy2;
 
 proptest! {
+    #[test]
+    fn the_index_decides_as_the_reference_does(
+        machines in machines_of(),
+        mut asks in asks_of(),
+        packs in any::<bool>(),
+        copies in 1_usize..4,
+    ) {
+        let mut index = index::Index::new("default");
+        for machine in &machines {
+            index.set_host(&machine.name, machine.clone(), Default::default(), Default::default());
+            index.assume_used(&machine.name, machine.used, machine.ports.clone());
+        }
+        let mut planner = Planner::new("default", machines);
+        for ask in &mut asks {
+            ask.class.strategy = if packs { Strategy::Binpack } else { Strategy::Auto };
+            let ids: Vec<_> = (0..copies).map(|n| format!("{}-{n}", ask.id).into()).collect();
+            let placed = index.place(&index::Request::new(ask.clone()), &Default::default(), &ids);
+            let found = placed.into_iter().map(|one| (index.host(one.slot).machine.name.clone(), one.ports));
+            let expected = (0..copies).map_while(|_| planner.place(ask).ok());
+            let expected = expected.map(|one| (one.node, one.ports));
+            prop_assert_eq!(found.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
+        }
+    }
+
     #[test]
     fn no_plan_gives_more_than_there_is(machines in machines_of(), asks in asks_of()) {
         let made = plan("default", &machines, &asks);

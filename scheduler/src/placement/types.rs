@@ -72,8 +72,8 @@ pub struct Machine {
     pub groups: BTreeMap<String, u64>,
 }
 
-/// Allocations that one node takes; its spec, which holds them all, is one record.
-pub const ALLOCATIONS_MAX: u64 = 400;
+/// Allocations that one node takes.
+pub const ALLOCATIONS_MAX: u64 = 2_000;
 
 impl Machine {
     /// How many copies of a group it has.

@@ -2,4 +2,5 @@
 
 pub mod consensus;
 pub mod limits;
+pub mod plugins;
 pub mod webhooks;

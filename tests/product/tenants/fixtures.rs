@@ -135,9 +135,35 @@ fn services(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     }
 }
 
+fn pools(all: &mut BTreeMap<&'static str, Vec<Case>>) {
+    for name in ["pools.list", "pools.usage", "reservations.list", "offers.list"] {
+        all.insert(name, list(Expect::Own, []));
+    }
+    all.insert("pools.get", of("name", &["default"], &json!({})));
+    let mut pending = refused([json!({"name": "default", "tenant": VICTIM})]);
+    pending.extend(one(Expect::Own, json!({"name": "default"})));
+    all.insert("pools.pending", pending);
+    for name in ["pools.apply", "pools.remove", "pools.fit"] {
+        all.insert(name, refused([json!({"name": "default"})]));
+    }
+    for name in ["rebalance.plan", "rebalance.run"] {
+        all.insert(name, refused([json!({})]));
+    }
+    let amount = |to: &str| json!({to: INTRUDER, "cpu": "1", "memory": "1G", "ttlSeconds": 60, "pool": "default"});
+    all.insert("reservations.create", refused([amount("holder")]));
+    all.insert("reservations.remove", of("reservation", &["rsv_1"], &json!({})));
+    all.insert("offers.create", of("pool", &["default"], &amount("to")));
+    for name in ["offers.accept", "offers.withdraw"] {
+        all.insert(name, of("offer", &["ofr_1"], &json!({})));
+    }
+}
+
 fn nodes(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
     let names = ["vault-1", victim.node.as_str(), "shared-1"];
     for name in ["nodes.get", "nodes.history", "nodes.cordon", "nodes.uncordon"] {
+        all.insert(name, of("node", &names, &json!({})));
+    }
+    for name in ["nodes.resources", "nodes.fix", "nodes.setCapacity", "nodes.setLabels"] {
         all.insert(name, of("node", &names, &json!({})));
     }
     all.insert("nodes.ping", of("node", &names, &json!({})));
@@ -363,6 +389,7 @@ pub fn fixtures(victim: &Things) -> BTreeMap<&'static str, Vec<Case>> {
     workloads(victim, &mut all);
     nodes(victim, &mut all);
     services(&mut all);
+    pools(&mut all);
     commands(victim, &mut all);
     jobs(victim, &mut all);
     cluster(&mut all);

@@ -231,7 +231,7 @@ fn after_a_teardown_nothing_names_the_tenant_but_its_tombstone() {
     world.settle();
     let shown = world.done(&admin(), "tenants.get", &json!({"tenant": VICTIM}));
     assert_eq!(shown["state"], "deleting", "agents still have its instances");
-    assert_eq!(shown["deleted"]["waiting"], json!(["inventory", "workloads"]));
+    assert_eq!(shown["deleted"]["waiting"], json!(["inventory", "capacity", "workloads"]));
     let nodes = world.done(&admin(), "nodes.list", &json!({"tenant": VICTIM}));
     assert_eq!(
         nodes["items"].as_array().unwrap().len(),

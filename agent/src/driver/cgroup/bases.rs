@@ -52,7 +52,7 @@ impl Bases {
         let mut bases = Self { has_swap, ..Self::default() };
         let tables = read("self/cgroup").and_then(|own| Ok((own, read("self/mountinfo")?)));
         let mut unified = None;
-        for controller in ["cpu", "cpuacct", "memory", "pids"] {
+        for controller in ["cpu", "cpuacct", "memory", "pids", "cpuset"] {
             let tables = tables.as_ref().map_err(ToString::to_string);
             let base = tables.and_then(|(own, mounts)| {
                 if let Some(place) = locate(own, mounts, controller) {

@@ -55,11 +55,18 @@ impl Cgroup {
             ("cpuacct", false),
             ("memory", limits.memory_bytes > 0),
             ("pids", limits.pids_max > 0),
-        ] {
+        ]
+        .into_iter()
+        .chain((!limits.cpus.is_empty()).then_some(("cpuset", true)))
+        {
             let result = bases.of(controller).and_then(|base| {
                 let dir = make(base, name)?;
                 if !group.dirs.contains(&dir) {
                     group.dirs.push(dir.clone());
+                }
+                if controller == "cpuset" {
+                    // In version 1, nothing can enter a group that has no CPUs.
+                    set_cores(base, &dir, limits)?;
                 }
                 let inside = entered.entry(dir.clone()).or_insert_with(|| enter(&dir));
                 inside.as_ref().map_err(|error| io::Error::other(error.to_string()))?;
@@ -78,6 +85,47 @@ impl Cgroup {
             }
         }
         group
+    }
+
+    /// Gives the groups of a running instance other limits. Its `members` enter the groups that are new.
+    pub(crate) fn change(
+        bases: &Bases,
+        name: &str,
+        (old, new): (&Limits, &Limits),
+        members: impl Fn() -> Vec<u32>,
+    ) -> Self {
+        let mut new = new.clone();
+        if let Ok(base) = bases.of("cpuset")
+            && new.cpus.is_empty()
+            && !old.cpus.is_empty()
+        {
+            new.cpus = effective(base, "cpus").unwrap_or_default();
+        }
+        if let Ok(base) = bases.of("memory")
+            && new.memory_bytes > old.memory_bytes
+        {
+            // In version 1 the limit on memory and swap has to grow first. `create` reports a failure.
+            let _ = limit_swap(base, &base.dir.join(PARENT).join(name), new.memory_bytes);
+        }
+        Self::create(bases, name, &new, |dir| {
+            // A process may fork before it is moved.
+            for _ in 0..10 {
+                let inside = self::members(&[dir.to_owned()]);
+                let outside: Vec<u32> =
+                    members().into_iter().filter(|pid| !inside.contains(pid)).collect();
+                if outside.is_empty() {
+                    break;
+                }
+                for pid in outside {
+                    if let Err(error) = put(dir, "cgroup.procs", pid)
+                        && members().contains(&pid)
+                    {
+                        return Err(error);
+                    }
+                }
+            }
+            Ok(())
+        })
     }
 
     /// Why a resource is not limited.
@@ -214,13 +262,42 @@ fn set(base: &Base, dir: &Path, controller: &str, limits: &Limits) -> io::Result
     }
 }
 
+/// The `cpus` or `mems` that the base may use.
+fn effective(base: &Base, what: &str) -> io::Result<String> {
+    let path = base.dir.join(match base.unified {
+        true => format!("cpuset.{what}.effective"),
+        false => format!("cpuset.effective_{what}"),
+    });
+    let text = fs::read_to_string(&path).map_err(|error| failed("read", &path, &error))?;
+    Ok(text.trim().to_owned())
+}
+
+fn set_cores(base: &Base, dir: &Path, limits: &Limits) -> io::Result<()> {
+    let parent = base.dir.join(PARENT);
+    let mut memory_nodes = limits.memory_nodes.clone();
+    if base.unified {
+        enable(&base.dir, "cpuset")?;
+        enable(&parent, "cpuset")?;
+    } else {
+        // Version 1 inherits nothing.
+        let all = effective(base, "mems")?;
+        put(&parent, "cpuset.cpus", effective(base, "cpus")?)?;
+        put(&parent, "cpuset.mems", &all)?;
+        if memory_nodes.is_empty() {
+            memory_nodes = all;
+        }
+    }
+    put(dir, "cpuset.cpus", &limits.cpus)?;
+    put(dir, "cpuset.mems", memory_nodes)
+}
+
 /// A request of one CPU is the kernel's default weight.
 fn set_cpu(base: &Base, dir: &Path, limits: &Limits) -> io::Result<()> {
     let request = limits.cpu_request_milli.max(REQUEST_MILLI_MIN);
     let quota_us = (limits.cpu_milli.saturating_mul(PERIOD_US) / 1000).max(1000);
     match base.unified {
         true => put(dir, "cpu.weight", (request / 10).min(10_000))?,
-        false => put(dir, "cpu.shares", (request.saturating_mul(1024) / 1000).min(262_144))?,
+        false => put(dir, "cpu.shares", super::size::shares(request))?,
     }
     match base.unified {
         _ if limits.cpu_milli == 0 => Ok(()),

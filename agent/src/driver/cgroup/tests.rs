@@ -73,7 +73,23 @@ fn limits() -> Limits {
         memory_bytes: 1 << 20,
         pids_max: 0,
         pids_default: 4915,
+        ..Limits::default()
     }
+}
+
+#[test]
+fn on_v2_cores_are_set_and_given_back() {
+    let machine = Machine::v2(&format!("{UNIT}/palisade-agent"));
+    let (base, group) = (format!("cg/{UNIT}"), format!("cg/{UNIT}/palisade/x"));
+    machine.v2_group(&base);
+    machine.files(&group, &["cpuset.cpus", "cpuset.mems"]);
+    machine.write(&format!("{base}/cpuset.cpus.effective"), "0-7\n");
+    let pinned = Limits { cpus: "2,3".into(), memory_nodes: "1".into(), ..limits() };
+    assert_eq!(machine.create(&pinned).not_enforced, [""; 0]);
+    assert_eq!(machine.read(&format!("{group}/cpuset.mems")), "1");
+    let changed = Cgroup::change(&machine.bases(), "x", (&pinned, &limits()), Vec::new);
+    assert_eq!(changed.not_enforced, [""; 0]);
+    assert_eq!(machine.read(&format!("{group}/cpuset.cpus")), "2,3,0-7");
 }
 
 #[test]

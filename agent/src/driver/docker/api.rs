@@ -19,7 +19,7 @@ use serde_json::Value;
 use tokio::{net::UnixStream, time::timeout};
 
 use super::{ENGINE_UNAVAILABLE, connection::Connection};
-use crate::driver::{Problem, SignalName, Usage};
+use crate::driver::{Problem, SignalName, Size, Usage};
 
 const READ_LIMIT: Duration = Duration::from_secs(60);
 
@@ -195,6 +195,34 @@ impl Connection {
     }
 
     /// Kills a container if it runs, and removes it with its anonymous volumes.
+    /// Changes the limits of a container, if they differ.
+    pub(super) async fn resize(&self, container: &str, size: &Size) -> Result<(), Problem> {
+        let found = get::<Value>(&self.socket, &format!("/containers/{container}/json")).await?;
+        let Some(has) = found.as_ref().and_then(|found| found.get("HostConfig")) else {
+            return Ok(());
+        };
+        let mut wanted = super::create::limits(size);
+        // An update cannot remove a list, only widen it.
+        for (list, field, kind) in [
+            (&mut wanted.cpuset_cpus, "CpusetCpus", "cpu"),
+            (&mut wanted.cpuset_mems, "CpusetMems", "node"),
+        ] {
+            if list.is_none() && has[field].as_str().is_some_and(|text| !text.is_empty()) {
+                let all = std::fs::read_to_string(format!("/sys/devices/system/{kind}/online"));
+                *list = all.ok().map(|text| text.trim().to_owned());
+            }
+        }
+        let fields = serde_json::to_value(&wanted).unwrap_or_default();
+        // An engine that cannot limit swap reports another value than it was given.
+        let mut fields =
+            fields.as_object().into_iter().flatten().filter(|(key, _)| *key != "MemorySwap");
+        if fields.all(|(key, value)| has[key] == *value) {
+            return Ok(());
+        }
+        let updated = self.docker.update_container(container, wanted).await;
+        updated.map_err(|error| problem("cannot update the container", &error))
+    }
+
     pub(super) async fn remove(&self, container: &str) -> Result<(), Problem> {
         let options = RemoveContainerOptions { v: true, force: true, link: false };
         match self.docker.remove_container(container, Some(options)).await {

@@ -3,17 +3,17 @@
 use std::{collections::BTreeMap, net::IpAddr, path::Path};
 
 use bollard::models::{
-    ContainerCreateBody, DeviceMapping, HealthConfig, HostConfig, HostConfigLogConfig, Mount,
-    MountType, PortBinding,
+    ContainerCreateBody, ContainerUpdateBody, DeviceMapping, HealthConfig, HostConfig,
+    HostConfigLogConfig, Mount, MountType, PortBinding,
 };
 use palisade_proto::agent::{Container, InstanceSpec};
 
 use super::api::{Config, Image, Labels};
 use crate::{
     driver::{
-        DriverContext, Problem, Start, isolated_uid,
+        DriverContext, Problem, Size, Start, isolated_uid,
         prepare::{misconfigured, put},
-        secret, work,
+        secret, size, work,
     },
     environment,
 };
@@ -48,6 +48,26 @@ pub(super) fn ports<'a>(
         let inner = container.ports.get(&port.name).unwrap_or(&port.port);
         (port.name.as_str(), number(port.port), number(*inner))
     })
+}
+
+fn set(value: u64) -> Option<i64> {
+    i64::try_from(value).ok().filter(|value| *value > 0)
+}
+
+/// A size as the engine takes it.
+pub(super) fn limits(size: &Size) -> ContainerUpdateBody {
+    let quota = set(size.cpu_milli).map(|milli| milli.max(10).saturating_mul(100));
+    let list = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+    ContainerUpdateBody {
+        memory: set(size.memory_bytes),
+        memory_swap: set(size.memory_bytes),
+        cpu_period: quota.map(|_| CPU_PERIOD_US),
+        cpu_quota: quota,
+        cpu_shares: set(size.weight_milli).and(set(size::shares(size.weight_milli))),
+        cpuset_cpus: list(&size.cpus),
+        cpuset_mems: list(&size.memory_nodes),
+        ..ContainerUpdateBody::default()
+    }
 }
 
 /// What a container is made of.
@@ -131,8 +151,7 @@ impl Plan<'_> {
     fn host_config(&self) -> Result<HostConfig, Problem> {
         let (spec, container) = (&self.start.spec, self.container);
         let resources = spec.resources.unwrap_or_default();
-        let set = |value: u64| i64::try_from(value).ok().filter(|value| *value > 0);
-        let quota = set(resources.cpu_limit_milli).map(|milli| milli.max(10).saturating_mul(100));
+        let limits = limits(&Size::of(spec));
         let pids = match resources.pids_max {
             0 => environment::pids_default().map_err(misconfigured)?,
             count => count,
@@ -153,12 +172,13 @@ impl Plan<'_> {
             (format!("{inner}/tcp"), Some(vec![binding]))
         };
         Ok(HostConfig {
-            memory: set(resources.memory_limit_bytes),
-            memory_swap: set(resources.memory_limit_bytes),
-            cpu_period: quota.map(|_| CPU_PERIOD_US),
-            cpu_quota: quota,
-            cpu_shares: set(resources.cpu_request_milli)
-                .map(|milli| (milli.saturating_mul(1024) / 1000).clamp(2, 262_144)),
+            memory: limits.memory,
+            memory_swap: limits.memory_swap,
+            cpu_period: limits.cpu_period,
+            cpu_quota: limits.cpu_quota,
+            cpu_shares: limits.cpu_shares,
+            cpuset_cpus: limits.cpuset_cpus,
+            cpuset_mems: limits.cpuset_mems,
             pids_limit: set(pids.into()),
             network_mode: Some(if container.host_network { "host" } else { "bridge" }.to_owned()),
             port_bindings: (!container.host_network)
@@ -172,7 +192,9 @@ impl Plan<'_> {
             cap_add: Some(container.cap_add.clone()),
             cap_drop: is_isolated.then(|| vec!["ALL".to_owned()]),
             security_opt: is_isolated.then(|| vec!["no-new-privileges".to_owned()]),
-            devices: Some(container.devices.iter().map(device).collect()),
+            devices: Some(
+                container.devices.iter().chain(&spec.assigned_devices).map(device).collect(),
+            ),
             ..HostConfig::default()
         })
     }

@@ -254,6 +254,18 @@ impl Driver for DockerDriver {
         Box::pin(self.signal(id, SignalName::Kill).map(|sent| sent.map(drop)))
     }
 
+    fn resize(
+        &self,
+        spec: &palisade_proto::agent::InstanceSpec,
+    ) -> Option<BoxFuture<'static, Result<(), Problem>>> {
+        let size = super::Size::of(spec);
+        Some(self.with_entry(&spec.id, |inner, entry| async move {
+            let record = entry.get();
+            let Some(container) = record.running_container() else { return Ok(()) };
+            inner.engine()?.resize(container, &size).await
+        }))
+    }
+
     fn inspect(&self, id: &str) -> BoxFuture<'static, Result<Option<Instance>, Problem>> {
         self.with_entry(id, |_, entry| async move { Ok(Some(entry.get().instance())) })
     }

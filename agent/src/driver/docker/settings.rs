@@ -98,6 +98,14 @@ impl Settings {
                 "allowDevices",
             )?;
         }
+        // The operator's plugin chose these, so isolated tenants get them too.
+        if let Some(path) =
+            spec.assigned_devices.iter().find(|path| !self.allow_devices.contains(path))
+        {
+            return Err(not_allowed(format!(
+                "this node does not allow the assigned device {path}; an operator can allow it with the agent setting docker.allowDevices"
+            )));
+        }
         if spec.mounts.iter().any(|mount| mount.volume.is_empty() && !mount.generated) {
             check(true, "host paths", "")?;
         }

@@ -136,6 +136,9 @@ pub fn spec_to_wire(record: &NodeSpecRecord) -> wire::NodeSpec {
         if let Some(options) = record.spec.instance_options.get(id) {
             super::instance_options::apply(options, &mut instance);
         }
+        if let Some(assigned) = record.spec.devices.get(spec.id.as_str()) {
+            super::assignments::apply(assigned, &mut instance);
+        }
         instance
     };
     let plan = record.spec.host_config.get(palisade_plan::KEY);

@@ -1,5 +1,6 @@
 //! The agent gateway: joining, renewing, and the sessions of agents.
 
+mod assignments;
 mod commands;
 mod contact;
 pub mod convert;

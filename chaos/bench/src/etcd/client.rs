@@ -188,6 +188,13 @@ impl Client {
     }
 }
 
+/// Whether a table has any row, read linearizably.
+pub(crate) async fn has_rows(store: &mut OurStore, table: &str) -> Result<bool, Failure> {
+    let end = Some(Bytes::from_static(&[0xff]));
+    let request = ReadRequest { table: table.into(), end, limit: 1, ..ReadRequest::default() };
+    Ok(!read(store, request).await?.rows.is_empty())
+}
+
 fn put((key, value): Row) -> PutRequest {
     PutRequest { key: key.into(), value: value.into() }
 }

@@ -16,6 +16,7 @@ use super::{
     machine::{Machine, Proc},
     orders::Orders,
     rows::{all, newest, number, text},
+    widgets,
 };
 
 const BOOKS: &str = "capacity_nodes";
@@ -121,22 +122,34 @@ fn books(machines: &[Arc<Machine>], view: &View) -> Vec<Breach> {
     let index = view.applied().index;
     let at = |node: &str, what: String| breach("C1", format!("{node} at {index}: {what}"));
     let mut breaches = vec![];
-    let mut entered: BTreeMap<String, String> = BTreeMap::new();
+    let mut by_node: BTreeMap<String, Vec<Value>> = BTreeMap::new();
+    for (id, demand) in all(view, DEMANDS) {
+        let placed = text(&demand, "/state/node").to_owned();
+        if view.row(INSTANCES, id.as_bytes()).is_none() {
+            breaches.push(at(&placed, format!("{id} is not an instance but has an allocation")));
+        }
+        by_node.entry(placed).or_default().push(demand);
+    }
+    by_node.remove("");
     for (node, books) in all(view, BOOKS) {
+        let allocations = by_node.remove(&node).unwrap_or_default();
         let (mut cpu, mut memory) = (0, 0);
         let mut ports = BTreeSet::new();
-        for (id, held) in books.get("allocations").and_then(Value::as_object).into_iter().flatten()
-        {
-            cpu += number(held, "/amount/cpuMilli");
-            memory += number(held, "/amount/memoryBytes");
-            if let Some(other) = entered.insert(id.clone(), node.clone()) {
-                breaches.push(at(&node, format!("{id} is also in the ledger of {other}")));
-            }
-            for port in held.get("ports").and_then(Value::as_object).into_iter().flatten() {
+        for held in &allocations {
+            cpu += number(held, "/limits/cpuRequestMilli");
+            memory += number(held, "/limits/memoryRequestBytes");
+            for port in held["state"]["ports"].as_object().into_iter().flatten() {
                 if !ports.insert(port.1.as_u64()) {
                     breaches.push(at(&node, format!("port {} is assigned twice", port.1)));
                 }
             }
+        }
+        breaches.extend(widgets::fault(&allocations).map(|fault| at(&node, fault)));
+        if number(&books, "/count") != allocations.len() as u64 {
+            breaches.push(at(
+                &node,
+                format!("the ledger does not count {} allocations", allocations.len()),
+            ));
         }
         let told = (number(&books, "/used/cpuMilli"), number(&books, "/used/memoryBytes"));
         if told != (cpu, memory) {
@@ -152,21 +165,8 @@ fn books(machines: &[Arc<Machine>], view: &View) -> Vec<Breach> {
             breaches.push(at(&node, over));
         }
     }
-    let instances: BTreeMap<String, Value> = all(view, INSTANCES).into_iter().collect();
-    for (id, demand) in all(view, DEMANDS) {
-        let placed = text(&demand, "/state/node");
-        let held = entered.remove(&id).unwrap_or_default();
-        if placed != held {
-            breaches
-                .push(at(placed, format!("{id} is placed there but is in the ledger of {held:?}")));
-        }
-        if !instances.contains_key(&id) {
-            breaches.push(at(placed, format!("{id} is not an instance but has an allocation")));
-        }
-    }
-    for (id, node) in entered {
-        breaches.push(at(&node, format!("{id} is in the ledger but has no allocation request")));
-    }
+    breaches
+        .extend(by_node.keys().map(|node| at(node, "has allocations but no ledger".to_owned())));
     breaches
 }
 
@@ -315,7 +315,15 @@ fn waits(
             text(row, "/node/phase") == "ready"
                 && row.pointer("/node/schedulable") == Some(&true.into())
         });
-        is_open && has_room(machine, view, cpu, memory)
+        let has_widget = || {
+            let rows = all(view, DEMANDS);
+            widgets::has_room(
+                rows.iter().map(|(_, row)| row).filter(|row| text(row, "/state/node") == node),
+            )
+        };
+        is_open
+            && has_room(machine, view, cpu, memory)
+            && (!widgets::is_wanted(&demand) || has_widget())
     };
     let machine = machines.iter().find(fits)?;
     let name = &machine.name;

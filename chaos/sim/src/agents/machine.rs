@@ -187,6 +187,7 @@ impl Machine {
                 "process".to_owned(),
                 "process.v3".to_owned(),
                 palisade_plan::CAPABILITY.to_owned(),
+                palisade_scheduler::placement::index::CAPABILITY.to_owned(),
             ],
             port_first: 20_000,
             port_last: 20_100,

@@ -21,6 +21,7 @@ mod test_commands;
 #[cfg(test)]
 mod tests;
 mod users;
+mod widgets;
 mod wire;
 
 use std::{

@@ -166,6 +166,7 @@ async fn serves(
     let more = vec![chores::household(rt.clone()), test_commands::module()];
     let Assembled { registry, server } = palisade_modules::assemble(settings, more)?;
     let context = Context::new(rt.clone(), store).with_registry(&registry);
+    context.provide(super::widgets::manager(rt.clone()))?;
     let _running = Running::start(&registry, &context).await?;
     while context.store.view().formation().is_none() {
         rt.sleep(RETRY).await;

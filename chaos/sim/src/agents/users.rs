@@ -139,7 +139,12 @@ impl User {
                 let (count, cpu) = (self.random.within(1, 4), 100 * self.random.within(2, 14));
                 let memory = self.random.within(16, 700) << 20;
                 // A few kinds of task, so that some changes replace what runs and some do not.
-                ("workloads.apply", spec(&name, count, cpu, memory, self.random.below(3)))
+                let kind = self.random.below(3);
+                let mut spec = spec(&name, count, cpu, memory, kind);
+                if kind == 2 {
+                    spec["resources"][super::widgets::NAME] = json!({});
+                }
+                ("workloads.apply", spec)
             }
             9..=11 => {
                 let count = self.random.within(1, 5);

@@ -2,7 +2,9 @@
 
 use std::borrow::Cow;
 
-use palisade_contract::{Check, Code, Error, MethodContext, Problems, Result, WorkloadId};
+use palisade_contract::{
+    Check, Code, Error, MethodContext, Problems, Result, WorkloadId, node::Wanted,
+};
 use palisade_state::{Tx, Versioned};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Deserializer, Serialize, de};
@@ -135,6 +137,7 @@ fn find(tx: &mut Tx, spec: &Spec) -> Result<Option<Versioned<WorkloadRow>>> {
 
 fn create(cx: &MethodContext, tx: &mut Tx, spec: Spec) -> Result<Applied> {
     cx.check_if_match(0)?;
+    crate::placement::check_policy(&cx.context, tx.view(), &spec)?;
     let now_ms = tx.view().clock().wall_ms;
     let row = WorkloadRow {
         id: WorkloadId::mint(&*cx.context.rt),
@@ -164,6 +167,11 @@ pub(super) fn accept(
     let rows = instances_of(tx.view(), &before.id)?;
     if before.spec.same_meaning(&spec) && !matches!(cause, Cause::Retry) {
         return same_version(cx, tx, found, before, &rows);
+    }
+    // A policy that has tightened since must not keep anybody from stopping or shrinking a workload.
+    let is_less = spec.wanted != Wanted::Up || spec.count < before.spec.count;
+    if !(is_less && before.spec.same_template(&spec) && spec.priority <= before.spec.priority) {
+        crate::placement::check_policy(&cx.context, tx.view(), &spec)?;
     }
     let (after, rollout) = versions::advance(tx, before, &rows, spec, (cause, &cx.principal.name))?;
     tenancy::ask(&cx.context, tx, &after)?;
@@ -227,7 +235,7 @@ pub(super) fn answer(
     (change, revision): (Change, u64),
 ) -> Result<Applied> {
     let after = &crate::per_node::sized(&cx.context, tx.view(), after, rows)?;
-    let plan = plan::of(&cx.context, tx.view(), before, (after, rollout), rows)?;
+    let plan = plan::of(cx, tx.view(), before, (after, rollout), rows)?;
     let workload =
         responses::workload_with(&cx.context, tx.view(), (after, rollout), rows, revision)?;
     Ok(Applied { workload, change, plan })

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{Context, InstanceId, Result, node::Wanted, ports::Misfit};
+use palisade_capacity::service::Pools;
+use palisade_contract::{Context, InstanceId, MethodContext, Result, node::Wanted, ports::Misfit};
+use palisade_scheduler::placement::cpumem;
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -10,7 +12,7 @@ use serde::Serialize;
 use crate::{
     adopt::adoptable,
     hold, ops,
-    reconcile::{copies, demand, free_numbers, target},
+    reconcile::{copies, demand, demand_for, free_numbers, target},
     records::{InstanceRow, RolloutRow, WorkloadRow},
     rollout, volumes,
 };
@@ -24,6 +26,9 @@ pub struct Plan {
     pub stay: Vec<String>,
     /// Instances that are restarted in place.
     pub restart: Vec<String>,
+    /// Instances that get other CPU and memory while they run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub resize: Vec<String>,
     /// Instances that are stopped and keep their allocations.
     pub halt: Vec<String>,
     /// Stopped instances that are started in place.
@@ -34,7 +39,7 @@ pub struct Plan {
     pub replace: Vec<String>,
     /// Instances that are removed.
     pub stop: Vec<String>,
-    /// Why other nodes cannot take the new instances.
+    /// Why other nodes cannot take the new instances. A dry run names every node; other calls sum up.
     pub misfits: Vec<Misfit>,
     /// Data that the change discards or stops using.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -62,13 +67,14 @@ fn names<'a>(rows: impl Iterator<Item = &'a InstanceRow>) -> Vec<String> {
 /// # Errors
 /// A record cannot be read.
 pub fn of(
-    cx: &Context,
+    call: &MethodContext,
     view: &View,
     before: Option<&WorkloadRow>,
     (after, rollout): (&WorkloadRow, Option<&RolloutRow>),
     rows: &[InstanceRow],
 ) -> Result<Plan> {
-    let adopted: BTreeSet<InstanceId> = adoptable(cx, view, after, rows)?.into_iter().collect();
+    let cx = &call.context;
+    let (adopted, resized) = adopted(cx, view, (after, rollout), rows)?;
     let mut rows = rows.to_vec();
     for row in rows.iter_mut().filter(|row| adopted.contains(&row.id)) {
         row.version = after.version;
@@ -110,7 +116,9 @@ pub fn of(
     };
     let (restart, stay): (Vec<&InstanceRow>, Vec<&InstanceRow>) =
         stay.into_iter().partition(restarted);
-    plan.restart = names(restart.into_iter());
+    let (resize, stay): (Vec<&InstanceRow>, Vec<&InstanceRow>) =
+        stay.into_iter().partition(|row| resized.contains(&row.id));
+    (plan.restart, plan.resize) = (names(restart.into_iter()), names(resize.into_iter()));
     let stay = names(stay.into_iter());
     match (was_up, after.spec.wanted == Wanted::Up) {
         (true, false) => plan.halt = stay,
@@ -118,7 +126,7 @@ pub fn of(
         _ => plan.stay = stay,
     }
     if after.spec.task.has_volumes() {
-        start_numbered(cx, view, after, &current, missing, &mut plan)?;
+        start_numbered(call, view, after, &current, missing, &mut plan)?;
     } else if let Some(slots) = crate::per_node::Slots::of(cx, view, &after.spec)? {
         let taken: BTreeSet<u64> = rows.iter().map(|row| row.number).collect();
         let starts = free_numbers(&taken).zip(slots.free(current.iter().copied())).take(missing);
@@ -127,23 +135,58 @@ pub fn of(
             |(number, node)| Start { instance: format!("{name}-{number}"), node: Some(node) };
         plan.start = starts.map(start).collect();
     } else if missing > 0 {
-        start(cx, view, after, rows, (missing, step.create), &mut plan)?;
+        start(call, view, after, rows, (missing, step.create), &mut plan)?;
     }
     Ok(plan)
 }
 
+/// The instances that move to the newest version as they run, and those of them that are resized for it.
+fn adopted(
+    cx: &Context,
+    view: &View,
+    newest: (&WorkloadRow, Option<&RolloutRow>),
+    rows: &[InstanceRow],
+) -> Result<(BTreeSet<InstanceId>, BTreeSet<InstanceId>)> {
+    let (sized, same): (Vec<_>, Vec<_>) =
+        adoptable(cx, view, newest, rows)?.into_iter().partition(|one| one.resizes);
+    let asked: Vec<_> = sized.into_iter().map(|one| demand(newest.0, one.id)).collect();
+    let resized = cx.service::<dyn Pools>()?.resizable(view, &asked)?;
+    Ok((same.into_iter().map(|one| one.id).chain(resized.iter().cloned()).collect(), resized))
+}
+
+/// The nodes that so many new instances would get. The plan gets the reasons of the other nodes.
+fn nodes_for(
+    call: &MethodContext,
+    view: &View,
+    after: &WorkloadRow,
+    count: usize,
+    plan: &mut Plan,
+) -> Result<Vec<String>> {
+    let (cx, count) = (&call.context, u32::try_from(count).unwrap_or(u32::MAX));
+    let asked = demand_for(after, InstanceId::mint(&*cx.rt), !plan.replace.is_empty());
+    for plugin in after.spec.resources.keys().filter(|name| *name != cpumem::NAME) {
+        plan.warnings.push(format!(
+            "the plan does not ask resource plugin {plugin}; `palisade pool fit` does"
+        ));
+    }
+    let (nodes, misfits) = match call.dry_run {
+        true => cx.service::<dyn Pools>()?.rehearse(cx, view, &asked, count)?,
+        false => cx.ports.capacity.get()?.dry_run(cx, view, &asked, count)?,
+    };
+    plan.misfits = misfits;
+    Ok(nodes)
+}
+
 /// Names the instances that will be made, and the nodes of those that are made at once.
 fn start(
-    cx: &Context,
+    call: &MethodContext,
     view: &View,
     after: &WorkloadRow,
     rows: &[InstanceRow],
     (missing, at_once): (usize, usize),
     plan: &mut Plan,
 ) -> Result<()> {
-    let asked = demand(after, InstanceId::mint(&*cx.rt));
-    let count = u32::try_from(at_once).unwrap_or(u32::MAX);
-    let (nodes, misfits) = cx.ports.capacity.get()?.dry_run(cx, view, &asked, count)?;
+    let nodes = nodes_for(call, view, after, at_once, plan)?;
     let taken: BTreeSet<u64> = rows.iter().map(|row| row.number).collect();
     let mut nodes = nodes.into_iter();
     plan.start = free_numbers(&taken)
@@ -153,13 +196,12 @@ fn start(
             node: nodes.next(),
         })
         .collect();
-    plan.misfits = misfits;
     Ok(())
 }
 
 /// As [`start`], for a workload with volumes: numbers are reused, and an existing volume decides the node.
 fn start_numbered(
-    cx: &Context,
+    call: &MethodContext,
     view: &View,
     after: &WorkloadRow,
     staying: &[&InstanceRow],
@@ -173,13 +215,11 @@ fn start_numbered(
         let node = held.into_iter().find(|volume| volume.node.is_some());
         plan.start.push(Start { instance, node: node.map(|volume| volume.node_name) });
     }
-    let free: Vec<&mut Start> = plan.start.iter_mut().filter(|one| one.node.is_none()).collect();
-    if !free.is_empty() {
-        let asked = demand(after, InstanceId::mint(&*cx.rt));
-        let count = u32::try_from(free.len()).unwrap_or(u32::MAX);
-        let (nodes, misfits) = cx.ports.capacity.get()?.dry_run(cx, view, &asked, count)?;
-        free.into_iter().zip(nodes).for_each(|(start, node)| start.node = Some(node));
-        plan.misfits = misfits;
+    let free = plan.start.iter().filter(|one| one.node.is_none()).count();
+    if free > 0 {
+        let nodes = nodes_for(call, view, after, free, plan)?;
+        let free = plan.start.iter_mut().filter(|one| one.node.is_none());
+        free.zip(nodes).for_each(|(start, node)| start.node = Some(node));
     }
     Ok(())
 }

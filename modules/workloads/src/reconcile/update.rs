@@ -3,16 +3,17 @@
 //! # Invariants
 //! - `ROLL-4` A new instance takes the place of an old one only after `update.minHealthy` without a restart.
 
+use palisade_capacity::service::Pools;
 use palisade_contract::{
     InstanceId, Result,
     node::{InstancePhase, NodePhase},
 };
 use palisade_state::Tx;
 
-use super::{Converge, stop_first, target};
+use super::{Converge, demand, stop_first, target};
 use crate::{
-    adopt::adoptable,
-    hold,
+    adopt::{Adoptable, adoptable},
+    hold, placement,
     records::{Halt, InstanceRow, Revert, RolloutRow, WorkloadRow},
     rollout::Step,
     spec::Spec,
@@ -98,14 +99,37 @@ impl Converge<'_> {
                 .all(|row| workload.is_current(row) && row.restarts >= workload.restarts)
     }
 
-    /// Moves instances to the newest version where their processes would see no difference.
+    /// Moves instances to the newest version where their processes would see no difference, or can be resized.
     fn adopt(&mut self, tx: &mut Tx) -> Result<()> {
-        let version = self.workload.version;
-        for id in adoptable(self.cx, &self.view, &self.workload, self.rows.values())? {
+        let (version, priority) = (self.workload.version, self.workload.spec.priority);
+        let (pools, rules) = (self.cx.service::<dyn Pools>()?, placement::rules(&self.workload));
+        let newest = (&self.workload, self.rollout.as_ref());
+        for Adoptable { id, resizes } in adoptable(self.cx, &self.view, newest, self.rows.values())?
+        {
+            if !self.has_room() {
+                break;
+            }
+            let limits = match resizes {
+                true => pools.resize(tx, &demand(&self.workload, id.clone()))?,
+                false => None,
+            };
+            if resizes && limits.is_none() {
+                continue;
+            }
+            pools.amend(tx, &id, &|old| old.clone_from(&rules))?;
             let Some(row) = self.edit(&id) else { break };
-            row.version = version;
+            if let Some((place, limits)) = row.place.as_mut().zip(limits) {
+                place.limits = limits;
+            }
+            (row.version, row.priority) = (version, priority);
             row.trial = row.trial.map(|trial| Trial { crashes: 0, ..trial });
             crate::invalidate_all(tx, std::slice::from_ref(row))?;
+        }
+        let outdated = self.rows.values().filter(|row| row.is_live() && row.priority != priority);
+        for id in outdated.map(|row| row.id.clone()).collect::<Vec<_>>() {
+            let Some(row) = self.edit(&id) else { break };
+            row.priority = priority;
+            pools.amend(tx, &id, &|rules| rules.priority = priority)?;
         }
         Ok(())
     }

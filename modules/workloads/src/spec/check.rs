@@ -93,8 +93,11 @@ impl Check for Spec {
         self.check_options(at, problems);
         self.check_relations(at, problems);
         labels(problems, &format!("{at}/labels"), &self.labels);
-        if self.priority != 0 {
-            problems.add(format!("{at}/priority"), "a priority other than 0 is not supported yet");
+        let mut rules = self.placement.affinity.iter();
+        if let Some(position) = rules.position(|rule| rule.near.as_ref() == Some(&self.name)) {
+            let message =
+                "must name another workload; to keep instances together, use the strategy binpack";
+            problems.add(format!("{at}/placement/affinity/{position}/near"), message);
         }
     }
 }
@@ -189,8 +192,9 @@ impl Check for Task {
 
 impl Check for Placement {
     fn check(&self, at: &str, problems: &mut Problems) {
-        if let Err(message) = Strategy::parse(&self.strategy) {
-            problems.add(format!("{at}/strategy"), message);
+        match Strategy::parse(&self.strategy) {
+            Ok(strategy) => self.rules().check(strategy, at, problems),
+            Err(message) => problems.add(format!("{at}/strategy"), message),
         }
         labels(problems, &format!("{at}/labels"), &self.labels);
         for (field, names) in [("includes", &self.includes), ("excludes", &self.excludes)] {
@@ -199,13 +203,6 @@ impl Check for Placement {
                 name(problems, format!("{at}/{field}/{position}"), node);
             }
         }
-        let fields = [
-            ("limit", &self.limit),
-            ("constraints", &self.constraints),
-            ("affinity", &self.affinity),
-            ("spread", &self.spread),
-        ];
-        later(problems, at, &fields);
     }
 }
 

@@ -26,6 +26,16 @@ impl Spec {
         self.process() == other.process()
     }
 
+    /// As [`Spec::same_process`], but CPU and memory may differ too.
+    pub(crate) fn same_but_for_size(&self, other: &Self) -> bool {
+        let sizeless = |spec: &Self| {
+            let mut process = spec.process();
+            process.resources.remove(cpumem::NAME);
+            process
+        };
+        sizeless(self) == sizeless(other)
+    }
+
     /// Whether both specs allow the same nodes.
     pub(crate) fn same_placement(&self, other: &Self) -> bool {
         self.pool == other.pool && self.placement.canonical() == other.placement.canonical()
@@ -106,7 +116,8 @@ impl Spec {
         let request = spec.resources.get(cpumem::NAME).map_or_else(Request::default, |value| {
             cpumem::parse(value, "", &mut Problems::default())
         });
-        spec.resources.insert(cpumem::NAME.to_owned(), json!(request.limits()));
+        let size = json!([request.limits(), cpumem::is_pinned(&spec.resources)]);
+        spec.resources.insert(cpumem::NAME.to_owned(), size);
         spec
     }
 }
@@ -117,6 +128,7 @@ impl Placement {
         if placement.strategy == "auto" {
             placement.strategy.clear();
         }
+        placement.limit = placement.limit.filter(|limit| *limit > 0);
         for names in [&mut placement.includes, &mut placement.excludes] {
             names.sort();
             names.dedup();

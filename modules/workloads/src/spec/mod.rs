@@ -22,6 +22,7 @@ use palisade_contract::{
     node::{HealthCheck, Probe, RestartMode, RestartPolicy, Wanted, with_secrets},
     ports::PortRequest,
 };
+use palisade_scheduler::placement::rules::{Affinity, PRIORITY_MAX, Rules};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -126,8 +127,9 @@ pub struct Spec {
     /// Labels of the workload, at most 64. Keys and values are limited to 253 bytes. Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Scheduling priority. Only the default, 0, is supported.
+    /// Higher priorities are placed first, and preempt lower ones when there is no room. Default: 0.
     #[serde(default, skip_serializing_if = "is_zero")]
+    #[schemars(range(min = -PRIORITY_MAX, max = PRIORITY_MAX))]
     pub priority: i64,
     /// What happens to an instance whose node is cut off. Default: it keeps running, and is replaced when the node is lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -236,7 +238,8 @@ pub struct PortSpec {
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 #[schemars(rename = "PlacementSpec")]
 pub struct Placement {
-    /// How to choose among eligible nodes. The default and only strategy is `auto`.
+    /// How to choose among eligible nodes: `auto` (the default), `spread`, `binpack`, `even`, `fill`, `each`,
+    /// `global` or `drained`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub strategy: String,
     /// Labels that a node must have. Default: none.
@@ -248,18 +251,31 @@ pub struct Placement {
     /// Names of nodes to avoid, at most 256. Default: none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub excludes: Vec<String>,
-    /// Not supported yet.
+    /// The most instances on one node. For `fill` and `each`, the number of nodes to use. Default: no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub limit: Option<Later>,
-    /// Not supported yet.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub constraints: Option<Later>,
-    /// Not supported yet.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub affinity: Option<Later>,
-    /// Not supported yet.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub spread: Option<Later>,
+    #[schemars(range(min = 0, max = COUNT_MAX))]
+    pub limit: Option<u32>,
+    /// Filters over `name`, `labels` and `facts` that a node must match, at most 16. Default: none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub constraints: Vec<String>,
+    /// Workloads to run near or away from, and nodes to prefer, at most 16. Default: none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub affinity: Vec<Affinity>,
+    /// Node labels over whose values the instances are balanced, the most important first, at most 4. Default: none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub spread: Vec<String>,
+}
+
+impl Placement {
+    /// What it says beyond the strategy, labels and names.
+    pub(crate) fn rules(&self) -> Rules {
+        let mut rules = Rules::default();
+        rules.limit = self.limit.unwrap_or(0);
+        rules.constraints.clone_from(&self.constraints);
+        rules.affinity.clone_from(&self.affinity);
+        rules.spread.clone_from(&self.spread);
+        rules
+    }
 }
 
 /// A port, given by name or number.
@@ -424,7 +440,7 @@ fn root_path() -> String {
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde hands out references")]
-fn is_zero(number: &i64) -> bool {
+pub(crate) fn is_zero(number: &i64) -> bool {
     *number == 0
 }
 

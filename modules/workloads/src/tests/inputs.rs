@@ -51,13 +51,11 @@ fn fields_of_later_versions_are_refused_not_ignored() {
     let found = refused(
         &world,
         &json!({
-            "priority": 5,
             "task": {"command": ["x"], "secrets": {}},
-            "placement": {"affinity": {}, "constraints": [], "limit": 1, "spread": "zone"},
             "update": {"order": "startFirst", "manualPromote": true},
         }),
     );
-    assert_eq!(found.len(), 8, "{found:#?}");
+    assert_eq!(found.len(), 3, "{found:#?}");
     assert!(found.iter().all(|problem| problem.ends_with("not supported yet")), "{found:#?}");
 }
 

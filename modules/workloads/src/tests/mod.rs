@@ -15,6 +15,7 @@ mod moves;
 mod node_failures;
 mod options;
 mod per_node;
+mod placement;
 mod ports;
 mod random;
 mod rolling;

@@ -72,6 +72,8 @@ fn instances_without_a_replacement_are_kept_when_their_nodes_return() {
     let specs = || [world.told("a").generation, world.told("b").generation];
     let before = specs();
     assert_eq!(world.told("a").spec.instances.len(), 2);
+    // A node that has just returned takes no new instances.
+    world.bench.nodes.change("a", |node| node.schedulable = false);
     set_phase(&world, "a", NodePhase::Ready);
     world.settle(&["a"]);
     assert_eq!((world.ready(), world.names().len()), (2, 6));

@@ -95,7 +95,7 @@ fn every_kind_of_failure_halts() {
 #[test]
 fn an_instance_on_a_silent_node_does_not_count_as_good() {
     let cluster = Cluster::running(&json!({"count": 1}));
-    cluster.apply(spec("v2", &json!({"count": 1})));
+    cluster.apply(spec("v2", &json!({"count": 1, "placement": {"includes": ["b"]}})));
     cluster.fail_node(&cluster.world.shown()["web-2"].0, NodePhase::Unhealthy);
     cluster.pass(20);
     assert_eq!(cluster.programs(), ["v1"]);
@@ -104,7 +104,7 @@ fn an_instance_on_a_silent_node_does_not_count_as_good() {
 #[test]
 fn a_halted_rollout_restores_lost_instances_and_scales_on_the_good_version() {
     let cluster = halted();
-    cluster.fail_node("a", NodePhase::Lost);
+    cluster.fail_node("b", NodePhase::Lost);
     assert_eq!(cluster.programs(), ["crash", "v1", "v1", "v1"]);
     let scaled = cluster.call("scale", &json!({"count": 4})).unwrap();
     assert_eq!(scaled["plan"]["replace"], json!([]));

@@ -44,9 +44,19 @@ impl Known {
         known
     }
 
+    /// Of the values of a type.
+    #[must_use]
+    pub fn of_type<T: schemars::JsonSchema>() -> Self {
+        let mut generator: SchemaGenerator = SchemaSettings::draft2020_12().into_generator();
+        let schema = generator.subschema_for::<T>().to_value();
+        let mut known = Self::default();
+        known.learn(&schema, &Value::Object(generator.take_definitions(true)), 0);
+        known
+    }
+
     /// Anything at all.
-    #[cfg(test)]
-    pub(crate) fn anything() -> Self {
+    #[must_use]
+    pub fn anything() -> Self {
         Self { anything: true, ..Self::default() }
     }
 

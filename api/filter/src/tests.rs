@@ -2,7 +2,7 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::lists::{DEPTH_MAX, Order};
+use crate::{DEPTH_MAX, Order};
 
 fn record() -> Value {
     json!({

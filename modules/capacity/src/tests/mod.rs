@@ -1,3 +1,10 @@
+//! The ledger and the placer.
+
+mod binary;
+mod plugins;
+mod pools;
+mod scale;
+
 use std::collections::BTreeMap;
 
 use palisade_contract::{
@@ -11,7 +18,7 @@ use serde_json::json;
 
 use crate::{
     CapacityModule, NODES_KIND, PLACER_KIND,
-    ledger::{BOOKS, DEMANDS},
+    ledger::{DEMANDS, LEDGERS},
 };
 
 const GIB: u64 = 1 << 30;
@@ -47,6 +54,12 @@ fn add(bench: &Bench, demand: &Demand) -> InstanceId {
     demand.id.clone()
 }
 
+fn add_all(bench: &Bench, demands: &[Demand]) {
+    for some in demands.chunks(500) {
+        bench.commit(|tx| some.iter().try_for_each(|d| port(bench).demand(tx, d)));
+    }
+}
+
 fn node_of(bench: &Bench, id: &InstanceId) -> Option<String> {
     match port(bench).allocation(&bench.view(), id).unwrap()? {
         Allocation::Placed { node, .. } => Some(
@@ -71,6 +84,27 @@ fn reasons(bench: &Bench, id: &InstanceId) -> Vec<String> {
         }
         other => panic!("not pending: {other:?}"),
     }
+}
+
+fn node_named(bench: &Bench, name: &str) -> palisade_contract::node::Node {
+    bench.context.ports.nodes.get().unwrap().find(&bench.view(), name).unwrap().unwrap()
+}
+
+/// Adds a node whose agent applies cores and devices.
+fn capable(bench: &Bench, name: &str, cpu_milli: u64) {
+    bench.node(name, cpu_milli, 4 * GIB);
+    bench.nodes.change(name, |node| {
+        node.facts.threads = u32::try_from(cpu_milli / 1000).unwrap();
+        node.facts.drivers.push("assignments".to_owned());
+    });
+}
+
+/// What a node's agent is told of each allocation.
+fn assigned(bench: &Bench, name: &str) -> BTreeMap<String, serde_json::Value> {
+    CapacityModule
+        .node_spec(&bench.context, &bench.view(), &node_named(bench, name))
+        .unwrap()
+        .devices
 }
 
 fn findings(bench: &Bench) -> Vec<String> {
@@ -143,7 +177,7 @@ fn the_books_of_a_retired_node_are_closed() {
     bench.settle();
     bench.change_node("a", &[NODES_KIND], |node| node.phase = NodePhase::Retired);
     bench.settle();
-    assert!(BOOKS.get(&bench.view(), &node.key()).unwrap().is_none());
+    assert!(LEDGERS.get(&bench.view(), &node.key()).unwrap().is_none());
     assert!(findings(&bench).is_empty());
     bench.commit(|tx| port(&bench).release(tx, &placed));
     assert_eq!(bench.view().count("capacity_demands"), 0);
@@ -158,10 +192,10 @@ fn a_plan_that_was_overtaken_is_not_applied_but_made_again() {
     let stale = bench.view();
     let other = add(&bench, &demand(&bench, "db", 0.5, 1));
     let mut tx = palisade_state::Tx::new(stale);
-    let mut books = tx.get(&BOOKS, &node.key()).unwrap().unwrap_or_default();
+    let mut books = tx.get(&LEDGERS, &node.key()).unwrap().unwrap_or_default();
     bench.settle();
     books.port_next = 1;
-    tx.put(&BOOKS, &node.key(), &books).unwrap();
+    tx.put(&LEDGERS, &node.key(), &books).unwrap();
     let outcome = bench.store.apply(tx.build().unwrap().into()).unwrap();
     assert!(!outcome.is_applied(), "{outcome:?}");
     assert_eq!(node_of(&bench, &overtaken).as_deref(), Some("a"));
@@ -175,11 +209,11 @@ fn more_than_a_batch_is_placed_in_several_transactions() {
         bench.node(name, 1_000_000, 4096 * GIB);
         bench.nodes.change(name, |node| node.facts.port_last = 40_000);
     }
-    let demands: Vec<Demand> = (0..450).map(|_| demand(&bench, "web", 0.001, 0)).collect();
-    bench.commit(|tx| demands.iter().try_for_each(|d| port(&bench).demand(tx, d)));
+    let demands: Vec<Demand> = (0..1100).map(|_| demand(&bench, "web", 0.001, 0)).collect();
+    add_all(&bench, &demands);
     assert_eq!(bench.settle(), 3);
-    let books = BOOKS.get(&bench.view(), &node_id(&bench, "a")).unwrap().unwrap().value;
-    assert_eq!((books.allocations.len(), books.used.cpu_milli), (225, 225));
+    let books = LEDGERS.get(&bench.view(), &node_id(&bench, "a")).unwrap().unwrap().value;
+    assert_eq!((books.count(), books.used.cpu_milli), (550, 550));
 }
 
 #[test]
@@ -187,11 +221,14 @@ fn a_node_takes_only_so_many_instances() {
     let bench = bench();
     bench.node("a", 1_000_000, 4096 * GIB);
     bench.nodes.change("a", |node| node.facts.port_last = 40_000);
-    let demands: Vec<Demand> = (0..401).map(|_| demand(&bench, "web", 0.001, 0)).collect();
-    bench.commit(|tx| demands.iter().try_for_each(|d| port(&bench).demand(tx, d)));
+    let demands: Vec<Demand> = (0..2001).map(|_| demand(&bench, "web", 0.001, 0)).collect();
+    add_all(&bench, &demands);
     bench.settle();
-    let waiting = reasons(&bench, &demands[400].id);
-    assert_eq!(waiting, ["a: has 400 instances, the limit per node"]);
+    let waiting = reasons(&bench, &demands[2000].id);
+    assert_eq!(waiting, ["a: has 2000 instances, the limit per node"]);
+    let view = bench.view();
+    let ledger = view.row(LEDGERS.name(), node_id(&bench, "a").as_bytes()).unwrap();
+    assert!(ledger.value().len() < 200, "a ledger does not grow with its allocations");
 }
 
 fn node_id(bench: &Bench, name: &str) -> String {
@@ -233,11 +270,17 @@ fn unbalanced_books_are_found() {
     add(&bench, &demand(&bench, "web", 0.5, 0));
     bench.settle();
     bench.commit(|tx| {
-        let mut books = tx.get(&BOOKS, &node.key())?.unwrap_or_default();
+        let mut books = tx.get(&LEDGERS, &node.key())?.unwrap_or_default();
         books.used.cpu_milli += 1;
-        Ok(tx.put(&BOOKS, &node.key(), &books)?)
+        Ok(tx.put(&LEDGERS, &node.key(), &books)?)
     });
     assert_eq!(findings(&bench), ["capacity.books"]);
+    let fixed = bench.call("nodes.fix", json!({"node": "a"})).unwrap();
+    assert_eq!(
+        fixed["differences"],
+        json!(["cpumem: milli-CPUs: the ledger has 501, the instances hold 500"])
+    );
+    assert!(findings(&bench).is_empty());
 }
 
 #[test]

@@ -1,0 +1,371 @@
+//! Places the requests that need plugins. The plugins calculate outside the log, and the result is committed only if the
+//! node's ledger has not changed since.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use palisade_contract::{
+    ReconcileContext, Result,
+    ports::{Demand, Misfit},
+};
+use palisade_scheduler::{
+    placement::{
+        index::{Eviction, Host, Id, Index, Outside, Placed},
+        summarised,
+    },
+    resources::{Allocated, Documents, Fits, Ledger},
+};
+use palisade_state::{Tx, View};
+use serde_json::Value;
+
+use super::RETRY_MS;
+use crate::{
+    Engine,
+    ledger::{Grant, LEDGERS, RESOURCES},
+    lock,
+    mirror::Blocked,
+    placer::{
+        batch::Batch,
+        preempt::{self, Budgets},
+    },
+    pools::gate::Admitted,
+    request,
+};
+
+/// Requests of one queue that a run places at most.
+const BATCH_MAX: usize = 32;
+/// Nodes on which a run asks the plugins what evictions would free.
+const PREEMPT_NODES_MAX: usize = 8;
+
+pub(super) async fn run(cx: &ReconcileContext, engine: &Engine, pool: &str) -> Result<()> {
+    let keys = engine.mirror(&cx.view())?.pool(pool).in_order();
+    for key in keys {
+        let Some(mut turn) = Turn::begin(cx, engine, pool, &key)? else { continue };
+        let Some(blocked) = turn.run().await? else { continue };
+        if let Some(queue) = lock(&engine.mirror).pool(pool).queues.get_mut(&key) {
+            queue.block(blocked);
+        }
+    }
+    Ok(())
+}
+
+/// One attempt to place the requests of a queue.
+struct Turn<'a> {
+    cx: &'a ReconcileContext,
+    engine: &'a Engine,
+    view: View,
+    demand: Demand,
+    documents: Documents,
+    admitted: Admitted,
+    outside: Outside,
+    ids: Vec<Id>,
+    version: u64,
+    /// The names of the nodes on which it fits but for the plugins.
+    candidates: Vec<String>,
+    has_failed: bool,
+}
+
+/// The copies that go to one node, and the log index at which that was decided.
+type Share = (Host, Vec<Placed>, u64);
+
+impl<'a> Turn<'a> {
+    fn begin(
+        cx: &'a ReconcileContext,
+        engine: &'a Engine,
+        pool: &str,
+        key: &Arc<str>,
+    ) -> Result<Option<Self>> {
+        let view = cx.view();
+        let mut mirror = engine.mirror(&view)?;
+        let state = mirror.pool(pool);
+        state.read_gate(&view, pool)?;
+        let queue = state.queues.get(key).filter(|queue| queue.request.has_plugins);
+        let Some(queue) =
+            queue.filter(|queue| !queue.is_settled(state.version, view.clock().now_ms))
+        else {
+            return Ok(None);
+        };
+        let admitted = state.gate.admit(&state.index, &queue.demand, &queue.request);
+        let outside = request::outside(&cx.context, &view, &admitted.request)?;
+        let fitting = state.index.explain(&admitted.request, &outside).fitting.into_iter();
+        Ok(Some(Self {
+            candidates: fitting.map(|slot| state.index.host(slot).machine.name.clone()).collect(),
+            ids: queue.ids.iter().take(BATCH_MAX.min(admitted.most)).cloned().collect(),
+            documents: request::for_plugins(&queue.demand),
+            demand: queue.demand.clone(),
+            version: state.version,
+            has_failed: false,
+            cx,
+            engine,
+            view,
+            admitted,
+            outside,
+        }))
+    }
+
+    fn with_index<T>(&self, work: impl FnOnce(&mut Index, u64) -> T) -> Result<T> {
+        let mut mirror = self.engine.mirror(&self.cx.view())?;
+        let at = mirror.at;
+        Ok(work(&mut mirror.pool(&self.demand.pool).index, at))
+    }
+
+    /// Returns why nothing was placed; `None` if another turn should follow.
+    async fn run(&mut self) -> Result<Option<Blocked>> {
+        let (now_ms, version) = (self.view.clock().now_ms, Some(self.version));
+        let mut blocked = Blocked {
+            version,
+            at_ms: now_ms,
+            retry_ms: Some(now_ms + RETRY_MS),
+            ..Blocked::default()
+        };
+        match self.engine.fits(&self.view, &self.candidates, &self.documents).await? {
+            Ok((fits, has_failed)) => {
+                (self.outside.fits, self.has_failed) = (Some(fits), has_failed)
+            }
+            Err(reason) => {
+                self.examine_plugins()?;
+                return Ok(Some(Blocked {
+                    misfits: vec![Misfit { node: "*".into(), reason }],
+                    ..blocked
+                }));
+            }
+        }
+        // A node on which a plugin fails is left out, and the choice is made again.
+        loop {
+            let (shares, mut has_progress) = (self.shares()?, false);
+            if shares.is_empty() {
+                break;
+            }
+            for share in shares {
+                match self.allocate(&share).await? {
+                    Ok(()) => has_progress = true,
+                    Err(reason) => {
+                        self.has_failed = true;
+                        self.outside
+                            .fits
+                            .get_or_insert_default()
+                            .insert(share.0.machine.name, Err(reason));
+                    }
+                }
+            }
+            if has_progress {
+                return Ok(None);
+            }
+        }
+        let found = self.with_index(|index, _| self.admitted.explain(index, &self.outside, 0))?;
+        (blocked.lacks_capacity, blocked.misfits) =
+            (found.lacks_capacity && !self.has_failed, summarised(found.misfits));
+        if !self.has_failed {
+            let is_waiting = blocked.lacks_capacity && self.preempt().await?;
+            blocked.retry_ms = is_waiting.then_some(now_ms + preempt::RETRY_MS);
+        }
+        Ok(Some(blocked))
+    }
+
+    /// Has the ledger of one node written again. If that fails too, the plugin is at fault and not the request.
+    fn examine_plugins(&self) -> Result<()> {
+        let Some(name) = self.candidates.first() else { return Ok(()) };
+        self.documents.keys().for_each(|plugin| self.engine.distrust(name, plugin));
+        let node = self.engine.nodes.find(&self.view, name)?.map(|node| node.id.key());
+        lock(&self.engine.mirror).pool(&self.demand.pool).unsynced.extend(node);
+        Ok(())
+    }
+
+    fn shares(&self) -> Result<Vec<Share>> {
+        self.with_index(|index, at| {
+            let mut by_slot = BTreeMap::<usize, Vec<Placed>>::new();
+            for one in index.place(&self.admitted.request, &self.outside, &self.ids) {
+                by_slot.entry(one.slot).or_default().push(one);
+            }
+            by_slot
+                .into_iter()
+                .map(|(slot, placed)| (index.host(slot).outline(), placed, at))
+                .collect()
+        })
+    }
+
+    /// The requests to the plugins, each with its ledger of a node.
+    fn with_ledgers(
+        &self,
+        view: &View,
+        node: &String,
+    ) -> Result<Option<BTreeMap<String, (Value, Ledger)>>> {
+        let row = RESOURCES.get(view, node)?.map(|row| row.value).unwrap_or_default();
+        let mut ledgers = super::ledgers(view, node, &row)?;
+        let pair = |(name, own): (&String, &Value)| {
+            Some((name.clone(), (own.clone(), ledgers.remove(name)?)))
+        };
+        Ok(self.documents.iter().map(pair).collect())
+    }
+
+    /// The inner error is a plugin's. A decision that was overtaken is no error: the next turn makes it again.
+    async fn allocate(&self, share: &Share) -> Result<Result<(), String>> {
+        let (Host { id, machine, .. }, placed, _) = share;
+        let Some(request) = self.with_ledgers(&self.cx.view(), id)? else {
+            return Ok(Err("its plugins do not know it yet".to_owned()));
+        };
+        let allocated = self.engine.manager.allocate(&machine.name, placed.len(), &request).await;
+        // Whatever is committed, the plugins get it as absolute values before they are asked again.
+        request.keys().for_each(|plugin| self.engine.distrust(&machine.name, plugin));
+        lock(&self.engine.mirror).pool(&self.demand.pool).unsynced.insert(id.clone());
+        match allocated {
+            Ok(allocated) => self
+                .cx
+                .commit(|tx| self.write(tx, share, &request, &allocated))
+                .await
+                .map(|_| Ok(())),
+            Err(reason) => Ok(Err(reason)),
+        }
+    }
+
+    fn write(
+        &self,
+        tx: &mut Tx,
+        (host, placed, decided_at): &Share,
+        request: &BTreeMap<String, (Value, Ledger)>,
+        allocated: &BTreeMap<String, Allocated>,
+    ) -> Result<()> {
+        let changed_at =
+            tx.get_versioned(&LEDGERS, &host.id)?.map_or(0, |row| row.stamp.modified_rev);
+        let mut row = tx.get(&RESOURCES, &host.id)?.unwrap_or_default();
+        let is_same = |(name, (_, ledger)): (&String, &(Value, Ledger))| {
+            row.plugins.get(name).is_some_and(|state| state.capacity == ledger.capacity)
+        };
+        if changed_at > *decided_at || !request.iter().all(is_same) {
+            return Ok(());
+        }
+        let mut batch = Batch::new(self.cx.fence(), placed.len());
+        for (at, one) in placed.iter().enumerate() {
+            let grant = |(name, Allocated { copies, .. }): (&String, &Allocated)| {
+                let (resource, engine) = (copies.resources[at].clone(), copies.engine[at].clone());
+                (name.clone(), Grant { resource, engine })
+            };
+            batch.add(tx, host, one.clone(), allocated.iter().map(grant).collect())?;
+        }
+        batch.finish(tx)?;
+        for (name, state) in &mut row.plugins {
+            allocated.get(name).inspect(|one| state.usage.clone_from(&one.usage));
+        }
+        Ok(tx.put(&RESOURCES, &host.id, &row)?)
+    }
+
+    /// Makes room for one copy by evicting lower priorities. Returns whether it is worth looking again later.
+    async fn preempt(&self) -> Result<bool> {
+        let (request, Some(id)) = (&self.admitted.request, self.ids.first()) else {
+            return Ok(false);
+        };
+        let Some(mut budgets) = Budgets::new(&self.cx.context, &self.view) else {
+            return Ok(false);
+        };
+        let options =
+            self.with_index(|index, _| -> Result<Option<Vec<(Host, usize, Vec<Id>)>>> {
+                let mut options = Vec::new();
+                if index.has_lower_priority(request) && index.lift_preempted() > 0 {
+                    return Ok(None);
+                }
+                for mut among in index.evictable(request, &self.outside) {
+                    let host = index.host(among.slot);
+                    let holds_plugins =
+                        |id: &Id| host.held.get(id).is_some_and(|held| held.has_plugins);
+                    let name = &host.machine.name;
+                    let has_enough = self.outside.fits.as_ref().and_then(|fits| fits.get(name));
+                    // On a node that the plugins reject, only their holders can help.
+                    if has_enough.is_some_and(Result::is_err) {
+                        among.victims.retain(holds_plugins);
+                    }
+                    let outline = host.outline();
+                    budgets.narrow(index, &mut among)?;
+                    let Some(mut needed) = index.displace(request, &among, id) else { continue };
+                    index.roll_back();
+                    let (least, Eviction { mut victims, .. }) = (needed.len().max(1), among);
+                    victims.retain(|victim| !needed.contains(victim));
+                    needed.extend(victims);
+                    options.extend((!needed.is_empty()).then_some((outline, least, needed)));
+                    if options.len() == PREEMPT_NODES_MAX {
+                        break;
+                    }
+                }
+                Ok(Some(options))
+            })??;
+        let Some(options) = options else { return Ok(true) };
+        for (host, least, victims) in options {
+            for count in least..=victims.len().min(preempt::EVICTIONS_MAX) {
+                if self.fits_without(&host, &victims[..count]).await? {
+                    let evict = |tx: &mut Tx| {
+                        victims[..count]
+                            .iter()
+                            .try_for_each(|id| budgets.evict(tx, id, request.rules.priority))
+                    };
+                    return self.cx.commit(evict).await.map(|_| true);
+                }
+            }
+        }
+        Ok(budgets.has_refused)
+    }
+
+    async fn fits_without(&self, host: &Host, victims: &[Id]) -> Result<bool> {
+        let (names, request) =
+            ([host.machine.name.clone()], self.with_ledgers(&self.view, &host.id)?);
+        let Some(request) = request else { return Ok(false) };
+        lock(&self.engine.mirror).pool(&self.demand.pool).unsynced.insert(host.id.clone());
+        for (name, (_, mut ledger)) in request {
+            ledger.held.retain(|id, _| victims.iter().all(|victim| **victim != **id));
+            let Some(plugin) = self.engine.manager.plugins().get(&name) else { return Ok(false) };
+            if self.engine.sync(plugin, &names[0], &ledger).await.is_err() {
+                return Ok(false);
+            }
+        }
+        let fits = self.engine.manager.fits(&names, &self.documents).await;
+        Ok(fits.is_ok_and(|fits| fits.values().all(Result::is_ok)))
+    }
+}
+
+impl Engine {
+    /// How a request fits on each of these nodes by its plugins, and whether a plugin failed for one of them. The inner
+    /// error is a plugin's.
+    pub(crate) async fn fits(
+        &self,
+        view: &View,
+        nodes: &[String],
+        documents: &Documents,
+    ) -> Result<Result<(Fits, bool), String>> {
+        let prepare = |name: &'_ String| {
+            let name = name.clone();
+            async move {
+                let Some(node) = self.nodes.find(view, &name)? else {
+                    return Ok(Err("was removed".to_owned()));
+                };
+                let row = crate::ledger::NodeResources::of(view, &node)?;
+                let ledgers = super::ledgers(view, node.id.as_str(), &row)?;
+                for (own, plugin) in
+                    self.manager.plugins().iter().filter(|one| documents.contains_key(one.0))
+                {
+                    let synced = match (ledgers.get(own), row.plugins.get(own)) {
+                        (Some(ledger), _) => self.sync(plugin, &name, ledger).await,
+                        (None, Some(state)) => Err(state.error.clone()),
+                        (None, None) => Err(format!("plugin {own} does not know it yet")),
+                    };
+                    if let Err(reason) = synced {
+                        return Ok(Err(reason));
+                    }
+                }
+                Result::<_>::Ok(Ok(()))
+            }
+        };
+        let (mut ready, mut failed) = (Vec::new(), Fits::new());
+        for (name, prepared) in
+            nodes.iter().zip(futures::future::join_all(nodes.iter().map(prepare)).await)
+        {
+            match prepared? {
+                Ok(()) => ready.push(name.clone()),
+                Err(reason) => _ = failed.insert(name.clone(), Err(reason)),
+            }
+        }
+        let has_failed = !failed.is_empty();
+        let fits = if ready.is_empty() {
+            Ok(Fits::new())
+        } else {
+            self.manager.fits(&ready, documents).await
+        };
+        Ok(fits.map(|fits| (fits.into_iter().chain(failed).collect(), has_failed)))
+    }
+}

@@ -1,0 +1,250 @@
+//! The methods that read and write pools.
+
+use std::collections::BTreeSet;
+
+use palisade_contract::{
+    Check, Code, Error, Method, MethodContext, Result, Verb, method::Records, ports::Misfit,
+    time::rfc3339,
+};
+use palisade_scheduler::placement::{Amount, cpumem};
+use palisade_state::{Tx, View};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{POOLS, Policy, Pool, Sharing, of_cluster, of_tenant, offers, reservations};
+use crate::{Engine, PLACER_KIND, service::Pools};
+
+/// A pool with its totals.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct PoolRecord {
+    /// The name.
+    name: String,
+    /// The tenant that owns it. Empty for the cluster.
+    owner: String,
+    /// The kind of machine.
+    class: String,
+    /// Who may run in it.
+    sharing: Sharing,
+    /// Its policy.
+    policy: Policy,
+    /// The number of nodes.
+    nodes: u64,
+    /// The CPU and memory of its nodes.
+    capacity: Value,
+    /// What is allocated of them.
+    used: Value,
+    /// The number of requests that are not placed.
+    pending: u64,
+    /// The revision of the record. It is 0 for a pool that has no record, and in the response to a change.
+    revision: u64,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct ListPools {
+    /// Return only the pools that this tenant owns.
+    #[serde(default)]
+    tenant: Option<String>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "PoolSelector")]
+struct OnePool {
+    /// The name.
+    name: String,
+    /// The tenant that must own it.
+    #[serde(default)]
+    tenant: Option<String>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct RemovePool {
+    /// The name.
+    name: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct ListPending {
+    /// The pool.
+    name: String,
+    /// Return only this tenant's requests.
+    #[serde(default)]
+    tenant: Option<String>,
+}
+
+/// Equal requests that fit on no node.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct PendingRequests {
+    /// The ID of one of them.
+    id: String,
+    /// The ID of their workload or job.
+    group: String,
+    /// Their tenant.
+    tenant: String,
+    /// How many there are.
+    count: u64,
+    /// The CPU and memory of each.
+    request: Value,
+    /// Since when the oldest has been pending.
+    since: String,
+    /// Whether a node would take them if it had room.
+    waits_for_capacity: bool,
+    /// Why nodes rejected them.
+    misfits: Vec<Misfit>,
+}
+
+impl Check for ListPools {}
+impl Check for OnePool {}
+impl Check for RemovePool {}
+impl Check for ListPending {}
+
+pub(super) fn methods() -> Vec<Method> {
+    let (read, write) = ("compute:pools:read", "compute:pools:write");
+    vec![
+        Method::listing("pools", "list", read, list)
+            .summary("List pools.")
+            .rest(Verb::Get, "/pools")
+            .on(of_tenant("pool", "name")),
+        Method::query("pools", "get", read, get)
+            .summary("Get a pool.")
+            .rest(Verb::Get, "/pools/{name}")
+            .on(of_tenant("pool", "name")),
+        Method::listing("pools", "pending", read, pending)
+            .summary("List the requests that fit on no node of a pool, with the reasons.")
+            .rest(Verb::Get, "/pools/{name}/pending")
+            .on(of_tenant("pool", "name")),
+        Method::mutation("pools", "apply", write, apply)
+            .summary("Create a pool, or replace its settings.")
+            .rest(Verb::Put, "/pools/{name}")
+            .on(of_cluster("pool", "name")),
+        Method::mutation("pools", "remove", write, remove)
+            .summary(
+                "Remove a pool's record. Its nodes stay, as a shared pool with the default policy.",
+            )
+            .rest(Verb::Delete, "/pools/{name}")
+            .on(of_cluster("pool", "name")),
+    ]
+}
+
+/// With the totals of the nodes that `tenant` may know of.
+fn record(
+    cx: &MethodContext,
+    view: &View,
+    pool: Pool,
+    tenant: Option<&String>,
+    revision: u64,
+) -> Result<PoolRecord> {
+    let engine = Engine::of(&cx.context)?;
+    let mirror = engine.mirror(view)?;
+    let state = mirror.pools.get(pool.name.as_str());
+    let (mut nodes, mut capacity, mut used) = (0, Amount::default(), Amount::default());
+    let machines =
+        state.into_iter().flat_map(|state| state.index.hosts()).map(|(_, host)| &host.machine);
+    for machine in
+        machines.filter(|one| one.tenant.is_empty() || tenant.is_none_or(|own| *own == one.tenant))
+    {
+        (nodes, capacity, used) =
+            (nodes + 1, capacity.plus(machine.offered), used.plus(machine.used));
+    }
+    let queues = state.into_iter().flat_map(|state| state.queues.values());
+    let own = queues.filter(|queue| tenant.is_none_or(|own| *own == queue.demand.tenant));
+    let pending = own.map(|queue| queue.ids.len() as u64).sum();
+    let Pool { name, owner, class, sharing, policy } = pool;
+    let (capacity, used) = (cpumem::shown(capacity), cpumem::shown(used));
+    Ok(PoolRecord { name, owner, class, sharing, policy, nodes, capacity, used, pending, revision })
+}
+
+fn lookup(
+    cx: &MethodContext,
+    view: &View,
+    name: &str,
+    tenant: Option<&String>,
+) -> Result<Option<PoolRecord>> {
+    let stored = POOLS.get(view, &name.to_owned())?;
+    let (pool, revision) =
+        stored.map_or_else(|| (Pool::new(name), 0), |row| (row.value, row.stamp.modified_rev));
+    if tenant.is_some_and(|tenant| *tenant != pool.owner) {
+        return Ok(None);
+    }
+    let found = record(cx, view, pool, tenant, revision)?;
+    Ok((revision > 0 || found.nodes > 0).then_some(found))
+}
+
+fn list<'a>(
+    cx: &'a MethodContext,
+    view: &'a View,
+    input: ListPools,
+    after: &str,
+) -> Result<Records<'a, PoolRecord>> {
+    let engine = Engine::of(&cx.context)?;
+    let mut names: BTreeSet<String> =
+        engine.mirror(view)?.pools.keys().map(ToString::to_string).collect();
+    names.retain(|name| name.as_str() > after);
+    let found = move |name: String| lookup(cx, view, &name, input.tenant.as_ref()).transpose();
+    Ok(Box::new(names.into_iter().filter_map(found)))
+}
+
+fn get(cx: &MethodContext, view: &View, input: OnePool) -> Result<PoolRecord> {
+    lookup(cx, view, &input.name, input.tenant.as_ref())?
+        .ok_or_else(|| Error::not_found("pool", &input.name))
+}
+
+fn pending<'a>(
+    cx: &'a MethodContext,
+    view: &'a View,
+    input: ListPending,
+    after: &str,
+) -> Result<Records<'a, PendingRequests>> {
+    let mut all = Engine::of(&cx.context)?.pending(view, &input.name)?;
+    all.retain(|one| one.demand.id.as_str() > after);
+    all.retain(|one| input.tenant.as_ref().is_none_or(|tenant| *tenant == one.demand.tenant));
+    all.sort_by(|a, b| a.demand.id.cmp(&b.demand.id));
+    Ok(Box::new(all.into_iter().map(|one| {
+        Ok(PendingRequests {
+            id: one.demand.id.key(),
+            group: one.demand.group,
+            tenant: one.demand.tenant,
+            count: one.count,
+            request: cpumem::shown(one.need),
+            since: rfc3339(one.since_ms),
+            waits_for_capacity: one.waits_for_capacity,
+            misfits: one.misfits,
+        })
+    })))
+}
+
+fn apply(cx: &MethodContext, tx: &mut Tx, pool: Pool) -> Result<PoolRecord> {
+    let before = tx.get_versioned(&POOLS, &pool.name)?;
+    cx.check_if_match(before.as_ref().map_or(0, |row| row.stamp.modified_rev))?;
+    if before
+        .as_ref()
+        .is_some_and(|row| (&row.value.owner, row.value.sharing) != (&pool.owner, pool.sharing))
+    {
+        offers::withdraw_all(tx, &pool.name)?;
+    }
+    super::put(&cx.context, tx, &pool)?;
+    let revision = before.filter(|row| row.value == pool).map_or(0, |row| row.stamp.modified_rev);
+    record(cx, tx.view(), pool, None, revision)
+}
+
+fn remove(cx: &MethodContext, tx: &mut Tx, RemovePool { name }: RemovePool) -> Result<PoolRecord> {
+    let row = tx
+        .get_versioned(&POOLS, &name)?
+        .ok_or_else(|| Error::not_found("record of pool", &name))?;
+    cx.check_if_match(row.stamp.modified_rev)?;
+    if !tx.by_index(&reservations::RESERVATIONS, reservations::BY_POOL, &name)?.is_empty() {
+        return Err(Error::new(Code::InvalidState, format!("pool {name} has reservations"))
+            .hint("remove them first; `palisade reservation ls` lists them"));
+    }
+    offers::withdraw_all(tx, &name)?;
+    tx.delete(&POOLS, &name)?;
+    tx.enqueue(PLACER_KIND, &name)?;
+    tx.publish("pool.removed", &row.value.owner, format!("pool/{name}"), &json!({ "name": name }));
+    record(cx, tx.view(), row.value, None, 0)
+}

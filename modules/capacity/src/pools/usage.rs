@@ -1,0 +1,212 @@
+//! Usage windows: what each tenant had allocated in each pool, by UTC day.
+//!
+//! A meter holds what a tenant has now, and since when. It is added to the windows when that changes, so steady
+//! allocations cost no writes.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use palisade_contract::{
+    Method, MethodContext, Result, Sweep, Verb,
+    method::Records,
+    tenants::{rows_of, sweep},
+    time::rfc3339,
+};
+use palisade_scheduler::placement::Amount;
+use palisade_state::{Table, Tx, View};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{of_tenant, reservations::ListByPool};
+use crate::PLACER_KIND;
+
+const DAY_MS: u64 = 86_400_000;
+/// Windows are kept for so many days.
+const DAYS_KEPT: u64 = 400;
+/// Windows that one transaction writes, after which the remaining meters wait for the next.
+const WRITES_MAX: usize = 100;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Meter {
+    pool: String,
+    tenant: String,
+    amount: Amount,
+    instances: u64,
+    /// Wall-clock milliseconds.
+    since_ms: u64,
+}
+
+/// What a tenant had allocated in a pool on one day.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct UsageWindow {
+    /// `<tenant>/<date>/<pool>`.
+    id: String,
+    /// The tenant.
+    tenant: String,
+    /// The pool.
+    pool: String,
+    /// The date, in UTC.
+    day: String,
+    /// Requested CPUs, multiplied by hours.
+    cpu_hours: f64,
+    /// Requested GiB of memory, multiplied by hours.
+    memory_gib_hours: f64,
+    /// Instances, multiplied by hours.
+    instance_hours: f64,
+}
+
+/// By `<pool>/<tenant>`.
+pub(super) const METERS: Table<String, Meter> = Table::new("capacity_meters", &[]);
+/// By id.
+pub(super) const WINDOWS: Table<String, UsageWindow> = Table::new("capacity_usage", &[]);
+
+fn date(day: u64) -> String {
+    rfc3339(day * DAY_MS).chars().take(10).collect()
+}
+
+impl Meter {
+    /// Its share of each day until `now_ms`.
+    fn windows(&self, now_ms: u64) -> impl Iterator<Item = UsageWindow> {
+        let first = (self.since_ms / DAY_MS).max((now_ms / DAY_MS).saturating_sub(DAYS_KEPT));
+        (first..=now_ms / DAY_MS).filter_map(move |day| {
+            let ms = now_ms.min((day + 1) * DAY_MS).saturating_sub(self.since_ms.max(day * DAY_MS));
+            let (hours, day) = (ms as f64 / 3_600_000.0, date(day));
+            (ms > 0).then(|| UsageWindow {
+                id: format!("{}/{day}/{}", self.tenant, self.pool),
+                tenant: self.tenant.clone(),
+                pool: self.pool.clone(),
+                day,
+                cpu_hours: self.amount.cpu_milli as f64 / 1000.0 * hours,
+                memory_gib_hours: self.amount.memory_bytes as f64 / f64::from(1 << 30) * hours,
+                instance_hours: self.instances as f64 * hours,
+            })
+        })
+    }
+}
+
+impl UsageWindow {
+    fn plus(mut self, earlier: Option<Self>) -> Self {
+        let earlier = earlier.unwrap_or_default();
+        self.cpu_hours += earlier.cpu_hours;
+        self.memory_gib_hours += earlier.memory_gib_hours;
+        self.instance_hours += earlier.instance_hours;
+        self
+    }
+}
+
+/// Brings the meters of a pool to what its tenants hold now.
+pub(crate) fn settle(
+    tx: &mut Tx,
+    pool: &str,
+    held: &BTreeMap<Arc<str>, (Amount, u64)>,
+) -> Result<()> {
+    let (view, mut writes) = (tx.view().clone(), 0);
+    let now_ms = view.clock().wall_ms;
+    let mut meters: BTreeMap<String, Option<Meter>> = held
+        .keys()
+        .filter(|tenant| !tenant.is_empty())
+        .map(|tenant| (tenant.to_string(), None))
+        .collect();
+    for (_, row) in METERS.with_prefix(&view, format!("{pool}/").as_bytes())? {
+        meters.insert(row.value.tenant.clone(), Some(row.value));
+    }
+    for (tenant, before) in meters {
+        let now = held.get(tenant.as_str()).copied();
+        if before.as_ref().map(|meter| (meter.amount, meter.instances)) == now {
+            continue;
+        }
+        if writes >= WRITES_MAX {
+            return Ok(tx.enqueue(PLACER_KIND, pool)?);
+        }
+        for window in before.iter().flat_map(|meter| meter.windows(now_ms)) {
+            let window = window.clone().plus(tx.get(&WINDOWS, &window.id)?);
+            tx.put(&WINDOWS, &window.id, &window)?;
+            writes += 1;
+        }
+        let (first, kept) = (
+            format!("{tenant}/"),
+            format!("{tenant}/{}", date((now_ms / DAY_MS).saturating_sub(DAYS_KEPT))),
+        );
+        for row in WINDOWS.page(&view, first.as_bytes(), Some(kept.as_bytes())).take(WRITES_MAX) {
+            tx.delete(&WINDOWS, &row?.0)?;
+            writes += 1;
+        }
+        // A wall clock that steps back must not count a time twice.
+        let (key, since_ms) =
+            (format!("{pool}/{tenant}"), now_ms.max(before.map_or(0, |meter| meter.since_ms)));
+        match now {
+            Some((amount, instances)) => {
+                tx.put(
+                    &METERS,
+                    &key,
+                    &Meter { pool: pool.to_owned(), tenant, amount, instances, since_ms },
+                )?;
+            }
+            None => tx.delete(&METERS, &key)?,
+        }
+        writes += 1;
+    }
+    Ok(())
+}
+
+/// The windows go last, because the placer adds to them until the tenant's last allocation is released.
+pub(super) fn tenant_deleted(tx: &mut Tx, tenant: &str) -> Result<Sweep> {
+    match rows_of(tx.view(), &METERS, |meter| meter.tenant == tenant)?.0.is_empty() {
+        true => sweep(tx, &WINDOWS, |window| window.tenant == tenant),
+        false => Ok(Sweep::Again),
+    }
+}
+
+pub(super) fn method() -> Method {
+    Method::listing("pools", "usage", "compute:pools:read", list)
+        .summary("List what each tenant had allocated in each pool, by day.")
+        .rest(Verb::Get, "/usage-windows")
+        .on(of_tenant("pool", "pool"))
+}
+
+fn list<'a>(
+    _: &'a MethodContext,
+    view: &'a View,
+    input: ListByPool,
+    after: &str,
+) -> Result<Records<'a, UsageWindow>> {
+    let prefix = input.tenant.as_ref().map_or_else(String::new, |tenant| format!("{tenant}/"));
+    let stored = WINDOWS.with_prefix(view, prefix.as_bytes())?.into_iter();
+    let mut all: BTreeMap<String, UsageWindow> = stored.map(|(id, row)| (id, row.value)).collect();
+    for (_, meter) in METERS.all(view)? {
+        for window in meter.value.windows(view.clock().wall_ms) {
+            let earlier = all.remove(&window.id);
+            all.insert(window.id.clone(), window.plus(earlier));
+        }
+    }
+    all.retain(|id, window| {
+        id.as_str() > after
+            && input.tenant.as_ref().is_none_or(|tenant| *tenant == window.tenant)
+            && input.pool.as_ref().is_none_or(|pool| *pool == window.pool)
+    });
+    Ok(Box::new(all.into_values().map(Ok)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_meter_is_split_at_midnight() {
+        let amount = Amount { cpu_milli: 2000, memory_bytes: 1 << 30 };
+        let meter = Meter {
+            pool: "p".into(),
+            tenant: "t".into(),
+            amount,
+            instances: 3,
+            since_ms: DAY_MS / 2,
+        };
+        let windows = meter.windows(2 * DAY_MS + DAY_MS / 4);
+        let found: Vec<_> =
+            windows.map(|one| (one.day, one.cpu_hours, one.instance_hours)).collect();
+        let expected =
+            [("1970-01-01", 24.0, 36.0), ("1970-01-02", 48.0, 72.0), ("1970-01-03", 12.0, 18.0)];
+        assert_eq!(found, expected.map(|(day, cpu, instances)| (day.to_owned(), cpu, instances)));
+    }
+}

@@ -1,0 +1,191 @@
+//! Proposes moves that even out a pool, and starts them when told to.
+
+use std::{cmp::Reverse, collections::BTreeSet};
+
+use palisade_contract::{
+    Check, Context, InstanceId, Method, MethodContext, NodeId, Problems, Result, Verb,
+};
+use palisade_scheduler::placement::{
+    index::{Id, Index},
+    strategy::load_ppm,
+};
+use palisade_state::{Tx, View};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Engine,
+    ledger::DEMANDS,
+    moves::{Move, Mover, Progress},
+    pools::{self, gate::Gate},
+    request,
+};
+
+/// Instances that one call considers: those that share a node with most of their workload, on the fullest nodes.
+const CONSIDERED_MAX: usize = 500;
+/// A move for load alone must gain so many millionths of a node.
+const LOAD_GAIN_PPM: u64 = 200_000;
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct RebalanceRequest {
+    /// The pool. Default: `default`.
+    #[serde(default)]
+    pool: Option<String>,
+    /// The most moves to propose, from 1 to 200. Default: 20.
+    #[serde(default)]
+    #[schemars(range(min = 1, max = 200))]
+    max_moves: Option<u32>,
+}
+
+impl Check for RebalanceRequest {
+    fn check(&self, at: &str, problems: &mut Problems) {
+        self.pool.iter().for_each(|pool| pools::check_name(pool, format!("{at}/pool"), problems));
+    }
+}
+
+/// Moves that even out a pool.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct RebalancePlan {
+    /// The pool.
+    name: String,
+    /// The moves.
+    moves: Vec<PlannedMove>,
+}
+
+/// The move of one instance.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct PlannedMove {
+    /// The instance's ID.
+    id: InstanceId,
+    /// The instance's name.
+    instance: String,
+    /// Its tenant.
+    tenant: String,
+    /// Its node.
+    from: String,
+    /// The node for its replacement.
+    to: String,
+    /// What the move improves.
+    reason: String,
+}
+
+pub(crate) fn methods() -> Vec<Method> {
+    let plan = |cx: &MethodContext, view: &View, input| plan(&cx.context, view, &input);
+    vec![
+        Method::query("rebalance", "plan", "compute:capacity:read", plan)
+            .summary("Propose moves that even out a pool. Nothing is changed.")
+            .rest(Verb::Get, "/rebalance")
+            .on(pools::of_cluster("pool", "pool")),
+        Method::mutation("rebalance", "run", "compute:capacity:write", run)
+            .summary("Start the moves that even out a pool. Each replacement starts before its instance stops.")
+            .rest(Verb::Post, "/rebalance")
+            .on(pools::of_cluster("pool", "pool")),
+    ]
+}
+
+fn run(cx: &MethodContext, tx: &mut Tx, input: RebalanceRequest) -> Result<RebalancePlan> {
+    let plan = plan(&cx.context, tx.view(), &input)?;
+    for one in &plan.moves {
+        let request =
+            Move { reason: "rebalance".to_owned(), to: Some(one.to.clone()), ..Move::default() };
+        cx.context.service::<dyn Mover>()?.request(tx, &one.id, &request)?;
+    }
+    Ok(plan)
+}
+
+fn plan(cx: &Context, view: &View, input: &RebalanceRequest) -> Result<RebalancePlan> {
+    let name = input.pool.clone().unwrap_or_else(|| "default".to_owned());
+    let (engine, gate) = (Engine::of(cx)?, Gate::read(view, &name)?);
+    let (mut mirror, mut moves) = (engine.mirror(view)?, Vec::new());
+    if let Some((state, mover)) =
+        mirror.pools.get_mut(name.as_str()).zip(cx.optional_service::<dyn Mover>())
+    {
+        let index = &mut state.index;
+        let mut all = Vec::new();
+        for (slot, host) in index.hosts().filter(|(_, host)| host.machine.ready) {
+            let load = load_ppm(&host.machine, Default::default());
+            let plain = host.held.iter().filter(|(_, held)| !held.has_plugins && !held.preempted);
+            all.extend(plain.map(|(id, held)| {
+                (Reverse((index.copies(&held.group, slot, 0), load)), slot, id.clone())
+            }));
+        }
+        all.sort();
+        // If one copy of a group is well placed on a node, so are the others.
+        let mut settled = BTreeSet::new();
+        for (_, slot, id) in all {
+            let Some(group) = index.host(slot).held.get(&id).map(|held| held.group.clone()) else {
+                continue;
+            };
+            if moves.len() + settled.len() >= CONSIDERED_MAX
+                || moves.len() >= input.max_moves.unwrap_or(20) as usize
+            {
+                break;
+            }
+            if !settled.contains(&(slot, group.clone())) {
+                match consider((cx, view, &*mover), (&gate, index), slot, &id)? {
+                    Some(one) => moves.push(one),
+                    None => _ = settled.insert((slot, group)),
+                }
+            }
+        }
+    }
+    Ok(RebalancePlan { name, moves })
+}
+
+/// Moves an allocation tentatively if placing it again finds a clearly better node.
+fn consider(
+    (cx, view, mover): (&Context, &View, &dyn Mover),
+    (gate, index): (&Gate, &mut Index),
+    slot: usize,
+    id: &Id,
+) -> Result<Option<PlannedMove>> {
+    let Some(row) = DEMANDS.get(view, &id.to_string())?.map(|row| row.value) else {
+        return Ok(None);
+    };
+    let occupants = NodeId::parse(&index.host(slot).id).map(|node| mover.occupants(view, &node));
+    let occupant = occupants.transpose()?.into_iter().flatten().find(|one| one.id == row.demand.id);
+    let Some(occupant) = occupant.filter(|one| !one.has_volume && !one.per_node) else {
+        return Ok(None);
+    };
+    let mut request =
+        gate.admit(index, &row.demand, &request::of(&row.demand, row.amount())?).request;
+    if !request.ask.class.strategy.ranks()
+        || mover.progress(cx, view, &occupant.id)? != Progress::Staying
+    {
+        return Ok(None);
+    }
+    request.rules.replaces = false;
+    let (outside, mark) = (request::outside(cx, view, &request)?, index.mark());
+    index.lift(slot, id);
+    let (here, lifted) = (index.merit(&request, &outside, slot), index.mark());
+    let best = index.place(&request, &outside, std::slice::from_ref(id)).pop().map(|one| one.slot);
+    index.roll_back_to(lifted);
+    let there = best
+        .filter(|best| *best != slot)
+        .and_then(|best| Some((best, index.merit(&request, &outside, best)?)));
+    let reason = there.and_then(|(_, (balance, score))| match here {
+        None => Some("its node no longer suits it"),
+        Some((now, _)) if balance.0 < now.0 => Some("meets more of its preferences"),
+        Some((now, _)) if balance < now => Some("spreads its workload more evenly"),
+        Some((_, now)) => {
+            (now.saturating_sub(score) >= LOAD_GAIN_PPM).then_some("improves the load of the nodes")
+        }
+    });
+    let (Some((to, _)), Some(reason)) = (there, reason) else {
+        index.roll_back_to(mark);
+        return Ok(None);
+    };
+    index.place(&request, &outside, std::slice::from_ref(id));
+    let [from, to] = [slot, to].map(|slot| index.host(slot).machine.name.clone());
+    Ok(Some(PlannedMove {
+        id: occupant.id,
+        instance: occupant.name,
+        tenant: occupant.tenant,
+        from,
+        to,
+        reason: reason.to_owned(),
+    }))
+}

@@ -1,0 +1,190 @@
+//! What other modules may ask beyond the [`Capacity`](palisade_contract::ports::Capacity) port:
+//! `cx.service::<dyn Pools>()`. Priority, constraints and affinity travel in the demand: see [`Rules::attach`].
+
+use std::collections::BTreeSet;
+
+use palisade_contract::{
+    Context, InstanceId, NodeId, Result,
+    node::{InstanceResources, Node},
+    ports::{Demand, Misfit},
+};
+pub use palisade_scheduler::placement::{Amount, rules::Rules};
+use palisade_state::{Tx, View};
+
+use crate::{
+    Engine, PLACER_KIND, fit,
+    ledger::{DEMANDS, Ledger, NodeResources},
+    lock,
+    pools::{self, Pool},
+    resize,
+    waits::WAITS,
+};
+
+/// Equal requests that the placer could not place.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Pending {
+    /// One of them. They differ only in their ids.
+    pub demand: Demand,
+    /// The CPU and memory of each.
+    pub need: Amount,
+    /// How many there are.
+    pub count: u64,
+    /// Wall-clock milliseconds since which the oldest has been pending.
+    pub since_ms: u64,
+    /// The pool is empty, or a node would take them if it had room. Otherwise rules or policies keep them waiting;
+    /// [`Pools::would_fit`] tells whether a new node would help.
+    pub waits_for_capacity: bool,
+    /// Why nodes rejected them.
+    pub misfits: Vec<Misfit>,
+}
+
+/// The CPU and memory of a node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeUsage {
+    /// What it offers.
+    pub offered: Amount,
+    /// What is allocated.
+    pub used: Amount,
+    /// The number of allocations.
+    pub allocations: u64,
+}
+
+/// Pools, pending requests and node usage. Each method fails if a record cannot be read or written.
+pub trait Pools: Send + Sync {
+    /// The record of a pool. A pool that is only a name on nodes has none.
+    fn pool(&self, view: &View, name: &str) -> Result<Option<Pool>>;
+
+    /// Creates or replaces the record of a pool, after validating its policy.
+    fn put(&self, cx: &Context, tx: &mut Tx, pool: &Pool) -> Result<()>;
+
+    /// The requests of a pool that fit on no node now. The cost follows the kinds of request, not their number.
+    fn pending(&self, view: &View, pool: &str) -> Result<Vec<Pending>>;
+
+    /// Has this reconciler woken, with a pool's name as its key, whenever [`Pools::pending`] of that pool changes.
+    /// Call it in `start`.
+    fn subscribe(&self, reconciler: &'static str);
+
+    /// What a node offers and has allocated.
+    fn usage(&self, view: &View, node: &NodeId) -> Result<NodeUsage>;
+
+    /// How many copies of a demand would fit on a node like this if it were ready and empty. Plugins other than
+    /// `cpumem` are not asked.
+    fn would_fit(&self, cx: &Context, view: &View, demand: &Demand, node: &Node) -> Result<u64>;
+
+    /// Whether the labels, names and constraints of a demand allow a node.
+    fn allows(&self, demand: &Demand, node: &Node) -> Result<bool>;
+
+    /// As `Capacity::dry_run`, with the reason of every node in place of a summary.
+    fn rehearse(
+        &self,
+        cx: &Context,
+        view: &View,
+        demand: &Demand,
+        count: u32,
+    ) -> Result<(Vec<String>, Vec<Misfit>)>;
+
+    /// Changes the rules of an allocation or a pending request. Nothing moves because of it.
+    fn amend(&self, tx: &mut Tx, id: &InstanceId, change: &dyn Fn(&mut Rules)) -> Result<()>;
+
+    /// The demands for which [`Pools::resize`] would succeed, called on each in turn.
+    fn resizable(&self, view: &View, demands: &[Demand]) -> Result<BTreeSet<InstanceId>>;
+
+    /// Gives the allocation `demand.id` the CPU and memory of `demand` where it is, and returns its new limits.
+    /// Returns nothing if its node has no room, or if the change cannot be applied to a running process.
+    fn resize(&self, tx: &mut Tx, demand: &Demand) -> Result<Option<InstanceResources>>;
+}
+
+/// Finds the workloads that affinity rules name. The workloads module provides it.
+pub trait Groups: Send + Sync {
+    /// The `group` of the demands of a tenant's workload.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn find(&self, view: &View, tenant: &str, workload: &str) -> Result<Option<String>>;
+}
+
+impl Pools for Engine {
+    fn pool(&self, view: &View, name: &str) -> Result<Option<Pool>> {
+        pools::find(view, name)
+    }
+
+    fn put(&self, cx: &Context, tx: &mut Tx, pool: &Pool) -> Result<()> {
+        pools::put(cx, tx, pool)
+    }
+
+    fn pending(&self, view: &View, pool: &str) -> Result<Vec<Pending>> {
+        let rows = WAITS.with_prefix(view, format!("{pool}/").as_bytes())?.into_iter();
+        let pending = |wait: crate::waits::Wait| Pending {
+            need: crate::request::limits(&wait.demand).0.need(),
+            demand: wait.demand,
+            count: wait.count,
+            since_ms: wait.since_ms,
+            waits_for_capacity: wait.lacks_capacity,
+            misfits: wait.misfits,
+        };
+        Ok(rows.map(|(_, row)| pending(row.value)).collect())
+    }
+
+    fn subscribe(&self, reconciler: &'static str) {
+        let mut all = lock(&self.subscribers);
+        if !all.contains(&reconciler) {
+            all.push(reconciler);
+        }
+    }
+
+    fn usage(&self, view: &View, node: &NodeId) -> Result<NodeUsage> {
+        let Some(node) = self.nodes.find(view, node.as_str())? else {
+            return Ok(NodeUsage::default());
+        };
+        let policy = pools::policy(view, &node.pool)?;
+        let offered =
+            NodeResources::of(view, &node)?.cpumem.offered(&node.facts, policy.memory_percent);
+        let ledger = Ledger::of(view, node.id.as_str())?;
+        Ok(NodeUsage { offered, used: ledger.used, allocations: ledger.count() })
+    }
+
+    fn would_fit(&self, cx: &Context, view: &View, demand: &Demand, node: &Node) -> Result<u64> {
+        fit::on_empty(cx, view, demand, node)
+    }
+
+    fn allows(&self, demand: &Demand, node: &Node) -> Result<bool> {
+        crate::request::allows(demand, node)
+    }
+
+    fn rehearse(
+        &self,
+        cx: &Context,
+        view: &View,
+        demand: &Demand,
+        count: u32,
+    ) -> Result<(Vec<String>, Vec<Misfit>)> {
+        fit::dry_run(self, cx, view, demand, count)
+    }
+
+    fn amend(&self, tx: &mut Tx, id: &InstanceId, change: &dyn Fn(&mut Rules)) -> Result<()> {
+        let Some(mut row) = tx.get(&DEMANDS, &id.key())? else { return Ok(()) };
+        let before = Rules::of(&row.demand)?;
+        let mut rules = before.clone();
+        change(&mut rules);
+        if rules != before {
+            rules.attach(&mut row.demand);
+            tx.put(&DEMANDS, &id.key(), &row)?;
+            tx.enqueue(PLACER_KIND, &row.demand.pool)?;
+        }
+        Ok(())
+    }
+
+    fn resizable(&self, view: &View, demands: &[Demand]) -> Result<BTreeSet<InstanceId>> {
+        let (mut scratch, mut found) = (Tx::new(view.clone()), BTreeSet::new());
+        for demand in demands {
+            found.extend(resize::run(self, &mut scratch, demand)?.map(|_| demand.id.clone()));
+        }
+        Ok(found)
+    }
+
+    fn resize(&self, tx: &mut Tx, demand: &Demand) -> Result<Option<InstanceResources>> {
+        resize::run(self, tx, demand)
+    }
+}

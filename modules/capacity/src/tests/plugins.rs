@@ -1,0 +1,181 @@
+//! The example plugins under the placer.
+
+use std::{fs, path::Path, sync::Arc, time::Duration};
+
+use futures::future::BoxFuture;
+use palisade_contract::{Context, Result};
+use palisade_scheduler::resources::Manager;
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::runtime::Runtime;
+
+use super::{binary::install, *};
+use crate::plugins::{load, register_metrics};
+
+/// Provides the plugins.
+struct Installed(Manager);
+
+impl Module for Installed {
+    fn name(&self) -> &'static str {
+        "installed"
+    }
+
+    fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async { cx.provide(Arc::new(self.0.clone())) })
+    }
+}
+
+/// A copy of these example plugins.
+fn examples(names: &[&str]) -> (TempDir, Manager, Runtime) {
+    let dir = tempfile::tempdir().unwrap();
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/resource-plugins");
+    for (name, mode) in names.iter().map(|name| (*name, 0o755)).chain([("contract.py", 0o644)]) {
+        install(&dir, name, &fs::read_to_string(source.join(name)).unwrap(), mode);
+    }
+    let manager = load(dir.path(), Duration::from_secs(60)).unwrap();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    (dir, manager, runtime.unwrap())
+}
+
+fn models(counts: &Value) -> Value {
+    json!({ "prod_count_map": counts })
+}
+
+/// One node with two GPUs.
+fn with_gpus(manager: Manager) -> Bench {
+    let bench = Bench::new(&[&Installed(manager), &CapacityModule]);
+    capable(&bench, "a", 4000);
+    set(&bench, &json!({"gpu": models(&json!({"a100": 2}))}), "set").unwrap();
+    bench
+}
+
+fn set(bench: &Bench, resources: &Value, change: &str) -> Result<Value> {
+    bench.call("nodes.setCapacity", json!({"node": "a", "resources": resources, "change": change}))
+}
+
+fn wanting(bench: &Bench, more: &Value) -> Demand {
+    let mut demand = demand(bench, "train", 0.1, 0);
+    demand.resources.extend(more.as_object().unwrap().clone());
+    demand
+}
+
+fn one_gpu(bench: &Bench) -> InstanceId {
+    add(bench, &wanting(bench, &json!({"gpu": models(&json!({"a100": 1}))})))
+}
+
+#[test]
+fn each_instance_gets_a_gpu_of_its_own_even_if_the_plugin_loses_its_ledger() {
+    let (dir, manager, runtime) = examples(&["gpu"]);
+    let (_inside, bench) = (runtime.enter(), with_gpus(manager));
+    let ids = [(); 3].map(|()| one_gpu(&bench));
+    bench.settle();
+    let device =
+        |id: &InstanceId| assigned(&bench, "a")[id.as_str()]["plugins"]["gpu"]["devices"].clone();
+    assert_eq!(
+        [device(&ids[0]), device(&ids[1])],
+        [json!(["/dev/nvidia0"]), json!(["/dev/nvidia1"])]
+    );
+    assert!(reasons(&bench, &ids[2])[0].contains("gpu"), "{:?}", reasons(&bench, &ids[2]));
+
+    fs::remove_dir_all(dir.path().join(".state")).unwrap();
+    bench.commit(|tx| port(&bench).release(tx, &ids[0]));
+    bench.settle();
+    assert_eq!(device(&ids[2]), json!(["/dev/nvidia0"]));
+    assert!(findings(&bench).is_empty());
+
+    let (mut registry, mut text) = (Default::default(), String::new());
+    register_metrics(&bench.context, &mut registry);
+    prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+    assert!(
+        text.contains(r#"palisade_resource_gpu_usage{podname="default",nodename="a"} 2"#),
+        "{text}"
+    );
+    assert!(text.contains("palisade_resource_cpumem_cpu_used{"), "{text}");
+
+    set(&bench, &json!({"gpu": models(&json!({"a100": 1}))}), "subtract").unwrap();
+    bench.settle();
+    assert_eq!(findings(&bench), ["capacity.overcommitted"]);
+    assert!(node_of(&bench, &ids[1]).is_some(), "nothing is evicted");
+}
+
+#[test]
+fn a_ledger_that_differs_is_shown_and_fixed() {
+    let (dir, manager, runtime) = examples(&["gpu"]);
+    let (_inside, bench) = (runtime.enter(), with_gpus(manager));
+    one_gpu(&bench);
+    bench.settle();
+    let ledger = json!({"capacity": models(&json!({"a100": 2})), "usage": {}});
+    fs::write(dir.path().join(".state/gpu/a.json"), ledger.to_string()).unwrap();
+    let differences =
+        |method| bench.call(method, json!({"node": "a"})).unwrap()["differences"].clone();
+    let found = differences("nodes.resources");
+    assert_eq!(found[1], "gpu: prod_count_map.a100 is 0, but instances hold 1");
+    assert_eq!(differences("nodes.fix"), found);
+    assert_eq!(differences("nodes.resources"), json!([]));
+}
+
+#[test]
+fn a_request_needs_all_of_its_plugins_and_a_broken_one_holds_up_no_other() {
+    let (dir, manager, runtime) = examples(&["gpu", "storage"]);
+    let (_inside, bench) = (runtime.enter(), with_gpus(manager));
+    set(&bench, &json!({"storage": {"storage": "15G"}}), "set").unwrap();
+    assert!(
+        format!("{:?}", set(&bench, &json!({"storage": {"storage": "much"}}), "set"))
+            .contains("expected a size")
+    );
+    let both = json!({"gpu": models(&json!({"a100": 1})), "storage": {"storage": "10G"}});
+    let fit = |count: u32| {
+        bench.call("pools.fit", json!({"name": "default", "resources": both, "count": count}))
+    };
+    assert_eq!(fit(1).unwrap()["nodes"], json!({"a": 1}));
+    assert_eq!(fit(2).unwrap_err().code, Code::InsufficientCapacity);
+    let unknown = bench.call("pools.fit", json!({"name": "default", "resources": {"gpus": {}}}));
+    assert!(format!("{unknown:?}").contains("/resources/gpus"), "{unknown:?}");
+
+    let working = fs::read_to_string(dir.path().join("storage")).unwrap();
+    install(&dir, "storage", "#!/bin/sh\necho no disk >&2; exit 1\n", 0o755);
+    let (first, plain) =
+        (add(&bench, &wanting(&bench, &both)), add(&bench, &wanting(&bench, &json!({}))));
+    bench.settle();
+    assert!(reasons(&bench, &first)[0].contains("no disk"), "{:?}", reasons(&bench, &first));
+    assert!(node_of(&bench, &plain).is_some());
+    assert_eq!(findings(&bench), ["capacity.plugin-failing"]);
+    install(&dir, "storage", &working, 0o755);
+    bench.advance(16_000);
+    bench.settle();
+    assert_eq!(node_of(&bench, &first).as_deref(), Some("a"));
+    assert_eq!(fit(1).unwrap_err().code, Code::NoNodeFitsAll);
+    assert!(findings(&bench).is_empty());
+}
+
+#[test]
+fn the_example_counts_gpus_as_the_plugin_of_eru_does() {
+    let (_dir, manager, runtime) = examples(&["gpu"]);
+    let (gpu, nodes) = (&manager.plugins()["gpu"], ["a".to_owned(), "b".to_owned()]);
+    let of = |old: i64, new: i64| models(&json!({"3070": old, "3090": new}));
+    runtime.block_on(async {
+        for node in &nodes {
+            gpu.set_node_info(node, &of(4, 4), &json!({})).await.unwrap();
+        }
+        let vectors = [
+            (2, 0, 4),
+            (3, 0, 2),
+            (5, 0, 0),
+            (1, 1, 8),
+            (1, 2, 4),
+            (4, 4, 2),
+            (5, 4, 0),
+            (0, 0, 2_000_000),
+        ];
+        for (old, new, total) in vectors {
+            let fits = gpu.deploy_capacity(&nodes, &of(old, new)).await.unwrap();
+            assert_eq!(fits.values().map(|fit| fit.capacity).sum::<u64>(), total, "{old} {new}");
+        }
+        assert!(gpu.calculate_deploy("a", 4, &of(1, 1)).await.is_ok());
+        assert!(gpu.calculate_deploy("a", 5, &of(1, 1)).await.is_err());
+        assert!(gpu.calculate_deploy("a", 1, &of(-1, 1)).await.is_err());
+        let changed = gpu.calculate_realloc("a", &of(0, 1), &of(1, -1)).await.unwrap();
+        assert_eq!(changed.workload_resource["prod_count_map"], json!({"3070": 1}));
+    });
+}

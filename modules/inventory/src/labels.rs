@@ -1,0 +1,86 @@
+//! Labels that an operator sets at run time. They take precedence over those of the agent's configuration.
+
+use std::collections::BTreeMap;
+
+use palisade_contract::{Check, Code, Error, Problems, Result, input::pointer_segment};
+use palisade_state::Tx;
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use crate::{
+    lifecycle::{publish, wake_capacity, wake_workloads},
+    records::{NodeRow, store},
+};
+
+const LABELS_MAX: usize = 64;
+const BYTES_MAX: usize = 253;
+
+/// Input of `nodes.setLabels`.
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(crate) struct SetLabels {
+    /// The ID or name.
+    pub node: String,
+    /// The tenant that the resource must belong to.
+    #[serde(default)]
+    pub tenant: Option<String>,
+    /// Labels to set.
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
+    /// Keys of labels to remove, including those of the agent's configuration.
+    #[serde(default)]
+    pub remove: Vec<String>,
+}
+
+impl Check for SetLabels {
+    fn check(&self, at: &str, problems: &mut Problems) {
+        for (key, value) in &self.labels {
+            let here = format!("{at}/labels/{}", pointer_segment(key));
+            let is_plain = |text: &str| text.len() <= BYTES_MAX && !text.contains(char::is_control);
+            if key.is_empty() || !is_plain(key) || !is_plain(value) {
+                let message = format!(
+                    "keys must be 1 to {BYTES_MAX} bytes long and values at most {BYTES_MAX}, without control characters"
+                );
+                problems.add(here, message);
+            } else if self.remove.contains(key) {
+                problems.add(here, "cannot be both set and removed");
+            }
+        }
+    }
+}
+
+impl NodeRow {
+    /// Derives the node's labels from the agent's and the operator's.
+    pub(crate) fn relabel(&mut self) {
+        self.node.labels.clone_from(&self.node.facts.labels);
+        for (key, value) in &self.label_overrides {
+            match value {
+                Some(value) => self.node.labels.insert(key.clone(), value.clone()),
+                None => self.node.labels.remove(key),
+            };
+        }
+    }
+}
+
+pub(crate) fn set(tx: &mut Tx, before: &NodeRow, input: SetLabels) -> Result<NodeRow> {
+    let mut after = before.clone();
+    for key in input.remove {
+        match after.node.facts.labels.contains_key(&key) {
+            true => after.label_overrides.insert(key, None),
+            false => after.label_overrides.remove(&key),
+        };
+    }
+    after.label_overrides.extend(input.labels.into_iter().map(|(key, value)| (key, Some(value))));
+    if after.label_overrides.len() > LABELS_MAX {
+        let detail = format!("at most {LABELS_MAX} labels of a node can be changed at run time");
+        return Err(Error::new(Code::InvalidState, detail).hint("remove some with --remove-label"));
+    }
+    after.relabel();
+    if *before != after {
+        store(tx, before, &after)?;
+        wake_capacity(tx, &after.node)?;
+        wake_workloads(tx, &after.node)?;
+        publish(tx, "node.labels.changed", &after.node);
+    }
+    Ok(after)
+}

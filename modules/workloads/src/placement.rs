@@ -1,0 +1,72 @@
+//! What the placer and a workload need to know of each other: rules, groups, and the policy of the pool.
+
+use palisade_capacity::{
+    pools::TenantRights,
+    service::{Groups, Pools, Rules},
+};
+use palisade_contract::{Context, Problems, Result};
+use palisade_scheduler::placement::strategy::Strategy;
+use palisade_state::View;
+
+use crate::{
+    records::{BY_NAME, WORKLOADS, WorkloadRow},
+    spec::Spec,
+    tenancy,
+};
+
+/// Finds workloads for affinity rules.
+pub(crate) struct Named;
+
+impl Groups for Named {
+    fn find(&self, view: &View, tenant: &str, workload: &str) -> Result<Option<String>> {
+        let mut named = WORKLOADS.by_index(view, BY_NAME, workload)?.into_iter();
+        Ok(named.find(|(_, row)| row.value.spec.tenant == tenant).map(|(id, _)| id))
+    }
+}
+
+/// The rules for an instance of a workload's newest spec.
+pub(crate) fn rules(workload: &WorkloadRow) -> Rules {
+    let spec = &workload.spec;
+    let mut rules = spec.placement.rules();
+    rules.priority = spec.priority;
+    if Strategy::parse(&spec.placement.strategy).is_ok_and(Strategy::counts_nodes) {
+        rules.count = workload.count();
+    }
+    if workload.template_version > 1 {
+        rules.revision = workload.template_version;
+    }
+    rules
+}
+
+/// Refuses what the policy of the spec's pool does not allow tenants.
+pub(crate) fn check_policy(cx: &Context, view: &View, spec: &Spec) -> Result<()> {
+    let pool = cx.service::<dyn Pools>()?.pool(view, &spec.pool)?;
+    let Some(pool) = pool.filter(|_| !spec.tenant.is_empty()) else { return Ok(()) };
+    let TenantRights { run_as_root, process_driver, host_paths, max_priority, .. } =
+        pool.policy.tenants;
+    let mut problems = Problems::default();
+    let mut refuse = |at: String, what: &str| {
+        problems.add(at, format!("pool {} does not allow tenants {what}", pool.name));
+    };
+    if !process_driver && spec.driver == "process" {
+        refuse("/driver".to_owned(), "the process driver; set task.image");
+    }
+    if !run_as_root {
+        let user = tenancy::user(cx, view, spec)?;
+        let name = user.split(':').next().unwrap_or_default();
+        if name.is_empty() || name == "root" || name.trim().parse::<i64>() == Ok(0) {
+            refuse("/task/user".to_owned(), "to run as root; name another user");
+        }
+        for field in spec.task.container.privileges() {
+            refuse(format!("/task/container/{field}"), "privileges of the node");
+        }
+    }
+    let host_mount = spec.task.mounts.iter().position(|mount| mount.host_path.is_some());
+    if let Some(position) = host_mount.filter(|_| !host_paths) {
+        refuse(format!("/task/mounts/{position}/hostPath"), "paths of the node; use a volume");
+    }
+    if let Some(most) = max_priority.filter(|most| spec.priority > *most) {
+        refuse("/priority".to_owned(), &format!("a priority above {most}"));
+    }
+    problems.into_result()
+}
