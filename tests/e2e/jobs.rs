@@ -29,6 +29,10 @@ fn tasks(dev: &Dev) {
     let out =
         run(dev, "run -e WHO=you -- sh -c 'echo hello $WHO; sleep 0.3; seq 3; exit 42'").ends(42);
     assert_eq!(out.stdout, "hello you\n1\n2\n3\n");
+    let mut endless =
+        dev.home.command(&["run", "--", "yes"]).stdout(Stdio::piped()).spawn().unwrap();
+    drop(endless.stdout.take());
+    assert_eq!(until("run ends with its reader", || endless.try_wait().unwrap()).code(), Some(141));
     run(dev, "run -- no-such-program").ends(1).says(&["COMMAND_NOT_FOUND"]);
     let job =
         run(dev, &format!("-o json job run -f {}", example("pipeline.yaml").display())).json();

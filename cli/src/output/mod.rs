@@ -165,7 +165,8 @@ fn exit_with_reader() {
     }
 }
 
-fn is_read(bytes: &[u8]) -> Outcome<bool> {
+/// Writes data to stdout, and returns whether it still has a reader.
+pub(crate) fn is_read(bytes: &[u8]) -> Outcome<bool> {
     let mut out = io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),

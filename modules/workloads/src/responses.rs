@@ -208,7 +208,10 @@ pub fn instance(
         _ if row.unreachable => (unreachable::CODE.to_owned(), message),
         _ => (row.seen.code.clone(), message),
     };
-    let of_job = row.ops.shown(phase).filter(|_| row.is_live() && !lost && !row.unreachable);
+    let of_job = row
+        .ops
+        .shown(phase, row.generation == 1)
+        .filter(|_| row.is_live() && !lost && !row.unreachable);
     let (phase, code, message) =
         of_job.map_or((phase, code, message), |(phase, code, text)| (phase, code.to_owned(), text));
     let place = row.place.clone();

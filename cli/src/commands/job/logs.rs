@@ -17,13 +17,13 @@ pub(super) fn has_finished(step: &Value) -> bool {
     text(step, "/finishedAt").is_some()
 }
 
-/// Prints one attempt's log. With `follow`, it returns when the attempt has ended.
+/// Prints one attempt's log. With `follow`, it returns when the attempt has ended. Returns false if stdout was closed.
 pub(super) async fn attempt(
     client: &Client,
     (job, step): (&Value, &Value),
     attempt: u64,
     follow: bool,
-) -> Outcome {
+) -> Outcome<bool> {
     let name = cell(step, "/name");
     let call = below(job, &format!("/steps/{}/logs", segment(&name)));
     let call = call.query("attempt", attempt).query("follow", follow);
@@ -34,7 +34,9 @@ pub(super) async fn attempt(
             match chunk {
                 Ok(bytes) => {
                     (offset, failures) = (offset + bytes.len(), 0);
-                    output::data(&bytes)?;
+                    if !output::is_read(&bytes)? {
+                        return Ok(false);
+                    }
                 }
                 Err(error) if failures == RECONNECTS_MAX => {
                     return Err(Failure::caused(
@@ -49,7 +51,7 @@ pub(super) async fn attempt(
                 }
             }
         }
-        return Ok(());
+        return Ok(true);
     }
 }
 
@@ -80,7 +82,7 @@ pub(super) async fn print(
                 } else if steps.len() > 1 {
                     output::data(format!("==> {name} <==\n").as_bytes())?;
                 }
-                outcome = outcome.and(attempt(client, (job, step), number, follow).await);
+                outcome = outcome.and(attempt(client, (job, step), number, follow).await.map(drop));
             }
         }
         if !follow || steps.iter().all(has_finished) {

@@ -8,16 +8,18 @@ use serde_json::{Map, Value, json};
 use super::{
     below,
     follow::{Submit, failure, interruptible, pause},
-    logs,
+    logs, path,
 };
 use crate::{
     Session,
     args::{key_value, positive_duration},
-    output::{self, Outcome, Progress, cell, number},
+    output::{self, Outcome, Progress, cell, number, text},
 };
 
 /// A task that starts sooner than this gets no progress line.
 const QUIET: Duration = Duration::from_secs(1);
+/// The exit code of a command that `SIGPIPE` has ended.
+const BROKEN_PIPE: i32 = 141;
 
 /// Flags of `run`.
 #[derive(Debug, clap::Args)]
@@ -59,7 +61,7 @@ pub struct Run {
 impl Run {
     fn pipeline(&self) -> Value {
         let env: Map<String, Value> =
-            self.env.iter().map(|(name, text)| (name.clone(), json!(text))).collect();
+            self.env.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
         let asked = [("cpu-request", &self.cpu), ("memory-limit", &self.memory)].into_iter();
         let asked: Map<String, Value> = asked
             .filter_map(|(name, value)| Some((name.to_owned(), json!(value.as_ref()?))))
@@ -111,9 +113,20 @@ async fn stream(client: &Client, job: &Value) -> Outcome<Value> {
             if printed > 1 {
                 output::say(format!("attempt {printed}"));
             }
-            // The exit code still counts if the output is lost, as with its node.
-            if let Err(failure) = logs::attempt(client, (job, &step), printed, true).await {
-                output::say(format!("the output is incomplete: {}", failure.detail));
+            match logs::attempt(client, (job, &step), printed, true).await {
+                Ok(true) => {}
+                // As a local command would end with its pipe.
+                Ok(false) => {
+                    let cancel = Call::post(format!("{}/cancel", path(&cell(job, "/id"))));
+                    match client.call(cancel.query_some("tenant", text(job, "/tenant"))).await {
+                        Err(error) if !error.is("INVALID_STATE") => return Err(error.into()),
+                        _ => std::process::exit(BROKEN_PIPE),
+                    }
+                }
+                // The exit code still counts if the output is lost, as with its node.
+                Err(failure) => {
+                    output::say(format!("the output is incomplete: {}", failure.detail))
+                }
             }
             since = edge::now();
             if !logs::has_finished(&step) || printed < number(&step, "/logs") {

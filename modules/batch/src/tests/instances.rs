@@ -300,7 +300,10 @@ fn a_cancelled_rejected_or_overtaken_deploy_changes_nothing() {
 #[test]
 #[ignore = "slow; runs nightly"]
 fn a_thousand_instances_restart_in_one_job() {
-    let world = World::with_web(&json!({"count": 1000, "shutdownDelay": "1ms"}));
+    let world = World::new(&["a", "b", "c"]);
+    world.apply("v1", &json!({"count": 1000, "shutdownDelay": "1ms"}));
+    world.settle();
+    world.take_effects();
     assert_eq!(world.status()["healthy"], 1000, "{}", world.status());
     let restart = world.submit("instances.restart", json!({"workload": "web"}));
     world.pass(1);

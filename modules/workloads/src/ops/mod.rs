@@ -124,8 +124,12 @@ impl Ops {
         }
     }
 
-    /// The phase, code and message to show in place of the agent's.
-    pub fn shown(&self, phase: InstancePhase) -> Option<(InstancePhase, &'static str, String)> {
+    /// The phase, code and message to show in place of the agent's. `is_new`: it has never been started.
+    pub fn shown(
+        &self,
+        phase: InstancePhase,
+        is_new: bool,
+    ) -> Option<(InstancePhase, &'static str, String)> {
         let is_stopped = self.down && phase == InstancePhase::Stopped;
         Some(match self {
             _ if !self.preparing.is_empty() => {
@@ -143,6 +147,9 @@ impl Ops {
             }
             _ if !self.build_error.is_empty() => {
                 (InstancePhase::Failed, "BUILD_FAILED", self.build_error.clone())
+            }
+            Self { job: Some(_), .. } if is_stopped && is_new => {
+                (InstancePhase::Pending, "", "waits for its build".to_owned())
             }
             _ => return None,
         })
