@@ -33,6 +33,8 @@ enum Which {
     Place(crate::place::Place),
     /// Many simulated agents on three replicas: idle cost, memory, a lost node and a lost replica
     Agents(crate::agents::Agents),
+    /// Jobs on three replicas: steps a second, dispatch time, memory, and batch tasks beside Nomad
+    Jobs(crate::jobs::Jobs),
     /// Compare the same workload on Palisade and Nomad (needs root)
     Nomad(Nomad),
     /// Many idle instances on one machine: start time, CPU and memory (needs root)
@@ -218,6 +220,7 @@ impl Bench {
             Which::Services(services) => services.run(),
             Which::Place(place) => place.run(),
             Which::Agents(agents) => agents.run(),
+            Which::Jobs(jobs) => jobs.run(),
             Which::Nomad(Nomad { instances, nomad, flags }) => {
                 instances::compare(&flags.options(instances), nomad.as_deref())
             }

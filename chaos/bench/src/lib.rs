@@ -10,6 +10,7 @@ mod cli;
 mod etcd;
 mod failover;
 mod instances;
+mod jobs;
 mod latency;
 mod place;
 mod services;

@@ -3,6 +3,7 @@
 //! They run in the rig's own namespaces, where the process table holds only what they started.
 //! Instances are counted in that table, so neither system reports on itself.
 
+pub(crate) mod batch;
 mod compare;
 mod containers;
 mod dns;

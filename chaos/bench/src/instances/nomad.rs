@@ -110,7 +110,7 @@ impl Nomad {
         }
     }
 
-    async fn cli(&self, args: &[&str]) -> Result<String> {
+    pub(super) async fn cli(&self, args: &[&str]) -> Result<String> {
         cli(&self.program, &self.dir, args).await
     }
 

@@ -54,7 +54,7 @@ impl Palisade {
         self.rig.replicas.iter().filter_map(|replica| replica.pid()).collect()
     }
 
-    async fn cli(&self, args: &[OsString]) -> Result<()> {
+    pub(super) async fn cli(&self, args: &[OsString]) -> Result<()> {
         self.rig.binary.run(&self.rig.dir.join("contexts.toml"), args).await.map(drop)
     }
 }
