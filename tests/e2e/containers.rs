@@ -110,7 +110,10 @@ fn redis_keeps_its_data(dev: &Dev, engine: &Engine, mut spec: Value, before: &Va
     spec["task"]["env"] = json!({"VERSION": "2"});
     apply(dev, &spec, &[]).ok();
     let updated = until_status(dev, "redis-1", "healthy", "");
-    assert!(updated["id"] != before["id"] && updated["node"] == before["node"]);
+    assert!(
+        updated["id"] == before["id"] && number(&updated, "/version") == 2,
+        "it is updated in place"
+    );
     assert_eq!(redis(&updated, "INCR visits"), ":3");
     engine.stop();
     engine.start(false);
