@@ -183,3 +183,25 @@ fn bad_specs_say_what_is_wrong(dev: &Dev) {
     apply(dev, &slow, &["--timeout", "1s"]).ends(7).says(&[&format!("pulling {image}")]);
     dev.palisade(&["workload", "rm", "slow"]).ok();
 }
+
+#[test]
+fn a_container_is_pinned_and_resized_as_it_runs() {
+    let Some(engine) = palisade_test_engine::docker() else { return };
+    let dev = Dev::with_engine(&engine.socket());
+    let sized = |cpus: f64, memory: &str| {
+        let cpumem = json!({"cpu-request": cpus, "cpu-bind": true, "memory-limit": memory});
+        let task = json!({"image": BUSYBOX, "command": ["sleep", "600"]});
+        let spec = json!({"name": "pin", "task": task, "resources": {"cpumem": cpumem}, "stopGrace": "0s"});
+        apply(&dev, &spec, &[]).ok();
+    };
+    sized(0.5, "32M");
+    let name = format!("palisade-pin-1-{}", text(&instance(&dev, "pin-1"), "/id"));
+    let inspect = |format: &str| engine.run(&["inspect", "--format", format, &name]);
+    let limits = || inspect("{{with .HostConfig}}{{.CpuShares}} {{.CpuQuota}} {{.Memory}}{{end}}");
+    let pid = inspect("{{.State.Pid}}");
+    assert_eq!(limits().trim(), "512 0 33554432");
+    assert!(inspect("{{.HostConfig.CpusetCpus}}").trim().parse::<u32>().is_ok());
+    sized(0.7, "64M");
+    until("the new limits", || (limits().trim() == "717 0 67108864").then_some(()));
+    assert_eq!(inspect("{{.State.Pid}}"), pid);
+}
