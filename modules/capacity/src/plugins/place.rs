@@ -203,6 +203,8 @@ impl<'a> Turn<'a> {
         let Some(request) = self.with_ledgers(&self.cx.view(), id)? else {
             return Ok(Err("its plugins do not know it yet".to_owned()));
         };
+        // Before the call too, because a run that loses its lease is dropped in the middle of it.
+        request.keys().for_each(|plugin| self.engine.distrust(&machine.name, plugin));
         let allocated = self.engine.manager.allocate(&machine.name, placed.len(), &request).await;
         // Whatever is committed, the plugins get it as absolute values before they are asked again.
         request.keys().for_each(|plugin| self.engine.distrust(&machine.name, plugin));
