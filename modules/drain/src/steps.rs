@@ -44,14 +44,13 @@ fn node(step: &Step<'_>, tx: &Tx) -> Result<Node> {
 }
 
 pub fn cordon(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
-    if step.memo::<bool>()?.is_none() {
-        step.cx.service::<dyn Cordon>()?.cordon(tx, &node(step, tx)?.id)?;
-        step.remember(&true)?;
-        // The next step reads the node, so it starts once this is committed.
-        step.jobs.wake(tx, &step.reference)?;
-        return Ok(Outcome::Waiting);
+    if let Some(outcome) = step.after_commit(tx)? {
+        return Ok(outcome);
     }
-    Ok(Outcome::Done)
+    let id = node(step, tx)?.id;
+    step.cx.service::<dyn Cordon>()?.cordon(tx, &id)?;
+    // The next step reads the node, so it starts once this is committed.
+    step.await_commit(tx)
 }
 
 pub fn evict(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {

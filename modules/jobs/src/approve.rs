@@ -50,6 +50,7 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if step.cancelling {
         let why = format!("job {} was cancelled", step.reference.job);
         gates.withdraw(step.cx, tx, &id, &why)?;
+        step.say("the job was cancelled");
         return Ok(Outcome::Cancelled);
     }
     match gates.state(tx, &id)? {

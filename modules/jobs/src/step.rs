@@ -74,6 +74,21 @@ impl Step<'_> {
         Ok(())
     }
 
+    /// Ends a step whose writes the next step reads from the view, where they appear only after this transaction. It uses
+    /// the memo. Begin each poll with [`Step::after_commit`].
+    pub fn await_commit(&mut self, tx: &mut Tx) -> Result<Outcome> {
+        self.remember(&tx.view().applied().index)?;
+        self.jobs.wake(tx, &self.reference)?;
+        Ok(Outcome::Waiting)
+    }
+
+    /// What to return if an earlier poll called [`Step::await_commit`]. That poll may be part of this transaction.
+    pub fn after_commit(&self, tx: &Tx) -> Result<Option<Outcome>> {
+        let index = tx.view().applied().index;
+        let outcome = |read: u64| if read < index { Outcome::Done } else { Outcome::Waiting };
+        Ok(self.memo::<u64>()?.map(outcome))
+    }
+
     /// Sets the line that tells users what the step is doing, or what it did.
     pub fn say(&mut self, message: impl AsRef<str>) {
         self.row.message = shortened(message.as_ref());

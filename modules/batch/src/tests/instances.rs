@@ -262,6 +262,20 @@ fn an_approved_deploy_uses_what_it_built_and_fans_out() {
 }
 
 #[test]
+fn a_deploy_without_approvals_follows_the_version_that_it_applied() {
+    let world = World::new(&["a", "b"]);
+    let deploy = |program: &str| {
+        let input = json!({"workload": "web", "spec": World::web(program, &in_place())});
+        let id = world.submit("workloads.deploy", input);
+        world.pass(10);
+        world.result(&id)
+    };
+    assert_eq!(deploy("v1"), "done");
+    assert_eq!(world.status()["healthy"], 2);
+    assert_eq!(deploy("false"), "failed");
+}
+
+#[test]
 fn a_cancelled_rejected_or_overtaken_deploy_changes_nothing() {
     let (world, id) = deploying();
     world.call("jobs.cancel", json!({ "job": id }));
@@ -272,6 +286,7 @@ fn a_cancelled_rejected_or_overtaken_deploy_changes_nothing() {
         "{refusal}"
     );
     assert_eq!(world.result(&id), "cancelled");
+    assert_eq!(world.job(&id)["message"], "approve: the job was cancelled");
     let view = world.bench.view();
     assert_eq!(view.events(1).filter(|(_, event)| &*event.kind == "approval.withdrawn").count(), 1);
 

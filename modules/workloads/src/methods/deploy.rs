@@ -125,8 +125,8 @@ fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployWorkload) -> Result<JobR
 
 /// Applies the spec with the permissions that the job's creator has now.
 fn commit(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
-    if step.memo::<bool>()?.is_some() {
-        return Ok(Outcome::Done);
+    if let Some(outcome) = step.after_commit(tx)? {
+        return Ok(outcome);
     }
     let spec: crate::spec::Spec =
         Deserialize::deserialize(&step.data["spec"]).map_err(Error::internal)?;
@@ -167,9 +167,7 @@ fn commit(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     step.output("version", applied.version);
     step.say(format!("applied as version {}", applied.version));
     // The next step reads the workload, so it starts once this is committed.
-    step.remember(&true)?;
-    step.jobs.wake(tx, &step.reference)?;
-    Ok(Outcome::Waiting)
+    step.await_commit(tx)
 }
 
 /// Follows the rollout. The reconciler paces it, and makes its jobs children of this step.
