@@ -17,6 +17,11 @@ pub(super) fn has_finished(step: &Value) -> bool {
     text(step, "/finishedAt").is_some()
 }
 
+/// Whether a name that the user gave means a step. `extract` also means its copies, such as `extract.0`.
+fn selects(given: &str, step: &str) -> bool {
+    step.strip_prefix(given).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+}
+
 /// Prints one attempt's log. With `follow`, it returns when the attempt has ended. Returns false if stdout was closed.
 pub(super) async fn attempt(
     client: &Client,
@@ -68,7 +73,7 @@ pub(super) async fn print(
     let begin = edge::now();
     loop {
         let mut steps = client.list(below(job, "/steps")).await?;
-        steps.retain(|step| only.is_none_or(|only| cell(step, "/name") == only));
+        steps.retain(|step| only.is_none_or(|only| selects(only, &cell(step, "/name"))));
         if let Some(name) = only.filter(|_| steps.is_empty()) {
             return Err(Failure::new(Exit::NotFound, format!("the job has no step {name:?}"))
                 .hint(format!("`palisade job show {}` lists its steps", cell(job, "/id"))));
@@ -94,5 +99,16 @@ pub(super) async fn print(
             return outcome;
         }
         pause(begin).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::selects;
+
+    #[test]
+    fn the_name_of_a_step_selects_its_copies() {
+        assert!(selects("extract", "extract") && selects("extract", "extract.10"));
+        assert!(!selects("extract", "extract-more") && !selects("extract.1", "extract.10"));
     }
 }

@@ -14,10 +14,29 @@ pub(super) fn open(workload: &Value) -> Option<&Value> {
         .filter(|rollout| text(rollout, "/state") != Some("complete"))
 }
 
-/// The id of the instance that halted the rollout, or the one that was reverted.
+/// The id of the instance that halted the rollout, or the one that was reverted. There is none if a pull or a build
+/// failed, because the instance never ran the new version.
 pub(super) fn culprit(workload: &Value) -> Option<&str> {
-    text(workload, "/status/rollout/revert/halt/instance")
-        .or_else(|| text(workload, "/status/rollout/halt/instance"))
+    let halt = workload
+        .pointer("/status/rollout/revert/halt")
+        .or_else(|| workload.pointer("/status/rollout/halt"))?;
+    text(halt, "/instance").filter(|_| failed_build(halt).is_none())
+}
+
+/// The job whose pull or build caused a halt. Its reason has the form `<step>: <error> (job <id>)`.
+fn failed_build(halt: &Value) -> Option<&str> {
+    let (error, job) = text(halt, "/reason")?.strip_suffix(')')?.rsplit_once(" (job ")?;
+    let (_, step) = error.split_once(": ")?.0.rsplit_once('.')?;
+    matches!(step, "prepare" | "create").then_some(job)
+}
+
+/// Adds why a rollout halted.
+fn with_reason(failure: Failure, halt: &Value) -> Failure {
+    let failure = failure.note(cell(halt, "/reason"));
+    match failed_build(halt) {
+        Some(job) => failure.note(format!("`palisade job logs {job}` prints its output")),
+        None => failure,
+    }
 }
 
 /// A new instance that has crashed, if an automatic revert may soon remove it along with its log.
@@ -54,7 +73,7 @@ impl Watch {
         let revert = rollout.get("revert").filter(|revert| number(revert, "/from") >= asked)?;
         let (name, to) = (&self.name, number(revert, "/to"));
         let detail = format!("{name}: version {asked} failed and was reverted to version {to}");
-        let failure = Failure::new(Exit::Error, detail).note(cell(revert, "/halt/reason"));
+        let failure = with_reason(Failure::new(Exit::Error, detail), &revert["halt"]);
         Some(failure.hint(format!(
             "apply a corrected spec; `palisade workload history {name}` shows what changed"
         )))
@@ -115,7 +134,7 @@ impl Watch {
         let detail = format!(
             "{name}: the rollout of version {version} halted; healthy instances of earlier versions: {serving}"
         );
-        Failure::new(Exit::Error, detail).note(cell(rollout, "/halt/reason")).hint(format!(
+        with_reason(Failure::new(Exit::Error, detail), &rollout["halt"]).hint(format!(
             "apply a corrected spec, roll back with `palisade workload rollback {name}`, or retry with `palisade workload resume {name}`"
         ))
     }
@@ -204,6 +223,19 @@ mod tests {
         ");
         let scaled = judged(&mut Watch::new("web", Goal::Healthy), &record, &instances);
         assert_eq!(scaled, Verdict::Done("web: 1 of 1 healthy (rollout: halted)".into()));
+    }
+
+    #[test]
+    fn a_failed_build_points_to_its_own_log_and_not_to_the_instance_that_serves() {
+        let record = |step: &str| {
+            let reason = format!("web-1.{step}: exited with code 3 (EXIT_CODE) (job jb_1)");
+            let halt = json!({"instance": "in_1", "reason": reason});
+            workload(2, json!({"version": 2, "state": "halted", "halt": halt}))
+        };
+        assert_eq!(culprit(&record("swap")), Some("in_1"));
+        assert_eq!(culprit(&record("prepare")), None);
+        let failure = failure(judged(&mut apply(), &record("prepare"), &[instance("healthy", 1)]));
+        assert_eq!(failure.notes[1], "`palisade job logs jb_1` prints its output");
     }
 
     #[test]
