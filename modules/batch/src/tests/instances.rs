@@ -240,7 +240,9 @@ fn deploying() -> (World, String) {
         json!({"workload": "web", "spec": World::web("v2", &spec), "approvals": 1}),
     );
     world.pass(1);
-    assert_eq!(world.take_effects(), ["start web-1.prepare true", "start web-2.prepare true"]);
+    assert_eq!(world.take_effects(), [""; 0], "no build runs before the approval");
+    let approvals = world.call("approvals.list", json!({})).to_string();
+    assert!(approvals.contains("deploy web (changes task.command): v2"), "{approvals}");
     assert_eq!(world.steps(&id)[2..], ["approve running", "commit queued", "fan-out queued"]);
     (world, id)
 }
@@ -249,11 +251,18 @@ fn deploying() -> (World, String) {
 fn an_approved_deploy_uses_what_it_built_and_fans_out() {
     let (world, id) = deploying();
     world.approve().unwrap();
-    world.pass(4);
+    world.pass(5);
     assert_eq!(world.result(&id), "done");
     assert_eq!(
         world.take_effects(),
-        ["stop web-1", "start web-1 v2", "stop web-2", "start web-2 v2"]
+        [
+            "start web-1.prepare true",
+            "start web-2.prepare true",
+            "stop web-1",
+            "start web-1 v2",
+            "stop web-2",
+            "start web-2 v2"
+        ]
     );
     assert_eq!(
         world.lines("jobs.list", json!({ "job": id }), &["/template"]),
@@ -305,7 +314,7 @@ fn a_cancelled_rejected_or_overtaken_deploy_changes_nothing() {
     let (world, id) = deploying();
     world.apply("v3", &json!({}));
     world.approve().unwrap();
-    world.settle();
+    world.pass(2);
     assert_eq!(
         world.job(&id)["error"],
         "commit: web was changed after this deploy began; deploy again"

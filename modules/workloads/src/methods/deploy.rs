@@ -12,7 +12,7 @@ use palisade_jobs::{Edge, JobRecord, Jobs, Outcome, Step, StepRef, StepSpec, app
 use palisade_state::Tx;
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::apply::{Submitted, apply};
 use crate::{
@@ -20,7 +20,9 @@ use crate::{
     lookup::{self, instances_of},
     ops::templates::{self, Chain},
     records::{RolloutRow, WORKLOADS},
-    responses, versions,
+    responses,
+    spec::Spec,
+    versions,
 };
 
 pub const ACTION: &str = "compute:workloads:deploy";
@@ -79,6 +81,27 @@ fn template_of(tx: &mut Tx, name: &str, tenant: &String) -> Result<u64> {
     }
 }
 
+/// What approvers read: the image or command, and the fields that change.
+fn reason(before: Option<&Spec>, spec: &Spec) -> String {
+    let what = spec.task.image.clone().unwrap_or_else(|| spec.argv().join(" "));
+    let what: String = what.chars().filter(|c| !c.is_control()).take(200).collect();
+    let Some(before) = before else { return format!("deploy {} (new): {what}", spec.name) };
+    let differing = |old: &Value, new: &Value| -> BTreeSet<String> {
+        let keys = [old, new].into_iter().filter_map(Value::as_object).flat_map(|all| all.keys());
+        keys.filter(|key| old.get(key) != new.get(key)).cloned().collect()
+    };
+    let (old, new) = (json!(before), json!(spec));
+    let of_task =
+        differing(&old["task"], &new["task"]).into_iter().map(|key| format!("task.{key}"));
+    let others = differing(&old, &new).into_iter().filter(|key| key != "task");
+    let changed: String =
+        Vec::from_iter(of_task.chain(others)).join(", ").chars().take(200).collect();
+    match changed.is_empty() {
+        true => format!("deploy {} (unchanged): {what}", spec.name),
+        false => format!("deploy {} (changes {changed}): {what}", spec.name),
+    }
+}
+
 fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployWorkload) -> Result<JobRecord> {
     let DeployWorkload {
         workload: name,
@@ -105,16 +128,19 @@ fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployWorkload) -> Result<JobR
         );
     }
     let scope = Scoped { subject: format!("workload/{name}"), kind: "workloads.deploy".to_owned() };
-    let what = spec.task.image.clone().unwrap_or_else(|| spec.argv().join(" "));
-    let reason = format!(
-        "deploy {name}: {}",
-        what.chars().filter(|c| !c.is_control()).take(300).collect::<String>()
-    );
+    let reason = reason(before.as_ref().map(|before| &before.spec), &spec);
     let approve = approval_step("approve", &scope, &reason, approvals);
-    steps.push(
-        steps.iter().fold(approve, |step, one: &StepSpec| step.after(one.id(), Edge::AfterOk)),
-    );
-    steps.push(StepSpec::new("commit", COMMIT).after("approve", Edge::AfterOk));
+    let commit = StepSpec::new("commit", COMMIT).after("approve", Edge::AfterOk);
+    let after_all = |first: StepSpec, steps: &[StepSpec]| {
+        steps.iter().fold(first, |step, one| step.after(one.id(), Edge::AfterOk))
+    };
+    // A build runs the user's code with the spec's secrets, so it needs the approval. A pull does not.
+    if spec.task.build.is_some() {
+        steps = steps.into_iter().map(|step| step.after("approve", Edge::AfterOk)).collect();
+        steps.extend([approve, after_all(commit, &steps)]);
+    } else {
+        steps.extend([after_all(approve, &steps), commit]);
+    }
     steps.push(StepSpec::new("fan-out", FAN_OUT).after("commit", Edge::AfterOk));
     let mut request = templates::job("deploy", &name, steps, &rows)?;
     let base = before.map_or(0, |before| before.template_version);
@@ -128,8 +154,7 @@ fn commit(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if let Some(outcome) = step.after_commit(tx)? {
         return Ok(outcome);
     }
-    let spec: crate::spec::Spec =
-        Deserialize::deserialize(&step.data["spec"]).map_err(Error::internal)?;
+    let spec: Spec = Deserialize::deserialize(&step.data["spec"]).map_err(Error::internal)?;
     let base = template_of(tx, &spec.name, &spec.tenant)?;
     if step.data["base"] != base {
         return Ok(Outcome::Failed(format!(
