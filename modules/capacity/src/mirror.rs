@@ -48,6 +48,8 @@ pub(crate) struct Blocked {
     /// Logical milliseconds at which to try again even if the pool has not changed.
     pub retry_ms: Option<u64>,
     pub lacks_capacity: bool,
+    /// A plugin failed for the whole request, not for one node.
+    pub is_refused: bool,
     pub misfits: Vec<Misfit>,
 }
 

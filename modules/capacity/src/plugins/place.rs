@@ -62,6 +62,8 @@ struct Turn<'a> {
     /// The names of the nodes on which it fits but for the plugins.
     candidates: Vec<String>,
     has_failed: bool,
+    /// See [`Blocked::is_refused`], of the previous turn.
+    was_refused: bool,
 }
 
 /// The copies that go to one node, and the log index at which that was decided.
@@ -94,6 +96,7 @@ impl<'a> Turn<'a> {
             demand: queue.demand.clone(),
             version: state.version,
             has_failed: false,
+            was_refused: queue.blocked.as_ref().is_some_and(|blocked| blocked.is_refused),
             cx,
             engine,
             view,
@@ -125,6 +128,7 @@ impl<'a> Turn<'a> {
                 self.examine_plugins()?;
                 return Ok(Some(Blocked {
                     misfits: vec![Misfit { node: "*".into(), reason }],
+                    is_refused: true,
                     ..blocked
                 }));
             }
@@ -162,9 +166,15 @@ impl<'a> Turn<'a> {
     }
 
     /// Has the ledger of one node written again. If that fails too, the plugin is at fault and not the request.
+    ///
+    /// The plugin may have lost the ledger of any node, so the next turn rewrites them all. That happens once for a
+    /// series of failures, or an invalid request would cause a call for each node at every retry.
     fn examine_plugins(&self) -> Result<()> {
         let Some(name) = self.candidates.first() else { return Ok(()) };
-        self.documents.keys().for_each(|plugin| self.engine.distrust(name, plugin));
+        let suspects = if self.was_refused { 1 } else { self.candidates.len() };
+        for node in self.candidates.iter().take(suspects) {
+            self.documents.keys().for_each(|plugin| self.engine.distrust(node, plugin));
+        }
         let node = self.engine.nodes.find(&self.view, name)?.map(|node| node.id.key());
         lock(&self.engine.mirror).pool(&self.demand.pool).unsynced.extend(node);
         Ok(())

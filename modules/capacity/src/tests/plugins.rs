@@ -100,6 +100,24 @@ fn each_instance_gets_a_gpu_of_its_own_even_if_the_plugin_loses_its_ledger() {
 }
 
 #[test]
+fn a_lost_ledger_is_rewritten_for_nodes_that_have_not_changed() {
+    let (dir, manager, runtime) = examples(&["gpu"]);
+    let (_inside, bench) = (runtime.enter(), with_gpus(manager));
+    capable(&bench, "b", 4000);
+    one_gpu(&bench);
+    bench.settle();
+
+    fs::remove_dir_all(dir.path().join(".state")).unwrap();
+    let second = one_gpu(&bench);
+    bench.settle();
+    bench.advance(16_000);
+    bench.settle();
+    assert_eq!(node_of(&bench, &second).as_deref(), Some("a"));
+    let given = assigned(&bench, "a");
+    assert_eq!(given[second.as_str()]["plugins"]["gpu"]["devices"], json!(["/dev/nvidia1"]));
+}
+
+#[test]
 fn a_ledger_that_differs_is_shown_and_fixed() {
     let (dir, manager, runtime) = examples(&["gpu"]);
     let (_inside, bench) = (runtime.enter(), with_gpus(manager));
