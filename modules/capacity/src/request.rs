@@ -116,6 +116,10 @@ pub(crate) fn outside(cx: &Context, view: &View, request: &Request) -> Result<Ou
     let mut outside =
         Outside { extensions: cx.extensions(rules::EXTENSION)?, ..Outside::default() };
     for name in request.rules.affinity.iter().filter_map(rules::Affinity::workload) {
+        if *name == request.rules.own_name {
+            outside.groups.insert(name.clone(), request.ask.group.clone());
+            continue;
+        }
         let groups = cx.optional_service::<dyn Groups>();
         let group = groups.map_or(Ok(None), |groups| groups.find(view, &request.tenant, name))?;
         outside.groups.extend(group.map(|group| (name.clone(), group)));

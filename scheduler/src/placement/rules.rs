@@ -57,6 +57,9 @@ pub struct Rules {
     /// Copies of earlier versions are on their way out, so they do not count for balance or `limit`.
     #[serde(skip_serializing_if = "is_default")]
     pub replaces: bool,
+    /// The name by which affinity rules mean this group. A plan sets it, because its workload may not be stored yet.
+    #[serde(skip_serializing_if = "is_default")]
+    pub own_name: String,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

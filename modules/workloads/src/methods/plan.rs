@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_capacity::service::Pools;
+use palisade_capacity::service::{Pools, Rules};
 use palisade_contract::{Context, InstanceId, MethodContext, Result, node::Wanted, ports::Misfit};
 use palisade_scheduler::placement::cpumem;
 use palisade_state::View;
@@ -163,7 +163,12 @@ fn nodes_for(
     plan: &mut Plan,
 ) -> Result<Vec<String>> {
     let (cx, count) = (&call.context, u32::try_from(count).unwrap_or(u32::MAX));
-    let asked = demand_for(after, InstanceId::mint(&*cx.rt), !plan.replace.is_empty());
+    let mut asked = demand_for(after, InstanceId::mint(&*cx.rt), !plan.replace.is_empty());
+    let mut rules = Rules::of(&asked)?;
+    if !rules.affinity.is_empty() {
+        rules.own_name.clone_from(&after.spec.name);
+        rules.attach(&mut asked);
+    }
     for plugin in after.spec.resources.keys().filter(|name| *name != cpumem::NAME) {
         plan.warnings.push(format!(
             "the plan does not ask resource plugin {plugin}; `palisade pool fit` does"

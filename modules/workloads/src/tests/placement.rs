@@ -85,6 +85,17 @@ fn a_dry_run_gives_the_reason_of_every_node() {
 }
 
 #[test]
+fn a_dry_run_keeps_the_instances_of_a_new_workload_apart() {
+    let world = World::new(&["a", "b"]);
+    let more = json!({"workload": "web", "placement": {"affinity": [{"awayFrom": "web"}]}});
+    let spec = sized("web", 3, 0.1, &more);
+    let plan = world.call_as("workloads.apply", spec, true, None).unwrap()["plan"].take();
+    let start = plan["start"].as_array().unwrap();
+    assert_eq!(start.iter().filter(|one| one["node"].is_string()).count(), 2, "{plan}");
+    assert_eq!(plan["misfits"][0], json!({"node": "a", "reason": "has an instance of web"}));
+}
+
+#[test]
 fn a_higher_priority_preempts_within_the_budget() {
     let world = World::new(&["a"]);
     run(&world, &["a"], sized("low", 4, 1.0, &json!({})));
