@@ -10,11 +10,16 @@ use crate::output::{Layout, Table, cell, human, name_or_id, on_one_line, text};
 pub(super) fn layout(group: &CliGroup, command: &CliCommand) -> Layout {
     let columns = if command.columns.is_empty() { &group.columns } else { &command.columns };
     let (columns, name_at) = (columns.clone(), group.name_at);
-    Layout::new(
+    let mut layout = Layout::new(
         group.name,
         move |records, wide| table(&columns, records, wide, Timestamp::now()),
         move |record| name(record, name_at),
-    )
+    );
+    // The rows of such a command, for example `pool pending`, are not of the group's kind.
+    if !command.columns.is_empty() && command.name != "ls" {
+        layout.empty = Some("nothing to show");
+    }
+    layout
 }
 
 /// A tenant's record is named by its id, because its name alone would mean the cluster's record.

@@ -200,6 +200,15 @@ fn rendered(columns: &[CliColumn], records: &[Value], wide: bool) -> String {
 }
 
 #[test]
+fn an_empty_table_of_other_rows_does_not_say_that_the_kind_has_no_records() {
+    let empty = |name: &'static str| {
+        let command = CliCommand::new(name, "pets.get").columns([CliColumn::text("DAY", "/day")]);
+        super::table::layout(&CliGroup::new("pet"), &command).empty
+    };
+    assert_eq!([empty("ls"), empty("usage")], [None, Some("nothing to show")]);
+}
+
+#[test]
 fn cells_are_formatted_and_a_missing_value_is_a_dash() {
     let columns = [
         CliColumn::new("SIZE", Cell::Size("/bytes")),

@@ -84,6 +84,8 @@ pub(crate) struct Layout {
     reference: Rc<Named>,
     /// What messages call a record; `-` if it has no name.
     pub(crate) label: Rc<Named>,
+    /// What is printed in place of an empty table. Default: `no <kind>s`.
+    pub(crate) empty: Option<&'static str>,
 }
 
 impl Layout {
@@ -95,6 +97,7 @@ impl Layout {
             table: Box::new(table),
             reference: Rc::new(reference),
             label: Rc::new(label),
+            empty: None,
         }
     }
 
@@ -104,7 +107,7 @@ impl Layout {
         name: impl Fn(&Value) -> &str + 'static,
     ) -> Self {
         let name: Rc<Named> = Rc::new(name);
-        Self { kind, table: Box::new(table), reference: name.clone(), label: name }
+        Self { kind, table: Box::new(table), reference: name.clone(), label: name, empty: None }
     }
 
     /// `kind/name`
@@ -129,7 +132,7 @@ impl Layout {
 
     pub(crate) fn print_list(&self, format: Format, records: &[Value]) -> Outcome {
         if records.is_empty() && matches!(format, Format::Table | Format::Wide) {
-            say(format!("no {}", many(self.kind)));
+            say(self.empty.map_or_else(|| format!("no {}", many(self.kind)), str::to_owned));
             return Ok(());
         }
         data(self.list(format, records)?.as_bytes())
