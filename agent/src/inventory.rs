@@ -28,7 +28,10 @@ pub fn collect(config: &Config) -> Inventory {
         os: os_name(&text("/etc/os-release")),
         kernel: text("/proc/sys/kernel/osrelease"),
         arch: std::env::consts::ARCH.to_owned(),
-        product_uuid: product_uuid(&text("/sys/class/dmi/id/product_uuid")),
+        product_uuid: product_uuid(
+            &std::env::var("PALISADE_PRODUCT_UUID")
+                .unwrap_or_else(|_| text("/sys/class/dmi/id/product_uuid")),
+        ),
         boot_id: boot_id_or_empty(),
         cpu_model: cpu.model,
         sockets: cpu.sockets,

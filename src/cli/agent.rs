@@ -40,6 +40,8 @@ enum Verb {
     Run(Run),
     /// Show what the agent would do now, without doing it
     Plan(Place),
+    /// Print a Kubernetes DaemonSet that runs the agent on a Kubernetes cluster's nodes
+    Manifests(super::agent_manifests::Manifests),
 }
 
 #[derive(Debug, clap::Args)]
@@ -200,6 +202,7 @@ impl Agent {
         match self.verb {
             Verb::Join(join) => join.run(global),
             Verb::Run(run) => run.run(builder),
+            Verb::Manifests(manifests) => manifests.run(global.output),
             Verb::Plan(place) => {
                 let text = palisade_agent::plan::describe(&place.data_dir)
                     .map_err(|error| Failure::new(Exit::Error, chain(&error)))?;

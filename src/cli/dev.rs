@@ -9,8 +9,7 @@ use palisade_cli::{
 };
 
 use crate::dev::{
-    self, Killed, Layout, Status, StopOptions, Stopped, UpOptions, detach, kill_leader, status,
-    supervise,
+    self, Killed, Layout, Status, StopOptions, Stopped, UpOptions, kill_leader, status,
 };
 
 /// Flags of `dev`.
@@ -64,6 +63,9 @@ struct Up {
     /// Point the `dev` context at this cluster even if it refers to another running cluster
     #[arg(long)]
     replace_context: bool,
+    /// Add an emulated cloud, from which the pool `default` rents nodes when it is full
+    #[arg(long)]
+    cloud: bool,
     /// Run as the background process of --detach
     #[arg(long, hide = true, conflicts_with = "detach")]
     supervise: bool,
@@ -91,7 +93,11 @@ async fn run(verb: Verb, global: &Global) -> Outcome {
                 context_file: global.overrides().path()?,
                 format,
             };
-            if up.detach { detach(options).await } else { supervise(options, up.supervise).await }
+            if up.detach {
+                dev::detach_with(options, up.cloud).await
+            } else {
+                dev::supervise_with(options, up.supervise, up.cloud).await
+            }
         }
         Verb::Stop { place, keep_instances } => {
             let stopped =

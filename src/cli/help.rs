@@ -14,7 +14,10 @@ const GROUPS: [(&str, &[&str]); 8] = [
         ],
     ),
     ("Connect services and configure hosts", &["service", "bundle", "plan", "pin", "unpin"]),
-    ("Manage capacity", &["pool", "reservation", "offer", "rebalance"]),
+    (
+        "Manage capacity",
+        &["pool", "reservation", "offer", "rebalance", "provider", "provider-pool", "machine"],
+    ),
     ("Inspect and troubleshoot", &["event", "history", "command", "doctor", "support"]),
     (
         "Set up and operate a cluster",
@@ -58,6 +61,9 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ("instance exec", &["-it web-1 -- sh", "db-1 -- cat config.ini"]),
     ("instance port-forward", &["web-1 8080:http", "db-1 5432 :9187"]),
     ("top", &["", "instances --workload web --sort cpu"]),
+    ("provider apply", &["-f account.yaml"]),
+    ("provider-pool apply", &["-f pool.yaml"]),
+    ("machine create", &["db-1 --pool workers --flavor small"]),
     ("node ls", &["-o wide"]),
     ("node show", &["node-1"]),
     ("node set", &["node-1 --label zone=a", "node-1 --memory 4G --subtract"]),

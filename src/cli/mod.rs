@@ -2,6 +2,7 @@
 //! server or work on its files.
 
 mod agent;
+mod agent_manifests;
 mod cluster;
 mod dev;
 mod hello;

@@ -34,6 +34,7 @@ const LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
 pub(super) struct Recipe {
     pub name: String,
     pub args: Vec<OsString>,
+    pub env: Vec<(&'static str, String)>,
     pub layout: Layout,
     /// How long it may take to end when it is asked to.
     pub grace: Duration,
@@ -182,6 +183,7 @@ impl Recipe {
         command
             .arg0("palisade")
             .args(&self.args)
+            .envs(self.env.iter().cloned())
             .env("PATH", path())
             .env_remove("PALISADE_TOKEN")
             .env_remove("PALISADE_CONTEXT")

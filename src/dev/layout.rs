@@ -197,7 +197,7 @@ impl Layout {
     pub(super) fn wipe(&self) -> Outcome {
         let mut paths = vec![self.marker(), self.context(), self.staging()];
         paths.extend((1..=REPLICAS).map(|id| self.replica(id)));
-        paths.extend((1..=AGENTS).map(|id| self.agent(id)));
+        paths.extend((1..=AGENTS + super::CLOUD_AGENTS).map(|id| self.agent(id)));
         for path in paths {
             let removed =
                 if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };

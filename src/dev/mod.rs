@@ -9,6 +9,7 @@
 //!   each child ends when the pipe to its standard input does.
 
 mod child;
+mod cloud;
 mod kill_leader;
 mod layout;
 mod live;
@@ -31,10 +32,13 @@ pub use process::ProcessId;
 pub use stop::{StopOptions, Stopped, check_ours, stop};
 pub use supervisor::{Part, Status, status};
 pub use up::{UpOptions, detach, supervise};
+pub(crate) use up::{detach_with, supervise_with};
 
 /// How many replicas there are.
 pub const REPLICAS: u64 = 3;
 /// How many agents there are.
 pub const AGENTS: u64 = 2;
+/// How many machines the emulated cloud can run. Their agents are numbered after the others.
+const CLOUD_AGENTS: u64 = 6;
 /// The context that leads to it.
 pub const CONTEXT: &str = "dev";

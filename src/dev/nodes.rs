@@ -103,6 +103,7 @@ async fn join_agent(
     let recipe = Recipe {
         args: join_args(layout, client, ports, pins, id, &token_file),
         name: name.clone(),
+        env: vec![],
         layout: layout.clone(),
         grace: AGENT_GRACE,
     };

@@ -55,7 +55,7 @@ pub(super) async fn stop_children(layout: &Layout) -> Outcome<usize> {
 
 /// Stops all instances of the agents, which must not run; answers how many there were.
 pub(super) async fn stop_instances(layout: &Layout) -> Outcome<usize> {
-    let agents = (1..=AGENTS).map(|id| stop_instances_of(layout, id));
+    let agents = (1..=AGENTS + super::CLOUD_AGENTS).map(|id| stop_instances_of(layout, id));
     let counts = futures::future::try_join_all(agents).await?;
     Ok(counts.into_iter().sum())
 }

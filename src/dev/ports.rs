@@ -51,6 +51,19 @@ impl Block {
         (first, first + INSTANCES_PER_AGENT - 1)
     }
 
+    /// The port of the emulated cloud.
+    pub fn cloud(self) -> u16 {
+        self.base() + STEP / 2
+    }
+
+    /// The ports of an agent in the emulated cloud. They follow those of all blocks' own agents.
+    pub fn cloud_instances(self, agent: u64) -> (u16, u16) {
+        let after = INSTANCES_FIRST + BLOCKS * offset(AGENTS) * INSTANCES_PER_AGENT;
+        let first =
+            after + (self.block * offset(super::CLOUD_AGENTS) + offset(agent - AGENTS - 1)) * 30;
+        (first, first + 29)
+    }
+
     fn all(self) -> impl Iterator<Item = u16> {
         (1..=REPLICAS).flat_map(move |id| [self.api(id), self.peer(id)])
     }

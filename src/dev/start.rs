@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use super::{
     AGENTS, CONTEXT, REPLICAS,
     child::{Ended, Kept, Recipe, log_tail},
+    cloud::{self, Cloud},
     layout::{Layout, Record},
     nodes, orphans,
     ports::{self, Block, Reservation},
@@ -37,6 +38,7 @@ pub(super) struct Cluster {
     layout: Layout,
     replicas: Vec<Kept>,
     agents: Vec<Kept>,
+    cloud: Option<cloud::Running>,
     /// What ended by itself.
     pub ended: mpsc::UnboundedReceiver<Ended>,
     tell: mpsc::UnboundedSender<Ended>,
@@ -52,6 +54,7 @@ pub(super) struct Plan {
     pub context: Context,
     /// Whether the cluster was made just now.
     pub is_new: bool,
+    pub has_cloud: bool,
     ports: Block,
     reservation: Reservation,
 }
@@ -63,7 +66,14 @@ pub(super) fn prepare(layout: &Layout) -> Outcome<Plan> {
         let context = own_context(layout)?;
         check_ports(layout, record.ports)?;
         let layout = layout.clone();
-        return Ok(Plan { layout, context, is_new: false, ports: record.ports, reservation });
+        return Ok(Plan {
+            layout,
+            context,
+            is_new: false,
+            has_cloud: false,
+            ports: record.ports,
+            reservation,
+        });
     }
     // A first start that was cut off left nothing that ever ran.
     layout.wipe()?;
@@ -89,7 +99,14 @@ pub(super) fn prepare(layout: &Layout) -> Outcome<Plan> {
         Contexts { current: Some(CONTEXT.to_owned()), contexts: vec![made.context.clone()] };
     contexts.save(&layout.context())?;
     layout.write_record(&Record::new(ports))?;
-    Ok(Plan { layout: layout.clone(), context: made.context, is_new: true, ports, reservation })
+    Ok(Plan {
+        layout: layout.clone(),
+        context: made.context,
+        is_new: true,
+        has_cloud: false,
+        ports,
+        reservation,
+    })
 }
 
 /// The replicas' addresses of a cluster that was made.
@@ -165,13 +182,19 @@ impl Cluster {
             layout: plan.layout.clone(),
             replicas: vec![],
             agents: vec![],
+            cloud: None,
             ended,
             tell,
             late: vec![],
             _reservation: plan.reservation,
         };
         let client = client(&plan.context, BUDGET)?;
-        match cluster.start_all(&client, plan.ports, plan.is_new, &mut say).await {
+        let mut started = cluster.start_all(&client, plan.ports, plan.is_new, &mut say).await;
+        if plan.has_cloud && started.is_ok() {
+            let cloud = Cloud::start(&plan.layout, &client, plan.ports, cluster.tell.clone()).await;
+            started = cloud.map(|cloud| cluster.cloud = Some(cloud));
+        }
+        match started {
             Ok(()) => Ok(cluster),
             Err(failure) => {
                 let failure = match failure.exit {
@@ -254,7 +277,7 @@ impl Cluster {
     fn recipe(&self, name: &str, args: &[OsString], dir: &Path, grace: Duration) -> Recipe {
         let mut args = args.to_vec();
         args.push(dir.into());
-        Recipe { name: name.to_owned(), args, layout: self.layout.clone(), grace }
+        Recipe { name: name.to_owned(), args, env: vec![], layout: self.layout.clone(), grace }
     }
 
     /// What the future answers, unless a child ends first.
@@ -282,6 +305,9 @@ impl Cluster {
     /// many instances were stopped.
     pub async fn stop(self, keep_instances: bool, say: &mut impl FnMut(&str)) -> Outcome<usize> {
         say("stopping the agents");
+        if let Some(cloud) = self.cloud {
+            cloud.stop().await;
+        }
         join_all(self.agents.into_iter().map(Kept::stop)).await;
         let stopped =
             if keep_instances { Ok(0) } else { orphans::stop_instances(&self.layout).await };

@@ -45,6 +45,11 @@ pub struct UpOptions {
 /// # Errors
 /// It cannot start.
 pub async fn supervise(options: UpOptions, own_session: bool) -> Outcome {
+    supervise_with(options, own_session, false).await
+}
+
+/// As [`supervise`], with the emulated cloud if `cloud` is set.
+pub(crate) async fn supervise_with(options: UpOptions, own_session: bool, cloud: bool) -> Outcome {
     if own_session {
         // It leads no group when it was started by `detach`; if it does, it is detached already.
         let _ = rustix::process::setsid();
@@ -59,7 +64,7 @@ pub async fn supervise(options: UpOptions, own_session: bool) -> Outcome {
     options.layout.claim()?;
     let lock = Lock::acquire(&options.layout)?;
     RunState::Starting { pid }.write(&options.layout);
-    let result = run(&options, stop, own_session).await;
+    let result = run(&options, stop, own_session, cloud).await;
     match &result {
         Ok(()) => RunState::Stopped,
         Err(failure) => {
@@ -87,12 +92,13 @@ fn stop_signals() -> Outcome<StopSignal> {
     }))
 }
 
-async fn run(options: &UpOptions, mut stop: StopSignal, own_session: bool) -> Outcome {
+async fn run(options: &UpOptions, mut stop: StopSignal, own_session: bool, cloud: bool) -> Outcome {
     let began = edge::now();
     let layout = &options.layout;
     let mut progress = Progress::new();
     clean(options, &progress).await?;
-    let plan = prepare(layout)?;
+    let mut plan = prepare(layout)?;
+    plan.has_cloud = cloud;
     check_room(&plan)?;
     publish_context(&plan.context, &options.context_file)?;
     let (context, is_new) = (plan.context.clone(), plan.is_new);
@@ -251,6 +257,11 @@ fn farewell(dev: &str, keep: bool, stopped: usize) {
 /// # Errors
 /// It cannot start.
 pub async fn detach(options: UpOptions) -> Outcome {
+    detach_with(options, false).await
+}
+
+/// As [`detach`], with the emulated cloud if `cloud` is set.
+pub(crate) async fn detach_with(options: UpOptions, cloud: bool) -> Outcome {
     let layout = &options.layout;
     takeover::check(layout, &options.context_file, options.replace_context).await?;
     layout.claim()?;
@@ -272,6 +283,7 @@ pub async fn detach(options: UpOptions) -> Outcome {
     if options.replace_context {
         command.arg("--replace-context");
     }
+    command.args(cloud.then_some("--cloud"));
     command.stdin(Stdio::null()).stdout(log.try_clone().map_err(failed)?).stderr(log);
     let is_new = options.fresh || layout.record()?.is_none();
     let mut child = command.spawn().map_err(failed)?;

@@ -17,6 +17,7 @@ mod agent;
 mod approvals;
 mod audit;
 mod clones;
+mod cloud;
 mod codes;
 mod commands;
 mod compose;

@@ -180,7 +180,7 @@ fn the_newest_rows_are_of_every_table() {
 
 /// Where an object is a map by names of its own, in which what is added is another entry, and what gets no field in a minor
 /// release: a reference to a secret, which serde buffers.
-const MAPS: [&str; 10] = [
+const MAPS: [&str; 11] = [
     "/allocations",
     "/bundles",
     "/env",
@@ -190,6 +190,7 @@ const MAPS: [&str; 10] = [
     "/instances",
     "/isolation",
     "/labels",
+    "/notes",
     "/ports",
 ];
 

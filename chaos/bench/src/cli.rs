@@ -31,6 +31,8 @@ enum Which {
     Services(crate::services::Services),
     /// Placements a second, in memory and committed through three replicas
     Place(crate::place::Place),
+    /// Rent machines from an emulated cloud: requests at rest, and the time from pending work to the create call
+    Providers(crate::providers::Providers),
     /// Many simulated agents on three replicas: idle cost, memory, a lost node and a lost replica
     Agents(crate::agents::Agents),
     /// Jobs on three replicas: steps a second, dispatch time, memory, and batch tasks beside Nomad
@@ -219,6 +221,7 @@ impl Bench {
             Which::Api(api) => api.run(),
             Which::Services(services) => services.run(),
             Which::Place(place) => place.run(),
+            Which::Providers(providers) => providers.run(),
             Which::Agents(agents) => agents.run(),
             Which::Jobs(jobs) => jobs.run(),
             Which::Nomad(Nomad { instances, nomad, flags }) => {

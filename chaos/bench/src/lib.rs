@@ -13,6 +13,7 @@ mod instances;
 mod jobs;
 mod latency;
 mod place;
+mod providers;
 mod services;
 mod start;
 mod tunnels;

@@ -399,7 +399,15 @@ pub(super) async fn wait(client: &Client, mut watches: Vec<Watch>, session: &Ses
             }
             log.read(client, rollout::endangered(workload, instances)).await;
         }
-        match watch.judge(seen, elapsed) {
+        let verdict = match watch.judge(seen, elapsed) {
+            Verdict::Failed(failure)
+                if failure.exit == Exit::NoRoom && grows(client, seen).await =>
+            {
+                Verdict::Going(format!("{}: waiting for its pool to add nodes", watch.name))
+            }
+            verdict => verdict,
+        };
+        match verdict {
             Verdict::Done(text) => {
                 for line in seen.map(|(_, all)| watch.downtimes(all)).unwrap_or_default() {
                     progress.line(&line);
@@ -429,6 +437,15 @@ pub(super) async fn wait(client: &Client, mut watches: Vec<Watch>, session: &Ses
     }
     progress.end();
     Ok(())
+}
+
+/// Whether autoscaling is adding nodes to the workload's pool. A pool that cannot be read is taken not to.
+async fn grows(client: &Client, seen: Option<(&Value, &[Value])>) -> bool {
+    let Some(pool) = seen.and_then(|(workload, _)| text(workload, "/pool")) else { return false };
+    let found = client.call(Call::get(format!("{BASE}/pools/{}", segment(pool)))).await;
+    found.is_ok_and(|pool| {
+        text(&pool.body, "/autoscaling").is_some_and(|state| !state.contains("cannot grow"))
+    })
 }
 
 /// The instances of a workload.

@@ -74,6 +74,17 @@ fn built_in(settings: Settings, server: Arc<ServerModule>) -> Vec<Arc<dyn Module
         Arc::new(palisade_drain::DrainModule),
         Arc::new(palisade_services::ServicesModule),
         Arc::new(palisade_tunnels::TunnelsModule),
+        Arc::new(palisade_vps::VpsModule::new(providers(), palisade_provider::Transport::system())),
+    ]
+}
+
+/// The built-in provider adapters.
+fn providers() -> Vec<Arc<dyn palisade_provider::Provider>> {
+    vec![
+        Arc::new(palisade_provider_hetzner::HetznerCloud),
+        Arc::new(palisade_provider_hetzner::HetznerRobot),
+        Arc::new(palisade_provider_proxmox::Proxmox::default()),
+        Arc::new(palisade_provider_hetzner::DevCloud),
     ]
 }
 

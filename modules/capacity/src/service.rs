@@ -96,6 +96,15 @@ pub trait Pools: Send + Sync {
     fn resize(&self, tx: &mut Tx, demand: &Demand) -> Result<Option<InstanceResources>>;
 }
 
+/// Explains the size of pools that grow and shrink by themselves. The vps module provides it.
+pub trait Scaling: Send + Sync {
+    /// The last scaling decision, if the pool autoscales.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn explain(&self, view: &View, pool: &str) -> Result<Option<String>>;
+}
+
 /// Finds the workloads that affinity rules name. The workloads module provides it.
 pub trait Groups: Send + Sync {
     /// The `group` of the demands of a tenant's workload.

@@ -17,7 +17,7 @@ pub enum Role {
 pub const ROLES: [Role; 4] = [Role::Viewer, Role::Operator, Role::TenantAdmin, Role::ClusterAdmin];
 
 /// Areas that operators may only read: who gets in, and what the cluster is made of.
-const GUARDED_AREAS: [&str; 16] = [
+const GUARDED_AREAS: [&str; 17] = [
     "bundles",
     "join-tokens",
     "api-tokens",
@@ -34,6 +34,7 @@ const GUARDED_AREAS: [&str; 16] = [
     "quorum-policy",
     "pki",
     "pools",
+    "providers",
 ];
 
 /// Of those, what the admin of a tenant may change within it.

@@ -2,7 +2,8 @@
 //! secret reaches a log, an audit record, an idempotency record or state.
 
 use palisade_contract::{
-    Check, Code, Error, Method, MethodContext, NodeId, Problems, Resource, Result, Verb, Watched,
+    Check, Code, Context, Error, Method, MethodContext, NodeId, Problems, Resource, Result, Verb,
+    Watched,
     id::{NAME_RULE, is_name},
     method::Records,
 };
@@ -200,9 +201,18 @@ pub(crate) fn methods() -> Vec<Method> {
 }
 
 fn create(cx: &MethodContext, tx: &mut Tx, input: CreateToken) -> Result<TokenRecord> {
-    cx.context.ports.tenant_open(tx, input.tenant.as_deref().unwrap_or_default())?;
+    create_as(&cx.context, tx, input, &cx.principal.name)
+}
+
+pub(crate) fn create_as(
+    cx: &Context,
+    tx: &mut Tx,
+    input: CreateToken,
+    by: &str,
+) -> Result<TokenRecord> {
+    cx.ports.tenant_open(tx, input.tenant.as_deref().unwrap_or_default())?;
     let clock = tx.view().clock();
-    let id = token::mint_id(&*cx.context.rt);
+    let id = token::mint_id(&*cx.rt);
     if tx.get(&JOIN_TOKENS, &id)?.is_some() {
         return Err(
             Error::new(Code::Conflict, "the generated ID is already in use").hint("try again")
@@ -216,7 +226,7 @@ fn create(cx: &MethodContext, tx: &mut Tx, input: CreateToken) -> Result<TokenRe
         tenant: input.tenant.unwrap_or_default(),
         uses: input.uses,
         expect: input.expect.unwrap_or_default(),
-        created_by: cx.principal.name.clone(),
+        created_by: by.to_owned(),
         created_at_ms: clock.wall_ms,
         ttl_ms,
         expires_ms: clock.now_ms.saturating_add(ttl_ms),

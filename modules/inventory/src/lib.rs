@@ -16,6 +16,7 @@ mod labels;
 mod lifecycle;
 mod node_methods;
 mod problems;
+mod provisioning;
 mod reconcilers;
 mod records;
 mod restored;
@@ -46,6 +47,7 @@ pub use cordon::Cordon;
 pub use identity::ProductUuid;
 pub use join_token_methods::{CreateToken, ListTokens, RevokeToken, TokenRecord};
 pub use node_methods::{ListNodes, NodeCondition, NodeRecord, OneNode, RemoveNode};
+pub use provisioning::{Grant, Provisioning};
 pub use records::Expect;
 pub use restored::{RESTORE_GRACE, await_agent, nodes_to_await};
 
@@ -144,6 +146,7 @@ impl Module for Inventory {
             if self.port.context.set(cx.clone()).is_ok() {
                 cx.ports.nodes.fill(self.port.clone())?;
                 cx.provide::<dyn Cordon>(Arc::new(cordon::Service))?;
+                cx.provide::<dyn Provisioning>(Arc::new(provisioning::Provisioned))?;
             }
             Ok(())
         })

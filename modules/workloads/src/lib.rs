@@ -62,7 +62,10 @@ pub use progress::{RolloutState, RolloutStatus};
 pub use records::{Halt, Revert};
 pub use responses::{ExitRecord, InstanceCondition, InstanceRecord, WorkloadRecord};
 pub use status::{Phase, WorkloadStatus};
-pub use volumes::methods::{VolumeRecord, VolumeState};
+pub use volumes::{
+    methods::{VolumeRecord, VolumeState},
+    nodes_with_volumes,
+};
 
 /// The reconciler that converges workloads; its keys are their ids.
 pub const RECONCILE_KIND: &str = "workloads.reconcile";

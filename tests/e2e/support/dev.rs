@@ -41,6 +41,14 @@ impl Dev {
         dev
     }
 
+    /// As [`Dev::start`], with more flags.
+    #[track_caller]
+    pub fn with_flags(flags: &[&str]) -> Self {
+        let dev = Self { _slot: Slot::take(), home: Home::new() };
+        dev.up(flags).ok();
+        dev
+    }
+
     pub fn dir(&self) -> PathBuf {
         self.home.path().join("dev")
     }

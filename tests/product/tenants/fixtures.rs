@@ -158,6 +158,34 @@ fn pools(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     }
 }
 
+fn providers(all: &mut BTreeMap<&'static str, Vec<Case>>) {
+    let flavors = json!([{"name": "small", "offer": "small", "image": "debian-12"}]);
+    let pool =
+        json!({"name": "p", "owner": INTRUDER, "account": "a", "max": 1, "flavors": flavors});
+    all.insert("providerPools.apply", refused([pool]));
+    all.insert("providerAccounts.apply", refused([json!({"name": "a", "provider": "none"})]));
+    for name in ["providerAccounts.list", "providerPools.list"] {
+        all.insert(name, refused([json!({})]));
+    }
+    for name in [
+        "providerAccounts.get",
+        "providerAccounts.offers",
+        "providerAccounts.check",
+        "providerAccounts.remove",
+        "providerPools.get",
+        "providerPools.remove",
+    ] {
+        all.insert(name, refused([json!({"name": "a"})]));
+    }
+    all.insert("machines.create", of("machine", &["m"], &json!({"pool": "p"})));
+    for name in ["machines.get", "machines.start", "machines.stop", "machines.remove"] {
+        all.insert(name, of("machine", &["m"], &json!({})));
+    }
+    for name in ["machines.list", "machines.usage"] {
+        all.insert(name, list(Expect::Own, []));
+    }
+}
+
 fn nodes(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
     let names = ["vault-1", victim.node.as_str(), "shared-1"];
     for name in ["nodes.get", "nodes.history", "nodes.cordon", "nodes.uncordon"] {
@@ -390,6 +418,7 @@ pub fn fixtures(victim: &Things) -> BTreeMap<&'static str, Vec<Case>> {
     nodes(victim, &mut all);
     services(&mut all);
     pools(&mut all);
+    providers(&mut all);
     commands(victim, &mut all);
     jobs(victim, &mut all);
     cluster(&mut all);

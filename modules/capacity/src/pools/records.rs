@@ -37,6 +37,9 @@ struct PoolRecord {
     used: Value,
     /// The number of requests that are not placed.
     pending: u64,
+    /// What autoscaling last did, and what keeps the pool from growing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    autoscaling: Option<String>,
     /// The revision of the record. It is 0 for a pool that has no record, and in the response to a change.
     revision: u64,
 }
@@ -157,7 +160,22 @@ fn record(
     let pending = own.map(|queue| queue.ids.len() as u64).sum();
     let Pool { name, owner, class, sharing, policy } = pool;
     let (capacity, used) = (cpumem::shown(capacity), cpumem::shown(used));
-    Ok(PoolRecord { name, owner, class, sharing, policy, nodes, capacity, used, pending, revision })
+    let scaling = cx.context.optional_service::<dyn crate::service::Scaling>();
+    let scaling = scaling.filter(|_| tenant.is_none_or(|own| *own == owner));
+    let autoscaling = scaling.map(|one| one.explain(view, &name)).transpose()?.flatten();
+    Ok(PoolRecord {
+        name,
+        owner,
+        class,
+        sharing,
+        policy,
+        nodes,
+        capacity,
+        used,
+        pending,
+        autoscaling,
+        revision,
+    })
 }
 
 fn lookup(

@@ -80,6 +80,14 @@ impl VolumeRow {
     }
 }
 
+/// The nodes that hold a volume, attached or not.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn nodes_with_volumes(view: &View) -> Result<std::collections::BTreeSet<NodeId>> {
+    Ok(VOLUMES.all(view)?.into_iter().filter_map(|(_, row)| row.value.node).collect())
+}
+
 /// The volumes that an instance holds.
 pub(crate) fn of(view: &View, row: &InstanceRow) -> Result<Vec<VolumeRow>> {
     let mut found = Vec::new();

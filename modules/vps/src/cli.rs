@@ -1,0 +1,161 @@
+//! The commands `provider`, `provider-pool` and `machine`.
+
+use palisade_contract::cli::{Cell, CliArg, CliColumn, CliCommand, CliGroup, CliWait, Progress};
+use palisade_provider::http::text;
+use serde_json::Value;
+
+pub fn groups() -> Vec<CliGroup> {
+    vec![provider(), pool(), machine()]
+}
+
+fn checked(account: &Value) -> Progress {
+    match (text(account, "/phase"), text(account, "/message")) {
+        ("ready", _) => Progress::Done,
+        (_, "") => Progress::Waiting("checking the credentials".to_owned()),
+        (_, message) => {
+            Progress::Failed(format!("the account is saved, but does not work: {message}"))
+        }
+    }
+}
+
+fn provider() -> CliGroup {
+    let name = || [CliArg::positional("name", "The account's name")];
+    let wait = || CliWait::new("show", checked).started("is being checked");
+    let offers = CliCommand::new("offers", "providerAccounts.offers")
+        .args(name())
+        .rows(|record| record["offers"].as_array().cloned().unwrap_or_default())
+        .columns([
+            CliColumn::text("OFFER", "/id"),
+            CliColumn::text("REGION", "/region"),
+            CliColumn::text("CPUS", "/vcpu"),
+            CliColumn::new("MEMORY", Cell::Size("/memoryBytes")),
+            CliColumn::new("DISK", Cell::Size("/diskBytes")),
+            CliColumn::text("HOURLY", "/pricePerHour"),
+            CliColumn::text("CURRENCY", "/currency"),
+            CliColumn::new("AVAILABLE", Cell::YesNo("/available")),
+        ]);
+    CliGroup::new("provider")
+        .about("Manage accounts at Hetzner, Proxmox and other providers")
+        .alias("providers")
+        .columns([
+            CliColumn::text("NAME", "/name"),
+            CliColumn::text("PROVIDER", "/spec/provider"),
+            CliColumn::new("STATUS", Cell::Status("/phase", "/message")),
+            CliColumn::new("ORPHANS", Cell::Count("/orphans")),
+        ])
+        .command(
+            CliCommand::new("apply", "providerAccounts.apply")
+                .args([])
+                .file()
+                .done("applied")
+                .wait(wait()),
+        )
+        .command(CliCommand::new("ls", "providerAccounts.list").alias("list").args([]))
+        .command(CliCommand::new("show", "providerAccounts.get").alias("get").args(name()))
+        .command(offers)
+        .command(
+            CliCommand::new("check", "providerAccounts.check")
+                .args(name())
+                .done("works")
+                .wait(wait()),
+        )
+        .command(
+            CliCommand::new("rm", "providerAccounts.remove")
+                .alias("remove")
+                .args(name())
+                .done("deleted"),
+        )
+}
+
+fn pool() -> CliGroup {
+    let name = || [CliArg::positional("name", "The pool's name")];
+    CliGroup::new("provider-pool")
+        .about("Manage pools of rented machines, and their autoscaling")
+        .alias("provider-pools")
+        .columns([
+            CliColumn::text("NAME", "/name"),
+            CliColumn::text("ACCOUNT", "/spec/account"),
+            CliColumn::text("MACHINES", "/machines"),
+            CliColumn::text("MIN", "/spec/min"),
+            CliColumn::text("MAX", "/spec/max"),
+            CliColumn::text("MONTHLY", "/monthlyCost"),
+            CliColumn::text("CEILING", "/spec/monthlyCeiling"),
+            CliColumn::text("BLOCKED", "/blocked"),
+        ])
+        .command(CliCommand::new("apply", "providerPools.apply").args([]).file().done("applied"))
+        .command(CliCommand::new("ls", "providerPools.list").alias("list").args([]))
+        .command(CliCommand::new("show", "providerPools.get").alias("get").args(name()))
+        .command(
+            CliCommand::new("rm", "providerPools.remove")
+                .alias("remove")
+                .args(name())
+                .done("deleted"),
+        )
+}
+
+fn settled(machine: &Value) -> Progress {
+    let (phase, message) = (text(machine, "/phase"), text(machine, "/message"));
+    match phase {
+        "failed" | "lost" => Progress::Failed(message.to_owned()),
+        _ if matches!(text(machine, "/reason"), "POWER_TIMEOUT" | "DRAIN_FAILED") => {
+            Progress::Failed(message.to_owned())
+        }
+        "running" | "stopped" => Progress::Done,
+        _ if message.is_empty() => Progress::Waiting(phase.to_owned()),
+        _ => Progress::Waiting(format!("{phase}: {message}")),
+    }
+}
+
+fn machine() -> CliGroup {
+    let tenant = || CliArg::flag("tenant", "The tenant").value_name("NAME");
+    let one = || [CliArg::positional("machine", "The machine's name"), tenant()];
+    let change = |name, method, done| {
+        let wait = CliWait::new("show", settled).started("is changing");
+        CliCommand::new(name, method).args(one()).done(done).wait(wait)
+    };
+    let create = change("create", "machines.create", "created").args([
+        CliArg::flag("pool", "The provider pool").required(),
+        CliArg::flag("flavor", "One of the pool's flavors [default: the first]"),
+        CliArg::flag("sshKeys", "A public key for root; repeatable")
+            .long("ssh-key")
+            .value_name("KEY"),
+        CliArg::flag("userDataSecret", "A secret that holds cloud-init data").value_name("NAME"),
+    ]);
+    let usage =
+        CliCommand::new("usage", "machines.usage").args([tenant()]).server_order().columns([
+            CliColumn::text("MACHINE", "/machine"),
+            CliColumn::text("TENANT", "/tenant"),
+            CliColumn::text("OFFER", "/offer/id"),
+            CliColumn::text("STARTED", "/startedAt"),
+            CliColumn::text("ENDED", "/endedAt"),
+            CliColumn::text("HOURS", "/hours"),
+            CliColumn::text("COST", "/cost"),
+            CliColumn::text("CURRENCY", "/offer/currency"),
+        ]);
+    let force = |help| [CliArg::switch("force", help)];
+    CliGroup::new("machine")
+        .about("Rent, power and delete machines")
+        .alias("machines")
+        .columns([
+            CliColumn::text("NAME", "/name"),
+            CliColumn::text("TENANT", "/tenant").wide(),
+            CliColumn::text("POOL", "/pool"),
+            CliColumn::text("FLAVOR", "/flavor"),
+            CliColumn::new("STATUS", Cell::Status("/phase", "/reason")),
+            CliColumn::new("ADDRESSES", Cell::List("/addresses")),
+            CliColumn::text("HOURLY", "/offer/pricePerHour").wide(),
+            CliColumn::new("AGE", Cell::Age("/createdAt")),
+            CliColumn::text("MESSAGE", "/message"),
+        ])
+        .command(create)
+        .command(CliCommand::new("ls", "machines.list").alias("list").args([tenant()]))
+        .command(CliCommand::new("show", "machines.get").alias("get").args(one()))
+        .command(change("start", "machines.start", "started"))
+        .command(change("stop", "machines.stop", "stopped").args(force("Cut the power")))
+        .command(
+            change("rm", "machines.remove", "deleted")
+                .alias("remove")
+                .args(force("Do not drain its node")),
+        )
+        .command(usage)
+}

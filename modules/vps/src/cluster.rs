@@ -1,0 +1,189 @@
+//! Connects this module to the placer, the nodes, drains and the CA.
+
+use std::{sync::Arc, time::Duration};
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use palisade_capacity::{
+    pools::Pool,
+    service::{Amount, Pools, Scaling},
+};
+use palisade_contract::{
+    Code, Context, Error, NodeId, Result,
+    node::{HostFacts, Node, NodePhase},
+};
+use palisade_drain::{DrainOptions, Drains};
+use palisade_jobs::{JobState, Jobs};
+use palisade_provider::Offer;
+use palisade_state::{Tx, View};
+
+use crate::{
+    KIND,
+    fleet::{Drain, Fleet, Need, NodeLoad, Size},
+    records::POOLS,
+    spec::{Flavor, PoolSpec},
+};
+
+struct Cluster;
+
+pub fn start(cx: &Context) -> Result<()> {
+    // A test provides its own.
+    if cx.optional_service::<dyn Fleet>().is_some() {
+        return Ok(());
+    }
+    cx.service::<dyn Pools>()?.subscribe(KIND);
+    cx.provide::<dyn Scaling>(Arc::new(Cluster))?;
+    cx.provide::<dyn Fleet>(Arc::new(Cluster))
+}
+
+fn size(amount: Amount) -> Size {
+    Size { cpu_milli: amount.cpu_milli, memory_bytes: amount.memory_bytes }
+}
+
+/// The node that a machine would become. It is assumed to have the driver that is asked for.
+fn imagined(cx: &Context, pool: &PoolSpec, flavor: &Flavor, offer: &Offer, driver: &str) -> Node {
+    let Size { cpu_milli, memory_bytes } = Size::of(offer);
+    let threads = u32::try_from(offer.vcpu).unwrap_or(u32::MAX);
+    let facts = HostFacts {
+        threads,
+        cores: threads,
+        memory_bytes: offer.memory_bytes,
+        offered_cpu_milli: cpu_milli,
+        offered_memory_bytes: memory_bytes,
+        drivers: driver.split('+').map(str::to_owned).collect(),
+        port_first: 20_000,
+        port_last: 29_999,
+        labels: flavor.labels.clone(),
+        ..HostFacts::default()
+    };
+    Node {
+        id: NodeId::mint(&*cx.rt),
+        name: format!("{}-new", pool.name),
+        pool: pool.name.clone(),
+        tenant: pool.tenant.clone(),
+        labels: flavor.labels.clone(),
+        phase: NodePhase::Ready,
+        schedulable: true,
+        session: None,
+        disconnected_at_ms: None,
+        facts,
+        keys: vec![],
+        joined_at_ms: 0,
+        agent_version: String::new(),
+    }
+}
+
+impl Scaling for Cluster {
+    fn explain(&self, view: &View, pool: &str) -> Result<Option<String>> {
+        let found = POOLS.get(view, &pool.to_owned())?.map(|row| row.value);
+        Ok(found.filter(|row| row.spec.autoscale).map(|row| {
+            let last = if row.decision.is_empty() { "nothing to do so far" } else { &row.decision };
+            if row.blocked.is_empty() {
+                last.to_owned()
+            } else {
+                format!("{last}; cannot grow: {}", row.blocked)
+            }
+        }))
+    }
+}
+
+impl Fleet for Cluster {
+    fn ensure_pool(&self, cx: &Context, tx: &mut Tx, spec: &PoolSpec) -> Result<()> {
+        let pools = cx.service::<dyn Pools>()?;
+        match pools.pool(tx.view(), &spec.name)? {
+            Some(pool) if pool.owner == spec.tenant => Ok(()),
+            Some(_) => {
+                let detail = format!("node pool {} has another owner", spec.name);
+                Err(Error::new(Code::Conflict, detail).hint("use the same owner, or another name"))
+            }
+            None => {
+                let mut pool = Pool::new(&spec.name);
+                pool.owner.clone_from(&spec.tenant);
+                pools.put(cx, tx, &pool)
+            }
+        }
+    }
+
+    fn pending(
+        &self,
+        cx: &Context,
+        view: &View,
+        pool: &PoolSpec,
+        choices: &[(Flavor, Offer)],
+    ) -> Result<Vec<Need>> {
+        let (pools, mut needs) = (cx.service::<dyn Pools>()?, vec![]);
+        for pending in pools.pending(view, &pool.name)? {
+            let (demand, count) = (&pending.demand, pending.count);
+            let mut need = Need {
+                group: demand.group.clone(),
+                size: size(pending.need),
+                count,
+                ..Need::default()
+            };
+            for (flavor, offer) in choices {
+                let node = imagined(cx, pool, flavor, offer, &demand.driver);
+                // An offer without a size would be read as "all of the machine".
+                let copies =
+                    if offer.vcpu == 0 { 0 } else { pools.would_fit(cx, view, demand, &node)? };
+                need.fits.extend((copies > 0).then(|| (flavor.name.clone(), copies)));
+            }
+            needs.push(need);
+        }
+        Ok(needs)
+    }
+
+    fn nodes(&self, cx: &Context, view: &View, pool: &str) -> Result<Vec<NodeLoad>> {
+        let (pools, with_volumes) =
+            (cx.service::<dyn Pools>()?, palisade_workloads::nodes_with_volumes(view)?);
+        let load = |node: Node| {
+            let usage = pools.usage(view, &node.id)?;
+            Ok(NodeLoad {
+                is_open: node.phase == NodePhase::Ready && node.schedulable,
+                away_since_ms: node.session.is_none().then(|| node.disconnected_at_ms.unwrap_or(0)),
+                size: size(usage.offered),
+                used: size(usage.used),
+                instances: usage.allocations,
+                has_volumes: with_volumes.contains(&node.id),
+                id: node.id,
+            })
+        };
+        let all = cx.ports.nodes.get()?.list(view)?.into_iter();
+        all.filter(|node| node.pool == pool && node.phase != NodePhase::Retired).map(load).collect()
+    }
+
+    fn start_drain(
+        &self,
+        cx: &Context,
+        tx: &mut Tx,
+        node: &NodeId,
+        limit: Duration,
+        wake: &str,
+    ) -> Result<Option<String>> {
+        let found = cx.ports.nodes.get()?.find_in(tx, node.as_str())?;
+        let Some(node) =
+            found.filter(|node| !matches!(node.phase, NodePhase::Retired | NodePhase::Lost))
+        else {
+            return Ok(None);
+        };
+        let mut options = DrainOptions::default();
+        (options.deadline, options.wake) = (limit, Some((KIND.to_owned(), wake.to_owned())));
+        Ok(Some(cx.service::<Drains>()?.start(cx, tx, &node, options)?.id))
+    }
+
+    fn drain(&self, cx: &Context, view: &View, id: &str) -> Result<Drain> {
+        Ok(match cx.service::<Jobs>()?.get(view, id)? {
+            Some(job) if job.state == JobState::Done => Drain::Done,
+            Some(job) if !job.is_finished() => Drain::Running(job.message),
+            Some(job) => Drain::Failed(format!("job {id} did not succeed: {}", job.error)),
+            None => Drain::Failed(format!("job {id} no longer exists")),
+        })
+    }
+
+    fn pins(&self, cx: &Context, view: &View) -> Result<Vec<String>> {
+        let authorities = cx.ports.certificates.get()?.authorities(view)?;
+        let keys = authorities
+            .iter()
+            .flat_map(|all| all.trusted())
+            .filter_map(|key| hex::decode(key).ok());
+        Ok(keys.map(|key| format!("sha256/{}", STANDARD.encode(key))).collect())
+    }
+}

@@ -1,0 +1,93 @@
+//! What this module needs to know of the rest of the cluster. [`crate::cluster`] implements it.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use palisade_contract::{Context, NodeId, Result};
+use palisade_provider::Offer;
+use palisade_state::{Tx, View};
+
+use crate::spec::{Flavor, PoolSpec};
+
+/// An amount of CPU and memory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Size {
+    pub memory_bytes: u64,
+    pub cpu_milli: u64,
+}
+
+impl Size {
+    /// What an agent offers on such a machine: 80% of the memory that the kernel leaves.
+    pub fn of(offer: &Offer) -> Self {
+        Self {
+            cpu_milli: offer.vcpu.saturating_mul(1000),
+            memory_bytes: offer.memory_bytes / 4 * 3,
+        }
+    }
+
+    pub fn holds(self, other: Self) -> bool {
+        self.cpu_milli >= other.cpu_milli && self.memory_bytes >= other.memory_bytes
+    }
+
+    pub fn minus(self, other: Self) -> Self {
+        Self {
+            cpu_milli: self.cpu_milli.saturating_sub(other.cpu_milli),
+            memory_bytes: self.memory_bytes.saturating_sub(other.memory_bytes),
+        }
+    }
+}
+
+/// Equal instances that fit on no node.
+#[derive(Clone, Debug, Default)]
+pub struct Need {
+    /// Their workload.
+    pub group: String,
+    pub size: Size,
+    pub count: u64,
+    /// The flavors that could run them, and how many fit on an empty node of each.
+    pub fits: BTreeMap<String, u64>,
+}
+
+#[derive(Clone, Debug)]
+pub struct NodeLoad {
+    pub id: NodeId,
+    /// Whether it is ready and takes new instances.
+    pub is_open: bool,
+    /// Since when it has had no agent. 0 if it never had one.
+    pub away_since_ms: Option<u64>,
+    pub size: Size,
+    pub used: Size,
+    pub instances: u64,
+    /// Whether deleting it would destroy a volume.
+    pub has_volumes: bool,
+}
+
+pub enum Drain {
+    Running(String),
+    Done,
+    Failed(String),
+}
+
+pub trait Fleet: Send + Sync {
+    /// Gives a provider pool's nodes a node pool.
+    fn ensure_pool(&self, cx: &Context, tx: &mut Tx, pool: &PoolSpec) -> Result<()>;
+    fn pending(
+        &self,
+        cx: &Context,
+        view: &View,
+        pool: &PoolSpec,
+        choices: &[(Flavor, Offer)],
+    ) -> Result<Vec<Need>>;
+    fn nodes(&self, cx: &Context, view: &View, pool: &str) -> Result<Vec<NodeLoad>>;
+    /// Returns the ID of the drain, or `None` if the node is gone or lost. `wake` is woken when it ends.
+    fn start_drain(
+        &self,
+        cx: &Context,
+        tx: &mut Tx,
+        node: &NodeId,
+        limit: Duration,
+        wake: &str,
+    ) -> Result<Option<String>>;
+    fn drain(&self, cx: &Context, view: &View, id: &str) -> Result<Drain>;
+    /// The pins of the cluster's CA.
+    fn pins(&self, cx: &Context, view: &View) -> Result<Vec<String>>;
+}

@@ -1,0 +1,183 @@
+//! `providerAccounts.*`.
+
+use std::sync::Arc;
+
+use palisade_contract::{
+    Check, Code, Error, Method, MethodContext, Nothing, Result, SecretRef, Verb, Watched,
+    method::Records,
+};
+use palisade_provider::Offer;
+use palisade_state::{Tx, Versioned, View};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{MANAGE, READ, on_cluster, records};
+use crate::{
+    KIND,
+    clients::Clients,
+    records::{ACCOUNTS, AccountRow, Orphan, POOLS, Standing},
+    spec::AccountSpec,
+};
+
+const ACCOUNTS_MAX: usize = 100;
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct OneProviderAccount {
+    /// The account's name.
+    name: String,
+}
+
+impl Check for OneProviderAccount {}
+
+/// A provider account.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct ProviderAccountRecord {
+    /// The account's name.
+    name: String,
+    /// Its settings.
+    spec: AccountSpec,
+    /// Whether it can be used.
+    phase: Standing,
+    /// Why the last sweep failed. Empty if it succeeded.
+    message: String,
+    /// Machines that carry Palisade's mark and have no record.
+    orphans: Vec<Orphan>,
+    /// The revision of the record.
+    revision: u64,
+}
+
+/// The offers of an account, as of its last sweep.
+#[derive(Serialize, JsonSchema)]
+struct ProviderOffers {
+    /// The offers.
+    offers: Vec<Offer>,
+}
+
+fn show(row: AccountRow, revision: u64) -> ProviderAccountRecord {
+    let AccountRow { spec, standing: phase, message, orphans, .. } = row;
+    ProviderAccountRecord { name: spec.name.clone(), spec, phase, message, orphans, revision }
+}
+
+fn found(row: Option<Versioned<AccountRow>>, name: &str) -> Result<Versioned<AccountRow>> {
+    row.ok_or_else(|| Error::not_found("provider account", name).hint("run `palisade provider ls`"))
+}
+
+/// Stores an account, and has its credentials checked.
+fn store(tx: &mut Tx, mut row: AccountRow) -> Result<ProviderAccountRecord> {
+    row.generation = tx.view().revision().max(row.generation) + 1;
+    (row.standing, row.message) = (Standing::Checking, String::new());
+    tx.put(&ACCOUNTS, &row.spec.name, &row)?;
+    tx.enqueue(KIND, &format!("account/{}", row.spec.name))?;
+    Ok(show(row, 0))
+}
+
+fn apply(
+    clients: &Clients,
+    cx: &MethodContext,
+    tx: &mut Tx,
+    spec: AccountSpec,
+) -> Result<ProviderAccountRecord> {
+    let secrets = clients.connect(&cx.context, &spec, 0)?.secrets;
+    for secret in &secrets {
+        cx.context.ports.secrets.get()?.require(tx, "", &SecretRef { secret: secret.clone() })?;
+    }
+    let before = tx.get_versioned(&ACCOUNTS, &spec.name)?;
+    cx.check_if_match(before.as_ref().map_or(0, |row| row.stamp.modified_rev))?;
+    let before = match before {
+        // VPS-2: applying the same file again does not send rejected credentials again.
+        Some(row) if row.value.spec == spec => return Ok(show(row.value, row.stamp.modified_rev)),
+        Some(row) if row.value.spec.provider != spec.provider => {
+            let error = Error::new(Code::InvalidState, "the provider of an account cannot change");
+            return Err(error.hint("create another account"));
+        }
+        Some(row) => row.value,
+        None if tx.view().count(ACCOUNTS.name()) >= ACCOUNTS_MAX => {
+            return Err(Error::new(Code::TooLarge, "a cluster has at most 100 provider accounts"));
+        }
+        None => AccountRow::default(),
+    };
+    tx.publish(
+        "provider.applied",
+        "",
+        format!("provider/{}", spec.name),
+        &json!({"provider": spec.provider}),
+    );
+    store(tx, AccountRow { spec, secrets, ..before })
+}
+
+fn check(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    input: OneProviderAccount,
+) -> Result<ProviderAccountRecord> {
+    let row = found(tx.get_versioned(&ACCOUNTS, &input.name)?, &input.name)?;
+    cx.check_if_match(row.stamp.modified_rev)?;
+    store(tx, row.value)
+}
+
+fn remove(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    input: OneProviderAccount,
+) -> Result<ProviderAccountRecord> {
+    let row = found(tx.get_versioned(&ACCOUNTS, &input.name)?, &input.name)?;
+    cx.check_if_match(row.stamp.modified_rev)?;
+    if let Some((pool, _)) = tx.by_index(&POOLS, "account", &input.name)?.first() {
+        let error =
+            Error::new(Code::InvalidState, format!("provider pool {pool} uses this account"));
+        return Err(error.hint(format!("delete it first with `palisade provider-pool rm {pool}`")));
+    }
+    tx.delete(&ACCOUNTS, &input.name)?;
+    tx.publish("provider.removed", "", format!("provider/{}", input.name), &json!({}));
+    Ok(show(row.value, 0))
+}
+
+fn get(_: &MethodContext, view: &View, input: OneProviderAccount) -> Result<ProviderAccountRecord> {
+    let row = found(ACCOUNTS.get(view, &input.name)?, &input.name)?;
+    Ok(show(row.value, row.stamp.modified_rev))
+}
+
+fn offers(_: &MethodContext, view: &View, input: OneProviderAccount) -> Result<ProviderOffers> {
+    Ok(ProviderOffers {
+        offers: found(ACCOUNTS.get(view, &input.name)?, &input.name)?.value.offers,
+    })
+}
+
+fn list<'a>(
+    _: &'a MethodContext,
+    view: &'a View,
+    _: Nothing,
+    after: &str,
+) -> Result<Records<'a, ProviderAccountRecord>> {
+    Ok(records(&ACCOUNTS, view, after, |_, row| Some(Ok(show(row.value, row.stamp.modified_rev)))))
+}
+
+pub fn methods(clients: &Arc<Clients>) -> Vec<Method> {
+    let (group, path, clients) = ("providerAccounts", "/provider-accounts/{name}", clients.clone());
+    let apply = move |cx: &MethodContext, tx: &mut Tx, spec| apply(&clients, cx, tx, spec);
+    let all = [
+        Method::mutation(group, "apply", MANAGE, apply)
+            .summary("Create or update a provider account.")
+            .rest(Verb::Put, path),
+        Method::listing(group, "list", READ, list)
+            .summary("List provider accounts.")
+            .rest(Verb::Get, "/provider-accounts")
+            .watched(Watched::Records),
+        Method::query(group, "get", READ, get)
+            .summary("Get a provider account.")
+            .rest(Verb::Get, path),
+        Method::query(group, "offers", READ, offers)
+            .summary("List what an account can rent.")
+            .rest(Verb::Get, "/provider-accounts/{name}/offers"),
+        Method::mutation(group, "check", MANAGE, check)
+            .summary("Try an account's credentials again, and sweep it now.")
+            .rest(Verb::Post, "/provider-accounts/{name}/check"),
+        Method::mutation(group, "remove", MANAGE, remove)
+            .summary("Delete a provider account that no pool uses.")
+            .rest(Verb::Delete, path),
+    ];
+    all.map(|method| method.on(on_cluster("provider"))).into()
+}

@@ -1,0 +1,147 @@
+//! Autoscaling.
+
+use palisade_contract::{Code, NodeId};
+use palisade_provider_emulator::hcloud::Hcloud;
+use serde_json::{Value, json};
+
+use super::{World, cloud};
+use crate::fleet::{Need, NodeLoad, Size};
+
+fn cpus(cpu_milli: u64) -> Size {
+    Size { cpu_milli, memory_bytes: cpu_milli }
+}
+
+fn scaled(changes: &Value) -> World<Hcloud> {
+    let mut world = cloud().with_bootstrap();
+    let flavors =
+        ["large", "small", "medium"].map(|n| json!({"name": n, "offer": n, "image": "debian-12"}));
+    world.change_pool(
+        &json!({"autoscale": true, "max": 10, "flavors": flavors, "scaleDownAfterSeconds": 60}),
+    );
+    world.change_pool(changes);
+    world
+}
+
+impl World<Hcloud> {
+    fn need(&mut self, cpu_milli: u64, count: u64) {
+        let need = Need { group: "web".into(), size: cpus(cpu_milli), count, ..Need::default() };
+        self.fakes.state().needs = Vec::from_iter((count > 0).then_some(need));
+        self.run(30);
+    }
+
+    fn flavors(&self) -> String {
+        let machines = self.call("machines.list", json!({})).unwrap();
+        let all = machines.as_array().unwrap().iter().map(|one| one["flavor"].as_str().unwrap());
+        let mut all: Vec<&str> = all.collect();
+        all.sort_unstable();
+        all.join(" ")
+    }
+
+    fn explained(&self, field: &str) -> String {
+        self.call("providerPools.get", json!({"name": "p"})).unwrap()[field].to_string()
+    }
+
+    /// Joins a node for each token, with these loads.
+    fn join(&self, loads: &[u64]) {
+        let mut state = self.fakes.state();
+        for (token, load) in loads.iter().enumerate() {
+            let id = NodeId::mint(&*self.bench.context.rt);
+            state.joined.insert(token.to_string(), id.clone());
+            let (size, used, instances) = (cpus(2000), cpus(*load), u64::from(*load > 0));
+            state.nodes.push(NodeLoad {
+                id,
+                is_open: true,
+                away_since_ms: None,
+                size,
+                used,
+                instances,
+                has_volumes: false,
+            });
+        }
+    }
+}
+
+#[test]
+fn the_cheapest_flavor_that_fits_is_rented_once() {
+    let mut world = scaled(&json!({}));
+    world.need(1000, 3);
+    assert_eq!(world.flavors(), "small small");
+    assert!(world.explained("lastDecision").contains("small, 7.44 EUR a month"));
+    world.need(3000, 1);
+    assert_eq!(world.flavors(), "medium small small");
+    world.need(9000, 1);
+    assert!(world.explained("blocked").contains("no flavor") && world.rented() == 3);
+}
+
+#[test]
+fn a_sold_out_offer_falls_back_to_the_next() {
+    let mut world = scaled(&json!({}));
+    world.api.api().sold_out.insert("small".into());
+    world.need(1000, 1);
+    assert_eq!((world.flavors(), world.rented()), ("medium".into(), 1));
+}
+
+#[test]
+fn the_ceiling_and_the_maximum_hold() {
+    let mut world = scaled(&json!({"monthlyCeiling": 20}));
+    world.need(2000, 100);
+    assert_eq!(world.flavors(), "small small", "VPS-3");
+    assert!(world.explained("blocked").contains("22.32 EUR, above the ceiling of 20.00"));
+    let by_hand = world.call("machines.create", json!({"machine": "m", "pool": "p"}));
+    assert_eq!(by_hand.unwrap_err().code, Code::QuotaExceeded);
+    world.change_pool(&json!({"monthlyCeiling": 1000, "max": 4}));
+    world.run(30);
+    assert!(world.rented() == 4 && world.explained("blocked").contains("maximum of 4"), "VPS-3");
+}
+
+#[test]
+fn underused_nodes_are_drained_down_to_the_minimum_unless_they_hold_data() {
+    let mut world = scaled(&json!({"min": 1}));
+    world.need(2000, 4);
+    world.join(&[0, 0, 500, 1200]);
+    world.fakes.state().nodes[0].has_volumes = true;
+    world.need(0, 0);
+    assert_eq!(world.rented(), 4);
+    world.run(120);
+    let loads: Vec<u64> =
+        world.fakes.state().nodes.iter().map(|node| node.used.cpu_milli).collect();
+    assert_eq!((loads, world.rented(), world.fakes.state().drains), (vec![0, 1200], 2, 2));
+    world
+        .fakes
+        .state()
+        .nodes
+        .iter_mut()
+        .for_each(|node| (node.instances, node.has_volumes) = (0, false));
+    world.run(120);
+    assert_eq!(world.rented(), 1);
+}
+
+#[test]
+fn a_node_that_does_not_drain_is_kept_and_reopened() {
+    let mut world = scaled(&json!({}));
+    world.need(1000, 1);
+    world.join(&[0]);
+    world.fakes.state().drains_fail = true;
+    world.need(0, 0);
+    world.run(300);
+    let state = world.fakes.state();
+    assert_eq!((world.rented(), state.drains, state.nodes[0].is_open), (1, 1, true));
+}
+
+#[test]
+fn a_machine_that_never_joins_is_deleted_and_its_flavor_avoided() {
+    let mut world = scaled(&json!({}));
+    world.need(1000, 1);
+    world.run(660);
+    assert_eq!((world.flavors(), world.rented()), ("medium".into(), 1));
+}
+
+#[test]
+fn work_that_new_nodes_do_not_help_stops_the_renting() {
+    let mut world = scaled(&json!({}));
+    world.need(1000, 1);
+    world.join(&[0]);
+    world.run(600);
+    assert_eq!((world.rented(), world.api.count("POST /v1/servers")), (0, 1));
+    assert!(world.explained("blocked").contains("would not help"));
+}

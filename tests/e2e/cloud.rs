@@ -1,0 +1,33 @@
+//! Autoscaling on `palisade dev --cloud`, while leaders die.
+
+use serde_json::Value;
+
+use crate::support::{Dev, example, list, text, until};
+
+#[test]
+fn nodes_are_rented_for_pending_work_and_returned_afterwards() {
+    let dev = Dev::with_flags(&["--cloud"]);
+    let run = |line: &str| dev.palisade(&line.split(' ').collect::<Vec<_>>());
+    let all = |kind: &str| list(&dev.json(&[kind, "ls"]), "").to_vec();
+    dev.palisade(&["workload", "apply", "-f", example("cloud.yaml").to_str().unwrap()]).ok();
+    run("workload scale cloud 3 --no-wait").ok();
+    until("two records", || (all("machine").len() == 2).then_some(()));
+    dev.dev("kill-leader", &[]).ok();
+    let is_up =
+        |instance: &&Value| matches!(text(instance, "/status/phase"), "running" | "healthy");
+    until("three instances", || (all("instance").iter().filter(is_up).count() == 3).then_some(()));
+    assert_eq!((all("machine").len(), all("node").len()), (2, 4));
+    assert!(run("pool show default").ok().stdout.contains("renting default-"));
+    assert!(run("provider offers dev-cloud").ok().stdout.contains("medium"));
+    assert!(run("token ls").ok().stdout.contains("attestor/provisioned"));
+    run("secret rm dev-cloud").ends(4).says(&["provider/dev-cloud"]);
+
+    run("workload scale cloud 0 --no-wait").ok();
+    // A create that the dead leader sent keeps its record for some minutes, but not the machine.
+    let is_gone = |machine: &Value| machine["providerId"] == "";
+    until("no machines", || all("machine").iter().all(is_gone).then_some(()));
+    until("no rented nodes", || (all("node").len() == 2).then_some(()));
+    run("provider check dev-cloud").ok();
+    assert_eq!(all("provider")[0]["orphans"], Value::Array(vec![]));
+    assert_eq!(list(&dev.json(&["machine", "usage"]), "").len(), 2);
+}
