@@ -18,7 +18,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
         "Manage capacity",
         &["pool", "reservation", "offer", "rebalance", "provider", "provider-pool", "machine"],
     ),
-    ("Inspect and troubleshoot", &["event", "history", "command", "doctor", "support"]),
+    ("Inspect and troubleshoot", &["ui", "event", "history", "command", "doctor", "support"]),
     (
         "Set up and operate a cluster",
         &["init", "serve", "token", "agent", "cluster", "pki", "subscription"],
@@ -69,6 +69,7 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ("node set", &["node-1 --label zone=a", "node-1 --memory 4G --subtract"]),
     ("node cordon", &["node-1"]),
     ("secret set", &["db-password --from-file password.txt"]),
+    ("ui", &["", "--port 7480 --no-open"]),
     ("event ls", &["--last 20"]),
     ("history workload", &["web"]),
     ("doctor", &["", "-o json"]),

@@ -9,6 +9,7 @@ mod hello;
 mod help;
 mod init;
 mod serve;
+pub(crate) mod ui;
 
 use std::{ffi::OsString, process::ExitCode};
 
@@ -50,6 +51,8 @@ pub struct Cli {
 enum Noun {
     /// Run a complete development cluster on this machine
     Dev(dev::Dev),
+    /// Open the web console in a browser, signed in
+    Ui(ui::Ui),
     #[command(flatten)]
     Remote(commands::Command),
     /// Manage control-plane replicas, backups and upgrades
@@ -138,6 +141,7 @@ fn parse_and_run(args: &[OsString], builder: Builder) -> Result<(Format, Outcome
     let Cli { global, noun } = Cli::from_arg_matches(&line)?;
     let outcome = match noun {
         Noun::Dev(dev) => dev.run(&global),
+        Noun::Ui(ui) => ui.run(&global),
         Noun::Remote(command) => command.run(&global),
         Noun::Cluster(cluster) => {
             let session = Session::new(global.clone());

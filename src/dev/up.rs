@@ -210,11 +210,12 @@ fn announce(
     }
     let layout = &options.layout;
     let dir = options.layout.root().display().to_string();
+    let console = addrs.first().map(|address| format!("{address}/ui/")).unwrap_or_default();
     if matches!(options.format, Format::Json | Format::Yaml) {
         let value = json!({
             "dir": dir, "context": CONTEXT, "contextFile": options.context_file.display().to_string(),
             "addrs": addrs, "new": is_new, "milliseconds": milliseconds,
-            "nodesReady": late.is_empty(),
+            "nodesReady": late.is_empty(), "console": console,
         });
         return output::data(output::render_value(options.format, &value)?.as_bytes());
     }
@@ -226,6 +227,7 @@ fn announce(
             "{word}: three replicas and {nodes} in {seconds} s\n\
              \n\
              \x20 API      {}\n\
+             \x20 console  {console}, or run `palisade ui` to open it signed in\n\
              \x20 context  {CONTEXT} in {}\n\
              \x20 files    {dir}\n\
              \n\

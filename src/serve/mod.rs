@@ -352,6 +352,7 @@ async fn with_modules(
     })
     .await
     .map_err(|error| failed("cannot serve the API", &error))?;
+    api.mount(palisade_console::Console::new(&registry, crate::cli::ui::parse_specs));
     let live = api.live().clone();
     let unusable = |error| failed("cannot use the replica's certificates", &error);
     live.replace(pki.material).map_err(unusable)?;

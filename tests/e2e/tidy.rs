@@ -17,7 +17,7 @@ fn tracked() -> Option<Vec<(String, String)>> {
     let read = |name: &str| {
         // A file may be removed and not yet committed; one that is no text is no matter here, and neither are bytes
         // that were written to be read as they are.
-        if name.contains("/golden/") {
+        if name.contains("/golden/") || name.contains("/vendor/") {
             return None;
         }
         let text = fs::read_to_string(Path::new(root).join(name)).ok()?;

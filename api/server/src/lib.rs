@@ -34,5 +34,5 @@ pub use local::{LocalApi, LocalOptions};
 pub use module::ServerModule;
 pub use palisade_certs as pki;
 use palisade_filter as lists;
-pub use rest::BASE;
+pub use rest::{BASE, site};
 pub use serve::{ApiOptions, ApiServer, ServeError};

@@ -107,6 +107,7 @@ pub struct ApiServer {
     core: Arc<Core>,
     live: Arc<Live>,
     envelope: Arc<Envelope>,
+    rest: Arc<Rest>,
     stop: Stop,
     hard_stop: Stop,
     open: Arc<AtomicUsize>,
@@ -115,7 +116,7 @@ pub struct ApiServer {
 /// What connections share.
 struct Shared {
     rt: Rt,
-    rest: Rest,
+    rest: Arc<Rest>,
     gateway: GatewayServer<gateway::Service>,
     live: Arc<Live>,
     context: Context,
@@ -163,11 +164,12 @@ impl ApiServer {
         };
         let core = core.begin().map_err(ServeError::Setup)?;
         let rest = Rest::new(envelope.clone(), limits.clone(), metrics_registry, core.clone())
+            .map(Arc::new)
             .map_err(ServeError::Setup)?;
         let open = Arc::new(AtomicUsize::new(0));
         let shared = Arc::new(Shared {
             rt: rt.clone(),
-            rest,
+            rest: rest.clone(),
             gateway: GatewayServer::new(gateway::Service(core.clone())),
             live: live.clone(),
             context,
@@ -180,7 +182,12 @@ impl ApiServer {
         });
         rt.spawn("api-accept", Box::pin(accept(shared, listener)));
         tracing::info!(address = %local_addr, "the API is listening");
-        Ok(Self { local_addr, rt, core, live, envelope, stop, hard_stop, open })
+        Ok(Self { local_addr, rt, core, live, envelope, rest, stop, hard_stop, open })
+    }
+
+    /// Serves `site` under `/ui`, unless there is one already.
+    pub fn mount(&self, site: Arc<dyn crate::site::Site>) {
+        self.rest.site.get_or_init(|| site);
     }
 
     /// Where it listens.

@@ -37,6 +37,8 @@ enum Which {
     Agents(crate::agents::Agents),
     /// Jobs on three replicas: steps a second, dispatch time, memory, and batch tasks beside Nomad
     Jobs(crate::jobs::Jobs),
+    /// Time to render the web console's pages with a large fleet
+    Console(crate::console::Flags),
     /// Compare the same workload on Palisade and Nomad (needs root)
     Nomad(Nomad),
     /// Many idle instances on one machine: start time, CPU and memory (needs root)
@@ -224,6 +226,7 @@ impl Bench {
             Which::Providers(providers) => providers.run(),
             Which::Agents(agents) => agents.run(),
             Which::Jobs(jobs) => jobs.run(),
+            Which::Console(console) => console.run(),
             Which::Nomad(Nomad { instances, nomad, flags }) => {
                 instances::compare(&flags.options(instances), nomad.as_deref())
             }

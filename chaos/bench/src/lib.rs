@@ -7,6 +7,7 @@ mod agents;
 mod api;
 mod apply;
 mod cli;
+mod console;
 mod etcd;
 mod failover;
 mod instances;

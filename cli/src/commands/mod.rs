@@ -37,7 +37,7 @@ mod wait;
 mod workload;
 mod workload_history;
 
-pub use spec_file::TEXT_FIELDS;
+pub use spec_file::{TEXT_FIELDS, parse_specs};
 
 use crate::{Global, Session, output::Outcome};
 

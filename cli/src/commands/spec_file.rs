@@ -57,6 +57,14 @@ pub(super) fn read(path: &Path) -> Outcome<Vec<Spec>> {
     Ok(specs)
 }
 
+/// Parses the specs in a text, as `workload apply` does with a file.
+///
+/// # Errors
+/// The text is empty, or is not YAML, JSON or TOML.
+pub fn parse_specs(text: &str) -> Outcome<Vec<Value>> {
+    Ok(parse("spec", None, text)?.into_iter().map(|spec| spec.value).collect())
+}
+
 fn files(dir: &Path) -> Outcome<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir).map_err(|error| unreadable(dir, &error))? {

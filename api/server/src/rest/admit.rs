@@ -35,7 +35,11 @@ impl Rest {
         incoming: &Incoming<'_>,
         consistency: Consistency,
     ) -> Result<Admitted> {
-        let credential = request::credential(&incoming.parts.headers, incoming.peer)?;
+        // Only a site in this process can put a credential among the extensions.
+        let credential = match incoming.parts.extensions.get::<Credential>() {
+            Some(credential) => credential.clone(),
+            None => request::credential(&incoming.parts.headers, incoming.peer)?,
+        };
         let rates = self.envelope.rates();
         let pass = match self.envelope.holder(&self.envelope.context().store.view(), &credential) {
             Ok(known) => Some(rates.admit(&known.name)?),

@@ -9,6 +9,7 @@ mod body;
 mod health;
 mod request;
 mod routes;
+pub mod site;
 mod sse;
 mod tunnel;
 mod watching;
@@ -76,6 +77,8 @@ pub(crate) struct Rest {
     stopping: crate::stop::Stop,
     /// Whether the tables are up to date.
     open: Arc<AtomicBool>,
+    /// What is served under `/ui`.
+    pub(crate) site: OnceLock<Arc<dyn site::Site>>,
 }
 
 /// A refusal, with the status where the code alone does not say it.
@@ -120,6 +123,7 @@ impl Rest {
             in_flight: Arc::new(Semaphore::new(limits.in_flight_max)),
             streams: Arc::new(Semaphore::new(limits.streams_max)),
             feeds: Arc::default(),
+            site: OnceLock::new(),
             tracer: opentelemetry::global::tracer("palisade"),
             envelope,
             limits,
@@ -131,7 +135,11 @@ impl Rest {
     }
 
     /// Answers one request.
-    pub(crate) async fn handle<B>(&self, request: Request<B>, peer: Option<&Peer>) -> Response<Body>
+    pub(crate) async fn handle<B>(
+        self: &Arc<Self>,
+        request: Request<B>,
+        peer: Option<&Peer>,
+    ) -> Response<Body>
     where
         B: HttpBody<Data = Bytes> + Send + Unpin,
         B::Error: std::fmt::Display,
@@ -144,7 +152,8 @@ impl Rest {
         let incoming = Incoming { parts: &parts, peer, request_id: &request_id, route, revision };
         let begun = rt.now();
         let mut trace = Trace::of(&parts.headers, &**rt);
-        let is_measured = !health::is_asked(parts.uri.path());
+        // The site's calls of methods are measured on their own.
+        let is_measured = !health::is_asked(parts.uri.path()) && !site::has(parts.uri.path());
         let exported = is_measured.then(|| Exported::begin(&self.tracer, &mut trace)).flatten();
         let span = trace.enter(&request_id);
         // On the heap: each future that is put around it would copy its kilobytes.
@@ -169,7 +178,7 @@ impl Rest {
         if let Ok(value) = HeaderValue::from_str(&request_id) {
             headers.insert(request::REQUEST_ID, value);
         }
-        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         if parts.method == HttpMethod::HEAD {
             *response.body_mut() = full(Bytes::new());
@@ -177,7 +186,11 @@ impl Rest {
         response
     }
 
-    async fn dispatch<B>(&self, incoming: &Incoming<'_>, body: B) -> Result<Response<Body>, Refusal>
+    async fn dispatch<B>(
+        self: &Arc<Self>,
+        incoming: &Incoming<'_>,
+        body: B,
+    ) -> Result<Response<Body>, Refusal>
     where
         B: HttpBody<Data = Bytes> + Send + Unpin,
         B::Error: std::fmt::Display,
@@ -215,6 +228,9 @@ impl Rest {
         self.envelope.metrics().in_flight.inc();
         let _counted = Counted(&self.envelope.metrics().in_flight);
         request::refuse_in_path(path)?;
+        if let Some(site) = self.site.get().filter(|_| site::has(path)) {
+            return Ok(Box::pin(self.serve_site(site.clone(), incoming, body)).await?);
+        }
         let query = request::query(incoming.parts.uri.query())?;
         match path {
             "/metrics" => return self.metrics(incoming).await,

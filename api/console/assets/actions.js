@@ -1,0 +1,66 @@
+// Forms with `data-post`. Their `data-input` and their fields are sent as one JSON object.
+
+import { csrf, find, refusal, toast } from "./page.js";
+
+const sending = new WeakSet();
+
+/** @param {string} question */
+async function confirmed(question) {
+  const dialog = find(document, "#confirm", HTMLDialogElement);
+  find(dialog, "#question", HTMLElement).textContent = question;
+  dialog.returnValue = "";
+  dialog.showModal();
+  await new Promise((resolve) => dialog.addEventListener("close", resolve, { once: true }));
+  return dialog.returnValue === "yes";
+}
+
+/** @param {HTMLFormElement} form */
+function bodyOf(form) {
+  const fields = [...form.elements].flatMap((field) =>
+    field instanceof HTMLInputElement || field instanceof HTMLTextAreaElement
+      ? [[field.name, field.type === "number" ? Number(field.value) : field.value]]
+      : [],
+  );
+  const input = form.dataset.input ?? "{}";
+  // Without fields it is sent unparsed, which keeps large integers exact.
+  return fields.length ? JSON.stringify({ ...JSON.parse(input), ...Object.fromEntries(fields) }) : input;
+}
+
+/** @param {HTMLFormElement} form */
+export async function submit(form) {
+  // A live update can change the form while the question is open.
+  const { post = "", confirm, then, into, ifMatch } = form.dataset;
+  const label = find(form, "button", HTMLButtonElement).textContent;
+  const body = bodyOf(form);
+  if (sending.has(form) || (confirm && !(await confirmed(confirm)))) return;
+  const headers = new Headers({
+    "content-type": "application/json",
+    "idempotency-key": crypto.getRandomValues(new Uint32Array(4)).join("-"),
+    "palisade-csrf": csrf,
+  });
+  if (ifMatch) headers.set("if-match", `"${ifMatch}"`);
+  sending.add(form);
+  form.ariaBusy = "true";
+  try {
+    const response = await fetch(post, { method: "POST", headers, body });
+    if (response.status === 401 && post !== "sign-in") {
+      location.reload();
+    } else if (!response.ok) {
+      toast("bad", `${label} failed: ${await refusal(response)}`);
+    } else if (response.status === 202) {
+      toast("warn", `${label} is waiting for approval.`);
+    } else if (into) {
+      find(document, `#${into}`, HTMLElement).innerHTML = await response.text();
+    } else if (then) {
+      location.assign(new URL(then, document.baseURI));
+    } else {
+      form.reset();
+      toast("ok", `${label}: accepted.`);
+    }
+  } catch {
+    toast("bad", `${label}: the server did not respond. Check whether it took effect.`);
+  } finally {
+    sending.delete(form);
+    form.ariaBusy = null;
+  }
+}

@@ -1,0 +1,69 @@
+// What the other scripts share.
+
+/**
+ * The element that a page is known to have.
+ * @template {Element} T
+ * @param {ParentNode} parent
+ * @param {string} selector
+ * @param {new () => T} type
+ * @returns {T}
+ */
+export function find(parent, selector, type) {
+  const found = parent.querySelector(selector);
+  if (!(found instanceof type)) throw new Error(`the page has no ${selector}`);
+  return found;
+}
+
+/** The token that shows that a request comes from a page of this session. */
+export const csrf = find(document, "meta[name=csrf]", HTMLMetaElement).content;
+
+/** @param {number} milliseconds */
+export function sleep(milliseconds) {
+  return new Promise((resolve) => setTimeout(resolve, milliseconds));
+}
+
+/** Waits until the tab is visible. A hidden tab asks for nothing. */
+export async function shown() {
+  while (document.hidden) {
+    await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
+  }
+}
+
+/**
+ * Replaces control characters with their pictures, and those that reorder text with U+FFFD.
+ * @param {string} text
+ */
+export function visible(text) {
+  return text.replace(/[^\P{Cc}\n\t]|[\u202a-\u202e\u2066-\u2069]/gu, (character) => {
+    const code = character.charCodeAt(0);
+    return code < 32 ? String.fromCharCode(0x2400 + code) : "\ufffd";
+  });
+}
+
+/**
+ * Why a request failed, from its problem document if it has one.
+ * @param {Response} response
+ */
+export async function refusal(response) {
+  if (!response.headers.get("content-type")?.includes("json")) {
+    return `The server responded with status ${response.status}.`;
+  }
+  const { detail, hint } = await response.json();
+  // The hint of a 401 is for the CLI.
+  return visible(hint && response.status !== 401 ? `${detail} (${hint})` : detail);
+}
+
+/**
+ * Shows a message. A failure stays until it is dismissed or replaced.
+ * @param {"ok" | "warn" | "bad"} tone
+ * @param {string} message
+ */
+export function toast(tone, message) {
+  const notice = Object.assign(document.createElement("div"), { className: `notice ${tone}` });
+  const text = Object.assign(document.createElement("div"), { textContent: message });
+  const close = Object.assign(document.createElement("button"), { textContent: "Dismiss" });
+  close.addEventListener("click", () => notice.remove());
+  notice.append(text, close);
+  find(document, "#toasts", HTMLElement).replaceChildren(notice);
+  if (tone === "ok") setTimeout(() => notice.remove(), 4000);
+}

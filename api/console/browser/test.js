@@ -1,0 +1,309 @@
+// The console in Chromium, against `palisade dev`. Usage: node browser/test.js PALISADE [SCREENSHOT_DIRECTORY]
+
+import assert from "node:assert/strict";
+import axe from "axe-core";
+import { behindPrefix, Cluster, launch, serve } from "./support.js";
+
+/** @typedef {import("playwright-core").Page} Page */
+
+const [binary, screenshots] = process.argv.slice(2);
+const HOSTILE = "<img src=x onerror=alert(1)>";
+const SPEC = String.raw`name: web
+count: 2
+task:
+  command: [sh, -c, 'printf "\033[31m%s\n" "$TEXT"; while :; do echo "tick $((i+=1))"; sleep 1; done']
+  env: {TEXT: "${HOSTILE}"}
+requires: [database]
+resources: {cpumem: {cpu-request: 0.2, memory-request: 256MiB}}
+update: {minHealthy: 0s}
+stopGrace: 1s
+`;
+
+const browser = await launch();
+const cluster = new Cluster(binary);
+/** @type {string[]} */
+const complaints = [];
+
+/** A page of a browser without cookies. Script errors and violations of the content security policy fail the test. */
+async function newPage() {
+  const page = await (await browser.newContext({ viewport: { width: 1280, height: 800 } })).newPage();
+  page.setDefaultTimeout(45000);
+  page.on("pageerror", (error) => complaints.push(`${page.url()}: ${error}`));
+  page.on("dialog", (dialog) => complaints.push(`${page.url()}: alert ${dialog.message()}`));
+  page.on("console", (line) => line.text().includes("Content Security Policy") && complaints.push(line.text()));
+  return page;
+}
+
+/**
+ * @param {string} name
+ * @param {() => Promise<unknown>} run
+ */
+async function step(name, run) {
+  const started = Date.now();
+  await run();
+  console.log(`ok ${name} (${((Date.now() - started) / 1000).toFixed(1)} s)`);
+}
+
+/**
+ * Waits until an element has this text.
+ * @param {Page} page
+ * @param {string} selector
+ * @param {string | RegExp} hasText
+ */
+function shows(page, selector, hasText) {
+  return page.locator(selector, { hasText }).first().waitFor();
+}
+
+/**
+ * @param {Page} page
+ * @param {string} name
+ */
+function press(page, name) {
+  return page.getByRole("button", { name, exact: true }).click();
+}
+
+/**
+ * @param {Page} page
+ * @param {string} name
+ */
+function follow(page, name) {
+  return page.getByRole("link", { name, exact: true }).first().click();
+}
+
+/**
+ * Runs axe on a page, wide and light and then narrow and dark, and checks that it does not scroll sideways.
+ * @param {Page} page
+ * @param {string} name
+ */
+async function inspect(page, name) {
+  await page.evaluate(axe.source);
+  const checked = ["dark 360", "light 1280"];
+  for (const variant of screenshots ? ["light 360", "dark 1280", ...checked] : checked) {
+    const [scheme, width] = variant.split(" ");
+    await page.emulateMedia({ colorScheme: scheme === "dark" ? "dark" : "light" });
+    await page.setViewportSize({ width: Number(width), height: 800 });
+    if (screenshots) await page.screenshot({ path: `${screenshots}/${name}-${scheme}-${width}.png`, fullPage: true });
+    if (!checked.includes(variant)) continue;
+    /** @type {axe.AxeResults["violations"]} */
+    const violations = await page.evaluate("axe.run({ resultTypes: ['violations'] }).then((it) => it.violations)");
+    complaints.push(...violations.map(({ id, nodes }) => `${name}, ${variant}: ${id}: ${nodes[0].html}`));
+    if (await page.evaluate(() => document.documentElement.scrollWidth > innerWidth)) {
+      complaints.push(`${name}, ${variant}: wider than the window`);
+    }
+  }
+}
+
+/**
+ * @param {string} url
+ * @param {string} token
+ */
+async function signIn(url, token) {
+  const page = await newPage();
+  await page.goto(url);
+  await page.getByLabel("API token").fill(token);
+  await press(page, "Sign in");
+  await page.waitForURL(url);
+  return page;
+}
+
+/** @param {Page} page */
+async function workloads(page) {
+  await step("apply a spec and watch it roll out", async () => {
+    await follow(page, "Apply a spec");
+    await page.locator("textarea").fill("name: [");
+    await press(page, "Plan");
+    await shows(page, "#plans", "not valid YAML");
+    await page.locator("textarea").fill(SPEC);
+    await press(page, "Plan");
+    await shows(page, "#plans", /web-1 on node-\d/);
+    await press(page, "Apply");
+    await shows(page, "#rollout .meter", "Healthy2 of 2");
+    await follow(page, "Edit");
+    await page.locator("textarea").fill(SPEC.replace("tick", "tock"));
+    await press(page, "Plan");
+    await shows(page, "#plans ins", "tock");
+    await inspect(page, "apply");
+    await press(page, "Apply");
+    await shows(page, "#rollout", "Rollout of version 2 complete");
+  });
+  await step("scale, without a live update disturbing what is typed", async () => {
+    await page.getByLabel("Instances").fill("4");
+    await cluster.cli("workload scale web 3 --no-wait");
+    await shows(page, "#rollout .meter", "of 3");
+    await page.keyboard.press("Enter");
+    await shows(page, "#rollout .meter", "Healthy4 of 4");
+    await shows(page, "#charts strong", "cores");
+    await inspect(page, "workload");
+  });
+  await step("follow and search a log, which stays text", async () => {
+    await page.locator("#instances tr", { hasText: "healthy" }).first().getByRole("link").first().click();
+    await shows(page, "[role=log]", `␛[31m${HOSTILE}`);
+    const lines = (await page.getByRole("log").innerText()).split("\n").length;
+    await shows(page, "[role=log]", `tock ${lines}`);
+    await inspect(page, "instance");
+    await page.keyboard.press("/");
+    await page.keyboard.type("onerror");
+    await shows(page, "#logs [role=status]", /^1 matching/);
+  });
+  await step("use the terminal", async () => {
+    await follow(page, "Terminal");
+    await press(page, "Connect");
+    await shows(page, "#shell [role=status]", /^Connected/);
+    await page.keyboard.type("echo $((6 * 7))x\n");
+    await shows(page, ".xterm-rows", "42x");
+    await inspect(page, "terminal");
+    await page.keyboard.type("exit 3\n");
+    await shows(page, "#shell [role=status]", "Exited with code 3.");
+  });
+}
+
+/**
+ * @param {Page} page
+ * @param {string} root
+ */
+async function jobs(page, root) {
+  await step("watch a DAG run", async () => {
+    await page.goto(`${root}jobs`);
+    /** @type {(name: string, after: string[], script: string) => object} */
+    const task = (name, after, script) => ({ name, after, task: { command: ["sh", "-c", script] } });
+    const steps = [
+      task("fetch", [], "true"),
+      task("lint", ["fetch"], "true"),
+      task("test", ["fetch"], `echo testing; until [ -e ${cluster.directory}/go.json ]; do sleep 0.2; done`),
+      task("publish", ["lint", "test"], "echo published"),
+    ];
+    await cluster.cli(`job run --no-wait -f ${cluster.file({ name: "release", steps })}`);
+    await follow(page, "pipeline release");
+    await shows(page, ".graph .ok", "lint");
+    await shows(page, ".graph .busy", "test");
+    await shows(page, "[role=log]", "testing");
+    assert.equal(await page.locator(".graph .edge").count(), 4);
+    await inspect(page, "job");
+    cluster.file({ name: "go" });
+    await shows(page, "#heading .badge", "done");
+    await shows(page, "[role=log]", "published");
+  });
+  await step("cancel a job, and restart an instance", async () => {
+    const steps = [{ name: "wait", task: { command: ["sleep", "600"] } }];
+    await cluster.cli(`job run --no-wait -f ${cluster.file({ name: "slow", steps })}`);
+    await cluster.cli(`job run -f ${cluster.file({ name: "yearly", schedule: { cron: "0 0 1 1 *" }, steps })}`);
+    await page.goto(`${root}jobs`);
+    await shows(page, "#schedules", "yearly");
+    await follow(page, "pipeline slow");
+    await press(page, "Cancel");
+    await press(page, "Confirm");
+    await shows(page, "#heading .badge", "cancelled");
+    await page.goto(`${root}instances/postgres-1`);
+    await press(page, "Restart");
+    await press(page, "Confirm");
+    await shows(page, "#toasts", "accepted");
+    await follow(page, "Jobs");
+    await shows(page, "#recent-jobs tr", /restart.*done/);
+  });
+  await step("drain a node", async () => {
+    await page.goto(`${root}nodes/node-2`);
+    await press(page, "Drain");
+    await press(page, "Confirm");
+    await shows(page, "#drain .badge", "done");
+    await shows(page, "#instances", "No instances.");
+    await inspect(page, "drained");
+    await press(page, "Uncordon");
+    await shows(page, "#heading button", /^Cordon/);
+  });
+}
+
+/** @param {string} root The console behind a reverse proxy. */
+async function access(root) {
+  const [requester, approver, viewer] = await Promise.all([
+    cluster.token("requester", "operator"),
+    cluster.token("approver", "operator"),
+    cluster.token("viewer", "viewer"),
+  ]);
+  await step("sign in under a path prefix, and approve a request", async () => {
+    await cluster.cli("approval policy set _ --require 1=1");
+    const page = await signIn(root, approver);
+    await cluster.cli("workload rm report", requester);
+    await page.locator("#needs-attention li", { hasText: "Approval of" }).getByRole("link").click();
+    await shows(page, "#what-it-does", "workloads.remove");
+    await inspect(page, "approval");
+    await press(page, "Approve");
+    await press(page, "Confirm");
+    await shows(page, "#heading .badge", "released");
+
+    const elsewhere = await page.context().newPage();
+    await elsewhere.goto(await serve((_, response) => response.end("another origin")));
+    const request = { method: "POST", mode: "no-cors", credentials: "include", body: '{"workload":"web","count":0}' };
+    await elsewhere.evaluate(`fetch("${root}call/workloads.scale", ${JSON.stringify(request)}).catch(String)`);
+    assert.equal(JSON.parse(await cluster.cli("workload show web -o json")).count, 4);
+
+    await press(page, "Sign out");
+    await shows(page, "h1", "Sign in");
+    await page.goto(root);
+    await page.getByLabel("API token").fill("pal_wrong");
+    await press(page, "Sign in");
+    await shows(page, "#toasts", "invalid, expired or revoked");
+    await inspect(page, "sign-in");
+    await page.context().close();
+  });
+  await step("a viewer has no buttons, and goes to sign-in when the token is revoked", async () => {
+    const page = await signIn(`${root}workloads/web`, viewer);
+    assert.deepEqual(await page.locator("main button").allInnerTexts(), ["Copy"]);
+    await cluster.cli("api-token revoke viewer");
+    await shows(page, "h1", "Sign in");
+    await page.context().close();
+  });
+}
+
+/** @param {Page} page */
+async function failover(page) {
+  await follow(page, "Cluster");
+  await shows(page, "#leader", "Replica");
+  const leader = await page.locator("#leader .figure").innerText();
+  await page.evaluate("window.isSameDocument = true");
+  await cluster.cli("dev kill-leader");
+  await shows(page, "#leader .figure", new RegExp(`^(?!${leader})Replica`));
+  assert.equal(await page.evaluate("window.isSameDocument"), true);
+  assert.equal(await page.locator("#offline").textContent(), "");
+}
+
+async function main() {
+  const dev = JSON.parse(await cluster.cli("dev --detach -o json"));
+  const task = { command: ["sleep", "600"] };
+  const database = { name: "postgres", provides: ["database"], ports: [{ name: "sql" }], task };
+  const report = { name: "report", requires: ["database", "web"], placement: { labels: { disk: "ssd" } }, task };
+  await Promise.all([database, report].map((it) => cluster.cli(`workload apply --no-wait -f ${cluster.file(it)}`)));
+  const page = await newPage();
+  const link = await cluster.link();
+  const root = new URL("./", link).href;
+  await step("sign in with the link of palisade ui", async () => {
+    await page.goto(link);
+    await shows(page, "#nodes", "2 ready");
+    await shows(page, "#needs-attention", "report");
+  });
+  await workloads(page);
+  await jobs(page, root);
+  await step("inspect the other pages", async () => {
+    const paths = ["", "workloads", "workloads/web/versions", "workloads/report", "nodes", "nodes/node-1", "jobs"];
+    paths.push("services?without=node-1", "cluster", "approvals", "audit", "events", "lists", "lists/role/ls", "none");
+    for (const path of paths) {
+      await page.goto(root + path);
+      await inspect(page, path.replace(/\?.*/, "").replaceAll("/", "-") || "overview");
+    }
+  });
+  await access(await behindPrefix(dev.console, JSON.parse(await cluster.cli("cluster trust -o json")).caPem));
+  await step("the cluster page follows a failover without a reload", () => failover(page));
+}
+
+for (const signal of ["SIGINT", "SIGTERM"]) process.once(signal, () => process.exit(1));
+process.once("exit", () => cluster.stop());
+try {
+  await main();
+} catch (error) {
+  for (const page of browser.contexts().flatMap((context) => context.pages())) {
+    console.error(`--- ${page.url()}\n${await page.locator("body").innerText()}`);
+  }
+  complaints.push(String(error instanceof Error ? error.stack : error));
+}
+await browser.close();
+for (const complaint of complaints) console.error(`FAILED ${complaint}`);
+process.exit(complaints.length ? 1 : 0);

@@ -1,0 +1,96 @@
+//! What a page's scripts ask for: changes, plans, logs, usage and terminals.
+
+use bytes::Bytes;
+use http::{Request, StatusCode, header};
+use palisade_contract::{Code, Error, Result};
+use serde_json::{Map, Value};
+
+use crate::{
+    format::Fields as _,
+    pages,
+    respond::{self, Response},
+    session::{self, CSRF_HEADER},
+    visit::Visit,
+};
+
+/// The methods behind buttons. A session can call no others, so a stolen cookie cannot create a lasting credential.
+const CHANGES: &[&str] = &[
+    "approvals.approve",
+    "approvals.reject",
+    "instances.restart",
+    "jobs.cancel",
+    "nodes.cordon",
+    "nodes.drain",
+    "nodes.uncordon",
+    "pins.remove",
+    "pins.set",
+    "workloads.apply",
+    "workloads.pause",
+    "workloads.promote",
+    "workloads.restart",
+    "workloads.resume",
+    "workloads.rollback",
+    "workloads.scale",
+    "workloads.start",
+    "workloads.stop",
+];
+const READS: &[&str] = &["instances.logs", "jobs.logs", "usage.get"];
+const TERMINAL: &str = "tunnels.exec";
+
+fn not_offered() -> Error {
+    Error::new(Code::NotFound, "the console has no such operation").hint("use the CLI or REST")
+}
+
+pub(crate) async fn post(visit: &Visit, request: &Request<Bytes>) -> Result<Response> {
+    let headers = request.headers();
+    let token = headers.get(CSRF_HEADER).and_then(|token| token.to_str().ok());
+    visit.session.check_csrf(headers, token)?;
+    let input = palisade_api::json::parse(request.body())?;
+    match visit.at.segments().as_slice() {
+        ["sign-out"] => Ok(session::sign_out(&visit.api)),
+        ["plan"] => {
+            let plans = pages::apply::plans(visit, input.text("/spec")).await;
+            Ok(respond::html(StatusCode::OK, plans))
+        }
+        ["call", method] if CHANGES.contains(method) => {
+            let mut call = visit.request(method, input, "")?;
+            copy_headers(request, &mut call, &["idempotency-key", "if-match"]);
+            Ok(visit.send(call).await)
+        }
+        _ => Err(not_offered()),
+    }
+}
+
+pub(crate) async fn read(
+    visit: &Visit,
+    method: &str,
+    request: &Request<Bytes>,
+) -> Result<Response> {
+    let input: Map<_, _> =
+        visit.at.params().map(|(name, value)| (name.to_owned(), Value::from(value))).collect();
+    if READS.contains(&method) {
+        return Ok(visit.send(visit.request(method, input.into(), "consistency=local")?).await);
+    }
+    if method != TERMINAL {
+        return Err(not_offered());
+    }
+    // A browser cannot set headers on a WebSocket, so the token is one of its subprotocols.
+    let offered = request.headers().get(header::SEC_WEBSOCKET_PROTOCOL);
+    let offered = offered.and_then(|offered| offered.to_str().ok()).unwrap_or_default();
+    let token = offered.split(',').find_map(|protocol| protocol.trim().strip_prefix("csrf."));
+    visit.session.check_csrf(request.headers(), token)?;
+    let mut call = visit.request(method, input.into(), "")?;
+    let handshake =
+        ["upgrade", "sec-websocket-key", "sec-websocket-protocol", "sec-websocket-version"];
+    copy_headers(request, &mut call, &handshake);
+    *call.extensions_mut() = request.extensions().clone();
+    Ok(visit.send(call).await)
+}
+
+fn copy_headers(from: &Request<Bytes>, to: &mut Request<Bytes>, names: &[&'static str]) {
+    for name in names {
+        if let Some(value) = from.headers().get(*name) {
+            to.headers_mut().insert(*name, value.clone());
+        }
+    }
+}

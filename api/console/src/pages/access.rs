@@ -1,0 +1,209 @@
+//! Approvals, the audit log and events.
+
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use maud::{Markup, html};
+use serde_json::{Value, json};
+
+use super::Page;
+use crate::{
+    cache::Scan,
+    format::{self, Fields as _, abridged, command},
+    visit::{Fetched, PAGE_SIZE, Visit, url},
+    widgets::{self, badge, card, facts, notice, pager, scanned, status, table, time},
+};
+
+const CHAIN: Scan = Scan {
+    method: "audit.verify",
+    every: Duration::from_secs(5),
+    run: |visit, method| async move { visit.get(method, json!({})).await }.boxed(),
+};
+
+fn frame(visit: &Visit, current: &str, noun: &str, content: Markup) -> Page {
+    let all = [("Approvals", "approvals"), ("Audit log", "audit"), ("Events", "events")];
+    let allowed = all.into_iter().filter(|(_, path)| visit.may_list(&format!("{path}.list")));
+    let tabs =
+        allowed.map(|(label, path)| (label.to_owned(), visit.link(&[path], &[]), path == current));
+    let cli = command(&[noun, "ls"], &[("--tenant", &visit.tenant)]);
+    Page::new("Access", cli, html! { (widgets::tabs(tabs)) (content) })
+}
+
+/// What an approval is for, in a few words.
+pub(super) fn request(approval: &Value) -> String {
+    let parts = approval.items("/scope").iter().take(3);
+    let parts = parts.map(|item| format!("{} {}", item.text("/kind"), item.text("/subject")));
+    let more = if approval.items("/scope").len() > 3 { ", …" } else { "" };
+    match parts.collect::<Vec<_>>().join(", ") {
+        text if text.is_empty() => approval.text("/id").to_owned(),
+        text => text + more,
+    }
+}
+
+pub(super) async fn approvals(visit: &Visit) -> Fetched<Page> {
+    let list = visit.list("approvals.list", json!({ "sort": "-createdAt" }), "reason").await?;
+    let columns = ["Request", "State", "Approvals", "Requested by", "Tenant", "Created"];
+    let empty =
+        "No requests. `palisade approval policy set` makes destructive requests wait for approval.";
+    let rows = table(&columns, list.items("/items"), empty, |approval| {
+        let href =
+            url(&["approvals", approval.text("/id")], &[("tenant", approval.text("/tenant"))]);
+        html! {
+            td.name.wrap { a href=(href) { (request(approval)) } }
+            td { (status(approval.text("/state"))) }
+            td { (approval.number("/approved")) " of " (approval.number("/required")) }
+            td { (approval.text("/createdBy")) }
+            td { (approval.text("/tenant")) }
+            td { (time(visit, approval.text("/createdAt"))) }
+        }
+    });
+    Ok(frame(
+        visit,
+        "approvals",
+        "approval",
+        card("Requests", html! { (rows) (pager(visit, &list)) }),
+    ))
+}
+
+pub(super) async fn approval(visit: &Visit, id: &str) -> Fetched<Page> {
+    let approval = visit.get("approvals.get", json!({ "approval": id })).await?;
+    let (is_held, votes) = (approval.text("/state") == "held", approval.items("/approvals"));
+    let ended = html! {
+        (time(visit, approval.text("/ended/at")))
+        @if !approval.text("/ended/by").is_empty() { " by " (approval.text("/ended/by")) }
+        @if !approval.text("/ended/why").is_empty() { ": " (approval.text("/ended/why")) }
+    };
+    let details = facts(&[
+        ("Reason", html! { (approval.text("/reason")) }),
+        (
+            "Requested",
+            html! { (time(visit, approval.text("/createdAt"))) " by " (approval.text("/createdBy")) },
+        ),
+        ("Tenant", html! { (approval.text("/tenant")) }),
+        (
+            "Approvals",
+            html! { (approval.number("/approved")) " of " (approval.number("/required")) },
+        ),
+        ("Expires", html! { @if is_held { (time(visit, approval.text("/notAfter"))) } }),
+        ("Ended", ended),
+        ("Digest", html! { code { (approval.text("/digest")) } }),
+    ]);
+    let approvers =
+        table(&["Approver", "When", "Counts"], votes, "Nobody has approved yet.", |vote| {
+            html! {
+                td { (vote.text("/principal")) }
+                td { (time(visit, vote.text("/at"))) }
+                td.wrap { @if vote.is("/counts") { "yes" } @else { "no: " (vote.text("/why")) } }
+            }
+        });
+    let asked = if approval.items("/calls").is_empty() { "scope" } else { "calls" };
+    let body = html! {
+        div.columns #summary { (card("Details", details)) (card("What it does", widgets::code(&format::yaml(&approval[asked])))) }
+        (card("Approvers", approvers))
+    };
+    let me = visit.principal.name.as_str();
+    let may_vote =
+        approval.text("/createdBy") != me && votes.iter().all(|vote| vote.text("/principal") != me);
+    let (tenant, title) = (approval.text("/tenant"), request(&approval));
+    // The digest ties the approval to the calls on this page.
+    let approve = json!({ "approval": id, "tenant": tenant, "digest": approval["digest"] });
+    let reason = html! { input name="reason" aria-label="Reason for rejecting" placeholder="Reason" required; };
+    let actions = html! {
+        @if is_held && may_vote {
+            (visit.action("Reject", "approvals.reject", json!({ "approval": id, "tenant": tenant })).fields(reason))
+            (visit.action("Approve", "approvals.approve", approve).primary().confirm(format!("Approve {title}?")))
+        }
+    };
+    let page = Page::new(title, command(&["approval", "show", id], &[]), body);
+    Ok(Page { badges: status(approval.text("/state")), actions, ..page })
+}
+
+/// The newest numbered records, or those in the range that ends at the URL's `before`, and links to other pages.
+async fn numbered(visit: &Visit, method: &str) -> Fetched<(Vec<Value>, Markup)> {
+    let before = visit.at.param("before").parse::<u64>().ok();
+    let from = before.map(|before| before.saturating_sub(PAGE_SIZE as u64));
+    let list = visit.get(method, json!({ "limit": PAGE_SIZE, "from": from })).await?;
+    let is_wanted = |record: &&Value| before.is_none_or(|before| record.number("/seq") < before);
+    let records: Vec<_> = list.items("/items").iter().filter(is_wanted).cloned().collect();
+    let first =
+        from.or(records.first().map(|record| record.number("/seq"))).filter(|first| *first > 1);
+    let links = html! {
+        div.pager {
+            @if before.is_some() { a.button href=(visit.at.with(&[("before", "")])) { "Newest" } }
+            @if let Some(first) = first { a.button href=(visit.at.with(&[("before", &first.to_string())])) { "Older" } }
+        }
+    };
+    Ok((records, links))
+}
+
+pub(super) async fn audit(visit: &Visit) -> Fetched<Page> {
+    let (records, links) = numbered(visit, "audit.list").await?;
+    let may_verify = visit.may_list(CHAIN.method);
+    let chain = if may_verify { CHAIN.latest(visit).await } else { None };
+    let columns = ["Number", "When", "Actor", "Method", "Resource", "Outcome"];
+    let rows = table(&columns, records.iter().rev(), "No records here.", |record| {
+        let outcome = record.text("/outcome");
+        html! {
+            td.muted { (record.number("/seq")) }
+            td { (time(visit, record.text("/at"))) }
+            td { (record.text("/actor")) }
+            td { (record.text("/method")) }
+            td.wrap { (record.text("/resource")) }
+            td { @if matches!(outcome, "ok" | "held") { (status(outcome)) } @else { (badge("bad", outcome)) } }
+        }
+    });
+    let content = html! {
+        @if may_verify { div #chain { (scanned(visit, chain.as_ref(), verified)) } }
+        (card("Records", html! { (rows) (links) }))
+    };
+    Ok(frame(visit, "audit", "audit", content))
+}
+
+fn verified(chain: &Value) -> Markup {
+    if !chain.is("/ok") {
+        return notice(
+            "bad",
+            html! { strong { "The hash chain is broken at record " (chain.number("/brokenAt")) "." } },
+        );
+    }
+    let records = format::count(chain.number("/records"));
+    let head = abridged(chain.text("/head"), 16);
+    notice(
+        "ok",
+        html! { strong { "The hash chain is intact. " } (records) " records verified, up to " code { (head) } },
+    )
+}
+
+pub(super) async fn events(visit: &Visit) -> Fetched<Page> {
+    let (records, links) = numbered(visit, "events.list").await?;
+    let content = card("Events", html! { (event_table(visit, &records)) (links) });
+    Ok(frame(visit, "events", "event", content))
+}
+
+/// Events, newest first.
+pub(super) fn event_table(visit: &Visit, events: &[Value]) -> Markup {
+    let columns = ["When", "Event", "Subject", "Details"];
+    table(&columns, events.iter().rev(), "No events here.", |event| {
+        let kind = event.text("/subject").split('/').next().unwrap_or_default();
+        let name = event.text("/data/name");
+        let fields = event.entries("/data").filter(|(field, value)| {
+            *field != "name" && !value.cell("").is_empty() && !is_id(value.text(""))
+        });
+        html! {
+            td { (time(visit, event.text("/at"))) }
+            td { (event.text("/kind")) }
+            td {
+                @if name.is_empty() { (event.text("/subject")) }
+                @else if matches!(kind, "workload" | "instance" | "node") {
+                    (widgets::link(&format!("{kind}s"), name, event.text("/tenant")))
+                } @else { (name) }
+            }
+            td.wrap { @for (field, value) in fields.take(5) { (widgets::pair(field, &value.cell(""))) } }
+        }
+    })
+}
+
+/// Whether a text is a generated ID, which tells a reader nothing.
+fn is_id(text: &str) -> bool {
+    text.split_once('_').is_some_and(|(_, rest)| rest.len() == 26 && !rest.contains(' '))
+}

@@ -1,0 +1,117 @@
+//! Applying a spec: an editor, then the plan, then the button.
+
+use maud::{Markup, html};
+use palisade_contract::{Code, Error};
+use serde_json::{Value, json};
+
+use super::{Page, workload};
+use crate::{
+    format::{self, Fields as _, abridged, command},
+    visit::{Fetched, Visit, url},
+    widgets::{self, badge, card, card_with, facts, nothing, notice, prose},
+};
+
+/// Specs that are planned at once.
+const SPECS_MAX: usize = 20;
+const EXAMPLE: &str =
+    "name: hello\ncount: 2\ntask:\n  command: [palisade, hello]\nports:\n  - name: http\n";
+
+pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
+    let name = visit.at.param("workload");
+    if !visit.may("workloads.apply", &json!({ "workload": name })) {
+        return Err(Error::new(Code::AccessDenied, "you may not apply workloads").into());
+    }
+    let text = match name {
+        "" => EXAMPLE.to_owned(),
+        _ => format::yaml(&visit.get("workloads.get", json!({ "workload": name })).await?["spec"]),
+    };
+    let editor = html! {
+        form.editor data-post=(url(&["plan"], &[("tenant", &visit.tenant)])) data-into="plans" {
+            label.muted for="text" { "YAML, JSON or TOML. Nothing changes until you apply the plan." }
+            textarea #text name="spec" rows="22" spellcheck="false" required { (text) }
+            button.primary { "Plan" }
+        }
+    };
+    let body = html! {
+        div.columns #editor data-keep { (card("Spec", editor)) div.stack #plans aria-live="polite" {} }
+    };
+    Ok(Page::new("Apply a spec", command(&["workload", "apply", "-f", "FILE"], &[]), body))
+}
+
+/// What applying the specs in `text` would do.
+pub(crate) async fn plans(visit: &Visit, text: &str) -> Markup {
+    let refuse = |why: String| widgets::problem(&Error::new(Code::InvalidInput, why).into());
+    let specs = match (visit.console.parse_specs)(text) {
+        Ok(specs) if specs.len() > SPECS_MAX => {
+            return refuse(format!("there are {} specs; the limit is {SPECS_MAX}", specs.len()));
+        }
+        Ok(specs) => specs,
+        Err(why) => return refuse(why),
+    };
+    let mut plans = vec![];
+    for spec in specs {
+        plans.push(plan(visit, spec).await.unwrap_or_else(|problem| widgets::problem(&problem)));
+    }
+    html! { @for plan in plans { (plan) } }
+}
+
+async fn plan(visit: &Visit, mut input: Value) -> Fetched<Markup> {
+    let name = input.text("/name").to_owned();
+    if name.is_empty() {
+        return Err(Error::new(Code::InvalidInput, "the spec has no name").into());
+    }
+    input["workload"] = name.clone().into();
+    let planned = visit.call("workloads.apply", input.clone(), "dryRun=true").await?;
+    let (change, tenant) = (planned.text("/change"), planned.text("/tenant"));
+    let current = match change {
+        "updated" => {
+            Some(visit.get("workloads.get", json!({ "workload": name, "tenant": tenant })).await?)
+        }
+        _ => None,
+    };
+    let apply = visit.action("Apply", "workloads.apply", input).primary();
+    // What is applied is what was planned: it fails if someone else changes the workload first.
+    let apply = apply.if_match(current.as_ref().map(|current| current.number("/revision")));
+    let misfits = planned.items("/plan/misfits");
+    let is_placed =
+        planned.items("/plan/start").iter().any(|start| !start.text("/node").is_empty());
+    let body = html! {
+        (steps(&planned["plan"]))
+        @for warning in planned.texts("/plan/warnings") { (notice("warn", prose(&format::capitalized(warning)))) }
+        @if !misfits.is_empty() {
+            details open[!is_placed] { summary { "Why nodes were not chosen" } (workload::reasons(misfits)) }
+        }
+        @if let Some(current) = &current { (widgets::diff(&current["spec"], &planned["spec"])) }
+        @if change == "unchanged" { (nothing("Nothing would change.")) } @else {
+            (apply.then(url(&["workloads", &name], &[("tenant", tenant)])))
+        }
+    };
+    let verb = if change == "created" { "new workload" } else { change };
+    Ok(card_with(&format!("Plan for {name}"), badge("idle", verb), body))
+}
+
+fn steps(plan: &Value) -> Markup {
+    let describe = |step: &Value| match (step.as_str(), step.text("/node")) {
+        (Some(name), _) => name.to_owned(),
+        (None, "") => step.text("/instance").to_owned(),
+        (None, node) => format!("{} on {node}", step.text("/instance")),
+    };
+    let kinds = [
+        ("Start", "/start"),
+        ("Replace", "/replace"),
+        ("Restart", "/restart"),
+        ("Resize", "/resize"),
+        ("Resume", "/resume"),
+        ("Halt", "/halt"),
+        ("Stop", "/stop"),
+        ("Keep", "/stay"),
+    ];
+    facts(&kinds.map(|(verb, pointer)| {
+        let names: Vec<_> = plan.items(pointer).iter().map(describe).collect();
+        let list = abridged(&names.join(", "), 400);
+        (
+            verb,
+            html! { @if !names.is_empty() { strong { (names.len()) } " " span.muted { (list) } } },
+        )
+    }))
+}

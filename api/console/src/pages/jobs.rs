@@ -1,0 +1,172 @@
+//! Jobs: the list, and each DAG as a graph with its steps' logs.
+
+use std::collections::BTreeMap;
+
+use maud::{Markup, html};
+use serde_json::{Value, json};
+
+use super::{Page, instance, lists};
+use crate::{
+    format::{self, Fields as _, abridged, command},
+    graph::{self, Edge, Node},
+    visit::{Fetched, Visit, url},
+    widgets::{
+        badge, bar, card, card_with, facts, fetched, notice, or_no_match, pager, prose, search,
+        table, time, tone,
+    },
+};
+
+/// Steps on a page.
+const STEPS_MAX: usize = 100;
+
+/// A running workload is as it should be, but a running job is still busy.
+fn tone_of(state: &str) -> &'static str {
+    if state == "running" { "busy" } else { tone(state) }
+}
+
+fn state(record: &Value) -> Markup {
+    badge(tone_of(record.text("/state")), record.text("/state"))
+}
+
+fn title(job: &Value) -> String {
+    format!("{} {}", job.text("/template"), job.text("/subject")).trim().to_owned()
+}
+
+fn href(job: &Value) -> String {
+    url(&["jobs", job.text("/id")], &[("tenant", job.text("/tenant"))])
+}
+
+fn steps_bar(job: &Value) -> Markup {
+    let parts = ["done", "running", "failed", "cancelled"];
+    let parts = parts.map(|state| (tone_of(state), job["steps"][state].real("")));
+    html! {
+        div.ratio { (bar(&parts, job.real("/steps/total"))) (job.number("/steps/done")) " / " (job.number("/steps/total")) }
+    }
+}
+
+fn message(job: &Value) -> &str {
+    job.text(if job.text("/error").is_empty() { "/message" } else { "/error" })
+}
+
+fn took(visit: &Visit, record: &Value) -> String {
+    let second = |at| record.text(at).parse::<jiff::Timestamp>().ok().map(|at| at.as_second());
+    let now = (visit.context().rt.wall_ms() / 1000).cast_signed();
+    let seconds = second("/startedAt").map(|start| second("/finishedAt").unwrap_or(now) - start);
+    seconds.map(|seconds| format::span(seconds.max(0).unsigned_abs())).unwrap_or_default()
+}
+
+/// A job's progress, as a section of another page.
+pub(super) fn progress(title: &str, job: &Value) -> Markup {
+    let body =
+        html! { div.legend { (state(job)) (steps_bar(job)) span { (prose(message(job))) } } };
+    card_with(title, html! { a href=(href(job)) { "Show the job" } }, body)
+}
+
+pub(super) async fn list(visit: &Visit) -> Fetched<Page> {
+    let list = visit.list("jobs.list", json!({ "sort": "-id" }), "subject").await;
+    if !visit.may_list("jobs.list") {
+        list.as_ref().map_err(Clone::clone)?;
+    }
+    let columns = ["Job", "State", "Steps", "Created", "Took", "Message"];
+    let empty = or_no_match(visit, "No jobs. `palisade job run -f FILE` starts one.");
+    let row = |job: &Value| {
+        html! {
+            td.name { a href=(href(job)) { (abridged(&title(job), 60)) } }
+            td { (state(job)) }
+            td { (steps_bar(job)) }
+            td { (time(visit, job.text("/createdAt"))) }
+            td { (took(visit, job)) }
+            td.wrap.muted { (abridged(message(job), 160)) }
+        }
+    };
+    let jobs = fetched(
+        &list,
+        |list| html! { (table(&columns, list.items("/items"), empty, row)) (pager(visit, list)) },
+    );
+    let schedules = lists::section(visit, "schedules.list").await;
+    let body = html! { (card_with("Recent jobs", search(visit, "Subject, or state = failed"), jobs)) (schedules) };
+    Ok(Page::new("Jobs", command(&["job", "ls"], &[("--tenant", &visit.tenant)]), body))
+}
+
+pub(super) async fn job(visit: &Visit, id: &str) -> Fetched<Page> {
+    let job = visit.get("jobs.get", json!({ "job": id })).await?;
+    let selected = json!({ "job": id, "tenant": job["tenant"] });
+    let list = visit.list("jobs.steps", json!({ "job": id, "limit": STEPS_MAX }), "name").await?;
+    let steps = list.items("/items");
+    let details = facts(&[
+        ("Steps", steps_bar(&job)),
+        (
+            "Created",
+            html! { (time(visit, job.text("/createdAt"))) @if job["createdBy"] != "" { " by " (job.text("/createdBy")) } },
+        ),
+        ("Took", html! { (took(visit, &job)) }),
+        ("Cancelled by", html! { (job.text("/cancelledBy")) }),
+        (
+            "Parent",
+            html! { @if job.has("/parent") { a href=(visit.link(&["jobs", job.text("/parent")], &[])) { (job.text("/parent")) } } },
+        ),
+    ]);
+    let body = html! {
+        @if !message(&job).is_empty() { (notice(tone_of(job.text("/state")), prose(message(&job)))) }
+        (card("Graph", html! { (dag(visit, steps)) (details) }))
+        @if visit.may("jobs.logs", &selected) { (log(visit, &job, steps)) }
+        (card("Steps", html! { (step_table(visit, steps)) (pager(visit, &list)) }))
+    };
+    let actions = html! {
+        @if !job.has("/finishedAt") {
+            (visit.action("Cancel", "jobs.cancel", selected).confirm(format!("Cancel {}?", title(&job))))
+        }
+    };
+    let page = Page::new(abridged(&title(&job), 80), command(&["job", "show", id], &[]), body);
+    Ok(Page { badges: state(&job), actions, ..page })
+}
+
+fn log_link(visit: &Visit, step: &Value) -> Option<String> {
+    (step.number("/attempts") > 0).then(|| visit.at.with(&[("step", step.text("/name"))]))
+}
+
+fn dag(visit: &Visit, steps: &[Value]) -> Markup {
+    let positions: BTreeMap<_, _> = steps.iter().map(|step| step.text("/name")).zip(0..).collect();
+    let (mut nodes, mut edges) = (vec![], vec![]);
+    for (to, step) in steps.iter().enumerate() {
+        let sources = step.texts("/after").filter_map(|name| positions.get(name));
+        edges.extend(sources.map(|from| Edge { from: *from, to }));
+        nodes.push(Node {
+            label: step.text("/name").to_owned(),
+            detail: format!("{} {}", step.text("/state"), took(visit, step)),
+            tone: tone_of(step.text("/state")),
+            href: log_link(visit, step),
+        });
+    }
+    graph::draw("Steps and their dependencies", &nodes, &edges)
+}
+
+/// The log of the step in the URL, or else of one that failed, is running or ran last.
+fn log(visit: &Visit, job: &Value, steps: &[Value]) -> Markup {
+    let rank = |step: &&Value| {
+        let is_chosen = step.text("/name") == visit.at.param("step");
+        (is_chosen, step["state"] == "failed", step["state"] == "running")
+    };
+    let Some(step) = steps.iter().filter(|step| step.number("/attempts") > 0).max_by_key(rank)
+    else {
+        return html! {};
+    };
+    let name = step.text("/name");
+    let query = [("job", job.text("/id")), ("step", name), ("tenant", job.text("/tenant"))];
+    let id = format!("{}-{}", step.text("/id"), step.number("/attempts"));
+    let viewer = instance::log_viewer(&id, &url(&["read", "jobs.logs"], &query), name, false);
+    card_with("Log", html! { span { (name) " " (state(step)) } }, viewer)
+}
+
+fn step_table(visit: &Visit, steps: &[Value]) -> Markup {
+    table(&["Step", "State", "Node", "Took", "Message"], steps, "No steps.", |step| {
+        let name = step.text("/name");
+        html! {
+            td.name { @if let Some(href) = log_link(visit, step) { a href=(href) { (name) } } @else { (name) } }
+            td { (state(step)) }
+            td { (step.text("/node")) }
+            td { (took(visit, step)) }
+            td.wrap.muted { (abridged(step.text("/message"), 300)) }
+        }
+    })
+}

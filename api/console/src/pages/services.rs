@@ -1,0 +1,148 @@
+//! Services: who provides and who requires, pins, and what breaks without a node.
+
+use std::collections::BTreeMap;
+
+use maud::{Markup, html};
+use serde_json::{Value, json};
+
+use super::{Page, totals};
+use crate::{
+    format::{self, Fields as _, command},
+    graph::{self, Edge, Node},
+    visit::{Fetched, PAGE_SIZE, Visit, url},
+    widgets::{
+        badge, card, card_with, fetched, link, nothing, or_no_match, pager, scanned, search, table,
+        tone,
+    },
+};
+
+pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
+    let list = visit.list("services.list", json!({}), "name").await;
+    if !visit.may_list("services.list") {
+        list.as_ref().map_err(Clone::clone)?;
+    }
+    let may_scan = visit.may_list(totals::WORKLOADS.method);
+    let workloads = if may_scan { totals::WORKLOADS.latest(visit).await } else { None };
+    let pins = visit.get_if_allowed("pins.list", json!({ "limit": PAGE_SIZE })).await;
+    let dependents = match visit.at.param("without") {
+        "" => None,
+        node => Some(visit.get("plans.dependents", json!({ "node": node })).await),
+    };
+    let services = fetched(&list, |list| html! { (services(visit, list)) (pager(visit, list)) });
+    let body = html! {
+        @if may_scan { (card("Dependencies", scanned(visit, workloads.as_ref(), |all| dependencies(all.items("/related"))))) }
+        (card_with("All services", search(visit, "Name, or listed = 0"), services))
+        @if visit.may_list("plans.dependents") { (without(visit, dependents.as_ref())) }
+        @if let Some(pins) = &pins { (card("Pins", fetched(pins, |pins| pin_table(visit, pins)))) }
+    };
+    Ok(Page::new("Services", command(&["service", "ls"], &[("--tenant", &visit.tenant)]), body))
+}
+
+fn services(visit: &Visit, list: &Value) -> Markup {
+    let empty = or_no_match(visit, "No services. A workload with `ports` is a service.");
+    let columns = ["Name", "Endpoints", "Ports", "Provides", "Tenant"];
+    table(&columns, list.items("/items"), empty, |service| {
+        let listed = service.number("/listed");
+        html! {
+            td.name { (link("workloads", service.text("/name"), service.text("/tenant"))) }
+            td { (badge(if listed > 0 { "ok" } else { "warn" }, &format::count(listed))) }
+            td { @for (name, port) in service.entries("/ports") { span.tag { (name) @if !port.is_null() { "=" (port.cell("")) } } " " } }
+            td { (service.joined("/provides")) }
+            td { (service.text("/tenant")) }
+        }
+    })
+}
+
+/// A relation is a name, or an object with one.
+fn name_of(relation: &Value) -> &str {
+    relation.as_str().unwrap_or_else(|| relation.text("/name"))
+}
+
+/// Arrows lead from each workload to what it requires.
+fn dependencies(related: &[Value]) -> Markup {
+    let (mut nodes, mut edges) = (vec![], vec![]);
+    let mut providers: BTreeMap<(&str, &str), Vec<usize>> = BTreeMap::new();
+    for workload in related {
+        let (tenant, name) = (workload.text("/tenant"), workload.text("/name"));
+        let provided: Vec<_> = workload.items("/provides").iter().map(name_of).collect();
+        for provision in provided.iter().copied().chain([name]) {
+            providers.entry((tenant, provision)).or_default().push(nodes.len());
+        }
+        let phase = workload.text("/phase");
+        let detail = [phase].into_iter().chain(provided).collect::<Vec<_>>().join(" · ");
+        let href = Some(url(&["workloads", name], &[("tenant", tenant)]));
+        nodes.push(Node { label: name.to_owned(), detail, tone: tone(phase), href });
+    }
+    for (from, workload) in related.iter().enumerate() {
+        for requirement in workload.items("/requires") {
+            let name = requirement.at("/from").as_str().unwrap_or_else(|| name_of(requirement));
+            let found = providers.entry((workload.text("/tenant"), name)).or_insert_with(|| {
+                let (label, detail) = (name.to_owned(), "service".to_owned());
+                nodes.push(Node { label, detail, tone: "idle", href: None });
+                vec![nodes.len() - 1]
+            });
+            edges.extend(found.iter().map(|to| Edge { from, to: *to }));
+        }
+    }
+    html! {
+        @if nodes.is_empty() { (nothing("No workload has `requires` or `provides`.")) } @else {
+            (graph::draw("Dependencies", &nodes, &edges))
+            p.footnote { "Arrows lead from a workload to what it requires." }
+        }
+    }
+}
+
+/// Which provider each consumer uses.
+pub(super) fn takes(takes: &[Value], empty: &str) -> Markup {
+    let rows = table(
+        &["Node", "Consumer", "Requires", "Provider"],
+        takes.iter().take(PAGE_SIZE),
+        empty,
+        |take| {
+            html! {
+                td { (link("nodes", take.text("/node"), "")) }
+                td { (take.text("/consumer")) }
+                td { (take.text("/provision")) }
+                td { (take.text("/provider")) @if take.is("/pinned") { " " span.tag { "pinned" } } }
+            }
+        },
+    );
+    html! { (rows) @if takes.len() > PAGE_SIZE { p.footnote { "And " (takes.len() - PAGE_SIZE) " more." } } }
+}
+
+fn without(visit: &Visit, dependents: Option<&Fetched>) -> Markup {
+    let form = html! {
+        form.action action="services" {
+            input name="without" value=(visit.at.param("without")) aria-label="Node" placeholder="Node" required;
+            button { "Check" }
+        }
+    };
+    let show = |found: &Value| {
+        let found = if found.is_array() { found.items("") } else { found.items("/items") };
+        takes(found, "Nothing on another node would lose its provider.")
+    };
+    let body = match dependents {
+        Some(dependents) => fetched(dependents, show),
+        None => nothing("Name a node to see which requirements would lose their provider."),
+    };
+    card_with("What breaks without a node", form, body)
+}
+
+fn pin_table(visit: &Visit, pins: &Value) -> Markup {
+    let empty = "No pins. A pin chooses the provider that a node's consumers use.";
+    let fields = html! {
+        @for (name, label) in [("node", "Node"), ("provision", "Requirement"), ("from", "Node or workload/NAME")] {
+            input name=(name) aria-label=(label) placeholder=(label) required;
+        }
+    };
+    html! {
+        (table(&["Node", "Requirement", "Provider", "Action"], pins.items("/items"), empty, |pin| html! {
+            td { (link("nodes", pin.text("/node"), "")) }
+            td { (pin.text("/provision")) }
+            td { (pin.text("/from")) }
+            td { (visit.action("Unpin", "pins.remove", json!({ "node": pin["node"], "provision": pin["provision"] }))) }
+        }))
+        @if pins.has("/nextCursor") { p.footnote { a href="lists/service/pins" { "All pins" } } }
+        (visit.action("Pin", "pins.set", json!({})).fields(fields))
+    }
+}

@@ -1,0 +1,172 @@
+//! Sessions. The cookie holds the user's credential, encrypted with a key that is derived from the CA's, so any replica
+//! can serve a session and none stores it. The credential is checked again on each request.
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use bytes::Bytes;
+use http::{HeaderMap, Request, StatusCode, header};
+use palisade_api::{BASE, site::Api};
+use palisade_client::edge::random_bytes;
+use palisade_contract::{Code, Error, Result, ports::Credential};
+use ring::{aead, hkdf};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use subtle::ConstantTimeEq as _;
+
+use crate::respond::{self, Response};
+
+pub(crate) const LIFETIME_MS: u64 = 12 * 60 * 60 * 1000;
+/// The header with the CSRF token. A page of another origin cannot send it, because no preflight succeeds.
+pub(crate) const CSRF_HEADER: &str = "palisade-csrf";
+/// Without a `Path`, a cookie applies to the directory that set it, whatever the prefix.
+pub(crate) const ATTRIBUTES: &str = "HttpOnly; SameSite=Lax";
+
+#[derive(Clone, Serialize, Deserialize)]
+enum Proof {
+    Token(String),
+    Certificate { uri: String, key: String },
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Session {
+    proof: Proof,
+    expires_ms: u64,
+    pub(crate) csrf: String,
+}
+
+#[derive(Deserialize)]
+struct SignIn {
+    token: String,
+}
+
+impl Session {
+    /// The session of a request's cookie. Its credential and its expiry are still to be checked.
+    pub(crate) fn of(api: &Api, headers: &HeaderMap) -> Result<Self> {
+        let (name, key) = (cookie_name(api), key(api)?);
+        let lines = headers.get_all(header::COOKIE).iter().filter_map(|line| line.to_str().ok());
+        let pairs = lines.flat_map(|line| line.split(';')).filter_map(|pair| pair.split_once('='));
+        let mut values = pairs.filter(|(found, _)| found.trim() == name);
+        values.find_map(|(_, value)| Self::open(&key, value.trim())).ok_or_else(ended)
+    }
+
+    fn open(key: &aead::LessSafeKey, value: &str) -> Option<Self> {
+        let mut bytes = URL_SAFE_NO_PAD.decode(value).ok()?;
+        let (nonce, sealed) = bytes.split_first_chunk_mut()?;
+        let nonce = aead::Nonce::assume_unique_for_key(*nonce);
+        serde_json::from_slice(key.open_in_place(nonce, aead::Aad::empty(), sealed).ok()?).ok()
+    }
+
+    /// `name=value`
+    fn cookie(&self, api: &Api) -> Result<String> {
+        let mut sealed = serde_json::to_vec(self).map_err(Error::internal)?;
+        let random = random_bytes::<{ aead::NONCE_LEN }>();
+        let nonce = aead::Nonce::assume_unique_for_key(random);
+        key(api)?
+            .seal_in_place_append_tag(nonce, aead::Aad::empty(), &mut sealed)
+            .map_err(|_| Error::internal("cannot encrypt a session"))?;
+        let value = URL_SAFE_NO_PAD.encode([&random[..], &sealed].concat());
+        Ok(format!("{}={value}", cookie_name(api)))
+    }
+
+    pub(crate) fn credential(&self) -> Credential {
+        match self.proof.clone() {
+            Proof::Token(token) => Credential::Token(token),
+            Proof::Certificate { uri, key } => Credential::Certificate { uri, key },
+        }
+    }
+
+    pub(crate) fn check_expiry(&self, now_ms: u64) -> Result<()> {
+        if now_ms < self.expires_ms { Ok(()) } else { Err(ended()) }
+    }
+
+    /// `UI-2`
+    pub(crate) fn check_csrf(&self, headers: &HeaderMap, token: Option<&str>) -> Result<()> {
+        check_same_origin(headers)?;
+        let is_ours = token.unwrap_or_default().as_bytes().ct_eq(self.csrf.as_bytes());
+        if is_ours.into() { Ok(()) } else { Err(cross_site()) }
+    }
+}
+
+fn ended() -> Error {
+    Error::new(Code::Unauthenticated, "there is no session, or it has expired").hint("sign in")
+}
+
+fn cross_site() -> Error {
+    Error::new(Code::AccessDenied, "the request did not come from a page of this session")
+        .hint("reload the page")
+}
+
+fn check_same_origin(headers: &HeaderMap) -> Result<()> {
+    let site = headers.get("sec-fetch-site");
+    if site.is_none_or(|site| site == "same-origin") { Ok(()) } else { Err(cross_site()) }
+}
+
+/// Cookies ignore ports, so the name keeps apart the clusters on one host.
+fn cookie_name(api: &Api) -> String {
+    let authority = api.authority();
+    let lineage = authority.lineage().chars().filter(char::is_ascii_alphanumeric);
+    format!("palisade-{}", lineage.collect::<String>())
+}
+
+fn key(api: &Api) -> Result<aead::LessSafeKey> {
+    let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, &[]).extract(&api.authority().key_der());
+    let key = secret.expand(&[b"palisade console session 1"], &aead::CHACHA20_POLY1305);
+    let key = key.map_err(|_| Error::internal("cannot derive the session key"))?;
+    Ok(aead::LessSafeKey::new(key.into()))
+}
+
+/// The cookie of a new session, or the API's refusal of the credential.
+async fn start(api: &Api, credential: Credential) -> Result<Result<String, Response>> {
+    let consistency = if crate::visit::has_quorum(api).await { "linearizable" } else { "local" };
+    let whoami = Request::get(format!("{BASE}/auth/whoami?consistency={consistency}"));
+    let whoami = whoami.body(Bytes::new()).map_err(Error::internal)?;
+    let response = api.call(credential.clone(), whoami).await;
+    // A user without roles has a valid credential, and is told so by the pages.
+    if !matches!(response.status(), StatusCode::OK | StatusCode::FORBIDDEN) {
+        return Ok(Err(response));
+    }
+    let mut expires_ms = api.envelope().context().rt.wall_ms() + LIFETIME_MS;
+    let proof = match credential {
+        Credential::Token(token) => Proof::Token(token),
+        Credential::Certificate { uri, key } => {
+            expires_ms = expires_ms.min(api.peer().map_or(0, |peer| peer.not_after_ms));
+            Proof::Certificate { uri, key }
+        }
+    };
+    let csrf = hex::encode(random_bytes::<16>());
+    Session { proof, expires_ms, csrf }.cookie(api).map(Ok)
+}
+
+/// Exchanges a token for a cookie.
+pub(crate) async fn sign_in(api: &Api, request: &Request<Bytes>) -> Result<Response> {
+    check_same_origin(request.headers())?;
+    if !request.headers().contains_key(CSRF_HEADER) {
+        return Err(cross_site());
+    }
+    let SignIn { token } = serde_json::from_slice(request.body())
+        .map_err(|_| Error::new(Code::InvalidInput, "the body must be {\"token\": \"pal_…\"}"))?;
+    Ok(match start(api, Credential::Token(token.trim().to_owned())).await? {
+        Ok(cookie) => with_cookie(&cookie, LIFETIME_MS / 1000),
+        Err(refusal) => refusal,
+    })
+}
+
+/// Gives `palisade ui` a cookie for its browser, in exchange for a bearer token or a client certificate.
+pub(crate) async fn hand_off(api: &Api, request: &Request<Bytes>) -> Result<Response> {
+    // A browser presents its certificate for any site's request, and always says so in a POST.
+    if request.headers().contains_key(header::ORIGIN) {
+        return Err(cross_site());
+    }
+    let started = start(api, api.presented(request.headers())?).await?;
+    Ok(started.map_or_else(|refusal| refusal, |cookie| respond::json(&json!({ "cookie": cookie }))))
+}
+
+pub(crate) fn sign_out(api: &Api) -> Response {
+    with_cookie(&format!("{}=", cookie_name(api)), 0)
+}
+
+fn with_cookie(cookie: &str, seconds: u64) -> Response {
+    let mut response = respond::json(&json!({}));
+    let line = format!("{cookie}; Max-Age={seconds}; {ATTRIBUTES}; Secure");
+    respond::set(&mut response, header::SET_COOKIE, &line);
+    response
+}

@@ -1,0 +1,265 @@
+//! One user's request for one page, and the methods that it calls.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use http::{Request, StatusCode};
+use http_body_util::BodyExt as _;
+use palisade_api::{
+    BASE,
+    envelope::{Caller, Consistency},
+    problem,
+    site::{Api, http_method},
+};
+use palisade_client::segment;
+use palisade_contract::{Code, Context, Error, Principal, Result, Verb};
+use palisade_state::{View, port::timeout};
+use serde_json::{Map, Value, json};
+
+use crate::{Console, format::Fields as _, respond::Response, session::Session};
+
+/// How long a page waits for a quorum before it shows local data.
+const QUORUM_WAIT: Duration = Duration::from_secs(1);
+/// Rows of a table.
+pub(crate) const PAGE_SIZE: usize = 50;
+
+/// A URL below the console's root.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Location {
+    /// Percent-encoded.
+    pub(crate) path: String,
+    segments: Vec<String>,
+    query: BTreeMap<String, String>,
+}
+
+impl Location {
+    pub(crate) fn new(path: &str, query: Option<&str>) -> Self {
+        let decode = |text: &str| {
+            let pair = format!("={}", text.replace('+', "%2B").replace('&', "%26"));
+            form_urlencoded::parse(pair.as_bytes()).map(|(_, text)| text).collect::<String>()
+        };
+        let query = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
+        Self {
+            path: path.to_owned(),
+            segments: path.split('/').filter(|text| !text.is_empty()).map(decode).collect(),
+            query: query.into_owned().collect(),
+        }
+    }
+
+    pub(crate) fn segments(&self) -> Vec<&str> {
+        self.segments.iter().map(String::as_str).collect()
+    }
+
+    /// A query parameter, or the empty string.
+    pub(crate) fn param(&self, name: &str) -> &str {
+        self.query.get(name).map_or("", String::as_str)
+    }
+
+    pub(crate) fn params(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.query.iter().map(|(name, value)| (name.as_str(), value.as_str()))
+    }
+
+    /// The way from here to the console's root.
+    pub(crate) fn root(&self) -> String {
+        format!("./{}", "../".repeat(self.path.matches('/').count()))
+    }
+
+    /// This URL with some parameters changed. An empty value removes one.
+    pub(crate) fn with(&self, changes: &[(&str, &str)]) -> String {
+        let kept = self.params().filter(|(name, _)| changes.iter().all(|(other, _)| other != name));
+        url(&self.segments(), &kept.chain(changes.iter().copied()).collect::<Vec<_>>())
+    }
+
+    /// The way from here to the sign-in page, which then returns here.
+    pub(crate) fn sign_in(&self) -> String {
+        format!("{}{}", self.root(), url(&["sign-in"], &[("next", &self.with(&[]))]))
+    }
+}
+
+/// A URL relative to the console's root, without empty parameters.
+pub(crate) fn url(path: &[&str], query: &[(&str, &str)]) -> String {
+    let mut url = path.iter().map(|text| segment(text)).collect::<Vec<_>>().join("/");
+    if url.is_empty() {
+        url.push_str("./");
+    }
+    let mut pairs = form_urlencoded::Serializer::new(String::new());
+    let pairs = pairs.extend_pairs(query.iter().filter(|(_, value)| !value.is_empty())).finish();
+    if pairs.is_empty() { url } else { format!("{url}?{pairs}") }
+}
+
+/// The problem document of a call that failed.
+#[derive(Clone, Debug)]
+pub(crate) struct Problem(pub(crate) Value);
+
+pub(crate) type Fetched<T = Value> = Result<T, Problem>;
+
+impl From<Error> for Problem {
+    fn from(error: Error) -> Self {
+        problem::log(&error, "console", "");
+        let document = problem::document(&error, problem::status_of(error.code), "", "");
+        Self(serde_json::from_slice(&document).unwrap_or_default())
+    }
+}
+
+impl Problem {
+    pub(crate) fn status(&self) -> StatusCode {
+        let status = u16::try_from(self.0.number("/status")).unwrap_or_default();
+        StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+    }
+}
+
+/// Whether this replica has caught up with a leader. After that, local reads are current.
+pub(crate) async fn has_quorum(api: &Api) -> bool {
+    let Context { rt, store, .. } = api.envelope().context();
+    matches!(timeout(&**rt, QUORUM_WAIT, store.linearizable()).await, Some(Ok(_)))
+}
+
+#[derive(Clone)]
+pub(crate) struct Visit {
+    pub(crate) console: Arc<Console>,
+    pub(crate) api: Api,
+    pub(crate) session: Session,
+    pub(crate) at: Location,
+    pub(crate) principal: Principal,
+    pub(crate) has_quorum: bool,
+    /// The state on which the user was authenticated.
+    pub(crate) view: View,
+    /// The names of the user's roles.
+    pub(crate) roles: Vec<String>,
+    /// The tenants to choose from, for a user who has roles only in tenants.
+    pub(crate) tenants: Vec<String>,
+    /// The tenant of calls that name none. Empty for all.
+    pub(crate) tenant: String,
+}
+
+impl Visit {
+    pub(crate) async fn begin(
+        console: Arc<Console>,
+        api: Api,
+        session: Session,
+        at: Location,
+    ) -> Result<Self> {
+        session.check_expiry(api.envelope().context().rt.wall_ms())?;
+        let has_quorum = has_quorum(&api).await;
+        let caller = Caller::Credential(session.credential());
+        let who = api.envelope().authenticate(caller, Consistency::Local).await?;
+        let tenant = at.param("tenant").to_owned();
+        let (principal, view, roles, tenants) = (who.principal, who.view, vec![], vec![]);
+        let mut visit =
+            Self { console, api, session, at, principal, has_quorum, view, roles, tenants, tenant };
+        // If this fails, so do the calls of the page, which shows why.
+        let identity = visit.get("auth.whoami", json!({})).await.unwrap_or_default();
+        visit.roles = identity.texts("/roles").map(str::to_owned).collect();
+        let held = identity.items("/holds").iter().map(|grant| grant.text("/tenant"));
+        if !visit.principal.tenant.is_empty() {
+            visit.tenants = vec![visit.principal.tenant.clone()];
+        } else if held.clone().all(|tenant| !tenant.is_empty()) {
+            visit.tenants = held.map(str::to_owned).collect();
+            visit.tenants.sort();
+            visit.tenants.dedup();
+        }
+        if let (true, Some(first)) = (visit.tenant.is_empty(), visit.tenants.first()) {
+            visit.tenant = first.clone();
+        }
+        Ok(visit)
+    }
+
+    pub(crate) fn context(&self) -> &Context {
+        self.api.envelope().context()
+    }
+
+    /// A link to a page, which stays in the tenant that the user has chosen.
+    pub(crate) fn link(&self, path: &[&str], query: &[(&str, &str)]) -> String {
+        let chosen = (self.tenants.len() > 1).then_some(("tenant", self.tenant.as_str()));
+        url(path, &query.iter().copied().chain(chosen).collect::<Vec<_>>())
+    }
+
+    /// The input without empty fields, and with the page's tenant if it names none.
+    pub(crate) fn input(&self, method: &str, input: Value) -> Map<String, Value> {
+        let Value::Object(mut fields) = input else { return Map::new() };
+        fields.retain(|_, value| !value.is_null() && *value != "");
+        let route = self.api.envelope().find(method);
+        if !self.tenant.is_empty() && route.is_ok_and(|route| route.fields.contains_key("tenant")) {
+            fields.entry("tenant").or_insert_with(|| self.tenant.clone().into());
+        }
+        fields
+    }
+
+    /// Whether the method exists and the user may call it with this input. The method checks again.
+    pub(crate) fn may(&self, method: &str, input: &Value) -> bool {
+        let route = self.api.envelope().routes().find(|route| route.id == method);
+        let (Some(route), Ok(access)) = (route, self.context().ports.access.get()) else {
+            return false;
+        };
+        let resource = (route.method.resource)(&self.input(method, input.clone()).into());
+        access.authorize(&self.view, &self.principal, &route.method.action, &resource).is_ok()
+    }
+
+    pub(crate) fn may_list(&self, method: &str) -> bool {
+        self.may(method, &json!({}))
+    }
+
+    /// The REST request of a method. `options` is a query string such as `dryRun=true`.
+    pub(crate) fn request(
+        &self,
+        method: &str,
+        input: Value,
+        options: &str,
+    ) -> Result<Request<Bytes>> {
+        let binding = &self.api.envelope().find(method)?.binding;
+        let mut fields = self.input(method, input);
+        let mut path = binding.path.clone();
+        for name in binding.parameters() {
+            let value = fields.remove(name).unwrap_or_default();
+            path = path.replace(&format!("{{{name}}}"), &segment(&value.cell("")));
+        }
+        let mut query = form_urlencoded::Serializer::for_suffix(options.to_owned(), 0);
+        let body = if matches!(binding.verb, Verb::Get | Verb::Delete) {
+            query.extend_pairs(fields.iter().map(|(name, value)| (name, value.cell(""))));
+            Bytes::new()
+        } else {
+            Value::Object(fields).to_string().into()
+        };
+        let request = Request::builder().method(http_method(binding.verb));
+        let request = request.uri(format!("{BASE}{path}?{}", query.finish())).body(body);
+        request.map_err(|error| Error::new(Code::InvalidInput, format!("invalid input: {error}")))
+    }
+
+    /// `UI-1`
+    pub(crate) async fn send(&self, request: Request<Bytes>) -> Response {
+        self.api.call(self.session.credential(), request).await
+    }
+
+    pub(crate) async fn call(&self, method: &str, input: Value, options: &str) -> Fetched {
+        let (head, body) = self.send(self.request(method, input, options)?).await.into_parts();
+        let bytes = body.collect().await.map_err(Error::internal)?.to_bytes();
+        let value = serde_json::from_slice(&bytes).map_err(Error::internal)?;
+        if head.status.is_success() { Ok(value) } else { Err(Problem(value)) }
+    }
+
+    /// Calls a query.
+    pub(crate) async fn get(&self, method: &str, input: Value) -> Fetched {
+        self.call(method, input, "consistency=local").await
+    }
+
+    /// Calls a query for an optional part of a page, unless it does not exist or is not allowed.
+    pub(crate) async fn get_if_allowed(&self, method: &str, input: Value) -> Option<Fetched> {
+        if self.may(method, &input) { Some(self.get(method, input).await) } else { None }
+    }
+
+    /// The page of a list that the URL's `cursor` and `q` select. A single word in `q` is looked for in `field`.
+    pub(crate) async fn list(&self, method: &str, mut input: Value, field: &str) -> Fetched {
+        let search = self.at.param("q").trim();
+        let is_word = search.chars().all(|c| c.is_alphanumeric() || "-_./:".contains(c));
+        input["filter"] = match search {
+            "" => Value::Null,
+            word if is_word => format!("{field} ~ \"{word}\"").into(),
+            filter => filter.into(),
+        };
+        input["cursor"] = self.at.param("cursor").into();
+        if input["limit"].is_null() {
+            input["limit"] = PAGE_SIZE.into();
+        }
+        self.get(method, input).await
+    }
+}

@@ -1,0 +1,70 @@
+//! `palisade ui`: the web console on a loopback port, signed in with the CLI's credentials.
+
+use std::process::{Command, Stdio};
+
+use futures::future::{Either, select};
+use palisade_cli::{
+    Global, Session, commands,
+    output::{self, Failure, Format, Outcome},
+};
+use palisade_client::edge;
+use palisade_console::proxy::Proxy;
+use serde_json::{Value, json};
+
+/// Flags of `ui`.
+#[derive(Debug, clap::Args)]
+pub struct Ui {
+    /// Loopback port to listen on [default: a free one]
+    #[arg(long, value_name = "PORT")]
+    port: Option<u16>,
+    /// Print the sign-in link without opening a browser
+    #[arg(long)]
+    no_open: bool,
+}
+
+impl Ui {
+    pub(super) fn run(self, global: &Global) -> Outcome {
+        let session = Session::new(global.clone());
+        palisade_cli::small_runtime()?.block_on(self.serve(&session))
+    }
+
+    async fn serve(self, session: &Session) -> Outcome {
+        let cookie = Proxy::sign_in(&session.client()?).await?;
+        let cluster = session.resolve()?;
+        let port = self.port.unwrap_or(0);
+        let proxy = Proxy::bind(port, cluster.addresses, &cluster.ca_pem, cookie).await;
+        let proxy = proxy.map_err(|error| Failure::caused("cannot serve the console", &error))?;
+        let link = proxy.link();
+        let printed = match session.format() {
+            format @ (Format::Json | Format::Yaml) => {
+                output::render_value(format, &json!({ "link": link }))?
+            }
+            _ => format!("{link}\n"),
+        };
+        output::stream(printed.as_bytes())?;
+        output::say("The link signs in one browser, once. Press Ctrl-C to stop.");
+        if !self.no_open {
+            open(&link);
+        }
+        match select(Box::pin(proxy.serve()), Box::pin(edge::stop_signal())).await {
+            Either::Left((error, _)) => Err(Failure::caused("cannot serve the console", &error)),
+            Either::Right(_) => Ok(()),
+        }
+    }
+}
+
+fn open(link: &str) {
+    let opener = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
+    let mut command = Command::new(opener);
+    command.arg(link).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    match command.spawn() {
+        // Some openers run for as long as the browser does.
+        Ok(mut child) => edge::thread(move || drop(child.wait())),
+        Err(error) => output::say(format!("cannot run {opener} ({error}); open the link yourself")),
+    }
+}
+
+/// Reads the specs that a user pastes into the console.
+pub(crate) fn parse_specs(text: &str) -> Result<Vec<Value>, String> {
+    commands::parse_specs(text).map_err(|failure| failure.detail)
+}
