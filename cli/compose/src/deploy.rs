@@ -16,7 +16,9 @@ pub(crate) fn convert(service: &Node, spec: &mut Value) {
         &[("rollback_config", "a rollback follows `update_config`")],
         &[],
     );
-    deploy.child("mode").choice(&[("replicated", ())]);
+    if deploy.child("mode").choice(&[("replicated", false), ("global", true)]) == Some(true) {
+        spec["mode"] = json!("perNode");
+    }
     deploy.child("endpoint_mode").choice(&[("vip", ())]);
     let count = deploy.child("replicas").or(service.child("scale")).number(0..=COUNT_MAX);
     if let Some(count) = count {

@@ -327,7 +327,13 @@ fn waits(
     };
     let machine = machines.iter().find(fits)?;
     let name = &machine.name;
-    Some(breach("Q1", format!("{id} is waiting for placement although {name} has capacity for it")))
+    let reasons: Vec<Value> =
+        all(view, "capacity_waits").into_iter().map(|(_, row)| row["misfits"].clone()).collect();
+    let details = format!("request {}, stored reasons {}", demand["demand"], Value::from(reasons));
+    Some(breach(
+        "Q1",
+        format!("{id} is waiting for placement although {name} has capacity for it: {details}"),
+    ))
 }
 
 /// Whether a machine has so much left by its books.

@@ -36,7 +36,7 @@ struct PlanRecord {
     /// Its bundles' files, as the agent has them and as they resolve now.
     files: Vec<FileChange>,
     /// Its bundles' instances.
-    instances: Vec<PlannedInstance>,
+    instances: Vec<BundleInstance>,
     /// Its bundles' credentials.
     credentials: Vec<PlannedCredential>,
     /// Its requirements that are met from elsewhere.
@@ -66,7 +66,7 @@ struct FileChange {
 /// An instance of a bundle.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct PlannedInstance {
+struct BundleInstance {
     /// Its id, which names its directory on the node.
     id: String,
     /// `<bundle>.<name>`.
@@ -224,7 +224,7 @@ fn plan(cx: &Context, view: &View, node: &Node, preview: &Preview) -> Result<Pla
     let instances = declaration.instances.into_iter().map(|one| {
         let (phase, message) =
             seen.remove(&one.spec.id).unwrap_or((InstancePhase::Pending, String::new()));
-        PlannedInstance { id: one.spec.id.key(), name: one.spec.name, phase, message }
+        BundleInstance { id: one.spec.id.key(), name: one.spec.name, phase, message }
     });
     let reason = |name: &String| (name.clone(), resolution.selected.get(name).cloned().flatten());
     Ok(PlanRecord {
