@@ -47,10 +47,14 @@ PY
 addr=$(cat "$work/addr")
 "$work/venv/bin/openapi-spec-validator" "$work/openapi.json"
 
-# Not called: what changes the cluster under the fuzzer, or its CA, and what takes its token away.
-never='^(cluster\.(addReplica|removeReplica|setAddress|drain|transferLeader|backup)|apiTokens\.revoke|pki\.(rotate|advance|abort|revoke))$'
+# Not called: what changes the cluster under the fuzzer, or its CA, what takes its token away, and what could
+# make a replica call a real provider.
+never='^(cluster\.(addReplica|removeReplica|setAddress|drain|transferLeader|backup)|apiTokens\.revoke|providerAccounts\.apply|pki\.(rotate|advance|abort|revoke))$'
 checks=not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,response_schema_conformance
 cases=0
+# Random examples of each operation.
+random=2
+[ -z "${FUZZ_ALL:-}" ] || random=6
 fuzz() {
     local config=$1 document=$2 except=$3 examples=$4 log=$work/$1.log
     shift 4
@@ -70,11 +74,11 @@ fuzz() {
 }
 # Reads first, while what is named is as it was made.
 python3 "$fuzz/content.py" plain <"$work/openapi.json" >"$work/plain.json"
-fuzz named plain "$never" 4 --include-method GET --report har --report-har-path "$work/reads.har"
+fuzz named plain "$never" $random --include-method GET --report har --report-har-path "$work/reads.har"
 python3 "$fuzz/content.py" check <"$work/reads.har"
 # The systematic phase of this pass takes minutes, so it runs only with FUZZ_ALL set.
-phases=fuzzing${FUZZ_ALL:+,coverage} fuzz free openapi "$never" 6
-fuzz named plain "${never%)\$}|nodes\.remove|workloads\.remove)\$" 4 --exclude-method GET
+phases=fuzzing${FUZZ_ALL:+,coverage} fuzz free openapi "$never" $random
+fuzz named plain "${never%)\$}|nodes\.remove|workloads\.remove)\$" $random --exclude-method GET
 if [ "$cases" -lt "$cases_min" ]; then
     echo "only $cases calls were made, and there are to be $cases_min" >&2
     exit 1
