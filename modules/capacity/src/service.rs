@@ -73,6 +73,16 @@ pub trait Pools: Send + Sync {
     /// `cpumem` are not asked.
     fn would_fit(&self, cx: &Context, view: &View, demand: &Demand, node: &Node) -> Result<u64>;
 
+    /// Whether the placer could put all of a node's allocations, apart from `except`, on other nodes now. Plugins other
+    /// than `cpumem` are not asked, so an allocation that uses one does not fit.
+    fn fits_elsewhere(
+        &self,
+        cx: &Context,
+        view: &View,
+        node: &Node,
+        except: &BTreeSet<InstanceId>,
+    ) -> Result<bool>;
+
     /// Whether the labels, names and constraints of a demand allow a node.
     fn allows(&self, demand: &Demand, node: &Node) -> Result<bool>;
 
@@ -156,6 +166,16 @@ impl Pools for Engine {
 
     fn would_fit(&self, cx: &Context, view: &View, demand: &Demand, node: &Node) -> Result<u64> {
         fit::on_empty(cx, view, demand, node)
+    }
+
+    fn fits_elsewhere(
+        &self,
+        cx: &Context,
+        view: &View,
+        node: &Node,
+        except: &BTreeSet<InstanceId>,
+    ) -> Result<bool> {
+        fit::elsewhere(self, cx, view, node, except)
     }
 
     fn allows(&self, demand: &Demand, node: &Node) -> Result<bool> {

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use palisade_capacity::{
+    moves::Mover,
     pools::Pool,
     service::{Amount, Pools, Scaling},
 };
@@ -148,6 +149,13 @@ impl Fleet for Cluster {
         };
         let all = cx.ports.nodes.get()?.list(view)?.into_iter();
         all.filter(|node| node.pool == pool && node.phase != NodePhase::Retired).map(load).collect()
+    }
+
+    fn can_vacate(&self, cx: &Context, view: &View, node: &NodeId) -> Result<bool> {
+        let Some(node) = cx.ports.nodes.get()?.find(view, node.as_str())? else { return Ok(true) };
+        let occupants = cx.service::<dyn Mover>()?.occupants(view, &node.id)?.into_iter();
+        let per_node = occupants.filter(|one| one.per_node).map(|one| one.id).collect();
+        cx.service::<dyn Pools>()?.fits_elsewhere(cx, view, &node, &per_node)
     }
 
     fn start_drain(

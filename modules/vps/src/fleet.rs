@@ -78,6 +78,8 @@ pub trait Fleet: Send + Sync {
         choices: &[(Flavor, Offer)],
     ) -> Result<Vec<Need>>;
     fn nodes(&self, cx: &Context, view: &View, pool: &str) -> Result<Vec<NodeLoad>>;
+    /// Whether other nodes could run the instances that a drain of this node would move.
+    fn can_vacate(&self, cx: &Context, view: &View, node: &NodeId) -> Result<bool>;
     /// Returns the ID of the drain, or `None` if the node is gone or lost. `wake` is woken when it ends.
     fn start_drain(
         &self,

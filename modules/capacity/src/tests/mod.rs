@@ -145,6 +145,30 @@ fn what_cannot_be_placed_says_why_and_is_placed_when_something_is_released() {
 }
 
 #[test]
+fn allocations_fit_elsewhere_only_if_suitable_nodes_have_room_for_all() {
+    let bench = bench();
+    let labels = BTreeMap::from([("cloud".to_owned(), "yes".to_owned())]);
+    let labelled = |name: &str, cpu_milli: u64| {
+        bench.node(name, cpu_milli, 4 * GIB);
+        bench.nodes.change(name, |node| node.labels.clone_from(&labels));
+    };
+    labelled("a", 4000);
+    bench.node("plain", 8000, 8 * GIB);
+    let ids = ["web", "db"].map(|group| {
+        add(&bench, &Demand { labels: labels.clone(), ..demand(&bench, group, 1.0, 1) })
+    });
+    bench.settle();
+    let pools = bench.context.service::<dyn crate::service::Pools>().unwrap();
+    let fits = |except: &[InstanceId]| {
+        let (node, except) = (node_named(&bench, "a"), except.iter().cloned().collect());
+        pools.fits_elsewhere(&bench.context, &bench.view(), &node, &except).unwrap()
+    };
+    assert_eq!((fits(&ids[..1]), fits(&ids)), (false, true));
+    labelled("b", 1000);
+    assert_eq!((fits(&[]), fits(&ids[..1])), (false, true));
+}
+
+#[test]
 fn unchanged_misfits_are_not_written_again() {
     let bench = bench();
     bench.node("a", 1000, GIB);

@@ -78,7 +78,7 @@ fn decide(cx: &Context, tx: &mut Tx, before: &PoolRow) -> Result<()> {
     };
     scene.remove_failed(tx)?;
     let is_short = grow::grow(cx, tx, &mut scene)?;
-    shrink::shrink(tx, &mut scene, is_short)?;
+    shrink::shrink(cx, tx, &mut scene, is_short)?;
     let Scene { mut pool, mut actions, .. } = scene;
     if !actions.is_empty() {
         let more = actions.len().saturating_sub(5);

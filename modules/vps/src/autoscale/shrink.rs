@@ -1,11 +1,11 @@
 //! Returns machines whose nodes are underused or gone. Machines that were created by hand or hold a volume are never returned.
 
-use palisade_contract::Result;
+use palisade_contract::{Context, Result};
 use palisade_state::Tx;
 
 use super::Scene;
 use crate::{
-    fleet::NodeLoad,
+    fleet::{Fleet, NodeLoad},
     records::{MachineRow, Removal},
 };
 
@@ -23,7 +23,15 @@ fn is_underused(node: &NodeLoad, scene: &Scene) -> bool {
     node.is_open && (node.instances == 0 || is_light && scene.nodes.iter().any(has_room))
 }
 
-pub fn shrink(tx: &mut Tx, scene: &mut Scene, is_short: bool) -> Result<()> {
+/// Draining a node whose instances fit nowhere else would rent its replacement, and then drain that in turn.
+fn can_vacate(cx: &Context, tx: &Tx, node: Option<&NodeLoad>) -> Result<bool> {
+    match node.filter(|node| node.instances > 0) {
+        Some(node) => cx.service::<dyn Fleet>()?.can_vacate(cx, tx.view(), &node.id),
+        None => Ok(true),
+    }
+}
+
+pub fn shrink(cx: &Context, tx: &mut Tx, scene: &mut Scene, is_short: bool) -> Result<()> {
     let now_ms = scene.now_ms;
     let since = |scene: &Scene, row: &MachineRow| {
         scene
@@ -66,13 +74,14 @@ pub fn shrink(tx: &mut Tx, scene: &mut Scene, is_short: bool) -> Result<()> {
         let is_draining = scene.machines.iter().any(|row| row.removal == Some(Removal::Drain));
         let may_drain = !is_draining || node.is_some_and(|node| node.instances == 0);
         let is_due = since(scene, row).is_some_and(|since_ms| now_ms >= since_ms + delay_ms);
+        let is_spare = is_due && !is_short && count > scene.pool.spec.min as usize;
         let (how, why) = match () {
             () if is_away => (Removal::Delete, "its node is gone"),
             () if !may_drain => continue,
             () if count > scene.pool.spec.max as usize => {
                 (Removal::Drain, "the pool is above its maximum")
             }
-            () if is_due && !is_short && count > scene.pool.spec.min as usize => {
+            () if is_spare && can_vacate(cx, tx, node)? => {
                 (Removal::Drain, "its node is underused")
             }
             () => continue,

@@ -32,6 +32,7 @@ pub struct State {
     pub needs: Vec<Need>,
     pub drains: usize,
     pub drains_fail: bool,
+    pub fits_nowhere_else: bool,
 }
 
 #[derive(Default)]
@@ -139,6 +140,10 @@ impl Fleet for Fakes {
 
     fn nodes(&self, _: &Context, _: &View, _: &str) -> Result<Vec<NodeLoad>> {
         Ok(self.state().nodes.clone())
+    }
+
+    fn can_vacate(&self, _: &Context, _: &View, _: &NodeId) -> Result<bool> {
+        Ok(!self.state().fits_nowhere_else)
     }
 
     fn start_drain(

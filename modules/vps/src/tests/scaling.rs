@@ -117,6 +117,20 @@ fn underused_nodes_are_drained_down_to_the_minimum_unless_they_hold_data() {
 }
 
 #[test]
+fn a_node_is_kept_while_its_instances_fit_nowhere_else() {
+    let mut world = scaled(&json!({}));
+    world.need(2000, 2);
+    world.join(&[500, 1200]);
+    world.fakes.state().fits_nowhere_else = true;
+    world.need(0, 0);
+    world.run(120);
+    assert_eq!((world.rented(), world.fakes.state().drains), (2, 0));
+    world.fakes.state().fits_nowhere_else = false;
+    world.run(60);
+    assert_eq!((world.rented(), world.fakes.state().drains), (1, 1));
+}
+
+#[test]
 fn a_node_that_does_not_drain_is_kept_and_reopened() {
     let mut world = scaled(&json!({}));
     world.need(1000, 1);
