@@ -138,7 +138,7 @@ fn machine() -> CliGroup {
         .alias("machines")
         .columns([
             CliColumn::text("NAME", "/name"),
-            CliColumn::text("TENANT", "/tenant").wide(),
+            CliColumn::text("TENANT", "/tenant"),
             CliColumn::text("POOL", "/pool"),
             CliColumn::text("FLAVOR", "/flavor"),
             CliColumn::new("STATUS", Cell::Status("/phase", "/reason")),

@@ -1,15 +1,52 @@
 //! Findings: whatever costs money without being of use, and whatever keeps a pool from working.
 
-use palisade_contract::{Finding, Result, Severity};
+use palisade_contract::{Context, Finding, Result, Severity};
 use palisade_state::View;
 
 use crate::{
     cost::monthly_text,
+    fleet::Fleet,
     records::{ACCOUNTS, MACHINES, MachineRow, POOLS, Standing},
 };
 
 const STUCK_MS: u64 = 1_800_000;
 const SHOWN: usize = 10;
+
+/// How commands select a machine. Tenants can have machines of the same name.
+fn arguments(row: &MachineRow) -> String {
+    match row.tenant.as_str() {
+        "" => row.name.clone(),
+        tenant => format!("{} --tenant {tenant}", row.name),
+    }
+}
+
+/// Machines that are still rented after their node was removed.
+pub fn without_node(cx: &Context, view: &View) -> Result<Option<Finding>> {
+    let Some(fleet) = cx.optional_service::<dyn Fleet>() else { return Ok(None) };
+    let mut items = vec![];
+    for (pool, _) in POOLS.all(view)? {
+        let machines = MACHINES.by_index(view, "pool", &pool)?;
+        let mut machines: Vec<MachineRow> =
+            machines.into_iter().map(|(_, row)| row.value).collect();
+        machines.retain(|row| row.node.is_some() && row.removal.is_none() && !row.lost);
+        if machines.is_empty() {
+            continue;
+        }
+        let nodes = fleet.nodes(cx, view, &pool)?;
+        machines.retain(|row| nodes.iter().all(|node| Some(&node.id) != row.node.as_ref()));
+        for row in &machines {
+            items.push(format!("{} ({})", arguments(row), monthly_text(Some(&row.offer))));
+        }
+    }
+    let shown = items[..items.len().min(SHOWN)].join("; ");
+    Ok((!items.is_empty()).then(|| Finding {
+        check: "machines.nodeless".to_owned(),
+        severity: Severity::Warning,
+        message: format!("machines still cost money after their node was removed: {shown}"),
+        fix: "delete them with `palisade machine rm NAME`".to_owned(),
+        count: Some(items.len() as u64),
+    }))
+}
 
 pub fn findings(view: &View) -> Result<Vec<Finding>> {
     let mut findings = vec![];
@@ -55,7 +92,7 @@ pub fn findings(view: &View) -> Result<Vec<Finding>> {
     let machines: Vec<_> = MACHINES.all(view)?.into_iter().map(|(_, row)| row.value).collect();
     let named = |wanted: &dyn Fn(&MachineRow) -> bool| {
         let line = |row: &MachineRow| {
-            format!("{} ({}, {})", row.name, monthly_text(Some(&row.offer)), row.message)
+            format!("{} ({}, {})", arguments(row), monthly_text(Some(&row.offer)), row.message)
         };
         machines.iter().filter(|row| wanted(row)).map(line).collect()
     };

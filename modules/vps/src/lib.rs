@@ -119,8 +119,10 @@ impl Module for VpsModule {
         Box::pin(ready(self.clients.check(cx).and_then(|()| cluster::start(cx))))
     }
 
-    fn self_check(&self, _cx: &Context, view: &View) -> Result<Vec<Finding>> {
-        doctor::findings(view)
+    fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
+        let mut findings = doctor::findings(view)?;
+        findings.extend(doctor::without_node(cx, view)?);
+        Ok(findings)
     }
 
     fn secret_users(&self, tx: &mut Tx, tenant: &str, secret: &SecretRef) -> Result<SecretUsers> {

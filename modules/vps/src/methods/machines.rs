@@ -203,7 +203,8 @@ fn create(cx: &MethodContext, tx: &mut Tx, input: CreateMachine) -> Result<Machi
     let pool =
         tx.get(&POOLS, &input.pool)?.map(|row| row.spec).filter(|pool| pool.tenant == input.tenant);
     let pool = pool.ok_or_else(|| {
-        rows::no_pool(&input.pool).hint("the machine's tenant must be the pool's owner")
+        rows::no_pool(&input.pool)
+            .hint("the machine's tenant must be the pool's owner; set it with --tenant")
     })?;
     let flavor =
         pool.flavors.iter().find(|one| input.flavor.as_ref().is_none_or(|name| *name == one.name));
@@ -241,7 +242,8 @@ fn create(cx: &MethodContext, tx: &mut Tx, input: CreateMachine) -> Result<Machi
 }
 
 fn missing(name: &str) -> Error {
-    Error::not_found("machine", name).hint("run `palisade machine ls`")
+    Error::not_found("machine", name)
+        .hint("run `palisade machine ls`; select a tenant's machine with --tenant")
 }
 
 fn changeable(cx: &MethodContext, tx: &mut Tx, tenant: &str, name: &str) -> Result<MachineRow> {

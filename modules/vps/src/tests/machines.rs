@@ -166,6 +166,16 @@ fn deleting_a_tenant_deletes_its_machines() {
 }
 
 #[test]
+fn findings_name_the_tenant_of_a_machine() {
+    let mut world = cloud();
+    world.api.api().add("m", &json!({}));
+    world.change_pool(&json!({"owner": "t"}));
+    world.call("machines.create", json!({"machine": "m", "pool": "p", "tenant": "t"})).unwrap();
+    world.run(20);
+    assert!(world.findings().contains("money: m --tenant t ("), "{}", world.findings());
+}
+
+#[test]
 fn each_installation_gets_a_new_token_and_a_machine_that_never_joins_fails() {
     let mut world = cloud().with_bootstrap();
     world.host.state().outcome = "1\nno space left".into();

@@ -131,6 +131,19 @@ fn a_node_is_kept_while_its_instances_fit_nowhere_else() {
 }
 
 #[test]
+fn a_machine_whose_node_was_removed_is_reported() {
+    let mut world = cloud().with_bootstrap();
+    world.create("m");
+    world.run(60);
+    world.join(&[0]);
+    world.run(60);
+    assert_eq!(world.status("m"), "running");
+    assert!(!world.findings().contains("machines.nodeless"));
+    world.fakes.state().nodes.clear();
+    assert!(world.findings().contains("node was removed: m (7.44 EUR a month)"));
+}
+
+#[test]
 fn a_node_that_does_not_drain_is_kept_and_reopened() {
     let mut world = scaled(&json!({}));
     world.need(1000, 1);
