@@ -72,6 +72,7 @@ fn tables_below(dir: &std::path::Path, found: &mut Vec<String>) {
             let text = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
             // One without a literal name reads the rows of another table.
             let is_named = |made: &&str| made.trim_start().starts_with('"');
+            let text = text.replace("> =\n    Table::new(", "> = Table::new(");
             for made in text.split("> = Table::new(").skip(1).filter(is_named) {
                 found.push(made.split('"').nth(1).unwrap().to_owned());
             }

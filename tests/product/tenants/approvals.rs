@@ -53,7 +53,8 @@ fn every_destructive_transaction_is_held_whoever_calls_it() {
             && matches!(method.handler, Handler::Mutation(_));
         // Of a policy it depends on what it says: below. The others are the cluster's, and no tenant's to ask about.
         let elsewhere = ["approvalPolicies.set", "pki.advance", "pki.revoke"];
-        if !waits || elsewhere.contains(&name.as_str()) {
+        // A machine needs a provider, which this cluster lacks. The end-to-end test `cloud` has one.
+        if !waits || elsewhere.contains(&name.as_str()) || name == "machines.remove" {
             continue;
         }
         let (before, input) = (rows(&world), input(&name, &victim));

@@ -18,7 +18,10 @@ fn spec(name: &str, count: u32, cpu: f64) -> Value {
 /// A place whose tenants may have 4 instances and 3 threads; each has a workload of 2 instances.
 fn limited() -> Place {
     let place = place();
-    for tenant in [VICTIM, INTRUDER] {
+    for (tenant, job) in [(VICTIM, &place.victim.job), (INTRUDER, &place.intruder.job)] {
+        // Its task would count as an instance.
+        place.world.done(&admin(), "jobs.cancel", &json!({ "job": job }));
+        place.world.settle();
         let quotas = json!({"tenant": tenant, "quotas": {"instances": 4, "cpu": 3}});
         place.world.done(&admin(), "tenants.update", &quotas);
     }

@@ -300,7 +300,7 @@ impl World {
         let command = self.command(&node, tenant);
         let approval = self.approval(&credentials["operator"], &principal);
         let steps =
-            json!([{"name": "task", "task": {"command": [format!("/opt/canary/{tenant}")]}}]);
+            json!([{"name": "task", "placement": {"includes": ["nowhere"]}, "task": {"command": [format!("/opt/canary/{tenant}")]}}]);
         let job = self.done(
             &admin(),
             "jobs.run",
