@@ -30,4 +30,8 @@ fn nodes_are_rented_for_pending_work_and_returned_afterwards() {
     run("provider check dev-cloud").ok();
     assert_eq!(all("provider")[0]["orphans"], Value::Array(vec![]));
     assert_eq!(list(&dev.json(&["machine", "usage"]), "").len(), 2);
+
+    run("machine create kept --pool default --no-wait").ok();
+    run("approval policy set _ --require 1=1").ok();
+    assert_eq!(text(&run("-o json machine rm kept").json(), "/state"), "held");
 }

@@ -33,6 +33,18 @@ fn first_reason(record: &Value) -> String {
     }
 }
 
+fn usage() -> CliCommand {
+    CliCommand::new("usage", "pools.usage")
+        .about("List what tenants had allocated, by day")
+        .args([CliArg::flag("pool", "Show only this pool")])
+        .columns(texts([("TENANT", "/tenant"), ("DAY", "/day"), ("POOL", "/pool")]))
+        .columns([
+            computed("CPU-HOURS", |window| decimal(&window["cpuHours"])),
+            computed("GIB-HOURS", |window| decimal(&window["memoryGibHours"])),
+            computed("INSTANCE-HOURS", |window| decimal(&window["instanceHours"])),
+        ])
+}
+
 fn pool() -> CliGroup {
     let name = || CliArg::positional("name", "Pool name").value_name("POOL");
     let tenant = || CliArg::flag("tenant", "Show only what belongs to this tenant");
@@ -68,15 +80,6 @@ fn pool() -> CliGroup {
             fit["nodes"].as_object().into_iter().flatten().map(|node| json!(node)).collect()
         })
         .columns(texts([("NODE", "/0"), ("INSTANCES", "/1")]));
-    let usage = CliCommand::new("usage", "pools.usage")
-        .about("List what tenants had allocated, by day")
-        .args([CliArg::flag("pool", "Show only this pool"), tenant()])
-        .columns(texts([("TENANT", "/tenant"), ("DAY", "/day"), ("POOL", "/pool")]))
-        .columns([
-            computed("CPU-HOURS", |window| decimal(&window["cpuHours"])),
-            computed("GIB-HOURS", |window| decimal(&window["memoryGibHours"])),
-            computed("INSTANCE-HOURS", |window| decimal(&window["instanceHours"])),
-        ]);
     let remove =
         CliCommand::new("rm", "pools.remove").about("Remove a pool's record; its nodes stay");
     CliGroup::new("pool")
@@ -111,7 +114,7 @@ fn pool() -> CliGroup {
         .command(remove.alias("remove").args([name()]).done("removed"))
         .command(pending)
         .command(fit)
-        .command(usage)
+        .command(usage().args([tenant()]))
 }
 
 fn amount_args() -> [CliArg; 4] {

@@ -48,6 +48,9 @@ pub fn without_node(cx: &Context, view: &View) -> Result<Option<Finding>> {
     }))
 }
 
+/// Adds a finding with its check, severity, message and fix, if there are items.
+type Add<'a> = dyn FnMut(&str, Severity, &str, &str, Vec<String>) + 'a;
+
 pub fn findings(view: &View) -> Result<Vec<Finding>> {
     let mut findings = vec![];
     let mut add = |check: &str, severity, what: &str, fix: &str, items: Vec<String>| {
@@ -57,6 +60,12 @@ pub fn findings(view: &View) -> Result<Vec<Finding>> {
             findings.push(Finding { check, severity, message, fix, count });
         }
     };
+    of_accounts(view, &mut add)?;
+    of_machines(view, &mut add)?;
+    Ok(findings)
+}
+
+fn of_accounts(view: &View, add: &mut Add) -> Result<()> {
     let accounts: Vec<_> = ACCOUNTS.all(view)?.into_iter().map(|(_, row)| row.value).collect();
     let troubled = |is_rejected: bool| {
         let all = accounts.iter().filter(|row| {
@@ -88,7 +97,10 @@ pub fn findings(view: &View) -> Result<Vec<Finding>> {
         orphans(false),
     );
     add("machines.foreign", Severity::Info, "another cluster created machines", fix, orphans(true));
+    Ok(())
+}
 
+fn of_machines(view: &View, add: &mut Add) -> Result<()> {
     let machines: Vec<_> = MACHINES.all(view)?.into_iter().map(|(_, row)| row.value).collect();
     let named = |wanted: &dyn Fn(&MachineRow) -> bool| {
         let line = |row: &MachineRow| {
@@ -132,5 +144,5 @@ pub fn findings(view: &View) -> Result<Vec<Finding>> {
         "see `palisade provider-pool show NAME`",
         pools,
     );
-    Ok(findings)
+    Ok(())
 }

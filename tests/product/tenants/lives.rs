@@ -212,6 +212,7 @@ fn after_a_teardown_nothing_names_the_tenant_but_its_tombstone() {
     let place = place();
     let world = &place.world;
     let operator = place.victim.credentials["operator"].clone();
+    world.settle();
     let others = named(&place, INTRUDER).len();
     assert!(named(&place, VICTIM).len() > 5);
     let refused = world.call(&admin(), "tenants.remove", &json!({"tenant": VICTIM}), false);

@@ -299,8 +299,7 @@ impl World {
         let workload = made["id"].as_str().unwrap().to_owned();
         let command = self.command(&node, tenant);
         let approval = self.approval(&credentials["operator"], &principal);
-        let steps =
-            json!([{"name": "task", "placement": {"includes": ["nowhere"]}, "task": {"command": [format!("/opt/canary/{tenant}")]}}]);
+        let steps = json!([{"name": "task", "placement": {"includes": ["nowhere"]}, "task": {"command": [format!("/opt/canary/{tenant}")]}}]);
         let job = self.done(
             &admin(),
             "jobs.run",

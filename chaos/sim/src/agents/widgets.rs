@@ -48,8 +48,9 @@ impl Widgets {
             }
             "set-node-resource-usage" => {
                 let taken = all.entry(node).or_default();
+                let before = taken.len();
                 taken.extend(list("workloads_resource").map(|held| number(held, "/number")));
-                json!({ "after": { "count": taken.len() } })
+                json!({ "before": { "count": before }, "after": { "count": taken.len() } })
             }
             "get-nodes-deploy-capacity" => {
                 let fit = |node| (node, json!({ "capacity": free(all.get(node)).len() }));

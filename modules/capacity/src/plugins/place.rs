@@ -69,6 +69,9 @@ struct Turn<'a> {
 /// The copies that go to one node, and the log index at which that was decided.
 type Share = (Host, Vec<Placed>, u64);
 
+/// A node, how many evictions it needs at least, and the candidates in order.
+type Victims = (Host, usize, Vec<Id>);
+
 impl<'a> Turn<'a> {
     fn begin(
         cx: &'a ReconcileContext,
@@ -268,36 +271,35 @@ impl<'a> Turn<'a> {
         let Some(mut budgets) = Budgets::new(&self.cx.context, &self.view) else {
             return Ok(false);
         };
-        let options =
-            self.with_index(|index, _| -> Result<Option<Vec<(Host, usize, Vec<Id>)>>> {
-                let mut options = Vec::new();
-                if index.has_lower_priority(request) && index.lift_preempted() > 0 {
-                    return Ok(None);
+        let options = self.with_index(|index, _| -> Result<Option<Vec<Victims>>> {
+            let mut options = Vec::new();
+            if index.has_lower_priority(request) && index.lift_preempted() > 0 {
+                return Ok(None);
+            }
+            for mut among in index.evictable(request, &self.outside) {
+                let host = index.host(among.slot);
+                let holds_plugins =
+                    |id: &Id| host.held.get(id).is_some_and(|held| held.has_plugins);
+                let name = &host.machine.name;
+                let has_enough = self.outside.fits.as_ref().and_then(|fits| fits.get(name));
+                // On a node that the plugins reject, only their holders can help.
+                if has_enough.is_some_and(Result::is_err) {
+                    among.victims.retain(holds_plugins);
                 }
-                for mut among in index.evictable(request, &self.outside) {
-                    let host = index.host(among.slot);
-                    let holds_plugins =
-                        |id: &Id| host.held.get(id).is_some_and(|held| held.has_plugins);
-                    let name = &host.machine.name;
-                    let has_enough = self.outside.fits.as_ref().and_then(|fits| fits.get(name));
-                    // On a node that the plugins reject, only their holders can help.
-                    if has_enough.is_some_and(Result::is_err) {
-                        among.victims.retain(holds_plugins);
-                    }
-                    let outline = host.outline();
-                    budgets.narrow(index, &mut among)?;
-                    let Some(mut needed) = index.displace(request, &among, id) else { continue };
-                    index.roll_back();
-                    let (least, Eviction { mut victims, .. }) = (needed.len().max(1), among);
-                    victims.retain(|victim| !needed.contains(victim));
-                    needed.extend(victims);
-                    options.extend((!needed.is_empty()).then_some((outline, least, needed)));
-                    if options.len() == PREEMPT_NODES_MAX {
-                        break;
-                    }
+                let outline = host.outline();
+                budgets.narrow(index, &mut among)?;
+                let Some(mut needed) = index.displace(request, &among, id) else { continue };
+                index.roll_back();
+                let (least, Eviction { mut victims, .. }) = (needed.len().max(1), among);
+                victims.retain(|victim| !needed.contains(victim));
+                needed.extend(victims);
+                options.extend((!needed.is_empty()).then_some((outline, least, needed)));
+                if options.len() == PREEMPT_NODES_MAX {
+                    break;
                 }
-                Ok(Some(options))
-            })??;
+            }
+            Ok(Some(options))
+        })??;
         let Some(options) = options else { return Ok(true) };
         for (host, least, victims) in options {
             for count in least..=victims.len().min(preempt::EVICTIONS_MAX) {

@@ -21,6 +21,9 @@ type Rank = (u64, u64, Entry);
 /// The nodes that a search has looked at, by their values of the labels to spread over.
 type Heaps = BTreeMap<Vec<String>, BinaryHeap<Reverse<Rank>>>;
 
+/// What [`Index::merit`] returns.
+pub type Merit = ((u64, [u64; 4], u64), u64);
+
 impl Index {
     /// Places as many of these copies as fit, tentatively and in order.
     pub fn place(&mut self, request: &Request, outside: &Outside, ids: &[Id]) -> Vec<Placed> {
@@ -36,12 +39,7 @@ impl Index {
 
     /// How good a node is for one more copy; lower is better: penalty, crowding of its domain, copies, and score.
     #[must_use]
-    pub fn merit(
-        &self,
-        request: &Request,
-        outside: &Outside,
-        slot: usize,
-    ) -> Option<((u64, [u64; 4], u64), u64)> {
+    pub fn merit(&self, request: &Request, outside: &Outside, slot: usize) -> Option<Merit> {
         let (judge, host) = (Judge::new(self, request, outside), &self.hosts[slot]);
         let entry = ranking::entry(slot, host, request).filter(|_| judge.unsuited(host).is_none());
         let (penalty, copies, (score, ..)) = self.rank(&judge, entry?)?;
