@@ -59,14 +59,18 @@ impl Fields for Value {
     }
 }
 
-/// Replaces control characters with their pictures, and those that reorder text with U+FFFD.
-pub(crate) fn visible(text: String) -> String {
-    let picture = |c: char| match c {
+/// What a page shows in place of a character, if it does not show the character itself.
+fn picture(c: char) -> Option<char> {
+    match c {
         '\n' | '\t' => None,
         '\0'..='\x1f' => char::from_u32(0x2400 + u32::from(c)),
         '\x7f'..='\u{9f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => Some('\u{fffd}'),
         _ => None,
-    };
+    }
+}
+
+/// Replaces control characters with their pictures, and those that reorder text with U+FFFD.
+pub(crate) fn visible(text: String) -> String {
     if !text.chars().any(|c| picture(c).is_some()) {
         return text;
     }
@@ -139,6 +143,34 @@ pub(crate) fn abridged(text: &str, most: usize) -> String {
 /// A record as YAML.
 pub(crate) fn yaml(value: &Value) -> String {
     serde_yaml_ng::to_string(value).unwrap_or_else(|_| format!("{value:#}"))
+}
+
+/// A record as JSON that [`visible`] leaves unchanged, for data that the browser sends back.
+pub(crate) fn exact_json(value: &Value) -> String {
+    escape_hidden(&value.to_string())
+}
+
+/// A record for the editor: YAML, or JSON if [`visible`] would change the YAML.
+pub(crate) fn editable(value: &Value) -> String {
+    let text = yaml(value);
+    if text.chars().any(|c| picture(c).is_some()) {
+        return escape_hidden(&format!("{value:#}"));
+    }
+    text
+}
+
+/// In JSON these characters occur only within strings, where an escape means the same.
+fn escape_hidden(json: &str) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for c in json.chars() {
+        if picture(c).is_some() {
+            let escape = format!("\\u{:04x}", u32::from(c));
+            escaped.push_str(&escape);
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
 }
 
 /// A `palisade` command that is safe to paste into a shell. A flag without a value is left out.

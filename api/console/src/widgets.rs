@@ -312,7 +312,7 @@ impl Render for Action<'_> {
         html! {
             @if self.visit.may(self.method, &self.input) {
                 form.action data-post={ "call/" (self.method) }
-                    data-input=(Value::from(self.visit.input(self.method, self.input.clone())))
+                    data-input=(format::exact_json(&Value::from(self.visit.input(self.method, self.input.clone()))))
                     data-confirm=[&self.confirm] data-then=[&self.then] data-if-match=[self.if_match] {
                     (self.fields)
                     button.primary[self.is_primary] { (self.label) }

@@ -96,7 +96,8 @@ pub(super) async fn approval(visit: &Visit, id: &str) -> Fetched<Page> {
                 td.wrap { @if vote.is("/counts") { "yes" } @else { "no: " (vote.text("/why")) } }
             }
         });
-    let asked = if approval.items("/calls").is_empty() { "scope" } else { "calls" };
+    // The inputs of the calls are discarded when the request ends.
+    let asked = if is_held && !approval.items("/calls").is_empty() { "calls" } else { "scope" };
     let body = html! {
         div.columns #summary { (card("Details", details)) (card("What it does", widgets::code(&format::yaml(&approval[asked])))) }
         (card("Approvers", approvers))

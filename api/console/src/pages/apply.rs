@@ -23,7 +23,9 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
     }
     let text = match name {
         "" => EXAMPLE.to_owned(),
-        _ => format::yaml(&visit.get("workloads.get", json!({ "workload": name })).await?["spec"]),
+        _ => format::editable(
+            &visit.get("workloads.get", json!({ "workload": name })).await?["spec"],
+        ),
     };
     let editor = html! {
         form.editor data-post=(url(&["plan"], &[("tenant", &visit.tenant)])) data-into="plans" {
@@ -35,7 +37,8 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
     let body = html! {
         div.columns #editor data-keep { (card("Spec", editor)) div.stack #plans aria-live="polite" {} }
     };
-    Ok(Page::new("Apply a spec", command(&["workload", "apply", "-f", "FILE"], &[]), body))
+    let cli = command(&["workload", "apply", "-f", "FILE"], &[("--tenant", &visit.tenant)]);
+    Ok(Page::new("Apply a spec", cli, body))
 }
 
 /// What applying the specs in `text` would do.

@@ -36,6 +36,10 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
     Ok(Page::new("Machines", command(&["machine", "ls"], &[]), body))
 }
 
+fn money(amount: f64) -> String {
+    format!("{amount:.2}")
+}
+
 fn pool(visit: &Visit, pool: &Value) -> Markup {
     let (monthly, has_ceiling) = (pool.real("/monthlyCost"), pool.has("/spec/monthlyCeiling"));
     let decision = html! {
@@ -44,11 +48,11 @@ fn pool(visit: &Visit, pool: &Value) -> Markup {
     let body = html! {
         @if !pool.text("/blocked").is_empty() { (notice("warn", prose(pool.text("/blocked")))) }
         (meter("Machines", pool.real("/machines"), pool.real("/spec/max"), format::decimal))
-        @if has_ceiling { (meter("Monthly cost", monthly, pool.real("/spec/monthlyCeiling"), format::decimal)) }
+        @if has_ceiling { (meter("Monthly cost", monthly, pool.real("/spec/monthlyCeiling"), money)) }
         (facts(&[
             ("Account", html! { (pool.text("/spec/account")) }),
-            ("Monthly cost", html! { @if !has_ceiling { (format::decimal(monthly)) } }),
-            ("This month", html! { (format::decimal(pool.real("/costThisMonth"))) }),
+            ("Monthly cost", html! { @if !has_ceiling { (money(monthly)) } }),
+            ("Forecast for this month", html! { (money(pool.real("/costThisMonth"))) }),
             ("Last decision", decision),
         ]))
     };

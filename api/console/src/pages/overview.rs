@@ -58,14 +58,18 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
                 (card("Allocated", scanned(visit, scan.as_ref(), allocated)))
             }
         }
-        (card("Needs attention", attention([&workloads, &nodes, &findings], approvals.as_ref())))
+        (card("Needs attention", attention(visit, [&workloads, &nodes, &findings], approvals.as_ref())))
         @if let Some(events) = &events {
             (card_with("Recent events", all_events, fetched(events, |list| access::event_table(visit, list.items("/items")))))
         }
     };
-    let cli = if findings.is_some() { &["doctor"][..] } else { &["workload", "ls"] };
+    let cli = if findings.is_some() {
+        command(&["doctor"], &[])
+    } else {
+        command(&["workload", "ls"], &[("--tenant", &visit.tenant)])
+    };
     let actions = workloads::apply_button(visit);
-    Ok(Page { actions, ..Page::new("Overview", command(cli, &[]), body) })
+    Ok(Page { actions, ..Page::new("Overview", cli, body) })
 }
 
 fn instances(totals: &Value) -> Markup {
@@ -88,7 +92,11 @@ fn item(state: &str, subject: Markup, detail: Markup) -> Markup {
     html! { li { div { (status(state)) } div { (subject) div.muted { (detail) } } } }
 }
 
-fn attention([workloads, nodes, findings]: [&Part; 3], approvals: Option<&Fetched>) -> Markup {
+fn attention(
+    visit: &Visit,
+    [workloads, nodes, findings]: [&Part; 3],
+    approvals: Option<&Fetched>,
+) -> Markup {
     let results = [workloads, nodes, findings].map(|part| Some(&*part.as_ref()?.as_ref()?.result));
     let value = |position: usize| results[position].and_then(|result| result.as_ref().ok());
     let mut items = vec![];
@@ -100,7 +108,7 @@ fn attention([workloads, nodes, findings]: [&Part; 3], approvals: Option<&Fetche
         }
         let more = totals.number("/troubled") - totals.items("/attention").len() as u64;
         if more > 0 {
-            let subject = html! { a href=(section) { (format::count(more)) " more " (section) } };
+            let subject = html! { a href=(visit.link(&[section], &[])) { (format::count(more)) " more " (section) } };
             items.push(item("warning", subject, html! {}));
         }
     }

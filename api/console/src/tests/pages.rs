@@ -1,6 +1,6 @@
 use std::sync::atomic::Ordering;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::world::{ESCAPED, HOSTILE, World, between, until};
 use crate::{
@@ -92,6 +92,7 @@ async fn a_tenant_sees_nothing_of_another() {
         assert!(!page.contains("hidden<"), "{path}: {page}");
     }
     assert!(!user.page("/workloads").await.contains("href=\"cluster\""));
+    assert!(user.page("/apply").await.contains("-f FILE --tenant acme"));
     assert_eq!(user.get("/workloads/hidden").await.status(), 404);
     assert_eq!(user.get("/workloads/hidden?tenant=rival").await.status(), 403);
     assert_eq!(user.get("/read/usage.get?tenant=rival").await.status(), 403);
@@ -141,6 +142,25 @@ async fn a_plan_changes_nothing_and_cannot_be_applied_over_a_later_change() {
         apply.header("if-match", format!("\"{}\"", between(&plan, "data-if-match=\"", "\"")));
     let apply = apply.body(between(&plan, "data-input=\"", "\"").replace("&quot;", "\""));
     assert_eq!(apply.send().await.unwrap().status(), 412);
+}
+
+#[tokio::test]
+async fn editing_and_applying_keep_characters_that_pages_do_not_show() {
+    let world = World::start().await;
+    world.apply("web", "").await;
+    let user = world.user("operator", None).await;
+    let read = |html: &str| {
+        let text = html.replace("&quot;", "\"").replace("&lt;", "<").replace("&gt;", ">");
+        serde_yaml_ng::from_str::<Value>(&text).unwrap()
+    };
+    let editor = user.page("/apply?workload=web").await;
+    let (_, text) = between(&editor, "<textarea", "</textarea>").split_once('>').unwrap();
+    assert_eq!(read(text)["task"]["command"], json!(["echo", HOSTILE]));
+
+    let task = json!({ "command": ["echo", HOSTILE, "\u{7f}\u{85}\u{2067}"] });
+    let specs = json!([{ "name": "other", "task": task }]).to_string();
+    let plan = user.post("/plan", json!({ "spec": specs })).await.text().await.unwrap();
+    assert_eq!(read(between(&plan, "data-input=\"", "\""))["task"], task);
 }
 
 #[tokio::test]
