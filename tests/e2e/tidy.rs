@@ -73,7 +73,9 @@ fn nothing_is_left_to_do() {
 fn no_file_names_a_place_on_one_machine() {
     let words = [["../", "shared"], ["/work", "/main"], ["/ro", "ot/"], ["/home", "/"]];
     let words = words.map(|parts| parts.concat());
-    every(|_, text| lines_with(text, &words));
+    // Paths of Hetzner's rescue system.
+    let is_rescue = |name: &str| name.starts_with("providers/") && name.contains("/rescue");
+    every(|name, text| if is_rescue(name) { vec![] } else { lines_with(text, &words) });
 }
 
 #[test]
