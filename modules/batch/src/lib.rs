@@ -14,10 +14,11 @@ use std::{collections::BTreeSet, sync::Arc};
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{
     Catalog, Code, Context, Error, Method, MethodContext, Module, Reconciler, Resource, Result,
-    Sweep, Verb, cli::CliGroup, tenants,
+    SecretRef, Sweep, Verb, cli::CliGroup, secrets::SecretUsers, tenants,
 };
 use palisade_jobs::{JobRecord, Jobs};
 use palisade_state::{Declared, Tx, View};
+use palisade_workloads::tasks;
 pub use pipeline::Pipeline;
 use schedule::SCHEDULES;
 
@@ -83,6 +84,19 @@ impl Module for BatchModule {
             jobs.register(task::KIND, task::run);
             jobs.register(task::JOIN, task::join);
         })))
+    }
+
+    fn secret_users(&self, tx: &mut Tx, tenant: &str, secret: &SecretRef) -> Result<SecretUsers> {
+        let mut users = SecretUsers::default();
+        for (_, row) in tx.scan(&SCHEDULES, format!("{tenant}/").as_bytes())? {
+            for step in &row.pipeline.steps {
+                if step.spec(tenant)?.is_some_and(|spec| tasks::uses_secret(&spec, &secret.secret))
+                {
+                    users.by.insert(format!("schedule/{}", row.pipeline.name));
+                }
+            }
+        }
+        Ok(users)
     }
 
     fn tenants_in_use(&self, view: &View) -> Result<BTreeSet<String>> {

@@ -7,6 +7,7 @@
 
 mod check;
 mod cli;
+mod guard;
 mod isolation;
 mod methods;
 mod port;
@@ -27,6 +28,7 @@ use palisade_contract::{
 };
 use palisade_state::{Declared, Tx, View};
 
+pub use guard::RemovalGuard;
 pub use isolation::{DefaultIsolation, Isolation, SetIsolation, TenantUsers};
 pub use methods::{
     CreateTenant, ListTenants, NewQuotas, OneTenant, RemoveTenant, SuspendTenant, UpdateTenant,

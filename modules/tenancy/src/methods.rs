@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
 use crate::{
-    SWEEP_KIND, isolation, port, quota,
+    RemovalGuard, SWEEP_KIND, isolation, port, quota,
     records::{Deletion, Quotas, State, Suspension, TENANTS, TenantRow},
     responses::{self, TenantRecord, UsageRecord},
 };
@@ -403,6 +403,13 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveTenant) -> Result<Tenant
             ),
         )
         .hint("remove them first, or delete the tenant with --force, which cannot be undone"));
+    }
+    if let Some(guard) = cx.context.optional_service::<dyn RemovalGuard>().filter(|_| !input.force)
+        && let Some(what) = guard.at_stake(tx, &input.tenant)?
+    {
+        let detail = format!("tenant {} has {what}, which would be deleted with it", input.tenant);
+        return Err(Error::new(Code::InvalidState, detail)
+            .hint("remove them first, or delete the tenant with --force, which cannot be undone"));
     }
     let clock = tx.view().clock();
     let deleted = Some(Deletion {

@@ -32,6 +32,7 @@ use palisade_contract::{
 };
 use palisade_provider::{Provider, Transport};
 use palisade_state::{Declared, Tx, View};
+use palisade_tenancy::RemovalGuard;
 
 use crate::{
     clients::Clients,
@@ -71,6 +72,16 @@ impl Reconciler for Worker {
             Some(("machine", id)) => Box::pin(machine::run(&self.0, cx, id)),
             _ => Box::pin(autoscale::run(cx, key)),
         }
+    }
+}
+
+/// Keeps a tenant with machines from being deleted by mistake.
+struct Rented;
+
+impl RemovalGuard for Rented {
+    fn at_stake(&self, tx: &mut Tx, tenant: &str) -> Result<Option<String>> {
+        let count = tx.scan(&MACHINES, format!("{tenant}/").as_bytes())?.len();
+        Ok((count > 0).then(|| format!("machines with their disks ({count})")))
     }
 }
 
@@ -116,7 +127,8 @@ impl Module for VpsModule {
     }
 
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
-        Box::pin(ready(self.clients.check(cx).and_then(|()| cluster::start(cx))))
+        let started = self.clients.check(cx).and_then(|()| cluster::start(cx));
+        Box::pin(ready(started.and_then(|()| cx.provide::<dyn RemovalGuard>(Arc::new(Rented)))))
     }
 
     fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {

@@ -102,3 +102,9 @@ pub fn demand(cx: &Context, spec: &Spec, id: &InstanceId) -> Demand {
 pub fn amounts(cx: &Context, spec: &Spec) -> Amounts {
     Amounts { workloads: 0, ..tenancy::amounts(&as_workload(cx, spec)) }
 }
+
+/// Whether a task needs the secret of this name.
+#[must_use]
+pub fn uses_secret(spec: &Spec, name: &str) -> bool {
+    spec.task.all_secrets().iter().any(|(_, secret)| secret.secret == name)
+}

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::world::{Kills, World};
-use crate::schedule::ScheduleSpec;
+use crate::schedule::{SCHEDULES, ScheduleSpec};
 
 fn pipeline(program: &str, schedule: &Value) -> Value {
     json!({"name": "p", "schedule": schedule, "steps": [{"name": "s", "task": {"command": [program]}}]})
@@ -32,6 +32,25 @@ fn each_due_time_runs_once_while_leaders_are_killed() {
         assert_eq!(world.jobs(), expected);
         assert_eq!(world.take_effects().len(), expected.len());
     }
+}
+
+#[test]
+fn a_schedule_counts_as_a_user_of_its_secrets() {
+    use palisade_contract::{Module, SecretRef};
+    let world = scheduled("true", &json!({"cron": "@daily"}));
+    let (mut tx, key) = (palisade_state::Tx::new(world.bench.view()), "/p".to_owned());
+    let mut row = json!(tx.get(&SCHEDULES, &key).unwrap());
+    row["pipeline"]["steps"][0]["task"]["env"] = json!({"PASSWORD": {"secret": "pw"}});
+    world.bench.commit(|tx| {
+        Ok(tx.put(&SCHEDULES, &key, &serde_json::from_value(row.clone()).unwrap())?)
+    });
+    let users = |tenant: &str, name: &str| {
+        let (mut tx, secret) =
+            (palisade_state::Tx::new(world.bench.view()), SecretRef { secret: name.into() });
+        Vec::from_iter(crate::BatchModule.secret_users(&mut tx, tenant, &secret).unwrap().by)
+    };
+    assert_eq!(users("", "pw"), ["schedule/p"]);
+    assert!(users("", "other").is_empty() && users("acme", "pw").is_empty());
 }
 
 #[test]

@@ -155,6 +155,11 @@ fn deleting_a_tenant_deletes_its_machines() {
     };
     assert_eq!(create("other").unwrap_err().code, Code::NotFound);
     create("t").unwrap();
+    let at_stake = |tenant| {
+        let mut tx = palisade_state::Tx::new(world.bench.view());
+        palisade_tenancy::RemovalGuard::at_stake(&crate::Rented, &mut tx, tenant).unwrap().is_some()
+    };
+    assert_eq!((at_stake("t"), at_stake("other")), (true, false));
     let mut sweeps = vec![];
     for _ in 0..3 {
         world.run(20);
