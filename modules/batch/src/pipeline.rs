@@ -43,7 +43,7 @@ pub struct Pipeline {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) schedule: Option<ScheduleSpec>,
     /// Its steps. Steps without dependencies start at once.
-    steps: Vec<PipelineStep>,
+    pub(crate) steps: Vec<PipelineStep>,
 }
 
 /// A step of a pipeline. It has either `task` or `approvals`.
