@@ -65,7 +65,9 @@ fn built_in_modules_are_in_their_order() {
 /// The tables that the sources below a directory make.
 fn tables_below(dir: &std::path::Path, found: &mut Vec<String>) {
     for path in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
-        if path.is_dir() && !path.ends_with("tests") && !path.ends_with("target") {
+        let is_skipped =
+            ["tests", "target", "node_modules"].iter().any(|name| path.ends_with(name));
+        if path.is_dir() && !is_skipped {
             tables_below(&path, found);
         } else if path.extension().is_some_and(|ext| ext == "rs") && !path.ends_with("tests.rs") {
             let text = std::fs::read_to_string(&path).unwrap();
