@@ -10,7 +10,7 @@ use crate::driver::{Problem, Process, Size};
 const CONDITION: &str = "RESIZE_FAILED";
 const AGAIN_MS: u64 = 5000;
 
-/// What the drivers have been told.
+/// What has been sent to the drivers.
 #[derive(Default)]
 pub(super) struct Sizes {
     applied: BTreeMap<String, Size>,

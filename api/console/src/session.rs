@@ -120,7 +120,7 @@ async fn start(api: &Api, credential: Credential) -> Result<Result<String, Respo
     let whoami = Request::get(format!("{BASE}/auth/whoami?consistency={consistency}"));
     let whoami = whoami.body(Bytes::new()).map_err(Error::internal)?;
     let response = api.call(credential.clone(), whoami).await;
-    // A user without roles has a valid credential, and is told so by the pages.
+    // A user without roles has a valid credential, and the pages say that it has no role.
     if !matches!(response.status(), StatusCode::OK | StatusCode::FORBIDDEN) {
         return Ok(Err(response));
     }

@@ -108,7 +108,7 @@ pub(crate) fn convert(service: &Node, spec: &Value) -> Ports {
     ports
 }
 
-/// Adds the usual ports of the image, as far as there is room.
+/// Adds the usual ports of the image, up to the limit on ports.
 pub(crate) fn add_usual(ports: &mut Ports, image: &str) {
     for port in usual(image).iter().take(PORTS_MAX.saturating_sub(ports.len())) {
         ports.entry(*port).or_default();

@@ -234,7 +234,7 @@ impl Pipeline {
         problems.into_result()
     }
 
-    /// Refuses a pipeline with a task for which the tenant's quota has no room now.
+    /// Refuses a pipeline with a task that would exceed the tenant's quota now.
     pub(crate) fn check_quota(&self, cx: &Context, tx: &Tx) -> Result<()> {
         let mut trial = Tx::new(tx.view().clone());
         for step in &self.steps {

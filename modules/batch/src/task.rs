@@ -15,7 +15,7 @@ pub const KIND: &str = "batch.task";
 pub const JOIN: &str = "batch.join";
 
 const RETRY_DELAY_MS: u64 = 1000;
-/// How often a task checks whether its tenant's quota has room.
+/// How often a task checks whether its tenant's quota allows it.
 const QUOTA_POLL_MS: u64 = 2000;
 
 /// Stands for all copies of a task.

@@ -1,4 +1,4 @@
-//! What a node's agent is told about each allocation beyond its limits: cores, devices, variables and mounts.
+//! What a node's agent is sent about each allocation beyond its limits: cores, devices, variables and mounts.
 
 use std::collections::BTreeMap;
 

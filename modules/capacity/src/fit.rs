@@ -225,7 +225,7 @@ async fn fit(cx: MethodContext, view: View, input: FitRequest) -> Result<PoolFit
     if found.total < input.count.unwrap_or(1).into() {
         return Err(Error::new(
             Code::InsufficientCapacity,
-            format!("pool {name} has room for {} instances", found.total),
+            format!("pool {name} has capacity for {} instances", found.total),
         ));
     }
     let names: Vec<String> = found.nodes.keys().cloned().collect();

@@ -48,7 +48,7 @@ pub struct DemandRow {
 pub struct Grant {
     /// What is charged.
     pub resource: Value,
-    /// What the driver is told.
+    /// What is passed to the driver.
     pub engine: Value,
 }
 

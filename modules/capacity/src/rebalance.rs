@@ -1,4 +1,4 @@
-//! Proposes moves that even out a pool, and starts them when told to.
+//! Proposes moves that even out a pool, and starts them on request.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 

@@ -32,7 +32,7 @@ pub struct Pending {
     pub count: u64,
     /// Wall-clock milliseconds since which the oldest has been pending.
     pub since_ms: u64,
-    /// The pool is empty, or a node would take them if it had room. Otherwise rules or policies keep them waiting;
+    /// The pool is empty, or a node would take them if it had capacity. Otherwise rules or policies keep them waiting;
     /// [`Pools::would_fit`] tells whether a new node would help.
     pub waits_for_capacity: bool,
     /// Why nodes rejected them.
@@ -102,7 +102,7 @@ pub trait Pools: Send + Sync {
     fn resizable(&self, view: &View, demands: &[Demand]) -> Result<BTreeSet<InstanceId>>;
 
     /// Gives the allocation `demand.id` the CPU and memory of `demand` where it is, and returns its new limits.
-    /// Returns nothing if its node has no room, or if the change cannot be applied to a running process.
+    /// Returns nothing if its node has no capacity, or if the change cannot be applied to a running process.
     fn resize(&self, tx: &mut Tx, demand: &Demand) -> Result<Option<InstanceResources>>;
 }
 

@@ -100,7 +100,7 @@ impl Step<'_> {
     }
 
     /// Whether a time has come, in logical milliseconds. If not, the step is polled again then. Each poll sets its
-    /// timers anew.
+    /// timers again.
     pub fn is_due(&mut self, at_ms: u64) -> bool {
         if at_ms > self.now_ms {
             self.row.timer_ms = Some(self.row.timer_ms.map_or(at_ms, |other| other.min(at_ms)));

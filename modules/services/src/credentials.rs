@@ -1,4 +1,4 @@
-//! Credentials: a random secret for one consumer, which its provider is told to accept and later to forget.
+//! Credentials: a random secret for one consumer, which its provider is asked to accept and later to forget.
 //!
 //! The provider's commands run as instances that exit. That is how an agent gets a secret without it being stored: the
 //! payloads and results of commands to agents are not sealed.

@@ -89,7 +89,7 @@ pub fn adoptable<'a>(
     Ok(found)
 }
 
-/// The rules that depend on other instances. Only placing an instance anew shows whether they hold.
+/// The rules that depend on other instances. Only placing an instance again shows whether they hold.
 fn demands(spec: &Spec) -> (u32, Vec<&Affinity>) {
     let rules = spec.placement.affinity.iter();
     let required = rules.filter(|rule| rule.workload().is_some() && !rule.preferred);

@@ -1,7 +1,7 @@
 //! The instances of a node, as its agent is told of them.
 //!
 //! # Invariants
-//! - `WL-3` The part has a size limit, so that large instances cannot keep a node from being told anything: the newest
+//! - `WL-3` The part has a size limit, so that large instances cannot keep a node from getting its spec: the newest
 //!   are left out, and a finding says so.
 
 use std::collections::{BTreeMap, btree_map::Entry};

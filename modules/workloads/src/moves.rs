@@ -41,7 +41,7 @@ pub(crate) struct Budget {
     at_once: usize,
 }
 
-/// Whether a replacement gets its place but starts only after the old instance was told to stop.
+/// Whether a replacement gets its place but starts only after the old instance was asked to stop.
 pub(crate) fn stops_first(workload: &WorkloadRow) -> bool {
     !workload.spec.can_surge() || workload.spec.update.max_surge == 0
 }
@@ -115,7 +115,7 @@ impl Budget {
     }
 }
 
-/// Wakes whoever asked for the move of this instance.
+/// Wakes the reconciler that requested the move of this instance.
 pub(crate) fn wake(tx: &mut Tx, row: &InstanceRow) -> Result<()> {
     match row.moving.as_ref().and_then(|request| request.wake.as_ref()) {
         Some((kind, key)) => Ok(tx.enqueue(kind, key)?),

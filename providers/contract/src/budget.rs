@@ -1,4 +1,4 @@
-//! The request budget of an account: a token bucket that leaves room for other tools.
+//! The request budget of an account: a token bucket that leaves requests for other tools.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},

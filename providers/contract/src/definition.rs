@@ -38,7 +38,7 @@ pub struct Definition {
     pub config: Vec<Field>,
     /// See [`capability`].
     pub capabilities: &'static [&'static str],
-    /// The default request budget of an account. Leave room below the API's limit for other tools.
+    /// The default request budget of an account. Leave a margin below the API's limit for other tools.
     pub requests_per_hour: u32,
 }
 

@@ -160,7 +160,7 @@ impl Cloud {
         })
     }
 
-    /// The server with this ID, whoever it belongs to.
+    /// The server with this ID, regardless of its owner.
     async fn server(&self, id: &str, call: &Call) -> Result<Option<Machine>> {
         match self.send("GET", &format!("/servers/{}", encode(id)), Value::Null, call).await {
             Ok(body) => self.machine(&body["server"]).map(Some),

@@ -195,7 +195,7 @@ impl<H: Host> Turn<'_, H> {
         Ok(())
     }
 
-    /// `JOB-4`: whether a resource has room, and nobody earlier waits for it.
+    /// `JOB-4`: whether a resource has capacity, and nobody earlier waits for it.
     fn is_available(&mut self, name: &str, limit: u32, ticket: &Ticket) -> Result<bool, H::Error> {
         let resource = self.host.resource(name)?;
         Ok(resource.held < limit

@@ -7,7 +7,7 @@ use std::{
 
 use crate::resources::Fit;
 
-/// A node that has room. Ties go to the one that comes first.
+/// A node that has capacity. Ties go to the one that comes first.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Room {
     /// How many copies of the group it has.
@@ -19,7 +19,7 @@ pub struct Room {
 /// Why a strategy has no plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Shortfall {
-    /// The nodes have too little room.
+    /// The nodes have too little capacity.
     #[error("the nodes have too little capacity")]
     Capacity,
     /// Too few nodes can take their share.
@@ -49,7 +49,7 @@ fn sortable(number: f64) -> u64 {
     if number > 0.0 { number.to_bits() } else { 0 }
 }
 
-/// Gives each instance to the room with the least key. `key` gets how many the room has taken.
+/// Gives each instance to the node with the least key. `key` gets how many the node has taken.
 fn one_by_one<K: Ord>(
     rooms: &[Room],
     need: u64,
@@ -72,7 +72,7 @@ fn one_by_one<K: Ord>(
     Ok(division)
 }
 
-/// Fewest copies first, then most room. No node ends with more than `limit` copies, unless that is 0.
+/// Fewest copies first, then most free capacity. No node ends with more than `limit` copies, unless that is 0.
 ///
 /// # Errors
 /// Not all instances fit.
@@ -93,7 +93,7 @@ pub fn global(rooms: &[Room], need: u64) -> Division {
     })
 }
 
-/// Least room first, each node until it is full.
+/// Least free capacity first, each node until it is full.
 ///
 /// # Errors
 /// Not all instances fit.
@@ -121,7 +121,7 @@ pub fn fill(rooms: &[Room], target: u64, nodes: usize) -> Division {
     Ok(shares.filter(|(_, count)| *count > 0).collect())
 }
 
-/// Adds `need` copies to each of the `nodes` nodes (0: all) with the most room.
+/// Adds `need` copies to each of the `nodes` nodes (0: all) with the most free capacity.
 ///
 /// # Errors
 /// No node, or too few, can take so many.

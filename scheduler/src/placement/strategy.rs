@@ -14,11 +14,11 @@ pub enum Strategy {
     Spread,
     /// The most loaded node that fits.
     Binpack,
-    /// Fewest copies of the group, then most room. Eru calls this `AUTO`.
+    /// Fewest copies of the group, then most free capacity. Eru calls this `AUTO`.
     Even,
     /// The same number on each of a set of nodes, starting with those that have the most copies.
     Fill,
-    /// The same number on each of a set of nodes, starting with those that have the most room.
+    /// The same number on each of a set of nodes, starting with those that have the most free capacity.
     Each,
     /// The node with the lowest usage, whatever it runs.
     Global,

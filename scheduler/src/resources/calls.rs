@@ -44,7 +44,7 @@ pub struct Transition {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Deployed {
-    /// What the driver is told.
+    /// What is passed to the driver.
     #[serde(rename = "engines_params")]
     pub engine: Vec<Value>,
     /// What is charged.
@@ -56,7 +56,7 @@ pub struct Deployed {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Reallocated {
-    /// What the driver is told.
+    /// What is passed to the driver.
     pub engine_params: Value,
     /// What is charged in addition.
     pub delta_resource: Value,

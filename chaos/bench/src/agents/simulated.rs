@@ -102,7 +102,7 @@ impl Fleet {
         self.sum(|counters| &counters.sessions)
     }
 
-    /// Instances that the agents are told to run.
+    /// Instances that the agents' specs list.
     pub(crate) fn running(&self) -> usize {
         self.sum(|counters| &counters.running)
     }

@@ -71,7 +71,7 @@ impl Batch {
         has_room
     }
 
-    /// Writes a placement, unless its request is gone or the ledger has no room for it.
+    /// Writes a placement, unless its request is gone or the ledger has no capacity for it.
     pub fn add(
         &mut self,
         tx: &mut Tx,

@@ -13,7 +13,7 @@ use crate::{
     moves::{Move, Mover},
 };
 
-/// Allocations that one transaction evicts at most, and requests that it makes room for.
+/// Allocations that one transaction evicts at most, and requests that it frees capacity for.
 pub(crate) const EVICTIONS_MAX: usize = 32;
 /// How soon to look again while a disruption budget stands in the way, or evictions are under way.
 pub(crate) const RETRY_MS: u64 = 10_000;
@@ -81,7 +81,7 @@ impl<'a> Budgets<'a> {
     }
 }
 
-/// Makes room for some of the waiting requests. Returns when to try again if the pool does not change, and whether it
+/// Frees capacity for some of the waiting requests. Returns when to try again if the pool does not change, and whether it
 /// evicted anything.
 pub(super) fn run(
     cx: &Context,

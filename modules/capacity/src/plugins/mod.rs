@@ -33,7 +33,7 @@ const RETRY_MS: u64 = 15_000;
 /// The plugins of each replica that has any, by replica id.
 pub(crate) const INSTALLED: Table<String, BTreeSet<String>> = Table::new("capacity_plugins", &[]);
 
-/// What this replica has told its plugins, and heard from them. Keys are a node's name and a plugin.
+/// What this replica has sent to its plugins, and received from them. Keys are a node's name and a plugin.
 #[derive(Default)]
 pub(crate) struct Synced {
     /// A hash of the ledger that the plugin has, and the usage that it reported.
@@ -91,7 +91,7 @@ impl Engine {
     }
 }
 
-/// Records which plugins this replica has, for `doctor`, and has them told of all nodes. Call it once the replica is ready.
+/// Records which plugins this replica has, for `doctor`, and registers all nodes with them. Call it once the replica is ready.
 ///
 /// # Errors
 /// The transaction was not applied.

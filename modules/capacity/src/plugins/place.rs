@@ -263,7 +263,7 @@ impl<'a> Turn<'a> {
         Ok(tx.put(&RESOURCES, &host.id, &row)?)
     }
 
-    /// Makes room for one copy by evicting lower priorities. Returns whether it is worth looking again later.
+    /// Frees capacity for one copy by evicting lower priorities. Returns whether it is worth looking again later.
     async fn preempt(&self) -> Result<bool> {
         let (request, Some(id)) = (&self.admitted.request, self.ids.first()) else {
             return Ok(false);

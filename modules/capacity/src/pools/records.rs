@@ -96,7 +96,7 @@ struct PendingRequests {
     request: Value,
     /// Since when the oldest has been pending.
     since: String,
-    /// Whether a node would take them if it had room.
+    /// Whether a node would take them if it had capacity.
     waits_for_capacity: bool,
     /// Why nodes rejected them.
     misfits: Vec<Misfit>,

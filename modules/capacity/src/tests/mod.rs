@@ -99,7 +99,7 @@ fn capable(bench: &Bench, name: &str, cpu_milli: u64) {
     });
 }
 
-/// What a node's agent is told of each allocation.
+/// What a node's agent is sent of each allocation.
 fn assigned(bench: &Bench, name: &str) -> BTreeMap<String, serde_json::Value> {
     CapacityModule
         .node_spec(&bench.context, &bench.view(), &node_named(bench, name))

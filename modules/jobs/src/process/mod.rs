@@ -26,7 +26,7 @@ pub const LOGS_KEPT: usize = 256;
 pub enum Site<'a> {
     /// On this node, within resources that something else has reserved.
     Node(&'a Node),
-    /// Wherever the placer finds room. The amounts are charged to the job's tenant until the process ends.
+    /// Wherever the placer finds capacity. The amounts are charged to the job's tenant until the process ends.
     Placed(Box<Demand>, Amounts),
 }
 

@@ -43,7 +43,7 @@ pub fn place(cx: &Context, tx: &mut Tx, job: &str) -> Result<()> {
                 let Some(first) = misfits.first() else { continue };
                 let node =
                     if first.node == "*" { String::new() } else { format!("{}: ", first.node) };
-                row.message = shortened(&format!("no node has room: {node}{}", first.reason));
+                row.message = shortened(&format!("no node has capacity: {node}{}", first.reason));
             }
             _ => continue,
         }

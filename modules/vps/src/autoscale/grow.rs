@@ -20,7 +20,7 @@ const GRACE_MS: u64 = 30_000;
 /// Machines that one decision rents.
 const BATCH: usize = 50;
 
-/// A machine that is on its way, and the room that pending instances leave on it.
+/// A machine that is on its way, and the capacity that pending instances leave on it.
 struct Arriving {
     flavor: String,
     room: Size,

@@ -13,7 +13,7 @@ use crate::{
 const AWAY_MS: u64 = 900_000;
 const BATCH: usize = 50;
 
-/// Whether it is less than half full, and another node has room for all that it runs.
+/// Whether it is less than half full, and another node has capacity for all that it runs.
 fn is_underused(node: &NodeLoad, scene: &Scene) -> bool {
     let has_room = |other: &NodeLoad| {
         other.id != node.id && other.is_open && other.size.minus(other.used).holds(node.used)

@@ -40,7 +40,7 @@ pub struct Ops {
     /// A user wants it stopped.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
-    /// Its agent is told to keep it stopped.
+    /// Its node's spec keeps it stopped.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub down: bool,
     /// It still runs, but has left service discovery.
@@ -104,12 +104,12 @@ impl Ops {
         Self { down: spec.task.build.is_some(), ..Self::default() }
     }
 
-    /// Whether what its agent is told differs from what is wanted.
+    /// Whether what its agent is sent differs from what is wanted.
     pub fn has_drifted(&self) -> bool {
         self.down != self.stopped || self.draining
     }
 
-    /// Adds its part to what the agent is told.
+    /// Adds its part to what the agent is sent.
     pub fn apply(&self, spec: &Spec, instance: &mut InstanceSpec, options: &mut InstanceOptions) {
         if self.down {
             instance.wanted = Wanted::Offline;

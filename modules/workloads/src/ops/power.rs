@@ -13,7 +13,7 @@ const DRAIN_MS_MAX: u64 = 3 * 60 * 1000;
 /// How long after `stopGrace` an agent has to confirm a stop.
 const CONFIRM_MS: u64 = 60_000;
 
-/// Each change of power is a new generation, so that the agent forgets earlier failures and its reports can be told apart.
+/// Each change of power is a new generation, so that the agent forgets earlier failures and its reports can be distinguished.
 pub(super) fn set_down(row: &mut InstanceRow, down: bool, now_ms: u64) {
     row.ops.draining = false;
     if std::mem::replace(&mut row.ops.down, down) != down

@@ -127,7 +127,7 @@ pub struct Spec {
     /// Labels of the workload, at most 64. Keys and values are limited to 253 bytes. Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Higher priorities are placed first, and preempt lower ones when there is no room. Default: 0.
+    /// Higher priorities are placed first, and preempt lower ones when there is no capacity. Default: 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     #[schemars(range(min = -PRIORITY_MAX, max = PRIORITY_MAX))]
     pub priority: i64,

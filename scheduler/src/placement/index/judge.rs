@@ -29,9 +29,9 @@ type Places = BTreeMap<String, u64>;
 pub struct Explanation {
     /// The reason of each node that rejects the request.
     pub misfits: Vec<Misfit>,
-    /// The slots of the nodes that have room.
+    /// The slots of the nodes that have capacity.
     pub fitting: Vec<usize>,
-    /// The pool is empty, or some node would take the request if it had room.
+    /// The pool is empty, or some node would take the request if it had capacity.
     pub lacks_capacity: bool,
 }
 
@@ -154,7 +154,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// The ports and cores that the node would give, or why it has no room.
+    /// The ports and cores that the node would give, or why it has no capacity.
     pub fn room(&self, slot: usize, host: &Host) -> Result<Room, String> {
         let ask = &self.request.ask;
         let ports = capacity::fit(&host.machine, ask.need, &ask.ports)?;

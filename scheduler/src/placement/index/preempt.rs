@@ -1,4 +1,4 @@
-//! Finds allocations of lower priority whose eviction makes room for a request.
+//! Finds allocations of lower priority whose eviction frees capacity for a request.
 
 use std::cmp::Reverse;
 
@@ -58,7 +58,7 @@ impl Index {
         found.into_iter().map(|(_, eviction)| eviction).collect()
     }
 
-    /// The shortest prefix of `among` that makes room, without those that turn out not to be needed. They are removed
+    /// The shortest prefix of `among` that frees capacity, without those that turn out not to be needed. They are removed
     /// and the request is placed as `id`, tentatively. Nothing changes if all of them are not enough.
     pub fn displace(&mut self, request: &Request, among: &Eviction, id: &Id) -> Option<Vec<Id>> {
         let outside = Outside::default();

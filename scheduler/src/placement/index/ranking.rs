@@ -1,4 +1,4 @@
-//! For each shape of request, the nodes that have room for it in the order of its strategy.
+//! For each shape of request, the nodes that have capacity for it in the order of its strategy.
 //!
 //! All groups of one shape share a ranking. Before it is used, it scores the nodes that changed since its last use.
 
@@ -49,7 +49,7 @@ struct Scored {
 
 pub(super) type Rankings = BTreeMap<Shape, Ranking>;
 
-/// The entry of a node that has room, as far as a quick look tells.
+/// The entry of a node that has capacity, as far as a quick look tells.
 pub(super) fn entry(slot: usize, host: &Host, request: &Request) -> Option<Entry> {
     let (ask, machine) = (&request.ask, &host.machine);
     let free = if planted::is(Defect::CapacityUnchecked) { machine.offered } else { host.free() };
