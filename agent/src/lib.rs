@@ -31,6 +31,7 @@ mod lock;
 mod logs;
 pub mod plan;
 pub mod port;
+pub mod sections;
 pub mod services;
 pub mod session;
 pub mod shim;

@@ -59,6 +59,10 @@ pub fn judge(held: Option<&NodeSpec>, new: &NodeSpec) -> Result<Verdict, Problem
             if held == new {
                 return Ok(Verdict::Same);
             }
+            // An older version drops the sections when it stores a spec.
+            if held.sections.is_empty() && *held == (NodeSpec { sections: vec![], ..new.clone() }) {
+                return Ok(Verdict::New);
+            }
             return Err(Problem::new(
                 "INVALID_SPEC",
                 format!(
@@ -204,6 +208,15 @@ mod tests {
     fn spec(fence: (u64, u64, u64), generation: u64) -> NodeSpec {
         let fence = Fence { epoch: fence.0, term: fence.1, index: fence.2 };
         NodeSpec { generation, fence: Some(fence.to_wire()), ..NodeSpec::default() }
+    }
+
+    #[test]
+    fn a_spec_that_was_stored_without_its_sections_is_completed() {
+        let held = spec((1, 5, 10), 3);
+        let whole = NodeSpec { sections: b"{}".to_vec(), ..held.clone() };
+        assert_eq!(judge(Some(&held), &whole), Ok(Verdict::New));
+        let other = NodeSpec { sections: b"{ }".to_vec(), ..held };
+        assert_eq!(judge(Some(&whole), &other).unwrap_err().code, "INVALID_SPEC");
     }
 
     #[test]

@@ -106,9 +106,16 @@ pub struct Snapshot {
 #[derive(Clone)]
 pub struct Handle {
     inputs: mpsc::Sender<Input>,
+    sections: crate::sections::Feed,
 }
 
 impl Handle {
+    /// The sections of the accepted spec. They start as those of the stored spec.
+    #[must_use]
+    pub fn sections(&self) -> crate::sections::Feed {
+        self.sections.clone()
+    }
+
     /// Offers a spec; a refusal goes up the attached session.
     pub async fn offer(&self, spec: NodeSpec) {
         let _ = self.inputs.send(Input::Spec(spec)).await;
@@ -158,6 +165,7 @@ pub struct Engine {
     content: Option<Content>,
     /// Follows the plan; see [`Engine::with_services`].
     services: Option<Services>,
+    sections: crate::sections::Feed,
     /// Instances whose start waits for a secret.
     awaiting_secrets: BTreeSet<String>,
     /// When to plan, probe and report each instance.
@@ -176,7 +184,8 @@ impl Engine {
     pub async fn open(parts: Parts) -> Result<(Self, Handle), SpecError> {
         let spec = parts.store.load().await?;
         let (to_self, inputs) = mpsc::channel(INPUTS_MAX);
-        let handle = Handle { inputs: to_self.clone() };
+        let sections = crate::sections::Feed::default();
+        let handle = Handle { inputs: to_self.clone(), sections: sections.clone() };
         let mut engine = Self {
             contact: Contact::new(parts.rt.now()),
             parts,
@@ -196,6 +205,7 @@ impl Engine {
             sizes: resize::Sizes::default(),
             content: None,
             services: None,
+            sections,
             awaiting_secrets: BTreeSet::new(),
             agenda: Agenda::default(),
             uncertain: Agenda::default(),
@@ -354,6 +364,10 @@ impl Engine {
     /// Histories belong to revisions.
     fn follow_spec(&mut self) {
         let Some(spec) = &self.spec else { return };
+        // The empty spec of a suspension says nothing about them.
+        if self.suspended.is_none() {
+            self.sections.set(&spec.sections);
+        }
         self.secrets.follow(spec);
         self.awaiting_secrets.clear();
         self.positions.clear();

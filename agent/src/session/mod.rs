@@ -269,6 +269,7 @@ impl Session {
             status: Some(snapshot.status),
             takes_commands: true,
             serves_access: true,
+            lacks_sections: self.engine.sections().current() == Default::default(),
         }
     }
 

@@ -91,6 +91,11 @@ pub trait Module: Send + Sync {
         Catalog::default()
     }
 
+    /// Provisioning profiles that it ships, in the format of a profile file.
+    fn profiles(&self) -> Vec<serde_json::Value> {
+        vec![]
+    }
+
     /// Its commands in short form, with arguments and help derived from its methods. See also [`Module::cli_groups`].
     fn cli(&self) -> Vec<CliVerb> {
         vec![]

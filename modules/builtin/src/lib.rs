@@ -75,6 +75,12 @@ fn built_in(settings: Settings, server: Arc<ServerModule>) -> Vec<Arc<dyn Module
         Arc::new(palisade_services::ServicesModule),
         Arc::new(palisade_tunnels::TunnelsModule),
         Arc::new(palisade_vps::VpsModule::new(providers(), palisade_provider::Transport::system())),
+        Arc::new(palisade_fleet::FleetModule),
+        Arc::new(palisade_rollout::RolloutModule),
+        Arc::new(palisade_ssh::SshModule),
+        Arc::new(palisade_telemetry::TelemetryModule),
+        Arc::new(palisade_metal::MetalModule),
+        Arc::new(palisade_provision::ProvisionModule),
     ]
 }
 

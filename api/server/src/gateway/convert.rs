@@ -148,6 +148,7 @@ pub fn spec_to_wire(record: &NodeSpecRecord) -> wire::NodeSpec {
         fence: Some(fence_to_wire(record.fence)),
         instances: record.spec.instances.iter().map(instance).collect(),
         plan: plan.map(|plan| plan.to_string().into_bytes()).unwrap_or_default(),
+        sections: super::sections::to_wire(&record.spec),
     }
 }
 

@@ -11,6 +11,7 @@ mod keys;
 mod refusals;
 mod relay;
 mod secrets;
+mod sections;
 mod session;
 mod sessions;
 mod stalls;

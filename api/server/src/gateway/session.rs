@@ -133,6 +133,8 @@ struct Has {
     generation: u64,
     fence: Fence,
     hash: Vec<u8>,
+    /// Its spec has no sections, perhaps because an older version stored it.
+    lacks_sections: bool,
 }
 
 impl Has {
@@ -222,6 +224,7 @@ impl Session {
             generation: hello.generation,
             fence: convert::fence_from_wire(hello.fence.as_ref()),
             hash: std::mem::take(&mut hello.hash),
+            lacks_sections: hello.lacks_sections,
         };
         Ok((hello, has, contacts))
     }
@@ -315,7 +318,7 @@ impl Session {
             tokio::select! {
                 biased;
                 () = self.handle.end.raised() => return self.asked(),
-                () = self.handle.changed.notified() => match self.look(&has, &mut reports) {
+                () = self.handle.changed.notified() => match self.look(&mut has, &mut reports) {
                     Err(end) => return end,
                     Ok(lacking) => spec = lacking.map(Box::new),
                 },
@@ -353,7 +356,7 @@ impl Session {
     }
 
     /// Looks at the node in this replica's view: whether it still has this session, and which spec its agent lacks.
-    fn look(&self, has: &Has, reports: &mut Reports) -> Result<Option<NodeSpecRecord>, End> {
+    fn look(&self, has: &mut Has, reports: &mut Reports) -> Result<Option<NodeSpecRecord>, End> {
         reports.again();
         let view = self.core.context.store.view();
         match self.authenticate(&view) {
@@ -371,7 +374,16 @@ impl Session {
         let lacking = node_spec::head(&view, self.node.as_str()).and_then(|head| {
             let Some(head) = head else { return Ok(None) };
             reports.refusals.stored(head.fence);
-            if has.lacks(&head) { node_spec::read(&view, self.node.as_str()) } else { Ok(None) }
+            if has.lacks(&head) {
+                return node_spec::read(&view, self.node.as_str());
+            }
+            if !has.lacks_sections {
+                return Ok(None);
+            }
+            let record = node_spec::read(&view, self.node.as_str())?;
+            let record = record.filter(|record| !super::sections::to_wire(&record.spec).is_empty());
+            has.lacks_sections = record.is_some();
+            Ok(record)
         });
         match lacking {
             Ok(record) => Ok(record),
@@ -525,6 +537,7 @@ impl Has {
             generation: record.generation,
             fence: record.fence,
             hash: hex::decode(&record.hash).unwrap_or_default(),
+            lacks_sections: false,
         }
     }
 }

@@ -1,0 +1,94 @@
+//! The sections of the NodeSpec that configure the agent itself, for the parts that follow them.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::sync::Notify;
+
+/// The sections of the accepted spec. Each is empty if the spec does not have it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct Sections {
+    /// Who may log in to the node.
+    pub access: BTreeMap<String, Value>,
+    /// The agent's logging and metrics.
+    pub telemetry: BTreeMap<String, Value>,
+    /// What a site node serves.
+    pub site: BTreeMap<String, Value>,
+    /// The binary that the agent should run.
+    pub daemon: Option<Value>,
+    /// Host configuration from modules, without the plan.
+    pub host_config: BTreeMap<String, Value>,
+}
+
+#[derive(Default)]
+struct Shared {
+    current: Mutex<Arc<Sections>>,
+    changed: Notify,
+}
+
+/// Follows the sections. Get one from [`crate::engine::Handle::sections`]; clone it for each reader.
+#[derive(Clone, Default)]
+pub struct Feed {
+    shared: Arc<Shared>,
+    seen: Option<Arc<Sections>>,
+}
+
+impl Feed {
+    /// The sections now.
+    #[must_use]
+    pub fn current(&self) -> Arc<Sections> {
+        self.shared.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the sections at once on the first call, and after that when they have changed.
+    pub async fn next(&mut self) -> Arc<Sections> {
+        loop {
+            let changed = self.shared.changed.notified();
+            let current = self.current();
+            if self.seen.as_ref() != Some(&current) {
+                self.seen = Some(current.clone());
+                return current;
+            }
+            changed.await;
+        }
+    }
+
+    /// Sets the sections from `NodeSpec.sections`. If they cannot be read, the previous ones stay.
+    pub fn set(&self, json: &[u8]) {
+        let parsed =
+            if json.is_empty() { Ok(Sections::default()) } else { serde_json::from_slice(json) };
+        match parsed {
+            Ok(new) if new == *self.current() => {}
+            Ok(new) => {
+                *self.shared.current.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+                self.shared.changed.notify_waiters();
+            }
+            Err(error) => tracing::error!(%error, "cannot read the sections of the node spec"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn a_reader_sees_each_change_once() {
+        let source = Feed::default();
+        let mut reader = source.clone();
+        assert_eq!(reader.next().now_or_never(), Some(Arc::default()));
+        source.set(b"");
+        source.set(b"not JSON");
+        assert_eq!(reader.next().now_or_never(), None);
+        source.set(br#"{"daemon": 1, "fromALaterVersion": {}}"#);
+        assert_eq!(reader.next().now_or_never().unwrap().daemon, Some(1.into()));
+    }
+}

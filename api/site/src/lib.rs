@@ -1,0 +1,1 @@
+//! What the control plane and a site node exchange.
