@@ -89,7 +89,10 @@ impl Builder {
     /// The agent's drivers in addition to `process`.
     pub(crate) fn drivers(&self) -> Vec<Arc<dyn DriverFactory>> {
         let docker: Arc<dyn DriverFactory> = Arc::new(DockerFactory);
-        [docker].into_iter().chain(self.drivers.iter().cloned()).collect()
+        let extensions = self.added().flat_map(|module| module.extensions());
+        let of_modules = extensions.filter(|one| one.kind == "driver");
+        let of_modules = of_modules.filter_map(|one| one.registered()).map(|one| one.code);
+        [docker].into_iter().chain(self.drivers.iter().cloned()).chain(of_modules).collect()
     }
 
     /// What was added: modules, then plugins.
@@ -127,5 +130,30 @@ impl Builder {
         let backup: Arc<dyn Module> = Arc::new(Backups::new(settings.backups));
         let more = [backup].into_iter().chain(self.added().cloned());
         palisade_modules::assemble(built_in, more.collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_contract::extension::Extension;
+
+    use super::*;
+
+    struct WithDriver;
+
+    impl Module for WithDriver {
+        fn name(&self) -> &'static str {
+            "with-driver"
+        }
+
+        fn extensions(&self) -> Vec<Extension> {
+            vec![Extension::new::<dyn DriverFactory>("driver", "own", "1", Arc::new(DockerFactory))]
+        }
+    }
+
+    #[test]
+    fn a_driver_extension_reaches_the_agent() {
+        let without = Builder::new().drivers().len();
+        assert_eq!(Builder::new().module(WithDriver).drivers().len(), without + 1);
     }
 }

@@ -16,19 +16,25 @@ use palisade_state::Tx;
 use serde_json::json;
 
 use crate::{
+    attest::Attestors,
     identity::{ProductUuid, name_from_hostname},
     records::{JOIN_TOKENS, NODES, NodeRow, Redemption, Replay, Revocation, TokenRow},
     token::{self, Presented, Standing},
 };
 
 /// See [`palisade_contract::ports::Nodes::join`].
-pub(crate) fn join(cx: &Context, tx: &mut Tx, request: &JoinRequest) -> Result<Node> {
+pub(crate) fn join(
+    cx: &Context,
+    tx: &mut Tx,
+    request: &JoinRequest,
+    attestors: Option<&Attestors>,
+) -> Result<Node> {
     check(request)?;
     let presented = Presented::parse(&request.token)?;
     let row = tx.get(&JOIN_TOKENS, &presented.id)?;
     let row = presented.verify(row)?;
     match token::standing(&row, &request.key, tx.view().clock().now_ms) {
-        Standing::Fresh => redeem(cx, tx, row, request),
+        Standing::Fresh => redeem(cx, tx, row, request, attestors),
         Standing::Redeemed(node) => again(tx, &node, &request.key),
         refused => Err(refuse(&row, &refused)),
     }
@@ -80,7 +86,13 @@ fn again(tx: &mut Tx, id: &NodeId, key: &str) -> Result<Node> {
     .hint("start its agent with `palisade agent run`"))
 }
 
-fn redeem(cx: &Context, tx: &mut Tx, mut token: TokenRow, request: &JoinRequest) -> Result<Node> {
+fn redeem(
+    cx: &Context,
+    tx: &mut Tx,
+    mut token: TokenRow,
+    request: &JoinRequest,
+    attestors: Option<&Attestors>,
+) -> Result<Node> {
     check_expected(tx, &token, &request.facts)?;
     cx.ports.tenant_open(tx, &token.tenant)?;
     if let Some((_, taken)) = tx.by_index(&NODES, "key", &request.key)?.into_iter().next() {
@@ -107,6 +119,9 @@ fn redeem(cx: &Context, tx: &mut Tx, mut token: TokenRow, request: &JoinRequest)
         joined_at_ms: tx.view().clock().wall_ms,
         agent_version: request.agent_version.clone(),
     };
+    if let Some(attestors) = attestors {
+        attestors.check(tx, &token.id, &node)?;
+    }
     token.redemptions.push(Redemption { key: request.key.clone(), node: id.clone() });
     debug_assert!(token.redemptions.len() <= token.uses as usize, "INV-1");
     tx.put(&JOIN_TOKENS, &token.id, &token)?;

@@ -5,6 +5,7 @@
 //! - `INV-2` A name or a key belongs to at most one node that is not retired.
 //! - `INV-3` Unchanged data is not written, so a node in steady state adds no log entries.
 
+mod attest;
 mod certificate;
 mod check;
 mod clones;
@@ -43,6 +44,7 @@ use palisade_contract::{
 };
 use palisade_state::{Declared, Tx, View, past::Kept};
 
+pub use attest::{ATTESTOR_EXTENSION, Attestor};
 pub use cordon::Cordon;
 pub use identity::ProductUuid;
 pub use join_token_methods::{CreateToken, ListTokens, RevokeToken, TokenRecord};
@@ -64,6 +66,7 @@ struct Port {
     lost_grace: Duration,
     /// For what is noted after a refusal, which itself writes nothing.
     context: OnceLock<Context>,
+    attestors: OnceLock<attest::Attestors>,
 }
 
 impl Default for Inventory {
@@ -76,7 +79,13 @@ impl Inventory {
     /// The module; a node is lost when its session was gone for `lost_grace`.
     #[must_use]
     pub fn new(lost_grace: Duration) -> Self {
-        Self { port: Arc::new(Port { lost_grace, context: OnceLock::new() }) }
+        Self {
+            port: Arc::new(Port {
+                lost_grace,
+                context: OnceLock::new(),
+                attestors: OnceLock::new(),
+            }),
+        }
     }
 
     /// The port that it fills at its start.
@@ -141,6 +150,10 @@ impl Module for Inventory {
         teardown::removed(cx, tx, tenant)
     }
 
+    fn on_registered(&self, registry: &palisade_contract::Registry) {
+        self.port.attestors.get_or_init(|| attest::Attestors::of(registry));
+    }
+
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             if self.port.context.set(cx.clone()).is_ok() {
@@ -167,7 +180,7 @@ impl Nodes for Port {
     }
 
     fn join(&self, cx: &Context, tx: &mut Tx, request: &JoinRequest) -> Result<Node> {
-        join::join(cx, tx, request)
+        join::join(cx, tx, request, self.attestors.get())
     }
 
     fn note_replay(&self, tx: &mut Tx, request: &JoinRequest) -> Result<()> {

@@ -29,6 +29,7 @@ use crate::driver::{
 };
 
 const START_LIMIT: Duration = Duration::from_secs(30);
+const START_POLL: Duration = Duration::from_millis(5);
 const EXIT_POLL: Duration = Duration::from_millis(20);
 const PAYLOAD_BYTES_MAX: u64 = 64 * 1024;
 /// The engine holds back the first key of this sequence, and its default starts with Ctrl-P, which shells use.
@@ -65,23 +66,18 @@ impl Inner {
         let running = Running { inner: self, container, exec: Some(exec.clone()) };
         let started = timeout(START_LIMIT, start(&engine.socket, &exec, terminal)).await;
         let stream = started.map_err(|_| api::unavailable("it does not start the command"))??;
-        if let Some(Size { columns, rows }) = terminal {
-            // Docker before 23 ignores the size in the request. This fails if the command has already exited.
-            let size = ResizeExecOptions { height: rows, width: columns };
-            if let Err(error) = engine.docker.resize_exec(&exec, size).await {
-                tracing::debug!(%error, "cannot set the terminal's first size");
-            }
+        if let Some(size) = terminal
+            && let Err(error) = set_first_size(&engine, &exec, size).await
+        {
+            // The command may have exited already.
+            tracing::debug!(error = %error.message, "cannot set the terminal's first size");
         }
         let (output, input) = tokio::io::split(stream);
         let resize = {
             let (engine, exec) = (engine.clone(), exec.clone());
-            move |Size { columns, rows }| {
+            move |size| {
                 let (engine, exec) = (engine.clone(), exec.clone());
-                Box::pin(async move {
-                    let size = ResizeExecOptions { height: rows, width: columns };
-                    let resized = engine.docker.resize_exec(&exec, size).await;
-                    resized.map_err(|error| api::problem("cannot resize the terminal", &error))
-                }) as _
+                Box::pin(async move { resize(&engine, &exec, size).await }) as _
             }
         };
         Ok(Execution {
@@ -174,6 +170,32 @@ async fn start(socket: &str, exec: &str, size: Option<Size>) -> Result<TokioIo<U
     join(upgraded, connection.with_upgrades()).await.0
 }
 
+async fn resize(engine: &Connection, exec: &str, size: Size) -> Result<(), Problem> {
+    let size = ResizeExecOptions { height: size.rows, width: size.columns };
+    let resized = engine.docker.resize_exec(exec, size).await;
+    resized.map_err(|error| api::problem("cannot resize the terminal", &error))
+}
+
+/// Docker before 23 ignores the size in the start request. Podman can lose it, and answers that request before the
+/// command has a terminal to resize.
+async fn set_first_size(engine: &Connection, exec: &str, size: Size) -> Result<(), Problem> {
+    let started = async {
+        while !has_started(&engine.exec_state(exec).await?) {
+            sleep(START_POLL).await;
+        }
+        resize(engine, exec, size).await
+    };
+    timeout(START_LIMIT, started)
+        .await
+        .map_err(|_| api::unavailable("the command has no process"))?
+}
+
+/// Whether an exec has a process or has ended. Podman reports exit code 0 before the start.
+fn has_started(state: &Value) -> bool {
+    let is_set = |field: &str| state[field].as_i64().is_some_and(|number| number != 0);
+    is_set("Pid") || is_set("ExitCode") || state["CanRemove"] == true || state.is_null()
+}
+
 type Output = BoxStream<'static, io::Result<Data>>;
 
 fn raw(reader: impl AsyncRead + Send + Unpin + 'static) -> Output {
@@ -244,4 +266,22 @@ fn counters(stats: &Value) -> Option<Counters> {
         network,
         disk,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_terminal_is_not_resized_before_its_command_has_started() {
+        let state = |pid: u32, code: Option<u8>, can_remove: bool| {
+            has_started(&json!({ "Pid": pid, "ExitCode": code, "CanRemove": can_remove }))
+        };
+        assert!(!state(0, Some(0), false), "Podman, created");
+        assert!(!state(0, None, false), "Docker, created");
+        assert!(state(7, None, false), "running");
+        assert!(state(0, Some(0), true), "Podman, exited");
+        assert!(state(0, Some(126), false), "Docker, failed to start");
+        assert!(has_started(&Value::Null), "removed");
+    }
 }

@@ -1,3 +1,4 @@
+mod attest;
 mod clones;
 mod joining;
 mod keys;
