@@ -23,7 +23,10 @@ use openraft::{
     AsyncRuntime, RaftMetrics, ServerState, async_runtime::WatchReceiver,
     raft::TransferLeaderRequest,
 };
-use palisade_state::{Rt, port::jittered};
+use palisade_state::{
+    Rt,
+    port::{jittered, timeout},
+};
 use tokio::sync::mpsc;
 
 use crate::{
@@ -217,26 +220,38 @@ impl<R: AsyncRuntime> Watchdog<R> {
         false
     }
 
-    /// Watches the time since the last word.
+    /// Watches the time since the last word. While the leader is heard, it sleeps until shortly before the limit.
+    ///
+    /// It also switches off openraft's tick, which fires five times for each heartbeat. On a follower the tick only checks
+    /// the election timeout, which cannot expire while the leader is heard.
     pub(crate) async fn watch_silence(self) {
         let Some(limit) = self.tuning.silence else {
             return;
         };
-        let mut due = self.rt().now() + LOOK_EVERY;
+        // Short steps from here on, so that a pause of this process that covers the limit is seen as lateness.
+        let close = limit.saturating_sub(LATE + LOOK_EVERY);
+        let mut server = self.raft.server_metrics();
+        let mut words = self.detector.words();
         loop {
-            self.rt().sleep(LOOK_EVERY).await;
-            let now = self.rt().now();
-            let late = now.saturating_sub(due);
-            due = now + LOOK_EVERY;
-            if late > LATE {
-                self.detector.touch();
-                continue;
+            let pause = close.saturating_sub(self.detector.silent_for()).max(LOOK_EVERY);
+            let due = self.rt().now() + pause;
+            // A new leader needs its tick at once.
+            if let Some(Err(_stopped)) = timeout(self.rt().as_ref(), pause, server.changed()).await
+            {
+                return;
             }
-            if self.detector.silent_for() < limit {
-                continue;
-            }
-            if let Some(suspect) = self.suspect() {
-                self.campaign(suspect, Cause::Silence, SILENCE_GRACE).await;
+            let suspect = self.suspect();
+            let is_heard = std::mem::replace(&mut words, self.detector.words()) != words;
+            let is_follower = server.borrow_watched().state == ServerState::Follower;
+            self.raft.runtime_config().tick(!(is_heard && is_follower));
+            let is_late = self.rt().now().saturating_sub(due) > LATE;
+            match suspect {
+                Some(_) if !is_late && self.detector.silent_for() < limit => continue,
+                Some(suspect) if !is_late => {
+                    self.raft.runtime_config().tick(true);
+                    self.campaign(suspect, Cause::Silence, SILENCE_GRACE).await;
+                }
+                _ => {}
             }
             self.detector.touch();
         }

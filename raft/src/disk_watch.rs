@@ -34,6 +34,8 @@ const HUNG_PAUSE: Duration = Duration::from_secs(1);
 /// A sync that takes so many times the longest election time-out hangs. Slow ones take a second on a busy disk, and
 /// writes go on without it: the others make a majority.
 const HUNG_ELECTIONS: u32 = 4;
+/// Heartbeat intervals between two checks while no sync and no hand-over is in progress.
+const IDLE_HEARTBEATS: u32 = 5;
 
 /// What an operator is told of the disk.
 pub(crate) fn warning(times: &SyncTimes, tuning: &Tuning) -> Option<String> {
@@ -80,7 +82,10 @@ impl<R: AsyncRuntime> DiskWatch<R> {
         let mut watching: Option<Watching> = None;
         let mut slow_not_before = Duration::ZERO;
         loop {
-            self.rt.sleep(self.tuning.heartbeat).await;
+            let is_busy = watching
+                .as_ref()
+                .is_some_and(|held| held.handed.is_some() || self.times.pending().is_some());
+            self.rt.sleep(self.tuning.heartbeat * if is_busy { 1 } else { IDLE_HEARTBEATS }).await;
             let now = self.rt.now();
             if let Some(quantiles) = self.times.quantiles() {
                 self.metrics.wal_sync_p99.set(quantiles.p99.as_secs_f64());

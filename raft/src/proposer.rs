@@ -392,14 +392,22 @@ pub(crate) async fn tick<R: AsyncRuntime>(
     rt: Rt,
     raft: Raft<R>,
     published: Arc<Published>,
+    shared: Arc<Shared>,
     proposer: Proposer,
     every: Duration,
 ) {
     #[cfg(feature = "planted")]
     crate::late_tick::begin(&rt, &raft);
+    let mut pause = every;
     loop {
-        rt.sleep(every).await;
+        rt.sleep(std::mem::replace(&mut pause, every)).await;
         if !raft.is_leader() {
+            continue;
+        }
+        // Every entry advances the clock, so a tick is needed only after a gap.
+        let gap = rt.now().saturating_sub(shared.last_applied_at());
+        if gap < every {
+            pause = every - gap;
             continue;
         }
         let view = published.view();

@@ -421,7 +421,14 @@ impl<R: AsyncRuntime> Parts<R> {
         };
         spawn_until(&self.rt, stop.clone(), "reads", rounds.run(readers));
         let (rt, raft, published) = (self.rt.clone(), self.raft.clone(), self.published.clone());
-        let tick = proposer::tick(rt, raft, published, proposer.clone(), self.tuning.tick);
+        let tick = proposer::tick(
+            rt,
+            raft,
+            published,
+            self.shared.clone(),
+            proposer.clone(),
+            self.tuning.tick,
+        );
         spawn_until(&self.rt, stop.clone(), "tick", tick);
     }
 
