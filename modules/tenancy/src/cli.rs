@@ -48,7 +48,7 @@ pub(crate) fn tenant() -> CliGroup {
         .columns([CliColumn::text("NEW-TENANTS-ISOLATED", "/enabled")]);
     let suspend = CliCommand::new("suspend", "tenants.suspend")
         .about("Suspend a tenant: its users become read-only, and its instances keep running")
-        .args([name(), CliArg::flag("reason", "Why, which they are told").value_name("TEXT")]);
+        .args([name(), CliArg::flag("reason", "The reason, which the tenant's users see").value_name("TEXT")]);
     let resume = CliCommand::new("resume", "tenants.resume")
         .about("Resume a suspended tenant, so that its users can make changes again")
         .args([name()]);
