@@ -105,7 +105,7 @@ impl Port {
             node: request.node.clone(),
             tenant: request.tenant.clone(),
             kind: kind.kind.to_owned(),
-            lane: kind.lane.to_owned(),
+            lane: lane(kind, &request.payload),
             seq: node.seq,
             key: request.key.clone(),
             payload: request.payload.clone(),
@@ -198,6 +198,18 @@ impl Commands for Port {
     fn by_key(&self, view: &View, node: &NodeId, key: &str) -> Result<Option<Command>> {
         let mut rows = COMMANDS.by_index(view, BY_KEY, &keyed(node, key))?;
         Ok(rows.pop().map(|(_, found)| found.value))
+    }
+}
+
+/// A command's lane. A kind whose lane is `per-<field>` has one lane for each value of that field of the payload.
+fn lane(kind: &CommandKind, payload: &Value) -> String {
+    let is_plain = |value: &&str| {
+        value.len() <= 64 && value.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+    };
+    let field = kind.lane.strip_prefix("per-");
+    match field.zip(field.and_then(|field| payload.get(field)?.as_str()).filter(is_plain)) {
+        Some((field, value)) => format!("{field}-{value}"),
+        None => kind.lane.to_owned(),
     }
 }
 
@@ -336,4 +348,22 @@ fn bounded(result: &CommandResult) -> CommandResult {
             .join("; ");
     }
     result
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_contract::Nothing;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_lane_can_depend_on_the_payload() {
+        let of = |name, payload| {
+            lane(&CommandKind::new::<Nothing>("a", name, Duration::from_secs(1)), &payload)
+        };
+        assert_eq!(of("per-machine", json!({"machine": "m-1"})), "machine-m-1");
+        assert_eq!(of("per-machine", json!({"machine": "a/b"})), "per-machine");
+        assert_eq!(of("machine", json!({"machine": "m-1"})), "machine");
+    }
 }
