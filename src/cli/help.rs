@@ -18,6 +18,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
         "Manage capacity",
         &["pool", "reservation", "offer", "rebalance", "provider", "provider-pool", "machine"],
     ),
+    ("Install physical machines", &["metal", "signer", "image", "profile", "provision"]),
     ("Inspect and troubleshoot", &["ui", "event", "history", "command", "doctor", "support"]),
     (
         "Set up and operate a cluster",
@@ -64,6 +65,10 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ("provider apply", &["-f account.yaml"]),
     ("provider-pool apply", &["-f pool.yaml"]),
     ("machine create", &["db-1 --pool workers --flavor small"]),
+    ("metal apply", &["-f machine.yaml"]),
+    ("metal off", &["r7-01", "r7-01 --force"]),
+    ("profile apply", &["-f profile.yaml"]),
+    ("provision start", &["r7-01 --profile worker --erase-disk --timeout 30m"]),
     ("node ls", &["-o wide"]),
     ("node show", &["node-1"]),
     ("node set", &["node-1 --label zone=a", "node-1 --memory 4G --subtract"]),

@@ -7,6 +7,7 @@
 )]
 
 mod call;
+mod secrets;
 
 use std::{
     collections::BTreeMap,
@@ -37,6 +38,7 @@ use palisade_state::{
 use serde_json::Value;
 
 pub use crate::call::{Call, Outcome};
+pub use secrets::FakeSecrets;
 
 /// Time that stands still until a test lets it pass, and numbers that follow from a seed.
 #[derive(Debug, Default)]

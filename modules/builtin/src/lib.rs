@@ -58,6 +58,7 @@ fn built_in(settings: Settings, server: Arc<ServerModule>) -> Vec<Arc<dyn Module
     vec![
         server,
         Arc::new(palisade_scheduler::NodeControllers::default()),
+        Arc::new(palisade_provision::SiteBoot),
         Arc::new(palisade_inventory::Inventory::new(settings.node_lost)),
         Arc::new(palisade_capacity::CapacityModule),
         Arc::new(palisade_iam::Iam::new(settings.bootstrap)),
@@ -79,8 +80,8 @@ fn built_in(settings: Settings, server: Arc<ServerModule>) -> Vec<Arc<dyn Module
         Arc::new(palisade_rollout::RolloutModule),
         Arc::new(palisade_ssh::SshModule),
         Arc::new(palisade_telemetry::TelemetryModule),
-        Arc::new(palisade_metal::MetalModule),
-        Arc::new(palisade_provision::ProvisionModule),
+        Arc::new(palisade_metal::MetalModule::default()),
+        Arc::new(palisade_provision::ProvisionModule::default()),
     ]
 }
 

@@ -17,7 +17,7 @@ pub enum Role {
 pub const ROLES: [Role; 4] = [Role::Viewer, Role::Operator, Role::TenantAdmin, Role::ClusterAdmin];
 
 /// Areas that operators may only read: who gets in, and what the cluster is made of.
-const GUARDED_AREAS: [&str; 17] = [
+const GUARDED_AREAS: [&str; 19] = [
     "bundles",
     "join-tokens",
     "api-tokens",
@@ -35,10 +35,12 @@ const GUARDED_AREAS: [&str; 17] = [
     "pki",
     "pools",
     "providers",
+    "bmcs",
+    "signers",
 ];
 
 /// Of those, what the admin of a tenant may change within it.
-const TENANT_ADMINS_AREAS: [&str; 2] = ["role-bindings", "quorum-policy"];
+const TENANT_ADMINS_AREAS: [&str; 3] = ["role-bindings", "quorum-policy", "signers"];
 
 /// Actions that everybody may who has a role, also who is bound to a tenant, because what they tell is no
 /// tenant's and no secret: who the caller is and what it may, which roles there are, which version answers, and how to

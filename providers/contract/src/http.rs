@@ -11,7 +11,10 @@ use async_trait::async_trait;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde_json::Value;
 
-use crate::{Class, Error, Result};
+use crate::{Class, Error, Result, pin::Pinned};
+
+/// In the error for a certificate that is not the pinned one, this text precedes that certificate's fingerprint.
+pub const NOT_PINNED: &str = "untrusted certificate with SHA-256 fingerprint ";
 
 const REQUEST_LIMIT: Duration = Duration::from_secs(30);
 const BODY_BYTES_MAX: usize = 16 << 20;
@@ -36,6 +39,9 @@ pub struct Request {
     pub body: String,
     /// PEM certificates to trust in place of the system's; empty for the system's.
     pub ca_pem: String,
+    /// The SHA-256 of the only certificate to trust, in lower-case hex. It replaces `ca_pem`, and the certificate's
+    /// names and dates are not checked. The error for any other certificate contains [`NOT_PINNED`].
+    pub pin: Option<String>,
 }
 
 impl Request {
@@ -137,7 +143,8 @@ pub fn is_loopback(url: &str) -> bool {
 }
 
 /// Whether credentials may be sent to this URL.
-pub(crate) fn is_allowed_url(url: &str) -> bool {
+#[must_use]
+pub fn is_allowed_url(url: &str) -> bool {
     let has_host = url.parse::<::http::Uri>().is_ok_and(|url| url.host() > Some(""));
     let is_private = url.starts_with("https://") || url.starts_with("http://") && is_loopback(url);
     has_host && is_private && !url.contains(['@', '?', '#'])
@@ -146,7 +153,7 @@ pub(crate) fn is_allowed_url(url: &str) -> bool {
 /// The real transport.
 #[derive(Default)]
 pub struct SystemHttp {
-    by_ca: Mutex<BTreeMap<String, reqwest::Client>>,
+    by_trust: Mutex<BTreeMap<(String, Option<String>), reqwest::Client>>,
 }
 
 fn failed(error: &dyn std::error::Error) -> Error {
@@ -154,32 +161,41 @@ fn failed(error: &dyn std::error::Error) -> Error {
     Class::ProviderError.error(causes.map(ToString::to_string).collect::<Vec<_>>().join(": "))
 }
 
+fn roots(ca_pem: &str) -> Result<rustls::RootCertStore> {
+    let system = || SYSTEM_CAS.iter().find_map(|path| std::fs::read(path).ok());
+    let pem = if ca_pem.is_empty() { system().unwrap_or_default() } else { ca_pem.into() };
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).flatten());
+    if roots.is_empty() && !ca_pem.is_empty() {
+        return Err(Class::InvalidConfig.error("the CA certificate is not valid PEM"));
+    }
+    Ok(roots)
+}
+
 impl SystemHttp {
-    fn client(&self, ca_pem: &str) -> Result<reqwest::Client> {
-        let mut clients = self.by_ca.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(client) = clients.get(ca_pem) {
+    fn client(&self, ca_pem: &str, pin: Option<&str>) -> Result<reqwest::Client> {
+        let mut clients = self.by_trust.lock().unwrap_or_else(PoisonError::into_inner);
+        let trust = (ca_pem.to_owned(), pin.map(str::to_owned));
+        if let Some(client) = clients.get(&trust) {
             return Ok(client.clone());
-        }
-        let system = || SYSTEM_CAS.iter().find_map(|path| std::fs::read(path).ok());
-        let pem = if ca_pem.is_empty() { system().unwrap_or_default() } else { ca_pem.into() };
-        let mut roots = rustls::RootCertStore::empty();
-        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).flatten());
-        if roots.is_empty() && !ca_pem.is_empty() {
-            return Err(Class::InvalidConfig.error("the CA certificate is not valid PEM"));
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(|error| failed(&error))?;
+        let tls = match pin {
+            Some(pin) => tls.dangerous().with_custom_certificate_verifier(Pinned::to(pin)),
+            None => tls.with_root_certificates(roots(ca_pem)?),
+        };
         let client = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls.with_root_certificates(roots).with_no_client_auth())
+            .tls_backend_preconfigured(tls.with_no_client_auth())
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
             .timeout(REQUEST_LIMIT)
             .user_agent(concat!("palisade/", env!("CARGO_PKG_VERSION")))
             .build()
             .map_err(|error| failed(&error))?;
-        Ok(clients.entry(ca_pem.to_owned()).or_insert(client).clone())
+        Ok(clients.entry(trust).or_insert(client).clone())
     }
 }
 
@@ -187,11 +203,12 @@ impl SystemHttp {
 impl Http for SystemHttp {
     async fn send(&self, request: Request) -> Result<Response> {
         let method = request.method.parse::<reqwest::Method>().map_err(|error| failed(&error))?;
-        let mut builder = self.client(&request.ca_pem)?.request(method, &request.url);
+        let client = self.client(&request.ca_pem, request.pin.as_deref())?;
+        let mut builder = client.request(method, &request.url);
         for (name, value) in &request.headers {
             builder = builder.header(name, value);
         }
-        if matches!(request.method.as_str(), "POST" | "PUT") {
+        if matches!(request.method.as_str(), "POST" | "PUT" | "PATCH") {
             builder = builder.header("content-length", request.body.len()).body(request.body);
         }
         let mut response = builder.send().await.map_err(|error| failed(&error))?;

@@ -12,6 +12,7 @@ mod definition;
 mod error;
 pub mod http;
 mod machine;
+mod pin;
 pub mod ssh;
 
 use std::sync::Arc;

@@ -4,6 +4,7 @@ mod clock;
 pub mod hcloud;
 mod host;
 pub mod proxmox;
+pub mod redfish;
 pub mod robot;
 mod serve;
 

@@ -82,6 +82,9 @@ pub struct Policy {
     pub default_strategy: String,
     /// What the workloads of tenants may do.
     pub tenants: TenantRights,
+    /// The names of machine images that network boot sites download ahead of time.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub prewarm_images: Vec<String>,
     /// Settings for `pool-policy` extensions, by extension ID.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub extensions: BTreeMap<String, Value>,
@@ -181,6 +184,27 @@ pub(crate) fn find(view: &View, name: &str) -> Result<Option<Pool>> {
     Ok(POOLS.get(view, &name.to_owned())?.map(|row| row.value))
 }
 
+/// The pools that have a record.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn all(view: &View) -> Result<Vec<Pool>> {
+    Ok(POOLS.all(view)?.into_iter().map(|(_, row)| row.value).collect())
+}
+
+/// Has the specs of all network boot sites merged again, because the images to prewarm may have changed.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn invalidate_sites(cx: &Context, tx: &mut Tx) -> Result<()> {
+    for node in cx.ports.nodes.get()?.list(tx.view())? {
+        if node.facts.drivers.iter().any(|driver| driver == palisade_site::CAPABILITY) {
+            palisade_contract::node_spec::invalidate(tx, &node.id)?;
+        }
+    }
+    Ok(())
+}
+
 pub(crate) fn policy(view: &View, name: &str) -> Result<Policy> {
     Ok(find(view, name)?.map(|pool| pool.policy).unwrap_or_default())
 }
@@ -198,7 +222,11 @@ pub(crate) fn put(cx: &Context, tx: &mut Tx, pool: &Pool) -> Result<()> {
     }
     problems.into_result()?;
     cx.ports.tenant_open(tx, &pool.owner)?;
-    if tx.get(&POOLS, &pool.name)?.as_ref() != Some(pool) {
+    let before = tx.get(&POOLS, &pool.name)?;
+    if before.as_ref() != Some(pool) {
+        if before.iter().chain([pool]).any(|pool| !pool.policy.prewarm_images.is_empty()) {
+            invalidate_sites(cx, tx)?;
+        }
         tx.put(&POOLS, &pool.name, pool)?;
         tx.enqueue(PLACER_KIND, &pool.name)?;
         tx.publish(

@@ -262,6 +262,9 @@ fn remove(cx: &MethodContext, tx: &mut Tx, RemovePool { name }: RemovePool) -> R
     }
     offers::withdraw_all(tx, &name)?;
     tx.delete(&POOLS, &name)?;
+    if !row.value.policy.prewarm_images.is_empty() {
+        super::invalidate_sites(&cx.context, tx)?;
+    }
     tx.enqueue(PLACER_KIND, &name)?;
     tx.publish("pool.removed", &row.value.owner, format!("pool/{name}"), &json!({ "name": name }));
     record(cx, tx.view(), row.value, None, 0)

@@ -1,0 +1,6 @@
+//! The modules in memory, with an emulated BMC and a scripted site.
+
+mod catalog;
+mod failover;
+mod workflows;
+mod world;
