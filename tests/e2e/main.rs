@@ -16,6 +16,7 @@
 mod agent;
 mod approvals;
 mod audit;
+mod bare_metal;
 mod clones;
 mod cloud;
 mod codes;

@@ -53,6 +53,10 @@ fn every_destructive_transaction_is_held_whoever_calls_it() {
             && matches!(method.handler, Handler::Mutation(_));
         // Of a policy it depends on what it says: below. The others are the cluster's, and no tenant's to ask about.
         let elsewhere = ["approvalPolicies.set", "pki.advance", "pki.revoke"];
+        // These need a BMC. The tests of the provision module have one.
+        if ["metal.retire", "workflows.start"].contains(&name.as_str()) {
+            continue;
+        }
         // A machine needs a provider, which this cluster lacks. The end-to-end test `cloud` has one.
         if !waits || elsewhere.contains(&name.as_str()) || name == "machines.remove" {
             continue;

@@ -158,6 +158,44 @@ fn pools(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     }
 }
 
+fn bare_metal(all: &mut BTreeMap<&'static str, Vec<Case>>) {
+    let bmc = json!({"url": "https://bmc.test", "username": "a", "password": {"secret": "s"}});
+    all.insert("metal.apply", refused([json!({"name": "m", "owner": INTRUDER, "bmc": bmc})]));
+    all.insert("metal.remove", refused([json!({"name": "m"})]));
+    for name in [
+        "metal.get",
+        "metal.refresh",
+        "metal.powerOn",
+        "metal.powerOff",
+        "metal.powerCycle",
+        "metal.networkBoot",
+        "metal.retire",
+        "signers.get",
+        "signers.revoke",
+        "signers.remove",
+        "images.get",
+        "images.remove",
+        "profiles.get",
+        "profiles.remove",
+        "workflows.get",
+        "workflows.cancel",
+    ] {
+        all.insert(name, of("name", &["m"], &json!({})));
+    }
+    for name in ["metal.list", "signers.list", "images.list", "profiles.list", "workflows.list"] {
+        all.insert(name, list(Expect::Own, []));
+    }
+    let key = "MCowBQYDK2VwAyEARsFhuFw+cM8hPyyE85dO4iNyKebPhaaDN1UyCRQe0vA=";
+    let signers =
+        [VICTIM, ""].map(|tenant| json!({"name": "s", "tenant": tenant, "publicKey": key}));
+    all.insert("signers.add", refused(signers));
+    let signature = format!("{}==", "A".repeat(86));
+    let image = json!({"url": "https://images.test/a", "sha256": NO_SECRET, "signature": signature, "signer": "s"});
+    all.insert("images.apply", of("name", &["i"], &image));
+    all.insert("profiles.apply", of("name", &["p"], &json!({"image": "i"})));
+    all.insert("workflows.start", of("name", &["m"], &json!({"profile": "p", "eraseDisk": true})));
+}
+
 fn providers(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     let flavors = json!([{"name": "small", "offer": "small", "image": "debian-12"}]);
     let pool =
@@ -419,6 +457,7 @@ pub fn fixtures(victim: &Things) -> BTreeMap<&'static str, Vec<Case>> {
     services(&mut all);
     pools(&mut all);
     providers(&mut all);
+    bare_metal(&mut all);
     commands(victim, &mut all);
     jobs(victim, &mut all);
     cluster(&mut all);
