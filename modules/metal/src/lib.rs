@@ -91,7 +91,7 @@ impl Module for MetalModule {
             check: "metal.bmc-failed".to_owned(),
             severity: Severity::Warning,
             message: format!("the last request to the BMC of {name} failed: {}", row.value.message),
-            fix: "see `palisade metal ls -o wide`, fix the cause, and run `palisade metal status`"
+            fix: "fix the cause and run `palisade metal status`, or `metal rm` if it is retired"
                 .to_owned(),
             count: Some(failed.len() as u64),
         });

@@ -197,11 +197,11 @@ impl Machine {
     /// Takes the machine back from its job, as the node that it has become or else as available.
     pub fn release(mut self, tx: &mut Tx, node: Option<NodeId>) -> Result<()> {
         self.enter(tx, if node.is_some() { State::InService } else { State::Available });
-        (self.job, self.node, self.operation) = (None, node, None);
+        (self.job, self.node, self.operation) = (None, node, self.take_in_flight());
         self.save(tx)
     }
 
-    /// Has the BMC do these actions in order, in place of any in progress. When [`Machine::action`] is `None` again,
+    /// Has the BMC do these actions in order, in place of any not yet sent. When [`Machine::action`] is `None` again,
     /// `wake` is woken, and `message` tells whether they failed.
     pub fn request(
         &mut self,
@@ -210,11 +210,20 @@ impl Machine {
         wake: Option<(String, String)>,
     ) -> Result<()> {
         let (id, since_ms) = (tx.view().revision(), tx.view().clock().now_ms);
-        let actions = actions.to_vec();
-        self.operation = Some(Operation { id, actions, wake, since_ms, ..Operation::default() });
+        let kept = self.take_in_flight().unwrap_or(Operation { since_ms, ..Operation::default() });
+        let actions = [&kept.actions[..], actions].concat();
+        self.operation = Some(Operation { id, actions, wake, ..kept });
         (self.reason, self.message) = Default::default();
         tx.enqueue(KIND, &self.spec.name)?;
         self.save(tx)
+    }
+
+    /// Ends the operation, and returns the part that cannot be taken back: a power change that was sent. Until it has
+    /// happened, the power state would mislead the next action.
+    fn take_in_flight(&mut self) -> Option<Operation> {
+        let action = self.action().filter(|action| matches!(action, Action::On | Action::Off));
+        let sent = self.operation.take().filter(|operation| operation.sends > 0)?;
+        Some(Operation { actions: vec![action?], wake: None, ..sent })
     }
 
     pub(crate) fn product_uuid(&self) -> Option<ProductUuid> {

@@ -142,6 +142,16 @@ fn a_shutdown_that_is_ignored_is_not_repeated_and_can_be_forced() {
 }
 
 #[test]
+fn a_machine_that_is_retired_while_it_powers_on_ends_up_off() {
+    let world = World::new();
+    world.bmc.api().is_on = false;
+    world.call("powerOn", json!({"name": "m"})).unwrap();
+    world.bench.step();
+    assert_eq!(world.on_m("retire"), "retired off");
+    assert_eq!(world.accepted(), ["On", "ForceOff"]);
+}
+
+#[test]
 fn a_rejected_password_is_not_sent_again_until_it_changes() {
     let world = World::empty();
     world.secrets.set("", "bmc", b"wrong");
