@@ -92,7 +92,7 @@ impl Bound {
     pub(super) fn call(&self, mut input: Input, is_from_file: bool) -> Outcome<Call> {
         let mut path = format!("{BASE}{}", self.binding.path);
         for name in self.binding.parameters() {
-            let value = input.remove(name).ok_or_else(|| {
+            let value = input.remove(name).filter(|value| !value.is_null()).ok_or_else(|| {
                 Failure::usage(format!("the input has no field {name}"))
                     .hint(format!("add `{name}: ...` to the file given with -f"))
             })?;

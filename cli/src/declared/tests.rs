@@ -135,8 +135,10 @@ fn a_file_can_hold_the_whole_input() {
     std::fs::write(&file, "\u{feff}pet: rex\r\ntame: true\r\n").unwrap();
     let wanted = Call::put(path("rex")).json(json!({"tame": true})).dry_run(true);
     assert_eq!(calls(&declared, &line).unwrap(), [shown(wanted)]);
-    std::fs::write(&file, "tame: true\n").unwrap();
-    assert_eq!(calls(&declared, &line).unwrap_err().detail, "the input has no field pet");
+    for nameless in ["tame: true\n", "pet:\ntame: true\n"] {
+        std::fs::write(&file, nameless).unwrap();
+        assert_eq!(calls(&declared, &line).unwrap_err().detail, "the input has no field pet");
+    }
 }
 
 #[test]
