@@ -56,6 +56,18 @@ pub struct Config {
     /// How long a reload may take.
     #[serde(skip_serializing_if = "is_default_reload_timeout")]
     pub reload_timeout_seconds: u64,
+    /// `palisade fleet run` may run commands on this node, as the agent's user.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_run: bool,
+    /// `palisade fleet reboot` may reboot this node.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_reboot: bool,
+    /// The program and arguments that reboot it; empty: `systemctl reboot`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub reboot_command: Vec<String>,
+    /// `palisade agent upgrade` may replace this agent's binary.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_upgrade: bool,
 }
 
 const RELOAD_TIMEOUT_SECONDS: u64 = 30;
@@ -83,6 +95,10 @@ impl Default for Config {
             dns_upstreams: Vec::new(),
             file_roots: Vec::new(),
             reload_timeout_seconds: RELOAD_TIMEOUT_SECONDS,
+            allow_run: false,
+            allow_reboot: false,
+            reboot_command: Vec::new(),
+            allow_upgrade: false,
         }
     }
 }

@@ -3,10 +3,13 @@
 
 use std::sync::Arc;
 
-use futures::future::select;
+use futures::{
+    FutureExt,
+    future::{FusedFuture, select},
+};
 
 use crate::{
-    commands::{Commands, Executors, FileJournal, JournalError},
+    commands::{Commands, Executors, FileJournal, JournalError, host},
     config::{Config, ConfigError, Layout},
     driver::{self, DriverFactory, SharedDriver, ShimCommand, content::Content, passable},
     engine::{Engine, Parts},
@@ -19,6 +22,7 @@ use crate::{
     services::Services,
     session::{GrpcTransport, Session},
     spec::{FileSpecStore, SpecError},
+    upgrade::Upgrades,
     watchdog,
 };
 
@@ -62,6 +66,15 @@ pub enum RunError {
     /// The journal of commands cannot be used.
     #[error(transparent)]
     Journal(#[from] JournalError),
+    /// An upgraded binary cannot be chosen or started.
+    #[error("cannot switch binaries: check {dir}, or remove it to run the installed binary")]
+    Upgrade {
+        /// The directory of downloaded binaries.
+        dir: String,
+        /// The system's error.
+        #[source]
+        source: std::io::Error,
+    },
 }
 
 /// Runs with the `process` driver until `stop` is ready. Instances go on.
@@ -76,7 +89,7 @@ pub async fn run(
     run_with_drivers(rt, options, &[], stop).await
 }
 
-/// As [`run`], with more drivers.
+/// As [`run`], with more drivers. On a node that is upgraded, both replace this process with `exec`.
 ///
 /// # Errors
 /// As [`run`], and when a driver refuses its settings.
@@ -86,8 +99,29 @@ pub async fn run_with_drivers(
     factories: &[Arc<dyn DriverFactory>],
     stop: impl Future<Output = ()> + Send,
 ) -> Result<(), RunError> {
+    options.config.check()?;
+    let upgrades = Upgrades::new(rt, &options.config, &options.agent_version);
+    let mut stop = std::pin::pin!(stop.fuse());
+    upgrades.launch(stop.as_mut()).await?;
+    if !stop.is_terminated() {
+        let staged = std::pin::pin!(upgrades.staged());
+        serve(rt, options, factories, &upgrades, select(stop.as_mut(), staged).map(drop)).await?;
+    }
+    if stop.is_terminated() || stop.now_or_never().is_some() {
+        Ok(())
+    } else {
+        Err(upgrades.restart())
+    }
+}
+
+async fn serve(
+    rt: &Rt,
+    options: RunOptions,
+    factories: &[Arc<dyn DriverFactory>],
+    upgrades: &Upgrades,
+    stop: impl Future<Output = ()> + Send,
+) -> Result<(), RunError> {
     let RunOptions { config, shim, agent_version, executors: more } = options;
-    config.check()?;
     environment::check()?;
     environment::raise_open_files();
     let _lock = DirLock::acquire(&config.data_dir)?;
@@ -121,6 +155,9 @@ pub async fn run_with_drivers(
     let engine = engine.with_watchdogs(Arc::new(watchdogs));
     let mut executors = Executors::built_in(&drivers, &agent_version);
     executors.add(content.volume_deleter());
+    executors.add(Arc::new(host::Run::new(rt, &config)));
+    executors.add(Arc::new(host::Reboot::new(rt, &config)));
+    upgrades.add_executors(&mut executors, handle.sections());
     executors.extend(&more);
     let journal = Arc::new(FileJournal::new(layout.commands()));
     let (commands, commands_handle) = Commands::open(rt, journal, executors).await?;

@@ -59,6 +59,15 @@ pub(crate) fn raise_open_files() {
     }
 }
 
+/// Lowers the soft limit again before an `exec`, so that the next agent gives its instances the same one.
+pub(crate) fn restore_open_files() {
+    let Some(before) = open_files_before() else { return };
+    let limit = Rlimit { current: Some(before), ..getrlimit(Resource::Nofile) };
+    if let Err(error) = setrlimit(Resource::Nofile, limit) {
+        tracing::warn!(%error, "cannot restore the open file limit");
+    }
+}
+
 /// The soft limit before it was raised, which is the one that instances get.
 pub(crate) fn open_files_before() -> Option<u64> {
     OPEN_FILES_BEFORE.get().copied()

@@ -38,6 +38,7 @@ pub mod shim;
 pub mod spec;
 mod tls;
 mod token;
+mod upgrade;
 pub mod watchdog;
 
 pub use edge::TokioRuntime;

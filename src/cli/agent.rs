@@ -14,8 +14,8 @@ use palisade_agent::{
     join::{self, JoinError, JoinOptions},
 };
 use palisade_cli::{
-    Global,
-    commands::version::VERSION,
+    Global, Session,
+    commands::{fleet::Upgrade, version::VERSION},
     output::{self, Exit, Failure, Format, Outcome, failure::chain, human},
 };
 use palisade_client::edge;
@@ -40,6 +40,8 @@ enum Verb {
     Run(Run),
     /// Show what the agent would do now, without doing it
     Plan(Place),
+    /// Upgrade the agents of many nodes in waves, with automatic rollback
+    Upgrade(Upgrade),
     /// Print a Kubernetes DaemonSet that runs the agent on a Kubernetes cluster's nodes
     Manifests(super::agent_manifests::Manifests),
 }
@@ -112,6 +114,18 @@ struct Settings {
     /// Let bundles write files below this directory; repeatable
     #[arg(long, value_name = "DIR")]
     allow_file_root: Vec<PathBuf>,
+    /// Let `palisade fleet run` run commands on this node, as the agent's user
+    #[arg(long)]
+    allow_run: bool,
+    /// Let `palisade fleet reboot` reboot this node
+    #[arg(long)]
+    allow_reboot: bool,
+    /// Shell command that reboots this node [default: systemctl reboot]
+    #[arg(long, value_name = "COMMAND", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    reboot_command: Option<String>,
+    /// Let `palisade agent upgrade` replace this agent's binary
+    #[arg(long)]
+    allow_upgrade: bool,
     /// Address of the node's DNS server, or `off` [default: 127.0.53.1:8653]
     #[arg(long, value_name = "IP:PORT")]
     dns: Option<String>,
@@ -175,6 +189,12 @@ impl Settings {
         if !self.allow_file_root.is_empty() {
             config.file_roots = self.allow_file_root;
         }
+        config.allow_run |= self.allow_run;
+        config.allow_reboot |= self.allow_reboot;
+        config.allow_upgrade |= self.allow_upgrade;
+        if let Some(line) = self.reboot_command {
+            config.reboot_command = vec!["/bin/sh".to_owned(), "-c".to_owned(), line];
+        }
         if let Some(dns) = self.dns {
             config.dns = dns;
         }
@@ -202,6 +222,10 @@ impl Agent {
         match self.verb {
             Verb::Join(join) => join.run(global),
             Verb::Run(run) => run.run(builder),
+            Verb::Upgrade(upgrade) => {
+                let session = Session::new(global.clone());
+                session.run(upgrade.run(&session))
+            }
             Verb::Manifests(manifests) => manifests.run(global.output),
             Verb::Plan(place) => {
                 let text = palisade_agent::plan::describe(&place.data_dir)

@@ -21,7 +21,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
     ("Inspect and troubleshoot", &["ui", "event", "history", "command", "doctor", "support"]),
     (
         "Set up and operate a cluster",
-        &["init", "serve", "token", "agent", "cluster", "pki", "subscription"],
+        &["init", "serve", "token", "agent", "fleet", "cluster", "pki", "subscription"],
     ),
     (
         "Control access",
@@ -68,6 +68,8 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ("node show", &["node-1"]),
     ("node set", &["node-1 --label zone=a", "node-1 --memory 4G --subtract"]),
     ("node cordon", &["node-1"]),
+    ("fleet run", &["--selector rack=7 -- uptime", "--yes --max-failures 10% -- sh -c 'df -h /'"]),
+    ("fleet reboot", &["--selector rack=7 --parallel 2"]),
     ("secret set", &["db-password --from-file password.txt"]),
     ("ui", &["", "--port 7480 --no-open"]),
     ("event ls", &["--last 20"]),

@@ -63,7 +63,7 @@ enum Noun {
     Init(init::Init),
     /// Run a control-plane replica
     Serve(serve::Serve),
-    /// Join a cluster and run the node agent
+    /// Join a cluster, run the node agent, and upgrade agents
     Agent(agent::Agent),
     /// Run a small demo HTTP server that reports its identity
     Hello(hello::Hello),

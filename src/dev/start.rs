@@ -234,7 +234,8 @@ impl Cluster {
         let joining = nodes::join_agents(&layout, client, ports, is_new);
         self.late = self.unless_ended(joining).await??;
         for id in (1..=AGENTS).filter(|id| nodes::has_joined(&layout, *id)) {
-            let args = ["agent", "run", "--stop-with-stdin", "--data-dir"].map(OsString::from);
+            let args = ["agent", "run", "--allow-run", "--stop-with-stdin", "--data-dir"]
+                .map(OsString::from);
             let recipe =
                 self.recipe(&format!("agent-{id}"), &args, &self.layout.agent(id), AGENT_GRACE);
             self.agents.push(Kept::start(recipe, self.tell.clone())?);

@@ -26,6 +26,7 @@ mod cut_off;
 mod damage;
 mod discovery;
 mod failover;
+mod fleet;
 mod full_disk;
 mod golden;
 mod isolation;

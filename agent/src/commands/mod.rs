@@ -28,6 +28,7 @@ use crate::{
     port::{Rt, timeout},
 };
 
+pub(crate) mod host;
 mod journal;
 mod kinds;
 

@@ -35,6 +35,8 @@ enum Which {
     Providers(crate::providers::Providers),
     /// Many simulated agents on three replicas: idle cost, memory, a lost node and a lost replica
     Agents(crate::agents::Agents),
+    /// Time to run one command on many simulated agents
+    Fleet(crate::fleet::Fleet),
     /// Jobs on three replicas: steps a second, dispatch time, memory, and batch tasks beside Nomad
     Jobs(crate::jobs::Jobs),
     /// Time to render the web console's pages with a large fleet
@@ -225,6 +227,7 @@ impl Bench {
             Which::Place(place) => place.run(),
             Which::Providers(providers) => providers.run(),
             Which::Agents(agents) => agents.run(),
+            Which::Fleet(fleet) => fleet.run(),
             Which::Jobs(jobs) => jobs.run(),
             Which::Console(console) => console.run(),
             Which::Nomad(Nomad { instances, nomad, flags }) => {

@@ -10,6 +10,7 @@ mod cli;
 mod console;
 mod etcd;
 mod failover;
+mod fleet;
 mod instances;
 mod jobs;
 mod latency;

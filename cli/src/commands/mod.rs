@@ -15,6 +15,7 @@ mod diff;
 mod doctor;
 mod event;
 mod file_diff;
+pub mod fleet;
 mod history;
 mod instance;
 mod job;
@@ -68,6 +69,8 @@ pub enum Command {
     Unpin(plan::Unpin),
     /// Show the CPU, memory, network and disk use of nodes and instances
     Top(top::Top),
+    /// Run commands on many nodes, and reboot them
+    Fleet(fleet::Fleet),
     /// Inspect one-off commands sent to agents
     #[command(visible_alias = "commands")]
     Command(command::Command),
@@ -126,6 +129,7 @@ impl Command {
             Self::Run(run) => session.run(run.run(session)),
             Self::Job(job) => session.run(job.run(session)),
             Self::Top(top) => session.run(top.run(session)),
+            Self::Fleet(fleet) => session.run(fleet.run(session)),
             Self::Command(command) => session.run(command.run(session)),
             Self::Plan(plan) => session.run(plan.run(session)),
             Self::Pin(pin) => session.run(pin.run(session)),

@@ -1,4 +1,4 @@
-//! The service by which other modules cordon a node.
+//! The services by which other modules cordon and uncordon a node.
 
 use palisade_contract::{Error, NodeId, Result};
 use palisade_state::Tx;
@@ -14,7 +14,23 @@ pub trait Cordon: Send + Sync {
     fn cordon(&self, tx: &mut Tx, node: &NodeId) -> Result<()>;
 }
 
+/// Makes nodes schedulable again: `cx.service::<dyn Uncordon>()`.
+pub trait Uncordon: Send + Sync {
+    /// Lets a node take new instances. Nothing happens if it was removed.
+    ///
+    /// # Errors
+    /// A record cannot be read or written.
+    fn uncordon(&self, tx: &mut Tx, node: &NodeId) -> Result<()>;
+}
+
 pub(crate) struct Service;
+
+impl Uncordon for Service {
+    fn uncordon(&self, tx: &mut Tx, node: &NodeId) -> Result<()> {
+        let Some(row) = live_node(tx, node)? else { return Ok(()) };
+        lifecycle::set_schedulable(tx, &row, true).map(drop)
+    }
+}
 
 impl Cordon for Service {
     fn cordon(&self, tx: &mut Tx, node: &NodeId) -> Result<()> {

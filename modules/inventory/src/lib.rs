@@ -43,7 +43,7 @@ use palisade_contract::{
 };
 use palisade_state::{Declared, Tx, View, past::Kept};
 
-pub use cordon::Cordon;
+pub use cordon::{Cordon, Uncordon};
 pub use identity::ProductUuid;
 pub use join_token_methods::{CreateToken, ListTokens, RevokeToken, TokenRecord};
 pub use node_methods::{ListNodes, NodeCondition, NodeRecord, OneNode, RemoveNode};
@@ -146,6 +146,7 @@ impl Module for Inventory {
             if self.port.context.set(cx.clone()).is_ok() {
                 cx.ports.nodes.fill(self.port.clone())?;
                 cx.provide::<dyn Cordon>(Arc::new(cordon::Service))?;
+                cx.provide::<dyn Uncordon>(Arc::new(cordon::Service))?;
                 cx.provide::<dyn Provisioning>(Arc::new(provisioning::Provisioned))?;
             }
             Ok(())

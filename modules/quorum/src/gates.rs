@@ -6,7 +6,7 @@ use palisade_state::Tx;
 use crate::{
     batch::{self, New},
     lifecycle,
-    records::{BATCHES, State},
+    records::{BATCHES, PolicyRow, State},
     responses::not_found,
 };
 
@@ -38,6 +38,15 @@ pub struct Gate<'a> {
 pub struct Gates;
 
 impl Gates {
+    /// How many approvals a tenant's policy requires for an operation of this kind on `size` resources.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    pub fn required(&self, tx: &mut Tx, tenant: &str, kind: &str, size: u32) -> Result<u32> {
+        let policy = PolicyRow::of(tx, tenant)?;
+        Ok(if policy.covers(kind) { policy.required_of(size) } else { 0 })
+    }
+
     /// Creates an approval and returns its id. It is released at once if nobody has to approve.
     ///
     /// # Errors

@@ -228,6 +228,19 @@ fn jobs(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
     let deploy = |tenant| json!({"workload": "ledger", "tenant": tenant, "spec": spec});
     all.insert("workloads.deploy", refused([VICTIM, ""].map(deploy)));
     all.insert("nodes.drain", of("node", &["vault-1", &victim.node, "shared-1"], &json!({})));
+    let target = json!({"nodes": ["vault-1"]});
+    let upgrade =
+        json!({"url": "http://127.0.0.1:9/palisade", "sha256": NO_SECRET, "target": target});
+    for (name, input) in [
+        ("fleet.run", json!({"command": ["true"], "target": target})),
+        ("fleet.reboot", json!({ "target": target })),
+        ("fleet.list", json!({})),
+        ("fleet.get", json!({ "operation": victim.job })),
+        ("fleet.results", json!({ "operation": victim.job })),
+        ("agents.upgrade", upgrade),
+    ] {
+        all.insert(name, refused([input]));
+    }
 }
 
 fn commands(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {

@@ -68,12 +68,12 @@ impl Submit {
 }
 
 /// Pauses between polls: briefly at first, so that a short job is not kept waiting.
-pub(super) async fn pause(since: edge::Moment) {
+pub(crate) async fn pause(since: edge::Moment) {
     edge::sleep((since.elapsed() / 10).clamp(POLL_FIRST, POLL_MAX)).await;
 }
 
 /// Waits for `work`. Ctrl-C and `--timeout` end the wait, and leave the job running.
-pub(super) async fn interruptible<T>(
+pub(crate) async fn interruptible<T>(
     session: &Session,
     job: &Value,
     work: impl Future<Output = Outcome<T>>,

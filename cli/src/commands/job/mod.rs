@@ -1,6 +1,6 @@
 //! `palisade job`, `palisade run`, and the commands of other groups that submit a job.
 
-mod follow;
+pub(super) mod follow;
 mod logs;
 mod operations;
 mod run;

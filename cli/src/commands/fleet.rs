@@ -1,0 +1,382 @@
+//! `palisade fleet` and `palisade agent upgrade`: operations on many nodes.
+
+use std::{fmt::Write as _, time::Duration};
+
+use clap::Subcommand;
+use jiff::Timestamp;
+use palisade_client::{BASE, Call, Client, edge, segment};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{
+    job::follow::{interruptible, pause},
+    node::print_change,
+};
+use crate::{
+    Session,
+    args::{duration, positive_duration},
+    output::{
+        self, Exit, Failure, Format, Outcome, Progress, Table, View, cell, human, number, text,
+    },
+};
+
+/// The most names of a group, unless the output is wide.
+const NAMES_MAX: usize = 12;
+
+/// Flags of `fleet`.
+#[derive(Debug, clap::Args)]
+pub struct Fleet {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Run a command on many nodes, and show their output grouped by result
+    Run {
+        #[command(flatten)]
+        flags: Flags,
+        /// Kill the command after this time, up to 1h
+        #[arg(long, value_name = "DURATION", value_parser = positive_duration, default_value = "1m")]
+        command_timeout: Duration,
+        /// The program and its arguments; use `sh -c` for a shell
+        #[arg(last = true, required = true, value_name = "COMMAND")]
+        command: Vec<String>,
+    },
+    /// Drain and reboot nodes, and make them schedulable again
+    Reboot {
+        #[command(flatten)]
+        flags: Flags,
+        /// How long each drain may take
+        #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "1h")]
+        drain_deadline: Duration,
+        /// At that deadline, stop what is left and reboot instead of failing
+        #[arg(long)]
+        force: bool,
+        /// How long a node may take to come back
+        #[arg(long, value_name = "DURATION", value_parser = positive_duration, default_value = "15m")]
+        boot_timeout: Duration,
+    },
+    /// List recent commands, reboots and agent upgrades
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Show an operation and its results so far
+    Show {
+        /// The operation's ID
+        operation: String,
+        /// Wait for its end, and fail unless every node succeeded
+        #[arg(long)]
+        wait: bool,
+    },
+}
+
+/// Flags of `agent upgrade`.
+#[derive(Debug, clap::Args)]
+pub struct Upgrade {
+    /// HTTP or HTTPS URL from which each node downloads the executable
+    #[arg(long)]
+    url: String,
+    /// The executable's SHA-256 digest
+    #[arg(long, value_name = "HEX")]
+    sha256: String,
+    /// A node returns to its old binary if the new one has not reported after this time
+    #[arg(long, value_name = "DURATION", value_parser = positive_duration, default_value = "20s")]
+    report_timeout: Duration,
+    #[command(flatten)]
+    flags: Flags,
+}
+
+/// The flags that all operations share.
+#[derive(Debug, clap::Args)]
+struct Flags {
+    /// Select nodes by label: KEY=VALUE, KEY!=VALUE, KEY or !KEY; repeatable [default: all nodes]
+    #[arg(short = 'l', long, value_name = "SELECTOR")]
+    selector: Vec<String>,
+    /// Only the nodes of this pool
+    #[arg(long, value_name = "NAME")]
+    pool: Option<String>,
+    /// Only this node; repeatable
+    #[arg(long = "node", value_name = "NODE", value_delimiter = ',')]
+    nodes: Vec<String>,
+    /// Running totals of nodes at which waves end, such as 1,10%,50% [default: those for an upgrade, otherwise one wave]
+    #[arg(long, value_name = "COUNT|PERCENT,…", value_delimiter = ',')]
+    waves: Vec<String>,
+    /// At most this many nodes at a time [default: 100 for a command, 1 for a reboot, 25 for an upgrade]
+    #[arg(long, value_name = "COUNT")]
+    parallel: Option<u32>,
+    /// Halt when more than this many nodes have failed, such as 3 or 10%
+    #[arg(long, value_name = "COUNT|PERCENT", default_value = "0")]
+    max_failures: String,
+    /// Time between waves
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "0s")]
+    pause: Duration,
+    /// Do not ask when every node is selected
+    #[arg(short, long)]
+    yes: bool,
+    /// Print the operation's ID and return, without waiting for its end
+    #[arg(long)]
+    no_wait: bool,
+    /// Show the selected nodes and the waves without changing anything
+    #[arg(long)]
+    dry_run: bool,
+}
+
+fn seconds(time: Duration) -> u64 {
+    time.as_secs() + u64::from(time.subsec_nanos() > 0)
+}
+
+fn path(operation: &str) -> String {
+    format!("{BASE}/fleet/operations/{}", segment(operation.trim_start_matches("job/")))
+}
+
+fn is_for_people(session: &Session) -> bool {
+    matches!(session.format(), Format::Table | Format::Wide)
+}
+
+impl Fleet {
+    pub(super) async fn run(self, session: &Session) -> Outcome {
+        let client = session.client()?;
+        match self.verb {
+            Verb::Run { flags, command_timeout, command } => {
+                let input =
+                    json!({ "command": command, "timeoutSeconds": seconds(command_timeout) });
+                flags.submit(session, &client, "run", input).await
+            }
+            Verb::Reboot { flags, drain_deadline, force, boot_timeout } => {
+                let input = json!({
+                    "drainDeadlineSeconds": seconds(drain_deadline),
+                    "force": force,
+                    "bootTimeoutSeconds": seconds(boot_timeout),
+                });
+                flags.submit(session, &client, "reboot", input).await
+            }
+            Verb::Ls => {
+                let all = client.list(Call::get(format!("{BASE}/fleet/operations"))).await?;
+                output::print_list::<Operations>(session.format(), &all)
+            }
+            Verb::Show { operation, wait } => {
+                let record = client.call(Call::get(path(&operation))).await?.body;
+                if is_for_people(session) {
+                    output::print_list::<Operations>(
+                        session.format(),
+                        std::slice::from_ref(&record),
+                    )?;
+                }
+                if wait {
+                    follow(session, &client, &record).await
+                } else {
+                    print_results(session, &client, record).await
+                }
+            }
+        }
+    }
+}
+
+impl Upgrade {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// It cannot be submitted, or a node is not upgraded.
+    pub async fn run(self, session: &Session) -> Outcome {
+        let input = json!({
+            "url": self.url,
+            "sha256": self.sha256,
+            "reportTimeoutSeconds": seconds(self.report_timeout),
+        });
+        self.flags.submit(session, &session.client()?, "upgrade", input).await
+    }
+}
+
+impl Flags {
+    async fn submit(
+        self,
+        session: &Session,
+        client: &Client,
+        route: &str,
+        mut input: Value,
+    ) -> Outcome {
+        let selector = (!self.selector.is_empty()).then(|| self.selector.join(","));
+        input["target"] = json!({ "selector": selector, "pool": self.pool, "nodes": self.nodes });
+        input["pace"] = json!({
+            "waves": self.waves,
+            "parallel": self.parallel,
+            "maxFailures": self.max_failures,
+            "pauseSeconds": seconds(self.pause),
+        });
+        let call = |input| Call::post(format!("{BASE}/fleet/{route}")).json(input);
+        let plan = client.call(call(input.clone()).dry_run(true)).await?.body;
+        if self.dry_run {
+            return print_change::<Operations>(session, &plan, "-", &outline(&plan), true);
+        }
+        if plan["matchesAll"] == true && !self.yes {
+            confirm(&plan).await?;
+        }
+        input["target"]["expectedCount"] = plan["nodes"]["total"].clone();
+        let operation = client.call(call(input)).await?.body;
+        if self.no_wait {
+            return print_change::<Operations>(
+                session,
+                &operation,
+                "-",
+                &outline(&operation),
+                false,
+            );
+        }
+        output::say(format!("job/{} {}", cell(&operation, "/id"), outline(&operation)));
+        follow(session, client, &operation).await
+    }
+}
+
+fn nodes(count: u64) -> String {
+    human::count(usize::try_from(count).unwrap_or(usize::MAX), "node", "nodes")
+}
+
+/// At most `limit` of `total` names.
+fn some_of(names: &[String], limit: usize, total: u64) -> String {
+    let shown = &names[..names.len().min(limit)];
+    match total.saturating_sub(shown.len() as u64) {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}
+
+fn outline(operation: &Value) -> String {
+    let items = |field: &str| -> Vec<String> {
+        operation[field].as_array().into_iter().flatten().map(|item| cell(item, "")).collect()
+    };
+    let (total, waves) = (number(operation, "/nodes/total"), items("waves"));
+    let waves =
+        if waves.len() > 1 { format!(" in waves of {}", waves.join(", ")) } else { String::new() };
+    format!(
+        "submitted for {} ({}){waves}",
+        nodes(total),
+        some_of(&items("firstNodes"), NAMES_MAX, total)
+    )
+}
+
+async fn confirm(plan: &Value) -> Outcome {
+    let scope = format!("every node of the cluster ({})", nodes(number(plan, "/nodes/total")));
+    match edge::asked(&format!("This selects {scope}. Continue?")).await {
+        Some(true) => Ok(()),
+        Some(false) => Err(Failure::new(Exit::Error, "not confirmed; nothing was changed")),
+        None => Err(Failure::usage(format!("this selects {scope}"))
+            .hint("pass --yes to confirm, or select fewer nodes with --selector")),
+    }
+}
+
+/// Waits for the end, prints the results, and fails unless every node succeeded.
+async fn follow(session: &Session, client: &Client, operation: &Value) -> Outcome {
+    let (id, begin) = (cell(operation, "/id"), edge::now());
+    let ended = async {
+        let mut progress = Progress::new();
+        loop {
+            let record = client.call(Call::get(path(&id))).await?.body;
+            if text(&record, "/finishedAt").is_some() {
+                return Ok(record);
+            }
+            text(&record, "/message").into_iter().for_each(|message| progress.update(message));
+            pause(begin).await;
+        }
+    };
+    let ended = interruptible(session, operation, ended).await?;
+    print_results(session, client, ended.clone()).await?;
+    let (failed, total) = (number(&ended, "/nodes/failed"), number(&ended, "/nodes/total"));
+    let detail = match text(&ended, "/error") {
+        Some(error) => error.to_owned(),
+        None if failed > 0 => format!("{failed} of {} failed", nodes(total)),
+        None if number(&ended, "/nodes/succeeded") < total => {
+            "the operation was cancelled".to_owned()
+        }
+        None => return Ok(()),
+    };
+    Err(Failure::new(Exit::Error, detail)
+        .hint(format!("`palisade fleet show {id}` shows the results again")))
+}
+
+#[derive(Deserialize)]
+struct Group {
+    result: NodeResult,
+    nodes: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct NodeResult {
+    status: String,
+    message: String,
+    stdout: String,
+    stderr: String,
+    truncated: bool,
+}
+
+async fn print_results(session: &Session, client: &Client, mut operation: Value) -> Outcome {
+    let call = Call::get(format!("{}/results", path(&cell(&operation, "/id"))));
+    let results = Value::Array(client.list(call).await?);
+    if !is_for_people(session) {
+        operation["results"] = results;
+        return session.print::<Operations>(&operation);
+    }
+    let groups = serde_json::from_value(results)
+        .map_err(|error| Failure::caused("cannot read the results", &error))?;
+    let limit = if session.format() == Format::Wide { usize::MAX } else { NAMES_MAX };
+    output::data(output::visible(&render(groups, limit)).as_bytes())
+}
+
+/// Successes come first and failures last, each with the largest group first. Output is indented, so that it cannot pass
+/// for a heading.
+fn render(mut groups: Vec<Group>, names_max: usize) -> String {
+    groups.sort_by_key(|group| {
+        let rank =
+            ["succeeded", "skipped", "failed"].iter().position(|one| *one == group.result.status);
+        (rank, std::cmp::Reverse(group.nodes.len()), group.nodes.first().cloned())
+    });
+    let mut page = String::new();
+    for Group { result, nodes: names } in groups {
+        let count = names.len() as u64;
+        let heading = format!(
+            "{} {} ({}): {}",
+            nodes(count),
+            result.status,
+            result.message,
+            some_of(&names, names_max, count)
+        );
+        let _ = writeln!(page, "== {}", output::on_one_line(heading));
+        let note = if result.truncated { "[output is truncated]" } else { "" };
+        for (prefix, stream) in
+            [("", note), ("", result.stdout.as_str()), ("stderr: ", result.stderr.as_str())]
+        {
+            for line in stream.lines() {
+                let _ = writeln!(page, "   {prefix}{line}");
+            }
+        }
+    }
+    page
+}
+
+struct Operations;
+
+impl View for Operations {
+    const KIND: &'static str = "job";
+
+    fn table(records: &[Value], wide: bool) -> Table {
+        let mut table =
+            Table::new(&["ID", "STATE", "TARGET", "SUCCEEDED", "FAILED", "AGE", "OPERATION"]);
+        for record in records {
+            let description = cell(record, "/description");
+            let is_cut = !wide && description.chars().count() > 60;
+            table.row(vec![
+                cell(record, "/id"),
+                cell(record, "/state"),
+                cell(record, "/target"),
+                format!(
+                    "{}/{}",
+                    number(record, "/nodes/succeeded"),
+                    number(record, "/nodes/total")
+                ),
+                cell(record, "/nodes/failed"),
+                human::age(text(record, "/createdAt"), Timestamp::now()),
+                if is_cut { format!("{description:.59}…") } else { description },
+            ]);
+        }
+        table
+    }
+}

@@ -1,0 +1,128 @@
+//! The methods `fleet.*`. Operations belong to the cluster, whichever tenants own their nodes.
+
+use palisade_contract::{
+    Check, Error, Method, MethodContext, Resource, Result, Verb, input::Nothing, method::Records,
+};
+use palisade_jobs::{JobRecord, Jobs};
+use palisade_state::View;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::{
+    NodeResult, NodeResultStatus, OperationRecord, reboot,
+    records::{self, MEMBERS, OPERATIONS, OperationRow, RESULTS},
+    responses::{self, GroupRecord},
+    run,
+};
+
+/// The id of the group of nodes that never started. It sorts after every hash.
+const NOT_STARTED: &str = "not-started";
+
+/// Identifies a fleet operation.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "FleetOperationSelector")]
+struct One {
+    /// The ID.
+    operation: String,
+}
+
+impl Check for One {}
+
+pub fn all() -> Vec<Method> {
+    let on =
+        |input: &Value| Resource::cluster("fleet", input["operation"].as_str().unwrap_or_default());
+    let read = "compute:fleet:read";
+    vec![
+        Method::mutation("fleet", "run", "compute:fleet:run", run::submit)
+            .summary("Start a job that runs a command on many nodes.")
+            .rest(Verb::Post, "/fleet/run")
+            .on(on),
+        Method::mutation("fleet", "reboot", "compute:fleet:reboot", reboot::submit)
+            .summary("Start a job that drains and reboots many nodes.")
+            .rest(Verb::Post, "/fleet/reboot")
+            .on(on),
+        Method::listing("fleet", "list", read, list)
+            .summary("List unfinished and recent commands, reboots and agent upgrades.")
+            .rest(Verb::Get, "/fleet/operations")
+            .on(on),
+        Method::query("fleet", "get", read, get)
+            .summary("Get a fleet operation.")
+            .rest(Verb::Get, "/fleet/operations/{operation}")
+            .on(on),
+        Method::listing("fleet", "results", read, results)
+            .summary("List the results of a fleet operation, with the nodes that have each.")
+            .rest(Verb::Get, "/fleet/operations/{operation}/results")
+            .on(on),
+    ]
+}
+
+fn find(cx: &MethodContext, view: &View, id: &String) -> Result<(JobRecord, OperationRow)> {
+    let job = cx.context.service::<Jobs>()?.get(view, id)?;
+    job.zip(OPERATIONS.get(view, id)?.map(|row| row.value)).ok_or_else(|| {
+        Error::not_found("fleet operation", id)
+            .hint("run `palisade fleet ls` to list those that are kept")
+    })
+}
+
+fn get(cx: &MethodContext, view: &View, input: One) -> Result<OperationRecord> {
+    find(cx, view, &input.operation).map(|(job, row)| responses::operation(job, row))
+}
+
+fn list<'a>(
+    cx: &'a MethodContext,
+    view: &'a View,
+    _: Nothing,
+    after: &str,
+) -> Result<Records<'a, OperationRecord>> {
+    let jobs = cx.context.service::<Jobs>()?;
+    let records = OPERATIONS.behind(view, after).map(move |found| {
+        let (id, row) = found?;
+        Ok(jobs.get(view, &id)?.map(|job| responses::operation(job, row.value)))
+    });
+    Ok(Box::new(records.filter_map(Result::transpose)))
+}
+
+fn results<'a>(
+    cx: &'a MethodContext,
+    view: &'a View,
+    input: One,
+    after: &str,
+) -> Result<Records<'a, GroupRecord>> {
+    let (job, row) = find(cx, view, &input.operation)?;
+    let prefix = format!("{}/", job.id);
+    let stored =
+        RESULTS.behind(view, &format!("{prefix}{after}")).map_while(move |found| match found {
+            Ok((key, result)) => {
+                key.strip_prefix(&prefix).map(|id| group(view, &key, id, result.value))
+            }
+            Err(corrupt) => Some(Err(corrupt.into())),
+        });
+    let has_rest = job.is_finished() && row.started < row.total() && after < NOT_STARTED;
+    let rest =
+        has_rest.then_some(job.id).into_iter().map(move |id| not_started(cx, view, &id, &row));
+    Ok(Box::new(stored.chain(rest)))
+}
+
+fn group(view: &View, key: &str, id: &str, result: NodeResult) -> Result<GroupRecord> {
+    let members = MEMBERS.with_prefix(view, format!("{key}/").as_bytes())?;
+    let mut nodes: Vec<String> = members.into_iter().map(|(_, name)| name.value).collect();
+    nodes.sort();
+    Ok(GroupRecord { id: id.to_owned(), result, nodes })
+}
+
+fn not_started(
+    cx: &MethodContext,
+    view: &View,
+    job: &str,
+    row: &OperationRow,
+) -> Result<GroupRecord> {
+    let (port, mut nodes) = (cx.context.ports.nodes.get()?, Vec::new());
+    for id in records::nodes(view, job, row.started, row.total())? {
+        nodes.push(port.find(view, id.as_str())?.map_or_else(|| id.key(), |node| node.name));
+    }
+    let result =
+        NodeResult { status: NodeResultStatus::Skipped, ..NodeResult::succeeded("not started") };
+    Ok(GroupRecord { id: NOT_STARTED.to_owned(), result, nodes })
+}

@@ -1,0 +1,77 @@
+//! `FLEET-3`: drain, reboot, uncordon.
+
+use serde_json::{Value, json};
+
+use crate::world::{Kills, World, failed, succeeded};
+
+fn boot(world: &World, node: &str) {
+    world.bench.nodes.change(node, |node| node.facts.boot_id = "next".to_owned());
+    world.pass(1);
+}
+
+#[test]
+fn a_node_is_cordoned_until_it_has_a_new_boot_id() {
+    for kills in [Kills::Never, Kills::BeforeCommit, Kills::AfterCommit] {
+        let world = World::new(2);
+        world.kills.set(kills);
+        world.bench.nodes.change("n1", |node| node.schedulable = false);
+        let id = world.submit("fleet.reboot", json!({}));
+        for node in ["n0", "n1"] {
+            assert_eq!(
+                world.answer(node, &succeeded(Value::Null)).payload,
+                json!({"bootId": null})
+            );
+            assert_eq!(world.answer(node, &succeeded(Value::Null)).payload, json!({"bootId": ""}));
+            world.pass(2);
+            assert!(!world.node(node).schedulable && world.busy().is_empty(), "FLEET-3");
+            boot(&world, node);
+        }
+        assert_eq!(world.ended(&id), ["done", "n0,n1 succeeded"]);
+        assert!(world.node("n0").schedulable && !world.node("n1").schedulable, "each is as it was");
+        assert_eq!(world.deliveries.take().len(), 4, "FLEET-2, {kills:?}");
+    }
+}
+
+#[test]
+fn only_a_node_that_may_be_rebooting_stays_cordoned_after_a_failure() {
+    let world = World::new(3);
+    let id = world
+        .submit("fleet.reboot", json!({"bootTimeoutSeconds": 9, "pace": {"maxFailures": "3"}}));
+    world.answer("n0", &failed("NOT_ALLOWED"));
+    assert_eq!(world.call("jobs.list", json!({})).as_array().unwrap().len(), 1, "no drain");
+    world.answer("n1", &succeeded(Value::Null));
+    world.answer("n1", &failed("REBOOT_FAILED"));
+    world.answer("n2", &succeeded(Value::Null));
+    world.pass(9);
+    let ended =
+        ["done", "n0 failed NOT_ALLOWED", "n1 failed REBOOT_FAILED", "n2 failed BOOT_TIMED_OUT"];
+    assert_eq!(world.ended(&id), ended);
+    assert_eq!(["n0", "n1", "n2"].map(|name| world.node(name).schedulable), [true, true, false]);
+}
+
+#[test]
+fn a_node_whose_drain_fails_or_is_cancelled_is_not_rebooted() {
+    let world = World::new(1);
+    let spec =
+        json!({"name": "web", "task": {"command": ["server"]}, "placement": {"includes": ["n0"]}});
+    world.call("workloads.apply", spec);
+    world.pass(1);
+    for is_cancelled in [false, true] {
+        let id = world.submit("fleet.reboot", json!({"drainDeadlineSeconds": 3}));
+        world.answer("n0", &succeeded(Value::Null));
+        assert!(!world.node("n0").schedulable);
+        if is_cancelled {
+            world.call("jobs.cancel", json!({ "job": id }));
+            world.settle();
+        }
+        world.pass(3);
+        assert!(world.busy().is_empty(), "FLEET-3");
+        let ended = if is_cancelled {
+            ["cancelled", "n0 skipped"]
+        } else {
+            ["failed", "n0 failed DRAIN_FAILED"]
+        };
+        assert_eq!(world.ended(&id), ended);
+        assert!(world.node("n0").schedulable);
+    }
+}

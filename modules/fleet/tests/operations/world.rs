@@ -1,0 +1,282 @@
+//! A cluster whose agents answer commands as the test says.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use futures::executor::block_on;
+use palisade_contract::{
+    Code, Module, NodeId, Principal, ReconcileContext, Reconciler, Registry, Resource, Result, Run,
+    SessionId,
+    command::{Answer, Command, CommandResult, CommandState},
+    node::Node,
+    ports::{Access, Credential, Nodes},
+};
+use palisade_inventory::{Cordon, Uncordon};
+use palisade_state::{Fence, Tx, View};
+use palisade_testing::{Bench, FakeNodes};
+use serde_json::{Value, json};
+
+struct Stub(&'static str);
+
+impl Module for Stub {
+    fn name(&self) -> &'static str {
+        self.0
+    }
+}
+
+pub fn user(name: &str) -> Principal {
+    Principal {
+        name: format!("user/{name}"),
+        roles: vec!["cluster-admin".to_owned()],
+        tenant: String::new(),
+    }
+}
+
+/// Everybody may do everything.
+struct Open;
+
+impl Access for Open {
+    fn authenticate(&self, _: &View, _: &Credential) -> Result<Principal> {
+        Ok(user("ada"))
+    }
+
+    fn authorize(&self, _: &View, _: &Principal, _: &str, _: &Resource) -> Result<()> {
+        Ok(())
+    }
+
+    fn roles(&self, _: &View, principal: &Principal, _: &str) -> Result<Vec<String>> {
+        Ok(principal.roles.clone())
+    }
+
+    fn standing(&self, _: &mut Tx, name: &str) -> Result<Principal> {
+        Ok(user(name.trim_start_matches("user/")))
+    }
+
+    fn able(&self, _: &View, _: &str, _: &Resource) -> Result<Vec<String>> {
+        Ok(["ada", "bob", "eve"].map(|name| user(name).name).into())
+    }
+
+    fn makers(&self, _: &mut Tx, _: &str) -> Result<BTreeSet<String>> {
+        Ok(BTreeSet::new())
+    }
+}
+
+struct Schedulable(Arc<FakeNodes>);
+
+impl Schedulable {
+    fn set(&self, tx: &Tx, node: &NodeId, schedulable: bool) -> Result<()> {
+        let node = self.0.find(tx.view(), node.as_str())?.unwrap();
+        self.0.set(Node { schedulable, ..node });
+        Ok(())
+    }
+}
+
+impl Cordon for Schedulable {
+    fn cordon(&self, tx: &mut Tx, node: &NodeId) -> Result<()> {
+        self.set(tx, node, false)
+    }
+}
+
+impl Uncordon for Schedulable {
+    fn uncordon(&self, tx: &mut Tx, node: &NodeId) -> Result<()> {
+        self.set(tx, node, true)
+    }
+}
+
+/// When the leader is replaced, in each run of a reconciler.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kills {
+    Never,
+    BeforeCommit,
+    /// Before the old leader learns of its commit, so that it tries again.
+    AfterCommit,
+}
+
+pub struct World {
+    pub bench: Bench,
+    pub kills: Cell<Kills>,
+    reconcilers: Vec<Arc<dyn Reconciler>>,
+    /// The commands that agents have not answered, by node name.
+    received: RefCell<BTreeMap<String, Command>>,
+    /// Every delivery, as `<node> <kind>`.
+    pub deliveries: RefCell<Vec<String>>,
+    session: SessionId,
+}
+
+pub fn succeeded(data: Value) -> Answer {
+    Answer::Succeeded(CommandResult { data, ..CommandResult::default() })
+}
+
+pub fn exited(code: i32, stdout: &str) -> Answer {
+    succeeded(json!({"exitCode": code, "stdout": stdout}))
+}
+
+pub fn failed(code: &str) -> Answer {
+    Answer::Failed(CommandResult { code: code.to_owned(), ..CommandResult::default() })
+}
+
+impl World {
+    /// Nodes `n0`, `n1` and so on with `rack=7`, and a node `other` without labels.
+    pub fn new(count: usize) -> Self {
+        let registry = Registry::new(vec![
+            Arc::new(palisade_scheduler::NodeControllers::default()),
+            Arc::new(Stub("inventory")),
+            Arc::new(palisade_capacity::CapacityModule),
+            Arc::new(Stub("iam")),
+            Arc::new(palisade_tenancy::Tenancy::default()),
+            Arc::new(palisade_commands::CommandsModule::default()),
+            Arc::new(palisade_quorum::QuorumModule::default()),
+            Arc::new(palisade_jobs::JobsModule::default()),
+            Arc::new(palisade_workloads::WorkloadsModule),
+            Arc::new(palisade_drain::DrainModule),
+            Arc::new(palisade_fleet::FleetModule),
+            Arc::new(palisade_rollout::RolloutModule),
+        ])
+        .unwrap();
+        let modules: Vec<&dyn Module> = registry.modules().iter().map(|module| &**module).collect();
+        modules.iter().for_each(|module| module.on_registered(&registry));
+        let bench = Bench::new(&modules);
+        let schedulable = Arc::new(Schedulable(bench.nodes.clone()));
+        bench.context.ports.access.fill(Arc::new(Open)).unwrap();
+        bench.context.provide::<dyn Cordon>(schedulable.clone()).unwrap();
+        bench.context.provide::<dyn Uncordon>(schedulable).unwrap();
+        bench.node("other", 4000, 4 << 30);
+        for name in (0..count).map(|number| format!("n{number}")) {
+            bench.node(&name, 4000, 4 << 30);
+            bench.nodes.change(&name, |node| node.labels = [("rack".into(), "7".into())].into());
+        }
+        Self {
+            session: SessionId::mint(&*bench.context.rt),
+            bench,
+            kills: Cell::new(Kills::Never),
+            reconcilers: registry.reconcilers(),
+            received: RefCell::default(),
+            deliveries: RefCell::default(),
+        }
+    }
+
+    #[track_caller]
+    pub fn call(&self, method: &str, input: Value) -> Value {
+        self.bench.call(method, input).unwrap()
+    }
+
+    /// Submits an operation on `rack=7`, lets it start, and returns its id.
+    #[track_caller]
+    pub fn submit(&self, method: &str, mut input: Value) -> String {
+        input["target"] = json!({"selector": "rack=7"});
+        let id = self.call(method, input)["id"].as_str().unwrap().to_owned();
+        self.settle();
+        id
+    }
+
+    pub fn get(&self, id: &str) -> Value {
+        self.call("fleet.get", json!({ "operation": id }))
+    }
+
+    /// The state of an operation that has ended, and then `<nodes> <status> <code>` for each result.
+    #[track_caller]
+    pub fn ended(&self, id: &str) -> Vec<String> {
+        let operation = self.get(id);
+        assert!(operation["finishedAt"].is_string(), "{operation:#}");
+        let text = |value: &Value| value.as_str().unwrap().to_owned();
+        let line = |group: &Value| {
+            let nodes: Vec<String> = group["nodes"].as_array().unwrap().iter().map(text).collect();
+            let (status, code) = (text(&group["result"]["status"]), text(&group["result"]["code"]));
+            format!("{} {status} {code}", nodes.join(",")).trim_end().to_owned()
+        };
+        let groups = self.call("fleet.results", json!({ "operation": id }));
+        let lines: BTreeSet<String> = groups.as_array().unwrap().iter().map(line).collect();
+        [text(&operation["state"])].into_iter().chain(lines).collect()
+    }
+
+    pub fn node(&self, name: &str) -> Node {
+        self.bench.nodes.find(&self.bench.view(), name).unwrap().unwrap()
+    }
+
+    /// The nodes that are running a command.
+    pub fn busy(&self) -> Vec<String> {
+        self.received.borrow().keys().cloned().collect()
+    }
+
+    /// Ends a node's command without running the reconcilers, and returns it.
+    #[track_caller]
+    pub fn end(&self, node: &str, answer: &Answer) -> Command {
+        let command = self.received.borrow_mut().remove(node).unwrap();
+        let port = self.bench.context.ports.deliveries.get().unwrap();
+        let session = (&command.node, &self.session);
+        self.bench.commit(|tx| port.answered(tx, &command.id, session, answer));
+        command
+    }
+
+    #[track_caller]
+    pub fn answer(&self, node: &str, answer: &Answer) -> Command {
+        let command = self.end(node, answer);
+        self.settle();
+        command
+    }
+
+    pub fn pass(&self, seconds: u64) {
+        self.bench.advance(seconds * 1000);
+        self.settle();
+    }
+
+    /// Lets everything happen that needs no time, and delivers the commands that are due.
+    pub fn settle(&self) {
+        assert!((0..500).any(|_| self.reconcile() == 0), "the cluster never settles");
+        let port = self.bench.context.ports.deliveries.get().unwrap();
+        for node in self.bench.nodes.list(&self.bench.view()).unwrap() {
+            let due = port.due(&self.bench.view(), &node.id).unwrap();
+            for command in due.into_iter().filter(|one| one.state == CommandState::Pending) {
+                let session = (&node.id, &self.session);
+                self.bench.commit(|tx| {
+                    port.send(tx, &command.id, session, Fence::default(), false).map(drop)
+                });
+                self.deliveries.borrow_mut().push(format!("{} {}", node.name, command.kind));
+                self.received.borrow_mut().insert(node.name.clone(), command);
+            }
+        }
+    }
+
+    /// Runs each key that is due once.
+    fn reconcile(&self) -> usize {
+        let (view, kills, mut ran) = (self.bench.view(), self.kills.get(), 0);
+        for ((kind, key), _) in view.all_work().filter(|(_, row)| row.due_ms <= view.clock().now_ms)
+        {
+            let Some(reconciler) = self.reconcilers.iter().find(|one| one.name() == &**kind) else {
+                continue;
+            };
+            let old = self.bench.begin(kind, key);
+            if kills == Kills::AfterCommit {
+                run(&**reconciler, &self.bench.begin(kind, key)).unwrap();
+            }
+            if kills != Kills::Never {
+                self.bench.store.elect();
+                self.bench.beat();
+                assert_eq!(
+                    run(&**reconciler, &old).unwrap_err().code,
+                    Code::Fenced,
+                    "{kind} {key}"
+                );
+            }
+            if kills != Kills::AfterCommit {
+                run(&**reconciler, &self.bench.begin(kind, key)).unwrap();
+            }
+            ran += 1;
+        }
+        ran
+    }
+}
+
+/// What a worker does with one key.
+fn run(reconciler: &dyn Reconciler, cx: &ReconcileContext) -> Result<()> {
+    let delay_ms = match block_on(reconciler.run(cx, &cx.work.key))? {
+        _ if cx.is_finished() => return Ok(()),
+        Run::Done => return block_on(cx.finish(|_| Ok(()))).map(drop),
+        Run::Again => 0,
+        Run::After(delay) => u64::try_from(delay.as_millis()).unwrap(),
+    };
+    block_on(cx.put_off(delay_ms, "")).map(drop)
+}
