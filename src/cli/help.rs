@@ -70,6 +70,7 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ("node cordon", &["node-1"]),
     ("fleet run", &["--selector rack=7 -- uptime", "--yes --max-failures 10% -- sh -c 'df -h /'"]),
     ("fleet reboot", &["--selector rack=7 --parallel 2"]),
+    ("agent upgrade", &["--url https://files.example.com/palisade --sha256 9f86… --pause 5m"]),
     ("secret set", &["db-password --from-file password.txt"]),
     ("ui", &["", "--port 7480 --no-open"]),
     ("event ls", &["--last 20"]),

@@ -84,8 +84,9 @@ fn a_cancel_withdraws_what_is_not_delivered_and_a_pause_delays_a_wave() {
 fn one_approval_covers_all_nodes_by_the_strictest_policy() {
     let world = World::new(5);
     world.call("tenants.create", json!({"name": "acme"}));
-    let policy = |tenant, size, required| {
-        let input = json!({"tenant": tenant, "mode": "on", "thresholds": [{"size": size, "required": required}]});
+    let policy = |tenant, required| {
+        let thresholds = json!([{"size": 1, "required": required}, {"size": 5, "required": 2}]);
+        let input = json!({"tenant": tenant, "mode": "on", "thresholds": thresholds});
         world.call("approvalPolicies.set", input);
     };
     let held = || {
@@ -97,20 +98,28 @@ fn one_approval_covers_all_nodes_by_the_strictest_policy() {
             .cloned()
             .collect::<Vec<_>>()
     };
-    policy("_", 5, 1);
-    world.call("fleet.run", json!({"command": ["true"], "target": {"nodes": ["other"]}}));
-    world.settle();
-    world.answer("other", &exited(0, ""));
+    let required = |node: &str| {
+        let id = world.call("fleet.run", json!({"command": ["true"], "target": {"nodes": [node]}}))
+            ["id"]
+            .clone();
+        world.settle();
+        let required = held()[0]["required"].clone();
+        world.call("jobs.cancel", json!({ "job": id }));
+        world.settle();
+        required
+    };
+    policy("_", 1);
+    policy("acme", 2);
+    world.bench.nodes.change("other", |node| node.tenant = "acme".to_owned());
+    assert_eq!([required("n0"), required("other")], [1, 2]);
 
     let rejected = run(&world, &json!({}));
-    assert_eq!((held().len(), &held()[0]["required"]), (1, &json!(1)));
+    assert_eq!((held().len(), &held()[0]["required"]), (1, &json!(2)));
     let input = json!({"approval": held()[0]["id"], "reason": "not today"});
     world.bench.request("approvals.reject", input).by(&user("bob")).send().unwrap();
     world.settle();
     assert_eq!(world.ended(&rejected), ["failed", "n0,n1,n2,n3,n4 skipped"]);
 
-    policy("acme", 1, 2);
-    world.bench.nodes.change("n3", |node| node.tenant = "acme".to_owned());
     run(&world, &json!({}));
     let approval = held().remove(0);
     assert!(
@@ -168,15 +177,16 @@ fn large_distinct_results_are_stored_in_parts_and_deleted_with_their_job() {
     }
     world.settle();
     assert_eq!(world.ended(&id).len(), 1 + 210);
-    for _ in 0..5 {
+    let another = || {
         world.pass(1);
         world.call("fleet.run", json!({"command": ["true"], "target": {"nodes": ["other"]}}));
         world.settle();
         world.answer("other", &exited(0, ""));
-    }
-    world.pass(25 * 3600);
-    world.pass(7 * 3600);
+    };
+    (0..5).for_each(|_| another());
+    world.bench.store.advance(24 * 3600 * 1000);
+    another();
     for table in ["fleet_operations", "fleet_pages", "fleet_results", "fleet_result_nodes"] {
-        assert_eq!(world.bench.view().count(table), 5, "{table}");
+        assert_eq!(world.bench.view().count(table), 6, "{table}");
     }
 }

@@ -99,6 +99,8 @@ pub struct World {
     pub bench: Bench,
     pub kills: Cell<Kills>,
     reconcilers: Vec<Arc<dyn Reconciler>>,
+    /// The node controllers hold the modules only weakly.
+    _registry: Registry,
     /// The commands that agents have not answered, by node name.
     received: RefCell<BTreeMap<String, Command>>,
     /// Every delivery, as `<node> <kind>`.
@@ -153,6 +155,7 @@ impl World {
             bench,
             kills: Cell::new(Kills::Never),
             reconcilers: registry.reconcilers(),
+            _registry: registry,
             received: RefCell::default(),
             deliveries: RefCell::default(),
         }
