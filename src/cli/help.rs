@@ -22,7 +22,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Inspect and troubleshoot", &["ui", "event", "history", "command", "doctor", "support"]),
     (
         "Set up and operate a cluster",
-        &["init", "serve", "token", "agent", "cluster", "pki", "subscription"],
+        &["init", "serve", "token", "agent", "fleet", "cluster", "pki", "subscription"],
     ),
     (
         "Control access",
@@ -73,6 +73,9 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ("node show", &["node-1"]),
     ("node set", &["node-1 --label zone=a", "node-1 --memory 4G --subtract"]),
     ("node cordon", &["node-1"]),
+    ("fleet run", &["--selector rack=7 -- uptime", "--yes --max-failures 10% -- sh -c 'df -h /'"]),
+    ("fleet reboot", &["--selector rack=7 --parallel 2"]),
+    ("agent upgrade", &["--url https://files.example.com/palisade --sha256 9f86… --pause 5m"]),
     ("secret set", &["db-password --from-file password.txt"]),
     ("ui", &["", "--port 7480 --no-open"]),
     ("event ls", &["--last 20"]),
