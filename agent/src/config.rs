@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::durable;
+use crate::{durable, telemetry::Address};
 
 /// The first and last port that instances may be given when the operator says nothing.
 pub const PORTS_DEFAULT: (u16, u16) = (20_000, 29_999);
@@ -50,6 +50,9 @@ pub struct Config {
     /// The resolvers for all other names; empty: those of `/etc/resolv.conf`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dns_upstreams: Vec<SocketAddr>,
+    /// Where the agent serves its metrics: a port of the node's address, `IP:PORT`, or `off` or empty for nowhere.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub metrics_address: String,
     /// Directories below which bundles may write files.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub file_roots: Vec<PathBuf>,
@@ -81,6 +84,7 @@ impl Default for Config {
             dns: String::new(),
             dns_all_tenants: false,
             dns_upstreams: Vec::new(),
+            metrics_address: String::new(),
             file_roots: Vec::new(),
             reload_timeout_seconds: RELOAD_TIMEOUT_SECONDS,
         }
@@ -155,6 +159,11 @@ impl Config {
         durable::write(&path, &bytes, 0o644).map_err(io_error)
     }
 
+    pub(crate) fn metrics(&self) -> Result<Address, ConfigError> {
+        let text = if self.metrics_address.is_empty() { "off" } else { &self.metrics_address };
+        text.parse().map_err(|reason| ConfigError::Invalid { field: "metricsAddress", reason })
+    }
+
     /// Checks what can be checked without doing anything.
     ///
     /// # Errors
@@ -189,6 +198,7 @@ impl Config {
         if !["", "off"].contains(&&*self.dns) && self.dns.parse::<SocketAddr>().is_err() {
             return invalid("dns", format!("`{}` is neither IP:PORT nor `off`", self.dns));
         }
+        self.metrics()?;
         if !(2..=3600).contains(&self.reload_timeout_seconds) {
             return invalid("reloadTimeoutSeconds", "must be 2 to 3600".to_owned());
         }

@@ -19,6 +19,7 @@ use crate::{
     services::Services,
     session::{GrpcTransport, Session},
     spec::{FileSpecStore, SpecError},
+    telemetry::Telemetry,
     watchdog,
 };
 
@@ -130,6 +131,8 @@ pub async fn run_with_drivers(
         dir = %config.data_dir.display(),
         "agent started"
     );
+    let telemetry = Telemetry::new(rt, &handle, &drivers, &agent_version);
+    let telemetry = std::pin::pin!(telemetry.run(address, config.metrics()?));
     let session = Session {
         rt: rt.clone(),
         transport: Arc::new(GrpcTransport::new(rt.clone())),
@@ -144,6 +147,7 @@ pub async fn run_with_drivers(
     };
     let (engine, talk) = (std::pin::pin!(engine.run()), std::pin::pin!(talk(session)));
     let commands = std::pin::pin!(commands.run());
+    let commands = select(commands, telemetry);
     select(std::pin::pin!(stop), select(engine, select(commands, talk))).await;
     services.close().await;
     tracing::info!("agent stopping; its instances keep running");

@@ -36,6 +36,7 @@ pub mod services;
 pub mod session;
 pub mod shim;
 pub mod spec;
+pub mod telemetry;
 mod tls;
 mod token;
 pub mod watchdog;

@@ -121,6 +121,9 @@ struct Settings {
     /// Resolver for names outside the cluster; repeatable [default: those of /etc/resolv.conf]
     #[arg(long, value_name = "IP:PORT")]
     dns_upstream: Vec<std::net::SocketAddr>,
+    /// Serve Prometheus metrics, without authentication: PORT on the node's address, or IP:PORT [default: off]
+    #[arg(long, value_name = "ADDRESS")]
+    metrics_address: Option<palisade_agent::telemetry::Address>,
 }
 
 /// Placeholder of the shim's arguments; the shim is started before they are parsed.
@@ -177,6 +180,9 @@ impl Settings {
         }
         if let Some(dns) = self.dns {
             config.dns = dns;
+        }
+        if let Some(address) = self.metrics_address {
+            config.metrics_address = address.to_string();
         }
         config.dns_all_tenants |= self.dns_all_tenants;
         if !self.dns_upstream.is_empty() {
@@ -263,7 +269,7 @@ fn exit_of(error: &JoinError) -> Exit {
 
 impl Run {
     fn run(self, builder: &Builder) -> Outcome {
-        crate::serve::log::start();
+        crate::serve::log::start_for_agent();
         let data_dir = self.place.data_dir;
         let mut config = Config::load(&data_dir).map_err(|error| Failure::usage(chain(&error)))?;
         config.servers.splice(..0, self.servers);

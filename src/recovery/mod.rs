@@ -1,5 +1,6 @@
 //! Losing things, and getting them back: backups, restore, recovery of a survivor, repair of a replica.
 
+mod metrics;
 mod module;
 mod reach;
 mod recover;

@@ -150,6 +150,11 @@ impl Module for Backups {
         vec![Arc::new(Schedule { source: source.clone(), config: config.clone() })]
     }
 
+    fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
+        super::metrics::register(cx, self.source.as_ref());
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
         let Some(source) = &self.source else { return Ok(vec![]) };
         let mut found = match source.schedule() {

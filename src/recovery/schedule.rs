@@ -216,7 +216,7 @@ impl Reconciler for Schedule {
     }
 }
 
-fn read(view: &View) -> Result<Scheduled> {
+pub(super) fn read(view: &View) -> Result<Scheduled> {
     Ok(SCHEDULED.get(view, &KEY.to_owned())?.map(|row| row.value).unwrap_or_default())
 }
 

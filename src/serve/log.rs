@@ -2,7 +2,8 @@
 
 use std::io::IsTerminal;
 
-use tracing_subscriber::EnvFilter;
+use tracing::Level;
+use tracing_subscriber::{EnvFilter, Layer, Registry, prelude::*, reload};
 
 /// Names the filter, such as `info` or `palisade_raft=debug`.
 pub const FILTER_VARIABLE: &str = "PALISADE_LOG";
@@ -11,17 +12,42 @@ const FILTER_DEFAULT: &str = "info,openraft=error";
 
 /// Begins to log; a second time is no harm. `PALISADE_LOG_FORMAT=json` makes each line an object.
 pub fn start() {
-    let filter =
-        EnvFilter::try_from_env(FILTER_VARIABLE).unwrap_or_else(|_| EnvFilter::new(FILTER_DEFAULT));
+    install(filter(None));
+}
+
+/// As [`start`], and lets the `telemetry` section of the node's spec change the level.
+pub(crate) fn start_for_agent() {
+    let (layer, handle) = reload::Layer::new(filter(None));
+    install(layer);
+    palisade_agent::telemetry::on_log_level(move |level| {
+        if let Err(error) = handle.reload(filter(level)) {
+            tracing::warn!(%error, "cannot change the log level");
+        }
+    });
+}
+
+fn filter(level: Option<Level>) -> EnvFilter {
+    let filter = match level {
+        // Libraries stay at `info`: their debug output is large, and can contain what they transfer.
+        Some(level) => EnvFilter::new(format!("{},palisade={level}", level.min(Level::INFO))),
+        None => EnvFilter::try_from_env(FILTER_VARIABLE)
+            .unwrap_or_else(|_| EnvFilter::new(FILTER_DEFAULT)),
+    };
     // bollard logs whole requests, which hold the secrets of containers.
-    let filter = "bollard=off".parse().into_iter().fold(filter, EnvFilter::add_directive);
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
+    "bollard=off".parse().into_iter().fold(filter, EnvFilter::add_directive)
+}
+
+fn install(filter: impl Layer<Registry> + Send + Sync) {
+    let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         // Reporting a failed write would panic once the terminal has hung up.
         .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal());
     let is_json = std::env::var("PALISADE_LOG_FORMAT").is_ok_and(|format| format == "json");
+    let filtered = tracing_subscriber::registry().with(filter);
     // Fails only when there is a subscriber already, as in tests.
-    let _ = if is_json { builder.json().try_init() } else { builder.try_init() };
+    let _ = match is_json {
+        true => filtered.with(lines.json().with_ansi(false)).try_init(),
+        false => filtered.with(lines).try_init(),
+    };
 }

@@ -19,6 +19,7 @@ use palisade_capacity::plugins;
 use palisade_cli::output::{Exit, Failure, Outcome, failure::chain};
 use palisade_contract::{Context, Running};
 use palisade_events::http::Https;
+use palisade_metrics::Collectors;
 use palisade_raft::{
     IdentityError, LogSizes, Member, Neighbours, Replica, ReplicaOptions, StartError, TokioRuntime,
     backup::BackupKey,
@@ -26,7 +27,6 @@ use palisade_raft::{
 };
 use palisade_scheduler::{migrate, worker};
 use palisade_state::{Role, Rt, Store};
-use prometheus_client::registry::Registry as Metrics;
 
 use self::{history_port::ReplicaHistory, members::ReplicaMembers};
 use crate::{
@@ -44,6 +44,7 @@ mod certificate;
 mod history_port;
 pub mod log;
 mod members;
+mod metrics;
 mod open_files;
 #[cfg(debug_assertions)]
 mod rehearsal;
@@ -298,6 +299,7 @@ async fn with_replica(
     let plugins = dir.config.resource_plugins.load(&dir.path);
     let plugins = plugins.map_err(|error| failed("cannot load the resource plugins", &error))?;
     let filled = filled.and_then(|()| context.provide(Arc::new(plugins)));
+    let filled = filled.and_then(|()| context.provide(Arc::new(Collectors::default())));
     filled.map_err(|error| refused("cannot set up the services that modules use", &error))?;
     let running = Running::start(&assembled.registry, &context).await;
     let running = running.map_err(|error| refused("cannot start the modules", &error))?;
@@ -333,9 +335,7 @@ async fn with_modules(
     // A replica that was part of a cluster before answers local reads without a quorum.
     let is_current = migrate::is_current(&replica.view(), &registry);
     let open = Arc::new(AtomicBool::new(is_current.unwrap_or(false)));
-    let mut metrics = Metrics::default();
-    replica.metrics().register(&mut metrics);
-    plugins::register_metrics(&context, &mut metrics);
+    let metrics = metrics::registry(&context, &registry, &replica, dir);
     let api = ApiServer::start(ApiOptions {
         listen: dir.config.api_listen.to_string(),
         authority: pki.material.authority.clone(),
@@ -354,6 +354,7 @@ async fn with_modules(
     .map_err(|error| failed("cannot serve the API", &error))?;
     api.mount(palisade_console::Console::new(&registry, crate::cli::ui::parse_specs));
     let live = api.live().clone();
+    metrics::add_certificates(&context, live.clone());
     let unusable = |error| failed("cannot use the replica's certificates", &error);
     live.replace(pki.material).map_err(unusable)?;
     let moving = (pki.neighbours, live);

@@ -35,6 +35,7 @@ mod limits;
 mod logs;
 mod manual;
 mod membership;
+mod monitoring;
 mod node_failures;
 mod pki;
 mod principals;

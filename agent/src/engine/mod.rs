@@ -45,12 +45,14 @@ mod resize;
 mod secrets;
 mod services;
 mod suspend;
+mod telemetry;
 
 use agenda::Agenda;
 use contact::Contact;
 use pace::Pace;
 use report::Reporter;
 use secrets::Secrets;
+pub(crate) use telemetry::Listed;
 
 const INPUTS_MAX: usize = 1024;
 /// Inputs taken in one turn, so that a stream of them does not hold back actions and reports.
@@ -83,6 +85,8 @@ enum Input {
     Attach(mpsc::Sender<Up>),
     Secret(Secret),
     Snapshot(oneshot::Sender<Snapshot>),
+    List(oneshot::Sender<Vec<Listed>>),
+    Condition(&'static str, Option<String>),
     Done(String, Option<Problem>),
     Resized(String, Option<Problem>),
     Changed(String, u32),
@@ -107,6 +111,7 @@ pub struct Snapshot {
 pub struct Handle {
     inputs: mpsc::Sender<Input>,
     sections: crate::sections::Feed,
+    session_stats: crate::telemetry::SharedStats,
 }
 
 impl Handle {
@@ -185,7 +190,7 @@ impl Engine {
         let spec = parts.store.load().await?;
         let (to_self, inputs) = mpsc::channel(INPUTS_MAX);
         let sections = crate::sections::Feed::default();
-        let handle = Handle { inputs: to_self.clone(), sections: sections.clone() };
+        let handle = Handle { inputs: to_self.clone(), sections: sections.clone(), session_stats: Default::default() };
         let mut engine = Self {
             contact: Contact::new(parts.rt.now()),
             parts,
@@ -270,6 +275,8 @@ impl Engine {
             Input::Snapshot(answer) => {
                 let _ = answer.send(self.snapshot(now));
             }
+            Input::List(answer) => _ = answer.send(self.list(now)),
+            Input::Condition(code, message) => self.set_condition(code, message),
             Input::Done(id, problem) => self.done(&id, problem, now).await,
             Input::Resized(id, problem) => self.resized(&id, problem, now).await,
             Input::Changed(id, run) => self.changed(&id, run).await,

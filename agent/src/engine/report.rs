@@ -103,7 +103,7 @@ impl Engine {
         }
     }
 
-    fn status_of(&self, id: &str, now: Duration) -> Option<InstanceStatus> {
+    pub(super) fn status_of(&self, id: &str, now: Duration) -> Option<InstanceStatus> {
         let spec = self.instance_spec(id);
         // An instance with a check is not healthy before its first probe is even begun.
         let unknown = Health::Unknown { last_error: String::new() };

@@ -150,6 +150,8 @@ impl Session {
                 tracing::error!("no server is known; join again or pass --server");
                 return;
             };
+            self.engine.session_stats().lock().certificate_ends_s =
+                self.identity.validity().map(|validity| validity.not_after_s);
             let opened = self.transport.open(server.clone(), self.identity.clone()).await;
             let mut wait = None;
             match opened {
@@ -249,7 +251,11 @@ impl Session {
             ms => ms.max(HEARTBEAT_MS_MIN),
         };
         let beat = Duration::from_millis(u64::from(interval_ms));
-        self.exchange(server, link, Beats::new(beat, greeted), inventory, (servers, renewal)).await
+        self.engine.session_stats().opened();
+        let beats = Beats::new(beat, greeted);
+        let end = self.exchange(server, link, beats, inventory, (servers, renewal)).await;
+        self.engine.session_stats().lock().is_open = false;
+        end
     }
 
     fn open_tunnel(&self, server: &str, id: u64) -> access::Opening {

@@ -10,6 +10,7 @@ mod check;
 mod cli;
 mod fit;
 mod ledger;
+mod metrics;
 mod mirror;
 pub mod moves;
 mod node_methods;
@@ -178,6 +179,7 @@ fn fill(cx: &Context) -> Result<()> {
         ledgers: Mutex::default(),
         subscribers: Mutex::default(),
     });
+    metrics::register(cx, engine.clone());
     cx.provide(engine.clone())?;
     cx.provide::<dyn service::Pools>(engine.clone())?;
     cx.ports.capacity.fill(engine)

@@ -12,6 +12,7 @@ mod dispatch;
 mod filter;
 pub mod http;
 mod methods;
+mod metrics;
 mod outcome;
 mod plan;
 mod records;
@@ -105,6 +106,7 @@ impl Module for EventsModule {
 
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
+            metrics::register(cx);
             // Where nothing can be sent, nobody is woken but by the clock.
             if cx.ports.webhooks.filled().is_none() {
                 return Ok(());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{Check, Code, Error, Problems, Result, input::pointer_segment};
+use palisade_contract::{Check, Code, Error, Problems, Result, input::pointer_segment, node_spec};
 use palisade_state::Tx;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -80,6 +80,7 @@ pub(crate) fn set(tx: &mut Tx, before: &NodeRow, input: SetLabels) -> Result<Nod
         store(tx, before, &after)?;
         wake_capacity(tx, &after.node)?;
         wake_workloads(tx, &after.node)?;
+        node_spec::invalidate(tx, &after.node.id)?;
         publish(tx, "node.labels.changed", &after.node);
     }
     Ok(after)

@@ -14,6 +14,7 @@ mod join;
 mod join_token_methods;
 mod labels;
 mod lifecycle;
+mod metrics;
 mod node_methods;
 mod problems;
 mod provisioning;
@@ -147,6 +148,7 @@ impl Module for Inventory {
                 cx.ports.nodes.fill(self.port.clone())?;
                 cx.provide::<dyn Cordon>(Arc::new(cordon::Service))?;
                 cx.provide::<dyn Provisioning>(Arc::new(provisioning::Provisioned))?;
+                metrics::register(cx);
             }
             Ok(())
         })

@@ -183,6 +183,10 @@ fn wake_for_facts(tx: &mut Tx, before: &Node, after: &Node) -> Result<()> {
     if before.facts != after.facts {
         wake_capacity(tx, after)?;
     }
+    // Modules select nodes by label.
+    if before.labels != after.labels {
+        node_spec::invalidate(tx, &after.id)?;
+    }
     let (old, new) = (&before.facts, &after.facts);
     if (&old.address, &old.labels, &old.drivers) != (&new.address, &new.labels, &new.drivers) {
         wake_workloads(tx, after)?;

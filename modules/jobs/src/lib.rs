@@ -11,6 +11,7 @@ mod history;
 mod host;
 mod logs;
 mod methods;
+mod metrics;
 pub mod process;
 mod records;
 mod responses;
@@ -90,6 +91,7 @@ impl Module for JobsModule {
 
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
         self.jobs.register(approve::KIND, approve::run);
+        metrics::register(cx);
         Box::pin(ready(cx.provide::<Jobs>(self.jobs.clone())))
     }
 

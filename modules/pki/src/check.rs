@@ -17,7 +17,7 @@ use crate::{
 /// A replica's certificate is renewed long before this.
 const REPLICA_WARNING_MS: u64 = 30 * 24 * 3600 * 1000;
 /// A node's certificate is renewed at two thirds of its day at the latest.
-const NODE_WARNING_MS: u64 = 4 * 3600 * 1000;
+pub(crate) const NODE_WARNING_MS: u64 = 4 * 3600 * 1000;
 /// A replacement that waits for so long is told.
 const SLOW_MS: u64 = 10 * 60 * 1000;
 /// So many names are in one message.

@@ -8,6 +8,7 @@
 
 mod check;
 mod methods;
+mod metrics;
 mod port;
 mod records;
 mod rotation;
@@ -98,6 +99,7 @@ impl Module for PkiModule {
     }
 
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
+        metrics::register(cx);
         Box::pin(ready(match cx.ports.certificates.filled() {
             // Started before; a port of somebody else's is a mistake of the composition.
             Some(filled) if Arc::ptr_eq(filled, &self.port) => Ok(()),

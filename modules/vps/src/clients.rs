@@ -13,7 +13,7 @@ use palisade_provider::{
 };
 use palisade_state::{View, port::timeout};
 
-use crate::{records::AccountRow, spec::AccountSpec};
+use crate::{metrics::Calls, records::AccountRow, spec::AccountSpec};
 
 /// How long one call may take.
 pub const CALL_LIMIT: Duration = Duration::from_secs(120);
@@ -22,6 +22,7 @@ const CALLS_MAX: usize = 8;
 
 pub struct Clients {
     pub built_in: Vec<Arc<dyn Provider>>,
+    pub calls: Arc<Calls>,
     transport: Transport,
     /// By account. Each other holder of a connection is a call in flight.
     open: Mutex<BTreeMap<String, Arc<Connection>>>,
@@ -29,6 +30,7 @@ pub struct Clients {
 
 pub struct Connection {
     generation: u64,
+    calls: Arc<Calls>,
     pub definition: Definition,
     pub client: Arc<dyn Client>,
     pub context: ProviderContext,
@@ -70,7 +72,7 @@ pub fn fingerprint(cx: &Context, view: &View, account: &AccountRow) -> Result<St
 
 impl Clients {
     pub fn new(built_in: Vec<Arc<dyn Provider>>, transport: Transport) -> Self {
-        Self { built_in, transport, open: Mutex::default() }
+        Self { built_in, calls: Arc::default(), transport, open: Mutex::default() }
     }
 
     pub fn providers(&self, cx: &Context) -> Result<Vec<Arc<dyn Provider>>> {
@@ -125,7 +127,7 @@ impl Clients {
         };
         let client = provider.connect(config, context.clone());
         let client = client.map_err(|error| invalid("/config", error.message))?;
-        Ok(Connection { generation, definition, client, context, secrets })
+        Ok(Connection { generation, calls: self.calls.clone(), definition, client, context, secrets })
     }
 
     /// The account's connection for one call, or how long to wait for it.
@@ -164,7 +166,9 @@ impl Connection {
         call: impl Future<Output = provider::Result<T>> + Send,
     ) -> provider::Result<T> {
         let late = || Err(Class::ProviderError.error("the provider did not respond in time"));
-        timeout(&*cx.rt, CALL_LIMIT, call).await.unwrap_or_else(late).map_err(|mut error| {
+        let result = timeout(&*cx.rt, CALL_LIMIT, call).await.unwrap_or_else(late);
+        self.calls.count(self.definition.id, result.as_ref().err().map(|error| error.class));
+        result.map_err(|mut error| {
             let secrets =
                 self.secrets.iter().filter_map(|name| self.context.secrets.resolve(name).ok());
             error.message =

@@ -18,6 +18,7 @@ mod doctor;
 mod fleet;
 mod machine;
 mod methods;
+mod metrics;
 mod records;
 mod spec;
 #[cfg(test)]
@@ -128,6 +129,7 @@ impl Module for VpsModule {
 
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
         let started = self.clients.check(cx).and_then(|()| cluster::start(cx));
+        let started = started.and_then(|()| metrics::register(cx, &self.clients));
         Box::pin(ready(started.and_then(|()| cx.provide::<dyn RemovalGuard>(Arc::new(Rented)))))
     }
 

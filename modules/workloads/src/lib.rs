@@ -16,6 +16,7 @@ mod limits;
 mod lookup;
 mod lost;
 mod methods;
+mod metrics;
 mod moves;
 mod node_specs;
 mod nodes;
@@ -199,6 +200,7 @@ fn provide(cx: &Context) -> Result<()> {
     cx.provide::<dyn Mover>(Arc::new(moves::Service(cache.clone())))?;
     cx.optional_service().inspect(|jobs| ops::register(jobs));
     cx.provide::<dyn palisade_capacity::service::Groups>(Arc::new(placement::Named))?;
+    metrics::register(cx);
     cx.provide(cache)
 }
 

@@ -208,10 +208,7 @@ pub fn instance(
         _ if row.unreachable => (unreachable::CODE.to_owned(), message),
         _ => (row.seen.code.clone(), message),
     };
-    let of_job = row
-        .ops
-        .shown(phase, row.generation == 1)
-        .filter(|_| row.is_live() && !lost && !row.unreachable);
+    let of_job = of_job(row, phase, lost);
     let (phase, code, message) =
         of_job.map_or((phase, code, message), |(phase, code, text)| (phase, code.to_owned(), text));
     let place = row.place.clone();
@@ -261,7 +258,32 @@ fn phase(
         let capacity = cx.ports.capacity.get()?;
         Ok(waits && matches!(capacity.allocation(view, &row.id)?, Some(Allocation::Placed { .. })))
     };
-    Ok(match row.life {
+    let is_away = !row.is_live() && is_away()?;
+    Ok(phase_given(row, lost, is_away, is_held_back()?))
+}
+
+/// The phase that [`instance`] reports, given the state of the instance's node.
+pub(crate) fn listed_phase(row: &InstanceRow, lost: bool, is_away: bool) -> InstancePhase {
+    let (phase, _) = phase_given(row, lost, is_away, false);
+    of_job(row, phase, lost).map_or(phase, |(phase, ..)| phase)
+}
+
+/// The phase, code and message that a job puts in place of the instance's own.
+fn of_job(
+    row: &InstanceRow,
+    phase: InstancePhase,
+    lost: bool,
+) -> Option<(InstancePhase, &'static str, String)> {
+    row.ops.shown(phase, row.generation == 1).filter(|_| row.is_live() && !lost && !row.unreachable)
+}
+
+fn phase_given(
+    row: &InstanceRow,
+    lost: bool,
+    is_away: bool,
+    is_held_back: bool,
+) -> (InstancePhase, String) {
+    match row.life {
         _ if row.stop_at_ms.is_some() => {
             (InstancePhase::Stopping, "keeps running until its shutdownDelay ends".to_owned())
         }
@@ -271,7 +293,7 @@ fn phase(
         Life::Leaving { why: Why::Replaced, .. } => {
             (InstancePhase::Lost, "its node was lost, and another instance replaced it".to_owned())
         }
-        Life::Leaving { why: Why::Removed, .. } if is_away()? => (
+        Life::Leaving { why: Why::Removed, .. } if is_away => (
             InstancePhase::Lost,
             "its node is disconnected; it is stopped when the node returns".to_owned(),
         ),
@@ -285,9 +307,9 @@ fn phase(
         Life::Live if row.unreachable => {
             (InstancePhase::Unhealthy, unreachable::MESSAGE.to_owned())
         }
-        Life::Live if is_held_back()? => {
+        Life::Live if is_held_back => {
             (row.seen.phase, "waits until the instance that it replaces has stopped".to_owned())
         }
         Life::Live => (row.seen.phase, row.seen.message.clone()),
-    })
+    }
 }

@@ -262,6 +262,11 @@ fn cluster(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     }
     let key = NO_SECRET;
     for (name, input) in [
+        ("telemetry.set", json!({"name": "all", "logLevel": "debug"})),
+        ("telemetry.remove", json!({"name": "all"})),
+        ("telemetry.list", json!({})),
+        ("telemetry.nodes", json!({})),
+        ("telemetry.targets", json!({})),
         ("pki.status", json!({})),
         ("pki.certificates", json!({})),
         ("pki.rotate", json!({})),

@@ -27,6 +27,8 @@ use crate::{
 const CLUSTER_READ: &str = "compute:cluster:read";
 /// What an operator of the cluster sees of it: the messages name things of all tenants.
 pub(crate) const SYSTEM_READ: &str = "compute:system:read";
+/// Allows `/metrics` and nothing else.
+pub(crate) const METRICS_READ: &str = "compute:metrics:read";
 const VERSION_READ: &str = "compute:version:read";
 const TRUST_READ: &str = "compute:trust:read";
 const EVENTS_READ: &str = "compute:events:read";
@@ -163,6 +165,7 @@ impl Module for ServerModule {
                 CLUSTER_READ,
                 members::CLUSTER_WRITE,
                 SYSTEM_READ,
+                METRICS_READ,
                 VERSION_READ,
                 TRUST_READ,
                 EVENTS_READ,

@@ -5,11 +5,12 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use http::{Response, StatusCode, header};
 use palisade_contract::{Code, Error, InstanceId, NodeId, Resource, Result};
+use palisade_metrics::Format;
 use palisade_state::{StoreError, port::timeout};
 use serde_json::json;
 
 use super::{Admitted, Body, Incoming, Refusal, Rest, full, insert, request};
-use crate::{envelope::Consistency, module::SYSTEM_READ, pki::PeerRole};
+use crate::{envelope::Consistency, module::{METRICS_READ, SYSTEM_READ}, pki::PeerRole};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -66,13 +67,16 @@ impl Rest {
         let Admitted { who, pass: _pass, .. } = self.admit(incoming, Consistency::Local).await?;
         let resource = Resource::cluster("metrics", "");
         let access = self.envelope.context().ports.access.get()?;
-        access.authorize(&who.view, &who.principal, SYSTEM_READ, &resource)?;
-        let mut text = String::new();
-        prometheus_client::encoding::text::encode(&mut text, &self.metrics)
-            .map_err(Error::internal)?;
+        let may = |action| access.authorize(&who.view, &who.principal, action, &resource);
+        may(METRICS_READ).or_else(|denied| may(SYSTEM_READ).map_err(|_| denied))?;
+        let accept = incoming.parts.headers.get_all(header::ACCEPT);
+        let format = Format::accepted(accept.iter().filter_map(|value| value.to_str().ok()));
+        let registry = self.metrics.clone().lock_owned().await;
+        #[expect(clippy::disallowed_methods, reason = "the simulator serves no REST")]
+        let encoded = tokio::task::spawn_blocking(move || format.encode(&registry)).await;
+        let text = encoded.map_err(Error::internal)?.map_err(Error::internal)?;
         let mut response = Response::new(full(text));
-        let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-        insert(&mut response, header::CONTENT_TYPE, kind);
+        insert(&mut response, header::CONTENT_TYPE, format.content_type());
         Ok(response)
     }
 

@@ -67,7 +67,8 @@ pub(crate) struct Rest {
     routes: Routes,
     limits: Limits,
     openapi: Bytes,
-    metrics: MetricsRegistry,
+    /// Locked for a scrape, so that scrapes occupy one blocking thread at most.
+    metrics: Arc<tokio::sync::Mutex<MetricsRegistry>>,
     gateway: Arc<Core>,
     in_flight: Arc<Semaphore>,
     streams: Arc<Semaphore>,
@@ -127,7 +128,7 @@ impl Rest {
             tracer: opentelemetry::global::tracer("palisade"),
             envelope,
             limits,
-            metrics,
+            metrics: Arc::new(metrics.into()),
             stopping: gateway.stopping.clone(),
             open: gateway.open.clone(),
             gateway,

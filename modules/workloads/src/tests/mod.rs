@@ -11,6 +11,7 @@ mod finished;
 mod inputs;
 mod lifecycle;
 mod limits;
+mod metrics;
 mod moves;
 mod node_failures;
 mod options;

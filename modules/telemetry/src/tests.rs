@@ -1,0 +1,101 @@
+//! The module on a bench, with the real node controllers.
+
+use std::sync::Arc;
+
+use palisade_contract::{Code, Module, NodeId, Registry, node_spec};
+use palisade_scheduler::NodeControllers;
+use palisade_testing::Bench;
+use serde_json::{Value, json};
+
+use crate::TelemetryModule;
+
+/// Stands for the module that this one requires.
+struct Inventory;
+
+impl Module for Inventory {
+    fn name(&self) -> &'static str {
+        "inventory"
+    }
+}
+
+/// The nodes `a` and `b` are in rack 7, and `c` is in rack 8.
+struct World {
+    bench: Bench,
+    nodes: [NodeId; 3],
+    _registry: Registry,
+}
+
+impl World {
+    fn new() -> Self {
+        let controllers = Arc::new(NodeControllers::default());
+        let modules: Vec<Arc<dyn Module>> =
+            vec![controllers.clone(), Arc::new(Inventory), Arc::new(TelemetryModule)];
+        let registry = Registry::new(modules).unwrap();
+        controllers.bind(&registry);
+        let bench = Bench::new(&[&*controllers, &TelemetryModule]);
+        let nodes = [("a", "7"), ("b", "7"), ("c", "8")].map(|(name, rack)| {
+            bench.node(name, 1000, 1 << 30);
+            bench.change_node(name, &[node_spec::NODE_SPEC_KIND], |node| {
+                node.labels.insert("rack".to_owned(), rack.to_owned());
+            })
+        });
+        bench.settle();
+        Self { bench, nodes, _registry: registry }
+    }
+
+    /// Makes a call, and returns the sections of the three stored specs.
+    fn after(&self, method: &str, input: Value) -> Value {
+        self.bench.call(method, input).unwrap();
+        self.bench.settle();
+        let spec = |id: &NodeId| node_spec::read(&self.bench.view(), id.as_str()).unwrap().unwrap();
+        json!(self.nodes.each_ref().map(|id| spec(id).spec.telemetry))
+    }
+}
+
+#[test]
+fn each_setting_comes_from_the_most_specific_rule() {
+    let world = World::new();
+    let set = |input| world.after("telemetry.set", input);
+    let of = |level: &str, address: &str| json!({"logLevel": level, "metricsAddress": address});
+    let all = set(json!({"name": "all", "logLevel": "warn", "metricsAddress": "7402"}));
+    assert_eq!(all, json!([of("warn", "7402"), of("warn", "7402"), of("warn", "7402")]));
+    set(json!({"name": "rack", "selector": ["rack=7"], "logLevel": "debug"}));
+    let one = set(json!({"name": "solo", "node": "a", "logLevel": "error", "metricsAddress": "off"}));
+    assert_eq!(one, json!([of("error", "off"), of("debug", "7402"), of("warn", "7402")]));
+    let target = |node: &str| {
+        json!({"targets": [format!("{node}.test:7402")], "labels": {"node": node, "pool": "default"}})
+    };
+    let targets = world.bench.call("telemetry.targets", json!({})).unwrap();
+    let targets = targets.as_array().unwrap();
+    assert!(targets.len() == 2 && targets.contains(&target("b")) && targets.contains(&target("c")));
+    let moved = set(json!({"name": "rack", "selector": ["rack=8"], "logLevel": "debug"}));
+    assert_eq!(moved, json!([of("error", "off"), of("warn", "7402"), of("debug", "7402")]));
+    world.after("telemetry.remove", json!({"name": "solo"}));
+    let left = world.after("telemetry.remove", json!({"name": "all"}));
+    assert_eq!(left, json!([{}, {}, {"logLevel": "debug"}]));
+}
+
+#[test]
+fn a_bad_rule_is_refused_and_changes_nothing() {
+    let world = World::new();
+    let with = |field: &str, value: Value| json!({"name": "r", "logLevel": "info", field: value});
+    for (input, code) in [
+        (json!({"name": "r"}), Code::InvalidInput),
+        (with("name", json!("Not a name")), Code::InvalidInput),
+        (with("logLevel", json!("loud")), Code::InvalidInput),
+        (with("metricsAddress", json!("localhost")), Code::InvalidInput),
+        (with("selector", json!(["rack"])), Code::InvalidInput),
+        (with("selector", json!([""])), Code::InvalidInput),
+        (with("selector", json!(["rack!=7"])), Code::InvalidInput),
+        (with("selector", json!(["rack=7,rack=8"])), Code::InvalidInput),
+        (with("node", json!("missing")), Code::NotFound),
+    ] {
+        let error = world.bench.call("telemetry.set", input.clone()).unwrap_err();
+        assert_eq!(error.code, code, "{input}: {error}");
+    }
+    assert_eq!(world.bench.view().count("telemetry_rules"), 0);
+    let set = |name: u32| world.bench.call("telemetry.set", with("name", format!("r{name}").into()));
+    assert!((0..64).all(|name| set(name).is_ok()));
+    assert_eq!(set(64).unwrap_err().code, Code::InvalidState);
+    assert!(set(0).is_ok(), "a rule can still be replaced");
+}
