@@ -18,7 +18,10 @@ const GROUPS: [(&str, &[&str]); 8] = [
         "Manage capacity",
         &["pool", "reservation", "offer", "rebalance", "provider", "provider-pool", "machine"],
     ),
-    ("Inspect and troubleshoot", &["ui", "event", "history", "command", "doctor", "support", "telemetry"]),
+    (
+        "Inspect and troubleshoot",
+        &["ui", "event", "history", "command", "doctor", "support", "telemetry"],
+    ),
     (
         "Set up and operate a cluster",
         &["init", "serve", "token", "agent", "cluster", "pki", "subscription"],
@@ -73,7 +76,10 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ("event ls", &["--last 20"]),
     ("history workload", &["web"]),
     ("doctor", &["", "-o json"]),
-    ("telemetry set", &["metrics --metrics-address 7402", "debug --selector rack=7 --log-level debug"]),
+    (
+        "telemetry set",
+        &["metrics --metrics-address 7402", "debug --selector rack=7 --log-level debug"],
+    ),
     ("token create", &["--ttl 1h"]),
     ("cluster status", &[""]),
     ("cluster backup", &["cluster.backup"]),

@@ -10,7 +10,9 @@ pub(super) fn register(cx: &Context, source: Option<&Source>) {
     let every_hours = source.and_then(Source::schedule).map_or(0, |config| config.every_hours);
     collectors.replica("backup-schedule", move |_, samples| -> Result<()> {
         let help = "Time between scheduled backups in this replica's configuration, or 0.";
-        samples.gauge("palisade_backup_interval_seconds", help).set(f64::from(every_hours) * 3600.0);
+        samples
+            .gauge("palisade_backup_interval_seconds", help)
+            .set(f64::from(every_hours) * 3600.0);
         Ok(())
     });
     collectors.cluster("backup", |scrape, samples| -> Result<()> {
@@ -25,7 +27,10 @@ pub(super) fn register(cx: &Context, source: Option<&Source>) {
             .gauge("palisade_backup_size_bytes", "Size of the last scheduled backup.")
             .set(row.bytes as f64);
         samples
-            .gauge("palisade_backup_failing", "Whether the last attempt at a scheduled backup failed.")
+            .gauge(
+                "palisade_backup_failing",
+                "Whether the last attempt at a scheduled backup failed.",
+            )
             .set(row.failed_ms.is_some().into());
         Ok(())
     });

@@ -43,7 +43,8 @@ fn panel_queries() -> Vec<String> {
     let file = fs::read(deploy("grafana/palisade.json")).unwrap();
     let dashboard: Value = serde_json::from_slice(&file).unwrap();
     let targets = list(&dashboard, "/panels").iter().filter_map(|one| one["targets"].as_array());
-    let fill = |query: &str| query.replace("$cluster", "palisade").replace("$__rate_interval", "1m");
+    let fill =
+        |query: &str| query.replace("$cluster", "palisade").replace("$__rate_interval", "1m");
     targets.flatten().map(|target| fill(text(target, "/expr"))).collect()
 }
 
@@ -139,7 +140,10 @@ fn check_values(prometheus: &Prometheus) {
         ("count(0 < time() - process_start_time_seconds < 3600)", 4.0),
         ("count(time() - palisade_backup_last_success_timestamp_seconds < 3600)", 1.0),
         ("palisade_agent_connected{node='node',pool='default'}", 1.0),
-        ("count(palisade_instance_memory_bytes{workload='sleep',instance_name='sleep-1'} > 0)", 1.0),
+        (
+            "count(palisade_instance_memory_bytes{workload='sleep',instance_name='sleep-1'} > 0)",
+            1.0,
+        ),
     ] {
         prometheus.shows(query, value);
     }
@@ -150,8 +154,9 @@ fn check_shipped_queries(prometheus: &Prometheus) {
     let queries: Vec<String> = alerts.chain(panel_queries()).collect();
     let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let words = queries.iter().flat_map(|query| query.split(|c| !is_part(c)));
-    let mut names: BTreeSet<&str> =
-        words.filter(|word| word.starts_with("palisade_") || word.starts_with("process_")).collect();
+    let mut names: BTreeSet<&str> = words
+        .filter(|word| word.starts_with("palisade_") || word.starts_with("process_"))
+        .collect();
     assert!(names.remove(OPTIONAL) && names.len() > 40, "{names:?}");
     names.retain(|name| prometheus.query(&format!("count({name})")).unwrap().is_empty());
     assert!(names.is_empty(), "nothing exports {names:?}");

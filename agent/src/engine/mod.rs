@@ -190,7 +190,11 @@ impl Engine {
         let spec = parts.store.load().await?;
         let (to_self, inputs) = mpsc::channel(INPUTS_MAX);
         let sections = crate::sections::Feed::default();
-        let handle = Handle { inputs: to_self.clone(), sections: sections.clone(), session_stats: Default::default() };
+        let handle = Handle {
+            inputs: to_self.clone(),
+            sections: sections.clone(),
+            session_stats: Default::default(),
+        };
         let mut engine = Self {
             contact: Contact::new(parts.rt.now()),
             parts,

@@ -52,7 +52,9 @@ fn session(agent: &Telemetry, samples: &mut Samples) {
     samples.counter("palisade_agent_sessions", "Sessions opened.").set(stats.opened as f64);
     if let Some(ends_s) = stats.certificate_ends_s {
         let help = "When the node's certificate expires, in Unix seconds.";
-        samples.gauge("palisade_agent_certificate_expiry_timestamp_seconds", help).set(ends_s as f64);
+        samples
+            .gauge("palisade_agent_certificate_expiry_timestamp_seconds", help)
+            .set(ends_s as f64);
     }
     let help = "Whether a driver can start instances.";
     let available = samples.gauge("palisade_agent_driver_available", help);
@@ -117,7 +119,8 @@ fn of_instances(instances: &[Listed], usage: &BTreeMap<String, Counters>, sample
     by_phase.count("phase", &PHASES, phases);
     let all = GAUGES.iter().map(|one| (false, one)).chain(COUNTERS.iter().map(|one| (true, one)));
     for (is_counter, &(name, help, value)) in all {
-        let metric = if is_counter { samples.counter(name, help) } else { samples.gauge(name, help) };
+        let metric =
+            if is_counter { samples.counter(name, help) } else { samples.gauge(name, help) };
         for one in instances {
             // Prometheus uses the label `instance` for the target.
             let labels = [

@@ -33,13 +33,14 @@ const ACCEPT_AGAIN: Duration = Duration::from_secs(1);
 /// Serves until it is dropped, which also closes all connections.
 pub(super) async fn serve(agent: &Telemetry, listener: TcpListener) -> Infallible {
     let scrapes = Semaphore::new(1);
-    let accepted = stream::poll_fn(|cx| listener.poll_accept(cx).map(Some)).then(|one| async move {
-        if let Err(error) = &one {
-            tracing::warn!(%error, "cannot accept a connection for metrics");
-            agent.rt.sleep(ACCEPT_AGAIN).await;
-        }
-        one.ok()
-    });
+    let accepted =
+        stream::poll_fn(|cx| listener.poll_accept(cx).map(Some)).then(|one| async move {
+            if let Err(error) = &one {
+                tracing::warn!(%error, "cannot accept a connection for metrics");
+                agent.rt.sleep(ACCEPT_AGAIN).await;
+            }
+            one.ok()
+        });
     let scrapes = &scrapes;
     let each = |accepted: Option<(TcpStream, _)>| async move {
         if let Some((stream, _)) = accepted {

@@ -87,7 +87,8 @@ mod tests {
             assert_eq!(address.to_string(), text);
             assert_eq!(address.target(node).as_deref(), target, "{text} on {node}");
         }
-        for bad in ["", "0", "65536", ":7402", "0.0.0.0:0", "a.test:9", "http://192.0.2.1:9", "on"] {
+        for bad in ["", "0", "65536", ":7402", "0.0.0.0:0", "a.test:9", "http://192.0.2.1:9", "on"]
+        {
             assert!(bad.parse::<Address>().unwrap_err().contains("IP:PORT"), "{bad}");
         }
     }

@@ -116,7 +116,8 @@ mod tests {
             let samples = all.collect(MemoryStore::default().view(), 0, is_leader);
             let values = ["state", "own", "broken"].map(|name| samples.value(name, &[]));
             assert_eq!(values, [state, Some(1.0), None], "METRICS-1");
-            let success = |name| samples.value("palisade_collector_success", &[("collector", name)]);
+            let success =
+                |name| samples.value("palisade_collector_success", &[("collector", name)]);
             assert_eq!(["state", "own", "broken"].map(success), [state, Some(1.0), Some(0.0)]);
         }
     }

@@ -102,7 +102,9 @@ impl Collector for Samples {
             for (labels, value) in series {
                 let mut sample = metric.encode_family(labels)?;
                 match kind {
-                    MetricType::Counter => sample.encode_counter::<NoLabelSet, _, f64>(value, None)?,
+                    MetricType::Counter => {
+                        sample.encode_counter::<NoLabelSet, _, f64>(value, None)?
+                    }
                     _ => sample.encode_gauge(value)?,
                 }
             }

@@ -54,9 +54,11 @@ fn collect(engine: &Engine, scrape: &Scrape, samples: &mut Samples) -> Result<()
     gauge("palisade_pool_memory_capacity_bytes", "Memory that the pool's nodes offer.", |pool| {
         pool.capacity.memory_bytes as f64
     });
-    gauge("palisade_pool_memory_allocated_bytes", "Memory that is allocated in the pool.", |pool| {
-        pool.allocated.memory_bytes as f64
-    });
+    gauge(
+        "palisade_pool_memory_allocated_bytes",
+        "Memory that is allocated in the pool.",
+        |pool| pool.allocated.memory_bytes as f64,
+    );
     gauge("palisade_pool_pending_requests", "Allocation requests that are not placed.", |pool| {
         pool.pending as f64
     });

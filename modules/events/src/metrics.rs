@@ -23,7 +23,9 @@ fn collect(Scrape { view, .. }: &Scrape, samples: &mut Samples) -> Result<()> {
         });
     }
     let known = ["active", "failing", "paused", "disabled"].map(|state| (state, state));
-    samples.gauge("palisade_subscriptions", "Subscriptions by state.").count("state", &known, states);
+    samples
+        .gauge("palisade_subscriptions", "Subscriptions by state.")
+        .count("state", &known, states);
     samples
         .gauge("palisade_event_deliveries_queued", "Event deliveries that are queued or retrying.")
         .set(view.count(QUEUE.name()) as f64);

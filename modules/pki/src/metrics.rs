@@ -17,7 +17,10 @@ fn collect(tally: &mut Tally<u64>, scrape: &Scrape, samples: &mut Samples) -> Re
     let soon = scrape.wall_ms..scrape.wall_ms.saturating_add(NODE_WARNING_MS);
     let ends = tally.update(&scrape.view, &NODES, |leaf| leaf.not_after_ms)?;
     samples
-        .gauge("palisade_node_certificates_expiring", "Node certificates that expire within 4 hours.")
+        .gauge(
+            "palisade_node_certificates_expiring",
+            "Node certificates that expire within 4 hours.",
+        )
         .set(ends.filter(|end| soon.contains(*end)).count() as f64);
     Ok(())
 }

@@ -131,7 +131,9 @@ fn labels(selector: &[String]) -> Result<BTreeMap<String, String>, String> {
             .map(|(key, value)| (key.trim(), value.trim()))
             .filter(|(key, value)| !key.is_empty() && is_plain(key) && is_plain(value))
             .filter(|(key, value)| !key.ends_with('!') && !value.starts_with('='))
-            .ok_or("each label must be KEY=VALUE, such as rack=7, with up to 253 bytes on each side")?;
+            .ok_or(
+                "each label must be KEY=VALUE, such as rack=7, with up to 253 bytes on each side",
+            )?;
         if labels.insert(key.to_owned(), value.to_owned()).is_some() {
             return Err(format!("has the label {key} twice; create one rule for each value"));
         }

@@ -60,11 +60,10 @@ fn each_setting_comes_from_the_most_specific_rule() {
     let all = set(json!({"name": "all", "logLevel": "warn", "metricsAddress": "7402"}));
     assert_eq!(all, json!([of("warn", "7402"), of("warn", "7402"), of("warn", "7402")]));
     set(json!({"name": "rack", "selector": ["rack=7"], "logLevel": "debug"}));
-    let one = set(json!({"name": "solo", "node": "a", "logLevel": "error", "metricsAddress": "off"}));
+    let one =
+        set(json!({"name": "solo", "node": "a", "logLevel": "error", "metricsAddress": "off"}));
     assert_eq!(one, json!([of("error", "off"), of("debug", "7402"), of("warn", "7402")]));
-    let target = |node: &str| {
-        json!({"targets": [format!("{node}.test:7402")], "labels": {"node": node, "pool": "default"}})
-    };
+    let target = |node: &str| json!({"targets": [format!("{node}.test:7402")], "labels": {"node": node, "pool": "default"}});
     let targets = world.bench.call("telemetry.targets", json!({})).unwrap();
     let targets = targets.as_array().unwrap();
     assert!(targets.len() == 2 && targets.contains(&target("b")) && targets.contains(&target("c")));
@@ -94,7 +93,8 @@ fn a_bad_rule_is_refused_and_changes_nothing() {
         assert_eq!(error.code, code, "{input}: {error}");
     }
     assert_eq!(world.bench.view().count("telemetry_rules"), 0);
-    let set = |name: u32| world.bench.call("telemetry.set", with("name", format!("r{name}").into()));
+    let set =
+        |name: u32| world.bench.call("telemetry.set", with("name", format!("r{name}").into()));
     assert!((0..64).all(|name| set(name).is_ok()));
     assert_eq!(set(64).unwrap_err().code, Code::InvalidState);
     assert!(set(0).is_ok(), "a rule can still be replaced");

@@ -127,7 +127,14 @@ impl Clients {
         };
         let client = provider.connect(config, context.clone());
         let client = client.map_err(|error| invalid("/config", error.message))?;
-        Ok(Connection { generation, calls: self.calls.clone(), definition, client, context, secrets })
+        Ok(Connection {
+            generation,
+            calls: self.calls.clone(),
+            definition,
+            client,
+            context,
+            secrets,
+        })
     }
 
     /// The account's connection for one call, or how long to wait for it.

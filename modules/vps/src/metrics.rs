@@ -32,7 +32,8 @@ impl Calls {
         let counts = || providers.iter().map(|id| (id, all.get(id).copied().unwrap_or_default()));
         let metric = samples.counter("palisade_provider_calls", "Operations at a provider.");
         counts().for_each(|(id, (calls, _))| metric.add(&[("provider", id)], calls as f64));
-        let metric = samples.counter("palisade_provider_errors", "Failed operations at a provider.");
+        let metric =
+            samples.counter("palisade_provider_errors", "Failed operations at a provider.");
         counts().for_each(|(id, (_, errors))| metric.add(&[("provider", id)], errors as f64));
     }
 }

@@ -10,7 +10,11 @@ use palisade_state::{StoreError, port::timeout};
 use serde_json::json;
 
 use super::{Admitted, Body, Incoming, Refusal, Rest, full, insert, request};
-use crate::{envelope::Consistency, module::{METRICS_READ, SYSTEM_READ}, pki::PeerRole};
+use crate::{
+    envelope::Consistency,
+    module::{METRICS_READ, SYSTEM_READ},
+    pki::PeerRole,
+};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -28,7 +28,8 @@ fn the_gauges_agree_with_the_list_of_instances() {
     let world = World::new(&["a", "b"]);
     world.bench.context.provide(Arc::new(Collectors::default())).unwrap();
     crate::metrics::register(&world.bench.context);
-    let age = |samples: &Samples| samples.value("palisade_instances_oldest_pending_age_seconds", &[]);
+    let age =
+        |samples: &Samples| samples.value("palisade_instances_oldest_pending_age_seconds", &[]);
     world.apply(web(4));
     world.settle(&[]);
     assert!(age(&scrape(&world, "pending", 4)) >= Some(60.0));
