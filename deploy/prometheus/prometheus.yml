@@ -23,6 +23,7 @@ scrape_configs:
     tls_config: &tls
       ca_file: palisade-ca.pem
     authorization: &token
+      type: Bearer    # Service discovery in Prometheus 2.42 has no default.
       credentials_file: palisade.token
     static_configs:
       - targets: ["10.0.0.1:7401", "10.0.0.2:7401", "10.0.0.3:7401"]

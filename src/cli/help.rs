@@ -78,7 +78,7 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ("doctor", &["", "-o json"]),
     (
         "telemetry set",
-        &["metrics --metrics-address 7402", "debug --selector rack=7 --log-level debug"],
+        &["metrics --metrics-address 7490", "debug --selector rack=7 --log-level debug"],
     ),
     ("token create", &["--ttl 1h"]),
     ("cluster status", &[""]),

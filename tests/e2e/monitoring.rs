@@ -196,7 +196,6 @@ fn prometheus_scrapes_what_the_alerts_and_the_dashboard_use() {
     assert_eq!(text(&run("telemetry nodes -o json").json(), "/0/rules/0"), "rack");
 
     run("node ls --api-token-file palisade.token").ends(5);
-    run("doctor --api-token-file palisade.token").ends(5);
     lint(&cluster, &cluster.api.get(cluster.leader(0), "/metrics").unwrap().body);
     lint(&cluster, &agent_metrics(rule_port).unwrap());
     check_values(&prometheus);

@@ -12,7 +12,7 @@ use hyper::{
     server::conn::http1,
     service::service_fn,
 };
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use palisade_metrics::Format;
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -24,7 +24,7 @@ use crate::port::timeout;
 
 const CONNECTIONS_MAX: usize = 32;
 /// How long a client may take to send its request.
-const REQUEST_LIMIT: Duration = Duration::from_secs(5);
+const REQUEST_LIMIT: Duration = Duration::from_secs(3);
 /// How long a connection, which carries one request, may last.
 const CONNECTION_LIMIT: Duration = Duration::from_secs(20);
 const HEAD_BYTES_MAX: usize = 16 * 1024;
@@ -52,12 +52,10 @@ pub(super) async fn serve(agent: &Telemetry, listener: TcpListener) -> Infallibl
 }
 
 async fn connection(agent: &Telemetry, scrapes: &Semaphore, stream: TcpStream) {
-    if timeout(&*agent.rt, REQUEST_LIMIT, stream.readable()).await.is_none() {
-        return;
-    }
     let service = service_fn(|request| respond(agent, scrapes, request));
     let mut builder = http1::Builder::new();
     builder.keep_alive(false).max_buf_size(HEAD_BYTES_MAX);
+    builder.timer(TokioTimer::new()).header_read_timeout(REQUEST_LIMIT);
     if let Err(error) = builder.serve_connection(TokioIo::new(stream), service).await {
         tracing::debug!(%error, "a request for metrics failed");
     }

@@ -49,8 +49,8 @@ impl FromStr for Address {
             (_, Ok(port @ 1..), _) => Ok(Self::Port(port)),
             (.., Ok(socket)) if socket.port() > 0 => Ok(Self::Socket(socket)),
             _ => Err(format!(
-                "{text:?} is not a metrics address: use a port of the node's address (7402), IP:PORT \
-                 (0.0.0.0:7402) or `off`"
+                "{text:?} is not a metrics address: use a port of the node's address (7490), IP:PORT \
+                 (0.0.0.0:7490) or `off`"
             )),
         }
     }
@@ -74,9 +74,9 @@ mod tests {
     fn an_address_leads_to_a_target() {
         for (text, node, target) in [
             ("off", "192.0.2.1", None),
-            ("7402", "192.0.2.1", Some("192.0.2.1:7402")),
-            ("7402", "2001:db8::1", Some("[2001:db8::1]:7402")),
-            ("7402", "", None),
+            ("7490", "192.0.2.1", Some("192.0.2.1:7490")),
+            ("7490", "2001:db8::1", Some("[2001:db8::1]:7490")),
+            ("7490", "", None),
             ("0.0.0.0:9", "a.test", Some("a.test:9")),
             ("[::]:9", "192.0.2.1", Some("192.0.2.1:9")),
             ("192.0.2.7:9", "192.0.2.1", Some("192.0.2.7:9")),
@@ -87,7 +87,7 @@ mod tests {
             assert_eq!(address.to_string(), text);
             assert_eq!(address.target(node).as_deref(), target, "{text} on {node}");
         }
-        for bad in ["", "0", "65536", ":7402", "0.0.0.0:0", "a.test:9", "http://192.0.2.1:9", "on"]
+        for bad in ["", "0", "65536", ":7490", "0.0.0.0:0", "a.test:9", "http://192.0.2.1:9", "on"]
         {
             assert!(bad.parse::<Address>().unwrap_err().contains("IP:PORT"), "{bad}");
         }

@@ -21,7 +21,8 @@ pub(super) struct CanI {
 }
 
 /// Areas that have no plural.
-const SINGULAR: [&str; 7] = ["audit", "auth", "cluster", "pki", "system", "trust", "version"];
+const SINGULAR: [&str; 8] =
+    ["audit", "auth", "cluster", "pki", "system", "telemetry", "trust", "version"];
 
 /// Areas whose things are removed by whoever may write them.
 const WRITTEN: [&str; 8] = [

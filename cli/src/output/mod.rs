@@ -292,6 +292,7 @@ fn numbered(name: &str) -> (&str, u64, &str) {
 #[must_use]
 pub fn many(kind: &str) -> String {
     match kind.strip_suffix('y') {
+        _ if kind == "telemetry" => "telemetry rules".to_owned(),
         Some(stem) if !stem.ends_with(['a', 'e', 'o', 'u']) => format!("{stem}ies"),
         _ => format!("{kind}s"),
     }

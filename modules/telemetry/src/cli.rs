@@ -16,6 +16,14 @@ pub(crate) fn group() -> CliGroup {
     let settings = || {
         [CliColumn::text("LOG-LEVEL", "/logLevel"), CliColumn::text("METRICS", "/metricsAddress")]
     };
+    let rule = || {
+        let own = [
+            CliColumn::text("NAME", "/name"),
+            CliColumn::new("APPLIES-TO", Cell::Computed(applies_to)),
+            CliColumn::text("NODES", "/nodes"),
+        ];
+        own.into_iter().chain(settings())
+    };
     let address = "Where agents serve metrics: PORT on the node's address, IP:PORT or `off`";
     let set = CliCommand::new("set", "telemetry.set")
         .about("Create or replace a rule; it applies to all nodes unless you select some")
@@ -41,13 +49,8 @@ pub(crate) fn group() -> CliGroup {
         .done("removed");
     CliGroup::new("telemetry")
         .about("Set the log level and metrics address of agents")
-        .columns([
-            CliColumn::text("NAME", "/name"),
-            CliColumn::new("APPLIES-TO", Cell::Computed(applies_to)),
-            CliColumn::text("NODES", "/nodes"),
-        ])
-        .columns(settings())
-        .command(set)
+        .columns(rule())
+        .command(set.columns(rule()))
         .command(list)
         .command(nodes)
         .command(remove)

@@ -57,18 +57,18 @@ fn each_setting_comes_from_the_most_specific_rule() {
     let world = World::new();
     let set = |input| world.after("telemetry.set", input);
     let of = |level: &str, address: &str| json!({"logLevel": level, "metricsAddress": address});
-    let all = set(json!({"name": "all", "logLevel": "warn", "metricsAddress": "7402"}));
-    assert_eq!(all, json!([of("warn", "7402"), of("warn", "7402"), of("warn", "7402")]));
+    let all = set(json!({"name": "all", "logLevel": "warn", "metricsAddress": "7490"}));
+    assert_eq!(all, json!([of("warn", "7490"), of("warn", "7490"), of("warn", "7490")]));
     set(json!({"name": "rack", "selector": ["rack=7"], "logLevel": "debug"}));
     let one =
         set(json!({"name": "solo", "node": "a", "logLevel": "error", "metricsAddress": "off"}));
-    assert_eq!(one, json!([of("error", "off"), of("debug", "7402"), of("warn", "7402")]));
-    let target = |node: &str| json!({"targets": [format!("{node}.test:7402")], "labels": {"node": node, "pool": "default"}});
+    assert_eq!(one, json!([of("error", "off"), of("debug", "7490"), of("warn", "7490")]));
+    let target = |node: &str| json!({"targets": [format!("{node}.test:7490")], "labels": {"node": node, "pool": "default"}});
     let targets = world.bench.call("telemetry.targets", json!({})).unwrap();
     let targets = targets.as_array().unwrap();
     assert!(targets.len() == 2 && targets.contains(&target("b")) && targets.contains(&target("c")));
     let moved = set(json!({"name": "rack", "selector": ["rack=8"], "logLevel": "debug"}));
-    assert_eq!(moved, json!([of("error", "off"), of("warn", "7402"), of("debug", "7402")]));
+    assert_eq!(moved, json!([of("error", "off"), of("warn", "7490"), of("debug", "7490")]));
     world.after("telemetry.remove", json!({"name": "solo"}));
     let left = world.after("telemetry.remove", json!({"name": "all"}));
     assert_eq!(left, json!([{}, {}, {"logLevel": "debug"}]));
