@@ -7,10 +7,16 @@ use palisade_capacity::plugins;
 use palisade_contract::Context;
 use palisade_metrics::{Collectors, Samples, process};
 use palisade_raft::Replica;
-use palisade_state::{Rt, Store, View, port::ClusterStatus};
+use palisade_state::{
+    Rt, Store, View,
+    port::{ClusterStatus, MemberStatus},
+};
 use prometheus_client::{collector::Collector, encoding::DescriptorEncoder, registry::Registry};
 
 use crate::replica::dir::ReplicaDir;
+
+/// A follower that has been silent for longer does not count towards the quorum.
+const SILENCE_MAX_MS: u64 = 10_000;
 
 /// Runs the collectors at each scrape.
 struct AtScrape {
@@ -28,7 +34,8 @@ impl fmt::Debug for AtScrape {
 impl Collector for AtScrape {
     fn encode(&self, encoder: DescriptorEncoder) -> fmt::Result {
         let Self { collectors, replica, rt } = self;
-        let (is_leader, status) = (replica.is_leader(), replica.status());
+        let status = replica.status();
+        let is_leader = replica.is_leader() && hears_quorum(&status.members);
         let mut samples = collectors.collect(replica.view(), rt.wall_ms(), is_leader);
         process::build_info(&mut samples, "replica", env!("CARGO_PKG_VERSION"));
         consensus(&status, is_leader, &mut samples);
@@ -86,15 +93,24 @@ pub(super) fn add_certificates(cx: &Context, live: Arc<Live>) {
     });
 }
 
+/// A leader that has lost its majority keeps its role, but commits nothing, and its state may be stale.
+fn hears_quorum(members: &[MemberStatus]) -> bool {
+    let voters = || members.iter().filter(|member| member.voter);
+    let heard =
+        voters().filter(|one| one.leader || one.last_ack_ms.is_some_and(|ms| ms <= SILENCE_MAX_MS));
+    heard.count() * 2 > voters().count()
+}
+
 fn consensus(status: &ClusterStatus, is_leader: bool, samples: &mut Samples) {
     let id = status.replica.to_string();
     let info = samples.gauge("palisade_replica_info", "This replica's ID. Always 1.");
     info.add(&[("replica", &id)], 1.0);
     let voters = status.members.iter().filter(|member| member.voter).count() as u64;
     let lag = status.committed_index.saturating_sub(status.applied_index);
-    let (has_leader, is_full) = (status.leader.is_some(), status.no_space.is_some());
+    let has_leader = is_leader || status.leader.is_some_and(|leader| leader != status.replica);
+    let is_full = status.no_space.is_some();
     for (name, help, value) in [
-        ("palisade_raft_is_leader", "Whether this replica is the leader.", is_leader.into()),
+        ("palisade_raft_is_leader", "Whether this replica leads a quorum.", is_leader.into()),
         ("palisade_raft_has_leader", "Whether this replica knows a leader.", has_leader.into()),
         ("palisade_raft_term", "The current term.", status.term),
         ("palisade_raft_voters", "Voting members.", voters),
@@ -105,7 +121,7 @@ fn consensus(status: &ClusterStatus, is_leader: bool, samples: &mut Samples) {
     ] {
         samples.gauge(name, help).set(value as f64);
     }
-    let peers = || status.members.iter().filter(|peer| is_leader && peer.id != status.replica);
+    let peers = || status.members.iter().filter(|peer| peer.id != status.replica);
     let help = "Entries that a follower is behind the leader.";
     let metric = samples.gauge("palisade_raft_peer_lag_entries", help);
     for (peer, lag) in peers().filter_map(|peer| Some((peer.id, peer.lag?))) {
@@ -165,6 +181,25 @@ mod tests {
     use palisade_state::{Tx, command::Kind, memory::MemoryStore};
 
     use super::*;
+
+    #[test]
+    fn a_leader_without_a_majority_does_not_count() {
+        let hears = |followers: &[(bool, Option<u64>)]| {
+            let member = |leader: bool, (voter, ms): (bool, Option<u64>)| {
+                let fields = serde_json::json!({
+                    "id": 1, "peerAddr": "", "apiAddr": "", "voter": voter, "leader": leader, "lastAckMs": ms,
+                });
+                serde_json::from_value::<MemberStatus>(fields).unwrap()
+            };
+            let mut members = vec![member(true, (true, None))];
+            members.extend(followers.iter().map(|one| member(false, *one)));
+            hears_quorum(&members)
+        };
+        assert!(hears(&[]));
+        assert!(hears(&[(true, Some(50)), (true, Some(60_000))]));
+        assert!(!hears(&[(true, None), (true, Some(60_000))]));
+        assert!(!hears(&[(true, Some(60_000)), (false, Some(50))]), "a learner has no vote");
+    }
 
     #[test]
     fn work_that_waits_for_its_time_is_no_backlog() {
