@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use clap::{Arg, Command};
 
 /// The top-level commands by task. A command that is not named here is listed under "Other commands".
-const GROUPS: [(&str, &[&str]); 9] = [
+const GROUPS: &[(&str, &[&str])] = &[
     (
         "Run workloads",
         &[
@@ -19,7 +19,10 @@ const GROUPS: [(&str, &[&str]); 9] = [
         &["pool", "reservation", "offer", "rebalance", "provider", "provider-pool", "machine"],
     ),
     ("Install physical machines", &["metal", "signer", "image", "profile", "provision"]),
-    ("Inspect and troubleshoot", &["ui", "event", "history", "command", "doctor", "support"]),
+    (
+        "Inspect and troubleshoot",
+        &["ui", "event", "history", "command", "doctor", "support", "telemetry"],
+    ),
     (
         "Set up and operate a cluster",
         &["init", "serve", "token", "agent", "fleet", "cluster", "pki", "subscription"],
@@ -81,6 +84,10 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ("event ls", &["--last 20"]),
     ("history workload", &["web"]),
     ("doctor", &["", "-o json"]),
+    (
+        "telemetry set",
+        &["metrics --metrics-address 7490", "debug --selector rack=7 --log-level debug"],
+    ),
     ("token create", &["--ttl 1h"]),
     ("cluster status", &[""]),
     ("cluster backup", &["cluster.backup"]),

@@ -37,6 +37,7 @@ mod limits;
 mod logs;
 mod manual;
 mod membership;
+mod monitoring;
 mod node_failures;
 mod pki;
 mod principals;

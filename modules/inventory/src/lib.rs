@@ -15,6 +15,7 @@ mod join;
 mod join_token_methods;
 mod labels;
 mod lifecycle;
+mod metrics;
 mod node_methods;
 mod problems;
 mod provisioning;
@@ -161,6 +162,7 @@ impl Module for Inventory {
                 cx.provide::<dyn Cordon>(Arc::new(cordon::Service))?;
                 cx.provide::<dyn Uncordon>(Arc::new(cordon::Service))?;
                 cx.provide::<dyn Provisioning>(Arc::new(provisioning::Provisioned))?;
+                metrics::register(cx);
             }
             Ok(())
         })
