@@ -120,7 +120,7 @@ fn listing(root: &Command) -> String {
     let visible = || root.get_subcommands().filter(|command| !command.is_hide_set());
     let width = visible().map(|command| command.get_name().len()).max().unwrap_or(0);
     let is_grouped = |name: &str| GROUPS.iter().any(|(_, names)| names.contains(&name));
-    let groups = GROUPS.map(|(title, names)| {
+    let groups = GROUPS.iter().map(|&(title, names)| {
         let named = names.iter().filter_map(|name| visible().find(|one| one.get_name() == *name));
         let rest = visible().filter(|one| names.is_empty() && !is_grouped(one.get_name()));
         let mut text = format!("{header}{title}:{header:#}");
