@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    net::SocketAddr,
+    net::{SocketAddr, SocketAddrV4},
     path::{Path, PathBuf},
 };
 
@@ -50,6 +50,9 @@ pub struct Config {
     /// The resolvers for all other names; empty: those of `/etc/resolv.conf`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dns_upstreams: Vec<SocketAddr>,
+    /// Where this node serves network boot. Setting it makes the node a site.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub site: Option<SocketAddrV4>,
     /// Directories below which bundles may write files.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub file_roots: Vec<PathBuf>,
@@ -81,6 +84,7 @@ impl Default for Config {
             dns: String::new(),
             dns_all_tenants: false,
             dns_upstreams: Vec::new(),
+            site: None,
             file_roots: Vec::new(),
             reload_timeout_seconds: RELOAD_TIMEOUT_SECONDS,
         }
@@ -188,6 +192,11 @@ impl Config {
         }
         if !["", "off"].contains(&&*self.dns) && self.dns.parse::<SocketAddr>().is_err() {
             return invalid("dns", format!("`{}` is neither IP:PORT nor `off`", self.dns));
+        }
+        if self.site.is_some_and(|site| site.ip().is_unspecified() || site.port() == 0) {
+            let why =
+                "use this node's address on the boot network and a port, such as 10.0.0.5:7480";
+            return invalid("site", why.to_owned());
         }
         if !(2..=3600).contains(&self.reload_timeout_seconds) {
             return invalid("reloadTimeoutSeconds", "must be 2 to 3600".to_owned());

@@ -56,6 +56,11 @@ pub enum RunError {
         /// The data directory.
         dir: String,
     },
+    /// The site's server cannot start.
+    #[error(
+        "cannot serve network boot; check that --site is a free port on an address of this node"
+    )]
+    Site(#[source] std::io::Error),
     /// The stored spec cannot be used.
     #[error(transparent)]
     Spec(#[from] SpecError),
@@ -121,6 +126,9 @@ pub async fn run_with_drivers(
     let engine = engine.with_watchdogs(Arc::new(watchdogs));
     let mut executors = Executors::built_in(&drivers, &agent_version);
     executors.add(content.volume_deleter());
+    crate::site::start(rt, &config, handle.sections(), &mut executors)
+        .await
+        .map_err(RunError::Site)?;
     executors.extend(&more);
     let journal = Arc::new(FileJournal::new(layout.commands()));
     let (commands, commands_handle) = Commands::open(rt, journal, executors).await?;

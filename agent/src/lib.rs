@@ -35,6 +35,7 @@ pub mod sections;
 pub mod services;
 pub mod session;
 pub mod shim;
+mod site;
 pub mod spec;
 mod tls;
 mod token;

@@ -112,6 +112,9 @@ struct Settings {
     /// Let bundles write files below this directory; repeatable
     #[arg(long, value_name = "DIR")]
     allow_file_root: Vec<PathBuf>,
+    /// Make this node a site that serves network boot on this address, such as 10.0.0.5:7480
+    #[arg(long, value_name = "IP:PORT")]
+    site: Option<std::net::SocketAddrV4>,
     /// Address of the node's DNS server, or `off` [default: 127.0.53.1:8653]
     #[arg(long, value_name = "IP:PORT")]
     dns: Option<String>,
@@ -178,6 +181,7 @@ impl Settings {
         if let Some(dns) = self.dns {
             config.dns = dns;
         }
+        config.site = self.site.or(config.site);
         config.dns_all_tenants |= self.dns_all_tenants;
         if !self.dns_upstream.is_empty() {
             config.dns_upstreams = self.dns_upstream;

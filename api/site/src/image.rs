@@ -132,7 +132,8 @@ mod tests {
     // Created with the commands at the top of this file.
     const KEY: &str = "MCowBQYDK2VwAyEARsFhuFw+cM8hPyyE85dO4iNyKebPhaaDN1UyCRQe0vA=";
     const SHA256: &str = "254eddf15d9534e3b20c55469077aa2f24f167aa4b897a36381d3e251e4829c2";
-    const SIGNATURE: &str = "37QB9ShswfwreEfvbGQvYTqi5viAvXdhyLNIfF44Oqb8EbUFPa2MXaIIT4Z02yJG4I8hLc7dKBYk3K2QonupCg==";
+    const SIGNATURE: &str =
+        "37QB9ShswfwreEfvbGQvYTqi5viAvXdhyLNIfF44Oqb8EbUFPa2MXaIIT4Z02yJG4I8hLc7dKBYk3K2QonupCg==";
 
     #[test]
     fn a_signature_by_openssl_verifies_only_its_own_digest() {

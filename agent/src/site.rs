@@ -1,0 +1,78 @@
+//! Runs the site role, if the configuration enables it.
+
+use std::{io, sync::Arc};
+
+use futures::future::{BoxFuture, join};
+use palisade_site_server::Site;
+use serde_json::{Value, json};
+
+use crate::{
+    commands::{Executor, Executors},
+    config::Config,
+    driver::Problem,
+    durable,
+    port::Rt,
+    sections::{Feed, Sections},
+};
+
+/// Starts the site's server and adds its commands.
+pub(crate) async fn start(
+    rt: &Rt,
+    config: &Config,
+    mut sections: Feed,
+    executors: &mut Executors,
+) -> io::Result<()> {
+    let Some(address) = config.site else { return Ok(()) };
+    let site = Site::open(&config.data_dir.join("site"), address.into(), &key(config)?).await?;
+    for kind in palisade_site::KINDS {
+        executors.add(Arc::new(Command { site: site.clone(), kind: kind.name }));
+    }
+    follow(&site, &*sections.next().await);
+    tracing::info!(%address, "serving network boot");
+    let serve = site.clone().serve();
+    let changes = async move {
+        loop {
+            follow(&site, &*sections.next().await);
+        }
+    };
+    rt.spawn("site", Box::pin(async move { ((), ()) = join(serve, changes).await }));
+    Ok(())
+}
+
+fn follow(site: &Site, sections: &Sections) {
+    match serde_json::from_value(json!(sections.site)) {
+        Ok(section) => site.follow(section),
+        Err(error) => tracing::error!(%error, "cannot read the site section of the node spec"),
+    }
+}
+
+/// The key from which the site derives its secrets. It is created at the first start.
+fn key(config: &Config) -> io::Result<Vec<u8>> {
+    let path = config.data_dir.join("site.key");
+    match durable::read(&path)? {
+        Some(key) if key.len() == 32 => Ok(key),
+        Some(_) => Err(io::Error::other(format!("{} is corrupt; delete it", path.display()))),
+        None => {
+            let key: [u8; 32] = rand::random();
+            durable::write(&path, &key, 0o600).map(|()| key.to_vec())
+        }
+    }
+}
+
+struct Command {
+    site: Arc<Site>,
+    kind: &'static str,
+}
+
+impl Executor for Command {
+    fn kind(&self) -> &'static str {
+        self.kind
+    }
+
+    fn run(&self, payload: Value) -> BoxFuture<'static, Result<Value, Problem>> {
+        let (site, kind) = (self.site.clone(), self.kind);
+        Box::pin(async move {
+            site.run(kind, payload).await.map_err(|error| Problem::new(error.code, error.message))
+        })
+    }
+}
