@@ -36,6 +36,7 @@ mod limits;
 mod logs;
 mod manual;
 mod membership;
+mod network_boot;
 mod node_failures;
 mod pki;
 mod principals;
