@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    net::SocketAddr,
+    net::{SocketAddr, SocketAddrV4},
     path::{Path, PathBuf},
 };
 
@@ -53,6 +53,9 @@ pub struct Config {
     /// Where the agent serves its metrics: a port of the node's address, `IP:PORT`, or `off` or empty for nowhere.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub metrics_address: String,
+    /// Where this node serves network boot. Setting it makes the node a site.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub site: Option<SocketAddrV4>,
     /// Directories below which bundles may write files.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub file_roots: Vec<PathBuf>,
@@ -97,6 +100,7 @@ impl Default for Config {
             dns_all_tenants: false,
             dns_upstreams: Vec::new(),
             metrics_address: String::new(),
+            site: None,
             file_roots: Vec::new(),
             reload_timeout_seconds: RELOAD_TIMEOUT_SECONDS,
             allow_run: false,
@@ -215,6 +219,11 @@ impl Config {
             return invalid("dns", format!("`{}` is neither IP:PORT nor `off`", self.dns));
         }
         self.metrics()?;
+        if self.site.is_some_and(|site| site.ip().is_unspecified() || site.port() == 0) {
+            let why =
+                "use this node's address on the boot network and a port, such as 10.0.0.5:7480";
+            return invalid("site", why.to_owned());
+        }
         if !(2..=3600).contains(&self.reload_timeout_seconds) {
             return invalid("reloadTimeoutSeconds", "must be 2 to 3600".to_owned());
         }

@@ -61,6 +61,11 @@ pub enum RunError {
         /// The data directory.
         dir: String,
     },
+    /// The site's server cannot start.
+    #[error(
+        "cannot serve network boot; check that --site is a free port on an address of this node"
+    )]
+    Site(#[source] std::io::Error),
     /// The stored spec cannot be used.
     #[error(transparent)]
     Spec(#[from] SpecError),
@@ -159,6 +164,9 @@ async fn serve(
     executors.add(Arc::new(host::Run::new(rt, &config)));
     executors.add(Arc::new(host::Reboot::new(rt, &config)));
     upgrades.add_executors(&mut executors, handle.sections());
+    crate::site::start(rt, &config, handle.sections(), &mut executors)
+        .await
+        .map_err(RunError::Site)?;
     executors.extend(&more);
     let journal = Arc::new(FileJournal::new(layout.commands()));
     let (commands, commands_handle) = Commands::open(rt, journal, executors).await?;

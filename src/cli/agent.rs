@@ -126,6 +126,9 @@ struct Settings {
     /// Let `palisade agent upgrade` replace this agent's binary
     #[arg(long)]
     allow_upgrade: bool,
+    /// Make this node a site that serves network boot on this address, such as 10.0.0.5:7480
+    #[arg(long, value_name = "IP:PORT")]
+    site: Option<std::net::SocketAddrV4>,
     /// Address of the node's DNS server, or `off` [default: 127.0.53.1:8653]
     #[arg(long, value_name = "IP:PORT")]
     dns: Option<String>,
@@ -204,6 +207,7 @@ impl Settings {
         if let Some(address) = self.metrics_address {
             config.metrics_address = address.to_string();
         }
+        config.site = self.site.or(config.site);
         config.dns_all_tenants |= self.dns_all_tenants;
         if !self.dns_upstream.is_empty() {
             config.dns_upstreams = self.dns_upstream;

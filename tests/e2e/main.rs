@@ -38,6 +38,7 @@ mod logs;
 mod manual;
 mod membership;
 mod monitoring;
+mod network_boot;
 mod node_failures;
 mod pki;
 mod principals;
