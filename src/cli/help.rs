@@ -137,7 +137,7 @@ fn listing(root: &Command) -> String {
         }
         text
     });
-    groups.join("\n\n")
+    groups.collect::<Vec<_>>().join("\n\n")
 }
 
 /// Ends the help of a command, and of its subcommands, with examples and a pointer to the global options.
