@@ -41,6 +41,9 @@ pub struct Config {
     /// Directories and files of this node that containers may mount, with all below them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub allowed_host_paths: Vec<PathBuf>,
+    /// Write the cluster's SSH CA keys to `ssh/` in the data directory, for sshd to trust.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_ssh: bool,
     /// Where the node's DNS server listens: `IP:PORT`, `off`, or empty for the default.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub dns: String,
@@ -78,6 +81,7 @@ impl Default for Config {
             offered_memory_bytes: 0,
             drivers: BTreeMap::new(),
             allowed_host_paths: Vec::new(),
+            allow_ssh: false,
             dns: String::new(),
             dns_all_tenants: false,
             dns_upstreams: Vec::new(),

@@ -114,6 +114,7 @@ pub async fn run_with_drivers(
         node: identity.node_name.clone(),
     };
     let (engine, handle) = Engine::open(parts).await?;
+    crate::ssh::start(rt, &config, &identity.node_id, handle.sections());
     let content = Content::new(&config, &address, drivers.clone());
     let services = Services::open(&config, &address, drivers.clone());
     let engine = engine.with_content(content.clone()).with_services(services.clone());

@@ -36,6 +36,7 @@ pub mod services;
 pub mod session;
 pub mod shim;
 pub mod spec;
+mod ssh;
 mod tls;
 mod token;
 pub mod watchdog;

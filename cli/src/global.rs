@@ -34,7 +34,7 @@ pub struct Global {
         hide_env_values = true
     )]
     pub addr: Option<String>,
-    /// The cluster's CA certificate (PEM)
+    /// The CA certificate to trust (PEM), or `system` for the operating system's CAs
     #[arg(
         long,
         global = true,

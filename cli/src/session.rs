@@ -237,6 +237,17 @@ impl Session {
         Ok(self.global.overrides().resolve()?)
     }
 
+    /// Whether the context trusts other CAs than a cluster's, as for a proxy or the operator's own certificate. Its
+    /// addresses are then not the replicas' own, and it cannot connect to those.
+    pub(crate) fn is_behind_a_name(&self) -> bool {
+        let is_foreign = |ca_pem: &str| {
+            let all = palisade_certs::certificates_of(ca_pem).unwrap_or_default();
+            !all.is_empty() && all.iter().all(|ca| palisade_certs::lineage_of_ca(ca).is_err())
+        };
+        let ca_pem = self.resolve().map(|resolved| resolved.ca_pem).unwrap_or_default();
+        ca_pem == palisade_client::SYSTEM_CAS || is_foreign(&ca_pem)
+    }
+
     /// A client of it.
     ///
     /// # Errors

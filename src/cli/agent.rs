@@ -112,6 +112,9 @@ struct Settings {
     /// Let bundles write files below this directory; repeatable
     #[arg(long, value_name = "DIR")]
     allow_file_root: Vec<PathBuf>,
+    /// Write the cluster's SSH CA keys to ssh/ in the data directory, for `palisade node ssh`
+    #[arg(long)]
+    allow_ssh: bool,
     /// Address of the node's DNS server, or `off` [default: 127.0.53.1:8653]
     #[arg(long, value_name = "IP:PORT")]
     dns: Option<String>,
@@ -175,6 +178,7 @@ impl Settings {
         if !self.allow_file_root.is_empty() {
             config.file_roots = self.allow_file_root;
         }
+        config.allow_ssh |= self.allow_ssh;
         if let Some(dns) = self.dns {
             config.dns = dns;
         }

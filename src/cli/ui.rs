@@ -32,7 +32,8 @@ impl Ui {
         let cookie = Proxy::sign_in(&session.client()?).await?;
         let cluster = session.resolve()?;
         let port = self.port.unwrap_or(0);
-        let proxy = Proxy::bind(port, cluster.addresses, &cluster.ca_pem, cookie).await;
+        let ca_pem = palisade_client::trusted_pem(&cluster.ca_pem)?;
+        let proxy = Proxy::bind(port, cluster.addresses, &ca_pem, cookie).await;
         let proxy = proxy.map_err(|error| Failure::caused("cannot serve the console", &error))?;
         let link = proxy.link();
         let printed = match session.format() {

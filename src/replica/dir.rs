@@ -27,8 +27,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
     replica::config::{
-        consensus::ConsensusConfig, limits::LimitsConfig, plugins::ResourcePluginsConfig,
-        webhooks::WebhooksConfig,
+        api::ApiConfig, consensus::ConsensusConfig, limits::LimitsConfig,
+        plugins::ResourcePluginsConfig, webhooks::WebhooksConfig,
     },
     replica::{recovery_journal::MARKER, repair_journal::RepairJournal},
 };
@@ -61,6 +61,9 @@ pub struct ReplicaConfig {
     /// The members at formation, this replica among them. Later they are only where else to look for one that is not
     /// where the cluster knows it.
     pub members: Vec<MemberConfig>,
+    /// More names for the API port, and the operator's own certificate.
+    #[serde(default, skip_serializing_if = "ApiConfig::is_default")]
+    pub api: ApiConfig,
     /// Backups that are made by themselves; to be the same on all replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupConfig>,
@@ -413,6 +416,7 @@ pub(crate) fn read_config(path: &Path) -> Result<ReplicaConfig, DirError> {
             LimitsConfig::MAX
         )));
     }
+    config.api.check().map_err(|why| malformed(format!("[api] {why}")))?;
     config.consensus.check().map_err(|why| malformed(format!("[consensus] {why}")))?;
     config.webhooks.options().map_err(|why| malformed(format!("[webhooks] allow: {why}")))?;
     let mut ids: Vec<u64> = config.members.iter().map(|member| member.id).collect();
@@ -441,6 +445,7 @@ mod tests {
             heartbeat_ms: 1,
             node_lost_ms: 1,
             members: vec![],
+            api: ApiConfig::default(),
             backup: None,
             history: HistoryConfig::default(),
             limits: LimitsConfig::default(),

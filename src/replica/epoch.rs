@@ -64,6 +64,7 @@ impl Life<'_> {
             heartbeat_ms: self.heartbeat_ms,
             node_lost_ms: self.node_lost_ms,
             members: self.replicas.iter().map(NewReplica::member).collect(),
+            api: super::config::api::ApiConfig::default(),
             backup: None,
             history: HistoryConfig::default(),
             limits: LimitsConfig::default(),

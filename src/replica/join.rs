@@ -56,6 +56,7 @@ pub(crate) fn plain_config(peer_listen: SocketAddr, api_listen: SocketAddr) -> R
         advertise: None,
         heartbeat_ms: crate::replica::init::HEARTBEAT_MS,
         node_lost_ms: crate::replica::init::NODE_LOST_MS,
+        api: super::config::api::ApiConfig::default(),
         backup: None,
         history: HistoryConfig::default(),
         limits: LimitsConfig::default(),

@@ -10,15 +10,23 @@ use super::renewer::peer_tls;
 use crate::replica::{dir::ReplicaDir, pki_files};
 
 /// Where a replica is reached, by its record and by what it is started with.
-pub(super) fn addresses(replica: &Replica, neighbours: &Neighbours) -> Vec<String> {
+pub(super) fn addresses(
+    dir: &ReplicaDir,
+    replica: &Replica,
+    neighbours: &Neighbours,
+) -> Vec<String> {
     let own = replica.status().members.into_iter().find(|member| member.id == replica.replica());
     let mut addresses = vec![];
     if let Some(own) = own {
+        addresses.extend([own.peer_addr, own.api_addr]);
+    } else if let Ok(own) = dir.member() {
+        // The cluster is not formed yet, or this replica is still joining it.
         addresses.extend([own.peer_addr, own.api_addr]);
     }
     if let Some((peer, api)) = neighbours.advertise.clone() {
         addresses.extend([peer, api]);
     }
+    addresses.extend(dir.config.api.names.iter().cloned());
     addresses.retain(|address| !address.is_empty());
     addresses
 }
@@ -33,7 +41,7 @@ pub(super) fn keep_current(
 ) -> Outcome {
     let failed =
         |what: &str, error: &(dyn std::error::Error + 'static)| Failure::caused(what, error);
-    let addresses = addresses(replica, neighbours);
+    let addresses = addresses(dir, replica, neighbours);
     let now_ms = edge::wall_ms();
     let is_good = |leaf: &rustls::pki_types::CertificateDer<'_>| {
         let ends_ms = palisade_api::pki::not_after_ms(leaf).unwrap_or(0);

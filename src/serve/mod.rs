@@ -45,6 +45,7 @@ mod history_port;
 pub mod log;
 mod members;
 mod open_files;
+mod own_certificate;
 #[cfg(debug_assertions)]
 mod rehearsal;
 mod renewer;
@@ -336,6 +337,7 @@ async fn with_modules(
     let mut metrics = Metrics::default();
     replica.metrics().register(&mut metrics);
     plugins::register_metrics(&context, &mut metrics);
+    let own = own_certificate::Reloader::new(dir, &replica, &pki.neighbours, &mut metrics);
     let api = ApiServer::start(ApiOptions {
         listen: dir.config.api_listen.to_string(),
         authority: pki.material.authority.clone(),
@@ -356,6 +358,7 @@ async fn with_modules(
     let live = api.live().clone();
     let unusable = |error| failed("cannot use the replica's certificates", &error);
     live.replace(pki.material).map_err(unusable)?;
+    own.into_iter().for_each(|own| own.start(&live, &rt));
     let moving = (pki.neighbours, live);
     let keeper = renewer::Keeper::new(dir, &context, &replica, moving, (seal, pki.source));
     // `JOIN-2`

@@ -263,8 +263,8 @@ impl<'a> Keeper<'a> {
         let own = peer_of(leaf).map_err(|error| failed("cannot read the certificate", &error))?;
         let issuer = self.public()?;
         let now_ms = self.context.rt.wall_ms();
-        let is_due = is_due(own.not_after_ms, now_ms, self.permille);
-        let addresses = addresses(&self.replica, &self.neighbours);
+        let is_due = is_due(own.not_after_ms, now_ms, self.permille) || is_too_long(&own);
+        let addresses = addresses(self.dir, &self.replica, &self.neighbours);
         let rekeys = certificates.must_rekey(view, self.me(), &own.key).map_err(read)?;
         if !is_due && !rekeys && own.issuer == issuer.key_id && covers(leaf, &addresses) {
             return Ok(());
@@ -332,6 +332,11 @@ fn is_due(not_after_ms: u64, now_ms: u64, permille: u64) -> bool {
     not_after_ms.saturating_sub(now_ms) < life_ms / 1000 * (1000 - permille)
 }
 
+/// Whether Apple's clients refuse the certificate. Release 0.1.0 issued them for five years.
+fn is_too_long(certificate: &pki::Peer) -> bool {
+    certificate.not_after_ms.saturating_sub(certificate.not_before_ms) >= 825 * 24 * 3600 * 1000
+}
+
 /// Waits until one of the tables may have changed, and for no longer than `sleep`, however much else changes.
 async fn changed(watch: &mut Watch, mut sleep: BoxFuture<'static, ()>) {
     loop {
@@ -374,6 +379,15 @@ mod tests {
         let due = |at: u64, permille| is_due(from + life, from + life / 1000 * at, permille);
         assert!(!due(0, 500) && !due(499, 500) && due(501, 500));
         assert!(!due(500, 669) && due(670, 669) && due(1000, 669) && due(1001, 669));
+    }
+
+    #[test]
+    fn a_five_year_certificate_is_replaced_by_one_that_apple_accepts() {
+        let now_ms = 1_790_000_000_000;
+        let issued = Authority::create("lin", now_ms).unwrap().issue_replica(1, &[], now_ms);
+        let new = peer_of(&certificates_of(&issued.unwrap().cert_pem).unwrap()[0]).unwrap();
+        assert!(!is_too_long(&new));
+        assert!(is_too_long(&pki::Peer { not_after_ms: now_ms + 5 * 365 * 86_400_000, ..new }));
     }
 
     #[test]

@@ -35,6 +35,7 @@ mod limits;
 mod logs;
 mod manual;
 mod membership;
+mod names;
 mod node_failures;
 mod pki;
 mod principals;
@@ -49,6 +50,7 @@ mod secrets;
 #[cfg(feature = "otel")]
 mod spans;
 mod specs;
+mod ssh;
 mod strangers;
 mod support;
 mod support_bundle;

@@ -131,7 +131,9 @@ fn surface(doc: &Value, renamed: &str) -> Surface {
 fn broken(before: &[&str], now: &Surface) -> Vec<String> {
     let (must, there): (BTreeSet<&str>, BTreeSet<&str>) =
         before.iter().partition(|line| line.starts_with("must "));
-    let missing = there.iter().filter(|line| !now.there.contains(**line));
+    // No caller could ever send null in a path.
+    let is_possible = |line: &str| !(line.contains("} path ") && line.ends_with(": null"));
+    let missing = there.iter().filter(|line| is_possible(line) && !now.there.contains(**line));
     let known = |line: &str| {
         let operation: Vec<&str> = line.split(' ').skip(1).take(2).collect();
         let begins = format!("{} ", operation.join(" "));

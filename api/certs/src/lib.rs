@@ -4,11 +4,12 @@
 //! - `PKI-1` A certificate's identity is one URI name, `palisade://<lineage>/…`. Only the public key
 //!   of a signing request is copied into a certificate.
 //! - `PKI-2` A key is certified only with proof of possession (the request's self-signature).
-//! - `PKI-4` is in `live.rs`, `PKI-7` in `tls.rs`.
+//! - `PKI-4` is in `live.rs`, `PKI-7` in `tls.rs`, `PKI-8` in `own.rs`.
 
 mod ca;
 mod identity;
 mod live;
+mod own;
 mod tls;
 
 use std::{
@@ -35,6 +36,7 @@ use x509_parser::{
 pub use ca::{ca_of, certificates_of, pem_of};
 pub use identity::{Peer, PeerRole, lineage_of_ca, not_after_ms, peer_of};
 pub use live::{Live, Material};
+pub use own::{Own, OwnCertificate};
 pub use tls::{ClientAuth, Identity, client_config, load_certificates, server_config};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -44,8 +46,8 @@ const SKEW: Duration = Duration::from_secs(5 * 60);
 /// keep it out of its cluster.
 const REPLICA_SKEW: Duration = DAY;
 const CA_LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// How long a replica's certificate is valid.
-pub const REPLICA_LIFE: Duration = Duration::from_secs(5 * 365 * 24 * 3600);
+/// How long a replica's certificate is valid. Apple's TLS clients refuse a server certificate of more than 825 days.
+pub const REPLICA_LIFE: Duration = Duration::from_secs(2 * 365 * 24 * 3600);
 /// How long a node's certificate is valid.
 pub const NODE_LIFE: Duration = DAY;
 

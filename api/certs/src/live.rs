@@ -11,8 +11,8 @@ use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::CertificateDer;
 
 use super::{
-    Authority, ClientAuth, Identity, Peer, PkiError, ca_of, client_config, identity::is_signed_by,
-    peer_of, pem_of, pin_of, server_config,
+    Authority, ClientAuth, Identity, Own, Peer, PkiError, ca_of, client_config,
+    identity::is_signed_by, own::ByName, peer_of, pem_of, pin_of, server_config,
 };
 
 /// What connections are made with.
@@ -66,18 +66,23 @@ struct Present {
 }
 
 impl Present {
-    fn of(material: Material) -> Result<Self, PkiError> {
+    fn of(material: Material, own: &Arc<ArcSwap<Own>>) -> Result<Self, PkiError> {
         let roots = material.roots();
         let identity = Identity { chain: material.chain(), key: material.identity.key.clone_key() };
         let server = server_config(&roots, &identity, ClientAuth::Optional)?;
+        let mut server = Arc::unwrap_or_clone(server);
+        server.cert_resolver = Arc::new(ByName { own: own.clone(), cluster: server.cert_resolver });
         let client = client_config(&roots, Some(&identity))?;
         let issuers: Result<_, _> = roots.iter().map(|ca| Ok(ca_of(ca)?.key_id)).collect();
-        Ok(Self { material, server, client, issuers: issuers? })
+        Ok(Self { material, server: Arc::new(server), client, issuers: issuers? })
     }
 }
 
 /// See the module.
-pub struct Live(ArcSwap<Present>);
+pub struct Live {
+    present: ArcSwap<Present>,
+    own: Arc<ArcSwap<Own>>,
+}
 
 impl Live {
     /// Begins with these.
@@ -85,7 +90,8 @@ impl Live {
     /// # Errors
     /// They cannot be used.
     pub fn new(material: Material) -> Result<Arc<Self>, PkiError> {
-        Ok(Arc::new(Self(ArcSwap::from_pointee(Present::of(material)?))))
+        let own = Arc::default();
+        Ok(Arc::new(Self { present: ArcSwap::from_pointee(Present::of(material, &own)?), own }))
     }
 
     /// From now on, new connections use these.
@@ -93,26 +99,37 @@ impl Live {
     /// # Errors
     /// They cannot be used; what was used before stays.
     pub fn replace(&self, material: Material) -> Result<(), PkiError> {
-        self.0.store(Arc::new(Present::of(material)?));
+        self.present.store(Arc::new(Present::of(material, &self.own)?));
         Ok(())
+    }
+
+    /// The state of the operator's own certificate.
+    #[must_use]
+    pub fn own(&self) -> Arc<Own> {
+        self.own.load_full()
+    }
+
+    /// Sets the operator's own certificate for new connections.
+    pub fn set_own(&self, own: Own) {
+        self.own.store(Arc::new(own));
     }
 
     /// What is used now.
     #[must_use]
     pub fn material(&self) -> Material {
-        self.0.load().material.clone()
+        self.present.load().material.clone()
     }
 
     /// The CA that issues now.
     #[must_use]
     pub fn authority(&self) -> Arc<Authority> {
-        self.0.load().material.authority.clone()
+        self.present.load().material.authority.clone()
     }
 
     /// The CAs that are trusted now, the issuing one first.
     #[must_use]
     pub fn roots(&self) -> Vec<CertificateDer<'static>> {
-        self.0.load().material.roots()
+        self.present.load().material.roots()
     }
 
     /// The same as one text of PEM.
@@ -130,7 +147,7 @@ impl Live {
     /// What is given with a certificate that is issued: the CA's own, and what introduces it.
     #[must_use]
     pub fn issuers(&self) -> Vec<CertificateDer<'static>> {
-        let present = self.0.load();
+        let present = self.present.load();
         let material = &present.material;
         std::iter::once(material.authority.cert_der()).chain(&material.along).cloned().collect()
     }
@@ -145,16 +162,16 @@ impl Live {
 
     /// Whether the issuer of a [`Live::peer`] is trusted now.
     pub fn trusts(&self, issuer: &str) -> bool {
-        self.0.load().issuers.contains(issuer)
+        self.present.load().issuers.contains(issuer)
     }
 
     /// The current TLS settings for accepting connections.
     pub fn server(&self) -> Arc<ServerConfig> {
-        self.0.load().server.clone()
+        self.present.load().server.clone()
     }
 
     /// The current TLS settings for connecting to other replicas.
     pub fn client(&self) -> Arc<ClientConfig> {
-        self.0.load().client.clone()
+        self.present.load().client.clone()
     }
 }

@@ -83,7 +83,10 @@ impl TryFrom<&Issued> for Identity {
     }
 }
 
-fn certificates(what: &str, pem: &str) -> Result<Vec<CertificateDer<'static>>, PkiError> {
+pub(super) fn certificates(
+    what: &str,
+    pem: &str,
+) -> Result<Vec<CertificateDer<'static>>, PkiError> {
     let missing = || PkiError::Pem { what: what.to_owned(), wanted: "certificate" };
     let found = CertificateDer::pem_slice_iter(pem.as_bytes())
         .collect::<Result<Vec<_>, _>>()

@@ -18,7 +18,7 @@ pub enum AddressError {
 pub struct Address(String);
 
 impl Address {
-    /// Parses `host:port` or `https://host:port`.
+    /// Parses `host:port` or `https://host[:port]`.
     ///
     /// # Errors
     /// See [`AddressError`].
@@ -29,7 +29,10 @@ impl Address {
         }
         let rest = text.strip_prefix("https://").unwrap_or(text).trim_end_matches('/');
         let malformed = || AddressError::Malformed(text.to_owned());
-        let (host, port) = rest.rsplit_once(':').ok_or_else(malformed)?;
+        let has_no_port =
+            text.starts_with("https://") && (rest.ends_with(']') || !rest.contains(':'));
+        let split = if has_no_port { Some((rest, "443")) } else { rest.rsplit_once(':') };
+        let (host, port) = split.ok_or_else(malformed)?;
         let port: u16 = port.parse().map_err(|_| malformed())?;
         let bare = host.trim_start_matches('[').trim_end_matches(']');
         let clean = |c: char| c.is_ascii_alphanumeric() || "-._:".contains(c);
@@ -81,6 +84,7 @@ mod tests {
         for (text, address) in [
             ("127.0.0.1:7401", "https://127.0.0.1:7401"),
             ("https://a.example:7401/", "https://a.example:7401"),
+            ("https://a.example", "https://a.example:443"),
             ("[::1]:7401", "https://[::1]:7401"),
         ] {
             assert_eq!(Address::parse(text).unwrap().to_string(), address);

@@ -13,7 +13,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Address, AddressError};
+use crate::{Address, AddressError, SYSTEM_CAS};
 
 /// Names the file.
 pub const FILE_VARIABLE: &str = "PALISADE_CONTEXT_FILE";
@@ -51,7 +51,7 @@ pub struct Context {
     pub name: String,
     /// All replicas, `https://host:port`.
     pub addrs: Vec<String>,
-    /// The cluster's CA.
+    /// The CA to trust, PEM, or [`SYSTEM_CAS`].
     pub ca_pem: String,
     /// The API token.
     #[serde(default)]
@@ -341,6 +341,7 @@ impl Overrides {
             (None, None) => return Err(ContextError::NoneChosen { path: self.path()? }),
         };
         let ca_pem = match (&self.cacert, &context) {
+            (Some(path), _) if path.as_os_str() == SYSTEM_CAS => SYSTEM_CAS.to_owned(),
             (Some(path), _) => read(path)?,
             (None, Some(context)) => context.ca_pem.clone(),
             (None, None) => return Err(ContextError::NoCa),

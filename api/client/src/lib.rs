@@ -26,6 +26,7 @@ use serde_json::Value;
 
 pub use address::{Address, AddressError};
 pub use error::{ClientError, Refusal, chain};
+pub use tls::{SYSTEM_CAS, trusted_pem};
 pub use tries::{Rounds, Seen, Tries};
 
 use crate::context_file::Secret;

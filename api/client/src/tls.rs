@@ -1,10 +1,39 @@
-//! The client's side of TLS: the cluster's CA and nothing else is trusted.
+//! The client's side of TLS: the context's CAs and nothing else is trusted.
 
-use std::sync::Arc;
+use std::{borrow::Cow, path::PathBuf, sync::Arc};
 
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 
 use crate::error::ClientError;
+
+/// In place of a CA's PEM text or file: trust the CAs of the operating system.
+pub const SYSTEM_CAS: &str = "system";
+
+const BUNDLES: [&str; 4] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+];
+
+/// The certificates that a context's `ca_pem` stands for. For [`SYSTEM_CAS`], those in `SSL_CERT_FILE` or in the
+/// system's bundle.
+///
+/// # Errors
+/// The bundle cannot be read.
+pub fn trusted_pem(ca_pem: &str) -> Result<Cow<'_, str>, ClientError> {
+    if ca_pem != SYSTEM_CAS {
+        return Ok(ca_pem.into());
+    }
+    let chosen = std::env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty());
+    let found = || BUNDLES.iter().map(PathBuf::from).find(|path| path.exists());
+    let path = chosen.map(PathBuf::from).or_else(found).ok_or_else(|| {
+        ClientError::Ca("this system has no CA bundle; set SSL_CERT_FILE, or pass a file".into())
+    })?;
+    let bundle = std::fs::read(&path)
+        .map_err(|error| ClientError::Ca(format!("cannot read {}: {error}", path.display())))?;
+    Ok(String::from_utf8_lossy(&bundle).into_owned().into())
+}
 
 /// A configuration that trusts the certificates in `ca_pem` only, and shows the one in `identity_pem`, which has its key too.
 pub(super) fn config(
@@ -12,7 +41,7 @@ pub(super) fn config(
     identity_pem: Option<&str>,
 ) -> Result<rustls::ClientConfig, ClientError> {
     let mut roots = rustls::RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(ca_pem.as_bytes()) {
+    for certificate in CertificateDer::pem_slice_iter(trusted_pem(ca_pem)?.as_bytes()) {
         let certificate = certificate.map_err(|error| ClientError::Ca(error.to_string()))?;
         roots.add(certificate).map_err(|error| ClientError::Ca(error.to_string()))?;
     }

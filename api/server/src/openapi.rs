@@ -1,5 +1,7 @@
 //! The OpenAPI 3.1 document, generated from the method table.
 
+mod portable;
+
 use std::collections::BTreeMap;
 
 use palisade_contract::{Code, Handler, Method, MethodKind, Registry, Verb};
@@ -9,7 +11,7 @@ use serde_json::{Map, Value, json};
 use crate::{
     envelope::{self, Route},
     lists, problem,
-    rest::{BASE, http_method},
+    rest::{BASE, BYTES, http_method},
 };
 
 /// The document for all methods of a registry.
@@ -38,7 +40,7 @@ pub(crate) fn of_routes<'a>(routes: impl Iterator<Item = &'a Route>) -> Value {
     }
     let mut schemas = generator.take_definitions(true);
     schemas.insert("ProblemDocument".to_owned(), problem_schema());
-    json!({
+    let mut document = json!({
         "openapi": "3.1.0",
         "info": {
             "title": "Palisade",
@@ -61,7 +63,9 @@ pub(crate) fn of_routes<'a>(routes: impl Iterator<Item = &'a Route>) -> Value {
                 "certificate": { "type": "mutualTLS" },
             },
         },
-    })
+    });
+    portable::rewrite(&mut document);
+    document
 }
 
 fn resolve<'a>(schema: &'a Value, definitions: &'a Value) -> &'a Value {
@@ -157,6 +161,7 @@ fn body_schema(input: &Value, resolved: &Value, in_path: &[&str]) -> Option<Valu
     let mut body = resolved.clone();
     if let Some(properties) = body.get_mut("properties").and_then(Value::as_object_mut) {
         properties.retain(|name, _| !in_path.contains(&name.as_str()));
+        portable::leave_defaults_to_the_server(properties);
     }
     if let Some(required) = body.get_mut("required").and_then(Value::as_array_mut) {
         required.retain(|name| !name.as_str().is_some_and(|name| in_path.contains(&name)));
@@ -167,11 +172,11 @@ fn body_schema(input: &Value, resolved: &Value, in_path: &[&str]) -> Option<Valu
 fn success(method: &Method, output: &Value, definitions: &Value) -> Value {
     if method.kind == MethodKind::Stream {
         let media = method.media.split(';').next().unwrap_or(method.media);
-        let schema = match media {
-            "application/octet-stream" => json!({"type": "string", "format": "binary"}),
-            _ => json!({"type": "string"}),
-        };
-        let content = json!({media: {"schema": schema}});
+        let mut content = json!({media: {"schema": {"type": "string"}}});
+        // Generators know few media types, so each other stream can also be requested as plain bytes.
+        if !media.starts_with("text/") {
+            content[BYTES] = json!({"schema": {"type": "string", "format": "binary"}});
+        }
         return json!({"description": "A stream of bytes.", "content": content});
     }
     let schema = if method.list { list_schema(output, definitions) } else { output.clone() };

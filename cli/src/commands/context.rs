@@ -42,7 +42,11 @@ enum Verb {
         name: Option<String>,
     },
     /// Update the current context with the cluster's replica addresses and CA
-    Refresh,
+    Refresh {
+        /// Update only the CA, for a context that uses a load balancer or another name
+        #[arg(long)]
+        keep_addrs: bool,
+    },
     /// Remove a context and its token
     #[command(visible_alias = "remove")]
     Rm {
@@ -96,19 +100,13 @@ impl Context {
                 contexts.save(&path)?;
                 say_done(global, &name, "in use")
             }
-            Verb::Refresh => {
+            Verb::Refresh { keep_addrs } => {
                 let Some(name) = used else {
                     return Err(
                         palisade_client::context_file::ContextError::NoneChosen { path }.into()
                     );
                 };
-                let now = crate::small_runtime()?.block_on(refreshed(global))?;
-                let (mut contexts, _lock) = Contexts::hold(&path)?;
-                let mut context = contexts.named(&name, &path)?.clone();
-                (context.addrs, context.ca_pem) = now;
-                contexts.put(context);
-                contexts.save(&path)?;
-                say_done(global, &name, "refreshed")
+                refresh(global, &path, &name, keep_addrs)
             }
             Verb::Rm { name } => {
                 let (mut contexts, _lock) = Contexts::hold(&path)?;
@@ -141,6 +139,23 @@ async fn tried(global: &Global, name: &str) -> Outcome<Stored> {
         token: resolved.token.unwrap_or_default(),
         identity_pem: resolved.identity_pem,
     })
+}
+
+fn refresh(global: &Global, path: &std::path::Path, name: &str, keep_addrs: bool) -> Outcome {
+    if super::Session::new(global.clone()).is_behind_a_name() {
+        output::say("this context does not use the cluster CA, so there is nothing to refresh");
+        return say_done(global, name, "unchanged");
+    }
+    let (addrs, ca_pem) = crate::small_runtime()?.block_on(refreshed(global))?;
+    let (mut contexts, _lock) = Contexts::hold(path)?;
+    let mut context = contexts.named(name, path)?.clone();
+    context.ca_pem = ca_pem;
+    if !keep_addrs {
+        context.addrs = addrs;
+    }
+    contexts.put(context);
+    contexts.save(path)?;
+    say_done(global, name, "refreshed")
 }
 
 /// Where the replicas of the cluster are and whom to trust, as it says itself to who trusts it already.

@@ -16,7 +16,8 @@ use crate::{
 mod members;
 
 /// Checks that are about the replica that answers, and begin with its name.
-const OF_ITSELF: [&str; 4] = ["cluster.fault", "cluster.replica", "cluster.no-space", "backup.key"];
+const OF_ITSELF: [&str; 5] =
+    ["api.certificate", "cluster.fault", "cluster.replica", "cluster.no-space", "backup.key"];
 /// How long one replica may look at itself.
 const OWN_LIMIT: Duration = Duration::from_secs(2);
 /// Enough for the answer of a replica without a quorum, which takes 5 s.
@@ -33,6 +34,13 @@ impl Doctor {
         let context = resolved.as_ref().ok().and_then(|resolved| resolved.addresses_of.clone());
         let budget = session.timeout().unwrap_or(BUDGET);
         match resolved.and_then(|resolved| session::client(resolved, budget)) {
+            Ok(client) if session.is_behind_a_name() => {
+                let message =
+                    "does not trust the cluster CA, so the replicas were not checked one by one";
+                let fix = "for a full check, use a context with the replicas' addresses and the cluster CA";
+                findings.push(finding("context", "info", message, fix));
+                findings.extend(cluster(&client, budget, None).await);
+            }
             Ok(client) => findings.extend(look(&client, budget, context.as_deref()).await),
             Err(failure) => findings.push(finding(
                 "context",

@@ -21,6 +21,7 @@ mod job;
 mod logs;
 mod node;
 mod node_resources;
+mod node_ssh;
 mod pki;
 mod plan;
 mod principal;

@@ -54,6 +54,8 @@ enum Verb {
     Fix(Change),
     /// Ping the agents of nodes and show the round-trip time
     Ping(Ping),
+    /// Log in to a node, or run a command there, with a short-lived SSH certificate
+    Ssh(super::node_ssh::Ssh),
     /// Stop scheduling new instances on nodes
     Cordon(Change),
     /// Resume scheduling new instances on nodes
@@ -120,6 +122,7 @@ impl Node {
                 output::print_one::<Nodes>(session.format(), &answer.body)?;
                 node_resources::warn(session, &node, &whose).await
             }
+            Verb::Ssh(ssh) => ssh.run(session).await,
             Verb::Set(set) => set.run(session).await,
             Verb::Fix(change) => {
                 for node in session.each(&change.nodes) {

@@ -180,7 +180,7 @@ impl Create {
             let made = ask(client, self.input(), true).await?;
             return print_change::<Tokens>(session, &made.record, "token", "created", true);
         }
-        let pins = pins(client).await?;
+        let (pins, servers) = (pins(client).await?, servers(session, client).await?);
         let made = create(client, self.input()).await?;
         let id = cell(&made.record, "/id");
         let path = self.out.unwrap_or_else(|| PathBuf::from(format!("{id}.join-token")));
@@ -191,7 +191,7 @@ impl Create {
             return Err(Failure::caused(format!("cannot write {}", path.display()), &error)
                 .note(format!("token {id} has been revoked")));
         }
-        let command = join_command(client, &pins, &path);
+        let command = join_command(&servers, &pins, &path);
         match session.format() {
             Format::Table | Format::Wide => {
                 output::say(format!(
@@ -219,10 +219,21 @@ impl Create {
     }
 }
 
-fn join_command(client: &Client, pins: &[String], file: &Path) -> String {
+/// Where agents join. They pin the cluster CA, so they cannot go through a proxy.
+async fn servers(session: &Session, client: &Client) -> Outcome<Vec<String>> {
+    if !session.is_behind_a_name() {
+        return Ok(client.addresses().iter().map(|one| one.host_port().to_owned()).collect());
+    }
+    let status = super::cluster::view::status(client, false).await?;
+    let members = super::survey::members(&status).iter();
+    let addresses = members.filter_map(|member| output::text(member, "/apiAddr"));
+    Ok(addresses.filter(|address| !address.is_empty()).map(str::to_owned).collect())
+}
+
+fn join_command(servers: &[String], pins: &[String], file: &Path) -> String {
     let mut command = "palisade agent join".to_owned();
-    for address in client.addresses() {
-        command.push_str(&format!(" --server {}", address.host_port()));
+    for server in servers {
+        command.push_str(&format!(" --server {server}"));
     }
     for pin in pins {
         command.push_str(&format!(" --pin {pin}"));

@@ -80,7 +80,7 @@ impl From<ContextError> for Failure {
             ContextError::NoneChosen { .. } => Self::usage(text).hint(
                 "start a cluster with `palisade dev`, select one with `palisade context use NAME`, or pass --addr and --cacert",
             ),
-            ContextError::NoCa => Self::usage(text).hint("pass --cacert FILE or set PALISADE_CACERT"),
+            ContextError::NoCa => Self::usage(text).hint("pass --cacert FILE or set PALISADE_CACERT; for a certificate from a public CA, pass --cacert system"),
             _ => Self::usage(text),
         }
     }

@@ -17,7 +17,7 @@ pub enum Role {
 pub const ROLES: [Role; 4] = [Role::Viewer, Role::Operator, Role::TenantAdmin, Role::ClusterAdmin];
 
 /// Areas that operators may only read: who gets in, and what the cluster is made of.
-const GUARDED_AREAS: [&str; 17] = [
+const GUARDED_AREAS: [&str; 18] = [
     "bundles",
     "join-tokens",
     "api-tokens",
@@ -33,6 +33,7 @@ const GUARDED_AREAS: [&str; 17] = [
     "secret-keys",
     "quorum-policy",
     "pki",
+    "ssh",
     "pools",
     "providers",
 ];

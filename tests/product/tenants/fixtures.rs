@@ -340,6 +340,12 @@ fn secrets(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     all.insert("secrets.get", of("secret", &names, &json!({})));
     all.insert("secrets.remove", of("secret", &names, &json!({})));
     all.insert("secrets.list", list(Expect::Own, []));
+    for name in ["sshCa.get", "sshCa.create", "sshCa.rotate", "sshCa.remove"] {
+        all.insert(name, refused([json!({})]));
+    }
+    let key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAINdamAGCsQq31Uv+08lkBzoO4XLz2qYjJa8CGmj3B1Ea";
+    let sign = ["vault-1", "shared-1"].map(|node| json!({"node": node, "publicKey": key}));
+    all.insert("sshCa.sign", refused(sign));
     all.insert("secretKeys.list", refused([json!({})]));
     all.insert("secretKeys.rotate", refused([json!({})]));
 }

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod members;
+mod own_certificate;
 mod records;
 
 use std::sync::{Arc, OnceLock, Weak};
@@ -251,6 +252,8 @@ impl Module for ServerModule {
             ));
         }
         let live = self.attached.get().and_then(|attached| attached.live.clone());
+        let own = live.as_ref().map(|live| live.own()).unwrap_or_default();
+        found.extend(own_certificate::finding(&own, status.replica.0, cx.rt.wall_ms()));
         let expires = live
             .map_or(u64::MAX, |live| not_after_ms(live.authority().cert_der()).unwrap_or(u64::MAX));
         if expires.saturating_sub(view.clock().wall_ms) < EXPIRY_WARNING_MS {

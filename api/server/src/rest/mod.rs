@@ -59,6 +59,12 @@ use routes::{Found, Routes};
 /// The revision that an answer reflects.
 const REVISION: header::HeaderName = header::HeaderName::from_static("palisade-revision");
 
+/// Tells nginx to pass a response on as it arrives.
+const BUFFERING: header::HeaderName = header::HeaderName::from_static("x-accel-buffering");
+
+/// The media type under which a client can request any stream.
+pub(crate) const BYTES: &str = "application/octet-stream";
+
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// The REST service of one replica.
@@ -327,7 +333,9 @@ impl Rest {
             }
             (reply, _) => reply,
         };
-        self.answer(&route, answer, (permit, pass), stream_pass)
+        let wants_bytes = headers.get(header::ACCEPT).is_some_and(|accept| accept == BYTES);
+        let media = if wants_bytes { BYTES } else { route.method.media };
+        self.answer(media, answer, (permit, pass), stream_pass)
     }
 
     fn other_verb(
@@ -406,13 +414,13 @@ impl Rest {
 
     fn answer(
         &self,
-        route: &Route,
+        stream_media: &'static str,
         answer: Answer,
         permit: (OwnedSemaphorePermit, Pass),
         stream_pass: Option<Pass>,
     ) -> Result<Response<Body>, Refusal> {
         let mut response = match answer.reply {
-            Reply::Stream(bytes) => self.streamed(bytes, route.method.media, stream_pass)?,
+            Reply::Stream(bytes) => self.streamed(bytes, stream_media, stream_pass)?,
             // Never 304: the entity tag is the revision of what is stored, and a status changes without it.
             Reply::Json(value) => {
                 let id = value.get("id").and_then(serde_json::Value::as_str).unwrap_or_default();
@@ -448,6 +456,7 @@ impl Rest {
     ) -> Result<Response<Body>, Refusal> {
         let mut response = Response::new(holding(stream(bytes), (self.stream_permit()?, pass)));
         insert(&mut response, header::CONTENT_TYPE, media);
+        insert(&mut response, BUFFERING, "no");
         Ok(response)
     }
 

@@ -166,7 +166,7 @@ async fn write(out: &mut (impl AsyncWrite + Unpin), data: &Data) -> io::Result<(
 }
 
 /// Catches the signals that would end the program with the terminal still raw, and yields the first one's number.
-fn stop_signal() -> io::Result<impl Future<Output = i32>> {
+pub(in crate::commands) fn stop_signal() -> io::Result<impl Future<Output = i32>> {
     let mut waits = Vec::new();
     for kind in [SignalKind::hangup, SignalKind::interrupt, SignalKind::quit, SignalKind::terminate]
     {

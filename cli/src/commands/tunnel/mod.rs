@@ -7,7 +7,10 @@ mod terminal;
 use palisade_client::{Call, Client};
 use palisade_tunnel::{self as tunnel, Control, Message, PROTOCOL, Role, Tunnel};
 
-pub(super) use self::{exec::Exec, forward::PortForward};
+pub(super) use self::{
+    exec::{Exec, stop_signal},
+    forward::PortForward,
+};
 use crate::output::{Exit, Failure, Outcome};
 
 /// Opens a tunnel, and waits until the agent is ready.
