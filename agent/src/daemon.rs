@@ -154,6 +154,7 @@ async fn serve(
         node: identity.node_name.clone(),
     };
     let (engine, handle) = Engine::open(parts).await?;
+    crate::ssh::start(rt, &config, &identity.node_id, handle.sections());
     let content = Content::new(&config, &address, drivers.clone());
     let services = Services::open(&config, &address, drivers.clone());
     let engine = engine.with_content(content.clone()).with_services(services.clone());

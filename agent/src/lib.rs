@@ -37,6 +37,7 @@ pub mod session;
 pub mod shim;
 mod site;
 pub mod spec;
+mod ssh;
 pub mod telemetry;
 mod tls;
 mod token;

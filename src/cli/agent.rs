@@ -129,6 +129,9 @@ struct Settings {
     /// Make this node a site that serves network boot on this address, such as 10.0.0.5:7480
     #[arg(long, value_name = "IP:PORT")]
     site: Option<std::net::SocketAddrV4>,
+    /// Write the cluster's SSH CA keys to ssh/ in the data directory, for `palisade node ssh`
+    #[arg(long)]
+    allow_ssh: bool,
     /// Address of the node's DNS server, or `off` [default: 127.0.53.1:8653]
     #[arg(long, value_name = "IP:PORT")]
     dns: Option<String>,
@@ -201,6 +204,7 @@ impl Settings {
         if let Some(line) = self.reboot_command {
             config.reboot_command = vec!["/bin/sh".to_owned(), "-c".to_owned(), line];
         }
+        config.allow_ssh |= self.allow_ssh;
         if let Some(dns) = self.dns {
             config.dns = dns;
         }

@@ -46,6 +46,7 @@ pub mod log;
 mod members;
 mod metrics;
 mod open_files;
+mod own_certificate;
 #[cfg(debug_assertions)]
 mod rehearsal;
 mod renewer;
@@ -335,7 +336,8 @@ async fn with_modules(
     // A replica that was part of a cluster before answers local reads without a quorum.
     let is_current = migrate::is_current(&replica.view(), &registry);
     let open = Arc::new(AtomicBool::new(is_current.unwrap_or(false)));
-    let metrics = metrics::registry(&context, &registry, &replica, dir);
+    let mut metrics = metrics::registry(&context, &registry, &replica, dir);
+    let own = own_certificate::Reloader::new(dir, &replica, &pki.neighbours, &mut metrics);
     let api = ApiServer::start(ApiOptions {
         listen: dir.config.api_listen.to_string(),
         authority: pki.material.authority.clone(),
@@ -357,6 +359,7 @@ async fn with_modules(
     metrics::add_certificates(&context, live.clone());
     let unusable = |error| failed("cannot use the replica's certificates", &error);
     live.replace(pki.material).map_err(unusable)?;
+    own.into_iter().for_each(|own| own.start(&live, &rt));
     let moving = (pki.neighbours, live);
     let keeper = renewer::Keeper::new(dir, &context, &replica, moving, (seal, pki.source));
     // `JOIN-2`

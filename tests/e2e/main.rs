@@ -38,6 +38,7 @@ mod logs;
 mod manual;
 mod membership;
 mod monitoring;
+mod names;
 mod network_boot;
 mod node_failures;
 mod pki;
@@ -53,6 +54,7 @@ mod secrets;
 #[cfg(feature = "otel")]
 mod spans;
 mod specs;
+mod ssh;
 mod strangers;
 mod support;
 mod support_bundle;

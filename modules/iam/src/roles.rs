@@ -35,6 +35,7 @@ const GUARDED_AREAS: &[&str] = &[
     "secret-keys",
     "quorum-policy",
     "pki",
+    "ssh",
     "pools",
     "providers",
     "bmcs",
