@@ -30,7 +30,7 @@ pub fn check_utf8(
     args: &[OsString],
     variables: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Outcome {
-    const PREFIXES: [&str; 3] = ["PALISADE_", "OTEL_", "AWS_"];
+    const PREFIXES: [&str; 2] = ["PALISADE_", "AWS_"];
     if let Some(position) = args.iter().skip(1).position(|arg| arg.to_str().is_none()) {
         return Err(Failure::usage(format!("argument {} is not valid UTF-8", position + 1))
             .hint("rename the file or directory, or correct the value"));

@@ -131,7 +131,7 @@ fn an_argument_or_variable_that_is_not_utf8_is_refused_by_name() {
     let variable = |name: &str| usage::check_utf8(&[], [(name.into(), bad())]);
     let refused = variable("PALISADE_TOKEN").unwrap_err();
     assert_eq!(refused.detail, "environment variable PALISADE_TOKEN is not valid UTF-8");
-    assert!(variable("OTEL_SERVICE_NAME").is_err() && variable("AWS_ACCESS_KEY_ID").is_err());
+    assert!(variable("OTEL_SERVICE_NAME").is_ok() && variable("AWS_ACCESS_KEY_ID").is_err());
     assert_eq!(variable("UNRELATED"), Ok(()));
     let refused = usage::check_utf8(&["palisade".into(), "--dir".into(), bad()], []).unwrap_err();
     assert_eq!((refused.exit, &*refused.detail), (Exit::Usage, "argument 2 is not valid UTF-8"));

@@ -6,7 +6,7 @@ use std::{
     sync::mpsc,
 };
 
-use crate::support::{Replicas, Slot, finish, http::BASE};
+use crate::support::{Replicas, Slot, http::BASE};
 
 const SAMPLED: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const NOT_SAMPLED: &str = "0af7651916cd43dd8448eb211c80319c";
@@ -38,10 +38,6 @@ fn collector() -> (String, mpsc::Receiver<Vec<u8>>) {
 fn the_spans_of_requests_reach_a_collector_before_the_replica_ends() {
     let (url, requests) = collector();
     let mut cluster = Replicas::prepare(1, Some(Slot::take()));
-    let mut wrong = cluster.home.command(&["serve", "--dir", cluster.dir(0).to_str().unwrap()]);
-    finish(wrong.env("OTEL_EXPORTER_OTLP_ENDPOINT", "collector:4318"))
-        .ends(2)
-        .says(&["OTEL_EXPORTER_OTLP_ENDPOINT", "http://"]);
     cluster.spawn_in(0, &[], &[("OTEL_EXPORTER_OTLP_ENDPOINT", &url), ("NO_PROXY", "127.0.0.1")]);
     cluster.ready(0);
     for parent in [format!("00-{SAMPLED}-{PARENT}-01"), format!("00-{NOT_SAMPLED}-{PARENT}-00")] {
@@ -60,4 +56,33 @@ fn the_spans_of_requests_reach_a_collector_before_the_replica_ends() {
     let ids = [SAMPLED, PARENT, NOT_SAMPLED].map(|id| has(&hex::decode(id).unwrap()));
     assert_eq!(ids, [true, true, false]);
     assert!(!has(b"a-private-name") && !has(cluster.api.token.as_bytes()));
+}
+
+#[test]
+fn gzip_is_supported_and_invalid_variables_only_cause_warnings() {
+    let (url, requests) = collector();
+    let mut cluster = Replicas::prepare(1, Some(Slot::take()));
+    let invalid = [
+        ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc"),
+        ("OTEL_BSP_MAX_QUEUE_SIZE", "99999999999999"),
+        ("OTEL_BSP_SCHEDULE_DELAY", "0"),
+    ];
+    let valid = [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", url.as_str()),
+        ("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip"),
+        ("NO_PROXY", "127.0.0.1"),
+    ];
+    cluster.spawn_in(0, &[], &[valid, invalid].concat());
+    cluster.ready(0);
+    cluster.write(0, "traced");
+    cluster.stop(0);
+    let log = cluster.log(0);
+    assert!(invalid.iter().all(|(name, _)| log.contains(name)), "{log}");
+    let request = requests.try_iter().next().expect("an export");
+    let body = request.windows(2).position(|some| some == b"\x1f\x8b").expect("a gzip header");
+    assert!(String::from_utf8_lossy(&request[..body]).contains("content-encoding: gzip"));
+
+    cluster.spawn_in(0, &[], &[("OTEL_EXPORTER_OTLP_ENDPOINT", "no URL")]);
+    cluster.ready(0);
+    assert!(cluster.log(0).contains("spans are not exported"), "{}", cluster.log(0));
 }
