@@ -12,8 +12,8 @@ pub use palisade_cli::output;
 pub use palisade_client::{self as client, context_file, edge, secret};
 pub use replica::{
     config::{
-        consensus as consensus_config, limits as limits_config, plugins as plugins_config,
-        webhooks as webhooks_config,
+        audit as audit_config, consensus as consensus_config, limits as limits_config,
+        plugins as plugins_config, webhooks as webhooks_config,
     },
     dir as replica_dir, init,
 };

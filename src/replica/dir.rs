@@ -27,8 +27,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
     replica::config::{
-        consensus::ConsensusConfig, limits::LimitsConfig, plugins::ResourcePluginsConfig,
-        webhooks::WebhooksConfig,
+        audit::AuditConfig, consensus::ConsensusConfig, limits::LimitsConfig,
+        plugins::ResourcePluginsConfig, webhooks::WebhooksConfig,
     },
     replica::{recovery_journal::MARKER, repair_journal::RepairJournal},
 };
@@ -64,6 +64,9 @@ pub struct ReplicaConfig {
     /// Backups that are made by themselves; to be the same on all replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupConfig>,
+    /// Where audit records are sent.
+    #[serde(default, skip_serializing_if = "AuditConfig::is_default")]
+    pub audit: AuditConfig,
     /// How long this replica keeps what has left the cluster's memory.
     #[serde(default, skip_serializing_if = "HistoryConfig::is_default")]
     pub history: HistoryConfig,
@@ -401,6 +404,7 @@ pub(crate) fn read_config(path: &Path) -> Result<ReplicaConfig, DirError> {
                 .to_owned(),
         ));
     }
+    config.audit.check().map_err(|why| malformed(format!("[audit] {why}")))?;
     if !config.history.is_usable() {
         return Err(malformed(format!(
             "[history] needs auditDays and eventsDays of 1 to {max}, and versionsDays of 0 to {max} (0: no versions)",
@@ -442,6 +446,7 @@ mod tests {
             node_lost_ms: 1,
             members: vec![],
             backup: None,
+            audit: AuditConfig::default(),
             history: HistoryConfig::default(),
             limits: LimitsConfig::default(),
             webhooks: WebhooksConfig::default(),

@@ -17,8 +17,8 @@ use palisade_state::ReplicaId;
 
 use crate::replica::{
     config::{
-        consensus::ConsensusConfig, limits::LimitsConfig, plugins::ResourcePluginsConfig,
-        webhooks::WebhooksConfig,
+        audit::AuditConfig, consensus::ConsensusConfig, limits::LimitsConfig,
+        plugins::ResourcePluginsConfig, webhooks::WebhooksConfig,
     },
     dir::{BootstrapFile, HistoryConfig, MemberConfig, ReplicaConfig},
     init::{InitError, NewReplica},
@@ -65,6 +65,7 @@ impl Life<'_> {
             node_lost_ms: self.node_lost_ms,
             members: self.replicas.iter().map(NewReplica::member).collect(),
             backup: None,
+            audit: AuditConfig::default(),
             history: HistoryConfig::default(),
             limits: LimitsConfig::default(),
             webhooks: WebhooksConfig::default(),

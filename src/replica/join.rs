@@ -14,8 +14,8 @@ use palisade_state::{ReplicaId, Rt};
 
 use crate::replica::{
     config::{
-        consensus::ConsensusConfig, limits::LimitsConfig, plugins::ResourcePluginsConfig,
-        webhooks::WebhooksConfig,
+        audit::AuditConfig, consensus::ConsensusConfig, limits::LimitsConfig,
+        plugins::ResourcePluginsConfig, webhooks::WebhooksConfig,
     },
     dir::{HistoryConfig, MemberConfig, ReplicaConfig, ReplicaDir},
     epoch::{NewFile, encode, flush, io_error, write, write_dir},
@@ -57,6 +57,7 @@ pub(crate) fn plain_config(peer_listen: SocketAddr, api_listen: SocketAddr) -> R
         heartbeat_ms: crate::replica::init::HEARTBEAT_MS,
         node_lost_ms: crate::replica::init::NODE_LOST_MS,
         backup: None,
+        audit: AuditConfig::default(),
         history: HistoryConfig::default(),
         limits: LimitsConfig::default(),
         webhooks: WebhooksConfig::default(),

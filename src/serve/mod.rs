@@ -39,6 +39,7 @@ use crate::{
     },
 };
 
+mod audit_sinks;
 mod batched;
 mod certificate;
 mod history_port;
@@ -175,6 +176,9 @@ fn assemble(builder: &Builder, dir: &ReplicaDir, source: &Source) -> Outcome<Ass
         node_lost: Duration::from_millis(dir.config.node_lost_ms),
         backups: Some(source.clone()),
     };
+    let sinks = audit_sinks::ConfiguredSinks::new(&dir.config.audit, &dir.path);
+    let sinks = sinks.map_err(|why| Failure::usage(format!("[audit] in replica.toml: {why}")))?;
+    let builder = builder.clone().module(sinks);
     builder.assemble(settings).map_err(|error| refused("cannot assemble the modules", &error))
 }
 

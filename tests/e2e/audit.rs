@@ -111,3 +111,32 @@ fn exported(mut cluster: Replicas) {
     cluster.home.palisade(&["audit", "verify", "whole.ndjson", "--key", other]).ends(1);
     cluster.home.palisade(&["audit", "verify", "whole.ndjson"]).ends(2);
 }
+
+#[test]
+fn the_configured_file_and_syslog_get_every_record() {
+    let mut cluster = Replicas::prepare(1, Some(crate::support::Slot::take()));
+    let socket = cluster.home.path().join("syslog");
+    let syslog = std::os::unix::net::UnixDatagram::bind(&socket).unwrap();
+    syslog.set_nonblocking(true).unwrap();
+    let (config, file) = (cluster.dir(0).join("replica.toml"), cluster.dir(0).join("audit.ndjson"));
+    let plain = std::fs::read_to_string(&config).unwrap();
+    let configure =
+        |text: &str| std::fs::write(&config, format!("{plain}\n[audit]\n{text}")).unwrap();
+    configure("syslog = \"logs:514\"");
+    cluster.refuses(0).ends(2).says(&["[audit] syslog must be"]);
+    configure(&format!("file = \"audit.ndjson\"\nsyslog = {socket:?}"));
+    cluster.start_all();
+    for name in ["before-rotation", "after-rotation"] {
+        cluster.write(0, name);
+        let hash = cluster.api.list(0, "/audit").pop().unwrap()["hash"].to_string();
+        crate::support::until("the record in the file", || {
+            std::fs::read_to_string(&file).ok()?.contains(&hash).then_some(())
+        });
+        crate::support::until("the record in syslog", || {
+            let mut message = [0; 4096];
+            let length = syslog.recv(&mut message).ok()?;
+            String::from_utf8_lossy(&message[..length]).contains(&hash).then_some(())
+        });
+        std::fs::rename(&file, file.with_extension(name)).unwrap();
+    }
+}

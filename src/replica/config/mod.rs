@@ -1,5 +1,6 @@
 //! The sections of `replica.toml`.
 
+pub mod audit;
 pub mod consensus;
 pub mod limits;
 pub mod plugins;
