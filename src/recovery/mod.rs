@@ -16,6 +16,7 @@ pub use recover::{Plan, RecoverError, RecoverOptions, Recovery, abandon, survey}
 pub use repair::{
     Finding, Known, Repair, RepairError, RepairJournal, Repaired, Wanted, survey_damage,
 };
+pub(crate) use restore::restore_from;
 pub use restore::{RestoreError, RestoreOptions, Restored, restore};
 pub use source::Source;
 

@@ -9,13 +9,14 @@ use palisade_contract::{
     Catalog, Code, Context, Error, Finding, Method, MethodContext, Module, Nothing, Reconciler,
     Resource, Result, Severity, Verb, method::ByteStream,
 };
-use palisade_raft::backup::{BackupError, BackupHead, BackupKey, Encoder};
+use palisade_raft::backup::{BackupError, BackupKey, Encoder};
 use palisade_state::{Declared, View};
 use tokio::sync::mpsc;
 
 use super::{
     Source,
     schedule::{self, Schedule},
+    source::Draft,
 };
 
 const BACKUP: &str = "compute:cluster:backup";
@@ -66,11 +67,11 @@ fn unusable(error: &BackupError) -> Error {
 }
 
 /// Encodes on a thread of its own, as fast as the reader takes it.
-fn encoded(head: BackupHead, view: View) -> ByteStream {
+fn encoded(Draft { head, view, encryption }: Draft) -> ByteStream {
     let (pieces, taken) = mpsc::channel::<Result<Vec<u8>>>(WAITING_MAX);
     edge::thread(move || {
         let sink = |bytes| pieces.blocking_send(Ok(bytes)).map_err(|_| Ended::Gone);
-        match Encoder::encode::<Ended>(head, &view, sink) {
+        match Encoder::encode_encrypted::<Ended>(head, &view, encryption, sink) {
             Ok(()) => {}
             Err(Ended::Gone) => tracing::info!("a backup was cancelled by the client"),
             Err(Ended::Failed(error)) => {
@@ -96,10 +97,11 @@ fn backup(source: Option<Source>, cx: MethodContext) -> BoxFuture<'static, Resul
         // Whatever consistency was asked for: a backup misses nothing that was acknowledged before it.
         let view = cx.context.store.linearizable().await?;
         let status = cx.context.store.status();
-        let head = source.head(&status, &view, cx.context.rt.wall_ms());
-        let head = head.map_err(|error| unusable(&error))?;
-        tracing::info!(revision = view.revision(), by = cx.principal.name, "a backup started");
-        Ok(encoded(head, view))
+        let revision = view.revision();
+        let draft = source.draft(&status, view, cx.context.rt.wall_ms());
+        let draft = draft.map_err(|error| unusable(&error))?;
+        tracing::info!(revision, by = cx.principal.name, "a backup started");
+        Ok(encoded(draft))
     })
 }
 

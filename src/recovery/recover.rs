@@ -22,7 +22,7 @@ use palisade_api::pki::{Authority, Identity as Certificate, PkiError};
 use palisade_client::edge;
 use palisade_raft::{
     Identity, Member,
-    backup::{BackupError, BackupMember, write_backup},
+    backup::{BackupError, BackupMember, write_encrypted_backup},
     disk::{DirLock, LockError},
     offline::{OfflineError, Reborn, Survivor, SurvivorMember, seed},
 };
@@ -350,7 +350,9 @@ impl Recovery {
         let members = survivor.members.iter().map(member).collect();
         let head = self.source.head_of((cluster, lineage, epoch), members, edge::wall_ms());
         let head = head.map_err(RecoverError::BackupKey)?;
-        write_backup(&self.plan.journal.backup(&self.dir.path), head, &survivor.view())?;
+        let encryption = self.source.encryption().map_err(RecoverError::BackupKey)?;
+        let path = self.plan.journal.backup(&self.dir.path);
+        write_encrypted_backup(&path, head, &survivor.view(), encryption)?;
         Ok(())
     }
 

@@ -40,7 +40,7 @@ use crate::replica::{
 pub struct RestoreOptions {
     /// The backup.
     pub file: PathBuf,
-    /// The key that opens the CA's key in it; not needed for a fork.
+    /// The backup key. Only a fork of a backup in format 1 needs none.
     pub key: Option<PathBuf>,
     /// Where the replicas' directories are made; empty, or not there yet.
     pub dir: PathBuf,
@@ -86,7 +86,7 @@ pub enum RestoreError {
     Backup(#[from] BackupError),
     /// No key was given.
     #[error(
-        "the CA key in a backup is encrypted: pass --key FILE with the pki/backup.key of the cluster that wrote it"
+        "a backup is encrypted: pass --key FILE with the pki/backup.key of the cluster that wrote it"
     )]
     NoKey,
     /// No cluster after it could have a higher one.
@@ -139,14 +139,14 @@ pub enum RestoreError {
 fn keys(
     options: &RestoreOptions,
     reader: &BackupReader,
+    key: Option<(BackupKey, &Path)>,
     lineage: &str,
 ) -> Result<(Authority, BackupKey, Files), RestoreError> {
     if options.fork {
         let authority = Authority::create(lineage, edge::wall_ms())?;
         return Ok((authority, BackupKey::new(edge::random_bytes()), vec![]));
     }
-    let file = options.key.as_deref().ok_or(RestoreError::NoKey)?;
-    let key = BackupKey::load(file)?;
+    let (key, file) = key.ok_or(RestoreError::NoKey)?;
     let ca_key = reader.ca_key(&key, file)?;
     let mut files = reader.secret_keys(&key, file)?;
     files.extend(reader.next_ca(&key, file)?);
@@ -162,8 +162,30 @@ pub fn restore<E: std::error::Error + Send + Sync + 'static>(
     options: &RestoreOptions,
     keep: impl FnOnce(&Context) -> Result<(), E>,
 ) -> Result<Restored, RestoreError> {
+    restore_from(BackupReader::open(&options.file)?, options, keep)
+}
+
+/// Opens the backup with the key that was given, if any.
+fn unlock<'a>(
+    reader: &mut BackupReader,
+    options: &'a RestoreOptions,
+) -> Result<Option<(BackupKey, &'a Path)>, RestoreError> {
+    let Some(file) = options.key.as_deref() else {
+        return if reader.is_encrypted() { Err(RestoreError::NoKey) } else { Ok(None) };
+    };
+    let key = BackupKey::load(file)?;
+    reader.unlock(&key, file)?;
+    Ok(Some((key, file)))
+}
+
+/// [`restore`], from a backup that is already open.
+pub(crate) fn restore_from<E: std::error::Error + Send + Sync + 'static>(
+    mut reader: BackupReader,
+    options: &RestoreOptions,
+    keep: impl FnOnce(&Context) -> Result<(), E>,
+) -> Result<Restored, RestoreError> {
     check(&options.replicas)?;
-    let mut reader = BackupReader::open(&options.file)?;
+    let key = unlock(&mut reader, options)?;
     let head = reader.info().head.clone();
     let epoch = options.epoch.unwrap_or_else(|| default_epoch(head.epoch, edge::wall_ms()));
     if epoch > EPOCH_MAX {
@@ -173,7 +195,7 @@ pub fn restore<E: std::error::Error + Send + Sync + 'static>(
         return Err(RestoreError::Epoch { given: epoch, backup: head.epoch });
     }
     let lineage = if options.fork { new_id("ln") } else { head.lineage };
-    let (authority, backup_key, files) = keys(options, &reader, &lineage)?;
+    let (authority, backup_key, files) = keys(options, &reader, key, &lineage)?;
     let cluster = new_id("cl");
     let formation = Formation { cluster: cluster.clone(), lineage: lineage.clone(), epoch };
     let mut reborn = Reborn::new(reader.load()?, formation);

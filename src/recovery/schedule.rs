@@ -17,12 +17,12 @@ use palisade_contract::{
     Code, Error, Finding, Periodic, ReconcileContext, Reconciler, Result, Run, Severity, ShardBy,
     time::rfc3339,
 };
-use palisade_raft::backup::{BackupHead, Info, write_backup};
+use palisade_raft::backup::Info;
 use palisade_state::{Table, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Source, s3};
+use super::{Source, s3, source::Draft};
 use crate::replica::dir::BackupConfig;
 
 /// How often it is looked whether one is due.
@@ -108,24 +108,19 @@ fn failed_with(text: impl Into<String>) -> Error {
 }
 
 /// Writes one, then removes those that are too many.
-fn write_one(
-    directory: &Path,
-    keep: u32,
-    head: BackupHead,
-    view: &View,
-) -> Result<(PathBuf, Info)> {
+fn write_one(directory: &Path, keep: u32, draft: Draft) -> Result<(PathBuf, Info)> {
     let failed = |what: &str, error: &io::Error| {
         failed_with(format!("cannot {what} {}: {}", directory.display(), chain(error)))
     };
-    let lineage = head.lineage.clone();
+    let lineage = draft.head.lineage.clone();
     fs::create_dir_all(directory).map_err(|error| failed("create", &error))?;
     let left = listed(directory, &lineage, &format!("{END}.part"));
     for part in left.map_err(|error| failed("list", &error))? {
         // What a replica that ended in the middle left.
         let _ = fs::remove_file(part);
     }
-    let path = directory.join(file_name(&lineage, head.created_ms));
-    let info = write_backup(&path, head, view).map_err(|error| failed_with(chain(&error)))?;
+    let path = directory.join(file_name(&lineage, draft.head.created_ms));
+    let info = draft.write(&path).map_err(|error| failed_with(chain(&error)))?;
     let all = listed(directory, &lineage, END).map_err(|error| failed("list", &error))?;
     let surplus = all.len().saturating_sub(usize::try_from(keep).unwrap_or(usize::MAX));
     for old in all.iter().take(surplus).filter(|old| **old != path) {
@@ -142,15 +137,15 @@ pub(super) struct Schedule {
 
 impl Schedule {
     /// Writes one to where they go; what it is called there.
-    async fn put(&self, head: BackupHead, view: View) -> Result<(String, Info)> {
+    async fn put(&self, draft: Draft) -> Result<(String, Info)> {
         let keep = self.config.keep;
         if let Some(config) = &self.config.s3 {
             let scratch = self.source.scratch();
-            let written = s3::write_one(config, keep, scratch, head, view).await;
+            let written = s3::write_one(config, keep, scratch, draft).await;
             return written.map_err(|error| failed_with(chain(&error)));
         }
         let directory = self.config.directory.clone().unwrap_or_default();
-        let work = edge::blocking(move || write_one(&directory, keep, head, &view)).await;
+        let work = edge::blocking(move || write_one(&directory, keep, draft)).await;
         let panicked = || failed_with("the backup writer thread panicked");
         let (path, info) = work.ok_or_else(panicked)??;
         Ok((path.display().to_string(), info))
@@ -160,9 +155,9 @@ impl Schedule {
         let store = &cx.context.store;
         let view = store.linearizable().await?;
         let (now_ms, created_ms) = (view.clock().now_ms, cx.context.rt.wall_ms());
-        let head = self.source.head(&store.status(), &view, created_ms);
-        let head = head.map_err(|error| failed_with(chain(&error)))?;
-        let (file, info) = self.put(head, view).await?;
+        let draft = self.source.draft(&store.status(), view, created_ms);
+        let draft = draft.map_err(|error| failed_with(chain(&error)))?;
+        let (file, info) = self.put(draft).await?;
         tracing::info!(file, bytes = info.file_bytes, "a scheduled backup was written");
         Ok(Scheduled {
             good_ms: Some(now_ms),

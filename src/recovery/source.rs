@@ -2,13 +2,15 @@
 
 use std::{
     fmt, io,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{Arc, PoisonError, RwLock},
 };
 
 use palisade_api::pki::{Authority, ca_of, certificates_of};
 use palisade_client::edge;
-use palisade_raft::backup::{BackupError, BackupHead, BackupKey, BackupMember};
+use palisade_raft::backup::{
+    BackupError, BackupHead, BackupKey, BackupMember, Encryption, Info, write_encrypted_backup,
+};
 use palisade_secrets::keyring;
 use palisade_state::{View, command::FORMAT, port::ClusterStatus};
 
@@ -29,6 +31,20 @@ pub struct Source {
     schedule: Option<BackupConfig>,
     /// Where a backup is written before it is sent.
     scratch: PathBuf,
+}
+
+/// A backup that is ready to be written.
+pub(super) struct Draft {
+    pub head: BackupHead,
+    pub view: View,
+    pub encryption: Encryption,
+}
+
+impl Draft {
+    /// Writes it to a file. It blocks.
+    pub fn write(self, path: &Path) -> Result<Info, BackupError> {
+        write_encrypted_backup(path, self.head, &self.view, self.encryption)
+    }
 }
 
 /// A CA as PEM. Secret.
@@ -86,6 +102,25 @@ impl Source {
     #[must_use]
     pub fn key_file(&self) -> &PathBuf {
         &self.key_file
+    }
+
+    /// What the next backup is encrypted with.
+    ///
+    /// # Errors
+    /// The backup key cannot be read.
+    pub fn encryption(&self) -> Result<Encryption, BackupError> {
+        Ok(Encryption::new(BackupKey::load(&self.key_file)?, edge::random_bytes()))
+    }
+
+    /// Prepares a backup of this view. It fails as [`Source::head`] does.
+    pub(super) fn draft(
+        &self,
+        status: &ClusterStatus,
+        view: View,
+        created_ms: u64,
+    ) -> Result<Draft, BackupError> {
+        let head = self.head(status, &view, created_ms)?;
+        Ok(Draft { head, view, encryption: self.encryption()? })
     }
 
     /// The header of a backup of this view that is made now.

@@ -2,7 +2,7 @@ use std::{fs, path::Path};
 
 use palisade_api::pki::Authority;
 use palisade_raft::{
-    backup::{BackupError, BackupReader, write_backup},
+    backup::{BackupError, BackupReader, write_encrypted_backup},
     offline::Survivor,
 };
 use palisade_state::{
@@ -74,9 +74,10 @@ fn backed_up(home: &Path) -> (ReplicaDir, RestoreOptions) {
     let dir = ReplicaDir::read(&made.replicas[0]).unwrap();
     let authority = Authority::load(&dir.pki("ca.pem"), &dir.pki("ca.key")).unwrap();
     let life = (dir.identity.cluster.clone(), dir.identity.lineage.clone(), 0);
-    let head = Source::new(&dir, &authority).head_of(life, vec![], 1).unwrap();
+    let source = Source::new(&dir, &authority);
+    let head = source.head_of(life, vec![], 1).unwrap();
     let file = home.join("a.backup");
-    write_backup(&file, head, &view(&dir)).unwrap();
+    write_encrypted_backup(&file, head, &view(&dir), source.encryption().unwrap()).unwrap();
     let options = RestoreOptions {
         file,
         key: Some(dir.pki("backup.key")),
@@ -131,7 +132,10 @@ fn a_later_restore_outranks_an_earlier_one_whatever_their_backups() {
 fn a_fork_has_a_lineage_a_ca_and_a_key_of_its_own() {
     let home = tempfile::tempdir().unwrap();
     let (old, options) = backed_up(home.path());
-    let made = restore(&RestoreOptions { fork: true, key: None, ..options }, kept).unwrap();
+    let options = RestoreOptions { fork: true, ..options };
+    let error = restore(&RestoreOptions { key: None, ..options.clone() }, kept).unwrap_err();
+    assert!(matches!(error, RestoreError::NoKey), "{error}");
+    let made = restore(&options, kept).unwrap();
     assert_ne!(made.lineage, old.identity.lineage);
     let dir = ReplicaDir::read(&made.replicas[0]).unwrap();
     for file in ["ca.pem", "backup.key"] {

@@ -17,12 +17,12 @@ struct Mounts(Vec<PathBuf>);
 
 impl Mounts {
     /// `None` where they cannot be had.
-    fn make(dirs: Vec<PathBuf>) -> Option<Self> {
+    fn make(dirs: Vec<PathBuf>, size: &str) -> Option<Self> {
         let mut mounts = Self(Vec::new());
         for dir in dirs {
             fs::create_dir_all(&dir).unwrap();
             let mount =
-                Command::new("mount").args(["-t", "tmpfs", "-o", SIZE, "tmpfs"]).arg(&dir).output();
+                Command::new("mount").args(["-t", "tmpfs", "-o", size, "tmpfs"]).arg(&dir).output();
             if mount.is_err() {
                 lacks_tool("mount");
             }
@@ -73,7 +73,7 @@ fn is_told_of(replicas: &Replicas, leader: usize, has: &str) {
 fn a_full_disk_refuses_writes_serves_reads_and_recovers_by_itself() {
     let mut replicas = Replicas::prepare(3, Some(Slot::take()));
     let dirs = (0..3).map(|index| replicas.dir(index).join("data")).collect();
-    let Some(_mounts) = Mounts::make(dirs) else {
+    let Some(_mounts) = Mounts::make(dirs, SIZE) else {
         skipped("a tmpfs cannot be mounted here, so no disk can be made full");
         return;
     };
@@ -130,4 +130,31 @@ fn a_full_disk_refuses_writes_serves_reads_and_recovers_by_itself() {
     for replica in 0..3 {
         replicas.stop(replica);
     }
+}
+
+#[test]
+fn a_backup_to_a_full_disk_leaves_no_partial_file_and_keeps_the_older_backups() {
+    let mut replicas = Replicas::prepare(1, Some(Slot::take()));
+    let dir = replicas.home.path().join("backups");
+    let Some(_mounts) = Mounts::make(vec![dir.clone()], "size=12k") else {
+        skipped("a tmpfs cannot be mounted here, so no disk can be made full");
+        return;
+    };
+    let identity = fs::read(replicas.dir(0).join("identity.json")).unwrap();
+    let identity: serde_json::Value = serde_json::from_slice(&identity).unwrap();
+    let lineage = identity["lineage"].as_str().unwrap();
+    let older = [1, 2].map(|day| dir.join(format!("{lineage}-2020010{day}T000000000Z.backup")));
+    // One page each, which leaves one for the start of a backup.
+    older.iter().for_each(|file| fs::write(file, "older").unwrap());
+    let path = replicas.dir(0).join("replica.toml");
+    let schedule = format!("\n[backup]\ndirectory = {dir:?}\neveryHours = 1\nkeep = 1\n");
+    fs::write(&path, fs::read_to_string(&path).unwrap() + &schedule).unwrap();
+    replicas.start_all();
+    until("a failed backup", || {
+        replicas.home.palisade(&["doctor"]).stdout.contains("No space left").then_some(())
+    });
+    let out = replicas.home.palisade(&["cluster", "backup", "--force", older[1].to_str().unwrap()]);
+    assert_ne!(out.says(&["No space left"]).code, 0);
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 2, "no partial file is left");
+    assert!(older.iter().all(|file| fs::read(file).unwrap() == b"older"), "SCHED-1");
 }

@@ -44,7 +44,7 @@ fn restored(name: &str, slot: Option<Slot>, more: &[&str]) -> Replicas {
     args.extend(["--dir", "restored", "--as", "test", "--replace-context"].map(Into::into));
     args.extend(more.iter().map(ToString::to_string));
     args.extend(all.named(1));
-    all.home.palisade(&args).ok();
+    all.home.palisade(&args).ok().says(&["unencrypted format"]);
     all.move_to("restored", 1);
     all.start_all();
     let names = all.names(0);

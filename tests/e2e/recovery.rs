@@ -212,6 +212,13 @@ fn a_backup_that_cannot_be_used_or_written_is_refused_and_changes_nothing() {
         .ends(1)
         .says(&["wrong.key", "encrypted with backup key"]);
     restore(&replicas, 1, &["a.backup", "--dir", "r"]).ends(2).says(&["--key"]);
+    restore(&replicas, 1, &["a.backup", "--dir", "r", "--fork"]).ends(2).says(&["--key"]);
+    let inspect = |file: &str, key: &str| {
+        home.palisade(&["-o", "json", "cluster", "backup", "--inspect", file, "--key", key])
+    };
+    assert_eq!(inspect("a.backup", &key).json()["authenticated"], true);
+    inspect("a.backup", "wrong.key").ends(1);
+    assert!(!bytes.windows(14).any(|some| some == b"cluster.backup"), "BAK-4: the audit log");
     assert!(!home.path().join("r").exists(), "nothing was created");
     restore(&replicas, 1, &["a.backup", "--dir", "cluster", "--key", &key])
         .ends(4)
@@ -255,7 +262,12 @@ fn a_fork_lives_beside_its_cluster_and_no_agent_listens_to_it() {
     living.home.palisade(&["cluster", "backup", "a.backup"]).ok();
     fork.stop(0);
     let file = living.home.path().join("a.backup");
-    restore(&fork, 1, &[file.to_str().unwrap(), "--dir", "forked", "--fork"]).ok();
+    restore(
+        &fork,
+        1,
+        &[file.to_str().unwrap(), "--dir", "forked", "--fork", "--key", &key(&living, 0)],
+    )
+    .ok();
     fork.move_to("forked", 1);
     fork.start_all();
     assert!(fork.names(0).contains(&"before".to_owned()));

@@ -3,13 +3,16 @@
 use std::path::Path;
 
 use bytes::{Buf, Bytes, BytesMut};
+use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use super::{BackupError, BackupHead};
+use super::{BackupError, BackupHead, cipher::TAG_BYTES};
 
 const MAGIC: &[u8; 8] = b"PALBKUP1";
 /// The newest format that this release reads, and the one that it writes.
-pub const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 2;
+/// The format whose chunks are not encrypted.
+pub(super) const PLAIN_FORMAT: u32 = 1;
 const HEAD_FIXED: usize = 8 + 4 + 4;
 const MAX_HEAD: usize = 4 << 20;
 const TRAILER_MARK: u32 = u32::MAX;
@@ -44,28 +47,44 @@ fn chunk_crc(number: u64, chunk: &[u8]) -> u32 {
 #[derive(Clone, Default)]
 pub(super) struct Sums {
     pub totals: Totals,
+    pub is_encrypted: bool,
+    /// The SHA-256 of the framed header.
+    pub head_sha256: [u8; 32],
     sha: Sha256,
 }
 
 impl Sums {
-    pub fn head(&mut self, head: &BackupHead) -> Result<Vec<u8>, BackupError> {
-        let json = serde_json::to_vec(head)?;
+    fn count_head(&mut self, format: u32, framed: &[u8]) {
+        self.sha.update(framed);
+        self.head_sha256 = self.sha256();
+        self.is_encrypted = format > PLAIN_FORMAT;
+    }
+
+    fn max_chunk(&self) -> usize {
+        if self.is_encrypted { MAX_CHUNK + TAG_BYTES } else { MAX_CHUNK }
+    }
+
+    pub fn head(&mut self, format: u32, head: &impl Serialize) -> Result<Vec<u8>, BackupError> {
+        self.frame_head(format, &serde_json::to_vec(head)?)
+    }
+
+    pub fn frame_head(&mut self, format: u32, json: &[u8]) -> Result<Vec<u8>, BackupError> {
         if json.len() > MAX_HEAD {
             return Err(BackupError::Unfit(format!("a header of {} bytes", json.len())));
         }
         let mut out = Vec::with_capacity(HEAD_FIXED + json.len() + 4);
         out.extend_from_slice(MAGIC);
-        out.extend_from_slice(&FORMAT.to_le_bytes());
+        out.extend_from_slice(&format.to_le_bytes());
         out.extend_from_slice(&(json.len() as u32).to_le_bytes());
-        out.extend_from_slice(&json);
+        out.extend_from_slice(json);
         let crc = crc32fast::hash(&out);
         out.extend_from_slice(&crc.to_le_bytes());
-        self.sha.update(&out);
+        self.count_head(format, &out);
         Ok(out)
     }
 
     pub fn chunk(&mut self, chunk: &[u8]) -> Result<Vec<u8>, BackupError> {
-        if chunk.is_empty() || chunk.len() > MAX_CHUNK {
+        if chunk.is_empty() || chunk.len() > self.max_chunk() {
             return Err(BackupError::Unfit(format!("a chunk of {} bytes", chunk.len())));
         }
         let mut out = Vec::with_capacity(CHUNK_HEAD + chunk.len());
@@ -195,7 +214,7 @@ impl Parser {
             return Err(BackupError::NewerFormat { file, found, supported: FORMAT });
         }
         let bytes = self.consume(end + 4);
-        self.sums.sha.update(&bytes);
+        self.sums.count_head(found, &bytes);
         self.expect = Expect::Chunks;
         let head = serde_json::from_slice(&bytes[HEAD_FIXED..end])
             .map_err(|error| BackupError::corrupt(file, 0, format!("invalid header: {error}")))?;
@@ -209,7 +228,7 @@ impl Parser {
         if len == TRAILER_MARK {
             return self.trailer(file, crc);
         }
-        if len == 0 || len as usize > MAX_CHUNK {
+        if len == 0 || len as usize > self.sums.max_chunk() {
             return Err(self.bad(file, "a chunk's length is corrupt"));
         }
         let end = CHUNK_HEAD + len as usize;

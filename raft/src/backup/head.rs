@@ -69,6 +69,13 @@ impl BackupHead {
         self
     }
 
+    /// What format 2 shows without the key. It has no sealed key, which would let a forger put it into a file of
+    /// format 1 (`BAK-4`).
+    pub(super) fn public(&self, key_id: String) -> Self {
+        let ca_key = Sealed { key_id, nonce: String::new(), data: String::new() };
+        Self { ca_key, secret_keys: vec![], next_ca: vec![], ..self.clone() }
+    }
+
     /// What ties a sealed key to its backup's lineage.
     pub(super) fn bound_to(lineage: &str) -> Vec<u8> {
         format!("palisade backup: the CA key of {lineage}").into_bytes()

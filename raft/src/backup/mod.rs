@@ -6,12 +6,17 @@
 //! trailer: mark, CRC-32, chunks, bytes, SHA-256 of everything before the trailer
 //! ```
 //!
+//! In format 2 the chunks are encrypted. The checksums cover the ciphertext, so they need no key.
+//!
 //! # Invariants
 //! - `BAK-1` What is read from a backup was checked: each piece by its CRC before it is used, the whole by its totals
 //!   and its SHA-256 before anything is made from it.
 //! - `BAK-2` Neither writing nor reading holds more than one chunk; only loading the state holds the state.
 //! - `BAK-3` The CA's key is never in a backup but sealed, and the key that opens it is never in a backup.
+//! - `BAK-4` Without the backup key, no record or key in a backup of format 2 can be read, and no change to it goes
+//!   unnoticed by a restore.
 
+mod cipher;
 mod format;
 mod head;
 mod reader;
@@ -25,11 +30,12 @@ use std::{
 
 use palisade_state::snapshot::LoadError;
 
+pub use cipher::Encryption;
 pub use format::{FORMAT, MAX_CHUNK, Totals};
 pub use head::{BackupHead, BackupMember};
 pub use reader::{BackupReader, Checker, Chunks, Info};
 pub use seal::{BackupKey, Sealed, SealedFile};
-pub use writer::{Encoder, write_backup};
+pub use writer::{Encoder, write_backup, write_encrypted_backup};
 
 /// Why a backup cannot be made, read or opened.
 #[derive(Debug, thiserror::Error)]
@@ -79,7 +85,7 @@ pub enum BackupError {
     },
     /// It was sealed with another key.
     #[error(
-        "the CA key in backup {} was encrypted with backup key {wanted}, but {} is {given}: use the \
+        "backup {} was encrypted with backup key {wanted}, but {} is {given}: use the \
          pki/backup.key of the cluster that wrote it", file.display(), key.display()
     )]
     WrongKey {
@@ -92,6 +98,28 @@ pub enum BackupError {
         /// The id of the key that was given.
         given: String,
     },
+    /// It is encrypted, and no key was given.
+    #[error(
+        "backup {} is encrypted with backup key {wanted}: pass --key FILE with the pki/backup.key of the cluster \
+         that wrote it", file.display()
+    )]
+    KeyNeeded {
+        /// The backup.
+        file: PathBuf,
+        /// The id of its key.
+        wanted: String,
+    },
+    /// Its checksums match, but it is not what was written.
+    #[error(
+        "backup {} was altered after it was written: authentication failed at byte {offset}; nothing was created \
+         from it; use another backup, and check who can write to this one", file.display()
+    )]
+    Altered {
+        /// The file.
+        file: PathBuf,
+        /// Where the first piece that fails begins.
+        offset: u64,
+    },
     /// A file that should hold a backup key does not.
     #[error("{} is not a backup key: it has {bytes} bytes, but a key has {}", file.display(), seal::KEY_BYTES)]
     NoKey {
@@ -101,7 +129,7 @@ pub enum BackupError {
         bytes: u64,
     },
     /// The cipher failed.
-    #[error("cannot encrypt the CA key")]
+    #[error("cannot encrypt the backup")]
     Seal,
     /// Something is too large, or cannot be encoded.
     #[error("cannot back up {0}")]
@@ -121,5 +149,7 @@ impl BackupError {
     }
 }
 
+#[cfg(test)]
+mod encryption_tests;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use palisade_state::{State, snapshot::Loader};
 
 use super::{
-    BackupError, BackupHead, BackupKey, SealedFile, Totals,
+    BackupError, BackupHead, BackupKey, Sealed, SealedFile, Totals,
+    cipher::Cipher,
     format::{Parser, Piece},
 };
 
@@ -82,10 +83,14 @@ pub struct BackupReader {
     file: File,
     path: PathBuf,
     info: Info,
+    /// The SHA-256 of the header, if the chunks are encrypted.
+    encrypted: Option<[u8; 32]>,
+    /// Set by [`BackupReader::unlock`].
+    cipher: Option<Cipher>,
 }
 
 impl BackupReader {
-    /// Opens a file and checks all of it.
+    /// Opens a file and verifies all its checksums, which needs no key.
     ///
     /// # Errors
     /// See [`BackupError`]: each names the file, and the place where there is one.
@@ -99,8 +104,50 @@ impl BackupReader {
                 bytes => checker.push(bytes)?,
             }
         }
+        let sums = &checker.parser.sums;
+        let encrypted = sums.is_encrypted.then_some(sums.head_sha256);
         let info = checker.finish()?;
-        Ok(Self { file, path: path.to_owned(), info })
+        Ok(Self { file, path: path.to_owned(), info, encrypted, cipher: None })
+    }
+
+    /// Whether its content is encrypted and authenticated. It then needs [`BackupReader::unlock`].
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        self.encrypted.is_some()
+    }
+
+    /// Checks that `key`, read from the file `from`, is the backup's key. In an encrypted backup, this authenticates
+    /// the header. The content is authenticated as it is read.
+    ///
+    /// # Errors
+    /// It is another key, or the backup was altered.
+    pub fn unlock(&mut self, key: &BackupKey, from: &Path) -> Result<(), BackupError> {
+        let Some(head_sha256) = &self.encrypted else { return self.ca_key(key, from).map(drop) };
+        if self.info.head.ca_key.key_id != key.id() {
+            return Err(self.wrong_key(&self.info.head.ca_key, key, from));
+        }
+        let cipher = Cipher::new(key, head_sha256)?;
+        let first = self.read_with(Some(cipher.clone()))?.next().transpose()?.unwrap_or_default();
+        self.info.head = serde_json::from_slice(&first).map_err(|error| {
+            BackupError::corrupt(&self.path, 0, format!("invalid encrypted header: {error}"))
+        })?;
+        self.cipher = Some(cipher);
+        Ok(())
+    }
+
+    fn wrong_key(&self, sealed: &Sealed, key: &BackupKey, from: &Path) -> BackupError {
+        BackupError::WrongKey {
+            file: self.path.clone(),
+            key: from.to_owned(),
+            wanted: sealed.key_id.clone(),
+            given: key.id(),
+        }
+    }
+
+    fn read_with(&mut self, cipher: Option<Cipher>) -> Result<Chunks<'_>, BackupError> {
+        self.file.rewind().map_err(BackupError::io("read", &self.path))?;
+        let (parser, buffer) = (Parser::new(), vec![0; READ]);
+        Ok(Chunks { file: &mut self.file, path: &self.path, parser, buffer, cipher, ended: false })
     }
 
     /// What it holds.
@@ -109,14 +156,21 @@ impl BackupReader {
         &self.info
     }
 
-    /// The chunks, each checked again as it is read.
+    /// The chunks, each checked again and decrypted as it is read.
     ///
     /// # Errors
-    /// The file cannot be read from its beginning.
+    /// The file cannot be read from its beginning, or is encrypted and was not unlocked.
     pub fn chunks(&mut self) -> Result<Chunks<'_>, BackupError> {
-        self.file.rewind().map_err(BackupError::io("read", &self.path))?;
-        let (parser, buffer) = (Parser::new(), vec![0; READ]);
-        Ok(Chunks { file: &mut self.file, path: &self.path, parser, buffer, ended: false })
+        if self.is_encrypted() && self.cipher.is_none() {
+            let wanted = self.info.head.ca_key.key_id.clone();
+            return Err(BackupError::KeyNeeded { file: self.path.clone(), wanted });
+        }
+        let mut chunks = self.read_with(self.cipher.clone())?;
+        if chunks.cipher.is_some() {
+            // The encrypted header.
+            chunks.next().transpose()?;
+        }
+        Ok(chunks)
     }
 
     /// The state that it holds.
@@ -165,12 +219,8 @@ impl BackupReader {
     ) -> Result<Vec<(String, Vec<u8>)>, BackupError> {
         let BackupHead { lineage, .. } = &self.info.head;
         let open = |file: &SealedFile| {
-            let content = key.open_file(lineage, file).ok_or_else(|| BackupError::WrongKey {
-                file: self.path.clone(),
-                key: from.to_owned(),
-                wanted: file.sealed.key_id.clone(),
-                given: key.id(),
-            })?;
+            let content = key.open_file(lineage, file);
+            let content = content.ok_or_else(|| self.wrong_key(&file.sealed, key, from))?;
             Ok((file.name.clone(), content))
         };
         files.iter().map(open).collect()
@@ -182,12 +232,7 @@ impl BackupReader {
     /// The key in the file `from` does not open it.
     pub fn ca_key(&self, key: &BackupKey, from: &Path) -> Result<String, BackupError> {
         let BackupHead { lineage, ca_key, .. } = &self.info.head;
-        key.open(lineage, ca_key).ok_or_else(|| BackupError::WrongKey {
-            file: self.path.clone(),
-            key: from.to_owned(),
-            wanted: ca_key.key_id.clone(),
-            given: key.id(),
-        })
+        key.open(lineage, ca_key).ok_or_else(|| self.wrong_key(ca_key, key, from))
     }
 }
 
@@ -207,6 +252,7 @@ pub struct Chunks<'a> {
     path: &'a Path,
     parser: Parser,
     buffer: Vec<u8>,
+    cipher: Option<Cipher>,
     ended: bool,
 }
 
@@ -222,23 +268,36 @@ impl Chunks<'_> {
             }
         }
     }
+
+    /// The next chunk's content; `None` at the end.
+    fn content(&mut self) -> Result<Option<Bytes>, BackupError> {
+        let (offset, chunk) = loop {
+            let offset = self.parser.offset();
+            match self.piece()? {
+                Piece::Head(_) => {}
+                Piece::Chunk(chunk) => break (offset, Some(chunk)),
+                Piece::End(_) => break (offset, None),
+            }
+        };
+        let Some(cipher) = &mut self.cipher else { return Ok(chunk) };
+        // `BAK-4`: the trailer comes right after the empty chunk, and nowhere else.
+        match chunk.and_then(|chunk| cipher.decrypt(&chunk)) {
+            Some(content) if !content.is_empty() => Ok(Some(content.into())),
+            Some(_) if matches!(self.piece()?, Piece::End(_)) => Ok(None),
+            _ => Err(BackupError::Altered { file: self.path.to_owned(), offset }),
+        }
+    }
 }
 
 impl Iterator for Chunks<'_> {
     type Item = Result<Bytes, BackupError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        while !self.ended {
-            match self.piece() {
-                Ok(Piece::Head(_)) => {}
-                Ok(Piece::Chunk(chunk)) => return Some(Ok(chunk)),
-                Ok(Piece::End(_)) => self.ended = true,
-                Err(error) => {
-                    self.ended = true;
-                    return Some(Err(error));
-                }
-            }
+        if self.ended {
+            return None;
         }
-        None
+        let next = self.content().transpose();
+        self.ended = !matches!(next, Some(Ok(_)));
+        next
     }
 }

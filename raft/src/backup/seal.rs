@@ -48,7 +48,7 @@ fn bound_to(lineage: &str, name: &str) -> Vec<u8> {
     format!("palisade backup: the file {name} of {lineage}").into_bytes()
 }
 
-fn hex(bytes: &[u8]) -> String {
+pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

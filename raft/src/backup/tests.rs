@@ -43,15 +43,15 @@ fn machine() -> Machine {
     machine
 }
 
-fn view() -> View {
+pub(super) fn view() -> View {
     machine().published().view()
 }
 
-fn key() -> BackupKey {
+pub(super) fn key() -> BackupKey {
     BackupKey::new([9; 32])
 }
 
-fn head() -> BackupHead {
+pub(super) fn head() -> BackupHead {
     BackupHead {
         cluster: "cl_golden".into(),
         lineage: "ln_golden".into(),
@@ -173,7 +173,7 @@ fn every_cut_is_found() {
 #[test]
 fn chunks_that_changed_places_are_found() {
     let mut sums = format::Sums::default();
-    let head = sums.head(&head()).unwrap();
+    let head = sums.head(1, &head()).unwrap();
     let (one, two) = (sums.chunk(b"one").unwrap(), sums.chunk(b"two").unwrap());
     let mut checker = Checker::new(Path::new("b"));
     let swapped = [head, two, one, sums.trailer()].concat();
@@ -191,7 +191,7 @@ fn a_newer_format_is_named_with_both_versions() {
     bytes[end..end + 4].copy_from_slice(&crc.to_le_bytes());
     fs::write(&path, &bytes).unwrap();
     let said = refused(&path).to_string();
-    assert!(said.contains("format 9") && said.contains("up to 1"), "{said}");
+    assert!(said.contains("format 9") && said.contains("up to 2"), "{said}");
 }
 
 #[test]

@@ -11,7 +11,7 @@ use futures::StreamExt;
 use palisade_cli::output::{self, Exit, Failure, Format, Outcome, failure::chain, human};
 use palisade_client::{BASE, Call, Client};
 use palisade_contract::time::rfc3339;
-use palisade_raft::backup::{BackupReader, Checker, Info};
+use palisade_raft::backup::{BackupError, BackupKey, BackupReader, Checker, Info};
 use serde_json::{Value, json};
 
 use super::Session;
@@ -31,13 +31,53 @@ pub struct Backup {
     /// Verify an existing backup and show its contents, without contacting a cluster
     #[arg(long)]
     inspect: bool,
+    /// Also decrypt the backup with this backup.key, to verify that it is unaltered and that the key fits
+    #[arg(long, value_name = "FILE", requires = "inspect")]
+    key: Option<PathBuf>,
+}
+
+/// How a backup is protected, and how much of that was verified.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Protection {
+    /// Format 1.
+    None,
+    /// Only the checksums were verified.
+    Encrypted,
+    Authenticated,
+}
+
+impl Protection {
+    pub(super) fn of(reader: &BackupReader, is_decrypted: bool) -> Self {
+        match (reader.is_encrypted(), is_decrypted) {
+            (false, _) => Self::None,
+            (true, false) => Self::Encrypted,
+            (true, true) => Self::Authenticated,
+        }
+    }
+
+    fn text(self) -> &'static str {
+        match self {
+            Self::None => "no",
+            Self::Encrypted => "yes (to authenticate it, use --inspect --key FILE)",
+            Self::Authenticated => "yes, authenticated",
+        }
+    }
+}
+
+fn inspect(file: &Path, key: Option<&Path>) -> Result<(Info, Protection), BackupError> {
+    let mut reader = BackupReader::open(file)?;
+    if let Some(key) = key {
+        reader.unlock(&BackupKey::load(key)?, key)?;
+        reader.chunks()?.try_for_each(|chunk| chunk.map(drop))?;
+    }
+    Ok((reader.info().clone(), Protection::of(&reader, key.is_some())))
 }
 
 impl Backup {
     pub(super) async fn run(self, session: &Session) -> Outcome {
         if self.inspect {
-            let reader = BackupReader::open(&self.file).map_err(unusable)?;
-            return show(session.format(), &self.file, reader.info());
+            let (info, protection) = inspect(&self.file, self.key.as_deref()).map_err(unusable)?;
+            return show(session.format(), &self.file, &info, protection);
         }
         if self.file.exists() && !self.force {
             let what = format!("{} already exists", self.file.display());
@@ -45,16 +85,16 @@ impl Backup {
                 Failure::new(Exit::Conflict, what).hint("choose another name, or pass --force")
             );
         }
-        let info = write(&session.client()?, &self.file).await?;
+        let (info, protection) = write(&session.client()?, &self.file).await?;
         output::say(
             "to restore, you need this file and the cluster's pki/backup.key; store them separately",
         );
-        show(session.format(), &self.file, &info)
+        show(session.format(), &self.file, &info, protection)
     }
 }
 
 /// A backup that cannot be used.
-pub(super) fn unusable(error: palisade_raft::backup::BackupError) -> Failure {
+pub(super) fn unusable(error: BackupError) -> Failure {
     Failure::new(Exit::of_cause(&error), chain(&error))
 }
 
@@ -68,7 +108,7 @@ impl Drop for Part {
     }
 }
 
-async fn write(client: &Client, path: &Path) -> Outcome<Info> {
+async fn write(client: &Client, path: &Path) -> Outcome<(Info, Protection)> {
     let mut name = path.as_os_str().to_owned();
     name.push(".part");
     let part = Part(PathBuf::from(name));
@@ -101,16 +141,16 @@ async fn write(client: &Client, path: &Path) -> Outcome<Info> {
     checker.finish().map_err(unusable)?;
     file.sync_all().map_err(|error| failed("sync", &error))?;
     // What is on the disk, not what was sent.
-    let info = BackupReader::open(&part.0).map_err(unusable)?.info().clone();
+    let written = inspect(&part.0, None).map_err(unusable)?;
     fs::rename(&part.0, path).map_err(|error| failed("rename", &error))?;
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let synced = fs::File::open(dir).and_then(|dir| dir.sync_all());
     synced.map_err(|error| failed("sync", &error))?;
-    Ok(info)
+    Ok(written)
 }
 
 /// What a backup holds, as a document.
-pub(super) fn document(file: &Path, info: &Info) -> Value {
+pub(super) fn document(file: &Path, info: &Info, protection: Protection) -> Value {
     let head = &info.head;
     json!({
         "file": file.display().to_string(), "bytes": info.file_bytes, "sha256": hex::encode(info.sha256),
@@ -118,21 +158,22 @@ pub(super) fn document(file: &Path, info: &Info) -> Value {
         "term": head.term, "index": head.index, "revision": head.revision,
         "createdAt": rfc3339(head.created_ms), "palisade": head.palisade, "backupKey": head.ca_key.key_id,
         "tables": head.tables, "members": head.members,
+        "encrypted": protection != Protection::None, "authenticated": protection == Protection::Authenticated,
     })
 }
 
-fn show(format: Format, file: &Path, info: &Info) -> Outcome {
+fn show(format: Format, file: &Path, info: &Info, protection: Protection) -> Outcome {
     match format {
-        Format::Json | Format::Yaml => {
-            output::data(output::render_value(format, &document(file, info))?.as_bytes())
-        }
+        Format::Json | Format::Yaml => output::data(
+            output::render_value(format, &document(file, info, protection))?.as_bytes(),
+        ),
         Format::Name => output::data(format!("backup/{}\n", file.display()).as_bytes()),
-        Format::Table | Format::Wide => output::data(page(file, info).as_bytes()),
+        Format::Table | Format::Wide => output::data(page(file, info, protection).as_bytes()),
     }
 }
 
 /// What a backup holds, as a page.
-pub(super) fn page(file: &Path, info: &Info) -> String {
+pub(super) fn page(file: &Path, info: &Info, protection: Protection) -> String {
     let head = &info.head;
     let rows: u64 = head.tables.values().sum();
     let members: Vec<String> = head.members.iter().map(|member| member.id.to_string()).collect();
@@ -148,6 +189,7 @@ pub(super) fn page(file: &Path, info: &Info) -> String {
         ("Records", format!("{rows} in {} tables", head.tables.len())),
         ("Size", human::bytes(info.file_bytes)),
         ("SHA-256", hex::encode(info.sha256)),
+        ("Encrypted", protection.text().to_owned()),
         ("Backup key id", head.ca_key.key_id.clone()),
     ] {
         page.push_str(&format!("{label:<13} {value}\n"));

@@ -4,11 +4,15 @@ use std::path::PathBuf;
 
 use palisade_cli::output::{self, Exit, Failure, Format, Outcome, failure::chain};
 use palisade_client::context_file::Contexts;
+use palisade_raft::backup::BackupReader;
 use serde_json::json;
 
-use super::{Session, backup};
+use super::{
+    Session,
+    backup::{self, Protection},
+};
 use crate::{
-    recovery::{RestoreError, RestoreOptions, Restored, restore},
+    recovery::{RestoreError, RestoreOptions, Restored, restore_from},
     replica::init::{HEARTBEAT_MS, NODE_LOST_MS, NewReplica},
 };
 
@@ -25,7 +29,7 @@ pub struct Restore {
     #[arg(long = "replica", required = true, value_name = "ID=HOST:PEERPORT,APIPORT", value_parser = NewReplica::parse)]
     replicas: Vec<NewReplica>,
     /// The backup.key of the cluster that wrote the backup
-    #[arg(long, value_name = "FILE", required_unless_present = "fork", conflicts_with = "fork")]
+    #[arg(long, value_name = "FILE", required_unless_present = "fork")]
     key: Option<PathBuf>,
     /// Start a new lineage, to test a backup alongside a running cluster; the old cluster's agents ignore it
     #[arg(long)]
@@ -78,7 +82,9 @@ impl Restore {
             node_lost_ms: NODE_LOST_MS,
         };
         let mut other = None;
-        let made = restore(&options, |context| {
+        let reader = BackupReader::open(&file).map_err(backup::unusable)?;
+        let protection = Protection::of(&reader, true);
+        let made = restore_from(reader, &options, |context| {
             other = contexts.put_new(context.clone());
             contexts.save(&path)
         })?;
@@ -92,20 +98,32 @@ impl Restore {
             path.display()
         ));
         other.into_iter().for_each(output::say);
-        print(session.format(), &file, &made, self.fork)
+        if protection == Protection::None {
+            output::say(
+                "warning: this backup has the unencrypted format of release 0.1.0, so changes to it cannot be \
+                 detected; start the cluster only if you trust where the file was stored",
+            );
+        }
+        print(session.format(), &file, &made, protection, self.fork)
     }
 }
 
-fn print(format: Format, file: &std::path::Path, made: &Restored, fork: bool) -> Outcome {
+fn print(
+    format: Format,
+    file: &std::path::Path,
+    made: &Restored,
+    protection: Protection,
+    fork: bool,
+) -> Outcome {
     let dirs: Vec<String> = made.replicas.iter().map(|dir| dir.display().to_string()).collect();
     if matches!(format, Format::Json | Format::Yaml) {
         let value = json!({
             "cluster": made.cluster, "lineage": made.lineage, "epoch": made.epoch, "pin": made.pin,
-            "context": made.context.name, "replicas": dirs, "backup": backup::document(file, &made.info),
+            "context": made.context.name, "replicas": dirs, "backup": backup::document(file, &made.info, protection),
         });
         return output::data(output::render_value(format, &value)?.as_bytes());
     }
-    output::say(backup::page(file, &made.info).trim_end());
+    output::say(backup::page(file, &made.info, protection).trim_end());
     if fork {
         output::say("this fork has its own CA and backup key; your existing agents ignore it");
     } else {

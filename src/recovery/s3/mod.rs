@@ -5,9 +5,10 @@
 //! - `S3-2` An object counts as a backup only when the server vouches for all of it: it is sent under its SHA-256, which
 //!   is signed, and must be listed with its length.
 
+mod upload;
+
 use std::{
-    fs,
-    io::{self, Read},
+    fs, io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     pin::pin,
@@ -15,30 +16,25 @@ use std::{
     time::Duration,
 };
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
-use futures::StreamExt;
 use palisade_client::edge;
-use palisade_raft::backup::{BackupHead, Info, write_backup};
-use palisade_state::View;
-use reqwest::{Method, Url, header::CONTENT_LENGTH};
+use palisade_raft::backup::Info;
+use reqwest::{Method, Url, header::HeaderMap};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use rusty_s3::{Bucket, BucketError, Credentials, S3Action, UrlStyle, actions::ListObjectsV2};
 use serde::Deserialize;
-use sha2::{Digest, Sha256};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 
-use super::schedule::{END, file_name, is_scheduled};
+use super::{
+    schedule::{END, file_name, is_scheduled},
+    source::Draft,
+};
 use crate::replica::dir::S3Config;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 /// How long a request may make no progress: the server takes none of its body, and sends no response.
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
-/// How long one upload may take.
-const UPLOAD_LIMIT: Duration = Duration::from_secs(6 * 3600);
 /// How long a signature is good; the clocks may differ.
 const SIGNED_FOR: Duration = Duration::from_secs(900);
-const CHUNK: usize = 256 << 10;
-const WAITING_MAX: usize = 4;
 /// So much of a refusal is read.
 const REFUSAL_MAX: usize = 64 << 10;
 /// Where the system keeps the certificates of public CAs.
@@ -123,6 +119,19 @@ pub enum S3Error {
         place: String,
         /// Why.
         why: String,
+    },
+    /// The part size cannot be used.
+    #[error("{} must be a size from 5MiB to 5GiB, such as 64MiB", upload::PART_SIZE_VARIABLE)]
+    PartSize,
+    /// A successful response lacks something.
+    #[error("cannot {op} in {place}: the response has no {what}")]
+    Incomplete {
+        /// What was tried.
+        op: &'static str,
+        /// Endpoint and bucket.
+        place: String,
+        /// What is missing.
+        what: &'static str,
     },
     /// Not all of it is there.
     #[error("{object} was uploaded with {sent} bytes, but the server lists {found}")]
@@ -220,6 +229,8 @@ struct Store {
     silence: Duration,
     /// Notified each time the server takes a piece of an upload.
     progress: Arc<Notify>,
+    /// Larger files are uploaded in parts of this size.
+    part_bytes: u64,
 }
 
 impl Store {
@@ -247,16 +258,23 @@ impl Store {
             place: format!("bucket {} at {}", config.bucket, config.endpoint),
             silence: SILENCE_LIMIT,
             progress: Arc::default(),
+            part_bytes: upload::part_size(std::env::var_os(upload::PART_SIZE_VARIABLE))?,
         })
     }
 
-    /// Sends a signed request; its answer's body.
-    async fn send(
+    /// Sends a small signed request, and returns the response's body.
+    async fn send(&self, op: &'static str, request: reqwest::RequestBuilder) -> Result<String> {
+        let (_, body) = self.exchange(op, (SILENCE_LIMIT, self.silence), request).await?;
+        Ok(body)
+    }
+
+    /// Sends a signed request that may take `limit` in all, and `silence` without progress.
+    async fn exchange(
         &self,
         op: &'static str,
-        limit: Duration,
+        (limit, silence): (Duration, Duration),
         request: reqwest::RequestBuilder,
-    ) -> Result<String> {
+    ) -> Result<(HeaderMap, String)> {
         let place = || self.place.clone();
         // `S3-1`
         let failed = |error: reqwest::Error| S3Error::Send {
@@ -266,18 +284,18 @@ impl Store {
         };
         let whole = async {
             let response = request.send().await.map_err(failed)?;
-            let status = response.status();
+            let (status, headers) = (response.status(), response.headers().clone());
             let body = response.text().await;
             if status.is_success() {
-                return body.map_err(failed);
+                return Ok((headers, body.map_err(failed)?));
             }
             let code = code_of(&body.unwrap_or_default());
             Err(S3Error::Refused { op, place: place(), status: status.as_u16(), code })
         };
         let slow = |limit| Err(S3Error::Slow { op, place: place(), limit });
         let stalled = async {
-            while edge::within(self.silence, self.progress.notified()).await.is_some() {}
-            slow(self.silence)
+            while edge::within(silence, self.progress.notified()).await.is_some() {}
+            slow(silence)
         };
         let (whole, stalled) = (pin!(whole), pin!(stalled));
         let ended = edge::within(limit, futures::future::select(whole, stalled)).await;
@@ -288,20 +306,6 @@ impl Store {
         let now = i64::try_from(edge::wall_ms()).unwrap_or(i64::MAX);
         let now = jiff::Timestamp::from_millisecond(now).unwrap_or_default();
         action.sign_with_time(SIGNED_FOR, &now)
-    }
-
-    async fn put(&self, object: &str, file: &Path, sum: [u8; 32], bytes: u64) -> Result<()> {
-        const SUM: &str = "x-amz-checksum-sha256";
-        let sum = STANDARD.encode(sum);
-        let mut action = self.bucket.put_object(Some(&self.credentials), object);
-        action.headers_mut().insert(SUM, sum.clone());
-        let request = self
-            .http
-            .request(Method::PUT, self.signed(&action))
-            .header(SUM, sum)
-            .header(CONTENT_LENGTH, bytes)
-            .body(body(file, self.progress.clone())?);
-        self.send("put an object", UPLOAD_LIMIT, request).await.map(drop)
     }
 
     /// Names and lengths below the prefix that a schedule of this lineage gave, oldest first.
@@ -315,7 +319,7 @@ impl Store {
                 action.with_continuation_token(token);
             }
             let request = self.http.request(Method::GET, self.signed(&action));
-            let text = self.send("list objects", SILENCE_LIMIT, request).await?;
+            let text = self.send("list objects", request).await?;
             let parsed = ListObjectsV2::parse_response(&text).map_err(|error| S3Error::List {
                 place: self.place.clone(),
                 why: error.to_string(),
@@ -337,7 +341,7 @@ impl Store {
     async fn delete(&self, object: &str) -> Result<()> {
         let action = self.bucket.delete_object(Some(&self.credentials), object);
         let request = self.http.request(Method::DELETE, self.signed(&action));
-        self.send("delete an object", SILENCE_LIMIT, request).await.map(drop)
+        self.send("delete an object", request).await.map(drop)
     }
 }
 
@@ -353,32 +357,6 @@ fn code_of(body: &str) -> String {
     }
 }
 
-/// A file as a body, read on a thread of its own.
-fn body(path: &Path, progress: Arc<Notify>) -> Result<reqwest::Body> {
-    let mut file = fs::File::open(path).map_err(file_error("read", path))?;
-    let (pieces, taken) = mpsc::channel::<io::Result<Vec<u8>>>(WAITING_MAX);
-    edge::thread(move || {
-        loop {
-            let mut piece = Vec::with_capacity(CHUNK);
-            let read = file.by_ref().take(CHUNK as u64).read_to_end(&mut piece);
-            let piece = match read {
-                Ok(0) => return,
-                Ok(_) => Ok(piece),
-                Err(error) => Err(error),
-            };
-            let is_last = piece.is_err();
-            if pieces.blocking_send(piece).is_err() || is_last {
-                return;
-            }
-        }
-    });
-    let stream = futures::stream::unfold(taken, |mut taken| async move {
-        let piece = taken.recv().await?;
-        Some((piece, taken))
-    });
-    Ok(reqwest::Body::wrap_stream(stream.inspect(move |_| progress.notify_one())))
-}
-
 /// A file that goes when this does.
 struct Scratch(PathBuf);
 
@@ -389,56 +367,49 @@ impl Drop for Scratch {
     }
 }
 
-fn sum_of(path: &Path) -> Result<([u8; 32], u64)> {
-    let mut file = fs::File::open(path).map_err(file_error("read", path))?;
-    let mut hasher = Sha256::new();
-    let bytes = io::copy(&mut file, &mut hasher).map_err(file_error("read", path))?;
-    Ok((hasher.finalize().into(), bytes))
-}
-
 /// Where backups go, for people.
 pub(super) fn target(config: &S3Config) -> String {
     format!("s3://{}/{}", config.bucket, config.prefix)
 }
 
-/// Writes a backup beside `scratch`, sends it, sees that it is there, and removes those that are too many.
+/// Writes a backup to `scratch`, uploads it, checks that it arrived, and deletes the oldest ones.
 pub(super) async fn write_one(
     config: &S3Config,
     keep: u32,
     scratch: PathBuf,
-    head: BackupHead,
-    view: View,
+    draft: Draft,
 ) -> Result<(String, Info)> {
-    let store = Store::open(config)?;
-    let (lineage, created_ms) = (head.lineage.clone(), head.created_ms);
-    let scratch = Scratch(scratch);
-    let path = scratch.0.clone();
-    let work = edge::blocking(move || {
-        let info = write_backup(&path, head, &view)?;
-        let (sum, bytes) = sum_of(&path)?;
-        Ok::<_, S3Error>((info, sum, bytes))
-    });
-    let (info, sum, bytes) = work.await.ok_or(S3Error::Panicked)??;
-    let object = format!("{}{}", store.prefix, file_name(&lineage, created_ms));
-    let sent = match store.put(&object, &scratch.0, sum, bytes).await {
-        Ok(()) => arrived(&store, &lineage, &object, bytes).await,
-        Err(error) => Err(error),
-    };
-    let all = match sent {
-        Ok(all) => all,
-        Err(error) => {
-            // What may be there of it must not count when there are too many, nor be taken for a backup.
-            if let Err(left) = store.delete(&object).await {
-                tracing::debug!(error = %left, "could not clean up after a failed upload");
+    Store::open(config)?.write(keep, scratch, draft).await
+}
+
+impl Store {
+    async fn write(&self, keep: u32, scratch: PathBuf, draft: Draft) -> Result<(String, Info)> {
+        let (lineage, created_ms) = (draft.head.lineage.clone(), draft.head.created_ms);
+        let scratch = Scratch(scratch);
+        let path = scratch.0.clone();
+        let info = edge::blocking(move || draft.write(&path)).await.ok_or(S3Error::Panicked)??;
+        let bytes = info.file_bytes;
+        let object = format!("{}{}", self.prefix, file_name(&lineage, created_ms));
+        let sent = match self.upload(&object, &scratch.0, bytes).await {
+            Ok(()) => arrived(self, &lineage, &object, bytes).await,
+            Err(error) => Err(error),
+        };
+        let all = match sent {
+            Ok(all) => all,
+            Err(error) => {
+                // What may be there of it must not count when there are too many, nor be taken for a backup.
+                if let Err(left) = self.delete(&object).await {
+                    tracing::debug!(error = %left, "could not clean up after a failed upload");
+                }
+                return Err(error);
             }
-            return Err(error);
+        };
+        let surplus = all.len().saturating_sub(usize::try_from(keep).unwrap_or(usize::MAX));
+        for (old, _) in all.iter().take(surplus).filter(|(old, _)| *old != object) {
+            self.delete(old).await?;
         }
-    };
-    let surplus = all.len().saturating_sub(usize::try_from(keep).unwrap_or(usize::MAX));
-    for (old, _) in all.iter().take(surplus).filter(|(old, _)| *old != object) {
-        store.delete(old).await?;
+        Ok((format!("s3://{}/{object}", self.bucket.name()), info))
     }
-    Ok((format!("s3://{}/{object}", config.bucket), info))
 }
 
 /// `S3-2`; all backups that are there.
@@ -457,5 +428,7 @@ async fn arrived(
     Err(S3Error::NotWhole { object: object.to_owned(), sent: bytes, found })
 }
 
+#[cfg(test)]
+mod seaweed_tests;
 #[cfg(test)]
 mod tests;

@@ -1,13 +1,15 @@
 use std::{
     collections::BTreeMap,
-    io::{BufRead, BufReader, Write},
+    io::{BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     os::unix::fs::PermissionsExt,
     sync::{Mutex, PoisonError},
 };
 
-use palisade_raft::backup::{BackupKey, BackupReader};
-use palisade_state::{Store as _, command::FORMAT, memory::MemoryStore};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use palisade_raft::backup::{BackupHead, BackupKey, BackupReader, Encryption};
+use palisade_state::{Store as _, Table, Tx, View, command::FORMAT, memory::MemoryStore};
+use sha2::{Digest, Sha256};
 
 use super::*;
 
@@ -26,12 +28,20 @@ enum Trouble {
     Slow,
     /// It reads an upload and never responds.
     Silent,
+    /// It refuses the second part of a multipart upload.
+    SecondPart,
+    /// It fails to complete a multipart upload, with status 200.
+    Completion,
+    /// It refuses the next part, and then recovers.
+    Once,
 }
 
 /// A small S3 server, which shares no code with the client.
 struct Server {
     addr: SocketAddr,
     objects: Mutex<BTreeMap<String, Vec<u8>>>,
+    /// The parts of each open multipart upload, by object.
+    uploads: Mutex<BTreeMap<String, Vec<Vec<u8>>>>,
     trouble: Mutex<Trouble>,
 }
 
@@ -137,6 +147,7 @@ impl Server {
         let server = Arc::new(Self {
             addr: listener.local_addr().unwrap(),
             objects: Mutex::default(),
+            uploads: Mutex::default(),
             trouble: Mutex::new(Trouble::Nothing),
         });
         let serving = server.clone();
@@ -176,8 +187,11 @@ impl Server {
                 return;
             }
             let (status, text) = self.answer(&request, body);
-            let answer =
-                format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{text}", text.len());
+            let (part, length) =
+                (request.query.get("partNumber").map_or("", String::as_str), text.len());
+            let answer = format!(
+                "HTTP/1.1 {status}\r\nETag: \"tag{part}\"\r\nContent-Length: {length}\r\n\r\n{text}"
+            );
             if connection.write_all(answer.as_bytes()).is_err() {
                 return;
             }
@@ -197,13 +211,16 @@ impl Server {
             return ("404 Not Found", error("NoSuchBucket"));
         };
         let key = key.trim_start_matches('/').to_owned();
+        let sum = STANDARD.encode(Sha256::digest(&body));
+        if request.method == "PUT" && request.headers.get("x-amz-checksum-sha256") != Some(&sum) {
+            return ("400 Bad Request", error("BadDigest"));
+        }
+        if request.query.contains_key("uploads") || request.query.contains_key("uploadId") {
+            return self.multipart(request, key, body);
+        }
         let mut objects = held(&self.objects);
         match request.method.as_str() {
             "PUT" => {
-                let sum = STANDARD.encode(Sha256::digest(&body));
-                if request.headers.get("x-amz-checksum-sha256") != Some(&sum) {
-                    return ("400 Bad Request", error("BadDigest"));
-                }
                 if *held(&self.trouble) == Trouble::Half {
                     body.truncate(body.len() / 2);
                 }
@@ -216,6 +233,44 @@ impl Server {
             }
             _ => ("200 OK", listing(&objects, &request.query)),
         }
+    }
+
+    fn multipart(&self, request: &Request, key: String, body: Vec<u8>) -> (&'static str, String) {
+        let error = "<Error><Code>InternalError</Code></Error>".to_owned();
+        let (mut uploads, trouble) = (held(&self.uploads), *held(&self.trouble));
+        match request.method.as_str() {
+            "POST" if request.query.contains_key("uploads") => {
+                assert_eq!(request.headers["x-amz-checksum-algorithm"], "SHA256");
+                uploads.insert(key, vec![]);
+                let text = "<InitiateMultipartUploadResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
+                            <UploadId>1</UploadId></InitiateMultipartUploadResult>";
+                return ("200 OK", text.to_owned());
+            }
+            "PUT" if trouble == Trouble::SecondPart && request.query["partNumber"] == "2" => {
+                return ("500 Internal Server Error", error);
+            }
+            "PUT" if trouble == Trouble::Once => {
+                *held(&self.trouble) = Trouble::Nothing;
+                return ("500 Internal Server Error", error);
+            }
+            "PUT" => uploads.get_mut(&key).unwrap().push(body),
+            "POST" if trouble == Trouble::Completion => return ("200 OK", error),
+            "POST" => {
+                let (parts, text) =
+                    (uploads.remove(&key).unwrap(), String::from_utf8(body).unwrap());
+                assert!(parts.len() > 1);
+                for (number, part) in (1..).zip(&parts) {
+                    let sum = STANDARD.encode(Sha256::digest(part));
+                    let listed = format!(
+                        "{number}</PartNumber><ETag>\"tag{number}\"</ETag><ChecksumSHA256>{sum}<"
+                    );
+                    assert!(text.contains(&listed), "{text}");
+                }
+                held(&self.objects).insert(key, parts.concat());
+            }
+            _ => drop(uploads.remove(&key)),
+        }
+        ("200 OK", String::new())
     }
 }
 
@@ -280,7 +335,7 @@ impl World {
     }
 
     async fn write_to(&self, config: &S3Config, created_ms: u64) -> Result<(String, Info)> {
-        let done = write_one(config, 2, self.scratch(), head(created_ms), view()).await;
+        let done = write_one(config, 2, self.scratch(), draft(created_ms, view())).await;
         assert!(!self.scratch().exists(), "nothing is left here");
         done
     }
@@ -308,13 +363,34 @@ fn view() -> View {
     MemoryStore::default().view()
 }
 
+/// A state of about this many MiB.
+pub(super) fn large_view(mib: u64) -> View {
+    static ROWS: Table<u64, String> = Table::new("rows", &[]);
+    let store = MemoryStore::default();
+    for row in 0..mib * 4 {
+        let mut tx = Tx::new(store.view());
+        tx.put(&ROWS, &row, &"x".repeat(256 << 10)).unwrap();
+        let outcome = futures::executor::block_on(store.propose(tx.build().unwrap().into()));
+        assert!(outcome.unwrap().is_applied());
+    }
+    store.view()
+}
+
+pub(super) fn key() -> BackupKey {
+    BackupKey::new([7; 32])
+}
+
+pub(super) fn draft(created_ms: u64, view: View) -> Draft {
+    Draft { head: head(created_ms), view, encryption: Encryption::new(key(), edge::random_bytes()) }
+}
+
 fn head(created_ms: u64) -> BackupHead {
     let view = view();
     let formation = view.formation().unwrap();
     let lineage = formation.lineage.clone();
     BackupHead {
         cluster: formation.cluster.clone(),
-        ca_key: BackupKey::new([7; 32]).seal(&lineage, "key", [1; 12]).unwrap(),
+        ca_key: key().seal(&lineage, "key", [1; 12]).unwrap(),
         secret_keys: vec![],
         next_ca: vec![],
         lineage,
@@ -408,12 +484,44 @@ async fn credentials_are_not_read_where_others_can_and_never_shown() {
     assert_eq!(world.keys(), Vec::<String>::new());
 }
 
+#[tokio::test]
+async fn a_backup_larger_than_a_part_is_uploaded_in_parts_and_a_failed_upload_is_aborted() {
+    let world = World::new();
+    let store = Store { part_bytes: 400 << 10, ..Store::open(&world.config).unwrap() };
+    let write = |created_ms| store.write(1, world.scratch(), draft(created_ms, large_view(1)));
+    *held(&world.server.trouble) = Trouble::Once;
+    write(1_000).await.unwrap();
+    let (kept, copy) = (world.keys(), world.home.path().join("copy"));
+    fs::write(&copy, &held(&world.server.objects)[&kept[0]]).unwrap();
+    let mut reader = BackupReader::open(&copy).unwrap();
+    reader.unlock(&key(), Path::new("key")).unwrap();
+    assert!(reader.is_encrypted() && reader.load().is_ok());
+    for (trouble, op) in [(Trouble::SecondPart, "upload a part"), (Trouble::Completion, "complete")]
+    {
+        *held(&world.server.trouble) = trouble;
+        let error = World::said(write(2_000).await);
+        assert!(error.contains(op) && error.contains("InternalError"), "{error}");
+        assert!(held(&world.server.uploads).is_empty(), "the upload was aborted");
+        assert_eq!(world.keys(), kept, "SCHED-1");
+    }
+}
+
+#[test]
+fn parts_stay_within_the_limits_of_s3() {
+    let size = |text: &str| upload::part_size(Some(text.into())).ok();
+    assert!(size("").unwrap() < 5_000_000_000);
+    assert_eq!(["5MiB", "4MiB", "6GiB", "large"].map(size), [Some(5 << 20), None, None, None]);
+    assert_eq!(upload::parts(11, 5).collect::<Vec<_>>(), [0..5, 5..10, 10..11]);
+    assert_eq!(upload::parts(10, 5).count(), 2);
+    assert_eq!(upload::parts((1 << 40) + 1, 5 << 20).count(), 10_000);
+}
+
 async fn upload(trouble: Trouble, bytes: u64, silence: Duration) -> Result<()> {
     let world = World::new();
     *held(&world.server.trouble) = trouble;
     fs::File::create(world.scratch()).unwrap().set_len(bytes).unwrap();
     let store = Store { silence, ..Store::open(&world.config).unwrap() };
-    store.put("object", &world.scratch(), [0; 32], bytes).await
+    store.upload("object", &world.scratch(), bytes).await
 }
 
 #[tokio::test]
