@@ -1,0 +1,229 @@
+"""Upgrades a running cluster from release 0.1.0 under load, as docs/guides/members.md describes.
+
+It checks that no record or acknowledged write is lost, and that no instance restarts. Start it with tests/upgrade/run.
+"""
+
+import http.server
+import itertools
+import json
+import shutil
+import sys
+import tempfile
+import threading
+import time
+from pathlib import Path
+
+import records
+from cluster import NODES, REPLICAS, Cluster, Failed, check, until
+
+START = time.monotonic()
+
+
+def say(text: str) -> None:
+    print(f"{time.monotonic() - START:5.0f} s  {text}", flush=True)
+
+
+class Load(threading.Thread):
+    """Creates principals through each replica in turn, and remembers which were acknowledged."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(daemon=True)
+        self.cluster = cluster
+        self.acknowledged: list[str] = []
+        self.refused = 0
+        self.stopping = threading.Event()
+
+    def run(self) -> None:
+        for number in itertools.count():
+            if self.stopping.wait(0.03):
+                return
+            try:
+                self.cluster.call("POST", "/principals", {"name": f"load-{number}"}, REPLICAS[number % 3])
+                self.acknowledged.append(f"load-{number}")
+            except Failed:
+                self.refused += 1
+
+
+class Receiver(http.server.BaseHTTPRequestHandler):
+    """A webhook receiver that fails until it is opened."""
+
+    opened = threading.Event()
+    received = threading.Event()
+
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        is_open = self.opened.is_set()
+        self.send_response(204 if is_open else 503)
+        self.end_headers()
+        if is_open and b"queued" in body:
+            self.received.set()
+
+    def log_message(self, format: str, *args: object) -> None:
+        pass
+
+
+class Drill:
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.before = records.read(cluster)
+        self.starts = self.started()
+        statuses = [one["status"] for one in self.before["/instances"].values()]
+        self.pids = [status["pid"] for status in statuses if status["phase"] == "healthy"]
+        self.load = Load(cluster)
+        self.probes = 0
+
+    def started(self) -> list[str]:
+        lines = (self.cluster.home / "starts").read_text().splitlines()
+        return [line for line in lines if not line.startswith("probe-")]
+
+    def probe(self) -> None:
+        """Creates, scales, updates and removes a workload, each through another replica."""
+        cluster, name = self.cluster, f"probe-{self.probes}"
+        through = [REPLICAS[(self.probes + step) % 3] for step in range(4)]
+        self.probes += 1
+        task = {"env": {"PASSWORD": {"secret": "password"}}}
+        spec = records.workload(cluster, name, 1, task=task, ports=[{"name": "http"}], update={"maxSurge": 3})
+        cluster.call("PUT", f"/workloads/{name}", spec, through[0])
+        records.settled(cluster, name, 1)
+        cluster.call("POST", f"/workloads/{name}/scale", {"count": 3}, through[1])
+        records.settled(cluster, name, 3)
+        ports = [one["ports"]["http"] for one in cluster.items("/instances") if one["ports"].get("http")]
+        check(len(ports) == len(set(ports)), f"a port is assigned twice: {ports}")
+        spec["task"]["env"]["RELEASE"] = "2"
+        cluster.call("PUT", f"/workloads/{name}", {**spec, "count": 3}, through[2])
+        records.settled(cluster, name, 3, version=2)
+        cluster.call("DELETE", f"/workloads/{name}", replica=through[3])
+        records.settled(cluster, name, 0)
+        starts = [line for line in (cluster.home / "starts").read_text().splitlines() if line.startswith(f"{name} ")]
+        check(len(starts) == 6 and all(line.endswith(records.SECRET) for line in starts), f"{name} started as {starts}")
+
+    def unchanged(self) -> bool:
+        for replica in REPLICAS:
+            acknowledged = set(self.load.acknowledged)
+            now = records.read(self.cluster, replica)
+            lost = acknowledged - {one["name"] for one in now["/principals"].values()}
+            if lost:
+                raise SystemExit(f"replica {replica} lacks acknowledged writes: {sorted(lost)}")
+            records.compare(self.before, now)
+        return True
+
+    def verify(self, step: str) -> None:
+        writes = len(self.load.acknowledged)
+        until("ready nodes", lambda: all(one["status"]["phase"] == "ready" for one in self.cluster.items("/nodes")))
+        self.probe()
+        until("unchanged records", self.unchanged, 60)
+        check(self.started() == self.starts, f"instances started again: {self.started()[len(self.starts) :]}")
+        for pid in self.pids:
+            stat = Path(f"/proc/{pid}/stat")
+            check(stat.exists() and "(sleep) Z" not in stat.read_text(), f"process {pid} is gone")
+        for name, process in self.cluster.running.items():
+            check(process.poll() is None, f"{name} exited with code {process.returncode}")
+        check(len(self.load.acknowledged) > writes, "no write was acknowledged")
+        for release, name in itertools.product(("old", "new"), ("config", "web")):
+            instance = next(one for one in self.before["/instances"].values() if one["workload"] == name)
+            log = self.cluster.cli(release, "instance", "logs", instance["id"])
+            check(f"started {name}" in log, f"the log of {name} is {log!r}")
+        say(f"{step}: {len(self.pids)} processes and all records kept, {len(self.load.acknowledged)} writes")
+
+    def replace_replica(self, replica: int, release: str) -> None:
+        cluster = self.cluster
+        cluster.cli("new", "cluster", "drain", str(replica))
+        cluster.stop(f"replica-{replica}")
+        cluster.start(f"replica-{replica}", release)
+        until(f"replica {replica}", lambda: cluster.call("GET", "/tenants", replica=replica))
+        cluster.cli("new", "cluster", "undrain", str(replica))
+        self.verify(f"replica {replica} runs the {release} binary")
+
+    def upgrade_replicas(self) -> None:
+        cluster = self.cluster
+        is_same_version = cluster.cli("old", "--version") == cluster.cli("new", "--version")
+        command = ["cluster", "upgrade"]
+        if is_same_version:
+            say("both binaries have the same version, so `cluster upgrade` cannot tell which replicas are done")
+            command += ["--to", "999.0.0"]
+        done: list[int] = []
+        while len(done) < len(REPLICAS):
+            plan = until("a safe plan", lambda: cluster.json("new", *command))
+            replica = next(one for one in plan["order"] if one not in done)
+            if any(one["id"] == replica and one["role"] == "leader" for one in plan["members"]):
+                cluster.cli("new", "cluster", "transfer-leader")
+                self.verify("leadership moved")
+                continue
+            self.replace_replica(replica, "new")
+            if not done:
+                self.replace_replica(replica, "old")
+                self.replace_replica(replica, "new")
+            done.append(replica)
+        check(is_same_version or cluster.json("new", *command)["done"], "`cluster upgrade` is not done")
+
+    def upgrade_agents(self) -> None:
+        for node in NODES:
+            self.cluster.stop(node)
+            self.cluster.start(node, "new")
+            until(f"{node} to respond", lambda node=node: self.cluster.cli("new", "node", "ping", node))  # type: ignore[misc]
+            self.verify(f"{node} runs the new binary")
+
+    def finish(self) -> None:
+        cluster = self.cluster
+        self.load.stopping.set()
+        self.load.join()
+        self.unchanged()
+        Receiver.opened.set()
+        cluster.call("POST", "/subscriptions/hook/resume", {})
+        check(Receiver.received.wait(120), "the event that was queued before the upgrade was not delivered")
+        cluster.cli("new", "audit", "verify")
+        until("a doctor without errors", lambda: cluster.cli("new", "doctor"), 30)
+        key = ["--key", "replica-1/pki/backup.key"]
+        cluster.cli("new", "cluster", "backup", "after.backup")
+        for name in ("before", "after"):
+            target = ["--dir", name, "--as", name, "--replica", "1=127.0.0.1:7511,7501"]
+            cluster.cli("new", "cluster", "restore", f"{name}.backup", "--fork", *key, *target)
+        # The new agents must be able to stop what the old ones started.
+        for spec in self.before["/workloads"].values():
+            cluster.call("POST", f"/workloads/{spec['name']}/stop", {"tenant": spec["tenant"]})
+        until("the instances to stop", lambda: not any(Path(f"/proc/{pid}").exists() for pid in self.pids))
+        for name in [*NODES, *(f"replica-{replica}" for replica in REPLICAS)]:
+            cluster.stop(name)
+
+
+def logged_errors(home: Path) -> list[str]:
+    """Errors, and lines that no logger wrote, such as panics."""
+    found = []
+    for log in sorted((home / "logs").iterdir()):
+        for line in log.read_text().splitlines():
+            if not line.startswith("{") or json.loads(line)["level"] == "ERROR":
+                found.append(f"{log.name}: {line}")
+    return found
+
+
+def run(home: Path, old: Path, new: Path) -> None:
+    receiver = http.server.ThreadingHTTPServer(("127.0.0.1", records.RECEIVER_PORT), Receiver)
+    threading.Thread(target=receiver.serve_forever, daemon=True).start()
+    cluster = Cluster(home, old, new)
+    records.form(cluster)
+    say(f"the old release has rows in {len(records.fill(cluster))} tables")
+    for table, reason in records.UNREACHABLE.items():
+        say(f"not covered: rows of {table} {reason}")
+    drill = Drill(cluster)
+    drill.load.start()
+    drill.verify("before the upgrade")
+    drill.upgrade_replicas()
+    drill.upgrade_agents()
+    drill.finish()
+    errors = logged_errors(home)
+    check(not errors, "errors were logged:\n" + "\n".join(errors[:20]))
+    say(f"passed: {len(drill.load.acknowledged)} writes were acknowledged and kept, and {drill.load.refused} failed")
+
+
+def main() -> None:
+    home = Path(tempfile.mkdtemp(prefix="palisade-upgrade-"))
+    say(f"data and logs are in {home}, which is kept if the drill fails")
+    try:
+        run(home, old=Path(sys.argv[1]), new=Path(sys.argv[2]))
+    except Failed as error:
+        raise SystemExit(f"FAILED: {error}") from error
+    shutil.rmtree(home)
+
+
+if __name__ == "__main__":
+    main()
