@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
     replica::config::{
-        api::ApiConfig, consensus::ConsensusConfig, limits::LimitsConfig,
+        api::ApiConfig, audit::AuditConfig, consensus::ConsensusConfig, limits::LimitsConfig,
         plugins::ResourcePluginsConfig, webhooks::WebhooksConfig,
     },
     replica::{recovery_journal::MARKER, repair_journal::RepairJournal},
@@ -67,6 +67,9 @@ pub struct ReplicaConfig {
     /// Backups that are made by themselves; to be the same on all replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupConfig>,
+    /// Where audit records are sent.
+    #[serde(default, skip_serializing_if = "AuditConfig::is_default")]
+    pub audit: AuditConfig,
     /// How long this replica keeps what has left the cluster's memory.
     #[serde(default, skip_serializing_if = "HistoryConfig::is_default")]
     pub history: HistoryConfig,
@@ -404,6 +407,7 @@ pub(crate) fn read_config(path: &Path) -> Result<ReplicaConfig, DirError> {
                 .to_owned(),
         ));
     }
+    config.audit.check().map_err(|why| malformed(format!("[audit] {why}")))?;
     if !config.history.is_usable() {
         return Err(malformed(format!(
             "[history] needs auditDays and eventsDays of 1 to {max}, and versionsDays of 0 to {max} (0: no versions)",
@@ -447,6 +451,7 @@ mod tests {
             members: vec![],
             api: ApiConfig::default(),
             backup: None,
+            audit: AuditConfig::default(),
             history: HistoryConfig::default(),
             limits: LimitsConfig::default(),
             webhooks: WebhooksConfig::default(),

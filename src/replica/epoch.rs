@@ -17,8 +17,8 @@ use palisade_state::ReplicaId;
 
 use crate::replica::{
     config::{
-        consensus::ConsensusConfig, limits::LimitsConfig, plugins::ResourcePluginsConfig,
-        webhooks::WebhooksConfig,
+        audit::AuditConfig, consensus::ConsensusConfig, limits::LimitsConfig,
+        plugins::ResourcePluginsConfig, webhooks::WebhooksConfig,
     },
     dir::{BootstrapFile, HistoryConfig, MemberConfig, ReplicaConfig},
     init::{InitError, NewReplica},
@@ -66,6 +66,7 @@ impl Life<'_> {
             members: self.replicas.iter().map(NewReplica::member).collect(),
             api: super::config::api::ApiConfig::default(),
             backup: None,
+            audit: AuditConfig::default(),
             history: HistoryConfig::default(),
             limits: LimitsConfig::default(),
             webhooks: WebhooksConfig::default(),
