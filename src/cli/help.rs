@@ -27,7 +27,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
         "Control access",
         &["auth", "api-token", "principal", "role", "binding", "tenant", "approval", "audit"],
     ),
-    ("Configure this client", &["context", "completion", "version"]),
+    ("Configure this client", &["context", "completion", "man", "version"]),
     ("Other commands", &[]),
 ];
 
@@ -75,6 +75,7 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ("doctor", &["", "-o json"]),
     ("token create", &["--ttl 1h"]),
     ("cluster status", &[""]),
+    ("cluster install", &["--package palisade.deb root@10.0.0.1 root@10.0.0.2 root@10.0.0.3"]),
     ("cluster backup", &["cluster.backup"]),
     ("context use", &["dev"]),
 ];

@@ -8,6 +8,7 @@ mod dev;
 mod hello;
 mod help;
 mod init;
+mod man;
 mod serve;
 pub(crate) mod ui;
 
@@ -59,6 +60,8 @@ enum Noun {
     Cluster(cluster::Cluster),
     /// Generate a shell completion script
     Completion(complete::Completion),
+    /// Generate man pages
+    Man(man::Man),
     /// Create the replica directories of a new cluster
     Init(init::Init),
     /// Run a control-plane replica
@@ -148,6 +151,7 @@ fn parse_and_run(args: &[OsString], builder: Builder) -> Result<(Format, Outcome
             session.run(cluster.run(&session))
         }
         Noun::Completion(completion) => completion.run(command(&declared)),
+        Noun::Man(man) => man.run(help::lay_out(command(&declared))),
         Noun::Init(init) => init.run(&global),
         Noun::Serve(serve) => serve.run(builder),
         Noun::Agent(agent) => agent.run(&global, &builder),

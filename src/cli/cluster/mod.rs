@@ -2,6 +2,7 @@
 
 mod address;
 mod backup;
+mod install;
 mod join;
 mod recover;
 mod repair;
@@ -25,6 +26,8 @@ pub struct Cluster {
 enum Verb {
     /// Show the members, leader, term, last index, lag and shard owners
     Status(status::Status),
+    /// Create a cluster on machines with systemd, over SSH
+    Install(install::Install),
     /// Back up the cluster to a file, or verify a backup
     Backup(backup::Backup),
     /// Create a new cluster from a backup
@@ -57,6 +60,7 @@ impl Cluster {
     pub(super) async fn run(self, session: &Session) -> Outcome {
         match self.verb {
             Verb::Status(status) => status.run(session).await,
+            Verb::Install(install) => install.run(session).await,
             Verb::Backup(backup) => backup.run(session).await,
             Verb::Restore(restore) => restore.run(session),
             Verb::Recover(recover) => recover.run(session),
