@@ -28,6 +28,7 @@ mod discovery;
 mod failover;
 mod full_disk;
 mod golden;
+mod install;
 mod isolation;
 mod jobs;
 mod kills;

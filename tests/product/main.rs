@@ -9,6 +9,7 @@
 mod assembly;
 mod manual;
 mod matrix;
+mod packaging;
 mod surface;
 mod tables;
 mod tenants;

@@ -13,7 +13,8 @@ const HOST_KEY: &str = "hostKey";
 const READ_UUID: &str = "cat /sys/class/dmi/id/product_uuid";
 /// Holds one directory for each attempt, and the link `last`.
 const WORK_DIR: &str = "/run/palisade-install";
-const AGENT_UNIT: &str = include_str!("../../../deploy/palisade-agent.service");
+/// A symbolic link into `deploy/`, which `cargo package` replaces with the file.
+const AGENT_UNIT: &str = include_str!("palisade-agent.service");
 
 /// What to install. It has no `Debug`, because it holds the join token.
 #[derive(Clone, Default)]

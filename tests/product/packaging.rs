@@ -1,0 +1,80 @@
+//! Each published crate builds from its own directory. The nightly run checks that with `cargo package`.
+
+use std::{
+    fs,
+    path::{Component, Path, PathBuf},
+    process::Command,
+};
+
+use serde_json::Value;
+
+/// The workspace's packages that are published.
+fn published() -> Vec<Value> {
+    let mut cargo = Command::new(env!("CARGO"));
+    let output = cargo.args(["metadata", "--no-deps", "--offline", "--format-version=1"]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let metadata: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let all = metadata["packages"].as_array().unwrap().iter();
+    let found: Vec<Value> = all.filter(|package| package["publish"].is_null()).cloned().collect();
+    assert!(found.iter().any(|package| package["name"] == "palisade-contract"));
+    found
+}
+
+#[test]
+fn published_crates_have_a_description_and_versioned_dependencies() {
+    let (packages, mut problems) = (published(), Vec::new());
+    for package in &packages {
+        let name = &package["name"];
+        if package["description"].is_null() {
+            problems.push(format!("{name} needs a description"));
+        }
+        let dependencies = package["dependencies"].as_array().unwrap().iter();
+        for dependency in dependencies.filter(|one| one["path"].is_string()) {
+            let other = &dependency["name"];
+            let is_published = packages.iter().any(|package| package["name"] == *other);
+            // Cargo leaves out a dev-dependency that has no version.
+            match (dependency["req"] == "*", dependency["kind"] == "dev") {
+                (true, false) => problems.push(format!(
+                    "{name} depends on {other} without a version: add `version = {}` to it in [workspace.dependencies]",
+                    package["version"]
+                )),
+                (false, _) if !is_published => problems.push(format!("{name} depends on unpublished {other}")),
+                _ => {}
+            }
+        }
+    }
+    assert!(problems.is_empty(), "{}", problems.join("\n"));
+}
+
+fn sources(dir: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let paths = paths.filter(|path| path.file_stem().is_some_and(|stem| stem != "tests"));
+    let files = paths.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] });
+    files.filter(|path| path.extension().is_some_and(|extension| extension == "rs")).collect()
+}
+
+/// The paths in `code` that leave a package, from a file `depth` directories below the package's root.
+fn outside(code: &str, depth: usize) -> Vec<&str> {
+    let code = code.split("#[cfg(test)]\nmod tests {").next().unwrap();
+    let starts = ["include_str!(", "include_bytes!(", "include!(", "#[path = "];
+    let arguments = starts.into_iter().flat_map(|start| code.split(start).skip(1));
+    let paths = arguments.filter_map(|rest| rest.split('"').nth(1));
+    let parents = |path: &str| Path::new(path).components().filter(|part| *part == Component::ParentDir).count();
+    paths.filter(|path| parents(path) > depth).collect()
+}
+
+#[test]
+fn published_code_includes_no_file_from_outside_its_package() {
+    assert_eq!(outside(r#"include_str!("../a"); include_bytes!("../../b")"#, 1), ["../../b"]);
+    for package in published() {
+        let root = Path::new(package["manifest_path"].as_str().unwrap()).parent().unwrap();
+        for file in sources(&root.join("src")) {
+            let depth = file.strip_prefix(root).unwrap().components().count() - 1;
+            let code = fs::read_to_string(&file).unwrap();
+            let paths = outside(&code, depth);
+            assert!(paths.is_empty(), "{} includes {paths:?}: use a symbolic link in the package", file.display());
+        }
+        let script = fs::read_to_string(root.join("build.rs")).unwrap_or_default();
+        assert!(!script.contains("\"../"), "the build script of {} reads outside its package", package["name"]);
+    }
+}
