@@ -16,7 +16,9 @@ impl Man {
     pub(super) fn run(self, command: clap::Command) -> Outcome {
         fs::create_dir_all(&self.dir)
             .and_then(|()| clap_mangen::generate_to(command, &self.dir))
-            .map_err(|error| Failure::caused(format!("cannot write {}", self.dir.display()), &error))
+            .map_err(|error| {
+                Failure::caused(format!("cannot write {}", self.dir.display()), &error)
+            })
     }
 }
 

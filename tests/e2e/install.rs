@@ -37,7 +37,8 @@ impl Site {
         let ip = which("ip")?;
         #[expect(deprecated, reason = "only `FILES` makes it unsafe")]
         rustix::thread::unshare(UnshareFlags::NEWNET).ok()?;
-        let (home, ip) = (Home::new(), |line: &str| finish(Command::new(&ip).args(line.split(' '))).ok());
+        let (home, ip) =
+            (Home::new(), |line: &str| finish(Command::new(&ip).args(line.split(' '))).ok());
         ip("link set lo up");
         for host in 1..=4 {
             ip(&format!("address add 10.79.0.{host} dev lo"));

@@ -11,7 +11,8 @@ use serde_json::Value;
 /// The workspace's packages that are published.
 fn published() -> Vec<Value> {
     let mut cargo = Command::new(env!("CARGO"));
-    let output = cargo.args(["metadata", "--no-deps", "--offline", "--format-version=1"]).output().unwrap();
+    let output =
+        cargo.args(["metadata", "--no-deps", "--offline", "--format-version=1"]).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let metadata: Value = serde_json::from_slice(&output.stdout).unwrap();
     let all = metadata["packages"].as_array().unwrap().iter();
@@ -59,7 +60,9 @@ fn outside(code: &str, depth: usize) -> Vec<&str> {
     let starts = ["include_str!(", "include_bytes!(", "include!(", "#[path = "];
     let arguments = starts.into_iter().flat_map(|start| code.split(start).skip(1));
     let paths = arguments.filter_map(|rest| rest.split('"').nth(1));
-    let parents = |path: &str| Path::new(path).components().filter(|part| *part == Component::ParentDir).count();
+    let parents = |path: &str| {
+        Path::new(path).components().filter(|part| *part == Component::ParentDir).count()
+    };
     paths.filter(|path| parents(path) > depth).collect()
 }
 
@@ -72,9 +75,17 @@ fn published_code_includes_no_file_from_outside_its_package() {
             let depth = file.strip_prefix(root).unwrap().components().count() - 1;
             let code = fs::read_to_string(&file).unwrap();
             let paths = outside(&code, depth);
-            assert!(paths.is_empty(), "{} includes {paths:?}: use a symbolic link in the package", file.display());
+            assert!(
+                paths.is_empty(),
+                "{} includes {paths:?}: use a symbolic link in the package",
+                file.display()
+            );
         }
         let script = fs::read_to_string(root.join("build.rs")).unwrap_or_default();
-        assert!(!script.contains("\"../"), "the build script of {} reads outside its package", package["name"]);
+        assert!(
+            !script.contains("\"../"),
+            "the build script of {} reads outside its package",
+            package["name"]
+        );
     }
 }

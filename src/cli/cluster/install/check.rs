@@ -35,14 +35,20 @@ impl Target {
             return Some("it does not run systemd".into());
         }
         if is_foreign(&facts.replica) {
-            return Some("/var/lib/palisade holds other data; use another machine, or move it away".into());
+            return Some(
+                "/var/lib/palisade holds other data; use another machine, or move it away".into(),
+            );
         }
         if is_foreign(&facts.agent) {
-            return Some("its agent has joined another cluster; see /var/lib/palisade-agent".into());
+            return Some(
+                "its agent has joined another cluster; see /var/lib/palisade-agent".into(),
+            );
         }
         match package {
             None if !facts.is_installed => {
-                return Some("Palisade or its systemd units are not installed; pass --package FILE".into());
+                return Some(
+                    "Palisade or its systemd units are not installed; pass --package FILE".into(),
+                );
             }
             Some(package) if package.is_deb && !facts.has_apt && self.needs_package() => {
                 return Some("it has no apt-get; pass the .tar.gz as --package".into());
@@ -76,10 +82,17 @@ impl Target {
 }
 
 /// Reports the first problem of each machine.
-pub(super) fn check(targets: &[Target], package: Option<&Package>, state: Option<&State>) -> Outcome {
-    let mut failure = Failure::new(Exit::Conflict, "cannot install the cluster; nothing was changed");
+pub(super) fn check(
+    targets: &[Target],
+    package: Option<&Package>,
+    state: Option<&State>,
+) -> Outcome {
+    let mut failure =
+        Failure::new(Exit::Conflict, "cannot install the cluster; nothing was changed");
     for (index, target) in targets.iter().enumerate() {
-        if let Some(problem) = target.problem(package, state).or_else(|| target.clash(&targets[..index])) {
+        if let Some(problem) =
+            target.problem(package, state).or_else(|| target.clash(&targets[..index]))
+        {
             failure = failure.note(format!("{}: {problem}", target.machine.destination));
         }
     }

@@ -75,7 +75,8 @@ impl Machine {
         let output = self.run("run a command as root", INSPECT, &[]).await.map_err(|failure| {
             failure.hint("log in as root, or as a user who can run sudo without a password")
         })?;
-        let get = |key: &str| output.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+        let get =
+            |key: &str| output.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
         let addresses = get("addresses").unwrap_or_default().split(' ');
         Ok(Facts {
             hostname: get("hostname").unwrap_or_default().to_owned(),

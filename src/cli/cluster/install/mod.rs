@@ -12,7 +12,9 @@ use palisade_cli::{
     commands::token,
     output::{self, Exit, Failure, Format, Outcome, cell, human},
 };
-use palisade_client::{Address, BASE, Call, Client, Options, edge, segment};
+use palisade_client::{
+    Address, BASE, Call, Client, Options, context_file::ContextError, edge, segment,
+};
 use palisade_contract::id::{NAME_RULE, is_name};
 use serde_json::{Value, json};
 
@@ -116,7 +118,12 @@ impl Install {
     }
 }
 
-async fn install(targets: &[Target], package: Option<&Package>, state: &State, limit: Duration) -> Outcome {
+async fn install(
+    targets: &[Target],
+    package: Option<&Package>,
+    state: &State,
+    limit: Duration,
+) -> Outcome {
     for target in targets {
         let Some(package) = package.filter(|_| target.needs_package()) else { continue };
         output::say(format!("{}: installing the package", target.machine.address));
@@ -134,7 +141,12 @@ async fn install(targets: &[Target], package: Option<&Package>, state: &State, l
     // Not the session's client: the environment may select another cluster.
     let context = &state.context;
     let client = Client::new(Options {
-        addresses: context.addrs.iter().map(|text| Address::parse(text)).collect::<Result<_, _>>()?,
+        addresses: context
+            .addrs
+            .iter()
+            .map(|text| Address::parse(text))
+            .collect::<Result<_, _>>()
+            .map_err(ContextError::from)?,
         ca_pem: context.ca_pem.clone(),
         token: Some(context.token.reveal().to_owned()),
         identity_pem: None,
@@ -164,7 +176,8 @@ async fn start_agent(target: &Target, client: &Client, limit: Duration) -> Outco
         let input = json!({"pool": "default", "ttlSeconds": TOKEN_TTL_SECONDS, "uses": 1});
         token::create(client, input).await?.text
     };
-    let servers: Vec<String> = client.addresses().iter().map(|one| one.host_port().to_owned()).collect();
+    let servers: Vec<String> =
+        client.addresses().iter().map(|one| one.host_port().to_owned()).collect();
     let node = machine.join(&servers, &pins, &token).await?;
     machine.enable(AGENT_UNIT).await?;
     let status = async || {
@@ -189,7 +202,8 @@ async fn wait(
     while let Err(reason) = status().await {
         if start.elapsed() >= limit {
             let (address, limit) = (&machine.address, human::limit(limit));
-            let detail = format!("{unit} on {address} is not ready after {limit}: {}", reason.trim());
+            let detail =
+                format!("{unit} on {address} is not ready after {limit}: {}", reason.trim());
             let failure = Failure::new(Exit::TimedOut, detail)
                 .hint("check that the replicas' ports are open to each other, to the nodes and to this machine");
             return Err(machine.with_log(failure, unit).await);
@@ -202,9 +216,7 @@ async fn wait(
 /// Prints the result. A dry run has no state.
 fn report(format: Format, targets: &[Target], state: Option<&State>) -> Outcome {
     if matches!(format, Format::Json | Format::Yaml) {
-        let machine = |target: &Target| {
-            json!({"address": target.machine.address, "replica": target.replica, "agent": target.runs_agent})
-        };
+        let machine = |target: &Target| json!({"address": target.machine.address, "replica": target.replica, "agent": target.runs_agent});
         let mut value = json!({"machines": targets.iter().map(machine).collect::<Vec<Value>>()});
         if let Some(state) = state {
             value["cluster"] = json!(state.record.cluster);
@@ -217,9 +229,14 @@ fn report(format: Format, targets: &[Target], state: Option<&State>) -> Outcome 
     let nodes = targets.iter().filter(|target| target.runs_agent).count();
     let size = format!("replicas: {replicas}, nodes: {nodes}");
     let Some(state) = state else {
-        return output::data(format!("all machines passed the checks; {size} (dry run)\n").as_bytes());
+        return output::data(
+            format!("all machines passed the checks; {size} (dry run)\n").as_bytes(),
+        );
     };
     output::data(format!("cluster {} is ready; {size}\n", state.context.name).as_bytes())?;
-    output::say(format!("store {} safely: you need it to restore a backup", state.backup_key().display()));
+    output::say(format!(
+        "store {} safely: you need it to restore a backup",
+        state.backup_key().display()
+    ));
     Ok(())
 }

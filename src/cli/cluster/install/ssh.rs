@@ -50,8 +50,7 @@ impl Machine {
             address: String::new(),
             config: config.map(Path::to_owned),
         };
-        let settings =
-            machine.ssh("read the SSH configuration", &["-G", destination], &[]).await?;
+        let settings = machine.ssh("read the SSH configuration", &["-G", destination], &[]).await?;
         let host = settings.lines().find_map(|line| line.strip_prefix("hostname "));
         let is_valid = |host: &&str| is_host(host) || host.parse::<std::net::IpAddr>().is_ok();
         let host = host.filter(is_valid).ok_or_else(|| {
@@ -63,7 +62,8 @@ impl Machine {
 
     /// Runs a script and returns its output. Secrets belong in `input`: other users can see the script.
     pub async fn run(&self, action: &str, script: &str, input: &[u8]) -> Outcome<String> {
-        let command = format!("sh -c {} {}", quote(AS_ROOT), quote(&format!("{PREAMBLE}\n{script}")));
+        let command =
+            format!("sh -c {} {}", quote(AS_ROOT), quote(&format!("{PREAMBLE}\n{script}")));
         let (connect, alive) = ("-oConnectTimeout=30", "-oServerAliveInterval=30");
         self.ssh(action, &["-T", connect, alive, &self.destination, &command], input).await
     }
@@ -76,7 +76,8 @@ impl Machine {
         command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let broken = |error| Failure::caused("cannot run ssh", &error);
         let spawned = command.kill_on_drop(true).spawn();
-        let mut child = spawned.map_err(|error| broken(error).hint("install the OpenSSH client"))?;
+        let mut child =
+            spawned.map_err(|error| broken(error).hint("install the OpenSSH client"))?;
         let stdin = child.stdin.take();
         let send = async {
             let Some(mut stdin) = stdin else { return Ok(()) };

@@ -59,19 +59,29 @@ impl State {
         let contexts = Contexts::load(context_file)?;
         let (name, path) = (&options.context, options.dir.join(RECORD));
         let record: Record = match fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| failed("read", &path, &error))?,
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("read", &path, &error)),
-            Err(_) if contexts.get(name).is_some() => return Err(context_taken(name, context_file)),
+            Ok(bytes) => {
+                serde_json::from_slice(&bytes).map_err(|error| failed("read", &path, &error))?
+            }
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(failed("read", &path, &error));
+            }
+            Err(_) if contexts.get(name).is_some() => {
+                return Err(context_taken(name, context_file));
+            }
             Err(_) => return Ok(None),
         };
         let conflict = |why: String| {
-            let detail = format!("{} belongs to cluster {}, {why}", options.dir.display(), record.cluster);
-            Failure::new(Exit::Conflict, detail)
-                .hint("repeat the earlier command; for a new cluster, choose another --as and --dir")
+            let detail =
+                format!("{} belongs to cluster {}, {why}", options.dir.display(), record.cluster);
+            Failure::new(Exit::Conflict, detail).hint(
+                "repeat the earlier command; for a new cluster, choose another --as and --dir",
+            )
         };
         let context = contexts.get(name).filter(|context| context.ca_pem == record.ca_pem);
-        let context = context.ok_or_else(|| conflict(format!("but context {name:?} does not")))?.clone();
-        let addresses = options.replicas.iter().map(|one| format!("https://{}", one.member().api_addr));
+        let context =
+            context.ok_or_else(|| conflict(format!("but context {name:?} does not")))?.clone();
+        let addresses =
+            options.replicas.iter().map(|one| format!("https://{}", one.member().api_addr));
         if !addresses.eq(context.addrs.iter().cloned()) {
             return Err(conflict(format!("whose replicas are {}", context.addrs.join(", "))));
         }
@@ -89,7 +99,10 @@ impl State {
         let record = Record { cluster: created.cluster, lineage: created.lineage, ca_pem };
         let state = Self { dir: options.dir.clone(), record, context: created.context };
         let write = || {
-            write_private(&state.backup_key(), &fs::read(state.replica(1).join("pki/backup.key"))?)?;
+            write_private(
+                &state.backup_key(),
+                &fs::read(state.replica(1).join("pki/backup.key"))?,
+            )?;
             write_private(&state.dir.join(RECORD), &serde_json::to_vec(&state.record)?)?;
             sync_dir(&state.dir)
         };
@@ -98,7 +111,10 @@ impl State {
             .map_err(|error| failed("write", &state.dir, &error))
             .and_then(|()| Ok(contexts.save(context_file)?))
             .map_err(|failure| {
-                failure.hint(format!("no machine has this cluster yet: delete {} and try again", state.dir.display()))
+                failure.hint(format!(
+                    "no machine has this cluster yet: delete {} and try again",
+                    state.dir.display()
+                ))
             })?;
         not_current.into_iter().for_each(output::say);
         Ok(state)
