@@ -47,6 +47,14 @@ fn published_crates_have_a_description_and_versioned_dependencies() {
     assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
 
+#[test]
+fn sled_is_built_without_the_metrics_that_crash_on_basic_virtual_cpus() {
+    let packages = published();
+    let mut all = packages.iter().flat_map(|package| package["dependencies"].as_array().unwrap());
+    let sled = all.find(|dependency| dependency["name"] == "sled").unwrap();
+    assert!(sled["features"].as_array().unwrap().contains(&Value::from("no_metrics")));
+}
+
 fn sources(dir: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let paths = paths.filter(|path| path.file_stem().is_some_and(|stem| stem != "tests"));
