@@ -41,7 +41,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "ssh-ca",
         ],
     ),
-    ("Configure this client", &["context", "completion", "version"]),
+    ("Configure this client", &["context", "completion", "man", "version"]),
     ("Other commands", &[]),
 ];
 
@@ -101,6 +101,7 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ),
     ("token create", &["--ttl 1h"]),
     ("cluster status", &[""]),
+    ("cluster install", &["--package palisade.deb root@10.0.0.1 root@10.0.0.2 root@10.0.0.3"]),
     ("cluster backup", &["cluster.backup"]),
     ("context use", &["dev"]),
 ];

@@ -30,6 +30,7 @@ mod failover;
 mod fleet;
 mod full_disk;
 mod golden;
+mod install;
 mod isolation;
 mod jobs;
 mod kills;
