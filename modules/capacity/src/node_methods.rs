@@ -142,8 +142,7 @@ async fn inspect(
     }
     if repairs && !differences.is_empty() {
         let committed = cx.context.commit(|tx| {
-            let port_next = Ledger::read(tx, id)?.port_next;
-            Ledger::sum(&on_node(tx.view(), id)?, port_next).write(tx, id)?;
+            Ledger::read(tx, id)?.recount(tx.view(), id)?.write(tx, id)?;
             // A write of this row has the placer ask the plugins again.
             let row = NodeResources::read(tx, &node)?;
             tx.put(&RESOURCES, &node.id.key(), &row)?;

@@ -39,6 +39,8 @@ pub(crate) fn replace(
     ports.insert(request.name.clone(), free);
     let ports = ports.clone();
     ledger.port_next = free.checked_add(1).unwrap_or(0);
+    let node = node.clone();
+    ledger.list(&row);
     ledger.write(tx, node.as_str())?;
     tx.put(&DEMANDS, &id.key(), &row)?;
     Ok(Some(ports))

@@ -83,3 +83,42 @@ fn a_ledger_of_the_first_release_is_read_and_carried_on() {
     assert_eq!(port(&bench).node(&bench.view(), &node).unwrap().allocations, 2);
     assert!(findings(&bench).is_empty());
 }
+
+#[test]
+fn allocations_stay_listed_while_a_replica_runs_the_first_release() {
+    use palisade_state::command::{Kind, ReplicaReport};
+    const RAW: palisade_state::Table<String, serde_json::Value> =
+        palisade_state::Table::new("capacity_nodes", &[]);
+    let bench = bench();
+    let runs = |version: &str| {
+        let report = ReplicaReport {
+            replica: 1,
+            format_max: 1,
+            version: version.into(),
+            ..Default::default()
+        };
+        let proposed = bench.context.store.propose(Kind::Report(report).into());
+        assert!(futures::executor::block_on(proposed).unwrap().is_applied());
+    };
+    let node = bench.node("a", 8000, 8 * GIB);
+    bench.commit(|tx| Ok(tx.put(&RAW, &node.key(), &json!({"allocations": {}}))?));
+    let place = || {
+        let id = add(&bench, &demand(&bench, "web", 1.0, 1));
+        bench.settle();
+        id
+    };
+    let listed =
+        || RAW.get(&bench.view(), &node.key()).unwrap().unwrap().value["allocations"].take();
+    runs("0.1.0");
+    let ids = [place(), place()];
+    for id in &ids {
+        let held = &listed()[id.as_str()];
+        assert!(held["group"] == "web" && held["ports"]["http"].is_u64(), "{}", listed());
+    }
+    runs("0.2.0");
+    place();
+    assert_eq!(
+        listed(),
+        json!({"*": {"group": "", "amount": {"cpuMilli": 3000, "memoryBytes": 3 * GIB}}})
+    );
+}
