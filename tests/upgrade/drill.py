@@ -71,6 +71,7 @@ class Drill:
         self.pids = [status["pid"] for status in statuses if status["phase"] == "healthy"]
         self.load = Load(cluster)
         self.probes = 0
+        self.failed_steps: list[str] = []
 
     def started(self) -> list[str]:
         lines = (self.cluster.home / "starts").read_text().splitlines()
@@ -86,14 +87,20 @@ class Drill:
         cluster.call("PUT", f"/workloads/{name}", spec, through[0])
         records.settled(cluster, name, 1)
         cluster.call("POST", f"/workloads/{name}/scale", {"count": 3}, through[1])
-        records.settled(cluster, name, 3)
+        first = records.settled(cluster, name, 3)
         ports = [one["ports"]["http"] for one in cluster.items("/instances") if one["ports"].get("http")]
         check(len(ports) == len(set(ports)), f"a port is assigned twice: {ports}")
+        # Each schedulable node has an instance of `fixed` on this port.
+        clash = records.workload(cluster, f"{name}-clash", 1, ports=[{"name": "admin", "port": 9000}])
+        cluster.call("PUT", f"/workloads/{name}-clash", clash, through[2])
         spec["task"]["env"]["RELEASE"] = "2"
         cluster.call("PUT", f"/workloads/{name}", {**spec, "count": 3}, through[2])
-        records.settled(cluster, name, 3, version=2)
-        cluster.call("DELETE", f"/workloads/{name}", replica=through[3])
-        records.settled(cluster, name, 0)
+        records.settled(cluster, name, 3, replaced=first)
+        phases = [one["status"]["phase"] for one in cluster.items("/instances") if one["workload"] == clash["name"]]
+        check(phases == ["pending"], f"an instance whose fixed port is taken is {phases}")
+        for removed in (name, clash["name"]):
+            cluster.call("DELETE", f"/workloads/{removed}", replica=through[3])
+            records.settled(cluster, removed, 0)
         starts = [line for line in (cluster.home / "starts").read_text().splitlines() if line.startswith(f"{name} ")]
         check(len(starts) == 6 and all(line.endswith(records.SECRET) for line in starts), f"{name} started as {starts}")
 
@@ -111,7 +118,12 @@ class Drill:
         writes = len(self.load.acknowledged)
         until("ready nodes", lambda: all(one["status"]["phase"] == "ready" for one in self.cluster.items("/nodes")))
         self.probe()
-        until("unchanged records", self.unchanged, 60)
+        try:
+            until("unchanged records", self.unchanged, 20)
+        except Failed as error:
+            # Continue, so that one run shows the differences of every step.
+            say(f"{step}: {error}")
+            self.failed_steps.append(step)
         check(self.started() == self.starts, f"instances started again: {self.started()[len(self.starts) :]}")
         for pid in self.pids:
             stat = Path(f"/proc/{pid}/stat")
@@ -123,15 +135,18 @@ class Drill:
             instance = next(one for one in self.before["/instances"].values() if one["workload"] == name)
             log = self.cluster.cli(release, "instance", "logs", instance["id"])
             check(f"started {name}" in log, f"the log of {name} is {log!r}")
-        say(f"{step}: {len(self.pids)} processes and all records kept, {len(self.load.acknowledged)} writes")
+        say(f"{step}: {len(self.pids)} processes kept, {len(self.load.acknowledged)} writes")
 
-    def replace_replica(self, replica: int, release: str) -> None:
+    def replace_replica(self, member: int, release: str) -> None:
         cluster = self.cluster
-        cluster.cli("new", "cluster", "drain", str(replica))
+        # The cluster chooses the id of a replica that joins. The drill numbers them by their ports.
+        addresses = {one["id"]: one["apiAddr"] for one in cluster.call("GET", "/cluster")["members"]}
+        replica = int(addresses[member][-1])
+        cluster.cli("new", "cluster", "drain", str(member))
         cluster.stop(f"replica-{replica}")
         cluster.start(f"replica-{replica}", release)
         until(f"replica {replica}", lambda: cluster.call("GET", "/tenants", replica=replica))
-        cluster.cli("new", "cluster", "undrain", str(replica))
+        cluster.cli("new", "cluster", "undrain", str(member))
         self.verify(f"replica {replica} runs the {release} binary")
 
     def upgrade_replicas(self) -> None:
@@ -210,6 +225,7 @@ def run(home: Path, old: Path, new: Path) -> None:
     drill.upgrade_replicas()
     drill.upgrade_agents()
     drill.finish()
+    check(not drill.failed_steps, f"records changed at these steps: {drill.failed_steps}")
     errors = logged_errors(home)
     check(not errors, "errors were logged:\n" + "\n".join(errors[:20]))
     say(f"passed: {len(drill.load.acknowledged)} writes were acknowledged and kept, and {drill.load.refused} failed")

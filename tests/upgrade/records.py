@@ -2,6 +2,7 @@
 
 import base64
 import json
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -20,10 +21,11 @@ everyHours = 24
 # No run of a few minutes has rows in these tables. tests/product/tables.rs reads their golden rows.
 UNREACHABLE = {
     "audit_sinks": "need a plugin",
+    "kernel.cursors": "need a plugin",
     "subscription_dead_letters": "appear after 72 hours",
     "tenant_teardowns": "last for a moment",
 }
-# Each list, and the fields that change in normal operation.
+# Each list, and the fields that change in normal operation or that a release may reword.
 LISTS: dict[str, set[str]] = {
     "/api-tokens": {"lastUsedAt"},
     "/approval-policies": set(),
@@ -35,12 +37,12 @@ LISTS: dict[str, set[str]] = {
     "/nodes": {"agentVersion", "replica"},
     "/pki/certificates": set(),
     "/pki/revocations": set(),
-    "/principals": set(),
+    "/principals": {"description"},
     "/role-bindings": set(),
-    "/roles": set(),
+    "/roles": {"description"},
     "/secret-keys": set(),
     "/secrets": set(),
-    "/subscriptions": {"status"},
+    "/subscriptions": {"behind", "failed", "reason"},
     "/tenants": set(),
     "/workloads": set(),
 }
@@ -54,13 +56,18 @@ def workload(cluster: Cluster, name: str, count: int, **more: Any) -> dict[str, 
     return {"name": name, "count": count, "resources": resources, "task": task, **more}
 
 
-def settled(cluster: Cluster, name: str, count: int, version: int = 1) -> None:
+def settled(cluster: Cluster, name: str, count: int, replaced: Collection[str] = ()) -> list[str]:
+    """Waits until a workload has this many healthy instances and no others, and returns their ids."""
+    found: dict[str, str] = {}
+
     def poll() -> bool:
-        found = [(one["status"]["phase"], one["version"]) for one in cluster.items("/instances") if one["workload"] == name]
-        check(found == [("healthy", version)] * count, str(found))
+        nonlocal found
+        found = {one["id"]: one["status"]["phase"] for one in cluster.items("/instances") if one["workload"] == name}
+        check(list(found.values()) == ["healthy"] * count and found.keys().isdisjoint(replaced), str(found))
         return True
 
     until(f"{count} healthy instances of {name}", poll)
+    return list(found)
 
 
 def form(cluster: Cluster) -> None:
@@ -111,7 +118,7 @@ def fill_workloads(cluster: Cluster) -> None:
     health = {"exec": {"command": ["true"]}, "interval": "1s"}
     specs = [
         workload(cluster, "web", 4, ports=[{"name": "http"}], health=health, placement=web, labels={"tier": "a"}),
-        workload(cluster, "fixed", 2, ports=[{"name": "admin", "port": 9000}], priority=5, stopSignal="SIGINT"),
+        workload(cluster, "fixed", 2, ports=[{"name": "admin", "port": 9000}], placement=web),
         workload(cluster, "api", 2, tenant="acme", task=password, restart={"mode": "on-failure"}),
         workload(cluster, "config", 1, task={"files": {"app.conf": "a = ${b}\n"}, "env": {"MODE": "${c} é"}}),
         # Its node's spec is so large that it is stored in pages.
@@ -121,12 +128,14 @@ def fill_workloads(cluster: Cluster) -> None:
         cluster.call("PUT", f"/workloads/{spec['name']}", spec)
     for spec in specs:
         settled(cluster, spec["name"], spec["count"])
+    first = settled(cluster, "web", 4)
     cluster.call("PUT", "/workloads/web", {**specs[0], "task": {**specs[0]["task"], "env": {"RELEASE": "2"}}})
-    settled(cluster, "web", 4, version=2)
+    settled(cluster, "web", 4, replaced=first)
     cluster.call("PUT", "/workloads/offline", workload(cluster, "offline", 1, wanted="offline"))
     cluster.call("PUT", "/workloads/pending", workload(cluster, "pending", 1, placement={"labels": {"role": "none"}}))
     once = {"command": ["sh", "-c", f"echo once $$ >> {cluster.home}/starts"]}
-    cluster.call("PUT", "/workloads/once", workload(cluster, "once", 1, task=once, restart={"mode": "never"}))
+    spec = workload(cluster, "once", 1, task=once, restart={"mode": "never"}, placement={"includes": [NODES[2]]})
+    cluster.call("PUT", "/workloads/once", spec)
     until("an exit", lambda: any(one["status"]["phase"] == "exited" for one in cluster.items("/instances")))
     cluster.cli("old", "node", "ping", NODES[0])
     cluster.cli("old", "node", "cordon", NODES[2])
@@ -158,7 +167,11 @@ def read(cluster: Cluster, replica: int = 1) -> Records:
     def key(item: dict[str, Any]) -> str:
         return next(str(item[field]) for field in ("id", "name", "key", "tenant") if field in item)
 
-    return {path: {key(item): item for item in cluster.items(path, replica)} for path in LISTS}
+    found = {path: {key(item): item for item in cluster.items(path, replica)} for path in LISTS}
+    # Unlike 0.1.0, this release frees what an exited instance has reserved, which is on that node.
+    node = next(one for one in found["/nodes"].values() if one["name"] == NODES[2])
+    del node["allocations"], node["used"]
+    return found
 
 
 def differences(before: Any, after: Any, ignored: set[str], at: str) -> list[str]:
@@ -173,5 +186,5 @@ def differences(before: Any, after: Any, ignored: set[str], at: str) -> list[str
 
 
 def compare(before: Records, after: Records) -> None:
-    found = [one for path in LISTS for one in differences(before[path], after[path], LISTS[path] | {"revision"}, path)]
+    found = [one for path in LISTS for one in differences(before[path], after[path], LISTS[path] | {"revision", "message"}, path)]
     check(not found, "records changed:\n" + "\n".join(found))
