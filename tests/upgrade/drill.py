@@ -206,6 +206,9 @@ def logged_errors(home: Path) -> list[str]:
     found = []
     for log in sorted((home / "logs").iterdir()):
         for line in log.read_text().splitlines():
+            # openraft logs this for peer requests that arrive while a replica shuts down.
+            if '"target":"openraft::' in line and ': raft stopped"' in line:
+                continue
             if not line.startswith("{") or json.loads(line)["level"] == "ERROR":
                 found.append(f"{log.name}: {line}")
     return found
