@@ -88,6 +88,8 @@ fn the_backup_of_each_release_is_restored_and_forked() {
         let inspect = ["-o", "json", "cluster", "backup", "--inspect", backup.to_str().unwrap()];
         let same = restored(name, Some(Slot::take()), &["--key", key.to_str().unwrap()]);
         let info = same.home.palisade(&inspect).json();
+        let with_key = [&inspect[..], &["--key", key.to_str().unwrap()][..]].concat();
+        same.home.palisade(&with_key).ends(1).says(&["the key fits", "unencrypted format"]);
         let status =
             |all: &Replicas| all.home.palisade(&["-o", "json", "cluster", "status"]).json();
         let now = status(&same);

@@ -77,6 +77,15 @@ impl Backup {
     pub(super) async fn run(self, session: &Session) -> Outcome {
         if self.inspect {
             let (info, protection) = inspect(&self.file, self.key.as_deref()).map_err(unusable)?;
+            if self.key.is_some() && protection == Protection::None {
+                let what = format!(
+                    "cannot verify that {} is unaltered: the key fits, but the backup has the \
+                     unencrypted format of release 0.1.0",
+                    self.file.display()
+                );
+                return Err(Failure::new(Exit::Error, what)
+                    .hint("restore it only if you trust where it was stored; take a new backup"));
+            }
             return show(session.format(), &self.file, &info, protection);
         }
         if self.file.exists() && !self.force {
