@@ -72,6 +72,28 @@ impl Drop for Site {
     }
 }
 
+#[test]
+fn the_debian_package_names_the_files_of_the_tarball_that_override_it() {
+    let home = Home::new();
+    for name in ["systemd-sysusers", "systemctl"] {
+        let file = home.write(name, "#!/bin/sh\n");
+        fs::set_permissions(file, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    let files = [
+        "usr/local/bin/palisade",
+        "usr/local/lib/systemd/system/palisade.service",
+        "usr/local/lib/systemd/system/palisade-agent.service",
+    ];
+    for file in files {
+        fs::create_dir_all(home.path().join(file).parent().unwrap()).unwrap();
+        home.write(file, "");
+    }
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/packaging/debian/postinst");
+    let mut postinst = Command::new("/bin/sh");
+    postinst.args([script, "configure"]).env("PATH", home.path()).env("DPKG_ROOT", home.path());
+    finish(&mut postinst).ok().says(&files);
+}
+
 fn bad_input_changes_nothing(site: &Site) {
     site.run("cluster install 10.79.0.1 10.79.0.2").ends(2).says(&["specify 1, 3 or 5"]);
     site.install("--package ssh").ends(2).says(&["is not a package"]);
