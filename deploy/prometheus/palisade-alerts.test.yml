@@ -200,6 +200,19 @@ tests:
       - <<: *firing
         exp_samples: [{labels: '{alertname="PalisadeApiCertificateExpiring"}', value: 1}]
 
+  - name: an API certificate that cannot be loaded
+    interval: 1m
+    input_series:
+      - {series: 'palisade_api_certificate_expiry_timestamp_seconds{cluster="c",instance="r1"}', values: 0x80}
+    alert_rule_test:
+      - eval_time: 70m
+        alertname: PalisadeApiCertificateExpiring
+        exp_alerts:
+          - exp_labels: {cluster: c, instance: r1, severity: warning}
+            exp_annotations:
+              summary: Your own API certificate on r1 has expired or cannot be loaded.
+              runbook: Renew it and replace its files. If you already have, the replica's log says why it keeps the old one.
+
   - name: PalisadeCaExpiring
     interval: 1m
     input_series:

@@ -150,7 +150,10 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Your own API certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+          # The metric is 0 if no certificate could be loaded.
+          summary: >-
+            Your own API certificate on {{ $labels.instance }}
+            {{ if le $value 0.0 }}has expired or cannot be loaded{{ else }}expires in {{ $value | humanizeDuration }}{{ end }}.
           runbook: Renew it and replace its files. If you already have, the replica's log says why it keeps the old one.
 
       - alert: PalisadeCaExpiring
