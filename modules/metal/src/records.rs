@@ -253,12 +253,14 @@ impl Machine {
         Err(Error::new(Code::Conflict, detail).hint("try again when that has finished"))
     }
 
-    /// Also finds a node that joined without a workflow, by its UUID.
+    /// Finds the node that its workflow recorded, because an agent that is not root reports no UUID. Also finds a node
+    /// that joined without a workflow, by its UUID.
     pub(crate) fn require_no_node(&self, cx: &Context, tx: &mut Tx) -> Result<()> {
         let Some(uuid) = self.product_uuid() else { return Ok(()) };
         let is_it = |node: &Node| {
-            node.phase != NodePhase::Retired
-                && ProductUuid::parse(&node.facts.product_uuid).is_some_and(|id| id.is(&uuid))
+            let reported = ProductUuid::parse(&node.facts.product_uuid);
+            let has_uuid = reported.is_some_and(|id| id.is(&uuid));
+            node.phase != NodePhase::Retired && (has_uuid || self.node.as_ref() == Some(&node.id))
         };
         let nodes = cx.ports.nodes.get()?.list(tx.view())?;
         let Some(Node { name, .. }) = nodes.into_iter().find(is_it) else { return Ok(()) };

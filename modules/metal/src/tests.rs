@@ -11,7 +11,7 @@ use palisade_provider_emulator::{
 use palisade_testing::{Bench, FakeSecrets};
 use serde_json::{Value, json};
 
-use crate::MetalModule;
+use crate::{Machine, MetalModule};
 
 const UUID: &str = "00112233-4455-6677-8899-aabbccddeeff";
 const SWAPPED: &str = "33221100-5544-7766-8899-AABBCCDDEEFF";
@@ -252,4 +252,14 @@ fn a_machine_that_is_a_node_is_not_retired_or_given_away() {
     for (method, input) in [("retire", json!({"name": "m"})), ("apply", owned)] {
         assert_eq!(world.call(method, input).unwrap_err().detail, "machine m is node n");
     }
+}
+
+#[test]
+fn an_installed_machine_is_not_retired_while_its_node_reports_no_uuid() {
+    let world = World::new();
+    let node = world.bench.node("n", 1000, 1 << 30);
+    world.bench.nodes.change("n", |node| node.facts.product_uuid.clear());
+    world.bench.commit(|tx| Machine::owned(tx, "", "m")?.release(tx, Some(node.clone())));
+    let error = world.call("retire", json!({"name": "m"})).unwrap_err();
+    assert_eq!(error.detail, "machine m is node n");
 }
