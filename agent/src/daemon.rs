@@ -135,16 +135,7 @@ async fn serve(
     let_users_pass(&config, &layout);
     let identity = identity_of(&config)?;
     let drivers = driver::create_all(&config, &identity, shim.clone(), factories).await?;
-    let facts = {
-        let mut config = config.clone();
-        if config.servers.is_empty() {
-            config.servers.clone_from(&identity.servers);
-        }
-        let all: Vec<SharedDriver> = drivers.values().cloned().collect();
-        // What drivers can enforce is found by trying, once.
-        let first = inventory::with_drivers(&config, &all);
-        move || inventory::refresh_with_drivers(&config, &first, &all)
-    };
+    let facts = facts_of(&config, &identity, drivers.values().cloned().collect());
     let address = facts().address;
     let parts = Parts {
         rt: rt.clone(),
@@ -198,6 +189,21 @@ async fn serve(
     services.close().await;
     tracing::info!("agent stopping; its instances keep running");
     Ok(())
+}
+
+/// Returns a function that reads the node's inventory.
+fn facts_of(
+    config: &Config,
+    identity: &Identity,
+    drivers: Vec<SharedDriver>,
+) -> impl Fn() -> palisade_proto::agent::Inventory + use<> {
+    let mut config = config.clone();
+    if config.servers.is_empty() {
+        config.servers.clone_from(&identity.servers);
+    }
+    // What drivers can enforce is found by trying, once.
+    let first = inventory::with_drivers(&config, &drivers);
+    move || inventory::refresh_with_drivers(&config, &first, &drivers)
 }
 
 /// Keeps a session with the control plane. It never returns.

@@ -131,7 +131,9 @@ impl Check for Profile {
 
 /// The profiles that modules ship, by name, each with its module. They are shared profiles of the cluster.
 #[derive(Default)]
-pub struct Shipped(OnceLock<Result<BTreeMap<String, (&'static str, Profile)>, String>>);
+pub struct Shipped(OnceLock<Result<ByName, String>>);
+
+type ByName = BTreeMap<String, (&'static str, Profile)>;
 
 impl Shipped {
     pub fn collect(&self, registry: &Registry) {
