@@ -6,7 +6,9 @@ use std::{fs, os::unix::fs::PermissionsExt, process::Command, thread};
 use palisade_test_engine::which;
 use rustix::thread::UnshareFlags;
 
-use crate::support::{BINARY, Home, Out, Slot, finish, lacks_tool, list, procs, skipped, text};
+use crate::support::{
+    BINARY, Home, Out, Slot, finish, lacks_tool, list, procs, skipped, text, until,
+};
 
 const SSH: &str = r#"
 [ "$1" != -G ] || { echo "hostname ${2#*@}"; exit; }
@@ -68,7 +70,11 @@ impl Site {
 
 impl Drop for Site {
     fn drop(&mut self) {
-        procs::naming(self.0.path()).into_iter().for_each(procs::kill);
+        until("the end of the machines' processes", || {
+            let left = procs::naming(self.0.path());
+            left.iter().copied().for_each(procs::kill);
+            left.is_empty().then_some(())
+        });
     }
 }
 

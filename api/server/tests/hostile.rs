@@ -259,10 +259,7 @@ async fn answers_are_measured_by_method_and_class() {
     took("widgets.put", "2xx");
     took("widgets.put", "4xx");
     took("unknown", "4xx");
-    assert!(
-        text.contains("le=\"0.0005\",method=\"widgets.put\"") || text.contains("le=\"5.0\""),
-        "{text}"
-    );
+    assert!(text.contains(r#"{method="widgets.put",class="2xx",le="0.0005"}"#), "{text}");
 }
 
 /// What is logged, line by line.

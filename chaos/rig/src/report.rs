@@ -459,8 +459,11 @@ mod tests {
         let options = Options { faults, ..options() };
         assert_eq!(
             replay(&options),
-            "palisade-chaos run --seconds 9 --seed 0.1.0-rig2:7 --replicas 3 --agents 0 --clients 1 \
-             --faults kill,pause,kill-all,kill-agent"
+            format!(
+                "palisade-chaos run --seconds 9 --seed {}:7 --replicas 3 --agents 0 --clients 1 \
+                 --faults kill,pause,kill-all,kill-agent",
+                crate::seed::VERSION
+            )
         );
     }
 
