@@ -205,9 +205,12 @@ def logged_errors(home: Path) -> list[str]:
     """Errors, and lines that no logger wrote, such as panics."""
     found = []
     for log in sorted((home / "logs").iterdir()):
+        is_stopping = False
         for line in log.read_text().splitlines():
-            # openraft logs this for peer requests that arrive while a replica shuts down.
-            if '"target":"openraft::' in line and ': raft stopped"' in line:
+            if '"level":"INFO"' in line and '"target":"palisade::serve"' in line:
+                is_stopping = '"message":"stopping"' in line
+            # openraft logs errors for peer requests that arrive while a replica shuts down.
+            if is_stopping and '"target":"openraft::' in line:
                 continue
             if not line.startswith("{") or json.loads(line)["level"] == "ERROR":
                 found.append(f"{log.name}: {line}")

@@ -171,6 +171,10 @@ def read(cluster: Cluster, replica: int = 1) -> Records:
     # Unlike 0.1.0, this release frees what an exited instance has reserved, which is on that node.
     node = next(one for one in found["/nodes"].values() if one["name"] == NODES[2])
     del node["allocations"], node["used"]
+    # An upgraded replica replaces its five-year certificate with a shorter one.
+    for name, certificate in found["/pki/certificates"].items():
+        if name.startswith("replica/"):
+            del certificate["notAfter"]
     return found
 
 
