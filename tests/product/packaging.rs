@@ -48,6 +48,22 @@ fn published_crates_have_a_description_and_versioned_dependencies() {
 }
 
 #[test]
+fn published_crates_can_be_packaged_in_some_order() {
+    let mut left = published();
+    while !left.is_empty() {
+        let names: Vec<Value> = left.iter().map(|package| package["name"].clone()).collect();
+        left.retain(|package| {
+            let mut dependencies = package["dependencies"].as_array().unwrap().iter();
+            dependencies.any(|one| one["req"] != "*" && names.contains(&one["name"]))
+        });
+        assert!(
+            left.len() < names.len(),
+            "a cycle among {names:?}: drop a dev-dependency's version"
+        );
+    }
+}
+
+#[test]
 fn sled_is_built_without_the_metrics_that_crash_on_basic_virtual_cpus() {
     let packages = published();
     let mut all = packages.iter().flat_map(|package| package["dependencies"].as_array().unwrap());
