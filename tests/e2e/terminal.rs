@@ -1,6 +1,10 @@
 //! The command line where somebody sits, in tmux, and where nobody does, in a pipe.
 
-use std::process::{Command, Stdio};
+use std::{
+    path::PathBuf,
+    process::{Command, Stdio},
+    sync::atomic::{AtomicU32, Ordering},
+};
 
 use crate::support::{
     self, BINARY, Home, Replicas, agents::Agent, example, lacks_tool, text, until,
@@ -13,6 +17,8 @@ const END: &str = "ends with ";
 /// A terminal with one command in it.
 pub(crate) struct Terminal<'a> {
     home: &'a Home,
+    /// `kill-server` returns before the server has exited, so a socket is never used twice.
+    socket: PathBuf,
 }
 
 impl<'a> Terminal<'a> {
@@ -25,7 +31,9 @@ impl<'a> Terminal<'a> {
 
     /// Runs a shell script in one of so many columns.
     pub(crate) fn of_script(home: &'a Home, columns: &str, line: &str) -> Self {
-        let terminal = Self { home };
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let socket = home.path().join(format!("tmux-{}", NEXT.fetch_add(1, Ordering::Relaxed)));
+        let terminal = Self { home, socket };
         let mut tmux = terminal.tmux(&["-f", "/dev/null", "new-session", "-d"]);
         tmux.args(["-x", columns, "-y", "24", "-c"]).arg(home.path()).args(["sh", "-c", line]);
         support::finish(&mut tmux).ok();
@@ -42,7 +50,7 @@ impl<'a> Terminal<'a> {
             .env("PALISADE_DOCKER_SOCKET", "off")
             .env("PALISADE_CONTEXT_FILE", self.home.context_file())
             .arg("-S")
-            .arg(self.home.path().join("tmux"))
+            .arg(&self.socket)
             .args(args)
             .stdin(Stdio::null());
         tmux
@@ -88,6 +96,19 @@ pub(crate) fn lacks_tmux() -> bool {
 
 fn has_control(text: &str) -> bool {
     text.chars().any(|c| c.is_control() && c != '\n')
+}
+
+#[test]
+fn closing_one_test_terminal_leaves_another_open() {
+    if lacks_tmux() {
+        return;
+    }
+    let home = Home::new();
+    let first = Terminal::of_script(&home, COLUMNS, "exec cat");
+    let second = Terminal::of_script(&home, COLUMNS, "exec cat");
+    drop(first);
+    second.types(&["still open", "Enter"]);
+    second.shows("still open");
 }
 
 #[test]
