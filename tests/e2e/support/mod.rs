@@ -136,7 +136,13 @@ impl Home {
 
 impl Drop for Home {
     fn drop(&mut self) {
-        let left = procs::naming(self.path());
+        // A process that was asked to exit, such as a shim or a tmux server, may still be exiting.
+        let begin = Instant::now();
+        let mut left = procs::naming(self.path());
+        while !left.is_empty() && !std::thread::panicking() && begin.elapsed() < DEADLINE {
+            std::thread::sleep(POLL);
+            left = procs::naming(self.path());
+        }
         for pid in &left {
             procs::kill(*pid);
         }
