@@ -8,41 +8,32 @@
 use std::{
     collections::BTreeMap,
     ffi::OsString,
-    fs::{self, OpenOptions},
-    io::{self, Read},
-    os::unix::{fs::OpenOptionsExt, process::CommandExt},
+    io,
     path::PathBuf,
-    process::{Command, Stdio},
+    process::Stdio,
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use futures::future::BoxFuture;
-use rustix::{
-    event::{PollFd, PollFlags, Timespec, poll},
-    fs::{FlockOperation, flock},
-    process::Signal,
-};
 use tokio::{net::unix::pipe, sync::Semaphore};
 
 use super::{
-    Cause, Details, Driver, Instance, Problem, Process, SecretValue, SignalName, Start, StopAsked,
-    Usage,
+    Details, Driver, Instance, Problem, Process, SignalName, Start, Usage,
     access::{self, Counters, Dial, Execution},
-    cgroup::{self, Bases, Cgroup},
-    files::{Ended, InstanceDir, RunConfig, RunState, StopMark, read_json, write_json},
+    cgroup::{self, Bases},
     listeners::{self, Holder},
     log,
     pid::boot_id,
-    prepare::{LogLimits, id_is_sound, io_problem, ports_are_free},
-    secret, tree,
+    prepare::{LogLimits, io_problem},
+    tree,
 };
 use crate::{edge::blocking, watchdog::Target};
 
+mod lifecycle;
 mod resize;
 mod spawn;
 
-const START_LIMIT_S: i64 = 20;
 /// Starts under way at one time. More only take the CPU from the node's other processes.
 pub(super) const STARTS_PER_CPU: usize = 4;
 /// How often a shim that could not be replaced is tried again.
@@ -137,299 +128,6 @@ impl ProcessDriver {
             blocking(move || work(&inner)).await.map_err(|error| io_problem("driver", &error))?
         })
     }
-}
-
-impl Inner {
-    fn bases(&self) -> &Bases {
-        self.bases.get_or_init(Bases::find)
-    }
-
-    fn dir(&self, id: &str) -> Result<InstanceDir, Problem> {
-        if !id_is_sound(id) {
-            return Err(Problem::new("INVALID_SPEC", format!("`{id}` is not a valid instance id")));
-        }
-        Ok(InstanceDir::new(self.root.join(id)))
-    }
-
-    fn inspect(&self, id: &str) -> Result<Option<Instance>, Problem> {
-        self.look(id, true)
-    }
-
-    /// Reads an instance's files and compares them with the processes of this boot. With `mend`,
-    /// a lost shim is replaced and an end that nobody recorded is recorded.
-    fn look(&self, id: &str, mend: bool) -> Result<Option<Instance>, Problem> {
-        let dir = self.dir(id)?;
-        let fail = |error: io::Error| io_problem("cannot inspect the instance", &error);
-        let Some(config) = read_json::<RunConfig>(&dir.run()).map_err(fail)? else {
-            return Ok(None);
-        };
-        let stop = read_json::<StopMark>(&dir.stop()).map_err(fail)?;
-        let process = self.process(&dir, &config, mend).map_err(fail)?;
-        let ran_for = match &process {
-            Process::Running { .. } => self.state(id)?.map(|state| state.process.age()),
-            _ => None,
-        };
-        Ok(Some(Instance {
-            ran_for: ran_for.unwrap_or_default(),
-            id: config.id,
-            run: config.run,
-            spec_version: config.spec_version,
-            fence: config.fence,
-            stop_signal: config.stop_signal,
-            stop_grace: Duration::from_millis(config.stop_grace_ms),
-            process,
-            restarts: config.restarts,
-            stop_asked: stop
-                .filter(|mark| mark.run == config.run)
-                .map(|mark| StopAsked { grace: Duration::from_millis(mark.grace_ms) }),
-        }))
-    }
-
-    fn process(&self, dir: &InstanceDir, config: &RunConfig, mend: bool) -> io::Result<Process> {
-        let exit = || -> io::Result<Option<Process>> {
-            let ended = read_json::<Ended>(&dir.exit())?.filter(|ended| ended.run == config.run);
-            Ok(ended.map(|ended| Process::Ended(ended.end())))
-        };
-        if let Some(ended) = exit()? {
-            return Ok(ended);
-        }
-        let state = read_json::<RunState>(&dir.state())?.filter(|state| state.run == config.run);
-        let Some(state) = state else { return Ok(Process::Prepared) };
-        let running =
-            Process::Running { pid: state.process.pid, started_at_ms: state.started_at_ms };
-        if state.process.alive() {
-            if mend && !state.shim.alive() {
-                self.attach(dir)?;
-            }
-            return Ok(running);
-        }
-        if state.shim.alive() {
-            // It waits for the run's other processes, or is about to write how it ended.
-            return Ok(running);
-        }
-        // The shim may have written between our two looks.
-        if let Some(ended) = exit()? {
-            return Ok(ended);
-        }
-        let cause = if state.process.this_boot() { Cause::Unknown } else { Cause::Rebooted };
-        let ended = Ended {
-            run: config.run,
-            cause,
-            code: -1,
-            signal: 0,
-            at_ms: 0,
-            out_of_memory: state.oom_kills() > 0,
-            ran_ms: 0,
-        };
-        if mend {
-            Cgroup::end(&state.cgroups);
-            write_json(&dir.exit(), &ended)?;
-        }
-        Ok(Process::Ended(ended.end()))
-    }
-
-    /// Starts another shim for a workload that lost its own.
-    fn attach(&self, dir: &InstanceDir) -> io::Result<()> {
-        tracing::warn!(dir = %dir.path().display(), "the shim exited; starting a new one for its workload");
-        self.spawn_shim(dir, &["--", "attach"], &BTreeMap::new())
-    }
-
-    /// Runs the shim's first stage and waits until the second says that it has decided.
-    fn spawn_shim(
-        &self,
-        dir: &InstanceDir,
-        more: &[&str],
-        secrets: &BTreeMap<String, SecretValue>,
-    ) -> io::Result<()> {
-        let log = OpenOptions::new()
-            .create(true)
-            .write(true)
-            .truncate(true)
-            .mode(0o640)
-            .open(dir.shim_log())?;
-        let mut child = Command::new(&self.shim.program)
-            .args(&self.shim.args)
-            .arg("--dir")
-            .arg(dir.path())
-            .args(more)
-            .envs(secret::for_shim(secrets))
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::from(log))
-            // A signal to the agent's own group, such as Ctrl-C, does not reach it.
-            .process_group(0)
-            .spawn()?;
-        child.wait()?;
-        if let Some(mut out) = child.stdout.take() {
-            let mut fds = [PollFd::new(&out, PollFlags::IN)];
-            poll(&mut fds, Some(&Timespec { tv_sec: START_LIMIT_S, tv_nsec: 0 }))?;
-            if fds.iter().all(|fd| fd.revents().is_empty()) {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, "the shim is not responding"));
-            }
-            let _ = out.read_to_end(&mut Vec::new());
-        }
-        Ok(())
-    }
-
-    fn start(&self, start: &Start) -> Result<(), Problem> {
-        let dir = self.dir(&start.spec.id)?;
-        if let Some(known) = self.inspect(&start.spec.id)? {
-            match known.process {
-                _ if known.run > start.run => {
-                    return Err(Problem::new("STALE_START", "a later run has already started"));
-                }
-                Process::Prepared => {}
-                _ if known.run == start.run => return Ok(()),
-                Process::Running { pid, .. } => {
-                    return Err(Problem::new(
-                        "STILL_RUNNING",
-                        format!("the previous run is still running as process {pid}"),
-                    ));
-                }
-                Process::Ended(_) => {}
-            }
-        }
-        ports_are_free(&start.spec.ports)?;
-        let fail = |error: io::Error| io_problem("cannot prepare the instance", &error);
-        let config = self.log.prepare(&dir, start, self.bases())?;
-        {
-            let lock = OpenOptions::new()
-                .write(true)
-                .create(true)
-                .truncate(false)
-                .mode(0o600)
-                .open(dir.shim_lock())
-                .map_err(fail)?;
-            if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-                return Err(Problem::new(
-                    "BUSY",
-                    "a shim is already running in the instance's directory",
-                ));
-            }
-            write_json(&dir.run(), &config).map_err(fail)?;
-        }
-        self.spawn_shim(&dir, &[], &start.secrets)
-            .map_err(|error| io_problem("cannot start the shim", &error))?;
-        match self.inspect(&start.spec.id)?.map(|instance| instance.process) {
-            Some(Process::Running { .. } | Process::Ended(_)) => Ok(()),
-            _ => {
-                let said = fs::read_to_string(dir.shim_log()).unwrap_or_default();
-                Err(Problem::new(
-                    "SHIM_FAILED",
-                    format!("the shim did not start the process: {}", said.trim()),
-                ))
-            }
-        }
-    }
-
-    fn cancel_start(&self, instance: &Instance) -> Result<(), Problem> {
-        let dir = self.dir(&instance.id)?;
-        let fail = |error: io::Error| io_problem("cannot cancel the start", &error);
-        let lock = OpenOptions::new().write(true).open(dir.shim_lock()).map_err(fail)?;
-        for _ in 0..START_LIMIT_S * 100 {
-            let is_locked = flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok();
-            if self.look(&instance.id, false)?.is_none_or(|now| now.process != Process::Prepared) {
-                return Ok(());
-            }
-            if is_locked {
-                // A shim that finds no run starts nothing, and the next agent prepares it again.
-                return fs::remove_file(dir.run()).map_err(fail);
-            }
-            poll(&mut [], Some(&Timespec { tv_sec: 0, tv_nsec: 10_000_000 }))
-                .map_err(|error| fail(error.into()))?;
-        }
-        Err(Problem::new("BUSY", format!("{} is still starting; try again", instance.id)))
-    }
-
-    /// The recorded run and its state, if it has one.
-    fn state(&self, id: &str) -> Result<Option<RunState>, Problem> {
-        let dir = self.dir(id)?;
-        let fail = |error: io::Error| io_problem("cannot read the instance's state", &error);
-        let run = read_json::<RunConfig>(&dir.run()).map_err(fail)?.map(|config| config.run);
-        let state = read_json::<RunState>(&dir.state()).map_err(fail)?;
-        Ok(state.filter(|state| Some(state.run) == run))
-    }
-
-    fn stop(&self, id: &str, signal: SignalName, grace: Duration) -> Result<(), Problem> {
-        let Some(state) = self.state(id)? else { return Ok(()) };
-        let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
-        let mark = StopMark { run: state.run, grace_ms };
-        // First the mark: whoever finds the process ended must know that this was wanted.
-        write_json(&self.dir(id)?.stop(), &mark)
-            .map_err(|error| io_problem("cannot record the stop", &error))?;
-        signal_all(&state, signal.signal())
-    }
-
-    fn signal(&self, id: &str, signal: SignalName) -> Result<bool, Problem> {
-        let Some(state) = self.state(id)? else { return Ok(false) };
-        let sent = state.process.signal(signal.signal());
-        sent.map_err(|error| io_problem("cannot signal the process", &error))
-    }
-
-    fn kill(&self, id: &str) -> Result<(), Problem> {
-        let Some(state) = self.state(id)? else { return Ok(()) };
-        if state.process.this_boot() {
-            Cgroup::kill(&state.cgroups);
-        }
-        signal_all(&state, Signal::KILL)
-    }
-
-    fn list(&self, mend: bool) -> Result<Vec<Instance>, Problem> {
-        let entries = match fs::read_dir(&self.root) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(io_problem("cannot list the instances", &error)),
-        };
-        let mut ids: Vec<String> = entries
-            .flatten()
-            .filter_map(|entry| entry.file_name().into_string().ok())
-            .filter(|id| id_is_sound(id))
-            .collect();
-        ids.sort();
-        let mut found = Vec::new();
-        for id in ids {
-            match self.look(&id, mend) {
-                Ok(instance) => found.extend(instance),
-                // One damaged directory is no reason to forget the others.
-                Err(problem) => tracing::error!(instance = %id, %problem, "cannot inspect"),
-            }
-        }
-        Ok(found)
-    }
-
-    fn remove(&self, id: &str) -> Result<(), Problem> {
-        let dir = self.dir(id)?;
-        if let Some(instance) = self.inspect(id)?
-            && let Process::Running { pid, .. } = instance.process
-        {
-            return Err(Problem::new("STILL_RUNNING", format!("process {pid} is still running")));
-        }
-        if let Ok(Some(state)) = self.state(id) {
-            Cgroup::remove(&state.cgroups);
-        }
-        match fs::remove_dir_all(dir.path()) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(io_problem("cannot remove the instance's directory", &error))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    fn details(&self, id: &str) -> Result<Details, Problem> {
-        let config = read_json::<RunConfig>(&self.dir(id)?.run())
-            .map_err(|error| io_problem("cannot inspect the instance", &error))?;
-        let state = self.state(id)?;
-        Ok(Details {
-            previous_end: config.and_then(|config| config.previous).map(Ended::end),
-            oom_kills: state.as_ref().map_or(0, RunState::oom_kills),
-            not_enforced: state.map(|state| state.not_enforced).unwrap_or_default(),
-            ..Details::default()
-        })
-    }
-}
-
-fn signal_all(state: &RunState, signal: Signal) -> Result<(), Problem> {
-    tree::signal(state, signal).map_err(|error| io_problem("cannot signal a process", &error))
 }
 
 impl Driver for ProcessDriver {
