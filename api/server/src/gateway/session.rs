@@ -16,19 +16,18 @@ use std::{
 use futures::{StreamExt, future::BoxFuture};
 use palisade_contract::{
     Code, NodeId, Result,
-    node::{HostFacts, NodeSession, NodeStatus},
+    node::{HostFacts, NodeSession},
     node_spec::{self, Head, NodeSpecRecord},
     pki::Leaf,
 };
-use palisade_proto::agent::{
-    Down, Goodbye, HeartbeatAck, Hello, Up, Welcome, down::Msg, up::Msg as UpMsg,
-};
+use palisade_proto::agent::{Down, Goodbye, Hello, Up, Welcome, down::Msg, up::Msg as UpMsg};
 use palisade_state::{
-    Fence, Tx, View, commit,
+    Fence, View,
     port::{jittered, timeout},
 };
 use tonic::Status;
 
+use self::reports::Reports;
 use super::{
     Core, Inbound,
     commands::Handover,
@@ -41,6 +40,8 @@ use super::{
 };
 use crate::problem::chain;
 
+mod reports;
+
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the newest status is looked at again, although nothing was heard or changed.
 const RECHECK: Duration = Duration::from_secs(30);
@@ -50,8 +51,6 @@ const DRAIN_WAIT: Duration = Duration::from_secs(2);
 const BACKOFF_FIRST: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 const CLOSE_TRIES: u32 = 12;
-/// A report that changed so many rows is taken in again, because its handlers may have left some for later.
-const MANY_ROWS: usize = 100;
 /// What an agent is told by `GATE-8`.
 pub(super) const CUT_OFF: &str = "this replica is cut off from the quorum";
 
@@ -104,28 +103,6 @@ impl Exclusive {
     async fn next(&mut self) -> Option<Result<Up, Status>> {
         self.0.get_mut().unwrap_or_else(PoisonError::into_inner).next().await
     }
-}
-
-/// What is waiting to be written, and what is being written.
-struct Reports {
-    commands: Handover,
-    contacts: Contacts,
-    secrets: Wanted,
-    refusals: Refusals,
-    /// The agent has sent something since its welcome.
-    is_confirmed: bool,
-    facts: Option<HostFacts>,
-    status: Option<NodeStatus>,
-    newest: Option<NodeStatus>,
-    writing: Option<BoxFuture<'static, Written>>,
-    backoff: Option<Duration>,
-}
-
-/// The end of one write, with what is to be tried again.
-struct Written {
-    /// How many rows it changed; absent if it said nothing new.
-    ended: Result<Option<usize>>,
-    facts: Option<HostFacts>,
 }
 
 /// What the agent has.
@@ -410,98 +387,6 @@ impl Session {
         self.core.authenticate(view, &self.node, &self.key)
     }
 
-    fn received(&self, up: Up, reports: &mut Reports) {
-        if !std::mem::replace(&mut reports.is_confirmed, true) {
-            reports.again();
-        }
-        match up.msg {
-            Some(UpMsg::Heartbeat(beat)) => {
-                reports.contacts.seq = beat.seq;
-                if !reports.contacts.send(&self.core, &self.handle) {
-                    self.handle.try_send(Msg::HeartbeatAck(HeartbeatAck { seq: beat.seq }));
-                }
-            }
-            Some(UpMsg::Inventory(facts)) => {
-                reports.facts = Some(convert::facts_from_wire(facts));
-            }
-            Some(UpMsg::Status(status)) => {
-                reports.refusals.reported(&status);
-                reports.contacts.hash.clone_from(&status.hash);
-                reports.contacts.send_first(&self.core, &self.handle);
-                reports.take_status(convert::status_from_wire(status));
-            }
-            Some(UpMsg::CommandUpdate(update)) => reports.commands.received(&self.handle, update),
-            Some(UpMsg::SecretsWanted(wanted)) => reports.secrets.ask(wanted),
-            Some(UpMsg::LogChunk(chunk)) => self.handle.log_chunk(chunk),
-            Some(UpMsg::UsageReport(report)) => self.handle.usage.received(&report),
-            Some(UpMsg::SpecRefused(refused)) => {
-                tracing::warn!(
-                    node = %self.node,
-                    code = refused.code,
-                    generation = refused.generation,
-                    highest_generation = refused.highest_generation,
-                    fence = %convert::fence_from_wire(refused.fence.as_ref()),
-                    highest_fence = %convert::fence_from_wire(refused.highest_fence.as_ref()),
-                    message = refused.message,
-                    "an agent refused its node spec"
-                );
-                reports.refusals.refused(&refused);
-                reports.again();
-            }
-            // A second hello says nothing new; a message without a case is of a newer agent.
-            Some(UpMsg::Hello(_)) | None => {}
-        }
-    }
-
-    /// Starts to write what waits. While it is written, newer reports take the place of older ones.
-    fn start_writing(&self, reports: &mut Reports) {
-        reports.commands.go_on(&self.core, &self.handle);
-        if reports.writing.is_some() || (reports.facts.is_none() && reports.status.is_none()) {
-            return;
-        }
-        let (facts, mut status) = (reports.facts.take(), reports.status.take());
-        if let Some(status) = &mut status {
-            status.conditions.extend(reports.refusals.condition());
-        }
-        let is_confirmed = reports.is_confirmed;
-        let (core, handle) = (self.core.clone(), self.handle.clone());
-        let wait = reports.backoff;
-        reports.writing = Some(Box::pin(async move {
-            if let Some(wait) = wait {
-                core.context.rt.sleep(jittered(&*core.context.rt, wait)).await;
-            }
-            let ended =
-                take_in(&core, &handle, is_confirmed, facts.as_ref(), status.as_ref()).await;
-            Written { ended, facts }
-        }));
-    }
-
-    fn written(&self, reports: &mut Reports, written: Written) {
-        reports.writing = None;
-        match written.ended {
-            Ok(changed) => {
-                reports.backoff = None;
-                if changed.is_some() {
-                    self.core.metrics.statuses_committed.inc();
-                }
-                if changed >= Some(MANY_ROWS) {
-                    reports.again();
-                }
-            }
-            Err(error) => {
-                let error_chain = chain(&error);
-                tracing::warn!(node = %self.node, error = %error_chain, "failed to record an agent's report");
-                if !error.retryable {
-                    return;
-                }
-                let longer = reports.backoff.map_or(BACKOFF_FIRST, |b| b.saturating_mul(2));
-                reports.backoff = Some(longer.min(BACKOFF_MAX));
-                reports.facts = reports.facts.take().or(written.facts);
-                reports.status.clone_from(&reports.newest);
-            }
-        }
-    }
-
     /// Takes the session out of state if it is there. What it cannot do for lack of a quorum is
     /// left to [`Core::sweep`], and so is an opening whose fate was unknown and is decided later.
     async fn close(&self, agent_left: bool) {
@@ -542,90 +427,9 @@ impl Has {
     }
 }
 
-impl Reports {
-    fn new(commands: Handover, contacts: Contacts, refusals: Refusals) -> Self {
-        let secrets = Wanted::default();
-        Self {
-            commands,
-            contacts,
-            secrets,
-            refusals,
-            is_confirmed: false,
-            facts: None,
-            status: None,
-            newest: None,
-            writing: None,
-            backoff: None,
-        }
-    }
-
-    fn take_status(&mut self, status: NodeStatus) {
-        self.newest = Some(status.clone());
-        self.status = Some(status);
-    }
-
-    /// Looks at the newest status again: what it is about may have changed.
-    fn again(&mut self) {
-        self.commands.again();
-        if self.status.is_none() {
-            self.status.clone_from(&self.newest);
-        }
-    }
-}
-
 async fn maybe<T>(future: &mut Option<BoxFuture<'static, T>>) -> T {
     match future {
         Some(future) => future.await,
         None => std::future::pending().await,
     }
-}
-
-/// Takes reports into state, in one transaction; returns how many rows they changed, if they said anything new.
-/// `GATE-2`.
-async fn take_in(
-    core: &Core,
-    session: &SessionHandle,
-    is_confirmed: bool,
-    facts: Option<&HostFacts>,
-    status: Option<&NodeStatus>,
-) -> Result<Option<usize>> {
-    let context = &core.context;
-    let nodes = context.ports.nodes.get()?.clone();
-    let build = |tx: &mut Tx| -> Result<()> {
-        // A report of a session that the node no longer has is old news.
-        if !nodes.holds_session(tx, &session.node, &session.id)? {
-            return Ok(());
-        }
-        if is_confirmed {
-            nodes.session_confirmed(tx, &session.node)?;
-        }
-        if let Some(facts) = facts {
-            nodes.facts_changed(tx, &session.node, facts)?;
-        }
-        if let Some(status) = status {
-            for handler in &core.handlers {
-                (handler.handle)(context, tx, &session.node, status)?;
-            }
-        }
-        context.check_tables(tx)
-    };
-    let view = context.store.view();
-    let mut trial = Tx::new(view.clone());
-    build(&mut trial)?;
-    if trial.is_empty() {
-        return Ok(None);
-    }
-    let rows = trial.changed_rows().count();
-    let mut first = Some(trial);
-    let attempt = |tx: &mut Tx| match first.take() {
-        Some(trial) => {
-            *tx = trial;
-            Ok(())
-        }
-        None => build(tx),
-    };
-    let committed = commit::run(&*context.store, &*context.rt, view, attempt).await?;
-    // The next report is compared with what this one wrote.
-    context.store.at_revision(committed.revision).await?;
-    Ok(Some(rows))
 }
