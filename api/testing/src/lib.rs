@@ -6,6 +6,7 @@
     reason = "for tests: whatever goes wrong here is the test's failure"
 )]
 
+mod access;
 mod call;
 mod secrets;
 
@@ -38,6 +39,7 @@ use palisade_state::{
 use serde_json::Value;
 
 pub use crate::call::{Call, Outcome};
+pub use access::{OpenAccess, admin};
 pub use secrets::FakeSecrets;
 
 /// Time that stands still until a test lets it pass, and numbers that follow from a seed.

@@ -304,7 +304,7 @@ fn a_cancelled_rejected_or_overtaken_deploy_changes_nothing() {
     world
         .bench
         .request("approvals.reject", json!({ "approval": approval }))
-        .by(&super::world::user("user/bob"))
+        .by(&palisade_testing::admin("user/bob"))
         .send()
         .unwrap();
     world.pass(1);

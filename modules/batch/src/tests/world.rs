@@ -5,20 +5,18 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::Arc,
 };
 
 use futures::executor::block_on;
 use palisade_contract::{
-    Code, InstanceId, Module, NodeId, Principal, ReconcileContext, Reconciler, Registry, Resource,
-    Result, Run,
+    Code, InstanceId, Module, NodeId, ReconcileContext, Reconciler, Registry, Result, Run,
     node::{Exit, InstancePhase, InstanceSpec, InstanceStatus, NodePhase, NodeStatus, Wanted},
     node_spec,
-    ports::{Access, Credential},
 };
-use palisade_state::{Tx, View};
-use palisade_testing::{Bench, FakeNodes};
+use palisade_state::Tx;
+use palisade_testing::{Bench, FakeNodes, OpenAccess, admin};
 use serde_json::{Value, json};
 
 struct Stub(&'static str);
@@ -26,43 +24,6 @@ struct Stub(&'static str);
 impl Module for Stub {
     fn name(&self) -> &'static str {
         self.0
-    }
-}
-
-/// Everybody may do everything.
-struct Open;
-
-pub fn user(name: &str) -> Principal {
-    Principal {
-        name: name.to_owned(),
-        roles: vec!["cluster-admin".to_owned()],
-        tenant: String::new(),
-    }
-}
-
-impl Access for Open {
-    fn authenticate(&self, _: &View, _: &Credential) -> Result<Principal> {
-        Ok(user("user/ada"))
-    }
-
-    fn authorize(&self, _: &View, _: &Principal, _: &str, _: &Resource) -> Result<()> {
-        Ok(())
-    }
-
-    fn roles(&self, _: &View, principal: &Principal, _: &str) -> Result<Vec<String>> {
-        Ok(principal.roles.clone())
-    }
-
-    fn standing(&self, _: &mut Tx, name: &str) -> Result<Principal> {
-        Ok(user(name))
-    }
-
-    fn able(&self, _: &View, _: &str, _: &Resource) -> Result<Vec<String>> {
-        Ok(vec!["user/ada".to_owned(), "user/bob".to_owned()])
-    }
-
-    fn makers(&self, _: &mut Tx, _: &str) -> Result<BTreeSet<String>> {
-        Ok(BTreeSet::new())
     }
 }
 
@@ -127,7 +88,7 @@ impl World {
         let modules: Vec<&dyn Module> = registry.modules().iter().map(|module| &**module).collect();
         modules.iter().for_each(|module| module.on_registered(&registry));
         let bench = Bench::new(&modules);
-        bench.context.ports.access.fill(Arc::new(Open)).unwrap();
+        bench.context.ports.access.fill(Arc::new(OpenAccess)).unwrap();
         bench
             .context
             .provide::<dyn palisade_drain::Cordon>(Arc::new(Cordon(bench.nodes.clone())))
@@ -244,7 +205,7 @@ impl World {
     pub fn approve(&self) -> Result<Value> {
         let approval = self.call("approvals.list", json!({}))[0].clone();
         let input = json!({"approval": approval["id"], "digest": approval["digest"]});
-        self.bench.request("approvals.approve", input).by(&user("user/bob")).send()
+        self.bench.request("approvals.approve", input).by(&admin("user/bob")).send()
     }
 
     /// Silences a node's agent.

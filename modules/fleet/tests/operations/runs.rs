@@ -1,9 +1,10 @@
 //! Selection, waves, thresholds, approvals and results, with `fleet.run`.
 
 use palisade_contract::{Code, node::NodePhase};
+use palisade_testing::admin;
 use serde_json::{Value, json};
 
-use crate::world::{Kills, World, exited, failed, user};
+use crate::world::{Kills, World, exited, failed};
 
 fn run(world: &World, pace: &Value) -> String {
     world.submit("fleet.run", json!({"command": ["uptime"], "pace": pace}))
@@ -116,7 +117,7 @@ fn one_approval_covers_all_nodes_by_the_strictest_policy() {
     let rejected = run(&world, &json!({}));
     assert_eq!((held().len(), &held()[0]["required"]), (1, &json!(2)));
     let input = json!({"approval": held()[0]["id"], "reason": "not today"});
-    world.bench.request("approvals.reject", input).by(&user("bob")).send().unwrap();
+    world.bench.request("approvals.reject", input).by(&admin("user/bob")).send().unwrap();
     world.settle();
     assert_eq!(world.ended(&rejected), ["failed", "n0,n1,n2,n3,n4 skipped"]);
 
@@ -132,7 +133,12 @@ fn one_approval_covers_all_nodes_by_the_strictest_policy() {
     world.bench.call("approvals.approve", input.clone()).unwrap_err();
     for name in ["bob", "eve"] {
         assert!(world.busy().is_empty(), "FLEET-1");
-        world.bench.request("approvals.approve", input.clone()).by(&user(name)).send().unwrap();
+        world
+            .bench
+            .request("approvals.approve", input.clone())
+            .by(&admin(&format!("user/{name}")))
+            .send()
+            .unwrap();
         world.settle();
     }
     assert_eq!(world.busy().len(), 5);

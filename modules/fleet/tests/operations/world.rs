@@ -8,15 +8,14 @@ use std::{
 
 use futures::executor::block_on;
 use palisade_contract::{
-    Code, Module, NodeId, Principal, ReconcileContext, Reconciler, Registry, Resource, Result, Run,
-    SessionId,
+    Code, Module, NodeId, ReconcileContext, Reconciler, Registry, Result, Run, SessionId,
     command::{Answer, Command, CommandResult, CommandState},
     node::Node,
-    ports::{Access, Credential, Nodes},
+    ports::Nodes,
 };
 use palisade_inventory::{Cordon, Uncordon};
-use palisade_state::{Fence, Tx, View};
-use palisade_testing::{Bench, FakeNodes};
+use palisade_state::{Fence, Tx};
+use palisade_testing::{Bench, FakeNodes, OpenAccess};
 use serde_json::{Value, json};
 
 struct Stub(&'static str);
@@ -24,43 +23,6 @@ struct Stub(&'static str);
 impl Module for Stub {
     fn name(&self) -> &'static str {
         self.0
-    }
-}
-
-pub fn user(name: &str) -> Principal {
-    Principal {
-        name: format!("user/{name}"),
-        roles: vec!["cluster-admin".to_owned()],
-        tenant: String::new(),
-    }
-}
-
-/// Everybody may do everything.
-struct Open;
-
-impl Access for Open {
-    fn authenticate(&self, _: &View, _: &Credential) -> Result<Principal> {
-        Ok(user("ada"))
-    }
-
-    fn authorize(&self, _: &View, _: &Principal, _: &str, _: &Resource) -> Result<()> {
-        Ok(())
-    }
-
-    fn roles(&self, _: &View, principal: &Principal, _: &str) -> Result<Vec<String>> {
-        Ok(principal.roles.clone())
-    }
-
-    fn standing(&self, _: &mut Tx, name: &str) -> Result<Principal> {
-        Ok(user(name.trim_start_matches("user/")))
-    }
-
-    fn able(&self, _: &View, _: &str, _: &Resource) -> Result<Vec<String>> {
-        Ok(["ada", "bob", "eve"].map(|name| user(name).name).into())
-    }
-
-    fn makers(&self, _: &mut Tx, _: &str) -> Result<BTreeSet<String>> {
-        Ok(BTreeSet::new())
     }
 }
 
@@ -142,7 +104,7 @@ impl World {
         modules.iter().for_each(|module| module.on_registered(&registry));
         let bench = Bench::new(&modules);
         let schedulable = Arc::new(Schedulable(bench.nodes.clone()));
-        bench.context.ports.access.fill(Arc::new(Open)).unwrap();
+        bench.context.ports.access.fill(Arc::new(OpenAccess)).unwrap();
         bench.context.provide::<dyn Cordon>(schedulable.clone()).unwrap();
         bench.context.provide::<dyn Uncordon>(schedulable).unwrap();
         bench.node("other", 4000, 4 << 30);
