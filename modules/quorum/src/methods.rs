@@ -20,7 +20,7 @@ use crate::{
     policy::{check_life, check_required, wrong},
     records::{Approval, BATCHES, BatchRow, HeldCall, State},
     release,
-    responses::{self, ApprovalRecord, not_found},
+    responses::{self, ApprovalResponse, not_found},
 };
 
 /// Characters of a reason.
@@ -224,7 +224,7 @@ fn create(
     cx: &MethodContext,
     tx: &mut Tx,
     input: CreateApproval,
-) -> Result<ApprovalRecord> {
+) -> Result<ApprovalResponse> {
     cx.context.ports.tenant_open(tx, &input.tenant)?;
     let (calls, tried) = calls(known, cx, tx, &input)?;
     let who = &cx.principal;
@@ -261,7 +261,7 @@ fn list<'a>(
     view: &'a View,
     input: ListApprovals,
     after: &str,
-) -> Result<Records<'a, ApprovalRecord>> {
+) -> Result<Records<'a, ApprovalResponse>> {
     let wanted = move |row: &BatchRow| {
         input.tenant.as_ref().is_none_or(|tenant| *tenant == row.tenant)
             && input.state.is_none_or(|state| state == row.state)
@@ -284,13 +284,13 @@ fn owned(
         .ok_or_else(|| not_found(id))
 }
 
-fn get(cx: &MethodContext, view: &View, input: OneApproval) -> Result<ApprovalRecord> {
+fn get(cx: &MethodContext, view: &View, input: OneApproval) -> Result<ApprovalResponse> {
     let found = BATCHES.get(view, &input.approval)?;
     let found = owned(found, &input.approval, input.tenant.as_ref())?;
     responses::record(&cx.context, view, &found.value, found.stamp.modified_rev)
 }
 
-fn shown_now(cx: &MethodContext, tx: &mut Tx, row: &BatchRow) -> Result<ApprovalRecord> {
+fn shown_now(cx: &MethodContext, tx: &mut Tx, row: &BatchRow) -> Result<ApprovalResponse> {
     let revision = tx.get_versioned(&BATCHES, &row.id)?.map_or(0, |found| found.stamp.modified_rev);
     responses::record(&cx.context, tx.view(), row, revision)
 }
@@ -301,7 +301,7 @@ fn approve(
     cx: &MethodContext,
     tx: &mut Tx,
     input: Approve,
-) -> Result<ApprovalRecord> {
+) -> Result<ApprovalResponse> {
     let found = tx.get_versioned(&BATCHES, &input.approval)?;
     let found = owned(found, &input.approval, input.tenant.as_ref())?;
     let mut row = found.value;
@@ -385,7 +385,7 @@ fn held(tx: &mut Tx, cx: &MethodContext, input: &EndApproval, what: &str) -> Res
     Ok(found.value)
 }
 
-fn reject(cx: &MethodContext, tx: &mut Tx, input: EndApproval) -> Result<ApprovalRecord> {
+fn reject(cx: &MethodContext, tx: &mut Tx, input: EndApproval) -> Result<ApprovalResponse> {
     let mut row = held(tx, cx, &input, "rejected")?;
     let who = &cx.principal.name;
     if *who == row.created_by {
@@ -396,7 +396,7 @@ fn reject(cx: &MethodContext, tx: &mut Tx, input: EndApproval) -> Result<Approva
     responses::record(&cx.context, tx.view(), &row, 0)
 }
 
-fn withdraw(cx: &MethodContext, tx: &mut Tx, input: EndApproval) -> Result<ApprovalRecord> {
+fn withdraw(cx: &MethodContext, tx: &mut Tx, input: EndApproval) -> Result<ApprovalResponse> {
     let mut row = held(tx, cx, &input, "withdrawn")?;
     let who = &cx.principal.name;
     if *who != row.created_by {

@@ -96,6 +96,18 @@ pub struct ApprovalRecord {
     pub revision: u64,
 }
 
+/// A batch of operations that requires approval.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "ApprovalRecord")]
+pub(crate) struct ApprovalResponse {
+    #[serde(flatten)]
+    record: ApprovalRecord,
+    /// For each call, what its input resolved to when the batch was created, such as the disk and
+    /// the image of an installation. The batch fails if that changes. An entry is null if the call
+    /// resolves nothing, and the list is empty once the batch has ended.
+    targets: Vec<Value>,
+}
+
 /// The refusal of an id that is no batch's.
 pub(crate) fn not_found(id: &str) -> Error {
     Error::not_found("approval", id)
@@ -108,10 +120,10 @@ pub(crate) fn record(
     view: &View,
     row: &BatchRow,
     revision: u64,
-) -> Result<ApprovalRecord> {
+) -> Result<ApprovalResponse> {
     let approvals = approvals(cx, view, row)?;
     let approved = approvals.iter().filter(|one| one.counts).count();
-    Ok(ApprovalRecord {
+    let record = ApprovalRecord {
         id: row.id.clone(),
         tenant: row.tenant.clone(),
         state: row.state,
@@ -141,7 +153,9 @@ pub(crate) fn record(
             why: ended.why.clone(),
         }),
         revision,
-    })
+    };
+    let targets = row.seen.iter().map(|seen| seen.pinned.clone().unwrap_or_default()).collect();
+    Ok(ApprovalResponse { record, targets })
 }
 
 /// Of what has ended it is not asked again who counts: only of what was approved then.

@@ -98,8 +98,11 @@ pub(super) async fn approval(visit: &Visit, id: &str) -> Fetched<Page> {
         });
     // The inputs of the calls are discarded when the request ends.
     let asked = if is_held && !approval.items("/calls").is_empty() { "calls" } else { "scope" };
+    let targets: Vec<Value> =
+        approval.items("/targets").iter().filter(|target| !target.is_null()).cloned().collect();
     let body = html! {
         div.columns #summary { (card("Details", details)) (card("What it does", widgets::code(&format::yaml(&approval[asked])))) }
+        @if !targets.is_empty() { (card("What the calls resolve to", widgets::code(&format::yaml(&json!(targets))))) }
         (card("Approvers", approvers))
     };
     let me = visit.principal.name.as_str();

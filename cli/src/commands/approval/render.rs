@@ -123,6 +123,10 @@ fn does(record: &Value) -> Table {
     for (position, one) in scope.iter().take(SCOPE_MAX).enumerate() {
         let with = calls.get(position).map_or("-".to_owned(), |call| cell(call, "/input"));
         table.row(vec![cell(one, "/kind"), cell(one, "/subject"), with]);
+        let target = format!("/targets/{position}");
+        if record.pointer(&target).is_some_and(|target| !target.is_null()) {
+            table.row(vec![String::new(), "resolves to".to_owned(), cell(record, &target)]);
+        }
     }
     table
 }
@@ -161,6 +165,18 @@ mod tests {
             ],
             "ended": null,
         })
+    }
+
+    #[test]
+    fn a_call_is_shown_with_what_it_resolves_to() {
+        let mut record = record();
+        record["targets"] = json!([{"disk": "/dev/sda"}, null]);
+        insta::assert_snapshot!(does(&record).render(), @r#"
+        DOES              TO            WITH
+        workloads.remove  workload/web  {"workload":"web"}
+        -                 resolves to   {"disk":"/dev/sda"}
+        workloads.remove  workload/db   {"workload":"db"}
+        "#);
     }
 
     #[test]
