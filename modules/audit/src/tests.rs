@@ -110,6 +110,15 @@ fn an_untouched_export_is_verified() {
 }
 
 #[test]
+fn the_output_of_a_sink_is_refused_as_unsigned_and_not_as_modified() {
+    let (world, text) = world();
+    let mut record: Value = serde_json::from_str(text.lines().nth(1).unwrap()).unwrap();
+    record["cluster"] = json!("memory");
+    let flaw = world.verified(&format!("{record}\n")).unwrap_err();
+    assert!(flaw.what.contains("audit sink"), "{flaw}");
+}
+
+#[test]
 fn a_flipped_bit_anywhere_is_found() {
     // A short one: each byte is a verification.
     let world = World::new();

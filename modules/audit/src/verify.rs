@@ -105,6 +105,12 @@ impl Chain<'_> {
         };
         let line: Line = serde_json::from_str(json)
             .map_err(|error| self.flaw(format!("not a valid export line: {error}")))?;
+        if self.line == 1 && matches!(line, Line::Record(_)) && json.contains(r#""cluster":"#) {
+            return Err(self.flaw(
+                "this is the output of an audit sink, which is not signed; verify a file from \
+                 `palisade audit export`",
+            ));
+        }
         if line.text().ok().as_deref() != Some(text) {
             return Err(self.flaw("the line is not in canonical form, so it was modified"));
         }
