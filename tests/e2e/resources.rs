@@ -22,6 +22,8 @@ fn an_instance_gets_its_device_and_its_cores_and_is_resized_as_it_runs() {
     until("the log", || run("instance logs train-1").stdout.contains("on GPU 1").then_some(()));
     run("workload scale train 2 --no-wait").ok();
     until("the reason", || run("pool pending default").stdout.contains("gpu").then_some(()));
+    let pending = run("pool pending default").ok().stdout;
+    assert!(pending.lines().any(|line| line.starts_with("train ")), "{pending}");
     assert!(run(&format!("node fix {node}")).ok().stdout.contains("unchanged"));
 
     let apply = |cpumem: &str| {

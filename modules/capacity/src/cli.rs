@@ -24,6 +24,11 @@ fn bytes(value: &Value) -> String {
     size::rounded(value.as_u64().unwrap_or(0)).replace(' ', "")
 }
 
+/// The workload's name, or else the job's id.
+fn requester(record: &Value) -> String {
+    record["workload"].as_str().or(record["group"].as_str()).unwrap_or_default().to_owned()
+}
+
 fn first_reason(record: &Value) -> String {
     let text = |field: &str| record["misfits"][0][field].as_str().unwrap_or_default();
     if text("node") == "*" {
@@ -60,7 +65,8 @@ fn pool() -> CliGroup {
     let pending = CliCommand::new("pending", "pools.pending")
         .about("List the requests that fit on no node, with the reasons")
         .args([name(), tenant()])
-        .columns(texts([("GROUP", "/group"), ("TENANT", "/tenant"), ("COUNT", "/count")]))
+        .columns([computed("FOR", requester)])
+        .columns(texts([("TENANT", "/tenant"), ("COUNT", "/count")]))
         .columns([CliColumn::new("SINCE", Cell::Age("/since")), computed("REASON", first_reason)]);
     let json =
         |text: &str| serde_json::from_str(text).map_err(|error| format!("is not JSON: {error}"));

@@ -115,13 +115,19 @@ pub trait Scaling: Send + Sync {
     fn explain(&self, view: &View, pool: &str) -> Result<Option<String>>;
 }
 
-/// Finds the workloads that affinity rules name. The workloads module provides it.
+/// Translates between workload names and the groups of demands. The workloads module provides it.
 pub trait Groups: Send + Sync {
     /// The `group` of the demands of a tenant's workload.
     ///
     /// # Errors
     /// A record cannot be read.
     fn find(&self, view: &View, tenant: &str, workload: &str) -> Result<Option<String>>;
+
+    /// The name of the workload whose demands have this `group`.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn name(&self, view: &View, group: &str) -> Result<Option<String>>;
 }
 
 impl Pools for Engine {

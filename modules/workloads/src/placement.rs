@@ -14,13 +14,17 @@ use crate::{
     tenancy,
 };
 
-/// Finds workloads for affinity rules.
+/// Finds workloads for affinity rules and for the list of pending requests.
 pub(crate) struct Named;
 
 impl Groups for Named {
     fn find(&self, view: &View, tenant: &str, workload: &str) -> Result<Option<String>> {
         let mut named = WORKLOADS.by_index(view, BY_NAME, workload)?.into_iter();
         Ok(named.find(|(_, row)| row.value.spec.tenant == tenant).map(|(id, _)| id))
+    }
+
+    fn name(&self, view: &View, group: &str) -> Result<Option<String>> {
+        Ok(WORKLOADS.get(view, &group.to_owned())?.map(|row| row.value.spec.name))
     }
 }
 

@@ -13,7 +13,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{POOLS, Policy, Pool, Sharing, of_cluster, of_tenant, offers, reservations};
-use crate::{Engine, PLACER_KIND, service::Pools};
+use crate::{
+    Engine, PLACER_KIND,
+    service::{Groups, Pools},
+};
 
 /// A pool with its totals.
 #[derive(Serialize, JsonSchema)]
@@ -88,6 +91,8 @@ struct PendingRequests {
     id: String,
     /// The ID of their workload or job.
     group: String,
+    /// The name of their workload. Null for a job's tasks.
+    workload: Option<String>,
     /// Their tenant.
     tenant: String,
     /// How many there are.
@@ -223,9 +228,12 @@ fn pending<'a>(
     all.retain(|one| one.demand.id.as_str() > after);
     all.retain(|one| input.tenant.as_ref().is_none_or(|tenant| *tenant == one.demand.tenant));
     all.sort_by(|a, b| a.demand.id.cmp(&b.demand.id));
-    Ok(Box::new(all.into_iter().map(|one| {
+    let groups = cx.context.optional_service::<dyn Groups>();
+    Ok(Box::new(all.into_iter().map(move |one| {
+        let workload = groups.as_ref().map(|groups| groups.name(view, &one.demand.group));
         Ok(PendingRequests {
             id: one.demand.id.key(),
+            workload: workload.transpose()?.flatten(),
             group: one.demand.group,
             tenant: one.demand.tenant,
             count: one.count,
