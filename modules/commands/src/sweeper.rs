@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    NodeId, ReconcileContext, Reconciler, Result, ShardBy,
+    Context, NodeId, ReconcileContext, Reconciler, Result, ShardBy,
     command::{COMMAND_SWEEPER, Command, CommandResult, CommandState},
     module::Run,
     node::NodePhase,
@@ -57,6 +57,13 @@ impl Reconciler for Sweeper {
 
     fn keys(&self, view: &View) -> Result<Vec<String>> {
         Ok(NODES.all(view)?.into_iter().map(|(node, _)| node).collect())
+    }
+
+    fn is_settled(&self, cx: &Context, view: &View, key: &str) -> Result<bool> {
+        let Some(node) = NodeId::parse(key) else { return Ok(true) };
+        let mut trial = Tx::new(view.clone());
+        self.sweep(&mut trial, &**cx.ports.nodes.get()?, &node)?;
+        Ok(trial.is_empty())
     }
 
     fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {

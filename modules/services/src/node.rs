@@ -44,19 +44,26 @@ impl Reconciler for Resolve {
         Ok(nodes.collect::<BTreeSet<_>>().into_iter().collect())
     }
 
+    fn is_settled(&self, cx: &Context, view: &View, key: &str) -> Result<bool> {
+        let mut trial = Tx::new(view.clone());
+        resolve(cx, &mut trial, key)?;
+        Ok(trial.is_empty())
+    }
+
     fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
         Box::pin(async move {
-            let Some(id) = NodeId::parse(key) else { return Ok(Run::Done) };
-            cx.finish(|tx| {
-                let node = cx.context.ports.nodes.get()?.find(tx.view(), key)?;
-                match node.filter(|node| node.phase != NodePhase::Retired) {
-                    Some(node) => converge(&cx.context, tx, &node),
-                    None => forget(tx, &id),
-                }
-            })
-            .await?;
+            cx.finish(|tx| resolve(&cx.context, tx, key)).await?;
             Ok(Run::Done)
         })
+    }
+}
+
+fn resolve(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
+    let Some(id) = NodeId::parse(key) else { return Ok(()) };
+    let node = cx.ports.nodes.get()?.find(tx.view(), key)?;
+    match node.filter(|node| node.phase != NodePhase::Retired) {
+        Some(node) => converge(cx, tx, &node),
+        None => forget(tx, &id),
     }
 }
 

@@ -143,3 +143,18 @@ fn a_deleted_tenants_commands_go_a_hundred_at_a_time() {
         assert_eq!(world.state(&id), CommandState::Pending);
     }
 }
+
+#[test]
+fn a_resync_wakes_only_a_node_with_an_overdue_command() {
+    let world = World::new();
+    let sweeper = world.module.reconcilers().remove(0);
+    let is_settled =
+        || sweeper.is_settled(world.context(), &world.bench.view(), world.node.as_str()).unwrap();
+    world.enqueue(&paint(&world.node, "a").not_after(Duration::from_mins(1)));
+    world.pass(59_000);
+    assert!(is_settled());
+    world.bench.advance(1_000);
+    assert!(!is_settled());
+    world.bench.step();
+    assert!(is_settled());
+}

@@ -1,10 +1,14 @@
 //! Workloads as services, consumers and contributors.
 
-use palisade_contract::node::{InstancePhase, NodePhase};
+use palisade_contract::{
+    Reconciler,
+    node::{InstancePhase, NodePhase},
+};
 use palisade_state::limits::VALUE_BYTES_MAX;
 use serde_json::{Value, json};
 
 use super::{World, has};
+use crate::node::Resolve;
 
 impl World {
     /// The JSON file at this path of one of the node's instances.
@@ -239,4 +243,20 @@ fn bad_relations_are_refused_with_their_place() {
         let error = world.call("workloads.apply", spec).unwrap_err();
         assert_eq!(Vec::from_iter(error.problems.iter().map(|one| &one.pointer)), [at]);
     }
+}
+
+#[test]
+fn a_resync_wakes_only_a_node_that_has_missed_a_change() {
+    let world = World::new(&["a", "b"]);
+    world.run("db", &["a"], &is_database());
+    world.run("web", &["b"], &needs_database());
+    let unsettled = || {
+        let (cx, view) = (&world.bench.context, world.bench.view());
+        let mut keys = Resolve.keys(&view).unwrap();
+        keys.retain(|key| !Resolve.is_settled(cx, &view, key).unwrap());
+        keys
+    };
+    assert_eq!(unsettled(), [""; 0]);
+    world.bench.nodes.change("b", |node| node.phase = NodePhase::Retired);
+    assert_eq!(unsettled(), [world.nodes["b"].as_str()]);
 }
