@@ -1,6 +1,9 @@
 //! `palisade man`: manual pages for the whole command tree.
 
-use std::{fs, path::PathBuf};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
 
 use palisade_cli::output::{Failure, Outcome};
 
@@ -14,12 +17,22 @@ pub struct Man {
 
 impl Man {
     pub(super) fn run(self, command: clap::Command) -> Outcome {
-        fs::create_dir_all(&self.dir)
-            .and_then(|()| clap_mangen::generate_to(command, &self.dir))
-            .map_err(|error| {
-                Failure::caused(format!("cannot write {}", self.dir.display()), &error)
-            })
+        let mut command = command.disable_help_subcommand(true);
+        command.build();
+        fs::create_dir_all(&self.dir).and_then(|()| write_pages(command, &self.dir)).map_err(
+            |error| Failure::caused(format!("cannot write {}", self.dir.display()), &error),
+        )
     }
+}
+
+fn write_pages(mut command: clap::Command, dir: &Path) -> io::Result<()> {
+    for inner in command.get_subcommands().filter(|inner| !inner.is_hide_set()) {
+        write_pages(inner.clone(), dir)?;
+    }
+    // The synopsis that clap_mangen writes omits the values of flags.
+    let usage = command.render_usage().to_string();
+    let usage = usage.trim_start_matches("Usage:").trim().to_owned();
+    clap_mangen::Man::new(command.override_usage(usage)).generate_to(dir).map(drop)
 }
 
 #[cfg(test)]
@@ -34,6 +47,8 @@ mod tests {
         let page = |name: &str| fs::read_to_string(dir.path().join(name));
         let apply = page("palisade-workload-apply.1").unwrap();
         assert!(apply.contains(r"\-\-dry\-run") && apply.contains("web.yaml"), "{apply}");
+        let synopsis = apply.split(".SH ").find(|part| part.starts_with("SYNOPSIS")).unwrap();
+        assert!(synopsis.contains(r"\-\-file <FILE"), "{synopsis}");
         assert!(!apply.contains('\x1b'), "terminal styles in {apply}");
         assert!(page("palisade-tenant-create.1").is_ok(), "modules' commands have pages");
         assert!(page("palisade-shim.1").is_err());
