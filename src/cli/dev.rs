@@ -66,6 +66,10 @@ struct Up {
     /// Add an emulated cloud, from which the pool `default` rents nodes when it is full
     #[arg(long)]
     cloud: bool,
+    /// Lowest port for a new cluster, up to 7700; it takes the first free block of 20 and keeps it
+    #[arg(long, value_name = "PORT", default_value_t = dev::FIRST_PORT)]
+    #[arg(value_parser = clap::value_parser!(u16).range(i64::from(dev::FIRST_PORT)..=i64::from(dev::LAST_FIRST_PORT)))]
+    first_port: u16,
     /// Run as the background process of --detach
     #[arg(long, hide = true, conflicts_with = "detach")]
     supervise: bool,
@@ -93,10 +97,11 @@ async fn run(verb: Verb, global: &Global) -> Outcome {
                 context_file: global.overrides().path()?,
                 format,
             };
+            let setup = dev::Setup { cloud: up.cloud, first_port: up.first_port };
             if up.detach {
-                dev::detach_with(options, up.cloud).await
+                dev::detach_with(options, setup).await
             } else {
-                dev::supervise_with(options, up.supervise, up.cloud).await
+                dev::supervise_with(options, up.supervise, setup).await
             }
         }
         Verb::Stop { place, keep_instances } => {

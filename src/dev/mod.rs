@@ -28,11 +28,12 @@ mod up;
 
 pub use kill_leader::{Killed, kill_leader};
 pub use layout::{DEFAULT_DIR, Layout};
+pub(crate) use ports::{FIRST as FIRST_PORT, LAST as LAST_FIRST_PORT};
 pub use process::ProcessId;
 pub use stop::{StopOptions, Stopped, check_ours, stop};
 pub use supervisor::{Part, Status, status};
+pub(crate) use up::{Setup, detach_with, supervise_with};
 pub use up::{UpOptions, detach, supervise};
-pub(crate) use up::{detach_with, supervise_with};
 
 /// How many replicas there are.
 pub const REPLICAS: u64 = 3;

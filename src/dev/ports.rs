@@ -12,7 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{AGENTS, REPLICAS};
 
-const FIRST: u16 = 7400;
+/// Where the first block starts.
+pub(crate) const FIRST: u16 = 7400;
+/// Where the last block starts.
+pub(crate) const LAST: u16 = FIRST + (BLOCKS - 1) * STEP;
 const STEP: u16 = 20;
 const BLOCKS: u16 = 16;
 const INSTANCES_FIRST: u16 = 20_000;
@@ -108,9 +111,9 @@ pub(super) struct Reservation {
     _socket: UdpSocket,
 }
 
-/// Chooses a block that nobody has.
-pub(super) fn choose() -> Outcome<(Block, Reservation)> {
-    for block in (0..BLOCKS).map(Block::at) {
+/// Chooses the first free block that starts at or after the port `first`.
+pub(super) fn choose(first: u16) -> Outcome<(Block, Reservation)> {
+    for block in (0..BLOCKS).map(Block::at).filter(|block| block.base() >= first) {
         if let Ok(reservation) = block.reserve()
             && block.taken().is_none()
             && block.instances_are_free()
@@ -120,7 +123,7 @@ pub(super) fn choose() -> Outcome<(Block, Reservation)> {
     }
     Err(Failure::new(
         Exit::NoRoom,
-        format!("no block of free ports is left between {FIRST} and {}", FIRST + BLOCKS * STEP - 1),
+        format!("no block of free ports is left between {first} and {}", LAST + STEP - 1),
     )
     .hint("stop another `palisade dev`, or whatever else listens on those ports"))
 }
@@ -148,17 +151,23 @@ mod tests {
 
     #[test]
     fn a_block_whose_instance_ports_are_taken_is_not_chosen() {
-        let (block, held) = choose().unwrap();
+        let (block, held) = choose(FIRST).unwrap();
         let (first, _) = block.instances(2);
         let _listener = TcpListener::bind((Ipv4Addr::LOCALHOST, first)).unwrap();
         drop(held);
-        assert_ne!(choose().unwrap().0, block);
+        assert_ne!(choose(FIRST).unwrap().0, block);
+    }
+
+    #[test]
+    fn no_block_below_the_first_port_is_chosen() {
+        let (block, _held) = choose(7601).unwrap();
+        assert!(block.base() >= 7620, "{block:?}");
     }
 
     #[test]
     fn two_that_choose_get_two_blocks() {
-        let (one, held) = choose().unwrap();
-        let (other, _other_held) = choose().unwrap();
+        let (one, held) = choose(FIRST).unwrap();
+        let (other, _other_held) = choose(FIRST).unwrap();
         assert_ne!(one, other);
         drop(held);
     }

@@ -60,7 +60,7 @@ pub(super) struct Plan {
 }
 
 /// Makes the cluster, or finds the one that is there. The caller holds the lock.
-pub(super) fn prepare(layout: &Layout) -> Outcome<Plan> {
+pub(super) fn prepare(layout: &Layout, first_port: u16) -> Outcome<Plan> {
     if let Some(record) = layout.record()? {
         let reservation = record.ports.reserve()?;
         let context = own_context(layout)?;
@@ -77,7 +77,7 @@ pub(super) fn prepare(layout: &Layout) -> Outcome<Plan> {
     }
     // A first start that was cut off left nothing that ever ran.
     layout.wipe()?;
-    let (ports, reservation) = ports::choose()?;
+    let (ports, reservation) = ports::choose(first_port)?;
     let replica = |id| NewReplica {
         id,
         host: "127.0.0.1".to_owned(),

@@ -40,16 +40,31 @@ pub struct UpOptions {
     pub format: Format,
 }
 
+/// Options that only the command line sets.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Setup {
+    /// Add the emulated cloud.
+    pub cloud: bool,
+    /// The lowest port that a new cluster may use.
+    pub first_port: u16,
+}
+
+impl Default for Setup {
+    fn default() -> Self {
+        Self { cloud: false, first_port: super::FIRST_PORT }
+    }
+}
+
 /// Runs the cluster until a signal. `own_session`: nobody looks on; it was detached.
 ///
 /// # Errors
 /// It cannot start.
 pub async fn supervise(options: UpOptions, own_session: bool) -> Outcome {
-    supervise_with(options, own_session, false).await
+    supervise_with(options, own_session, Setup::default()).await
 }
 
-/// As [`supervise`], with the emulated cloud if `cloud` is set.
-pub(crate) async fn supervise_with(options: UpOptions, own_session: bool, cloud: bool) -> Outcome {
+/// As [`supervise`], with more options.
+pub(crate) async fn supervise_with(options: UpOptions, own_session: bool, setup: Setup) -> Outcome {
     if own_session {
         // It leads no group when it was started by `detach`; if it does, it is detached already.
         let _ = rustix::process::setsid();
@@ -64,7 +79,7 @@ pub(crate) async fn supervise_with(options: UpOptions, own_session: bool, cloud:
     options.layout.claim()?;
     let lock = Lock::acquire(&options.layout)?;
     RunState::Starting { pid }.write(&options.layout);
-    let result = run(&options, stop, own_session, cloud).await;
+    let result = run(&options, stop, own_session, setup).await;
     match &result {
         Ok(()) => RunState::Stopped,
         Err(failure) => {
@@ -92,13 +107,18 @@ fn stop_signals() -> Outcome<StopSignal> {
     }))
 }
 
-async fn run(options: &UpOptions, mut stop: StopSignal, own_session: bool, cloud: bool) -> Outcome {
+async fn run(
+    options: &UpOptions,
+    mut stop: StopSignal,
+    own_session: bool,
+    setup: Setup,
+) -> Outcome {
     let began = edge::now();
     let layout = &options.layout;
     let mut progress = Progress::new();
     clean(options, &progress).await?;
-    let mut plan = prepare(layout)?;
-    plan.has_cloud = cloud;
+    let mut plan = prepare(layout, setup.first_port)?;
+    plan.has_cloud = setup.cloud;
     check_room(&plan)?;
     publish_context(&plan.context, &options.context_file)?;
     let (context, is_new) = (plan.context.clone(), plan.is_new);
@@ -259,11 +279,11 @@ fn farewell(dev: &str, keep: bool, stopped: usize) {
 /// # Errors
 /// It cannot start.
 pub async fn detach(options: UpOptions) -> Outcome {
-    detach_with(options, false).await
+    detach_with(options, Setup::default()).await
 }
 
-/// As [`detach`], with the emulated cloud if `cloud` is set.
-pub(crate) async fn detach_with(options: UpOptions, cloud: bool) -> Outcome {
+/// As [`detach`], with more options.
+pub(crate) async fn detach_with(options: UpOptions, setup: Setup) -> Outcome {
     let layout = &options.layout;
     takeover::check(layout, &options.context_file, options.replace_context).await?;
     layout.claim()?;
@@ -285,7 +305,8 @@ pub(crate) async fn detach_with(options: UpOptions, cloud: bool) -> Outcome {
     if options.replace_context {
         command.arg("--replace-context");
     }
-    command.args(cloud.then_some("--cloud"));
+    command.args(setup.cloud.then_some("--cloud"));
+    command.args(["--first-port", &setup.first_port.to_string()]);
     command.stdin(Stdio::null()).stdout(log.try_clone().map_err(failed)?).stderr(log);
     let is_new = options.fresh || layout.record()?.is_none();
     let mut child = command.spawn().map_err(failed)?;

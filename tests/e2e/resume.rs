@@ -38,6 +38,17 @@ fn a_stop_that_keeps_instances_is_resumed_with_the_same_processes() {
 }
 
 #[test]
+fn a_cluster_that_starts_during_a_stop_leaves_the_stopped_one_its_ports() {
+    let dev = Dev::start();
+    dev.dev("stop", &[]).ok();
+    let other = Home::new();
+    other.palisade(&["dev", "--detach"]).ok();
+    let resumed = dev.up(&[]);
+    other.palisade(&["dev", "stop"]).ok();
+    resumed.ok();
+}
+
+#[test]
 fn a_stop_ends_all_and_the_next_start_brings_back_the_same_workloads() {
     let dev = Dev::start();
     let instances = dev.hello(2);

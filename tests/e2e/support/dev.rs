@@ -9,7 +9,7 @@ use super::{Api, Home, Out, Slot, example, list, number, procs, text, until};
 /// A running cluster; it is stopped, and looked after, when it is dropped.
 pub struct Dev {
     pub home: Home,
-    _slot: Slot,
+    slot: Slot,
 }
 
 /// An instance, as the cluster sees it.
@@ -35,7 +35,7 @@ impl Dev {
     #[track_caller]
     pub fn with_engine(socket: &Path) -> Self {
         let slot = Slot::take();
-        let mut dev = Self { home: Home::new(), _slot: slot };
+        let mut dev = Self { home: Home::new(), slot };
         dev.home.engine = socket.to_owned();
         dev.up(&[]).ok();
         dev
@@ -44,7 +44,7 @@ impl Dev {
     /// As [`Dev::start`], with more flags.
     #[track_caller]
     pub fn with_flags(flags: &[&str]) -> Self {
-        let dev = Self { _slot: Slot::take(), home: Home::new() };
+        let dev = Self { slot: Slot::take(), home: Home::new() };
         dev.up(flags).ok();
         dev
     }
@@ -56,8 +56,9 @@ impl Dev {
     /// `palisade dev --detach` with more flags.
     #[track_caller]
     pub fn up(&self, flags: &[&str]) -> Out {
-        let dir = self.dir();
-        let mut args = vec!["dev", "--detach", "--dir", dir.to_str().unwrap()];
+        let (dir, port) = (self.dir(), self.slot.first_dev_port().to_string());
+        let mut args =
+            vec!["dev", "--detach", "--dir", dir.to_str().unwrap(), "--first-port", &port];
         args.extend_from_slice(flags);
         self.home.palisade(&args)
     }

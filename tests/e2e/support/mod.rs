@@ -60,25 +60,34 @@ pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-static FREE_SLOTS: Mutex<u32> = Mutex::new(3);
+static TAKEN_SLOTS: Mutex<[bool; 3]> = Mutex::new([false; 3]);
 static SLOT_FREED: Condvar = Condvar::new();
 
 /// The right to run a cluster.
-pub struct Slot(());
+pub struct Slot(usize);
 
 impl Slot {
     pub fn take() -> Self {
-        let free = FREE_SLOTS.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut free =
-            SLOT_FREED.wait_while(free, |free| *free == 0).unwrap_or_else(PoisonError::into_inner);
-        *free -= 1;
-        Self(())
+        let mut taken = TAKEN_SLOTS.lock().unwrap_or_else(PoisonError::into_inner);
+        loop {
+            if let Some(free) = taken.iter().position(|is_taken| !is_taken) {
+                taken[free] = true;
+                return Self(free);
+            }
+            taken = SLOT_FREED.wait(taken).unwrap_or_else(PoisonError::into_inner);
+        }
+    }
+
+    /// Each slot has its own ports for `palisade dev`, so that no other test takes those of a stopped cluster. Lower ports
+    /// are left to scripts that run it with its default.
+    pub fn first_dev_port(&self) -> usize {
+        7480 + 80 * self.0
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        *FREE_SLOTS.lock().unwrap_or_else(PoisonError::into_inner) += 1;
+        TAKEN_SLOTS.lock().unwrap_or_else(PoisonError::into_inner)[self.0] = false;
         SLOT_FREED.notify_one();
     }
 }
