@@ -43,16 +43,16 @@ impl Inner {
         self.look(id, true)
     }
 
-    /// Reads an instance's files and compares them with the processes of this boot. With `mend`,
+    /// Reads an instance's files and compares them with the processes of this boot. With `repair`,
     /// a lost shim is replaced and an end that nobody recorded is recorded.
-    fn look(&self, id: &str, mend: bool) -> Result<Option<Instance>, Problem> {
+    fn look(&self, id: &str, repair: bool) -> Result<Option<Instance>, Problem> {
         let dir = self.dir(id)?;
         let fail = |error: io::Error| io_problem("cannot inspect the instance", &error);
         let Some(config) = read_json::<RunConfig>(&dir.run()).map_err(fail)? else {
             return Ok(None);
         };
         let stop = read_json::<StopMark>(&dir.stop()).map_err(fail)?;
-        let process = self.process(&dir, &config, mend).map_err(fail)?;
+        let process = self.process(&dir, &config, repair).map_err(fail)?;
         let ran_for = match &process {
             Process::Running { .. } => self.state(id)?.map(|state| state.process.age()),
             _ => None,
@@ -73,7 +73,7 @@ impl Inner {
         }))
     }
 
-    fn process(&self, dir: &InstanceDir, config: &RunConfig, mend: bool) -> io::Result<Process> {
+    fn process(&self, dir: &InstanceDir, config: &RunConfig, repair: bool) -> io::Result<Process> {
         let exit = || -> io::Result<Option<Process>> {
             let ended = read_json::<Ended>(&dir.exit())?.filter(|ended| ended.run == config.run);
             Ok(ended.map(|ended| Process::Ended(ended.end())))
@@ -86,7 +86,7 @@ impl Inner {
         let running =
             Process::Running { pid: state.process.pid, started_at_ms: state.started_at_ms };
         if state.process.alive() {
-            if mend && !state.shim.alive() {
+            if repair && !state.shim.alive() {
                 self.attach(dir)?;
             }
             return Ok(running);
@@ -95,7 +95,7 @@ impl Inner {
             // It waits for the run's other processes, or is about to write how it ended.
             return Ok(running);
         }
-        // The shim may have written between our two looks.
+        // The shim may have recorded the exit since the first read.
         if let Some(ended) = exit()? {
             return Ok(ended);
         }
@@ -109,7 +109,7 @@ impl Inner {
             out_of_memory: state.oom_kills() > 0,
             ran_ms: 0,
         };
-        if mend {
+        if repair {
             Cgroup::end(&state.cgroups);
             write_json(&dir.exit(), &ended)?;
         }
@@ -122,7 +122,7 @@ impl Inner {
         self.spawn_shim(dir, &["--", "attach"], &BTreeMap::new())
     }
 
-    /// Runs the shim's first stage and waits until the second says that it has decided.
+    /// Runs the shim's first stage and waits until the second reports its result.
     fn spawn_shim(
         &self,
         dir: &InstanceDir,
@@ -247,7 +247,7 @@ impl Inner {
         let Some(state) = self.state(id)? else { return Ok(()) };
         let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
         let mark = StopMark { run: state.run, grace_ms };
-        // First the mark: whoever finds the process ended must know that this was wanted.
+        // Record the stop before the signal, so that the exit is not taken for a crash.
         write_json(&self.dir(id)?.stop(), &mark)
             .map_err(|error| io_problem("cannot record the stop", &error))?;
         signal_all(&state, signal.signal())
@@ -267,7 +267,7 @@ impl Inner {
         signal_all(&state, Signal::KILL)
     }
 
-    pub(super) fn list(&self, mend: bool) -> Result<Vec<Instance>, Problem> {
+    pub(super) fn list(&self, repair: bool) -> Result<Vec<Instance>, Problem> {
         let entries = match fs::read_dir(&self.root) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -281,9 +281,9 @@ impl Inner {
         ids.sort();
         let mut found = Vec::new();
         for id in ids {
-            match self.look(&id, mend) {
+            match self.look(&id, repair) {
                 Ok(instance) => found.extend(instance),
-                // One damaged directory is no reason to forget the others.
+                // A damaged directory must not hide the other instances.
                 Err(problem) => tracing::error!(instance = %id, %problem, "cannot inspect"),
             }
         }
