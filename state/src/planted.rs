@@ -140,6 +140,7 @@ impl Defect {
 #[cfg(feature = "planted")]
 thread_local! {
     static CHOSEN: std::cell::Cell<Option<Defect>> = const { std::cell::Cell::new(None) };
+    static NAMED: std::cell::Cell<Option<&'static str>> = const { std::cell::Cell::new(None) };
 }
 
 /// Chooses the calling thread's defect.
@@ -160,5 +161,26 @@ pub fn is(defect: Defect) -> bool {
 #[inline(always)]
 #[must_use]
 pub const fn is(_: Defect) -> bool {
+    false
+}
+
+/// Chooses the calling thread's defect among those that have only a name. [`Defect`] is released, so it cannot grow.
+#[cfg(feature = "planted")]
+pub fn choose_named(name: Option<&'static str>) {
+    NAMED.set(name);
+}
+
+/// Whether the defect of this name is planted.
+#[cfg(feature = "planted")]
+#[must_use]
+pub fn named(name: &str) -> bool {
+    NAMED.get() == Some(name)
+}
+
+/// Whether the defect of this name is planted: never, in this build.
+#[cfg(not(feature = "planted"))]
+#[inline(always)]
+#[must_use]
+pub const fn named(_: &str) -> bool {
     false
 }
