@@ -16,8 +16,14 @@ use crate::{
 mod members;
 
 /// Checks that are about the replica that answers, and begin with its name.
-const OF_ITSELF: [&str; 5] =
-    ["api.certificate", "cluster.fault", "cluster.replica", "cluster.no-space", "backup.key"];
+const OF_ITSELF: [&str; 6] = [
+    "api.certificate",
+    "cluster.fault",
+    "cluster.replica",
+    "cluster.no-space",
+    "backup.key",
+    "capacity.plugin-hanging",
+];
 /// How long one replica may look at itself.
 const OWN_LIMIT: Duration = Duration::from_secs(2);
 /// Enough for the answer of a replica without a quorum, which takes 5 s.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{Finding, Result, Severity, node::NodePhase};
-use palisade_scheduler::resources::excess;
+use palisade_scheduler::resources::{Calls, excess};
 use palisade_state::View;
 
 use crate::{
@@ -37,6 +37,9 @@ pub(crate) fn findings(engine: &Engine, view: &View) -> Result<Vec<Finding>> {
             failing.extend(is_failing.then(|| format!("{name} ({})", state.error)));
         }
     }
+    let hanging = engine.manager.plugins().values().filter_map(Calls::hang).collect();
+    // `doctor` asks every replica for this finding, and tells them apart by the first two words.
+    let hangs = format!("replica {} has resource plugins that hang", engine.store.replica());
     let all = [
         (
             ("capacity.books", Severity::Error, broken),
@@ -49,9 +52,14 @@ pub(crate) fn findings(engine: &Engine, view: &View) -> Result<Vec<Finding>> {
             "their capacity has shrunk, and nothing is evicted; move workloads away, or raise it with `palisade node set`",
         ),
         (
-            ("capacity.plugin-failing", Severity::Warning, failing),
+            ("capacity.plugin-failing", Severity::Error, failing),
             "resource plugins fail for nodes",
             "fix the plugin; it is called again every 15 seconds",
+        ),
+        (
+            ("capacity.plugin-hanging", Severity::Error, hanging),
+            hangs.as_str(),
+            "fix the plugin, or what it waits for; instances that need plugins stay pending until then",
         ),
         (
             ("capacity.plugin-missing", Severity::Error, missing(engine, view)?),

@@ -125,6 +125,12 @@ impl Calls {
         self.0.name()
     }
 
+    /// See [`Plugin::hang`].
+    #[must_use]
+    pub fn hang(&self) -> Option<String> {
+        Some(format!("plugin {}: {}", self.name(), self.0.hang()?))
+    }
+
     fn failed(&self, verb: &str, why: impl std::fmt::Display) -> String {
         format!("plugin {}: {verb} {}", self.name(), palisade_contract::abridged(&why.to_string()))
     }

@@ -31,6 +31,11 @@ pub trait Plugin: Send + Sync {
         verb: &'static str,
         input: Value,
     ) -> BoxFuture<'_, Result<Option<Value>, String>>;
+
+    /// A clause that names a call which hangs, or has timed out lately. `None` if there is none.
+    fn hang(&self) -> Option<String> {
+        None
+    }
 }
 
 /// How a request fits on a node.

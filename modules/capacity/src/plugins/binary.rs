@@ -2,7 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "programs are never simulated")]
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     os::unix::{fs::PermissionsExt, process::ExitStatusExt},
     path::{Path, PathBuf},
@@ -29,6 +29,10 @@ const OUTPUT_BYTES_MAX: u64 = 8 << 20;
 const CALLS_MAX: usize = 8;
 /// After a call has timed out, others fail at once for this long.
 const PAUSE: Duration = Duration::from_secs(10);
+/// A call that takes this long is reported as hanging.
+const HANGS_AFTER: Duration = Duration::from_secs(5);
+/// How long a timeout is reported if its verb is not called again. It is longer than the pause between retries.
+const TIMEOUT_REPORTED_FOR: Duration = Duration::from_secs(60);
 
 struct Binary {
     name: String,
@@ -37,7 +41,27 @@ struct Binary {
     /// What a plugin of the second generation implements; `None` for one of the first.
     verbs: OnceCell<Option<BTreeSet<String>>>,
     calls: Semaphore,
-    timed_out_at: Mutex<Option<Instant>>,
+    /// The verbs whose last call timed out, and when.
+    timed_out_at: Mutex<BTreeMap<String, Instant>>,
+    /// The calls under way: when each began, and its verb.
+    running: Mutex<Vec<(Instant, String)>>,
+}
+
+/// Lists a call as under way until it is dropped.
+struct Running<'a>(&'a Binary, (Instant, String));
+
+impl<'a> Running<'a> {
+    fn new(plugin: &'a Binary, verb: &str) -> Self {
+        let call = (Instant::now(), verb.to_owned());
+        lock(&plugin.running).push(call.clone());
+        Self(plugin, call)
+    }
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.running).retain(|call| *call != self.1);
+    }
 }
 
 /// The plugins in a directory: each file that everybody may execute, under its file name. A missing directory has none.
@@ -64,6 +88,7 @@ pub fn load(dir: &Path, timeout: Duration) -> io::Result<Manager> {
                 verbs: OnceCell::new(),
                 calls: Semaphore::new(CALLS_MAX),
                 timed_out_at: Mutex::default(),
+                running: Mutex::default(),
             })),
             _ => {
                 tracing::warn!(path = %path.display(), "not loading a resource plugin: it needs mode 755 and a plain name")
@@ -101,9 +126,10 @@ impl Binary {
     async fn run(&self, verb: &str, input: &Value) -> Result<Output, String> {
         let _permit = self.calls.acquire().await;
         let late = || format!("did not respond within {} ms", self.timeout.as_millis());
-        if lock(&self.timed_out_at).is_some_and(|at| at.elapsed() < PAUSE) {
+        if lock(&self.timed_out_at).values().any(|at| at.elapsed() < PAUSE) {
             return Err(format!("was not called, because the last call {}", late()));
         }
+        let _running = Running::new(self, verb);
         let mut child = Command::new(&self.path)
             .arg(verb)
             .current_dir(self.path.parent().unwrap_or(Path::new("/")))
@@ -131,9 +157,10 @@ impl Binary {
         };
         let all = futures::future::try_join4(wait, read(stdout), read(stderr), write);
         let Ok(output) = tokio::time::timeout(self.timeout, all).await else {
-            *lock(&self.timed_out_at) = Some(Instant::now());
+            lock(&self.timed_out_at).insert(verb.to_owned(), Instant::now());
             return Err(late());
         };
+        lock(&self.timed_out_at).remove(verb);
         output.map(|(status, stdout, stderr, ())| (status, stdout, stderr))
     }
 
@@ -179,5 +206,15 @@ impl Plugin for Binary {
         input: Value,
     ) -> BoxFuture<'_, Result<Option<Value>, String>> {
         Box::pin(async move { self.respond(verb, &input).await })
+    }
+
+    fn hang(&self) -> Option<String> {
+        let oldest = lock(&self.running).first().cloned();
+        if let Some((since, verb)) = oldest.filter(|(since, _)| since.elapsed() >= HANGS_AFTER) {
+            return Some(format!("{verb} has not responded for {} s", since.elapsed().as_secs()));
+        }
+        let timeouts = lock(&self.timed_out_at);
+        let (verb, _) = timeouts.iter().find(|(_, at)| at.elapsed() < TIMEOUT_REPORTED_FOR)?;
+        Some(format!("{verb} did not respond within {} ms", self.timeout.as_millis()))
     }
 }

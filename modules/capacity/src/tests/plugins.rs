@@ -168,6 +168,23 @@ fn a_request_needs_all_of_its_plugins_and_a_broken_one_holds_up_no_other() {
 }
 
 #[test]
+fn a_plugin_that_hangs_for_a_request_is_a_finding() {
+    let (dir, _, runtime) = examples(&[]);
+    let hangs = "#!/bin/sh\n[ $1 = get-nodes-deploy-capacity ] && exec sleep 600\necho null\n";
+    install(&dir, "gpu", hangs, 0o755);
+    let manager = load(dir.path(), Duration::from_secs(2)).unwrap();
+    let (_inside, bench) = (runtime.enter(), Bench::new(&[&Installed(manager), &CapacityModule]));
+    capable(&bench, "a", 4000);
+    bench.settle();
+    assert!(findings(&bench).is_empty());
+    let waiting = one_gpu(&bench);
+    bench.settle();
+    let why = reasons(&bench, &waiting);
+    assert!(why[0].contains("did not respond"), "{why:?}");
+    assert!(findings(&bench).contains(&"capacity.plugin-hanging".to_owned()), "SAFE-8");
+}
+
+#[test]
 fn the_example_counts_gpus_as_the_plugin_of_eru_does() {
     let (_dir, manager, runtime) = examples(&["gpu"]);
     let (gpu, nodes) = (&manager.plugins()["gpu"], ["a".to_owned(), "b".to_owned()]);
