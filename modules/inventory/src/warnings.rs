@@ -1,4 +1,4 @@
-//! Parts of a node's plan that its agent cannot apply, such as a reload that fails. The node stays ready.
+//! Problems that an agent reports and that leave its node ready, such as a reload that fails or a stopped container engine.
 
 use palisade_contract::{
     Finding, Severity,
@@ -7,41 +7,96 @@ use palisade_contract::{
 
 use crate::records::NodeRow;
 
-/// The codes of these conditions start with this.
-const PREFIX: &str = "PLAN_";
+/// A kind of warning, and its finding for `doctor`.
+struct Kind {
+    /// The codes of its conditions start with this.
+    prefix: &'static str,
+    check: &'static str,
+    severity: Severity,
+    /// What follows the node's name in the finding.
+    what: &'static str,
+    fix: &'static str,
+}
+
+const KINDS: [Kind; 4] = [
+    Kind {
+        prefix: "ENGINE_UNAVAILABLE",
+        check: "nodes.engine-unavailable",
+        severity: Severity::Error,
+        what: "cannot run or check containers",
+        fix: "start or restart Docker or Podman on the node; if you removed the engine, restart the agent",
+    },
+    Kind {
+        prefix: "IMAGE_VOLUMES_KEPT",
+        check: "nodes.image-volumes-kept",
+        severity: Severity::Warning,
+        what: "keeps data of removed instances",
+        fix: "on the node, copy what you need and run `docker volume rm NAME` or `podman volume rm NAME`; \
+              mount a named volume at that path to keep data through updates",
+    },
+    Kind {
+        prefix: "RESIZE_FAILED",
+        check: "nodes.resize-failed",
+        severity: Severity::Warning,
+        what: "runs an instance with its old size",
+        fix: "remove the cause, or restart the instance; the agent retries by itself",
+    },
+    Kind {
+        prefix: "PLAN_",
+        check: "nodes.plan-not-applied",
+        severity: Severity::Warning,
+        what: "cannot apply part of its plan",
+        fix: "remove the cause; the agent retries by itself",
+    },
+];
+
 /// How many are stored for a node, and how many characters of each.
 const COUNT_MAX: usize = 20;
 const MESSAGE_MAX: usize = 500;
 const FINDINGS_MAX: usize = 20;
 
+impl Kind {
+    fn among<'a>(&self, all: &'a [Condition]) -> impl Iterator<Item = &'a Condition> {
+        all.iter().filter(|one| one.code.starts_with(self.prefix))
+    }
+
+    fn finding(&self, row: &NodeRow) -> Option<Finding> {
+        let text = joined(self.among(current(row)))?;
+        Some(Finding {
+            check: self.check.to_owned(),
+            severity: self.severity,
+            message: format!("node {} {}: {text}", row.node.name, self.what),
+            fix: self.fix.to_owned(),
+            count: u64::try_from(self.among(current(row)).count()).ok(),
+        })
+    }
+}
+
 /// The warnings in an agent's report.
 pub(crate) fn reported(status: &NodeStatus) -> Vec<Condition> {
     let short = |text: &str| text.chars().take(MESSAGE_MAX).collect();
-    let found = status.conditions.iter().filter(|one| one.code.starts_with(PREFIX)).take(COUNT_MAX);
+    let found = KINDS.iter().flat_map(|kind| kind.among(&status.conditions)).take(COUNT_MAX);
     found.map(|one| Condition { code: short(&one.code), message: short(&one.message) }).collect()
 }
 
-/// A node's warnings as one text. What a disconnected node last reported may no longer be true.
-pub(crate) fn describe(row: &NodeRow) -> Option<String> {
-    let all: Vec<_> =
-        row.warnings.iter().map(|one| format!("{}: {}", one.code, one.message)).collect();
-    (row.node.session.is_some() && !all.is_empty()).then(|| all.join(". "))
+/// The warnings of a connected node. What a disconnected one last reported may no longer be true.
+fn current(row: &NodeRow) -> &[Condition] {
+    if row.node.session.is_some() { &row.warnings } else { &[] }
 }
 
-/// One finding for each of the first nodes that have warnings.
+fn joined<'a>(warnings: impl Iterator<Item = &'a Condition>) -> Option<String> {
+    let all: Vec<_> = warnings.map(|one| format!("{}: {}", one.code, one.message)).collect();
+    (!all.is_empty()).then(|| all.join(". "))
+}
+
+/// A node's warnings as one text.
+pub(crate) fn describe(row: &NodeRow) -> Option<String> {
+    joined(current(row).iter())
+}
+
+/// For each kind, one finding for each of the first nodes that have it.
 pub(crate) fn findings(nodes: &[NodeRow]) -> impl Iterator<Item = Finding> {
-    let finding = |row: &NodeRow| {
-        Some(Finding {
-            check: "nodes.plan-not-applied".to_owned(),
-            severity: Severity::Warning,
-            message: format!(
-                "node {} cannot apply part of its plan: {}",
-                row.node.name,
-                describe(row)?
-            ),
-            fix: "remove the cause; the agent retries by itself".to_owned(),
-            count: u64::try_from(row.warnings.len()).ok(),
-        })
-    };
-    nodes.iter().filter_map(finding).take(FINDINGS_MAX)
+    KINDS
+        .iter()
+        .flat_map(|kind| nodes.iter().filter_map(|row| kind.finding(row)).take(FINDINGS_MAX))
 }

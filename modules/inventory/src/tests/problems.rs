@@ -1,5 +1,5 @@
 use palisade_contract::{
-    Module, NodeId, Result, Severity,
+    Finding, Module, NodeId, Result, Severity,
     node::{Condition, NodePhase, NodeStatus},
 };
 use palisade_state::Tx;
@@ -95,4 +95,24 @@ fn a_part_of_the_plan_that_fails_is_shown_and_leaves_the_node_ready() {
     report(&world, &id, &NodeStatus::default());
     assert_eq!(world.finding("nodes.plan-not-applied"), None);
     assert_eq!(world.count_events("node.ready"), 1);
+}
+
+#[test]
+fn what_a_driver_reports_is_a_finding_that_names_the_node_and_moves_nothing() {
+    for (code, check, severity) in [
+        ("ENGINE_UNAVAILABLE", "nodes.engine-unavailable", Severity::Error),
+        ("IMAGE_VOLUMES_KEPT", "nodes.image-volumes-kept", Severity::Warning),
+        ("RESIZE_FAILED", "nodes.resize-failed", Severity::Warning),
+    ] {
+        let (world, id) = connected();
+        report(&world, &id, &with(code, "the details"));
+        assert!(world.work().is_empty());
+        assert_eq!(world.node(&id).phase, NodePhase::Ready);
+        let Finding { message, severity: found, .. } = world.finding(check).unwrap();
+        assert!(message.starts_with("node a ") && message.ends_with("the details"), "{message}");
+        assert_eq!(found, severity, "SAFE-8");
+        assert_eq!(world.finding("nodes.plan-not-applied"), None);
+        report(&world, &id, &NodeStatus::default());
+        assert_eq!(world.finding(check), None);
+    }
 }
