@@ -19,3 +19,4 @@ mod services;
 mod sessions;
 mod support;
 mod tree;
+mod uncertain;

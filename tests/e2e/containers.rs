@@ -75,7 +75,9 @@ fn redis_runs_from_a_private_registry_and_outlives_its_agent_and_its_engine() {
     procs::kill(old);
     dev.replaced(&agent, old);
     engine.stop();
-    until_status(&dev, "redis-1", "healthy", "ENGINE_UNAVAILABLE");
+    until_status(&dev, "redis-1", "unhealthy", "ENGINE_UNAVAILABLE");
+    let doctor = dev.palisade(&["doctor"]);
+    assert!(doctor.ends(1).stdout.contains("nodes.engine-unavailable"));
     engine.start(true);
     let later = until_status(&dev, "redis-1", "healthy", "");
     assert_eq!(later["status"], first["status"]);

@@ -4,6 +4,7 @@
 //! - `I4` Nothing is planned for an instance whose fence is below the one that it runs under.
 //! - `CONV-1` A run is started only when the run before it has ended.
 //! - `CONV-2` Without a NodeSpec nothing is planned: what runs goes on.
+//! - `CONV-3` An instance that may run is neither reported as stopped nor left out of the status.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
@@ -18,6 +19,7 @@ use crate::{
 mod restart;
 mod status;
 
+pub(crate) use restart::UNCONFIRMED_GRACE;
 pub use restart::{Policy, SETTLES_AFTER, Track};
 pub(crate) use status::instance_status;
 pub use status::{node_instances, phase};
@@ -35,6 +37,21 @@ pub struct Seen {
 }
 
 impl Seen {
+    /// `CONV-3` Whether it runs, or may: an action under way can be a start, and unknown is not gone.
+    pub(crate) fn may_run(&self) -> bool {
+        let process = self.instance.as_ref().map(|one| &one.process);
+        self.track.busy
+            || self.track.unknown.is_some()
+            || matches!(process, Some(Process::Running { .. }))
+    }
+
+    /// Notes that its state is unknown. A run that this agent has not seen yet gets no grace.
+    pub(crate) fn set_unknown(&mut self, problem: Problem, now: Duration) {
+        let grace = if self.instance.is_some() { UNCONFIRMED_GRACE } else { Duration::ZERO };
+        let healthy_until = self.track.unknown.take().map_or(now + grace, |(_, until)| until);
+        self.track.unknown = Some((problem, healthy_until));
+    }
+
     /// Whether the current run is to be replaced, or was, because it stayed unhealthy.
     pub(crate) fn is_unhealthy_run(&self) -> bool {
         let marked = self.instance.as_ref().zip(self.track.unhealthy.as_ref());

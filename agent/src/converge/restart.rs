@@ -13,6 +13,8 @@ const CRASH_LOOP_WINDOW_MS: u64 = 60_000;
 /// How long a process without a health check must have run before it counts as healthy: whoever
 /// waits for health is not told of it by a program that ends at once.
 pub const SETTLES_AFTER: Duration = Duration::from_secs(1);
+/// How long a run stays healthy while nobody can confirm that it continues. A quick restart of an engine fits in it.
+pub(crate) const UNCONFIRMED_GRACE: Duration = Duration::from_secs(5);
 /// Longer memories are of no use.
 const ENDS_MAX: usize = 64;
 
@@ -88,6 +90,8 @@ pub struct Track {
     pub(crate) details: Details,
     /// The last run that stayed unhealthy for `restartAfter`, and its check's output.
     pub(crate) unhealthy: Option<(u32, String)>,
+    /// Why its state is unknown, and from when it no longer counts as healthy.
+    pub(crate) unknown: Option<(Problem, Duration)>,
     failures: u32,
     ends: VecDeque<Duration>,
     counted_run: u32,
@@ -104,8 +108,17 @@ impl Track {
             let (busy, kill_at) = (self.busy, self.kill_at);
             let (counted_run, settles, version) = (self.counted_run, self.settles, spec_version);
             let details = std::mem::take(&mut self.details);
-            *self =
-                Self { busy, kill_at, details, counted_run, settles, version, ..Self::default() };
+            let unknown = self.unknown.take();
+            *self = Self {
+                busy,
+                kill_at,
+                details,
+                unknown,
+                counted_run,
+                settles,
+                version,
+                ..Self::default()
+            };
         }
     }
 

@@ -44,7 +44,7 @@ pub(crate) fn instance_status(
     health: Option<&Health>,
     now: Duration,
 ) -> Option<InstanceStatus> {
-    if spec.is_none() && seen.instance.is_none() {
+    if spec.is_none() && seen.instance.is_none() && !seen.may_run() {
         return None;
     }
     let (phase, code, message) = phase(spec, seen, health, now);
@@ -91,6 +91,7 @@ pub(crate) fn instance_status(
 /// Adds what is wrong with a running instance without affecting its phase. The first code wins.
 fn add_warnings(status: &mut InstanceStatus, details: &Details, failed_check: Option<&str>) {
     let restarted = status.restarts > 0;
+    let warning = details.warning.as_ref().filter(|warning| warning.code != status.code);
     let mut add = |code: &str, text: String| {
         if status.code.is_empty() {
             code.clone_into(&mut status.code);
@@ -98,7 +99,7 @@ fn add_warnings(status: &mut InstanceStatus, details: &Details, failed_check: Op
         let separator = if status.message.is_empty() { "" } else { "; " };
         status.message = format!("{}{separator}{text}", status.message);
     };
-    if let Some(warning) = &details.warning {
+    if let Some(warning) = warning {
         add(&warning.code, warning.message.clone());
     }
     if !details.not_enforced.is_empty() {
@@ -114,6 +115,14 @@ fn add_warnings(status: &mut InstanceStatus, details: &Details, failed_check: Op
         add("", format!("restarted after failing its health check: {output}"));
     } else if let Some(end) = failure.filter(|_| restarted) {
         add("", format!("last exit: {}", describe(end).1));
+    }
+    if !details.image_volumes.is_empty() {
+        let paths = details.image_volumes.join(", ");
+        let text = format!(
+            "a replacement starts without the data in the image's VOLUME {paths}: \
+             mount a named volume there to keep it"
+        );
+        add("IMAGE_VOLUME", text);
     }
 }
 
@@ -135,6 +144,9 @@ pub fn phase(
         let before = problem.map(|last| format!("; last attempt: {}", last.message));
         let message = format!("{}{}", pending.message, before.unwrap_or_default());
         return (InstancePhase::Pending, pending.code.clone(), message);
+    }
+    if let Some(phase) = uncertain(seen, up, runs, now) {
+        return phase;
     }
     let Some(instance) = &seen.instance else {
         return match (problem, up) {
@@ -164,6 +176,28 @@ pub fn phase(
         (Process::Prepared, _) => plain(InstancePhase::Pending),
         (Process::Ended(end), Some(spec)) => ended(spec, seen, end, instance.stop_asked.is_some()),
     }
+}
+
+/// The phase of an instance whose last observation cannot be relied on (`SAFE-8`, `CONV-3`).
+fn uncertain(
+    seen: &Seen,
+    up: bool,
+    runs: bool,
+    now: Duration,
+) -> Option<(InstancePhase, String, String)> {
+    let is_stopping =
+        !up || seen.instance.as_ref().is_some_and(|one| runs && one.stop_asked.is_some());
+    let (phase, problem) = match &seen.track.unknown {
+        Some((problem, _)) if is_stopping => (InstancePhase::Stopping, Some(problem)),
+        Some((problem, healthy_until)) if runs && now >= *healthy_until => {
+            (InstancePhase::Unhealthy, Some(problem))
+        }
+        None if !up && !runs && seen.track.busy => (InstancePhase::Stopping, None),
+        _ => return None,
+    };
+    let (code, message) =
+        problem.map(|one| (one.code.clone(), one.message.clone())).unwrap_or_default();
+    Some((phase, code, message))
 }
 
 /// Without a health check, that it goes on running is all that can be known of its health.

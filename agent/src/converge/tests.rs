@@ -331,3 +331,17 @@ fn each_run_settles_anew() {
     track.saw(&Instance { run: 2, ..instance("a", running()) }, &policy, at(2100));
     assert_eq!(track.settles_at(), Some(at(2100) + SETTLES_AFTER));
 }
+
+#[test]
+fn an_instance_whose_start_is_under_way_is_neither_stopped_nor_gone() {
+    let mut offline = wanted("a");
+    offline.set_wanted(Wanted::Offline);
+    let mut seen = Seen::default();
+    let phases = |seen: &Seen| {
+        [Some(&offline), None]
+            .map(|spec| Some(instance_status("a", spec, seen, None, at(0))?.phase()))
+    };
+    assert_eq!(phases(&seen), [Some(InstancePhase::Stopped), None]);
+    seen.track.busy = true;
+    assert_eq!(phases(&seen), [Some(InstancePhase::Stopping); 2], "CONV-3");
+}

@@ -1,6 +1,6 @@
 //! Drivers: what runs instances on a node. Each verb is idempotent and addressed by instance id.
 
-use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use palisade_proto::agent as wire;
@@ -171,6 +171,12 @@ pub struct Details {
     pub image_digest: String,
     /// A problem that does not end the run, such as an engine that cannot be reached.
     pub warning: Option<Problem>,
+    /// The driver cannot tell whether the run continues, for the reason in `warning`. It soon stops counting as healthy.
+    pub is_unconfirmed: bool,
+    /// The real paths of the node that it can write to; `None` if the driver cannot tell.
+    pub writable_host_paths: Option<Vec<PathBuf>>,
+    /// The paths at which its image keeps data that a replacement does not inherit.
+    pub image_volumes: Vec<String>,
 }
 
 /// Where a port of an instance is reached from its node.
@@ -249,6 +255,11 @@ pub trait Driver: Send + Sync + 'static {
     /// All instances that this driver has traces of.
     fn list(&self) -> BoxFuture<'static, Result<Vec<Instance>, Problem>>;
 
+    /// The ids that [`Driver::list`] leaves out because [`Driver::inspect`] fails for them. They may still run.
+    fn unreadable(&self) -> BoxFuture<'static, Result<Vec<String>, Problem>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
     /// Ends when the run that is going on now has ended (at once if none is).
     fn ended(&self, id: &str) -> BoxFuture<'static, ()>;
 
@@ -270,6 +281,11 @@ pub trait Driver: Send + Sync + 'static {
     /// Whether it can start instances now. New instances are placed only on nodes where this is true.
     fn is_available(&self) -> bool {
         true
+    }
+
+    /// Problems of the driver as a whole, which the agent reports as conditions of the node. It is called often.
+    fn conditions(&self) -> Vec<Problem> {
+        Vec::new()
     }
 
     /// Whether this error of [`Driver::start`] only means "not yet", as during an image pull. The instance is then pending

@@ -180,6 +180,10 @@ impl Driver for ProcessDriver {
         self.run(|inner| inner.list(true))
     }
 
+    fn unreadable(&self) -> BoxFuture<'static, Result<Vec<String>, Problem>> {
+        self.run(Inner::unreadable)
+    }
+
     fn ended(&self, id: &str) -> BoxFuture<'static, ()> {
         let (inner, id) = (self.inner.clone(), id.to_owned());
         Box::pin(async move {

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::{TryFutureExt, future::BoxFuture};
 
-use super::{Engine, Input, driver_name, observe::INSPECT_AGAIN};
+use super::{Engine, Input, driver_name, host_paths, observe::INSPECT_AGAIN};
 use crate::{
     converge::{Action, KILL_AGAIN},
     driver::{Problem, Start},
@@ -73,7 +73,13 @@ impl Engine {
                 self.sizes.starts(&spec);
                 let node = self.parts.node.clone();
                 let secrets = self.secrets.of(&spec);
-                self.start(driver, Start { spec, run: *run, restarts, node, secrets })
+                let is_free = self.check_host_paths(&spec);
+                let start =
+                    self.start(driver, Start { spec, run: *run, restarts, node, secrets })?;
+                Ok(match is_free {
+                    Some(is_free) => Box::pin(is_free.and_then(|()| start)),
+                    None => start,
+                })
             }
             Action::Stop { signal, grace, .. } => {
                 self.observed.entry(id.to_owned()).or_default().track.kill_at = Some(now + *grace);
@@ -98,11 +104,13 @@ impl Engine {
         self.agenda.now(id);
         self.inspect(id).await;
         if let Some(problem) = problem {
-            if self.driver(id).is_some_and(|driver| driver.is_pending(&problem))
-                && let Some(seen) = self.observed.get_mut(id)
-            {
+            let pause = match self.driver(id) {
+                _ if problem.code == host_paths::IN_USE => Some(host_paths::CHECK_AGAIN),
+                driver => driver.filter(|one| one.is_pending(&problem)).map(|_| PENDING_PAUSE),
+            };
+            if let Some((pause, seen)) = pause.zip(self.observed.get_mut(id)) {
                 seen.track.pending = Some(problem);
-                seen.track.next_try = Some(now + PENDING_PAUSE);
+                seen.track.next_try = Some(now + pause);
                 return;
             }
             self.failed(id, problem, now);

@@ -38,6 +38,7 @@ mod act;
 mod agenda;
 mod contact;
 mod content;
+mod host_paths;
 mod observe;
 mod pace;
 mod report;
@@ -399,7 +400,7 @@ impl Engine {
             }
             seen.track.leave();
             // Without a trace on the node there is nothing to stop or remove.
-            seen.instance.is_some() || seen.track.busy
+            seen.instance.is_some() || seen.may_run()
         });
         self.driver_of.retain(|id, _| self.observed.contains_key(id));
         self.forget_unused_sizes();
@@ -446,7 +447,12 @@ impl Engine {
             let settles = self.observed.get(&id).and_then(|seen| seen.track.settles_at());
             let restart = self.monitors.get(&id).and_then(Monitor::restart_at);
             let cut_off = self.instance_spec(&id).and_then(|spec| self.contact.ends_at(spec));
-            let later = settles.into_iter().chain(restart).chain(cut_off).filter(|at| *at > now);
+            let unknown = self.observed.get(&id).and_then(|seen| seen.track.unknown.as_ref());
+            let healthy_until = unknown.map(|(_, until)| *until);
+            let later = [settles, restart, cut_off, healthy_until]
+                .into_iter()
+                .flatten()
+                .filter(|at| *at > now);
             for at in probe.into_iter().chain(later) {
                 self.agenda.at(&id, at);
             }
@@ -474,6 +480,7 @@ impl Engine {
     /// Marks a run for a restart once it has been unhealthy for `restartAfter`.
     fn check_restart_after(&mut self, id: &str, now: Duration) {
         if let Some((monitor, seen)) = self.monitors.get(id).zip(self.observed.get_mut(id))
+            && seen.track.unknown.is_none()
             && monitor.restart_at().is_some_and(|at| at <= now)
             && let Health::Unhealthy { last_error } = monitor.health()
         {

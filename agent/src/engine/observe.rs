@@ -9,7 +9,7 @@ use futures::future::{Either, select};
 use super::{Engine, Input};
 use crate::{
     converge::Policy,
-    driver::{Details, Instance, Process, SharedDriver},
+    driver::{Details, Instance, Problem, Process, SharedDriver},
 };
 
 /// How long after a failure a driver or an instance is inspected again.
@@ -22,18 +22,27 @@ impl Engine {
     pub(super) async fn adopt(&mut self) {
         self.adopt_at = None;
         for (name, driver) in self.parts.drivers.clone().iter() {
-            match driver.list().await {
-                Ok(list) => {
-                    for instance in list {
-                        self.saw(driver, &instance.id.clone(), Some(instance)).await;
-                    }
-                }
-                Err(problem) => {
-                    tracing::error!(driver = %name, %problem, "cannot list instances");
-                    self.adopt_at = Some(self.parts.rt.now() + INSPECT_AGAIN);
+            if let Err(problem) = self.adopt_from(name, driver).await {
+                tracing::error!(driver = %name, %problem, "cannot list instances");
+                self.adopt_at = Some(self.parts.rt.now() + INSPECT_AGAIN);
+                let of_driver = self.driver_of.iter().filter(|(_, driver)| *driver == name);
+                for id in of_driver.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+                    self.inspect(&id).await;
                 }
             }
         }
+        self.reporter.changed();
+    }
+
+    async fn adopt_from(&mut self, name: &str, driver: &SharedDriver) -> Result<(), Problem> {
+        for instance in driver.list().await? {
+            self.saw(driver, &instance.id.clone(), Some(instance)).await;
+        }
+        for id in driver.unreadable().await? {
+            self.driver_of.insert(id.clone(), name.to_owned());
+            self.inspect(&id).await;
+        }
+        Ok(())
     }
 
     /// Repeats what failed before, if that is due.
@@ -54,7 +63,10 @@ impl Engine {
             Ok(instance) => self.saw(&driver, id, instance).await,
             Err(problem) => {
                 tracing::error!(instance = id, %problem, "cannot inspect");
-                self.uncertain.at(id, self.parts.rt.now() + INSPECT_AGAIN);
+                let now = self.parts.rt.now();
+                self.observed.entry(id.to_owned()).or_default().set_unknown(problem, now);
+                self.uncertain.at(id, now + INSPECT_AGAIN);
+                self.agenda.now(id);
             }
         }
     }
@@ -74,7 +86,7 @@ impl Engine {
                 self.services.iter().for_each(|services| services.forget(id));
                 self.remove_unused_builds();
             } else if let Some(seen) = self.observed.get_mut(id) {
-                seen.instance = None;
+                (seen.instance, seen.track.unknown) = (None, None);
             }
             return;
         };
@@ -92,9 +104,16 @@ impl Engine {
         }
         let (run, details) = (instance.run, seen.track.details.clone());
         let running = matches!(instance.process, Process::Running { .. });
+        let mut unknown = details.warning.clone().filter(|_| running && details.is_unconfirmed);
         if seen.instance.is_none() && instance.process == Process::Prepared {
             // A start that an earlier agent began may still be under way.
+            unknown =
+                Some(Problem::new("START_UNCONFIRMED", "an earlier start may still take effect"));
             self.uncertain.at(id, self.parts.rt.now() + INSPECT_AGAIN);
+        }
+        match unknown {
+            Some(problem) => seen.set_unknown(problem, self.parts.rt.now()),
+            None => seen.track.unknown = None,
         }
         seen.instance = Some(instance);
         if running && self.watched.insert(id.to_owned(), run) != Some(run) {

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use palisade_proto::agent::{InstanceStatus, Status, Up, up};
+use palisade_proto::agent::{Condition, InstanceStatus, Status, Up, up};
 use tokio::sync::mpsc;
 
 use super::{Engine, Pace, Snapshot};
-use crate::{converge::instance_status, fence::Fence, health::Health};
+use crate::{converge::instance_status, driver::Problem, fence::Fence, health::Health};
 
 /// Sends to the attached session, if there is one.
 pub(super) struct Reporter {
@@ -16,11 +16,20 @@ pub(super) struct Reporter {
     dirty: bool,
     /// The latest status of each instance without its countdown, to tell what is a change.
     noted: BTreeMap<String, InstanceStatus>,
+    /// The latest conditions of the drivers.
+    of_drivers: Vec<Problem>,
 }
 
 impl Reporter {
     pub(super) fn new(pace: Pace) -> Self {
-        Self { up: None, pace, seq: 0, dirty: false, noted: BTreeMap::new() }
+        Self {
+            up: None,
+            pace,
+            seq: 0,
+            dirty: false,
+            noted: BTreeMap::new(),
+            of_drivers: Vec::new(),
+        }
     }
 
     pub(super) fn attach(&mut self, up: mpsc::Sender<Up>) {
@@ -76,8 +85,18 @@ impl Engine {
         self.reporter.changed();
     }
 
+    fn note_driver_conditions(&mut self) {
+        let conditions: Vec<_> =
+            self.parts.drivers.values().flat_map(|one| one.conditions()).collect();
+        if self.reporter.of_drivers != conditions {
+            self.reporter.of_drivers = conditions;
+            self.reporter.changed();
+        }
+    }
+
     /// Sends a status if one is due.
     pub(super) fn report(&mut self, now: Duration) {
+        self.note_driver_conditions();
         if self.reporter.dirty {
             self.reporter.pace.changed(now);
         }
@@ -114,11 +133,25 @@ impl Engine {
 
     fn status(&mut self, now: Duration) -> Status {
         let of_plan = self.services.iter().flat_map(crate::services::Services::conditions);
+        let of_drivers = self.reporter.of_drivers.iter().cloned();
+        let of_drivers = of_drivers.map(|Problem { code, message }| Condition {
+            code,
+            message,
+            next_try_in_ms: 0,
+        });
+        // `CONV-3` With the spec's generation, the control plane takes an instance that is not listed for gone.
+        let followed = self.spec.as_ref().filter(|_| self.adopt_at.is_none());
         Status {
-            generation: self.spec.as_ref().map_or(0, |spec| spec.generation),
+            generation: followed.map_or(0, |spec| spec.generation),
             hash: self.spec.as_ref().map(|spec| spec.hash.clone()).unwrap_or_default(),
             instances: self.observed.keys().filter_map(|id| self.status_of(id, now)).collect(),
-            conditions: self.conditions.values().cloned().chain(of_plan).collect(),
+            conditions: self
+                .conditions
+                .values()
+                .cloned()
+                .chain(of_drivers)
+                .chain(of_plan)
+                .collect(),
             seq: self.reporter.next_seq(),
         }
     }

@@ -5,6 +5,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use palisade_proto::agent::{HealthCheck, InstanceSpec, health_check::Kind};
 
+use crate::converge::UNCONFIRMED_GRACE;
+
 mod endpoint;
 mod http;
 mod output;
@@ -80,6 +82,8 @@ pub struct Monitor {
     unhealthy_since: Option<Duration>,
     /// When the output of an unhealthy run was last updated.
     output_at: Duration,
+    /// Since when probes have been discarded for lack of the driver.
+    skipped_since: Option<Duration>,
 }
 
 impl Monitor {
@@ -128,6 +132,7 @@ impl Monitor {
                 .filter(|after| !after.is_zero()),
             unhealthy_since: None,
             output_at: now,
+            skipped_since: None,
         })
     }
 
@@ -171,17 +176,24 @@ impl Monitor {
     }
 
     /// Discards the probe under way if it needed the instance's driver, which is not available. Returns whether it did.
+    /// A run that cannot be probed soon stops being healthy, but is not restarted for that.
     pub(crate) fn skip_without_driver(&mut self, now: Duration) -> bool {
         let needs_driver = matches!(self.kind, Kind::Exec(_));
         if needs_driver {
             (self.probing, self.next_at) = (false, now + self.interval);
+            self.unhealthy_since = None;
+            let since = *self.skipped_since.get_or_insert(now);
+            if self.health == Health::Healthy && now >= since + UNCONFIRMED_GRACE {
+                let last_error = "the check cannot run, because its driver is not available";
+                self.health = Health::Unhealthy { last_error: last_error.to_owned() };
+            }
         }
         needs_driver
     }
 
     /// Takes the result of the probe under way.
     pub fn finish(&mut self, result: Result<(), String>, now: Duration) {
-        self.probing = false;
+        (self.probing, self.skipped_since) = (false, None);
         match result {
             Ok(()) => {
                 self.failed = 0;
@@ -311,6 +323,20 @@ mod tests {
         assert_eq!((monitor.health(), monitor.restart_at()), (&failing("four"), Some(at(32_000))));
         monitor.finish(Ok(()), at(13_000));
         assert_eq!(monitor.restart_at(), None);
+    }
+
+    #[test]
+    fn a_check_that_cannot_run_ends_health_and_causes_no_restart() {
+        let kind = Kind::Exec(Default::default());
+        let mut monitor = Monitor { kind, restart_after: Some(at(1)), ..monitor(1) };
+        monitor.finish(Ok(()), at(0));
+        assert!(monitor.skip_without_driver(at(1000)));
+        assert_eq!(monitor.health(), &Health::Healthy);
+        monitor.skip_without_driver(at(1000) + UNCONFIRMED_GRACE);
+        assert!(matches!(monitor.health(), Health::Unhealthy { .. }), "SAFE-8");
+        assert_eq!(monitor.restart_at(), None);
+        monitor.finish(Ok(()), at(9000));
+        assert_eq!(monitor.health(), &Health::Healthy);
     }
 
     #[test]

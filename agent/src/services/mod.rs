@@ -22,6 +22,8 @@ mod start;
 mod sync;
 mod view;
 
+pub(crate) use start::MOUNT_PATH;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,

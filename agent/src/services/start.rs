@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Where a container finds the files of the plan. A file that is mounted by itself could not be replaced atomically.
-const MOUNT_PATH: &str = "/.palisade";
+pub(crate) const MOUNT_PATH: &str = "/.palisade";
 const HOSTS: &str = "/etc/hosts";
 
 /// Counts a container as starting while it exists.

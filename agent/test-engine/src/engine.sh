@@ -1,5 +1,5 @@
 # Runs in new network and mount namespaces, in the engine's directory. $1 is docker or podman.
-# Reads `start` and `stop` from standard input. At the end of the input, which also comes when the
+# Reads `start`, `stop`, `pause` and `resume` from standard input. At the end of the input, which also comes when the
 # test process is killed, it removes everything that it started.
 kind=$1 dir=$PWD
 group=${dir##*/}
@@ -47,10 +47,13 @@ while read -r verb flags; do
     case $verb in
     start) start $flags ;;
     stop) kill "$engine"; wait "$engine"; engine= ;;
+    pause) kill -STOP "$engine" ;;
+    resume) kill -CONT "$engine" ;;
     esac
     echo done
 done
 
+[ -z "$engine" ] || kill -CONT "$engine"
 if [ -z "$engine" ]; then
     start --live-restore
     timeout 20 sh -c 'until docker -H "unix://$0/socket" ps; do sleep 0.2; done' "$dir" >&2

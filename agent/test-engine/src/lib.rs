@@ -169,6 +169,19 @@ impl Engine {
         tell(&mut self.script.lock().unwrap(), "stop");
     }
 
+    /// Makes the engine hang until the result is dropped.
+    #[must_use]
+    pub fn pause(&self) -> impl Drop + '_ {
+        struct Paused<'a>(&'a Engine);
+        impl Drop for Paused<'_> {
+            fn drop(&mut self) {
+                tell(&mut self.0.script.lock().unwrap(), "resume");
+            }
+        }
+        tell(&mut self.script.lock().unwrap(), "pause");
+        Paused(self)
+    }
+
     /// Starts the engine after [`Engine::stop`], and waits until it responds.
     pub fn start(&self, live_restore: bool) {
         let verb = if live_restore { "start --live-restore" } else { "start" };

@@ -4,6 +4,8 @@ mod access;
 mod containers;
 mod images;
 mod outage;
+mod status;
+mod volumes;
 
 use palisade_agent::driver::{
     Driver, DriverContext, End, Problem, Process, Start, docker::DockerDriver, log,

@@ -33,6 +33,24 @@ async fn outlive_the_engine(engine: &Engine, driver: &DockerDriver) {
 }
 
 #[tokio::test]
+async fn an_engine_that_hangs_confirms_nothing_and_ends_nothing() {
+    let Some(engine) = palisade_test_engine::docker_alone() else { return };
+    let node = Node::new(&engine, "hang");
+    let driver = node.open().await;
+    launch(&driver, &run_of("stays", BUSYBOX, "exec sleep 600")).await.unwrap();
+    let before = driver.details("stays").await.unwrap();
+    let paused = engine.pause();
+    until("the hang", async || driver.details("stays").await.unwrap().is_unconfirmed.then_some(()))
+        .await;
+    assert!(!driver.is_available());
+    assert_eq!(driver.conditions()[0].code, "ENGINE_UNAVAILABLE");
+    drop(paused);
+    until("the engine", async || driver.is_available().then_some(())).await;
+    assert_eq!(driver.details("stays").await.unwrap(), before);
+    kill(&driver, "stays").await;
+}
+
+#[tokio::test]
 async fn an_outage_of_podman_is_a_warning() {
     let Some(engine) = palisade_test_engine::podman_alone() else { return };
     let node = Node::new(&engine, "outage");

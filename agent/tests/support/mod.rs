@@ -256,8 +256,15 @@ impl Agent {
         // As after a restart: nothing but the directory is shared with the agent before.
         let driver: SharedDriver =
             Arc::new(ProcessDriver::new(rig.dir.path().join("instances"), shim()));
-        let drivers = Arc::new(BTreeMap::from([("process".to_owned(), driver)]));
-        let content = Content::new(&Config::new(rig.dir.path()), "127.0.0.1", drivers.clone());
+        Self::with_driver(rig, rt, driver).await
+    }
+
+    /// It allows every host path outside the rig.
+    pub async fn with_driver(rig: &Rig, rt: Rt, driver: SharedDriver) -> Self {
+        let drivers = Arc::new(BTreeMap::from([(driver.name().to_owned(), driver)]));
+        let mut config = Config::new(rig.dir.path());
+        config.allowed_host_paths = vec!["/".into()];
+        let content = Content::new(&config, "127.0.0.1", drivers.clone());
         let parts = Parts {
             rt,
             drivers: drivers.clone(),
@@ -271,6 +278,23 @@ impl Agent {
 
     pub async fn snapshot(&self) -> Snapshot {
         self.handle.snapshot().await
+    }
+
+    /// Waits until the status has an instance with this code.
+    pub async fn shows(&self, id: &str, code: &str) -> InstanceStatus {
+        until(&format!("{id} with {code}"), async || {
+            let status = self.snapshot().await.status;
+            status.instances.into_iter().find(|one| one.id == id && one.code == code)
+        })
+        .await
+    }
+
+    /// Waits until the status leaves an instance out.
+    pub async fn forgets(&self, id: &str) {
+        until(&format!("the end of {id}"), async || {
+            self.snapshot().await.status.instances.iter().all(|one| one.id != id).then_some(())
+        })
+        .await;
     }
 
     /// Waits until an instance is in a phase.

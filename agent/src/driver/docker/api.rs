@@ -3,7 +3,7 @@
 //! Changes and streams go through bollard. Reads decode only the fields that are needed, because bollard's types refuse
 //! values that Podman returns, such as the state `stopped`.
 
-use std::{collections::BTreeMap, fmt::Display, time::Duration};
+use std::{collections::BTreeMap, fmt::Display, path::PathBuf, time::Duration};
 
 use bollard::{
     errors::Error,
@@ -12,7 +12,7 @@ use bollard::{
 use bytes::Bytes;
 use futures::future::{Either, select};
 use http_body_util::{BodyExt, Empty};
-use hyper::{Request, StatusCode, header::HOST};
+use hyper::{Method, Request, StatusCode, header::HOST};
 use hyper_util::rt::TokioIo;
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -21,7 +21,7 @@ use tokio::{net::UnixStream, time::timeout};
 use super::{ENGINE_UNAVAILABLE, connection::Connection};
 use crate::driver::{Problem, SignalName, Size, Usage};
 
-const READ_LIMIT: Duration = Duration::from_secs(60);
+pub(super) const READ_LIMIT: Duration = Duration::from_secs(60);
 
 pub(super) type Labels = Option<BTreeMap<String, String>>;
 
@@ -34,6 +34,39 @@ pub(super) struct Inspected {
     pub(super) state: State,
     pub(super) config: Config,
     pub(super) network_settings: Value,
+    /// The id of its image.
+    pub(super) image: String,
+    mounts: Option<Vec<Mounted>>,
+}
+
+/// A mount of a container.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Mounted {
+    #[serde(rename = "Type")]
+    kind: String,
+    /// The name of an engine volume.
+    pub(super) name: String,
+    source: PathBuf,
+    pub(super) destination: String,
+    #[serde(rename = "RW")]
+    is_writable: bool,
+}
+
+impl Inspected {
+    pub(super) fn mounts(&self) -> impl Iterator<Item = &Mounted> {
+        self.mounts.iter().flatten()
+    }
+
+    /// Its engine volumes. Each is for a `VOLUME` of the image, because everything that a spec mounts is a bind mount.
+    pub(super) fn volumes(&self) -> impl Iterator<Item = &Mounted> {
+        self.mounts().filter(|mount| mount.kind == "volume")
+    }
+
+    pub(super) fn writable_host_paths(&self) -> Vec<PathBuf> {
+        let writable = self.mounts().filter(|mount| mount.kind == "bind" && mount.is_writable);
+        writable.map(|mount| mount.source.clone()).collect()
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -58,6 +91,8 @@ pub(super) struct Config {
     pub(super) working_dir: String,
     pub(super) stop_signal: String,
     pub(super) user: String,
+    /// The keys are the paths of `VOLUME` instructions.
+    pub(super) volumes: Option<BTreeMap<String, Value>>,
 }
 
 /// A container in a list.
@@ -84,6 +119,10 @@ pub(super) struct Image {
 impl State {
     pub(super) fn is_running(&self) -> bool {
         self.running || matches!(self.status.as_str(), "paused" | "stopping")
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.status == "paused"
     }
 
     pub(super) fn was_never_started(&self) -> bool {
@@ -122,7 +161,7 @@ pub(super) async fn get<T: DeserializeOwned>(
     socket: &str,
     path: &str,
 ) -> Result<Option<T>, Problem> {
-    let response = timeout(READ_LIMIT, fetch(socket, path)).await;
+    let response = timeout(READ_LIMIT, fetch(socket, Method::GET, path)).await;
     let (status, body) = response
         .map_err(|_| unavailable(format!("no response within {} s", READ_LIMIT.as_secs())))?
         .map_err(|error| unavailable(format!("{socket}: {error}")))?;
@@ -135,13 +174,19 @@ pub(super) async fn get<T: DeserializeOwned>(
     }
 }
 
-async fn fetch(
+/// Sends a request without a body.
+pub(super) async fn fetch(
     socket: &str,
+    method: Method,
     path: &str,
 ) -> Result<(StatusCode, Bytes), Box<dyn std::error::Error + Send + Sync>> {
     let stream = TokioIo::new(UnixStream::connect(socket).await?);
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
-    let request = Request::get(path).header(HOST, "engine").body(Empty::<Bytes>::new())?;
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header(HOST, "engine")
+        .body(Empty::<Bytes>::new())?;
     let response = Box::pin(async move {
         let response = sender.send_request(request).await?;
         Ok((response.status(), response.into_body().collect().await?.to_bytes()))
@@ -194,7 +239,6 @@ impl Connection {
         }
     }
 
-    /// Kills a container if it runs, and removes it with its anonymous volumes.
     /// Changes the limits of a container, if they differ.
     pub(super) async fn resize(&self, container: &str, size: &Size) -> Result<(), Problem> {
         let found = get::<Value>(&self.socket, &format!("/containers/{container}/json")).await?;
@@ -223,8 +267,9 @@ impl Connection {
         updated.map_err(|error| problem("cannot update the container", &error))
     }
 
+    /// Kills a container if it runs, and removes it. Its volumes stay.
     pub(super) async fn remove(&self, container: &str) -> Result<(), Problem> {
-        let options = RemoveContainerOptions { v: true, force: true, link: false };
+        let options = RemoveContainerOptions { v: false, force: true, link: false };
         match self.docker.remove_container(container, Some(options)).await {
             Err(error) if status(&error) != Some(404) => {
                 Err(problem("cannot remove the container", &error))

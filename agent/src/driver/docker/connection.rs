@@ -1,9 +1,16 @@
 //! Finds the engine, follows its events, and finds it again after an outage.
 
-use std::{collections::BTreeSet, path::PathBuf, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    path::PathBuf,
+    pin::pin,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use bollard::{API_DEFAULT_VERSION, Docker, query_parameters::EventsOptions};
-use futures::{StreamExt, future::select};
+use futures::{FutureExt, StreamExt, future::select};
+use hyper::Method;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
@@ -18,6 +25,7 @@ use crate::driver::Problem;
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 const RECONNECT_PAUSE: Duration = Duration::from_secs(1);
 const SWEEP_EVERY: Duration = Duration::from_secs(30);
+const PING_EVERY: Duration = Duration::from_secs(5);
 /// How long the engine may take to begin a response. No request waits for a container to stop.
 const REQUEST_LIMIT_S: u64 = 120;
 
@@ -27,6 +35,7 @@ pub(super) struct Connection {
     pub(super) docker: Docker,
     /// Its containers outlive it.
     pub(super) keeps_containers: bool,
+    pub(super) is_podman: bool,
     /// The addresses of its containers cannot be reached from the node.
     pub(super) is_rootless: bool,
     /// Where it stores images.
@@ -47,6 +56,7 @@ impl Connection {
             socket: socket.to_owned(),
             docker: docker.map_err(unavailable)?,
             keeps_containers: is_podman || info["LiveRestoreEnabled"] == true,
+            is_podman,
             is_rootless: info["SecurityOptions"].to_string().contains("rootless")
                 || info["OperatingSystem"] == "Docker Desktop",
             data_dir: info["DockerRootDir"].as_str().unwrap_or_default().into(),
@@ -57,6 +67,11 @@ impl Connection {
 impl Inner {
     pub(super) fn engine(&self) -> Result<Arc<Connection>, Problem> {
         lock(&self.connection).clone()
+    }
+
+    /// Why the engine cannot be used now.
+    pub(super) fn outage(&self) -> Option<Problem> {
+        self.engine().err().or_else(|| lock(&self.hang).clone())
     }
 
     /// Waits until there is an engine.
@@ -88,6 +103,8 @@ impl Inner {
 
     fn set_connection(&self, new: Result<Arc<Connection>, Problem>) {
         let old = std::mem::replace(&mut *lock(&self.connection), new.clone());
+        *lock(&self.hang) = None;
+        self.expects_engine.fetch_or(new.is_ok(), Ordering::Relaxed);
         match (&old, &new) {
             (Err(old), Err(new)) if old == new => return,
             (Ok(_), Err(problem)) => tracing::warn!(%problem, "container engine lost"),
@@ -95,7 +112,10 @@ impl Inner {
             _ => {}
         }
         for entry in self.all() {
-            entry.update(|record| record.saw_outage |= new.is_err());
+            entry.update(|record| {
+                record.saw_outage |= new.is_err();
+                record.unconfirmed = new.clone().err().or(record.unconfirmed.take());
+            });
             entry.check.notify_one();
         }
         self.connection_changed.notify_waiters();
@@ -106,7 +126,9 @@ impl Inner {
             if let Ok(engine) = self.engine() {
                 let events = pin!(self.follow_events(&engine));
                 let sweeps = pin!(self.sweep_regularly(&engine));
-                let problem = select(events, sweeps).await.factor_first().0;
+                let pings = pin!(self.ping_regularly(&engine));
+                let checks = select(sweeps, pings).map(|first| first.factor_first().0);
+                let problem = select(events, checks).await.factor_first().0;
                 self.set_connection(Err(problem));
             }
             sleep(RECONNECT_PAUSE).await;
@@ -135,9 +157,40 @@ impl Inner {
                 Some("oom") => entry.update(|record| {
                     record.oom_kills += u64::from(record.container == actor.id);
                 }),
-                Some("die" | "died" | "destroy" | "remove") => entry.check.notify_one(),
+                Some("die" | "died" | "destroy" | "remove" | "pause" | "unpause") => {
+                    entry.check.notify_one()
+                }
                 _ => {}
             }
+        }
+    }
+
+    /// Notices an engine that hangs, and returns when it is gone. A hang keeps the connection: the engine has stopped no
+    /// container, so an exit during it is the program's own.
+    async fn ping_regularly(&self, engine: &Connection) -> Problem {
+        let socket = &engine.socket;
+        loop {
+            sleep(PING_EVERY).await;
+            let mut ping = pin!(api::fetch(socket, Method::GET, "/_ping"));
+            let response = match timeout(CONNECT_LIMIT, &mut ping).await {
+                Ok(response) => response,
+                Err(_) => {
+                    tracing::warn!(socket, "the container engine does not respond");
+                    self.set_hang(Some(unavailable(format!("{socket} does not respond"))));
+                    ping.await
+                }
+            };
+            match response {
+                Ok(_) => self.set_hang(None),
+                Err(error) => return unavailable(format!("{socket}: {error}")),
+            }
+        }
+    }
+
+    fn set_hang(&self, new: Option<Problem>) {
+        if std::mem::replace(&mut *lock(&self.hang), new.clone()) != new {
+            // The details of every instance have changed.
+            self.all().iter().for_each(|entry| entry.update(|_| {}));
         }
     }
 

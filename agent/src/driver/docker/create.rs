@@ -1,6 +1,10 @@
 //! Translates an instance's spec into a container. Only fields of Engine API 1.41 are used.
 
-use std::{collections::BTreeMap, net::IpAddr, path::Path};
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
 
 use bollard::models::{
     ContainerCreateBody, ContainerUpdateBody, DeviceMapping, HealthConfig, HostConfig,
@@ -8,7 +12,10 @@ use bollard::models::{
 };
 use palisade_proto::agent::{Container, InstanceSpec};
 
-use super::api::{Config, Image, Labels};
+use super::{
+    api::{Config, Image, Labels},
+    volumes::{self, Volume},
+};
 use crate::{
     driver::{
         DriverContext, Problem, Size, Start, isolated_uid,
@@ -20,7 +27,8 @@ use crate::{
 
 pub(super) const LABEL_NODE: &str = "palisade.node";
 pub(super) const LABEL_INSTANCE: &str = "palisade.instance";
-const LABEL_NAME: &str = "palisade.container";
+pub(super) const LABEL_NAME: &str = "palisade.container";
+pub(super) const LABEL_WORKLOAD: &str = "palisade.workload";
 const CPU_PERIOD_US: i64 = 100_000;
 
 /// The name of an instance's container.
@@ -76,6 +84,8 @@ pub(super) struct Plan<'a> {
     pub(super) start: &'a Start,
     pub(super) container: &'a Container,
     pub(super) image: &'a Image,
+    /// The engine volumes of the instance's earlier runs.
+    pub(super) volumes: Vec<Volume>,
 }
 
 impl Plan<'_> {
@@ -88,7 +98,7 @@ impl Plan<'_> {
             (LABEL_NODE, self.context.node_id.clone()),
             (LABEL_INSTANCE, spec.id.clone()),
             (LABEL_NAME, name(spec)),
-            ("palisade.workload", spec.workload.clone()),
+            (LABEL_WORKLOAD, spec.workload.clone()),
         ];
         let mut host = self.host_config()?;
         host.mounts = Some(self.mounts(dir, &config)?);
@@ -218,6 +228,12 @@ impl Plan<'_> {
         for (name, content) in &spec.files {
             put(name, |path| work::write(dir, path, content, None, None))?;
             mounts.push(bind(&dir.join(name), Path::new(name), true));
+        }
+        for path in config.volumes.iter().flat_map(BTreeMap::keys) {
+            let path: PathBuf = Path::new("/").join(path).components().collect();
+            if !mounts.iter().any(|mount| mount.target.as_deref().map(Path::new) == Some(&path)) {
+                mounts.push(volumes::mount(&name(spec), &path, &self.volumes));
+            }
         }
         Ok(mounts)
     }

@@ -7,6 +7,7 @@
 //! - `DOCKER-1` Only a container that this node created is signalled or removed.
 //! - `DOCKER-2` A run ends only when the engine says so. An engine that cannot be reached ends nothing.
 //! - `DOCKER-3` A container gets no access to the node that the node's settings do not allow.
+//! - `DOCKER-4` What a container wrote to a `VOLUME` of its image is never deleted.
 #![allow(clippy::disallowed_methods, reason = "this driver is never simulated")]
 
 mod access;
@@ -25,12 +26,16 @@ mod settings;
 mod start;
 mod supervise;
 mod sweep;
+mod volumes;
 
 use std::{
     collections::BTreeMap,
     fs, io,
     path::Path,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -46,8 +51,9 @@ use self::{
     connection::Connection,
     images::Ledger,
     pull::Pulls,
-    record::{Entry, Record},
+    record::{Entry, Loaded, Record},
     settings::Settings,
+    volumes::Volumes,
 };
 use super::{
     Details, Driver, DriverContext, DriverFactory, Endpoint, Instance, Problem, SharedDriver,
@@ -98,7 +104,15 @@ struct Inner {
     /// The engine, or why there is none.
     connection: Mutex<Result<Arc<Connection>, Problem>>,
     connection_changed: Notify,
+    /// Set while the engine keeps its connections open and does not respond.
+    hang: Mutex<Option<Problem>>,
+    /// The node has had an engine or containers, so the lack of an engine is a problem.
+    expects_engine: AtomicBool,
     entries: Mutex<BTreeMap<String, Arc<Entry>>>,
+    /// The instances whose record cannot be read, until a sweep has made sure that they have no container.
+    damaged: Mutex<BTreeMap<String, Problem>>,
+    volumes: Volumes,
+    sweeping: tokio::sync::Mutex<()>,
     pulls: Mutex<Pulls>,
     ledger: tokio::sync::Mutex<Ledger>,
     starts: Semaphore,
@@ -112,13 +126,18 @@ impl DockerDriver {
     /// When the settings are wrong or the directory cannot be read.
     pub async fn open(context: DriverContext) -> Result<Self, Problem> {
         let settings = Settings::of(&context)?;
-        let entries = record::load(&context.dir)?;
+        let Loaded { entries, damaged } = record::load(&context.dir)?;
         let (open, closed) = oneshot::channel();
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let inner = Arc::new(Inner {
             connection: Mutex::new(Err(api::unavailable("the docker driver is turned off"))),
             connection_changed: Notify::new(),
+            hang: Mutex::default(),
+            expects_engine: AtomicBool::new(!entries.is_empty() || !damaged.is_empty()),
             entries: Mutex::new(entries),
+            damaged: Mutex::new(damaged),
+            volumes: Volumes::load(&context.dir)?,
+            sweeping: tokio::sync::Mutex::new(()),
             pulls: Mutex::default(),
             ledger: tokio::sync::Mutex::new(Ledger::load(&context.dir)?),
             starts: Semaphore::new(STARTS_PER_CPU * cpus.clamp(2, 32)),
@@ -141,7 +160,7 @@ impl DockerDriver {
     /// # Errors
     /// When the agent's directory cannot be read.
     pub async fn of_agent(data_dir: &Path) -> Result<Option<Self>, Problem> {
-        let entries = record::load(&Layout::new(data_dir).driver(NAME))?;
+        let entries = record::load(&Layout::new(data_dir).driver(NAME))?.entries;
         let Some(running) = entries.values().map(|entry| entry.get()).find(Record::is_running)
         else {
             return Ok(None);
@@ -155,7 +174,7 @@ impl DockerDriver {
         Self::open(context).await.map(Some)
     }
 
-    /// Does now what the driver does twice a minute: removes this node's stray containers and unused images.
+    /// Does now what the driver does twice a minute: removes this node's stray containers, and unused images and volumes.
     ///
     /// # Errors
     /// When the engine cannot be reached.
@@ -195,8 +214,12 @@ impl Inner {
 
     fn details(&self, entry: &Entry) -> Details {
         let record = entry.get();
+        let warning = self.outage().or(record.unconfirmed.clone()).filter(|_| record.is_running());
         Details {
-            warning: self.engine().err().filter(|_| record.is_running()),
+            is_unconfirmed: warning.is_some(),
+            warning,
+            writable_host_paths: record.writable_host_paths,
+            image_volumes: record.image_volumes,
             previous_end: record.previous.map(super::Ended::end),
             not_enforced: record.not_enforced,
             oom_kills: record.oom_kills,
@@ -267,7 +290,14 @@ impl Driver for DockerDriver {
     }
 
     fn inspect(&self, id: &str) -> BoxFuture<'static, Result<Option<Instance>, Problem>> {
-        self.with_entry(id, |_, entry| async move { Ok(Some(entry.get().instance())) })
+        Box::pin(ready(match self.inner.entry(id) {
+            Some(entry) => Ok(Some(entry.get().instance())),
+            None => lock(&self.inner.damaged).get(id).cloned().map_or(Ok(None), Err),
+        }))
+    }
+
+    fn unreadable(&self) -> BoxFuture<'static, Result<Vec<String>, Problem>> {
+        Box::pin(ready(Ok(lock(&self.inner.damaged).keys().cloned().collect())))
     }
 
     fn list(&self) -> BoxFuture<'static, Result<Vec<Instance>, Problem>> {
@@ -297,7 +327,15 @@ impl Driver for DockerDriver {
     }
 
     fn is_available(&self) -> bool {
-        lock(&self.inner.connection).is_ok()
+        self.inner.outage().is_none()
+    }
+
+    fn conditions(&self) -> Vec<Problem> {
+        let outage =
+            self.inner.outage().filter(|_| self.inner.expects_engine.load(Ordering::Relaxed));
+        // An engine can also be out of reach because it refuses the first request.
+        let outage = outage.map(|problem| Problem::new(ENGINE_UNAVAILABLE, problem.message));
+        outage.into_iter().chain(self.inner.volumes.condition()).collect()
     }
 
     fn is_pending(&self, problem: &Problem) -> bool {

@@ -61,6 +61,13 @@ pub(super) struct Record {
     /// The engine was away since the container was last seen running.
     #[serde(skip)]
     pub(super) saw_outage: bool,
+    /// Why the engine has not confirmed lately that the container runs.
+    #[serde(skip)]
+    pub(super) unconfirmed: Option<Problem>,
+    /// The paths of the node that the container can write to. Absent in the records of earlier agents.
+    pub(super) writable_host_paths: Option<Vec<PathBuf>>,
+    /// Where the container has volumes of its image.
+    pub(super) image_volumes: Vec<String>,
     pub(super) end: Option<Ended>,
     pub(super) previous: Option<Ended>,
 }
@@ -181,26 +188,40 @@ pub(super) fn instances_dir(root: &Path) -> PathBuf {
     root.join("instances")
 }
 
-/// Reads all records. One that is damaged is logged and skipped.
-pub(super) fn load(root: &Path) -> Result<BTreeMap<String, Arc<Entry>>, Problem> {
+/// The records of a driver, by instance id.
+#[derive(Default)]
+pub(super) struct Loaded {
+    pub(super) entries: BTreeMap<String, Arc<Entry>>,
+    /// The instances whose record cannot be read, and why.
+    pub(super) damaged: BTreeMap<String, Problem>,
+}
+
+/// Reads all records.
+pub(super) fn load(root: &Path) -> Result<Loaded, Problem> {
     let fail = |error: io::Error| io_problem("cannot list the containers", &error);
-    let mut entries = BTreeMap::new();
+    let mut loaded = Loaded::default();
     let dirs = match fs::read_dir(instances_dir(root)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(entries),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(loaded),
         dirs => dirs.map_err(fail)?,
     };
     for dir in dirs {
         let dir = dir.map_err(fail)?.path();
         match read_json::<Record>(&dir.join(RECORD)) {
-            Ok(Some(record)) => _ = entries.insert(record.id.clone(), Entry::new(dir, record)),
+            Ok(Some(record)) => {
+                _ = loaded.entries.insert(record.id.clone(), Entry::new(dir, record))
+            }
             Ok(None) => {}
-            Err(error) => tracing::error!(%error, "cannot read the record of a container"),
+            Err(error) => {
+                tracing::error!(%error, "cannot read the record of a container");
+                let id = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
+                loaded.damaged.insert(id, io_problem("cannot read its container's record", &error));
+            }
         }
     }
-    Ok(entries)
+    Ok(loaded)
 }
 
 /// The instances as they were last recorded, without asking the engine.
 pub(crate) fn recorded(root: &Path) -> Result<Vec<Instance>, Problem> {
-    Ok(load(root)?.values().map(|entry| entry.get().instance()).collect())
+    Ok(load(root)?.entries.values().map(|entry| entry.get().instance()).collect())
 }

@@ -70,7 +70,9 @@ impl Inner {
         let files = entry.dir.join("files");
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&files);
         made.map_err(|error| io_problem("cannot prepare the instance", &error))?;
-        let plan = Plan { context: &self.context, start, container, image: &image };
+        self.free_name(&engine, start).await?;
+        let volumes = self.volumes.of(&spec.id);
+        let plan = Plan { context: &self.context, start, container, image: &image, volumes };
         let body = plan.body(&files)?;
         let config = image.config.unwrap_or_default();
         let user = body.user.clone().unwrap_or(config.user);
@@ -81,7 +83,7 @@ impl Inner {
             engine.add_links(&id, &working_dir, &spec.file_entries).await
         };
         if let Err(problem) = fill.await {
-            engine.discard(&id).await;
+            self.discard(&engine, &id).await;
             return Err(problem);
         }
         let previous = entry.read(|last| last.end.clone().or_else(|| last.previous.clone()));
@@ -93,9 +95,25 @@ impl Inner {
                 self.spawn(self.clone().supervise(entry.clone()))
             }
             Ok(()) => {}
-            Err(_) => engine.discard(&id).await,
+            Err(_) => _ = self.discard(&engine, &id).await,
         }
         started
+    }
+
+    /// Removes the container of an earlier run, if it is still there.
+    async fn free_name(&self, engine: &Connection, start: &Start) -> Result<(), Problem> {
+        let name = create::name(&start.spec);
+        if let Some(found) = engine.inspect(&name).await? {
+            let owner = create::owner(&self.context.node_id, &found.name, &found.config.labels);
+            if owner != Some(&start.spec.id) {
+                let why = format!(
+                    "a container named {name} exists and does not belong to this node; rename or remove it"
+                );
+                return Err(Problem::new("CONTAINER_NAME_TAKEN", why));
+            }
+            self.remove_container(engine, &found.id).await?;
+        }
+        Ok(())
     }
 
     /// Returns the new container's id, and the limits that the engine has discarded.
@@ -106,16 +124,6 @@ impl Inner {
         body: ContainerCreateBody,
     ) -> Result<(String, Vec<String>), Problem> {
         let name = create::name(&start.spec);
-        if let Some(found) = engine.inspect(&name).await? {
-            let owner = create::owner(&self.context.node_id, &found.name, &found.config.labels);
-            if owner != Some(&start.spec.id) {
-                let why = format!(
-                    "a container named {name} exists and does not belong to this node; rename or remove it"
-                );
-                return Err(Problem::new("CONTAINER_NAME_TAKEN", why));
-            }
-            engine.remove(&found.id).await?;
-        }
         ports_are_free(&start.spec.ports)?;
         let options =
             CreateContainerOptions { name: Some(name), ..CreateContainerOptions::default() };
@@ -187,7 +195,9 @@ fn new_record(
     })?;
     let of_image = image.config.as_ref().and_then(|config| SignalName::parse(&config.stop_signal));
     let ports = create::ports(spec, container).filter(|_| !container.host_network);
+    let writable = spec.mounts.iter().filter(|mount| !mount.read_only);
     Ok(Record {
+        writable_host_paths: Some(writable.map(|mount| mount.host_path.clone().into()).collect()),
         id: spec.id.clone(),
         run: start.run,
         restarts: start.restarts,

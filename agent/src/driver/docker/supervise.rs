@@ -3,7 +3,7 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures::future::{Either, select};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::{
     Inner,
@@ -13,7 +13,7 @@ use super::{
     now_ms,
     record::{Entry, Record},
 };
-use crate::driver::{Cause, Ended, boot_id_or_empty};
+use crate::driver::{Cause, Ended, Problem, boot_id_or_empty};
 
 const PAUSE_FIRST: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -60,8 +60,10 @@ impl Inner {
         log: &mut Copier,
     ) -> Option<bool> {
         let found = engine.inspect(container).await;
-        let found =
-            found.inspect_err(|problem| tracing::debug!(container, %problem, "cannot inspect"));
+        let found = found.inspect_err(|problem| {
+            tracing::debug!(container, %problem, "cannot inspect");
+            entry.update(|record| record.unconfirmed = Some(problem.clone()));
+        });
         let record = entry.get();
         let was_interrupted =
             record.boot_id != boot_id_or_empty() || (record.saw_outage && !engine.keeps_containers);
@@ -72,7 +74,8 @@ impl Inner {
                 return Some(true);
             }
             Some(found) if found.state.was_never_started() && record.pid == 0 => {
-                engine.discard(container).await;
+                // As long as it exists, a start that was not confirmed can still take effect.
+                self.discard(engine, container).await.then_some(())?;
                 let stored = entry.store(|record| record.container = None).await;
                 stored
                     .inspect_err(|problem| tracing::error!(container, %problem, "cannot record"))
@@ -91,7 +94,7 @@ impl Inner {
         Some(false)
     }
 
-    /// Records the process and the address of a container that has been started.
+    /// Records the process, the address and the mounts of a container that has been started.
     pub(super) async fn note_running(&self, engine: &Connection, entry: &Entry, found: &Inspected) {
         let networks = found.network_settings["Networks"].as_object().into_iter().flatten();
         let address =
@@ -102,10 +105,20 @@ impl Inner {
                 record.started_at_ms = now_ms();
             }
             (record.pid, record.address, record.saw_outage) = (pid, address, false);
+            let paused =
+                "its container is paused: run `docker unpause` or `podman unpause` on the node";
+            record.unconfirmed =
+                found.state.is_paused().then(|| Problem::new("CONTAINER_PAUSED", paused));
+            record.image_volumes = found.volumes().map(|one| one.destination.clone()).collect();
+            record.image_volumes.sort();
+            record.writable_host_paths.get_or_insert_with(|| found.writable_host_paths());
         };
         let is_new = entry.read(|record| (record.pid, record.address) != (pid, address));
         entry.update(note);
         if is_new && let Err(problem) = entry.store(|_| {}).await {
+            tracing::error!(container = found.id, %problem, "cannot record");
+        }
+        if let Err(problem) = self.volumes.record(found).await {
             tracing::error!(container = found.id, %problem, "cannot record");
         }
     }
@@ -122,25 +135,35 @@ impl Inner {
         let record = entry.get();
         let end = Some(end(&record, cause, state));
         match entry.write(|record| record.end.clone_from(&end)).await {
-            Ok(()) => engine.discard(record.container.as_deref().unwrap_or_default()).await,
+            Ok(()) => {
+                _ = self.discard(engine, record.container.as_deref().unwrap_or_default()).await
+            }
             Err(problem) => {
                 tracing::error!(instance = record.id, %problem, "cannot record the end")
             }
         }
         entry.update(|record| record.end = end);
     }
-}
 
-impl Connection {
-    /// Removes a container that is not needed any more. If that fails, a later sweep does it.
-    pub(super) async fn discard(&self, container: &str) {
-        match select(pin!(self.remove(container)), pin!(sleep(REMOVE_LIMIT))).await {
-            Either::Left((Ok(()), _)) => {}
-            Either::Left((Err(problem), _)) => tracing::warn!(container, %problem, "cannot remove"),
-            Either::Right(_) => {
-                tracing::warn!(container, "the engine is slow to remove a container")
-            }
+    /// Removes a container that is not needed any more, and returns whether it did. If not, a later sweep does it.
+    pub(super) async fn discard(&self, engine: &Connection, container: &str) -> bool {
+        match timeout(REMOVE_LIMIT, self.remove_container(engine, container)).await {
+            Ok(Ok(())) => return true,
+            Ok(Err(problem)) => tracing::warn!(container, %problem, "cannot remove"),
+            Err(_) => tracing::warn!(container, "the engine is slow to remove a container"),
         }
+        false
+    }
+
+    /// `DOCKER-4` Removes a container once its volumes are on record.
+    pub(super) async fn remove_container(
+        &self,
+        engine: &Connection,
+        container: &str,
+    ) -> Result<(), Problem> {
+        let Some(found) = engine.inspect(container).await? else { return Ok(()) };
+        self.volumes.record(&found).await?;
+        engine.remove(container).await
     }
 }
 

@@ -7,6 +7,7 @@ use crate::driver::Problem;
 
 impl Inner {
     pub(super) async fn sweep(&self, engine: &Connection) -> Result<(), Problem> {
+        let _sweeping = self.sweeping.lock().await;
         lock(&self.pulls).forget_abandoned();
         let containers = engine.containers().await?;
         let running = containers.iter().filter(|one| one.state == "running");
@@ -18,6 +19,7 @@ impl Inner {
                 entry.check.notify_one();
             }
         }
+        let mut not_removed = BTreeSet::new();
         for container in &containers {
             let owner =
                 |name: &String| create::owner(&self.context.node_id, name, &container.labels);
@@ -32,9 +34,14 @@ impl Inner {
                     container = container.id,
                     "removing a stray container"
                 );
-                engine.discard(&container.id).await;
+                if !self.discard(engine, &container.id).await {
+                    not_removed.insert(id);
+                }
             }
         }
+        lock(&self.damaged).retain(|id, _| not_removed.contains(id.as_str()));
+        // Before the images, because a volume is compared with its image.
+        self.collect_volumes(engine).await?;
         let in_use = containers.iter().map(|one| one.image_id.as_str()).collect();
         self.collect_images(engine, &in_use).await
     }

@@ -267,7 +267,7 @@ impl Inner {
         signal_all(&state, Signal::KILL)
     }
 
-    pub(super) fn list(&self, repair: bool) -> Result<Vec<Instance>, Problem> {
+    fn ids(&self) -> Result<Vec<String>, Problem> {
         let entries = match fs::read_dir(&self.root) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -279,8 +279,16 @@ impl Inner {
             .filter(|id| id_is_sound(id))
             .collect();
         ids.sort();
+        Ok(ids)
+    }
+
+    pub(super) fn unreadable(&self) -> Result<Vec<String>, Problem> {
+        Ok(self.ids()?.into_iter().filter(|id| self.inspect(id).is_err()).collect())
+    }
+
+    pub(super) fn list(&self, repair: bool) -> Result<Vec<Instance>, Problem> {
         let mut found = Vec::new();
-        for id in ids {
+        for id in self.ids()? {
             match self.look(&id, repair) {
                 Ok(instance) => found.extend(instance),
                 // A damaged directory must not hide the other instances.
@@ -292,6 +300,10 @@ impl Inner {
 
     pub(super) fn remove(&self, id: &str) -> Result<(), Problem> {
         let dir = self.dir(id)?;
+        // The shim of an earlier agent could still start the process.
+        if let Some(instance) = self.inspect(id)?.filter(|one| one.process == Process::Prepared) {
+            self.cancel_start(&instance)?;
+        }
         if let Some(instance) = self.inspect(id)?
             && let Process::Running { pid, .. } = instance.process
         {

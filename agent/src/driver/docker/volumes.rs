@@ -1,0 +1,264 @@
+//! The engine volumes that hold the `VOLUME` paths of images.
+//!
+//! An instance has one for each such path that its spec does not mount, and every run gets the same one. When the instance
+//! is gone, a volume that holds nothing of its own is deleted. Any other is kept and reported until an operator removes it
+//! (`DOCKER-4`). A successor does not inherit it: it may overlap its predecessor, and a spec does not name its tenant.
+//!
+//! `volumes/ID.json` in the driver's directory lists the volumes of an instance.
+
+mod compare;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Mutex,
+};
+
+use bollard::{
+    models::{Mount, MountType},
+    query_parameters::RemoveVolumeOptions,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+
+use super::{
+    ENGINE_UNAVAILABLE, Inner,
+    api::{self, Inspected},
+    connection::Connection,
+    create::{LABEL_INSTANCE, LABEL_WORKLOAD},
+    lock,
+};
+use crate::{
+    driver::{Problem, id_is_sound, passable, prepare::io_problem, read_json, write_json},
+    durable,
+    edge::blocking,
+};
+
+/// How many kept volumes the node's condition names.
+const NAMED_MAX: usize = 3;
+
+/// An engine volume of an instance.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Volume {
+    name: String,
+    /// Where containers see it.
+    path: PathBuf,
+    workload: String,
+    /// The id of the image that filled it.
+    image: String,
+    /// What else was mounted below `path`, relative to it. The engine leaves empty files there.
+    mount_points: Vec<PathBuf>,
+    /// Its instance is gone, and it holds data or could not be examined.
+    is_kept: bool,
+}
+
+/// The mount for a `VOLUME` path: of the volume that earlier runs had, or else of one that the engine creates and fills.
+pub(super) fn mount(container: &str, path: &Path, earlier: &[Volume]) -> Mount {
+    let new = || {
+        let hash = Sha256::digest(path.as_os_str().as_encoded_bytes());
+        format!("{container}-{}", hex::encode(&hash[..4]))
+    };
+    let earlier = earlier.iter().find(|one| one.path == path);
+    engine_mount(earlier.map_or_else(new, |one| one.name.clone()), path)
+}
+
+fn engine_mount(name: String, path: &Path) -> Mount {
+    let (source, target) = (Some(name), Some(path.display().to_string()));
+    Mount { typ: Some(MountType::VOLUME), source, target, ..Mount::default() }
+}
+
+/// The volumes of all instances, including those that are gone.
+pub(super) struct Volumes {
+    dir: PathBuf,
+    by_instance: Mutex<BTreeMap<String, Vec<Volume>>>,
+    /// Describes the kept volumes.
+    condition: Mutex<Option<Problem>>,
+    writing: tokio::sync::Mutex<()>,
+}
+
+impl Volumes {
+    pub(super) fn load(root: &Path) -> Result<Self, Problem> {
+        let fail = |error: io::Error| io_problem("cannot read the volumes of images", &error);
+        let (dir, mut by_instance) = (root.join("volumes"), BTreeMap::new());
+        let files = match fs::read_dir(&dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            files => Some(files.map_err(fail)?),
+        };
+        for file in files.into_iter().flatten() {
+            let file = file.map_err(fail)?;
+            if let Some(id) = file.file_name().to_string_lossy().strip_suffix(".json") {
+                let volumes = read_json(&file.path()).map_err(fail)?;
+                by_instance.insert(id.to_owned(), volumes.unwrap_or_default());
+            }
+        }
+        let condition = Mutex::new(describe_kept(&by_instance));
+        Ok(Self {
+            dir,
+            by_instance: Mutex::new(by_instance),
+            condition,
+            writing: Default::default(),
+        })
+    }
+
+    pub(super) fn of(&self, id: &str) -> Vec<Volume> {
+        lock(&self.by_instance).get(id).cloned().unwrap_or_default()
+    }
+
+    pub(super) fn condition(&self) -> Option<Problem> {
+        lock(&self.condition).clone()
+    }
+
+    /// Records the volumes of one of this node's containers. An earlier agent gave its containers anonymous ones.
+    pub(super) async fn record(&self, container: &Inspected) -> Result<(), Problem> {
+        let label = |key| container.config.labels.as_ref()?.get(key);
+        let Some(id) = label(LABEL_INSTANCE).filter(|id| id_is_sound(id)) else { return Ok(()) };
+        // A volume that is being examined belongs to its instance.
+        for mount in container.volumes().filter(|one| !one.destination.starts_with(compare::DIR)) {
+            let below = container.mounts().filter_map(|other| {
+                Path::new(&other.destination).strip_prefix(&mount.destination).ok()
+            });
+            let new = Volume {
+                name: mount.name.clone(),
+                path: mount.destination.clone().into(),
+                workload: label(LABEL_WORKLOAD).cloned().unwrap_or_default(),
+                image: container.image.clone(),
+                mount_points: below
+                    .filter(|path| path.file_name().is_some())
+                    .map(Into::into)
+                    .collect(),
+                is_kept: false,
+            };
+            let add = |all: &mut Vec<Volume>| match all.iter_mut().find(|one| one.name == new.name)
+            {
+                Some(known) => known.is_kept = false,
+                None => all.push(new),
+            };
+            self.change(id, add).await?;
+        }
+        Ok(())
+    }
+
+    /// Changes the volumes of an instance on disk, and then in memory.
+    async fn change(&self, id: &str, change: impl FnOnce(&mut Vec<Volume>)) -> Result<(), Problem> {
+        let _writing = self.writing.lock().await;
+        let before = self.of(id);
+        let mut after = before.clone();
+        change(&mut after);
+        if after == before {
+            return Ok(());
+        }
+        let (dir, stored) = (self.dir.clone(), after.clone());
+        let path = dir.join(format!("{id}.json"));
+        let write = move || match stored.is_empty() {
+            true => durable::remove(&path),
+            false => passable(&dir).and_then(|()| write_json(&path, &stored)),
+        };
+        let written = blocking(write).await.flatten();
+        written.map_err(|error| io_problem("cannot record the volumes of an image", &error))?;
+        let mut all = lock(&self.by_instance);
+        match after.is_empty() {
+            true => all.remove(id),
+            false => all.insert(id.to_owned(), after),
+        };
+        *lock(&self.condition) = describe_kept(&all);
+        Ok(())
+    }
+}
+
+fn describe_kept(by_instance: &BTreeMap<String, Vec<Volume>>) -> Option<Problem> {
+    let mut kept = by_instance.values().flatten().filter(|one| one.is_kept);
+    let describe =
+        |one: &Volume| format!("{} ({} of {})", one.name, one.path.display(), one.workload);
+    let named: Vec<String> = kept.by_ref().take(NAMED_MAX).map(describe).collect();
+    let more = match kept.count() {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    let message = format!(
+        "the data of an image's VOLUME is in the engine's volume {}{more}",
+        named.join(", ")
+    );
+    (!named.is_empty()).then(|| Problem::new("IMAGE_VOLUMES_KEPT", message))
+}
+
+impl Inner {
+    /// Deletes or keeps the volumes of instances that are gone, and forgets those that an operator has removed.
+    pub(super) async fn collect_volumes(&self, engine: &Connection) -> Result<(), Problem> {
+        let mut ids: Vec<String> = lock(&self.volumes.by_instance).keys().cloned().collect();
+        ids.retain(|id| self.entry(id).is_none() && !lock(&self.damaged).contains_key(id));
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let existing = engine.volumes().await?;
+        for id in ids {
+            for volume in self.volumes.of(&id) {
+                let exists = existing.contains(&volume.name);
+                if exists && volume.is_kept {
+                    continue;
+                }
+                let stays = exists && !self.delete_if_unchanged(engine, &id, &volume).await?;
+                // An instance can return to its node.
+                if self.entry(&id).is_some() {
+                    break;
+                }
+                let note = |all: &mut Vec<Volume>| {
+                    all.retain(|one| one.name != volume.name);
+                    all.extend(stays.then(|| Volume { is_kept: true, ..volume.clone() }));
+                };
+                self.volumes.change(&id, note).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether it deleted the volume. It fails only if the engine cannot be reached.
+    async fn delete_if_unchanged(
+        &self,
+        engine: &Connection,
+        id: &str,
+        volume: &Volume,
+    ) -> Result<bool, Problem> {
+        let deletion = async {
+            let has_data = compare::has_data(engine, &self.context.node_id, volume).await?;
+            if has_data || self.entry(id).is_some() {
+                return Ok(false);
+            }
+            engine.remove_volume(&volume.name).await.map(|()| true)
+        };
+        let Volume { name, workload, .. } = volume;
+        match deletion.await {
+            Ok(true) => return Ok(true),
+            Ok(false) => {
+                tracing::warn!(volume = name, workload, "keeping the data of an image's VOLUME")
+            }
+            Err(problem) if problem.code == ENGINE_UNAVAILABLE => return Err(problem),
+            Err(problem) => {
+                tracing::warn!(volume = name, workload, %problem, "keeping a volume that may hold data")
+            }
+        }
+        Ok(false)
+    }
+}
+
+impl Connection {
+    /// The names of all volumes of the engine, including those of others.
+    async fn volumes(&self) -> Result<BTreeSet<String>, Problem> {
+        let all: Option<Value> = api::get(&self.socket, "/volumes").await?;
+        let all = all.ok_or_else(|| Problem::new("ENGINE_ERROR", "it has no list of volumes"))?;
+        let all = all["Volumes"].as_array().into_iter().flatten();
+        Ok(all.filter_map(|one| Some(one["Name"].as_str()?.to_owned())).collect())
+    }
+
+    /// The engine refuses this while a container has the volume.
+    async fn remove_volume(&self, name: &str) -> Result<(), Problem> {
+        match self.docker.remove_volume(name, None::<RemoveVolumeOptions>).await {
+            Err(error) if api::status(&error) != Some(404) => {
+                Err(api::problem("cannot remove the volume", &error))
+            }
+            _ => Ok(()),
+        }
+    }
+}
