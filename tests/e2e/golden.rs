@@ -13,7 +13,9 @@ use sha2::{Digest, Sha256};
 use crate::support::{Replicas, Slot, example, list, number, text, until};
 
 /// The backup of each release, without its ending.
-const BACKUPS: [&str; 1] = ["cluster-0.1.0"];
+const BACKUPS: [&str; 2] = [FIRST, "cluster-0.2.0"];
+/// This release did not encrypt backups or isolate tenants.
+const FIRST: &str = "cluster-0.1.0";
 /// What each of them holds.
 const TOKENS: [&str; 3] = ["golden-0", "golden-1", "golden-2"];
 
@@ -44,7 +46,8 @@ fn restored(name: &str, slot: Option<Slot>, more: &[&str]) -> Replicas {
     args.extend(["--dir", "restored", "--as", "test", "--replace-context"].map(Into::into));
     args.extend(more.iter().map(ToString::to_string));
     args.extend(all.named(1));
-    all.home.palisade(&args).ok().says(&["unencrypted format"]);
+    let restore = all.home.palisade(&args).ok();
+    assert_eq!(restore.stderr.contains("unencrypted format"), name == FIRST, "{}", restore.stderr);
     all.move_to("restored", 1);
     all.start_all();
     let names = all.names(0);
@@ -58,7 +61,11 @@ fn restored(name: &str, slot: Option<Slot>, more: &[&str]) -> Replicas {
     all.home.palisade(&["audit", "verify"]).ok();
     all.write(0, "after");
     let tenant = all.home.palisade(&["-o", "json", "tenant", "create", "after"]).json();
-    assert_eq!(tenant["isolation"]["enabled"], false, "a restored cluster is not a new one");
+    assert_eq!(
+        tenant["isolation"]["enabled"],
+        name != FIRST,
+        "a restored cluster keeps its default"
+    );
     until("a doctor without errors", || (all.home.palisade(&["doctor"]).code == 0).then_some(()));
     all
 }
@@ -89,14 +96,21 @@ fn the_backup_of_each_release_is_restored_and_forked() {
         let same = restored(name, Some(Slot::take()), &["--key", key.to_str().unwrap()]);
         let info = same.home.palisade(&inspect).json();
         let with_key = [&inspect[..], &["--key", key.to_str().unwrap()][..]].concat();
-        same.home.palisade(&with_key).ends(1).says(&["the key fits", "unencrypted format"]);
+        let authenticated = same.home.palisade(&with_key);
+        let fork_flags = if name == FIRST {
+            authenticated.ends(1).says(&["the key fits", "unencrypted format"]);
+            vec!["--fork"]
+        } else {
+            authenticated.ok();
+            vec!["--fork", "--key", key.to_str().unwrap()]
+        };
         let status =
             |all: &Replicas| all.home.palisade(&["-o", "json", "cluster", "status"]).json();
         let now = status(&same);
         assert_eq!(text(&now, "/lineage"), text(&info, "/lineage"), "{info}");
         assert!(number(&now, "/epoch") > number(&info, "/epoch"), "{info}");
         assert_eq!(list(&now, "/members").len(), 1);
-        let fork = restored(name, None, &["--fork"]);
+        let fork = restored(name, None, &fork_flags);
         assert_ne!(text(&status(&fork), "/lineage"), text(&info, "/lineage"));
         let ca = |all: &Replicas| fs::read(all.dir(0).join("pki/ca.pem")).unwrap();
         assert_ne!(ca(&same), ca(&fork), "the fork has a CA of its own");

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use super::tenants::{World, admin, furnished};
 
 /// The rows of each release, oldest first; the last one has some of every table there is.
-const RELEASES: [&str; 1] = ["tables-0.1.0.jsonl"];
+const RELEASES: [&str; 2] = ["tables-0.1.0.jsonl", "tables-0.2.0.jsonl"];
 /// How many rows of a table are kept.
 const SOME: usize = 4;
 
@@ -179,19 +179,21 @@ fn the_newest_rows_are_of_every_table() {
 }
 
 /// Where an object is a map by names of its own, in which what is added is another entry, and what gets no field in a minor
-/// release: a reference to a secret, which serde buffers.
-const MAPS: [&str; 11] = [
+/// release: a reference to a secret, which serde buffers, and the tag of a probe.
+const MAPS: [&str; 13] = [
     "/allocations",
     "/bundles",
     "/env",
     "/env/PASSWORD",
     "/failures",
     "/files",
+    "/health/probe",
     "/instances",
     "/isolation",
     "/labels",
     "/notes",
     "/ports",
+    "/volumes",
 ];
 
 /// With a field that the next release may add, wherever there is an object.
