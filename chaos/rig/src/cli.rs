@@ -6,9 +6,10 @@ use anyhow::{Context, Result};
 use palisade_chaos_common::{
     checks,
     cli::{USAGE, unknown},
+    history::History,
 };
 
-use crate::{enclosure, rig, run, schedule::Fault, seed};
+use crate::{enclosure, report::Report, rig, run, schedule::Fault, seed};
 
 const INCOMPLETE: u8 = 3;
 
@@ -71,14 +72,7 @@ impl Run {
         eprintln!("seed {}: faults for {} s", seed::written(options.seed), options.seconds);
         block_on(async {
             let (report, history) = run::run(&options).await?;
-            print!("{}", report.summary());
-            if let Some(dir) = &self.report {
-                report.write(dir, &history)?;
-                eprintln!("report in {}", dir.display());
-            } else if let Some(kept) = &report.kept {
-                report.write(std::path::Path::new(kept), &history)?;
-            }
-            Ok(report.exit())
+            publish(&report, &history, self.report.as_deref())
         })
     }
 
@@ -104,6 +98,22 @@ impl Run {
             keep: self.keep,
         })
     }
+}
+
+/// Prints a report, writes it to `dir` or else to the kept directory, and returns the exit code.
+pub(crate) fn publish(
+    report: &Report,
+    history: &History,
+    dir: Option<&std::path::Path>,
+) -> Result<u8> {
+    print!("{}", report.summary());
+    if let Some(dir) = dir {
+        report.write(dir, history)?;
+        eprintln!("report in {}", dir.display());
+    } else if let Some(kept) = &report.kept {
+        report.write(std::path::Path::new(kept), history)?;
+    }
+    Ok(report.exit())
 }
 
 /// Whether a program that is to be driven is there; says so if not.

@@ -54,6 +54,18 @@ pub enum Fault {
     KillAgent,
     /// An agent is cut from all replicas.
     CutAgent,
+    /// A variable of a database changes.
+    Update,
+    /// A database's memory limit falls, so that its instance is replaced.
+    Resize,
+    /// A database's instance is restarted.
+    Restart,
+    /// A database's node is drained without force and with it, and uncordoned.
+    DrainNode,
+    /// SIGKILL of a container engine, and its start some time later.
+    KillEngine,
+    /// SIGKILL of the leader, and its start some time later.
+    KillLeader,
 }
 
 /// Faults that do not overlap each other.
@@ -158,8 +170,19 @@ const TABLE: [About; 24] = [
         "an agent is partitioned from all replicas (proxy)"),
 ];
 
+/// What only `database` does. It plans its own steps, so these have no lane, aim or duration.
+#[rustfmt::skip]
+const DATABASE: [(Fault, &str, &str); 6] = [
+    (Fault::Update, "update", "one environment variable changes"),
+    (Fault::Resize, "resize", "the memory limit falls, which replaces the instance"),
+    (Fault::Restart, "restart", "the instance is restarted"),
+    (Fault::DrainNode, "drain-node", "the node is drained, which must block; then drained by force, and uncordoned"),
+    (Fault::KillEngine, "kill-engine", "SIGKILL of the node's dockerd, then a restart"),
+    (Fault::KillLeader, "kill-leader", "SIGKILL of the leader, then a restart"),
+];
+
 impl Fault {
-    /// All of them.
+    /// All faults of `run`.
     pub const ALL: [Self; 24] = {
         let mut all = [Self::Kill; 24];
         let mut index = 0;
@@ -174,10 +197,17 @@ impl Fault {
         TABLE.iter().find(|about| about.fault == self).unwrap_or(&TABLE[0])
     }
 
+    fn name_and_description(self) -> (&'static str, &'static str) {
+        match DATABASE.iter().find(|(fault, ..)| *fault == self) {
+            Some((_, name, description)) => (name, description),
+            None => (self.about().name, self.about().describe),
+        }
+    }
+
     /// Its name on the command line.
     #[must_use]
     pub fn name(self) -> &'static str {
-        self.about().name
+        self.name_and_description().0
     }
 
     /// By its name.
@@ -189,7 +219,7 @@ impl Fault {
     /// What it does.
     #[must_use]
     pub fn describe(self) -> &'static str {
-        self.about().describe
+        self.name_and_description().1
     }
 
     pub(crate) fn lane(self) -> Lane {

@@ -1,4 +1,4 @@
-//! The fault rig and the soak test.
+//! The fault rig, the database scenario and the soak test.
 //!
 //! The rig starts real clusters, kills and pauses their processes while clients work, and checks
 //! the recorded history. It uses the product only through its command line and its REST interface.
@@ -8,6 +8,7 @@
 
 mod bands;
 mod cli;
+mod database;
 mod enclosure;
 mod fault;
 pub mod http;
@@ -26,5 +27,6 @@ mod soak;
 mod watch;
 
 pub use cli::{Run, block_on, block_on_isolated, fault_list};
+pub use database::{Database, database_fault_list};
 pub use report::Latencies;
 pub use soak::Soak;

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt::Write as _, path::Path};
 
 use anyhow::{Context, Result};
 use palisade_chaos_common::{
-    checks::Violation,
+    checks::{self, Check, Violation},
     clock,
     history::{History, Operation, Outcome},
 };
@@ -105,6 +105,29 @@ pub struct Setup<'a> {
     pub options: &'a Options,
 }
 
+/// A check and what it found.
+pub(crate) struct Checked {
+    pub(crate) id: &'static str,
+    pub(crate) claim: &'static str,
+    pub(crate) verdict: checks::Verdict,
+}
+
+impl Checked {
+    pub(crate) fn new(check: &Check, history: &History) -> Self {
+        Self { id: check.id, claim: check.claim, verdict: check.judge(history) }
+    }
+}
+
+/// What a run of any scenario tested.
+pub(crate) struct Scope {
+    pub(crate) product: String,
+    pub(crate) seed: u64,
+    pub(crate) replay: String,
+    pub(crate) checks: Vec<Checked>,
+    /// What could not be exercised.
+    pub(crate) incomplete: Vec<String>,
+}
+
 /// See the module documentation.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -150,11 +173,23 @@ impl Report {
     #[must_use]
     pub fn new(setup: &Setup<'_>, history: &History, faults: Vec<Injected>) -> Self {
         let options = setup.options;
+        let scope = Scope {
+            product: setup.product.clone(),
+            seed: options.seed,
+            replay: replay(options),
+            checks: options.checks.iter().map(|check| Checked::new(check, history)).collect(),
+            incomplete: unexercised(options, &faults),
+        };
+        Self::of(scope, history, faults)
+    }
+
+    /// Reports on checks that have been run.
+    pub(crate) fn of(scope: Scope, history: &History, faults: Vec<Injected>) -> Self {
         let mut checks = Vec::new();
         let mut violations = Vec::new();
-        let mut incomplete = unexercised(options, &faults);
-        for check in &options.checks {
-            let verdict = check.judge(history);
+        let mut incomplete = scope.incomplete;
+        for check in scope.checks {
+            let verdict = check.verdict;
             if verdict.subjects == 0 && verdict.violations.is_empty() {
                 incomplete.push(format!("check {} had nothing to check", check.id));
             }
@@ -176,10 +211,10 @@ impl Report {
         };
         Self {
             version: env!("CARGO_PKG_VERSION").into(),
-            product: setup.product.clone(),
+            product: scope.product,
             ended_at: clock::unix_seconds(),
-            seed: options.seed,
-            replay: replay(options),
+            seed: scope.seed,
+            replay: scope.replay,
             verdict: match (violations.is_empty(), incomplete.is_empty()) {
                 (false, _) => Verdict::Violated,
                 (true, false) => Verdict::Incomplete,
@@ -388,10 +423,7 @@ fn replay(options: &Options) -> String {
 mod tests {
     use super::*;
     use crate::schedule::Fault;
-    use palisade_chaos_common::{
-        checks,
-        history::{Action, Ending},
-    };
+    use palisade_chaos_common::history::{Action, Ending};
 
     fn options() -> Options {
         Options {

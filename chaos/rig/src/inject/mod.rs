@@ -117,18 +117,7 @@ fn lacks(tools: &Tools, fault: Fault) -> bool {
 }
 
 async fn inject(tools: &Tools, planned: Planned) -> Injected {
-    let began_ms = tools.clock.millis();
-    let mut injected = Injected {
-        planned,
-        hit: Vec::new(),
-        began_ms,
-        ended_ms: 0,
-        ready_ms: None,
-        note: String::new(),
-        damage: None,
-        wrong: None,
-        error: None,
-    };
+    let mut injected = Injected::new(planned, tools.clock.millis());
     // A change of members waits for the end of others; it is no such end itself.
     let waits = planned.fault.lane() == Lane::Members || planned.fault == Fault::Damage;
     let _going = if waits { None } else { Some(tools.rig.calm.read().await) };
@@ -164,10 +153,32 @@ async fn act(tools: &Tools, injected: &mut Injected) -> Result<()> {
         Fault::Transfer => members::transfer(tools, injected).await,
         Fault::Drain => members::drain(tools, injected).await,
         Fault::Roll => members::roll(tools, injected).await,
+        Fault::Update
+        | Fault::Resize
+        | Fault::Restart
+        | Fault::DrainNode
+        | Fault::KillEngine
+        | Fault::KillLeader => {
+            bail!("this fault is only part of `database`")
+        }
     }
 }
 
 impl Injected {
+    pub(crate) fn new(planned: Planned, began_ms: u64) -> Self {
+        Self {
+            planned,
+            hit: Vec::new(),
+            began_ms,
+            ended_ms: 0,
+            ready_ms: None,
+            note: String::new(),
+            damage: None,
+            wrong: None,
+            error: None,
+        }
+    }
+
     /// It begins now, and hits these.
     fn begin<'a>(&mut self, tools: &Tools, members: impl IntoIterator<Item = &'a Arc<Member>>) {
         self.began_ms = tools.clock.millis();

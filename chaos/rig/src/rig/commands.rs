@@ -3,7 +3,7 @@
 use std::{
     ffi::OsString,
     path::{Path, PathBuf},
-    process::Stdio,
+    process::{Output, Stdio},
 };
 
 use anyhow::{Context, Result, bail};
@@ -48,14 +48,7 @@ impl Binary {
     /// Runs it to its end and answers what it wrote to stdout. No context or address of the caller
     /// reaches it but the one given.
     pub async fn run(&self, context_file: &Path, args: &[OsString]) -> Result<String> {
-        let mut command = tokio::process::Command::new(&self.0);
-        command.args(args).stdin(Stdio::null()).kill_on_drop(true);
-        for name in ["PALISADE_ADDR", "PALISADE_TOKEN", "PALISADE_CACERT", "PALISADE_CONTEXT"] {
-            command.env_remove(name);
-        }
-        command.env("PALISADE_CONTEXT_FILE", context_file).env("PALISADE_DOCKER_SOCKET", "off");
-        let output =
-            command.output().await.with_context(|| format!("cannot run {}", self.0.display()))?;
+        let output = self.output(context_file, args).await?;
         if !output.status.success() {
             let words: Vec<_> = args.iter().map(|arg| arg.to_string_lossy()).collect();
             bail!(
@@ -66,6 +59,17 @@ impl Binary {
             );
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    /// Like [`Self::run`], but a failure of the command is not an error.
+    pub(crate) async fn output(&self, context_file: &Path, args: &[OsString]) -> Result<Output> {
+        let mut command = tokio::process::Command::new(&self.0);
+        command.args(args).stdin(Stdio::null()).kill_on_drop(true);
+        for name in ["PALISADE_ADDR", "PALISADE_TOKEN", "PALISADE_CACERT", "PALISADE_CONTEXT"] {
+            command.env_remove(name);
+        }
+        command.env("PALISADE_CONTEXT_FILE", context_file).env("PALISADE_DOCKER_SOCKET", "off");
+        command.output().await.with_context(|| format!("cannot run {}", self.0.display()))
     }
 
     /// The product's version, as it says it.

@@ -6,14 +6,15 @@
 //!   tree below it.
 #![allow(clippy::disallowed_methods, reason = "the rig drives real processes in real time")]
 
+mod cgroup;
 mod commands;
 mod final_state;
 mod member;
 mod ports;
 mod seat;
-mod spaces;
+pub(crate) mod spaces;
 mod status;
-mod tool;
+pub(crate) mod tool;
 mod volume;
 mod wired;
 mod workload;
@@ -107,6 +108,7 @@ impl Folder {
             let Some((pid, ticks)) = text.split_once(' ') else { continue };
             let (Ok(pid), Ok(start_ticks)) = (pid.parse(), ticks.parse()) else { continue };
             if !proc::runs(palisade_chaos_common::history::ProcessSeen { pid, start_ticks }) {
+                cgroup::remove(&name.to_string_lossy());
                 let _ = std::fs::remove_dir_all(entry.path());
             }
         }
@@ -115,6 +117,11 @@ impl Folder {
     /// The path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// The name of a top-level cgroup that is removed with this directory, even if the directory is kept.
+    pub(crate) fn cgroup(&self) -> String {
+        self.path.file_name().unwrap_or_default().to_string_lossy().into_owned()
     }
 
     /// It stays.
@@ -128,6 +135,7 @@ impl Drop for Folder {
     fn drop(&mut self) {
         // What still writes into it would bring it back.
         end_descendants();
+        cgroup::remove(&self.cgroup());
         // A mount in it would keep it; those that are not ours are none.
         unmount_below(&self.path.join("volumes"), self.kept);
         if !self.kept {
@@ -236,6 +244,15 @@ impl Rig {
 
     /// Makes that many nodes join, starts their agents and waits until they are ready.
     pub async fn join_agents(&mut self, count: usize) -> Result<()> {
+        self.join_agents_with(count, |_, _| ()).await
+    }
+
+    /// Like [`Self::join_agents`]. `configure` changes how the agent with an index is started.
+    pub(crate) async fn join_agents_with(
+        &mut self,
+        count: usize,
+        configure: impl Fn(usize, &mut Launch),
+    ) -> Result<()> {
         if count == 0 {
             return Ok(());
         }
@@ -255,7 +272,7 @@ impl Rig {
         for (index, ports) in ports::ranges(count, INSTANCE_PORTS)?.into_iter().enumerate() {
             let number = index + 1;
             let dir = self.dir.join(format!("agent-{number}"));
-            let name = format!("chaos-{number}");
+            let name = node_name(index);
             let joining = commands::Joining {
                 dir: &dir,
                 token_file: &token_file,
@@ -266,6 +283,7 @@ impl Rig {
             };
             self.binary.run(&context_file, &commands::join(&joining)).await?;
             let agent = self.agent(index, &dir);
+            agent.relaunch(|launch| configure(index, launch));
             agent.start()?;
             self.agents.push(agent);
         }
@@ -427,6 +445,11 @@ impl Drop for Rig {
     fn drop(&mut self) {
         end_descendants();
     }
+}
+
+/// The name of the node whose agent has this index.
+pub(crate) fn node_name(index: usize) -> String {
+    format!("chaos-{}", index + 1)
 }
 
 /// Makes this process the parent of every descendant whose parent ends, as init would be.
