@@ -59,6 +59,11 @@ class Cluster:
             (home / directory).mkdir()
         shutil.copy(old, home / "bin/old")
         shutil.copy(new, home / "bin/new")
+        self.from_first_release = self.cli("old", "--version").split()[1] == "0.1.0"
+        # The instances of an isolated tenant run as its own user, and also append to `starts`.
+        home.chmod(0o711)
+        (home / "starts").touch()
+        (home / "starts").chmod(0o666)
         self.cli("old", "init", "--dir", ".init", "--replica", f"1={address(1)}")
         (home / ".init/replica-1").rename(home / "replica-1")
         context = tomllib.loads((home / "contexts.toml").read_text())["context"][0]
@@ -90,7 +95,7 @@ class Cluster:
         binary.unlink(missing_ok=True)
         binary.hardlink_to(self.home / "bin" / release)
         command = ["agent", "run", "--data-dir"] if name in NODES else ["serve", "--dir"]
-        if release == "new" and name in NODES[1:]:
+        if name in NODES[1:] and (release == "new" or not self.from_first_release):
             # Only one agent on a machine can have the default address.
             command[2:2] = ["--dns", "off"]
         with (self.home / "logs" / f"{name}.{release}.log").open("ab") as log:

@@ -1,4 +1,4 @@
-"""Upgrades a running cluster from release 0.1.0 under load, as docs/guides/members.md describes.
+"""Upgrades a running cluster from an earlier release under load, as docs/guides/members.md describes.
 
 It checks that no record or acknowledged write is lost, and that no instance restarts. Start it with tests/upgrade/run.
 """
@@ -15,6 +15,7 @@ from pathlib import Path
 
 import records
 from cluster import NODES, REPLICAS, Cluster, Failed, check, until
+from lifecycle import Lifecycle
 
 START = time.monotonic()
 
@@ -65,7 +66,11 @@ class Receiver(http.server.BaseHTTPRequestHandler):
 class Drill:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
+        self.lifecycle = None if cluster.from_first_release else Lifecycle(cluster)
         self.before = records.read(cluster)
+        # After the records are read, so that they do not include a task that is about to end.
+        if self.lifecycle:
+            self.lifecycle.start_schedule()
         self.starts = self.started()
         statuses = [one["status"] for one in self.before["/instances"].values()]
         self.pids = [status["pid"] for status in statuses if status["phase"] == "healthy"]
@@ -118,6 +123,8 @@ class Drill:
         writes = len(self.load.acknowledged)
         until("ready nodes", lambda: all(one["status"]["phase"] == "ready" for one in self.cluster.items("/nodes")))
         self.probe()
+        if self.lifecycle:
+            self.lifecycle.verify(self.probes)
         try:
             until("unchanged records", self.unchanged, 20)
         except Failed as error:
@@ -126,8 +133,7 @@ class Drill:
             self.failed_steps.append(step)
         check(self.started() == self.starts, f"instances started again: {self.started()[len(self.starts) :]}")
         for pid in self.pids:
-            stat = Path(f"/proc/{pid}/stat")
-            check(stat.exists() and "(sleep) Z" not in stat.read_text(), f"process {pid} is gone")
+            check(records.is_running(pid), f"process {pid} is gone")
         for name, process in self.cluster.running.items():
             check(process.poll() is None, f"{name} exited with code {process.returncode}")
         check(len(self.load.acknowledged) > writes, "no write was acknowledged")
@@ -183,6 +189,9 @@ class Drill:
         self.load.stopping.set()
         self.load.join()
         self.unchanged()
+        if self.lifecycle:
+            self.lifecycle.finish()
+            say("the stopped instance, the volumes, the tasks and the schedule work with the new release")
         Receiver.opened.set()
         cluster.call("POST", "/subscriptions/hook/resume", {})
         check(Receiver.received.wait(120), "the event that was queued before the upgrade was not delivered")

@@ -1,4 +1,4 @@
-"""Fills a cluster of release 0.1.0 with every kind of record, and compares the records later."""
+"""Fills a cluster with every kind of record that release 0.1.0 has, and compares the records later."""
 
 import base64
 import json
@@ -46,6 +46,14 @@ LISTS: dict[str, set[str]] = {
     "/tenants": set(),
     "/workloads": set(),
 }
+LISTS_SINCE_0_2_0: dict[str, set[str]] = {"/volumes": set()}
+
+
+def is_running(pid: int) -> bool:
+    try:
+        return ") Z " not in Path(f"/proc/{pid}/stat").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return False
 
 
 def workload(cluster: Cluster, name: str, count: int, **more: Any) -> dict[str, Any]:
@@ -167,13 +175,15 @@ def read(cluster: Cluster, replica: int = 1) -> Records:
     def key(item: dict[str, Any]) -> str:
         return next(str(item[field]) for field in ("id", "name", "key", "tenant") if field in item)
 
-    found = {path: {key(item): item for item in cluster.items(path, replica)} for path in LISTS}
-    # Unlike 0.1.0, this release frees what an exited instance has reserved, which is on that node.
-    node = next(one for one in found["/nodes"].values() if one["name"] == NODES[2])
+    paths = LISTS if cluster.from_first_release else LISTS | LISTS_SINCE_0_2_0
+    found = {path: {key(item): item for item in cluster.items(path, replica)} for path in paths}
+    # Later releases than 0.1.0 free what the exited instance on the third node has reserved. Scheduled tasks use the first.
+    changing = NODES[2] if cluster.from_first_release else NODES[0]
+    node = next(one for one in found["/nodes"].values() if one["name"] == changing)
     del node["allocations"], node["used"]
-    # An upgraded replica replaces its five-year certificate with a shorter one.
+    # A replica upgraded from 0.1.0 replaces its five-year certificate with a shorter one.
     for name, certificate in found["/pki/certificates"].items():
-        if name.startswith("replica/"):
+        if cluster.from_first_release and name.startswith("replica/"):
             del certificate["notAfter"]
     return found
 
@@ -190,5 +200,6 @@ def differences(before: Any, after: Any, ignored: set[str], at: str) -> list[str
 
 
 def compare(before: Records, after: Records) -> None:
-    found = [one for path in LISTS for one in differences(before[path], after[path], LISTS[path] | {"revision", "message"}, path)]
+    ignored = {path: fields | {"revision", "message"} for path, fields in (LISTS | LISTS_SINCE_0_2_0).items()}
+    found = [one for path in before for one in differences(before[path], after[path], ignored[path], path)]
     check(not found, "records changed:\n" + "\n".join(found))
