@@ -18,8 +18,8 @@ use crate::{
     consumers, credentials, publish,
     reader::Reader,
     records::{
-        ASSIGNMENTS, BINDINGS, BY_NODE, BY_PROVIDER, Binding, DECLARATIONS, Declaration, INTERESTS,
-        Interest, NodeState, OFFERS, Offer, PINS, SERVICES, STATES, scoped,
+        ASSIGNMENTS, BINDINGS, BY_NODE, Binding, DECLARATIONS, Declaration, INTERESTS, Interest,
+        NodeState, OFFERS, Offer, PINS, SERVICES, STATES, scoped,
     },
     size, wake,
 };
@@ -75,9 +75,6 @@ fn converge(cx: &Context, tx: &mut Tx, node: &Node) -> Result<()> {
     republish(tx, &mut reader, &residents)?;
     let bundles = bundle::resolve(&mut reader, &Preview::default())?;
     if let Some(offers) = &reader.own_offers {
-        if remove_pins_of_unassigned(tx, id, offers)? {
-            return Ok(());
-        }
         set_offers(tx, id, offers)?;
     }
     let mut bindings = workloads.bindings;
@@ -100,12 +97,15 @@ fn converge(cx: &Context, tx: &mut Tx, node: &Node) -> Result<()> {
     set_interests(tx, id, &reader.topics)
 }
 
-/// Removes everything about a node that was removed.
+/// Removes everything about a node that was removed. Other nodes' pins to it stay, so that their consumers do not move
+/// to another provider (`SVC-1`).
 fn forget(tx: &mut Tx, id: &NodeId) -> Result<()> {
-    let mut pins = tx.scan(&PINS, format!("{id}/").as_bytes())?;
-    pins.extend(PINS.by_index(tx.view(), BY_PROVIDER, id.as_str())?.into_iter().map(unversioned));
-    if remove_pins(tx, id, pins)? {
-        return Ok(());
+    let pins = tx.scan(&PINS, format!("{id}/").as_bytes())?;
+    for (key, _) in pins.iter().take(BATCH_ROWS) {
+        tx.delete(&PINS, key)?;
+    }
+    if !pins.is_empty() {
+        return Ok(tx.enqueue(NODES_KIND, id.as_str())?);
     }
     sync(tx, &ASSIGNMENTS, id, &BTreeMap::new())?;
     set_offers(tx, id, &BTreeMap::new())?;
@@ -243,38 +243,4 @@ fn republish(tx: &mut Tx, reader: &mut Reader, residents: &[Resident]) -> Result
         }
     }
     Ok(())
-}
-
-/// Removes the pins to offers whose assignments were removed. An offer that ends for another reason, such as a changed
-/// label, keeps its pins, so that its consumers refuse instead of moving. Returns whether there were any.
-fn remove_pins_of_unassigned(
-    tx: &mut Tx,
-    id: &NodeId,
-    offers: &BTreeMap<String, Offer>,
-) -> Result<bool> {
-    let view = tx.view().clone();
-    let exists = |key: &String| view.row(ASSIGNMENTS.name(), key.as_bytes()).is_some();
-    let mut ended = BTreeSet::new();
-    for (_, row) in OFFERS.by_index(&view, BY_NODE, id.as_str())? {
-        let Offer { provision, assignments, .. } = row.value;
-        if !assignments.iter().any(exists) && offers.values().all(|one| one.provision != provision)
-        {
-            ended.insert(provision);
-        }
-    }
-    if ended.is_empty() {
-        return Ok(false);
-    }
-    let pins = PINS.by_index(&view, BY_PROVIDER, id.as_str())?.into_iter().map(unversioned);
-    remove_pins(tx, id, pins.filter(|(_, pin)| ended.contains(&pin.provision)).collect())
-}
-
-/// Removes a batch of pins and runs again. Returns whether there were any.
-fn remove_pins(tx: &mut Tx, id: &NodeId, pins: Vec<(String, crate::records::Pin)>) -> Result<bool> {
-    for (key, pin) in pins.iter().take(BATCH_ROWS) {
-        tx.delete(&PINS, key)?;
-        wake::node(tx, &pin.node)?;
-        tx.enqueue(NODES_KIND, id.as_str())?;
-    }
-    Ok(!pins.is_empty())
 }

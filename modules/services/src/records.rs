@@ -188,7 +188,7 @@ pub struct Offer {
     /// Its node is not lost.
     pub is_live: bool,
     pub credentials: Option<CredentialCommands>,
-    /// The keys of the assignments that put the bundle on the node.
+    /// The keys of the assignments that put the bundle on the node. Replicas of 0.2.0 require this field.
     pub assignments: BTreeSet<String>,
 }
 

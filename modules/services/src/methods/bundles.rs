@@ -15,7 +15,7 @@ use super::{READ, WRITE, cluster, node_in};
 use crate::{
     bundle::{self, Preview, check::VALUE_BYTES_MAX, spec::Bundle},
     reader::Reader,
-    records::{ANY_NODE, ASSIGNMENTS, Assignment, BUNDLES},
+    records::{ANY_NODE, ASSIGNMENTS, Assignment, BUNDLES, BY_PROVIDER, PINS},
     some_of, wake,
 };
 
@@ -278,5 +278,29 @@ fn unassign(cx: &MethodContext, tx: &mut Tx, input: Assign) -> Result<Assignment
             .hint("`palisade bundle ls` lists the assignments"));
     }
     tx.delete(&ASSIGNMENTS, &key)?;
-    changed(cx, tx, (assignment, node), &Preview { unassign: Some(key), ..Preview::default() })
+    let pinned = node.as_ref().map_or(Ok(Vec::new()), |node| pinned_to(tx.view(), name, node))?;
+    let mut record = changed(
+        cx,
+        tx,
+        (assignment, node),
+        &Preview { unassign: Some(key), ..Preview::default() },
+    )?;
+    if !pinned.is_empty() {
+        let pinned = some_of(&pinned, ", ");
+        record.message = format!(
+            "{}; these stay pinned to it and use no other provider until you run `palisade pin` or `palisade unpin`: \
+             {pinned}",
+            record.message
+        );
+    }
+    Ok(record)
+}
+
+/// The pins that choose a node for something that a bundle provides, as `<provision> on <node>`.
+fn pinned_to(view: &View, bundle: &String, node: &Node) -> Result<Vec<String>> {
+    let provided = BUNDLES.get(view, bundle)?.map(|row| row.value.provisions()).unwrap_or_default();
+    let pins =
+        PINS.by_index(view, BY_PROVIDER, node.id.as_str())?.into_iter().map(|(_, row)| row.value);
+    let pins = pins.filter(|pin| provided.contains_key(&pin.provision));
+    Ok(pins.map(|pin| format!("{} on {}", pin.provision, pin.node_name)).collect())
 }

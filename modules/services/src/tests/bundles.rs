@@ -104,8 +104,11 @@ fn mesh_scope_finds_a_provider_and_never_installs_or_changes_it() {
         "bundle/board"
     );
 
-    world.unassign("pg", "c");
-    assert_eq!(world.rows("service_pins"), 0, "a pin goes with its provider's assignment");
+    let response = world.call("bundles.unassign", json!({"bundle": "pg", "node": "c"})).unwrap();
+    has(response["message"].as_str().unwrap(), "`palisade unpin`: database on a");
+    has(&world.refusals("a"), "database is pinned to c, which does not provide it");
+    assert_eq!(world.host_file("a", "/etc/db"), "c.test:5432", "SVC-1");
+    world.unpin("a", "database");
     assert_eq!(world.host_file("a", "/etc/db"), "b.test:5432");
 
     world.change("c", |node| node.labels = [("db".into(), "yes".into())].into());

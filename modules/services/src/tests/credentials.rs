@@ -87,6 +87,7 @@ fn a_credential_reaches_only_its_two_nodes_and_is_revoked_with_its_pin_or_assign
     assert!(secrets().len() == 1 && !secrets().contains(&first));
 
     world.change("c", |node| node.phase = NodePhase::Retired);
+    world.unpin("a", "database");
     assert_eq!(secrets(), [first], "a removed provider revokes nothing");
     world.unassign("board", "a");
     assert_eq!((secrets().len(), world.rows("bundle_credentials")), (0, 0));

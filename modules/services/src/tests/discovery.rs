@@ -125,7 +125,9 @@ fn a_second_provider_moves_no_consumer_until_it_is_pinned() {
     has(&world.message("web"), "`palisade unpin d database`");
     assert_eq!(world.rows("service_pins"), 1);
     world.change("c", |node| node.phase = NodePhase::Retired);
-    assert_eq!(world.rows("service_pins"), 0);
+    assert_eq!(world.database("d"), [""; 0], "SVC-1: not even when its node is removed");
+    has(&world.message("web"), "`palisade unpin d database`");
+    world.unpin("d", "database");
     assert_eq!(world.database("d"), ["old-1"]);
 }
 

@@ -107,6 +107,10 @@ impl World {
         self.call("pins.set", json!({"node": node, "provision": provision, "from": from}))
     }
 
+    fn unpin(&self, node: &str, provision: &str) {
+        self.call("pins.remove", json!({"node": node, "provision": provision})).unwrap();
+    }
+
     fn change(&self, node: &str, change: impl FnOnce(&mut Node)) {
         self.bench.change_node(node, &[palisade_workloads::NODES_KIND], change);
         self.settle();
