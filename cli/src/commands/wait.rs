@@ -370,7 +370,10 @@ fn misfits(workload: &Value, instances: &[Value]) -> Vec<String> {
     for record in std::iter::once(workload).chain(instances) {
         let Some(Value::Array(all)) = record.pointer("/status/misfits") else { continue };
         for misfit in all {
-            let line = format!("{}: {}", cell(misfit, "/node"), cell(misfit, "/reason"));
+            let line = match cell(misfit, "/node").as_str() {
+                "*" => cell(misfit, "/reason"),
+                node => format!("{node}: {}", cell(misfit, "/reason")),
+            };
             if !lines.contains(&line) {
                 lines.push(line);
             }
@@ -400,6 +403,9 @@ pub(super) async fn wait(client: &Client, mut watches: Vec<Watch>, session: &Ses
             log.read(client, rollout::endangered(workload, instances)).await;
         }
         let verdict = match watch.judge(seen, elapsed) {
+            Verdict::Failed(failure) if failure.exit == Exit::NoRoom && preempts(&failure) => {
+                Verdict::Going(format!("{}: waiting for preempted instances to leave", watch.name))
+            }
             Verdict::Failed(failure)
                 if failure.exit == Exit::NoRoom && grows(client, seen).await =>
             {
@@ -437,6 +443,11 @@ pub(super) async fn wait(client: &Client, mut watches: Vec<Watch>, session: &Ses
     }
     progress.end();
     Ok(())
+}
+
+/// Whether the placer is freeing capacity. A placement failure has no field for that, only its text.
+fn preempts(failure: &Failure) -> bool {
+    failure.notes.iter().any(|note| note.starts_with("preempting "))
 }
 
 /// Whether autoscaling is adding nodes to the workload's pool. A pool that cannot be read is taken not to.

@@ -23,7 +23,7 @@ use serde_json::Value;
 
 use crate::{
     Engine,
-    ledger::{self, NodeResources},
+    ledger::NodeResources,
     pools::{
         self,
         gate::{Admitted, Gate},
@@ -99,38 +99,6 @@ pub(crate) fn on_empty(cx: &Context, view: &View, demand: &Demand, node: &Node) 
     let most = if admitted.lacks_capacity { most } else { most.min(admitted.most) };
     let outside = request::outside(cx, view, &admitted.request)?;
     Ok(index.place(&admitted.request, &outside, &ids(most)).len() as u64)
-}
-
-/// See [`crate::service::Pools::fits_elsewhere`].
-pub(crate) fn elsewhere(
-    engine: &Engine,
-    cx: &Context,
-    view: &View,
-    node: &Node,
-    except: &BTreeSet<InstanceId>,
-) -> Result<bool> {
-    let mut rows = ledger::on_node(view, node.id.as_str())?;
-    rows.retain(|row| !except.contains(&row.demand.id));
-    let (gate, mut mirror) = (Gate::read(view, &node.pool)?, engine.mirror(view)?);
-    let Some(state) = mirror.pools.get_mut(node.pool.as_str()) else { return Ok(rows.is_empty()) };
-    for row in rows {
-        let (need, mut demand) = (row.amount(), row.demand);
-        demand.excludes.push(node.name.clone());
-        let mut admitted = gate.admit(&state.index, &demand, &request::of(&demand, need)?);
-        if admitted.request.ask.class.strategy.counts_nodes() {
-            admitted.request.ask.class.strategy = Default::default();
-            admitted.request.rules.limit = 0;
-        }
-        let outside = request::outside(cx, view, &admitted.request)?;
-        let id: Id = format!("~{}", demand.id.as_str()).into();
-        if admitted.most == 0
-            || admitted.request.has_plugins
-            || state.index.place(&admitted.request, &outside, &[id]).is_empty()
-        {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }
 
 #[derive(Deserialize, JsonSchema)]

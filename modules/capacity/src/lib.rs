@@ -20,6 +20,7 @@ pub mod plugins;
 pub mod pools;
 mod port;
 mod rebalance;
+mod relocate;
 mod replace_port;
 mod request;
 mod resize;

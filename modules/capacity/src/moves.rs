@@ -32,7 +32,7 @@ pub struct Move {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Blocker {
-    /// The instance holds the named volume, which cannot leave its node.
+    /// The instance holds the named volume, or a writable `host path /x`. Neither can leave its node.
     Volume(String),
     /// The workload's disruption budget is used up, as the text explains.
     Budget(String),
@@ -47,6 +47,9 @@ pub enum Blocker {
 impl fmt::Display for Blocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Volume(path) if path.starts_with("host path ") => {
+                write!(f, "it writes to {path}, which cannot leave its node")
+            }
             Self::Volume(name) => write!(f, "it holds volume {name}, which cannot leave its node"),
             Self::Budget(why) => write!(f, "its disruption budget is used up: {why}"),
             Self::Capacity(why) | Self::Unhealthy(why) => write!(f, "its replacement {why}"),
@@ -79,7 +82,7 @@ pub struct Occupant {
     pub tenant: String,
     /// Its workload has `mode: perNode`. Such an instance gets no replacement, and returns unless its node is cordoned.
     pub per_node: bool,
-    /// It holds a volume.
+    /// It holds a volume or a writable host path.
     pub has_volume: bool,
 }
 
@@ -94,6 +97,17 @@ pub trait Mover: Send + Sync {
 
     /// How far the move of an instance has come.
     fn progress(&self, cx: &Context, view: &View, instance: &InstanceId) -> Result<Progress>;
+
+    /// What would block a move that was requested now, apart from a lack of capacity for the replacement. A mover that
+    /// cannot predict this returns `None`.
+    fn preview(
+        &self,
+        _cx: &Context,
+        _view: &View,
+        _instance: &InstanceId,
+    ) -> Result<Option<Blocker>> {
+        Ok(None)
+    }
 
     /// How many more healthy instances of a workload may be evicted now. Evictions that are requested count as done.
     /// `workload` is the workload's id, which is the `group` of its demands. Other groups have an allowance of 0.

@@ -1,7 +1,7 @@
 //! What other modules may ask beyond the [`Capacity`](palisade_contract::ports::Capacity) port:
 //! `cx.service::<dyn Pools>()`. Priority, constraints and affinity travel in the demand: see [`Rules::attach`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{
     Context, InstanceId, NodeId, Result,
@@ -16,7 +16,7 @@ use crate::{
     ledger::{DEMANDS, Ledger, NodeResources},
     lock,
     pools::{self, Pool},
-    resize,
+    relocate, resize,
     waits::WAITS,
 };
 
@@ -51,6 +51,9 @@ pub struct NodeUsage {
     pub allocations: u64,
 }
 
+/// For each allocation, the name of the node that would take it, or why the other nodes would not.
+pub type Destinations = BTreeMap<InstanceId, Result<String, Vec<Misfit>>>;
+
 /// Pools, pending requests and node usage. Each method fails if a record cannot be read or written.
 pub trait Pools: Send + Sync {
     /// The record of a pool. A pool that is only a name on nodes has none.
@@ -82,6 +85,18 @@ pub trait Pools: Send + Sync {
         node: &Node,
         except: &BTreeSet<InstanceId>,
     ) -> Result<bool>;
+
+    /// Where the placer would put a node's allocations, apart from `except`, if they had to leave it now. Plugins other
+    /// than `cpumem` are not asked. An allocation without an entry has no prediction.
+    fn destinations(
+        &self,
+        _cx: &Context,
+        _view: &View,
+        _node: &Node,
+        _except: &BTreeSet<InstanceId>,
+    ) -> Result<Destinations> {
+        Ok(Destinations::new())
+    }
 
     /// Whether the labels, names and constraints of a demand allow a node.
     fn allows(&self, demand: &Demand, node: &Node) -> Result<bool>;
@@ -181,7 +196,17 @@ impl Pools for Engine {
         node: &Node,
         except: &BTreeSet<InstanceId>,
     ) -> Result<bool> {
-        fit::elsewhere(self, cx, view, node, except)
+        relocate::all_fit(self, cx, view, node, except)
+    }
+
+    fn destinations(
+        &self,
+        cx: &Context,
+        view: &View,
+        node: &Node,
+        except: &BTreeSet<InstanceId>,
+    ) -> Result<Destinations> {
+        relocate::destinations(self, cx, view, node, except)
     }
 
     fn allows(&self, demand: &Demand, node: &Node) -> Result<bool> {

@@ -13,7 +13,7 @@ use palisade_contract::{Context, ReconcileContext, Reconciler, Result, ShardBy, 
 use palisade_scheduler::placement::{index::Id, summarised};
 use palisade_state::{Role, Tx, View, key::after_prefix};
 
-use self::batch::Batch;
+use self::{batch::Batch, preempt::Status};
 use crate::{
     Engine, PLACER_KIND, PLUGINS_KIND, TIMER_KIND,
     ledger::DEMANDS,
@@ -198,18 +198,28 @@ impl Pass<'_> {
         self.explained += if is_costly { nodes } else { 0 };
         let mut blocked = Blocked { version, at_ms: now_ms, ..Blocked::default() };
         let explanation = admitted.explain(&pool.index, &outside, count);
-        (blocked.lacks_capacity, blocked.misfits) =
-            (explanation.lacks_capacity, summarised(explanation.misfits));
+        let mut misfits = explanation.misfits;
+        blocked.lacks_capacity = explanation.lacks_capacity;
         if blocked.lacks_capacity && self.has_evicted {
             // One queue preempts in a transaction, so that no budget is counted twice.
             blocked.retry_ms = Some(now_ms + 1000);
         } else if blocked.lacks_capacity && pool.index.has_lower_priority(request) {
             let waiting: Vec<Id> = queue.ids.iter().take(allowed).skip(count).cloned().collect();
-            (blocked.retry_ms, self.has_evicted) =
-                preempt::run(self.cx, tx, &mut pool.index, (request, &outside), &waiting)?;
+            let (status, has_evicted) = preempt::run(
+                self.cx,
+                tx,
+                (&pool.gate, &mut pool.index),
+                (request, &outside),
+                &waiting,
+            )?;
+            self.has_evicted = has_evicted;
+            misfits.extend(status.as_ref().map(Status::misfit));
+            blocked.retry_ms =
+                status.filter(Status::needs_retry).map(|_| now_ms + preempt::RETRY_MS);
             // The evictions may fail to commit.
             blocked.version = version.filter(|_| !self.has_evicted);
         }
+        blocked.misfits = summarised(misfits);
         queue.block(blocked);
         Ok(Some(left))
     }

@@ -1,22 +1,63 @@
-//! Evicts allocations of lower priority for requests that do not fit. The owner stops them within its disruption budget,
-//! and the request is placed once they are released.
+//! Frees capacity for requests that do not fit, by taking allocations of lower priority off one node. They are evicted
+//! if their disruption budgets allow that. Otherwise they are moved if they fit on other nodes, which uses no budget.
+//! The request is placed once they are released, and until then it says what it waits for (`SAFE-8`).
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use palisade_contract::{Context, InstanceId, NodeId, Result};
+use palisade_contract::{Context, InstanceId, NodeId, Result, ports::Misfit};
 use palisade_scheduler::placement::index::{Eviction, Id, Index, Outside, Request};
 use palisade_state::{Tx, View};
 use serde_json::json;
 
 use crate::{
     ledger::DEMANDS,
-    moves::{Move, Mover},
+    moves::{Blocker, Move, Mover, Occupant, Progress},
+    pools::gate::Gate,
+    relocate::Replacement,
+    service::Groups,
 };
 
 /// Allocations that one transaction evicts at most, and requests that it frees capacity for.
 pub(crate) const EVICTIONS_MAX: usize = 32;
 /// How soon to look again while a disruption budget stands in the way, or evictions are under way.
 pub(crate) const RETRY_MS: u64 = 10_000;
+/// Nodes on which one transaction tries moves in place of evictions.
+const MOVE_NODES_MAX: usize = 8;
+
+/// How preemption stands for a pending request.
+pub(crate) enum Status {
+    /// Allocations are leaving.
+    UnderWay,
+    /// The disruption budget of a workload protects allocations on a node.
+    Budget { node: String, workload: String },
+    /// An allocation was preempted and cannot leave, as the text explains.
+    Stalled { node: String, why: String },
+    /// Only allocations that are never preempted would free enough on a node.
+    Immovable { node: String },
+}
+
+impl Status {
+    /// The line among the request's placement failures. The CLI keeps waiting while one starts with `preempting`.
+    pub fn misfit(&self) -> Misfit {
+        let reason = match self {
+            Self::UnderWay => "preempting instances of lower priority".to_owned(),
+            Self::Budget { node, workload } => {
+                format!("preemption on {node} is blocked by the disruption budget of {workload}")
+            }
+            Self::Stalled { node, why } => format!("preemption on {node} is blocked by {why}"),
+            Self::Immovable { node } => format!(
+                "preemption on {node} is blocked by tasks, per-node instances, or instances with a volume or a \
+                 writable host path"
+            ),
+        };
+        Misfit { node: "*".to_owned(), reason }
+    }
+
+    /// Whether it can change although the pool does not.
+    pub fn needs_retry(&self) -> bool {
+        !matches!(self, Self::Immovable { .. })
+    }
+}
 
 /// Which allocations their owners can evict now.
 pub(crate) struct Budgets<'a> {
@@ -24,27 +65,33 @@ pub(crate) struct Budgets<'a> {
     view: View,
     mover: Arc<dyn Mover>,
     left: BTreeMap<Arc<str>, usize>,
-    /// A budget has protected an allocation.
-    pub has_refused: bool,
 }
 
 impl<'a> Budgets<'a> {
     /// `None` if no module can evict anything.
     pub fn new(cx: &'a Context, view: &View) -> Option<Self> {
         let mover = cx.optional_service()?;
-        Some(Self { cx, view: view.clone(), mover, left: BTreeMap::new(), has_refused: false })
+        Some(Self { cx, view: view.clone(), mover, left: BTreeMap::new() })
     }
 
-    /// Keeps the victims that can all be evicted together.
-    pub fn narrow(&mut self, index: &Index, among: &mut Eviction) -> Result<()> {
-        let host = index.host(among.slot);
-        let occupants = NodeId::parse(&host.id).map(|node| self.mover.occupants(&self.view, &node));
-        let mut movable = occupants.transpose()?.unwrap_or_default();
+    fn occupants(&self, index: &Index, slot: usize) -> Result<Vec<Occupant>> {
+        let node = NodeId::parse(&index.host(slot).id);
+        node.map_or(Ok(Vec::new()), |node| self.mover.occupants(&self.view, &node))
+    }
+
+    /// Keeps the victims that can run on another node.
+    pub fn keep_movable(&self, index: &Index, among: &mut Eviction) -> Result<()> {
+        let mut movable = self.occupants(index, among.slot)?;
         movable.retain(|one| !one.has_volume && !one.per_node);
-        let (mut taken, mut kept) = (BTreeMap::<&str, usize>::new(), Vec::new());
-        for id in
-            among.victims.iter().filter(|id| movable.iter().any(|one| one.id.as_str() == &***id))
-        {
+        among.victims.retain(|id| movable.iter().any(|one| one.id.as_str() == &**id));
+        Ok(())
+    }
+
+    /// Keeps the victims that can all be evicted together, and names the first budget that protects another.
+    pub fn keep_allowed(&mut self, index: &Index, among: &mut Eviction) -> Result<Option<Status>> {
+        let host = index.host(among.slot);
+        let (mut taken, mut kept, mut refused) = (BTreeMap::<&str, usize>::new(), Vec::new(), None);
+        for id in &among.victims {
             let Some(holding) = host.held.get(id) else { continue };
             if !self.left.contains_key(&holding.group) {
                 let allowance = self.mover.allowance(self.cx, &self.view, &holding.group)?;
@@ -54,69 +101,193 @@ impl<'a> Budgets<'a> {
             *count += 1;
             match self.left.get(&holding.group).is_some_and(|left| *count <= *left) {
                 true => kept.push(id.clone()),
-                false => self.has_refused = true,
+                false => refused = refused.or(Some(&holding.group)),
             }
         }
         among.victims = kept;
-        Ok(())
+        let Some(group) = refused else { return Ok(None) };
+        let name = self.cx.optional_service::<dyn Groups>().map(|all| all.name(&self.view, group));
+        let workload = name.transpose()?.flatten().unwrap_or_else(|| group.to_string());
+        Ok(Some(Status::Budget { node: host.machine.name.clone(), workload }))
     }
 
-    /// Has an allocation evicted for a request of this priority.
-    pub fn evict(&mut self, tx: &mut Tx, id: &Id, priority: i64) -> Result<()> {
+    /// Has an allocation evicted for a request of this priority. Without `evict`, its replacement starts first.
+    pub fn preempt(&mut self, tx: &mut Tx, id: &Id, priority: i64, evict: bool) -> Result<()> {
         let (Some(instance), Some(mut row)) =
             (InstanceId::parse(id), tx.get(&DEMANDS, &id.to_string())?)
         else {
             return Ok(());
         };
-        if let Some(left) = self.left.get_mut(row.demand.group.as_str()) {
+        if let Some(left) = self.left.get_mut(row.demand.group.as_str()).filter(|_| evict) {
             *left = left.saturating_sub(1);
         }
-        row.preempted = true;
-        tx.put(&DEMANDS, &instance.key(), &row)?;
         let reason = format!("preempted by priority {priority}");
-        self.mover.request(tx, &instance, &Move { reason, evict: true, ..Move::default() })?;
-        let data = json!({ "instance": instance, "node": row.node(), "priority": priority });
-        tx.publish("instance.preempted", &row.demand.tenant, format!("instance/{instance}"), &data);
+        self.mover.request(tx, &instance, &Move { reason, evict, ..Move::default() })?;
+        if !std::mem::replace(&mut row.preempted, true) {
+            tx.put(&DEMANDS, &instance.key(), &row)?;
+            let data = json!({ "instance": instance, "node": row.node(), "priority": priority });
+            let subject = format!("instance/{instance}");
+            tx.publish("instance.preempted", &row.demand.tenant, subject, &data);
+        }
         Ok(())
     }
 }
 
-/// Frees capacity for some of the waiting requests. Returns when to try again if the pool does not change, and whether it
-/// evicted anything.
+/// One attempt to free capacity for equal requests.
+struct Attempt<'a> {
+    budgets: Budgets<'a>,
+    gate: &'a Gate,
+    index: &'a mut Index,
+    request: &'a Request,
+    /// Nodes on which only budgets are in the way, with their movable allocations.
+    protected: Vec<Eviction>,
+    obstacle: Option<Status>,
+}
+
+impl Attempt<'_> {
+    /// The victims that would free capacity. The index is left as it was.
+    fn probe(&mut self, among: &Eviction, id: &Id) -> Option<Vec<Id>> {
+        let mark = self.index.mark();
+        let victims = self.index.displace(self.request, among, id);
+        self.index.roll_back_to(mark);
+        victims
+    }
+
+    /// The allocations to evict from one node, within their budgets.
+    fn evictions(&mut self, mut among: Eviction, id: &Id) -> Result<Option<Vec<Id>>> {
+        // Budgets are read only for a node on which evictions can help.
+        if self.probe(&among, id).is_none() {
+            return Ok(None);
+        }
+        self.budgets.keep_movable(self.index, &mut among)?;
+        let Some(victims) = self.probe(&among, id) else {
+            let node = self.index.host(among.slot).machine.name.clone();
+            self.obstacle.get_or_insert(Status::Immovable { node });
+            return Ok(None);
+        };
+        let mut allowed = among.clone();
+        self.budgets.keep_allowed(self.index, &mut allowed)?;
+        let found = self.index.displace(self.request, &allowed, id);
+        if found.is_none() && self.protected.len() < MOVE_NODES_MAX {
+            if !self.obstacle.as_ref().is_some_and(Status::needs_retry) {
+                let mut needed = Eviction { slot: among.slot, victims };
+                self.obstacle = self.budgets.keep_allowed(self.index, &mut needed)?;
+            }
+            self.protected.push(among);
+        }
+        Ok(found)
+    }
+
+    /// The allocations to move off a node whose budgets allow no eviction. All must fit on other nodes.
+    fn moves(&mut self, id: &Id) -> Result<Option<Vec<Id>>> {
+        let (cx, view) = (self.budgets.cx, &self.budgets.view);
+        for among in std::mem::take(&mut self.protected) {
+            let (mark, from) =
+                (self.index.mark(), self.index.host(among.slot).machine.name.clone());
+            let Some(victims) = self.index.displace(self.request, &among, id) else { continue };
+            let mut fitting = 0;
+            for victim in &victims {
+                let Some(row) = DEMANDS.get(view, &victim.to_string())? else { break };
+                if !Replacement::of((cx, view), (self.gate, self.index), row.value, &from)?
+                    .fits(self.index)
+                {
+                    break;
+                }
+                fitting += 1;
+            }
+            if fitting == victims.len() {
+                return Ok(Some(victims));
+            }
+            self.index.roll_back_to(mark);
+        }
+        Ok(None)
+    }
+
+    /// How the allocations that were preempted on a node are doing. One whose move was withdrawn, or whose replacement
+    /// no longer fits, is evicted instead.
+    fn follow(&mut self, tx: &mut Tx, slot: usize, leaving: &[Id]) -> Result<Status> {
+        let (mut stalled, mut is_moving) = (None, false);
+        let mut occupants = self.budgets.occupants(self.index, slot)?;
+        occupants.retain(|one| leaving.iter().any(|id| one.id.as_str() == &**id));
+        for one in occupants.iter().take(EVICTIONS_MAX) {
+            match self.budgets.mover.progress(self.budgets.cx, &self.budgets.view, &one.id)? {
+                Progress::Staying | Progress::Blocked(Blocker::Capacity(_)) => {
+                    self.budgets.preempt(
+                        tx,
+                        &one.id.as_str().into(),
+                        self.request.rules.priority,
+                        true,
+                    )?;
+                    is_moving = true;
+                }
+                Progress::Blocked(why) => {
+                    let tenant = &*self.request.tenant;
+                    stalled.get_or_insert(match tenant.is_empty() || tenant == one.tenant {
+                        true => format!("{}: {why}", one.name),
+                        false => "an instance of another tenant".to_owned(),
+                    });
+                }
+                Progress::Moving | Progress::Done => is_moving = true,
+            }
+        }
+        let node = self.index.host(slot).machine.name.clone();
+        Ok(stalled
+            .filter(|_| !is_moving)
+            .map_or(Status::UnderWay, |why| Status::Stalled { node, why }))
+    }
+
+    /// Counts the waiting requests that fit once the preempted allocations have left.
+    fn covered(&mut self, tx: &mut Tx, outside: &Outside, waiting: &[Id]) -> Result<usize> {
+        let mut leaving = BTreeMap::<usize, Vec<Id>>::new();
+        for (slot, host) in self.index.hosts() {
+            for (id, _) in host.held.iter().filter(|(_, holding)| holding.preempted) {
+                leaving.entry(slot).or_default().push(id.clone());
+            }
+        }
+        self.index.lift_preempted();
+        let placed = self.index.place(self.request, outside, waiting);
+        let nodes = placed.iter().filter_map(|one| leaving.remove_entry(&one.slot));
+        for (slot, ids) in nodes.take(MOVE_NODES_MAX) {
+            let status = self.follow(tx, slot, &ids)?;
+            if !matches!(self.obstacle, Some(Status::UnderWay)) {
+                self.obstacle = Some(status);
+            }
+        }
+        Ok(placed.len())
+    }
+}
+
+/// Frees capacity for some of the waiting requests. Returns how preemption stands, unless it cannot help, and whether it
+/// preempted anything.
 pub(super) fn run(
     cx: &Context,
     tx: &mut Tx,
-    index: &mut Index,
+    (gate, index): (&Gate, &mut Index),
     (request, outside): (&Request, &Outside),
     waiting: &[Id],
-) -> Result<(Option<u64>, bool)> {
-    let budgets = index.has_lower_priority(request).then(|| Budgets::new(cx, tx.view()));
-    let Some(mut budgets) = budgets.flatten() else { return Ok((None, false)) };
-    let retry_ms = Some(tx.view().clock().now_ms + RETRY_MS);
-    let (mark, mut evicted) = (index.mark(), 0);
-    index.lift_preempted();
-    let covered = index.place(request, outside, waiting).len();
-    let mut hosts = index.evictable(request, outside).into_iter();
+) -> Result<(Option<Status>, bool)> {
+    let Some(budgets) = Budgets::new(cx, tx.view()) else { return Ok((None, false)) };
+    let (mark, mut preempted) = (index.mark(), 0);
+    let mut attempt =
+        Attempt { budgets, gate, index, request, protected: Vec::new(), obstacle: None };
+    let covered = attempt.covered(tx, outside, waiting)?;
+    let mut hosts = attempt.index.evictable(request, outside).into_iter();
     for id in &waiting[covered..] {
-        let mut victims = None;
-        while victims.is_none() && evicted < EVICTIONS_MAX {
-            let Some(mut among) = hosts.next() else { break };
-            let probe = index.mark();
-            // Budgets are read only for a node on which evictions can help.
-            if index.displace(request, &among, id).is_some() {
-                index.roll_back_to(probe);
-                budgets.narrow(index, &mut among)?;
-                victims = index.displace(request, &among, id);
-            }
+        if preempted >= EVICTIONS_MAX {
+            break;
         }
-        let Some(victims) = victims else { break };
-        evicted += victims.len();
-        victims.iter().try_for_each(|victim| budgets.evict(tx, victim, request.rules.priority))?;
+        let found = hosts.find_map(|among| attempt.evictions(among, id).transpose()).transpose()?;
+        let evict = found.is_some();
+        let Some(victims) = (if evict { found } else { attempt.moves(id)? }) else { break };
+        preempted += victims.len();
+        for victim in &victims {
+            attempt.budgets.preempt(tx, victim, request.rules.priority, evict)?;
+        }
         if !request.rules.affinity.is_empty() || !request.rules.spread.is_empty() {
             // The nodes were chosen before this placement, which the rules depend on.
             break;
         }
     }
-    index.roll_back_to(mark);
-    Ok((retry_ms.filter(|_| budgets.has_refused || evicted > 0), evicted > 0))
+    attempt.index.roll_back_to(mark);
+    Ok((if preempted > 0 { Some(Status::UnderWay) } else { attempt.obstacle }, preempted > 0))
 }

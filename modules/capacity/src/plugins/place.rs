@@ -25,7 +25,7 @@ use crate::{
     mirror::Blocked,
     placer::{
         batch::Batch,
-        preempt::{self, Budgets},
+        preempt::{self, Budgets, Status},
     },
     pools::gate::Admitted,
     request,
@@ -159,12 +159,14 @@ impl<'a> Turn<'a> {
             }
         }
         let found = self.with_index(|index, _| self.admitted.explain(index, &self.outside, 0))?;
-        (blocked.lacks_capacity, blocked.misfits) =
-            (found.lacks_capacity && !self.has_failed, summarised(found.misfits));
+        let mut misfits = found.misfits;
+        blocked.lacks_capacity = found.lacks_capacity && !self.has_failed;
         if !self.has_failed {
-            let is_waiting = blocked.lacks_capacity && self.preempt().await?;
-            blocked.retry_ms = is_waiting.then_some(now_ms + preempt::RETRY_MS);
+            let status = if blocked.lacks_capacity { self.preempt().await? } else { None };
+            misfits.extend(status.as_ref().map(Status::misfit));
+            blocked.retry_ms = status.map(|_| now_ms + preempt::RETRY_MS);
         }
+        blocked.misfits = summarised(misfits);
         Ok(Some(blocked))
     }
 
@@ -263,14 +265,15 @@ impl<'a> Turn<'a> {
         Ok(tx.put(&RESOURCES, &host.id, &row)?)
     }
 
-    /// Frees capacity for one copy by evicting lower priorities. Returns whether it is worth looking again later.
-    async fn preempt(&self) -> Result<bool> {
+    /// Frees capacity for one copy by evicting lower priorities. Returns a status if it is worth looking again later.
+    async fn preempt(&self) -> Result<Option<Status>> {
         let (request, Some(id)) = (&self.admitted.request, self.ids.first()) else {
-            return Ok(false);
+            return Ok(None);
         };
         let Some(mut budgets) = Budgets::new(&self.cx.context, &self.view) else {
-            return Ok(false);
+            return Ok(None);
         };
+        let mut obstacle = None;
         let options = self.with_index(|index, _| -> Result<Option<Vec<Victims>>> {
             let mut options = Vec::new();
             if index.has_lower_priority(request) && index.lift_preempted() > 0 {
@@ -287,7 +290,9 @@ impl<'a> Turn<'a> {
                     among.victims.retain(holds_plugins);
                 }
                 let outline = host.outline();
-                budgets.narrow(index, &mut among)?;
+                budgets.keep_movable(index, &mut among)?;
+                let refusal = budgets.keep_allowed(index, &mut among)?;
+                obstacle = obstacle.take().or(refusal);
                 let Some(mut needed) = index.displace(request, &among, id) else { continue };
                 index.roll_back();
                 let (least, Eviction { mut victims, .. }) = (needed.len().max(1), among);
@@ -300,20 +305,20 @@ impl<'a> Turn<'a> {
             }
             Ok(Some(options))
         })??;
-        let Some(options) = options else { return Ok(true) };
+        let Some(options) = options else { return Ok(Some(Status::UnderWay)) };
         for (host, least, victims) in options {
             for count in least..=victims.len().min(preempt::EVICTIONS_MAX) {
                 if self.fits_without(&host, &victims[..count]).await? {
                     let evict = |tx: &mut Tx| {
-                        victims[..count]
-                            .iter()
-                            .try_for_each(|id| budgets.evict(tx, id, request.rules.priority))
+                        victims[..count].iter().try_for_each(|id| {
+                            budgets.preempt(tx, id, request.rules.priority, true)
+                        })
                     };
-                    return self.cx.commit(evict).await.map(|_| true);
+                    return self.cx.commit(evict).await.map(|_| Some(Status::UnderWay));
                 }
             }
         }
-        Ok(budgets.has_refused)
+        Ok(obstacle)
     }
 
     async fn fits_without(&self, host: &Host, victims: &[Id]) -> Result<bool> {
