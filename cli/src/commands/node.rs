@@ -58,7 +58,7 @@ enum Verb {
     Ssh(super::node_ssh::Ssh),
     /// Stop scheduling new instances on nodes
     Cordon(Change),
-    /// Resume scheduling new instances on nodes
+    /// Resume scheduling new instances on nodes, and end their drains
     Uncordon(Change),
     /// Cordon a node and move its instances to other nodes
     Drain(super::job::Drain),
@@ -205,6 +205,7 @@ impl Nodes {
     pub(super) fn status(node: &Value) -> String {
         let phase = cell(node, "/status/phase");
         match node.pointer("/schedulable").and_then(Value::as_bool) {
+            Some(false) if node.get("drain").is_some() => format!("{phase},cordoned,draining"),
             Some(false) => format!("{phase},cordoned"),
             _ => phase,
         }
@@ -253,6 +254,8 @@ impl Nodes {
         if wide {
             header.extend(["POOL", "REPLICA", "AGENT", "KERNEL", "ID", "MESSAGE"]);
         }
+        let has_drain = nodes.iter().any(|node| node.get("drain").is_some());
+        header.extend(has_drain.then_some("DRAIN"));
         let mut table = Table::new(&header);
         for node in nodes {
             let mut row = vec![
@@ -271,6 +274,7 @@ impl Nodes {
                 );
                 row.push(cell(node, "/status/message"));
             }
+            row.extend(has_drain.then(|| cell(node, "/drain/message")));
             table.row(row);
         }
         table

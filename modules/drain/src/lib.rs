@@ -3,7 +3,11 @@
 //! # Invariants
 //! - `DRAIN-1` A drain succeeds only when the node has no instance, task or allocation left. Each of them is kept until
 //!   the node's agent has confirmed that it is gone.
+//! - `SAFE-5` A drain cordons its node only when it is submitted, and `nodes.uncordon` cancels it, so it never undoes a
+//!   later uncordon. A forced drain cancels the earlier drains of its node.
 
+mod open;
+mod plan;
 mod steps;
 
 use std::{sync::Arc, time::Duration};
@@ -14,8 +18,9 @@ use palisade_contract::{
     node::{Node, NodePhase},
 };
 pub use palisade_inventory::Cordon;
+use palisade_inventory::DrainJobs;
 use palisade_jobs::{Edge, JobRecord, JobRequest, Jobs, StepSpec};
-use palisade_state::Tx;
+use palisade_state::{Tx, planted};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
@@ -26,7 +31,7 @@ use serde_json::json;
 pub struct DrainOptions {
     /// How long it may take. Default: one hour.
     pub deadline: Duration,
-    /// At the deadline, stop what is left instead of failing.
+    /// Take over from the earlier drains of the node. At the deadline, stop what is left instead of failing.
     pub force: bool,
     /// The principal that asks for it; empty for a reconciler.
     pub created_by: String,
@@ -47,7 +52,7 @@ impl Default for DrainOptions {
 pub struct Drains;
 
 impl Drains {
-    /// Submits a drain. Follow it with [`Jobs::get`] and cancel it with [`Jobs::cancel`]. The node is empty once the job's
+    /// Cordons a node and submits a drain. Follow it with [`Jobs::get`] and cancel it with [`Jobs::cancel`]. The node is empty once the job's
     /// state is `done`. It stays cordoned however the job ends.
     ///
     /// # Errors
@@ -59,25 +64,43 @@ impl Drains {
         node: &Node,
         options: DrainOptions,
     ) -> Result<JobRecord> {
-        let limit_ms = u64::try_from(options.deadline.as_millis()).unwrap_or(u64::MAX);
-        let deadline_ms = tx.view().clock().now_ms.saturating_add(limit_ms);
-        let step = |id, kind| StepSpec::new(id, kind).on(node.id.as_str()).leased();
-        let evict = |id, per_node: bool| {
-            let input =
-                json!({ "deadlineMs": deadline_ms, "force": options.force, "perNode": per_node });
-            step(id, steps::EVICT).input(input)
-        };
-        let steps = vec![
-            step("cordon", steps::CORDON),
-            evict("move", false).after("cordon", Edge::AfterOk),
-            // Instances of `mode: perNode` go last, because the others may need them.
-            evict("empty", true).after("move", Edge::AfterOk),
-        ];
-        let mut request = JobRequest::new("drain", &node.name, steps)?;
-        (request.tenant, request.created_by) = (node.tenant.clone(), options.created_by);
-        request.wake.extend(options.wake);
-        cx.service::<Jobs>()?.submit(cx, tx, request)
+        submit(cx, tx, node, options, false)
     }
+}
+
+/// With `by_operator`, no other module uncordons the node afterwards.
+fn submit(
+    cx: &Context,
+    tx: &mut Tx,
+    node: &Node,
+    options: DrainOptions,
+    by_operator: bool,
+) -> Result<JobRecord> {
+    let limit_ms = u64::try_from(options.deadline.as_millis()).unwrap_or(u64::MAX);
+    let deadline_ms = tx.view().clock().now_ms.saturating_add(limit_ms);
+    let evict = |id, per_node: bool| {
+        let input =
+            json!({ "deadlineMs": deadline_ms, "force": options.force, "perNode": per_node });
+        StepSpec::new(id, steps::EVICT).on(node.id.as_str()).leased().input(input)
+    };
+    // Instances of `mode: perNode` go last, because the others may need them.
+    let steps = vec![evict("move", false), evict("empty", true).after("move", Edge::AfterOk)];
+    let mut request = JobRequest::new(open::TEMPLATE, &node.name, steps)?;
+    (request.tenant, request.created_by) = (node.tenant.clone(), options.created_by);
+    request.wake.extend(options.wake);
+    let (jobs, cordon) = (cx.service::<Jobs>()?, cx.service::<dyn Cordon>()?);
+    let recorded = cordon.drains(tx, &node.id)?;
+    let earlier = open::drains(cx, tx.view(), &node.id, &recorded)?;
+    let job = jobs.submit(cx, tx, request)?;
+    let mut all: Vec<String> = earlier.into_iter().map(|earlier| earlier.id).collect();
+    if options.force && !planted::named("forced-drain-queues") {
+        for earlier in all.drain(..) {
+            jobs.cancel(tx, &earlier, &format!("job {}", job.id))?;
+        }
+    }
+    all.push(job.id.clone());
+    cordon.cordon_for_drains(tx, &node.id, all, by_operator)?;
+    Ok(job)
 }
 
 /// Input of `nodes.drain`.
@@ -94,21 +117,26 @@ struct DrainNode {
     #[schemars(range(min = 0, max = 2_592_000))]
     deadline_seconds: Option<u64>,
     /// At the deadline, stop the remaining instances and tasks, whatever blocks them. Otherwise the drain fails then.
+    /// A forced drain also cancels the earlier drains of the node.
     #[serde(default)]
     force: bool,
 }
 
 impl Check for DrainNode {}
 
-fn drain(cx: &MethodContext, tx: &mut Tx, input: DrainNode) -> Result<JobRecord> {
+/// The node that a caller named, unless it was removed or belongs to another tenant.
+fn named(found: Option<Node>, name: &str, tenant: Option<&String>) -> Result<Node> {
     let is_meant = |node: &Node| {
-        node.phase != NodePhase::Retired
-            && input.tenant.as_ref().is_none_or(|tenant| *tenant == node.tenant)
+        node.phase != NodePhase::Retired && tenant.is_none_or(|tenant| *tenant == node.tenant)
     };
-    let found = cx.context.ports.nodes.get()?.find_in(tx, &input.node)?.filter(is_meant);
-    let node = found.ok_or_else(|| {
-        Error::not_found("node", &input.node).hint("run `palisade node ls` to list nodes")
-    })?;
+    found
+        .filter(is_meant)
+        .ok_or_else(|| Error::not_found("node", name).hint("run `palisade node ls` to list nodes"))
+}
+
+fn drain(cx: &MethodContext, tx: &mut Tx, input: DrainNode) -> Result<JobRecord> {
+    let found = cx.context.ports.nodes.get()?.find_in(tx, &input.node)?;
+    let node = named(found, &input.node, input.tenant.as_ref())?;
     let defaults = DrainOptions::default();
     let options = DrainOptions {
         deadline: input.deadline_seconds.map_or(defaults.deadline, Duration::from_secs),
@@ -116,7 +144,7 @@ fn drain(cx: &MethodContext, tx: &mut Tx, input: DrainNode) -> Result<JobRecord>
         created_by: cx.principal.name.clone(),
         wake: None,
     };
-    Drains.start(&cx.context, tx, &node, options)
+    submit(&cx.context, tx, &node, options, true)
 }
 
 /// The module.
@@ -139,8 +167,16 @@ impl Module for DrainModule {
         };
         vec![
             Method::mutation("nodes", "drain", "compute:nodes:drain", drain)
-                .summary("Start a job that cordons a node and moves its instances to other nodes.")
+                .summary("Cordon a node, and start a job that moves its instances to other nodes.")
                 .rest(Verb::Post, "/nodes/{node}/drain")
+                .on(on),
+            Method::query("nodes", "drainPlan", "compute:nodes:drain", |cx, view, input: plan::Input| {
+                let found = cx.context.ports.nodes.get()?.find(view, &input.node)?;
+                let node = named(found, &input.node, input.tenant.as_ref())?;
+                plan::of(&cx.context, view, &node, input.force)
+            })
+                .summary("Show what a drain would do with each instance and task of a node. Nothing is changed.")
+                .rest(Verb::Get, "/nodes/{node}/drain-plan")
                 .on(on),
         ]
     }
@@ -153,6 +189,7 @@ impl Module for DrainModule {
         Box::pin(ready(cx.service::<Jobs>().and_then(|jobs| {
             jobs.register(steps::CORDON, steps::cordon);
             jobs.register(steps::EVICT, steps::evict);
+            cx.provide::<dyn DrainJobs>(Arc::new(open::Service))?;
             cx.provide(Arc::new(Drains))
         })))
     }

@@ -43,6 +43,7 @@ fn node(step: &Step<'_>, tx: &Tx) -> Result<Node> {
     found.ok_or_else(|| Error::not_found("node", &step.spec.target))
 }
 
+/// The first step of a drain that a replica of an older release submitted.
 pub fn cordon(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if let Some(outcome) = step.after_commit(tx)? {
         return Ok(outcome);
@@ -72,10 +73,10 @@ pub fn evict(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
             });
             return Ok(Outcome::Done);
         };
-        let failure = if step.cancelling {
-            String::new()
-        } else if node.schedulable {
+        let failure = if node.schedulable {
             format!("node {} was uncordoned", node.name)
+        } else if step.cancelling {
+            String::new()
         } else if is_late && !input.force {
             format!("the deadline has passed: {left}")
         } else {
@@ -162,20 +163,31 @@ fn describe(
     if left == 0 {
         return Ok(None);
     }
-    let mut blockers = Vec::new();
-    if matches!(node.phase, NodePhase::Unhealthy | NodePhase::Lost) {
-        blockers
-            .push("the node's agent is not ready, and cannot confirm that they stopped".to_owned());
-    }
+    let mut blockers = Vec::from_iter(agent_blocker(node));
+    let mut leaving = Vec::new();
     for one in occupants {
-        if let Progress::Blocked(why) = mover.progress(step.cx, view, &one.id)? {
-            blockers.push(format!("{}: {why}", one.name));
+        match mover.progress(step.cx, view, &one.id)? {
+            Progress::Blocked(why) => blockers.push(format!("{}: {why}", one.name)),
+            Progress::Moving => leaving.push(&one.name),
+            Progress::Staying | Progress::Done => {}
         }
     }
     blockers.extend(tasks.iter().map(|(_, name)| format!("task {name} is still running")));
-    let more = blockers.len().saturating_sub(NAMED_MAX);
-    blockers.truncate(NAMED_MAX);
-    blockers.extend((more > 0).then(|| format!("and {more} more")));
+    blockers.extend(leaving.iter().map(|name| format!("{name} is leaving")));
     let count = format!("{left} {} left", if left == 1 { "instance" } else { "instances" });
-    Ok(Some([count].into_iter().chain(blockers).collect::<Vec<_>>().join("; ")))
+    Ok(Some([count].into_iter().chain(abridged(blockers)).collect::<Vec<_>>().join("; ")))
+}
+
+pub fn agent_blocker(node: &Node) -> Option<String> {
+    matches!(node.phase, NodePhase::Unhealthy | NodePhase::Lost).then(|| {
+        "the node's agent is not ready, and cannot confirm that instances stopped".to_owned()
+    })
+}
+
+/// The first few lines, and a count of the others.
+pub fn abridged(mut lines: Vec<String>) -> Vec<String> {
+    let more = lines.len().saturating_sub(NAMED_MAX);
+    lines.truncate(NAMED_MAX);
+    lines.extend((more > 0).then(|| format!("and {more} more")));
+    lines
 }

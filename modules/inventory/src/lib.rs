@@ -46,7 +46,7 @@ use palisade_contract::{
 use palisade_state::{Declared, Tx, View, past::Kept};
 
 pub use attest::{ATTESTOR_EXTENSION, Attestor};
-pub use cordon::{Cordon, Uncordon};
+pub use cordon::{Cordon, DrainJobs, NodeDrain, Uncordon};
 pub use identity::ProductUuid;
 pub use join_token_methods::{CreateToken, ListTokens, RevokeToken, TokenRecord};
 pub use node_methods::{ListNodes, NodeCondition, NodeRecord, OneNode, RemoveNode};

@@ -194,12 +194,32 @@ fn wake_for_facts(tx: &mut Tx, before: &Node, after: &Node) -> Result<()> {
     Ok(())
 }
 
-/// Says whether new instances may be placed on a node.
-pub(crate) fn set_schedulable(tx: &mut Tx, before: &NodeRow, schedulable: bool) -> Result<NodeRow> {
-    let mut after = before.clone();
+/// Keeps new instances off a node, and records its drain jobs.
+pub(crate) fn cordon(
+    tx: &mut Tx,
+    before: &NodeRow,
+    drains: Vec<String>,
+    by_operator: bool,
+) -> Result<NodeRow> {
+    let cordon_requested = before.cordon_requested || by_operator;
+    set_schedulable(tx, before, NodeRow { cordon_requested, drains, ..before.clone() }, false)
+}
+
+/// Lets a node take new instances.
+pub(crate) fn uncordon(tx: &mut Tx, before: &NodeRow) -> Result<NodeRow> {
+    let after = NodeRow { cordon_requested: false, drains: Vec::new(), ..before.clone() };
+    set_schedulable(tx, before, after, true)
+}
+
+fn set_schedulable(
+    tx: &mut Tx,
+    before: &NodeRow,
+    mut after: NodeRow,
+    schedulable: bool,
+) -> Result<NodeRow> {
     after.node.schedulable = schedulable;
-    if *before != after {
-        store(tx, before, &after)?;
+    store(tx, before, &after)?;
+    if before.node.schedulable != schedulable {
         wake_capacity(tx, &after.node)?;
         wake_workloads(tx, &after.node)?;
         publish(tx, if schedulable { "node.uncordoned" } else { "node.cordoned" }, &after.node);

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
-    clones, labels, lifecycle, problems,
+    DrainJobs, NodeDrain, clones, labels, lifecycle, problems,
     records::{self, NODES, NodeRow, rfc3339},
     restored,
 };
@@ -104,6 +104,17 @@ pub struct NodeRecord {
     pub revision: u64,
 }
 
+/// A node: a machine that runs an agent.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "NodeRecord")]
+struct NodeResponse {
+    #[serde(flatten)]
+    node: NodeRecord,
+    /// The drain that is emptying the node. Absent if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    drain: Option<NodeDrain>,
+}
+
 /// The status of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -149,7 +160,7 @@ pub(crate) fn methods() -> Vec<Method> {
         Method::mutation("nodes", "uncordon", "compute:nodes:write", |cx, tx, input: OneNode| {
             set_schedulable(cx, tx, &input, true)
         })
-        .summary("Uncordon a node, so that it can get new instances again.")
+        .summary("Uncordon a node, so that it can get new instances again. This ends its drains.")
         .rest(Verb::Post, "/nodes/{node}/uncordon")
         .on(one),
         Method::mutation("nodes", "setLabels", "compute:nodes:write", set_labels)
@@ -182,7 +193,7 @@ fn list<'a>(
     view: &'a View,
     input: ListNodes,
     after: &str,
-) -> Result<Records<'a, NodeRecord>> {
+) -> Result<Records<'a, NodeResponse>> {
     let wanted = move |node: &Node| {
         input.pool.as_ref().is_none_or(|pool| *pool == node.pool)
             && input.tenant.as_ref().is_none_or(|tenant| *tenant == node.tenant)
@@ -200,7 +211,7 @@ fn list<'a>(
     })))
 }
 
-fn get(cx: &MethodContext, view: &View, input: OneNode) -> Result<NodeRecord> {
+fn get(cx: &MethodContext, view: &View, input: OneNode) -> Result<NodeResponse> {
     let found = owned(records::find(view, &input.node)?, &input)?;
     record(cx, view, &found.value, found.stamp.modified_rev)
 }
@@ -210,14 +221,22 @@ fn set_schedulable(
     tx: &mut Tx,
     input: &OneNode,
     schedulable: bool,
-) -> Result<NodeRecord> {
+) -> Result<NodeResponse> {
     let found = changeable(cx, tx, input)?;
-    let after = lifecycle::set_schedulable(tx, &found.value, schedulable)?;
+    let row = &found.value;
+    let after = if schedulable {
+        if let Some(drains) = cx.context.optional_service::<dyn DrainJobs>() {
+            drains.cancel(&cx.context, tx, &row.node.id, &row.drains, &cx.principal.name)?;
+        }
+        lifecycle::uncordon(tx, row)?
+    } else {
+        lifecycle::cordon(tx, row, row.drains.clone(), true)?
+    };
     let revision = if after == found.value { found.stamp.modified_rev } else { 0 };
     record(cx, tx.view(), &after, revision)
 }
 
-fn set_labels(cx: &MethodContext, tx: &mut Tx, input: labels::SetLabels) -> Result<NodeRecord> {
+fn set_labels(cx: &MethodContext, tx: &mut Tx, input: labels::SetLabels) -> Result<NodeResponse> {
     let found =
         changeable(cx, tx, &OneNode { node: input.node.clone(), tenant: input.tenant.clone() })?;
     let after = labels::set(tx, &found.value, input)?;
@@ -225,7 +244,7 @@ fn set_labels(cx: &MethodContext, tx: &mut Tx, input: labels::SetLabels) -> Resu
     record(cx, tx.view(), &after, revision)
 }
 
-fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveNode) -> Result<NodeRecord> {
+fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveNode) -> Result<NodeResponse> {
     let RemoveNode { node, tenant, force } = input;
     let found = changeable(cx, tx, &OneNode { node, tenant })?;
     let instances = held(cx, tx.view(), &found.value.node.id)?.allocations;
@@ -276,11 +295,16 @@ fn changeable(cx: &MethodContext, tx: &mut Tx, input: &OneNode) -> Result<Versio
     Ok(found)
 }
 
-fn record(cx: &MethodContext, view: &View, row: &NodeRow, revision: u64) -> Result<NodeRecord> {
+fn record(cx: &MethodContext, view: &View, row: &NodeRow, revision: u64) -> Result<NodeResponse> {
     let node = row.node.clone();
     let held = held(cx, view, &node.id)?;
+    let is_cordoned = !node.schedulable && node.phase != NodePhase::Retired;
+    let drain = match cx.context.optional_service::<dyn DrainJobs>().filter(|_| is_cordoned) {
+        Some(drains) => drains.current(&cx.context, view, &node.id, &row.drains)?,
+        None => None,
+    };
     let message = message(view, row);
-    Ok(NodeRecord {
+    let node = NodeRecord {
         status: NodeCondition {
             phase: node.phase,
             replica: node.session.as_ref().map(|session| session.replica),
@@ -300,7 +324,8 @@ fn record(cx: &MethodContext, view: &View, row: &NodeRow, revision: u64) -> Resu
         used: held.used,
         allocations: held.allocations,
         revision,
-    })
+    };
+    Ok(NodeResponse { node, drain })
 }
 
 fn message(view: &View, row: &NodeRow) -> String {

@@ -47,7 +47,7 @@ pub trait Provisioning: Send + Sync {
     /// A record cannot be read.
     fn revoke(&self, tx: &mut Tx, token: &str) -> Result<()>;
 
-    /// Lets a node take instances again, if it still exists.
+    /// Lets a node take instances again, unless it was removed or an operator cordoned it.
     ///
     /// # Errors
     /// A record cannot be read.
@@ -93,8 +93,7 @@ impl Provisioning for Provisioned {
     }
 
     fn uncordon(&self, tx: &mut Tx, node: &NodeId) -> Result<()> {
-        let Some(row) = live_node(tx, node)? else { return Ok(()) };
-        lifecycle::set_schedulable(tx, &row, true).map(drop)
+        crate::Uncordon::uncordon(&crate::cordon::Service, tx, node)
     }
 
     fn remove_node(&self, cx: &Context, tx: &mut Tx, node: &NodeId) -> Result<()> {

@@ -46,6 +46,12 @@ pub(crate) struct NodeRow {
     /// Labels that an operator has set, or removed (`None`).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub label_overrides: BTreeMap<String, Option<String>>,
+    /// An operator cordoned or drained it, so only an operator uncordons it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cordon_requested: bool,
+    /// The drain jobs since it was cordoned, oldest first. Some may have ended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub drains: Vec<String>,
 }
 
 impl NodeRow {
@@ -62,6 +68,8 @@ impl NodeRow {
             agent_left: false,
             returning_until_ms: None,
             label_overrides: BTreeMap::new(),
+            cordon_requested: false,
+            drains: Vec::new(),
         }
     }
 }

@@ -21,7 +21,7 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
         html! { (instance::table(visit, list.items("/items"), "Workload")) (pager(visit, list)) }
     });
     let plan = visit.get_if_allowed("plans.get", json!({ "node": id })).await;
-    let drain = if node.is("/schedulable") { None } else { latest_drain(visit, name).await };
+    let drain = if node.is("/schedulable") { None } else { drain(visit, &node).await };
     let without =
         html! { a href=(visit.link(&["services"], &[("without", name)])) { "What depends on it" } };
     let body = html! {
@@ -46,13 +46,17 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
     Ok(Page { badges: nodes::badges(&node), actions, ..page })
 }
 
-/// The progress of the node's latest drain job, if it has one.
-async fn latest_drain(visit: &Visit, name: &str) -> Option<Markup> {
-    let filter = format!("template = drain and subject = \"{name}\"");
+/// The progress of the drain that is working on the node, or else of its latest one.
+async fn drain(visit: &Visit, node: &Value) -> Option<Markup> {
+    let filter = match node.text("/drain/job") {
+        "" => format!("template = drain and subject = \"{}\"", node.text("/name")),
+        job => format!("id = \"{job}\""),
+    };
     let input = json!({ "filter": filter, "sort": "-id", "limit": 1 });
-    match visit.get_if_allowed("jobs.list", input).await? {
-        Ok(list) => list.items("/items").first().map(|job| jobs::progress("Drain", job)),
-        Err(why) => Some(problem(&why)),
+    match visit.get_if_allowed("jobs.list", input).await {
+        Some(Ok(list)) => list.items("/items").first().map(|job| jobs::progress("Drain", job)),
+        Some(Err(why)) => Some(problem(&why)),
+        None => node.has("/drain").then(|| card("Drain", prose(node.text("/drain/message")))),
     }
 }
 

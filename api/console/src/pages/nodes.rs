@@ -19,8 +19,8 @@ const NODES_MAX: usize = 24;
 const BLOCKS_MAX: usize = 40;
 
 pub(super) fn badges(node: &Value) -> Markup {
-    let phase = node.text("/status/phase");
-    html! { (status(phase)) @if !node.is("/schedulable") && phase != "draining" { " " (status("cordoned")) } }
+    let cordon = if node.has("/drain") { "draining" } else { "cordoned" };
+    html! { (status(node.text("/status/phase"))) @if !node.is("/schedulable") { " " (status(cordon)) } }
 }
 
 pub(super) fn allocated(node: &Value) -> Markup {
@@ -78,6 +78,7 @@ fn tile(node: &Value, instances: Option<Fetched>) -> Markup {
                 Some(Err(why)) => (problem(why)),
                 None => {},
             }
+            @if node.has("/drain") { p.footnote { (node.text("/drain/message")) } }
             p.footnote { (node.number("/allocations")) " allocated · pool " (node.text("/pool")) }
         }
     }
@@ -94,5 +95,19 @@ fn blocks(list: &Value) -> Markup {
             }
             @if list.has("/nextCursor") { "…" }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_draining_node_says_what_it_waits_for() {
+        let mut node = json!({"name": "a", "schedulable": false, "status": {"phase": "ready"}});
+        assert!(tile(&node, None).into_string().contains("cordoned"));
+        node["drain"] = json!({"job": "jb_1", "message": "db-1: it holds volume db-1.data"});
+        let tile = tile(&node, None).into_string();
+        assert!(tile.contains("draining") && tile.contains("it holds volume"), "{tile}");
     }
 }

@@ -1,5 +1,6 @@
 //! `palisade job`, `palisade run`, and the commands of other groups that submit a job.
 
+mod drain;
 pub(super) mod follow;
 mod logs;
 mod operations;
@@ -13,8 +14,11 @@ use palisade_client::{BASE, Call, segment};
 use serde_json::{Value, json};
 
 use self::follow::Submit;
-pub(super) use self::operations::{Deploy, Drain, Operate};
 pub use self::run::Run;
+pub(super) use self::{
+    drain::Drain,
+    operations::{Deploy, Operate},
+};
 use super::spec_file;
 use crate::{
     Session,

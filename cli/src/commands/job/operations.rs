@@ -1,6 +1,6 @@
-//! `instance start`, `stop`, `restart` and `rebuild`, `node drain` and `workload deploy`.
+//! `instance start`, `stop`, `restart` and `rebuild`, and `workload deploy`.
 
-use std::{path::PathBuf, time::Duration};
+use std::path::PathBuf;
 
 use palisade_client::{BASE, Call, segment};
 use serde_json::json;
@@ -8,7 +8,6 @@ use serde_json::json;
 use super::{follow::Submit, only_document};
 use crate::{
     Session,
-    args::duration,
     commands::apply,
     output::{Failure, Outcome, text},
 };
@@ -34,31 +33,6 @@ impl Operate {
         let input = json!({ "instances": self.instances, "workload": self.workload, "parallel": self.parallel });
         let call = Call::post(format!("{BASE}/instance-operations/{operation}")).json(input);
         self.submit.send(session, call).await
-    }
-}
-
-/// Flags of `node drain`.
-#[derive(Debug, clap::Args)]
-pub struct Drain {
-    /// Name or ID
-    node: String,
-    /// How long the drain may take
-    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "1h")]
-    deadline: Duration,
-    /// At the deadline, stop what is left instead of failing
-    #[arg(long)]
-    force: bool,
-    #[command(flatten)]
-    submit: Submit,
-}
-
-impl Drain {
-    pub async fn run(self, session: &Session) -> Outcome {
-        let seconds = self.deadline.as_secs() + u64::from(self.deadline.subsec_nanos() > 0);
-        let call = Call::post(format!("{BASE}/nodes/{}/drain", segment(&self.node)));
-        self.submit
-            .send(session, call.json(json!({ "deadlineSeconds": seconds, "force": self.force })))
-            .await
     }
 }
 

@@ -3,12 +3,12 @@
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
-use futures::executor::block_on;
+use futures::{executor::block_on, future::BoxFuture};
 use palisade_contract::{
-    Code, Module, NodeId, ReconcileContext, Reconciler, Registry, Result, Run, SessionId,
+    Code, Module, NodeId, ReconcileContext, Reconciler, Registry, Result, Run, SessionId, ShardBy,
     command::{Answer, Command, CommandResult, CommandState},
     node::Node,
     ports::Nodes,
@@ -26,25 +26,49 @@ impl Module for Stub {
     }
 }
 
-struct Schedulable(Arc<FakeNodes>);
+/// Cordons and uncordons the fake nodes when the transaction that asks for it is committed.
+#[derive(Clone, Default)]
+struct Schedulable(Arc<OnceLock<Arc<FakeNodes>>>);
 
-impl Schedulable {
-    fn set(&self, tx: &Tx, node: &NodeId, schedulable: bool) -> Result<()> {
-        let node = self.0.find(tx.view(), node.as_str())?.unwrap();
-        self.0.set(Node { schedulable, ..node });
-        Ok(())
+impl Module for Schedulable {
+    fn name(&self) -> &'static str {
+        "inventory"
+    }
+
+    fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {
+        vec![Arc::new(self.clone())]
+    }
+}
+
+const SCHEDULABLE: &str = "test.schedulable";
+
+impl Reconciler for Schedulable {
+    fn name(&self) -> &'static str {
+        SCHEDULABLE
+    }
+
+    fn shard_by(&self) -> ShardBy {
+        ShardBy::Key
+    }
+
+    fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
+        let (node, schedulable) = key.split_once('/').unwrap();
+        let nodes = self.0.get().unwrap();
+        let node = nodes.find(&cx.view(), node).unwrap().unwrap();
+        nodes.set(Node { schedulable: schedulable == "true", ..node });
+        Box::pin(std::future::ready(Ok(Run::Done)))
     }
 }
 
 impl Cordon for Schedulable {
     fn cordon(&self, tx: &mut Tx, node: &NodeId) -> Result<()> {
-        self.set(tx, node, false)
+        Ok(tx.enqueue(SCHEDULABLE, &format!("{node}/false"))?)
     }
 }
 
 impl Uncordon for Schedulable {
     fn uncordon(&self, tx: &mut Tx, node: &NodeId) -> Result<()> {
-        self.set(tx, node, true)
+        Ok(tx.enqueue(SCHEDULABLE, &format!("{node}/true"))?)
     }
 }
 
@@ -85,9 +109,10 @@ pub fn failed(code: &str) -> Answer {
 impl World {
     /// Nodes `n0`, `n1` and so on with `rack=7`, and a node `other` without labels.
     pub fn new(count: usize) -> Self {
+        let schedulable = Arc::new(Schedulable::default());
         let registry = Registry::new(vec![
             Arc::new(palisade_scheduler::NodeControllers::default()),
-            Arc::new(Stub("inventory")),
+            schedulable.clone(),
             Arc::new(palisade_capacity::CapacityModule),
             Arc::new(Stub("iam")),
             Arc::new(palisade_tenancy::Tenancy::default()),
@@ -103,7 +128,7 @@ impl World {
         let modules: Vec<&dyn Module> = registry.modules().iter().map(|module| &**module).collect();
         modules.iter().for_each(|module| module.on_registered(&registry));
         let bench = Bench::new(&modules);
-        let schedulable = Arc::new(Schedulable(bench.nodes.clone()));
+        schedulable.0.get_or_init(|| bench.nodes.clone());
         bench.context.ports.access.fill(Arc::new(OpenAccess)).unwrap();
         bench.context.provide::<dyn Cordon>(schedulable.clone()).unwrap();
         bench.context.provide::<dyn Uncordon>(schedulable).unwrap();
@@ -208,8 +233,10 @@ impl World {
     /// Runs each key that is due once.
     fn reconcile(&self) -> usize {
         let (view, kills, mut ran) = (self.bench.view(), self.kills.get(), 0);
-        for ((kind, key), _) in view.all_work().filter(|(_, row)| row.due_ms <= view.clock().now_ms)
-        {
+        let mut due: Vec<_> =
+            view.all_work().filter(|(_, row)| row.due_ms <= view.clock().now_ms).collect();
+        due.sort_by_key(|((kind, _), _)| ***kind != *SCHEDULABLE);
+        for ((kind, key), _) in due {
             let Some(reconciler) = self.reconcilers.iter().find(|one| one.name() == &**kind) else {
                 continue;
             };

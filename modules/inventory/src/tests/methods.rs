@@ -82,6 +82,25 @@ fn a_cordon_wakes_capacity_once() {
 }
 
 #[test]
+fn a_module_undoes_its_own_cordon_but_not_an_operators() {
+    let world = World::new();
+    let id = world.join("a").id;
+    let cordon = world.cx.service::<dyn crate::Cordon>().unwrap();
+    let uncordon = world.cx.service::<dyn crate::Uncordon>().unwrap();
+    let provisioning = world.cx.service::<dyn crate::Provisioning>().unwrap();
+    for by_operator in [true, false] {
+        world.commit(|tx| cordon.cordon(tx, &id)).unwrap();
+        if by_operator {
+            world.call("nodes.cordon", json!({"node": "a"})).unwrap();
+        }
+        world.commit(|tx| uncordon.uncordon(tx, &id)).unwrap();
+        world.commit(|tx| provisioning.uncordon(tx, &id)).unwrap();
+        assert_eq!(world.node(&id).schedulable, !by_operator, "SAFE-5");
+        world.call("nodes.uncordon", json!({"node": "a"})).unwrap();
+    }
+}
+
+#[test]
 fn if_match_guards_a_change() {
     let world = World::new();
     world.join("a");

@@ -1,0 +1,70 @@
+//! `palisade node drain`.
+
+use std::time::Duration;
+
+use palisade_client::{BASE, Call, segment};
+use serde_json::{Value, json};
+
+use super::follow::Submit;
+use crate::{
+    Session,
+    args::duration,
+    output::{self, Exit, Failure, Format, Outcome, Table, cell},
+};
+
+/// Flags of `node drain`.
+#[derive(Debug, clap::Args)]
+pub struct Drain {
+    /// Name or ID
+    node: String,
+    /// How long the drain may take
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "1h")]
+    deadline: Duration,
+    /// Take over from earlier drains; at the deadline, stop what is left instead of failing
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    submit: Submit,
+}
+
+impl Drain {
+    pub async fn run(self, session: &Session) -> Outcome {
+        let seconds = self.deadline.as_secs() + u64::from(self.deadline.subsec_nanos() > 0);
+        let path = format!("{BASE}/nodes/{}/drain", segment(&self.node));
+        let call = Call::post(path.clone())
+            .json(json!({ "deadlineSeconds": seconds, "force": self.force }));
+        if !self.submit.dry_run {
+            return self.submit.send(session, call).await;
+        }
+        let (client, whose) = (session.client()?, &self.submit.whose);
+        let mut job = client.call(whose.say(call).dry_run(true)).await?.body;
+        let plan =
+            Call::get(format!("{path}-plan")).query_some("force", self.force.then_some("true"));
+        match client.call(whose.say(plan)).await.map_err(Failure::from) {
+            Ok(plan) => job["plan"] = plan.body,
+            // The node exists, so it is the route that is missing.
+            Err(failure) if failure.exit == Exit::NotFound => {
+                output::say("warning: this replica is too old to show what the drain would do");
+            }
+            Err(failure) => return Err(failure),
+        }
+        self.submit.announce_and_wait(session, &client, &job).await?;
+        match (session.format(), job.get("plan")) {
+            (Format::Table | Format::Wide, Some(plan)) => output::data(render(plan).as_bytes()),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn render(plan: &Value) -> String {
+    let list = |field: &str| plan[field].as_array().map_or(&[][..], Vec::as_slice);
+    let mut table = Table::new(&["NAME", "KIND", "ACTION", "TO", "BLOCKER"]);
+    for item in list("items") {
+        table.row(["/name", "/kind", "/action", "/to", "/blocker"].map(|at| cell(item, at)).into());
+    }
+    let items = match list("items") {
+        [] => format!("node {} has no instances or tasks\n", cell(plan, "/node")),
+        _ => table.render(),
+    };
+    list("notes").iter().fold(items, |text, note| format!("{text}note: {}\n", cell(note, "")))
+}

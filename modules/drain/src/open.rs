@@ -1,0 +1,66 @@
+//! The drains of a node that have not ended.
+
+use palisade_contract::{Context, NodeId, Result};
+use palisade_inventory::{DrainJobs, NodeDrain};
+use palisade_jobs::{JobRecord, Jobs};
+use palisade_state::{Tx, View};
+
+pub const TEMPLATE: &str = "drain";
+
+/// The running drain first, and then the queued ones. `recorded` are the jobs in the node's row. The node's lease is
+/// read as well, because a replica of an older release does not record drains.
+pub fn drains(
+    cx: &Context,
+    view: &View,
+    node: &NodeId,
+    recorded: &[String],
+) -> Result<Vec<JobRecord>> {
+    let jobs = cx.service::<Jobs>()?;
+    let holder = jobs.lease_holder(view, node.as_str())?;
+    let mut found = Vec::new();
+    for id in holder.iter().chain(recorded.iter().filter(|id| Some(*id) != holder.as_ref())) {
+        found.extend(
+            jobs.get(view, id)?.filter(|job| job.template == TEMPLATE && !job.is_finished()),
+        );
+    }
+    Ok(found)
+}
+
+pub struct Service;
+
+impl DrainJobs for Service {
+    fn current(
+        &self,
+        cx: &Context,
+        view: &View,
+        node: &NodeId,
+        recorded: &[String],
+    ) -> Result<Option<NodeDrain>> {
+        let found =
+            drains(cx, view, node, recorded)?.into_iter().find(|job| job.cancelled_by.is_none());
+        Ok(found.map(|job| {
+            // A job's message starts with the name of its step.
+            let message =
+                ["move: ", "empty: "].iter().find_map(|step| job.message.strip_prefix(step));
+            let message = message.unwrap_or(&job.message);
+            let mut drain = NodeDrain::default();
+            drain.message = if message.is_empty() { "starting" } else { message }.to_owned();
+            drain.job = job.id;
+            drain
+        }))
+    }
+
+    fn cancel(
+        &self,
+        cx: &Context,
+        tx: &mut Tx,
+        node: &NodeId,
+        recorded: &[String],
+        by: &str,
+    ) -> Result<()> {
+        let jobs = cx.service::<Jobs>()?;
+        drains(cx, tx.view(), node, recorded)?
+            .iter()
+            .try_for_each(|job| jobs.cancel(tx, &job.id, by))
+    }
+}

@@ -1,0 +1,158 @@
+//! `nodes.drainPlan`: what a drain would do.
+
+use std::collections::BTreeSet;
+
+use palisade_capacity::{
+    moves::{Blocker, Mover, Occupant, Progress},
+    service::Pools,
+};
+use palisade_contract::{Check, Context, InstanceId, Result, node::Node, ports::Misfit};
+use palisade_inventory::Cordon;
+use palisade_jobs::process;
+use palisade_state::{Tx, View};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::{open, steps};
+
+/// Input of `nodes.drainPlan`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "DrainPlanRequest")]
+pub struct Input {
+    /// The ID or name.
+    pub node: String,
+    /// The tenant that the resource must belong to.
+    #[serde(default)]
+    pub tenant: Option<String>,
+    /// Plan a forced drain.
+    #[serde(default)]
+    pub force: bool,
+}
+
+impl Check for Input {}
+
+/// What a drain that starts now would do.
+#[derive(Serialize, JsonSchema)]
+pub struct DrainPlan {
+    /// The node's name.
+    node: String,
+    /// Its instances by name, and then its tasks.
+    items: Vec<DrainPlanItem>,
+    /// What affects the whole drain, such as a disconnected agent or an earlier drain.
+    notes: Vec<String>,
+}
+
+/// One instance or task in the plan of a drain.
+#[derive(Serialize, JsonSchema)]
+struct DrainPlanItem {
+    /// Its ID.
+    id: InstanceId,
+    /// Its name.
+    name: String,
+    /// Whether it is an instance of a workload or a task.
+    kind: DrainItemKind,
+    /// What would happen to it.
+    action: DrainAction,
+    /// The node that its replacement would get. Resource plugins other than `cpumem` are not asked.
+    to: Option<String>,
+    /// What would keep it on the node.
+    blocker: Option<String>,
+}
+
+/// What runs on a node.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+enum DrainItemKind {
+    /// An instance of a workload.
+    Instance,
+    /// A task of a job.
+    Task,
+}
+
+/// What a drain would do with an instance or a task.
+#[derive(Clone, Copy, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+enum DrainAction {
+    /// Replace it on another node.
+    Move,
+    /// Stop it after the others have left, without a replacement.
+    Stop,
+    /// Wait until it has ended or left by itself.
+    Wait,
+    /// Leave it on the node while it is blocked, and fail at the deadline.
+    Block,
+    /// Stop it at the deadline if it is still there.
+    Force,
+}
+
+fn no_capacity(misfits: &[Misfit]) -> String {
+    let reasons = misfits.iter().map(|misfit| match misfit.node.as_str() {
+        "*" => misfit.reason.clone(),
+        node => format!("{node}: {}", misfit.reason),
+    });
+    let reasons = match misfits {
+        [] => "the pool has no other node".to_owned(),
+        _ => steps::abridged(reasons.collect()).join("; "),
+    };
+    Blocker::Capacity(format!("fits on no node: {reasons}")).to_string()
+}
+
+/// The plan for an instance, before a node is chosen for its replacement.
+fn instance(cx: &Context, view: &View, one: Occupant) -> Result<DrainPlanItem> {
+    let mover = cx.service::<dyn Mover>()?;
+    let (action, blocker) = match mover.progress(cx, view, &one.id)? {
+        Progress::Blocked(why) => (DrainAction::Wait, Some(why.to_string())),
+        Progress::Moving | Progress::Done => (DrainAction::Wait, None),
+        Progress::Staying => {
+            let action = if one.per_node { DrainAction::Stop } else { DrainAction::Move };
+            let data = "it holds a volume or a writable host path, which cannot leave its node";
+            let data = (one.has_volume && !one.per_node).then(|| data.to_owned());
+            (action, mover.preview(cx, view, &one.id)?.map(|why| why.to_string()).or(data))
+        }
+    };
+    Ok(DrainPlanItem {
+        id: one.id,
+        name: one.name,
+        kind: DrainItemKind::Instance,
+        action,
+        to: None,
+        blocker,
+    })
+}
+
+fn notes(cx: &Context, view: &View, node: &Node, force: bool) -> Result<Vec<String>> {
+    let recorded = cx.service::<dyn Cordon>()?.drains(&mut Tx::new(view.clone()), &node.id)?;
+    let earlier = open::drains(cx, view, &node.id, &recorded)?.into_iter().map(|job| match force {
+        true => format!("it would take over from job {}", job.id),
+        false => format!("it would wait for job {}; a forced drain takes over", job.id),
+    });
+    Ok(earlier.chain(steps::agent_blocker(node)).collect())
+}
+
+pub fn of(cx: &Context, view: &View, node: &Node, force: bool) -> Result<DrainPlan> {
+    let mut occupants = cx.service::<dyn Mover>()?.occupants(view, &node.id)?;
+    occupants.sort_by(|a, b| a.name.cmp(&b.name));
+    let instances = occupants.into_iter().map(|one| instance(cx, view, one));
+    let mut items = instances.collect::<Result<Vec<_>>>()?;
+    items.extend(process::active_on(view, &node.id)?.into_iter().map(|(id, name)| {
+        let action = if force { DrainAction::Force } else { DrainAction::Wait };
+        DrainPlanItem { id, name, kind: DrainItemKind::Task, action, to: None, blocker: None }
+    }));
+    let moves =
+        |item: &DrainPlanItem| matches!(item.action, DrainAction::Move) && item.blocker.is_none();
+    let others: BTreeSet<_> =
+        items.iter().filter(|item| !moves(item)).map(|item| item.id.clone()).collect();
+    let mut destinations = cx.service::<dyn Pools>()?.destinations(cx, view, node, &others)?;
+    for item in &mut items {
+        match destinations.remove(&item.id) {
+            Some(Ok(node)) => item.to = Some(node),
+            Some(Err(misfits)) => item.blocker = Some(no_capacity(&misfits)),
+            None => {}
+        }
+        if item.blocker.is_some() {
+            item.action = if force { DrainAction::Force } else { DrainAction::Block };
+        }
+    }
+    Ok(DrainPlan { node: node.name.clone(), items, notes: notes(cx, view, node, force)? })
+}
