@@ -1,6 +1,6 @@
 //! Autoscaling on `palisade dev --cloud`, while leaders die.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::{Dev, example, list, text, until};
 
@@ -34,4 +34,24 @@ fn nodes_are_rented_for_pending_work_and_returned_afterwards() {
     run("machine create kept --pool default --no-wait").ok();
     run("approval policy set _ --require 1=1").ok();
     assert_eq!(text(&run("-o json machine rm kept").json(), "/state"), "held");
+}
+
+#[test]
+fn the_last_machine_is_returned_when_only_a_per_node_instance_is_left() {
+    let dev = Dev::with_flags(&["--cloud"]);
+    let apply = |kind: &str, spec: &Value| {
+        let file = dev.home.write("spec.json", spec.to_string());
+        dev.palisade(&[kind, "apply", "-f", file.to_str().unwrap()]).ok();
+    };
+    let mut pool = dev.json(&["provider-pool", "show", "default"])["spec"].clone();
+    (pool["name"], pool["scaleDownAfterSeconds"]) = (json!("burst"), json!(2));
+    apply("provider-pool", &pool);
+    let task = json!({"command": ["sleep", "3000"]});
+    apply("workload", &json!({"name": "work", "pool": "burst", "task": task}));
+    apply(
+        "workload",
+        &json!({"name": "shipper", "pool": "burst", "mode": "perNode", "task": task}),
+    );
+    dev.palisade(&["workload", "rm", "work"]).ok();
+    until("no machines", || list(&dev.json(&["machine", "ls"]), "").is_empty().then_some(()));
 }

@@ -13,7 +13,7 @@ use palisade_contract::{
     node::{HostFacts, Node, NodePhase},
 };
 use palisade_drain::{DrainOptions, Drains};
-use palisade_jobs::{JobState, Jobs};
+use palisade_jobs::{JobRecord, JobState, Jobs};
 use palisade_provider::Offer;
 use palisade_state::{Tx, View};
 
@@ -135,20 +135,30 @@ impl Fleet for Cluster {
     fn nodes(&self, cx: &Context, view: &View, pool: &str) -> Result<Vec<NodeLoad>> {
         let (pools, with_volumes) =
             (cx.service::<dyn Pools>()?, palisade_workloads::nodes_with_volumes(view)?);
+        let mover = cx.service::<dyn Mover>()?;
         let load = |node: Node| {
             let usage = pools.usage(view, &node.id)?;
+            let occupants = mover.occupants(view, &node.id)?;
+            let per_node = occupants.iter().filter(|one| one.per_node).count() as u64;
             Ok(NodeLoad {
                 is_open: node.phase == NodePhase::Ready && node.schedulable,
                 away_since_ms: node.session.is_none().then(|| node.disconnected_at_ms.unwrap_or(0)),
                 size: size(usage.offered),
                 used: size(usage.used),
-                instances: usage.allocations,
-                has_volumes: with_volumes.contains(&node.id),
+                instances: usage.allocations.saturating_sub(per_node),
+                has_data: with_volumes.contains(&node.id)
+                    || occupants.iter().any(|one| one.has_volume),
                 id: node.id,
             })
         };
         let all = cx.ports.nodes.get()?.list(view)?.into_iter();
         all.filter(|node| node.pool == pool && node.phase != NodePhase::Retired).map(load).collect()
+    }
+
+    fn has_data(&self, cx: &Context, view: &View, node: &NodeId) -> Result<bool> {
+        let occupants = cx.service::<dyn Mover>()?.occupants(view, node)?;
+        Ok(occupants.iter().any(|one| one.has_volume)
+            || palisade_workloads::nodes_with_volumes(view)?.contains(node))
     }
 
     fn can_vacate(&self, cx: &Context, view: &View, node: &NodeId) -> Result<bool> {
@@ -177,10 +187,20 @@ impl Fleet for Cluster {
         Ok(Some(cx.service::<Drains>()?.start(cx, tx, &node, options)?.id))
     }
 
-    fn drain(&self, cx: &Context, view: &View, id: &str) -> Result<Drain> {
-        Ok(match cx.service::<Jobs>()?.get(view, id)? {
-            Some(job) if job.state == JobState::Done => Drain::Done,
+    fn drain(&self, cx: &Context, tx: &mut Tx, node: &NodeId, id: &str) -> Result<Drain> {
+        Ok(match cx.service::<Jobs>()?.get(tx.view(), id)? {
+            Some(job) if job.state == JobState::Done => {
+                match cx.ports.nodes.get()?.find_in(tx, node.as_str())? {
+                    Some(node) if node.schedulable => {
+                        Drain::Failed(format!("node {} was uncordoned", node.name))
+                    }
+                    _ => Drain::Done,
+                }
+            }
             Some(job) if !job.is_finished() => Drain::Running(job.message),
+            Some(JobRecord { cancelled_by: Some(by), .. }) => {
+                Drain::Failed(format!("job {id} was cancelled by {by}"))
+            }
             Some(job) => Drain::Failed(format!("job {id} did not succeed: {}", job.error)),
             None => Drain::Failed(format!("job {id} no longer exists")),
         })

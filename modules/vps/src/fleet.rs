@@ -56,9 +56,10 @@ pub struct NodeLoad {
     pub away_since_ms: Option<u64>,
     pub size: Size,
     pub used: Size,
+    /// Its allocations, apart from instances of `mode: perNode`, which exist only because the node does.
     pub instances: u64,
-    /// Whether deleting it would destroy a volume.
-    pub has_volumes: bool,
+    /// Whether deleting it would destroy a volume or an instance's writable host path.
+    pub has_data: bool,
 }
 
 pub enum Drain {
@@ -78,6 +79,8 @@ pub trait Fleet: Send + Sync {
         choices: &[(Flavor, Offer)],
     ) -> Result<Vec<Need>>;
     fn nodes(&self, cx: &Context, view: &View, pool: &str) -> Result<Vec<NodeLoad>>;
+    /// [`NodeLoad::has_data`] of one node, which may have been removed.
+    fn has_data(&self, cx: &Context, view: &View, node: &NodeId) -> Result<bool>;
     /// Whether other nodes could run the instances that a drain of this node would move.
     fn can_vacate(&self, cx: &Context, view: &View, node: &NodeId) -> Result<bool>;
     /// Returns the ID of the drain, or `None` if the node is gone or lost. `wake` is woken when it ends.
@@ -89,7 +92,8 @@ pub trait Fleet: Send + Sync {
         limit: Duration,
         wake: &str,
     ) -> Result<Option<String>>;
-    fn drain(&self, cx: &Context, view: &View, id: &str) -> Result<Drain>;
+    /// A drain counts as failed if the node was uncordoned after it.
+    fn drain(&self, cx: &Context, tx: &mut Tx, node: &NodeId, id: &str) -> Result<Drain>;
     /// The pins of the cluster's CA.
     fn pins(&self, cx: &Context, view: &View) -> Result<Vec<String>>;
 }

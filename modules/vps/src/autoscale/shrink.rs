@@ -1,4 +1,5 @@
-//! Returns machines whose nodes are underused or gone. Machines that were created by hand or hold a volume are never returned.
+//! Returns machines whose nodes are underused or gone. Machines that were created by hand are never returned, and
+//! neither are those that hold a volume or an instance's writable host path (`SAFE-3`).
 
 use palisade_contract::{Context, Result};
 use palisade_state::Tx;
@@ -60,11 +61,15 @@ pub fn shrink(cx: &Context, tx: &mut Tx, scene: &mut Scene, is_short: bool) -> R
         let is_candidate =
             row.autoscaled && row.removal.is_none() && !row.lost && now_ms >= row.kept_until_ms;
         let (node, count) = (scene.node_of(row), scene.active().count());
-        if !is_candidate
-            || row.node.is_none()
-            || node.is_some_and(|node| node.has_volumes)
-            || scene.actions.len() >= BATCH
-        {
+        if !is_candidate || scene.actions.len() >= BATCH {
+            continue;
+        }
+        let Some(id) = &row.node else { continue };
+        let has_data = match node {
+            Some(node) => node.has_data,
+            None => cx.service::<dyn Fleet>()?.has_data(cx, tx.view(), id)?,
+        };
+        if has_data {
             continue;
         }
         let is_away = node.is_none_or(|node| {

@@ -94,7 +94,11 @@ fn follow_drain(cx: &Context, tx: &mut Tx, row: &mut MachineRow) -> Result<()> {
     let (fleet, now_ms) = (cx.service::<dyn Fleet>()?, tx.view().clock().now_ms);
     let state = match (&row.drain, row.node.as_ref().filter(|_| !row.lost)) {
         (_, None) => Drain::Done,
-        (Some(job), _) => fleet.drain(cx, tx.view(), job)?,
+        // `SAFE-3`: data can arrive between the decision to delete a machine and the cordon.
+        (_, Some(node)) if fleet.has_data(cx, tx.view(), node)? => {
+            Drain::Failed("it holds a volume or an instance's writable host path".to_owned())
+        }
+        (Some(job), Some(node)) => fleet.drain(cx, tx, node, job)?,
         (None, Some(node)) => {
             let limit = Duration::from_secs(if row.autoscaled { 600 } else { 3600 });
             row.drain = fleet.start_drain(cx, tx, node, limit, &row.work_key())?;

@@ -33,6 +33,10 @@ pub struct State {
     pub drains: usize,
     pub drains_fail: bool,
     pub fits_nowhere_else: bool,
+    /// A node gets a volume just before its drain cordons it.
+    pub data_arrives: bool,
+    /// Removed nodes that still have volumes.
+    pub removed_with_data: Vec<NodeId>,
 }
 
 #[derive(Default)]
@@ -142,6 +146,12 @@ impl Fleet for Fakes {
         Ok(self.state().nodes.clone())
     }
 
+    fn has_data(&self, _: &Context, _: &View, node: &NodeId) -> Result<bool> {
+        let state = self.state();
+        Ok(state.removed_with_data.contains(node)
+            || state.nodes.iter().any(|one| one.id == *node && one.has_data))
+    }
+
     fn can_vacate(&self, _: &Context, _: &View, _: &NodeId) -> Result<bool> {
         Ok(!self.state().fits_nowhere_else)
     }
@@ -156,11 +166,14 @@ impl Fleet for Fakes {
     ) -> Result<Option<String>> {
         let mut state = self.state();
         state.drains += 1;
-        state.nodes.iter_mut().for_each(|one| one.is_open &= one.id != *node);
+        let data_arrives = state.data_arrives;
+        for one in state.nodes.iter_mut().filter(|one| one.id == *node) {
+            (one.is_open, one.has_data) = (false, one.has_data || data_arrives);
+        }
         Ok(Some("job".to_owned()))
     }
 
-    fn drain(&self, _: &Context, _: &View, _: &str) -> Result<Drain> {
+    fn drain(&self, _: &Context, _: &mut Tx, _: &NodeId, _: &str) -> Result<Drain> {
         Ok(if self.state().drains_fail { Drain::Failed("budget".to_owned()) } else { Drain::Done })
     }
 

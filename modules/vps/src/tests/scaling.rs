@@ -55,7 +55,7 @@ impl World<Hcloud> {
                 size,
                 used,
                 instances,
-                has_volumes: false,
+                has_data: false,
             });
         }
     }
@@ -99,7 +99,7 @@ fn underused_nodes_are_drained_down_to_the_minimum_unless_they_hold_data() {
     let mut world = scaled(&json!({"min": 1}));
     world.need(2000, 4);
     world.join(&[0, 0, 500, 1200]);
-    world.fakes.state().nodes[0].has_volumes = true;
+    world.fakes.state().nodes[0].has_data = true;
     world.need(0, 0);
     assert_eq!(world.rented(), 4);
     world.run(120);
@@ -111,9 +111,40 @@ fn underused_nodes_are_drained_down_to_the_minimum_unless_they_hold_data() {
         .state()
         .nodes
         .iter_mut()
-        .for_each(|node| (node.instances, node.has_volumes) = (0, false));
+        .for_each(|node| (node.instances, node.has_data) = (0, false));
     world.run(120);
     assert_eq!(world.rented(), 1);
+}
+
+#[test]
+fn a_machine_that_gets_data_after_the_decision_is_kept_until_a_user_forces_its_removal() {
+    let mut world = scaled(&json!({}));
+    world.need(1000, 1);
+    world.join(&[0]);
+    world.fakes.state().data_arrives = true;
+    world.need(0, 0);
+    world.run(300);
+    assert_eq!((world.rented(), world.fakes.state().drains), (1, 1), "SAFE-3");
+    assert!(world.fakes.state().nodes[0].is_open);
+    let name = world.call("machines.list", json!({})).unwrap()[0]["name"].clone();
+    world.call("machines.remove", json!({"machine": name, "force": true})).unwrap();
+    world.run(120);
+    assert_eq!(world.rented(), 0);
+}
+
+#[test]
+fn a_machine_whose_removed_node_has_volumes_is_kept() {
+    let mut world = scaled(&json!({"scaleDownAfterSeconds": 600}));
+    world.need(1000, 1);
+    world.join(&[1500]);
+    world.need(0, 0);
+    let node = world.fakes.state().nodes.remove(0).id;
+    world.fakes.state().removed_with_data.push(node);
+    world.run(120);
+    assert_eq!(world.rented(), 1, "SAFE-3");
+    world.fakes.state().removed_with_data.clear();
+    world.run(120);
+    assert_eq!(world.rented(), 0);
 }
 
 #[test]
