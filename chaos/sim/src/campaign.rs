@@ -119,6 +119,9 @@ impl Sum {
         for (point, times) in ran.died_at {
             *sum.died_at.entry(point).or_default() += times;
         }
+        for (check, cases) in ran.examined {
+            *sum.examined.entry(check).or_default() += cases;
+        }
         sum.stops.extend(ran.stops);
     }
 }
@@ -136,9 +139,15 @@ pub(crate) fn told_speed(runs: u64, time: Duration, real: f64) {
 pub(crate) fn summary(ran: &Ran) -> String {
     let died: Vec<String> =
         ran.died_at.iter().map(|(point, times)| format!("{point} {times}")).collect();
+    let examined =
+        Vec::from_iter(ran.examined.iter().map(|(check, cases)| format!("{check} {cases}")));
+    let examined = match examined.join(", ") {
+        none if none.is_empty() => none,
+        counts => format!("examined: {counts}\n"),
+    };
     format!(
         "{} operations, {} acknowledged, {} unknown; {} terms, {} entries, {} states compared, {} recalled and \
-         {} no longer known; {} stopped by themselves\nended at: {}\n",
+         {} no longer known; {} stopped by themselves\nended at: {}\n{examined}",
         ran.operations,
         ran.acknowledged,
         ran.unknown,

@@ -3,18 +3,20 @@
 use std::time::Duration;
 
 use palisade_chaos_common::{cli::unknown, clock::Clock};
-use palisade_state::planted::Defect;
 
 use super::{
     Options, Ran,
     campaign::{Campaign, summary, told_speed},
     faults::Fault,
-    planted, run,
+    planted::{Load, Plant},
+    run,
     shrink::shrink,
 };
 
 /// Grows with each change of what a seed decides. The product's own changes change runs too.
-const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-9");
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-10");
+/// Machines of a run that needs some, unless --agents gives their number.
+const AGENTS: u64 = 4;
 
 /// Whole clusters in simulated time
 #[derive(Debug, clap::Args)]
@@ -49,6 +51,9 @@ pub struct Sim {
     /// Number of agent machines, in addition to the replicas [default: none]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(0..=20))]
     agents: Option<u64>,
+    /// Let an operator run jobs, drains, volumes and rollouts in two tenants; implies --agents 4 --clients 0
+    #[arg(long)]
+    operator: bool,
     /// Do not shrink a failure to a smaller plan
     #[arg(long)]
     no_shrink: bool,
@@ -85,7 +90,7 @@ impl Sim {
             .collect()
     }
 
-    fn defect(&self) -> Result<Option<Defect>, String> {
+    fn defect(&self) -> Result<Option<Plant>, String> {
         let name = match &self.plant {
             None => return Ok(None),
             Some(name) => name,
@@ -99,24 +104,27 @@ impl Sim {
         if name == "all" {
             return Ok(None);
         }
-        let found = Defect::ALL.into_iter().find(|defect| defect.name() == name);
-        let known = || Defect::ALL.into_iter().map(Defect::name);
+        let found = Plant::all().find(|defect| defect.name() == name);
+        let known = || Plant::all().map(Plant::name);
         found.map(Some).ok_or_else(|| unknown("defect", name, known()))
     }
 
     /// What a seed decides, and what was asked for besides.
-    fn options(&self, seed: u64, allowed: &[Fault], plant: Option<Defect>) -> Options {
+    fn options(&self, seed: u64, allowed: &[Fault], plant: Option<Plant>) -> Options {
         // It can show nowhere else.
-        let needs = plant.map_or(0, |plant| planted::aim(plant).agents);
-        let agents = self.agents.unwrap_or(needs);
-        let aimed = plant.and_then(planted::faults).filter(|_| self.faults.is_none());
+        let load = plant.map_or(Load::Clients, |plant| plant.aim().load);
+        let load = if self.operator { Load::Operator } else { load };
+        let agents = self.agents.unwrap_or(if load == Load::Clients { 0 } else { AGENTS });
+        let aimed = plant.and_then(Plant::faults).filter(|_| self.faults.is_none());
         let allowed = aimed.unwrap_or(allowed);
         let length = Duration::from_secs(self.minutes * 60);
         let mut options = Options::with(seed, length, allowed, agents);
         options.plant = plant;
         options.is_spoiled = self.spoil;
         options.writes = self.writes;
-        options.clients = self.clients.unwrap_or(options.clients);
+        options.has_operator = load == Load::Operator;
+        options.clients =
+            self.clients.unwrap_or(if options.has_operator { 0 } else { options.clients });
         options.length = self.until.map_or(options.length, Duration::from_millis);
         options
     }
@@ -125,7 +133,10 @@ impl Sim {
     pub fn run(self) -> Result<u8, String> {
         let allowed = self.faults()?;
         let plant = self.defect()?;
-        let only_machines = allowed.iter().all(|fault| fault.needs_machines());
+        if self.operator && self.agents == Some(0) {
+            return Err("--operator requires agent machines: pass --agents 1 or more".to_owned());
+        }
+        let only_machines = !self.operator && allowed.iter().all(|fault| fault.needs_machines());
         if let (Some(fault), true, None, None) =
             (allowed.first(), only_machines, self.agents, &self.plant)
         {
@@ -144,7 +155,7 @@ impl Sim {
         Ok(self.many(&allowed, plant, &begun))
     }
 
-    fn one(&self, allowed: &[Fault], plant: Option<Defect>, begun: &Clock) -> u8 {
+    fn one(&self, allowed: &[Fault], plant: Option<Plant>, begun: &Clock) -> u8 {
         let mut options = self.options(self.seed, allowed, plant);
         options.is_told = self.trace;
         if let Some(keep) = &self.keep {
@@ -174,6 +185,9 @@ impl Sim {
         }
         if let Some(plant) = &self.plant {
             text.push_str(&format!(" --plant {plant}"));
+        }
+        if self.operator {
+            text.push_str(" --operator");
         }
         if self.spoil {
             text.push_str(" --spoil");
@@ -217,7 +231,7 @@ impl Sim {
         }
     }
 
-    fn many(&self, allowed: &[Fault], plant: Option<Defect>, begun: &Clock) -> u8 {
+    fn many(&self, allowed: &[Fault], plant: Option<Plant>, begun: &Clock) -> u8 {
         let options = |seed| self.options(seed, allowed, plant);
         let told = |seed, ran: &Ran| print!("{}", self.shown(seed, ran, false));
         let sum = self.campaign(&options).run(begun, Some(&told));
@@ -230,10 +244,10 @@ impl Sim {
     /// Puts each defect in and says what caught it.
     fn plants(&self, allowed: &[Fault]) -> u8 {
         let mut missed = 0;
-        for defect in Defect::ALL {
+        for defect in Plant::all() {
             let begun = Clock::start();
             let options = |seed| self.options(seed, allowed, Some(defect));
-            let wanted = planted::aim(defect).checks;
+            let wanted = defect.aim().checks;
             let sum = Campaign { wanted, ..self.campaign(&options) }.run(&begun, None);
             let (name, seconds) = (defect.name(), begun.elapsed().as_secs_f64());
             match sum.caught {

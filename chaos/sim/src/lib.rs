@@ -49,7 +49,7 @@ use std::{
 use futures::FutureExt;
 use openraft::AsyncRuntime;
 use palisade_chaos_common::random::Random;
-use palisade_state::{View, planted::Defect};
+use palisade_state::View;
 
 pub use self::cli::{Sim, fault_list};
 use self::{
@@ -57,13 +57,14 @@ use self::{
     clients::Client,
     faults::Planned,
     nodes::{Entered, Nodes, lock, now},
+    planted::Plant,
     record::Record,
     runtime::{NodesRt, world_sleep},
     world::World,
 };
 pub(crate) use self::{faults::Fault, observer::Breach};
 
-/// What is checked of each run, by its id.
+/// The checks of the replicas and agents, by id. [`check_list`] has all checks.
 pub const CHECKS: [(&str, &str); 26] = [
     ("L1", "each register's reads, writes and swaps are linearizable"),
     ("L2", "no acknowledged write is lost or applied twice, and no rejected write is applied"),
@@ -99,8 +100,43 @@ pub const CHECKS: [(&str, &str); 26] = [
     ("quiet", "when the faults are over, everything converges"),
 ];
 
-/// How long everything may take to converge once the faults are over.
-const QUIET_LIMIT: Duration = Duration::from_secs(60);
+/// The checks of workloads, jobs and services, by id.
+const LIFECYCLE_CHECKS: [(&str, &str); 15] = [
+    ("SAFE-1", "a writer or a stop-first instance starts only after its predecessor is gone"),
+    ("SAFE-2", "an instance stays on the node of its volume or host path"),
+    ("SAFE-3", "no volume or machine is deleted with data, unless it was named or forced"),
+    ("SAFE-4", "a stopped instance stays stopped, and so does its replacement"),
+    (
+        "SAFE-5",
+        "a held deploy undoes no later change; a forced drain takes over from a blocked one",
+    ),
+    ("SAFE-6", "a tenant's processes fit in its quota, apart from the surge of updates and moves"),
+    ("SAFE-7", "a secret, volume, provider or pool that is still needed cannot be removed"),
+    ("SAFE-8", "a job that succeeds has reached its goal, and an instance's status is true"),
+    ("JOB-5", "no job step takes effect twice, or before it is stored"),
+    ("CRON-1", "each due time of a schedule fires once"),
+    ("WL-4", "finished work does not run again"),
+    ("ROLL-3", "a halted or paused rollout creates no instance of its version"),
+    ("ROLL-4", "a version that crashes within minHealthy costs no healthy instance"),
+    ("SVC-1", "a second provider of a service moves no consumer"),
+    ("operator", "no call of the operator fails as malformed, forbidden or an internal error"),
+];
+
+/// The id and description of every check.
+pub fn check_list() -> impl Iterator<Item = (&'static str, &'static str)> {
+    CHECKS.into_iter().chain(LIFECYCLE_CHECKS)
+}
+
+/// How long everything may take to converge once the faults are over. The operator gets twice as long, because it
+/// first ends its drains and rollouts.
+fn quiet_limit(world: &World) -> Duration {
+    Duration::from_secs(if world.fleet().is_some_and(|fleet| fleet.has_operator) {
+        120
+    } else {
+        60
+    })
+}
+
 /// How long clients work on when the faults are over.
 const CALM: Duration = Duration::from_secs(4);
 
@@ -116,11 +152,13 @@ pub(crate) struct Options {
     pub(crate) writes: Option<u64>,
     /// Machines with agents; 0: the replicas alone.
     pub(crate) agents: u64,
+    /// Whether the operator uses the machines, in place of the users.
+    pub(crate) has_operator: bool,
     pub(crate) plan: Vec<Planned>,
     /// Whether to print what happens.
     pub(crate) is_told: bool,
     /// A defect of the product, in a build that can have some.
-    pub(crate) plant: Option<Defect>,
+    pub(crate) plant: Option<Plant>,
     /// Whether what clients recorded has an error in it once a replica has ended.
     pub(crate) is_spoiled: bool,
 }
@@ -145,6 +183,7 @@ impl Options {
             clients,
             writes: None,
             agents,
+            has_operator: false,
             plan,
             is_told,
             plant,
@@ -172,6 +211,8 @@ pub(crate) struct Ran {
     pub(crate) recalled: past::Recalled,
     /// Where replicas died, by the place.
     pub(crate) died_at: BTreeMap<&'static str, u64>,
+    /// How many cases each check examined, of those that count them.
+    pub(crate) examined: BTreeMap<&'static str, u64>,
     /// Why replicas stopped by themselves.
     pub(crate) stops: Vec<String>,
 }
@@ -179,7 +220,7 @@ pub(crate) struct Ran {
 /// Runs one simulation on this thread.
 pub(crate) fn run(options: &Options) -> Ran {
     #[cfg(feature = "planted")]
-    palisade_state::planted::choose(options.plant);
+    planted::choose(options.plant);
     let nodes = Nodes::new(options.seed, options.is_told);
     let entered = Entered::new(nodes.clone());
     let mut runtime = NodesRt::with_seed(options.seed);
@@ -258,9 +299,17 @@ impl Ending {
 
 /// Gives the world machines, and users who want something of them.
 fn settle(options: &Options, world: &Arc<World>, stop: &Arc<AtomicBool>, working: &Arc<AtomicU64>) {
-    let fleet = Fleet::found(world, options.seed, options.agents);
+    let fleet = Fleet::found(world, options.seed, options.agents, options.has_operator);
     world.has(fleet.clone());
     world.nodes.spawn(0, fleet.clone().keep().boxed());
+    if options.has_operator {
+        return agents::operator::start(
+            (world, &fleet),
+            (options.seed, options.length),
+            stop,
+            working,
+        );
+    }
     let mut random = Random::part(options.seed, "users");
     let users = random.within(1, 3);
     working.fetch_add(users, Ordering::Relaxed);
@@ -290,7 +339,7 @@ async fn calm(world: &Arc<World>, stop: &AtomicBool, working: &AtomicU64) -> boo
             stop.store(true, Ordering::Relaxed);
         }
         let is_over = passed >= CALM && working.load(Ordering::Relaxed) == 0 && is_alike(world);
-        if is_over || passed >= QUIET_LIMIT {
+        if is_over || passed >= quiet_limit(world) {
             return is_over;
         }
     }
@@ -353,8 +402,9 @@ fn report(world: &World, end: Ending, keys: u64, converged: bool) -> Ran {
     breaches.extend(world.nodes.panics().into_iter().map(|text| breach("panic", text)));
     if !converged {
         let seen: Vec<String> = world.ids().into_iter().map(|id| state_of(world, id)).collect();
-        let limit = QUIET_LIMIT.as_secs();
-        let message = format!("{limit} s after the faults replicas differ: {}", seen.join(", "));
+        let limit = quiet_limit(world).as_secs();
+        let message =
+            format!("{limit} s after the faults, not all is at rest: {}", seen.join(", "));
         breaches.push(breach("quiet", message));
     }
     if let Some(last) = last {
@@ -379,6 +429,7 @@ fn report(world: &World, end: Ending, keys: u64, converged: bool) -> Ran {
         compared,
         recalled: past::Recalled::default(),
         died_at: state.died_at.clone(),
+        examined: world.eyes.examined(),
         stops: world.stops(),
     }
 }

@@ -19,6 +19,8 @@ use super::{
 pub(crate) const EVERY: u64 = 64;
 /// The newest events are part of a state; more than are published between two comparisons.
 const EVENTS: u64 = 256;
+/// How many breaches of one check are kept.
+const BREACHES_MAX: usize = 5;
 
 /// A claim that was not kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +42,8 @@ struct Seen {
     compared: u64,
     pace: Pace,
     breaches: Vec<Breach>,
+    /// How many cases each check has examined, of those that count them.
+    examined: BTreeMap<&'static str, u64>,
 }
 
 /// See the module.
@@ -144,11 +148,31 @@ impl Eyes {
     }
 
     pub(crate) fn breach(&self, check: &'static str, message: String) {
-        self.nodes.tell(|| format!("{check}: {message}"));
+        let breach = Breach { check, message };
         let mut seen = self.seen();
-        if seen.breaches.len() < 20 {
-            seen.breaches.push(Breach { check, message });
+        if !seen.breaches.contains(&breach) {
+            self.nodes.tell(|| format!("{check}: {}", breach.message));
+            if seen.breaches.iter().filter(|known| known.check == check).count() < BREACHES_MAX {
+                seen.breaches.push(breach);
+            }
         }
+    }
+
+    /// Counts one case that a check has examined, and reports it unless it holds.
+    pub(crate) fn verify(
+        &self,
+        check: &'static str,
+        holds: bool,
+        message: impl FnOnce() -> String,
+    ) {
+        *self.seen().examined.entry(check).or_default() += 1;
+        if !holds {
+            self.breach(check, message());
+        }
+    }
+
+    pub(crate) fn examined(&self) -> BTreeMap<&'static str, u64> {
+        self.seen().examined.clone()
     }
 
     pub(crate) fn breaches(&self) -> Vec<Breach> {

@@ -4,49 +4,119 @@ use palisade_state::planted::Defect;
 
 use super::faults::Fault;
 
+/// A defect that can be planted in the product.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Plant {
+    Listed(Defect),
+    /// One of [`NAMED`].
+    Named(&'static Named),
+}
+
+/// A defect that has only a name, the check that must catch it, and who uses the cluster meanwhile.
+type Named = (&'static str, &'static [&'static str], Load);
+
+/// What a defect needs in order to show.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Load {
+    /// Only replicas and their clients.
+    Clients,
+    /// Machines, and users of workloads and commands.
+    Users,
+    /// Machines, and the operator.
+    Operator,
+}
+
+static NAMED: [Named; 16] = [
+    ("second-writer", &["SAFE-1"], Load::Operator),
+    ("forget-node", &["SAFE-2"], Load::Operator),
+    ("tenant-rm-unchecked", &["SAFE-3"], Load::Operator),
+    ("stop-not-inherited", &["SAFE-4"], Load::Operator),
+    ("held-deploy-overwrites", &["SAFE-5"], Load::Operator),
+    ("forced-drain-queues", &["SAFE-5"], Load::Operator),
+    ("quota-at-apply-only", &["SAFE-6"], Load::Operator),
+    ("secret-rm-unchecked", &["SAFE-7"], Load::Operator),
+    ("start-assumes-running", &["SAFE-8"], Load::Operator),
+    ("step-repeated", &["JOB-5"], Load::Operator),
+    ("due-time-kept", &["CRON-1"], Load::Operator),
+    ("replace-while-held", &["ROLL-3"], Load::Operator),
+    ("exclusive-no-wait", &["A4"], Load::Users),
+    ("rerun-finished", &["WL-4"], Load::Users),
+    ("skip-min-healthy", &["ROLL-4"], Load::Users),
+    ("second-provider-wins", &["SVC-1"], Load::Users),
+];
+
 /// What must catch a defect, and where it can show.
 pub(crate) struct Aim {
     /// Any of these checks.
     pub(crate) checks: &'static [&'static str],
-    /// Machines that it needs.
-    pub(crate) agents: u64,
+    pub(crate) load: Load,
 }
 
-/// Who must catch it.
-pub(crate) fn aim(defect: Defect) -> Aim {
-    let (checks, agents): (&[&str], u64) = match defect {
-        Defect::LeasesOfTheDead => (&["I5"], 0),
-        Defect::VoteNotSynced | Defect::QuorumUnchecked => (&["M1"], 0),
-        Defect::AckBeforeSync | Defect::UnorderedApply | Defect::SnapshotWithoutLeases => {
-            (&["S1"], 0)
+impl Plant {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        Defect::ALL.into_iter().map(Self::Listed).chain(NAMED.iter().map(Self::Named))
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Listed(defect) => defect.name(),
+            Self::Named(named) => named.0,
         }
-        Defect::SnapshotNameNotSynced => (&["start"], 0),
-        Defect::StaleRead | Defect::LateReplyConfirms => (&["L1", "L3"], 0),
-        Defect::LostWrite | Defect::PointUnchecked => (&["L1"], 0),
-        Defect::DoubledWrite => (&["L2"], 0),
-        Defect::FenceUnchecked => (&["I3"], 0),
-        Defect::FenceKept => (&["I1", "I3"], 0),
-        Defect::FinishAnyGeneration => (&["Q1"], 0),
-        Defect::HistoryLeftOut => (&["H1"], 0),
-        Defect::DeposedTick => (&["CLOCK"], 0),
-        Defect::BooksUnchecked | Defect::CapacityUnchecked => (&["C1"], 4),
-        Defect::NodeUnwoken => (&["Q1"], 4),
-        Defect::AgentFenceUnchecked | Defect::SpecNotStored => (&["I4"], 4),
-        Defect::ReplacedKept | Defect::NoAdoption => (&["A1"], 4),
-        Defect::CutOffKeepsAgents => (&["A3"], 4),
-        Defect::AloneStops => (&["A2"], 4),
+    }
+
+    pub(crate) fn aim(self) -> Aim {
+        match self {
+            Self::Listed(defect) => aim(defect),
+            Self::Named(&(_, checks, load)) => Aim { checks, load },
+        }
+    }
+
+    /// The faults that aim at a defect which all of them together seldom bring out.
+    pub(crate) fn faults(self) -> Option<&'static [Fault]> {
+        match self {
+            Self::Listed(Defect::LateReplyConfirms) => Some(&[Fault::LateReplies]),
+            Self::Listed(Defect::CutOffKeepsAgents) => Some(&[Fault::LongIsolate]),
+            _ => None,
+        }
+    }
+}
+
+/// Chooses the calling thread's defect.
+#[cfg(feature = "planted")]
+pub(crate) fn choose(plant: Option<Plant>) {
+    let (listed, named) = match plant {
+        Some(Plant::Listed(defect)) => (Some(defect), None),
+        other => (None, other.map(Plant::name)),
+    };
+    palisade_state::planted::choose(listed);
+    palisade_state::planted::choose_named(named);
+}
+
+fn aim(defect: Defect) -> Aim {
+    let (checks, load): (&[&str], Load) = match defect {
+        Defect::LeasesOfTheDead => (&["I5"], Load::Clients),
+        Defect::VoteNotSynced | Defect::QuorumUnchecked => (&["M1"], Load::Clients),
+        Defect::AckBeforeSync | Defect::UnorderedApply | Defect::SnapshotWithoutLeases => {
+            (&["S1"], Load::Clients)
+        }
+        Defect::SnapshotNameNotSynced => (&["start"], Load::Clients),
+        Defect::StaleRead | Defect::LateReplyConfirms => (&["L1", "L3"], Load::Clients),
+        Defect::LostWrite | Defect::PointUnchecked => (&["L1"], Load::Clients),
+        Defect::DoubledWrite => (&["L2"], Load::Clients),
+        Defect::FenceUnchecked => (&["I3"], Load::Clients),
+        Defect::FenceKept => (&["I1", "I3"], Load::Clients),
+        Defect::FinishAnyGeneration => (&["Q1"], Load::Clients),
+        Defect::HistoryLeftOut => (&["H1"], Load::Clients),
+        Defect::DeposedTick => (&["CLOCK"], Load::Clients),
+        Defect::BooksUnchecked | Defect::CapacityUnchecked => (&["C1"], Load::Users),
+        Defect::NodeUnwoken => (&["Q1"], Load::Users),
+        Defect::AgentFenceUnchecked | Defect::SpecNotStored => (&["I4"], Load::Users),
+        Defect::ReplacedKept | Defect::NoAdoption => (&["A1"], Load::Users),
+        Defect::CutOffKeepsAgents => (&["A3"], Load::Users),
+        Defect::AloneStops => (&["A2"], Load::Users),
         Defect::CommandBegunAgain | Defect::CommandNotRecorded | Defect::CommandUnwoken => {
-            (&["C2"], 4)
+            (&["C2"], Load::Users)
         }
     };
-    Aim { checks, agents }
-}
-
-/// The faults that aim at a defect which all of them together seldom bring out.
-pub(crate) fn faults(defect: Defect) -> Option<&'static [Fault]> {
-    match defect {
-        Defect::LateReplyConfirms => Some(&[Fault::LateReplies]),
-        Defect::CutOffKeepsAgents => Some(&[Fault::LongIsolate]),
-        _ => None,
-    }
+    Aim { checks, load }
 }

@@ -19,10 +19,18 @@ fn one_seed_gives_one_run_also_on_another_thread() {
 
 #[test]
 fn each_defect_is_caught_by_checks_that_are_listed() {
-    for defect in Defect::ALL {
-        for check in planted::aim(defect).checks {
-            assert!(CHECKS.iter().any(|(id, _)| id == check), "{check} of {}", defect.name());
+    for plant in Plant::all() {
+        for check in plant.aim().checks {
+            assert!(check_list().any(|(id, _)| id == *check), "{check} of {}", plant.name());
         }
+    }
+}
+
+#[test]
+fn each_check_of_the_lifecycle_has_a_planted_defect() {
+    let ids = LIFECYCLE_CHECKS.map(|(id, _)| id).into_iter().filter(|id| *id != "operator");
+    for id in ids.chain(["A4"]) {
+        assert!(Plant::all().any(|plant| plant.aim().checks == [id]), "{id}");
     }
 }
 

@@ -35,6 +35,9 @@ impl Question<'_> {
         admitted.sort();
         match (admitted.as_slice(), self.pin) {
             ([only], _) => Ok((*only).clone()),
+            ([first, ..], _) if palisade_state::planted::named("second-provider-wins") => {
+                Ok((*first).clone())
+            }
             ([], Some(pin)) => Err(format!(
                 "{provision} is pinned to {}, which does not provide it; run `palisade pin {node} {provision} FROM` \
                  or `palisade unpin {node} {provision}`",

@@ -22,7 +22,9 @@ use super::{
         runtime::world_sleep,
     },
     Fleet,
+    checks::TENANT,
     machine::{Machine, Proc},
+    programs::{own_end, variable},
 };
 
 /// An agent knows of a process that has run for so long.
@@ -34,6 +36,8 @@ pub(crate) struct Rig {
     pub(crate) fleet: Arc<Fleet>,
     pub(crate) machine: Arc<Machine>,
     pub(crate) life: Life,
+    /// The name under which it is a driver.
+    pub(crate) driver: &'static str,
 }
 
 impl Rig {
@@ -64,6 +68,14 @@ impl Rig {
         let id = &start.spec.id;
         if self.stored(id).as_ref() != Some(&start.spec) {
             self.breach("I4", format!("{id} was started from a spec that is not on disk"));
+        }
+        for (name, secret) in &start.spec.secret_env {
+            let own = format!("{}/{}", variable(&start.spec, TENANT), secret.name);
+            let has_it =
+                start.secrets.get(name).is_some_and(|value| value.reveal() == own.as_bytes());
+            self.fleet
+                .eyes
+                .verify("SAFE-7", has_it, || format!("{id} was started without secret {own}"));
         }
         let procs = self.machine.state().procs.clone();
         if let Some(proc) = procs.get(id).filter(|proc| proc.runs()) {
@@ -124,24 +136,31 @@ impl Rig {
         if self.machine.state().procs.get(&id).is_some_and(|proc| proc.run >= run && proc.runs()) {
             return Ok(());
         }
-        self.machine.prepare(&id, Proc::new(&start.spec, run, start.restarts));
+        self.machine
+            .prepare(&id, Proc::new(&self.machine.with_mounts(&start.spec), run, start.restarts));
         world_sleep(self.takes(30)).await;
         if self.is_gone() {
             return std::future::pending().await;
         }
         self.machine.begin(&id, run);
-        self.fleet.check_exclusive();
-        if let Some((after, signal)) = super::guarded::own_end(&start.spec) {
-            let (machine, id) = (self.machine.clone(), id.clone());
+        if let Some((after, signal)) = own_end(&start.spec) {
+            let (fleet, machine, id) = (self.fleet.clone(), self.machine.clone(), id.clone());
             let ends = async move {
                 world_sleep(after).await;
+                if signal == 0 {
+                    fleet.record_success(&machine, &id, run);
+                }
                 machine.end(&id, run, signal);
             };
             self.fleet.nodes.spawn(0, ends.boxed());
         }
         let name = &self.machine.name;
-        self.fleet.nodes.tell(|| format!("{name}: run {run} of {id} begins"));
+        self.fleet.nodes.tell(|| {
+            let (tenant, instance) = (variable(&start.spec, TENANT), &start.spec.name);
+            format!("{name}: run {run} of {id} begins ({tenant}/{instance})")
+        });
         self.fleet.nodes.note(&[10, self.machine.number, u64::from(run)]);
+        self.fleet.check_begun(&self.machine, &id);
         Ok(())
     }
 
@@ -229,7 +248,7 @@ fn told(signal: SignalName) -> &'static str {
 
 impl Driver for Rig {
     fn name(&self) -> &'static str {
-        "process"
+        self.driver
     }
 
     fn start(&self, start: Start) -> BoxFuture<'static, Result<(), Problem>> {
@@ -262,7 +281,7 @@ impl Driver for Rig {
     }
 
     fn list(&self) -> BoxFuture<'static, Result<Vec<Instance>, Problem>> {
-        let seen = self.machine.all_seen();
+        let seen = self.machine.all_seen(self.driver);
         async move { Ok(seen) }.boxed()
     }
 
@@ -295,6 +314,10 @@ impl Driver for Rig {
 
     fn kill_target(&self, spec: &InstanceSpec) -> Option<Target> {
         Some(Target::Process(PathBuf::from(&spec.id)))
+    }
+
+    fn takes_secrets(&self) -> bool {
+        true
     }
 
     fn isolation(&self) -> BTreeMap<String, String> {

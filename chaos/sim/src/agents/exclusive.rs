@@ -8,7 +8,7 @@ use palisade_agent::{
 };
 use serde_json::{Value, json};
 
-use super::{super::nodes::now, Fleet, driver::Rig, machine::Machine, users::spec};
+use super::{super::nodes::now, checks::AT_MOST, driver::Rig, machine::Machine, users::spec};
 
 const NAME: &str = "single";
 /// Added to a long absence of its machine, so that the instance is replaced meanwhile.
@@ -19,15 +19,14 @@ const GRACE: Duration = Duration::from_millis(1200);
 pub(super) fn first_spec() -> Value {
     let mut spec = spec(NAME, 1, 0, 1 << 20, 0);
     spec["disconnect"] = json!({ "exclusive": true, "stopAfter": "10s" });
+    spec["task"]["env"] = json!({ AT_MOST: "1" });
     spec
 }
 
 impl Machine {
-    /// The instances of the exclusive workload that run here.
-    pub(super) fn exclusive(&self) -> Vec<String> {
-        let state = self.state();
-        let running = state.procs.iter().filter(|(_, proc)| proc.workload == NAME && proc.runs());
-        running.map(|(id, _)| id.clone()).collect()
+    /// Whether an exclusive instance runs here.
+    pub(super) fn runs_exclusive(&self) -> bool {
+        self.state().procs.values().any(|proc| proc.spec.stop_after_ms > 0 && proc.runs())
     }
 
     /// Whether an instance's watchdog is so close to its deadline that the agent is to stop it.
@@ -44,20 +43,6 @@ impl Machine {
             procs.filter(|(_, proc)| proc.runs()).map(|(id, proc)| (id.clone(), proc.run)).collect()
         };
         due.into_iter().for_each(|(id, run)| self.end(&id, run, 9));
-    }
-}
-
-impl Fleet {
-    /// `A4`, whenever a process has begun.
-    pub(super) fn check_exclusive(&self) {
-        let on = |machine: &Machine| {
-            Vec::from_iter(machine.exclusive().iter().map(|id| format!("{id} on {}", machine.name)))
-        };
-        let running: Vec<String> = self.machines().flat_map(|machine| on(machine)).collect();
-        if running.len() > 1 {
-            let running = running.join(" and ");
-            self.eyes.breach("A4", format!("an exclusive instance runs twice: {running}"));
-        }
     }
 }
 

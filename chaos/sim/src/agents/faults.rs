@@ -78,8 +78,8 @@ struct Strike {
 /// Does one of them to one machine.
 pub(crate) async fn strike(world: Arc<World>, fault: Fault, mut random: Random) {
     let Some(fleet) = world.fleet() else { return };
-    let count = fleet.machines.len();
-    let Some(machine) = fleet.machines.get(random.index(count)).cloned() else { return };
+    let count = fleet.machines().count();
+    let Some(machine) = fleet.machines().nth(random.index(count)).cloned() else { return };
     let mut strike = Strike { world, fleet, machine, random };
     match fault {
         Fault::AgentKill if strike.random.below(3) == 0 => strike.point().await,
@@ -107,7 +107,7 @@ impl Strike {
     fn away(&mut self) -> Duration {
         let (low, high) = if self.random.below(3) == 0 { (10_000, 20_000) } else { (100, 4_000) };
         let away = Duration::from_millis(self.random.within(low, high));
-        match low >= 10_000 && !self.machine.exclusive().is_empty() {
+        match low >= 10_000 && self.machine.runs_exclusive() {
             true => away + super::exclusive::LONGER,
             false => away,
         }

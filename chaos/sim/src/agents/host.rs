@@ -1,11 +1,12 @@
 //! The lives of agents: joining, starting from what the machine's disk holds, ending.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures::FutureExt;
 use palisade_agent::{
     Grant, Identity,
     commands::{Commands, Executors},
+    driver::SharedDriver,
     engine::{Drivers, Engine, Parts},
     health::NetProber,
     session::Session,
@@ -23,7 +24,8 @@ use super::{
     },
     Fleet,
     driver::Rig,
-    machine::Machine,
+    machine::{DRIVERS, Machine, Tenure},
+    mounts::VolumeDeleter,
     replica::pki,
     test_commands,
 };
@@ -36,7 +38,7 @@ impl Fleet {
     pub(crate) async fn keep(self: Arc<Self>) {
         loop {
             world_sleep(LOOK).await;
-            for machine in &self.machines {
+            for machine in self.machines() {
                 machine.watch();
                 let (life, is_due) = {
                     let state = machine.state();
@@ -112,7 +114,7 @@ impl Fleet {
         self.nodes.note(&[14, machine.number]);
         self.nodes.begin(life, machine.number, clock, None);
         let port = NodePort { nodes: self.nodes.clone(), life, eyes: self.eyes.clone() };
-        let rig = Rig { fleet: self.clone(), machine: machine.clone(), life };
+        let rig = Rig { fleet: self.clone(), machine: machine.clone(), life, driver: DRIVERS[0] };
         self.nodes.spawn(life, run(rig, Arc::new(port)).boxed());
     }
 }
@@ -129,9 +131,9 @@ async fn run(rig: Rig, rt: Rt) {
             rt.sleep(JOIN_AGAIN).await;
         }
     };
+    let driver = |driver| -> SharedDriver { Arc::new(Rig { driver, ..rig.clone() }) };
+    let drivers: Drivers = Arc::new(DRIVERS.map(|name| (name.to_owned(), driver(name))).into());
     let rig = Arc::new(rig);
-    let process: palisade_agent::driver::SharedDriver = rig.clone();
-    let drivers: Drivers = Arc::new(BTreeMap::from([("process".to_owned(), process)]));
     let parts = Parts {
         rt: rt.clone(),
         drivers: drivers.clone(),
@@ -147,6 +149,7 @@ async fn run(rig: Rig, rt: Rt) {
         }
     };
     let mut executors = test_commands::executors(&rig);
+    executors.add(Arc::new(VolumeDeleter(Rig::clone(&rig))));
     executors.extend(&Executors::built_in(&drivers, "sim"));
     let (commands, commands_handle) = match Commands::open(&rt, rig.clone(), executors).await {
         Ok(opened) => opened,
@@ -171,7 +174,7 @@ async fn run(rig: Rig, rt: Rt) {
     rt.spawn("engine", engine.with_watchdogs(rig.clone()).run().boxed());
     rt.spawn("commands", commands.run().boxed());
     session.run().await;
-    // Nobody is removed in these runs.
+    // A node is removed only after its machine is gone.
     let name = &rig.machine.name;
     rig.fleet.eyes.breach("agent", format!("{name}: the session is over for good"));
 }
@@ -179,7 +182,10 @@ async fn run(rig: Rig, rt: Rt) {
 impl Rig {
     /// Joins through any replica. Who the node is decides the replica; the certificate is not simulated.
     async fn joins(&self) -> Option<Identity> {
-        let token = self.fleet.token.get()?.clone();
+        let token = match self.machine.state().tenure.clone() {
+            Tenure::Rented { token, .. } => token?,
+            _ => self.fleet.token.get()?.clone(),
+        };
         let doors = self.fleet.doors();
         let link = {
             let to = *doors.get(self.machine.state().random.index(doors.len()))?;

@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::{
     super::Breach,
+    Fleet,
     guarded::Guarded,
     machine::{Machine, Proc},
     orders::Orders,
@@ -35,7 +36,7 @@ fn breach(check: &'static str, message: String) -> Breach {
 #[derive(Default)]
 pub(crate) struct Book {
     /// The newest view that was looked at, and what its books' newest change was.
-    index: u64,
+    pub(super) index: u64,
     newest: (u64, usize),
     event: u64,
     /// When each index was first seen applied, anywhere.
@@ -90,7 +91,7 @@ impl Book {
     }
 
     /// Looks at a view, unless a newer one was seen: C1 at every revision that a replica shows.
-    pub(crate) fn look(&mut self, machines: &[Arc<Machine>], view: &View) -> Vec<Breach> {
+    pub(crate) fn look(&mut self, fleet: &Fleet, view: &View) -> Vec<Breach> {
         let index = view.applied().index;
         if index <= self.index {
             return vec![];
@@ -109,23 +110,26 @@ impl Book {
         let newest = newest(view, &[BOOKS, DEMANDS, INSTANCES, super::relations::BINDINGS]);
         if newest != self.newest {
             self.newest = newest;
-            breaches.extend(books(machines, view));
-            breaches.extend(self.guarded.check(view));
-            breaches.extend(super::relations::check(view));
+            breaches.extend(books(fleet, view));
+            if !fleet.has_operator {
+                self.guarded.check(&fleet.eyes, view);
+                super::relations::check(&fleet.eyes, view);
+            }
         }
         breaches
     }
 }
 
 /// C1: what a node has given away is what its instances hold, and never more than it has.
-fn books(machines: &[Arc<Machine>], view: &View) -> Vec<Breach> {
+fn books(fleet: &Fleet, view: &View) -> Vec<Breach> {
     let index = view.applied().index;
     let at = |node: &str, what: String| breach("C1", format!("{node} at {index}: {what}"));
     let mut breaches = vec![];
     let mut by_node: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     for (id, demand) in all(view, DEMANDS) {
         let placed = text(&demand, "/state/node").to_owned();
-        if view.row(INSTANCES, id.as_bytes()).is_none() {
+        // The operator's tasks have allocations too. Its allocations are checked at the end.
+        if !fleet.has_operator && view.row(INSTANCES, id.as_bytes()).is_none() {
             breaches.push(at(&placed, format!("{id} is not an instance but has an allocation")));
         }
         by_node.entry(placed).or_default().push(demand);
@@ -156,7 +160,7 @@ fn books(machines: &[Arc<Machine>], view: &View) -> Vec<Breach> {
             let sums = format!("the ledger records {told:?}, but the sum is {:?}", (cpu, memory));
             breaches.push(at(&node, sums));
         }
-        let machine = machines.iter().find(|machine| machine.node_id().as_ref() == Some(&node));
+        let machine = fleet.machines().find(|machine| machine.node_id().as_ref() == Some(&node));
         if let Some(machine) = machine
             && (cpu > machine.cpu_milli || memory > machine.memory_bytes)
         {
@@ -168,6 +172,13 @@ fn books(machines: &[Arc<Machine>], view: &View) -> Vec<Breach> {
     breaches
         .extend(by_node.keys().map(|node| at(node, "has allocations but no ledger".to_owned())));
     breaches
+}
+
+/// C1, when no task is left: each allocation is that of an instance.
+pub(crate) fn leaked(view: &View, is_instance: impl Fn(&str) -> bool) -> Vec<Breach> {
+    let left = all(view, DEMANDS).into_iter().filter(|(id, _)| !is_instance(id));
+    left.map(|(id, _)| breach("C1", format!("{id} is not an instance but has an allocation")))
+        .collect()
 }
 
 /// An instance that is to run.

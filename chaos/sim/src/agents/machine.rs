@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -13,18 +13,24 @@ use palisade_agent::{
     fence::Fence,
 };
 use palisade_chaos_common::random::Random;
-use palisade_proto::agent::{Command, InstanceSpec, Inventory, NodeSpec};
+use palisade_proto::agent::{Command, InstanceSpec, Inventory, Mount, NodeSpec};
 use tokio::sync::Notify;
 
 use super::{
     super::nodes::{Life, lock, now},
+    cloud,
+    programs::PULL,
     test_commands::Done,
 };
+
+/// The drivers of a machine. They share its process table.
+pub(crate) const DRIVERS: [&str; 2] = ["process", "docker"];
 
 /// One instance in the process table.
 #[derive(Clone, Debug)]
 pub(crate) struct Proc {
-    pub(crate) workload: String,
+    /// What it was started from.
+    pub(crate) spec: Arc<InstanceSpec>,
     pub(crate) run: u32,
     pub(crate) spec_version: u64,
     pub(crate) fence: Fence,
@@ -42,7 +48,7 @@ pub(crate) struct Proc {
 impl Proc {
     pub(crate) fn new(spec: &InstanceSpec, run: u32, restarts: u32) -> Self {
         Self {
-            workload: spec.workload.clone(),
+            spec: Arc::new(spec.clone()),
             run,
             spec_version: spec.spec_version,
             fence: Fence::of(spec.fence.as_ref()),
@@ -88,8 +94,24 @@ impl Proc {
     }
 }
 
+/// Whose a machine is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Tenure {
+    /// The cluster's own.
+    Owned,
+    /// The provider's, and never rented.
+    Available,
+    /// Rented under a key. It gets its join token when it is bootstrapped.
+    Rented {
+        key: String,
+        token: Option<String>,
+    },
+    Returned,
+}
+
 /// What changes of a machine.
 pub(crate) struct State {
+    pub(crate) tenure: Tenure,
     /// Which start of the machine; 0: it is off.
     pub(crate) boot: u64,
     boots: u64,
@@ -103,6 +125,8 @@ pub(crate) struct State {
     /// The agent's journal of commands, as it is on the disk.
     pub(crate) journal: Journal,
     pub(crate) procs: BTreeMap<String, Proc>,
+    /// The mounts of instances, by id.
+    pub(crate) mounts: BTreeMap<String, Vec<Mount>>,
     /// When watchdogs kill their instances.
     pub(crate) deadlines: BTreeMap<String, Duration>,
     /// What was done of errands, by their names.
@@ -133,6 +157,8 @@ impl Machine {
     pub(crate) fn new(seed: u64, nth: u64, number: u64) -> Self {
         let mut random = Random::part(seed, &format!("machine-{nth}"));
         let state = State {
+            tenure: Tenure::Owned,
+            mounts: BTreeMap::new(),
             boot: 0,
             boots: 0,
             life: 0,
@@ -162,6 +188,23 @@ impl Machine {
         }
     }
 
+    /// A machine of the provider.
+    pub(crate) fn for_rent(seed: u64, nth: u64, number: u64) -> Self {
+        let machine = Self {
+            name: format!("rented-{nth}"),
+            cpu_milli: cloud::CPUS * 1000,
+            memory_bytes: cloud::MEMORY_BYTES,
+            ..Self::new(seed, nth, number)
+        };
+        machine.state().tenure = Tenure::Available;
+        machine.state().start_at = None;
+        machine
+    }
+
+    pub(crate) fn product_uuid(&self) -> String {
+        format!("5e1f0a3c-7b42-4d19-9c68-{:012x}", self.number)
+    }
+
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
     }
@@ -177,18 +220,19 @@ impl Machine {
     }
 
     pub(crate) fn inventory(&self) -> Inventory {
+        let variants =
+            |driver| ["", ".secrets", ".v2", ".v3"].map(|mark| format!("{driver}{mark}"));
+        let capabilities =
+            [PULL, palisade_plan::CAPABILITY, palisade_scheduler::placement::index::CAPABILITY];
+        let drivers = DRIVERS.into_iter().flat_map(variants);
         Inventory {
+            product_uuid: self.product_uuid(),
             hostname: self.name.clone(),
             os: "simulated".to_owned(),
             boot_id: format!("{}-boot-{}", self.name, self.state().boot),
             threads: u32::try_from(self.cpu_milli / 1000).unwrap_or(1),
             memory_bytes: self.memory_bytes * 2,
-            drivers: vec![
-                "process".to_owned(),
-                "process.v3".to_owned(),
-                palisade_plan::CAPABILITY.to_owned(),
-                palisade_scheduler::placement::index::CAPABILITY.to_owned(),
-            ],
+            drivers: drivers.chain(capabilities.map(str::to_owned)).collect(),
             port_first: 20_000,
             port_last: 20_100,
             address: format!("{}.sim", self.name),
@@ -253,8 +297,16 @@ impl Machine {
         self.state().procs.get(id).map(|proc| proc.seen(id))
     }
 
-    pub(crate) fn all_seen(&self) -> Vec<Instance> {
-        self.state().procs.iter().map(|(id, proc)| proc.seen(id)).collect()
+    /// The instances of one of the [`DRIVERS`].
+    pub(crate) fn all_seen(&self, driver: &str) -> Vec<Instance> {
+        let state = self.state();
+        let is_own = |proc: &Proc| DRIVERS[usize::from(proc.spec.container.is_some())] == driver;
+        state
+            .procs
+            .iter()
+            .filter(|(_, proc)| is_own(proc))
+            .map(|(id, proc)| proc.seen(id))
+            .collect()
     }
 
     /// Ends when the run that goes on now has ended.

@@ -3,17 +3,24 @@
 //! What runs is the agent's engine and session, the gateway, the envelope, inventory, capacity, workloads, placement, and
 //! the workers. What is simulated is around it: the streams between them, the driver's process table, the agent's disk.
 
+mod checks;
+mod client;
+mod cloud;
 mod driver;
 mod exclusive;
 pub(super) mod faults;
 mod guarded;
 mod host;
 mod judge;
+mod keys;
 mod last;
 mod machine;
+mod mounts;
+pub(super) mod operator;
 #[cfg(test)]
 mod order_tests;
 mod orders;
+mod programs;
 mod relations;
 mod replica;
 mod rows;
@@ -39,8 +46,9 @@ use palisade_state::{Rt, Store, View};
 
 pub(super) use self::users::User;
 use self::{
+    checks::Checks,
     judge::Book,
-    machine::{Machine, Proc},
+    machine::{Machine, Proc, Tenure},
     replica::Held,
 };
 use super::{
@@ -72,6 +80,9 @@ pub(crate) struct Fleet {
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) net: Arc<Net>,
     pub(crate) eyes: Arc<Eyes>,
+    /// Whether the operator uses the cluster, in place of the users.
+    pub(crate) has_operator: bool,
+    /// With those that the provider has for rent.
     machines: Vec<Arc<Machine>>,
     lives: AtomicU32,
     /// The join token, once there is one.
@@ -79,12 +90,15 @@ pub(crate) struct Fleet {
     doors: Mutex<BTreeMap<u64, Door>>,
     held: Mutex<BTreeMap<u64, Arc<Held>>>,
     book: Mutex<Book>,
+    checks: Mutex<Checks>,
 }
 
 impl Fleet {
     /// So many machines, none of which has joined.
-    pub(crate) fn found(world: &World, seed: u64, count: u64) -> Arc<Self> {
+    pub(crate) fn found(world: &World, seed: u64, count: u64, has_operator: bool) -> Arc<Self> {
         let machine = |nth| Arc::new(Machine::new(seed, nth, BEFORE + nth));
+        let for_rent = |nth| Arc::new(Machine::for_rent(seed, nth, BEFORE + nth));
+        let rentable = count + 1..=count + if has_operator { cloud::MACHINES } else { 0 };
         for id in world.ids() {
             world.net.name(&format!("replica-{id}:2"), id);
         }
@@ -92,17 +106,21 @@ impl Fleet {
             nodes: world.nodes.clone(),
             net: world.net.clone(),
             eyes: world.eyes.clone(),
-            machines: (1..=count).map(machine).collect(),
+            has_operator,
+            machines: (1..=count).map(machine).chain(rentable.map(for_rent)).collect(),
             lives: AtomicU32::new(FIRST_LIFE),
             token: OnceLock::new(),
             doors: Mutex::default(),
             held: Mutex::default(),
             book: Mutex::default(),
+            checks: Mutex::new(Checks::new(&world.eyes)),
         })
     }
 
+    /// The machines that the cluster owns or has rented.
     pub(crate) fn machines(&self) -> impl Iterator<Item = &Arc<Machine>> {
-        self.machines.iter()
+        let is_here = |tenure: &Tenure| matches!(tenure, Tenure::Owned | Tenure::Rented { .. });
+        self.machines.iter().filter(move |machine| is_here(&machine.state().tenure))
     }
 
     fn next_life(&self) -> Life {
@@ -150,7 +168,7 @@ impl Fleet {
         let (breaches, news) = {
             let mut book = lock(&self.book);
             book.reached(view.applied().index, super::nodes::now());
-            let mut breaches = book.look(&self.machines, view);
+            let mut breaches = book.look(self, view);
             breaches.extend(book.orders.take_breaches());
             (breaches, std::mem::take(&mut book.news))
         };
@@ -165,7 +183,10 @@ impl Fleet {
     /// What is not as it must be when everything is quiet.
     pub(crate) fn unsettled(&self, view: &View) -> Vec<super::Breach> {
         self.look(view);
-        let mut unsettled = judge::unsettled(&self.machines, view);
+        let mut unsettled = match self.has_operator {
+            true => self.unsettled_by_operator(view),
+            false => judge::unsettled(&self.machines, view),
+        };
         unsettled.extend(lock(&self.book).orders.unsettled(&self.machines, view));
         unsettled
     }
@@ -174,7 +195,7 @@ impl Fleet {
     /// machine knew of the instance does not matter: what it was told may wait until it is given up, on the way to a
     /// machine that stands still, or in an agent whose disk is full.
     fn check_steady(&self, machine: &Machine, id: &str, proc: &Proc) {
-        if proc.workload != STEADY {
+        if proc.spec.workload != STEADY {
             return;
         }
         let held: Vec<Arc<Held>> = lock(&self.held).values().cloned().collect();
@@ -202,7 +223,7 @@ impl Fleet {
 
     /// Ends all faults of machines.
     pub(crate) fn end_faults(&self, replicas: &[u64]) {
-        for machine in &self.machines {
+        for machine in self.machines() {
             self.set_clock(machine, 0, 0);
             self.tell_servers(machine, replicas);
             let life = {

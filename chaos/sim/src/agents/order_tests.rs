@@ -57,7 +57,7 @@ fn fleet() -> (Arc<Fleet>, Entered, Arc<World>) {
     let nodes = Nodes::new(1, false);
     let entered = Entered::new(nodes.clone());
     let world = World::new(1, nodes, 1);
-    (Fleet::found(&world, 1, 2), entered, world)
+    (Fleet::found(&world, 1, 2, false), entered, world)
 }
 
 /// What C2 says of a state in which the machine has done this.
@@ -195,7 +195,7 @@ fn begins(kind: &'static str, lives: &[Life]) -> usize {
         let machine = fleet.machines[0].clone();
         let clock = crate::clock::NodeClock::new(Duration::ZERO, Duration::ZERO, 0, 0);
         world.nodes.begin(*life, machine.number, clock, None);
-        Rig { fleet: fleet.clone(), machine, life: *life }.begins("e1", kind);
+        Rig { fleet: fleet.clone(), machine, life: *life, driver: "process" }.begins("e1", kind);
     }
     world.eyes.breaches().iter().filter(|breach| breach.check == "C2").count()
 }

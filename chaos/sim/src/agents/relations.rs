@@ -4,7 +4,7 @@ use palisade_state::View;
 use serde_json::{Value, json};
 
 use super::{
-    super::Breach,
+    super::observer::Eyes,
     rows::{all, text},
     users::spec,
 };
@@ -31,13 +31,9 @@ pub(super) fn second_provider(view: &View) -> Option<Value> {
     all(view, BINDINGS).iter().any(is_bound).then(|| related(SECOND, "provides"))
 }
 
-pub(super) fn check(view: &View) -> Vec<Breach> {
-    let moved =
-        all(view, BINDINGS).into_iter().filter(|(_, row)| text(row, "/provider/name") == SECOND);
-    moved
-        .map(|(key, _)| Breach {
-            check: "SVC-1",
-            message: format!("{key} moved to the second provider"),
-        })
-        .collect()
+pub(super) fn check(eyes: &Eyes, view: &View) {
+    for (key, row) in all(view, BINDINGS) {
+        let has_stayed = text(&row, "/provider/name") != SECOND;
+        eyes.verify("SVC-1", has_stayed, || format!("{key} moved to the second provider"));
+    }
 }

@@ -28,7 +28,9 @@ use super::{
         nodes::{Life, lock},
         world::Handle,
     },
-    Fleet, test_commands,
+    Fleet, cloud,
+    keys::Keys,
+    test_commands,
 };
 
 /// How long a node without a session keeps its instances.
@@ -163,10 +165,17 @@ async fn serves(
 ) -> Result<(), Error> {
     let pki = pki().map_err(Error::internal)?;
     let settings = Settings { version: "sim", bootstrap: None, node_lost: NODE_LOST };
-    let more = vec![chores::household(rt.clone()), test_commands::module()];
+    let more = vec![
+        chores::household(rt.clone()),
+        test_commands::module(),
+        cloud::module(fleet, rt.clone()),
+    ];
     let Assembled { registry, server } = palisade_modules::assemble(settings, more)?;
     let context = Context::new(rt.clone(), store).with_registry(&registry);
     context.provide(super::widgets::manager(rt.clone()))?;
+    if fleet.has_operator {
+        context.ports.secret_keys.fill(Arc::new(Keys(rt.clone())))?;
+    }
     let _running = Running::start(&registry, &context).await?;
     while context.store.view().formation().is_none() {
         rt.sleep(RETRY).await;

@@ -43,7 +43,7 @@ fn found(events: Vec<EventDraft>, workload: &str, instance: &str) -> Vec<&'stati
     let nodes = Nodes::new(1, false);
     let _entered = Entered::new(nodes.clone());
     let world = World::new(1, nodes, 1);
-    let fleet = Fleet::found(&world, 1, 1);
+    let fleet = Fleet::found(&world, 1, 1, false);
     fleet.look(&state(events));
     let spec = InstanceSpec { workload: workload.to_owned(), ..InstanceSpec::default() };
     fleet.check_steady(&fleet.machines[0], instance, &Proc::new(&spec, 1, 0));

@@ -9,18 +9,8 @@ use std::{
     time::Duration,
 };
 
-use futures::{
-    FutureExt,
-    future::{BoxFuture, Either, select},
-};
-use palisade_api::{
-    LocalApi,
-    envelope::{CallOptions, Caller, Reply},
-};
 use palisade_chaos_common::random::Random;
-use palisade_contract::{Error, Principal};
 use serde_json::{Value, json};
-use tokio::sync::oneshot;
 
 use super::{
     super::{
@@ -28,7 +18,13 @@ use super::{
         runtime::world_sleep,
         world::World,
     },
-    Fleet, STEADY, guarded, judge, relations, test_commands,
+    Fleet, STEADY,
+    client::{Client, RETRY, Response, admin},
+    guarded, judge,
+    programs::SERVE,
+    relations,
+    rows::text,
+    test_commands,
 };
 
 const WORKLOADS: u64 = 5;
@@ -36,10 +32,8 @@ const WORKLOADS: u64 = 5;
 const ERRANDS_MAX: u64 = 12;
 /// Methods whose answer is a command.
 const COMMANDS: [&str; 4] = ["nodes.ping", "instances.signal", "commands.get", "commands.cancel"];
-/// How long one call is waited for, and how long one change is tried.
-const ASK_LIMIT: Duration = Duration::from_secs(6);
+/// How long one change is tried.
 const PATIENCE: Duration = Duration::from_secs(30);
-const RETRY: Duration = Duration::from_millis(50);
 /// A secret of 32 zero bytes, as tokens show it, and its SHA-256.
 const SECRET: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 const SECRET_SHA256: &str = "66687aadf862bd776c8fc18b8e9f8e20089714856ee233b3902a591d0d5f2925";
@@ -56,7 +50,15 @@ pub(crate) struct User {
     pub(crate) working: Arc<AtomicU64>,
 }
 
-type Answered = Result<Value, Error>;
+/// The input of `joinTokens.create` for so many machines.
+pub(super) fn token_request(machines: usize) -> Value {
+    json!({ "secretSha256": SECRET_SHA256, "uses": machines })
+}
+
+/// The token that such a request has created.
+pub(super) fn join_token(created: &Value) -> String {
+    format!("palj1.{}.{SECRET}", text(created, "/id"))
+}
 
 impl User {
     /// Works until it is stopped. The first user makes the join token and what nobody touches before.
@@ -99,11 +101,10 @@ impl User {
 
     async fn found(&mut self) {
         let machines = self.fleet.machines().count();
-        let token = json!({ "secretSha256": SECRET_SHA256, "uses": machines });
+        let token = token_request(machines);
         while !self.stop.load(Ordering::Relaxed) {
             if let Some(Ok(made)) = self.insist("joinTokens.create", token.clone(), "token").await {
-                let id = made.get("id").and_then(Value::as_str).unwrap_or_default();
-                let _ = self.fleet.token.set(format!("palj1.{id}.{SECRET}"));
+                let _ = self.fleet.token.set(join_token(&made));
                 break;
             }
         }
@@ -215,77 +216,23 @@ impl User {
         method: &'static str,
         input: Value,
         key: &str,
-    ) -> Option<Answered> {
-        let invoked = now();
-        let key = format!("user-{}-{key}", self.number);
-        loop {
-            let ids = self.world.ids();
-            let node = ids.get(self.random.index(ids.len())).copied().unwrap_or(1);
-            let asked = self.ask(node, method, input.clone(), key.clone()).await;
-            let answer = asked.filter(|answer| !answer.as_ref().is_err_and(|e| e.retryable));
-            let is_late = now() >= invoked + PATIENCE;
-            if answer.is_some() || is_late {
-                let told = match &answer {
-                    Some(Ok(_)) => "ok".to_owned(),
-                    Some(Err(error)) => error.to_string(),
-                    None => "nobody answered".to_owned(),
-                };
-                let number = self.number;
-                self.fleet.nodes.tell(|| format!("user {number}: {method} {input}: {told}"));
-                let is_done = u64::from(matches!(answer, Some(Ok(_))));
-                self.fleet.nodes.note(&[9, number, is_done]);
-                return answer;
-            }
-            world_sleep(RETRY).await;
-        }
-    }
-
-    /// One call over the network: what runs at the replica runs as one of its tasks.
-    async fn ask(
-        &mut self,
-        node: u64,
-        method: &'static str,
-        input: Value,
-        key: String,
-    ) -> Option<Answered> {
-        self.way().await;
-        let (life, api) = self.fleet.door(node)?;
-        let name = format!("user-{}", self.number);
-        let (answer, answered) = oneshot::channel();
-        let calling: BoxFuture<'static, ()> = async move {
-            let _ = answer.send(call(api, method, input, name, key).await);
-        }
-        .boxed();
-        self.fleet.nodes.spawn(life, calling);
-        let limit = std::pin::pin!(world_sleep(ASK_LIMIT));
-        let value = match select(answered, limit).await {
-            Either::Left((value, _)) => value.ok(),
-            Either::Right(_) => None,
+    ) -> Option<Response> {
+        let number = self.number;
+        let mut client = Client {
+            world: self.world.clone(),
+            fleet: self.fleet.clone(),
+            principal: admin(&format!("user-{number}")),
+            random: Random::part(self.random.next(), key),
+            patience: Some(PATIENCE),
         };
-        self.way().await;
-        value
-    }
-
-    async fn way(&mut self) {
-        world_sleep(Duration::from_micros(self.random.within(50, 2_000))).await;
-    }
-}
-
-async fn call(
-    api: Arc<LocalApi>,
-    method: &str,
-    input: Value,
-    name: String,
-    key: String,
-) -> Answered {
-    let roles = vec!["cluster-admin".to_owned()];
-    let caller = Caller::Internal(Principal { name, roles, tenant: String::new() });
-    let options = CallOptions { idempotency_key: Some(key), ..CallOptions::default() };
-    let envelope = api.envelope().clone();
-    drop(api);
-    match envelope.call(method, input, caller, options).await?.reply {
-        Reply::Json(value) => Ok(value),
-        Reply::Stream(_) => Ok(Value::Null),
+        let response = client.insist(method, &input, &format!("user-{number}-{key}")).await;
+        self.fleet.nodes.tell(|| match &response {
+            Some(Ok(_)) => format!("user {number}: {method} {input}: ok"),
+            Some(Err(error)) => format!("user {number}: {method} {input}: {error}"),
+            None => format!("user {number}: {method} {input}: no response"),
+        });
+        self.fleet.nodes.note(&[9, number, u64::from(matches!(response, Some(Ok(_))))]);
+        response
     }
 }
 
@@ -294,7 +241,7 @@ pub(super) fn spec(name: &str, count: u64, cpu_milli: u64, memory: u64, kind: u6
         "workload": name,
         "name": name,
         "count": count,
-        "task": { "command": ["/bin/run", kind.to_string()] },
+        "task": { "command": [SERVE, kind.to_string()] },
         "resources": { "cpumem": {
             "cpu-request": format!("{}.{}", cpu_milli / 1000, cpu_milli % 1000 / 100),
             "memory-request": memory,

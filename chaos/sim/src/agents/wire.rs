@@ -121,7 +121,10 @@ impl Rig {
                     return;
                 }
             };
-            while let Some(item) = downs.next().await {
+            while let Some(mut item) = downs.next().await {
+                if let Ok(Down { msg: Some(down::Msg::NodeSpec(spec)) }) = &mut item {
+                    self.machine.take_mounts(spec);
+                }
                 let has_failed = item.is_err();
                 if let Some(old) = self.late(&item, &link)
                     && down_in.send(Ok(old)).await.is_err()

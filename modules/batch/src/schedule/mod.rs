@@ -167,6 +167,9 @@ fn fire(cx: &Context, tx: &mut Tx, key: &String) -> Result<()> {
     let Some((due_ms, spec)) = due else { return Ok(()) };
     let is_missed = now_ms - due_ms > GRACE_MS && spec.missed != Missed::All;
     row.next_ms = spec.next_after(if is_missed { now_ms - GRACE_MS } else { due_ms })?;
+    if palisade_state::planted::named("due-time-kept") && row.last_job.is_none() {
+        row.next_ms = Some(due_ms);
+    }
     // A later time that is due now makes up for the missed ones too.
     let is_covered = row.next_ms.is_some_and(|next_ms| next_ms <= now_ms);
     let refusal = match is_missed && (spec.missed == Missed::Skip || is_covered) {

@@ -1,0 +1,166 @@
+//! The data on the machines' disks. `SAFE-2`: instances stay with it. `SAFE-3`: only the user deletes it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use palisade_proto::agent::Mount;
+use serde_json::Value;
+
+use super::{
+    super::{
+        super::{Breach, nodes::now, observer::Eyes},
+        programs::variable,
+        rows::text,
+    },
+    INCARNATION, Key, Process, Snapshot,
+    losses::Losses,
+    names,
+    rollouts::Moves,
+};
+
+/// A volume that a process has written to.
+struct Volume {
+    tenant: String,
+    name: String,
+    machine: String,
+}
+
+/// A machine on which a workload has used its host path.
+struct Home {
+    machine: String,
+    node: String,
+    since: Duration,
+    is_written: bool,
+}
+
+pub(crate) struct Data {
+    eyes: Arc<Eyes>,
+    /// By id.
+    volumes: BTreeMap<String, Volume>,
+    /// By workload and incarnation, the oldest first.
+    homes: BTreeMap<(Key, String), Vec<Home>>,
+    /// When each workload was last scaled.
+    scaled: BTreeMap<Key, Duration>,
+    /// The ids of volumes, and the names of tenants, whose data the operator has asked to delete.
+    pub(crate) released: BTreeSet<String>,
+}
+
+impl Data {
+    pub(super) fn new(eyes: Arc<Eyes>) -> Self {
+        Self {
+            eyes,
+            volumes: BTreeMap::new(),
+            homes: BTreeMap::new(),
+            scaled: BTreeMap::new(),
+            released: BTreeSet::new(),
+        }
+    }
+
+    /// The volumes that must not be lost.
+    fn kept(&self) -> impl Iterator<Item = (&String, &Volume)> {
+        let is_released = |name| self.released.contains(name);
+        self.volumes.iter().filter(move |(id, one)| !is_released(*id) && !is_released(&one.tenant))
+    }
+
+    /// Whether a machine's disk holds a volume, or files in a host path.
+    pub(super) fn is_on(&self, machine: &str) -> bool {
+        self.volumes.values().any(|volume| volume.machine == machine)
+            || self.homes.values().flatten().any(|home| home.machine == machine && home.is_written)
+    }
+
+    /// A workload is scaled. If it only reads its host path, its next instance may go to any node.
+    pub(crate) fn unpin(&mut self, key: &Key) {
+        self.scaled.insert(key.clone(), now());
+    }
+
+    pub(super) fn begun(&mut self, new: &Process, moves: &Moves, losses: &Losses) {
+        for mount in &new.spec.mounts {
+            if mount.volume.is_empty() {
+                self.mount_host_path(new, mount, moves, losses);
+            } else {
+                self.mount_volume(new, mount);
+            }
+        }
+    }
+
+    fn mount_volume(&mut self, new: &Process, mount: &Mount) {
+        let (tenant, name) = (new.key().0, mount.volume_name.clone());
+        let is_named = |(_, one): &(&String, &Volume)| one.tenant == tenant && one.name == name;
+        if let Some((id, data)) = self.kept().find(is_named) {
+            let is_same = *id == mount.volume && data.machine == new.machine;
+            self.eyes.verify("SAFE-2", is_same || self.released.contains(&mount.volume), || {
+                format!("{new} got an empty volume {name}, whose data is on {}", data.machine)
+            });
+        }
+        let volume = Volume { tenant, name, machine: new.machine.clone() };
+        self.volumes.entry(mount.volume.clone()).or_insert(volume);
+    }
+
+    /// An instance that writes to a host path never leaves its node. One that only reads leaves it only if it must.
+    fn mount_host_path(&mut self, new: &Process, mount: &Mount, moves: &Moves, losses: &Losses) {
+        let incarnation = variable(&new.spec, INCARNATION).to_owned();
+        let homes = self.homes.entry((new.key(), incarnation)).or_default();
+        let is_at_home = homes.iter().any(|home| home.machine == new.machine);
+        if let Some(last) = homes.last() {
+            let had_to_leave = |home: &Home| {
+                self.scaled.get(&new.key()).is_some_and(|at| *at >= home.since)
+                    || moves.was_possible(&new.key(), home.since)
+                    || losses.was_lost(&home.node, home.since)
+            };
+            let may_leave = mount.read_only && homes.iter().any(had_to_leave);
+            self.eyes.verify("SAFE-2", is_at_home || may_leave, || {
+                format!("{new} has left its host path {} on {}", mount.host_path, last.machine)
+            });
+        }
+        if !is_at_home {
+            let (machine, node) = (new.machine.clone(), new.node.clone());
+            homes.push(Home { machine, node, since: now(), is_written: !mount.read_only });
+        }
+    }
+
+    /// An agent deletes a volume.
+    pub(crate) fn deleted(&mut self, machine: &str, id: &str) {
+        let Some(Volume { tenant, name, .. }) = self.volumes.get(id) else { return };
+        self.eyes.verify("SAFE-3", self.kept().all(|(kept, _)| kept != id), || {
+            format!("{machine} deleted volume {tenant}/{name}, which nobody had named or forced")
+        });
+        self.volumes.remove(id);
+    }
+
+    /// A provider deletes a machine, on which `running` still run.
+    pub(super) fn returned(&mut self, machine: &str, running: &[Process], snapshot: &Snapshot) {
+        let volumes = self.kept().filter(|(_, volume)| volume.machine == machine);
+        let mut lost: Vec<String> =
+            volumes.map(|(_, one)| format!("volume {}/{}", one.tenant, one.name)).collect();
+        for ((key, incarnation), homes) in &self.homes {
+            let exists =
+                snapshot.workloads.get(key).is_some_and(|one| one.incarnation == *incarnation);
+            if exists && homes.iter().any(|home| home.machine == machine && home.is_written) {
+                lost.push(format!("the host path of {}/{}", key.0, key.1));
+            }
+        }
+        lost.extend((!running.is_empty()).then(|| names(running)));
+        self.eyes.verify("SAFE-3", lost.is_empty(), || {
+            format!("{machine} was returned to its provider with {}", lost.join(", "))
+        });
+        self.volumes.retain(|_, volume| volume.machine != machine);
+    }
+
+    /// At the end, the volumes that are listed are those on the disks.
+    pub(super) fn unsettled(&self, listed: &[Value]) -> Vec<Breach> {
+        let is_listed = |id: &str| listed.iter().any(|item| item["id"] == id);
+        let forgotten = self.volumes.iter().filter(|(id, _)| !is_listed(id)).map(|(_, one)| {
+            let Volume { tenant, name, machine } = one;
+            let message = format!("volume {tenant}/{name} is on {machine}, but is not listed");
+            Breach { check: "SAFE-3", message }
+        });
+        let deleting = listed.iter().filter(|item| item["state"] == "deleting").map(|item| {
+            let message = format!("volume {} is still being deleted", text(item, "/name"));
+            Breach { check: "quiet", message }
+        });
+        forgotten.chain(deleting).collect()
+    }
+}

@@ -1,0 +1,268 @@
+//! Checks of the instance lifecycle. They compare the machines' process tables and disks with what the operator asked
+//! for, and with what REST methods and events report. They read no module's tables.
+
+mod data;
+mod losses;
+mod quota;
+mod rollouts;
+mod snapshot;
+mod status;
+mod stops;
+mod tasks;
+mod writers;
+
+use std::{
+    sync::{Arc, MutexGuard},
+    time::Duration,
+};
+
+use palisade_proto::agent::InstanceSpec;
+use palisade_state::{Store, View};
+use serde_json::{Value, json};
+
+pub(super) use self::{
+    quota::Quota,
+    snapshot::Snapshot,
+    tasks::{AFTER, PERIOD_SECONDS},
+};
+use super::{
+    super::{
+        Breach,
+        nodes::{lock, now},
+        observer::Eyes,
+        runtime::world_sleep,
+    },
+    Fleet, judge,
+    machine::Machine,
+    programs::variable,
+    rows::text,
+};
+
+/// How often the cluster's state is read.
+const POLL: Duration = Duration::from_millis(250);
+
+/// The variables by which the operator marks its processes.
+pub(super) const TENANT: &str = "SIM_TENANT";
+pub(super) const RELEASE: &str = "SIM_RELEASE";
+/// Differs between workloads that had the same name one after the other.
+pub(super) const INCARNATION: &str = "SIM_INCARNATION";
+/// How many instances of the workload may run at once, if it is exclusive or stop-first.
+pub(super) const AT_MOST: &str = "SIM_AT_MOST";
+
+/// A workload's tenant and name.
+pub(super) type Key = (String, String);
+
+/// A process that runs on a machine.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Process {
+    pub(super) spec: Arc<InstanceSpec>,
+    pub(super) machine: String,
+    /// The id of the machine's node.
+    pub(super) node: String,
+    /// Which start of the machine.
+    boot: u64,
+    cpu_milli: u64,
+    /// The control plane may have given it up with its node.
+    pub(super) is_abandoned: bool,
+}
+
+impl Process {
+    pub(super) fn key(&self) -> Key {
+        (variable(&self.spec, TENANT).to_owned(), self.spec.workload.clone())
+    }
+
+    pub(super) fn is_task(&self) -> bool {
+        self.spec.env.contains_key("PALISADE_JOB")
+    }
+}
+
+impl std::fmt::Display for Process {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let InstanceSpec { id, name, .. } = &*self.spec;
+        write!(f, "{}/{name} ({id}) on {}", variable(&self.spec, TENANT), self.machine)
+    }
+}
+
+fn names<'a>(processes: impl IntoIterator<Item = &'a Process>) -> String {
+    Vec::from_iter(processes.into_iter().map(Process::to_string)).join(", ")
+}
+
+/// What the checks remember.
+pub(super) struct Checks {
+    pub(super) data: data::Data,
+    pub(super) stops: stops::Stops,
+    pub(super) quotas: quota::Quotas,
+    pub(super) tasks: tasks::Tasks,
+    pub(super) status: status::Status,
+    pub(super) moves: rollouts::Moves,
+    losses: losses::Losses,
+    /// The newest state that was read.
+    pub(super) snapshot: Arc<Snapshot>,
+    /// The sequence number of the last event that was read.
+    event: u64,
+}
+
+impl Checks {
+    pub(super) fn new(eyes: &Arc<Eyes>) -> Self {
+        Self {
+            data: data::Data::new(eyes.clone()),
+            stops: stops::Stops::new(eyes.clone()),
+            quotas: quota::Quotas::new(eyes.clone()),
+            tasks: tasks::Tasks::new(eyes.clone()),
+            status: status::Status::new(eyes.clone()),
+            moves: rollouts::Moves::default(),
+            losses: losses::Losses::default(),
+            snapshot: Arc::default(),
+            event: 0,
+        }
+    }
+
+    fn read_events(&mut self, view: &View) {
+        for (sequence, event) in view.events(self.event + 1) {
+            self.event = sequence;
+            let data = || serde_json::from_slice::<Value>(&event.data).unwrap_or_default();
+            match event.kind.as_ref() {
+                "node.lost" => self.losses.lost(event.subject.trim_start_matches("node/")),
+                "instance.preempted" => {
+                    let id = event.subject.trim_start_matches("instance/");
+                    self.moves.requested(&self.snapshot, id);
+                }
+                "job.submitted" => {
+                    self.tasks.submitted(&event.tenant, text(&data(), "/subject"), event.at_ms);
+                }
+                "job.finished" => self.tasks.finished(&data()),
+                _ => {}
+            }
+        }
+    }
+}
+
+impl Fleet {
+    pub(super) fn checks(&self) -> MutexGuard<'_, Checks> {
+        lock(&self.checks)
+    }
+
+    /// Every process that runs now.
+    pub(super) fn processes(&self) -> Vec<Process> {
+        let (checks, mut all) = (self.checks(), vec![]);
+        for machine in self.machines() {
+            let (node, state) = (machine.node_id().unwrap_or_default(), machine.state());
+            let cpu = |spec: &InstanceSpec| spec.resources.map_or(0, |one| one.cpu_request_milli);
+            for (id, proc) in state.procs.iter().filter(|(_, proc)| proc.runs()) {
+                // A resize changes the stored spec of a process that keeps running.
+                let mut stored = state.spec.iter().flat_map(|spec| &spec.instances);
+                let resized = stored.find(|spec| spec.id == *id).map_or(u64::MAX, cpu);
+                all.push(Process {
+                    spec: proc.spec.clone(),
+                    machine: machine.name.clone(),
+                    node: node.clone(),
+                    boot: state.boot,
+                    cpu_milli: cpu(&proc.spec).min(resized),
+                    is_abandoned: checks.losses.may_have_abandoned(&node, id),
+                });
+            }
+        }
+        all
+    }
+
+    /// Reads the cluster's state until the run ends.
+    pub(super) async fn observe_always(self: Arc<Self>) {
+        loop {
+            world_sleep(POLL).await;
+            self.observe();
+        }
+    }
+
+    /// Reads the newest state, if a replica has it, and checks it. Returns the newest that was ever read.
+    pub(super) fn observe(&self) -> Arc<Snapshot> {
+        let before = self.checks().snapshot.clone();
+        let view = self.newest_replica().map(|(_, held)| held.view());
+        let Some(view) = view.filter(|view| view.applied().index > before.index) else {
+            return before;
+        };
+        let Some(snapshot) = Snapshot::read(self, &view).map(Arc::new) else { return before };
+        {
+            let mut checks = self.checks();
+            checks.read_events(&view);
+            checks.losses.observe(&snapshot);
+            checks.moves.observe(&snapshot);
+            checks.snapshot = snapshot.clone();
+        }
+        let running = self.processes();
+        let checks = &mut *self.checks();
+        rollouts::check(&self.eyes, &checks.moves, &before, &snapshot);
+        checks.quotas.observe(&checks.moves, &snapshot);
+        checks.stops.observe(&snapshot, &running);
+        checks.status.observe(&snapshot, &running);
+        snapshot
+    }
+
+    /// Checks a process that has just started.
+    pub(super) fn check_begun(&self, machine: &Machine, id: &str) {
+        if self.has_operator {
+            self.observe();
+        }
+        self.checks().losses.begun(id);
+        let running = self.processes();
+        let is_new = |one: &&Process| one.spec.id == id && one.machine == machine.name;
+        let Some(new) = running.iter().find(is_new) else { return };
+        writers::check(&self.eyes, new, &running);
+        if !self.has_operator || variable(&new.spec, TENANT).is_empty() {
+            return;
+        }
+        let steps = new.is_task().then(|| {
+            let (job, tenant) = (variable(&new.spec, "PALISADE_JOB"), variable(&new.spec, TENANT));
+            self.read("jobs.steps", json!({ "job": job, "tenant": tenant }))
+        });
+        let checks = &mut *self.checks();
+        checks.data.begun(new, &checks.moves, &checks.losses);
+        checks.quotas.begun(new, &running, &checks.snapshot);
+        match steps {
+            Some(steps) => {
+                // The control plane cannot know of a success on a node that it has lost.
+                for done in checks.tasks.repeated(new) {
+                    let is_unknown = checks.losses.may_have_abandoned(&done.node, &done.spec.id);
+                    self.eyes.verify("JOB-5", is_unknown, || format!("{new} repeats {done}"));
+                }
+                checks.tasks.begun(new, &running, steps);
+            }
+            None => {
+                checks.stops.begun(new);
+                checks.status.begun(new);
+            }
+        }
+    }
+
+    /// Records that a process is about to exit with code 0.
+    pub(super) fn record_success(&self, machine: &Machine, id: &str, run: u32) {
+        let state = machine.state();
+        if let Some(proc) = state.procs.get(id).filter(|proc| proc.run == run && proc.runs()) {
+            self.checks().tasks.succeeded(&proc.spec);
+        }
+    }
+
+    /// `SAFE-3`: checks a machine that is about to be deleted with its disk.
+    pub(super) fn check_return(&self, machine: &Machine) {
+        let snapshot = self.observe();
+        let mut running = self.processes();
+        running.retain(|one| one.machine == machine.name && !one.is_abandoned);
+        self.checks().data.returned(&machine.name, &running, &snapshot);
+    }
+
+    /// What is not yet as it must be when the operator has finished.
+    pub(super) fn unsettled_by_operator(&self, view: &View) -> Vec<Breach> {
+        let (snapshot, running) = (self.observe(), self.processes());
+        let mut unsettled = status::unsettled(self, &snapshot, &running);
+        unsettled
+            .extend(judge::leaked(view, |id| snapshot.instances.iter().any(|one| one.id == id)));
+        if let Some(volumes) = self.list("volumes.list", json!({})) {
+            unsettled.extend(self.checks().data.unsettled(&volumes));
+        }
+        unsettled
+    }
+}
+
+/// Whether something that happened at `at` was at most `limit` ago.
+fn is_recent(at: Option<&Duration>, limit: Duration) -> bool {
+    at.is_some_and(|at| now() <= *at + limit)
+}

@@ -1,0 +1,161 @@
+//! What the REST methods return at one revision. The checks read it from a replica directly, so it takes no time.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use futures::FutureExt;
+use palisade_api::envelope::{CallOptions, Consistency};
+use palisade_state::{Store, View};
+use serde_json::{Value, json};
+
+use super::{
+    super::{
+        super::nodes::lock,
+        Fleet,
+        client::{Response, admin, call},
+        replica::Held,
+        rows::{number, text},
+    },
+    INCARNATION, Key, RELEASE,
+};
+
+/// An item of `instances.list`.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Instance {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) key: Key,
+    /// The id of its node; empty if it has none.
+    pub(crate) node: String,
+    pub(crate) version: u64,
+    pub(crate) phase: String,
+    /// Its message, or why it fits on no node.
+    pub(crate) reason: String,
+}
+
+/// An item of `workloads.list`.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Workload {
+    /// How many instances it wants.
+    pub(crate) count: usize,
+    pub(crate) is_up: bool,
+    pub(crate) release: String,
+    pub(crate) incarnation: String,
+    pub(crate) phase: String,
+    pub(crate) message: String,
+    /// How many instances above `count` it may have during an update or a move.
+    pub(crate) surge: usize,
+    /// The state of its rollout; empty if that is complete.
+    pub(crate) rollout: String,
+    /// The version that is rolled out, if an earlier one is known to be good.
+    pub(crate) untried: Option<u64>,
+}
+
+/// An item of `nodes.list`.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Node {
+    pub(crate) phase: String,
+    pub(crate) is_cordoned: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Snapshot {
+    /// The log index that it reflects.
+    pub(crate) index: u64,
+    /// The cluster's logical time, which stands still without a leader.
+    pub(crate) now_ms: u64,
+    pub(crate) wall_ms: u64,
+    pub(crate) instances: Vec<Instance>,
+    pub(crate) workloads: BTreeMap<Key, Workload>,
+    /// By id.
+    pub(crate) nodes: BTreeMap<String, Node>,
+}
+
+fn instance(item: &Value) -> Instance {
+    let field = |pointer| text(item, pointer).to_owned();
+    Instance {
+        id: field("/id"),
+        name: field("/name"),
+        key: (field("/tenant"), field("/workload")),
+        node: field("/node"),
+        version: number(item, "/version"),
+        phase: field("/status/phase"),
+        reason: field("/status/message") + text(item, "/status/misfits/0/reason"),
+    }
+}
+
+fn workload(item: &Value) -> (Key, Workload) {
+    let field = |pointer| text(item, pointer).to_owned();
+    let count = |pointer| usize::try_from(number(item, pointer)).unwrap_or(usize::MAX);
+    let variable = |name| text(&item["spec"]["task"]["env"][name], "").to_owned();
+    let rollout = &item["status"]["rollout"];
+    let workload = Workload {
+        count: count(if item["spec"]["mode"] == "perNode" { "/status/desired" } else { "/count" }),
+        is_up: item["wanted"] == "up",
+        release: variable(RELEASE),
+        incarnation: variable(INCARNATION),
+        phase: field("/status/phase"),
+        message: field("/status/message"),
+        surge: count("/spec/update/maxSurge").max(count("/spec/update/canary")).max(1),
+        rollout: field("/status/rollout/state").replace("complete", ""),
+        untried: rollout["version"].as_u64().filter(|_| number(rollout, "/good") > 0),
+    };
+    ((field("/tenant"), field("/name")), workload)
+}
+
+fn node(item: &Value) -> (String, Node) {
+    let phase = text(item, "/status/phase").to_owned();
+    (text(item, "/id").to_owned(), Node { phase, is_cordoned: item["schedulable"] == false })
+}
+
+impl Snapshot {
+    /// `view` is that of the newest replica.
+    pub(super) fn read(fleet: &Fleet, view: &View) -> Option<Self> {
+        let list = |method| fleet.list(method, json!({}));
+        Some(Self {
+            index: view.applied().index,
+            now_ms: view.clock().now_ms,
+            wall_ms: view.clock().wall_ms,
+            instances: list("instances.list")?.iter().map(instance).collect(),
+            workloads: list("workloads.list")?.iter().map(workload).collect(),
+            nodes: list("nodes.list")?.iter().map(node).collect(),
+        })
+    }
+
+    pub(crate) fn instances_of(&self, key: &Key) -> Vec<&Instance> {
+        self.instances.iter().filter(|one| one.key == *key).collect()
+    }
+}
+
+impl Fleet {
+    /// A replica that serves, and has applied all that any replica ever has.
+    pub(super) fn newest_replica(&self) -> Option<(u64, Arc<Held>)> {
+        let (newest, all) = (lock(&self.book).index, lock(&self.held).clone());
+        let serving = all.into_iter().filter(|(id, _)| self.door(*id).is_some());
+        let best = serving.max_by_key(|(_, held)| held.view().applied().index);
+        best.filter(|(_, held)| held.view().applied().index >= newest)
+    }
+
+    /// Calls a query on the newest state. Returns `None` while no replica has that.
+    pub(crate) fn read(&self, method: &str, input: Value) -> Option<Response> {
+        let (life, api) = self.door(self.newest_replica()?.0)?;
+        let options = CallOptions { consistency: Consistency::Local, ..CallOptions::default() };
+        let calling = call(api, method, input, admin("observer"), options);
+        let response = self.nodes.within(life, || calling.now_or_never());
+        if response.is_none() {
+            self.eyes.breach("operator", format!("a local read of {method} had to wait"));
+        }
+        response
+    }
+
+    /// The items of a list.
+    pub(crate) fn list(&self, method: &str, input: Value) -> Option<Vec<Value>> {
+        match self.read(method, input)?.map(|mut page| page["items"].take()) {
+            Ok(Value::Array(items)) => Some(items),
+            Err(error) if error.retryable => None,
+            other => {
+                self.eyes.breach("operator", format!("{method} returned {other:?}"));
+                None
+            }
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! `JOB-5`: no step takes effect twice, or before it is stored (`JOB-6`). `CRON-1`: each due time fires once.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use palisade_proto::agent::InstanceSpec;
+use serde_json::Value;
+
+use super::{
+    super::{
+        super::observer::Eyes,
+        client::Response,
+        programs::variable,
+        rows::{number, text},
+    },
+    Process,
+};
+
+/// The variable that names the step which must have succeeded first.
+pub(crate) const AFTER: &str = "SIM_AFTER";
+/// The interval of the operator's schedules.
+pub(crate) const PERIOD_SECONDS: u64 = 10;
+/// A run that is this late may stand for earlier ones that were missed.
+const MISSED_SECONDS: u64 = 120 - PERIOD_SECONDS;
+const DAY_SECONDS: u64 = 86_400;
+
+/// A job, the name of a step, and the number of its copy.
+type Task = (String, String, String);
+
+fn task(spec: &InstanceSpec) -> Task {
+    let [job, step, index] = ["PALISADE_JOB", "PALISADE_STEP", "PALISADE_TASK_INDEX"]
+        .map(|name| variable(spec, name).to_owned());
+    (job, step, index)
+}
+
+fn attempt(spec: &InstanceSpec) -> u64 {
+    variable(spec, "PALISADE_ATTEMPT").parse().unwrap_or(0)
+}
+
+/// The second of the day in an RFC 3339 time.
+fn second_of_day(time: &str) -> Option<u64> {
+    let mut parts = time.get(11..19)?.split(':');
+    parts.try_fold(0, |sum, part| Some(sum * 60 + part.parse::<u64>().ok()?))
+}
+
+pub(crate) struct Tasks {
+    eyes: Arc<Eyes>,
+    /// The latest process of each attempt.
+    attempts: BTreeMap<(Task, u64), Process>,
+    /// The attempts that exited with code 0.
+    succeeded: BTreeSet<(Task, u64)>,
+    /// The state in which each job ended.
+    ended: BTreeMap<String, String>,
+    /// The due times that got a job, by tenant and schedule.
+    fired: BTreeMap<(String, String), Vec<u64>>,
+    /// The schedules that skip a run while the previous one lasts, by tenant and name.
+    pub(crate) skipping: BTreeSet<(String, String)>,
+}
+
+impl Tasks {
+    pub(super) fn new(eyes: Arc<Eyes>) -> Self {
+        Self {
+            eyes,
+            attempts: BTreeMap::new(),
+            succeeded: BTreeSet::new(),
+            ended: BTreeMap::new(),
+            fired: BTreeMap::new(),
+            skipping: BTreeSet::new(),
+        }
+    }
+
+    /// The state in which a job ended, if it has.
+    pub(crate) fn outcome(&self, job: &str) -> Option<String> {
+        self.ended.get(job).cloned()
+    }
+
+    /// Whether a copy of a step has exited with code 0.
+    pub(crate) fn has_succeeded(&self, job: &str, step: &str) -> bool {
+        self.succeeded.iter().any(|(task, _)| task.0 == job && task.1 == step)
+    }
+
+    pub(super) fn succeeded(&mut self, spec: &InstanceSpec) {
+        self.succeeded.insert((task(spec), attempt(spec)));
+    }
+
+    /// Checks a task that has just started. `steps` is the response of `jobs.steps`, if a replica has the newest state.
+    pub(super) fn begun(&mut self, new: &Process, running: &[Process], steps: Option<Response>) {
+        let (own, number) = (task(&new.spec), attempt(&new.spec));
+        let verify = |holds, what: &str| {
+            self.eyes.verify("JOB-5", holds, || format!("attempt {number} of {new} {what}"));
+        };
+        let key = (own.clone(), number);
+        // An attempt that a reboot interrupts starts again.
+        let is_first = self.attempts.get(&key).is_none_or(|before| {
+            before.spec.id == new.spec.id
+                && before.boot != new.boot
+                && !self.succeeded.contains(&key)
+        });
+        verify(is_first, "has run before");
+        let after = variable(&new.spec, AFTER);
+        verify(
+            after.is_empty() || self.has_succeeded(&own.0, after),
+            "began before its dependency",
+        );
+        let others = running.iter().filter(|one| one.spec.id != new.spec.id);
+        let mut others = others.filter(|one| one.is_task() && task(&one.spec) == own);
+        let is_exclusive = new.spec.stop_after_ms > 0;
+        let is_alone = others.all(|one| !is_exclusive && (one.is_abandoned || new.is_abandoned));
+        verify(is_alone, "runs beside another attempt");
+        if let Some(Ok(steps)) = steps {
+            let is_stored = |step: &Value| {
+                text(step, "/name").split('.').next() == Some(&own.1)
+                    && self::number(step, "/attempts") >= number
+            };
+            verify(steps["items"].as_array().into_iter().flatten().any(is_stored), "is not stored");
+        }
+        self.attempts.insert(key, new.clone());
+    }
+
+    /// The earlier attempts of a task that has just started which exited with code 0.
+    pub(super) fn repeated(&self, new: &Process) -> Vec<&Process> {
+        let own = task(&new.spec);
+        let earlier = self.succeeded.range((own.clone(), 0)..(own, attempt(&new.spec)));
+        earlier.filter_map(|key| self.attempts.get(key)).collect()
+    }
+
+    /// Takes in the event `job.finished`.
+    pub(super) fn finished(&mut self, event: &Value) {
+        let (job, state) = (text(event, "/job"), text(event, "/state"));
+        let before = self.ended.insert(job.to_owned(), state.to_owned());
+        self.eyes.verify("JOB-5", before.is_none(), || format!("job {job} ended twice"));
+    }
+
+    /// Takes in the event `job.submitted`. The subject of a scheduled job is `NAME at TIME`.
+    pub(super) fn submitted(&mut self, tenant: &str, subject: &str, wall_ms: u64) {
+        let Some((name, time)) = subject.split_once(" at ") else { return };
+        let Some(due) = second_of_day(time) else { return };
+        let key = (tenant.to_owned(), name.to_owned());
+        let since = |from: u64, to: u64| (to + DAY_SECONDS - from) % DAY_SECONDS;
+        let may_skip = self.skipping.contains(&key)
+            || since(due, wall_ms / 1000 % DAY_SECONDS) >= MISSED_SECONDS;
+        let fired = self.fired.entry(key).or_default();
+        self.eyes
+            .verify("CRON-1", !fired.contains(&due), || format!("{tenant}/{subject} fired twice"));
+        let gap = fired.last().map_or(0, |last| since(*last, due));
+        self.eyes.verify("CRON-1", gap <= PERIOD_SECONDS || may_skip, || {
+            format!("{tenant}/{subject} fired, but the due time before it never did")
+        });
+        fired.push(due);
+    }
+}

@@ -1,0 +1,33 @@
+//! `SAFE-1` and `A4`: what may run only once does not start while its predecessor runs.
+
+use palisade_proto::agent::Mount;
+
+use super::{
+    super::{super::observer::Eyes, programs::variable},
+    AT_MOST, Process, names,
+};
+
+/// Checks a process that has just started. `running` includes it.
+pub(super) fn check(eyes: &Eyes, new: &Process, running: &[Process]) {
+    for mount in new.spec.mounts.iter().filter(|mount| !mount.read_only) {
+        let writes = |one: &&Process| {
+            let is_same = |other: &Mount| match mount.volume.as_str() {
+                "" => other.host_path == mount.host_path && one.machine == new.machine,
+                volume => other.volume == volume,
+            };
+            one.spec.mounts.iter().any(|other| !other.read_only && is_same(other))
+        };
+        let writers: Vec<&Process> = running.iter().filter(writes).collect();
+        eyes.verify("SAFE-1", writers.len() == 1, || {
+            format!("{}{} has two writers: {}", mount.host_path, mount.volume_name, names(writers))
+        });
+    }
+    let Ok(most) = variable(&new.spec, AT_MOST).parse::<usize>() else { return };
+    let is_exclusive = new.spec.stop_after_ms > 0;
+    let counts = |one: &&Process| one.key() == new.key() && (is_exclusive || !one.is_abandoned);
+    let copies: Vec<&Process> = running.iter().filter(counts).collect();
+    let (check, what) = if is_exclusive { ("A4", "exclusive") } else { ("SAFE-1", "stop-first") };
+    eyes.verify(check, copies.len() <= most, || {
+        format!("more than {most} instances of one {what} workload run: {}", names(copies))
+    });
+}

@@ -1,0 +1,122 @@
+//! Calls REST methods on the simulated replicas, as a client does over the network.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use futures::{
+    FutureExt,
+    future::{Either, select},
+};
+use palisade_api::{
+    LocalApi,
+    envelope::{CallOptions, Caller, Reply},
+};
+use palisade_chaos_common::random::Random;
+use palisade_contract::{Error, Principal};
+use serde_json::Value;
+use tokio::sync::oneshot;
+
+use super::{
+    super::{nodes::now, runtime::world_sleep, world::World},
+    Fleet,
+};
+
+/// How long a client waits for one response.
+const TIMEOUT: Duration = Duration::from_secs(6);
+/// The pause before a call is repeated.
+pub(super) const RETRY: Duration = Duration::from_millis(50);
+
+pub(super) type Response = Result<Value, Error>;
+
+/// One principal's connection to the cluster.
+pub(super) struct Client {
+    pub(super) world: Arc<World>,
+    pub(super) fleet: Arc<Fleet>,
+    pub(super) principal: Principal,
+    pub(super) random: Random,
+    /// How long it repeats a call. Without a limit it repeats it until there is a response, and a replica drops each
+    /// attempt that timed out, so that the response is the call's only outcome.
+    pub(super) patience: Option<Duration>,
+}
+
+/// A cluster admin of this name.
+pub(super) fn admin(name: &str) -> Principal {
+    let roles = vec!["cluster-admin".to_owned()];
+    Principal { name: name.to_owned(), roles, tenant: String::new() }
+}
+
+impl Client {
+    /// Repeats a call under one idempotency key, at any replica. Returns `None` if no definite response came in time.
+    pub(super) async fn insist(
+        &mut self,
+        method: &'static str,
+        input: &Value,
+        key: &str,
+    ) -> Option<Response> {
+        let invoked = now();
+        loop {
+            let ids = self.world.ids();
+            let replica = ids.get(self.random.index(ids.len())).copied().unwrap_or(1);
+            let response = self.attempt(replica, method, input.clone(), key).await;
+            let response = response.filter(|one| !one.as_ref().is_err_and(|error| error.retryable));
+            if response.is_some() || self.patience.is_some_and(|limit| now() >= invoked + limit) {
+                return response;
+            }
+            world_sleep(RETRY).await;
+        }
+    }
+
+    /// One call over the network. It runs as a task of the replica.
+    async fn attempt(
+        &mut self,
+        replica: u64,
+        method: &'static str,
+        input: Value,
+        key: &str,
+    ) -> Option<Response> {
+        self.travel().await;
+        let (life, api) = self.fleet.door(replica)?;
+        let options =
+            CallOptions { idempotency_key: Some(key.to_owned()), ..CallOptions::default() };
+        let calling = call(api, method, input, self.principal.clone(), options);
+        let (mut sender, received) = oneshot::channel();
+        let is_dropped = self.patience.is_none();
+        let serving = async move {
+            let response = if is_dropped {
+                match select(pin!(sender.closed()), pin!(calling)).await {
+                    Either::Left(_) => return,
+                    Either::Right((response, _)) => response,
+                }
+            } else {
+                calling.await
+            };
+            let _ = sender.send(response);
+        };
+        self.fleet.nodes.spawn(life, serving.boxed());
+        let response = match select(received, pin!(world_sleep(TIMEOUT))).await {
+            Either::Left((response, _)) => response.ok(),
+            Either::Right(_) => None,
+        };
+        self.travel().await;
+        response
+    }
+
+    async fn travel(&mut self) {
+        world_sleep(Duration::from_micros(self.random.within(50, 2_000))).await;
+    }
+}
+
+/// Sends a call through a replica's request pipeline.
+pub(super) async fn call(
+    api: Arc<LocalApi>,
+    method: &str,
+    input: Value,
+    principal: Principal,
+    options: CallOptions,
+) -> Response {
+    let envelope = api.envelope().clone();
+    drop(api);
+    match envelope.call(method, input, Caller::Internal(principal), options).await?.reply {
+        Reply::Json(value) => Ok(value),
+        Reply::Stream(_) => Ok(Value::Null),
+    }
+}

@@ -1,0 +1,230 @@
+//! A simulated operator who uses every feature of the instance lifecycle at random, in two tenants with the same names.
+//!
+//! Each workload, each tenant's pipelines and the nodes have a task of their own. A task does one thing at a time and
+//! repeats each call until it has a response, so it always knows what it last asked for. When the faults are over, the
+//! tasks withdraw whatever may block for ever, and everything must converge.
+
+mod deploys;
+mod instances;
+mod nodes;
+mod pipelines;
+mod setup;
+mod specs;
+mod workloads;
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use futures::FutureExt;
+use palisade_chaos_common::random::Random;
+use palisade_contract::{Code, Principal};
+use serde_json::{Value, json};
+
+use super::{
+    super::{nodes::now, runtime::world_sleep, world::World},
+    Fleet,
+    client::{Client, Response, admin},
+    rows::text,
+};
+
+/// How often a task checks what it waits for.
+const POLL: Duration = Duration::from_millis(100);
+/// How long a task follows a job before it goes on with something else.
+const FOLLOW: Duration = Duration::from_secs(12);
+
+/// What the operator's tasks share.
+pub(crate) struct Operator {
+    world: Arc<World>,
+    fleet: Arc<Fleet>,
+    seed: u64,
+    /// How long faults happen.
+    length: Duration,
+    /// Set when the faults are over.
+    stop: Arc<AtomicBool>,
+    /// How many tasks have not finished.
+    working: Arc<AtomicU64>,
+    /// The faults are over, and no node is cordoned any more.
+    are_nodes_open: AtomicBool,
+}
+
+/// Starts the operator.
+pub(crate) fn start(
+    (world, fleet): (&Arc<World>, &Arc<Fleet>),
+    (seed, length): (u64, Duration),
+    stop: &Arc<AtomicBool>,
+    working: &Arc<AtomicU64>,
+) {
+    let operator = Arc::new(Operator {
+        world: world.clone(),
+        fleet: fleet.clone(),
+        seed,
+        length,
+        stop: stop.clone(),
+        working: working.clone(),
+        are_nodes_open: AtomicBool::new(false),
+    });
+    world.nodes.spawn(0, fleet.clone().observe_always().boxed());
+    operator.spawn(setup::run(operator.session("setup", admin("admin"))));
+}
+
+impl Operator {
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let working = self.working.clone();
+        working.fetch_add(1, Ordering::Relaxed);
+        let counted = task.map(move |()| _ = working.fetch_sub(1, Ordering::Relaxed));
+        self.world.nodes.spawn(0, counted.boxed());
+    }
+
+    fn session(self: &Arc<Self>, name: &str, principal: Principal) -> Session {
+        let client = Client {
+            world: self.world.clone(),
+            fleet: self.fleet.clone(),
+            principal,
+            random: Random::part(self.seed, &format!("client-{name}")),
+            patience: None,
+        };
+        Session {
+            operator: self.clone(),
+            fleet: self.fleet.clone(),
+            random: Random::part(self.seed, &format!("operator-{name}")),
+            name: name.to_owned(),
+            client,
+            calls: 0,
+        }
+    }
+}
+
+/// A tenant, as its tasks know it.
+struct Tenant {
+    name: &'static str,
+    /// Who deploys, and who approves.
+    author: Principal,
+    approver: Principal,
+    /// It is about to be removed, so its tasks end.
+    is_closing: AtomicBool,
+    /// How many of its tasks have not ended.
+    tasks: AtomicU64,
+}
+
+impl Tenant {
+    fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::Relaxed)
+    }
+
+    /// The value of one of its secrets, which tells whose it is.
+    fn secret(&self, name: &str) -> Value {
+        json!({ "secret": name, "tenant": self.name, "value": format!("{}/{name}", self.name) })
+    }
+}
+
+/// One task's connection and random numbers.
+struct Session {
+    operator: Arc<Operator>,
+    fleet: Arc<Fleet>,
+    random: Random,
+    name: String,
+    client: Client,
+    calls: u64,
+}
+
+impl Session {
+    fn is_over(&self) -> bool {
+        self.operator.stop.load(Ordering::Relaxed)
+    }
+
+    fn one_in(&mut self, times: u64) -> bool {
+        self.random.below(times) == 0
+    }
+
+    /// Waits for up to so many milliseconds.
+    async fn pause(&mut self, most_ms: u64) {
+        world_sleep(Duration::from_millis(self.random.within(300, most_ms))).await;
+    }
+
+    /// Calls a method until it responds. It may refuse, but not because the call is malformed or not permitted.
+    async fn call(&mut self, method: &'static str, input: Value) -> Response {
+        self.calls += 1;
+        let key = format!("{}-{}", self.name, self.calls);
+        let response = loop {
+            if let Some(response) = self.client.insist(method, &input, &key).await {
+                break response;
+            }
+        };
+        let (name, nodes) = (&self.name, &self.fleet.nodes);
+        nodes.note(&[17, self.calls, u64::from(response.is_ok())]);
+        nodes.tell(|| match &response {
+            Ok(value) => format!("{name}: {method} {input}: ok {}", text(value, "/id")),
+            Err(error) => format!("{name}: {method} {input}: {error}"),
+        });
+        let wrong = response.as_ref().err().filter(|error| match error.code {
+            // An earlier version can name a secret that has been removed since.
+            Code::InvalidInput => method != "workloads.rollback",
+            code => matches!(code, Code::Internal | Code::AccessDenied | Code::Unsupported),
+        });
+        self.fleet
+            .eyes
+            .verify("operator", wrong.is_none(), || format!("{method} {input} failed: {wrong:?}"));
+        response
+    }
+
+    /// Calls a method that has no reason to refuse.
+    async fn require(&mut self, method: &'static str, input: Value) -> Value {
+        self.call(method, input).await.unwrap_or_else(|error| {
+            self.fleet.eyes.breach("operator", format!("{method} was refused: {error}"));
+            Value::Null
+        })
+    }
+
+    /// Calls a method that submits a job, and returns the job's id.
+    async fn submit(&mut self, method: &'static str, input: Value) -> Option<String> {
+        self.call(method, input).await.ok().map(|job| text(&job, "/id").to_owned())
+    }
+
+    /// Polls until `found` returns something, for at most `limit`.
+    async fn poll<T>(&self, limit: Duration, found: impl Fn(&Fleet) -> Option<T>) -> Option<T> {
+        let begun = now();
+        loop {
+            let value = found(&self.fleet);
+            if value.is_some() || now().saturating_sub(begun) >= limit {
+                return value;
+            }
+            world_sleep(POLL).await;
+        }
+    }
+
+    /// Waits until a condition holds, for at most `limit`. Returns whether it does.
+    async fn wait(&self, limit: Duration, holds: impl Fn(&Fleet) -> bool) -> bool {
+        self.poll(limit, |fleet| holds(fleet).then_some(())).await.is_some()
+    }
+
+    /// Waits for something that must happen, at the latest soon after the faults. Reports it if it does not.
+    async fn expect(&self, check: &'static str, what: &str, holds: impl Fn(&Fleet) -> bool) {
+        self.wait(Duration::MAX, |fleet| holds(fleet) || self.is_over()).await;
+        let has_happened = self.wait(Duration::from_secs(45), &holds).await;
+        self.fleet.eyes.verify(check, has_happened, || {
+            format!("{}: long after the faults, still waiting for {what}", self.name)
+        });
+    }
+
+    /// Follows a job for a while. Returns whether it has succeeded.
+    async fn succeeds(&self, job: &str) -> bool {
+        let outcome = self.poll(FOLLOW, |fleet| fleet.checks().tasks.outcome(job)).await;
+        outcome.is_some_and(|state| state == "done")
+    }
+
+    /// Waits until the faults are over and the nodes are open again.
+    async fn await_open_nodes(&self) {
+        self.wait(Duration::MAX, |_| self.operator.are_nodes_open.load(Ordering::Relaxed)).await;
+    }
+}
+
+/// The state of a job's step, if a replica has the newest state.
+fn step_state(fleet: &Fleet, job: &str, step: &str) -> Option<String> {
+    let steps = fleet.list("jobs.steps", json!({ "job": job }))?;
+    steps.iter().find(|one| one["name"] == step).map(|one| text(one, "/state").to_owned())
+}

@@ -1,0 +1,114 @@
+//! The task that runs a tenant's pipelines and its schedule.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use palisade_contract::time::rfc3339;
+use serde_json::{Value, json};
+
+use super::{
+    super::{
+        Fleet,
+        checks::{AFTER, PERIOD_SECONDS},
+        programs::{FINISH, RETRIED, WORK},
+        rows::text,
+    },
+    Session, Tenant,
+    specs::{CPU_MILLI, resources, task},
+    step_state,
+};
+
+const SCHEDULE: &str = "report";
+
+struct Pipelines {
+    session: Session,
+    tenant: Arc<Tenant>,
+    runs: u64,
+}
+
+pub(super) async fn run(session: Session, tenant: Arc<Tenant>) {
+    let mut pipelines = Pipelines { session, tenant: tenant.clone(), runs: 0 };
+    let has_schedule = pipelines.session.random.coin();
+    if has_schedule {
+        pipelines.schedule().await;
+    }
+    while !pipelines.session.is_over() && !tenant.is_closing() {
+        pipelines.session.pause(8_000).await;
+        pipelines.run_one().await;
+    }
+    if has_schedule {
+        pipelines.remove_schedule().await;
+    }
+    tenant.tasks.fetch_sub(1, Ordering::Relaxed);
+}
+
+impl Pipelines {
+    fn step(&self, name: &str, program: &str) -> Value {
+        json!({
+            "name": name,
+            "task": task(self.tenant.name, program),
+            "resources": resources(CPU_MILLI),
+            "retries": 2,
+            "retryDelay": "200ms",
+        })
+    }
+
+    async fn schedule(&mut self) {
+        let overlap = ["allow", "skip", "queue", "replace"][self.session.random.index(4)];
+        if overlap == "skip" {
+            let key = (self.tenant.name.to_owned(), SCHEDULE.to_owned());
+            self.session.fleet.checks().tasks.skipping.insert(key);
+        }
+        let pipeline = json!({
+            "name": SCHEDULE,
+            "tenant": self.tenant.name,
+            "schedule": { "cron": format!("*/{PERIOD_SECONDS} * * * * *"), "overlap": overlap },
+            "steps": [self.step("write", FINISH)],
+        });
+        self.session.require("schedules.apply", pipeline).await;
+    }
+
+    /// `CRON-1`: the schedule is removed when it has no due time left that has passed.
+    async fn remove_schedule(&mut self) {
+        let own = json!({ "name": SCHEDULE, "tenant": self.tenant.name });
+        let is_on_time = |fleet: &Fleet| {
+            let wall = rfc3339(fleet.observe().wall_ms);
+            let read = fleet.read("schedules.get", own.clone()).and_then(Result::ok);
+            read.is_some_and(|schedule| text(&schedule, "/nextRunAt") > wall.as_str())
+        };
+        self.session.expect("CRON-1", "a due time to fire", is_on_time).await;
+        self.session.require("schedules.remove", own.clone()).await;
+    }
+
+    /// Runs a pipeline of two steps, of which the second needs a secret.
+    async fn run_one(&mut self) {
+        self.runs += 1;
+        let (tenant, secret) = (self.tenant.name, format!("pipeline-{}", self.runs));
+        self.session.require("secrets.set", self.tenant.secret(&secret)).await;
+        let program = if self.session.one_in(3) { RETRIED } else { WORK };
+        let mut dump = self.step("dump", program);
+        dump["count"] = self.session.random.within(1, 2).into();
+        let mut upload = self.step("upload", FINISH);
+        upload["after"] = json!(["dump"]);
+        upload["task"]["env"][AFTER] = "dump".into();
+        upload["task"]["env"]["PASSWORD"] = json!({ "secret": secret });
+        let pipeline = json!({ "name": "backup", "tenant": tenant, "steps": [dump, upload] });
+        let Some(job) = self.session.submit("jobs.run", pipeline).await else { return };
+        self.session.pause(2_000).await;
+        let fleet = self.session.fleet.clone();
+        let input = json!({ "secret": secret, "tenant": tenant });
+        let is_refused = self.session.call("secrets.remove", input).await.is_err();
+        let is_needed = step_state(&fleet, &job, "upload").is_some_and(|state| state == "queued");
+        fleet.eyes.verify("SAFE-7", is_refused || !is_needed, || {
+            format!("secret {tenant}/{secret} was removed, although a step of job {job} needs it")
+        });
+        if self.session.one_in(6) {
+            let _ = self.session.call("jobs.cancel", json!({ "job": job })).await;
+        }
+        if self.session.succeeds(&job).await {
+            let has_run = fleet.checks().tasks.has_succeeded(&job, "upload");
+            fleet.eyes.verify("SAFE-8", has_run, || {
+                format!("job {job} is done, but its last step has not exited with code 0")
+            });
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! The programs that simulated machines can run, and how each ends by itself.
+
+use std::time::Duration;
+
+use palisade_proto::agent::InstanceSpec;
+
+/// Runs until it is stopped.
+pub(super) const SERVE: &str = "/bin/run";
+/// Crashes after two seconds.
+pub(super) const CRASH: &str = "/bin/crash";
+/// Succeeds after half a second.
+pub(super) const FINISH: &str = "/bin/finish";
+/// Succeeds after three seconds.
+pub(super) const WORK: &str = "/bin/work";
+/// A task whose first attempt fails.
+pub(super) const RETRIED: &str = "/bin/retried";
+/// The driver of a run that only pulls an image.
+pub(super) const PULL: &str = "docker.pull";
+
+/// An environment variable of a process; empty if it has none of that name.
+pub(super) fn variable<'a>(spec: &'a InstanceSpec, name: &str) -> &'a str {
+    spec.env.get(name).map_or("", String::as_str)
+}
+
+/// After how long a process ends by itself, and with which signal. Signal 0 is a success.
+pub(super) fn own_end(spec: &InstanceSpec) -> Option<(Duration, i32)> {
+    let (millis, signal) = match spec.command.first().map_or("", String::as_str) {
+        _ if spec.driver == PULL => (200, 0),
+        CRASH => (2_000, 11),
+        WORK => (3_000, 0),
+        RETRIED if variable(spec, "PALISADE_ATTEMPT") == "1" => (500, 11),
+        FINISH | RETRIED => (500, 0),
+        _ => return None,
+    };
+    Some((Duration::from_millis(millis), signal))
+}
