@@ -224,6 +224,22 @@ impl Tx {
         Ok(found)
     }
 
+    /// Makes the transaction conflict with any change to a table, without reading its rows.
+    pub fn guard_table<K: Key, V: Serialize + DeserializeOwned>(&mut self, table: &Table<K, V>) {
+        self.note_range(table.name(), &[], None);
+    }
+
+    /// Makes the transaction conflict if a record gains or loses this index key, but not if it changes otherwise.
+    pub fn guard_index<K: Key, V: Serialize + DeserializeOwned>(
+        &mut self,
+        table: &Table<K, V>,
+        index: &str,
+        index_key: &str,
+    ) {
+        let (start, end) = Table::<K, V>::index_range(index_key);
+        self.note_range(&table.index_table(index), &start, end.as_deref());
+    }
+
     /// Writes a record.
     ///
     /// # Errors

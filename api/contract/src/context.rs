@@ -22,8 +22,10 @@ use palisade_state::{
 use crate::{
     error::{Code, Error, Result},
     extension::{self, Extension, Registered},
+    module::Module,
     ports::Ports,
     registry::Registry,
+    removal::Removable,
     services::Services,
 };
 
@@ -39,6 +41,8 @@ pub struct Context {
     services: Arc<Services>,
     tables: Option<Arc<BTreeSet<&'static str>>>,
     extensions: Arc<[Extension]>,
+    /// Weak, because modules keep contexts.
+    modules: Arc<[std::sync::Weak<dyn Module>]>,
 }
 
 impl Context {
@@ -47,7 +51,15 @@ impl Context {
     pub fn new(rt: Rt, store: SharedStore) -> Self {
         let services = Arc::new(Services::default());
         let ports = Arc::new(services.ports());
-        Self { rt, store, ports, services, tables: None, extensions: Arc::default() }
+        Self {
+            rt,
+            store,
+            ports,
+            services,
+            tables: None,
+            extensions: Arc::default(),
+            modules: Arc::default(),
+        }
     }
 
     /// Offers a service to other modules: `cx.provide::<dyn Dns>(service)`. Call it in [`start`](crate::Module::start).
@@ -79,7 +91,20 @@ impl Context {
     pub fn with_registry(mut self, registry: &Registry) -> Self {
         self.tables = Some(registry.tables().clone());
         self.extensions = registry.extensions().into();
+        self.modules = registry.modules().iter().map(Arc::downgrade).collect();
         self
+    }
+
+    /// The unfinished work of all modules that will need a resource. See [`Module::dependents`].
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    pub fn dependents(&self, tx: &mut Tx, of: Removable<'_>) -> Result<BTreeSet<String>> {
+        let mut all = BTreeSet::new();
+        for module in self.modules.iter().filter_map(std::sync::Weak::upgrade) {
+            all.append(&mut module.dependents(self, tx, of)?);
+        }
+        Ok(all)
     }
 
     /// The extensions of one kind that any module has added, in registration order.

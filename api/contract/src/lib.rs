@@ -27,6 +27,7 @@ pub mod past;
 pub mod pki;
 pub mod ports;
 pub mod registry;
+pub mod removal;
 pub mod secrets;
 mod services;
 pub mod tenants;

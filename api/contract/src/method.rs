@@ -456,6 +456,7 @@ impl Method {
 
     /// A call that was held is released only while its answer has the same value at this JSON Pointer. For a destructive
     /// method that finds a thing by a name and does not change that thing's row: rows that it changes are pinned anyway.
+    /// Pin a version number to keep a held call from undoing a later change.
     #[must_use]
     pub fn pinned(mut self, pointer: &'static str) -> Self {
         self.pinned = Some(pointer);

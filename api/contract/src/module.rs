@@ -18,6 +18,7 @@ use crate::{
     node::{Node, NodeStatus},
     node_spec::NodeSpecPart,
     registry::Registry,
+    removal::{Loss, Removable},
     secrets::{SecretRef, SecretUsers},
 };
 
@@ -151,6 +152,29 @@ pub trait Module: Send + Sync {
         _secret: &SecretRef,
     ) -> Result<SecretUsers> {
         Ok(SecretUsers::default())
+    }
+
+    /// Its unfinished work that will need a resource, each named by [`Removable::dependent`]. A resource with dependents
+    /// is removed only by force. Unlike [`Module::secret_users`] this is called only for a removal, so it may scan.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn dependents(
+        &self,
+        _cx: &Context,
+        _tx: &mut Tx,
+        _of: Removable<'_>,
+    ) -> Result<BTreeSet<String>> {
+        Ok(BTreeSet::new())
+    }
+
+    /// The data, work and machines that [`Module::tenant_deleted`] would delete, cancel or power off. A tenant with any is
+    /// deleted only by force. Credentials and history do not count.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn tenant_losses(&self, _cx: &Context, _tx: &mut Tx, _tenant: &str) -> Result<Vec<Loss>> {
+        Ok(vec![])
     }
 
     /// Removes at most [`crate::tenants::SWEEP_MAX`] rows of each kind of a tenant that is being deleted, in which nothing
