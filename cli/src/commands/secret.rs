@@ -72,6 +72,9 @@ enum Verb {
         /// Tenant that owns the secrets
         #[arg(long)]
         tenant: Option<String>,
+        /// Also remove a secret that a step of an unfinished job will need
+        #[arg(long)]
+        force: bool,
         /// Show what would happen without changing anything
         #[arg(long)]
         dry_run: bool,
@@ -143,11 +146,13 @@ impl Secret {
                 let answer = session.client()?.call(call).await?;
                 output::print_one::<Secrets>(session.format(), &answer.body)
             }
-            Verb::Rm { secrets, tenant, dry_run } => {
+            Verb::Rm { secrets, tenant, force, dry_run } => {
                 let client = session.client()?;
                 for secret in session.each(&secrets) {
                     let (tenant, name) = owned(secret, tenant.as_deref())?;
-                    let call = Call::delete(path(name)).query_some("tenant", tenant);
+                    let call = Call::delete(path(name))
+                        .query_some("tenant", tenant)
+                        .query_some("force", force.then_some("true"));
                     let answer = client.call(call.dry_run(dry_run)).await?;
                     if is_held(session, &answer)? {
                         continue;

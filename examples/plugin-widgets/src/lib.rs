@@ -7,7 +7,7 @@ use futures::future::{BoxFuture, FutureExt};
 use palisade_contract::{
     Catalog, Check, CliVerb, Context, Error, Finding, Method, MethodContext, Migration, Module,
     Periodic, Problems, ReconcileContext, Reconciler, Resource, Result, Run, Severity, ShardBy,
-    Sweep, Verb, Watched, method::Records,
+    Sweep, Verb, Watched, method::Records, removal::Loss,
 };
 use palisade_state::{Declared, Index, Table, Tx, Versioned, View};
 use schemars::JsonSchema;
@@ -248,6 +248,11 @@ impl Module for AcmeWidgets {
             count: Some(count as u64),
         };
         Ok(if count > MANY { vec![many] } else { vec![] })
+    }
+
+    fn tenant_losses(&self, _: &Context, tx: &mut Tx, tenant: &str) -> Result<Vec<Loss>> {
+        let rows = tx.by_index(&WIDGETS, "tenant", tenant)?;
+        Ok(Vec::from_iter(Loss::of("widget", rows.into_iter().map(|(id, _)| id))))
     }
 
     fn tenant_deleted(&self, _: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {

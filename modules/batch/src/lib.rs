@@ -4,6 +4,7 @@
 //! - `CRON-1` A schedule submits at most one job for each due time, in the transaction that moves it to the next.
 
 mod pipeline;
+mod removal;
 mod schedule;
 mod task;
 #[cfg(test)]
@@ -14,7 +15,11 @@ use std::{collections::BTreeSet, sync::Arc};
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{
     Catalog, Code, Context, Error, Method, MethodContext, Module, Reconciler, Resource, Result,
-    SecretRef, Sweep, Verb, cli::CliGroup, secrets::SecretUsers, tenants,
+    SecretRef, Sweep, Verb,
+    cli::CliGroup,
+    removal::{Loss, Removable},
+    secrets::SecretUsers,
+    tenants,
 };
 use palisade_jobs::{JobRecord, Jobs};
 use palisade_state::{Declared, Tx, View};
@@ -102,6 +107,15 @@ impl Module for BatchModule {
     fn tenants_in_use(&self, view: &View) -> Result<BTreeSet<String>> {
         let tenants = SCHEDULES.all(view)?.into_iter().map(|(_, row)| row.value.pipeline.tenant);
         Ok(tenants.filter(|tenant| !tenant.is_empty()).collect())
+    }
+
+    fn dependents(&self, _: &Context, tx: &mut Tx, of: Removable<'_>) -> Result<BTreeSet<String>> {
+        removal::dependents(tx, of)
+    }
+
+    fn tenant_losses(&self, _: &Context, tx: &mut Tx, tenant: &str) -> Result<Vec<Loss>> {
+        let rows = tx.scan(&SCHEDULES, format!("{tenant}/").as_bytes())?.into_iter();
+        Ok(Vec::from_iter(Loss::of("schedule", rows.map(|(_, row)| row.pipeline.name))))
     }
 
     fn tenant_deleted(&self, _cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {

@@ -222,6 +222,7 @@ impl Pipeline {
         let mut problems = Problems::default();
         for (position, step) in self.steps.iter().enumerate() {
             let Some(spec) = step.spec(&self.tenant)? else { continue };
+            let spec = tasks::with_default_limits(tx.view(), spec)?;
             match tasks::admit(cx, tx, &spec) {
                 Err(error) if !error.problems.is_empty() => {
                     for one in error.problems {
@@ -239,7 +240,7 @@ impl Pipeline {
         let mut trial = Tx::new(tx.view().clone());
         for step in &self.steps {
             let Some(spec) = step.spec(&self.tenant)? else { continue };
-            let amounts = tasks::amounts(cx, &spec);
+            let amounts = tasks::amounts(cx, &tasks::with_default_limits(tx.view(), spec)?);
             cx.ports.charge(&mut trial, &self.tenant, "task/trial", amounts, Charging::Asked)?;
         }
         Ok(())

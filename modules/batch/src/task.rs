@@ -84,6 +84,7 @@ fn supervise(
 
 fn start(step: &mut Step<'_>, tx: &mut Tx, spec: &PipelineStep, index: u32) -> Result<()> {
     let task = spec.spec(step.tenant)?.ok_or_else(|| Error::internal("the step has no task"))?;
+    let task = tasks::with_default_limits(tx.view(), task)?;
     // Secrets and the tenant's isolation may have changed since the submit.
     tasks::admit(step.cx, tx, &task)?;
     let name = format!("{}.{}", step.data["name"].as_str().unwrap_or_default(), step.spec.id);

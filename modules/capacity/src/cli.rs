@@ -88,6 +88,7 @@ fn pool() -> CliGroup {
         .columns(texts([("NODE", "/0"), ("INSTANCES", "/1")]));
     let remove =
         CliCommand::new("rm", "pools.remove").about("Remove a pool's record; its nodes stay");
+    let force = CliArg::switch("force", "Remove it even if work or a provider pool uses it");
     CliGroup::new("pool")
         .about("Manage pools of nodes and their policies")
         .alias("pools")
@@ -117,7 +118,7 @@ fn pool() -> CliGroup {
                 .args([name(), tenant()]),
         )
         .command(apply.done("applied"))
-        .command(remove.alias("remove").args([name()]).done("removed"))
+        .command(remove.alias("remove").args([name(), force]).done("removed"))
         .command(pending)
         .command(fit)
         .command(usage().args([tenant()]))

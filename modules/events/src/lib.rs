@@ -32,7 +32,8 @@ use std::{
 use futures::future::BoxFuture;
 use palisade_contract::{
     Catalog, Code, Context, Error, EventSink, Finding, Method, Module, Reconciler, Registry,
-    Result, SecretRef, Sweep, secrets::SecretUsers, tenants::sweep, waking::Watching,
+    Result, SecretRef, Sweep, removal::Loss, secrets::SecretUsers, tenants::sweep,
+    waking::Watching,
 };
 use palisade_state::{Declared, Tx, View};
 
@@ -134,6 +135,11 @@ impl Module for EventsModule {
             }
         }
         Ok(users)
+    }
+
+    fn tenant_losses(&self, _: &Context, tx: &mut Tx, tenant: &str) -> Result<Vec<Loss>> {
+        let rows = tx.scan(&SUBSCRIPTIONS, format!("{tenant}/").as_bytes())?.into_iter();
+        Ok(Vec::from_iter(Loss::of("subscription", rows.map(|(_, row)| row.name))))
     }
 
     fn tenant_deleted(&self, _cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {

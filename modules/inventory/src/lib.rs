@@ -42,6 +42,7 @@ use palisade_contract::{
     StatusHandler, Sweep,
     node::{Condition, HostFacts, Node, NodePhase, NodeSession},
     ports::{JoinRequest, Nodes},
+    removal::Loss,
 };
 use palisade_state::{Declared, Tx, View, past::Kept};
 
@@ -145,6 +146,10 @@ impl Module for Inventory {
 
     fn tenants_in_use(&self, view: &View) -> Result<BTreeSet<String>> {
         teardown::in_use(view)
+    }
+
+    fn tenant_losses(&self, _: &Context, tx: &mut Tx, tenant: &str) -> Result<Vec<Loss>> {
+        teardown::losses(tx.view(), tenant)
     }
 
     fn tenant_deleted(&self, cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use palisade_contract::{
     Context, Result, Sweep,
     node::NodePhase,
+    removal::Loss,
     tenants::{rows_of, sweep},
 };
 use palisade_state::{Tx, View};
@@ -32,6 +33,14 @@ pub(crate) fn removed(cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> 
         }
     }
     Ok(if nodes.is_empty() { tokens } else { Sweep::Again })
+}
+
+/// The nodes that the deletion of a tenant would remove.
+pub(crate) fn losses(view: &View, tenant: &str) -> Result<Vec<Loss>> {
+    let nodes = Loss::of_rows("node", view, &NODES, |row| {
+        (row.node.tenant == tenant && row.node.phase != NodePhase::Retired).then_some(row.node.name)
+    })?;
+    Ok(Vec::from_iter(nodes))
 }
 
 /// How many instances a node holds; none when nobody keeps books.

@@ -18,6 +18,7 @@ mod responses;
 mod runner;
 mod service;
 mod step;
+mod unfinished;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -25,7 +26,7 @@ pub use approve::approval_step;
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{
     Catalog, Context, Method, Module, Reconciler, Result, SecretRef, StatusHandler, Sweep,
-    node::Node, node_spec::NodeSpecPart, secrets::SecretUsers,
+    node::Node, node_spec::NodeSpecPart, removal::Loss, secrets::SecretUsers,
 };
 pub use palisade_scheduler::dag::{Dag, Edge, Outcome, PlanError, STEPS_MAX, StepSpec};
 use palisade_state::{Declared, Tx, View};
@@ -34,6 +35,7 @@ pub use responses::{JobRecord, JobState, StepCounts};
 pub use runner::RUN_KIND;
 pub use service::{JobRequest, Jobs, OPEN_MAX};
 pub use step::{Step, StepKind};
+pub use unfinished::UnfinishedJob;
 
 /// The module.
 #[derive(Default)]
@@ -98,6 +100,11 @@ impl Module for JobsModule {
     fn tenants_in_use(&self, view: &View) -> Result<BTreeSet<String>> {
         let lanes = records::LANES.all(view)?.into_iter().map(|(_, lane)| lane.value.tenant);
         Ok(lanes.filter(|tenant| !tenant.is_empty()).collect())
+    }
+
+    fn tenant_losses(&self, _cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Vec<Loss>> {
+        let ids = UnfinishedJob::all(tx, Some(tenant))?.into_iter().map(|job| job.id);
+        Ok(Vec::from_iter(Loss::of("unfinished job", ids)))
     }
 
     fn tenant_deleted(&self, _cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {

@@ -22,7 +22,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use palisade_contract::{
     Catalog, Context, Finding, Method, Module, Reconciler, Result, SecretRef, Severity, Sweep,
-    cli::CliGroup, secrets::SecretUsers, tenants::SWEEP_MAX,
+    cli::CliGroup, removal::Loss, secrets::SecretUsers, tenants::SWEEP_MAX,
 };
 use palisade_provider::http::{Http, SystemHttp};
 use palisade_state::{Declared, Tx, View};
@@ -110,6 +110,13 @@ impl Module for MetalModule {
     fn tenants_in_use(&self, view: &View) -> Result<BTreeSet<String>> {
         let owners = MACHINES.all(view)?.into_iter().map(|(_, row)| row.value.spec.owner);
         Ok(owners.filter(|owner| !owner.is_empty()).collect())
+    }
+
+    fn tenant_losses(&self, _: &Context, tx: &mut Tx, tenant: &str) -> Result<Vec<Loss>> {
+        let mut machines = tx.by_index(&MACHINES, "owner", tenant)?;
+        machines.retain(|(_, row)| !matches!(row.state, State::Retiring | State::Retired));
+        let loss = Loss::of("physical machine", machines.into_iter().map(|(name, _)| name));
+        Ok(Vec::from_iter(loss.map(|loss| loss.noting("to power off"))))
     }
 
     /// The hardware outlives the tenant, so its records return to the cluster.

@@ -233,6 +233,9 @@ fn only_the_owner_reaches_a_machine_and_its_deletion_retires_it() {
     }
     assert_eq!(world.call("list", json!({"tenant": "other"})).unwrap(), json!([]));
 
+    let mut tx = palisade_state::Tx::new(world.bench.view());
+    let losses = world.module.tenant_losses(&world.bench.context, &mut tx, "acme").unwrap();
+    assert_eq!(losses[0].to_string(), "1 physical machine to power off (m)", "SAFE-3");
     world
         .bench
         .commit(|tx| world.module.tenant_deleted(&world.bench.context, tx, "acme").map(drop));

@@ -21,7 +21,8 @@ use futures::future::{BoxFuture, ready};
 use palisade_capacity::pools::{POLICY_EXTENSION, PolicyValidator};
 use palisade_contract::{
     Catalog, CommandKind, Context, Extension, Finding, Method, Module, Reconciler, Registry,
-    Result, Sweep, cli::CliGroup, node::Node, node_spec::NodeSpecPart, tenants::sweep,
+    Result, Sweep, cli::CliGroup, node::Node, node_spec::NodeSpecPart, removal::Loss,
+    tenants::sweep,
 };
 use palisade_state::{Declared, Tx, View};
 pub use sites::SiteBoot;
@@ -108,6 +109,18 @@ impl Module for ProvisionModule {
         let profiles = PROFILES.all(view)?.into_iter().map(|(_, row)| row.value.tenant);
         let workflows = WORKFLOWS.all(view)?.into_iter().map(|(_, row)| row.value.tenant);
         Ok(signers.chain(profiles).chain(workflows).filter(|tenant| !tenant.is_empty()).collect())
+    }
+
+    fn tenant_losses(&self, _: &Context, tx: &mut Tx, tenant: &str) -> Result<Vec<Loss>> {
+        let (view, own) =
+            (tx.view(), |owner: String, name: String| (owner == tenant).then_some(name));
+        // The jobs module lists the installations that are in progress.
+        let losses = [
+            Loss::of_rows("profile", view, &PROFILES, |row| own(row.tenant, row.name))?,
+            Loss::of_rows("machine image", view, &IMAGES, |row| own(row.tenant, row.name))?,
+            Loss::of_rows("signer", view, &SIGNERS, |row| own(row.tenant, row.name))?,
+        ];
+        Ok(losses.into_iter().flatten().collect())
     }
 
     fn tenant_deleted(&self, cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {

@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::{
     digest, expiry, lifecycle,
     operations::Known,
-    policy::{LIFE_SECONDS_MAX, wrong},
+    policy::{self, LIFE_SECONDS_MAX, wrong},
     records::{BATCHES, BatchRow, HELD, HeldCall, Pin, PolicyRow, Seen, State, WISH, of_tenant},
 };
 
@@ -323,7 +323,10 @@ pub(crate) fn run(
     let answer = handler(&own, tx, call.input.clone())?;
     let about = Scoped { subject: resource.to_string(), kind: call.method.clone() };
     let id = answer.get("id").and_then(Value::as_str).map(str::to_owned);
-    let pinned = method.pinned.and_then(|at| answer.pointer(at)).cloned();
+    let pinned = match call.method.as_str() {
+        policy::SET => Some(policy::revision_before(tx.view(), &call.input)?.into()),
+        _ => method.pinned.and_then(|at| answer.pointer(at)).cloned(),
+    };
     Ok(Made { about, resource, id, pinned })
 }
 

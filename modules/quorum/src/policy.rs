@@ -340,6 +340,12 @@ fn get(cx: &MethodContext, view: &View, input: OnePolicy) -> Result<PolicyRecord
     })
 }
 
+/// The revision of the policy that a call of [`SET`] would replace. A held call is pinned to it (`SAFE-5`).
+pub(crate) fn revision_before(view: &View, input: &serde_json::Value) -> Result<u64> {
+    let key = policy_key(tenant_of(input["tenant"].as_str().unwrap_or_default()));
+    Ok(POLICIES.get(view, &key)?.map_or(0, |row| row.stamp.modified_rev))
+}
+
 fn set(known: &Known, cx: &MethodContext, tx: &mut Tx, input: SetPolicy) -> Result<PolicyRecord> {
     let mut problems = Problems::default();
     for (position, kind) in input.kinds.iter().enumerate() {

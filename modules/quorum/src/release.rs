@@ -75,11 +75,13 @@ fn carry_out(known: &Known, cx: &MethodContext, tx: &mut Tx, row: &BatchRow) -> 
     Ok(())
 }
 
-/// Refuses what was removed and made again under the same name since it was approved.
+/// Refuses a resource that was recreated under the same name, or whose pinned value has changed (`SAFE-5`).
 fn same_thing(then: Option<&Seen>, now: &Seen, subject: &str) -> Result<()> {
     if then.is_some_and(|then| !then.is_other(now)) {
         return Ok(());
     }
-    let detail = format!("{subject} was removed and recreated after approval was requested");
+    let is_changed = then.is_some_and(|then| then.pinned.is_some() && then.pinned != now.pinned);
+    let what = if is_changed { "changed" } else { "removed and recreated" };
+    let detail = format!("{subject} was {what} after approval was requested");
     Err(Error::new(Code::PreconditionFailed, detail))
 }

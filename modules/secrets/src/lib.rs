@@ -26,7 +26,10 @@ use std::{
 use futures::future::BoxFuture;
 use palisade_contract::{
     Catalog, Context, Error, Finding, Method, Module, Reconciler, Registry, Result, SecretRef,
-    Sweep, secrets::SecretUsers, tenants::sweep,
+    Sweep,
+    removal::Loss,
+    secrets::{SecretUsers, is_kept},
+    tenants::sweep,
 };
 use palisade_state::{Declared, Tx, View};
 
@@ -149,6 +152,13 @@ impl Module for SecretsModule {
     fn tenants_in_use(&self, view: &View) -> Result<BTreeSet<String>> {
         let all = SECRETS.all(view)?.into_iter();
         Ok(all.map(|(_, row)| row.value.tenant).filter(|tenant| !tenant.is_empty()).collect())
+    }
+
+    fn tenant_losses(&self, _: &Context, tx: &mut Tx, tenant: &str) -> Result<Vec<Loss>> {
+        let rows = tx.scan(&SECRETS, format!("{tenant}/").as_bytes())?.into_iter();
+        // A secret that a module keeps is lost with the resource that it belongs to.
+        let names = rows.map(|(_, row)| row.name).filter(|name| !is_kept(name));
+        Ok(Vec::from_iter(Loss::of("secret", names)))
     }
 
     fn tenant_deleted(&self, _cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {

@@ -13,6 +13,7 @@ use palisade_contract::{
     Verb, Watched,
     id::{NAME_RULE, is_name},
     method::Records,
+    removal::{Removable, refuse_if_needed},
     secrets::{SECRET_BYTES_MAX, SecretUsers},
     time::rfc3339,
 };
@@ -112,6 +113,22 @@ pub struct OneSecret {
 
 impl Check for OneSecret {}
 
+/// Input of `secrets.remove`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct RemoveSecret {
+    /// The name.
+    secret: String,
+    /// The tenant that owns the secret. If absent, the secret is cluster-scoped.
+    #[serde(default)]
+    tenant: String,
+    /// Remove it even if a step of an unfinished job will need it. That step then fails.
+    #[serde(default)]
+    force: bool,
+}
+
+impl Check for RemoveSecret {}
+
 /// A secret's metadata. The value is never returned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -185,6 +202,7 @@ pub(crate) fn methods(modules: &Arc<Modules>) -> Vec<Method> {
         .summary("Removes a secret that nothing refers to.")
         .rest(Verb::Delete, "/secrets/{secret}")
         .destructive()
+        .pinned("/version")
         .on(on),
     ];
     methods.extend(rotation::methods());
@@ -293,21 +311,32 @@ fn remove(
     modules: &Modules,
     cx: &MethodContext,
     tx: &mut Tx,
-    input: OneSecret,
+    input: RemoveSecret,
 ) -> Result<SecretRecord> {
     let key = SecretRow::key_of(&input.tenant, &input.secret);
     let found = tx.get_versioned(&SECRETS, &key)?.ok_or_else(|| not_found(&input.secret))?;
     cx.check_if_match(found.stamp.modified_rev)?;
-    // SEC-6: who begins to use it meanwhile changes what was read here.
-    let used = users(modules, tx, &found.value)?.by;
-    if !used.is_empty() {
-        let all: Vec<&str> = used.iter().map(String::as_str).take(10).collect();
-        let more = if used.len() > all.len() { " and others" } else { "" };
-        let detail = format!("secret {} is used by {}{more}", input.secret, all.join(", "));
-        return Err(Error::new(Code::InvalidState, detail)
-            .hint("first update those resources so that they do not use it, or remove them"));
+    if !palisade_state::planted::named("secret-rm-unchecked") {
+        refuse_if_used(modules, tx, &found.value)?;
+        if !input.force {
+            let what = Removable::Secret { tenant: &input.tenant, name: &input.secret };
+            refuse_if_needed(what, &cx.context.dependents(tx, what)?)?;
+        }
     }
     tx.delete(&SECRETS, &key)?;
     told(cx, tx, "secret.removed", &found.value);
     record(modules, &tx.view().clone(), &found.value, 0)
+}
+
+/// `SEC-6`. A resource that begins to use the secret meanwhile changes what this has read.
+fn refuse_if_used(modules: &Modules, tx: &mut Tx, row: &SecretRow) -> Result<()> {
+    let used = users(modules, tx, row)?.by;
+    if used.is_empty() {
+        return Ok(());
+    }
+    let all: Vec<&str> = used.iter().map(String::as_str).take(10).collect();
+    let more = if used.len() > all.len() { " and others" } else { "" };
+    let detail = format!("secret {} is used by {}{more}", row.name, all.join(", "));
+    Err(Error::new(Code::InvalidState, detail)
+        .hint("first update those resources so that they do not use it, or remove them"))
 }

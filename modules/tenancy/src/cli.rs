@@ -38,6 +38,13 @@ pub(crate) fn tenant() -> CliGroup {
         .args([name()])
         .args(quota_flags())
         .check(names_a_quota);
+    let limits = CliCommand::new("limits", "tenants.limits")
+        .about("Show a tenant's default and required resource limits")
+        .rows(limit_rows)
+        .columns(
+            [("RESOURCE", "/0"), ("DEFAULT", "/1"), ("REQUIRED", "/2")]
+                .map(|(title, pointer)| CliColumn::text(title, pointer)),
+        );
     let set_isolation = CliCommand::new("set-isolation", "tenants.setIsolation")
         .about("Run a tenant's processes as its own unprivileged user, or allow it any user")
         .args([name(), on_or_off("on: its own user; off: any user, including root")])
@@ -55,7 +62,7 @@ pub(crate) fn tenant() -> CliGroup {
     let resume = CliCommand::new("resume", "tenants.resume")
         .about("Resume a suspended tenant, so that its users can make changes again")
         .args([name()]);
-    let force = "Delete the tenant even if it has workloads; they are stopped and removed";
+    let force = "Also delete its workloads, volumes, secrets, jobs, machines and other resources";
     let teardown = CliWait::new("show", teardown)
         .started("is being deleted")
         .help("Do not wait for the teardown to finish");
@@ -75,6 +82,8 @@ pub(crate) fn tenant() -> CliGroup {
         .command(usage.args([name()]).at())
         .command(create.done("created"))
         .command(set_quota.done("updated"))
+        .command(limits.args([name()]))
+        .command(set_limits().done("updated"))
         .command(set_isolation)
         .command(set_default)
         .command(suspend.done("suspended"))
@@ -83,11 +92,62 @@ pub(crate) fn tenant() -> CliGroup {
 }
 
 fn on_or_off(help: &'static str) -> CliArg {
-    CliArg::positional("enabled", help).value_name("on|off").parser(|text| match text {
+    takes_on_or_off(CliArg::positional("enabled", help))
+}
+
+fn takes_on_or_off(arg: CliArg) -> CliArg {
+    arg.value_name("on|off").parser(|text| match text {
         "on" => Ok(true.into()),
         "off" => Ok(false.into()),
         _ => Err("must be on or off".to_owned()),
     })
+}
+
+fn set_limits() -> CliCommand {
+    CliCommand::new("set-limits", "tenants.setLimits")
+        .about("Set default and required limits for a tenant's workloads and batch tasks")
+        .args([
+            CliArg::positional("tenant", "Tenant name"),
+            CliArg::flag("defaultCpu", "CPU limit for a spec without one, such as 0.5, or none")
+                .value_name("THREADS")
+                .parser(|text| or_none(text, cpu_quota)),
+            CliArg::flag(
+                "defaultMemory",
+                "Memory limit for a spec without one, such as 256MiB, or none",
+            )
+            .value_name("SIZE")
+            .parser(size_or_none),
+            takes_on_or_off(CliArg::flag("requireCpu", "Refuse a spec without a CPU limit")),
+            takes_on_or_off(CliArg::flag("requireMemory", "Refuse a spec without a memory limit")),
+        ])
+        .check(names_a_limit)
+}
+
+fn names_a_limit(input: &Value) -> Result<()> {
+    if input.as_object().is_some_and(|fields| fields.keys().any(|field| field != "tenant")) {
+        return Ok(());
+    }
+    Err(Error::new(Code::InvalidInput, "no limit was specified").hint(
+        "specify at least one of --default-cpu, --default-memory, --require-cpu and --require-memory",
+    ))
+}
+
+fn limit_rows(limits: &Value) -> Vec<Value> {
+    let defaults =
+        json!({"default": {"cpu": limits["defaultCpu"], "memory": limits["defaultMemory"]}});
+    let row = |(resource, required): (&str, &str)| {
+        let required = if limits[required] == true { "yes" } else { "no" };
+        json!([resource, amount(&defaults, "default", resource), required])
+    };
+    [("cpu", "requireCpu"), ("memory", "requireMemory")].map(row).into()
+}
+
+fn or_none(text: &str, parse: fn(&str) -> Result<Value, String>) -> Result<Value, String> {
+    if text == "none" { Ok(Value::Null) } else { parse(text) }
+}
+
+fn size_or_none(text: &str) -> Result<Value, String> {
+    or_none(text, |text| size::parse(text).map(Value::from))
 }
 
 fn columns() -> [CliColumn; 11] {
@@ -109,9 +169,6 @@ fn columns() -> [CliColumn; 11] {
 
 /// One flag for each quota. `none` removes the limit.
 fn quota_flags() -> [CliArg; 4] {
-    fn or_none(text: &str, parse: fn(&str) -> Result<Value, String>) -> Result<Value, String> {
-        if text == "none" { Ok(Value::Null) } else { parse(text) }
-    }
     fn whole(text: &str) -> Result<Value, String> {
         let count = text.parse::<u64>().map(Value::from);
         count.map_err(|_| "must be a whole number, or none".to_owned())
@@ -130,9 +187,7 @@ fn quota_flags() -> [CliArg; 4] {
         CliArg::flag("quotas/cpu", cpu)
             .value_name("THREADS")
             .parser(|text| or_none(text, cpu_quota)),
-        CliArg::flag("quotas/memory", memory)
-            .value_name("SIZE")
-            .parser(|text| or_none(text, |text| size::parse(text).map(Value::from))),
+        CliArg::flag("quotas/memory", memory).value_name("SIZE").parser(size_or_none),
     ]
 }
 

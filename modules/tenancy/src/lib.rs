@@ -9,6 +9,7 @@ mod check;
 mod cli;
 mod guard;
 mod isolation;
+mod limits;
 mod methods;
 mod port;
 mod quota;
@@ -30,6 +31,7 @@ use palisade_state::{Declared, Tx, View};
 
 pub use guard::RemovalGuard;
 pub use isolation::{DefaultIsolation, Isolation, SetIsolation, TenantUsers};
+pub use limits::{LimitRule, Limits, has_resource_quotas};
 pub use methods::{
     CreateTenant, ListTenants, NewQuotas, OneTenant, RemoveTenant, SuspendTenant, UpdateTenant,
 };
@@ -80,6 +82,7 @@ impl Module for Tenancy {
             TEARDOWNS.declared(),
             isolation::ISOLATION.declared(),
             isolation::SETTINGS.declared(),
+            limits::LIMITS.declared(),
         ]
     }
 
@@ -96,7 +99,7 @@ impl Module for Tenancy {
     }
 
     fn methods(&self) -> Vec<Method> {
-        methods::methods()
+        methods::methods(&self.modules)
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {

@@ -1,5 +1,7 @@
 //! The methods `tenants.*`.
 
+use std::sync::Arc;
+
 use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Problems, Resource, Result, Verb, Watched,
     id::{NAME_RULE, is_name},
@@ -11,15 +13,16 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
 use crate::{
-    RemovalGuard, SWEEP_KIND, isolation, port, quota,
+    SWEEP_KIND, guard, isolation, limits, port,
     records::{Deletion, Quotas, State, Suspension, TENANTS, TenantRow},
     responses::{self, TenantRecord, UsageRecord},
+    sweep::Modules,
 };
 
 /// The most of a quota: whole numbers up to here are exact in JSON.
-const QUOTA_MAX: u64 = 1 << 53;
+pub(crate) const QUOTA_MAX: u64 = 1 << 53;
 /// The most threads of a quota.
-const CPUS_MAX: f64 = 1_000_000_000.0;
+pub(crate) const CPUS_MAX: f64 = 1_000_000_000.0;
 /// Characters of a reason.
 const REASON_MAX: usize = 500;
 
@@ -43,7 +46,7 @@ pub struct NewQuotas {
 }
 
 /// A null is something else than nothing.
-fn said<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+pub(crate) fn said<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Option<Option<T>>, D::Error> {
     Option::<T>::deserialize(deserializer).map(Some)
@@ -81,7 +84,7 @@ impl NewQuotas {
     clippy::cast_sign_loss,
     reason = "it is from 0 to a billion"
 )]
-fn milli(cpu: f64) -> u64 {
+pub(crate) fn milli(cpu: f64) -> u64 {
     (cpu * 1000.0).round() as u64
 }
 
@@ -182,7 +185,7 @@ impl Check for SuspendTenant {
 pub struct RemoveTenant {
     /// The name.
     pub tenant: String,
-    /// Delete the tenant even if it has workloads. They are stopped and removed.
+    /// Delete the tenant even if it has workloads, volumes, secrets, jobs, machines or other resources. They are lost.
     #[serde(default)]
     pub force: bool,
 }
@@ -190,7 +193,9 @@ pub struct RemoveTenant {
 impl Check for RemoveTenant {}
 
 /// The methods, in the order of their documentation.
-pub(crate) fn methods() -> Vec<Method> {
+pub(crate) fn methods(modules: &Arc<Modules>) -> Vec<Method> {
+    let modules = modules.clone();
+    let remove = move |cx: &MethodContext, tx: &mut Tx, input| remove(&modules, cx, tx, input);
     let text = |value: &Value, field: &str| {
         value.get(field).and_then(Value::as_str).unwrap_or_default().to_owned()
     };
@@ -224,6 +229,14 @@ pub(crate) fn methods() -> Vec<Method> {
             .summary("Update a tenant's quotas. Existing resources are not affected.")
             .rest(Verb::Patch, "/tenants/{tenant}")
             .on(granted),
+        Method::query("tenants", "limits", read, limits::get)
+            .summary("Get a tenant's default and required resource limits.")
+            .rest(Verb::Get, "/tenants/{tenant}/limits")
+            .on(own),
+        Method::mutation("tenants", "setLimits", write, limits::set)
+            .summary("Update a tenant's default and required resource limits. Running instances are not affected.")
+            .rest(Verb::Patch, "/tenants/{tenant}/limits")
+            .on(granted),
         Method::mutation("tenants", "setIsolation", write, isolation::set)
             .summary("Set whether a tenant's processes run as its own unprivileged user, from their next start.")
             .rest(Verb::Put, "/tenants/{tenant}/isolation")
@@ -242,7 +255,7 @@ pub(crate) fn methods() -> Vec<Method> {
             .on(granted),
         Method::mutation("tenants", "remove", write, remove)
             .summary(
-                "Delete a tenant and all its resources. A tenant that has workloads requires force.",
+                "Delete a tenant and all its resources. It requires force if data, work or machines would be lost.",
             )
             .rest(Verb::Delete, "/tenants/{tenant}")
             .destructive()
@@ -301,7 +314,7 @@ fn shown(cx: &MethodContext, view: &View, row: &TenantRow, revision: u64) -> Res
     responses::tenant(view, row, cx.principal.tenant.is_empty(), revision)
 }
 
-fn found(view: &View, tenant: &str) -> Result<Versioned<TenantRow>> {
+pub(crate) fn found(view: &View, tenant: &str) -> Result<Versioned<TenantRow>> {
     TENANTS.get(view, &tenant.to_owned())?.ok_or_else(|| port::not_found(tenant))
 }
 
@@ -387,29 +400,18 @@ fn resume(cx: &MethodContext, tx: &mut Tx, input: OneTenant) -> Result<TenantRec
     write(cx, tx, &row, "tenant.resumed")
 }
 
-fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveTenant) -> Result<TenantRecord> {
+fn remove(
+    modules: &Modules,
+    cx: &MethodContext,
+    tx: &mut Tx,
+    input: RemoveTenant,
+) -> Result<TenantRecord> {
     let found = held(cx, tx, &input.tenant)?;
     if found.value.deleted.is_some() {
         return shown(cx, tx.view(), &found.value, found.stamp.modified_rev);
     }
-    let used = quota::used_in(tx, &input.tenant)?;
-    if used.workloads > 0 && !input.force {
-        let of = if used.workloads == 1 { "workload" } else { "workloads" };
-        return Err(Error::new(
-            Code::InvalidState,
-            format!(
-                "tenant {} has {} {of} with {} instances, which would be stopped and removed with it",
-                input.tenant, used.workloads, used.instances
-            ),
-        )
-        .hint("remove them first, or delete the tenant with --force, which cannot be undone"));
-    }
-    if let Some(guard) = cx.context.optional_service::<dyn RemovalGuard>().filter(|_| !input.force)
-        && let Some(what) = guard.at_stake(tx, &input.tenant)?
-    {
-        let detail = format!("tenant {} has {what}, which would be deleted with it", input.tenant);
-        return Err(Error::new(Code::InvalidState, detail)
-            .hint("remove them first, or delete the tenant with --force, which cannot be undone"));
+    if !input.force {
+        guard::refuse_losses(&cx.context, tx, modules, &input.tenant)?;
     }
     let clock = tx.view().clock();
     let deleted = Some(Deletion {

@@ -22,6 +22,7 @@ use serde_json::json;
 
 use crate::{
     isolation::ISOLATION,
+    limits::LIMITS,
     quota,
     records::{CHARGES, State, TEARDOWNS, TENANTS, TeardownRow, USAGE, charge_key},
 };
@@ -196,6 +197,7 @@ async fn end(cx: &ReconcileContext, tenant: &str) -> Result<bool> {
         }
         tx.delete(&USAGE, &key)?;
         tx.delete(&ISOLATION, &key)?;
+        tx.delete(&LIMITS, &key)?;
         tx.delete(&TEARDOWNS, &key)?;
         row.state = State::Deleted;
         row.suspended = None;

@@ -89,6 +89,10 @@ fn pool() -> CliGroup {
             CliCommand::new("rm", "providerPools.remove")
                 .alias("remove")
                 .args(name())
+                .args([CliArg::switch(
+                    "force",
+                    "Delete it even if work relies on it to rent nodes",
+                )])
                 .done("deleted"),
         )
 }
@@ -155,7 +159,7 @@ fn machine() -> CliGroup {
         .command(
             change("rm", "machines.remove", "deleted")
                 .alias("remove")
-                .args(force("Do not drain its node")),
+                .args(force("Do not drain its node, and delete the volumes on it")),
         )
         .command(usage)
 }

@@ -29,11 +29,14 @@ use std::{collections::BTreeSet, sync::Arc};
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{
     Catalog, Context, Extension, Finding, Method, Module, ReconcileContext, Reconciler, Result,
-    Run, SecretRef, ShardBy, Sweep, cli::CliGroup, secrets::SecretUsers, tenants,
+    Run, SecretRef, ShardBy, Sweep,
+    cli::CliGroup,
+    removal::{Loss, Removable},
+    secrets::SecretUsers,
+    tenants,
 };
 use palisade_provider::{Provider, Transport};
 use palisade_state::{Declared, Tx, View};
-use palisade_tenancy::RemovalGuard;
 
 use crate::{
     clients::Clients,
@@ -73,16 +76,6 @@ impl Reconciler for Worker {
             Some(("machine", id)) => Box::pin(machine::run(&self.0, cx, id)),
             _ => Box::pin(autoscale::run(cx, key)),
         }
-    }
-}
-
-/// Keeps a tenant with machines from being deleted by mistake.
-struct Rented;
-
-impl RemovalGuard for Rented {
-    fn at_stake(&self, tx: &mut Tx, tenant: &str) -> Result<Option<String>> {
-        let count = tx.scan(&MACHINES, format!("{tenant}/").as_bytes())?.len();
-        Ok((count > 0).then(|| format!("machines with their disks ({count})")))
     }
 }
 
@@ -129,8 +122,7 @@ impl Module for VpsModule {
 
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
         let started = self.clients.check(cx).and_then(|()| cluster::start(cx));
-        let started = started.and_then(|()| metrics::register(cx, &self.clients));
-        Box::pin(ready(started.and_then(|()| cx.provide::<dyn RemovalGuard>(Arc::new(Rented)))))
+        Box::pin(ready(started.and_then(|()| metrics::register(cx, &self.clients))))
     }
 
     fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
@@ -153,6 +145,21 @@ impl Module for VpsModule {
     fn tenants_in_use(&self, view: &View) -> Result<BTreeSet<String>> {
         let tenants = POOLS.all(view)?.into_iter().map(|(_, row)| row.value.spec.tenant);
         Ok(tenants.filter(|tenant| !tenant.is_empty()).collect())
+    }
+
+    fn dependents(&self, _: &Context, tx: &mut Tx, of: Removable<'_>) -> Result<BTreeSet<String>> {
+        let Removable::Pool(name) = of else { return Ok(BTreeSet::new()) };
+        let feeder = tx.get(&POOLS, &name.to_owned())?.filter(|row| row.spec.bootstrap.is_some());
+        Ok(feeder.map(|_| format!("provider-pool/{name}")).into_iter().collect())
+    }
+
+    fn tenant_losses(&self, _: &Context, tx: &mut Tx, tenant: &str) -> Result<Vec<Loss>> {
+        let rows = tx.scan(&MACHINES, format!("{tenant}/").as_bytes())?.into_iter();
+        let machines = Loss::of("rented machine", rows.map(|(_, row)| row.name));
+        let pools = Loss::of_rows("provider pool", tx.view(), &POOLS, |row| {
+            (row.spec.tenant == tenant).then_some(row.spec.name)
+        })?;
+        Ok(machines.map(|loss| loss.noting("with disks")).into_iter().chain(pools).collect())
     }
 
     fn tenant_deleted(&self, _cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {

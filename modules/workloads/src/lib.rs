@@ -29,6 +29,7 @@ mod port_conflict;
 mod progress;
 mod reconcile;
 mod records;
+mod removal;
 mod report;
 mod responses;
 pub mod rollout;
@@ -37,6 +38,7 @@ pub mod spec;
 mod status;
 pub mod tasks;
 mod tenancy;
+mod tenant_limits;
 #[cfg(test)]
 mod tests;
 mod trial;
@@ -54,6 +56,7 @@ use palisade_contract::{
     cli::CliGroup,
     node::Node,
     node_spec::{NodeSpecPart, invalidate},
+    removal::{Loss, Removable},
     secrets::SecretUsers,
 };
 use palisade_state::{Declared, Tx, View, past::Kept};
@@ -61,6 +64,7 @@ use palisade_state::{Declared, Tx, View, past::Kept};
 pub use methods::{Applied, Change, Plan, Start};
 pub use progress::{RolloutState, RolloutStatus};
 pub use records::{Halt, Revert};
+pub use removal::volumes_lost_with;
 pub use responses::{ExitRecord, InstanceCondition, InstanceRecord, WorkloadRecord};
 pub use status::{Phase, WorkloadStatus};
 pub use volumes::{
@@ -144,6 +148,7 @@ impl Module for WorkloadsModule {
         let nodes = cx.ports.nodes.get()?.list(view)?;
         let left_out = contribution::left_out(cx, view, &nodes)?;
         let mut findings = Vec::from_iter(limits::finding(view)?);
+        findings.extend(tenant_limits::finding(view)?);
         findings.extend(outage::findings(cx, view)?);
         if left_out.is_empty() {
             return Ok(findings);
@@ -168,6 +173,14 @@ impl Module for WorkloadsModule {
 
     fn tenants_in_use(&self, view: &View) -> Result<BTreeSet<String>> {
         tenancy::in_use(view)
+    }
+
+    fn dependents(&self, _: &Context, tx: &mut Tx, of: Removable<'_>) -> Result<BTreeSet<String>> {
+        removal::dependents(tx, of)
+    }
+
+    fn tenant_losses(&self, _: &Context, tx: &mut Tx, tenant: &str) -> Result<Vec<Loss>> {
+        removal::tenant_losses(tx.view(), tenant)
     }
 
     fn tenant_deleted(&self, cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {

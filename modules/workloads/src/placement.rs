@@ -42,8 +42,9 @@ pub(crate) fn rules(workload: &WorkloadRow) -> Rules {
     rules
 }
 
-/// Refuses what the policy of the spec's pool does not allow tenants.
+/// Refuses a spec without the limits that its tenant requires, and what the policy of its pool does not allow tenants.
 pub(crate) fn check_policy(cx: &Context, view: &View, spec: &Spec) -> Result<()> {
+    crate::tenant_limits::require(view, &spec.tenant, &spec.resources)?;
     let pool = cx.service::<dyn Pools>()?.pool(view, &spec.pool)?;
     let Some(pool) = pool.filter(|_| !spec.tenant.is_empty()) else { return Ok(()) };
     let TenantRights { run_as_root, process_driver, host_paths, max_priority, .. } =

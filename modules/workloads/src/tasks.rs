@@ -5,6 +5,7 @@ use palisade_contract::{
     instance_options::InstanceOptions,
     node::{InstanceSpec, Wanted},
     ports::Demand,
+    removal::Removable,
     tenants::Amounts,
 };
 use palisade_state::{Tx, View};
@@ -21,6 +22,21 @@ pub fn check(spec: &Spec, at: &str, problems: &mut Problems) {
         let message = "is only for workloads; a task can mount a hostPath";
         problems.add(format!("{at}/task/mounts/{position}/volume"), message);
     }
+}
+
+/// A task's spec with its tenant's default limits.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn with_default_limits(view: &View, mut spec: Spec) -> Result<Spec> {
+    crate::tenant_limits::add_defaults(view, &spec.tenant, &mut spec.resources)?;
+    Ok(spec)
+}
+
+/// Whether a task needs a resource.
+#[must_use]
+pub fn needs(spec: &Spec, what: Removable<'_>) -> bool {
+    crate::removal::needs(spec, 1, what)
 }
 
 /// Checks what depends on the cluster: resources, secrets, the tenant's isolation and the pool's policy.

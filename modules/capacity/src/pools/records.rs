@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{
-    Check, Code, Error, Method, MethodContext, Result, Verb, method::Records, ports::Misfit,
+    Check, Code, Error, Method, MethodContext, Result, Verb,
+    method::Records,
+    ports::Misfit,
+    removal::{Removable, refuse_if_needed},
     time::rfc3339,
 };
 use palisade_scheduler::placement::{Amount, cpumem};
@@ -71,6 +74,9 @@ struct OnePool {
 struct RemovePool {
     /// The name.
     name: String,
+    /// Remove it even if workloads, jobs, schedules or a provider pool use it.
+    #[serde(default)]
+    force: bool,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -259,7 +265,11 @@ fn apply(cx: &MethodContext, tx: &mut Tx, pool: Pool) -> Result<PoolRecord> {
     record(cx, tx.view(), pool, None, revision)
 }
 
-fn remove(cx: &MethodContext, tx: &mut Tx, RemovePool { name }: RemovePool) -> Result<PoolRecord> {
+fn remove(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    RemovePool { name, force }: RemovePool,
+) -> Result<PoolRecord> {
     let row = tx
         .get_versioned(&POOLS, &name)?
         .ok_or_else(|| Error::not_found("record of pool", &name))?;
@@ -267,6 +277,10 @@ fn remove(cx: &MethodContext, tx: &mut Tx, RemovePool { name }: RemovePool) -> R
     if !tx.by_index(&reservations::RESERVATIONS, reservations::BY_POOL, &name)?.is_empty() {
         return Err(Error::new(Code::InvalidState, format!("pool {name} has reservations"))
             .hint("remove them first; `palisade reservation ls` lists them"));
+    }
+    if !force {
+        let what = Removable::Pool(&name);
+        refuse_if_needed(what, &cx.context.dependents(tx, what)?)?;
     }
     offers::withdraw_all(tx, &name)?;
     tx.delete(&POOLS, &name)?;

@@ -278,6 +278,16 @@ fn power(
 
 fn remove(cx: &MethodContext, tx: &mut Tx, input: EndMachine) -> Result<MachineRecord> {
     let mut row = changeable(cx, tx, &input.tenant, &input.machine)?;
+    if let Some(node) =
+        row.node.as_ref().filter(|_| !input.force && !row.lost && row.removal.is_none())
+        && let Some(volumes) = palisade_workloads::volumes_lost_with(tx.view(), node, &row.tenant)?
+    {
+        let detail =
+            format!("machine {} holds {volumes}, which would be deleted with it", row.name);
+        return Err(Error::new(Code::InvalidState, detail).hint(
+            "delete them first with `palisade volume rm`, or add --force, which cannot be undone",
+        ));
+    }
     let may_drain = !input.force && row.removal != Some(Removal::Delete);
     row.removal = Some(if may_drain { Removal::Drain } else { Removal::Delete });
     row.save_and_wake(tx)?;

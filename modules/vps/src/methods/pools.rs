@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Nothing, Problems, Result, Verb, Watched,
-    method::Records, time::rfc3339,
+    method::Records,
+    removal::{Removable, refuse_if_needed},
+    time::rfc3339,
 };
 use palisade_provider::capability;
 use palisade_state::{Tx, View};
@@ -32,6 +34,18 @@ struct OneProviderPool {
 }
 
 impl Check for OneProviderPool {}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct RemoveProviderPool {
+    /// The pool's name.
+    name: String,
+    /// Delete it even if workloads, jobs or schedules rely on it to rent their nodes.
+    #[serde(default)]
+    force: bool,
+}
+
+impl Check for RemoveProviderPool {}
 
 /// A pool of rented machines.
 #[derive(Serialize, JsonSchema)]
@@ -146,13 +160,18 @@ fn apply(
 fn remove(
     cx: &MethodContext,
     tx: &mut Tx,
-    OneProviderPool { name }: OneProviderPool,
+    RemoveProviderPool { name, force }: RemoveProviderPool,
 ) -> Result<ProviderPoolRecord> {
     let row = tx.get_versioned(&POOLS, &name)?.ok_or_else(|| no_pool(&name))?;
     cx.check_if_match(row.stamp.modified_rev)?;
     if let Some(machine) = rows::machines_of(tx, &name)?.first() {
         return Err(Error::new(Code::InvalidState, format!("the pool still has machine {}", machine.name))
             .hint("apply it with min and max 0 if it autoscales, and delete the rest with `palisade machine rm`"));
+    }
+    if !force && row.value.spec.autoscale && row.value.spec.max > 0 {
+        let mut dependents = cx.context.dependents(tx, Removable::Pool(&name))?;
+        dependents.remove(&format!("provider-pool/{name}"));
+        refuse_if_needed(format_args!("provider pool {name}"), &dependents)?;
     }
     tx.delete(&POOLS, &name)?;
     tx.publish(

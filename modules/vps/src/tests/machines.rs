@@ -157,9 +157,11 @@ fn deleting_a_tenant_deletes_its_machines() {
     create("t").unwrap();
     let at_stake = |tenant| {
         let mut tx = palisade_state::Tx::new(world.bench.view());
-        palisade_tenancy::RemovalGuard::at_stake(&crate::Rented, &mut tx, tenant).unwrap().is_some()
+        let losses = world.module.tenant_losses(&world.bench.context, &mut tx, tenant).unwrap();
+        losses.iter().map(ToString::to_string).collect::<Vec<_>>()
     };
-    assert_eq!((at_stake("t"), at_stake("other")), (true, false));
+    assert_eq!(at_stake("t"), ["1 rented machine with disks (m)", "1 provider pool (p)"]);
+    assert_eq!(at_stake("other"), [""; 0]);
     let mut sweeps = vec![];
     for _ in 0..3 {
         world.run(20);

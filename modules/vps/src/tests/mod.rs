@@ -3,6 +3,7 @@
 mod fakes;
 mod kills;
 mod machines;
+mod removal;
 mod scaling;
 
 use std::{sync::Arc, time::Duration};

@@ -91,6 +91,7 @@ impl Check for Submitted {
 
 pub(super) fn apply(cx: &MethodContext, tx: &mut Tx, input: Submitted) -> Result<Applied> {
     let Submitted { mut spec, has_count } = input;
+    crate::tenant_limits::add_defaults(tx.view(), &spec.tenant, &mut spec.resources)?;
     let mut problems = Problems::default();
     cx.context.ports.capacity.get()?.check(&spec.resources, "/resources", &mut problems);
     secrets::require(&cx.context, tx, &spec, &mut problems)?;

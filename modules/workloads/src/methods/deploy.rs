@@ -8,10 +8,12 @@ use palisade_contract::{
     Check, Error, Method, MethodContext, Problems, Resource, Result, Verb, WorkloadId,
     approvals::Scoped,
 };
-use palisade_jobs::{Edge, JobRecord, Jobs, Outcome, Step, StepRef, StepSpec, approval_step};
+use palisade_jobs::{
+    Edge, JobRecord, Jobs, Outcome, Step, StepRef, StepSpec, UnfinishedJob, approval_step,
+};
 use palisade_state::Tx;
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::apply::{Submitted, apply};
@@ -19,13 +21,14 @@ use crate::{
     Phase, RolloutState,
     lookup::{self, instances_of},
     ops::templates::{self, Chain},
-    records::{RolloutRow, WORKLOADS},
+    records::{RolloutRow, WORKLOADS, WorkloadRow},
     responses,
     spec::Spec,
     versions,
 };
 
 pub const ACTION: &str = "compute:workloads:deploy";
+const TEMPLATE: &str = "deploy";
 const COMMIT: &str = "workload.commit";
 const FAN_OUT: &str = "workload.fanOut";
 /// How often a deploy looks at its rollout.
@@ -73,12 +76,67 @@ pub fn register(jobs: &Jobs) {
     jobs.register(FAN_OUT, follow);
 }
 
-/// The template version of a workload; 0 if there is none.
-fn template_of(tx: &mut Tx, name: &str, tenant: &String) -> Result<u64> {
-    match lookup::workload_in(tx, name, Some(tenant)) {
-        Err(error) if error.code == palisade_contract::Code::NotFound => Ok(0),
-        found => Ok(found?.value.template_version),
+/// The data of a deploy's job.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Deploy {
+    spec: Spec,
+    has_count: bool,
+    /// The workload's template version at the submit; 0 if it did not exist.
+    base: u64,
+    /// Its id and version then. Also absent in a job that release 0.2.0 submitted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    began_at: Option<(WorkloadId, u64)>,
+}
+
+impl Deploy {
+    fn of(data: &Value) -> Result<Self> {
+        Self::deserialize(data).map_err(Error::internal)
     }
+
+    /// The workload as it is now, as part of what the transaction has read.
+    fn workload(&self, tx: &mut Tx) -> Result<Option<WorkloadRow>> {
+        match lookup::workload_in(tx, &self.spec.name, Some(&self.spec.tenant)) {
+            Err(error) if error.code == palisade_contract::Code::NotFound => Ok(None),
+            found => Ok(Some(found?.value)),
+        }
+    }
+
+    /// `SAFE-5`: whether the commit would undo a change that was made after the submit.
+    fn is_overtaken(&self, tx: &mut Tx) -> Result<bool> {
+        let Some(now) = self.workload(tx)? else { return Ok(self.base != 0) };
+        if now.template_version != self.base {
+            return Ok(true);
+        }
+        let Some((id, version)) = &self.began_at else { return Ok(false) };
+        if palisade_state::planted::named("held-deploy-overwrites") {
+            return Ok(false);
+        }
+        for later in version + 1..=now.version {
+            // A spec without a count keeps the current one, so it does not undo a scale.
+            let row = versions::get(tx.view(), &now.id, later)?;
+            if self.has_count || row.is_none_or(|row| row.reason != "scale") {
+                return Ok(true);
+            }
+        }
+        Ok(now.id != *id)
+    }
+}
+
+/// The deploys of one tenant, or of all, that have not applied their spec yet: the job's id, and what it would apply.
+pub(crate) fn uncommitted(tx: &mut Tx, tenant: Option<&str>) -> Result<Vec<(String, Spec)>> {
+    let mut found = Vec::new();
+    for job in UnfinishedJob::all(tx, tenant)? {
+        if job.template != TEMPLATE || job.remaining_steps(tx.view(), COMMIT)?.is_empty() {
+            continue;
+        }
+        let mut deploy = Deploy::of(&job.data(tx.view())?)?;
+        if let Some(now) = deploy.workload(tx)?.filter(|_| !deploy.has_count) {
+            deploy.spec.count = now.spec.count;
+        }
+        found.push((job.id, deploy.spec));
+    }
+    Ok(found)
 }
 
 /// What approvers read: the image or command, and the fields that change.
@@ -110,6 +168,7 @@ fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployWorkload) -> Result<JobR
         approvals,
     } = input;
     spec.tenant.clone_from(&tenant);
+    crate::tenant_limits::add_defaults(tx.view(), &tenant, &mut spec.resources)?;
     // What the commit would refuse is refused now.
     let mut trial = Tx::new(tx.view().clone());
     let applied = apply(cx, &mut trial, Submitted { spec: spec.clone(), has_count })?.workload;
@@ -142,9 +201,10 @@ fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployWorkload) -> Result<JobR
         steps.extend([after_all(approve, &steps), commit]);
     }
     steps.push(StepSpec::new("fan-out", FAN_OUT).after("commit", Edge::AfterOk));
-    let mut request = templates::job("deploy", &name, steps, &rows)?;
-    let base = before.map_or(0, |before| before.template_version);
-    request.data = json!({ "spec": spec, "hasCount": has_count, "base": base });
+    let mut request = templates::job(TEMPLATE, &name, steps, &rows)?;
+    let base = before.as_ref().map_or(0, |before| before.template_version);
+    let began_at = before.map(|before| (before.id, before.version));
+    request.data = json!(Deploy { spec, has_count, base, began_at });
     (request.tenant, request.created_by) = (tenant, cx.principal.name.clone());
     cx.context.service::<Jobs>()?.submit(&cx.context, tx, request)
 }
@@ -154,9 +214,10 @@ fn commit(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if let Some(outcome) = step.after_commit(tx)? {
         return Ok(outcome);
     }
-    let spec: Spec = Deserialize::deserialize(&step.data["spec"]).map_err(Error::internal)?;
-    let base = template_of(tx, &spec.name, &spec.tenant)?;
-    if step.data["base"] != base {
+    let deploy = Deploy::of(step.data)?;
+    let is_overtaken = deploy.is_overtaken(tx)?;
+    let Deploy { spec, has_count, base, .. } = deploy;
+    if is_overtaken {
         return Ok(Outcome::Failed(format!(
             "{} was changed after this deploy began; deploy again",
             spec.name
@@ -179,8 +240,7 @@ fn commit(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         dry_run: false,
         if_match: None,
     };
-    let applied =
-        apply(&cx, tx, Submitted { spec, has_count: step.data["hasCount"] == true })?.workload;
+    let applied = apply(&cx, tx, Submitted { spec, has_count })?.workload;
     let workload =
         tx.get(&WORKLOADS, &applied.id.key())?.filter(|row| row.template_version != base);
     if let Some(workload) = workload

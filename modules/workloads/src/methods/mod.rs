@@ -212,6 +212,7 @@ fn workload_methods() -> Vec<Method> {
             .summary("Remove a workload, after its agents have stopped its instances.")
             .rest(Verb::Delete, "/workloads/{workload}")
             .destructive()
+            .pinned("/version")
             .on(workload),
     ]
 }

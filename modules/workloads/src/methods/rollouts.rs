@@ -178,7 +178,8 @@ pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Resu
         })?,
     };
     let count = if row.spec.mode == now.mode { now.count } else { row.spec.count };
-    let spec = Spec { count, wanted: now.wanted, ..row.spec.clone() };
+    let mut spec = Spec { count, wanted: now.wanted, ..row.spec.clone() };
+    crate::tenant_limits::add_defaults(tx.view(), &spec.tenant, &mut spec.resources)?;
     let mut problems = Problems::default();
     secrets::require(&cx.context, tx, &spec, &mut problems)?;
     problems.into_result()?;

@@ -7,7 +7,7 @@ use palisade_state::Tx;
 
 use super::{BATCH_MAX, Converge, demand, stop_first};
 use crate::{
-    records::{BY_NAME, Halt, InstanceRow, Place},
+    records::{BY_NAME, Halt, InstanceRow, Place, WorkloadRow},
     rollout::Step,
     spec::Spec,
     volumes::{self, VOLUMES, VolumeRow},
@@ -48,6 +48,14 @@ impl Converge<'_> {
             };
             ids.insert(volume.clone(), row.id.clone());
             all.push(row);
+        }
+        let (newest, is_unplaced) = (&self.workload.spec, |row: &VolumeRow| row.node.is_none());
+        if !all.is_empty() && all.iter().all(is_unplaced) && !spec.same_placement(newest) {
+            // A volume outlives the older version that gets it first, so it goes where the newest one can follow.
+            let (pool, placement) = (newest.pool.clone(), newest.placement.clone());
+            let spec = Spec { pool, placement, ..spec.clone() };
+            *demand =
+                super::demand(&WorkloadRow { spec, ..self.workload.clone() }, demand.id.clone());
         }
         volumes::pin(demand, &all);
         Ok(ids)

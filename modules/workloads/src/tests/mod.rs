@@ -23,6 +23,7 @@ mod rolling;
 mod rollouts;
 mod secrets;
 mod signals;
+mod volume_removal;
 mod volumes;
 mod volumes_random;
 

@@ -4,6 +4,7 @@ use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, NodeId, Result, Verb, Watched,
     method::Records,
     node::{Node, NodePhase},
+    removal::{Removable, refuse_if_needed},
     time::rfc3339,
 };
 use palisade_state::{Tx, Versioned, View};
@@ -86,7 +87,8 @@ struct RemoveVolume {
     /// The tenant that it must belong to.
     #[serde(default)]
     tenant: Option<String>,
-    /// Also delete it if an instance that cannot run holds it. That instance is replaced and gets an empty volume.
+    /// Also delete it if unfinished work will need it, or if an instance that cannot run holds it. That instance is
+    /// replaced and gets an empty volume.
     #[serde(default)]
     force: bool,
 }
@@ -199,6 +201,10 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolume) -> Result<Volume
             return Err(in_use(&volume, &holder, may_run));
         }
         tx.enqueue(RECONCILE_KIND, holder.workload.as_str())?;
+    }
+    if !input.force {
+        let what = Removable::Volume { tenant: &volume.tenant, name: &volume.name };
+        refuse_if_needed(what, &cx.context.dependents(tx, what)?)?;
     }
     delete::begin(tx, &mut volume)?;
     record(&cx.context, tx.view(), volume, 0)

@@ -1,0 +1,66 @@
+//! Lists the jobs that still have work to do, for the checks before a removal.
+
+use palisade_contract::{Error, Result};
+use palisade_scheduler::dag::{self, State};
+use palisade_state::{Tx, View};
+use serde_json::Value;
+
+use crate::records::{BY_TENANT, CANCELS, JOBS, PLANS, all_steps, step_row};
+
+/// A job that has not ended and is not cancelled.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct UnfinishedJob {
+    /// Its id.
+    pub id: String,
+    /// Its tenant; empty for the cluster.
+    pub tenant: String,
+    /// See [`JobRequest::template`](crate::JobRequest::template).
+    pub template: String,
+}
+
+#[expect(clippy::missing_errors_doc, reason = "each fails if a record cannot be read")]
+impl UnfinishedJob {
+    /// Those of one tenant, or of all. The transaction conflicts with a new job, but not with the progress of one.
+    pub fn all(tx: &mut Tx, tenant: Option<&str>) -> Result<Vec<Self>> {
+        let rows = match tenant {
+            Some(tenant) => {
+                tx.guard_index(&JOBS, BY_TENANT, tenant);
+                JOBS.by_index(tx.view(), BY_TENANT, tenant)?
+            }
+            None => {
+                tx.guard_table(&PLANS);
+                JOBS.all(tx.view())?
+            }
+        };
+        let mut found = Vec::new();
+        for (id, row) in rows {
+            let row = row.value;
+            if !row.state.ended && !row.state.cancelling && CANCELS.get(tx.view(), &id)?.is_none() {
+                found.push(Self { id, tenant: row.tenant, template: row.template });
+            }
+        }
+        Ok(found)
+    }
+
+    /// See [`JobRequest::data`](crate::JobRequest::data).
+    pub fn data(&self, view: &View) -> Result<Value> {
+        let missing = || Error::internal(format!("the plan of job {} is missing", self.id));
+        Ok(PLANS.get(view, &self.id)?.ok_or_else(missing)?.value.data)
+    }
+
+    /// Its steps of one kind that are running or can still start.
+    pub fn remaining_steps(&self, view: &View, kind: &str) -> Result<Vec<dag::Step>> {
+        let mut remaining = Vec::new();
+        for (position, step) in (0..).zip(all_steps(view, &self.id)?) {
+            if step.kind != kind {
+                continue;
+            }
+            let progress = step_row(view, &self.id, position)?.progress;
+            if matches!(progress.state, State::Queued | State::Running) && !progress.doomed {
+                remaining.push(step);
+            }
+        }
+        Ok(remaining)
+    }
+}

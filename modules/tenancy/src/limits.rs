@@ -1,0 +1,149 @@
+//! A tenant's default and required resource limits, which keep work without `resources` from escaping its quotas.
+
+use palisade_contract::{Check, MethodContext, Problems, Result};
+use palisade_state::{Table, Tx, View};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    methods::{CPUS_MAX, OneTenant, QUOTA_MAX, found, living, milli, said, write},
+    records::TENANTS,
+    responses::threads,
+};
+
+/// The smallest default CPU limit, which is the least that cgroups and Docker enforce.
+const CPUS_MIN: f64 = 0.01;
+/// The smallest default memory limit, which is the least that Docker accepts.
+const MEMORY_MIN: u64 = 6 << 20;
+
+/// What a tenant's instances and tasks must say about one resource.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct LimitRule {
+    /// The limit for a spec that has none, in thousandths of a CPU or in bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub default: Option<u64>,
+    /// A spec without a limit is refused.
+    pub required: bool,
+}
+
+/// A tenant's rules for resource limits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct Limits {
+    /// The rule for `cpu-limit`.
+    pub cpu: LimitRule,
+    /// The rule for `memory-limit`.
+    pub memory: LimitRule,
+}
+
+/// By tenant. These are not fields of the tenant's row, because an older replica would drop them when it writes that row.
+pub(crate) const LIMITS: Table<String, Limits> = Table::new("tenant_limits", &[]);
+
+impl Limits {
+    /// The rules of a tenant. The cluster, and a tenant for which no admin has set any, have none.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    pub fn of(view: &View, tenant: &str) -> Result<Self> {
+        Ok(LIMITS.get(view, &tenant.to_owned())?.map(|row| row.value).unwrap_or_default())
+    }
+}
+
+/// Whether a tenant has a CPU quota, and whether it has a memory quota.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn has_resource_quotas(view: &View, tenant: &str) -> Result<(bool, bool)> {
+    let row = TENANTS.get(view, &tenant.to_owned())?;
+    let quotas = row.map(|row| row.value.quotas).unwrap_or_default();
+    Ok((quotas.cpu_milli.is_some(), quotas.memory_bytes.is_some()))
+}
+
+/// Input of `tenants.setLimits`. An omitted field is unchanged.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(crate) struct SetTenantLimits {
+    /// The name.
+    tenant: String,
+    /// The `cpu-limit` of a spec that has none, in CPUs, such as 0.5. Null removes the default.
+    #[serde(default, deserialize_with = "said")]
+    #[expect(clippy::option_option, reason = "null differs from an omitted field")]
+    default_cpu: Option<Option<f64>>,
+    /// The `memory-limit` of a spec that has none, in bytes. Null removes the default.
+    #[serde(default, deserialize_with = "said")]
+    #[expect(clippy::option_option, reason = "null differs from an omitted field")]
+    default_memory: Option<Option<u64>>,
+    /// Whether a spec without a CPU limit is refused.
+    #[serde(default)]
+    require_cpu: Option<bool>,
+    /// Whether a spec without a memory limit is refused.
+    #[serde(default)]
+    require_memory: Option<bool>,
+}
+
+impl Check for SetTenantLimits {
+    fn check(&self, at: &str, problems: &mut Problems) {
+        if self.default_cpu.flatten().is_some_and(|cpu| !(CPUS_MIN..=CPUS_MAX).contains(&cpu)) {
+            problems.add(format!("{at}/defaultCpu"), format!("must be {CPUS_MIN} to {CPUS_MAX}"));
+        }
+        let memory = self.default_memory.flatten();
+        if memory.is_some_and(|bytes| !(MEMORY_MIN..=QUOTA_MAX).contains(&bytes)) {
+            let rule = format!("must be {MEMORY_MIN} (6 MiB) to {QUOTA_MAX} bytes");
+            problems.add(format!("{at}/defaultMemory"), rule);
+        }
+    }
+}
+
+/// A tenant's default and required resource limits, for each instance and batch task.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct TenantLimits {
+    /// The tenant.
+    tenant: String,
+    /// The `cpu-limit` of a spec that has none, in CPUs. Null if there is no default.
+    default_cpu: Option<f64>,
+    /// The `memory-limit` of a spec that has none, in bytes. Null if there is no default.
+    default_memory: Option<u64>,
+    /// Whether a spec without a CPU limit is refused.
+    require_cpu: bool,
+    /// Whether a spec without a memory limit is refused.
+    require_memory: bool,
+}
+
+fn record(tenant: String, Limits { cpu, memory }: Limits) -> TenantLimits {
+    TenantLimits {
+        tenant,
+        default_cpu: cpu.default.map(threads),
+        default_memory: memory.default,
+        require_cpu: cpu.required,
+        require_memory: memory.required,
+    }
+}
+
+pub(crate) fn get(_: &MethodContext, view: &View, input: OneTenant) -> Result<TenantLimits> {
+    let limits = Limits::of(view, &found(view, &input.tenant)?.value.name)?;
+    Ok(record(input.tenant, limits))
+}
+
+pub(crate) fn set(cx: &MethodContext, tx: &mut Tx, input: SetTenantLimits) -> Result<TenantLimits> {
+    let row = living(cx, tx, &input.tenant)?.value;
+    let before = tx.get(&LIMITS, &row.name)?.unwrap_or_default();
+    let after = Limits {
+        cpu: LimitRule {
+            default: input.default_cpu.map_or(before.cpu.default, |cpu| cpu.map(milli)),
+            required: input.require_cpu.unwrap_or(before.cpu.required),
+        },
+        memory: LimitRule {
+            default: input.default_memory.unwrap_or(before.memory.default),
+            required: input.require_memory.unwrap_or(before.memory.required),
+        },
+    };
+    if after != before {
+        tx.put(&LIMITS, &row.name, &after)?;
+        write(cx, tx, &row, "tenant.updated")?;
+    }
+    Ok(record(row.name, after))
+}

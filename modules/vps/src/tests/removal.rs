@@ -1,0 +1,64 @@
+//! Machines and provider pools that are removed only by force.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use palisade_contract::{Context, Module, NodeId, Registry, Result, removal::Removable};
+use palisade_state::{Table, Tx};
+use serde_json::{Value, json};
+
+use super::cloud;
+use crate::records::MACHINES;
+
+#[test]
+fn a_machine_whose_node_has_volumes_is_deleted_only_by_force() {
+    const VOLUMES: Table<String, Value> = Table::new("workload_volumes", &[]);
+    let world = cloud();
+    world.create("m");
+    let (key, node) = ("/m".to_owned(), NodeId::mint(&*world.bench.context.rt));
+    world.bench.commit(|tx| {
+        let mut row = tx.get(&MACHINES, &key)?.unwrap();
+        row.node = Some(node.clone());
+        tx.put(&MACHINES, &key, &row)?;
+        let volume = json!({"id": "v", "tenant": "shop", "name": "db-1.data", "node": node, "createdAtMs": 0});
+        Ok(tx.put(&VOLUMES, &"v".to_owned(), &volume)?)
+    });
+    let remove =
+        |force: bool| world.call("machines.remove", json!({"machine": "m", "force": force}));
+    let refusal = "machine m holds 1 volume (shop/db-1.data), which would be deleted with it";
+    assert_eq!(remove(false).unwrap_err().detail, refusal, "SAFE-3");
+    remove(true).unwrap();
+}
+
+/// A module with a schedule in every pool.
+struct Nightly;
+
+impl Module for Nightly {
+    fn name(&self) -> &'static str {
+        "nightly"
+    }
+
+    fn dependents(&self, _: &Context, _: &mut Tx, _: Removable<'_>) -> Result<BTreeSet<String>> {
+        Ok(BTreeSet::from(["schedule/nightly".to_owned()]))
+    }
+
+    fn tables(&self) -> Vec<palisade_state::Declared> {
+        vec![crate::records::POOLS.declared()]
+    }
+}
+
+#[test]
+fn a_provider_pool_and_the_pool_that_it_feeds_keep_each_other() {
+    let mut world = cloud().with_bootstrap();
+    world.change_pool(&json!({"autoscale": true}));
+    let mut tx = Tx::new(world.bench.view());
+    let feeders = world.module.dependents(&world.bench.context, &mut tx, Removable::Pool("p"));
+    assert_eq!(Vec::from_iter(feeders.unwrap()), ["provider-pool/p"], "SAFE-7");
+
+    let registry = Registry::new(vec![Arc::new(Nightly)]).unwrap();
+    world.bench.context = world.bench.context.clone().with_registry(&registry);
+    let remove =
+        |force: bool| world.call("providerPools.remove", json!({"name": "p", "force": force}));
+    let refusal = "provider pool p is needed by schedule/nightly";
+    assert_eq!(remove(false).unwrap_err().detail, refusal, "SAFE-7");
+    remove(true).unwrap();
+}

@@ -1,0 +1,112 @@
+//! What a removal would take from workloads: a tenant's losses (`SAFE-3`), and who needs a resource (`SAFE-7`).
+
+use std::collections::BTreeSet;
+
+use palisade_contract::{
+    NodeId, Result,
+    removal::{Loss, Removable},
+};
+use palisade_state::{Tx, View};
+
+use crate::{
+    lookup::instances_of,
+    methods::deploy,
+    records::{BY_NAME, WORKLOADS, WorkloadRow},
+    spec::Spec,
+    versions,
+    volumes::{self, VOLUMES},
+};
+
+/// A tenant's workloads and volumes, apart from volumes that are being deleted.
+pub(crate) fn tenant_losses(view: &View, tenant: &str) -> Result<Vec<Loss>> {
+    let mut rows: Vec<WorkloadRow> =
+        WORKLOADS.all(view)?.into_iter().map(|(_, row)| row.value).collect();
+    rows.retain(|row| row.spec.tenant == tenant);
+    let instances: u64 = rows.iter().map(|row| u64::from(row.count())).sum();
+    let note = format!("with {instances} instance{}", if instances == 1 { "" } else { "s" });
+    let workloads = Loss::of("workload", rows.into_iter().map(|row| row.spec.name));
+    let volumes = Loss::of_rows("volume", view, &VOLUMES, |row| {
+        (row.tenant == tenant && row.deletion.is_none()).then_some(row.name)
+    })?;
+    Ok(workloads.map(|loss| loss.noting(&note)).into_iter().chain(volumes).collect())
+}
+
+/// The volumes that are lost with a node's disk. Unless `viewer` is the cluster, other tenants' are not named.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn volumes_lost_with(view: &View, node: &NodeId, viewer: &str) -> Result<Option<Loss>> {
+    Loss::of_rows("volume", view, &VOLUMES, |row| {
+        (row.node.as_ref() == Some(node) && row.deletion.is_none()).then(|| match viewer {
+            _ if row.tenant == viewer => row.name,
+            "" => format!("{}/{}", row.tenant, row.name),
+            _ => "another tenant's".to_owned(),
+        })
+    })
+}
+
+/// The workload and the number of the instance that a volume such as `db-1.data` belongs to.
+fn owner(volume: &str) -> Option<(&str, u32)> {
+    let (workload, number) = volume.split_once('.')?.0.rsplit_once('-')?;
+    Some((workload, number.parse().ok()?))
+}
+
+/// Whether `count` instances of a spec need a resource.
+pub(crate) fn needs(spec: &Spec, count: u32, what: Removable<'_>) -> bool {
+    match what {
+        Removable::Secret { name, .. } => {
+            spec.task.all_secrets().iter().any(|(_, secret)| secret.secret == name)
+        }
+        Removable::Pool(name) => spec.pool == name,
+        Removable::Volume { name, .. } => owner(name).is_some_and(|(_, number)| {
+            let instance = format!("{}-{number}", spec.name);
+            number <= count && spec.task.volumes().any(|one| volumes::name(&instance, one) == name)
+        }),
+        _ => false,
+    }
+}
+
+/// The workloads and the uncommitted deploys that need a resource.
+pub(crate) fn dependents(tx: &mut Tx, of: Removable<'_>) -> Result<BTreeSet<String>> {
+    let candidates = match of {
+        Removable::Pool(_) => tx.scan(&WORKLOADS, &[])?,
+        Removable::Volume { name, .. } => {
+            tx.by_index(&WORKLOADS, BY_NAME, owner(name).map_or("", |(workload, _)| workload))?
+        }
+        // `secrets::users` reports the workloads that use a secret.
+        _ => Vec::new(),
+    };
+    let mut found = BTreeSet::new();
+    for (_, row) in candidates {
+        let is_in_scope = of.tenant().is_none_or(|tenant| tenant == row.spec.tenant);
+        if is_in_scope && !row.removing && any_version_needs(tx.view(), &row, of)? {
+            found.insert(of.dependent("workload", &row.spec.tenant, &row.spec.name));
+        }
+    }
+    for (job, spec) in deploy::uncommitted(tx, of.tenant())? {
+        if needs(&spec, spec.count, of) {
+            found.insert(of.dependent("job", &spec.tenant, &job));
+        }
+    }
+    Ok(found)
+}
+
+/// Checks the newest version, the one that an unfinished rollout falls back to, and those that instances run.
+fn any_version_needs(view: &View, workload: &WorkloadRow, what: Removable<'_>) -> Result<bool> {
+    let count = workload.spec.count;
+    if needs(&workload.spec, count, what) {
+        return Ok(true);
+    }
+    let rollout = versions::rollout(view, workload)?.filter(|rollout| !rollout.complete);
+    let running = instances_of(view, &workload.id)?.into_iter().filter(|row| row.is_live());
+    let older: BTreeSet<u64> =
+        running.map(|row| row.version).chain(rollout.and_then(|open| open.fallback)).collect();
+    for version in older {
+        if versions::get(view, &workload.id, version)?
+            .is_some_and(|row| needs(&row.spec, count, what))
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

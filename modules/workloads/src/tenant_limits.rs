@@ -1,0 +1,113 @@
+//! Applies a tenant's default and required resource limits to specs, and finds the workloads that escape a quota.
+
+use std::collections::BTreeMap;
+
+use palisade_contract::{Finding, Problems, Result, Severity};
+use palisade_scheduler::placement::cpumem::{self, Request};
+use palisade_state::View;
+use palisade_tenancy::{LimitRule, Limits, has_resource_quotas};
+use serde_json::{Value, json};
+
+use crate::records::WORKLOADS;
+
+const NAMES_MAX: usize = 10;
+
+type Resources = BTreeMap<String, Value>;
+
+/// Problems of the resources themselves are reported by the capacity module.
+fn request(resources: &Resources) -> Request {
+    cpumem::resources(resources, "", &mut Problems::default())
+}
+
+/// A limit that a spec does not set.
+struct Missing {
+    field: &'static str,
+    rule: LimitRule,
+    /// The default as the spec writes it.
+    written: fn(u64) -> String,
+}
+
+fn missing(view: &View, tenant: &str, resources: &Resources) -> Result<Vec<Missing>> {
+    let (limits, request) = (Limits::of(view, tenant)?, request(resources));
+    let mut missing = Vec::new();
+    // Pinned cores are a limit, and a higher `cpu-limit` would pin more of them.
+    if request.cpu_limit_milli == 0 && !cpumem::is_pinned(resources) {
+        let written = palisade_units::cpus::exact;
+        missing.push(Missing { field: "cpu-limit", rule: limits.cpu, written });
+    }
+    if request.memory_limit_bytes == 0 {
+        let written = |bytes: u64| match bytes % (1 << 20) {
+            0 => format!("{}MiB", bytes >> 20),
+            _ => bytes.to_string(),
+        };
+        missing.push(Missing { field: "memory-limit", rule: limits.memory, written });
+    }
+    Ok(missing)
+}
+
+/// Adds the tenant's default for each limit that `resources` does not set. It leaves invalid values for validation.
+pub(crate) fn add_defaults(view: &View, tenant: &str, resources: &mut Resources) -> Result<()> {
+    let mut problems = Problems::default();
+    if let Some(value) = resources.get(cpumem::NAME) {
+        cpumem::parse(value, "", &mut problems);
+    }
+    if problems.into_result().is_err() {
+        return Ok(());
+    }
+    for Missing { field, rule, written } in missing(view, tenant, resources)? {
+        if let Some(default) = rule.default {
+            let fields = resources.entry(cpumem::NAME.to_owned()).or_insert_with(|| json!({}));
+            fields[field] = written(default).into();
+        }
+    }
+    Ok(())
+}
+
+/// Refuses resources without a limit that the tenant requires.
+pub(crate) fn require(view: &View, tenant: &str, resources: &Resources) -> Result<()> {
+    let mut problems = Problems::default();
+    for Missing { field, rule, .. } in missing(view, tenant, resources)? {
+        let fix = match rule.default {
+            Some(_) => "apply the spec again to get the tenant's default",
+            None => "set it in the spec",
+        };
+        if rule.required {
+            let at = format!("/resources/{}/{field}", cpumem::NAME);
+            problems.add(at, format!("is required in tenant {tenant}; {fix}"));
+        }
+    }
+    problems.into_result()
+}
+
+/// The `doctor` finding for workloads that request none of a resource for which their tenant has a quota.
+pub(crate) fn finding(view: &View) -> Result<Option<Finding>> {
+    let mut names = Vec::new();
+    for found in WORKLOADS.page(view, &[], None) {
+        let row = found?.1.value;
+        let (has_cpu_quota, has_memory_quota) = has_resource_quotas(view, &row.spec.tenant)?;
+        let need = request(&row.spec.resources).need();
+        let escapes =
+            (has_cpu_quota && need.cpu_milli == 0, has_memory_quota && need.memory_bytes == 0);
+        let quotas = match escapes {
+            _ if row.removing => continue,
+            (false, false) => continue,
+            (true, false) => "cpu",
+            (false, true) => "memory",
+            (true, true) => "cpu and memory",
+        };
+        names.push(format!("{}/{} ({quotas})", row.spec.tenant, row.spec.name));
+    }
+    names.sort();
+    Ok((!names.is_empty()).then(|| Finding {
+        check: "workloads.escapes-quota".to_owned(),
+        severity: Severity::Warning,
+        message: format!(
+            "workloads do not count against their tenants' quotas, because they set no request or limit: {}",
+            names[..names.len().min(NAMES_MAX)].join(", ")
+        ),
+        fix: "run `palisade tenant set-limits TENANT --default-cpu THREADS --default-memory SIZE`, then apply \
+              their specs again"
+            .to_owned(),
+        count: u64::try_from(names.len()).ok(),
+    }))
+}

@@ -1,0 +1,54 @@
+//! `volumes.remove` while a workload has unfinished work.
+
+use palisade_contract::node::NodePhase;
+
+use super::{
+    volumes::{db, set_phase, upgrade},
+    *,
+};
+
+const NODES: [&str; 3] = ["a", "b", "c"];
+
+fn world() -> World {
+    let world = World::new(&NODES);
+    NODES.iter().for_each(|node| upgrade(&world, node));
+    world
+}
+
+#[test]
+fn a_new_volume_follows_the_newest_placement_while_the_rollout_is_halted() {
+    let world = world();
+    let on = |nodes: &[&str]| with(db(1, "v1"), &json!({"placement": {"includes": nodes}}));
+    world.apply(on(&["a"]));
+    world.settle(&NODES);
+    world.apply(on(&["a", "b"]));
+    world.settle(&NODES);
+    world.apply(on(&["c"]));
+    world.settle(&NODES);
+    assert_eq!(world.workload("db")["status"]["rollout"]["state"], "halted");
+
+    set_phase(&world, "a", NodePhase::Lost);
+    world.settle(&["b", "c"]);
+    world.call("volumes.remove", json!({"volume": "db-1.data", "force": true})).unwrap();
+    world.settle(&["b", "c"]);
+    let volume = world.call("volumes.get", json!({"volume": "db-1.data"})).unwrap();
+    assert_eq!(volume["nodeName"], "c");
+    assert_eq!(world.lines(), ["db-1 c healthy"]);
+}
+
+#[test]
+fn a_detached_volume_that_a_workload_will_attach_is_removed_only_by_force() {
+    let mut world = world();
+    world.apply(db(1, "v1"));
+    world.settle(&NODES);
+    world.call("workloads.remove", json!({"workload": "db"})).unwrap();
+    world.settle(&NODES);
+    // The reconciler has not attached it again yet.
+    world.apply(db(1, "v2"));
+    world.bench.context = world.bench.context.clone().with_registry(&world.registry);
+    let remove =
+        |force: bool| world.call("volumes.remove", json!({"volume": "db-1.data", "force": force}));
+    let needed = "volume db-1.data is needed by workload/db";
+    assert_eq!(remove(false).unwrap_err().detail, needed, "SAFE-7");
+    remove(true).unwrap();
+}
