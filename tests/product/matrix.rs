@@ -133,6 +133,7 @@ fn is_of_the_cluster(method: &Method) -> bool {
         "principals.create",
         "tenants.update",
         "tenants.setIsolation",
+        "tenants.setLimits",
         "tenants.suspend",
         "tenants.resume",
         "tenants.remove",

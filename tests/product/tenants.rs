@@ -4,6 +4,8 @@
 mod approvals;
 mod approved;
 mod fixtures;
+mod guards;
+mod limits;
 mod lives;
 mod past;
 mod world;

@@ -265,7 +265,9 @@ fn jobs(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
     let spec = json!({"name": "ledger", "task": {"command": ["true"]}});
     let deploy = |tenant| json!({"workload": "ledger", "tenant": tenant, "spec": spec});
     all.insert("workloads.deploy", refused([VICTIM, ""].map(deploy)));
-    all.insert("nodes.drain", of("node", &["vault-1", &victim.node, "shared-1"], &json!({})));
+    for name in ["nodes.drain", "nodes.drainPlan"] {
+        all.insert(name, of("node", &["vault-1", &victim.node, "shared-1"], &json!({})));
+    }
     let target = json!({"nodes": ["vault-1"]});
     let upgrade =
         json!({"url": "http://127.0.0.1:9/palisade", "sha256": NO_SECRET, "target": target});
@@ -364,7 +366,7 @@ fn access(all: &mut BTreeMap<&'static str, Vec<Case>>) {
 fn tenants(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     let own = || one(Expect::Own, json!({"tenant": INTRUDER}));
     all.insert("tenants.list", list(Expect::Own, []));
-    for name in ["tenants.get", "tenants.usage"] {
+    for name in ["tenants.get", "tenants.usage", "tenants.limits"] {
         let mut cases = refused([VICTIM, ""].map(|tenant| json!({"tenant": tenant})));
         cases.extend(own());
         all.insert(name, cases);
@@ -379,6 +381,7 @@ fn tenants(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     };
     all.insert("tenants.create", refused(["mine", VICTIM].map(|name| json!({"name": name}))));
     all.insert("tenants.update", both(&json!({"quotas": {"instances": 1000}})));
+    all.insert("tenants.setLimits", both(&json!({"requireCpu": false})));
     all.insert("tenants.setIsolation", both(&json!({"enabled": false})));
     all.insert("tenants.setDefaultIsolation", refused([json!({"enabled": false})]));
     all.insert("tenants.suspend", both(&json!({"reason": "mine"})));

@@ -1,0 +1,122 @@
+//! A tenant's default and required limits, which keep work without `resources` within its quota (`SAFE-6`).
+
+use palisade_contract::Code;
+use serde_json::{Value, json};
+
+use super::{guards::Lab, world::admin};
+
+const MIB: u64 = 1 << 20;
+
+fn bare(count: u32) -> Value {
+    json!({"name": "web", "count": count, "task": {"command": ["x"]}})
+}
+
+fn pipeline() -> Value {
+    json!({"name": "p", "steps": [{"name": "task", "task": {"command": ["x"]}}]})
+}
+
+fn used(lab: &Lab) -> (Value, Value) {
+    let used = lab.call("tenants.usage", json!({}))["used"].clone();
+    (used["cpu"].clone(), used["memory"].clone())
+}
+
+fn escapes(lab: &Lab) -> bool {
+    let report = lab.0.done(&admin(), "system.selfCheck", &json!({}));
+    report.to_string().contains("lab/web (cpu)")
+}
+
+#[test]
+fn defaults_count_against_the_quota_and_a_second_apply_changes_nothing() {
+    let lab = Lab::new();
+    lab.call("tenants.update", json!({"quotas": {"cpu": 1}}));
+    lab.call("workloads.apply", bare(2));
+    assert!(escapes(&lab));
+
+    lab.call("tenants.setLimits", json!({"defaultCpu": 0.5, "defaultMemory": 64 * MIB}));
+    assert_eq!(used(&lab), (json!(0.0), json!(0)), "nothing changes until the next apply");
+    assert_eq!(lab.try_call("workloads.apply", bare(3)).unwrap_err().code, Code::QuotaExceeded);
+    let applied = lab.call("workloads.apply", bare(2));
+    let limits = json!({"cpu-limit": "0.5", "memory-limit": "64MiB"});
+    assert_eq!(applied["spec"]["resources"]["cpumem"], limits);
+    assert_eq!(used(&lab), (json!(1.0), json!(128 * MIB)));
+    assert!(!escapes(&lab));
+
+    let mut again = bare(2);
+    again["tenant"] = json!("lab");
+    for dry_run in [true, false] {
+        let response = lab.0.call(&admin(), "workloads.apply", &again, dry_run).unwrap();
+        assert_eq!(response["change"], "unchanged");
+    }
+    lab.call("workloads.rollback", json!({"workload": "web", "to": 1}));
+    assert!(!escapes(&lab), "a rollback gets the defaults too");
+    assert_eq!(lab.try_call("jobs.run", pipeline()).unwrap_err().code, Code::QuotaExceeded);
+}
+
+#[test]
+fn a_default_replaces_only_a_missing_limit() {
+    let lab = Lab::new();
+    lab.call("tenants.setLimits", json!({"defaultCpu": 0.5, "defaultMemory": 64 * MIB}));
+    let sized = |cpumem: Value| {
+        let mut spec = bare(1);
+        spec["resources"] = json!({ "cpumem": cpumem });
+        lab.try_call("workloads.apply", spec).map(|_| used(&lab))
+    };
+    let own = json!({"cpu-limit": 0.1, "memory-request": "128MiB"});
+    assert_eq!(sized(own).unwrap(), (json!(0.1), json!(128 * MIB)));
+    let zero = json!({"cpu-limit": 0, "memory-limit": 0});
+    assert_eq!(sized(zero).unwrap(), (json!(0.5), json!(64 * MIB)));
+    for invalid in [json!("large"), json!({"cpu-limit": "many"})] {
+        assert_eq!(sized(invalid).unwrap_err().code, Code::InvalidInput);
+    }
+}
+
+#[test]
+fn a_task_is_charged_the_defaults() {
+    let lab = Lab::new();
+    lab.call("tenants.setLimits", json!({"defaultCpu": 0.25, "requireCpu": true}));
+    lab.call("jobs.run", pipeline());
+    assert_eq!(used(&lab), (json!(0.25), json!(0)));
+}
+
+#[test]
+fn a_required_limit_refuses_growth_but_not_a_stop() {
+    let lab = Lab::new();
+    lab.call("workloads.apply", bare(2));
+    lab.call("tenants.setLimits", json!({"requireMemory": true}));
+    let scale = |count: u32| json!({"workload": "web", "count": count});
+    for (method, input, at) in [
+        ("workloads.apply", bare(3), ""),
+        ("workloads.scale", scale(3), ""),
+        ("workloads.deploy", json!({"workload": "web", "spec": bare(3)}), ""),
+        ("jobs.run", pipeline(), "/steps/0"),
+    ] {
+        let problem = lab.try_call(method, input).unwrap_err().problems.remove(0);
+        assert_eq!(problem.pointer, format!("{at}/resources/cpumem/memory-limit"), "{method}");
+        assert_eq!(problem.message, "is required in tenant lab; set it in the spec");
+    }
+    assert_eq!(lab.call("workloads.apply", bare(2))["change"], "unchanged");
+    lab.call("workloads.scale", scale(1));
+    lab.call("workloads.stop", json!({"workload": "web"}));
+}
+
+#[test]
+fn limits_are_validated_and_changed_one_at_a_time() {
+    let lab = Lab::new();
+    for invalid in
+        [json!({"defaultCpu": 0}), json!({"defaultCpu": -1}), json!({"defaultMemory": 256})]
+    {
+        assert_eq!(
+            lab.try_call("tenants.setLimits", invalid).unwrap_err().code,
+            Code::InvalidInput
+        );
+    }
+    lab.call(
+        "tenants.setLimits",
+        json!({"defaultCpu": 2, "defaultMemory": 64 * MIB, "requireCpu": true}),
+    );
+    lab.call("tenants.setLimits", json!({"defaultMemory": null}));
+    let expected = json!({
+        "tenant": "lab", "defaultCpu": 2.0, "defaultMemory": null, "requireCpu": true, "requireMemory": false,
+    });
+    assert_eq!(lab.call("tenants.limits", json!({})), expected);
+}
