@@ -5,7 +5,7 @@ use std::{ffi::OsString, process::ExitCode};
 use clap::{Parser, Subcommand};
 use palisade_chaos_bench::Bench;
 use palisade_chaos_common::{checks, cli::USAGE};
-use palisade_chaos_rig::{Run, Soak};
+use palisade_chaos_rig::{Database, Run, Soak};
 use palisade_chaos_sim::Sim;
 
 /// Drives real Palisade clusters into trouble and judges what they did.
@@ -15,7 +15,7 @@ use palisade_chaos_sim::Sim;
     version,
     arg_required_else_help = true,
     max_term_width = 100,
-    after_help = "Exit codes of run and soak: 0 passed, 1 a check failed, 2 usage, 3 incomplete\n(a fault was skipped or a \
+    after_help = "Exit codes of run, database and soak: 0 passed, 1 a check failed, 2 usage, 3 incomplete\n(a fault was skipped or a \
      check had nothing to check, for lack of privileges or time).\nExit codes of sim: 0 passed, 1 a check \
      failed, 2 usage.\nExit codes of bench: 0 measured, 2 usage, 3 something could not be measured."
 )]
@@ -28,6 +28,8 @@ struct Cli {
 enum Verb {
     /// Inject faults into real processes under client load, then check the results
     Run(Run),
+    /// Update, restart and drain PostgreSQL in containers under faults, and check that no row is lost
+    Database(Database),
     /// Run a steady load for a long time and check for resource leaks
     Soak(Soak),
     /// Simulate whole clusters in virtual time, with faults determined by a seed
@@ -57,6 +59,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         .init();
     ExitCode::from(match cli.verb {
         Verb::Run(run) => run.run(),
+        Verb::Database(database) => database.run(),
         Verb::Soak(soak) => soak.run(),
         Verb::Sim(sim) => sim.run().unwrap_or_else(|message| {
             eprintln!("error: {message}");
@@ -80,12 +83,16 @@ fn list() -> u8 {
     for (name, description) in palisade_chaos_rig::fault_list() {
         println!("  {name:<13} {description}");
     }
+    println!("database steps");
+    for (name, description) in palisade_chaos_rig::database_fault_list() {
+        println!("  {name:<13} {description}");
+    }
     println!("simulated faults");
     for (name, description) in palisade_chaos_sim::fault_list() {
         println!("  {name:<13} {description}");
     }
     println!("simulated checks");
-    for (id, claim) in palisade_chaos_sim::CHECKS {
+    for (id, claim) in palisade_chaos_sim::check_list() {
         println!("  {id:<13} {claim}");
     }
     println!("checks");
