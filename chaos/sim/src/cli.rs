@@ -113,8 +113,9 @@ impl Sim {
     fn options(&self, seed: u64, allowed: &[Fault], plant: Option<Plant>) -> Options {
         // It can show nowhere else.
         let load = plant.map_or(Load::Clients, |plant| plant.aim().load);
-        let load = if self.operator { Load::Operator } else { load };
-        let agents = self.agents.unwrap_or(if load == Load::Clients { 0 } else { AGENTS });
+        let has_operator = self.operator || matches!(load, Load::Operator(_));
+        let agents =
+            self.agents.unwrap_or(if has_operator || load == Load::Users { AGENTS } else { 0 });
         let aimed = plant.and_then(Plant::faults).filter(|_| self.faults.is_none());
         let allowed = aimed.unwrap_or(allowed);
         let length = Duration::from_secs(self.minutes * 60);
@@ -122,9 +123,12 @@ impl Sim {
         options.plant = plant;
         options.is_spoiled = self.spoil;
         options.writes = self.writes;
-        options.has_operator = load == Load::Operator;
-        options.clients =
-            self.clients.unwrap_or(if options.has_operator { 0 } else { options.clients });
+        options.has_operator = has_operator;
+        if has_operator {
+            // Consensus has its own runs. These spend their time on the modules.
+            (options.replicas, options.clients) = (3, 0);
+        }
+        options.clients = self.clients.unwrap_or(options.clients);
         options.length = self.until.map_or(options.length, Duration::from_millis);
         options
     }

@@ -39,6 +39,7 @@ mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    pin::pin,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -46,7 +47,10 @@ use std::{
     time::Duration,
 };
 
-use futures::FutureExt;
+use futures::{
+    FutureExt,
+    future::{Either, select},
+};
 use openraft::AsyncRuntime;
 use palisade_chaos_common::random::Random;
 use palisade_state::View;
@@ -57,7 +61,7 @@ use self::{
     clients::Client,
     faults::Planned,
     nodes::{Entered, Nodes, lock, now},
-    planted::Plant,
+    planted::{Load, Plant},
     record::Record,
     runtime::{NodesRt, world_sleep},
     world::World,
@@ -259,8 +263,15 @@ async fn simulate(options: Options, nodes: Arc<Nodes>) -> Ran {
         settle(&options, &world, &stop, &working);
     }
     nodes.spawn(0, faults::carry_out(world.clone(), options.plan.clone(), options.length).boxed());
-    world_sleep(options.length).await;
-    let converged = calm(&world, &stop, &working).await;
+    let whole = world_sleep(options.length).then(|()| calm(&world, &stop, &working));
+    let converged = match select(pin!(whole), pin!(caught(&world, options.plant))).await {
+        Either::Left((converged, _)) => converged,
+        Either::Right(_) => {
+            let ran = measured(&world, &lock(&records), world.eyes.breaches());
+            tear_down(&world);
+            return ran;
+        }
+    };
     if options.is_spoiled && world.nodes.has_ended() {
         lock(&records).push(record::spoiled(now()));
     }
@@ -269,11 +280,25 @@ async fn simulate(options: Options, nodes: Arc<Nodes>) -> Ran {
     wrong.into_iter().for_each(|breach| world.eyes.breach(breach.check, breach.message));
     let ran = report(&world, end, keys, converged);
     let ran = Ran { recalled, ..ran };
+    tear_down(&world);
+    ran
+}
+
+/// Ends once the planted defect's own check has failed, which is all that such a run is for.
+async fn caught(world: &World, plant: Option<Plant>) {
+    let Some(checks) = plant.map(|plant| plant.aim().checks) else {
+        return std::future::pending().await;
+    };
+    while !world.eyes.breaches().iter().any(|breach| checks.contains(&breach.check)) {
+        world_sleep(Duration::from_secs(1)).await;
+    }
+}
+
+fn tear_down(world: &World) {
     if let Some(fleet) = world.fleet() {
         fleet.tear_down();
     }
     world.tear_down();
-    ran
 }
 
 /// How things are when everything has converged, or has been waited for long enough.
@@ -303,12 +328,12 @@ fn settle(options: &Options, world: &Arc<World>, stop: &Arc<AtomicBool>, working
     world.has(fleet.clone());
     world.nodes.spawn(0, fleet.clone().keep().boxed());
     if options.has_operator {
-        return agents::operator::start(
-            (world, &fleet),
-            (options.seed, options.length),
-            stop,
-            working,
-        );
+        let kind = match options.plant.map(|plant| plant.aim().load) {
+            Some(Load::Operator(kind)) => kind,
+            _ => None,
+        };
+        let plan = agents::operator::Plan { seed: options.seed, length: options.length, kind };
+        return agents::operator::start(world, &fleet, plan, stop, working);
     }
     let mut random = Random::part(options.seed, "users");
     let users = random.within(1, 3);
@@ -410,6 +435,10 @@ fn report(world: &World, end: Ending, keys: u64, converged: bool) -> Ran {
     if let Some(last) = last {
         breaches.extend(judge::judge(&records, &last, keys, &world.eyes));
     }
+    measured(world, &records, breaches)
+}
+
+fn measured(world: &World, records: &[Record], breaches: Vec<Breach>) -> Ran {
     let (hash, events) = world.nodes.hash();
     let (terms, applied, compared) = world.eyes.counts();
     let count = |is: fn(&record::Outcome) -> bool| {

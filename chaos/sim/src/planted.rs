@@ -2,7 +2,7 @@
 
 use palisade_state::planted::Defect;
 
-use super::faults::Fault;
+use super::{agents::operator::Kind, faults::Fault};
 
 /// A defect that can be planted in the product.
 #[derive(Clone, Copy, Debug)]
@@ -22,23 +22,23 @@ pub(crate) enum Load {
     Clients,
     /// Machines, and users of workloads and commands.
     Users,
-    /// Machines, and the operator.
-    Operator,
+    /// Machines, and the operator, who then always has a workload of this kind.
+    Operator(Option<Kind>),
 }
 
 static NAMED: [Named; 16] = [
-    ("second-writer", &["SAFE-1"], Load::Operator),
-    ("forget-node", &["SAFE-2"], Load::Operator),
-    ("tenant-rm-unchecked", &["SAFE-3"], Load::Operator),
-    ("stop-not-inherited", &["SAFE-4"], Load::Operator),
-    ("held-deploy-overwrites", &["SAFE-5"], Load::Operator),
-    ("forced-drain-queues", &["SAFE-5"], Load::Operator),
-    ("quota-at-apply-only", &["SAFE-6"], Load::Operator),
-    ("secret-rm-unchecked", &["SAFE-7"], Load::Operator),
-    ("start-assumes-running", &["SAFE-8"], Load::Operator),
-    ("step-repeated", &["JOB-5"], Load::Operator),
-    ("due-time-kept", &["CRON-1"], Load::Operator),
-    ("replace-while-held", &["ROLL-3"], Load::Operator),
+    ("second-writer", &["SAFE-1"], Load::Operator(Some(Kind::HostPath))),
+    ("forget-node", &["SAFE-2"], Load::Operator(Some(Kind::HostPath))),
+    ("tenant-rm-unchecked", &["SAFE-3"], Load::Operator(Some(Kind::Volume))),
+    ("stop-not-inherited", &["SAFE-4"], Load::Operator(Some(Kind::Rolling))),
+    ("held-deploy-overwrites", &["SAFE-5"], Load::Operator(None)),
+    ("forced-drain-queues", &["SAFE-5"], Load::Operator(Some(Kind::Volume))),
+    ("quota-at-apply-only", &["SAFE-6"], Load::Operator(Some(Kind::Lingering))),
+    ("secret-rm-unchecked", &["SAFE-7"], Load::Operator(None)),
+    ("start-assumes-running", &["SAFE-8"], Load::Operator(Some(Kind::Fragile))),
+    ("step-repeated", &["JOB-5"], Load::Operator(None)),
+    ("due-time-kept", &["CRON-1"], Load::Operator(None)),
+    ("replace-while-held", &["ROLL-3"], Load::Operator(Some(Kind::Rolling))),
     ("exclusive-no-wait", &["A4"], Load::Users),
     ("rerun-finished", &["WL-4"], Load::Users),
     ("skip-min-healthy", &["ROLL-4"], Load::Users),

@@ -9,6 +9,8 @@ mod snapshot;
 mod status;
 mod stops;
 mod tasks;
+#[cfg(test)]
+mod tests;
 mod writers;
 
 use std::{

@@ -25,6 +25,7 @@ use palisade_chaos_common::random::Random;
 use palisade_contract::{Code, Principal};
 use serde_json::{Value, json};
 
+pub(crate) use self::specs::Kind;
 use super::{
     super::{nodes::now, runtime::world_sleep, world::World},
     Fleet,
@@ -37,13 +38,20 @@ const POLL: Duration = Duration::from_millis(100);
 /// How long a task follows a job before it goes on with something else.
 const FOLLOW: Duration = Duration::from_secs(12);
 
+/// What a run asks of the operator.
+pub(crate) struct Plan {
+    pub(crate) seed: u64,
+    /// How long faults happen.
+    pub(crate) length: Duration,
+    /// A kind of workload that it must have.
+    pub(crate) kind: Option<Kind>,
+}
+
 /// What the operator's tasks share.
-pub(crate) struct Operator {
+struct Operator {
     world: Arc<World>,
     fleet: Arc<Fleet>,
-    seed: u64,
-    /// How long faults happen.
-    length: Duration,
+    plan: Plan,
     /// Set when the faults are over.
     stop: Arc<AtomicBool>,
     /// How many tasks have not finished.
@@ -54,16 +62,16 @@ pub(crate) struct Operator {
 
 /// Starts the operator.
 pub(crate) fn start(
-    (world, fleet): (&Arc<World>, &Arc<Fleet>),
-    (seed, length): (u64, Duration),
+    world: &Arc<World>,
+    fleet: &Arc<Fleet>,
+    plan: Plan,
     stop: &Arc<AtomicBool>,
     working: &Arc<AtomicU64>,
 ) {
     let operator = Arc::new(Operator {
         world: world.clone(),
         fleet: fleet.clone(),
-        seed,
-        length,
+        plan,
         stop: stop.clone(),
         working: working.clone(),
         are_nodes_open: AtomicBool::new(false),
@@ -85,13 +93,13 @@ impl Operator {
             world: self.world.clone(),
             fleet: self.fleet.clone(),
             principal,
-            random: Random::part(self.seed, &format!("client-{name}")),
+            random: Random::part(self.plan.seed, &format!("client-{name}")),
             patience: None,
         };
         Session {
             operator: self.clone(),
             fleet: self.fleet.clone(),
-            random: Random::part(self.seed, &format!("operator-{name}")),
+            random: Random::part(self.plan.seed, &format!("operator-{name}")),
             name: name.to_owned(),
             client,
             calls: 0,

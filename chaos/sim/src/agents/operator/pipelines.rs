@@ -32,7 +32,7 @@ pub(super) async fn run(session: Session, tenant: Arc<Tenant>) {
         pipelines.schedule().await;
     }
     while !pipelines.session.is_over() && !tenant.is_closing() {
-        pipelines.session.pause(8_000).await;
+        pipelines.session.pause(12_000).await;
         pipelines.run_one().await;
     }
     if has_schedule {

@@ -38,6 +38,7 @@ pub(super) async fn run(mut session: Session) {
     }
     let mut kinds = Kind::ALL;
     session.random.shuffle(&mut kinds);
+    kinds.sort_by_key(|kind| Some(*kind) != session.operator.plan.kind);
     let mut tenants = vec![];
     for name in TENANTS {
         let template = |kind: &Kind| Template::new(*kind, name, has_cloud, &mut session.random);
@@ -122,7 +123,7 @@ async fn create_principal(session: &mut Session, tenant: &str, name: &str) -> Pr
 
 /// Removes a tenant late in the run: first without force, which must lose nothing (`SAFE-3`), and then with it.
 async fn remove_tenant(mut session: Session, tenant: Arc<Tenant>) {
-    let (name, at) = (tenant.name, session.operator.length / 2);
+    let (name, at) = (tenant.name, session.operator.plan.length / 2);
     session.wait(Duration::MAX, |_| now() >= at).await;
     tenant.is_closing.store(true, Ordering::Relaxed);
     session.wait(Duration::MAX, |_| tenant.tasks.load(Ordering::Relaxed) == 0).await;

@@ -14,7 +14,7 @@ pub(super) const CLOUD: &str = "cloud";
 pub(super) const CPU_MILLI: u64 = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     /// Is updated by surge, some of the time with a canary.
     Rolling,
     /// Takes long to stop.
