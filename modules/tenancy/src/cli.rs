@@ -92,11 +92,7 @@ pub(crate) fn tenant() -> CliGroup {
 }
 
 fn on_or_off(help: &'static str) -> CliArg {
-    takes_on_or_off(CliArg::positional("enabled", help))
-}
-
-fn takes_on_or_off(arg: CliArg) -> CliArg {
-    arg.value_name("on|off").parser(|text| match text {
+    CliArg::positional("enabled", help).value_name("on|off").parser(|text| match text {
         "on" => Ok(true.into()),
         "off" => Ok(false.into()),
         _ => Err("must be on or off".to_owned()),
@@ -117,8 +113,13 @@ fn set_limits() -> CliCommand {
             )
             .value_name("SIZE")
             .parser(size_or_none),
-            takes_on_or_off(CliArg::flag("requireCpu", "Refuse a spec without a CPU limit")),
-            takes_on_or_off(CliArg::flag("requireMemory", "Refuse a spec without a memory limit")),
+            CliArg::flag("requireCpu", "Refuse a spec without a CPU limit; =false allows it again")
+                .value_name("BOOL"),
+            CliArg::flag(
+                "requireMemory",
+                "Refuse a spec without a memory limit; =false allows it again",
+            )
+            .value_name("BOOL"),
         ])
         .check(names_a_limit)
 }
