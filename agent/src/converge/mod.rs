@@ -256,11 +256,16 @@ fn wanted_one(spec: &InstanceSpec, seen: &Seen, now: Duration) -> Option<Action>
         Process::Ended(end) => {
             let again = !same
                 || want > have
-                || instance.stop_asked.is_some()
+                || (instance.stop_asked.is_some() && !runs_once(spec))
                 || Policy::of(spec).restarts(end);
             again.then(|| start(spec, seen, instance.run + 1, now))
         }
     }
+}
+
+/// Whether an instance stays down after the agent has stopped it for lack of contact, as an exclusive task does.
+fn runs_once(spec: &InstanceSpec) -> bool {
+    spec.labels.contains_key("palisade.once")
 }
 
 fn start(spec: &InstanceSpec, seen: &Seen, run: u32, now: Duration) -> Action {

@@ -221,6 +221,10 @@ fn ended(
     stopped: bool,
 ) -> (InstancePhase, String, String) {
     let (code, message) = describe(end);
+    if stopped && super::runs_once(spec) {
+        let message = "it was stopped, because its node lost contact with the control plane";
+        return (InstancePhase::Failed, "CUT_OFF".to_owned(), message.to_owned());
+    }
     if stopped || end.cause == Cause::Rebooted {
         return (InstancePhase::Pending, String::new(), String::new());
     }

@@ -99,6 +99,7 @@ fn add_ports(service: &mut Service, has_peers: bool) {
     }
     if !service.ports.is_empty() {
         service.spec["ports"] = ports::to_spec(&service.ports);
+        ports::keep_node(&mut service.spec);
     }
     if !service.key.eq_ignore_ascii_case(&service.name) {
         let name = &service.name;

@@ -192,3 +192,12 @@ fn long(port: &Node) -> Option<Pairs> {
     let target = port.child("target").required()?;
     pairs(text("host_ip"), text("published"), target).map_err(|why| port.refuse(why)).ok()
 }
+
+/// Keeps the only replica of a service on its node if it publishes a port, because DNS records point there.
+pub fn keep_node(spec: &mut Value) {
+    let mut ports = spec["ports"].as_array().into_iter().flatten();
+    let is_single = spec["mode"].is_null() && spec["count"].as_u64().is_none_or(|count| count == 1);
+    if is_single && ports.any(|port| port["port"].is_number()) {
+        spec["update"]["strategy"] = json!("inPlace");
+    }
+}

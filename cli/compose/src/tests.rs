@@ -1,6 +1,6 @@
 use palisade_contract::{Problems, input::decode};
 use palisade_scheduler::placement::cpumem;
-use palisade_workloads::spec::Spec;
+use palisade_workloads::spec::WorkloadSpec;
 
 use super::*;
 
@@ -60,7 +60,7 @@ fn checked(mut document: Value, host: &[(&str, &str)]) -> Result<Project, Vec<Fi
     for workload in &project.workloads {
         let (mut spec, mut problems) = (workload.spec.clone(), Problems::default());
         spec["driver"] = json!("docker");
-        decode::<Spec>(&spec).unwrap_or_else(|error| panic!("{error:?} in {spec}"));
+        decode::<WorkloadSpec>(&spec).unwrap_or_else(|error| panic!("{error:?} in {spec}"));
         if let Some(resources) = spec.pointer("/resources/cpumem") {
             cpumem::parse(resources, "", &mut problems);
         }

@@ -23,7 +23,7 @@ use palisade_contract::{
 };
 use palisade_jobs::{JobRecord, Jobs};
 use palisade_state::{Declared, Tx, View};
-use palisade_workloads::tasks;
+use palisade_workloads::task::OneOff;
 pub use pipeline::Pipeline;
 use schedule::SCHEDULES;
 
@@ -95,7 +95,9 @@ impl Module for BatchModule {
         let mut users = SecretUsers::default();
         for (_, row) in tx.scan(&SCHEDULES, format!("{tenant}/").as_bytes())? {
             for step in &row.pipeline.steps {
-                if step.spec(tenant)?.is_some_and(|spec| tasks::uses_secret(&spec, &secret.secret))
+                if step
+                    .spec(tenant)
+                    .is_some_and(|spec| OneOff::new(&spec).uses_secret(&secret.secret))
                 {
                     users.by.insert(format!("schedule/{}", row.pipeline.name));
                 }

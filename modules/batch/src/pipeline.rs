@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use palisade_contract::{
-    Check, Context, Error, Problems, Result,
+    Check, Context, Problems, Result,
     approvals::Scoped,
     id::{NAME_RULE, is_name},
     input::{nearest, pointer_segment},
@@ -12,8 +12,8 @@ use palisade_contract::{
 use palisade_jobs::{Dag, Edge, JobRequest, PlanError, STEPS_MAX, StepSpec, approval_step};
 use palisade_state::Tx;
 use palisade_workloads::{
-    spec::{Placement, Span, Spec, Task},
-    tasks,
+    spec::{Disconnect, Placement, RequirementValue, Span, TaskSpec, WorkloadSpec},
+    task::{OneOff, with_default_limits},
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -58,9 +58,10 @@ pub(crate) struct PipelineStep {
     /// Steps that must finish first, in any way.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     after_any: Vec<String>,
-    /// The program to run, as in a workload spec, without volumes or a build.
+    /// The program to run, as in a workload spec, without a build. Each copy has its own volumes, which it keeps
+    /// from run to run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    task: Option<Task>,
+    task: Option<TaskSpec>,
     /// Wait until this many other operators have approved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 16))]
@@ -91,29 +92,35 @@ pub(crate) struct PipelineStep {
     /// Restricts the nodes that tasks can run on, as in a workload spec.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     placement: Option<Placement>,
+    /// The services that it reaches by name, as in a workload spec.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    requires: Vec<RequirementValue>,
+    /// Time between the stop signal and `SIGKILL` when it is cancelled or exceeds its timeout. Default: `10s`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    stop_grace: Option<Span>,
+    /// Never let a retry overlap an attempt on a lost node. A node that is cut off for 30 s stops the attempt.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    exclusive: bool,
 }
 
 impl PipelineStep {
     /// Its task as the spec of a workload.
-    pub fn spec(&self, tenant: &str) -> Result<Option<Spec>> {
-        let Some(task) = &self.task else { return Ok(None) };
-        let spec = json!({
-            "name": self.name,
-            "tenant": tenant,
-            "driver": if task.image.is_some() { "docker" } else { "process" },
-            "task": task,
-            "pool": self.pool.as_deref().unwrap_or("default"),
-            "resources": self.resources,
-            "placement": self.placement.clone().unwrap_or_default(),
-        });
-        serde_json::from_value(spec).map(Some).map_err(Error::internal)
+    pub fn spec(&self, tenant: &str) -> Option<WorkloadSpec> {
+        let mut spec = WorkloadSpec::new(&self.name, self.task.clone()?);
+        (spec.tenant, spec.resources) = (tenant.to_owned(), self.resources.clone());
+        spec.pool = self.pool.clone().unwrap_or(spec.pool);
+        spec.placement = self.placement.clone().unwrap_or_default();
+        spec.requires.clone_from(&self.requires);
+        spec.stop_grace = self.stop_grace.clone().unwrap_or(spec.stop_grace);
+        spec.disconnect =
+            self.exclusive.then(|| Disconnect { exclusive: true, ..Disconnect::default() });
+        Some(spec)
     }
 
     fn check(&self, pipeline: &Pipeline, at: &str, problems: &mut Problems) {
         match (self.spec(""), self.approvals) {
-            (Ok(Some(spec)), None) => tasks::check(&spec, at, problems),
-            (Ok(None), Some(_)) => self.check_approval(at, problems),
-            (Err(error), _) => problems.add(at, error.detail),
+            (Some(spec), None) => OneOff::new(&spec).check(at, problems),
+            (None, Some(_)) => self.check_approval(at, problems),
             _ => problems.add(at, "must have exactly one of task and approvals"),
         }
         for (field, span) in [("retryDelay", &self.retry_delay), ("timeout", &self.timeout)] {
@@ -221,9 +228,9 @@ impl Pipeline {
         cx.ports.tenant_open(tx, &self.tenant)?;
         let mut problems = Problems::default();
         for (position, step) in self.steps.iter().enumerate() {
-            let Some(spec) = step.spec(&self.tenant)? else { continue };
-            let spec = tasks::with_default_limits(tx.view(), spec)?;
-            match tasks::admit(cx, tx, &spec) {
+            let Some(spec) = step.spec(&self.tenant) else { continue };
+            let spec = with_default_limits(tx.view(), spec)?;
+            match OneOff::new(&spec).admit(cx, tx) {
                 Err(error) if !error.problems.is_empty() => {
                     for one in error.problems {
                         problems.add(format!("/steps/{position}{}", one.pointer), one.message);
@@ -239,8 +246,9 @@ impl Pipeline {
     pub(crate) fn check_quota(&self, cx: &Context, tx: &Tx) -> Result<()> {
         let mut trial = Tx::new(tx.view().clone());
         for step in &self.steps {
-            let Some(spec) = step.spec(&self.tenant)? else { continue };
-            let amounts = tasks::amounts(cx, &tasks::with_default_limits(tx.view(), spec)?);
+            let Some(spec) = step.spec(&self.tenant) else { continue };
+            let spec = with_default_limits(tx.view(), spec)?;
+            let amounts = OneOff::new(&spec).amounts();
             cx.ports.charge(&mut trial, &self.tenant, "task/trial", amounts, Charging::Asked)?;
         }
         Ok(())

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use palisade_contract::{Error, Result, removal::Removable};
 use palisade_jobs::UnfinishedJob;
 use palisade_state::{Tx, View};
-use palisade_workloads::tasks;
+use palisade_workloads::task::OneOff;
 use serde::Deserialize;
 
 use crate::{pipeline::PipelineStep, schedule::SCHEDULES, task};
@@ -15,39 +15,45 @@ pub(crate) fn dependents(tx: &mut Tx, of: Removable<'_>) -> Result<BTreeSet<Stri
     let prefix = of.tenant().map(|tenant| format!("{tenant}/")).unwrap_or_default();
     for (_, row) in tx.scan(&SCHEDULES, prefix.as_bytes())? {
         let pipeline = &row.pipeline;
-        if any_needs(&pipeline.steps, &pipeline.tenant, of)? {
+        if any_needs(&pipeline.name, &pipeline.steps, of) {
             found.insert(of.dependent("schedule", &pipeline.tenant, &pipeline.name));
         }
     }
     for job in UnfinishedJob::all(tx, of.tenant())? {
-        if any_needs(&remaining_steps(tx.view(), &job)?, &job.tenant, of)? {
+        let (name, steps) = remaining_steps(tx.view(), &job)?;
+        if any_needs(&name, &steps, of) {
             found.insert(of.dependent("job", &job.tenant, &job.id));
         }
     }
     Ok(found)
 }
 
-fn any_needs(steps: &[PipelineStep], tenant: &str, what: Removable<'_>) -> Result<bool> {
-    for step in steps {
-        if step.spec(tenant)?.is_some_and(|spec| tasks::needs(&spec, what)) {
-            return Ok(true);
+fn any_needs(pipeline: &str, steps: &[PipelineStep], what: Removable<'_>) -> bool {
+    steps.iter().filter_map(|step| step.spec("")).any(|spec| match what {
+        Removable::Secret { name, .. } => OneOff::new(&spec).uses_secret(name),
+        Removable::Pool(name) => spec.pool == name,
+        Removable::Volume { name, .. } => {
+            let own = name.strip_prefix(&format!("{pipeline}.{}.", spec.name));
+            let volume = own.and_then(|own| own.rsplit('.').next());
+            volume.is_some() && spec.task.mounts.iter().any(|one| one.volume.as_deref() == volume)
         }
-    }
-    Ok(false)
+        _ => false,
+    })
 }
 
-/// The steps of a job's pipeline that have a task which runs or can still start.
-fn remaining_steps(view: &View, job: &UnfinishedJob) -> Result<Vec<PipelineStep>> {
+/// The name of a job's pipeline, and its steps that have a task which runs or can still start.
+fn remaining_steps(view: &View, job: &UnfinishedJob) -> Result<(String, Vec<PipelineStep>)> {
     let mut positions = BTreeSet::new();
     for step in job.remaining_steps(view, task::KIND)? {
         positions.insert(<(usize, u32)>::deserialize(&step.input).map_err(Error::internal)?.0);
     }
     if positions.is_empty() {
-        return Ok(Vec::new());
+        return Ok(Default::default());
     }
     let data = job.data(view)?;
     let step = |position: usize| {
         PipelineStep::deserialize(&data["steps"][position]).map_err(Error::internal)
     };
-    positions.into_iter().map(step).collect()
+    let steps = positions.into_iter().map(step).collect::<Result<_>>()?;
+    Ok((data["name"].as_str().unwrap_or_default().to_owned(), steps))
 }

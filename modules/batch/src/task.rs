@@ -6,7 +6,10 @@ use palisade_jobs::{
     process::{Phase, Process, Site},
 };
 use palisade_state::Tx;
-use palisade_workloads::{spec::Span, tasks};
+use palisade_workloads::{
+    spec::Span,
+    task::{OneOff, with_default_limits},
+};
 use serde::Deserialize;
 
 use crate::pipeline::PipelineStep;
@@ -15,8 +18,8 @@ pub const KIND: &str = "batch.task";
 pub const JOIN: &str = "batch.join";
 
 const RETRY_DELAY_MS: u64 = 1000;
-/// How often a task checks whether its tenant's quota allows it.
-const QUOTA_POLL_MS: u64 = 2000;
+/// How often a task checks whether its tenant's quota allows it, and its volumes are free.
+const WAIT_POLL_MS: u64 = 2000;
 
 /// Stands for all copies of a task.
 pub fn join(_: &mut Step<'_>, _: &mut Tx) -> Result<Outcome> {
@@ -83,12 +86,13 @@ fn supervise(
 }
 
 fn start(step: &mut Step<'_>, tx: &mut Tx, spec: &PipelineStep, index: u32) -> Result<()> {
-    let task = spec.spec(step.tenant)?.ok_or_else(|| Error::internal("the step has no task"))?;
-    let task = tasks::with_default_limits(tx.view(), task)?;
+    let task = spec.spec(step.tenant).ok_or_else(|| Error::internal("the step has no task"))?;
+    let task = with_default_limits(tx.view(), task)?;
     // Secrets and the tenant's isolation may have changed since the submit.
-    tasks::admit(step.cx, tx, &task)?;
+    let task = OneOff::new(&task);
+    task.admit(step.cx, tx)?;
     let name = format!("{}.{}", step.data["name"].as_str().unwrap_or_default(), step.spec.id);
-    let (mut instance, options) = tasks::instance(step.cx, tx.view(), &task, &name, "")?;
+    let (mut instance, options) = task.instance(step.cx, tx.view(), &name, "")?;
     let variables = [
         ("PALISADE_JOB", step.reference.job.clone()),
         ("PALISADE_STEP", spec.name.clone()),
@@ -98,14 +102,11 @@ fn start(step: &mut Step<'_>, tx: &mut Tx, spec: &PipelineStep, index: u32) -> R
     ];
     let variables = variables.into_iter().filter(|(_, value)| !value.is_empty());
     instance.env.extend(variables.map(|(name, value)| (name.to_owned(), value)));
-    let site = Site::Placed(
-        Box::new(tasks::demand(step.cx, &task, &instance.id)),
-        tasks::amounts(step.cx, &task),
-    );
-    match step.start_process(tx, (instance, options), site) {
-        Err(error) if error.code == Code::QuotaExceeded => {
+    let site = Site::Placed(Box::new(task.demand(&instance.id)), task.amounts());
+    match step.start_process_with(tx, (instance, options), site, task.needs(&name)) {
+        Err(error) if matches!(error.code, Code::QuotaExceeded | Code::Conflict) => {
             step.say(format!("waiting, because {}", error.detail));
-            step.poll_within(QUOTA_POLL_MS);
+            step.poll_within(WAIT_POLL_MS);
             Ok(())
         }
         started => started.and_then(|()| step.remember(&())),

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use palisade_contract::Result;
 use palisade_plan::{Consumer, Link, Plan};
 use palisade_workloads::{
-    directory::Resident,
-    spec::{Requirement, Spec},
+    directory::ResidentGroup,
+    spec::{Requirement, WorkloadSpec},
 };
 
 use crate::{
@@ -24,7 +24,7 @@ pub struct Consumers {
     pub defaults: BTreeMap<String, Binding>,
 }
 
-pub fn resolve(reader: &mut Reader, residents: &[Resident]) -> Result<Consumers> {
+pub fn resolve(reader: &mut Reader, residents: &[ResidentGroup]) -> Result<Consumers> {
     let mut all = Consumers::default();
     for resident in residents.iter().filter(|one| one.spec.is_related()) {
         let (spec, own) = (&resident.spec, Provider::workload(&resident.spec.name));
@@ -73,7 +73,7 @@ impl Consumers {
     fn link(
         &mut self,
         reader: &mut Reader,
-        spec: &Spec,
+        spec: &WorkloadSpec,
         requirement: &Requirement,
         consumer: &mut Consumer,
     ) -> Result<()> {
@@ -93,7 +93,12 @@ impl Consumers {
         Ok(())
     }
 
-    fn bind(&mut self, reader: &mut Reader, spec: &Spec, wanted: &Requirement) -> Result<Binding> {
+    fn bind(
+        &mut self,
+        reader: &mut Reader,
+        spec: &WorkloadSpec,
+        wanted: &Requirement,
+    ) -> Result<Binding> {
         let (tenant, name) = (&spec.tenant, &wanted.name);
         let mut default = Binding {
             tenant: tenant.clone(),

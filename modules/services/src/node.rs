@@ -9,7 +9,7 @@ use palisade_contract::{
     node_spec::invalidate,
 };
 use palisade_state::{Table, Tx, View};
-use palisade_workloads::directory::{Directory, Resident};
+use palisade_workloads::directory::{ResidentGroup, WorkloadDirectory};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
@@ -70,7 +70,7 @@ fn resolve(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
 fn converge(cx: &Context, tx: &mut Tx, node: &Node) -> Result<()> {
     let (view, id) = (tx.view().clone(), &node.id);
     let mut reader = Reader::new(cx, &view, node);
-    let residents = cx.service::<dyn Directory>()?.on_node(&view, id)?;
+    let residents = cx.service::<dyn WorkloadDirectory>()?.on_node(&view, id)?;
     let workloads = consumers::resolve(&mut reader, &residents)?;
     republish(tx, &mut reader, &residents)?;
     let bundles = bundle::resolve(&mut reader, &Preview::default())?;
@@ -233,9 +233,9 @@ pub fn set_state(tx: &mut Tx, id: &NodeId, change: impl FnOnce(&mut NodeState)) 
 }
 
 /// Publishes the services again that list this node under an earlier address.
-fn republish(tx: &mut Tx, reader: &mut Reader, residents: &[Resident]) -> Result<()> {
+fn republish(tx: &mut Tx, reader: &mut Reader, residents: &[ResidentGroup]) -> Result<()> {
     let node = reader.node;
-    for Resident { spec, .. } in residents {
+    for ResidentGroup { spec, .. } in residents {
         let Some(row) = reader.service(&spec.tenant, &spec.name)? else { continue };
         if row.endpoints.iter().any(|one| one.node == node.id && one.address != node.facts.address)
         {

@@ -7,7 +7,7 @@
 use palisade_contract::{Context, Error, Result, node::Node, node_spec::NodeSpecPart};
 use palisade_plan::{CAPABILITY, KEY, Plan};
 use palisade_state::{View, limits::VALUE_BYTES_MAX};
-use palisade_workloads::directory::Directory;
+use palisade_workloads::directory::WorkloadDirectory;
 
 use crate::{
     consumers, credentials,
@@ -39,7 +39,7 @@ pub fn of(cx: &Context, view: &View, node: &Node) -> Result<(NodeSpecPart, bool)
         let spec = credentials::deliver(cx, view, instance)?;
         part.instances.extend(spec.map(|spec| (spec.id.clone(), spec)));
     }
-    let directory = cx.service::<dyn Directory>()?;
+    let directory = cx.service::<dyn WorkloadDirectory>()?;
     let residents = directory.on_node(view, &node.id)?;
     let mut reader = Reader::new(cx, view, node);
     let mut plan = Plan { bundles, ..consumers::resolve(&mut reader, &residents)?.plan };

@@ -7,7 +7,7 @@ use palisade_contract::{
     Context, NodeId, ReconcileContext, Reconciler, Result, Run, ShardBy, node::NodePhase,
 };
 use palisade_state::{Tx, View};
-use palisade_workloads::directory::{Directory, Published};
+use palisade_workloads::directory::{PublishedWorkload, WorkloadDirectory};
 
 use crate::{
     digest,
@@ -23,7 +23,7 @@ const ENDPOINTS_MAX: usize = 1000;
 const ENDPOINT_BYTES_MAX: usize = 256 * 1024;
 
 /// Every listed instance of a workload, by name.
-pub fn endpoints(cx: &Context, view: &View, workload: &Published) -> Result<Vec<Listed>> {
+pub fn endpoints(cx: &Context, view: &View, workload: &PublishedWorkload) -> Result<Vec<Listed>> {
     Ok(first_endpoints(cx, view, workload, usize::MAX)?.0)
 }
 
@@ -31,7 +31,7 @@ pub fn endpoints(cx: &Context, view: &View, workload: &Published) -> Result<Vec<
 fn first_endpoints(
     cx: &Context,
     view: &View,
-    workload: &Published,
+    workload: &PublishedWorkload,
     most: usize,
 ) -> Result<(Vec<Listed>, usize)> {
     let nodes = cx.ports.nodes.get()?;
@@ -62,18 +62,18 @@ fn first_endpoints(
     Ok((listed, all))
 }
 
-fn nodes_of(workload: &Published) -> Vec<NodeId> {
+fn nodes_of(workload: &PublishedWorkload) -> Vec<NodeId> {
     let nodes: BTreeSet<&NodeId> = workload.members.iter().map(|member| &member.node).collect();
     nodes.into_iter().cloned().collect()
 }
 
-fn row(cx: &Context, view: &View, workload: &Published) -> Result<ServiceRow> {
+fn row(cx: &Context, view: &View, workload: &PublishedWorkload) -> Result<ServiceRow> {
     let spec = &workload.spec;
     let (mut endpoints, listed) = first_endpoints(cx, view, workload, ENDPOINTS_MAX)?;
     while size(&endpoints)? > ENDPOINT_BYTES_MAX {
         endpoints.truncate(endpoints.len() / 2);
     }
-    let usual = |port: &palisade_workloads::spec::PortSpec| port.container_port.or(port.port);
+    let usual = |port: &palisade_workloads::spec::PortEntry| port.container_port.or(port.port);
     Ok(ServiceRow {
         tenant: spec.tenant.clone(),
         name: spec.name.clone(),
@@ -87,9 +87,9 @@ fn row(cx: &Context, view: &View, workload: &Published) -> Result<ServiceRow> {
 }
 
 /// The workload of a key, if it has ports or relations or is required.
-fn wanted(cx: &Context, view: &View, key: &str) -> Result<Option<Published>> {
+fn wanted(cx: &Context, view: &View, key: &str) -> Result<Option<PublishedWorkload>> {
     let (tenant, name) = key.split_once('/').unwrap_or_default();
-    let found = cx.service::<dyn Directory>()?.workload(view, tenant, name)?;
+    let found = cx.service::<dyn WorkloadDirectory>()?.workload(view, tenant, name)?;
     Ok(found.filter(|one| one.spec.is_related() || wake::has_interest(view, key)))
 }
 

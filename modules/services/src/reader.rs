@@ -8,7 +8,7 @@ use std::{
 use palisade_contract::{Context, NodeId, Result, node::Node};
 use palisade_plan::{Endpoint, Service};
 use palisade_state::View;
-use palisade_workloads::directory::Directory;
+use palisade_workloads::directory::WorkloadDirectory;
 
 use crate::{
     bundle::spec::Scope,
@@ -130,7 +130,7 @@ impl<'a> Reader<'a> {
         let candidates = self.candidates(tenant, provision)?;
         let (mut at_pin, mut assignable) = (Vec::new(), Vec::new());
         if let Some(node) = pin.and_then(|pin| pin.from_node.as_ref()) {
-            let residents = self.cx.service::<dyn Directory>()?.on_node(self.view, node)?;
+            let residents = self.cx.service::<dyn WorkloadDirectory>()?.on_node(self.view, node)?;
             let own = residents.into_iter().filter(|one| one.spec.tenant == tenant);
             at_pin.extend(own.map(|one| one.spec.name));
         }

@@ -135,7 +135,8 @@ impl Fleet for Cluster {
     fn nodes(&self, cx: &Context, view: &View, pool: &str) -> Result<Vec<NodeLoad>> {
         let (pools, with_volumes) =
             (cx.service::<dyn Pools>()?, palisade_workloads::nodes_with_volumes(view)?);
-        let mover = cx.service::<dyn Mover>()?;
+        let (mover, with_files) =
+            (cx.service::<dyn Mover>()?, palisade_workloads::nodes_with_host_data(view)?);
         let load = |node: Node| {
             let usage = pools.usage(view, &node.id)?;
             let occupants = mover.occupants(view, &node.id)?;
@@ -147,6 +148,7 @@ impl Fleet for Cluster {
                 used: size(usage.used),
                 instances: usage.allocations.saturating_sub(per_node),
                 has_data: with_volumes.contains(&node.id)
+                    || with_files.contains(&node.name)
                     || occupants.iter().any(|one| one.has_volume),
                 id: node.id,
             })
@@ -157,7 +159,9 @@ impl Fleet for Cluster {
 
     fn has_data(&self, cx: &Context, view: &View, node: &NodeId) -> Result<bool> {
         let occupants = cx.service::<dyn Mover>()?.occupants(view, node)?;
+        let name = cx.ports.nodes.get()?.find(view, node.as_str())?.map(|node| node.name);
         Ok(occupants.iter().any(|one| one.has_volume)
+            || palisade_workloads::nodes_with_host_data(view)?.contains(&name.unwrap_or_default())
             || palisade_workloads::nodes_with_volumes(view)?.contains(node))
     }
 

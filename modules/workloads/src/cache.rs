@@ -6,81 +6,21 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicUsize, Ordering::Relaxed},
     },
 };
 
 use palisade_contract::{
     Context, InstanceId, NodeId, Result, WorkloadId, node::Node, ports::Allocation,
 };
-use palisade_state::{Record, View, key::after_prefix};
+use palisade_state::{View, key::after_prefix};
 
-use crate::records::{BY_NODE, BY_WORKLOAD, INSTANCES, InstanceRow};
+use crate::records::{BY_NODE, BY_WORKLOAD, Entry, INSTANCES, Rows};
 
 /// Fewer rows than this are decoded each time.
 const GROUP_MIN: usize = 32;
 /// Rows that are kept at most. The groups that were used longest ago go first.
 const ROWS_MAX: usize = 50_000;
-
-struct Entry {
-    /// What `row` was decoded from; absent if it was changed since.
-    record: Option<Record>,
-    row: InstanceRow,
-    /// The revision of its allocation request when that was last seen pending.
-    pending_at: AtomicU64,
-}
-
-impl Entry {
-    fn new(record: Option<Record>, row: InstanceRow) -> Arc<Self> {
-        Arc::new(Self { record, row, pending_at: AtomicU64::new(0) })
-    }
-}
-
-impl Clone for Entry {
-    fn clone(&self) -> Self {
-        Self { record: None, row: self.row.clone(), pending_at: AtomicU64::new(0) }
-    }
-}
-
-/// Instances by id. Changing one does not affect the cache.
-#[derive(Clone, Default)]
-pub(crate) struct Rows(Vec<Arc<Entry>>);
-
-impl Rows {
-    fn position(&self, id: &InstanceId) -> Result<usize, usize> {
-        self.0.binary_search_by(|entry| entry.row.id.cmp(id))
-    }
-
-    pub fn get(&self, id: &InstanceId) -> Option<&InstanceRow> {
-        Some(&self.0[self.position(id).ok()?].row)
-    }
-
-    pub fn get_mut(&mut self, id: &InstanceId) -> Option<&mut InstanceRow> {
-        let position = self.position(id).ok()?;
-        Some(&mut Arc::make_mut(&mut self.0[position]).row)
-    }
-
-    pub fn insert(&mut self, id: InstanceId, row: InstanceRow) {
-        match self.position(&id) {
-            Ok(position) => self.0[position] = Entry::new(None, row),
-            Err(position) => self.0.insert(position, Entry::new(None, row)),
-        }
-    }
-
-    pub fn remove(&mut self, id: &InstanceId) {
-        if let Ok(position) = self.position(id) {
-            self.0.remove(position);
-        }
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    pub fn values(&self) -> impl Iterator<Item = &InstanceRow> + Clone {
-        self.0.iter().map(|entry| &entry.row)
-    }
-}
 
 #[derive(Default)]
 struct Groups {
@@ -174,33 +114,25 @@ impl Cache {
         Ok(rows)
     }
 
-    /// The allocations that the placer has found for live instances without a place, at most `most`.
-    pub fn allocated(
+    /// The allocation of one of these instances. Nothing if it was pending at the last call and has not changed.
+    pub fn allocation(
         &self,
         cx: &Context,
         view: &View,
         rows: &Rows,
-        (is_wanted, most): (impl Fn(&InstanceRow) -> bool, usize),
-    ) -> Result<Vec<(InstanceId, Allocation)>> {
-        let (capacity, mut found) = (cx.ports.capacity.get()?, Vec::new());
-        for Entry { row, pending_at, .. } in rows.0.iter().map(Arc::as_ref) {
-            if found.len() >= most {
-                break;
-            }
-            if !row.is_live() || row.place.is_some() || !is_wanted(row) {
-                continue;
-            }
-            let revision = palisade_capacity::allocation_revision(view, &row.id);
-            if revision == Some(pending_at.load(Relaxed)) {
-                continue;
-            }
-            self.decoded.fetch_add(1, Relaxed);
-            match capacity.allocation(view, &row.id)? {
-                Some(placed @ Allocation::Placed { .. }) => found.push((row.id.clone(), placed)),
-                _ => pending_at.store(revision.unwrap_or(0), Relaxed),
-            }
+        id: &InstanceId,
+    ) -> Result<Option<Allocation>> {
+        let Some(Entry { pending_at, .. }) = rows.entry(id) else { return Ok(None) };
+        let revision = palisade_capacity::allocation_revision(view, id);
+        if revision == Some(pending_at.load(Relaxed)) {
+            return Ok(None);
         }
-        Ok(found)
+        self.decoded.fetch_add(1, Relaxed);
+        let allocation = cx.ports.capacity.get()?.allocation(view, id)?;
+        if !matches!(allocation, Some(Allocation::Placed { .. })) {
+            pending_at.store(revision.unwrap_or(0), Relaxed);
+        }
+        Ok(allocation)
     }
 
     /// All nodes.

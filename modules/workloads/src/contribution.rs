@@ -13,17 +13,21 @@ use palisade_contract::{
     node_spec::NodeSpecPart,
     secrets::SecretUse,
 };
+use palisade_instances::volumes;
 use palisade_state::View;
 
 use crate::{
     cache::Cache,
     records::{InstanceRow, VERSIONS, WORKLOADS, WorkloadRow, version_key},
     secrets,
-    spec::Spec,
+    spec::WorkloadSpec,
 };
 
 /// Bytes of a node's instances, encoded.
 pub const PART_BYTES_MAX: usize = 8 << 20;
+
+/// The label by which an agent learns which builds to keep although the instance does not mount them.
+const KEEP_LABEL: &str = "palisade.builds";
 
 /// The part of a node's spec that holds its instances.
 ///
@@ -48,7 +52,7 @@ pub fn left_out(cx: &Context, view: &View, nodes: &[Node]) -> Result<Vec<String>
 /// What the instances of one version share.
 struct Shared {
     workload: WorkloadRow,
-    spec: Spec,
+    spec: WorkloadSpec,
     secret_env: BTreeMap<String, SecretUse>,
     user: String,
     options: InstanceOptions,
@@ -79,11 +83,12 @@ pub(crate) fn fitting(
 ) -> Result<(NodeSpecPart, Vec<String>)> {
     let mut part = NodeSpecPart::default();
     let mut left_out = Vec::new();
-    let discovery = cx.optional_service::<dyn crate::directory::Discovery>();
+    let discovery = cx.optional_service::<dyn crate::discovery::Discovery>();
     let mut bytes = discovery.map_or(0, |discovery| discovery.reserved_bytes(view, node));
     let mut versions = BTreeMap::new();
     let found = Cache::of(cx).on_node(view, node)?;
-    let mut rows: Vec<&InstanceRow> = found.values().filter(|row| row.is_assigned()).collect();
+    let mut rows: Vec<&InstanceRow> =
+        found.values().filter(|row| row.state.is_assigned()).collect();
     // Those that the agent was told of before come first: none of them may be crowded out.
     rows.sort_by_key(|row| row.place.as_ref().map(|place| place.spec_generation));
     for row in rows {
@@ -95,8 +100,9 @@ pub(crate) fn fitting(
         let Some(mut instance) = instance(workload, spec, row) else { continue };
         (instance.secret_env, instance.user) = (secret_env.clone(), user.clone());
         let mut options = options.clone();
-        options.mounts = crate::volumes::mounts(view, spec, row)?;
-        row.ops.apply(spec, &mut instance, &mut options);
+        options.mounts = spec.mounts(&row.name, &row.volumes);
+        volumes::mark_used(view, &mut options.mounts)?;
+        add_builds(spec, row, &mut instance, &mut options);
         let options = (options != InstanceOptions::default()).then_some(options);
         let mut size = serde_json::to_vec(&instance).map_err(Error::internal)?.len();
         if let Some(options) = &options {
@@ -113,28 +119,36 @@ pub(crate) fn fitting(
     Ok((part, left_out))
 }
 
-fn instance(workload: &WorkloadRow, spec: &Spec, row: &InstanceRow) -> Option<InstanceSpec> {
+fn instance(
+    workload: &WorkloadRow,
+    spec: &WorkloadSpec,
+    row: &InstanceRow,
+) -> Option<InstanceSpec> {
     let place = row.place.as_ref()?;
     Some(InstanceSpec {
-        id: row.id.clone(),
-        name: row.name.clone(),
-        workload: row.workload_name.clone(),
         spec_version: row.generation,
-        wanted: if workload.is_up() { Wanted::Up } else { Wanted::Offline },
-        driver: spec.wanted_driver(),
-        command: spec.argv(),
-        env: spec.task.texts(),
-        secret_env: BTreeMap::new(),
-        working_dir: spec.task.working_dir.clone(),
-        user: spec.task.user.clone(),
+        wanted: if workload.is_up() && !row.is_off { Wanted::Up } else { Wanted::Offline },
         resources: place.limits.clone(),
         ports: place.ports.clone(),
         health: spec.health_check(&place.ports),
-        restart: spec.restart_policy(),
-        stop_signal: spec.stop_signal.clone(),
-        stop_grace_ms: spec.stop_grace.ms(),
         labels: spec.labels.clone(),
-        files: spec.task.plain_files(),
         fence: place.fence,
+        ..spec.instance(row.id.clone(), &row.name)
     })
+}
+
+fn add_builds(
+    spec: &WorkloadSpec,
+    row: &InstanceRow,
+    instance: &mut InstanceSpec,
+    options: &mut InstanceOptions,
+) {
+    if !row.ops.build.is_empty() {
+        options.mounts.push(spec.build_mount(&row.ops.build, true));
+    }
+    let kept = row.ops.prepared.iter().map(|one| one.build.as_str()).filter(|id| !id.is_empty());
+    let kept: Vec<&str> = kept.collect();
+    if !kept.is_empty() {
+        instance.labels.insert(KEEP_LABEL.to_owned(), kept.join(","));
+    }
 }

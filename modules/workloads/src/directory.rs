@@ -1,25 +1,29 @@
-//! What this module and service discovery offer each other.
+//! Workloads and where they run, for service discovery.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use palisade_contract::{Context, InstanceId, NodeId, Result, WorkloadId, node::InstancePhase};
-use palisade_state::{Tx, View};
+use palisade_contract::{Context, InstanceId, NodeId, Result, WorkloadId};
+use palisade_instances::State;
+use palisade_jobs::process;
+use palisade_state::View;
 
-pub use crate::contribution::PART_BYTES_MAX as SPEC_BYTES_MAX;
+#[expect(deprecated, reason = "released names")]
+pub use crate::released::{Directory, Published, Resident};
 use crate::{
     cache::Cache,
     contribution,
     records::{BY_NAME, InstanceRow, WORKLOADS, WorkloadRow},
-    spec::Spec,
+    spec::WorkloadSpec,
     versions,
 };
+pub use crate::{contribution::PART_BYTES_MAX as SPEC_BYTES_MAX, discovery::Discovery};
 
 /// A workload and its instances.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Published {
+pub struct PublishedWorkload {
     /// Its newest spec.
-    pub spec: Spec,
+    pub spec: WorkloadSpec,
     /// The instances that are in their nodes' specs.
     pub members: Vec<Member>,
 }
@@ -38,66 +42,44 @@ pub struct Member {
     pub is_listed: bool,
 }
 
-/// The instances of one version of a workload on one node.
+/// The instances of one version of a workload on one node, or a task that requires services.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Resident {
+pub struct ResidentGroup {
     /// The spec of that version, with the newest `provides`, `contributes` and `discovery`.
-    pub spec: Spec,
+    pub spec: WorkloadSpec,
     /// The instances.
     pub instances: Vec<InstanceId>,
 }
 
 /// Workloads and where they run. This module provides it. Each method fails if a record cannot be read.
-pub trait Directory: Send + Sync {
+pub trait WorkloadDirectory: Send + Sync {
     /// A workload by name, unless it is being removed.
-    fn workload(&self, view: &View, tenant: &str, name: &str) -> Result<Option<Published>>;
+    fn workload(&self, view: &View, tenant: &str, name: &str) -> Result<Option<PublishedWorkload>>;
 
     /// The instances in a node's spec, older versions first.
-    fn on_node(&self, view: &View, node: &NodeId) -> Result<Vec<Resident>>;
+    fn on_node(&self, view: &View, node: &NodeId) -> Result<Vec<ResidentGroup>>;
 
     /// The bytes that they take there.
     fn spec_bytes(&self, cx: &Context, view: &View, node: &NodeId) -> Result<usize>;
 }
 
-/// Service discovery, which this module keeps informed if another one provides it. `related` is [`Spec::is_related`].
-pub trait Discovery: Send + Sync {
-    /// A workload or its instances may have changed.
-    fn workload_changed(&self, tx: &mut Tx, tenant: &str, name: &str, related: bool) -> Result<()>;
-
-    /// A node or the set of its instances may have changed.
-    fn node_changed(&self, tx: &mut Tx, node: &NodeId, related: bool) -> Result<()>;
-
-    /// Why requirements of a workload are not resolved.
-    fn unresolved(&self, view: &View, tenant: &str, name: &str) -> Result<Vec<String>>;
-
-    /// The bytes of a node's spec that instances of workloads may not take.
-    fn reserved_bytes(&self, view: &View, node: &NodeId) -> usize;
-}
-
 pub(crate) struct Tables(pub Arc<Cache>);
 
 fn is_listed(workload: &WorkloadRow, row: &InstanceRow) -> bool {
-    let is_peer = || {
-        let is_leaving = !row.is_live()
-            || row.stop_at_ms.is_some()
-            || row.finished
-            || row.ops.down
-            || row.ops.draining;
-        !is_leaving && !row.unreachable && row.seen.phase != InstancePhase::Lost
-    };
+    let is_peer = || matches!(row.state, State::Assigned | State::Running) && !row.unreachable;
     workload.is_up()
         && (row.is_serving() || (workload.spec.discovery.include_unhealthy && is_peer()))
 }
 
-impl Directory for Tables {
-    fn workload(&self, view: &View, tenant: &str, name: &str) -> Result<Option<Published>> {
+impl WorkloadDirectory for Tables {
+    fn workload(&self, view: &View, tenant: &str, name: &str) -> Result<Option<PublishedWorkload>> {
         let mut named = WORKLOADS.by_index(view, BY_NAME, name)?.into_iter().map(|row| row.1.value);
         let Some(workload) = named.find(|row| row.spec.tenant == tenant && !row.removing) else {
             return Ok(None);
         };
         let member = |row: &InstanceRow| {
-            let place = row.place.as_ref().filter(|_| row.is_assigned())?;
+            let place = row.place.as_ref().filter(|_| row.state.is_assigned())?;
             let (node, ports) = (place.node.clone(), place.ports.clone());
             Some(Member {
                 name: row.name.clone(),
@@ -107,12 +89,12 @@ impl Directory for Tables {
             })
         };
         let members = self.0.of_workload(view, &workload.id)?.values().filter_map(member).collect();
-        Ok(Some(Published { spec: workload.spec, members }))
+        Ok(Some(PublishedWorkload { spec: workload.spec, members }))
     }
 
-    fn on_node(&self, view: &View, node: &NodeId) -> Result<Vec<Resident>> {
+    fn on_node(&self, view: &View, node: &NodeId) -> Result<Vec<ResidentGroup>> {
         let mut groups: BTreeMap<(WorkloadId, u64), Vec<InstanceId>> = BTreeMap::new();
-        for row in self.0.on_node(view, node)?.values().filter(|row| row.is_assigned()) {
+        for row in self.0.on_node(view, node)?.values().filter(|row| row.state.is_assigned()) {
             groups.entry((row.workload.clone(), row.version)).or_default().push(row.id.clone());
         }
         let mut residents = Vec::new();
@@ -124,10 +106,14 @@ impl Directory for Tables {
             if version < workload.template_version
                 && let Some(old) = versions::get(view, &id, version)?
             {
-                let Spec { provides, contributes, discovery, .. } = spec;
-                spec = Spec { provides, contributes, discovery, ..old.spec };
+                let WorkloadSpec { provides, contributes, discovery, .. } = spec;
+                spec = WorkloadSpec { provides, contributes, discovery, ..old.spec };
             }
-            residents.push(Resident { spec, instances });
+            residents.push(ResidentGroup { spec, instances });
+        }
+        for (id, needs) in process::needs_on(view, node)? {
+            let spec = serde_json::from_value(needs).map_err(palisade_contract::Error::internal)?;
+            residents.push(ResidentGroup { spec, instances: vec![id] });
         }
         Ok(residents)
     }
@@ -135,48 +121,5 @@ impl Directory for Tables {
     fn spec_bytes(&self, cx: &Context, view: &View, node: &NodeId) -> Result<usize> {
         let part = serde_json::to_vec(&contribution::of(cx, view, node)?);
         Ok(part.map_err(palisade_contract::Error::internal)?.len())
-    }
-}
-
-/// Tells service discovery of a run of a workload's reconciler, and of the instances that it changed.
-pub(crate) fn converged<'a>(
-    cx: &Context,
-    tx: &mut Tx,
-    workload: &WorkloadRow,
-    changed: impl Iterator<Item = &'a InstanceRow>,
-) -> Result<()> {
-    let Some(discovery) = cx.optional_service::<dyn Discovery>() else { return Ok(()) };
-    let (spec, related) = (&workload.spec, workload.spec.is_related());
-    discovery.workload_changed(tx, &spec.tenant, &spec.name, related)?;
-    for row in changed {
-        // An older version may have had relations.
-        if let Some(node) = row.node().filter(|_| related || !workload.is_current(row)) {
-            discovery.node_changed(tx, node, related)?;
-        }
-    }
-    Ok(())
-}
-
-/// Tells service discovery of a report at once, which saves the wait for the workload's reconciler.
-pub(crate) fn reported(cx: &Context, tx: &mut Tx, row: &InstanceRow) -> Result<()> {
-    match cx.optional_service::<dyn Discovery>() {
-        Some(discovery) => discovery.workload_changed(tx, &row.tenant, &row.workload_name, false),
-        None => Ok(()),
-    }
-}
-
-/// Tells service discovery that a node has changed.
-pub(crate) fn node_changed(cx: &Context, tx: &mut Tx, node: &str) -> Result<()> {
-    match cx.optional_service::<dyn Discovery>().zip(NodeId::parse(node)) {
-        Some((discovery, node)) => discovery.node_changed(tx, &node, false),
-        None => Ok(()),
-    }
-}
-
-/// Why requirements of a workload are not resolved.
-pub(crate) fn unresolved(cx: &Context, view: &View, spec: &Spec) -> Result<Vec<String>> {
-    match cx.optional_service::<dyn Discovery>().filter(|_| spec.has_relations()) {
-        Some(discovery) => discovery.unresolved(view, &spec.tenant, &spec.name),
-        None => Ok(Vec::new()),
     }
 }

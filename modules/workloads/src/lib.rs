@@ -1,48 +1,36 @@
 //! The workloads module: workload specs, their instances, and rollouts.
 //!
-//! # Invariants
-//! - `WL-1` An instance's record and allocation are kept until the instance is gone from its node.
-//! - `WL-2` An instance on a lost node is replaced once. It leaves its node's spec when the replacement is placed, so an
-//!   agent that returns later stops it, and one that returns earlier keeps it.
+//! Each module of this crate imports only those that come before it in `tests/layers.rs`. In short: [`spec`] is what users
+//! write, `records` what is stored, `plan` decides, and `reconcile` and `methods` write.
 
-mod adopt;
-mod blocked;
 mod cache;
 mod contribution;
-mod digest;
 pub mod directory;
-mod hold;
-mod limits;
+mod discovery;
 mod lookup;
-mod lost;
 mod methods;
-mod metrics;
 mod moves;
-mod node_specs;
-mod nodes;
 mod ops;
 mod outage;
-mod per_node;
 pub mod placed;
 mod placement;
-mod port_conflict;
-mod progress;
+mod plan;
 mod reconcile;
 mod records;
+mod released;
 mod removal;
-mod report;
-mod responses;
 pub mod rollout;
 mod secrets;
+mod snapshot;
 pub mod spec;
 mod status;
-pub mod tasks;
+mod store;
+pub mod task;
+mod teardown;
 mod tenancy;
 mod tenant_limits;
 #[cfg(test)]
 mod tests;
-mod trial;
-mod unreachable;
 mod versions;
 mod volumes;
 
@@ -55,31 +43,27 @@ use palisade_contract::{
     Severity, StatusHandler, Sweep,
     cli::CliGroup,
     node::Node,
-    node_spec::{NodeSpecPart, invalidate},
+    node_spec::NodeSpecPart,
     removal::{Loss, Removable},
     secrets::SecretUsers,
 };
 use palisade_state::{Declared, Tx, View, past::Kept};
 
-pub use methods::{Applied, Change, Plan, Start};
-pub use progress::{RolloutState, RolloutStatus};
-pub use records::{Halt, Revert};
+pub use methods::{Plan, Start};
+pub use records::{Halt, NODES_KIND, Phase, RECONCILE_KIND, Revert, TIMER_KIND};
+#[expect(deprecated, reason = "released names")]
+pub use released::{Applied, WorkloadRecord, tasks};
 pub use removal::volumes_lost_with;
-pub use responses::{ExitRecord, InstanceCondition, InstanceRecord, WorkloadRecord};
-pub use status::{Phase, WorkloadStatus};
+pub use status::{
+    WorkloadStatus,
+    progress::{RolloutState, RolloutStatus},
+    responses::{ExitRecord, InstanceCondition, InstanceRecord},
+};
+pub use versions::Change;
 pub use volumes::{
     methods::{VolumeRecord, VolumeState},
-    nodes_with_volumes,
+    nodes_with_host_data, nodes_with_volumes,
 };
-
-/// The reconciler that converges workloads; its keys are their ids.
-pub const RECONCILE_KIND: &str = "workloads.reconcile";
-
-/// The reconciler that looks at nodes that changed; its keys are node ids. Inventory wakes it.
-pub const NODES_KIND: &str = "workloads.nodes";
-
-/// The reconciler that wakes another when a time has come; its keys are the ids of workloads and nodes.
-pub const TIMER_KIND: &str = "workloads.timer";
 
 /// The module.
 #[derive(Debug, Default)]
@@ -95,13 +79,14 @@ impl Module for WorkloadsModule {
     }
 
     fn tables(&self) -> Vec<Declared> {
-        use records::{ANNOUNCED, INSTANCES, VERSIONS, WORKLOADS};
+        use records::{ANNOUNCED, INSTANCES, VACANCIES, VERSIONS, WORKLOADS};
         vec![
             WORKLOADS.declared(),
             VERSIONS.declared(),
             INSTANCES.declared(),
             ANNOUNCED.declared(),
-            volumes::VOLUMES.declared(),
+            VACANCIES.declared(),
+            palisade_instances::volumes::VOLUMES.declared(),
         ]
     }
 
@@ -122,7 +107,7 @@ impl Module for WorkloadsModule {
         vec![
             Arc::new(reconcile::Reconcile),
             Arc::new(reconcile::Timer),
-            Arc::new(nodes::NodeWatch),
+            Arc::new(reconcile::nodes::NodeWatch),
             Arc::new(outage::Watch),
             Arc::new(volumes::delete::Delete),
         ]
@@ -141,13 +126,13 @@ impl Module for WorkloadsModule {
     }
 
     fn status_handlers(&self) -> Vec<StatusHandler> {
-        vec![StatusHandler { name: "workloads", handle: Arc::new(report::take_in) }]
+        vec![StatusHandler { name: "workloads", handle: Arc::new(reconcile::report::take_in) }]
     }
 
     fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
         let nodes = cx.ports.nodes.get()?.list(view)?;
         let left_out = contribution::left_out(cx, view, &nodes)?;
-        let mut findings = Vec::from_iter(limits::finding(view)?);
+        let mut findings = Vec::from_iter(status::limits::finding(view)?);
         findings.extend(tenant_limits::finding(view)?);
         findings.extend(outage::findings(cx, view)?);
         if left_out.is_empty() {
@@ -172,7 +157,7 @@ impl Module for WorkloadsModule {
     }
 
     fn tenants_in_use(&self, view: &View) -> Result<BTreeSet<String>> {
-        tenancy::in_use(view)
+        teardown::in_use(view)
     }
 
     fn dependents(&self, _: &Context, tx: &mut Tx, of: Removable<'_>) -> Result<BTreeSet<String>> {
@@ -184,7 +169,7 @@ impl Module for WorkloadsModule {
     }
 
     fn tenant_deleted(&self, cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
-        tenancy::removed(cx, tx, tenant)
+        teardown::removed(cx, tx, tenant)
     }
 
     fn catalog(&self) -> Catalog {
@@ -209,15 +194,16 @@ impl Module for WorkloadsModule {
 
 fn provide(cx: &Context) -> Result<()> {
     let cache = Arc::new(cache::Cache::default());
-    cx.provide::<dyn directory::Directory>(Arc::new(directory::Tables(cache.clone())))?;
+    let directory = Arc::new(directory::Tables(cache.clone()));
+    cx.provide::<dyn directory::WorkloadDirectory>(directory.clone())?;
+    released::provide(cx, directory)?;
+    cx.provide::<dyn palisade_instances::Placements>(Arc::new(discovery::Tasks))?;
     cx.provide::<dyn Mover>(Arc::new(moves::Service(cache.clone())))?;
-    cx.optional_service().inspect(|jobs| ops::register(jobs));
+    if let Some(jobs) = cx.optional_service() {
+        ops::register(&jobs);
+        methods::deploy::register(&jobs);
+    }
     cx.provide::<dyn palisade_capacity::service::Groups>(Arc::new(placement::Named))?;
-    metrics::register(cx);
+    status::metrics::register(cx);
     cx.provide(cache)
-}
-
-/// Has the specs of all nodes that hold instances of a workload merged anew.
-fn invalidate_all(tx: &mut Tx, rows: &[records::InstanceRow]) -> Result<()> {
-    rows.iter().filter_map(records::InstanceRow::node).try_for_each(|node| invalidate(tx, node))
 }

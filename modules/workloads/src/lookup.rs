@@ -1,9 +1,20 @@
 //! Finding workloads and instances by id or name.
 
-use palisade_contract::{Code, Error, InstanceId, Result, WorkloadId};
+use palisade_contract::{Code, Error, InstanceId, Resource, Result, WorkloadId};
 use palisade_state::{Tx, Versioned, View};
+use serde_json::Value;
 
 use crate::records::{BY_NAME, BY_WORKLOAD, INSTANCES, InstanceRow, WORKLOADS, WorkloadRow};
+
+/// The resource that a method's input names.
+pub(crate) fn resource(
+    kind: &'static str,
+) -> impl Fn(&Value) -> Resource + Send + Sync + Copy + 'static {
+    move |value| {
+        let text = |field| value.get(field).and_then(Value::as_str).unwrap_or_default();
+        Resource::of_tenant(kind, text(kind), text("tenant"))
+    }
+}
 
 pub(crate) fn one<V>(what: &str, name: &str, mut found: Vec<V>) -> Result<V> {
     match (found.pop(), found.is_empty()) {

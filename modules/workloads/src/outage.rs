@@ -10,7 +10,7 @@ use palisade_contract::{
 };
 use palisade_state::{Tx, View};
 
-use crate::{NODES_KIND, cache::Cache};
+use crate::{cache::Cache, records::NODES_KIND};
 
 const KIND: &str = "workloads.outage";
 /// Nodes that disconnect within this time of each other are lost at once.
@@ -36,14 +36,14 @@ fn extent(cx: &Context, view: &View, away: &[Node], node: &Node) -> Result<Optio
     Ok((lost * 3 > size).then_some((lost, size)))
 }
 
-/// Whether replacement is paused for a lost node. If so, the node is looked at again when the pause ends.
-pub(crate) fn pause(cx: &Context, tx: &mut Tx, node: &Node) -> Result<bool> {
-    let away = Cache::of(cx).disconnected(cx, tx.view())?;
-    let is_paused = extent(cx, tx.view(), &away, node)?.is_some();
-    if is_paused {
-        tx.enqueue_after(KIND, &node.pool, POLL_MS)?;
-    }
-    Ok(is_paused)
+/// Whether a lost node is part of a mass loss.
+pub(crate) fn includes(cx: &Context, view: &View, node: &Node) -> Result<bool> {
+    Ok(extent(cx, view, &Cache::of(cx).disconnected(cx, view)?, node)?.is_some())
+}
+
+/// Has the lost nodes of a pool inspected again when its mass loss ends.
+pub(crate) fn watch(tx: &mut Tx, pool: &str) -> Result<()> {
+    Ok(tx.enqueue_after(KIND, pool, POLL_MS)?)
 }
 
 /// The extent of the mass loss in each pool that has one.

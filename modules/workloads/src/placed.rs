@@ -64,7 +64,7 @@ pub fn find(view: &View, id_or_name: &str, tenant: Option<&String>) -> Result<Pl
 /// `NOT_FOUND` or `CONFLICT` for the workload.
 pub fn list(view: &View, workload: Option<&str>, tenant: Option<&String>) -> Result<Vec<Placed>> {
     let wanted = |row: &InstanceRow| {
-        let is_wanted = !row.finished && tenant.is_none_or(|tenant| *tenant == row.tenant);
+        let is_wanted = !row.has_finished() && tenant.is_none_or(|tenant| *tenant == row.tenant);
         is_wanted.then(|| placed(row)).flatten()
     };
     if let Some(name) = workload {

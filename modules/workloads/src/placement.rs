@@ -1,16 +1,15 @@
-//! What the placer and a workload need to know of each other: rules, groups, and the policy of the pool.
+//! What the placer and a workload need to know of each other: groups, and the policy of the pool.
 
 use palisade_capacity::{
     pools::TenantRights,
-    service::{Groups, Pools, Rules},
+    service::{Groups, Pools},
 };
 use palisade_contract::{Context, Problems, Result};
-use palisade_scheduler::placement::strategy::Strategy;
 use palisade_state::View;
 
 use crate::{
-    records::{BY_NAME, WORKLOADS, WorkloadRow},
-    spec::Spec,
+    records::{BY_NAME, WORKLOADS},
+    spec::WorkloadSpec,
     tenancy,
 };
 
@@ -28,22 +27,8 @@ impl Groups for Named {
     }
 }
 
-/// The rules for an instance of a workload's newest spec.
-pub(crate) fn rules(workload: &WorkloadRow) -> Rules {
-    let spec = &workload.spec;
-    let mut rules = spec.placement.rules();
-    rules.priority = spec.priority;
-    if Strategy::parse(&spec.placement.strategy).is_ok_and(Strategy::counts_nodes) {
-        rules.count = workload.count();
-    }
-    if workload.template_version > 1 {
-        rules.revision = workload.template_version;
-    }
-    rules
-}
-
 /// Refuses a spec without the limits that its tenant requires, and what the policy of its pool does not allow tenants.
-pub(crate) fn check_policy(cx: &Context, view: &View, spec: &Spec) -> Result<()> {
+pub(crate) fn check_policy(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<()> {
     crate::tenant_limits::require(view, &spec.tenant, &spec.resources)?;
     let pool = cx.service::<dyn Pools>()?.pool(view, &spec.pool)?;
     let Some(pool) = pool.filter(|_| !spec.tenant.is_empty()) else { return Ok(()) };

@@ -6,15 +6,15 @@ use palisade_contract::{
     NodeId, Result,
     removal::{Loss, Removable},
 };
+use palisade_instances::volumes::{self, VOLUMES};
 use palisade_state::{Tx, View};
 
 use crate::{
     lookup::instances_of,
     methods::deploy,
     records::{BY_NAME, WORKLOADS, WorkloadRow},
-    spec::Spec,
+    spec::WorkloadSpec,
     versions,
-    volumes::{self, VOLUMES},
 };
 
 /// A tenant's workloads and volumes, apart from volumes that are being deleted.
@@ -52,11 +52,9 @@ fn owner(volume: &str) -> Option<(&str, u32)> {
 }
 
 /// Whether `count` instances of a spec need a resource.
-pub(crate) fn needs(spec: &Spec, count: u32, what: Removable<'_>) -> bool {
+fn needs(spec: &WorkloadSpec, count: u32, what: Removable<'_>) -> bool {
     match what {
-        Removable::Secret { name, .. } => {
-            spec.task.all_secrets().iter().any(|(_, secret)| secret.secret == name)
-        }
+        Removable::Secret { name, .. } => crate::task::OneOff::new(spec).uses_secret(name),
         Removable::Pool(name) => spec.pool == name,
         Removable::Volume { name, .. } => owner(name).is_some_and(|(_, number)| {
             let instance = format!("{}-{number}", spec.name);

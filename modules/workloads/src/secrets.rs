@@ -12,7 +12,7 @@ use palisade_state::{Tx, View};
 use crate::{
     lookup::instances_of,
     records::{BY_SECRET, InstanceRow, VERSIONS, WORKLOADS, secret_key},
-    spec::Spec,
+    spec::WorkloadSpec,
 };
 
 /// Bytes of all secrets in one environment: Linux starts no process with much more (`execve(2)`, a quarter of the stack's limit).
@@ -22,7 +22,12 @@ const SECRETS_MAX: usize = 1024 * 1024;
 ///
 /// # Errors
 /// `UNSUPPORTED` where there are no secrets at all; a record cannot be read.
-pub fn require(cx: &Context, tx: &mut Tx, spec: &Spec, problems: &mut Problems) -> Result<()> {
+pub fn require(
+    cx: &Context,
+    tx: &mut Tx,
+    spec: &WorkloadSpec,
+    problems: &mut Problems,
+) -> Result<()> {
     let mut held = 0;
     for (variable, secret) in spec.task.secrets() {
         let port = cx.ports.secrets.filled().ok_or_else(|| {
@@ -73,7 +78,7 @@ fn missing(tenant: &str, name: &str) -> String {
 ///
 /// # Errors
 /// A record cannot be read.
-pub fn uses(cx: &Context, view: &View, spec: &Spec) -> Result<BTreeMap<String, SecretUse>> {
+pub fn uses(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<BTreeMap<String, SecretUse>> {
     let mut uses = BTreeMap::new();
     for (variable, secret) in &spec.task.all_secrets() {
         let facts = match cx.ports.secrets.filled() {
@@ -102,7 +107,7 @@ pub fn users(tx: &mut Tx, tenant: &str, secret: &SecretRef) -> Result<SecretUser
     for (id, versions) in naming {
         let Some(workload) = tx.get(&WORKLOADS, &id)? else { continue };
         let rows = instances_of(tx.view(), &workload.id)?;
-        let uses = |row: &&InstanceRow| row.is_assigned() && versions.contains(&row.version);
+        let uses = |row: &&InstanceRow| row.state.is_assigned() && versions.contains(&row.version);
         let rows: Vec<&InstanceRow> = rows.iter().filter(uses).collect();
         let rollout = crate::versions::rollout(tx.view(), &workload)?;
         let fallback = rollout.filter(|rollout| !rollout.complete).and_then(|open| open.fallback);

@@ -1,47 +1,37 @@
-//! Workloads of tenants: what they take of the quotas, and how they go with their tenant.
+//! What a tenant's quota and isolation allow a workload.
 
-use std::collections::BTreeSet;
-
-use palisade_contract::{
-    Context, Problems, Result, Sweep, WorkloadId,
-    tenants::{Amounts, Charging, rows_of},
-};
-use palisade_scheduler::placement::cpumem;
+use palisade_contract::{Context, Problems, Result, tenants::Charging};
 use palisade_state::{Tx, View};
 use palisade_tenancy::TenantUsers;
 
 use crate::{
-    invalidate_all,
-    lookup::instances_of,
-    methods::{Change, store},
-    records::{WORKLOADS, WorkloadRow},
-    spec::Spec,
+    plan::quota::Usage,
+    records::{InstanceRow, WorkloadRow},
+    snapshot::Snapshot,
+    spec::WorkloadSpec,
 };
 
-fn subject(workload: &WorkloadId) -> String {
-    format!("workload/{workload}")
-}
-
-/// What a workload takes: itself, and as many instances as are wanted, whether they run or not. Instances above that
-/// while an update lasts are not counted.
-pub(crate) fn amounts(workload: &WorkloadRow) -> Amounts {
-    // The resources were checked when they were applied.
-    let need = cpumem::resources(&workload.spec.resources, "", &mut Problems::default()).need();
-    let instances = u64::from(workload.count());
-    Amounts {
-        workloads: 1,
-        instances,
-        cpu_milli: need.cpu_milli.saturating_mul(instances),
-        memory_bytes: need.memory_bytes.saturating_mul(instances),
-    }
-}
-
-/// Charges what somebody asks for, in a tenant in which something may be made.
-pub(crate) fn ask(cx: &Context, tx: &mut Tx, workload: &WorkloadRow) -> Result<()> {
+/// Charges a workload as a user has changed it, or refuses the change. The tenant must accept new resources.
+pub(crate) fn ask(
+    cx: &Context,
+    tx: &mut Tx,
+    workload: &WorkloadRow,
+    rows: &[InstanceRow],
+) -> Result<()> {
     let tenant = &workload.spec.tenant;
     cx.ports.tenant_open(tx, tenant)?;
-    let amounts = amounts(&crate::per_node::sized(cx, tx.view(), workload, [])?);
-    cx.ports.charge(tx, tenant, &subject(&workload.id), amounts, Charging::Asked)
+    let workload = &Snapshot::new(cx, tx.view()).sized(workload, rows)?;
+    let mut count = u64::from(workload.count());
+    if workload.spec.is_per_node() && !rows.is_empty() {
+        // The planner admits the instances of nodes that have joined since.
+        count = count.min(rows.iter().filter(|row| row.place.is_some()).count() as u64);
+    }
+    let charge = Usage::of(workload, rows).charge(count);
+    // Only what is wanted can be refused. What still runs is charged in any case, so a scale-down always works.
+    let mut trial = Tx::new(tx.view().clone());
+    let wanted = Usage::of(workload, []).charge(count);
+    cx.ports.charge(&mut trial, tenant, &workload.subject(), wanted, Charging::Asked)?;
+    cx.ports.charge(tx, tenant, &workload.subject(), charge, Charging::Settled)
 }
 
 fn isolated_user(cx: &Context, view: &View, tenant: &str) -> Result<Option<String>> {
@@ -49,7 +39,7 @@ fn isolated_user(cx: &Context, view: &View, tenant: &str) -> Result<Option<Strin
 }
 
 /// The user that a spec's instances run as. An isolated tenant's own user replaces one that was stored earlier.
-pub(crate) fn user(cx: &Context, view: &View, spec: &Spec) -> Result<String> {
+pub(crate) fn user(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<String> {
     Ok(isolated_user(cx, view, &spec.tenant)?.unwrap_or_else(|| spec.task.user.clone()))
 }
 
@@ -57,7 +47,7 @@ pub(crate) fn user(cx: &Context, view: &View, spec: &Spec) -> Result<String> {
 pub(crate) fn check_user(
     cx: &Context,
     view: &View,
-    spec: &Spec,
+    spec: &WorkloadSpec,
     problems: &mut Problems,
 ) -> Result<()> {
     let tenant = &spec.tenant;
@@ -82,7 +72,7 @@ pub(crate) fn check_user(
 pub(crate) fn check_container(
     cx: &Context,
     view: &View,
-    spec: &Spec,
+    spec: &WorkloadSpec,
     problems: &mut Problems,
 ) -> Result<()> {
     let tenant = &spec.tenant;
@@ -96,41 +86,4 @@ pub(crate) fn check_container(
         }
     }
     Ok(())
-}
-
-/// Charges what is there already: a replica of an earlier version charged nothing.
-pub(crate) fn settle(cx: &Context, tx: &mut Tx, workload: &WorkloadRow) -> Result<()> {
-    let (tenant, subject) = (&workload.spec.tenant, subject(&workload.id));
-    cx.ports.charge(tx, tenant, &subject, amounts(workload), Charging::Settled)
-}
-
-/// Gives back what a workload took that is no more.
-pub(crate) fn release(cx: &Context, tx: &mut Tx, workload: &WorkloadRow) -> Result<()> {
-    let (tenant, subject) = (&workload.spec.tenant, subject(&workload.id));
-    cx.ports.charge(tx, tenant, &subject, Amounts::default(), Charging::Settled)
-}
-
-/// The tenants of all workloads.
-pub(crate) fn in_use(view: &View) -> Result<BTreeSet<String>> {
-    let all = WORKLOADS.all(view)?.into_iter();
-    Ok(all.map(|(_, row)| row.value.spec.tenant).filter(|tenant| !tenant.is_empty()).collect())
-}
-
-/// Removes workloads of a deleted tenant as their own people would: agents stop the instances, and only then the records go.
-pub(crate) fn removed(cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
-    let view = tx.view().clone();
-    let is_to_go = |row: &WorkloadRow| row.spec.tenant == tenant && !row.removing;
-    let (ids, more) = rows_of(&view, &WORKLOADS, is_to_go)?;
-    for id in &ids {
-        let Some(row) = tx.get(&WORKLOADS, id)? else { continue };
-        invalidate_all(tx, &instances_of(&view, &row.id)?)?;
-        let row = WorkloadRow { removing: true, ..row };
-        store(tx, &row, Change::Updated, "tenant deleted")?;
-    }
-    let (left, _) = rows_of(&view, &WORKLOADS, |row| row.spec.tenant == tenant)?;
-    let volumes = match more {
-        Sweep::Done => crate::volumes::delete::of_tenant(cx, tx, tenant)?,
-        Sweep::Again => Sweep::Again,
-    };
-    Ok(if left.is_empty() { volumes } else { Sweep::Again })
 }

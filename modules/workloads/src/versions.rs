@@ -5,17 +5,33 @@
 
 use palisade_contract::{Error, Result, WorkloadId};
 use palisade_state::{Tx, View};
+use schemars::JsonSchema;
+use serde::Serialize;
 use serde_json::json;
 
 use crate::{
-    RECONCILE_KIND,
-    methods::{Change, store},
-    records::{InstanceRow, Revert, RolloutRow, VERSIONS, VersionRow, WorkloadRow, version_key},
-    spec::Spec,
+    records::{
+        InstanceRow, RECONCILE_KIND, Revert, RolloutRow, VERSIONS, VersionRow, WORKLOADS,
+        WorkloadRow, version_key,
+    },
+    spec::WorkloadSpec,
 };
 
 /// How many versions are kept in addition to those that are still in use.
 const VERSIONS_MAX: usize = 50;
+
+/// The effect of a call on a workload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(rename = "WorkloadChangeKind")]
+pub enum Change {
+    /// The workload was created.
+    Created,
+    /// The workload got a new spec, or is being restarted or removed.
+    Updated,
+    /// The workload already matched the request, so nothing was written.
+    Unchanged,
+}
 
 /// Why a workload gets a new version.
 #[derive(Clone, Debug)]
@@ -106,6 +122,18 @@ pub fn save_rollout(
     Ok(())
 }
 
+/// Writes a workload and wakes its reconciler.
+pub(crate) fn store(tx: &mut Tx, row: &WorkloadRow, change: Change, reason: &str) -> Result<()> {
+    tx.put(&WORKLOADS, &row.id.key(), row)?;
+    tx.enqueue(RECONCILE_KIND, row.id.as_str())?;
+    let data = json!({
+        "workload": row.id, "name": row.spec.name, "version": row.version, "change": change,
+        "reason": reason, "count": row.spec.count, "wanted": row.spec.wanted,
+    });
+    tx.publish("workload.applied", &row.spec.tenant, format!("workload/{}", row.id), &data);
+    Ok(())
+}
+
 /// Stores the first version of a new workload.
 ///
 /// # Errors
@@ -124,7 +152,7 @@ pub fn advance(
     tx: &mut Tx,
     before: &WorkloadRow,
     rows: &[InstanceRow],
-    spec: Spec,
+    spec: WorkloadSpec,
     (cause, by): (Cause, &str),
 ) -> Result<(WorkloadRow, Option<RolloutRow>)> {
     let version = before.version + 1;
@@ -138,7 +166,7 @@ pub fn advance(
         ..before.clone()
     };
     let reason = cause.reason();
-    let digest = crate::digest::inherited(tx, before, &after.spec, &cause)?;
+    let digest = inherited_digest(tx, before, &after.spec, &cause)?;
     let previous = rollout_in(tx, before)?;
     let rollout = match same {
         true => previous,
@@ -150,16 +178,36 @@ pub fn advance(
     Ok((after, rollout))
 }
 
+/// The digest of a new version: that of the version which it restores, or of the previous one if its instances stay.
+fn inherited_digest(
+    tx: &mut Tx,
+    before: &WorkloadRow,
+    spec: &WorkloadSpec,
+    cause: &Cause,
+) -> Result<String> {
+    if spec.task.image.is_none() {
+        return Ok(String::new());
+    }
+    let source = match cause {
+        _ if before.spec.same_but_for_size(spec) => before.version,
+        Cause::Rollback(version) => *version,
+        Cause::Revert(revert) => revert.to,
+        Cause::Edit(_) | Cause::Retry => return Ok(String::new()),
+    };
+    let source = tx.get(&VERSIONS, &version_key(&before.id, source))?;
+    Ok(source.map(|version| version.image_digest).unwrap_or_default())
+}
+
 /// The rollout that a change of the template starts. None if no instance can need replacing.
 fn start(
     view: &View,
     (before, previous): (&WorkloadRow, Option<RolloutRow>),
     rows: &[InstanceRow],
-    spec: &Spec,
+    spec: &WorkloadSpec,
     cause: Cause,
 ) -> Result<Option<RolloutRow>> {
     let same_process = before.spec.same_process(spec);
-    let serving = rows.iter().any(InstanceRow::is_ready);
+    let serving = rows.iter().any(|row| row.is_ready());
     let fallback = match previous {
         Some(open) if !open.complete => match cause {
             Cause::Retry => {
@@ -181,7 +229,7 @@ fn start(
     Ok(Some(RolloutRow {
         fallback,
         surges: serving,
-        promoted: !(is_untried && serving && spec.update.canary.unwrap_or(0) > 0),
+        promoted: !(is_untried && serving && spec.canaries() > 0),
         revert: if let Cause::Revert(revert) = cause { Some(revert) } else { None },
         ..RolloutRow::default()
     }))

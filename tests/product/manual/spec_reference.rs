@@ -17,7 +17,7 @@ fn schema() -> (Value, Vec<String>) {
     let settings = SchemaSettings::draft07().with(|settings| settings.inline_subschemas = true);
     let mut schema = settings
         .into_generator()
-        .into_root_schema_for::<palisade_workloads::spec::Spec>()
+        .into_root_schema_for::<palisade_workloads::spec::WorkloadSpec>()
         .to_value();
     // This is the REST path parameter, which no file contains.
     schema["properties"].as_object_mut().unwrap().remove("workload");

@@ -188,8 +188,8 @@ fn bad_pipelines_are_refused_with_the_place_and_the_cause() {
             "/steps/0/resources/cpumem/cpu-request",
         ),
         (
-            one(json!({"task": {"command": ["x"], "mounts": [{"volume": "v", "path": "v"}]}})),
-            "/steps/0/task/mounts/0/volume",
+            one(json!({"task": {"command": ["x"], "build": {"command": ["make"]}}})),
+            "/steps/0/task/build",
         ),
     ];
     for (steps, expected) in cases {

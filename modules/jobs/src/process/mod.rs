@@ -1,22 +1,29 @@
-//! Processes that steps run once on a node, such as batch tasks and builds. To its agent a process is an instance that
-//! is never restarted, so every driver can run it. After its end it stays in the node's spec as a stopped instance,
-//! which keeps its log.
+//! Processes that steps run once on a node, such as batch tasks and builds. A process is an
+//! [instance](palisade_instances) that is never restarted. After its end it stays in its node's spec, switched off, which
+//! keeps its log.
 
 mod nodes;
 
+use std::collections::BTreeMap;
+
 pub(crate) use nodes::{NodeWatch, PLACE_KIND, contribution, place, secret_users, take_in};
 use palisade_contract::{
-    Context, InstanceId, NodeId, Result,
-    instance_options::InstanceOptions,
+    Code, Context, Error, InstanceId, NodeId, Result,
+    instance_options::{InstanceOptions, Mount},
     node::{InstanceSpec, Node, RestartMode, Wanted},
     node_spec,
     ports::Demand,
     tenants::{Amounts, Charging},
 };
+use palisade_instances::{Event, Instance, InstanceData, Place, Placements, State, Stop, volumes};
 use palisade_state::{Index, Table, Tx, View};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::{Step, StepRef, service::wake_step, step::shortened};
+
+/// The label that keeps an agent from starting a process again after it has stopped it for lack of contact.
+const ONCE_LABEL: &str = "palisade.once";
 
 /// How many finished processes a node keeps the logs of.
 pub const LOGS_KEPT: usize = 256;
@@ -28,6 +35,27 @@ pub enum Site<'a> {
     Node(&'a Node),
     /// Wherever the placer finds capacity. The amounts are charged to the job's tenant until the process ends.
     Placed(Box<Demand>, Amounts),
+}
+
+/// What a placed process needs besides a node. Start from `default()` and set the fields that you need.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct Needs {
+    /// The mounts of its volumes, by the volumes' names. Each process of the same name gets them in turn.
+    pub volumes: BTreeMap<String, Mount>,
+    /// It writes to a path of its node.
+    pub writes_host_path: bool,
+    /// It is exclusive, and has stopped this many milliseconds after its node's disconnection.
+    pub stops_within_ms: Option<u64>,
+    /// The services that it requires, for the module that lists them. See [`needs_on`].
+    pub services: Option<Value>,
+}
+
+impl Needs {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// How far a process has come.
@@ -71,6 +99,10 @@ pub struct Process {
     is_allocated: bool,
     spec: InstanceSpec,
     options: InstanceOptions,
+    #[serde(default, skip_serializing_if = "Needs::is_empty")]
+    needs: Needs,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cut_off_at_ms: Option<u64>,
 }
 
 /// Processes without a node, by job.
@@ -122,33 +154,117 @@ impl Process {
         format!("task/{}", self.spec.id)
     }
 
-    fn assign(&mut self, tx: &mut Tx, node: &NodeId, name: &str) -> Result<()> {
-        (self.phase, self.node) = (Phase::Assigned, Some(node.clone()));
-        (self.node_name, self.message) = (name.to_owned(), String::new());
-        self.assigned_ms = Some(tx.view().clock().now_ms);
-        tx.enqueue_after(nodes::NODES_KIND, node.as_str(), nodes::CHECK_MS)?;
-        node_spec::invalidate(tx, node)
+    /// The instance that this record stores.
+    fn instance(&self) -> Instance {
+        let mut data = InstanceData::new(self.spec.id.clone());
+        data.state = match self.phase {
+            Phase::Placing => State::Pending,
+            Phase::Assigned => State::Assigned,
+            Phase::Running => State::Running,
+            Phase::Stopping => State::Stopping(Stop::SwitchedOff),
+            Phase::Ended => State::Finished,
+        };
+        data.place = self.node.clone().map(|node| Place::on(node, self.node_name.clone()));
+        (data.generation, data.is_off) =
+            (self.spec.spec_version, self.spec.wanted == Wanted::Offline);
+        (data.stops_within_ms, data.cut_off_at_ms) =
+            (self.needs.stops_within_ms, self.cut_off_at_ms);
+        let id = |(name, mount): (&String, &Mount)| (name.clone(), mount.volume.clone());
+        data.volumes = self.needs.volumes.iter().map(id).collect();
+        data.into()
     }
 
-    /// Tells the agent to stop it. What it needed to start is dropped.
-    fn turn_off(&mut self, tx: &mut Tx, phase: Phase, message: &str) -> Result<()> {
-        (self.phase, self.message) = (phase, shortened(message));
-        let spec = &mut self.spec;
-        (spec.wanted, self.options) = (Wanted::Offline, InstanceOptions::default());
-        (spec.env, spec.secret_env, spec.files) = Default::default();
-        // A new revision makes the agent forget a failed start, so that it reports the instance as stopped.
-        spec.spec_version += 1;
-        spec.command.truncate(1);
-        self.node.as_ref().map_or(Ok(()), |node| node_spec::invalidate(tx, node))
-    }
-
-    fn end(&mut self, cx: &Context, tx: &mut Tx, message: &str) -> Result<()> {
-        if self.is_allocated {
-            cx.ports.capacity.get()?.release(tx, &self.spec.id)?;
-            let nothing = Amounts::default();
-            cx.ports.charge(tx, &self.tenant, &self.subject(), nothing, Charging::Settled)?;
+    /// Changes the instance, and does what that means for its node, its quota and its volumes.
+    fn change(
+        &mut self,
+        cx: &Context,
+        tx: &mut Tx,
+        change: impl FnOnce(&mut Instance),
+    ) -> Result<()> {
+        let before = self.instance();
+        let mut after = before.clone();
+        change(&mut after);
+        palisade_instances::commit(cx, tx, &before, Some(&after))?;
+        self.phase = match after.state {
+            State::Pending => Phase::Placing,
+            State::Finished => Phase::Ended,
+            _ if after.is_off => Phase::Stopping,
+            State::Running => Phase::Running,
+            _ if self.phase == Phase::Placing => Phase::Assigned,
+            _ => self.phase,
+        };
+        (self.spec.spec_version, self.cut_off_at_ms) = (after.generation, after.cut_off_at_ms);
+        if let Some(place) = after.place.as_ref().filter(|_| before.place.is_none()) {
+            (self.node, self.node_name) = (Some(place.node.clone()), place.node_name.clone());
+            (self.assigned_ms, self.message) = (Some(tx.view().clock().now_ms), String::new());
+            tx.enqueue_after(nodes::NODES_KIND, place.node.as_str(), nodes::CHECK_MS)?;
         }
-        self.turn_off(tx, Phase::Ended, message)
+        let has_ended = self.phase == Phase::Ended && before.state != State::Finished;
+        if let Some(node) = after.node().filter(|_| self.needs.services.is_some())
+            && (has_ended || before.place.is_none())
+        {
+            cx.service::<dyn Placements>()?.changed(cx, tx, node)?;
+        }
+        if after.is_off {
+            // What it needed to start is dropped.
+            (self.spec.wanted, self.options) = (Wanted::Offline, InstanceOptions::default());
+            (self.spec.env, self.spec.secret_env, self.spec.files) = Default::default();
+            self.spec.command.truncate(1);
+        }
+        if has_ended {
+            self.needs = Needs::default();
+            volumes::claim(tx, &after, false)?;
+        }
+        if has_ended && self.is_allocated {
+            cx.ports.charge(
+                tx,
+                &self.tenant,
+                &self.subject(),
+                Amounts::default(),
+                Charging::Settled,
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Has its agent stop it. It ends at once if it `is_gone`, or has no node. `why` becomes its message.
+    fn switch_off(&mut self, cx: &Context, tx: &mut Tx, why: &str, is_gone: bool) -> Result<()> {
+        let now_ms = tx.view().clock().now_ms;
+        self.message = shortened(why);
+        self.change(cx, tx, |instance| {
+            instance.apply(Event::SwitchOff, now_ms);
+            if is_gone || instance.place.is_none() {
+                instance.apply(Event::Finish, now_ms);
+            }
+        })
+    }
+
+    /// Charges it, claims its volumes, and asks the placer for a node.
+    fn request(
+        &mut self,
+        cx: &Context,
+        tx: &mut Tx,
+        mut demand: Demand,
+        amounts: Amounts,
+    ) -> Result<()> {
+        for mount in self.needs.volumes.values() {
+            let mut named =
+                tx.by_index(&volumes::VOLUMES, volumes::BY_NAME, &mount.volume_name)?.into_iter();
+            if named.any(|(_, one)| one.tenant == self.tenant && one.claimed_by.is_some()) {
+                let detail = format!("another task uses volume {}", mount.volume_name);
+                return Err(Error::new(Code::Conflict, detail));
+            }
+        }
+        cx.ports.charge(tx, &self.tenant, &self.subject(), amounts, Charging::Asked)?;
+        (demand.id, demand.group) = (self.spec.id.clone(), self.step.job.clone());
+        demand.wake = (PLACE_KIND.to_owned(), self.step.job.clone());
+        for (name, id) in
+            volumes::attach(cx, tx, &self.spec.name, self.needs.volumes.keys(), &mut demand)?
+        {
+            self.needs.volumes.entry(name).or_default().volume = id;
+        }
+        volumes::claim(tx, &self.instance(), true)?;
+        cx.ports.capacity.get()?.demand(tx, &demand)
     }
 
     /// Stores it and wakes its step.
@@ -165,11 +281,26 @@ impl Step<'_> {
     pub fn start_process(
         &mut self,
         tx: &mut Tx,
+        (spec, options): (InstanceSpec, InstanceOptions),
+        site: Site<'_>,
+    ) -> Result<()> {
+        self.start_process_with(tx, (spec, options), site, Needs::default())
+    }
+
+    /// As [`Step::start_process`], for a process with more needs. If this fails with `CONFLICT`, another process holds one
+    /// of its volumes, and nothing was written.
+    pub fn start_process_with(
+        &mut self,
+        tx: &mut Tx,
         (mut spec, options): (InstanceSpec, InstanceOptions),
         site: Site<'_>,
+        needs: Needs,
     ) -> Result<()> {
         (spec.restart.mode, spec.wanted) = (RestartMode::Never, Wanted::Up);
         (spec.health, spec.fence) = (None, self.fence);
+        if needs.stops_within_ms.is_some() {
+            spec.labels.insert(ONCE_LABEL.to_owned(), "true".to_owned());
+        }
         let mut row = Process {
             phase: Phase::Placing,
             message: String::new(),
@@ -185,16 +316,16 @@ impl Step<'_> {
             is_allocated: matches!(site, Site::Placed(..)),
             spec,
             options,
+            needs,
+            cut_off_at_ms: None,
         };
         match site {
-            Site::Node(node) => row.assign(tx, &node.id, &node.name)?,
-            Site::Placed(mut demand, amounts) => {
-                self.cx.ports.charge(tx, self.tenant, &row.subject(), amounts, Charging::Asked)?;
-                demand.id = row.spec.id.clone();
-                demand.group.clone_from(&row.step.job);
-                demand.wake = (PLACE_KIND.to_owned(), row.step.job.clone());
-                self.cx.ports.capacity.get()?.demand(tx, &demand)?;
+            Site::Node(node) => {
+                row.change(self.cx, tx, |one| {
+                    one.assign(Place::on(node.id.clone(), node.name.clone()))
+                })?;
             }
+            Site::Placed(demand, amounts) => row.request(self.cx, tx, *demand, amounts)?,
         }
         self.row.processes.push(row.spec.id.clone());
         Ok(tx.put(&PROCESSES, &row.spec.id.key(), &row)?)
@@ -232,11 +363,10 @@ pub(crate) fn get(view: &View, id: &InstanceId) -> Result<Option<Process>> {
 /// A record cannot be read or written.
 pub fn stop(cx: &Context, tx: &mut Tx, id: &InstanceId, why: &str) -> Result<()> {
     let Some(mut row) = tx.get(&PROCESSES, &id.key())? else { return Ok(()) };
-    match row.phase {
-        Phase::Placing => row.end(cx, tx, why)?,
-        Phase::Assigned | Phase::Running => row.turn_off(tx, Phase::Stopping, why)?,
-        Phase::Stopping | Phase::Ended => return Ok(()),
+    if matches!(row.phase, Phase::Stopping | Phase::Ended) {
+        return Ok(());
     }
+    row.switch_off(cx, tx, why, false)?;
     row.save(tx)
 }
 
@@ -260,4 +390,13 @@ pub(crate) fn delete(tx: &mut Tx, id: &InstanceId) -> Result<bool> {
 pub fn active_on(view: &View, node: &NodeId) -> Result<Vec<(InstanceId, String)>> {
     let rows = PROCESSES.by_index(view, ACTIVE, node.as_str())?.into_iter();
     Ok(rows.map(|(_, row)| (row.value.spec.id, row.value.spec.name)).collect())
+}
+
+/// [`Needs::services`] of each process on a node that has them and has not ended.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn needs_on(view: &View, node: &NodeId) -> Result<Vec<(InstanceId, Value)>> {
+    let rows = PROCESSES.by_index(view, ACTIVE, node.as_str())?.into_iter();
+    Ok(rows.filter_map(|(_, row)| Some((row.value.spec.id, row.value.needs.services?))).collect())
 }

@@ -1,16 +1,17 @@
 //! Takes processes to their nodes, and takes in what becomes of them there.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use palisade_contract::{
     Context, NodeId, ReconcileContext, Reconciler, Result, Run, SecretRef, ShardBy,
     instance_options::InstanceOptions,
-    node::{InstancePhase, InstanceStatus, NodePhase, NodeStatus},
+    node::{InstancePhase, NodeStatus, RestartMode, Wanted},
     node_spec::{self, NodeSpecPart},
     ports::Allocation,
     secrets::SecretUsers,
 };
+use palisade_instances::{Absence, NodeSpecs, Report, Seen, volumes};
 use palisade_state::{Tx, View};
 
 use super::{ACTIVE, BY_SECRET, KEPT, LOGS_KEPT, PLACING, PROCESSES, Phase, Process};
@@ -30,16 +31,22 @@ const BATCH_BYTES_MAX: usize = 400 * 1024;
 
 pub fn place(cx: &Context, tx: &mut Tx, job: &str) -> Result<()> {
     let (view, mut changed, mut bytes) = (tx.view().clone(), 0, 0);
+    let (specs, nodes) = (NodeSpecs::new(&view), cx.ports.nodes.get()?);
     for found in PROCESSES.by_index_behind(&view, PLACING, job, "") {
         let (key, mut row) = found.map(|(key, row)| (key, row.value))?;
         match cx.ports.capacity.get()?.allocation(&view, &row.spec.id)? {
-            Some(Allocation::Placed { node, limits, fence, .. }) => {
-                let name = cx.ports.nodes.get()?.find(&view, node.as_str())?.map(|node| node.name);
-                (row.spec.resources, row.spec.fence) = (limits, fence);
-                row.assign(tx, &node, &name.unwrap_or_default())?;
+            Some(placed @ Allocation::Placed { .. }) => {
+                let name_of =
+                    |id: &NodeId| Ok(nodes.find(&view, id.as_str())?.map(|node| node.name));
+                let Some(place) = palisade_instances::place(&view, &specs, placed, name_of)? else {
+                    continue;
+                };
+                (row.spec.resources, row.spec.fence) = (place.limits.clone(), place.fence);
+                row.change(cx, tx, |instance| instance.assign(place))?;
             }
             // Only the first reason is kept: its figures change with every placement.
             Some(Allocation::Pending { misfits }) if row.message.is_empty() => {
+                let misfits = volumes::explain(&volumes::of(&view, &row.instance())?, misfits);
                 let Some(first) = misfits.first() else { continue };
                 let node =
                     if first.node == "*" { String::new() } else { format!("{}: ", first.node) };
@@ -61,7 +68,11 @@ pub fn contribution(cx: &Context, view: &View, node: &NodeId) -> Result<NodeSpec
     let mut part = NodeSpecPart::default();
     for index in [ACTIVE, KEPT] {
         for (_, row) in PROCESSES.by_index(view, index, node.as_str())? {
-            let Process { mut spec, options, .. } = row.value;
+            let Process { mut spec, mut options, needs, .. } = row.value;
+            if spec.wanted == Wanted::Up {
+                options.mounts.extend(needs.volumes.into_values());
+                volumes::mark_used(view, &mut options.mounts)?;
+            }
             for one in spec.secret_env.values_mut() {
                 let secret = SecretRef { secret: one.secret.clone() };
                 let facts = cx.ports.secrets.get()?.facts(view, &one.tenant, &secret)?;
@@ -92,17 +103,16 @@ pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) ->
     if active.is_empty() {
         return Ok(());
     }
-    let reported: BTreeMap<_, _> = status.instances.iter().map(|one| (&one.id, one)).collect();
+    let report = Report::new(tx.view(), status);
     let (mut changed, mut bytes) = (0, 0);
     for (key, before) in active {
-        let Some(seen) = reported.get(&before.value.spec.id) else { continue };
+        let Some(seen) = report.seen(&before.value.spec.id) else { continue };
         let mut row = before.value.clone();
-        observe(cx, tx, &mut row, seen)?;
+        observe(cx, tx, &mut row, &seen)?;
         if row == before.value {
             continue;
         }
-        row.image_digest =
-            status.images.get(&seen.id).map(|text| shortened(text)).unwrap_or_default();
+        row.image_digest = shortened(&seen.image_digest);
         row.save(tx)?;
         changed += 1;
         bytes += tx.view().row(PROCESSES.name(), key.as_bytes()).map_or(0, |row| row.value().len());
@@ -114,34 +124,56 @@ pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) ->
     Ok(())
 }
 
-fn observe(cx: &Context, tx: &mut Tx, row: &mut Process, seen: &InstanceStatus) -> Result<()> {
-    let is_stopping = row.phase == Phase::Stopping;
-    let exit = seen.last_exit.as_ref();
+fn observe(cx: &Context, tx: &mut Tx, row: &mut Process, seen: &Seen) -> Result<()> {
+    let (is_stopping, exit) = (row.phase == Phase::Stopping, seen.last_exit.as_ref());
     row.has_log |= seen.pid > 0 || exit.is_some();
-    let has_ended = match seen.phase {
-        InstancePhase::Exited => true,
-        InstancePhase::Failed => exit.is_some(),
-        InstancePhase::Stopped => is_stopping,
-        _ => false,
-    };
-    if has_ended {
-        let code = exit.map(|exit| if exit.signal > 0 { 128 + exit.signal } else { exit.code });
-        row.exit_code = code.filter(|code| *code >= 0);
-        let message = match seen.phase {
-            InstancePhase::Exited => String::new(),
-            _ if is_stopping => row.message.clone(),
-            _ => format!("{} ({})", seen.message, seen.code),
-        };
-        return row.end(cx, tx, &message);
-    }
-    match seen.phase {
-        _ if is_stopping => {}
+    row.change(cx, tx, |instance| _ = instance.observe(seen.clone()))?;
+    let failure = || format!("{} ({})", seen.message, seen.code);
+    let why = match seen.phase {
+        InstancePhase::Exited => String::new(),
+        InstancePhase::Stopped if is_stopping => row.message.clone(),
+        _ if seen.has_ended(RestartMode::Never) && is_stopping => row.message.clone(),
+        _ if seen.has_ended(RestartMode::Never) => failure(),
+        _ if is_stopping => return Ok(()),
         // The agent would try the start again, so the attempt is over only when it has heard that it must not.
-        InstancePhase::Failed if seen.code != "SECRET_AWAITED" => {
-            row.turn_off(tx, Phase::Stopping, &format!("{} ({})", seen.message, seen.code))?;
+        InstancePhase::Failed
+            if !["SECRET_AWAITED", "VOLUME_IN_USE"].contains(&seen.code.as_str()) =>
+        {
+            return row.switch_off(cx, tx, &failure(), false);
         }
-        _ if seen.pid > 0 => (row.phase, row.message) = (Phase::Running, String::new()),
-        _ => row.message = shortened(&seen.message),
+        _ => {
+            row.message = if seen.pid > 0 { String::new() } else { shortened(&seen.message) };
+            return Ok(());
+        }
+    };
+    let code = exit.map(|exit| if exit.signal > 0 { 128 + exit.signal } else { exit.code });
+    row.exit_code = code.filter(|code| *code >= 0);
+    row.switch_off(cx, tx, &why, true)
+}
+
+/// `SAFE-1`: ends a process whose node is absent, unless its retry could then overlap it where that matters.
+fn lose(cx: &Context, tx: &mut Tx, row: &mut Process, absence: Absence) -> Result<()> {
+    let (now_ms, name) = (tx.view().clock().now_ms, row.node_name.clone());
+    row.change(cx, tx, |instance| instance.lose(absence, now_ms))?;
+    let fenced_at_ms = row.instance().fenced_at_ms(absence, now_ms);
+    let writes = !row.needs.volumes.is_empty()
+        || (row.needs.writes_host_path && row.phase != Phase::Stopping);
+    let wait = match fenced_at_ms {
+        Some(at_ms) if at_ms > now_ms => {
+            "it is exclusive, so it ends once it must have stopped".to_owned()
+        }
+        None if writes && !absence.is_removed => {
+            format!(
+                "it writes there, so it waits until the node returns or `palisade node rm {name}` removes it"
+            )
+        }
+        _ => {
+            row.has_log = false;
+            return row.switch_off(cx, tx, &format!("node {name} was lost"), true);
+        }
+    };
+    if row.phase != Phase::Stopping {
+        (row.phase, row.message) = (Phase::Assigned, format!("node {name} is lost; {wait}"));
     }
     Ok(())
 }
@@ -178,13 +210,18 @@ impl Reconciler for NodeWatch {
 
 fn check(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     let view = tx.view().clone();
-    let phase = cx.ports.nodes.get()?.find(&view, key)?.map(|node| node.phase);
-    if matches!(phase, None | Some(NodePhase::Lost | NodePhase::Retired)) {
-        for found in PROCESSES.by_index_behind(&view, ACTIVE, key, "").take(BATCH_MAX) {
-            let mut row = found?.1.value;
-            row.has_log = false;
-            row.end(cx, tx, &format!("node {} was lost", row.node_name))?;
-            row.save(tx)?;
+    if let Some(absence) = Absence::of(cx.ports.nodes.get()?.find_in(tx, key)?.as_ref()) {
+        let mut changed = 0;
+        for (_, before) in PROCESSES.by_index(&view, ACTIVE, key)? {
+            let mut row = before.value.clone();
+            lose(cx, tx, &mut row, absence)?;
+            if row != before.value {
+                row.save(tx)?;
+                changed += 1;
+            }
+            if changed == BATCH_MAX {
+                break;
+            }
         }
     }
     let mut kept = PROCESSES.by_index(&view, KEPT, key)?;

@@ -15,7 +15,7 @@ use palisade_contract::{
 };
 use palisade_plan::Endpoint;
 use palisade_state::View;
-use palisade_workloads::directory::{Directory, SPEC_BYTES_MAX};
+use palisade_workloads::directory::{SPEC_BYTES_MAX, WorkloadDirectory};
 
 use self::{
     render::{DECLARATION_BYTES_MAX, Mesh, Resolved, Source, too_large},
@@ -181,7 +181,7 @@ fn fitting(reader: &Reader, resolved: Resolved) -> Result<Result<Resolved, Strin
     if stored.is_some_and(|row| row.value().len() >= bytes) {
         return Ok(Ok(resolved));
     }
-    let taken = reader.cx.service::<dyn Directory>()?.spec_bytes(reader.cx, view, node)?;
+    let taken = reader.cx.service::<dyn WorkloadDirectory>()?.spec_bytes(reader.cx, view, node)?;
     let limit = SPEC_BYTES_MAX.saturating_sub(taken).min(DECLARATION_BYTES_MAX);
     Ok(if bytes <= limit { Ok(resolved) } else { Err(too_large(limit)) })
 }

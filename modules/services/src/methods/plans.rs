@@ -9,7 +9,7 @@ use palisade_contract::{
 };
 use palisade_plan::{File, Files, KEY, Plan};
 use palisade_state::View;
-use palisade_workloads::directory::Directory;
+use palisade_workloads::directory::WorkloadDirectory;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -200,7 +200,7 @@ fn plan(cx: &Context, view: &View, node: &Node, preview: &Preview) -> Result<Pla
     let sent = sent.unwrap_or_else(|| json!({}));
     let before = Plan::deserialize(&sent).map_err(Error::internal)?.bundles;
     let mut reader = Reader::new(cx, view, node);
-    let residents = cx.service::<dyn Directory>()?.on_node(view, &node.id)?;
+    let residents = cx.service::<dyn WorkloadDirectory>()?.on_node(view, &node.id)?;
     let mut bindings =
         Vec::from_iter(consumers::resolve(&mut reader, &residents)?.bindings.into_values());
     let refused = bindings.iter().filter(|one| !one.refusal.is_empty());
@@ -256,7 +256,7 @@ fn preview(cx: &MethodContext, view: &View, input: PreviewPlan) -> Result<PlanRe
 
 fn dependents(cx: &MethodContext, view: &View, input: OnePlan) -> Result<Vec<Take>> {
     let (gone, directory) =
-        (node(&cx.context, view, &input.node)?.id, cx.context.service::<dyn Directory>()?);
+        (node(&cx.context, view, &input.node)?.id, cx.context.service::<dyn WorkloadDirectory>()?);
     // The workloads that have no endpoint on another node.
     let mut lost = BTreeSet::new();
     for resident in directory.on_node(view, &gone)? {

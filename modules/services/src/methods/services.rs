@@ -9,7 +9,7 @@ use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Resource, Result, Verb, Watched, method::Records,
 };
 use palisade_state::{Versioned, View};
-use palisade_workloads::directory::Directory;
+use palisade_workloads::directory::WorkloadDirectory;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -150,7 +150,7 @@ fn get(_: &MethodContext, view: &View, input: OneService) -> Result<ServiceRecor
 fn prometheus(cx: &MethodContext, view: &View, input: ListTargets) -> Result<Vec<TargetGroup>> {
     let is_wanted = |filter: &Option<String>, text: &str| filter.as_ref().is_none_or(|f| f == text);
     let prefix = input.tenant.as_ref().map(|tenant| scoped(tenant, "")).unwrap_or_default();
-    let (directory, mut groups) = (cx.context.service::<dyn Directory>()?, Vec::new());
+    let (directory, mut groups) = (cx.context.service::<dyn WorkloadDirectory>()?, Vec::new());
     for (_, row) in SERVICES.with_prefix(view, prefix.as_bytes())? {
         let ServiceRow { tenant, name, mut endpoints, listed, .. } = row.value;
         if !is_wanted(&input.service, &name) {

@@ -8,44 +8,32 @@ use palisade_contract::{
 use palisade_state::{Tx, Versioned};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Deserializer, Serialize, de};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::plan::{self, Plan};
 use crate::{
-    RECONCILE_KIND, invalidate_all,
     lookup::{self, instances_of},
     records::{BY_NAME, InstanceRow, RolloutRow, WORKLOADS, WorkloadRow},
-    responses::{self, WorkloadRecord},
     secrets,
-    spec::{DOCKER, Spec},
+    snapshot::Snapshot,
+    spec::{DOCKER, WorkloadSpec},
+    status::responses::{self, WorkloadResponse},
+    store::invalidate_all,
     tenancy,
-    versions::{self, Cause},
+    versions::{self, Cause, Change},
 };
 
 /// Bytes of one spec.
 const SPEC_BYTES_MAX: usize = 128 * 1024;
 
-/// The effect of a call on a workload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-#[schemars(rename = "WorkloadChangeKind")]
-pub enum Change {
-    /// The workload was created.
-    Created,
-    /// The workload got a new spec, or is being restarted or removed.
-    Updated,
-    /// The workload already matched the request, so nothing was written.
-    Unchanged,
-}
-
 /// The response of the methods that change a workload.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "WorkloadChangeResult")]
-pub struct Applied {
+pub struct ChangeResponse {
     /// The workload.
     #[serde(flatten)]
-    pub workload: WorkloadRecord,
+    pub workload: WorkloadResponse,
     /// The effect of the call on the workload.
     pub change: Change,
     /// The effect on the workload's instances.
@@ -54,14 +42,14 @@ pub struct Applied {
 
 /// Input of `workloads.apply`: a spec, and whether it names a count.
 pub(super) struct Submitted {
-    pub spec: Spec,
+    pub spec: WorkloadSpec,
     pub has_count: bool,
 }
 
 impl<'de> Deserialize<'de> for Submitted {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let value = Value::deserialize(deserializer)?;
-        let mut spec = Spec::deserialize(&value).map_err(de::Error::custom)?;
+        let mut spec = WorkloadSpec::deserialize(&value).map_err(de::Error::custom)?;
         if spec.task.image.is_some() && value.get("driver").is_none() {
             DOCKER.clone_into(&mut spec.driver);
         }
@@ -71,15 +59,15 @@ impl<'de> Deserialize<'de> for Submitted {
 
 impl JsonSchema for Submitted {
     fn schema_name() -> Cow<'static, str> {
-        Spec::schema_name()
+        WorkloadSpec::schema_name()
     }
 
     fn schema_id() -> Cow<'static, str> {
-        Spec::schema_id()
+        WorkloadSpec::schema_id()
     }
 
     fn json_schema(generator: &mut SchemaGenerator) -> Schema {
-        Spec::json_schema(generator)
+        WorkloadSpec::json_schema(generator)
     }
 }
 
@@ -89,7 +77,7 @@ impl Check for Submitted {
     }
 }
 
-pub(super) fn apply(cx: &MethodContext, tx: &mut Tx, input: Submitted) -> Result<Applied> {
+pub(super) fn apply(cx: &MethodContext, tx: &mut Tx, input: Submitted) -> Result<ChangeResponse> {
     let Submitted { mut spec, has_count } = input;
     crate::tenant_limits::add_defaults(tx.view(), &spec.tenant, &mut spec.resources)?;
     let mut problems = Problems::default();
@@ -122,7 +110,7 @@ pub(super) fn apply(cx: &MethodContext, tx: &mut Tx, input: Submitted) -> Result
     }
 }
 
-fn find(tx: &mut Tx, spec: &Spec) -> Result<Option<Versioned<WorkloadRow>>> {
+fn find(tx: &mut Tx, spec: &WorkloadSpec) -> Result<Option<Versioned<WorkloadRow>>> {
     // Read through the transaction, so that two who make one of the same name conflict.
     let ids: Vec<String> = tx
         .by_index(&WORKLOADS, BY_NAME, &spec.name)?
@@ -136,7 +124,7 @@ fn find(tx: &mut Tx, spec: &Spec) -> Result<Option<Versioned<WorkloadRow>>> {
     }
 }
 
-fn create(cx: &MethodContext, tx: &mut Tx, spec: Spec) -> Result<Applied> {
+fn create(cx: &MethodContext, tx: &mut Tx, spec: WorkloadSpec) -> Result<ChangeResponse> {
     cx.check_if_match(0)?;
     crate::placement::check_policy(&cx.context, tx.view(), &spec)?;
     let now_ms = tx.view().clock().wall_ms;
@@ -151,7 +139,7 @@ fn create(cx: &MethodContext, tx: &mut Tx, spec: Spec) -> Result<Applied> {
         removing: false,
         nodes: None,
     };
-    tenancy::ask(&cx.context, tx, &row)?;
+    tenancy::ask(&cx.context, tx, &row, &[])?;
     versions::first(tx, &row, &cx.principal.name)?;
     answer(cx, tx, None, (&row, None), &[], (Change::Created, 0))
 }
@@ -161,9 +149,9 @@ pub(super) fn accept(
     cx: &MethodContext,
     tx: &mut Tx,
     found: &Versioned<WorkloadRow>,
-    spec: Spec,
+    spec: WorkloadSpec,
     cause: Cause,
-) -> Result<Applied> {
+) -> Result<ChangeResponse> {
     let before = changeable(cx, found)?;
     let rows = instances_of(tx.view(), &before.id)?;
     if before.spec.same_meaning(&spec) && !matches!(cause, Cause::Retry) {
@@ -175,7 +163,7 @@ pub(super) fn accept(
         crate::placement::check_policy(&cx.context, tx.view(), &spec)?;
     }
     let (after, rollout) = versions::advance(tx, before, &rows, spec, (cause, &cx.principal.name))?;
-    tenancy::ask(&cx.context, tx, &after)?;
+    tenancy::ask(&cx.context, tx, &after, &rows)?;
     if before.is_up() != after.is_up() {
         invalidate_all(tx, &rows)?;
     }
@@ -189,7 +177,7 @@ pub(super) fn same_version(
     found: &Versioned<WorkloadRow>,
     after: &WorkloadRow,
     rows: &[InstanceRow],
-) -> Result<Applied> {
+) -> Result<ChangeResponse> {
     let outcome = match found.value == *after {
         true => (Change::Unchanged, found.stamp.modified_rev),
         false => (Change::Updated, 0),
@@ -214,18 +202,6 @@ pub(super) fn changeable<'a>(
     Ok(&found.value)
 }
 
-/// Writes a workload and wakes its reconciler.
-pub(crate) fn store(tx: &mut Tx, row: &WorkloadRow, change: Change, reason: &str) -> Result<()> {
-    tx.put(&WORKLOADS, &row.id.key(), row)?;
-    tx.enqueue(RECONCILE_KIND, row.id.as_str())?;
-    let data = json!({
-        "workload": row.id, "name": row.spec.name, "version": row.version, "change": change,
-        "reason": reason, "count": row.spec.count, "wanted": row.spec.wanted,
-    });
-    tx.publish("workload.applied", &row.spec.tenant, format!("workload/{}", row.id), &data);
-    Ok(())
-}
-
 /// The answer to a change.
 pub(super) fn answer(
     cx: &MethodContext,
@@ -234,12 +210,12 @@ pub(super) fn answer(
     (after, rollout): (&WorkloadRow, Option<&RolloutRow>),
     rows: &[InstanceRow],
     (change, revision): (Change, u64),
-) -> Result<Applied> {
-    let after = &crate::per_node::sized(&cx.context, tx.view(), after, rows)?;
+) -> Result<ChangeResponse> {
+    let after = &Snapshot::new(&cx.context, tx.view()).sized(after, rows)?;
     let plan = plan::of(cx, tx.view(), before, (after, rollout), rows)?;
     let workload =
         responses::workload_with(&cx.context, tx.view(), (after, rollout), rows, revision)?;
-    Ok(Applied { workload, change, plan })
+    Ok(ChangeResponse { workload, change, plan })
 }
 
 /// A workload by id or name, as part of what the transaction has read.

@@ -5,11 +5,16 @@ use palisade_state::Tx;
 
 use super::{
     OneWorkload, Scale,
-    apply::{Applied, Change, accept, changeable, named, same_version, store},
+    apply::{ChangeResponse, accept, changeable, named, same_version},
 };
-use crate::{invalidate_all, lookup::instances_of, records::WorkloadRow, versions::Cause};
+use crate::{
+    lookup::instances_of,
+    records::WorkloadRow,
+    store::invalidate_all,
+    versions::{Cause, Change, store},
+};
 
-pub(super) fn scale(cx: &MethodContext, tx: &mut Tx, input: Scale) -> Result<Applied> {
+pub(super) fn scale(cx: &MethodContext, tx: &mut Tx, input: Scale) -> Result<ChangeResponse> {
     let found = named(tx, &input.workload, input.tenant.as_ref())?;
     let mut spec = found.value.spec.clone();
     if spec.is_per_node() {
@@ -22,11 +27,11 @@ pub(super) fn scale(cx: &MethodContext, tx: &mut Tx, input: Scale) -> Result<App
     accept(cx, tx, &found, spec, Cause::Edit("scale"))
 }
 
-pub(super) fn start(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Result<Applied> {
+pub(super) fn start(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Result<ChangeResponse> {
     want(cx, tx, &input, Wanted::Up, "start")
 }
 
-pub(super) fn stop(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Result<Applied> {
+pub(super) fn stop(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Result<ChangeResponse> {
     want(cx, tx, &input, Wanted::Offline, "stop")
 }
 
@@ -36,14 +41,18 @@ fn want(
     input: &OneWorkload,
     wanted: Wanted,
     reason: &'static str,
-) -> Result<Applied> {
+) -> Result<ChangeResponse> {
     let found = named(tx, &input.workload, input.tenant.as_ref())?;
     let mut spec = found.value.spec.clone();
     spec.wanted = wanted;
     accept(cx, tx, &found, spec, Cause::Edit(reason))
 }
 
-pub(super) fn restart(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Result<Applied> {
+pub(super) fn restart(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    input: OneWorkload,
+) -> Result<ChangeResponse> {
     let found = named(tx, &input.workload, input.tenant.as_ref())?;
     let before = changeable(cx, &found)?;
     let rows = instances_of(tx.view(), &before.id)?;
@@ -52,7 +61,11 @@ pub(super) fn restart(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Re
     same_version(cx, tx, &found, &after, &rows)
 }
 
-pub(super) fn remove(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Result<Applied> {
+pub(super) fn remove(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    input: OneWorkload,
+) -> Result<ChangeResponse> {
     let found = named(tx, &input.workload, input.tenant.as_ref())?;
     cx.check_if_match(found.stamp.modified_rev)?;
     let before = &found.value;

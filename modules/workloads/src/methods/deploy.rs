@@ -18,12 +18,11 @@ use serde_json::{Value, json};
 
 use super::apply::{Submitted, apply};
 use crate::{
-    Phase, RolloutState,
     lookup::{self, instances_of},
     ops::templates::{self, Chain},
-    records::{RolloutRow, WORKLOADS, WorkloadRow},
-    responses,
-    spec::Spec,
+    records::{Phase, RolloutRow, WORKLOADS, WorkloadRow},
+    spec::WorkloadSpec,
+    status::{progress::RolloutState, responses},
     versions,
 };
 
@@ -80,7 +79,7 @@ pub fn register(jobs: &Jobs) {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Deploy {
-    spec: Spec,
+    spec: WorkloadSpec,
     has_count: bool,
     /// The workload's template version at the submit; 0 if it did not exist.
     base: u64,
@@ -124,7 +123,10 @@ impl Deploy {
 }
 
 /// The deploys of one tenant, or of all, that have not applied their spec yet: the job's id, and what it would apply.
-pub(crate) fn uncommitted(tx: &mut Tx, tenant: Option<&str>) -> Result<Vec<(String, Spec)>> {
+pub(crate) fn uncommitted(
+    tx: &mut Tx,
+    tenant: Option<&str>,
+) -> Result<Vec<(String, WorkloadSpec)>> {
     let mut found = Vec::new();
     for job in UnfinishedJob::all(tx, tenant)? {
         if job.template != TEMPLATE || job.remaining_steps(tx.view(), COMMIT)?.is_empty() {
@@ -140,7 +142,7 @@ pub(crate) fn uncommitted(tx: &mut Tx, tenant: Option<&str>) -> Result<Vec<(Stri
 }
 
 /// What approvers read: the image or command, and the fields that change.
-fn reason(before: Option<&Spec>, spec: &Spec) -> String {
+fn reason(before: Option<&WorkloadSpec>, spec: &WorkloadSpec) -> String {
     let what = spec.task.image.clone().unwrap_or_else(|| spec.argv().join(" "));
     let what: String = what.chars().filter(|c| !c.is_control()).take(200).collect();
     let Some(before) = before else { return format!("deploy {} (new): {what}", spec.name) };

@@ -11,7 +11,7 @@ use super::{ListInstances, Logs, OneInstance};
 use crate::{
     lookup,
     records::{BY_NODE, BY_WORKLOAD, INSTANCES, InstanceRow},
-    responses::{self, InstanceRecord},
+    status::responses::{self, InstanceRecord},
 };
 
 type Rows<'a> = Box<dyn Iterator<Item = Result<(String, Versioned<InstanceRow>), Corrupt>> + 'a>;
@@ -93,7 +93,7 @@ pub(super) fn logs(
 fn place_of(view: &View, input: &Logs) -> Result<(NodeId, InstanceId)> {
     let row = lookup::instance(view, &input.instance, input.tenant.as_ref())?.value;
     match row.node() {
-        Some(node) => Ok((node.clone(), row.id)),
+        Some(node) => Ok((node.clone(), row.id.clone())),
         None => Err(Error::new(
             Code::InvalidState,
             format!("{} has no log yet, because it is waiting for a node", row.name),

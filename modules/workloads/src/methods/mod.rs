@@ -10,15 +10,12 @@ mod read;
 mod rollouts;
 mod signal;
 
-use palisade_contract::{Check, Method, Problems, Resource, Verb, Watched};
+use palisade_contract::{Check, Method, Problems, Verb, Watched};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::Value;
 
-use crate::spec::COUNT_MAX;
+use crate::{lookup::resource, spec::COUNT_MAX};
 
-pub(crate) use apply::store;
-pub use apply::{Applied, Change};
 pub use plan::{Plan, Start};
 pub(crate) use signal::kind as signal_kind;
 
@@ -140,15 +137,6 @@ pub struct Signal {
 impl Check for Signal {
     fn check(&self, at: &str, problems: &mut Problems) {
         signal::check(&self.signal, at, problems);
-    }
-}
-
-pub(crate) fn resource(
-    kind: &'static str,
-) -> impl Fn(&Value) -> Resource + Send + Sync + Copy + 'static {
-    move |value| {
-        let text = |field| value.get(field).and_then(Value::as_str).unwrap_or_default();
-        Resource::of_tenant(kind, text(kind), text("tenant"))
     }
 }
 

@@ -3,18 +3,24 @@
 use std::collections::BTreeSet;
 
 use palisade_capacity::service::{Pools, Rules};
-use palisade_contract::{Context, InstanceId, MethodContext, Result, node::Wanted, ports::Misfit};
+use palisade_contract::{InstanceId, MethodContext, Result, node::Wanted, ports::Misfit};
+use palisade_instances::volumes;
 use palisade_scheduler::placement::cpumem;
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::{
-    adopt::adoptable,
-    hold, ops,
-    reconcile::{copies, demand, demand_for, free_numbers, target},
+    plan::{
+        Cluster,
+        adopt::{adoptable, allows},
+        demand::{copies, demand, free_numbers, target},
+        fits, hold, is_beyond_count, is_in_place,
+        slots::Slots,
+    },
     records::{InstanceRow, RolloutRow, WorkloadRow},
-    rollout, volumes,
+    rollout,
+    snapshot::Snapshot,
 };
 
 /// The effect of a change on a workload's instances, listed by name.
@@ -73,14 +79,17 @@ pub fn of(
     (after, rollout): (&WorkloadRow, Option<&RolloutRow>),
     rows: &[InstanceRow],
 ) -> Result<Plan> {
-    let cx = &call.context;
-    let (adopted, resized) = adopted(cx, view, (after, rollout), rows)?;
+    let cluster = &Snapshot::new(&call.context, view);
+    let adoptable = adoptable(cluster, (after, rollout), rows)?;
+    let adopted: BTreeSet<_> = adoptable.iter().map(|one| &one.id).collect();
+    let resized: BTreeSet<_> =
+        adoptable.iter().filter(|one| one.resizes).map(|one| &one.id).collect();
     let mut rows = rows.to_vec();
     for row in rows.iter_mut().filter(|row| adopted.contains(&row.id)) {
         row.version = after.version;
     }
-    let in_place = updated_in_place(cx, view, (after, rollout), &mut rows)?;
-    let is_beyond = |row: &mut InstanceRow| !after.removing && volumes::is_beyond_count(after, row);
+    let in_place = updated_in_place(cluster, (after, rollout), &mut rows)?;
+    let is_beyond = |row: &mut InstanceRow| !after.removing && is_beyond_count(after, row);
     let beyond: Vec<InstanceRow> = rows.extract_if(.., is_beyond).collect();
     let rows = rows.as_slice();
     let live: Vec<&InstanceRow> = rows.iter().filter(|row| row.is_counted()).collect();
@@ -110,6 +119,7 @@ pub fn of(
     let mut plan = Plan { replace: names(replace.iter().copied()), ..Plan::default() };
     plan.stop = names(stop.into_iter().chain(&beyond));
     plan.warnings = warnings(after, replace);
+    let homes = homes(cluster, after, replace, &mut plan.warnings)?;
     let was_up = before.is_none_or(WorkloadRow::is_up);
     let restarted = |row: &&InstanceRow| {
         goal.up && (row.restarts < goal.restarts || in_place.contains(&row.id))
@@ -127,7 +137,7 @@ pub fn of(
     }
     if after.spec.task.has_volumes() {
         start_numbered(call, view, after, &current, missing, &mut plan)?;
-    } else if let Some(slots) = crate::per_node::Slots::of(cx, view, &after.spec)? {
+    } else if let Some(slots) = Slots::of(cluster, &after.spec)? {
         let taken: BTreeSet<u64> = rows.iter().map(|row| row.number).collect();
         let starts = free_numbers(&taken).zip(slots.free(current.iter().copied())).take(missing);
         let name = &after.spec.name;
@@ -136,22 +146,14 @@ pub fn of(
         plan.start = starts.map(start).collect();
     } else if missing > 0 {
         start(call, view, after, rows, (missing, step.create), &mut plan)?;
+        for (start, (number, node)) in plan.start.iter_mut().zip(homes) {
+            start.node = Some(node);
+            if after.spec.task.writes() {
+                start.instance = format!("{}-{number}", after.spec.name);
+            }
+        }
     }
     Ok(plan)
-}
-
-/// The instances that move to the newest version as they run, and those of them that are resized for it.
-fn adopted(
-    cx: &Context,
-    view: &View,
-    newest: (&WorkloadRow, Option<&RolloutRow>),
-    rows: &[InstanceRow],
-) -> Result<(BTreeSet<InstanceId>, BTreeSet<InstanceId>)> {
-    let (sized, same): (Vec<_>, Vec<_>) =
-        adoptable(cx, view, newest, rows)?.into_iter().partition(|one| one.resizes);
-    let asked: Vec<_> = sized.into_iter().map(|one| demand(newest.0, one.id)).collect();
-    let resized = cx.service::<dyn Pools>()?.resizable(view, &asked)?;
-    Ok((same.into_iter().map(|one| one.id).chain(resized.iter().cloned()).collect(), resized))
 }
 
 /// The nodes that so many new instances would get. The plan gets the reasons of the other nodes.
@@ -163,7 +165,7 @@ fn nodes_for(
     plan: &mut Plan,
 ) -> Result<Vec<String>> {
     let (cx, count) = (&call.context, u32::try_from(count).unwrap_or(u32::MAX));
-    let mut asked = demand_for(after, InstanceId::mint(&*cx.rt), !plan.replace.is_empty());
+    let mut asked = demand(after, InstanceId::mint(&*cx.rt), !plan.replace.is_empty());
     let mut rules = Rules::of(&asked)?;
     if !rules.affinity.is_empty() {
         rules.own_name.clone_from(&after.spec.name);
@@ -216,7 +218,14 @@ fn start_numbered(
     let taken: BTreeSet<u64> = staying.iter().map(|row| row.number).collect();
     for number in free_numbers(&taken).take(missing) {
         let instance = format!("{}-{number}", after.spec.name);
-        let held = volumes::for_instance(view, &after.spec, &instance)?;
+        let mut held = Vec::new();
+        for volume in after.spec.task.volumes() {
+            held.extend(volumes::find(
+                view,
+                &after.spec.tenant,
+                &volumes::name(&instance, volume),
+            )?);
+        }
         let node = held.into_iter().find(|volume| volume.node.is_some());
         plan.start.push(Start { instance, node: node.map(|volume| volume.node_name) });
     }
@@ -229,10 +238,37 @@ fn start_numbered(
     Ok(())
 }
 
+/// The numbers and nodes of the replaced instances whose successors stay where they are. The others get a warning.
+fn homes(
+    cluster: &Snapshot,
+    after: &WorkloadRow,
+    replaced: &[&InstanceRow],
+    warnings: &mut Vec<String>,
+) -> Result<Vec<(u64, String)>> {
+    let (spec, mut homes) = (&after.spec, Vec::new());
+    if spec.canaries() < spec.update.canary.unwrap_or(0) {
+        let why = "two instances must not write to one host path";
+        warnings.push(format!("update.canary has no effect, because {why}"));
+    }
+    for row in replaced.iter().filter(|_| spec.keeps_node()) {
+        match (cluster.node_of(row)?, spec.task.written_host_path()) {
+            (Some(node), _) if allows(spec, &node) => homes.push((row.number, node.name.clone())),
+            (Some(node), Some(path)) => warnings.push(format!(
+                "the placement rules out {}, so {} moves to a node without its files in {path}",
+                node.name, row.name
+            )),
+            _ => {}
+        }
+    }
+    Ok(homes)
+}
+
 /// What replacing these instances does to their data.
 fn warnings(after: &WorkloadRow, replaced: &[&InstanceRow]) -> Vec<String> {
     let mut warnings = Vec::new();
-    let mut bare = replaced.iter().filter(|row| row.place.is_some() && row.volumes.is_empty());
+    let is_bare =
+        |row: &InstanceRow| row.volumes.is_empty() && after.spec.task.written_host_path().is_none();
+    let mut bare = replaced.iter().filter(|row| row.place.is_some() && is_bare(row));
     if let Some(first) = bare.next() {
         let others = match bare.count() {
             0 => String::new(),
@@ -255,8 +291,7 @@ fn warnings(after: &WorkloadRow, replaced: &[&InstanceRow]) -> Vec<String> {
 
 /// Gives the new version to the rows that will be updated in place, and returns their ids.
 fn updated_in_place(
-    cx: &Context,
-    view: &View,
+    cluster: &Snapshot,
     (after, rollout): (&WorkloadRow, Option<&RolloutRow>),
     rows: &mut [InstanceRow],
 ) -> Result<BTreeSet<InstanceId>> {
@@ -264,13 +299,12 @@ fn updated_in_place(
     let Some(open) = rollout.filter(|open| !open.paused && open.halt.is_none()) else {
         return Ok(ids);
     };
-    if rows.iter().all(|row| after.is_current(row))
-        || !ops::is_in_place(cx, view, after, open.in_place)?
+    if rows.iter().all(|row| after.is_current(row)) || !is_in_place(cluster, after, open.in_place)?
     {
         return Ok(ids);
     }
     for row in rows.iter_mut().filter(|row| row.is_live() && !after.is_current(row)) {
-        if ops::fits(cx, view, row, &after.spec)? {
+        if fits(cluster, (after, row), &after.spec)? {
             row.version = after.version;
             ids.extend((!row.ops.stopped).then(|| row.id.clone()));
         }

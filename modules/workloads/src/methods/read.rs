@@ -8,8 +8,8 @@ use crate::{
     cache::Cache,
     lookup,
     records::{WORKLOADS, WorkloadRow},
-    responses::{self, WorkloadRecord},
-    spec::Spec,
+    spec::WorkloadSpec,
+    status::responses::{self, WorkloadResponse},
 };
 
 pub(super) fn list<'a>(
@@ -17,8 +17,8 @@ pub(super) fn list<'a>(
     view: &'a View,
     input: ListWorkloads,
     after: &str,
-) -> Result<Records<'a, WorkloadRecord>> {
-    let wanted = move |spec: &Spec| {
+) -> Result<Records<'a, WorkloadResponse>> {
+    let wanted = move |spec: &WorkloadSpec| {
         input.tenant.as_ref().is_none_or(|tenant| *tenant == spec.tenant)
             && input.pool.as_ref().is_none_or(|pool| *pool == spec.pool)
     };
@@ -38,7 +38,7 @@ pub(super) fn list<'a>(
     })))
 }
 
-pub(super) fn get(cx: &MethodContext, view: &View, input: OneWorkload) -> Result<WorkloadRecord> {
+pub(super) fn get(cx: &MethodContext, view: &View, input: OneWorkload) -> Result<WorkloadResponse> {
     let found = lookup::workload(view, &input.workload, input.tenant.as_ref())?;
     let instances = Cache::of(&cx.context).of_workload(view, &found.value.id)?;
     responses::workload(

@@ -7,16 +7,16 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     OneWorkload,
-    apply::{Applied, Change, accept, answer, changeable, named},
+    apply::{ChangeResponse, accept, answer, changeable, named},
 };
 use crate::{
     lookup::{self, instances_of},
-    progress::RolloutState,
     records::{Halt, RolloutRow, VersionRow, WorkloadRow, rfc3339},
     secrets,
-    spec::Spec,
-    status,
-    versions::{self, Cause},
+    snapshot::Snapshot,
+    spec::WorkloadSpec,
+    status::{self, progress::RolloutState},
+    versions::{self, Cause, Change},
 };
 
 /// Input of `workloads.rollback`.
@@ -62,7 +62,7 @@ pub struct WorkloadVersion {
     /// Why that rollout halted, if it did.
     pub halt: Option<Halt>,
     /// The spec of this version.
-    pub spec: Spec,
+    pub spec: WorkloadSpec,
 }
 
 pub(super) fn list_versions(
@@ -72,8 +72,8 @@ pub(super) fn list_versions(
 ) -> Result<WorkloadVersions> {
     let workload = lookup::workload(view, &input.workload, input.tenant.as_ref())?.value;
     let (rows, rollout) = (instances_of(view, &workload.id)?, versions::rollout(view, &workload)?);
-    let capacity = cx.context.ports.capacity.get()?;
-    let current = status::of(&**capacity, view, &workload, rollout.as_ref(), &rows)?.rollout;
+    let current =
+        status::of(&Snapshot::new(&cx.context, view), &workload, rollout.as_ref(), &rows)?.rollout;
     let item = |(version, row): (u64, VersionRow)| WorkloadVersion {
         version,
         created_at: rfc3339(row.at_ms),
@@ -92,13 +92,17 @@ pub(super) fn list_versions(
     Ok(WorkloadVersions { items })
 }
 
-pub(super) fn pause(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Result<Applied> {
+pub(super) fn pause(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Result<ChangeResponse> {
     let (found, rollout) = open_rollout(cx, tx, &input, "pause")?;
     let paused = RolloutRow { paused: true, ..rollout.clone() };
     steer(cx, tx, &found, (&rollout, &paused), "workload.rollout.paused")
 }
 
-pub(super) fn resume(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Result<Applied> {
+pub(super) fn resume(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    input: OneWorkload,
+) -> Result<ChangeResponse> {
     let (found, rollout) = open_rollout(cx, tx, &input, "resume")?;
     if rollout.halt.is_some() {
         return accept(cx, tx, &found, found.value.spec.clone(), Cause::Retry);
@@ -107,7 +111,11 @@ pub(super) fn resume(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Res
     steer(cx, tx, &found, (&rollout, &resumed), "workload.rollout.resumed")
 }
 
-pub(super) fn promote(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Result<Applied> {
+pub(super) fn promote(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    input: OneWorkload,
+) -> Result<ChangeResponse> {
     let (found, rollout) = open_rollout(cx, tx, &input, "promote")?;
     if let Some(halt) = &rollout.halt {
         let name = &found.value.spec.name;
@@ -151,7 +159,7 @@ fn steer(
     found: &Versioned<WorkloadRow>,
     (before, after): (&RolloutRow, &RolloutRow),
     event: &str,
-) -> Result<Applied> {
+) -> Result<ChangeResponse> {
     let workload = &found.value;
     let change = if before == after { Change::Unchanged } else { Change::Updated };
     if change == Change::Updated {
@@ -162,7 +170,7 @@ fn steer(
     answer(cx, tx, Some(workload), (workload, Some(after)), &rows, outcome)
 }
 
-pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Result<Applied> {
+pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Result<ChangeResponse> {
     let found = named(tx, &input.workload, input.tenant.as_ref())?;
     let now = &changeable(cx, &found)?.spec;
     let name = &now.name;
@@ -178,7 +186,7 @@ pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Resu
         })?,
     };
     let count = if row.spec.mode == now.mode { now.count } else { row.spec.count };
-    let mut spec = Spec { count, wanted: now.wanted, ..row.spec.clone() };
+    let mut spec = WorkloadSpec { count, wanted: now.wanted, ..row.spec.clone() };
     crate::tenant_limits::add_defaults(tx.view(), &spec.tenant, &mut spec.resources)?;
     let mut problems = Problems::default();
     secrets::require(&cx.context, tx, &spec, &mut problems)?;
@@ -187,10 +195,13 @@ pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Resu
 }
 
 /// The latest version whose instances differ from those of `now` and that is not known to be bad or untested.
-fn previous<'a>(kept: &'a [(u64, VersionRow)], now: &Spec) -> Option<&'a (u64, VersionRow)> {
+fn previous<'a>(
+    kept: &'a [(u64, VersionRow)],
+    now: &WorkloadSpec,
+) -> Option<&'a (u64, VersionRow)> {
     let mut found = None;
     let mut is_good = true;
-    let mut before: Option<&Spec> = None;
+    let mut before: Option<&WorkloadSpec> = None;
     for entry in kept {
         let VersionRow { spec, rollout, .. } = &entry.1;
         // A version that starts no rollout, such as a scale, is as good as the one before it.

@@ -11,13 +11,12 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{
-    fits, needs_build,
-    templates::{self, Chain, FAN_OUT},
-};
+use super::templates::{self, Chain, FAN_OUT};
 use crate::{
     lookup,
+    plan::{Cluster, fits, hold, needs_build},
     records::{INSTANCES, InstanceRow, WORKLOADS, WorkloadRow},
+    snapshot::Snapshot,
     versions,
 };
 
@@ -72,7 +71,7 @@ pub fn all() -> Vec<Method> {
         )
         .summary(summary)
         .rest(Verb::Post, &format!("/instance-operations/{name}"))
-        .on(crate::methods::resource("instance"))
+        .on(lookup::resource("instance"))
     };
     vec![
         method("start", "Submit a job that starts stopped instances, on the latest version."),
@@ -93,7 +92,7 @@ fn selected(view: &View, input: &OperateInstances) -> Result<Vec<InstanceRow>> {
     let (tenant, mut rows) = (input.tenant.as_ref(), Vec::new());
     if let Some(name) = &input.workload {
         rows = lookup::instances_of(view, &lookup::workload(view, name, tenant)?.value.id)?;
-        rows.retain(|row| row.is_live() && !row.finished);
+        rows.retain(|row| row.is_live() && !row.has_finished());
         if rows.is_empty() || rows.len() > INSTANCES_MAX {
             let detail = format!(
                 "{name} has {} instances, but an operation takes 1 to {INSTANCES_MAX}",
@@ -107,7 +106,7 @@ fn selected(view: &View, input: &OperateInstances) -> Result<Vec<InstanceRow>> {
     }
     for name in &input.instances {
         let row = lookup::instance(view, name, tenant)?.value;
-        if !row.is_live() || row.finished {
+        if !row.is_live() || row.has_finished() {
             let detail = format!("{} has finished or is being removed", row.name);
             return Err(refused(
                 detail,
@@ -190,10 +189,10 @@ fn power(
         steps.extend(
             match template {
                 "stop" => chain.stop(),
-                "restart" if !row.ops.down => chain.restart(),
+                "restart" if !row.is_off => chain.restart(),
                 _ => match version_to_start(cx, view, row, workload)? {
                     Some(version) => chain.want("up").rebuild(version),
-                    None => chain.want("up").reconcile(),
+                    None => chain.want("up").start(),
                 },
             }
             .steps,
@@ -202,25 +201,31 @@ fn power(
     Ok(steps)
 }
 
-/// The version to rebuild a stopped instance on before it starts, if it is stale or has no build.
+/// The version to rebuild a stopped instance on before it starts, if it is stale or has no build. While a rollout is on
+/// hold, that is the last good version.
 fn version_to_start(
     cx: &Context,
     view: &View,
     row: &InstanceRow,
     workload: &WorkloadRow,
 ) -> Result<Option<u64>> {
-    if row.ops.down && !workload.is_current(row) && fits(cx, view, row, &workload.spec)? {
-        let rollout = versions::rollout(view, workload)?;
-        if rollout.is_none_or(|open| open.complete || !crate::hold::is_held(workload, &open)) {
-            return Ok(Some(workload.version));
-        }
+    let cluster = &Snapshot::new(cx, view);
+    let open = versions::rollout(view, workload)?.filter(|rollout| !rollout.complete);
+    let held = open.filter(|rollout| hold::is_held(workload, rollout));
+    let wanted = held.map_or(Some(workload.version), |rollout| rollout.fallback);
+    if let Some(version) =
+        wanted.filter(|version| row.is_off && !workload.is_current(row) && *version > row.version)
+        && let Some(spec) = cluster.version(workload, version)?
+        && fits(cluster, (workload, row), &spec)?
+    {
+        return Ok(Some(version));
     }
-    Ok((row.place.is_some() && needs_build(view, row, workload)?).then_some(row.version))
+    Ok((row.place.is_some() && needs_build(cluster, row, workload)?).then_some(row.version))
 }
 
 fn rebuild(cx: &Context, view: &View, row: &InstanceRow) -> Result<JobRequest> {
     let workload = workload_of(view, row)?;
-    if !fits(cx, view, row, &workload.spec)? {
+    if !fits(&Snapshot::new(cx, view), (&workload, row), &workload.spec)? {
         let detail =
             format!("{} cannot be rebuilt in place on version {}", row.name, workload.version);
         return Err(refused(
@@ -269,7 +274,7 @@ pub(super) fn fan_out(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         }
         (memo.submitted, room) = (memo.submitted + 1, room - 1);
         // An instance that is gone needs no rebuild.
-        let row = INSTANCES.get(&view, id)?.map(|row| row.value).filter(InstanceRow::is_live);
+        let row = INSTANCES.get(&view, id)?.map(|row| row.value).filter(|row| row.is_live());
         match row.map(|row| rebuild(step.cx, &view, &row)) {
             Some(Ok(child)) => memo.open.push(step.fan_out(tx, child)?.id),
             Some(Err(error)) => memo.failure = Some(error.detail),

@@ -1,28 +1,21 @@
 //! The steps that stop and start an instance.
 
 use palisade_contract::{Result, node::InstancePhase};
+use palisade_instances::Event;
 use palisade_jobs::{Outcome, Step};
-use palisade_state::Tx;
+use palisade_state::{Tx, planted};
 use serde::{Deserialize, Serialize};
 
-use super::{needs_build, spec_of};
-use crate::records::{InstanceRow, WorkloadRow};
+use crate::{
+    plan::{Cluster, needs_build},
+    records::{InstanceRow, WorkloadRow},
+    snapshot::Snapshot,
+};
 
 /// The longest that a job waits for an instance's `shutdownDelay`.
 const DRAIN_MS_MAX: u64 = 3 * 60 * 1000;
 /// How long after `stopGrace` an agent has to confirm a stop.
 const CONFIRM_MS: u64 = 60_000;
-
-/// Each change of power is a new generation, so that the agent forgets earlier failures and its reports can be distinguished.
-pub(super) fn set_down(row: &mut InstanceRow, down: bool, now_ms: u64) {
-    row.ops.draining = false;
-    if std::mem::replace(&mut row.ops.down, down) != down
-        && let Some(place) = &mut row.place
-    {
-        row.generation += 1;
-        place.since_ms = now_ms;
-    }
-}
 
 /// The time at which a step stops waiting, which is fixed by its first poll.
 fn deadline(step: &mut Step<'_>, limit_ms: u64) -> Result<u64> {
@@ -35,8 +28,13 @@ fn has_stopped(row: &InstanceRow) -> bool {
     row.place.is_none() || row.seen.phase == InstancePhase::Stopped
 }
 
-fn stop_limit_ms(tx: &Tx, row: &InstanceRow, workload: &WorkloadRow) -> Result<u64> {
-    Ok(spec_of(tx.view(), row, workload)?.stop_grace.ms() + CONFIRM_MS)
+fn stop_limit_ms(
+    step: &Step<'_>,
+    tx: &Tx,
+    row: &InstanceRow,
+    workload: &WorkloadRow,
+) -> Result<u64> {
+    Ok(Snapshot::new(step.cx, tx.view()).spec_of(row, workload)?.stop_grace.ms() + CONFIRM_MS)
 }
 
 fn await_stop(step: &mut Step<'_>, row: &InstanceRow, deadline_ms: u64) -> Outcome {
@@ -63,7 +61,7 @@ pub(super) fn downtime(ms: Option<u64>) -> String {
         .unwrap_or_default()
 }
 
-/// Records what is wanted. Nothing stops or starts yet.
+/// Records what is wanted. No process stops or starts yet.
 pub(super) fn set_wanted(
     step: &mut Step<'_>,
     _: &mut Tx,
@@ -72,17 +70,22 @@ pub(super) fn set_wanted(
 ) -> Result<Outcome> {
     row.ops.stopped = step.spec.input == "offline";
     row.ops.down_at_ms = None;
+    // A failed instance may be in a long backoff, which its agent forgets when it is switched off and on.
+    let has_failed = matches!(row.seen.phase, InstancePhase::Failed | InstancePhase::CrashLoop);
+    if has_failed && !planted::named("start-assumes-running") {
+        row.instance.apply(Event::SwitchOff, step.now_ms);
+    }
     Ok(Outcome::Done)
 }
 
 /// Takes a running instance out of service discovery.
 pub(super) fn signal(
-    _: &mut Step<'_>,
+    step: &mut Step<'_>,
     _: &mut Tx,
     row: &mut InstanceRow,
     _: &WorkloadRow,
 ) -> Result<Outcome> {
-    row.ops.draining = !row.ops.down && row.seen.pid > 0;
+    row.instance.apply(Event::Unlist, step.now_ms);
     Ok(Outcome::Done)
 }
 
@@ -94,11 +97,12 @@ pub(super) fn drain(
     workload: &WorkloadRow,
 ) -> Result<Outcome> {
     if step.cancelling {
-        (row.ops.draining, row.ops.stopped) = (false, row.ops.stopped && row.ops.down);
+        row.instance.apply(Event::Relist, step.now_ms);
+        row.ops.stopped &= row.is_off;
         return Ok(Outcome::Cancelled);
     }
     let at_ms = deadline(step, workload.spec.shutdown_delay_ms().min(DRAIN_MS_MAX))?;
-    if !row.ops.draining || row.seen.pid == 0 || step.is_due(at_ms) {
+    if !row.is_unlisted() || row.seen.pid == 0 || step.is_due(at_ms) {
         return Ok(Outcome::Done);
     }
     step.say("out of service discovery; waiting for its shutdownDelay");
@@ -115,9 +119,10 @@ pub(super) fn stop_for_update(
     let at_ms = match step.memo()? {
         Some(at_ms) => at_ms,
         None => {
-            row.ops.down_at_ms = (!row.ops.down && row.seen.pid > 0).then_some(step.now_ms);
-            set_down(row, true, step.now_ms);
-            deadline(step, stop_limit_ms(tx, row, workload)?)?
+            row.ops.down_at_ms = (!row.is_off && row.seen.pid > 0).then_some(step.now_ms);
+            row.instance.apply(Event::SwitchOff, step.now_ms);
+            let limit_ms = stop_limit_ms(step, tx, row, workload)?;
+            deadline(step, limit_ms)?
         }
     };
     Ok(await_stop(step, row, at_ms))
@@ -138,24 +143,29 @@ pub(super) fn reconcile(
     row: &mut InstanceRow,
     workload: &WorkloadRow,
 ) -> Result<Outcome> {
-    row.ops.draining = false;
+    row.instance.apply(Event::Relist, step.now_ms);
     let memo = step.memo::<Start>()?;
     let is_first = memo.is_none();
-    if is_first && !row.ops.stopped && !row.ops.down {
+    let must_run = step.spec.input == "healthy" && !planted::named("start-assumes-running");
+    if is_first && !row.ops.stopped && !row.is_off && !must_run {
         return Ok(Outcome::Done);
     }
+    let limit_ms = match row.ops.stopped || row.is_off {
+        true => stop_limit_ms(step, tx, row, workload)?,
+        false => workload.spec.update.health_deadline.ms(),
+    };
     let mut memo = match memo {
         Some(memo) => memo,
         None => Start {
-            deadline_ms: step.now_ms + stop_limit_ms(tx, row, workload)?,
+            deadline_ms: step.now_ms + limit_ms,
             template: workload.template_version,
             first_error: None,
         },
     };
     let outcome = if row.ops.stopped {
-        set_down(row, true, step.now_ms);
+        row.instance.apply(Event::SwitchOff, step.now_ms);
         await_stop(step, row, memo.deadline_ms)
-    } else if is_first && needs_build(tx.view(), row, workload)? {
+    } else if is_first && needs_build(&Snapshot::new(step.cx, tx.view()), row, workload)? {
         Outcome::Failed("it cannot start, because it has not been built".to_owned())
     } else {
         start(step, (row, workload), &mut memo)
@@ -170,19 +180,25 @@ fn start(
     (row, workload): (&mut InstanceRow, &WorkloadRow),
     memo: &mut Start,
 ) -> Outcome {
-    if row.ops.down {
+    if row.is_off {
         if !has_stopped(row) && !step.is_due(memo.deadline_ms) {
             return Outcome::Waiting;
         }
-        set_down(row, false, step.now_ms);
+        row.instance.apply(Event::SwitchOn, step.now_ms);
         memo.deadline_ms = step.now_ms + workload.spec.update.health_deadline.ms();
     }
     let failure = match row.seen.phase {
+        _ if row.place.is_none() && step.spec.input == "healthy" => {
+            return Outcome::Failed(format!(
+                "it has no node yet, and starts when it gets one; see `palisade instance show {}`",
+                row.name
+            ));
+        }
         _ if !workload.is_up() || row.place.is_none() => {
             step.say("it starts when its workload runs and it has a node");
             return Outcome::Done;
         }
-        InstancePhase::Healthy | InstancePhase::Exited if row.is_reported() => {
+        InstancePhase::Healthy | InstancePhase::Exited if row.is_reported() && !row.unreachable => {
             let downtime = downtime(back_up(step, row));
             step.say(format!("running version {}{downtime}", row.version));
             return Outcome::Done;
@@ -209,7 +225,7 @@ fn start(
         ));
     }
     step.say(format!("it failed to start, and is tried once more: {failure}"));
-    set_down(row, true, step.now_ms);
+    row.instance.apply(Event::SwitchOff, step.now_ms);
     (memo.first_error, memo.deadline_ms) = (Some(failure), step.now_ms + CONFIRM_MS);
     Outcome::Waiting
 }

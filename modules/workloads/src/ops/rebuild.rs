@@ -3,8 +3,9 @@
 use palisade_contract::{
     Error, Result, id,
     instance_options::InstanceOptions,
-    node::{InstancePhase, InstanceSpec, Node},
+    node::{InstancePhase, InstanceSpec},
 };
+use palisade_instances::Event;
 use palisade_jobs::{
     Outcome, Step,
     process::{Phase, Process, Site},
@@ -13,20 +14,15 @@ use palisade_state::Tx;
 use palisade_units::template::port_variable;
 use serde::Deserialize;
 
-use super::{
-    Prepared, build_mount, can_run, fits,
-    power::{back_up, downtime, set_down},
-};
+use super::power::{back_up, downtime};
 use crate::{
-    records::{InstanceRow, VERSIONS, VersionRow, WorkloadRow, version_key},
-    spec::{PREPARE_MS, PULL_SECRET, Span, Spec},
-    tasks,
-    trial::{self, Trial},
+    plan::{PULL_ONLY, can_run, fits, has_work, trial},
+    records::{InstanceRow, Prepared, Trial, VERSIONS, VersionRow, WorkloadRow, version_key},
+    snapshot::Snapshot,
+    spec::{PREPARE_MS, PULL_SECRET, Span, WorkloadSpec},
+    task::OneOff,
     versions,
 };
-
-/// The driver of a run that only pulls its image. Older agents do not offer it, and pull when they start.
-pub(crate) const PULL_ONLY: &str = "docker.pull";
 
 /// What this job has prepared for the instance.
 fn entry<'a>(step: &Step<'_>, row: &'a mut InstanceRow) -> &'a mut Prepared {
@@ -71,7 +67,9 @@ pub(super) fn prepare(
         return supervise(step, tx, row, (number, &process));
     }
     let (spec, digest) = match number {
-        0 => (Spec::deserialize(&step.data["spec"]).map_err(Error::internal)?, String::new()),
+        0 => {
+            (WorkloadSpec::deserialize(&step.data["spec"]).map_err(Error::internal)?, String::new())
+        }
         _ => version(tx, row, number).map(|version| (version.spec, version.image_digest))?,
     };
     entry(step, row).version = number;
@@ -83,7 +81,7 @@ pub(super) fn prepare(
         return Ok(Outcome::Done);
     };
     let name = format!("{}.prepare", row.name);
-    let mut run = tasks::instance(step.cx, tx.view(), &spec, &name, &digest)?;
+    let mut run = OneOff::new(&spec).instance(step.cx, tx.view(), &name, &digest)?;
     if spec.task.build.is_some() {
         let id = id::mint(&*step.cx.rt, "build").replace('_', "-");
         as_build(&mut run, row, &spec, &id);
@@ -99,20 +97,15 @@ pub(super) fn prepare(
     Ok(Outcome::Waiting)
 }
 
-pub(crate) fn has_work(node: &Node, spec: &Spec) -> bool {
-    let can_pull = node.facts.drivers.iter().any(|driver| driver == PULL_ONLY);
-    spec.task.build.is_some() || (spec.driver == crate::spec::DOCKER && can_pull)
-}
-
 /// A build has the instance's environment, files, user and limits, but neither its ports nor its volumes.
 fn as_build(
     (run, options): &mut (InstanceSpec, InstanceOptions),
     row: &InstanceRow,
-    spec: &Spec,
+    spec: &WorkloadSpec,
     id: &str,
 ) {
     run.command = spec.task.build.as_ref().map(|build| build.command.clone()).unwrap_or_default();
-    options.mounts.push(build_mount(spec, id, false));
+    options.mounts.push(spec.build_mount(id, false));
     if let Some(container) = &mut options.container {
         container.entrypoint_len = u32::try_from(run.command.len()).unwrap_or(u32::MAX);
         container.ports.clear();
@@ -226,7 +219,7 @@ pub(super) fn swap(
         }
         None => return Ok(Outcome::Waiting),
     };
-    set_down(row, true, step.now_ms);
+    row.instance.apply(Event::SwitchOff, step.now_ms);
     exchange(step, row);
     Ok(outcome)
 }
@@ -243,7 +236,9 @@ fn begin_swap(
         return Ok(Outcome::Done);
     }
     let spec = version(tx, row, number)?.spec;
-    if !fits(step.cx, tx.view(), row, &spec)? || (spec.task.build.is_some() && build.is_empty()) {
+    if !fits(&Snapshot::new(step.cx, tx.view()), (workload, row), &spec)?
+        || (spec.task.build.is_some() && build.is_empty())
+    {
         return Ok(Outcome::Failed(format!(
             "version {number} cannot run in the place of {}",
             row.name
@@ -256,7 +251,7 @@ fn begin_swap(
         step.say(format!("it has version {number}, and stays stopped"));
         return Ok(Outcome::Done);
     }
-    set_down(row, false, step.now_ms);
+    row.instance.apply(Event::SwitchOn, step.now_ms);
     row.trial = Some(Trial::default());
     step.remember(&(step.now_ms + workload.spec.update.health_deadline.ms()))?;
     step.say(format!("starting version {number}"));

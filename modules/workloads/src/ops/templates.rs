@@ -15,11 +15,7 @@ use palisade_contract::Result;
 use palisade_jobs::{Edge, JobRequest, StepSpec};
 use serde_json::Value;
 
-pub(crate) use super::rebuild::has_work;
-use crate::{
-    RECONCILE_KIND,
-    records::{InstanceRow, WorkloadRow},
-};
+use crate::records::{InstanceRow, RECONCILE_KIND, WorkloadRow};
 
 pub const SET_WANTED: &str = "instance.setWanted";
 pub const SIGNAL: &str = "instance.signal";
@@ -44,8 +40,7 @@ pub struct Chain<'a> {
 impl<'a> Chain<'a> {
     /// A chain that starts once the step `after` has succeeded.
     pub fn new(row: &'a InstanceRow, workload: &WorkloadRow, after: Option<String>) -> Self {
-        let is_graceful =
-            workload.spec.shutdown_delay_ms() > 0 && !row.ops.down && workload.is_up();
+        let is_graceful = workload.spec.shutdown_delay_ms() > 0 && !row.is_off && workload.is_up();
         Self { row, is_graceful, last: after, steps: Vec::new() }
     }
 
@@ -85,6 +80,11 @@ impl<'a> Chain<'a> {
 
     pub fn reconcile(self) -> Self {
         self.leased("reconcile", RECONCILE, ())
+    }
+
+    /// As [`Chain::reconcile`], but it succeeds only if the instance is then healthy, even if it was already started.
+    pub fn start(self) -> Self {
+        self.leased("reconcile", RECONCILE, "healthy")
     }
 
     pub fn stop(self) -> Self {

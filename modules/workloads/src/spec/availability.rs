@@ -4,7 +4,7 @@ use palisade_contract::Problems;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{COUNT_MAX, Span, Spec, check::span};
+use super::{COUNT_MAX, Span, UpdateStrategy, WorkloadSpec, check::span};
 
 /// `stopAfter` of an exclusive workload that does not set it.
 const STOP_AFTER_MS: u64 = 30_000;
@@ -78,7 +78,7 @@ pub enum Keep {
     Replacement,
 }
 
-impl Spec {
+impl WorkloadSpec {
     /// Whether it has `mode: perNode`.
     #[must_use]
     pub fn is_per_node(&self) -> bool {
@@ -94,7 +94,34 @@ impl Spec {
     /// Whether a new instance may run beside the one that it replaces.
     #[must_use]
     pub fn can_surge(&self) -> bool {
-        !self.task.has_volumes() && !self.is_per_node() && !self.is_exclusive()
+        !self.task.writes() && !self.is_per_node() && !self.is_exclusive()
+    }
+
+    /// Whether a new instance starts only after the one that it replaces has stopped.
+    pub(crate) fn stops_first(&self) -> bool {
+        !self.can_surge() || self.update.max_surge == 0
+    }
+
+    /// Whether an update leaves each instance on its node: it has a host path, or clients reach the only instance at
+    /// its node's address.
+    pub(crate) fn keeps_node(&self) -> bool {
+        let is_in_place = self.update.strategy == Some(UpdateStrategy::InPlace);
+        self.task.mounts.iter().any(|mount| mount.host_path.is_some())
+            || (is_in_place && self.count == 1 && self.has_fixed_port())
+    }
+
+    /// As [`WorkloadSpec::can_surge`], but an update cannot use a fixed port twice on one node.
+    pub(crate) fn surges_in_updates(&self) -> bool {
+        self.can_surge() && !(self.keeps_node() && self.has_fixed_port() && self.canaries() == 0)
+    }
+
+    pub(crate) fn has_fixed_port(&self) -> bool {
+        self.ports.iter().any(|port| port.port.is_some())
+    }
+
+    /// `update.canary`, unless no instance may run beside another.
+    pub(crate) fn canaries(&self) -> u32 {
+        self.update.canary.filter(|_| self.can_surge()).unwrap_or(0)
     }
 
     pub(crate) fn keeps_original(&self) -> bool {

@@ -9,7 +9,9 @@ use palisade_contract::{
 };
 use palisade_scheduler::placement::strategy::Strategy;
 
-use super::{EnvValue, Health, Later, Placement, PortRef, Restart, Span, Spec, Task, Update};
+use super::{
+    EnvValue, Health, Later, Placement, PortRef, Restart, Span, TaskSpec, UpdateSpec, WorkloadSpec,
+};
 
 const ARGS_MAX: usize = 1000;
 const ENV_MAX: usize = 500;
@@ -70,7 +72,7 @@ fn labels(problems: &mut Problems, at: &str, labels: &BTreeMap<String, String>) 
     }
 }
 
-impl Check for Spec {
+impl Check for WorkloadSpec {
     fn check(&self, at: &str, problems: &mut Problems) {
         name(problems, format!("{at}/name"), &self.name);
         name(problems, format!("{at}/pool"), &self.pool);
@@ -102,7 +104,7 @@ impl Check for Spec {
     }
 }
 
-impl Spec {
+impl WorkloadSpec {
     fn check_ports(&self, at: &str, problems: &mut Problems) {
         at_most(problems, format!("{at}/ports"), self.ports.len(), PORTS_MAX);
         let (mut names, mut numbers) = (BTreeSet::new(), BTreeSet::new());
@@ -157,7 +159,7 @@ impl Spec {
     }
 }
 
-impl Check for Task {
+impl Check for TaskSpec {
     fn check(&self, at: &str, problems: &mut Problems) {
         if self.command.first().map_or(self.image.is_none(), String::is_empty) {
             problems.add(format!("{at}/command"), "must name a program");
@@ -235,7 +237,7 @@ impl Check for Restart {
     }
 }
 
-impl Check for Update {
+impl Check for UpdateSpec {
     fn check(&self, at: &str, problems: &mut Problems) {
         if self.max_surge == 0 && self.max_unavailable == 0 {
             problems.add(

@@ -11,7 +11,7 @@ use palisade_contract::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Spec;
+use super::WorkloadSpec;
 
 /// The driver that `task.image` selects.
 pub(crate) const DOCKER: &str = "docker";
@@ -25,7 +25,9 @@ pub(crate) static PULL_SECRET: LazyLock<String> = LazyLock::new(|| "pull=secret"
 /// Settings of a container, in addition to its image.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct ContainerSpec {
+#[schemars(rename = "ContainerSpec")]
+#[non_exhaustive]
+pub struct ContainerSettings {
     /// When to pull the image.
     pub pull: PullPolicy,
     /// A secret with registry credentials: `USER:PASSWORD`, or a Docker `config.json`.
@@ -48,7 +50,7 @@ pub struct ContainerSpec {
     pub devices: Vec<String>,
 }
 
-impl ContainerSpec {
+impl ContainerSettings {
     pub(super) fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -86,7 +88,7 @@ impl ContainerSpec {
     }
 }
 
-impl Spec {
+impl WorkloadSpec {
     /// Any name can be a third party's driver, so only a likely misspelling of a built-in one is refused.
     pub(super) fn check_driver(&self, at: &str, problems: &mut Problems) {
         let here = format!("{at}/driver");

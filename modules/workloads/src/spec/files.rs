@@ -12,7 +12,7 @@ use palisade_units::template::{self, Part, port_variable};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{EnvValue, Spec, Task, mounts::check_path};
+use super::{EnvValue, TaskSpec, WorkloadSpec, mounts::check_path};
 
 const FILES_MAX: usize = 100;
 const BYTES_MAX: usize = 64 * 1024;
@@ -79,12 +79,12 @@ pub(super) struct FileRef<'a> {
 }
 
 impl FileRef<'_> {
-    fn expands(self, task: &Task) -> bool {
+    fn expands(self, task: &TaskSpec) -> bool {
         self.entry.and_then(|entry| entry.expand).unwrap_or(task.expand)
     }
 
     /// The file as an agent gets it. A secret becomes a template that is only a reference to it.
-    fn resolve(self, path: &str, task: &Task) -> File {
+    fn resolve(self, path: &str, task: &TaskSpec) -> File {
         let mut file = File::default();
         path.clone_into(&mut file.path);
         (file.content, file.expand) = match self.entry.and_then(|entry| entry.secret.as_ref()) {
@@ -99,7 +99,7 @@ impl FileRef<'_> {
 }
 
 // A spec has one map of files. `Task` keeps those that are only text apart from the others.
-impl<'de> Deserialize<'de> for Task {
+impl<'de> Deserialize<'de> for TaskSpec {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut task = Self::deserialize(deserializer)?;
         task.file_entries.retain(|path, file| {
@@ -111,7 +111,7 @@ impl<'de> Deserialize<'de> for Task {
     }
 }
 
-impl Serialize for Task {
+impl Serialize for TaskSpec {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut task = self.clone();
         let texts = std::mem::take(&mut task.files).into_iter();
@@ -120,7 +120,7 @@ impl Serialize for Task {
     }
 }
 
-impl Task {
+impl TaskSpec {
     pub(super) fn all_files(&self) -> impl Iterator<Item = (&String, FileRef<'_>)> {
         let texts = self.files.iter().map(|(path, text)| (path, FileRef { text, entry: None }));
         texts.chain(self.file_entries.iter().map(|(path, file)| match file {
@@ -239,7 +239,7 @@ impl Task {
     }
 }
 
-impl Spec {
+impl WorkloadSpec {
     pub(super) fn check_references(&self, at: &str, problems: &mut Problems) {
         let mut known: BTreeSet<String> = VARIABLES.map(str::to_owned).into();
         let ports = self.ports.iter().map(|port| port_variable(&port.name));

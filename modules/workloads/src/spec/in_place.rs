@@ -4,7 +4,7 @@ use palisade_contract::Problems;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Span, Spec};
+use super::{Span, WorkloadSpec};
 
 /// The time limit of a pull, and of a build that sets none.
 pub(crate) const PREPARE_MS: u64 = 30 * 60 * 1000;
@@ -31,7 +31,7 @@ pub struct Build {
     pub timeout: Option<Span>,
 }
 
-impl Spec {
+impl WorkloadSpec {
     /// Where an instance and its build see the build's directory.
     pub(crate) fn build_path(&self) -> &'static str {
         if self.task.image.is_some() { "/build" } else { "build" }
@@ -39,11 +39,10 @@ impl Spec {
 
     /// Whether its updates are in place. Absent if that depends on whether another node has its fixed ports free.
     pub(crate) fn updates_in_place(&self) -> Option<bool> {
-        let has_fixed_port = self.ports.iter().any(|port| port.port.is_some());
         match self.update.strategy {
             Some(strategy) => Some(strategy == UpdateStrategy::InPlace),
-            None if !self.can_surge() => Some(true),
-            None => (!has_fixed_port || self.update.canary.unwrap_or(0) > 0).then_some(false),
+            None if !self.surges_in_updates() => Some(true),
+            None => (!self.has_fixed_port() || self.canaries() > 0).then_some(false),
         }
     }
 

@@ -4,9 +4,9 @@ use palisade_contract::{Problems, node::Wanted};
 use palisade_scheduler::placement::cpumem::{self, Request};
 use serde_json::json;
 
-use super::{Placement, Restart, Span, Spec, Update};
+use super::{Placement, Restart, Span, UpdateSpec, WorkloadSpec};
 
-impl Spec {
+impl WorkloadSpec {
     /// Whether the two specs differ only in how their values are written.
     #[must_use]
     pub fn same_meaning(&self, other: &Self) -> bool {
@@ -26,7 +26,7 @@ impl Spec {
         self.process() == other.process()
     }
 
-    /// As [`Spec::same_process`], but CPU and memory may differ too.
+    /// As [`WorkloadSpec::same_process`], but CPU and memory may differ too.
     pub(crate) fn same_but_for_size(&self, other: &Self) -> bool {
         let sizeless = |spec: &Self| {
             let mut process = spec.process();
@@ -67,7 +67,7 @@ impl Spec {
         Self {
             count: 1,
             wanted: Wanted::Up,
-            update: Update::default(),
+            update: UpdateSpec::default(),
             disconnect: self.canonical_disconnect(true),
             disruption_budget: None,
             shutdown_delay: None,

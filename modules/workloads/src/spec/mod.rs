@@ -1,8 +1,11 @@
 //! The spec of a workload: what a user writes.
 //!
+//! The types that will grow are `#[non_exhaustive]`. Create them by deserialising, or with [`WorkloadSpec::new`].
+//!
 //! Unknown fields are refused with the nearest known name; fields that later versions will know are
 //! known here too, so that they are refused as "not supported yet" and never ignored.
 
+mod assignment;
 mod availability;
 mod check;
 mod container;
@@ -18,24 +21,28 @@ use std::collections::BTreeMap;
 
 use palisade_contract::{
     SecretRef,
-    instance_options::{with_options, with_stop_after},
-    node::{HealthCheck, Probe, RestartMode, RestartPolicy, Wanted, with_secrets},
-    ports::PortRequest,
+    node::{RestartMode, Wanted},
 };
-use palisade_scheduler::placement::rules::{Affinity, PRIORITY_MAX, Rules};
+use palisade_scheduler::placement::{
+    rules::{Affinity, PRIORITY_MAX, Rules},
+    strategy::Strategy,
+};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub use availability::{Disconnect, DisruptionBudget, Keep, Mode};
-pub use container::ContainerSpec;
+pub use container::ContainerSettings;
 pub(crate) use container::{DOCKER, PULL_SECRET};
 pub use files::{FileEntry, FileValue};
 pub(crate) use in_place::PREPARE_MS;
 pub use in_place::{Build, UpdateStrategy};
-pub use mounts::MountSpec;
+pub use mounts::MountEntry;
 pub use relations::{DiscoverySpec, Reload, Requirement, RequirementValue};
 pub use span::Span;
+
+#[expect(deprecated, reason = "released names")]
+pub use crate::released::{ContainerSpec, MountSpec, PortSpec, Spec, Task, Update};
 
 /// Instances that one workload may have.
 pub const COUNT_MAX: u32 = 10_000;
@@ -62,8 +69,8 @@ impl JsonSchema for Later {
 /// The specification of a workload: what to run, where, and how many instances.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[schemars(rename = "WorkloadSpec")]
-pub struct Spec {
+#[non_exhaustive]
+pub struct WorkloadSpec {
     /// The workload name from the request path. It must equal `name`. Omit it in spec files.
     #[serde(default, skip_serializing)]
     pub workload: Option<String>,
@@ -88,10 +95,10 @@ pub struct Spec {
     #[serde(default = "default_driver")]
     pub driver: String,
     /// The program that each instance runs, and its environment.
-    pub task: Task,
+    pub task: TaskSpec,
     /// Ports assigned to each instance, at most 16. Default: none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub ports: Vec<PortSpec>,
+    pub ports: Vec<PortEntry>,
     /// Resources of each instance, by resource plugin. The `cpumem` plugin takes `cpu-request` and
     /// `cpu-limit` (such as `0.5` or `500m`), and `memory-request` and `memory-limit` (such as
     /// `512MiB`). Requests are reserved on the node, and limits are enforced at run time. A limit
@@ -110,7 +117,7 @@ pub struct Spec {
     pub restart: Restart,
     /// How a rolling update replaces old instances with new ones.
     #[serde(default)]
-    pub update: Update,
+    pub update: UpdateSpec,
     /// The desired run state: `up`, or `offline` to stop the instances. Default: `up`.
     #[serde(default)]
     pub wanted: Wanted,
@@ -158,10 +165,10 @@ pub struct Spec {
 }
 
 /// The program that an instance runs, and its environment.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(remote = "Self", rename_all = "camelCase", deny_unknown_fields)]
-#[schemars(rename = "TaskSpec")]
-pub struct Task {
+#[non_exhaustive]
+pub struct TaskSpec {
     /// The program and its first arguments. Optional with `image`, where it replaces the entrypoint.
     #[serde(default)]
     pub command: Vec<String>,
@@ -190,14 +197,14 @@ pub struct Task {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
     /// Additional container settings.
-    #[serde(default, skip_serializing_if = "ContainerSpec::is_default")]
-    pub container: ContainerSpec,
+    #[serde(default, skip_serializing_if = "ContainerSettings::is_default")]
+    pub container: ContainerSettings,
     /// Not supported yet. Refer to secrets in `env`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secrets: Option<Later>,
     /// Named volumes and paths of the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub mounts: Vec<MountSpec>,
+    pub mounts: Vec<MountEntry>,
     /// Expand `${NAME}` and `${secret:name}` in `command`, `args`, `env` and `files`. `$${` is a literal `${`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expand: bool,
@@ -217,9 +224,11 @@ pub enum EnvValue {
 }
 
 /// A port assigned to each instance.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct PortSpec {
+#[schemars(rename = "PortSpec")]
+#[non_exhaustive]
+pub struct PortEntry {
     /// The port name, used by health checks and in the `PORT_<NAME>` variable.
     pub name: String,
     /// A fixed port on the node, which limits the workload to one instance per node. Default: a
@@ -267,6 +276,11 @@ pub struct Placement {
 }
 
 impl Placement {
+    /// Whether its strategy needs to know the number of instances.
+    pub(crate) fn counts_nodes(&self) -> bool {
+        Strategy::parse(&self.strategy).is_ok_and(Strategy::counts_nodes)
+    }
+
     /// What it says beyond the strategy, labels and names.
     pub(crate) fn rules(&self) -> Rules {
         let mut rules = Rules::default();
@@ -378,8 +392,8 @@ pub struct Restart {
 /// How a rolling update replaces old instances with new ones.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-#[schemars(rename = "UpdateSpec")]
-pub struct Update {
+#[non_exhaustive]
+pub struct UpdateSpec {
     /// Maximum number of instances above `count` during an update. Default: 1.
     #[schemars(range(min = 0, max = COUNT_MAX))]
     pub max_surge: u32,
@@ -440,7 +454,7 @@ fn root_path() -> String {
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde hands out references")]
-pub(crate) fn is_zero(number: &i64) -> bool {
+fn is_zero(number: &i64) -> bool {
     *number == 0
 }
 
@@ -456,7 +470,7 @@ impl Default for Restart {
     }
 }
 
-impl Default for Update {
+impl Default for UpdateSpec {
     fn default() -> Self {
         Self {
             max_surge: 1,
@@ -472,7 +486,7 @@ impl Default for Update {
     }
 }
 
-impl Task {
+impl TaskSpec {
     /// The variables that are texts.
     #[must_use]
     pub fn texts(&self) -> BTreeMap<String, String> {
@@ -485,78 +499,60 @@ impl Task {
 
     /// The secrets that it uses, by their keys in an instance's `secret_env`.
     pub fn secrets(&self) -> impl Iterator<Item = (&String, &SecretRef)> {
-        let variables = self.env.iter().filter_map(|(name, value)| match value {
-            EnvValue::Secret(secret) => Some((name, secret)),
-            EnvValue::Text(_) => None,
-        });
-        variables.chain(self.container.pull_secret.iter().map(|secret| (&*PULL_SECRET, secret)))
+        secrets_in(&self.env, self.container.pull_secret.as_ref())
     }
 }
 
-impl Spec {
+pub(crate) fn secrets_in<'a>(
+    env: &'a BTreeMap<String, EnvValue>,
+    pull: Option<&'a SecretRef>,
+) -> impl Iterator<Item = (&'a String, &'a SecretRef)> {
+    let variables = env.iter().filter_map(|(name, value)| match value {
+        EnvValue::Secret(secret) => Some((name, secret)),
+        EnvValue::Text(_) => None,
+    });
+    variables.chain(pull.map(|secret| (&*PULL_SECRET, secret)))
+}
+
+impl WorkloadSpec {
+    /// A spec with the defaults of a file that has only `name` and `task`.
+    #[must_use]
+    pub fn new(name: impl Into<String>, task: TaskSpec) -> Self {
+        Self {
+            workload: None,
+            name: name.into(),
+            tenant: String::new(),
+            count: 1,
+            mode: Mode::default(),
+            pool: default_pool(),
+            driver: if task.image.is_some() { DOCKER.to_owned() } else { default_driver() },
+            task,
+            ports: Vec::new(),
+            resources: BTreeMap::new(),
+            placement: Placement::default(),
+            health: None,
+            restart: Restart::default(),
+            update: UpdateSpec::default(),
+            wanted: Wanted::default(),
+            stop_signal: default_signal(),
+            stop_grace: default_grace(),
+            shutdown_delay: None,
+            labels: BTreeMap::new(),
+            priority: 0,
+            disconnect: None,
+            disruption_budget: None,
+            provides: Vec::new(),
+            requires: Vec::new(),
+            contributes: BTreeMap::new(),
+            receives: BTreeMap::new(),
+            reload: None,
+            discovery: DiscoverySpec::default(),
+        }
+    }
+
     /// `shutdownDelay` in milliseconds.
     #[must_use]
     pub fn shutdown_delay_ms(&self) -> u64 {
         self.shutdown_delay.as_ref().map_or(0, Span::ms)
-    }
-
-    /// Its ports as capacity is asked for them.
-    #[must_use]
-    pub fn port_requests(&self) -> Vec<PortRequest> {
-        let request = |port: &PortSpec| PortRequest { name: port.name.clone(), fixed: port.port };
-        self.ports.iter().map(request).collect()
-    }
-
-    /// The driver that its instances need.
-    #[must_use]
-    pub fn wanted_driver(&self) -> String {
-        match self.task.secrets().next() {
-            _ if self.stop_after_ms().is_some() => with_stop_after(&self.driver),
-            _ if self.has_options() => with_options(&self.driver),
-            Some(_) => with_secrets(&self.driver),
-            None => self.driver.clone(),
-        }
-    }
-
-    /// The program and all of its arguments.
-    #[must_use]
-    pub fn argv(&self) -> Vec<String> {
-        self.task.command.iter().chain(&self.task.args).cloned().collect()
-    }
-
-    /// Its restart policy as agents are told it.
-    #[must_use]
-    pub fn restart_policy(&self) -> RestartPolicy {
-        RestartPolicy {
-            mode: self.restart.mode,
-            backoff_initial_ms: self.restart.backoff_initial.ms(),
-            backoff_max_ms: self.restart.backoff_max.ms(),
-            crash_loop_threshold: self.restart.crash_loop_threshold,
-            crash_loop_window_ms: self.restart.crash_loop_window.ms(),
-        }
-    }
-
-    /// Its health check as agents are told it, with the ports that an instance has.
-    #[must_use]
-    pub fn health_check(&self, ports: &BTreeMap<String, u16>) -> Option<HealthCheck> {
-        let health = self.health.as_ref()?;
-        let number = |port: &PortRef| match port {
-            PortRef::Number(number) => *number,
-            PortRef::Name(name) => ports.get(name).copied().unwrap_or(0),
-        };
-        let probe = match (&health.http, &health.tcp, &health.exec) {
-            (Some(http), _, _) => Probe::Http { port: number(&http.port), path: http.path.clone() },
-            (_, Some(tcp), _) => Probe::Tcp { port: number(&tcp.port) },
-            (_, _, Some(exec)) => Probe::Exec { command: exec.command.clone() },
-            _ => return None,
-        };
-        Some(HealthCheck {
-            probe,
-            interval_ms: health.interval.ms(),
-            timeout_ms: health.timeout.ms(),
-            start_period_ms: health.start_period.ms(),
-            healthy_threshold: health.healthy_threshold,
-            unhealthy_threshold: health.unhealthy_threshold,
-        })
     }
 }

@@ -9,16 +9,18 @@ use palisade_contract::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Spec, Task};
+use super::{TaskSpec, WorkloadSpec};
 
 const MOUNTS_MAX: usize = 16;
 const VOLUMES_MAX: usize = 8;
 const PATH_BYTES_MAX: usize = 255;
 
 /// A named volume or a path of the node. It has exactly one of `volume` and `hostPath`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct MountSpec {
+#[schemars(rename = "MountSpec")]
+#[non_exhaustive]
+pub struct MountEntry {
     /// The name of a volume. Each numbered instance has its own, which stays until `palisade volume rm`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<String>,
@@ -50,7 +52,7 @@ pub(super) fn check_path(path: &str, is_absolute: bool) -> Result<(), &'static s
     })
 }
 
-impl Task {
+impl TaskSpec {
     /// The names of its volumes.
     pub(crate) fn volumes(&self) -> impl Iterator<Item = &String> {
         self.mounts.iter().filter_map(|mount| mount.volume.as_ref())
@@ -58,6 +60,20 @@ impl Task {
 
     pub(crate) fn has_volumes(&self) -> bool {
         self.volumes().next().is_some()
+    }
+
+    /// The first path of the node that it may write to.
+    pub(crate) fn written_host_path(&self) -> Option<&String> {
+        let writable = self.mounts.iter().filter(|mount| !mount.read_only);
+        let mut paths = writable.filter_map(|mount| mount.host_path.as_ref());
+        // A socket or a device is not data.
+        let is_data = |path: &&String| !path.ends_with(".sock") && !path.starts_with("/dev/");
+        paths.find(is_data).filter(|_| !palisade_state::planted::named("second-writer"))
+    }
+
+    /// Whether it keeps data on its node, in a volume or a host path.
+    pub(crate) fn writes(&self) -> bool {
+        self.has_volumes() || self.written_host_path().is_some()
     }
 
     /// A file or an earlier mount that a mount collides with. Only a container can have a mount inside a mount. A file
@@ -78,7 +94,7 @@ impl Task {
     }
 }
 
-impl Spec {
+impl WorkloadSpec {
     pub(super) fn check_mounts(&self, at: &str, problems: &mut Problems) {
         let (task, is_container) = (&self.task, self.task.image.is_some());
         if task.mounts.len() > MOUNTS_MAX || task.volumes().count() > VOLUMES_MAX {

@@ -7,12 +7,12 @@ use palisade_contract::{
     node::RestartMode,
 };
 
-use super::{Span, Spec};
+use super::{Span, WorkloadSpec};
 
 const HEADERS_MAX: usize = 32;
 const HEADER_BYTES_MAX: usize = 1024;
 
-impl Spec {
+impl WorkloadSpec {
     fn health_options(&self) -> Option<HealthOptions> {
         let (health, mut options) = (self.health.as_ref()?, HealthOptions::default());
         options.restart_after_ms = health.restart_after.as_ref().map_or(0, Span::ms);

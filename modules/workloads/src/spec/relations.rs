@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{
-    Spec,
+    WorkloadSpec,
     check::{SIGNALS, at_most, name},
     mounts::check_path,
 };
@@ -81,7 +81,7 @@ impl RequirementValue {
     }
 }
 
-impl Spec {
+impl WorkloadSpec {
     /// The names that it provides: its own, those that it receives, and those that it lists.
     #[must_use]
     pub fn provisions(&self) -> BTreeSet<String> {

@@ -103,7 +103,7 @@ fn a_resync_wakes_only_what_has_missed_a_change() {
     };
     assert_eq!(unsettled(), [""; 0]);
     let (id, mut row) = INSTANCES.all(&world.bench.view()).unwrap().remove(0);
-    row.value.generation += 1;
+    row.value.instance.apply(palisade_instances::Event::Restart(None), 0);
     world.bench.commit(|tx| Ok(tx.put(&INSTANCES, &id, &row.value)?));
     world.bench.nodes.change("b", |node| node.phase = NodePhase::Lost);
     assert_eq!(unsettled(), [crate::RECONCILE_KIND, crate::NODES_KIND, NODE_SPEC_KIND]);

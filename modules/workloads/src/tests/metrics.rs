@@ -27,7 +27,7 @@ fn scrape(world: &World, phase: &str, expected: usize) -> Samples {
 fn the_gauges_agree_with_the_list_of_instances() {
     let world = World::new(&["a", "b"]);
     world.bench.context.provide(Arc::new(Collectors::default())).unwrap();
-    crate::metrics::register(&world.bench.context);
+    crate::status::metrics::register(&world.bench.context);
     let age =
         |samples: &Samples| samples.value("palisade_instances_oldest_pending_age_seconds", &[]);
     world.apply(web(4));

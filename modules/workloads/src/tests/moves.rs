@@ -32,7 +32,7 @@ impl World {
     }
 
     pub(super) fn ask(&self, name: &str, change: impl FnOnce(&mut Move)) -> InstanceId {
-        let (id, mover, mut request) = (self.row(name).id, self.mover(), Move::default());
+        let (id, mover, mut request) = (self.row(name).id.clone(), self.mover(), Move::default());
         change(&mut request);
         self.bench.commit(|tx| mover.request(tx, &id, &request));
         id

@@ -80,7 +80,7 @@ pub(crate) fn of_tenant(cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep
 /// Takes one step. Returns in how many milliseconds to check again, unless the deletion is over.
 fn step(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<Option<u64>> {
     let Some(mut deletion) = volume.deletion.clone() else { return Ok(None) };
-    if holder(tx, &volume)?.is_some() {
+    if volume.claimed_by.is_some() || holder(tx, &volume)?.is_some() {
         return Ok(Some(HOLDER_POLL_MS));
     }
     let (view, nodes) = (tx.view().clone(), cx.ports.nodes.get()?);

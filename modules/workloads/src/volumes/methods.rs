@@ -13,9 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{VOLUMES, VolumeRow, delete};
 use crate::{
-    RECONCILE_KIND, lookup,
-    methods::resource,
-    records::{BY_NAME, INSTANCES, InstanceRow},
+    lookup::{self, resource},
+    records::{BY_NAME, INSTANCES, InstanceRow, RECONCILE_KIND},
 };
 
 /// The state of a volume.
@@ -133,7 +132,8 @@ fn node_of(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Node>
 
 fn record(cx: &Context, view: &View, volume: VolumeRow, revision: u64) -> Result<VolumeRecord> {
     let named = INSTANCES.by_index(view, BY_NAME, volume.instance())?;
-    let is_held = named.iter().any(|(_, row)| volume.is_held_by(&row.value));
+    let is_held =
+        volume.claimed_by.is_some() || named.iter().any(|(_, row)| volume.is_held_by(&row.value));
     let phase = node_of(cx, view, &volume)?.map_or(NodePhase::Retired, |node| node.phase);
     let node = &volume.node_name;
     let (state, message) = match (&volume.deletion, phase) {
@@ -193,6 +193,11 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolume) -> Result<Volume
     cx.check_if_match(stamp.modified_rev)?;
     if volume.deletion.is_some() {
         return record(&cx.context, tx.view(), volume, stamp.modified_rev);
+    }
+    if volume.claimed_by.is_some() {
+        let detail = format!("volume {} is in use by task {}", volume.name, volume.instance());
+        return Err(Error::new(Code::InvalidState, detail)
+            .hint("wait for its job or cancel it; `palisade job ls` lists jobs"));
     }
     if let Some(holder) = delete::holder(tx, &volume)? {
         let node = node_of(&cx.context, tx.view(), &volume)?;

@@ -1,0 +1,79 @@
+//! Keeps service discovery informed, if another module provides it.
+
+use palisade_contract::{Context, NodeId, Result};
+use palisade_instances::Placements;
+use palisade_state::{Tx, View};
+
+use crate::{
+    records::{InstanceRow, WorkloadRow},
+    spec::WorkloadSpec,
+};
+
+/// Service discovery, which this module keeps informed if another one provides it. `related` is
+/// [`WorkloadSpec::is_related`].
+pub trait Discovery: Send + Sync {
+    /// A workload or its instances may have changed.
+    fn workload_changed(&self, tx: &mut Tx, tenant: &str, name: &str, related: bool) -> Result<()>;
+
+    /// A node or the set of its instances may have changed.
+    fn node_changed(&self, tx: &mut Tx, node: &NodeId, related: bool) -> Result<()>;
+
+    /// Why requirements of a workload are not resolved.
+    fn unresolved(&self, view: &View, tenant: &str, name: &str) -> Result<Vec<String>>;
+
+    /// The bytes of a node's spec that instances of workloads may not take.
+    fn reserved_bytes(&self, view: &View, node: &NodeId) -> usize;
+}
+
+/// Passes on that a task with requirements has entered or left a node.
+pub(crate) struct Tasks;
+
+impl Placements for Tasks {
+    fn changed(&self, cx: &Context, tx: &mut Tx, node: &NodeId) -> Result<()> {
+        cx.optional_service::<dyn Discovery>()
+            .map_or(Ok(()), |one| one.node_changed(tx, node, true))
+    }
+}
+
+/// Tells service discovery of a run of a workload's reconciler, and of the instances that it changed.
+pub(crate) fn converged<'a>(
+    cx: &Context,
+    tx: &mut Tx,
+    workload: &WorkloadRow,
+    changed: impl Iterator<Item = &'a InstanceRow>,
+) -> Result<()> {
+    let Some(discovery) = cx.optional_service::<dyn Discovery>() else { return Ok(()) };
+    let (spec, related) = (&workload.spec, workload.spec.is_related());
+    discovery.workload_changed(tx, &spec.tenant, &spec.name, related)?;
+    for row in changed {
+        // An older version may have had relations.
+        if let Some(node) = row.node().filter(|_| related || !workload.is_current(row)) {
+            discovery.node_changed(tx, node, related)?;
+        }
+    }
+    Ok(())
+}
+
+/// Tells service discovery of a report at once, which saves the wait for the workload's reconciler.
+pub(crate) fn reported(cx: &Context, tx: &mut Tx, row: &InstanceRow) -> Result<()> {
+    match cx.optional_service::<dyn Discovery>() {
+        Some(discovery) => discovery.workload_changed(tx, &row.tenant, &row.workload_name, false),
+        None => Ok(()),
+    }
+}
+
+/// Tells service discovery that a node has changed.
+pub(crate) fn node_changed(cx: &Context, tx: &mut Tx, node: &str) -> Result<()> {
+    match cx.optional_service::<dyn Discovery>().zip(NodeId::parse(node)) {
+        Some((discovery, node)) => discovery.node_changed(tx, &node, false),
+        None => Ok(()),
+    }
+}
+
+/// Why requirements of a workload are not resolved.
+pub(crate) fn unresolved(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<Vec<String>> {
+    match cx.optional_service::<dyn Discovery>().filter(|_| spec.has_relations()) {
+        Some(discovery) => discovery.unresolved(view, &spec.tenant, &spec.name),
+        None => Ok(Vec::new()),
+    }
+}

@@ -1,0 +1,88 @@
+//! The questions that the planner may ask. None of them changes anything.
+
+use std::{collections::BTreeSet, rc::Rc, sync::Arc};
+
+use palisade_contract::{
+    InstanceId, Result,
+    node::Node,
+    ports::{Demand, Misfit},
+    tenants::Amounts,
+};
+use palisade_instances::{Place, volumes::VolumeRow};
+
+use crate::{
+    records::{InstanceRow, Rows, WorkloadRow},
+    spec::WorkloadSpec,
+};
+
+/// How a job ended.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct JobEnd {
+    /// Why it did not succeed.
+    pub failure: Option<String>,
+    pub template: String,
+}
+
+/// The rest of the cluster at one moment. Each method fails if a record cannot be read.
+pub(crate) trait Cluster {
+    /// An id for a new instance.
+    fn new_id(&self) -> InstanceId;
+
+    /// A node by id or name.
+    fn node(&self, id_or_name: &str) -> Result<Option<Rc<Node>>>;
+
+    /// All nodes.
+    fn nodes(&self) -> Result<Arc<Vec<Node>>>;
+
+    /// Whether a node's agent is connected and cannot apply its spec.
+    fn is_stuck(&self, node: &Node) -> Result<bool>;
+
+    /// Whether a node was lost together with much of its pool.
+    fn is_in_outage(&self, node: &Node) -> Result<bool>;
+
+    /// Whether the spec of an instance's node holds it.
+    fn is_sent(&self, row: &InstanceRow) -> Result<bool>;
+
+    /// Whether no node's spec has ever held an instance. Nothing while that is still open.
+    fn was_never_sent(&self, row: &InstanceRow) -> Result<Option<bool>>;
+
+    /// A version of a workload's spec, if it is still kept.
+    fn version(&self, workload: &WorkloadRow, version: u64) -> Result<Option<Rc<WorkloadSpec>>>;
+
+    /// The place that the placer has found for a pending instance.
+    fn place(&self, rows: &Rows, id: &InstanceId) -> Result<Option<Place>>;
+
+    /// Why no node takes a pending instance. Empty if the placer has not looked at it, or has found a place.
+    fn misfits(&self, row: &InstanceRow) -> Result<Vec<Misfit>>;
+
+    /// The node that a request would get now, and why others would not take it.
+    fn try_place(&self, demand: &Demand) -> Result<(Option<String>, Vec<Misfit>)>;
+
+    /// Those of these allocations that can be resized where they are.
+    fn resizable(&self, demands: &[Demand]) -> Result<BTreeSet<InstanceId>>;
+
+    /// The volume of this name, unless it is being deleted.
+    fn volume(&self, tenant: &str, name: &str) -> Result<Option<VolumeRow>>;
+
+    /// Whether a volume that an instance holds is being deleted.
+    fn is_losing_volume(&self, row: &InstanceRow) -> Result<bool>;
+
+    /// Whether this process runs jobs.
+    fn has_jobs(&self) -> bool;
+
+    /// How a job ended; nothing while it is open.
+    fn job_end(&self, id: &str) -> Result<Option<JobEnd>>;
+
+    /// Why the tenant's quota does not allow a workload to take so much.
+    fn quota_refusal(&self, workload: &WorkloadRow, amounts: Amounts) -> Result<Option<String>>;
+
+    /// The node of an instance.
+    fn node_of(&self, row: &InstanceRow) -> Result<Option<Rc<Node>>> {
+        row.node().map_or(Ok(None), |id| self.node(id.as_str()))
+    }
+
+    /// The spec that an instance runs.
+    fn spec_of(&self, row: &InstanceRow, workload: &WorkloadRow) -> Result<Rc<WorkloadSpec>> {
+        Ok(self.version(workload, row.version)?.unwrap_or_else(|| Rc::new(workload.spec.clone())))
+    }
+}

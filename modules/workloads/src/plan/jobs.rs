@@ -1,0 +1,272 @@
+//! The planner's part in jobs: it releases leases, repairs drift (`OPS-3`), has new instances built, and paces updates
+//! in place.
+
+use std::collections::BTreeSet;
+
+use palisade_contract::{
+    Result,
+    node::{Node, NodePhase},
+};
+
+use super::{
+    Action, Cluster, Job, JobEnd, Plan,
+    demand::{copies, demand, target},
+};
+use crate::{
+    records::{Halt, InstanceRow, OwnJob, RolloutRow, WorkloadRow},
+    rollout::{self, Step},
+    spec::{DOCKER, WorkloadSpec},
+};
+
+/// The driver of a run that only pulls its image. Older agents do not offer it, and pull when they start.
+pub(crate) const PULL_ONLY: &str = "docker.pull";
+/// How soon to check again whether the node of an instance that is to be updated is back.
+const NODE_POLL_MS: u64 = 5000;
+/// The most jobs that one transaction submits.
+const JOBS_MAX: usize = 50;
+
+/// Whether an instance cannot start before it is built.
+pub(crate) fn needs_build(
+    cluster: &dyn Cluster,
+    row: &InstanceRow,
+    workload: &WorkloadRow,
+) -> Result<bool> {
+    Ok(row.is_off
+        && row.ops.build.is_empty()
+        && cluster.spec_of(row, workload)?.task.build.is_some())
+}
+
+/// Whether a node's agent can run a spec.
+pub(crate) fn can_run(node: &Node, spec: &WorkloadSpec) -> bool {
+    let offers = |name: &str| node.facts.drivers.iter().any(|driver| driver == name);
+    offers(&spec.wanted_driver()) && (!spec.needs_plan() || offers(palisade_plan::CAPABILITY))
+}
+
+/// Whether a node has something to pull or build before it runs a spec.
+pub(crate) fn has_work(node: &Node, spec: &WorkloadSpec) -> bool {
+    let can_pull = node.facts.drivers.iter().any(|driver| driver == PULL_ONLY);
+    spec.task.build.is_some() || (spec.driver == DOCKER && can_pull)
+}
+
+/// Whether an instance can switch to a spec and keep its allocation.
+pub(crate) fn fits(
+    cluster: &dyn Cluster,
+    (workload, row): (&WorkloadRow, &InstanceRow),
+    spec: &WorkloadSpec,
+) -> Result<bool> {
+    Ok(!row.has_finished()
+        && cluster.node_of(row)?.is_some_and(|node| can_run(&node, spec))
+        && cluster.version(workload, row.version)?.is_some_and(|old| old.same_allocation(spec)))
+}
+
+/// Whether a rollout to the workload's latest version is in place. `decided` is what the rollout has stored.
+pub(crate) fn is_in_place(
+    cluster: &dyn Cluster,
+    workload: &WorkloadRow,
+    decided: Option<bool>,
+) -> Result<bool> {
+    match decided.or(workload.spec.updates_in_place()) {
+        _ if !cluster.has_jobs() => Ok(false),
+        Some(known) => Ok(known),
+        None => Ok(cluster.try_place(&demand(workload, cluster.new_id(), false))?.0.is_none()),
+    }
+}
+
+impl Plan<'_> {
+    pub(super) fn tend_jobs(&mut self) -> Result<()> {
+        if !self.cluster.has_jobs() {
+            return Ok(());
+        }
+        for before in self.rows.clone().values().filter(|row| row.is_live()) {
+            let own = before.ops.job.iter().map(|own| &own.id);
+            let prepared = before.ops.prepared.iter().map(|one| &one.job);
+            let mut ended = Vec::new();
+            for id in before.lease.iter().chain(own).chain(prepared) {
+                ended.extend(self.cluster.job_end(id)?.map(|_| id));
+            }
+            if !ended.is_empty() {
+                self.release(before, &ended)?;
+            }
+            let has_drifted = |row: &&InstanceRow| {
+                let is_free = row.lease.is_none() && row.ops.job.is_none() && !row.has_finished();
+                is_free && (row.is_off != row.ops.stopped || row.is_unlisted())
+            };
+            let Some(row) = self.rows.get(&before.id).filter(has_drifted).cloned() else {
+                continue;
+            };
+            match needs_build(self.cluster, &row, &self.workload)? {
+                false => self.submit(&row, row.version, Job::Reconcile),
+                true if row.place.is_some() && row.ops.build_error.is_empty() => {
+                    self.submit(&row, row.version, Job::Spawn);
+                }
+                true => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes back what jobs that have ended held of an instance, and halts the rollout if its own job failed.
+    fn release(&mut self, before: &InstanceRow, ended: &[&String]) -> Result<()> {
+        let own = before.ops.job.clone().filter(|own| ended.contains(&&own.id));
+        let end = own.as_ref().map(|own| self.cluster.job_end(&own.id)).transpose()?.flatten();
+        let JobEnd { failure, template } = end.unwrap_or_default();
+        let is_unbuilt = needs_build(self.cluster, before, &self.workload)?;
+        let template_version = self.workload.template_version;
+        let Some(row) = self.edit(&before.id) else { return Ok(()) };
+        if row.lease.take_if(|id| ended.contains(&&*id)).is_some() {
+            row.ops.waiter = None;
+        }
+        row.ops.prepared.retain(|one| !ended.contains(&&one.job));
+        if row.ops.prepared.is_empty() {
+            row.ops.preparing.clear();
+        }
+        let Some(own) = own else { return Ok(()) };
+        row.ops.job = None;
+        let Some(reason) = failure else {
+            if template == "pull" {
+                row.ops.pulled = Some(own.version);
+            }
+            return Ok(());
+        };
+        if is_unbuilt {
+            row.ops.build_error.clone_from(&reason);
+        }
+        let is_rollout = row.version < own.version || (is_unbuilt && row.trial.is_some());
+        if is_rollout && own.version >= template_version {
+            self.halt(Halt { instance: before.id.clone(), reason })?;
+        }
+        Ok(())
+    }
+
+    /// An instance that was stopped during its rollout can fail later. That halts the rollout again, but reverts nothing.
+    fn halt(&mut self, halt: Halt) -> Result<()> {
+        let closed = RolloutRow { promoted: true, ..RolloutRow::default() };
+        let rollout = self.rollout.clone().filter(|rollout| !rollout.complete).unwrap_or(closed);
+        if rollout.halt.is_some() {
+            return Ok(());
+        }
+        let rollout = RolloutRow { halt: Some(halt.clone()), ..rollout };
+        self.save(rollout.clone(), Some("workload.rollout.halted"));
+        self.revert(&rollout, halt)
+    }
+
+    /// The job gets its id when it is submitted.
+    fn submit(&mut self, row: &InstanceRow, version: u64, job: Job) {
+        let submitted = self.actions.iter().filter(|action| matches!(action, Action::Submit(..)));
+        if submitted.count() >= JOBS_MAX {
+            self.again = true;
+        } else if let Some(edited) = self.edit(&row.id) {
+            edited.ops.job = Some(OwnJob { id: String::new(), version });
+            self.actions.push(Action::Submit(row.id.clone(), job));
+        }
+    }
+
+    /// Decides once whether a rollout is in place, so that it does not change its way as nodes fill up.
+    pub(super) fn choose_strategy(&mut self) -> Result<()> {
+        let is_new = |open: &RolloutRow| !open.complete && open.in_place.is_none();
+        let Some(rollout) = self.rollout.clone().filter(is_new) else { return Ok(()) };
+        if !self.cluster.has_jobs() || self.workload.spec.updates_in_place() == Some(false) {
+            return Ok(());
+        }
+        let in_place = is_in_place(self.cluster, &self.workload, None)?;
+        let surges = rollout.surges && !in_place;
+        self.save(RolloutRow { in_place: Some(in_place), surges, ..rollout }, None);
+        Ok(())
+    }
+
+    /// Submits the updates in place that may run now, and returns the step for all other instances.
+    pub(super) fn next_step(&mut self) -> Result<Step> {
+        let (in_place, to_pull) = self.stale()?;
+        let kept: BTreeSet<&str> =
+            in_place.iter().chain(&to_pull).map(|row| row.id.as_str()).collect();
+        // Nothing is lost when a stopped instance goes before its successor exists.
+        let is_old =
+            |row: &InstanceRow| !self.workload.is_current(row) && !kept.contains(row.id.as_str());
+        let stopped = self.select(|row| {
+            row.is_counted() && row.ops.stopped && row.lease.is_none() && is_old(row)
+        });
+        self.retire(&stopped)?;
+        let (goal, mut copies) =
+            (target(&self.workload), copies(&self.workload, self.rows.values()));
+        let successors =
+            self.counted().filter(|row| row.is_good() && self.workload.is_current(row));
+        let succeeded: BTreeSet<&str> =
+            successors.filter_map(|row| Some(row.succeeds.as_ref()?.as_str())).collect();
+        for copy in &mut copies {
+            if kept.contains(copy.id.as_str()) {
+                copy.version = goal.template_version;
+            } else if succeeded.contains(copy.id.as_str()) {
+                // The highest numbers go first.
+                copy.number = u64::MAX;
+            }
+        }
+        let mut step = rollout::next(&goal, &copies);
+        if in_place.iter().chain(&to_pull).any(|row| !row.ops.stopped) {
+            step.restart.clear();
+        }
+        let is_available = |copy: &&rollout::Copy| copy.ready && !step.remove.contains(&copy.id);
+        let missing = goal.count.saturating_sub(copies.iter().filter(is_available).count());
+        let mut spare = goal.max_unavailable.max(1).saturating_sub(missing);
+        let version = self.workload.version;
+        let is_free = |row: &&InstanceRow| {
+            !row.ops.stopped
+                && row.ops.job.is_none()
+                && row.lease.is_none()
+                && !step.remove.contains(&row.id.key())
+        };
+        for row in in_place.iter().filter(is_free) {
+            let costs = usize::from(goal.up && row.is_ready());
+            if costs <= spare && self.is_reachable(row)? {
+                spare -= costs;
+                self.submit(row, version, Job::Update);
+            }
+        }
+        for row in to_pull.iter().filter(is_free) {
+            self.submit(row, version, Job::Pull);
+        }
+        Ok(step)
+    }
+
+    fn is_reachable(&mut self, row: &InstanceRow) -> Result<bool> {
+        let is_ready =
+            self.cluster.node_of(row)?.is_some_and(|node| node.phase == NodePhase::Ready);
+        if !is_ready {
+            self.timer_within(NODE_POLL_MS);
+        }
+        Ok(is_ready)
+    }
+
+    /// The instances of older versions that are not to be replaced now: those that are updated in place, and those with
+    /// data on their node, which has yet to pull the image of their replacement.
+    fn stale(&self) -> Result<(Vec<InstanceRow>, Vec<InstanceRow>)> {
+        let (mut in_place, mut to_pull) = (Vec::new(), Vec::new());
+        if !self.cluster.has_jobs() {
+            return Ok((in_place, to_pull));
+        }
+        let (spec, template) = (&self.workload.spec, self.workload.template_version);
+        let decided = self.rollout.as_ref().and_then(|rollout| rollout.in_place);
+        let is_in_place = decided.or(spec.updates_in_place()) == Some(true);
+        let mut fitting = std::collections::BTreeMap::new();
+        for row in self.counted().filter(|row| row.version < template && !row.has_finished()) {
+            let Some(node) = row.node() else { continue };
+            let may_stay = is_in_place || row.ops.stopped;
+            if may_stay && !fitting.contains_key(&(row.version, node)) {
+                fitting
+                    .insert((row.version, node), fits(self.cluster, (&self.workload, row), spec)?);
+            }
+            let can_pull = |node: &Node| node.phase == NodePhase::Ready && has_work(node, spec);
+            if may_stay && fitting[&(row.version, node)] {
+                in_place.push(row.clone());
+            } else if spec.task.writes()
+                && row.is_ready()
+                && row.ops.pulled < Some(template)
+                && spec.task.build.is_none()
+                && self.cluster.node_of(row)?.is_some_and(|node| can_pull(&node))
+            {
+                to_pull.push(row.clone());
+            }
+        }
+        in_place.sort_by_key(|row| row.number);
+        Ok((in_place, to_pull))
+    }
+}

@@ -1,0 +1,140 @@
+//! The instances of a node that is lost, removed or stuck: when they are given up, and what they wait for until then.
+//!
+//! # Invariants
+//! - `WL-2` An instance on a lost node is replaced once. It leaves its node's spec when the replacement is placed, so an
+//!   agent that returns later stops it, and one that returns earlier keeps it.
+
+use palisade_contract::{Result, node::Node};
+use palisade_instances::{Absence, Event, Loss, State, Stop, volumes};
+use palisade_state::planted;
+
+use super::{Action, Plan, replace::Cause};
+use crate::records::InstanceRow;
+
+const NEVER: &str = "its node is lost, and disconnect.replaceAfter is never";
+const LATER: &str = "its node is lost; it is replaced when disconnect.replaceAfter has passed";
+const EXCLUSIVE: &str =
+    "its node is cut off; it is exclusive, so it is replaced once it must have stopped";
+const PAUSED: &str =
+    "its node is lost with many others, so replacement is paused; see `palisade doctor`";
+
+impl Plan<'_> {
+    pub(super) fn tend_lost(&mut self) -> Result<()> {
+        let is_forgotten =
+            |row: &InstanceRow| matches!(row.state, State::Stopping(Stop::Forget { .. }));
+        let rows = self.rows.clone();
+        for row in rows.values().filter(|row| row.is_cut_off() || is_forgotten(row)) {
+            // The removal of a workload does not wait for its live instances.
+            if row.is_live() && self.workload.removing {
+                continue;
+            }
+            let node = self.cluster.node_of(row)?;
+            match (Absence::of(node.as_deref()), node) {
+                (Some(absence), node) => self.settle_loss(row, absence, node.as_deref())?,
+                (None, Some(node)) if self.is_unstarted_on_stuck(row, &node)? => {
+                    let sent = self.cluster.is_sent(row)?;
+                    self.replace(row, Cause::Loss(Event::GiveUp { sent }))?;
+                }
+                (None, _) => {}
+            }
+            if !self.has_room() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether an instance is best placed elsewhere, because its node's agent cannot start it.
+    fn is_unstarted_on_stuck(&self, row: &InstanceRow, node: &Node) -> Result<bool> {
+        Ok(row.is_live()
+            && !row.seen.has_run()
+            && self.cluster.is_stuck(node)?
+            && !self.cluster.spec_of(row, &self.workload)?.task.writes())
+    }
+
+    fn settle_loss(
+        &mut self,
+        row: &InstanceRow,
+        absence: Absence,
+        node: Option<&Node>,
+    ) -> Result<()> {
+        let is_abandoned = self.cluster.is_losing_volume(row)?;
+        let mut wait = match node.filter(|_| row.is_live() && !absence.is_removed && !is_abandoned)
+        {
+            Some(node) => self.reason_to_wait(row, absence, node)?,
+            None => None,
+        };
+        let fenced_at_ms = row.fenced_at_ms(absence, self.now_ms);
+        let is_fenced = fenced_at_ms.is_some();
+        if wait.is_none() && !planted::named("exclusive-no-wait") {
+            wait = fenced_at_ms.filter(|at_ms| !self.is_due(*at_ms)).map(|_| EXCLUSIVE.to_owned());
+        }
+        if let Some(message) = wait {
+            if row.is_live() {
+                self.explain(row, "", &message);
+            }
+            return Ok(());
+        }
+        // If the node returns, its agent stops the instance before it deletes a volume (`VOL-2`).
+        let is_gone =
+            absence.is_removed || is_abandoned || self.workload.removing || row.has_finished();
+        if !(is_gone || is_fenced || row.is_live()) || !self.has_room() {
+            return Ok(());
+        }
+        self.actions.extend(row.node().cloned().map(Action::RelyOn));
+        let sent = row.state.sent().map_or_else(|| self.cluster.is_sent(row), Ok)?;
+        let event = match row.state {
+            _ if is_fenced => Event::Fence { sent },
+            State::Lost(Loss::Waiting) if sent => Event::Spare,
+            _ => Event::GiveUp { sent },
+        };
+        match row.is_live() {
+            true => self.replace(row, Cause::Loss(event))?,
+            false => self.apply(&row.id, event),
+        }
+        if is_gone {
+            self.forget(&row.id);
+        }
+        Ok(())
+    }
+
+    /// Why a live instance on a lost node is not replaced yet.
+    fn reason_to_wait(
+        &mut self,
+        row: &InstanceRow,
+        absence: Absence,
+        node: &Node,
+    ) -> Result<Option<String>> {
+        let (own, name) = (self.cluster.spec_of(row, &self.workload)?, &node.name);
+        let spec = &self.workload.spec;
+        let is_replicated = !spec.is_per_node();
+        let host_path =
+            own.task.written_host_path().filter(|_| is_replicated && spec.disconnect.is_none());
+        let since_ms = row.absent_since_ms(absence, self.now_ms);
+        let replace_after_ms = spec.replace_after_ms();
+        Ok(Some(if let Some(volume) = row.volumes.keys().next() {
+            let volume = volumes::name(&row.name, volume);
+            format!(
+                "waits for node {name}, which holds volume {volume}; if the node is gone for good, `palisade volume rm \
+                 {volume} --force` starts it elsewhere with an empty volume"
+            )
+        } else if let Some(path) = host_path {
+            format!(
+                "waits for node {name}, which holds its files in {path}; if the node is gone for good, `palisade node rm \
+                 {name}` starts it elsewhere without them"
+            )
+        } else if replace_after_ms == Some(u64::MAX) {
+            NEVER.to_owned()
+        } else if is_replicated && self.cluster.is_in_outage(node)? {
+            let watch = Action::WatchOutage(node.pool.clone());
+            if self.actions.last() != Some(&watch) {
+                self.actions.push(watch);
+            }
+            PAUSED.to_owned()
+        } else if replace_after_ms.is_some_and(|ms| !self.is_due(since_ms.saturating_add(ms))) {
+            LATER.to_owned()
+        } else {
+            return Ok(None);
+        }))
+    }
+}

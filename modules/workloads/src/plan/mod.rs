@@ -1,0 +1,249 @@
+//! The planner. A workload, its instances and the time go in, and changed instances and actions come out. It asks the
+//! [`Cluster`] questions and writes nothing, so the same input gives the same plan.
+//!
+//! # Invariants
+//! - `WL-4` A finished instance runs again only when a user restarts or changes its workload, and then as a new instance.
+
+mod admit;
+pub(crate) mod adopt;
+mod cluster;
+pub(crate) mod demand;
+pub(crate) mod hold;
+mod jobs;
+mod lost;
+pub(crate) mod moves;
+pub(crate) mod quota;
+mod replace;
+pub(crate) mod slots;
+mod spared;
+mod steps;
+mod stop_first;
+#[cfg(test)]
+mod tests;
+pub(crate) mod trial;
+mod update;
+mod volumes;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(crate) use admit::WAITS;
+pub(crate) use cluster::{Cluster, JobEnd};
+pub(crate) use jobs::{PULL_ONLY, can_run, fits, has_work, is_in_place, needs_build};
+use palisade_contract::{InstanceId, NodeId, Result, ports::Demand, tenants::Amounts};
+use palisade_instances::{Event, State};
+use palisade_state::planted;
+pub(crate) use volumes::is_beyond_count;
+
+use self::slots::Slots;
+use crate::{
+    records::{InstanceRow, Revert, RolloutRow, Rows, Vacancy, WorkloadRow},
+    spec::WorkloadSpec,
+};
+
+/// The most records that one plan changes.
+const BATCH_MAX: usize = 200;
+
+/// What is stored about a workload, and the time.
+#[derive(Clone)]
+pub(crate) struct Input {
+    pub workload: WorkloadRow,
+    pub rollout: Option<RolloutRow>,
+    pub rows: Rows,
+    pub vacancies: BTreeMap<InstanceId, Vacancy>,
+    pub now_ms: u64,
+    pub wall_ms: u64,
+}
+
+/// What must be done besides writing the changed instances.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Action {
+    /// Find or create the named volumes of a new instance, and ask the placer for its node.
+    Request(Box<Demand>, Vec<String>),
+    /// Give an allocation the placement rules of the newest version.
+    Adopt(InstanceId),
+    /// Give an allocation the CPU and memory of the newest version.
+    Resize(InstanceId),
+    /// Give an allocation the priority of the newest version.
+    Prioritise(InstanceId),
+    /// Submit the job that the instance's `ops.job` stands for.
+    Submit(InstanceId, Job),
+    /// Store the rollout, and publish this event.
+    SaveRollout(RolloutRow, Option<&'static str>),
+    /// Go back to this spec.
+    Revert(Box<WorkloadSpec>, Revert),
+    /// Publish that an instance was evicted, and why.
+    Evicted(InstanceId, String),
+    /// The plan holds only if this node has not changed.
+    RelyOn(NodeId),
+    /// Wait for the end of this pool's mass loss.
+    WatchOutage(String),
+}
+
+/// A job that the planner submits for an instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Job {
+    /// Start or stop it as the user wants.
+    Reconcile,
+    /// Build it, and start it.
+    Spawn,
+    /// Update it in place.
+    Update,
+    /// Pull the image of its successor.
+    Pull,
+}
+
+/// A plan. Its fields show the workload as it is once the plan is carried out.
+pub(crate) struct Plan<'a> {
+    cluster: &'a dyn Cluster,
+    slots: Option<Slots>,
+    now_ms: u64,
+    wall_ms: u64,
+    pub workload: WorkloadRow,
+    pub rollout: Option<RolloutRow>,
+    pub rows: Rows,
+    /// The instances that were created, changed or removed.
+    pub changed: BTreeSet<InstanceId>,
+    /// By the instance that left them.
+    pub vacancies: BTreeMap<InstanceId, Vacancy>,
+    pub actions: Vec<Action>,
+    /// What it takes of its tenant's quota, unless it has no tenant or is being removed.
+    pub charge: Option<Amounts>,
+    /// There is more to do at once.
+    pub again: bool,
+    /// There is more to do in this many milliseconds.
+    pub timer_ms: Option<u64>,
+}
+
+/// The next step that brings a workload's instances to what is wanted.
+pub(crate) fn plan(cluster: &dyn Cluster, input: Input) -> Result<Plan<'_>> {
+    let Input { mut workload, rollout, rows, vacancies, now_ms, wall_ms } = input;
+    let slots = Slots::of(cluster, &workload.spec)?;
+    workload.nodes = slots.as_ref().map(|slots| slots.count(rows.values()));
+    let (changed, actions, charge, again, timer_ms) = Default::default();
+    let mut plan = Plan {
+        cluster,
+        slots,
+        now_ms,
+        wall_ms,
+        workload,
+        rollout,
+        rows,
+        changed,
+        vacancies,
+        actions,
+        charge,
+        again,
+        timer_ms,
+    };
+    plan.decide()?;
+    Ok(plan)
+}
+
+impl Plan<'_> {
+    fn decide(&mut self) -> Result<()> {
+        self.tend_lost()?;
+        self.admit()?;
+        self.resolve_spared()?;
+        self.end_delays();
+        self.forget_unsent()?;
+        if self.workload.removing {
+            let live = self.select(|row| row.is_live());
+            // Some may be on a node that will never report again.
+            self.again |= !live.is_empty();
+            return live.iter().try_for_each(|row| self.remove(&row.id));
+        }
+        self.tend_volumes()?;
+        self.tend_slots()?;
+        self.tend_jobs()?;
+        self.release_finished()?;
+        self.tend_moves()?;
+        self.roll()?;
+        self.tend_vacancies()?;
+        self.charge = self.settled_charge()?;
+        let overdue = self.rows.values().map(|row| trial::overdue_at(&self.workload, row));
+        let next = overdue.filter(|at_ms| *at_ms > self.now_ms && *at_ms < u64::MAX).min();
+        if let Some(at_ms) = next.filter(|_| self.workload.is_up()) {
+            self.is_due(at_ms);
+        }
+        Ok(())
+    }
+
+    /// Releases the allocations of instances that their agents will not start again.
+    fn release_finished(&mut self) -> Result<()> {
+        let has_exited = |row: &InstanceRow| {
+            matches!(row.state, State::Assigned | State::Running)
+                && row.seen.has_ended(palisade_contract::node::RestartMode::Never)
+        };
+        for row in self.select(|row| has_exited(row) && row.is_reported() && row.lease.is_none()) {
+            if row.seen.has_ended(self.cluster.spec_of(&row, &self.workload)?.restart.mode) {
+                match planted::named("rerun-finished") {
+                    true => self.remove(&row.id)?,
+                    false => self.apply(&row.id, Event::Finish),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies of the instances that match.
+    fn select(&self, is_wanted: impl Fn(&InstanceRow) -> bool) -> Vec<InstanceRow> {
+        self.rows.values().filter(|row| is_wanted(row)).cloned().collect()
+    }
+
+    fn counted(&self) -> impl Iterator<Item = &InstanceRow> + Clone {
+        self.rows.values().filter(|row| row.is_counted())
+    }
+
+    /// Whether this plan takes another change. If not, the next one will.
+    fn has_room(&mut self) -> bool {
+        let has_room = self.changed.len() < BATCH_MAX;
+        self.again |= !has_room;
+        has_room
+    }
+
+    /// An instance to change, if this plan takes that change.
+    fn edit(&mut self, id: &InstanceId) -> Option<&mut InstanceRow> {
+        (self.changed.contains(id) || self.has_room()).then(|| self.edit_anyway(id))?
+    }
+
+    /// An instance to change together with another that is changed.
+    fn edit_anyway(&mut self, id: &InstanceId) -> Option<&mut InstanceRow> {
+        self.changed.insert(id.clone());
+        self.rows.get_mut(id)
+    }
+
+    fn apply(&mut self, id: &InstanceId, event: Event) {
+        let now_ms = self.now_ms;
+        if let Some(row) = self.edit(id) {
+            row.instance.apply(event, now_ms);
+        }
+    }
+
+    /// Says what an instance waits for.
+    fn explain(&mut self, row: &InstanceRow, code: &str, message: &str) {
+        if row.seen.message != message
+            && let Some(row) = self.edit(&row.id)
+        {
+            row.instance.explain(code, message);
+        }
+    }
+
+    /// Deletes the record of an instance that no agent can have (`WL-1`).
+    fn forget(&mut self, id: &InstanceId) {
+        if self.edit(id).is_some() {
+            self.rows.remove(id);
+        }
+    }
+
+    /// Whether a time has come. If not, the planner runs again when it does.
+    fn is_due(&mut self, at_ms: u64) -> bool {
+        if at_ms > self.now_ms {
+            self.timer_within(at_ms - self.now_ms);
+        }
+        at_ms <= self.now_ms
+    }
+
+    fn timer_within(&mut self, ms: u64) {
+        self.timer_ms = Some(self.timer_ms.map_or(ms, |earlier| earlier.min(ms)));
+    }
+}

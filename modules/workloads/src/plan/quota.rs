@@ -1,0 +1,115 @@
+//! What a workload takes of its tenant's quota.
+//!
+//! # Invariants
+//! - `SAFE-6` A workload is charged for the instances that are wanted or for those that may run, whichever is more, less
+//!   the declared surge of an update or move. An instance gets its node, or grows, only if the quota allows that.
+
+use std::collections::BTreeMap;
+
+use palisade_contract::{Result, tenants::Amounts};
+use palisade_state::planted;
+
+use super::{Cluster, Plan, demand::target};
+use crate::records::{InstanceRow, WorkloadRow};
+
+/// CPU in thousandths of a thread, and memory in bytes.
+pub(crate) type Size = [u64; 2];
+
+/// Whether an instance may run, as far as anyone can know. One that was given up with its node is assumed not to,
+/// because nothing could replace it otherwise. For an exclusive instance nothing is assumed.
+pub(super) fn occupies(row: &InstanceRow) -> bool {
+    row.state.may_run() && (row.is_live() || !row.is_cut_off() || row.stops_within_ms.is_some())
+}
+
+pub(super) fn size_of(limits: &palisade_contract::node::InstanceResources) -> Size {
+    [limits.cpu_request_milli, limits.memory_request_bytes]
+}
+
+/// The instances of a workload that may run.
+pub(crate) struct Usage {
+    /// For CPU and for memory, how many instances have each amount.
+    sizes: [BTreeMap<u64, u64>; 2],
+    count: u64,
+    surge: u64,
+    need: Size,
+}
+
+impl Usage {
+    pub fn of<'a>(workload: &WorkloadRow, rows: impl IntoIterator<Item = &'a InstanceRow>) -> Self {
+        let (count, need) = (u64::from(workload.count()), workload.spec.size());
+        let mut usage = Self { sizes: Default::default(), count, surge: 0, need };
+        let declared = target(workload).max_surge as u64;
+        let declared = declared.max(workload.spec.canaries().into());
+        for row in rows.into_iter().filter(|row| occupies(row)) {
+            if row.moving.is_some() || row.replaces.is_some() {
+                usage.surge = declared.max(1);
+            } else if !workload.is_current(row) {
+                usage.surge = usage.surge.max(declared);
+            }
+            row.place.iter().for_each(|place| usage.add(size_of(&place.limits), true));
+        }
+        if planted::named("quota-at-apply-only") {
+            usage.surge = u64::MAX;
+        }
+        usage
+    }
+
+    fn add(&mut self, size: Size, is_added: bool) {
+        for (amounts, amount) in self.sizes.iter_mut().zip(size) {
+            let instances = amounts.entry(amount).or_default();
+            *instances = if is_added { *instances + 1 } else { instances.saturating_sub(1) };
+        }
+    }
+
+    /// The charge if `wanted` instances of the newest spec are to run.
+    pub fn charge(&self, wanted: u64) -> Amounts {
+        let running: u64 = self.sizes[0].values().sum();
+        let charged = running.saturating_sub(self.surge).max(running.min(self.count));
+        // The smallest instances count as the surge.
+        let total = |kind: usize| {
+            let (mut left, mut sum) = (charged, 0u64);
+            for (amount, instances) in self.sizes[kind].iter().rev() {
+                sum = sum.saturating_add(amount.saturating_mul(left.min(*instances)));
+                left = left.saturating_sub(*instances);
+            }
+            sum.max(self.need[kind].saturating_mul(wanted))
+        };
+        let instances = charged.max(wanted);
+        Amounts { workloads: 1, instances, cpu_milli: total(0), memory_bytes: total(1) }
+    }
+
+    /// Adds an instance, or changes its size, unless the quota does not allow that. Returns why not.
+    pub fn refusal(
+        &mut self,
+        (cluster, workload): (&dyn Cluster, &WorkloadRow),
+        from: Option<Size>,
+        to: Size,
+    ) -> Result<Option<String>> {
+        // Nobody has admitted the nodes that joined after a `perNode` workload was applied.
+        let wanted = if workload.spec.is_per_node() { 0 } else { self.count };
+        let before = self.charge(wanted);
+        from.into_iter().for_each(|size| self.add(size, false));
+        self.add(to, true);
+        let after = self.charge(wanted);
+        let refusal =
+            if after == before { None } else { cluster.quota_refusal(workload, after)? };
+        if refusal.is_some() {
+            self.add(to, false);
+            from.into_iter().for_each(|size| self.add(size, true));
+        }
+        Ok(refusal)
+    }
+}
+
+impl Plan<'_> {
+    pub(super) fn settled_charge(&self) -> Result<Option<Amounts>> {
+        if self.workload.spec.tenant.is_empty() {
+            return Ok(None);
+        }
+        let usage = Usage::of(&self.workload, self.rows.values());
+        let full = usage.charge(usage.count);
+        let is_short = self.workload.spec.is_per_node()
+            && self.cluster.quota_refusal(&self.workload, full)?.is_some();
+        Ok(Some(if is_short { usage.charge(0) } else { full }))
+    }
+}

@@ -1,0 +1,309 @@
+//! Replaces instances. An update, a move, an eviction, a lost node and a scale-down all come here, and nothing else decides
+//! whether a successor may overlap its predecessor, where it may go, and what it inherits.
+//!
+//! A successor that may overlap is created first, by [`Plan::start_successor`]. Otherwise [`Plan::replace`] leaves a
+//! [`Vacancy`], which the next new instance fills. [`super::admit`] decides when it starts, and charges it.
+//!
+//! # Invariants
+//! - `SAFE-1` The successor of an instance that writes to a volume or a host path is created only after that instance is
+//!   confirmed gone.
+//! - `SAFE-2` An instance with a host path keeps its node through updates. If it writes there, it also keeps it through
+//!   moves and scaling, until the node is removed or the spec rules it out.
+//! - `SAFE-4` The successor of a stopped instance is stopped.
+
+use std::collections::BTreeSet;
+
+use palisade_contract::{InstanceId, Result, node::NodePhase};
+use palisade_instances::{Event, InstanceData, State, volumes::pin_to};
+use palisade_state::planted;
+
+use super::{
+    Action, Plan,
+    adopt::allows,
+    demand::{demand, free_numbers},
+};
+use crate::records::{InstanceRow, Ops, Trial, Vacancy, WorkloadRow};
+
+/// The most bytes that the new instances of one plan take, as estimated.
+const BATCH_BYTES_MAX: usize = 384 * 1024;
+/// The bytes of an instance's or a volume's record.
+const ROW_BYTES: usize = 1024;
+/// How soon to check again whether the node that an instance waits for was removed.
+const NODE_POLL_MS: u64 = 30_000;
+
+/// Why an instance is replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cause {
+    /// Its version is old, or it has finished and is to run again.
+    Update,
+    /// A drain, a rebalance or a preemption wants it off its node.
+    Move,
+    /// Its node is lost or stuck, or the user has given up its volume. The event takes it out.
+    Loss(Event),
+    /// Fewer instances are wanted. A successor comes only if that changes.
+    Surplus,
+}
+
+/// The instances that one pass creates.
+pub(super) struct Batch {
+    taken: BTreeSet<u64>,
+    bytes: usize,
+}
+
+/// What a new instance gets from the one whose place it takes.
+#[derive(Default)]
+struct Origin {
+    old: Option<InstanceId>,
+    vacancy: Vacancy,
+    /// For a move: the node to leave.
+    moves_from: Option<String>,
+}
+
+impl Plan<'_> {
+    /// What an instance leaves to its successor.
+    fn vacancy(&self, old: &InstanceRow, cause: Cause) -> Result<Vacancy> {
+        let (was, will) = (self.cluster.spec_of(old, &self.workload)?, &self.workload.spec);
+        let stopped =
+            old.ops.stopped && cause != Cause::Surplus && !planted::named("stop-not-inherited");
+        let stays = match cause {
+            _ if will.is_per_node() => stopped,
+            _ if planted::named("forget-node") => false,
+            Cause::Update => was.keeps_node() || will.keeps_node(),
+            Cause::Move | Cause::Surplus => was.task.written_host_path().is_some(),
+            Cause::Loss(_) => false,
+        };
+        let node = old.place.as_ref().map(|place| &place.node_name).or(old.bound_to.as_ref());
+        let writes = was.task.writes() && !will.is_per_node() && !matches!(cause, Cause::Loss(_));
+        Ok(Vacancy { number: old.number, node: node.filter(|_| stays).cloned(), stopped, writes })
+    }
+
+    /// Takes an instance out, and passes on what its successor inherits.
+    pub(super) fn replace(&mut self, old: &InstanceRow, cause: Cause) -> Result<()> {
+        if self.edit(&old.id).is_none() {
+            return Ok(());
+        }
+        let (vacancy, now_ms) = (self.vacancy(old, cause)?, self.now_ms);
+        match cause {
+            Cause::Loss(event) if old.is_cut_off() => self.apply(&old.id, event),
+            _ => self.remove(&old.id)?,
+        }
+        let is_bare = vacancy.node.is_none() && !vacancy.stopped && !vacancy.writes;
+        if is_bare || self.predecessor(old).is_some() {
+            return Ok(());
+        }
+        let Some(id) = self.successor(&old.id).map(|new| new.id.clone()) else {
+            self.vacancies.insert(old.id.clone(), vacancy);
+            return Ok(());
+        };
+        if let Some(new) = vacancy.stopped.then(|| self.edit_anyway(&id)).flatten() {
+            (new.ops.stopped, new.trial) = (true, None);
+            new.instance.apply(Event::SwitchOff, now_ms);
+        }
+        Ok(())
+    }
+
+    /// The live instance that is to take this one's place.
+    pub(super) fn successor(&self, old: &InstanceId) -> Option<&InstanceRow> {
+        let follows = |row: &InstanceRow| {
+            row.replaces.as_ref() == Some(old) || row.succeeds.as_ref() == Some(old)
+        };
+        self.rows.values().find(|row| row.is_live() && follows(row))
+    }
+
+    /// The live instance whose place this one is to take.
+    pub(super) fn predecessor(&self, new: &InstanceRow) -> Option<&InstanceRow> {
+        let old = new.replaces.as_ref().or(new.succeeds.as_ref())?;
+        self.rows.get(old).filter(|old| old.is_live())
+    }
+
+    /// How many of the workload's `count` places are taken. An instance and its successor share one.
+    pub(super) fn filled(&self) -> usize {
+        self.counted().filter(|row| self.predecessor(row).is_none()).count()
+    }
+
+    pub(super) fn batch(&self) -> Batch {
+        Batch { taken: self.rows.values().map(|row| row.number).collect(), bytes: 0 }
+    }
+
+    /// Creates an instance's successor while the instance is still there.
+    pub(super) fn start_successor(
+        &mut self,
+        batch: &mut Batch,
+        old: &InstanceRow,
+        cause: Cause,
+    ) -> Result<()> {
+        let mut vacancy = Vacancy { number: 0, ..self.vacancy(old, cause)? };
+        let (mut source, mut trial) = (self.workload.clone(), Some(Trial::default()));
+        let mut moves_from = None;
+        if let Some(request) = old.moving.as_ref().filter(|_| cause == Cause::Move) {
+            // It has the version of the old instance, so that a move does not advance or undo a rollout.
+            if !source.is_current(old) {
+                let spec = self.cluster.spec_of(old, &source)?;
+                (source.version, source.spec) = (old.version, (*spec).clone());
+            }
+            (vacancy.node, trial) = (request.to.clone(), trial.filter(|_| old.trial.is_some()));
+            moves_from = old.place.as_ref().map(|place| place.node_name.clone());
+        } else if source.spec.has_fixed_port() {
+            vacancy.node = None;
+        }
+        self.create(
+            batch,
+            &source,
+            Origin { old: Some(old.id.clone()), vacancy, moves_from },
+            trial,
+        )
+    }
+
+    /// Creates instances for places that are empty, and fills vacancies first.
+    pub(super) fn fill(
+        &mut self,
+        source: &WorkloadRow,
+        count: usize,
+        trial: Option<Trial>,
+    ) -> Result<()> {
+        let origin = |(old, vacancy): (&InstanceId, &Vacancy)| Origin {
+            old: Some(old.clone()),
+            vacancy: vacancy.clone(),
+            moves_from: None,
+        };
+        let mut vacant: Vec<Origin> = self.vacancies.iter().map(origin).collect();
+        if let Some(slots) = &self.slots {
+            let on = |node: String| {
+                let own = vacant.iter().position(|one| one.vacancy.node.as_ref() == Some(&node));
+                let vacancy = Vacancy { node: Some(node), ..Vacancy::default() };
+                own.map_or(Origin { vacancy, ..Origin::default() }, |at| vacant.swap_remove(at))
+            };
+            let free: Vec<Origin> = slots.free(self.rows.values()).into_iter().map(on).collect();
+            vacant = free;
+        } else {
+            // With volumes, a vacancy beyond the count belongs to another volume.
+            let highest = source.spec.task.has_volumes().then_some(self.workload.spec.count);
+            vacant.retain(|one| {
+                highest.is_none_or(|most| one.vacancy.number <= most.into())
+                    || one.vacancy.node.is_some()
+            });
+            vacant.sort_by_key(|one| (!one.vacancy.stopped, one.vacancy.number));
+            vacant.resize_with(count.min(super::BATCH_MAX + 1), Origin::default);
+        }
+        let mut batch = self.batch();
+        for origin in vacant.into_iter().take(count) {
+            let old = origin.old.as_ref().and_then(|id| self.rows.get(id));
+            if old.is_some() && (origin.vacancy.writes || source.spec.task.has_volumes()) {
+                // `SAFE-1`. Its number stays reserved, because its predecessor has it.
+                continue;
+            }
+            self.create(&mut batch, source, origin, trial)?;
+        }
+        Ok(())
+    }
+
+    /// Whether a successor is to go to the node of its predecessor.
+    fn is_bound(&self, source: &WorkloadRow, node: &str, writes: bool) -> Result<bool> {
+        Ok(self.cluster.node(node)?.is_some_and(|node| {
+            let is_open = node.phase == NodePhase::Ready && node.schedulable;
+            node.phase != NodePhase::Retired && allows(&source.spec, &node) && (writes || is_open)
+        }))
+    }
+
+    fn create(
+        &mut self,
+        batch: &mut Batch,
+        source: &WorkloadRow,
+        Origin { old, vacancy, moves_from }: Origin,
+        trial: Option<Trial>,
+    ) -> Result<()> {
+        if batch.bytes > BATCH_BYTES_MAX || !self.has_room() {
+            self.again = true;
+            return Ok(());
+        }
+        let spec = &source.spec;
+        // `VOL-1`: another number would be another, empty volume.
+        let highest = spec.task.has_volumes().then_some(u64::from(self.workload.spec.count));
+        let is_usable = |number: &u64| highest.is_none_or(|highest| *number <= highest);
+        let inherited = Some(vacancy.number).filter(|n| *n > 0 && !batch.taken.contains(n));
+        let number = inherited.filter(is_usable).or_else(|| free_numbers(&batch.taken).next());
+        let Some(number) = number.filter(is_usable) else { return Ok(()) };
+        let (mut data, name) =
+            (InstanceData::new(self.cluster.new_id()), format!("{}-{number}", spec.name));
+        let placed_as = self.placement_for(source, &name, vacancy.node.is_some())?;
+        let mut request =
+            demand(placed_as.as_ref().unwrap_or(source), data.id.clone(), trial.is_some());
+        let mut bound_to = vacancy.node;
+        if let Some(node) =
+            bound_to.as_ref().filter(|_| moves_from.is_none() && self.slots.is_none())
+            && !self.is_bound(source, node, vacancy.writes)?
+        {
+            bound_to = None;
+        }
+        request.excludes.extend(moves_from.clone());
+        bound_to.iter().for_each(|node| pin_to(&mut request, node));
+        // A new instance stays off until it is built.
+        data.is_off = vacancy.stopped || spec.task.build.is_some();
+        data.stops_within_ms = spec.stops_within_ms();
+        let volumes: Vec<String> = spec.task.volumes().cloned().collect();
+        batch.taken.insert(number);
+        batch.bytes += ROW_BYTES * (1 + volumes.len());
+        batch.bytes += serde_json::to_vec(&request).map_or(0, |bytes| bytes.len());
+        old.iter().for_each(|id| _ = self.vacancies.remove(id));
+        let row = InstanceRow {
+            instance: data.into(),
+            name,
+            number,
+            workload: self.workload.id.clone(),
+            workload_name: self.workload.spec.name.clone(),
+            tenant: self.workload.spec.tenant.clone(),
+            version: source.version,
+            restarts: self.workload.restarts,
+            trial: trial.filter(|_| !vacancy.stopped),
+            lease: None,
+            ops: Ops { stopped: vacancy.stopped, ..Ops::default() },
+            moving: None,
+            replaces: old.clone().filter(|_| moves_from.is_some()),
+            succeeds: old.filter(|id| moves_from.is_none() && self.rows.get(id).is_some()),
+            bound_to,
+            priority: spec.priority,
+            created_at_ms: self.wall_ms,
+        };
+        self.actions.push(Action::Request(Box::new(request), volumes));
+        self.changed.insert(row.id.clone());
+        self.rows.insert(row);
+        Ok(())
+    }
+
+    /// Releases instances that wait for a removed node, and drops the vacancies that nothing will need.
+    pub(super) fn tend_vacancies(&mut self) -> Result<()> {
+        let is_removed = |cluster: &dyn super::Cluster, node: &str| {
+            Ok(cluster.node(node)?.is_none_or(|node| node.phase == NodePhase::Retired))
+        };
+        let is_replicated = self.slots.is_none();
+        let waits = |row: &InstanceRow| row.state == State::Pending && row.is_counted();
+        for row in self.select(|row| is_replicated && waits(row) && row.bound_to.is_some()) {
+            let is_free: Result<bool> =
+                is_removed(self.cluster, row.bound_to.as_ref().map_or("", |n| n));
+            if is_free? {
+                self.replace(&row, Cause::Update)?;
+                self.again = true;
+            }
+            self.timer_within(NODE_POLL_MS);
+        }
+        if self.vacancies.is_empty()
+            || self.again
+            || (is_replicated && self.filled() < self.workload.count() as usize)
+        {
+            return Ok(());
+        }
+        for (id, mut vacancy) in std::mem::take(&mut self.vacancies) {
+            vacancy.stopped &= !is_replicated;
+            let is_needed = match &vacancy.node {
+                Some(node) => {
+                    (vacancy.writes || vacancy.stopped) && !is_removed(self.cluster, node)?
+                }
+                None => false,
+            };
+            if is_needed {
+                self.vacancies.insert(id, vacancy);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,135 @@
+//! Carries out the steps of a rollout: creates, removes and restarts instances, after their `shutdownDelay`.
+
+use std::{cmp::Reverse, collections::BTreeSet};
+
+use palisade_contract::{InstanceId, Result};
+use palisade_instances::Event;
+
+use super::{Plan, replace::Cause};
+use crate::{
+    records::{InstanceRow, Trial},
+    rollout::Step,
+};
+
+/// How soon to check again an instance that its agent may never have been sent.
+const SETTLE_MS: u64 = 200;
+
+impl Plan<'_> {
+    /// Takes an instance out of its node's spec. Use [`Plan::replace`] unless nothing can succeed it.
+    pub(super) fn remove(&mut self, id: &InstanceId) -> Result<()> {
+        let Some(row) = self.rows.get(id).cloned() else { return Ok(()) };
+        if row.place.is_none() {
+            self.forget(id);
+            return Ok(());
+        }
+        let sent = self.cluster.is_sent(&row)?;
+        if !sent {
+            self.timer_within(SETTLE_MS);
+        }
+        // Nothing reports the end of an instance that has no agent.
+        self.again |= row.is_cut_off() || row.has_finished();
+        let at_ms = self.delay(&row);
+        self.apply(id, Event::Remove { at_ms, sent });
+        Ok(())
+    }
+
+    /// Forgets the removed instances that no agent was ever sent (`WL-1`). The others go when their agents report.
+    pub(super) fn forget_unsent(&mut self) -> Result<()> {
+        for row in self.select(|row| row.state.sent() == Some(false)) {
+            match self.cluster.was_never_sent(&row)? {
+                Some(true) => self.forget(&row.id),
+                Some(false) => {}
+                None => self.timer_within(SETTLE_MS),
+            }
+        }
+        Ok(())
+    }
+
+    /// When an instance that is to stop gets its stop signal. Nothing means now.
+    fn delay(&mut self, row: &InstanceRow) -> Option<u64> {
+        let from_now = row.is_ready().then(|| self.now_ms + self.workload.spec.shutdown_delay_ms());
+        row.state
+            .delay_ends_ms()
+            .or(from_now)
+            .filter(|at_ms| self.workload.is_up() && !self.is_due(*at_ms))
+    }
+
+    /// Stops or restarts the instances whose `shutdownDelay` has ended.
+    pub(super) fn end_delays(&mut self) {
+        let delayed = |row: &InstanceRow| Some((row.id.clone(), row.state.delay_ends_ms()?));
+        for (id, at_ms) in self.rows.values().filter_map(delayed).collect::<Vec<_>>() {
+            if !self.workload.is_up() || self.is_due(at_ms) {
+                self.apply(&id, Event::EndDelay);
+            }
+        }
+    }
+
+    /// Takes instances out. Those beyond the count get no successor.
+    pub(super) fn retire(&mut self, rows: &[InstanceRow]) -> Result<()> {
+        if rows.is_empty() {
+            return Ok(());
+        }
+        let mut surplus = self.filled().saturating_sub(self.workload.count() as usize);
+        for row in rows {
+            if !self.has_room() {
+                break;
+            }
+            let is_paired = self.predecessor(row).is_some() || self.successor(&row.id).is_some();
+            let is_surplus = surplus > 0 && !is_paired;
+            surplus -= usize::from(is_surplus);
+            self.replace(row, if is_surplus { Cause::Surplus } else { Cause::Update })?;
+        }
+        // What leaves makes room for the next step, and no agent reports what it never had.
+        self.again = true;
+        Ok(())
+    }
+
+    /// Creates successors for the old instances that have none, in the order in which a rollout removes them.
+    pub(super) fn surge(&mut self, count: usize) -> Result<usize> {
+        let succeeded: BTreeSet<_> =
+            self.counted().filter_map(|row| row.succeeds.as_ref()).collect();
+        let is_due = |row: &&InstanceRow| {
+            !self.workload.is_current(row)
+                && !succeeded.contains(&row.id)
+                && self.predecessor(row).is_none()
+        };
+        let mut old: Vec<&InstanceRow> = self.counted().filter(is_due).collect();
+        old.sort_by_key(|row| (row.ops.stopped, row.is_good(), Reverse((row.version, row.number))));
+        let old: Vec<InstanceRow> =
+            old.into_iter().take(count.min(super::BATCH_MAX + 1)).cloned().collect();
+        let mut batch = self.batch();
+        old.iter().try_for_each(|row| self.start_successor(&mut batch, row, Cause::Update))?;
+        Ok(old.len())
+    }
+
+    /// Carries out a step. New instances get `trial`.
+    pub(super) fn take(&mut self, step: &Step, trial: Option<Trial>) -> Result<()> {
+        let rows = |ids: &[String]| -> Vec<InstanceRow> {
+            let rows = ids.iter().filter_map(|id| self.rows.get(&InstanceId::parse(id)?));
+            rows.filter(|row| row.lease.is_none()).take(super::BATCH_MAX + 1).cloned().collect()
+        };
+        let (up, restarts) = (self.workload.is_up(), self.workload.restarts);
+        // A finished instance has no allocation to run with, so a new one takes its place.
+        let (mut leaving, in_place): (Vec<_>, Vec<_>) =
+            rows(&step.restart).into_iter().partition(|row| up && row.has_finished());
+        leaving.extend(rows(&step.remove));
+        self.retire(&leaving)?;
+        if step.create > 0 {
+            let empty = (self.workload.count() as usize).saturating_sub(self.filled());
+            let paired = match step.create.saturating_sub(empty) {
+                0 => 0,
+                more => self.surge(more)?,
+            };
+            self.fill(&self.workload.clone(), step.create - paired, trial)?;
+        }
+        for row in in_place {
+            let at_ms = self.delay(&row);
+            let Some(edited) = self.edit(&row.id) else { break };
+            edited.restarts = restarts;
+            if up {
+                self.apply(&row.id, Event::Restart(at_ms));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,97 @@
+//! Unblocks a rollout whose next instance waits for a fixed port that an old instance holds.
+
+use std::collections::BTreeMap;
+
+use palisade_contract::{InstanceId, Problems, Result, node::NodePhase, ports::Demand};
+use palisade_instances::Place;
+use palisade_scheduler::placement::{Amount, cpumem};
+use serde_json::json;
+
+use super::{
+    Cluster,
+    demand::{demand, target},
+};
+use crate::records::{Rows, WorkloadRow};
+
+/// What stopping an old instance frees on its node: CPU, memory, and those of its ports that the new version needs.
+type Freed = (u64, u64, Vec<u16>);
+
+/// The old instance to stop before its replacement starts. One is chosen only if the replacement fits on no node now and
+/// will fit in its place, and only while all other instances are good or `maxUnavailable` allows it.
+pub(super) fn choose(
+    cluster: &dyn Cluster,
+    workload: &WorkloadRow,
+    rows: &Rows,
+) -> Result<Option<InstanceId>> {
+    let fixed: Vec<u16> = workload.spec.ports.iter().filter_map(|port| port.port).collect();
+    let target = target(workload);
+    let good = || rows.values().filter(|row| row.is_good() && row.is_counted()).count();
+    if fixed.is_empty() || good() + target.max_unavailable.max(1) <= target.count {
+        return Ok(None);
+    }
+    let mut waiting = None;
+    let mut holders: BTreeMap<Freed, BTreeMap<String, &InstanceId>> = BTreeMap::new();
+    for row in rows.values().filter(|row| row.replaces.is_none()) {
+        let Some(place) = &row.place else {
+            if workload.is_current(row) && !cluster.misfits(row)?.is_empty() {
+                waiting = Some(&row.id);
+            }
+            continue;
+        };
+        let freed = freed(place, &fixed);
+        if freed.2.is_empty() || row.has_finished() {
+            continue;
+        }
+        let node = cluster.node_of(row)?;
+        let Some(node) = node.filter(|node| node.phase == NodePhase::Ready) else { continue };
+        let includes = &workload.spec.placement.includes;
+        if !row.is_live() {
+            // It is about to free the port.
+            return Ok(None);
+        } else if !workload.is_current(row)
+            && (includes.is_empty() || includes.contains(&node.name))
+        {
+            holders.entry(freed).or_default().insert(node.name.clone(), &row.id);
+        }
+    }
+    let Some(waiting) = waiting else { return Ok(None) };
+    let asked = demand(workload, waiting.clone(), false);
+    // The placer may not have seen a port that was just freed.
+    if holders.is_empty() || cluster.try_place(&asked)?.0.is_some() {
+        return Ok(None);
+    }
+    for (freed, by_node) in holders {
+        let includes = by_node.keys().cloned().collect();
+        let rest = Demand { includes, ..without(&asked, &freed) };
+        if let Some(id) = cluster.try_place(&rest)?.0.and_then(|node| by_node.get(&node)) {
+            return Ok(Some((*id).clone()));
+        }
+    }
+    Ok(None)
+}
+
+fn freed(place: &Place, fixed: &[u16]) -> Freed {
+    let ports = place.ports.values().copied().filter(|port| fixed.contains(port)).collect();
+    (place.limits.cpu_request_milli, place.limits.memory_request_bytes, ports)
+}
+
+/// What a new instance needs in addition to the place of an old one.
+pub(super) fn beyond(asked: &Demand, place: &Place) -> Demand {
+    let fixed: Vec<u16> = asked.ports.iter().filter_map(|port| port.fixed).collect();
+    without(asked, &freed(place, &fixed))
+}
+
+/// What a new instance needs beyond what the old one frees.
+fn without(asked: &Demand, (cpu_milli, memory_bytes, ports): &Freed) -> Demand {
+    // The resources were checked when the spec was applied.
+    let need = cpumem::resources(&asked.resources, "", &mut Problems::default()).need();
+    let more = cpumem::shown(Amount {
+        cpu_milli: need.cpu_milli.saturating_sub(*cpu_milli),
+        memory_bytes: need.memory_bytes.saturating_sub(*memory_bytes),
+    });
+    let mut rest = asked.clone();
+    let request = json!({ "cpu-request": more.get("cpu"), "memory-request": more.get("memory") });
+    rest.resources.insert(cpumem::NAME.to_owned(), request);
+    rest.ports.retain(|port| port.fixed.is_none_or(|number| !ports.contains(&number)));
+    rest
+}

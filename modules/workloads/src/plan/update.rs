@@ -1,0 +1,242 @@
+//! Rollouts: adopt instances, judge new ones, then complete, halt, revert or take a step.
+//!
+//! # Invariants
+//! - `ROLL-4` A new instance takes the place of an old one only after `update.minHealthy` without a restart.
+
+use palisade_contract::{
+    InstanceId, Result,
+    node::{InstancePhase, NodePhase},
+};
+
+use super::{
+    Action, Plan,
+    adopt::{Adoptable, adoptable},
+    hold,
+    quota::{Usage, size_of},
+    stop_first, trial,
+};
+use crate::{
+    records::{Halt, InstanceRow, Revert, RolloutRow, Trial, WorkloadRow},
+    rollout::Step,
+    spec::WorkloadSpec,
+};
+
+/// How soon to check again whether the node of an instance on trial is back.
+const NODE_POLL_MS: u64 = 1000;
+
+impl Plan<'_> {
+    /// Moves the instances one step towards the newest spec.
+    pub(super) fn roll(&mut self) -> Result<()> {
+        self.choose_strategy()?;
+        self.adopt()?;
+        self.judge_trials()?;
+        if self.again {
+            // The rows are not all up to date yet, and a decision based on them could replace too much.
+            return Ok(());
+        }
+        let Some(mut rollout) = self.rollout.clone().filter(|rollout| !rollout.complete) else {
+            self.end_trials();
+            if self.is_steady() {
+                return Ok(());
+            }
+            let step = self.next_step()?;
+            return self.take(&step, None);
+        };
+        if self.is_complete(&rollout) {
+            let rollout = RolloutRow { complete: true, paused: false, halt: None, ..rollout };
+            self.save(rollout, Some("workload.rollout.completed"));
+            return Ok(());
+        }
+        if rollout.halt.is_none()
+            && let Some(halt) = self.fault()
+        {
+            rollout.halt = Some(halt.clone());
+            self.save(rollout.clone(), Some("workload.rollout.halted"));
+            return self.revert(&rollout, halt);
+        }
+        if hold::is_held(&self.workload, &rollout) {
+            return self.hold(&rollout);
+        }
+        let mut step = self.next_step()?;
+        if let Some(halt) = self.spare_irreplaceable(&mut step)? {
+            rollout.halt = Some(halt);
+            self.save(rollout, Some("workload.rollout.halted"));
+            return Ok(());
+        }
+        if step == Step::default()
+            && let Some(id) = stop_first::choose(self.cluster, &self.workload, &self.rows)?
+        {
+            step.remove.push(id.key());
+            self.save(RolloutRow { surges: false, ..rollout }, None);
+        }
+        self.take(&step, Some(Trial::default()))
+    }
+
+    pub(super) fn save(&mut self, rollout: RolloutRow, event: Option<&'static str>) {
+        if self.rollout.as_ref() != Some(&rollout) {
+            self.rollout = Some(rollout.clone());
+            self.actions.push(Action::SaveRollout(rollout, event));
+        }
+    }
+
+    /// Whether there are as many instances as are wanted, and none is to be replaced or restarted.
+    fn is_steady(&self) -> bool {
+        let workload = &self.workload;
+        self.counted().count() == workload.count() as usize
+            && self
+                .counted()
+                .all(|row| workload.is_current(row) && row.restarts >= workload.restarts)
+    }
+
+    /// Moves instances to the newest version where their processes would see no difference, or can be resized.
+    fn adopt(&mut self) -> Result<()> {
+        let (version, priority) = (self.workload.version, self.workload.spec.priority);
+        let found =
+            adoptable(self.cluster, (&self.workload, self.rollout.as_ref()), self.rows.values())?;
+        let mut usage = None;
+        for Adoptable { id, resizes } in found {
+            if !self.has_room() {
+                break;
+            }
+            if resizes {
+                let usage =
+                    usage.get_or_insert_with(|| Usage::of(&self.workload, self.rows.values()));
+                let from =
+                    self.rows.get(&id).and_then(|row| Some(size_of(&row.place.as_ref()?.limits)));
+                if usage
+                    .refusal((self.cluster, &self.workload), from, self.workload.spec.size())?
+                    .is_some()
+                {
+                    // The instances after it were tried on the assumption that it is resized.
+                    break;
+                }
+                self.actions.push(Action::Resize(id.clone()));
+            }
+            let Some(row) = self.edit(&id) else { break };
+            (row.version, row.priority) = (version, priority);
+            row.trial = row.trial.map(|trial| Trial { crashes: 0, ..trial });
+            self.actions.push(Action::Adopt(id));
+            // The next plan decides with the new sizes.
+            self.again |= resizes;
+        }
+        for row in self.select(|row| row.is_live() && row.priority != priority) {
+            let Some(edited) = self.edit(&row.id) else { break };
+            edited.priority = priority;
+            self.actions.push(Action::Prioritise(row.id.clone()));
+        }
+        Ok(())
+    }
+
+    /// Marks the instances that have stayed healthy for long enough.
+    fn judge_trials(&mut self) -> Result<()> {
+        let update = &self.workload.spec.update;
+        let due = |row: &InstanceRow| {
+            Some((row.id.clone(), row.node()?.clone(), trial::passes_at(row, update)?))
+        };
+        let due: Vec<_> = self.counted().filter_map(due).collect();
+        for (id, node, at_ms) in due {
+            if !self.is_due(at_ms) {
+                continue;
+            }
+            // A node without a session reports no crashes.
+            let phase = self.cluster.node(node.as_str())?.map(|node| node.phase);
+            if !matches!(phase, Some(NodePhase::Ready | NodePhase::Draining)) {
+                self.timer_within(NODE_POLL_MS);
+                continue;
+            }
+            let Some(row) = self.edit(&id) else { break };
+            row.trial = row.trial.map(|trial| Trial { passed: true, ..trial });
+        }
+        Ok(())
+    }
+
+    fn end_trials(&mut self) {
+        let is_marked = |row: &InstanceRow| row.trial.is_some() || row.succeeds.is_some();
+        let is_over = |row: &InstanceRow| row.place.is_some() && row.lease.is_none();
+        let on_trial = self.counted().filter(|row| is_marked(row) && is_over(row));
+        let ids: Vec<InstanceId> = on_trial.map(|row| row.id.clone()).collect();
+        for id in ids {
+            let Some(row) = self.edit(&id) else { break };
+            (row.trial, row.succeeds) = (None, None);
+        }
+    }
+
+    /// A halted rollout completes too if it has no old instance left to protect and the new ones recover.
+    fn is_complete(&self, rollout: &RolloutRow) -> bool {
+        let count = self.workload.count() as usize;
+        let is_settled = |row: &InstanceRow| {
+            let is_done = self.workload.is_current(row) && (row.trial.is_none() || row.is_done());
+            row.ops.stopped || (is_done && row.ops.job.is_none())
+        };
+        let awaits_promotion = hold::canaries(&self.workload, rollout) > 0
+            && self.counted().any(|row| row.trial.is_some());
+        self.counted().all(is_settled)
+            && self.counted().count() == count
+            && !awaits_promotion
+            && (count > 0 || rollout.halt.is_none())
+    }
+
+    /// The first instance of the new version that has failed.
+    fn fault(&mut self) -> Option<Halt> {
+        if !self.workload.is_up() {
+            return None;
+        }
+        let has_old = self.counted().any(|row| !self.workload.is_current(row));
+        // Work that exits with success is fine, unless it is meant to replace something that still runs.
+        let judged = self.counted().filter(|row| {
+            self.workload.is_current(row) && (has_old || row.seen.phase != InstancePhase::Exited)
+        });
+        // A job judges the instance that it works on.
+        let judged =
+            judged.filter(|row| row.lease.is_none() && row.ops.job.is_none() && !row.is_off);
+        let update = &self.workload.spec.update;
+        let faults = judged.filter_map(|row| Some((row, trial::fails_at(row, update)?)));
+        let (row, (at_ms, fault)) = faults.min_by_key(|(row, (at_ms, _))| (*at_ms, row.number))?;
+        let halt = Halt { instance: row.id.clone(), reason: fault.describe(row) };
+        self.is_due(at_ms).then_some(halt)
+    }
+
+    /// The last good version, if it is known.
+    fn fallback(&self, rollout: &RolloutRow) -> Result<Option<(u64, WorkloadSpec)>> {
+        let Some(version) = rollout.fallback else { return Ok(None) };
+        Ok(self.cluster.version(&self.workload, version)?.map(|spec| (version, (*spec).clone())))
+    }
+
+    /// Goes back to the last good version if the spec asks for that. A revert is never reverted.
+    pub(super) fn revert(&mut self, rollout: &RolloutRow, halt: Halt) -> Result<()> {
+        let now = &self.workload.spec;
+        if now.update.auto_revert != Some(true) || rollout.revert.is_some() {
+            return Ok(());
+        }
+        let fallback = self.fallback(rollout)?.filter(|(_, spec)| !spec.same_template(now));
+        let Some((to, spec)) = fallback else { return Ok(()) };
+        // The count goes back too, unless the workload was scaled during the rollout.
+        let failed = self.cluster.version(&self.workload, self.workload.template_version)?;
+        let was_scaled = failed.is_none_or(|failed| failed.count != now.count);
+        let count = if was_scaled && !spec.is_per_node() { now.count } else { spec.count };
+        let spec = WorkloadSpec { count, wanted: now.wanted, ..spec };
+        let revert = Revert { from: self.workload.version, to, halt };
+        self.actions.push(Action::Revert(Box::new(spec), revert));
+        // Nothing more is decided for the version that failed.
+        self.again = true;
+        Ok(())
+    }
+
+    fn hold(&mut self, rollout: &RolloutRow) -> Result<()> {
+        let live: Vec<&InstanceRow> = self.counted().collect();
+        let mut held = hold::next(&self.workload, rollout, &live);
+        if held.restore > 0 {
+            let source = match self.fallback(rollout)? {
+                Some((version, spec)) => WorkloadRow { version, spec, ..self.workload.clone() },
+                None => self.workload.clone(),
+            };
+            self.fill(&source, held.restore, None)?;
+        }
+        let canaries = std::mem::take(&mut held.step.create);
+        if canaries > 0 {
+            let unpaired = canaries - self.surge(canaries)?;
+            self.fill(&self.workload.clone(), unpaired, Some(Trial::default()))?;
+        }
+        self.take(&held.step, Some(Trial::default()))
+    }
+}

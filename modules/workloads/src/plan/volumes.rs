@@ -1,0 +1,111 @@
+//! The planner's part in volumes and host paths (`VOL-1`).
+
+use palisade_contract::{Result, node::NodePhase};
+use palisade_instances::{
+    Event,
+    volumes::{self, pin, pin_to},
+};
+
+use super::{Plan, adopt::allows, demand::demand, replace::Cause, stop_first};
+use crate::{
+    records::{Halt, InstanceRow, WorkloadRow},
+    rollout::Step,
+};
+
+/// How soon to check again whether the node of an instance that is to be replaced is back.
+const NODE_POLL_MS: u64 = 5000;
+
+/// With volumes, the instances are those numbered 1 to `count`, so scaling down removes the highest numbers.
+pub(crate) fn is_beyond_count(workload: &WorkloadRow, row: &InstanceRow) -> bool {
+    row.is_live()
+        && !row.volumes.is_empty()
+        && workload.spec.task.has_volumes()
+        && row.number > u64::from(workload.spec.count)
+}
+
+impl Plan<'_> {
+    /// Removes the instances that are beyond the count, and replaces those whose volume is being deleted.
+    pub(super) fn tend_volumes(&mut self) -> Result<()> {
+        for row in
+            self.select(|row| row.is_live() && !row.volumes.is_empty() && row.lease.is_none())
+        {
+            let cause = if is_beyond_count(&self.workload, &row) {
+                Cause::Surplus
+            } else if !row.is_cut_off() && self.cluster.is_losing_volume(&row)? {
+                Cause::Loss(Event::Lose)
+            } else {
+                continue;
+            };
+            self.replace(&row, cause)?;
+            self.again = true;
+        }
+        Ok(())
+    }
+
+    /// Data outlives the older version that writes it first, so it goes where the newest version can follow. Returns the
+    /// workload to place a new instance by, if that is not `source`.
+    pub(super) fn placement_for(
+        &self,
+        source: &WorkloadRow,
+        instance: &str,
+        has_node: bool,
+    ) -> Result<Option<WorkloadRow>> {
+        let (spec, newest) = (&source.spec, &self.workload.spec);
+        if has_node || !spec.task.writes() || spec.same_placement(newest) {
+            return Ok(None);
+        }
+        for volume in spec.task.volumes() {
+            let found = self.cluster.volume(&spec.tenant, &volumes::name(instance, volume))?;
+            if found.is_some_and(|volume| volume.node.is_some()) {
+                return Ok(None);
+            }
+        }
+        let mut source = source.clone();
+        (source.spec.pool, source.spec.placement) = (newest.pool.clone(), newest.placement.clone());
+        Ok(Some(source))
+    }
+
+    /// An instance that writes to its node stops before its successor is placed there, so it stays while the node could not
+    /// take the successor. Returns a halt if that will not change by itself.
+    pub(super) fn spare_irreplaceable(&mut self, step: &mut Step) -> Result<Option<Halt>> {
+        let spec = self.workload.spec.clone();
+        if !spec.task.writes() || spec.is_per_node() || self.filled() > spec.count as usize {
+            return Ok(None);
+        }
+        for row in self.select(|row| step.remove.contains(&row.id.key())) {
+            let Some((place, node)) = row.place.as_ref().zip(self.cluster.node_of(&row)?) else {
+                continue;
+            };
+            let mut held = Vec::new();
+            for volume in spec.task.volumes() {
+                held.extend(self.cluster.volume(&spec.tenant, &volumes::name(&row.name, volume))?);
+            }
+            let path = spec.task.written_host_path().filter(|_| allows(&spec, &node));
+            if held.is_empty() && path.is_none() {
+                continue;
+            }
+            if matches!(node.phase, NodePhase::Unhealthy | NodePhase::Lost) {
+                step.remove.retain(|id| *id != row.id.key());
+                self.timer_within(NODE_POLL_MS);
+            } else if row.is_ready() {
+                let mut asked =
+                    stop_first::beyond(&demand(&self.workload, row.id.clone(), false), place);
+                pin(&mut asked, &held);
+                path.iter().for_each(|_| pin_to(&mut asked, &node.name));
+                let (found, mut misfits) = self.cluster.try_place(&asked)?;
+                misfits = volumes::explain(&held, misfits);
+                let own = misfits.iter().find(|one| one.node == node.name).or(misfits.first());
+                if let Some(misfit) = own.filter(|_| found.is_none()) {
+                    let files = path.filter(|_| held.is_empty());
+                    let files = files.map(|path| {
+                        format!("holds its files in {path}, but cannot take the instance: ")
+                    });
+                    let (name, why) = (&misfit.node, files.unwrap_or_default() + &misfit.reason);
+                    let reason = format!("{} was not replaced: node {name} {why}", row.name);
+                    return Ok(Some(Halt { instance: row.id.clone(), reason }));
+                }
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,265 @@
+//! The reconciler of workloads: it reads a workload, has the [planner](crate::plan) decide, and writes the plan.
+
+mod digest;
+pub(crate) mod nodes;
+pub(crate) mod report;
+
+use futures::future::BoxFuture;
+use palisade_capacity::service::Pools;
+use palisade_contract::{
+    Context, Error, InstanceId, NodeId, ReconcileContext, Reconciler, Result, ShardBy,
+    module::Run,
+    node::NodePhase,
+    tenants::{Amounts, Charging},
+};
+use palisade_instances::volumes;
+use palisade_jobs::Jobs;
+use palisade_state::{Tx, View};
+use serde_json::json;
+
+use crate::{
+    cache::Cache,
+    discovery,
+    ops::templates::Chain,
+    outage,
+    plan::{
+        Action, Input, Job, Plan,
+        demand::{demand, rules},
+        plan,
+    },
+    records::{
+        ANNOUNCED, Announced, INSTANCES, InstanceRow, NODES_KIND, Phase, RECONCILE_KIND, Rows,
+        TIMER_KIND, VACANCIES, VERSIONS, WORKLOADS, WorkloadRow,
+    },
+    snapshot::Snapshot,
+    status, store,
+    versions::{self, Cause},
+};
+
+/// The author of the versions that `update.autoRevert` creates.
+const CONTROL_PLANE: &str = "(control plane)";
+/// The most vacancies of a removed workload that one transaction deletes.
+const SWEEP_MAX: usize = 200;
+
+/// Converges workloads; its keys are their ids.
+#[derive(Debug, Default)]
+pub struct Reconcile;
+
+impl Reconciler for Reconcile {
+    fn name(&self) -> &'static str {
+        RECONCILE_KIND
+    }
+
+    fn shard_by(&self) -> ShardBy {
+        ShardBy::Key
+    }
+
+    fn keys(&self, view: &View) -> Result<Vec<String>> {
+        Ok(WORKLOADS.all(view)?.into_iter().map(|(id, _)| id).collect())
+    }
+
+    fn is_settled(&self, cx: &Context, view: &View, key: &str) -> Result<bool> {
+        let mut trial = Tx::new(view.clone());
+        converge(cx, &mut trial, key)?;
+        Ok(trial.is_empty())
+    }
+
+    fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
+        Box::pin(async move {
+            cx.finish(|tx| converge(&cx.context, tx, key)).await?;
+            Ok(Run::Done)
+        })
+    }
+}
+
+/// Wakes the reconciler of a workload or a node when a time has come.
+#[derive(Debug, Default)]
+pub struct Timer;
+
+impl Reconciler for Timer {
+    fn name(&self) -> &'static str {
+        TIMER_KIND
+    }
+
+    fn shard_by(&self) -> ShardBy {
+        ShardBy::Key
+    }
+
+    fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
+        Box::pin(async move {
+            let kind = if NodeId::parse(key).is_some() { NODES_KIND } else { RECONCILE_KIND };
+            cx.finish(|tx| Ok(tx.enqueue(kind, key)?)).await?;
+            Ok(Run::Done)
+        })
+    }
+}
+
+/// Instances are read from the view. Those that are written join the transaction's read set then.
+fn converge(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
+    let Some(workload) = tx.get(&WORKLOADS, &key.to_owned())? else { return Ok(()) };
+    let cluster = Snapshot::new(cx, tx.view());
+    let (view, prefix) = (&cluster.view, format!("{key}/"));
+    let (rows, clock) = (Cache::of(cx).of_workload(view, &workload.id)?, view.clock());
+    let stored = VACANCIES.with_prefix(view, prefix.as_bytes())?.into_iter();
+    let by_id = |(key, row): (String, palisade_state::Versioned<_>)| {
+        Some((InstanceId::parse(key.strip_prefix(&prefix)?)?, row.value))
+    };
+    let vacancies: std::collections::BTreeMap<_, _> = stored.filter_map(by_id).collect();
+    let input = Input {
+        rollout: versions::rollout_in(tx, &workload)?,
+        workload,
+        rows: rows.clone(),
+        vacancies: vacancies.clone(),
+        now_ms: clock.now_ms,
+        wall_ms: clock.wall_ms,
+    };
+    let mut plan = plan(&cluster, input)?;
+    for action in std::mem::take(&mut plan.actions) {
+        act(cx, tx, &mut plan, action)?;
+    }
+    write_instances(cx, tx, &rows, &plan)?;
+    if plan.workload.removing && plan.rows.is_empty() {
+        return forget(cx, tx, &plan.workload);
+    }
+    for id in vacancies.keys().filter(|id| !plan.vacancies.contains_key(*id)) {
+        tx.delete(&VACANCIES, &format!("{prefix}{id}"))?;
+    }
+    for (id, vacancy) in plan.vacancies.iter().filter(|(id, new)| vacancies.get(*id) != Some(new)) {
+        tx.put(&VACANCIES, &format!("{prefix}{id}"), vacancy)?;
+    }
+    plan.charge.map_or(Ok(()), |amounts| charge(cx, tx, &plan.workload, amounts))?;
+    announce(&cluster, tx, &plan)?;
+    if plan.again {
+        tx.enqueue(RECONCILE_KIND, key)?;
+    }
+    plan.timer_ms.map_or(Ok(()), |ms| Ok(tx.enqueue_after(TIMER_KIND, key, ms)?))
+}
+
+fn act(cx: &Context, tx: &mut Tx, plan: &mut Plan, action: Action) -> Result<()> {
+    let pools = || cx.service::<dyn Pools>();
+    match action {
+        Action::Request(mut request, names) => {
+            let Some(row) = plan.rows.get_mut(&request.id) else { return Ok(()) };
+            let ids = volumes::attach(cx, tx, &row.name, names.iter(), &mut request)?;
+            row.instance.set_volumes(ids);
+            cx.ports.capacity.get()?.demand(tx, &request)?;
+        }
+        Action::Adopt(id) => {
+            let rules = rules(&plan.workload);
+            pools()?.amend(tx, &id, &|old| old.clone_from(&rules))?;
+        }
+        Action::Resize(id) => {
+            let limits = pools()?.resize(tx, &demand(&plan.workload, id.clone(), false))?;
+            let limits =
+                limits.ok_or_else(|| Error::internal(format!("{id} cannot be resized")))?;
+            plan.rows.get_mut(&id).into_iter().for_each(|row| row.instance.resize(limits.clone()));
+        }
+        Action::Prioritise(id) => {
+            pools()?.amend(tx, &id, &|rules| rules.priority = plan.workload.spec.priority)?;
+        }
+        Action::Submit(id, job) => submit(cx, tx, plan, &id, job)?,
+        Action::SaveRollout(rollout, event) => {
+            versions::save_rollout(tx, &plan.workload, &rollout, event)?;
+        }
+        Action::Revert(spec, revert) => {
+            let rows: Vec<InstanceRow> = plan.rows.values().cloned().collect();
+            let cause = (Cause::Revert(revert), CONTROL_PLANE);
+            (plan.workload, plan.rollout) =
+                versions::advance(tx, &plan.workload, &rows, *spec, cause)?;
+        }
+        Action::Evicted(id, reason) => {
+            let Some(row) = plan.rows.get(&id) else { return Ok(()) };
+            let mut seen = row.seen.clone();
+            seen.message = reason;
+            store::publish(tx, "instance.evicted", row, &seen);
+        }
+        Action::RelyOn(id) => {
+            // Through the transaction, so that the node is neither lost nor back unnoticed.
+            let node = cx.ports.nodes.get()?.find_in(tx, id.as_str())?;
+            if node.is_none_or(|node| node.phase != NodePhase::Ready) {
+                tx.enqueue(NODES_KIND, id.as_str())?;
+            }
+        }
+        Action::WatchOutage(pool) => outage::watch(tx, &pool)?,
+    }
+    Ok(())
+}
+
+fn submit(cx: &Context, tx: &mut Tx, plan: &mut Plan, id: &InstanceId, job: Job) -> Result<()> {
+    let Some(row) = plan.rows.get(id) else { return Ok(()) };
+    let (chain, version) = (Chain::new(row, &plan.workload, None), plan.workload.version);
+    let mut request = match job {
+        Job::Reconcile => chain.reconcile().job("reconcile"),
+        Job::Spawn => chain.spawn().job("spawn"),
+        Job::Update => chain.update(version).job("update"),
+        Job::Pull => chain.prepare("prepare", version).job("pull"),
+    }?;
+    let open = plan.rollout.as_ref().filter(|rollout| !rollout.complete);
+    request.parent = open.and_then(|rollout| rollout.deploy.clone());
+    let submitted = cx.service::<Jobs>()?.submit(cx, tx, request)?.id;
+    if let Some(own) = plan.rows.get_mut(id).and_then(|row| row.ops.job.as_mut()) {
+        own.id = submitted;
+    }
+    Ok(())
+}
+
+fn write_instances(cx: &Context, tx: &mut Tx, before: &Rows, plan: &Plan) -> Result<()> {
+    for id in &plan.changed {
+        match (before.get(id), plan.rows.get(id)) {
+            (Some(old), new) if Some(old) != new => store::save(cx, tx, old, new)?,
+            (None, Some(new)) => tx.put(&INSTANCES, &id.key(), new)?,
+            _ => {}
+        }
+    }
+    plan.rows.values().try_for_each(|row| store::wake_mover(tx, row))?;
+    let changed = plan.changed.iter().filter_map(|id| plan.rows.get(id).or(before.get(id)));
+    discovery::converged(cx, tx, &plan.workload, changed)
+}
+
+/// The planner has asked the quota before it added anything.
+fn charge(cx: &Context, tx: &mut Tx, workload: &WorkloadRow, amounts: Amounts) -> Result<()> {
+    cx.ports.charge(tx, &workload.spec.tenant, &workload.subject(), amounts, Charging::Settled)
+}
+
+/// Deletes a workload that has no instance left.
+fn forget(cx: &Context, tx: &mut Tx, workload: &WorkloadRow) -> Result<()> {
+    let (id, prefix) = (workload.id.key(), format!("{}/", workload.id));
+    let vacancies = VACANCIES.with_prefix(tx.view(), prefix.as_bytes())?;
+    vacancies.iter().take(SWEEP_MAX).try_for_each(|(key, _)| tx.delete(&VACANCIES, key))?;
+    if vacancies.len() > SWEEP_MAX {
+        return Ok(tx.enqueue(RECONCILE_KIND, &id)?);
+    }
+    for (key, _) in tx.scan(&VERSIONS, prefix.as_bytes())? {
+        tx.delete(&VERSIONS, &key)?;
+    }
+    tx.delete(&ANNOUNCED, &id)?;
+    tx.delete(&WORKLOADS, &id)?;
+    publish(tx, workload, "workload.removed", "");
+    charge(cx, tx, workload, Amounts::default())
+}
+
+fn publish(tx: &mut Tx, workload: &WorkloadRow, kind: &str, message: &str) {
+    let data = json!({
+        "workload": workload.id, "name": workload.spec.name, "version": workload.version, "message": message,
+    });
+    tx.publish(kind, &workload.spec.tenant, workload.subject(), &data);
+}
+
+/// Publishes the phase if it has changed.
+fn announce(cluster: &Snapshot, tx: &mut Tx, plan: &Plan) -> Result<()> {
+    let status = status::of(cluster, &plan.workload, plan.rollout.as_ref(), plan.rows.values())?;
+    let id = plan.workload.id.key();
+    if ANNOUNCED.get(&cluster.view, &id)?.is_some_and(|row| row.value.phase == status.phase) {
+        return Ok(());
+    }
+    tx.put(&ANNOUNCED, &id, &Announced { phase: status.phase })?;
+    let kind = match status.phase {
+        Phase::Pending => "workload.pending",
+        Phase::Running => "workload.running",
+        Phase::Degraded => "workload.degraded",
+        Phase::Stopped => "workload.stopped",
+        Phase::Progressing | Phase::Removing => return Ok(()),
+    };
+    publish(tx, &plan.workload, kind, &status.message);
+    Ok(())
+}

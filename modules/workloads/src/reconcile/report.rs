@@ -1,0 +1,102 @@
+//! Records what agents report about the instances of workloads.
+
+use palisade_contract::{
+    Context, NodeId, Result,
+    node::{InstancePhase, NodeStatus},
+};
+use palisade_instances::{Report, Seen};
+use palisade_state::{Tx, View};
+
+use super::digest::Pins;
+use crate::{
+    cache::Cache,
+    discovery, ops,
+    records::{InstanceRow, RECONCILE_KIND},
+    store, versions,
+};
+
+/// The most instances that one transaction changes. The gateway presents the report again after so large a change.
+const BATCH_MAX: usize = 200;
+
+/// Records a report. One that says nothing new leaves the transaction empty.
+pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) -> Result<()> {
+    let view = tx.view().clone();
+    let (report, mut pins, mut changed) = (Report::new(&view, status), Pins::default(), 0);
+    for row in Cache::of(cx).on_node(&view, node)?.values() {
+        if changed >= BATCH_MAX {
+            break;
+        }
+        let Some(mut seen) = report.seen(&row.id) else {
+            if report.confirms_gone(row)? {
+                store::save(cx, tx, row, None)?;
+                tx.enqueue(RECONCILE_KIND, row.workload.as_str())?;
+                changed += 1;
+            }
+            continue;
+        };
+        if let Some(instance) = row.avoid_taken_port(cx, tx, &seen)? {
+            if instance != row.instance {
+                store::save(cx, tx, row, Some(&InstanceRow { instance, ..row.clone() }))?;
+                tx.enqueue(RECONCILE_KIND, row.workload.as_str())?;
+                changed = tx.changed_rows().count();
+            }
+            continue;
+        }
+        if is_healthy_at_start(&view, row, &seen)? {
+            seen.phase = InstancePhase::Healthy;
+        }
+        if row.seen != seen {
+            changed += usize::from(record(cx, tx, &mut pins, row, seen)?);
+        }
+    }
+    Ok(())
+}
+
+/// Without a health check, an agent calls a process healthy after one second. `minHealthy: 0s` waives that for its first run.
+fn is_healthy_at_start(view: &View, row: &InstanceRow, seen: &Seen) -> Result<bool> {
+    if seen.phase != InstancePhase::Starting || seen.pid == 0 || seen.restarts > 0 {
+        return Ok(false);
+    }
+    let version = versions::get(view, &row.workload, row.version)?;
+    Ok(version.is_some_and(|version| {
+        version.spec.health.is_none() && version.spec.update.min_healthy.ms() == 0
+    }))
+}
+
+/// Returns whether the instance changed.
+fn record(
+    cx: &Context,
+    tx: &mut Tx,
+    pins: &mut Pins,
+    stored: &InstanceRow,
+    seen: Seen,
+) -> Result<bool> {
+    let (mut row, now_ms) = (stored.clone(), tx.view().clock().now_ms);
+    let Some(before) = row.instance.observe(seen) else { return Ok(false) };
+    let affects_rollout =
+        row.trial.as_mut().is_some_and(|trial| trial.observe(&before, &row.instance.seen, now_ms));
+    // `update.healthDeadline` begins again for an instance that was healthy or stopped. A trial has its own record of that.
+    if row.trial.is_none()
+        && matches!(before.phase, InstancePhase::Healthy | InstancePhase::Stopped)
+    {
+        row.instance.expect_health_from(now_ms);
+    }
+    pins.enforce(tx, &mut row, &before)?;
+    ops::reported(cx, tx, &row, &before)?;
+    store::save(cx, tx, stored, Some(&row))?;
+    let is_new_phase = before.phase != row.seen.phase;
+    if is_new_phase || before.generation != row.seen.generation || affects_rollout {
+        tx.enqueue(RECONCILE_KIND, row.workload.as_str())?;
+    }
+    if is_new_phase {
+        discovery::reported(cx, tx, &row)?;
+        let kind = match row.seen.phase {
+            InstancePhase::Healthy => "instance.healthy",
+            InstancePhase::Unhealthy => "instance.unhealthy",
+            InstancePhase::Failed | InstancePhase::CrashLoop => "instance.failed",
+            _ => return Ok(true),
+        };
+        store::publish(tx, kind, &row, &row.seen);
+    }
+    Ok(true)
+}

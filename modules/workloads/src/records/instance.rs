@@ -1,0 +1,147 @@
+//! An instance of a workload: the lifecycle that all instances share, and what its workload and jobs keep about it.
+
+use std::ops::Deref;
+
+use palisade_capacity::moves::Move;
+use palisade_contract::{InstanceId, WorkloadId, node::InstancePhase};
+use palisade_instances::{Instance, State, Stop};
+use palisade_jobs::StepRef;
+use serde::{Deserialize, Serialize};
+
+/// An instance of a workload. [`super::stored`] has its form in the table.
+#[derive(Clone, Debug, PartialEq)]
+pub struct InstanceRow {
+    pub instance: Instance,
+    /// `<workload>-<number>`.
+    pub name: String,
+    /// Unique within its workload.
+    pub number: u64,
+    pub workload: WorkloadId,
+    pub workload_name: String,
+    pub tenant: String,
+    /// The version of the spec that it runs.
+    pub version: u64,
+    /// The restarts of the workload that it has seen.
+    pub restarts: u64,
+    /// Present from its creation by a rollout until a rollout completes.
+    pub trial: Option<Trial>,
+    /// The job that holds its lifecycle lease. Until that is released, the planner does not restart, replace, move or
+    /// finish it. Removing the workload and losing the node still end it.
+    pub lease: Option<String>,
+    pub ops: Ops,
+    /// The request to take it off its node.
+    pub moving: Option<Move>,
+    /// The moving instance whose place it is to take. Until then it does not count.
+    pub replaces: Option<InstanceId>,
+    /// The instance whose place it takes in a rollout, or has taken after a loss.
+    pub succeeds: Option<InstanceId>,
+    /// The name of the only node that it may be placed on.
+    pub bound_to: Option<String>,
+    /// The priority that its allocation has.
+    pub priority: i64,
+    /// Wall-clock milliseconds.
+    pub created_at_ms: u64,
+}
+
+impl Deref for InstanceRow {
+    type Target = Instance;
+
+    fn deref(&self) -> &Instance {
+        &self.instance
+    }
+}
+
+impl InstanceRow {
+    /// Whether it is one of its workload's `count`: live, and not the replacement in a move that is under way.
+    pub fn is_counted(&self) -> bool {
+        self.is_live() && self.replaces.is_none()
+    }
+
+    pub fn has_finished(&self) -> bool {
+        self.state.has_finished()
+    }
+
+    /// Whether a job has taken it out of service discovery.
+    pub fn is_unlisted(&self) -> bool {
+        self.state == State::Stopping(Stop::Unlisted)
+    }
+
+    /// Whether it is ready and, if a rollout started it, has been so for `update.minHealthy`.
+    pub fn is_good(&self) -> bool {
+        self.is_ready() && self.trial.is_none_or(|trial| trial.passed)
+    }
+
+    /// Whether a rollout has nothing more to expect of it: it is good, or it exited with success.
+    pub fn is_done(&self) -> bool {
+        self.is_good() || self.seen.phase == InstancePhase::Exited
+    }
+}
+
+/// How an instance has behaved since a rollout started it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Trial {
+    /// It has been healthy for `update.minHealthy` without a restart, and still is.
+    pub passed: bool,
+    /// Logical milliseconds at which its phase or process last changed.
+    pub changed_at_ms: u64,
+    /// Logical milliseconds at which it last stopped being good, or was started after `workload stop`.
+    pub reset_at_ms: u64,
+    /// How often its process exited without being asked to.
+    pub crashes: u32,
+}
+
+/// What jobs keep about an instance.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Ops {
+    /// A user wants it stopped. A job then switches it off.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stopped: bool,
+    /// The step that waits for its agent's reports.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiter: Option<StepRef>,
+    /// The job that the reconciler submitted for it, until the reconciler has seen its end.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job: Option<OwnJob>,
+    /// The volume that holds its build.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub build: String,
+    /// What unfinished jobs have prepared for it. After a swap, what it had before.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub prepared: Vec<Prepared>,
+    /// The progress of a pull or a build.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub preparing: String,
+    /// The version whose image its node has pulled for its replacement.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pulled: Option<u64>,
+    /// Why its first build failed.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub build_error: String,
+    /// Logical milliseconds at which it was stopped for a restart or an update, until it is healthy again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub down_at_ms: Option<u64>,
+    /// The downtime of the swap to its version.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub downtime_ms: Option<u64>,
+}
+
+/// A job that the reconciler submitted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnJob {
+    pub id: String,
+    /// The version that it is to bring the instance to.
+    pub version: u64,
+}
+
+/// A version that a job has prepared, or is preparing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Prepared {
+    pub job: String,
+    /// 0 for the version of a deploy that is not committed yet.
+    pub version: u64,
+    /// The volume of its build; empty if it has none.
+    pub build: String,
+}

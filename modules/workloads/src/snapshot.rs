@@ -1,0 +1,186 @@
+//! Answers the planner's questions from a view of the state. Each node, version and job is read once.
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    rc::Rc,
+    sync::Arc,
+};
+
+use palisade_capacity::service::Pools;
+use palisade_contract::{
+    Code, Context, InstanceId, NodeId, Result, WorkloadId,
+    node::{Node, NodePhase},
+    ports::{Allocation, Demand, Misfit},
+    tenants::{Amounts, Charging},
+};
+use palisade_instances::{
+    NodeSpecs, Place, State,
+    volumes::{self, VolumeRow},
+};
+use palisade_jobs::Jobs;
+use palisade_state::{Tx, View};
+
+use crate::{
+    cache::Cache,
+    outage,
+    plan::{Cluster, JobEnd, slots::Slots},
+    records::{InstanceRow, Rows, WorkloadRow},
+    spec::WorkloadSpec,
+    versions,
+};
+
+type Memo<K, V> = RefCell<BTreeMap<K, V>>;
+
+fn remembered<K: Ord, V: Clone>(
+    memo: &Memo<K, V>,
+    key: K,
+    read: impl FnOnce() -> Result<V>,
+) -> Result<V> {
+    Ok(match memo.borrow_mut().entry(key) {
+        Entry::Occupied(known) => known.get().clone(),
+        Entry::Vacant(unknown) => unknown.insert(read()?).clone(),
+    })
+}
+
+pub(crate) struct Snapshot<'a> {
+    pub cx: &'a Context,
+    pub view: View,
+    cache: Arc<Cache>,
+    specs: NodeSpecs,
+    nodes: Memo<String, Option<Rc<Node>>>,
+    versions: Memo<(WorkloadId, u64), Option<Rc<WorkloadSpec>>>,
+    jobs: Memo<String, Option<JobEnd>>,
+    /// By pool and second of disconnection.
+    outages: Memo<(String, Option<u64>), bool>,
+}
+
+impl<'a> Snapshot<'a> {
+    pub fn new(cx: &'a Context, view: &View) -> Self {
+        let (cache, specs) = (Cache::of(cx), NodeSpecs::new(view));
+        let (nodes, versions, jobs, outages) = Default::default();
+        Self { cx, view: view.clone(), cache, specs, nodes, versions, jobs, outages }
+    }
+
+    /// The workload with its number of nodes filled in, if it has `mode: perNode`.
+    pub fn sized<'r>(
+        &self,
+        workload: &WorkloadRow,
+        rows: impl IntoIterator<Item = &'r InstanceRow>,
+    ) -> Result<WorkloadRow> {
+        let nodes = Slots::of(self, &workload.spec)?.map(|slots| slots.count(rows));
+        Ok(WorkloadRow { nodes, ..workload.clone() })
+    }
+}
+
+impl Cluster for Snapshot<'_> {
+    fn new_id(&self) -> InstanceId {
+        InstanceId::mint(&*self.cx.rt)
+    }
+
+    fn node(&self, id_or_name: &str) -> Result<Option<Rc<Node>>> {
+        let read = || Ok(self.cx.ports.nodes.get()?.find(&self.view, id_or_name)?.map(Rc::new));
+        remembered(&self.nodes, id_or_name.to_owned(), read)
+    }
+
+    fn nodes(&self) -> Result<Arc<Vec<Node>>> {
+        self.cache.nodes(self.cx, &self.view)
+    }
+
+    fn is_stuck(&self, node: &Node) -> Result<bool> {
+        Ok(node.phase == NodePhase::Unhealthy
+            && self.cx.ports.nodes.get()?.problem(&self.view, &node.id)?.is_some())
+    }
+
+    fn is_in_outage(&self, node: &Node) -> Result<bool> {
+        let key = (node.pool.clone(), node.disconnected_at_ms.map(|ms| ms / 1000));
+        let read = || outage::includes(self.cx, &self.view, node);
+        Ok(node.schedulable && remembered(&self.outages, key, read)?)
+    }
+
+    fn is_sent(&self, row: &InstanceRow) -> Result<bool> {
+        self.specs.holds(row)
+    }
+
+    fn was_never_sent(&self, row: &InstanceRow) -> Result<Option<bool>> {
+        self.specs.was_never_sent(row)
+    }
+
+    fn version(&self, workload: &WorkloadRow, version: u64) -> Result<Option<Rc<WorkloadSpec>>> {
+        remembered(&self.versions, (workload.id.clone(), version), || {
+            // The view does not have a version that is only being applied.
+            if version == workload.version {
+                return Ok(Some(Rc::new(workload.spec.clone())));
+            }
+            Ok(versions::get(&self.view, &workload.id, version)?.map(|row| Rc::new(row.spec)))
+        })
+    }
+
+    fn place(&self, rows: &Rows, id: &InstanceId) -> Result<Option<Place>> {
+        let Some(allocation) = self.cache.allocation(self.cx, &self.view, rows, id)? else {
+            return Ok(None);
+        };
+        let name_of = |id: &NodeId| Ok(self.node(id.as_str())?.map(|node| node.name.clone()));
+        palisade_instances::place(&self.view, &self.specs, allocation, name_of)
+    }
+
+    fn misfits(&self, row: &InstanceRow) -> Result<Vec<Misfit>> {
+        if row.state != State::Pending {
+            return Ok(Vec::new());
+        }
+        let allocation = self.cx.ports.capacity.get()?.allocation(&self.view, &row.id)?;
+        let Some(Allocation::Pending { misfits }) = allocation else { return Ok(Vec::new()) };
+        Ok(volumes::explain(&volumes::of(&self.view, row)?, misfits))
+    }
+
+    fn try_place(&self, demand: &Demand) -> Result<(Option<String>, Vec<Misfit>)> {
+        let (nodes, misfits) =
+            self.cx.ports.capacity.get()?.dry_run(self.cx, &self.view, demand, 1)?;
+        Ok((nodes.into_iter().next(), misfits))
+    }
+
+    fn resizable(&self, demands: &[Demand]) -> Result<BTreeSet<InstanceId>> {
+        self.cx.service::<dyn Pools>()?.resizable(&self.view, demands)
+    }
+
+    fn volume(&self, tenant: &str, name: &str) -> Result<Option<VolumeRow>> {
+        volumes::find(&self.view, tenant, name)
+    }
+
+    fn is_losing_volume(&self, row: &InstanceRow) -> Result<bool> {
+        Ok(volumes::of(&self.view, row)?.iter().any(|volume| volume.deletion.is_some()))
+    }
+
+    fn has_jobs(&self) -> bool {
+        self.cx.optional_service::<Jobs>().is_some()
+    }
+
+    fn job_end(&self, id: &str) -> Result<Option<JobEnd>> {
+        remembered(&self.jobs, id.to_owned(), || {
+            let jobs = self.cx.service::<Jobs>()?;
+            if jobs.is_open(&self.view, id)? {
+                return Ok(None);
+            }
+            let Some(job) = jobs.get(&self.view, id)? else { return Ok(Some(JobEnd::default())) };
+            let failure = match &job.cancelled_by {
+                _ if !job.error.is_empty() => Some(format!("{} (job {id})", job.error)),
+                by => by.as_ref().map(|by| format!("job {id} was cancelled by {by}")),
+            };
+            Ok(Some(JobEnd { failure, template: job.template }))
+        })
+    }
+
+    fn quota_refusal(&self, workload: &WorkloadRow, amounts: Amounts) -> Result<Option<String>> {
+        let (mut trial, tenant) = (Tx::new(self.view.clone()), &workload.spec.tenant);
+        match self.cx.ports.charge(
+            &mut trial,
+            tenant,
+            &workload.subject(),
+            amounts,
+            Charging::Asked,
+        ) {
+            Err(error) if error.code == Code::QuotaExceeded => Ok(Some(error.detail)),
+            other => other.map(|()| None),
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! A spec in the terms of the placer and the agent.
+
+use std::collections::BTreeMap;
+
+use palisade_contract::{
+    InstanceId, Problems,
+    instance_options::{Mount, with_options, with_stop_after},
+    node::{HealthCheck, InstanceSpec, Probe, RestartPolicy, Wanted, with_secrets},
+    ports::{Demand, PortRequest},
+};
+use palisade_instances::volumes;
+use palisade_scheduler::placement::cpumem;
+
+use super::{MountEntry, PortEntry, PortRef, WorkloadSpec};
+
+impl WorkloadSpec {
+    /// The CPU and memory that an instance reserves.
+    pub(crate) fn size(&self) -> [u64; 2] {
+        // The resources were checked when they were applied.
+        let need = cpumem::resources(&self.resources, "", &mut Problems::default()).need();
+        [need.cpu_milli, need.memory_bytes]
+    }
+
+    /// What an instance needs of a node, without its group, its rules and whom to wake.
+    pub(crate) fn demand(&self, id: InstanceId) -> Demand {
+        Demand {
+            id,
+            group: String::new(),
+            tenant: self.tenant.clone(),
+            pool: self.pool.clone(),
+            resources: self.resources.clone(),
+            ports: self.port_requests(),
+            labels: self.placement.labels.clone(),
+            includes: self.placement.includes.clone(),
+            excludes: self.placement.excludes.clone(),
+            driver: match self.needs_plan() {
+                true => format!("{}+{}", self.wanted_driver(), palisade_plan::CAPABILITY),
+                false => self.wanted_driver(),
+            },
+            strategy: self.placement.strategy.clone(),
+            wake: Default::default(),
+        }
+    }
+
+    /// A new instance as its agent gets it, without what depends on its node or on secrets.
+    pub(crate) fn instance(&self, id: InstanceId, name: &str) -> InstanceSpec {
+        InstanceSpec {
+            id,
+            name: name.to_owned(),
+            workload: self.name.clone(),
+            spec_version: 1,
+            wanted: Wanted::Up,
+            driver: self.wanted_driver(),
+            command: self.argv(),
+            env: self.task.texts(),
+            secret_env: BTreeMap::new(),
+            working_dir: self.task.working_dir.clone(),
+            user: self.task.user.clone(),
+            resources: Default::default(),
+            ports: BTreeMap::new(),
+            health: None,
+            restart: self.restart_policy(),
+            stop_signal: self.stop_signal.clone(),
+            stop_grace_ms: self.stop_grace.ms(),
+            labels: BTreeMap::new(),
+            files: self.task.plain_files(),
+            fence: Default::default(),
+        }
+    }
+
+    /// The mounts of the instance of this name. `ids` has the ids of its volumes by their names in the spec.
+    pub(crate) fn mounts(&self, instance: &str, ids: &BTreeMap<String, String>) -> Vec<Mount> {
+        let mount = |wanted: &MountEntry| {
+            let mut mount = Mount::default();
+            (mount.path, mount.read_only) = (wanted.path.clone(), wanted.read_only);
+            mount.host_path = wanted.host_path.clone().unwrap_or_default();
+            if let Some(volume) = &wanted.volume {
+                mount.volume = ids.get(volume).cloned().unwrap_or_default();
+                (mount.volume_name, mount.must_exist) = (volumes::name(instance, volume), true);
+            }
+            mount
+        };
+        self.task.mounts.iter().map(mount).collect()
+    }
+
+    /// The mount of the volume that holds a build.
+    pub(crate) fn build_mount(&self, id: &str, must_exist: bool) -> Mount {
+        let mut mount = Mount::default();
+        (mount.volume, mount.path) = (id.to_owned(), self.build_path().to_owned());
+        (mount.volume_name, mount.must_exist) = ("build".to_owned(), must_exist);
+        mount
+    }
+
+    /// Its ports as capacity is asked for them.
+    #[must_use]
+    pub fn port_requests(&self) -> Vec<PortRequest> {
+        let request = |port: &PortEntry| PortRequest { name: port.name.clone(), fixed: port.port };
+        self.ports.iter().map(request).collect()
+    }
+
+    /// The driver that its instances need.
+    #[must_use]
+    pub fn wanted_driver(&self) -> String {
+        match self.task.secrets().next() {
+            _ if self.stop_after_ms().is_some() => with_stop_after(&self.driver),
+            _ if self.has_options() => with_options(&self.driver),
+            Some(_) => with_secrets(&self.driver),
+            None => self.driver.clone(),
+        }
+    }
+
+    /// The program and all of its arguments.
+    #[must_use]
+    pub fn argv(&self) -> Vec<String> {
+        self.task.command.iter().chain(&self.task.args).cloned().collect()
+    }
+
+    /// Its restart policy as agents are told it.
+    #[must_use]
+    pub fn restart_policy(&self) -> RestartPolicy {
+        RestartPolicy {
+            mode: self.restart.mode,
+            backoff_initial_ms: self.restart.backoff_initial.ms(),
+            backoff_max_ms: self.restart.backoff_max.ms(),
+            crash_loop_threshold: self.restart.crash_loop_threshold,
+            crash_loop_window_ms: self.restart.crash_loop_window.ms(),
+        }
+    }
+
+    /// Its health check as agents are told it, with the ports that an instance has.
+    #[must_use]
+    pub fn health_check(&self, ports: &BTreeMap<String, u16>) -> Option<HealthCheck> {
+        let health = self.health.as_ref()?;
+        let number = |port: &PortRef| match port {
+            PortRef::Number(number) => *number,
+            PortRef::Name(name) => ports.get(name).copied().unwrap_or(0),
+        };
+        let probe = match (&health.http, &health.tcp, &health.exec) {
+            (Some(http), _, _) => Probe::Http { port: number(&http.port), path: http.path.clone() },
+            (_, Some(tcp), _) => Probe::Tcp { port: number(&tcp.port) },
+            (_, _, Some(exec)) => Probe::Exec { command: exec.command.clone() },
+            _ => return None,
+        };
+        Some(HealthCheck {
+            probe,
+            interval_ms: health.interval.ms(),
+            timeout_ms: health.timeout.ms(),
+            start_period_ms: health.start_period.ms(),
+            healthy_threshold: health.healthy_threshold,
+            unhealthy_threshold: health.unhealthy_threshold,
+        })
+    }
+}

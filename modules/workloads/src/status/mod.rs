@@ -1,0 +1,287 @@
+//! The status of workloads and instances, computed whenever it is read.
+//!
+//! # Invariants
+//! - `SAFE-8` An instance counts as healthy only while its agent is connected and reports that. Whatever waits says on what.
+
+pub(crate) mod limits;
+pub(crate) mod metrics;
+pub(crate) mod progress;
+pub(crate) mod responses;
+pub(crate) mod unreachable;
+
+use palisade_contract::{
+    Result,
+    node::{InstancePhase, Wanted},
+    ports::Misfit,
+};
+use palisade_scheduler::placement::summarised;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use self::progress::{RolloutState, RolloutStatus};
+use crate::{
+    plan::{Cluster, WAITS, demand::target, trial::overdue_at},
+    records::{InstanceRow, Phase, RolloutRow, WorkloadRow},
+    snapshot::Snapshot,
+};
+
+/// The status of a workload.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct WorkloadStatus {
+    /// The overall phase.
+    pub phase: Phase,
+    /// Desired number of instances.
+    pub desired: u32,
+    /// Current number of instances, including those being removed.
+    pub instances: u32,
+    /// Number of healthy instances.
+    pub healthy: u32,
+    /// Number of instances that run the latest version.
+    pub up_to_date: u32,
+    /// Details about the phase. Empty if there are none.
+    pub message: String,
+    /// Why nodes cannot take the pending instances.
+    pub misfits: Vec<Misfit>,
+    /// Since when the oldest of them has been pending, in RFC 3339. Absent if none is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pending_since: Option<String>,
+    /// The latest rollout. Absent if the current instances came from none, as after the first deployment.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rollout: Option<RolloutStatus>,
+    /// Why requirements have no provider, or keep their last good one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unresolved: Vec<String>,
+}
+
+fn count(number: usize) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+/// A status has the placement failures of so many of the first waiting instances, and as many of the last.
+const SAMPLES: usize = 16;
+
+/// Nodes that a sentence about misfits names.
+const NAMED_MAX: usize = 3;
+
+/// The misfits in a line; empty: there are none.
+pub fn sentence(misfits: &[Misfit]) -> String {
+    if misfits.is_empty() {
+        return String::new();
+    }
+    let named: Vec<String> = misfits
+        .iter()
+        .take(NAMED_MAX)
+        .map(|misfit| match misfit.node.as_str() {
+            // It stands for no node in particular.
+            "*" => misfit.reason.clone(),
+            node => format!("{node}: {}", misfit.reason),
+        })
+        .collect();
+    // The last one may stand for those that were counted instead of listed.
+    let counted = misfits.last().and_then(|last| {
+        last.reason.strip_prefix("and ")?.split_once(" more nodes: ")?.0.parse::<usize>().ok()
+    });
+    let all = counted.map_or(misfits.len(), |counted| misfits.len() - 1 + counted);
+    let more = match all.saturating_sub(NAMED_MAX) {
+        0 => String::new(),
+        more => format!("; and {more} more"),
+    };
+    format!("fits on no node: {}{more}", named.join("; "))
+}
+
+/// The status of a workload.
+pub fn of<'a>(
+    cluster: &Snapshot,
+    workload: &WorkloadRow,
+    rollout: Option<&RolloutRow>,
+    rows: impl IntoIterator<Item = &'a InstanceRow>,
+) -> Result<WorkloadStatus> {
+    let mut rows: Vec<&InstanceRow> = rows.into_iter().collect();
+    rows.sort_by_key(|row| row.number);
+    let rows = rows.as_slice();
+    let live: Vec<&InstanceRow> = rows.iter().copied().filter(|row| row.is_counted()).collect();
+    let mut waiting = Vec::new();
+    let mut unplaced = live.iter().filter(|row| row.place.is_none());
+    let first: Vec<_> = unplaced.by_ref().take(SAMPLES).collect();
+    for row in first.into_iter().chain(unplaced.rev().take(SAMPLES)) {
+        waiting.extend(cluster.misfits(row)?);
+    }
+    let waiting = summarised(waiting);
+    let now_ms = cluster.view.clock().now_ms;
+    let rollout =
+        rollout.map(|rollout| RolloutStatus::of(workload, rollout, rows, !waiting.is_empty()));
+    let (phase, mut message) = rollout
+        .as_ref()
+        .filter(|_| workload.is_up())
+        .and_then(|rollout| rolling(workload, rollout, &live))
+        .unwrap_or_else(|| judge(workload, rows, &live, &waiting, now_ms));
+    if let Some(wait) = awaited(workload, rows, live.len()).filter(|_| phase == Phase::Progressing)
+    {
+        message = format!("{message}; {wait}");
+    }
+    let up_to_date = live.iter().filter(|row| row.version >= workload.template_version).count();
+    let unplaced = live.iter().filter(|row| row.place.is_none() && !waiting.is_empty());
+    let since_ms = unplaced.map(|row| row.created_at_ms).min();
+    Ok(WorkloadStatus {
+        pending_since: since_ms.map(palisade_contract::time::rfc3339),
+        phase,
+        desired: workload.count(),
+        instances: count(rows.len()),
+        healthy: count(live.iter().filter(|row| row.is_serving()).count()),
+        up_to_date: count(up_to_date),
+        message,
+        misfits: waiting,
+        rollout,
+        unresolved: Vec::new(),
+    })
+}
+
+/// What keeps a missing instance from starting.
+fn awaited(workload: &WorkloadRow, rows: &[&InstanceRow], counted: usize) -> Option<String> {
+    if let Some(row) = rows.iter().find(|row| row.seen.code == WAITS) {
+        return Some(format!("{} {}", row.name, row.seen.message));
+    }
+    let is_short = counted < workload.count() as usize;
+    let old = rows.iter().find(|row| is_short && !row.is_live() && row.state.may_run())?;
+    Some(format!("waiting for {} on {} to stop", old.name, old.place.as_ref()?.node_name))
+}
+
+/// The phase of a workload whose rollout is not complete.
+fn rolling(
+    workload: &WorkloadRow,
+    rollout: &RolloutStatus,
+    live: &[&InstanceRow],
+) -> Option<(Phase, String)> {
+    let (version, desired) = (rollout.version, workload.count());
+    let progress = format!("{} of {desired} instances are up to date and healthy", rollout.good);
+    let message = match (rollout.state, &rollout.halt) {
+        (RolloutState::Complete | RolloutState::Superseded, _) => return None,
+        (_, Some(halt)) => {
+            let message = format!("the rollout of version {version} halted: {}", halt.reason);
+            return Some((Phase::Degraded, message));
+        }
+        (RolloutState::Blocked, _) => {
+            let holds_back = |row: &&InstanceRow| row.is_ready() && !workload.is_current(row);
+            if target(workload).max_unavailable > 0 || !live.iter().any(holds_back) {
+                return None;
+            }
+            let message = format!(
+                "no node can take a new instance of version {version} while the old ones run; \
+                 if it needs their resources, set update.maxUnavailable to 1"
+            );
+            return Some((Phase::Degraded, message));
+        }
+        (RolloutState::Paused, _) => format!("the rollout is paused; {progress}"),
+        (RolloutState::AwaitingPromotion, _) => {
+            format!("the canaries of version {version} are healthy and wait for promotion")
+        }
+        _ => progress,
+    };
+    let troubled: Vec<&InstanceRow> = live.iter().copied().filter(|row| !ended_well(row)).collect();
+    Some(trouble(&troubled).map_or((Phase::Progressing, message), |why| (Phase::Degraded, why)))
+}
+
+fn judge(
+    workload: &WorkloadRow,
+    rows: &[&InstanceRow],
+    live: &[&InstanceRow],
+    waiting: &[Misfit],
+    now_ms: u64,
+) -> (Phase, String) {
+    let desired = usize::try_from(workload.count()).unwrap_or(usize::MAX);
+    if workload.removing {
+        return (Phase::Removing, format!("{} instances are still being removed", rows.len()));
+    }
+    if workload.spec.wanted == Wanted::Offline {
+        return offline(live);
+    }
+    let is_current = |row: &&&InstanceRow| row.version >= workload.template_version;
+    let ready = live.iter().filter(|row| row.is_serving()).count();
+    let ready_current = live.iter().filter(is_current).filter(|row| row.is_serving()).count();
+    if desired == 0 && live.is_empty() {
+        return match workload.spec.is_per_node() {
+            true => {
+                (Phase::Pending, "no ready node matches its pool, placement and driver".to_owned())
+            }
+            false => (Phase::Stopped, "scaled to 0".to_owned()),
+        };
+    }
+    if ready_current == desired && live.len() == desired {
+        return (Phase::Running, String::new());
+    }
+    let stopped = live.iter().filter(|row| row.ops.stopped && row.is_off).count();
+    if stopped > 0 && ready_current + stopped == desired && live.len() == desired {
+        let phase = if stopped == desired { Phase::Stopped } else { Phase::Running };
+        return (phase, format!("{stopped} of {desired} instances are stopped"));
+    }
+    if let Some(message) = trouble(live) {
+        let ended = |row: &&InstanceRow| ended_well(row);
+        if !live.is_empty() && live.iter().all(ended) {
+            return (Phase::Stopped, "all instances have exited".to_owned());
+        }
+        return (Phase::Degraded, message);
+    }
+    if !waiting.is_empty() {
+        let phase = if ready > 0 { Phase::Degraded } else { Phase::Pending };
+        let unplaced = live.iter().filter(|row| row.place.is_none()).count();
+        return (phase, format!("{unplaced} of {desired} instances fit on no node"));
+    }
+    if let Some(late) = live.iter().find(|row| overdue_at(workload, row) <= now_ms) {
+        return (
+            Phase::Degraded,
+            format!(
+                "{} has not become healthy within update.healthDeadline; see its log",
+                late.name
+            ),
+        );
+    }
+    let old = live.iter().filter(|row| row.version < workload.template_version).count();
+    let message = if old > 0 {
+        format!("{ready_current} of {desired} instances are up to date and healthy")
+    } else {
+        format!("{ready} of {desired} instances are healthy")
+    };
+    (Phase::Progressing, message)
+}
+
+fn offline(live: &[&InstanceRow]) -> (Phase, String) {
+    let down = |row: &&&InstanceRow| {
+        row.place.is_none()
+            || row.has_finished()
+            || matches!(row.seen.phase, InstancePhase::Stopped | InstancePhase::Exited)
+    };
+    let up = live.len() - live.iter().filter(down).count();
+    if up == 0 {
+        (Phase::Stopped, String::new())
+    } else {
+        (Phase::Progressing, format!("{up} of {} instances have not stopped yet", live.len()))
+    }
+}
+
+fn ended_well(row: &InstanceRow) -> bool {
+    row.seen.phase == InstancePhase::Exited
+}
+
+/// What is wrong with the first of these instances that has a problem.
+pub(crate) fn trouble(live: &[&InstanceRow]) -> Option<String> {
+    if let Some(row) = live.iter().find(|row| row.unreachable) {
+        return Some(format!("{} is unreachable: {}", row.name, unreachable::MESSAGE));
+    }
+    if let Some(row) = live.iter().find(|row| !row.ops.build_error.is_empty()) {
+        return Some(format!("the build of {} failed: {}", row.name, row.ops.build_error));
+    }
+    let word = |phase: InstancePhase| match phase {
+        InstancePhase::Failed => Some("has failed"),
+        InstancePhase::CrashLoop => Some("is in a crash loop"),
+        InstancePhase::Unhealthy => Some("fails its health check"),
+        InstancePhase::Exited => Some("has exited"),
+        InstancePhase::Lost => Some("is on a lost node"),
+        _ => None,
+    };
+    let (row, word) = live.iter().find_map(|row| Some((row, word(row.seen.phase)?)))?;
+    Some(match row.seen.message.as_str() {
+        "" => format!("{} {word}", row.name),
+        why => format!("{} {word}: {why}", row.name),
+    })
+}

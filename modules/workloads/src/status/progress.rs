@@ -1,0 +1,80 @@
+//! The progress of a rollout as the API reports it.
+
+use palisade_instances::State;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::{
+    plan::hold,
+    records::{Halt, InstanceRow, Revert, RolloutRow, WorkloadRow},
+};
+
+/// The state of a rollout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum RolloutState {
+    /// Instances are being replaced.
+    Progressing,
+    /// No node can take the next instance.
+    Blocked,
+    /// The canaries are good and wait for `promote`.
+    AwaitingPromotion,
+    /// A user paused it.
+    Paused,
+    /// The new version failed. No more instances are replaced.
+    Halted,
+    /// All instances run the new version and stayed healthy for `update.minHealthy`.
+    Complete,
+    /// A later version took over before it completed. Only in the list of versions.
+    Superseded,
+}
+
+/// The latest rollout of a workload.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct RolloutStatus {
+    /// The version that started it.
+    pub version: u64,
+    /// The current state.
+    pub state: RolloutState,
+    /// Up-to-date instances that have stayed healthy for `update.minHealthy`.
+    pub good: u32,
+    /// Why it halted, if it did.
+    pub halt: Option<Halt>,
+    /// The failed rollout that this one reverts, if `update.autoRevert` started it.
+    pub revert: Option<Revert>,
+}
+
+impl RolloutStatus {
+    /// `has_misfits`: an instance fits on no node.
+    pub(crate) fn of(
+        workload: &WorkloadRow,
+        rollout: &RolloutRow,
+        rows: &[&InstanceRow],
+        has_misfits: bool,
+    ) -> Self {
+        let good =
+            rows.iter().filter(|row| row.is_counted() && row.is_good() && workload.is_current(row));
+        let good_canaries = good.clone().filter(|row| row.trial.is_some()).count();
+        let canaries = hold::canaries(workload, rollout);
+        let is_moving = |row: &InstanceRow| match row.is_live() {
+            true => row.place.is_some() && row.trial.is_some() && !row.is_done(),
+            false => matches!(row.state, State::Stopping(_)),
+        };
+        let state = match rollout {
+            RolloutRow { complete: true, .. } => RolloutState::Complete,
+            RolloutRow { halt: Some(_), .. } => RolloutState::Halted,
+            RolloutRow { paused: true, .. } => RolloutState::Paused,
+            _ if canaries > 0 && good_canaries >= canaries => RolloutState::AwaitingPromotion,
+            _ if has_misfits && !rows.iter().copied().any(is_moving) => RolloutState::Blocked,
+            _ => RolloutState::Progressing,
+        };
+        Self {
+            version: workload.template_version,
+            state,
+            good: u32::try_from(good.count()).unwrap_or(u32::MAX),
+            halt: rollout.halt.clone(),
+            revert: rollout.revert.clone(),
+        }
+    }
+}

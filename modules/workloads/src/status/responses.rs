@@ -1,0 +1,296 @@
+//! Response types for workloads and instances.
+
+use std::collections::BTreeMap;
+
+use palisade_contract::{
+    Context, InstanceId, NodeId, Result, WorkloadId,
+    node::{Exit, InstancePhase, NodePhase, Wanted},
+    ports::Misfit,
+};
+use palisade_instances::{Loss, State, Stop};
+use palisade_state::View;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::{WorkloadStatus, unreachable};
+use crate::{
+    discovery,
+    plan::Cluster,
+    records::{InstanceRow, RolloutRow, WorkloadRow, rfc3339},
+    snapshot::Snapshot,
+    spec::WorkloadSpec,
+    versions,
+};
+
+/// A workload: a spec and the instances that run it.
+#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "WorkloadRecord")]
+pub struct WorkloadResponse {
+    /// The unique ID.
+    pub id: WorkloadId,
+    /// The workload name, unique within its tenant: 1 to 63 lower-case letters, digits and hyphens,
+    /// beginning and ending with a letter or digit.
+    pub name: String,
+    /// The owning tenant. Empty for cluster-scoped resources.
+    pub tenant: String,
+    /// The node pool.
+    pub pool: String,
+    /// The version number of the latest spec.
+    pub version: u64,
+    /// The desired run state.
+    pub wanted: Wanted,
+    /// The desired number of instances.
+    pub count: u32,
+    /// The latest spec.
+    pub spec: WorkloadSpec,
+    /// Creation time.
+    pub created_at: String,
+    /// When the spec last changed.
+    pub updated_at: String,
+    /// The current status.
+    pub status: WorkloadStatus,
+    /// The revision of the record. It is 0 in the response to a call that changes the record; use
+    /// the revision of the response instead.
+    pub revision: u64,
+}
+
+/// An instance: one running copy of a workload.
+#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct InstanceRecord {
+    /// The unique ID.
+    pub id: InstanceId,
+    /// The name.
+    pub name: String,
+    /// The workload name.
+    pub workload: String,
+    /// The workload ID.
+    pub workload_id: WorkloadId,
+    /// The owning tenant. Empty for cluster-scoped resources.
+    pub tenant: String,
+    /// The ID of the instance's node.
+    pub node: Option<NodeId>,
+    /// The name of the instance's node. Empty if it is not placed yet.
+    pub node_name: String,
+    /// The address at which the instance is reachable. Empty if it is not placed yet.
+    pub address: String,
+    /// Ports by name.
+    pub ports: BTreeMap<String, u16>,
+    /// The spec version that the instance runs.
+    pub version: u64,
+    /// Creation time.
+    pub created_at: String,
+    /// The current status.
+    pub status: InstanceCondition,
+    /// The revision of the record.
+    pub revision: u64,
+}
+
+/// The status of an instance.
+#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct InstanceCondition {
+    /// The current phase.
+    pub phase: InstancePhase,
+    /// Number of restarts.
+    pub restarts: u32,
+    /// Details about the phase. Empty if there are none.
+    pub message: String,
+    /// A machine-readable code for the current problem. Empty if there is none.
+    pub code: String,
+    /// The process ID. Absent if no process is running.
+    pub pid: Option<u32>,
+    /// Start time of the process, by the node's clock.
+    pub started_at: Option<String>,
+    /// The most recent exit of the process.
+    pub last_exit: Option<ExitRecord>,
+    /// The image that the container was started from: `repository@sha256:…`, or the ID of an image
+    /// without a registry.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image_digest: Option<String>,
+    /// The downtime of the update in place that brought the instance to its version, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub downtime_ms: Option<u64>,
+    /// Why nodes cannot take the instance while it is pending.
+    pub misfits: Vec<Misfit>,
+}
+
+/// How a process exited.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ExitRecord {
+    /// Exit code.
+    pub code: i32,
+    /// The signal that ended the process, or 0.
+    pub signal: i32,
+    /// Exit time, by the node's clock.
+    pub at: String,
+    /// Whether the process exceeded its memory limit.
+    pub out_of_memory: bool,
+}
+
+impl From<&Exit> for ExitRecord {
+    fn from(exit: &Exit) -> Self {
+        Self {
+            code: exit.code,
+            signal: exit.signal,
+            at: rfc3339(exit.at_ms),
+            out_of_memory: exit.out_of_memory,
+        }
+    }
+}
+
+/// A workload as REST shows it.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn workload<'a>(
+    cx: &Context,
+    view: &View,
+    row: &WorkloadRow,
+    rows: impl IntoIterator<Item = &'a InstanceRow> + Clone,
+    revision: u64,
+) -> Result<WorkloadResponse> {
+    let rollout = versions::rollout(view, row)?;
+    workload_with(cx, view, (row, rollout.as_ref()), rows, revision)
+}
+
+/// As [`workload`], with a rollout that the view does not have yet.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn workload_with<'a>(
+    cx: &Context,
+    view: &View,
+    (row, rollout): (&WorkloadRow, Option<&RolloutRow>),
+    rows: impl IntoIterator<Item = &'a InstanceRow> + Clone,
+    revision: u64,
+) -> Result<WorkloadResponse> {
+    let cluster = Snapshot::new(cx, view);
+    let row = &cluster.sized(row, rows.clone())?;
+    let mut status = super::of(&cluster, row, rollout, rows)?;
+    status.unresolved = discovery::unresolved(cx, view, &row.spec)?;
+    if let Some(first) = status.unresolved.first() {
+        let separator = if status.message.is_empty() { "" } else { "; " };
+        status.message.extend([separator, first]);
+    }
+    Ok(WorkloadResponse {
+        id: row.id.clone(),
+        name: row.spec.name.clone(),
+        tenant: row.spec.tenant.clone(),
+        pool: row.spec.pool.clone(),
+        version: row.version,
+        wanted: row.spec.wanted,
+        count: row.count(),
+        spec: row.spec.clone(),
+        created_at: rfc3339(row.created_at_ms),
+        updated_at: rfc3339(row.updated_at_ms),
+        status,
+        revision,
+    })
+}
+
+/// An instance as REST shows it.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn instance(
+    cx: &Context,
+    view: &View,
+    row: &InstanceRow,
+    revision: u64,
+) -> Result<InstanceRecord> {
+    let cluster = Snapshot::new(cx, view);
+    let node = cluster.node_of(row)?;
+    let lost = node.as_ref().is_some_and(|node| node.phase == NodePhase::Lost);
+    let is_away = match row.node() {
+        Some(node) if !lost && !row.is_live() => unreachable::is_away(cx, view, node)?,
+        _ => lost,
+    };
+    let (phase, mut code, mut message) = shown(row, lost, is_away);
+    let misfits = cluster.misfits(row)?;
+    if message.is_empty() {
+        message = super::sentence(&misfits);
+    }
+    let is_unexplained = message.is_empty() || !row.is_live();
+    if let Some(node) =
+        node.as_ref().filter(|node| is_unexplained && node.phase == NodePhase::Unhealthy)
+        && let Some(problem) = cx.ports.nodes.get()?.problem(view, &node.id)?
+    {
+        code = problem.code;
+        message = format!("node {} cannot start or stop instances: {}", node.name, problem.message);
+    }
+    let place = row.place.clone();
+    let (node_name, ports) = place.map(|place| (place.node_name, place.ports)).unwrap_or_default();
+    Ok(InstanceRecord {
+        id: row.id.clone(),
+        name: row.name.clone(),
+        workload: row.workload_name.clone(),
+        workload_id: row.workload.clone(),
+        tenant: row.tenant.clone(),
+        node: row.node().cloned(),
+        node_name: node.as_ref().map_or(node_name, |node| node.name.clone()),
+        address: node.map(|node| node.facts.address.clone()).unwrap_or_default(),
+        ports,
+        version: row.version,
+        created_at: rfc3339(row.created_at_ms),
+        status: InstanceCondition {
+            phase,
+            restarts: row.seen.restarts,
+            message,
+            code,
+            pid: Some(row.seen.pid).filter(|pid| *pid > 0),
+            started_at: Some(row.seen.started_at_ms).filter(|ms| *ms > 0).map(rfc3339),
+            last_exit: row.seen.last_exit.as_ref().map(ExitRecord::from),
+            image_digest: Some(row.seen.image_digest.clone()).filter(|digest| !digest.is_empty()),
+            downtime_ms: row.ops.downtime_ms,
+            misfits,
+        },
+        revision,
+    })
+}
+
+/// The phase that [`instance`] reports, given the state of the instance's node.
+pub(crate) fn listed_phase(row: &InstanceRow, lost: bool, is_away: bool) -> InstancePhase {
+    shown(row, lost, is_away).0
+}
+
+/// The phase, code and message of an instance.
+fn shown(row: &InstanceRow, lost: bool, is_away: bool) -> (InstancePhase, String, String) {
+    use InstancePhase::{Failed, Lost, Pending, Stopping, Unhealthy};
+    const DELAYED: &str = "keeps running until its shutdownDelay ends";
+    let (ops, seen) = (&row.ops, &row.seen);
+    let is_stopped = row.state == State::Stopped;
+    let (phase, code, message): (_, &str, &str) = match row.state {
+        state if state.delay_ends_ms().is_some() => (Stopping, &seen.code, DELAYED),
+        State::Lost(Loss::Spared) => {
+            (Lost, "", "its node is lost; it may be kept if the node returns")
+        }
+        State::Lost(_) if !row.is_live() => {
+            (Lost, "", "its node was lost, and another instance replaced it")
+        }
+        _ if !row.is_live() && is_away => {
+            (Lost, "", "its node is disconnected; it is stopped when the node returns")
+        }
+        _ if !row.is_live() => (Stopping, "", "waiting for its agent to confirm that it stopped"),
+        State::Lost(_) if !seen.message.is_empty() => (Lost, &seen.code, &seen.message),
+        _ if lost && !row.has_finished() => (Lost, "", "its node is lost"),
+        _ if row.unreachable => (Unhealthy, unreachable::CODE, unreachable::MESSAGE),
+        _ if !ops.preparing.is_empty() => (
+            if is_stopped && !ops.stopped { Pending } else { seen.phase },
+            "PREPARING",
+            &ops.preparing,
+        ),
+        State::Stopping(Stop::Unlisted) => (Stopping, "", DELAYED),
+        State::Stopped if ops.stopped => {
+            (seen.phase, "INSTANCE_STOPPED", "stopped by `palisade instance stop`")
+        }
+        _ if !ops.build_error.is_empty() => (Failed, "BUILD_FAILED", &ops.build_error),
+        State::Stopped if ops.job.is_some() && row.generation == 1 => {
+            (Pending, "", "waits for its build")
+        }
+        _ => (seen.phase, &seen.code, &seen.message),
+    };
+    (phase, code.to_owned(), message.to_owned())
+}

@@ -1,0 +1,48 @@
+//! Writes instances. Every change of an instance goes through [`save`].
+
+use palisade_contract::{Context, Result, node_spec};
+use palisade_state::Tx;
+use serde_json::json;
+
+use crate::records::{INSTANCES, InstanceRow};
+
+/// Writes or deletes an instance, and does what the change means for its node, its allocation and its volumes.
+pub(crate) fn save(
+    cx: &Context,
+    tx: &mut Tx,
+    before: &InstanceRow,
+    after: Option<&InstanceRow>,
+) -> Result<()> {
+    palisade_instances::commit(cx, tx, before, after.map(|after| &after.instance))?;
+    if after.is_none_or(|after| after.state != before.state) {
+        wake_mover(tx, before)?;
+    }
+    let Some(after) = after else { return Ok(tx.delete(&INSTANCES, &before.id.key())?) };
+    let (old, new) = (&before.ops, &after.ops);
+    if (before.version, &old.build, &old.prepared) != (after.version, &new.build, &new.prepared) {
+        invalidate_all(tx, std::slice::from_ref(after))?;
+    }
+    Ok(tx.put(&INSTANCES, &after.id.key(), after)?)
+}
+
+/// Has the specs of the nodes of these instances merged again.
+pub(crate) fn invalidate_all(tx: &mut Tx, rows: &[InstanceRow]) -> Result<()> {
+    rows.iter().filter_map(|row| row.node()).try_for_each(|node| node_spec::invalidate(tx, node))
+}
+
+/// Wakes the reconciler that requested the move of this instance.
+pub(crate) fn wake_mover(tx: &mut Tx, row: &InstanceRow) -> Result<()> {
+    match row.moving.as_ref().and_then(|request| request.wake.as_ref()) {
+        Some((kind, key)) => Ok(tx.enqueue(kind, key)?),
+        None => Ok(()),
+    }
+}
+
+/// Publishes an event of an instance.
+pub(crate) fn publish(tx: &mut Tx, kind: &str, row: &InstanceRow, seen: &palisade_instances::Seen) {
+    let data = json!({
+        "instance": row.id, "name": row.name, "workload": row.workload_name, "node": row.node(),
+        "phase": seen.phase, "message": seen.message, "code": seen.code,
+    });
+    tx.publish(kind, &row.tenant, format!("instance/{}", row.id), &data);
+}

@@ -1,0 +1,119 @@
+//! Specs that run once, for the modules that run batch tasks and builds.
+
+use std::collections::BTreeMap;
+
+use palisade_contract::{
+    Check, Context, InstanceId, Problems, Result, instance_options::InstanceOptions,
+    node::InstanceSpec, ports::Demand, tenants::Amounts,
+};
+use palisade_jobs::process::Needs;
+use palisade_state::{Tx, View};
+use serde_json::json;
+
+use crate::{secrets, spec::WorkloadSpec, tenancy};
+
+/// A task's spec with its tenant's default limits.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn with_default_limits(view: &View, mut spec: WorkloadSpec) -> Result<WorkloadSpec> {
+    crate::tenant_limits::add_defaults(view, &spec.tenant, &mut spec.resources)?;
+    Ok(spec)
+}
+
+/// A spec of which one instance runs once.
+#[derive(Clone, Copy, Debug)]
+pub struct OneOff<'a>(&'a WorkloadSpec);
+
+impl<'a> OneOff<'a> {
+    /// Its count, ports, health check and update settings are ignored.
+    #[must_use]
+    pub fn new(spec: &'a WorkloadSpec) -> Self {
+        Self(spec)
+    }
+
+    /// Finds its problems, with their pointers below `at`.
+    pub fn check(self, at: &str, problems: &mut Problems) {
+        self.0.check(at, problems);
+        if self.0.task.build.is_some() {
+            problems
+                .add(format!("{at}/task/build"), "is only for workloads; build in an earlier step");
+        }
+    }
+
+    /// Checks what depends on the cluster: resources, secrets, the tenant's isolation and the pool's policy.
+    ///
+    /// # Errors
+    /// `INVALID_INPUT` with the problems.
+    pub fn admit(self, cx: &Context, tx: &mut Tx) -> Result<()> {
+        let (spec, mut problems) = (self.0, Problems::default());
+        cx.ports.capacity.get()?.check(&spec.resources, "/resources", &mut problems);
+        secrets::require(cx, tx, spec, &mut problems)?;
+        tenancy::check_user(cx, tx.view(), spec, &mut problems)?;
+        tenancy::check_container(cx, tx.view(), spec, &mut problems)?;
+        problems.into_result()?;
+        crate::placement::check_policy(cx, tx.view(), spec)
+    }
+
+    /// A new instance, without ports, volumes or limits. `digest` pins its image, unless it is empty.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    pub fn instance(
+        self,
+        cx: &Context,
+        view: &View,
+        name: &str,
+        digest: &str,
+    ) -> Result<(InstanceSpec, InstanceOptions)> {
+        let spec = self.0;
+        let mut options = spec.shared_options();
+        (options.container, options.health) = (spec.container_options(digest), None);
+        options.mounts = spec.mounts(name, &BTreeMap::new());
+        options.mounts.retain(|mount| !mount.host_path.is_empty());
+        let instance = InstanceSpec {
+            secret_env: secrets::uses(cx, view, spec)?,
+            user: tenancy::user(cx, view, spec)?,
+            ..spec.instance(InstanceId::mint(&*cx.rt), name)
+        };
+        Ok((instance, options))
+    }
+
+    /// What the instance of this name needs besides a node: volumes, services and exclusivity.
+    #[must_use]
+    pub fn needs(self, name: &str) -> Needs {
+        let (spec, mut needs) = (self.0, Needs::default());
+        let mounts = spec.task.mounts.iter().zip(spec.mounts(name, &BTreeMap::new()));
+        needs.volumes =
+            mounts.filter_map(|(entry, mount)| Some((entry.volume.clone()?, mount))).collect();
+        needs.writes_host_path = spec.task.written_host_path().is_some();
+        needs.stops_within_ms = spec.stops_within_ms();
+        needs.services = spec.needs_plan().then(|| {
+            json!({ "name": name, "tenant": spec.tenant, "task": {}, "requires": spec.requires })
+        });
+        needs
+    }
+
+    /// What the instance needs of a node. The caller sets `group` and `wake`.
+    #[must_use]
+    pub fn demand(self, id: &InstanceId) -> Demand {
+        let (mut demand, mut rules) = (self.0.demand(id.clone()), self.0.placement.rules());
+        rules.priority = self.0.priority;
+        rules.count = self.0.placement.counts_nodes().into();
+        rules.attach(&mut demand);
+        demand
+    }
+
+    /// What the instance takes of its tenant's quotas.
+    #[must_use]
+    pub fn amounts(self) -> Amounts {
+        let [cpu_milli, memory_bytes] = self.0.size();
+        Amounts { workloads: 0, instances: 1, cpu_milli, memory_bytes }
+    }
+
+    /// Whether it needs the secret of this name.
+    #[must_use]
+    pub fn uses_secret(self, name: &str) -> bool {
+        self.0.task.all_secrets().iter().any(|(_, secret)| secret.secret == name)
+    }
+}
