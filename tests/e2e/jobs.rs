@@ -20,6 +20,7 @@ fn with_file(dev: &Dev, command: &str, document: &Value) -> Out {
 fn tasks_updates_drains_and_schedules_on_one_cluster() {
     let dev = Dev::start();
     tasks(&dev);
+    task_with_a_service_and_a_volume(&dev);
     updates_in_place(&dev);
     drain_under_load(&dev);
     schedule_across_a_failover(&dev);
@@ -45,6 +46,26 @@ fn tasks(dev: &Dev) {
     let slow = run(dev, "-o name run --no-wait -- sleep 100").ok().stdout;
     run(dev, &format!("job cancel {slow}")).ok();
     run(dev, &format!("job watch {slow}")).ends(1).says(&["was cancelled by"]);
+}
+
+fn task_with_a_service_and_a_volume(dev: &Dev) {
+    let db = json!({
+        "name": "db", "task": {"command": ["palisade", "hello"]}, "ports": [{"name": "http"}],
+        "health": {"http": {"port": "http"}, "interval": "200ms"},
+    });
+    with_file(dev, "workload apply", &db).ok();
+    let script = "curl -fsS --noproxy '*' http://$SERVICE_DB_HOST:$SERVICE_DB_PORT/ > out/$PALISADE_JOB && ls out | wc -l";
+    let task =
+        json!({"command": ["sh", "-c", script], "mounts": [{"volume": "out", "path": "out"}]});
+    let step = json!({"name": "dump", "requires": [{"name": "db", "local": true}], "task": task});
+    for dumps in ["1\n", "2\n"] {
+        let job =
+            with_file(dev, "-o json job run", &json!({"name": "backup", "steps": [step]})).json();
+        let logs = run(dev, &format!("job logs {}", text(&job, "/id"))).ok().stdout;
+        assert!(logs.ends_with(dumps), "{logs}");
+    }
+    run(dev, "volume rm backup.dump.out").ok();
+    run(dev, "workload rm db").ok();
 }
 
 fn updates_in_place(dev: &Dev) {

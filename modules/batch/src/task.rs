@@ -35,7 +35,8 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
             return supervise(step, tx, &spec, &process).map(|()| Outcome::Waiting);
         }
         step.output("exitCode", process.exit_code);
-        if process.has_succeeded() {
+        let is_repeated = palisade_state::planted::named("step-repeated") && step.attempts() == 1;
+        if process.has_succeeded() && !is_repeated {
             step.say(format!("succeeded on {}", process.node_name));
             return Ok(Outcome::Done);
         }

@@ -2,6 +2,7 @@
 
 mod drains;
 mod failover;
+mod guarantees;
 mod instances;
 mod pipelines;
 mod schedules;

@@ -209,11 +209,13 @@ pub(super) fn swap(
     if has_passed || !workload.is_up() || (row.is_ready() && step.cancelling) {
         return Ok(Outcome::Done);
     }
+    let fallback = versions::rollout(tx.view(), workload)?.and_then(|rollout| rollout.fallback);
+    let is_superseded = !workload.is_current(row) && fallback != Some(row.version);
     let outcome = match trial::fails_at(row, update).filter(|(at_ms, _)| step.is_due(*at_ms)) {
         Some((_, fault)) => Outcome::Failed(fault.describe(row)),
         None if has_exited => Outcome::Failed(format!("{} exited", row.name)),
         None if row.is_ready() => return Ok(Outcome::Waiting),
-        None if step.cancelling || !workload.is_current(row) => Outcome::Cancelled,
+        None if step.cancelling || is_superseded => Outcome::Cancelled,
         None if row.seen.phase == InstancePhase::Stopped && step.is_due(deadline_ms) => {
             Outcome::Failed(format!("the agent of {} has not started it", row.name))
         }

@@ -85,7 +85,7 @@ impl Plan<'_> {
         let sent = row.state.sent().map_or_else(|| self.cluster.is_sent(row), Ok)?;
         let event = match row.state {
             _ if is_fenced => Event::Fence { sent },
-            State::Lost(Loss::Waiting) if sent => Event::Spare,
+            State::Lost(Loss::Waiting) if sent && !row.ops.stopped => Event::Spare,
             _ => Event::GiveUp { sent },
         };
         match row.is_live() {

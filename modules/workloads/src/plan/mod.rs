@@ -96,6 +96,8 @@ pub(crate) enum Job {
 pub(crate) struct Plan<'a> {
     cluster: &'a dyn Cluster,
     slots: Option<Slots>,
+    /// The instances that may have a successor, which spares a search for the others.
+    followed: BTreeSet<InstanceId>,
     now_ms: u64,
     wall_ms: u64,
     pub workload: WorkloadRow,
@@ -120,7 +122,9 @@ pub(crate) fn plan(cluster: &dyn Cluster, input: Input) -> Result<Plan<'_>> {
     let slots = Slots::of(cluster, &workload.spec)?;
     workload.nodes = slots.as_ref().map(|slots| slots.count(rows.values()));
     let (changed, actions, charge, again, timer_ms) = Default::default();
+    let followed = rows.values().flat_map(|row| row.replaces.iter().chain(&row.succeeds));
     let mut plan = Plan {
+        followed: followed.cloned().collect(),
         cluster,
         slots,
         now_ms,
@@ -147,10 +151,11 @@ impl Plan<'_> {
         self.end_delays();
         self.forget_unsent()?;
         if self.workload.removing {
-            let live = self.select(|row| row.is_live());
+            let live = self.rows.values().filter(|row| row.is_live()).take(BATCH_MAX);
+            let live: Vec<InstanceId> = live.map(|row| row.id.clone()).collect();
             // Some may be on a node that will never report again.
             self.again |= !live.is_empty();
-            return live.iter().try_for_each(|row| self.remove(&row.id));
+            return live.iter().try_for_each(|id| self.remove(id));
         }
         self.tend_volumes()?;
         self.tend_slots()?;

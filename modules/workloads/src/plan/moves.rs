@@ -169,7 +169,8 @@ impl Plan<'_> {
                 }
                 None => {
                     let Some(new) = self.edit(&new.id) else { break };
-                    (new.succeeds, new.bound_to) = (new.replaces.take(), None);
+                    let old = new.replaces.take();
+                    (new.succeeds, new.bound_to) = (new.succeeds.take().or(old), None);
                 }
             }
         }

@@ -87,11 +87,25 @@ impl Plan<'_> {
             Cause::Loss(event) if old.is_cut_off() => self.apply(&old.id, event),
             _ => self.remove(&old.id)?,
         }
+        // A move's replacement or an older instance keeps the place that the others were to take.
+        let follows = |row: &InstanceRow| row.is_live() && row.succeeds.as_ref() == Some(&old.id);
+        let heir = self.successor(&old.id).map(|new| new.id.clone());
+        let keeper = heir.as_ref().and_then(|id| self.rows.get(id)).filter(|new| !follows(new));
+        if let Some(keeper) = keeper.or(self.predecessor(old)).map(|row| row.id.clone())
+            && heir.is_some()
+        {
+            self.followed.insert(keeper.clone());
+            for new in self.select(follows) {
+                self.edit_anyway(&new.id)
+                    .into_iter()
+                    .for_each(|new| new.succeeds = Some(keeper.clone()));
+            }
+        }
         let is_bare = vacancy.node.is_none() && !vacancy.stopped && !vacancy.writes;
         if is_bare || self.predecessor(old).is_some() {
             return Ok(());
         }
-        let Some(id) = self.successor(&old.id).map(|new| new.id.clone()) else {
+        let Some(id) = heir else {
             self.vacancies.insert(old.id.clone(), vacancy);
             return Ok(());
         };
@@ -104,10 +118,10 @@ impl Plan<'_> {
 
     /// The live instance that is to take this one's place.
     pub(super) fn successor(&self, old: &InstanceId) -> Option<&InstanceRow> {
-        let follows = |row: &InstanceRow| {
-            row.replaces.as_ref() == Some(old) || row.succeeds.as_ref() == Some(old)
-        };
-        self.rows.values().find(|row| row.is_live() && follows(row))
+        self.followed.get(old)?;
+        let live = || self.rows.values().filter(|row| row.is_live());
+        let moved = live().find(|row| row.replaces.as_ref() == Some(old));
+        moved.or_else(|| live().find(|row| row.succeeds.as_ref() == Some(old)))
     }
 
     /// The live instance whose place this one is to take.
@@ -245,6 +259,13 @@ impl Plan<'_> {
         batch.bytes += ROW_BYTES * (1 + volumes.len());
         batch.bytes += serde_json::to_vec(&request).map_or(0, |bytes| bytes.len());
         old.iter().for_each(|id| _ = self.vacancies.remove(id));
+        let before = old.as_ref().and_then(|id| self.rows.get(id));
+        let succeeds = match moves_from {
+            // An instance that moves during a rollout passes its part in that on.
+            Some(_) => before.and_then(|before| self.predecessor(before)),
+            None => before,
+        };
+        let succeeds = succeeds.map(|row| row.id.clone());
         let row = InstanceRow {
             instance: data.into(),
             name,
@@ -259,12 +280,13 @@ impl Plan<'_> {
             ops: Ops { stopped: vacancy.stopped, ..Ops::default() },
             moving: None,
             replaces: old.clone().filter(|_| moves_from.is_some()),
-            succeeds: old.filter(|id| moves_from.is_none() && self.rows.get(id).is_some()),
+            succeeds,
             bound_to,
             priority: spec.priority,
             created_at_ms: self.wall_ms,
         };
         self.actions.push(Action::Request(Box::new(request), volumes));
+        self.followed.extend(row.replaces.iter().chain(&row.succeeds).cloned());
         self.changed.insert(row.id.clone());
         self.rows.insert(row);
         Ok(())

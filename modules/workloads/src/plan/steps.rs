@@ -17,7 +17,7 @@ const SETTLE_MS: u64 = 200;
 impl Plan<'_> {
     /// Takes an instance out of its node's spec. Use [`Plan::replace`] unless nothing can succeed it.
     pub(super) fn remove(&mut self, id: &InstanceId) -> Result<()> {
-        let Some(row) = self.rows.get(id).cloned() else { return Ok(()) };
+        let Some(row) = self.edit(id).cloned() else { return Ok(()) };
         if row.place.is_none() {
             self.forget(id);
             return Ok(());
@@ -74,8 +74,8 @@ impl Plan<'_> {
             if !self.has_room() {
                 break;
             }
-            let is_paired = self.predecessor(row).is_some() || self.successor(&row.id).is_some();
-            let is_surplus = surplus > 0 && !is_paired;
+            let is_surplus =
+                surplus > 0 && self.predecessor(row).is_none() && self.successor(&row.id).is_none();
             surplus -= usize::from(is_surplus);
             self.replace(row, if is_surplus { Cause::Surplus } else { Cause::Update })?;
         }
@@ -88,11 +88,8 @@ impl Plan<'_> {
     pub(super) fn surge(&mut self, count: usize) -> Result<usize> {
         let succeeded: BTreeSet<_> =
             self.counted().filter_map(|row| row.succeeds.as_ref()).collect();
-        let is_due = |row: &&InstanceRow| {
-            !self.workload.is_current(row)
-                && !succeeded.contains(&row.id)
-                && self.predecessor(row).is_none()
-        };
+        let is_due =
+            |row: &&InstanceRow| !self.workload.is_current(row) && !succeeded.contains(&row.id);
         let mut old: Vec<&InstanceRow> = self.counted().filter(is_due).collect();
         old.sort_by_key(|row| (row.ops.stopped, row.is_good(), Reverse((row.version, row.number))));
         let old: Vec<InstanceRow> =

@@ -33,7 +33,7 @@ pub struct InstanceRow {
     pub moving: Option<Move>,
     /// The moving instance whose place it is to take. Until then it does not count.
     pub replaces: Option<InstanceId>,
-    /// The instance whose place it takes in a rollout, or has taken after a loss.
+    /// The instance whose place it takes, until it has a node and no rollout is under way.
     pub succeeds: Option<InstanceId>,
     /// The name of the only node that it may be placed on.
     pub bound_to: Option<String>,
