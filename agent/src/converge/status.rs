@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use palisade_proto::agent::{Exit, InstancePhase, InstanceSpec, InstanceStatus, NodeSpec, Wanted};
+use palisade_proto::agent::{
+    Exit, InstancePhase, InstanceSpec, InstanceStatus, NodeSpec, Wanted, health_check::Kind,
+};
 
 use super::{Observed, Policy, Seen};
 use crate::{
@@ -145,7 +147,11 @@ pub fn phase(
         let message = format!("{}{}", pending.message, before.unwrap_or_default());
         return (InstancePhase::Pending, pending.code.clone(), message);
     }
-    if let Some(phase) = uncertain(seen, up, runs, now) {
+    // An HTTP or TCP check needs no driver, so it shows by itself that the instance still serves.
+    let check = spec.and_then(|spec| spec.health.as_ref()?.kind.as_ref());
+    let answers =
+        matches!(check, Some(Kind::Http(_) | Kind::Tcp(_))) && health == Some(&Health::Healthy);
+    if let Some(phase) = uncertain(seen, (up, runs, answers), now) {
         return phase;
     }
     let Some(instance) = &seen.instance else {
@@ -181,15 +187,14 @@ pub fn phase(
 /// The phase of an instance whose last observation cannot be relied on (`SAFE-8`, `CONV-3`).
 fn uncertain(
     seen: &Seen,
-    up: bool,
-    runs: bool,
+    (up, runs, answers): (bool, bool, bool),
     now: Duration,
 ) -> Option<(InstancePhase, String, String)> {
     let is_stopping =
         !up || seen.instance.as_ref().is_some_and(|one| runs && one.stop_asked.is_some());
     let (phase, problem) = match &seen.track.unknown {
         Some((problem, _)) if is_stopping => (InstancePhase::Stopping, Some(problem)),
-        Some((problem, healthy_until)) if runs && now >= *healthy_until => {
+        Some((problem, healthy_until)) if runs && !answers && now >= *healthy_until => {
             (InstancePhase::Unhealthy, Some(problem))
         }
         None if !up && !runs && seen.track.busy => (InstancePhase::Stopping, None),

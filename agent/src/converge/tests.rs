@@ -345,3 +345,30 @@ fn an_instance_whose_start_is_under_way_is_neither_stopped_nor_gone() {
     seen.track.busy = true;
     assert_eq!(phases(&seen), [Some(InstancePhase::Stopping); 2], "CONV-3");
 }
+
+#[test]
+fn a_task_that_was_stopped_for_lack_of_contact_fails_and_does_not_run_again() {
+    let mut spec = wanted("a");
+    let stop_asked = Some(StopAsked { grace: at(5000) });
+    let seen = seen(Instance { stop_asked, ..instance("a", exited(0)) });
+    spec.restart.as_mut().unwrap().set_mode(RestartMode::Never);
+    assert!(matches!(plan_one("a", Some(&spec), &seen, at(0)), Some(Action::Start { .. })));
+    spec.labels.insert("palisade.once".into(), "true".into());
+    assert_eq!(plan_one("a", Some(&spec), &seen, at(0)), None);
+    assert_eq!(status::phase(Some(&spec), &seen, None, at(0)).1, "CUT_OFF");
+}
+
+#[test]
+fn a_container_that_answers_its_check_stays_healthy_without_its_engine() {
+    use palisade_proto::agent::{HealthCheck, health_check::Kind};
+    let (mut spec, mut seen) = (wanted("a"), seen(instance("a", running())));
+    seen.set_unknown(Problem::new("ENGINE_UNAVAILABLE", ""), at(0));
+    let health = Some(&crate::health::Health::Healthy);
+    for (kind, phase) in [
+        (Kind::Exec(Default::default()), InstancePhase::Unhealthy),
+        (Kind::Http(Default::default()), InstancePhase::Healthy),
+    ] {
+        spec.health = Some(HealthCheck { kind: Some(kind), ..HealthCheck::default() });
+        assert_eq!(status::phase(Some(&spec), &seen, health, at(60_000)).0, phase);
+    }
+}
