@@ -246,6 +246,8 @@ impl Model {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
     #[test]
     fn it_keeps_its_bounds_and_converges(
         writes: bool, max_surge in 0..2u32, changes in prop::collection::vec(change(), 0..30),
