@@ -161,6 +161,13 @@ impl Nodes {
         }
     }
 
+    /// Several such lines.
+    pub(crate) fn tell_all(&self, lines: impl FnOnce() -> Vec<String>) {
+        if self.is_told {
+            lines().into_iter().for_each(|line| self.tell(|| line));
+        }
+    }
+
     /// Begins a life of `node`.
     pub(crate) fn begin(&self, life: Life, node: u64, clock: NodeClock, disk: Option<SimDisk>) {
         let begun = LifeState { node, clock, disk, ..LifeState::default() };

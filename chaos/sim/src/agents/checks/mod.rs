@@ -183,6 +183,7 @@ impl Fleet {
             return before;
         };
         let Some(snapshot) = Snapshot::read(self, &view).map(Arc::new) else { return before };
+        self.nodes.tell_all(|| snapshot.changes(&before));
         {
             let mut checks = self.checks();
             checks.read_events(&view);

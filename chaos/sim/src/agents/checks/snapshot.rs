@@ -53,6 +53,7 @@ pub(crate) struct Workload {
 /// An item of `nodes.list`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Node {
+    pub(crate) name: String,
     pub(crate) phase: String,
     pub(crate) is_cordoned: bool,
 }
@@ -104,7 +105,14 @@ fn workload(item: &Value) -> (Key, Workload) {
 
 fn node(item: &Value) -> (String, Node) {
     let phase = text(item, "/status/phase").to_owned();
-    (text(item, "/id").to_owned(), Node { phase, is_cordoned: item["schedulable"] == false })
+    (
+        text(item, "/id").to_owned(),
+        Node {
+            name: text(item, "/name").to_owned(),
+            phase,
+            is_cordoned: item["schedulable"] == false,
+        },
+    )
 }
 
 impl Snapshot {
@@ -119,6 +127,34 @@ impl Snapshot {
             workloads: list("workloads.list")?.iter().map(workload).collect(),
             nodes: list("nodes.list")?.iter().map(node).collect(),
         })
+    }
+
+    /// What it says of each node, workload and instance.
+    fn lines(&self) -> BTreeMap<String, String> {
+        let name = |id| self.nodes.get(id).map_or("no node", |node| &node.name);
+        let nodes = self.nodes.values().map(|node| {
+            let cordoned = if node.is_cordoned { ", cordoned" } else { "" };
+            (format!("node {}", node.name), format!("{}{cordoned}", node.phase))
+        });
+        let workloads = self.workloads.iter().map(|((tenant, name), one)| {
+            let Workload { count, release, phase, rollout, .. } = one;
+            (format!("{tenant}/{name}"), format!("{count} of release {release}, {phase} {rollout}"))
+        });
+        let instances = self.instances.iter().map(|one| {
+            let Instance { version, phase, reason, .. } = one;
+            let state = format!("version {version} on {}, {phase} {reason}", name(&one.node));
+            (format!("{}/{} ({})", one.key.0, one.name, one.id), state)
+        });
+        nodes.chain(workloads).chain(instances).collect()
+    }
+
+    /// Lines for the trace.
+    pub(super) fn changes(&self, before: &Self) -> Vec<String> {
+        let (old, new) = (before.lines(), self.lines());
+        let gone = old.keys().filter(|what| !new.contains_key(*what));
+        let gone = gone.map(|what| format!("listed: {what} is gone"));
+        let changed = new.iter().filter(|(what, state)| old.get(*what) != Some(state));
+        gone.chain(changed.map(|(what, state)| format!("listed: {what}: {state}"))).collect()
     }
 
     pub(crate) fn instances_of(&self, key: &Key) -> Vec<&Instance> {

@@ -34,8 +34,7 @@ pub(super) async fn run(session: Session, has_cloud: bool) {
     let mut nodes = Nodes { machines: owned.cloned().collect(), session };
     loop {
         nodes.session.pause(5_000).await;
-        let index = nodes.session.random.index(nodes.machines.len());
-        let Some(machine) = nodes.machines.get(index).cloned() else { break };
+        let Some(machine) = nodes.choose() else { break };
         match nodes.session.random.below(9) {
             _ if nodes.session.is_over() => break,
             0..=4 => nodes.drain(&machine).await,
@@ -54,6 +53,17 @@ pub(super) async fn run(session: Session, has_cloud: bool) {
 }
 
 impl Nodes {
+    /// Any machine, but more often one with a mount, which blocks a drain.
+    fn choose(&mut self) -> Option<Arc<Machine>> {
+        let (processes, mut machines) = (self.session.fleet.processes(), self.machines.clone());
+        self.session.random.shuffle(&mut machines);
+        if self.session.random.coin() {
+            let mounting = || processes.iter().filter(|one| !one.spec.mounts.is_empty());
+            machines.sort_by_key(|machine| mounting().any(|one| one.machine == machine.name));
+        }
+        machines.pop()
+    }
+
     async fn submit_drain(&mut self, machine: &Machine, force: bool) -> Option<String> {
         let seconds = if force { self.session.random.below(3) } else { 3_600 };
         let input = json!({ "node": machine.name, "force": force, "deadlineSeconds": seconds });

@@ -13,7 +13,7 @@ use super::{
         rows::text,
     },
     Session, Tenant,
-    specs::{CPU_MILLI, resources, task},
+    specs::{CPU_MILLI, Kind, resources, task},
     step_state,
 };
 
@@ -42,14 +42,22 @@ pub(super) async fn run(session: Session, tenant: Arc<Tenant>) {
 }
 
 impl Pipelines {
-    fn step(&self, name: &str, program: &str) -> Value {
-        json!({
+    fn step(&mut self, name: &str, program: &str) -> Value {
+        let mut step = json!({
             "name": name,
             "task": task(self.tenant.name, program),
             "resources": resources(CPU_MILLI),
             "retries": 2,
             "retryDelay": "200ms",
-        })
+            "stopGrace": "1s",
+        });
+        match self.session.random.below(6) {
+            0 => step["exclusive"] = true.into(),
+            1 => step["task"]["mounts"] = json!([{ "volume": "dumps", "path": "dumps" }]),
+            2 => step["requires"] = json!([Kind::Volume.name()]),
+            _ => {}
+        }
+        step
     }
 
     async fn schedule(&mut self) {
