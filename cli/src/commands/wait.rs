@@ -85,6 +85,20 @@ impl Watch {
     /// Waits for this very one: others may have its name.
     pub fn of(self, workload: &Value) -> Self {
         let is_change = text(workload, "/change") == Some("updated");
+        // These two apply to most changes, so only `diff` shows them.
+        let is_routine = |text: &str| {
+            ["the update discards", "the plan does not"].iter().any(|start| text.starts_with(start))
+        };
+        let warnings =
+            workload.pointer("/plan/warnings").and_then(Value::as_array).filter(|_| is_change);
+        for warning in warnings
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .filter(|text| !is_routine(text))
+        {
+            crate::output::say(format!("warning: {warning}"));
+        }
         match text(workload, "/id") {
             Some(id) => Self { id: id.to_owned(), is_change, ..self },
             None => self,

@@ -236,9 +236,12 @@ impl Change {
                 goal => Watch::new(name, goal),
             };
             wait(client, vec![watch.of(&record)], session).await?;
-            if done == "started"
-                && has_not_run(&before, &instances(client, name, &self.whose).await?)
-            {
+            let now = match done {
+                "restarted" | "started" => instances(client, name, &self.whose).await?,
+                _ => vec![],
+            };
+            check_not_all_stopped(name, &now)?;
+            if done == "started" && has_not_run(&before, &now) {
                 output::say(format!("to run it again: `palisade workload restart {name}`"));
                 done = "has already finished";
             }
@@ -249,6 +252,18 @@ impl Change {
         }
         print_change::<Workloads>(session, &record, name, done, self.dry_run)
     }
+}
+
+/// Starting or restarting a workload does not undo `instance stop`, so it may leave nothing running.
+fn check_not_all_stopped(name: &str, instances: &[Value]) -> Outcome {
+    let is_stopped = |one: &Value| text(one, "/status/code") == Some("INSTANCE_STOPPED");
+    if instances.is_empty() || !instances.iter().all(is_stopped) {
+        return Ok(());
+    }
+    let detail =
+        format!("nothing of {name} runs, because `palisade instance stop` stopped each instance");
+    Err(output::Failure::new(output::Exit::Error, detail)
+        .hint(format!("run `palisade instance start --workload {name}`")))
 }
 
 /// Whether all instances have ended for good, and as they had before.

@@ -50,6 +50,27 @@ fn usage() -> CliCommand {
         ])
 }
 
+fn fit(name: CliArg) -> CliCommand {
+    let json =
+        |text: &str| serde_json::from_str(text).map_err(|error| format!("is not JSON: {error}"));
+    CliCommand::new("fit", "pools.fit")
+        .about("Show how many instances of a size fit on each node")
+        .args([
+            name,
+            CliArg::flag("resources", "Resources by plugin, as in a spec")
+                .value_name("JSON")
+                .parser(json),
+        ])
+        .args([
+            CliArg::flag("count", "Fail unless so many fit"),
+            CliArg::flag("driver", "The driver"),
+        ])
+        .rows(|fit| {
+            fit["nodes"].as_object().into_iter().flatten().map(|node| json!(node)).collect()
+        })
+        .columns(texts([("NODE", "/0"), ("INSTANCES", "/1")]))
+}
+
 fn pool() -> CliGroup {
     let name = || CliArg::positional("name", "Pool name").value_name("POOL");
     let tenant = || CliArg::flag("tenant", "Show only what belongs to this tenant");
@@ -68,24 +89,6 @@ fn pool() -> CliGroup {
         .columns([computed("FOR", requester)])
         .columns(texts([("TENANT", "/tenant"), ("COUNT", "/count")]))
         .columns([CliColumn::new("SINCE", Cell::Age("/since")), computed("REASON", first_reason)]);
-    let json =
-        |text: &str| serde_json::from_str(text).map_err(|error| format!("is not JSON: {error}"));
-    let fit = CliCommand::new("fit", "pools.fit")
-        .about("Show how many instances of a size fit on each node")
-        .args([
-            name(),
-            CliArg::flag("resources", "Resources by plugin, as in a spec")
-                .value_name("JSON")
-                .parser(json),
-        ])
-        .args([
-            CliArg::flag("count", "Fail unless so many fit"),
-            CliArg::flag("driver", "The driver"),
-        ])
-        .rows(|fit| {
-            fit["nodes"].as_object().into_iter().flatten().map(|node| json!(node)).collect()
-        })
-        .columns(texts([("NODE", "/0"), ("INSTANCES", "/1")]));
     let remove =
         CliCommand::new("rm", "pools.remove").about("Remove a pool's record; its nodes stay");
     let force = CliArg::switch("force", "Remove it even if work or a provider pool uses it");
@@ -120,7 +123,7 @@ fn pool() -> CliGroup {
         .command(apply.done("applied"))
         .command(remove.alias("remove").args([name(), force]).done("removed"))
         .command(pending)
-        .command(fit)
+        .command(fit(name()))
         .command(usage().args([tenant()]))
 }
 

@@ -17,13 +17,6 @@ pub(crate) fn tenant() -> CliGroup {
          but deleted]";
     let list = CliCommand::new("ls", "tenants.list").about("List tenants").alias("list");
     let show = CliCommand::new("show", "tenants.get").about("Show a tenant").alias("get");
-    let usage = CliCommand::new("usage", "tenants.usage")
-        .about("Show a tenant's quota usage")
-        .rows(usage_rows)
-        .columns(
-            [("QUOTA", "/0"), ("USED", "/1"), ("ALLOWED", "/2"), ("LEFT", "/3")]
-                .map(|(title, pointer)| CliColumn::text(title, pointer)),
-        );
     let create = CliCommand::new("create", "tenants.create")
         .about("Create a tenant")
         .args([CliArg::positional(
@@ -38,13 +31,6 @@ pub(crate) fn tenant() -> CliGroup {
         .args([name()])
         .args(quota_flags())
         .check(names_a_quota);
-    let limits = CliCommand::new("limits", "tenants.limits")
-        .about("Show a tenant's default and required resource limits")
-        .rows(limit_rows)
-        .columns(
-            [("RESOURCE", "/0"), ("DEFAULT", "/1"), ("REQUIRED", "/2")]
-                .map(|(title, pointer)| CliColumn::text(title, pointer)),
-        );
     let set_isolation = CliCommand::new("set-isolation", "tenants.setIsolation")
         .about("Run a tenant's processes as its own unprivileged user, or allow it any user")
         .args([name(), on_or_off("on: its own user; off: any user, including root")])
@@ -79,16 +65,36 @@ pub(crate) fn tenant() -> CliGroup {
         .columns(columns())
         .command(list.args([CliArg::flag("state", state)]).at())
         .command(show.args([name()]).at())
-        .command(usage.args([name()]).at())
+        .command(usage().args([name()]).at())
         .command(create.done("created"))
         .command(set_quota.done("updated"))
-        .command(limits.args([name()]))
+        .command(limits().args([name()]))
         .command(set_limits().done("updated"))
         .command(set_isolation)
         .command(set_default)
         .command(suspend.done("suspended"))
         .command(resume.done("resumed"))
         .command(remove.done("deleted"))
+}
+
+fn usage() -> CliCommand {
+    CliCommand::new("usage", "tenants.usage")
+        .about("Show a tenant's quota usage")
+        .rows(usage_rows)
+        .columns(
+            [("QUOTA", "/0"), ("USED", "/1"), ("ALLOWED", "/2"), ("LEFT", "/3")]
+                .map(|(title, pointer)| CliColumn::text(title, pointer)),
+        )
+}
+
+fn limits() -> CliCommand {
+    CliCommand::new("limits", "tenants.limits")
+        .about("Show a tenant's default and required resource limits")
+        .rows(limit_rows)
+        .columns(
+            [("RESOURCE", "/0"), ("DEFAULT", "/1"), ("REQUIRED", "/2")]
+                .map(|(title, pointer)| CliColumn::text(title, pointer)),
+        )
 }
 
 fn on_or_off(help: &'static str) -> CliArg {

@@ -133,6 +133,7 @@ macro_rules! convert {
             }
         }
 
+        #[allow(clippy::field_reassign_with_default, reason = "it keeps the fields that are gained")]
         impl From<$old> for $new {
             fn from(old: $old) -> Self {
                 let mut new = $rest;

@@ -130,7 +130,20 @@ impl Cluster for Snapshot<'_> {
         }
         let allocation = self.cx.ports.capacity.get()?.allocation(&self.view, &row.id)?;
         let Some(Allocation::Pending { misfits }) = allocation else { return Ok(Vec::new()) };
-        Ok(volumes::explain(&volumes::of(&self.view, row)?, misfits))
+        let home =
+            row.bound_to.as_ref().filter(|_| row.volumes.is_empty() && row.replaces.is_none());
+        let Some(node) = home.filter(|_| !misfits.is_empty()) else {
+            return Ok(volumes::explain(&volumes::of(&self.view, row)?, misfits));
+        };
+        // The other nodes are ruled out only because it is bound to this one.
+        let own = misfits.into_iter().find(|misfit| misfit.node == *node);
+        let why = own.map_or("see `palisade node ls`".to_owned(), |own| own.reason);
+        let version = versions::get(&self.view, &row.workload, row.version)?;
+        let reason = match version.as_ref().and_then(|one| one.spec.task.written_host_path()) {
+            Some(path) => format!("holds its files in {path}, but cannot take the instance: {why}"),
+            None => why,
+        };
+        Ok(vec![Misfit { node: node.clone(), reason }])
     }
 
     fn try_place(&self, demand: &Demand) -> Result<(Option<String>, Vec<Misfit>)> {

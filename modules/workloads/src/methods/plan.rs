@@ -138,12 +138,7 @@ pub fn of(
     if after.spec.task.has_volumes() {
         start_numbered(call, view, after, &current, missing, &mut plan)?;
     } else if let Some(slots) = Slots::of(cluster, &after.spec)? {
-        let taken: BTreeSet<u64> = rows.iter().map(|row| row.number).collect();
-        let starts = free_numbers(&taken).zip(slots.free(current.iter().copied())).take(missing);
-        let name = &after.spec.name;
-        let start =
-            |(number, node)| Start { instance: format!("{name}-{number}"), node: Some(node) };
-        plan.start = starts.map(start).collect();
+        plan.start = start_on(after, rows, slots.free(current.iter().copied()), missing);
     } else if missing > 0 {
         start(call, view, after, rows, (missing, step.create), &mut plan)?;
         for (start, (number, node)) in plan.start.iter_mut().zip(homes) {
@@ -154,6 +149,18 @@ pub fn of(
         }
     }
     Ok(plan)
+}
+
+/// The new instances of a workload with `mode: perNode`.
+fn start_on(
+    after: &WorkloadRow,
+    rows: &[InstanceRow],
+    nodes: Vec<String>,
+    count: usize,
+) -> Vec<Start> {
+    let (taken, name) = (rows.iter().map(|row| row.number).collect(), &after.spec.name);
+    let start = |(number, node)| Start { instance: format!("{name}-{number}"), node: Some(node) };
+    free_numbers(&taken).zip(nodes).take(count).map(start).collect()
 }
 
 /// The nodes that so many new instances would get. The plan gets the reasons of the other nodes.

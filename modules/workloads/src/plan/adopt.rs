@@ -75,10 +75,11 @@ pub fn adoptable<'a>(
         if difference.size && (is_held || row.has_finished() || row.place.is_none()) {
             continue;
         }
-        if difference.placement && !row.has_finished() {
-            if !cluster.node_of(row)?.is_some_and(|node| allows(spec, &node)) {
-                continue;
-            }
+        if difference.placement
+            && !row.has_finished()
+            && !cluster.node_of(row)?.is_some_and(|node| allows(spec, &node))
+        {
+            continue;
         }
         found.push(Adoptable { id: row.id.clone(), resizes: difference.size });
     }

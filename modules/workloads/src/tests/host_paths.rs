@@ -80,6 +80,10 @@ fn a_writer_returns_to_its_node_after_a_scale_to_zero() {
     scale(&world, 1);
     world.settle(&ALL);
     assert_eq!(world.lines(), ["db-1  pending"]);
+    assert_eq!(
+        world.instances()[0]["status"]["message"],
+        "fits on no node: c: holds its files in /srv/db, but cannot take the instance: cordoned"
+    );
     world.change_node("c", |node| node.schedulable = true);
     world.settle(&ALL);
     assert_eq!(world.lines(), ["db-1 c healthy"]);
@@ -154,4 +158,17 @@ fn a_stop_first_update_waits_for_the_confirmed_stop() {
     assert!(message(&world).contains("db-2 waits until"), "{}", message(&world));
     world.settle(&ALL);
     assert_eq!(world.phase("db"), "running");
+}
+
+#[test]
+fn an_update_of_a_reader_waits_for_its_node_until_that_is_lost() {
+    let world = running(&db("1", true));
+    set_phase(&world, "c", NodePhase::Unhealthy);
+    world.apply(db("2", true));
+    world.settle(&["a", "b"]);
+    assert_eq!(world.lines()[1], "db-2  pending", "SAFE-2");
+    set_phase(&world, "c", NodePhase::Lost);
+    world.settle(&["a", "b"]);
+    let lines = world.lines();
+    assert!(lines.iter().any(|one| one.ends_with("healthy") && !one.contains(" c ")), "{lines:?}");
 }
