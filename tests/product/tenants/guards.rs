@@ -107,7 +107,8 @@ fn detached_volume(lab: &Lab) -> Value {
 fn a_tenant_is_not_deleted_while_it_has_anything_to_lose() {
     let mut schedule = gated(&json!({}));
     schedule["schedule"] = json!({"cron": "@daily"});
-    let cases: [(&str, &dyn Fn(&mut Lab)); 5] = [
+    type Furnish<'a> = &'a dyn Fn(&mut Lab);
+    let cases: [(&str, Furnish); 5] = [
         ("1 volume (db-1.data)", &|lab| drop(detached_volume(lab))),
         ("1 secret (key)", &|lab| {
             drop(lab.call("secrets.set", json!({"secret": "key", "value": "x"})))
