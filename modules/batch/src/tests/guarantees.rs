@@ -168,17 +168,19 @@ fn the_retry_of_an_exclusive_task_waits_until_the_lost_attempt_must_have_stopped
 
 #[test]
 fn a_stopped_instance_outlasts_the_failed_surge_of_a_halted_rollout() {
-    let world = World::with_web(&json!({}));
+    let world = World::new(&["a", "b", "c"]);
+    world.apply("v1", &json!({}));
+    world.pass(1);
     assert_eq!(operate(&world, "stop", "web-1"), "done");
     world.apply("false", &json!({"ports": [{"name": "http"}]}));
     world.pass(6);
     assert_eq!(world.status()["rollout"]["state"], "halted");
     // The failed instance loses its predecessor, so the workload has one instance too many.
-    world.submit("nodes.drain", json!({"node": "b"}));
+    world.disconnect("b", NodePhase::Lost);
     world.pass(6);
-    world.apply("v3", &json!({}));
+    world.apply("v3", &json!({"ports": [{"name": "admin"}]}));
     world.pass(10);
     let all = world.instances();
-    let stopped = all.iter().filter(|one| one.ends_with("stopped")).count();
-    assert_eq!((all.len(), stopped), (2, 1), "SAFE-4: {all:?}");
+    let count = |phase| all.iter().filter(|one| one.ends_with(phase)).count();
+    assert_eq!((count("healthy"), count("stopped")), (1, 1), "SAFE-4: {all:?}");
 }

@@ -13,7 +13,10 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{InstanceId, Result, node::NodePhase};
+use palisade_contract::{
+    InstanceId, Result,
+    node::{Node, NodePhase},
+};
 use palisade_instances::{Event, InstanceData, State, volumes::pin_to};
 use palisade_state::planted;
 
@@ -57,6 +60,11 @@ struct Origin {
     vacancy: Vacancy,
     /// For a move: the node to leave.
     moves_from: Option<String>,
+}
+
+/// Whether an instance that keeps its node, but writes nothing there, waits for it. A restart of its agent does not move it.
+fn is_worth_waiting_for(node: &Node) -> bool {
+    node.schedulable && node.phase != NodePhase::Lost
 }
 
 impl Plan<'_> {
@@ -214,8 +222,9 @@ impl Plan<'_> {
     /// Whether a successor is to go to the node of its predecessor.
     fn is_bound(&self, source: &WorkloadRow, node: &str, writes: bool) -> Result<bool> {
         Ok(self.cluster.node(node)?.is_some_and(|node| {
-            let is_open = node.phase == NodePhase::Ready && node.schedulable;
-            node.phase != NodePhase::Retired && allows(&source.spec, &node) && (writes || is_open)
+            node.phase != NodePhase::Retired
+                && allows(&source.spec, &node)
+                && (writes || is_worth_waiting_for(&node))
         }))
     }
 
@@ -292,17 +301,19 @@ impl Plan<'_> {
         Ok(())
     }
 
-    /// Releases instances that wait for a removed node, and drops the vacancies that nothing will need.
+    /// Releases instances that wait for a node in vain, and drops the vacancies that nothing will need.
     pub(super) fn tend_vacancies(&mut self) -> Result<()> {
-        let is_removed = |cluster: &dyn super::Cluster, node: &str| {
+        let is_removed = |cluster: &dyn super::Cluster, node: &str| -> Result<bool> {
             Ok(cluster.node(node)?.is_none_or(|node| node.phase == NodePhase::Retired))
         };
         let is_replicated = self.slots.is_none();
         let waits = |row: &InstanceRow| row.state == State::Pending && row.is_counted();
         for row in self.select(|row| is_replicated && waits(row) && row.bound_to.is_some()) {
-            let is_free: Result<bool> =
-                is_removed(self.cluster, row.bound_to.as_ref().map_or("", |n| n));
-            if is_free? {
+            let node = row.bound_to.as_ref().map_or("", |name| name);
+            let is_given_up = row.replaces.is_none()
+                && !self.cluster.spec_of(&row, &self.workload)?.task.writes()
+                && self.cluster.node(node)?.is_some_and(|node| !is_worth_waiting_for(&node));
+            if is_given_up || is_removed(self.cluster, node)? {
                 self.replace(&row, Cause::Update)?;
                 self.again = true;
             }

@@ -70,12 +70,18 @@ impl Plan<'_> {
             return Ok(());
         }
         let mut surplus = self.filled().saturating_sub(self.workload.count() as usize);
+        // `SAFE-4`: what a failed rollout has added is surplus before a stopped instance is.
+        let is_unproven = |row: &&InstanceRow| {
+            row.trial.is_some() && !row.is_good() && self.predecessor(row).is_none()
+        };
+        let unproven = self.counted().filter(is_unproven).count();
         for row in rows {
             if !self.has_room() {
                 break;
             }
-            let is_surplus =
-                surplus > 0 && self.predecessor(row).is_none() && self.successor(&row.id).is_none();
+            let is_surplus = surplus > if row.ops.stopped { unproven } else { 0 }
+                && self.predecessor(row).is_none()
+                && self.successor(&row.id).is_none();
             surplus -= usize::from(is_surplus);
             self.replace(row, if is_surplus { Cause::Surplus } else { Cause::Update })?;
         }
