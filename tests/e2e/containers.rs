@@ -75,9 +75,12 @@ fn redis_runs_from_a_private_registry_and_outlives_its_agent_and_its_engine() {
     procs::kill(old);
     dev.replaced(&agent, old);
     engine.stop();
-    until_status(&dev, "redis-1", "unhealthy", "ENGINE_UNAVAILABLE");
-    let doctor = dev.palisade(&["doctor"]);
-    assert!(doctor.ends(1).stdout.contains("nodes.engine-unavailable"));
+    // It still passes its TCP check.
+    until_status(&dev, "redis-1", "healthy", "ENGINE_UNAVAILABLE");
+    until("doctor to name the engine", || {
+        let doctor = dev.palisade(&["doctor"]);
+        (doctor.code == 1 && doctor.stdout.contains("nodes.engine-unavailable")).then_some(())
+    });
     engine.start(true);
     let later = until_status(&dev, "redis-1", "healthy", "");
     assert_eq!(later["status"], first["status"]);

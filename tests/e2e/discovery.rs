@@ -244,9 +244,8 @@ fn a_second_database_needs_a_pin(cluster: &Machines) {
     cluster.run("workload rm redis").ok();
     until_plan("database is pinned to n1");
     cluster.run("node rm n1").ok();
-    until("the end of its pins", || {
-        list(&cluster.json("service pins"), "").is_empty().then_some(())
-    });
+    assert_eq!(list(&cluster.json("service pins"), "").len(), 2, "a pin has no fallback");
+    pin_both("unpin", "");
     until("the remaining database", visits);
     cluster.run("workload rm web proxy other").ok();
 }
