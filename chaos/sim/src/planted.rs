@@ -39,7 +39,7 @@ static NAMED: [Named; 16] = [
     ("step-repeated", &["JOB-5"], Load::Operator(None)),
     ("due-time-kept", &["CRON-1"], Load::Operator(None)),
     ("replace-while-held", &["ROLL-3"], Load::Operator(Some(Kind::Rolling))),
-    ("exclusive-no-wait", &["A4"], Load::Users),
+    ("exclusive-no-wait", &["A4"], Load::Operator(Some(Kind::Exclusive))),
     ("rerun-finished", &["WL-4"], Load::Users),
     ("skip-min-healthy", &["ROLL-4"], Load::Users),
     ("second-provider-wins", &["SVC-1"], Load::Users),

@@ -51,7 +51,8 @@ impl Guarded {
         let before = std::mem::take(&mut self.finished);
         for (id, row) in all(view, INSTANCES) {
             let name = text(&row, "/workloadName");
-            if name == ONCE && row["finished"] == true && text(&row, "/life/is") == "live" {
+            let has_ended = row["finished"] == true || text(&row, "/seen/phase") == "exited";
+            if name == ONCE && has_ended && text(&row, "/life/is") == "live" {
                 self.finished.insert(id);
             } else if name == GUARDED
                 && number(&row, "/version") == 1

@@ -240,7 +240,7 @@ impl Fleet {
     pub(super) fn record_success(&self, machine: &Machine, id: &str, run: u32) {
         let state = machine.state();
         if let Some(proc) = state.procs.get(id).filter(|proc| proc.run == run && proc.runs()) {
-            self.checks().tasks.succeeded(&proc.spec);
+            self.checks().tasks.succeeded(&proc.spec, proc.is_leaving);
         }
     }
 

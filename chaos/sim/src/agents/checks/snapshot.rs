@@ -62,6 +62,8 @@ pub(crate) struct Node {
 pub(crate) struct Snapshot {
     /// The log index that it reflects.
     pub(crate) index: u64,
+    /// The term of that entry.
+    pub(crate) term: u64,
     /// The cluster's logical time, which stands still without a leader.
     pub(crate) now_ms: u64,
     pub(crate) wall_ms: u64,
@@ -121,6 +123,7 @@ impl Snapshot {
         let list = |method| fleet.list(method, json!({}));
         Some(Self {
             index: view.applied().index,
+            term: view.applied().term,
             now_ms: view.clock().now_ms,
             wall_ms: view.clock().wall_ms,
             instances: list("instances.list")?.iter().map(instance).collect(),

@@ -22,13 +22,15 @@ pub(crate) struct Status {
     eyes: Arc<Eyes>,
     /// Since when each instance has had a status that is false or says nothing.
     suspect_ms: BTreeMap<String, u64>,
+    /// The term in which they have.
+    term: u64,
     /// How many processes each workload has started.
     starts: BTreeMap<Key, u64>,
 }
 
 impl Status {
     pub(super) fn new(eyes: Arc<Eyes>) -> Self {
-        Self { eyes, suspect_ms: BTreeMap::new(), starts: BTreeMap::new() }
+        Self { eyes, suspect_ms: BTreeMap::new(), term: 0, starts: BTreeMap::new() }
     }
 
     pub(super) fn begun(&mut self, new: &Process) {
@@ -40,6 +42,10 @@ impl Status {
     }
 
     pub(super) fn observe(&mut self, snapshot: &Snapshot, running: &[Process]) {
+        // A new leader extends the sessions of dead workers, so their work waits for as long as leaders keep changing.
+        if std::mem::replace(&mut self.term, snapshot.term) != snapshot.term {
+            self.suspect_ms.clear();
+        }
         let before = std::mem::take(&mut self.suspect_ms);
         for one in &snapshot.instances {
             let runs = running.iter().any(|process| process.spec.id == one.id);

@@ -49,8 +49,8 @@ pub(crate) struct Tasks {
     eyes: Arc<Eyes>,
     /// The latest process of each attempt.
     attempts: BTreeMap<(Task, u64), Process>,
-    /// The attempts that exited with code 0.
-    succeeded: BTreeSet<(Task, u64)>,
+    /// The attempts that exited with code 0, and whether each had been asked to stop.
+    succeeded: BTreeMap<(Task, u64), bool>,
     /// The state in which each job ended.
     ended: BTreeMap<String, String>,
     /// The due times that got a job, by tenant and schedule.
@@ -64,7 +64,7 @@ impl Tasks {
         Self {
             eyes,
             attempts: BTreeMap::new(),
-            succeeded: BTreeSet::new(),
+            succeeded: BTreeMap::new(),
             ended: BTreeMap::new(),
             fired: BTreeMap::new(),
             skipping: BTreeSet::new(),
@@ -78,11 +78,11 @@ impl Tasks {
 
     /// Whether a copy of a step has exited with code 0.
     pub(crate) fn has_succeeded(&self, job: &str, step: &str) -> bool {
-        self.succeeded.iter().any(|(task, _)| task.0 == job && task.1 == step)
+        self.succeeded.keys().any(|(task, _)| task.0 == job && task.1 == step)
     }
 
-    pub(super) fn succeeded(&mut self, spec: &InstanceSpec) {
-        self.succeeded.insert((task(spec), attempt(spec)));
+    pub(super) fn succeeded(&mut self, spec: &InstanceSpec, was_stopped: bool) {
+        self.succeeded.insert((task(spec), attempt(spec)), was_stopped);
     }
 
     /// Checks a task that has just started. `steps` is the response of `jobs.steps`, if a replica has the newest state.
@@ -96,7 +96,7 @@ impl Tasks {
         let is_first = self.attempts.get(&key).is_none_or(|before| {
             before.spec.id == new.spec.id
                 && before.boot != new.boot
-                && !self.succeeded.contains(&key)
+                && !self.succeeded.contains_key(&key)
         });
         verify(is_first, "has run before");
         let after = variable(&new.spec, AFTER);
@@ -119,11 +119,14 @@ impl Tasks {
         self.attempts.insert(key, new.clone());
     }
 
-    /// The earlier attempts of a task that has just started which exited with code 0.
+    /// The earlier attempts of a task that has just started which exited with code 0 without being asked to stop.
     pub(super) fn repeated(&self, new: &Process) -> Vec<&Process> {
         let own = task(&new.spec);
         let earlier = self.succeeded.range((own.clone(), 0)..(own, attempt(&new.spec)));
-        earlier.filter_map(|key| self.attempts.get(key)).collect()
+        earlier
+            .filter(|(_, was_stopped)| !**was_stopped)
+            .filter_map(|(key, _)| self.attempts.get(key))
+            .collect()
     }
 
     /// Takes in the event `job.finished`.
