@@ -54,9 +54,9 @@ fn defaults_count_against_the_quota_and_a_second_apply_changes_nothing() {
 
 #[test]
 fn a_default_replaces_only_a_missing_limit() {
-    let lab = Lab::new();
-    lab.call("tenants.setLimits", json!({"defaultCpu": 0.5, "defaultMemory": 64 * MIB}));
     let sized = |cpumem: Value| {
+        let lab = Lab::new();
+        lab.call("tenants.setLimits", json!({"defaultCpu": 0.5, "defaultMemory": 64 * MIB}));
         let mut spec = bare(1);
         spec["resources"] = json!({ "cpumem": cpumem });
         lab.try_call("workloads.apply", spec).map(|_| used(&lab))

@@ -73,6 +73,10 @@ fn people_apply_until_a_quota_says_stop_and_go_on_when_there_is_room() {
     world.done(operator, "workloads.restart", &json!({"workload": "b"}));
     world.done(operator, "workloads.stop", &json!({"workload": "b"}));
     world.done(operator, "workloads.scale", &json!({"workload": "ledger", "count": 1}));
+    // The instance that is no longer wanted counts until it is gone.
+    world.call(operator, "workloads.scale", &scaled, false).unwrap_err();
+    world.settle();
+    agents_let_go(&place);
     world.done(operator, "workloads.scale", &scaled);
     world.settle();
     let (naive, kept) = counted(&place, VICTIM);
