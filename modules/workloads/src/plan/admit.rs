@@ -32,7 +32,10 @@ impl Plan<'_> {
         let mut running = rows.values().filter(|row| occupies(row)).count();
         let mut usage = Usage::of(&self.workload, rows.values());
         for row in pending {
-            let Some(place) = self.cluster.place(&rows, &row.id)? else { continue };
+            let Some(place) = self.cluster.place(&rows, &row.id)? else {
+                self.explain(row, "", "");
+                continue;
+            };
             if !self.has_room() {
                 break;
             }

@@ -146,10 +146,11 @@ pub(crate) fn plan(cluster: &dyn Cluster, input: Input) -> Result<Plan<'_>> {
 impl Plan<'_> {
     fn decide(&mut self) -> Result<()> {
         self.tend_lost()?;
+        // What is forgotten first holds no successor back, and nothing would wake that later.
+        self.forget_unsent()?;
         self.admit()?;
         self.resolve_spared()?;
         self.end_delays();
-        self.forget_unsent()?;
         if self.workload.removing {
             let live = self.rows.values().filter(|row| row.is_live()).take(BATCH_MAX);
             let live: Vec<InstanceId> = live.map(|row| row.id.clone()).collect();

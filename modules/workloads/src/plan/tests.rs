@@ -32,6 +32,8 @@ struct Fake {
     nodes: Vec<Node>,
     versions: Vec<WorkloadSpec>,
     requests: BTreeMap<InstanceId, Demand>,
+    /// If set, no agent gets a spec. The value says whether that is known yet.
+    unsent: Option<bool>,
 }
 
 #[rustfmt::skip]
@@ -45,8 +47,8 @@ impl Cluster for Fake {
     fn nodes(&self) -> Result<Arc<Vec<Node>>> { Ok(Arc::new(self.nodes.clone())) }
     fn is_stuck(&self, _: &Node) -> Result<bool> { Ok(false) }
     fn is_in_outage(&self, _: &Node) -> Result<bool> { Ok(false) }
-    fn is_sent(&self, _: &InstanceRow) -> Result<bool> { Ok(true) }
-    fn was_never_sent(&self, _: &InstanceRow) -> Result<Option<bool>> { Ok(Some(false)) }
+    fn is_sent(&self, _: &InstanceRow) -> Result<bool> { Ok(self.unsent.is_none()) }
+    fn was_never_sent(&self, _: &InstanceRow) -> Result<Option<bool>> { Ok(self.unsent) }
     fn version(&self, _: &WorkloadRow, version: u64) -> Result<Option<Rc<WorkloadSpec>>> {
         Ok(Some(Rc::new(self.versions[version as usize - 1].clone())))
     }
@@ -243,6 +245,18 @@ impl Model {
     fn converge(&mut self) {
         (0..60).for_each(|at| self.apply(Change::Report(at % 3)));
     }
+}
+
+#[test]
+fn a_successor_starts_in_the_plan_that_forgets_its_unsent_predecessor() {
+    let mut model = Model::new(false, 0);
+    model.cluster.unsent = Some(false);
+    model.apply(Change::Scale(1));
+    model.apply(Change::Update);
+    assert!(model.counted().all(|row| row.seen.code == super::WAITS));
+    model.cluster.unsent = Some(true);
+    let next = plan(&model.cluster, model.input.clone()).unwrap();
+    assert_eq!(Vec::from_iter(next.rows.values().map(|row| row.place.is_some())), [true]);
 }
 
 proptest! {
