@@ -28,6 +28,9 @@ struct Volume {
     machine: String,
 }
 
+/// How long after a scale-down an agent may still start an instance that it has removed.
+const LATE_START: Duration = Duration::from_secs(5);
+
 /// A machine on which a workload has used its host path.
 struct Home {
     machine: String,
@@ -106,7 +109,7 @@ impl Data {
         let is_at_home = homes.iter().any(|home| home.machine == new.machine);
         if let Some(last) = homes.last() {
             let had_to_leave = |home: &Home| {
-                self.scaled.get(&new.key()).is_some_and(|at| *at >= home.since)
+                self.scaled.get(&new.key()).is_some_and(|at| *at + LATE_START >= home.since)
                     || moves.was_possible(&new.key(), home.since)
                     || losses.was_lost(&home.node, home.since)
             };
