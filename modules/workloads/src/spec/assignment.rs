@@ -115,7 +115,7 @@ impl WorkloadSpec {
         self.task.command.iter().chain(&self.task.args).cloned().collect()
     }
 
-    /// Its restart policy as agents are told it.
+    /// Its restart policy as agents receive it.
     #[must_use]
     pub fn restart_policy(&self) -> RestartPolicy {
         RestartPolicy {
@@ -127,7 +127,7 @@ impl WorkloadSpec {
         }
     }
 
-    /// Its health check as agents are told it, with the ports that an instance has.
+    /// Its health check as agents receive it, with the ports that an instance has.
     #[must_use]
     pub fn health_check(&self, ports: &BTreeMap<String, u16>) -> Option<HealthCheck> {
         let health = self.health.as_ref()?;

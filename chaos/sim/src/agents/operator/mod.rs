@@ -35,7 +35,7 @@ use super::{
 
 /// How often a task checks what it waits for.
 const POLL: Duration = Duration::from_millis(100);
-/// How long a task follows a job before it goes on with something else.
+/// How long a task follows a job before it does something else.
 const FOLLOW: Duration = Duration::from_secs(12);
 
 /// What a run asks of the operator.
