@@ -1,4 +1,4 @@
-//! What the agent is told by its operator, and where it keeps its files.
+//! The agent's configuration, and the layout of its data directory.
 
 use std::{
     collections::BTreeMap,
@@ -9,7 +9,7 @@ use std::{
 
 use crate::{durable, telemetry::Address};
 
-/// The first and last port that instances may be given when the operator says nothing.
+/// The default range of ports for instances.
 pub const PORTS_DEFAULT: (u16, u16) = (20_000, 29_999);
 
 /// The agent's configuration. `join` stores it, `run` reads it back.
@@ -124,7 +124,7 @@ pub enum ConfigError {
     Io {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
@@ -133,22 +133,22 @@ pub enum ConfigError {
     Malformed {
         /// The file.
         path: PathBuf,
-        /// What the decoder said.
+        /// The decoding error.
         #[source]
         source: serde_json::Error,
     },
-    /// A field has a value that cannot be.
+    /// A field has an invalid value.
     #[error("{field}: {reason}")]
     Invalid {
-        /// Which field.
+        /// The field's name.
         field: &'static str,
-        /// Why.
+        /// Why the value is invalid.
         reason: String,
     },
 }
 
 impl Config {
-    /// A configuration for `data_dir` with everything else as by default.
+    /// The default configuration for `data_dir`.
     #[must_use]
     pub fn new(data_dir: impl Into<PathBuf>) -> Self {
         Self { data_dir: data_dir.into(), ..Self::default() }
@@ -174,7 +174,7 @@ impl Config {
     /// Stores it in its data directory.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// The file cannot be written.
     pub fn save(&self) -> Result<(), ConfigError> {
         let path = Layout::new(&self.data_dir).config();
         let io_error = |source| ConfigError::Io { path: path.clone(), source };
@@ -188,7 +188,7 @@ impl Config {
         text.parse().map_err(|reason| ConfigError::Invalid { field: "metricsAddress", reason })
     }
 
-    /// Checks what can be checked without doing anything.
+    /// Validates the configuration without side effects.
     ///
     /// # Errors
     /// The first field that is wrong.

@@ -1,5 +1,5 @@
-//! The daemon: `palisade agent run`. Puts the parts together and runs until it is told to stop.
-//! Its end, wanted or not, ends no instance.
+//! The daemon, `palisade agent run`. It assembles the agent's components and runs until it is stopped. Instances keep
+//! running when it exits or crashes.
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ pub struct RunOptions {
     pub shim: ShimCommand,
     /// The version of this program.
     pub agent_version: String,
-    /// Who carries out commands of other kinds than ours.
+    /// Executors for additional kinds of command.
     pub executors: Executors,
 }
 
@@ -48,7 +48,7 @@ pub struct RunOptions {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError {
-    /// The configuration cannot be.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The data directory is in use.
@@ -105,10 +105,10 @@ pub async fn remove_network(data_dir: &std::path::Path) -> std::io::Result<()> {
     crate::network::remove(data_dir).await.map_err(std::io::Error::other)
 }
 
-/// Runs with the `process` driver until `stop` is ready. Instances and the router go on.
+/// Runs with the `process` driver until `stop` completes. Instances and the router keep running afterwards.
 ///
 /// # Errors
-/// When it cannot begin; once it runs it does not give up by itself.
+/// The daemon cannot start. Once started, it does not exit by itself.
 pub async fn run(
     rt: &Rt,
     options: RunOptions,
@@ -229,7 +229,7 @@ fn facts_of(
     if config.servers.is_empty() {
         config.servers.clone_from(&identity.servers);
     }
-    // What drivers can enforce is found by trying, once.
+    // Probe once which limits the drivers can enforce.
     let first = inventory::with_drivers(&config, &drivers);
     move || inventory::refresh_with_drivers(&config, &first, &drivers)
 }
@@ -251,7 +251,7 @@ async fn talk(session: Session, services: &Services) {
     std::future::pending::<()>().await;
 }
 
-/// Instances of other users must come to their own directories; each file has its own mode.
+/// Lets instances that run as other users reach their directories. Each file is protected by its own mode.
 fn let_users_pass(config: &Config, layout: &Layout) {
     for dir in [config.data_dir.clone(), layout.instances()] {
         if let Err(error) = passable(&dir) {
@@ -260,11 +260,11 @@ fn let_users_pass(config: &Config, layout: &Layout) {
     }
 }
 
-/// Who this node is, and every server that is known.
+/// The node's identity, with all known servers.
 fn identity_of(config: &Config) -> Result<Identity, RunError> {
     let mut identity = Identity::load(&config.data_dir)?
         .ok_or_else(|| RunError::NotJoined { dir: config.data_dir.display().to_string() })?;
-    // What the operator says is tried after what the control plane said.
+    // Configured servers are tried after those learned from the control plane.
     for server in &config.servers {
         if !identity.servers.contains(server) {
             identity.servers.push(server.clone());

@@ -1,4 +1,4 @@
-//! Files that are whole after a crash: write aside, sync, rename, sync the directory.
+//! Crash-safe file writes: write a temporary file, sync it, rename it, and sync the directory.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -10,7 +10,7 @@ use std::{
 /// Replaces `path` with `bytes` so that a crash leaves the old content or the new, never a mix.
 pub(crate) fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let aside = aside(path);
-    // An old file may have another mode; creating anew applies ours.
+    // A leftover file may have another mode, so create a new one.
     match fs::remove_file(&aside) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

@@ -41,7 +41,7 @@ impl Fence {
         })
     }
 
-    /// As a message.
+    /// Converts it to its wire format.
     #[must_use]
     pub fn to_wire(self) -> wire::Fence {
         wire::Fence { epoch: self.epoch, term: self.term, index: self.index }

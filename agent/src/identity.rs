@@ -1,7 +1,6 @@
-//! The node's identity: its key, its certificate chain, whom it trusts, and who it is.
+//! The node's identity: its id, key, certificate chain and trusted CAs.
 //!
-//! All of it is one file of mode 0600, replaced atomically, so that a key never stands beside
-//! the certificate of another one.
+//! It is one file of mode 0600 that is replaced atomically, so the key always matches the certificate.
 
 use std::{
     fmt, io,
@@ -18,7 +17,7 @@ use x509_parser::{
 
 use crate::{config::Layout, durable};
 
-/// Why an identity could not be used, made or stored.
+/// An error while creating, loading or storing an identity.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdentityError {
@@ -27,7 +26,7 @@ pub enum IdentityError {
     Io {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
@@ -36,19 +35,19 @@ pub enum IdentityError {
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What the decoder said.
+        /// The decoding error.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// A key or a request could not be made.
+    /// A key or signing request could not be generated.
     #[error("cannot generate a key and certificate signing request")]
     Key(#[source] rcgen::Error),
-    /// What the control plane answered cannot be used.
+    /// The control plane's response is invalid.
     #[error("the control plane returned an unusable certificate: {0}")]
     Answer(String),
 }
 
-/// Who this node is.
+/// The node's identity.
 #[derive(Clone, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Identity {
@@ -93,11 +92,11 @@ pub struct Grant {
     pub servers: Vec<String>,
     /// Leaf first.
     pub chain_der: Vec<Vec<u8>>,
-    /// Whom to trust.
+    /// The trusted CA certificates.
     pub ca_der: Vec<Vec<u8>>,
 }
 
-/// From when to when a certificate is valid, in Unix seconds.
+/// A certificate's validity period, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
     /// First second.
@@ -123,7 +122,7 @@ fn key_ids(der: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
 }
 
 impl Identity {
-    /// Puts a grant and the key it was asked with together.
+    /// Combines a grant with the key that it was requested for.
     ///
     /// # Errors
     /// When the certificate is not for this key or there is nothing to trust.
@@ -145,7 +144,7 @@ impl Identity {
         Ok(identity)
     }
 
-    /// Takes a new chain for a new key. An empty `ca_der` keeps whom it trusts.
+    /// Installs a new key and chain. An empty `ca_der` keeps the trusted CAs.
     ///
     /// # Errors
     /// When the certificate is not for this key.
@@ -174,7 +173,7 @@ impl Identity {
         Ok(())
     }
 
-    /// Trusts other authorities from now on; says whether that was a change.
+    /// Replaces the trusted CAs, and returns whether they changed.
     pub fn trust(&mut self, ca_der: &[Vec<u8>]) -> bool {
         let ca: Vec<String> = ca_der.iter().map(|der| STANDARD.encode(der)).collect();
         let changed = !ca.is_empty() && ca != self.ca;
@@ -184,8 +183,8 @@ impl Identity {
         changed
     }
 
-    /// Whether its certificate is of the first of the authorities that it trusts, which is the one that issues. One that
-    /// names no issuer counts as such.
+    /// Whether its certificate was issued by the first trusted CA, which is the active issuer. True if the certificate
+    /// names no issuer.
     pub(crate) fn is_of_the_issuing(&self) -> bool {
         let leaf = self.chain.first().and_then(|leaf| STANDARD.decode(leaf).ok());
         let ca = self.ca.first().and_then(|ca| STANDARD.decode(ca).ok());
@@ -213,7 +212,7 @@ impl Identity {
     /// Stores it, durably, readable by its owner only.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// The file cannot be written.
     pub fn save(&self, data_dir: &Path) -> Result<(), IdentityError> {
         let path = Layout::new(data_dir).identity();
         let io_error = |source| IdentityError::Io { path: path.clone(), source };
@@ -274,8 +273,8 @@ pub(crate) fn signing_request(key: &KeyPair, name: &str) -> Result<Vec<u8>, Iden
     Ok(request.der().to_vec())
 }
 
-/// The key kept in `path` for `purpose`, or a new one that is stored there first, so that a lost
-/// answer can be asked for again with the same key.
+/// Loads the key in `path` for `purpose`, or creates and stores one. A request whose response was lost can then be
+/// retried with the same key.
 pub(crate) fn pending_key(path: &Path, purpose: &str) -> Result<KeyPair, IdentityError> {
     #[derive(serde::Serialize, serde::Deserialize)]
     struct Pending {
@@ -303,16 +302,16 @@ pub(crate) fn pending_key(path: &Path, purpose: &str) -> Result<KeyPair, Identit
 
 /// Where the identity and the key of a renewal are kept.
 pub trait IdentityStore: Send + Sync + 'static {
-    /// Keeps it durably.
+    /// Saves the identity durably.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// The identity cannot be written.
     fn save(&self, identity: &Identity) -> Result<(), IdentityError>;
 
-    /// The key for a renewal, kept before it is used: the same one as long as `purpose` is the same.
+    /// The key for a renewal, stored before use. The same `purpose` returns the same key.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// The key cannot be read or written.
     fn renewal_key(&self, purpose: &str) -> Result<KeyPair, IdentityError>;
 
     /// The renewal is over; its key is part of the identity now.
@@ -326,7 +325,7 @@ pub struct FileIdentities {
 }
 
 impl FileIdentities {
-    /// Kept in `data_dir`.
+    /// Stores the files in `data_dir`.
     #[must_use]
     pub fn new(data_dir: &Path) -> Self {
         Self { data_dir: data_dir.to_owned() }

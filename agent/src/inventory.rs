@@ -1,4 +1,4 @@
-//! What this machine is: facts from /proc and /sys, and what the operator configured.
+//! The node's inventory: facts from /proc and /sys, and the operator's configuration.
 
 use std::{
     collections::BTreeSet,
@@ -17,7 +17,7 @@ use crate::{
 mod allowance;
 mod topology;
 
-/// The facts without the drivers'.
+/// The inventory without driver capabilities.
 #[must_use]
 pub fn collect(config: &Config) -> Inventory {
     let cpu = Cpu::parse(&text("/proc/cpuinfo"));
@@ -53,7 +53,7 @@ pub fn collect(config: &Config) -> Inventory {
     }
 }
 
-/// The facts with what the drivers can do.
+/// The inventory with driver capabilities.
 #[must_use]
 pub fn with_drivers(config: &Config, drivers: &[SharedDriver]) -> Inventory {
     let mut inventory = collect(config);
@@ -62,7 +62,7 @@ pub fn with_drivers(config: &Config, drivers: &[SharedDriver]) -> Inventory {
     inventory
 }
 
-/// The mark of an agent that applies cores, devices and new limits.
+/// The capability of an agent that applies cores, devices and new limits.
 const ASSIGNMENTS: &str = "assignments";
 
 /// The names under which these drivers can start instances now, and what the agent accepts in a plan.
@@ -109,7 +109,7 @@ pub(crate) fn refresh_with_drivers(
     Inventory { drivers: offered(config, drivers), ..refresh(config, before) }
 }
 
-/// The facts of now, with what drivers said before.
+/// Collects the inventory again, reusing the earlier driver capabilities.
 #[must_use]
 pub fn refresh(config: &Config, before: &Inventory) -> Inventory {
     Inventory {
@@ -234,7 +234,7 @@ fn names(dir: &Path) -> Vec<String> {
     names
 }
 
-/// What the operator said, else the address that packets to the control plane leave from.
+/// The configured address, or else the source address of the route to the control plane.
 fn address(config: &Config) -> String {
     if !config.address.is_empty() {
         return config.address.clone();

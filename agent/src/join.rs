@@ -1,9 +1,9 @@
-//! Joining: a token becomes an identity, once, however often it is tried.
+//! Joins a cluster by exchanging a token for an identity. Joining is idempotent.
 //!
 //! # Invariants
 //! - `AGENT-3` The token is sent only over a connection whose server has proven a pinned key.
-//! - `NODEKEY-1` The node's key is on disk before the first request, so that a lost answer is asked
-//!   for again with the same key and answers the same node.
+//! - `NODEKEY-1` The node's key is on disk before the first request, so a retry after a lost response uses the same key
+//!   and gets the same node.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -37,7 +37,7 @@ pub struct JoinOptions {
     pub agent_version: String,
 }
 
-/// How a join ended well.
+/// The result of a successful join.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Joined {
     /// The node's id.
@@ -52,7 +52,7 @@ pub struct Joined {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
-    /// The configuration cannot be.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The data directory is in use.
@@ -73,10 +73,10 @@ pub enum JoinError {
     /// No server was given.
     #[error("--server is required; pass the host:port of a replica's gateway")]
     NoServer,
-    /// The identity could not be made or stored.
+    /// The identity could not be created or stored.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// No connection that may carry the token.
+    /// No trusted connection could be established for the token.
     #[error(transparent)]
     Connect(#[from] ConnectError),
     /// The control plane refused.
@@ -84,17 +84,17 @@ pub enum JoinError {
     Refused {
         /// The token's id.
         token: String,
-        /// The server's own words.
+        /// The server's error message.
         message: String,
         /// What to do.
         advice: &'static str,
     },
-    /// No server gave an answer.
+    /// No server completed the join.
     #[error(
         "no server completed the join; last error: {message}; run the same command again: the token remains valid for this node"
     )]
     Unavailable {
-        /// The last server's words.
+        /// The last error.
         message: String,
     },
 }
@@ -108,7 +108,7 @@ pub async fn join(rt: &Rt, options: JoinOptions) -> Result<Joined, JoinError> {
     config.check()?;
     crate::environment::check()?;
     let now_s = i64::try_from(rt.wall_ms() / 1000).unwrap_or(i64::MAX);
-    // Looked at before locking: a running agent holds the lock, and join is still to exit well.
+    // Check before locking: a running agent holds the lock, and `join` must still succeed.
     if let Some(identity) = Identity::load(&config.data_dir)?
         && identity.usable(now_s)
     {
@@ -158,7 +158,7 @@ fn grant(answer: JoinResponse, asked: &[String]) -> Grant {
     }
 }
 
-/// Asks each server in turn, a few rounds, until one decides.
+/// Tries each server in turn, for a few rounds, until one accepts or rejects the join.
 async fn ask(
     rt: &Rt,
     servers: &[String],
@@ -171,7 +171,7 @@ async fn ask(
         for server in servers {
             match ask_one(rt, server, pins, token, request).await {
                 Ok(answer) => return Ok(answer),
-                // Tried again elsewhere: it is about this server, or this moment.
+                // The error is temporary or specific to this server, so try the next one.
                 Err(error @ (JoinError::Connect(_) | JoinError::Unavailable { .. })) => {
                     tracing::warn!(server, error = %error, "join attempt failed");
                     last = Some(error);
@@ -179,7 +179,7 @@ async fn ask(
                 Err(error) => return Err(error),
             }
         }
-        // A wrong pin does not become right by waiting.
+        // Retrying cannot fix a wrong pin.
         if matches!(last, Some(JoinError::Connect(ConnectError::Pin { .. }))) {
             break;
         }

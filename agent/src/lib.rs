@@ -7,7 +7,7 @@
 //! # Invariants
 //! - `I4` The agent never acts on a fence below one that it has acted on; the highest one is on
 //!   disk before the first effect (kept by [`spec`] and [`engine`]).
-//! - `AGENT-1` The end of the agent's process, however it comes, ends no instance.
+//! - `AGENT-1` Instances keep running when the agent exits, for whatever reason.
 //! - `AGENT-2` A signal goes only to a process whose id, start time and boot id are those that
 //!   were recorded when it was started.
 //! - `AGENT-3` The join token leaves the node only after the server has proven a pinned key.

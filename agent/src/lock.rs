@@ -17,7 +17,7 @@ pub enum LockError {
     Held {
         /// The directory.
         dir: PathBuf,
-        /// Who holds it, as it wrote itself; `unknown` when it did not.
+        /// The holder's pid from the lock file, or `unknown`.
         pid: String,
     },
     /// The lock file could not be opened or written.
@@ -25,7 +25,7 @@ pub enum LockError {
     Io {
         /// The lock file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
@@ -47,7 +47,7 @@ impl Drop for DirLock {
 }
 
 impl DirLock {
-    /// Locks `dir`, making it if needed.
+    /// Locks `dir`, creating it if needed.
     ///
     /// # Errors
     /// [`LockError::Held`] when another process has it.

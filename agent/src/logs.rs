@@ -1,4 +1,4 @@
-//! Serving logs: each request is a task that reads on as fast as the session takes it.
+//! Serves logs. Each request is a task that reads as fast as the session can send.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,9 +12,9 @@ use crate::{
     port::Rt,
 };
 
-/// How often a log is looked at for something new.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// So many at a time; more are refused.
+/// How often a log is polled for new output.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The most concurrent requests. Further ones are rejected.
 const REQUESTS_MAX: usize = 64;
 
 /// The log requests of one session; dropping it ends them.
@@ -30,13 +30,13 @@ impl LogServer {
         Self { rt, drivers, bulk, open: BTreeMap::new() }
     }
 
-    /// Begins to answer a request.
+    /// Starts serving a request.
     pub(crate) fn request(&mut self, request: LogRequest) {
         self.open.retain(|_, cancel| !cancel.is_closed());
         let id = request.request_id;
         if self.open.len() >= REQUESTS_MAX {
             let why = format!("this node is already serving {REQUESTS_MAX} log requests");
-            // Full means that the session has enough to do; the asker has its own time limit.
+            // If the channel is full, drop the error. The requester has its own timeout.
             let _ = self.bulk.try_send(chunk(id, Vec::new(), false, Some(why)));
             return;
         }
@@ -74,7 +74,7 @@ struct Serve {
 }
 
 impl Serve {
-    /// Waits while the session is busy: that is the flow control. `false` when it is over.
+    /// Waits while the session is busy, which provides flow control. Returns `false` once the session has ended.
     async fn send(&self, data: Vec<u8>, stderr: bool, end: Option<String>) -> bool {
         self.bulk.send(chunk(self.id, data, stderr, end)).await.is_ok()
     }
@@ -95,7 +95,7 @@ impl Serve {
                         return Ok(());
                     }
                 }
-                log::Next::UpToDate if request.follow => self.rt.sleep(LOOK_EVERY).await,
+                log::Next::UpToDate if request.follow => self.rt.sleep(POLL_INTERVAL).await,
                 log::Next::UpToDate | log::Next::Gone => return Ok(()),
             }
         }

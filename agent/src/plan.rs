@@ -11,7 +11,7 @@ use crate::{
     spec::{FileSpecStore, SpecError, instance},
 };
 
-/// Why there is no plan.
+/// An error while computing the plan.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlanError {
@@ -29,8 +29,8 @@ pub enum PlanError {
     Driver(#[source] Problem),
 }
 
-/// What the agent in `data_dir` would do, as lines for a person. Changes nothing. The back-off
-/// that a running agent has in its memory is not known here.
+/// Describes what the agent in `data_dir` would do, without changing anything. It cannot take a running agent's
+/// in-memory backoff into account.
 ///
 /// # Errors
 /// When what is on disk cannot be read.

@@ -1,3 +1,3 @@
-//! The runtime port that session and convergence go through: the one all rooms share.
+//! The runtime port used by sessions and convergence. All crates share it.
 
 pub use palisade_state::port::{Rt, Runtime, timeout};

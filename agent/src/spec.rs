@@ -1,8 +1,8 @@
-//! The NodeSpec that the agent converges to: which one it takes, and how it keeps it.
+//! Validates and stores the NodeSpec that the agent converges to.
 //!
 //! # Invariants
-//! - `I4` A spec under a fence below the highest one accepted is never taken.
-//! - `STORED-1` What is on disk is whole: its checksum is compared before anything is done with it.
+//! - `I4` A spec with a fence below the highest accepted one is always rejected.
+//! - `STORED-1` The file's checksum is verified before its content is used.
 
 use std::{collections::BTreeSet, io, path::PathBuf};
 
@@ -27,14 +27,14 @@ const HEADER_BYTES: usize = 8 + 32;
 pub enum Verdict {
     /// Store it, then act on it.
     New,
-    /// It is the one that the agent has.
+    /// The agent already has this spec.
     Same,
 }
 
 /// Decides about a spec; the error is a refusal with its code.
 ///
 /// # Errors
-/// `FENCED` for one from the past, `INVALID_SPEC` for one that cannot be.
+/// `FENCED` for an outdated spec, `INVALID_SPEC` for an invalid one.
 pub fn judge(held: Option<&NodeSpec>, new: &NodeSpec) -> Result<Verdict, Problem> {
     if let Some(held) = held
         && !planted::is(Defect::AgentFenceUnchecked)
@@ -105,16 +105,16 @@ pub fn instance<'a>(spec: &'a NodeSpec, id: &str) -> Option<&'a InstanceSpec> {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SpecError {
-    /// The disk refused.
+    /// The file could not be read or written.
     #[error("cannot use {}: check the disk", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// The file is not what was written.
+    /// The file is corrupt.
     #[error(
         "{} is corrupt ({reason}), so the highest fence that this node has accepted is unknown; instances keep \
          running, but the agent makes no changes: if no other copy of this node's instances can exist, move the \
@@ -124,16 +124,16 @@ pub enum SpecError {
     Damaged {
         /// The file.
         path: PathBuf,
-        /// In which way.
+        /// What is wrong with it.
         reason: String,
     },
 }
 
-/// Where the last accepted spec is kept. When `save` has answered, it is durable.
+/// Stores the last accepted spec. It is durable once `save` returns.
 pub trait SpecStore: Send + Sync + 'static {
-    /// The last one saved.
+    /// Loads the last saved spec.
     fn load(&self) -> BoxFuture<'static, Result<Option<NodeSpec>, SpecError>>;
-    /// Keeps it durably.
+    /// Saves the spec durably.
     fn save(&self, spec: &NodeSpec) -> BoxFuture<'static, Result<(), SpecError>>;
 }
 
@@ -144,7 +144,7 @@ pub struct FileSpecStore {
 }
 
 impl FileSpecStore {
-    /// Kept at `path`.
+    /// Stores the spec at `path`.
     #[must_use]
     pub fn new(path: PathBuf) -> Self {
         Self { path }
@@ -192,7 +192,7 @@ impl SpecStore for FileSpecStore {
             bytes.extend_from_slice(&Sha256::digest(&body));
             bytes.extend_from_slice(&body);
             let file = path.clone();
-            // The environment of workloads is in it.
+            // The file is private because it contains the workloads' environment variables.
             blocking(move || durable::write(&file, &bytes, 0o600))
                 .await
                 .and_then(|result| result)

@@ -83,16 +83,16 @@ pub enum ConnectError {
     /// Not `host:port`.
     #[error("`{0}` is not host:port")]
     Address(String),
-    /// Nothing answers there.
+    /// The TCP connection failed.
     #[error("cannot reach {server}")]
     Tcp {
         /// The server.
         server: String,
-        /// What the system said.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// It does not answer in time.
+    /// The connection timed out.
     #[error("{server} did not respond within {waited_ms} ms")]
     Timeout {
         /// The server.
@@ -116,7 +116,7 @@ pub enum ConnectError {
     Tls {
         /// The server.
         server: String,
-        /// What rustls said.
+        /// The error from rustls.
         #[source]
         source: io::Error,
     },
@@ -128,7 +128,7 @@ pub enum ConnectError {
     Http2 {
         /// The server.
         server: String,
-        /// What tonic said.
+        /// The error from tonic.
         #[source]
         source: tonic::transport::Error,
     },
@@ -173,7 +173,7 @@ pub(crate) fn session_config(identity: &Identity) -> Result<Arc<ClientConfig>, C
     Ok(Arc::new(config))
 }
 
-/// Connects, shakes hands, and only then hands the connection to HTTP/2.
+/// Connects and completes the TLS handshake before handing the connection to HTTP/2.
 pub(crate) async fn connect(
     rt: &dyn Runtime,
     server: &str,
@@ -236,7 +236,7 @@ async fn channel(server: &str, stream: TlsStream<TcpStream>) -> Result<Channel, 
 }
 
 /// Accepts a server that presents a pinned certificate: its leaf is the pinned one, or is signed
-/// through the pinned one, and is valid now. Names are not looked at: the pin is the name.
+/// through the pinned one, and is valid now. Names are not checked, because the pin identifies the server.
 #[derive(Debug)]
 pub(crate) struct PinVerifier {
     pins: Vec<Pin>,

@@ -22,7 +22,7 @@ pub enum TokenError {
     Io {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
@@ -49,7 +49,7 @@ pub enum TokenError {
         /// Its permission bits.
         mode: u32,
     },
-    /// What is in it is not a token.
+    /// The file does not contain a token.
     #[error(
         "{} does not contain a join token (expected one line `palj1.<id>.<secret>`): {reason}; create one with `palisade token create`",
         path.display()

@@ -37,7 +37,7 @@ pub(crate) const SUFFIX: &str = ".v3";
 
 const ORDER: &str = "order.json";
 const LOCK: &str = "lock";
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long after the deadline a start that was under way may still produce something to kill.
 const LINGER: Duration = Duration::from_secs(60);
 const ENGINE_LIMIT: Duration = Duration::from_secs(5);
@@ -60,8 +60,8 @@ pub enum Target {
 
 /// What the engine needs of watchdogs.
 pub trait Watchdogs: Send + Sync + 'static {
-    /// Has the instance killed after `left()`, in place of any earlier deadline. It reads its own clock before it calls
-    /// `left`, so that a pause of the agent cannot move the deadline.
+    /// Schedules the instance to be killed after `left()`, replacing any earlier deadline. It reads its own clock
+    /// before it calls `left`, so that a pause of the agent cannot move the deadline.
     ///
     /// # Errors
     /// The deadline cannot be recorded, or its watchdog cannot be started.
@@ -150,7 +150,9 @@ pub(crate) fn run(dir: &Path) -> io::Result<()> {
         if now() >= deadline && kill(&target).is_ok() && now() >= deadline + LINGER {
             break;
         }
-        std::thread::sleep(deadline.checked_sub(now()).map_or(LOOK, |left| left.min(LOOK)));
+        std::thread::sleep(
+            deadline.checked_sub(now()).map_or(POLL_INTERVAL, |left| left.min(POLL_INTERVAL)),
+        );
     }
     Ok(())
 }

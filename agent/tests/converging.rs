@@ -1,4 +1,4 @@
-//! The engine over the real driver: what is wanted becomes so, and stays so.
+//! The engine with the real driver: instances reach their desired state and stay there.
 
 use std::sync::atomic::Ordering;
 
@@ -240,7 +240,7 @@ async fn the_engine_rests_while_something_with_a_health_check_is_on_its_way_out(
     agent.handle.offer(node(2, 5, vec![])).await;
     until("its end", async || agent.snapshot().await.status.instances.is_empty().then_some(()))
         .await;
-    // Two seconds of grace, in which this test asks a hundred times a second; without rest it is tens of thousands.
+    // The test polls 100 times a second during a two-second grace period. A busy loop would count tens of thousands.
     let slept = rt.sleeps.load(Ordering::Relaxed) - before;
     assert!(slept < 2_000, "{slept}");
 }

@@ -125,7 +125,7 @@ async fn a_recycled_pid_is_not_signalled() {
     let rig = Rig::new();
     rig.start(script("reuse", "sleep 100"), 1).await;
     let real = rig.pid("reuse").await;
-    // Who begins in the same tick of the kernel's clock is taken for the same, and no pid comes back that soon.
+    // Processes that start in the same clock tick are indistinguishable, but a real pid is never reused that soon.
     let mut innocent = loop {
         let mut other = std::process::Command::new("sleep").arg("100").spawn().unwrap();
         if start_ticks(other.id().into()) != start_ticks(real.into()) {
@@ -416,7 +416,7 @@ async fn a_user_is_taken_by_root_and_refused_otherwise() {
     }
 }
 
-/// Says that a test proved nothing, past the capture of what tests print.
+/// Reports a skipped test, bypassing output capture.
 fn skipped(why: &str) {
     let test = std::thread::current().name().unwrap_or("a test").to_owned();
     let _ = writeln!(std::io::stderr(), "skipped: {test}: {why}");

@@ -1,4 +1,4 @@
-//! What secrets hold, on its way into real processes, and where it is not found.
+//! Secret values reach real processes, and appear in no file.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -78,7 +78,7 @@ async fn a_secret_means_nothing_to_the_processes_between() {
     let text = "echo $LD_PRELOAD; sleep 100";
     start(&rig, with_secret("pre", text, "LD_PRELOAD"), library.as_bytes()).await.unwrap();
     rig.log_has("pre", &library).await;
-    // The loader of a process that it meant something to would have said so.
+    // The dynamic loader would have printed an error if the variable had affected it.
     let said = fs::read_to_string(rig.instance_dir("pre").join("shim.log")).unwrap();
     assert!(!said.contains("LD_PRELOAD"), "{said}");
     rig.driver.kill("pre").await.unwrap();

@@ -258,7 +258,7 @@ async fn logs_are_tailed_over_the_session() {
     gateway.script(|script| script.logs = Some(logs));
     one.task.take().unwrap().abort();
     until("the old daemon's end", async || {
-        // Its lock is let go when it is gone.
+        // Its lock is released when it exits.
         palisade_agent::DirLock::acquire(&one.data()).ok()
     })
     .await;

@@ -1,7 +1,7 @@
-//! The journal of commands: which ones this node has begun, and what became of them.
+//! The command journal: which commands this node has started, and their results.
 //!
 //! # Invariants
-//! - `STORED-1` What is on disk is whole: its checksum is compared before it is believed.
+//! - `STORED-1` The file's checksum is verified before its content is used.
 
 use std::{collections::BTreeMap, io, path::PathBuf};
 
@@ -14,51 +14,51 @@ use crate::{driver::Problem, durable, edge::blocking, fence::Fence};
 
 const MAGIC: &[u8; 8] = b"PALCMDS1";
 const HEADER_BYTES: usize = 8 + 32;
-/// Ended and taken commands whose ids are remembered.
+/// How many ids of finished, acknowledged commands are kept.
 const TAKEN_MAX: usize = 256;
 
 /// How a command ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ended {
-    /// What went wrong; nothing: it was done.
+    /// The failure, or `None` on success.
     pub problem: Option<Problem>,
-    /// What it answers.
+    /// The command's result.
     pub data: Value,
 }
 
-/// A command that was begun.
+/// A command that was started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Its place among all.
+    /// Its sequence number.
     pub seq: u64,
-    /// Its kind.
+    /// The kind of command.
     pub kind: String,
-    /// It may be begun again when its end is not known.
+    /// It may run again if its outcome is unknown.
     pub retry_safe: bool,
-    /// The agent ends with it.
+    /// The command terminates the agent.
     pub self_terminating: bool,
     /// How it ended, if it has.
     pub ended: Option<Ended>,
-    /// The control plane has its end.
+    /// The control plane has acknowledged its result.
     pub taken: bool,
 }
 
-/// All that is remembered of commands.
+/// The persistent state of all commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Journal {
-    /// The highest fence that was heard.
+    /// The highest fence received.
     pub fence: Fence,
-    /// An earlier journal was damaged: of a command that is not in this one, nothing is known.
+    /// An earlier journal was corrupt, so the outcome of a command that is missing from this one is unknown.
     #[serde(default)]
     pub lost: bool,
-    /// The last entry's place.
+    /// The last entry's sequence number.
     pub seq: u64,
     /// By id.
     pub entries: BTreeMap<String, Entry>,
 }
 
 impl Journal {
-    /// Notes a command that is about to begin.
+    /// Records a command that is about to start.
     pub(super) fn begin(&mut self, id: &str, kind: &str, retry_safe: bool, self_terminating: bool) {
         self.seq += 1;
         let (seq, kind) = (self.seq, kind.to_owned());
@@ -66,7 +66,7 @@ impl Journal {
         self.entries.insert(id.to_owned(), entry);
     }
 
-    /// Decides about what was begun and not ended when the agent itself ended (`ACMD-1`).
+    /// Resolves the commands that were still running when the agent exited (`ACMD-1`).
     pub(super) fn restarted(&mut self) {
         for entry in self.entries.values_mut().filter(|entry| entry.ended.is_none()) {
             let problem = if entry.self_terminating {
@@ -83,7 +83,7 @@ impl Journal {
         }
     }
 
-    /// Forgets the answer of a command that the control plane has taken, and the oldest of those.
+    /// Drops the result of an acknowledged command, and prunes the oldest acknowledged entries.
     pub(super) fn take(&mut self, id: &str) -> bool {
         let Some(entry) = self.entries.get_mut(id) else { return false };
         let Some(ended) = entry.ended.as_mut().filter(|_| !entry.taken) else { return false };
@@ -110,16 +110,16 @@ impl Journal {
 pub struct JournalError {
     /// The file.
     pub path: PathBuf,
-    /// What the system said.
+    /// The underlying I/O error.
     #[source]
     pub source: io::Error,
 }
 
-/// Where the journal is kept. When `save` has answered, it is durable.
+/// Stores the journal. It is durable once `save` returns.
 pub trait JournalStore: Send + Sync + 'static {
-    /// The last one saved; a damaged one is put aside, and the new one says so.
+    /// Loads the last saved journal. A corrupt one is moved aside, and the new one is marked as lost.
     fn load(&self) -> BoxFuture<'static, Result<Journal, JournalError>>;
-    /// Keeps it durably.
+    /// Saves the journal durably.
     fn save(&self, journal: &Journal) -> BoxFuture<'static, Result<(), JournalError>>;
 }
 
@@ -130,7 +130,7 @@ pub struct FileJournal {
 }
 
 impl FileJournal {
-    /// Kept at `path`.
+    /// Stores the journal at `path`.
     #[must_use]
     pub fn new(path: PathBuf) -> Self {
         Self { path }

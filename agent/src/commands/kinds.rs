@@ -1,4 +1,4 @@
-//! What this agent can be told to do.
+//! The kinds of command that this agent can execute.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -13,15 +13,15 @@ use crate::{
 
 /// Carries out one kind of command.
 pub trait Executor: Send + Sync + 'static {
-    /// The kind.
+    /// The kind of command that it handles.
     fn kind(&self) -> &'static str;
 
-    /// Does it; what it answers is shown to operators and to whoever sent it. It is dropped when it takes longer than
-    /// the kind allows.
+    /// Executes a command. Operators and the sender can see the result. The future is dropped if it exceeds the kind's
+    /// time limit.
     fn run(&self, payload: Value) -> BoxFuture<'static, Result<Value, Problem>>;
 }
 
-/// Who carries out what.
+/// Executors by command kind.
 #[derive(Clone, Default)]
 pub struct Executors(BTreeMap<&'static str, Arc<dyn Executor>>);
 
@@ -32,7 +32,7 @@ impl fmt::Debug for Executors {
 }
 
 impl Executors {
-    /// Ours: `agent.ping` and `instance.signal`.
+    /// The built-in executors: `agent.ping` and `instance.signal`.
     #[must_use]
     pub fn built_in(drivers: &Drivers, agent_version: &str) -> Self {
         let mut all = Self::default();
@@ -41,7 +41,7 @@ impl Executors {
         all
     }
 
-    /// Adds one; ours are not replaced.
+    /// Adds an executor. Built-in executors are not replaced.
     pub fn add(&mut self, executor: Arc<dyn Executor>) {
         self.0.entry(executor.kind()).or_insert(executor);
     }

@@ -1,11 +1,12 @@
-//! Commands of the control plane: each is recorded before it is begun, and carried out once.
+//! Executes commands from the control plane. Each is recorded before it starts, and runs once.
 //!
 //! # Invariants
-//! - `ACMD-1` A command's id is on disk before it is begun. One that is there is begun again only if it is retry-safe
-//!   and the agent was ended in the middle of it.
-//! - `ACMD-2` No word under a fence below the highest one heard, or of an earlier life of the cluster, is acted upon.
-//! - `ACMD-3` How a command ended is kept, and said at each session, until the control plane has taken it.
-//! - `ACMD-4` Of a lane one command at a time is carried out, in the order in which they came.
+//! - `ACMD-1` A command's id is on disk before it starts. A recorded command runs again only if it is retry-safe and
+//!   the agent exited while it ran.
+//! - `ACMD-2` The agent acts on no message with a fence below the highest one received, or from an earlier cluster
+//!   epoch.
+//! - `ACMD-3` A command's result is kept, and reported in each session, until the control plane acknowledges it.
+//! - `ACMD-4` The commands of a lane run one at a time, in order of arrival.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -36,8 +37,8 @@ pub use journal::{Ended, Entry, FileJournal, Journal, JournalError, JournalStore
 pub use kinds::{Executor, Executors};
 
 const INPUTS_MAX: usize = 64;
-/// Ends that are said at once when a session is opened; the others are asked for.
-const TOLD_MAX: usize = 16;
+/// How many results are sent when a session opens. The control plane queries the rest.
+const INITIAL_RESULTS_MAX: usize = 16;
 const DATA_BYTES_MAX: usize = 16 * 1024;
 
 enum Input {
@@ -48,29 +49,29 @@ enum Input {
     Done(String, String, Ended),
 }
 
-/// A way to whoever carries commands out.
+/// A handle to the task that executes commands.
 #[derive(Clone)]
 pub struct Handle {
     inputs: mpsc::Sender<Input>,
 }
 
 impl Handle {
-    /// From now on answers go there. `epoch` is that of the highest fence of a NodeSpec.
+    /// Sends responses to `up` from now on. `epoch` comes from the highest NodeSpec fence.
     pub async fn attach(&self, up: mpsc::Sender<Up>, epoch: u64) {
         let _ = self.inputs.send(Input::Attach(up, epoch)).await;
     }
 
-    /// Carries a command out, unless it was.
+    /// Executes a command, unless it has already run.
     pub async fn command(&self, command: Command) {
         let _ = self.inputs.send(Input::Command(command)).await;
     }
 
-    /// Answers what became of a command.
+    /// Reports a command's outcome.
     pub async fn query(&self, query: CommandQuery) {
         let _ = self.inputs.send(Input::Query(query)).await;
     }
 
-    /// The control plane has the end of a command.
+    /// Records that the control plane has acknowledged a command's result.
     pub async fn taken(&self, taken: CommandTaken) {
         let _ = self.inputs.send(Input::Taken(taken)).await;
     }
@@ -86,7 +87,7 @@ pub struct Commands {
     to_self: mpsc::Sender<Input>,
     up: Option<mpsc::Sender<Up>>,
     epoch: u64,
-    /// By lane: what is carried out, and behind it what waits.
+    /// For each lane, the running command followed by the queued ones.
     lanes: BTreeMap<String, VecDeque<Command>>,
 }
 
@@ -94,7 +95,7 @@ impl Commands {
     /// Reads the journal.
     ///
     /// # Errors
-    /// The disk refuses.
+    /// The journal cannot be read or written.
     pub async fn open(
         rt: &Rt,
         store: Arc<dyn JournalStore>,
@@ -134,8 +135,8 @@ impl Commands {
         let entries = self.journal.entries.iter().filter(|(_, entry)| untaken(entry));
         let mut ids: Vec<(u64, String)> = entries.map(|(id, e)| (e.seq, id.clone())).collect();
         ids.sort();
-        for (_, id) in ids.into_iter().take(TOLD_MAX) {
-            self.tell(&id);
+        for (_, id) in ids.into_iter().take(INITIAL_RESULTS_MAX) {
+            self.report_result(&id);
         }
     }
 
@@ -150,7 +151,7 @@ impl Commands {
             "its fence {fence} is below {highest} or predates cluster epoch {}",
             self.epoch
         );
-        self.say(
+        self.respond(
             id,
             CommandOutcome::CommandRefused,
             Some(Problem::new("FENCED", why)),
@@ -165,13 +166,13 @@ impl Commands {
             return;
         }
         if self.waits_or_runs(&command.id) {
-            return self.say(&command.id, CommandOutcome::CommandRunning, None, &Value::Null);
+            return self.respond(&command.id, CommandOutcome::CommandRunning, None, &Value::Null);
         }
         let has_ended = |entry: &Entry| entry.ended.is_some();
         if self.journal.entries.get(&command.id).is_some_and(has_ended)
             && !planted::is(Defect::CommandBegunAgain)
         {
-            return self.tell(&command.id);
+            return self.report_result(&command.id);
         }
         let name = command.lane.clone();
         let lane = self.lanes.entry(name.clone()).or_default();
@@ -181,7 +182,7 @@ impl Commands {
         }
     }
 
-    /// Begins the first of a lane; what cannot be begun is passed over.
+    /// Starts the first command of a lane, skipping those that cannot start.
     async fn advance(&mut self, lane: &str) {
         while let Some(next) = self.lanes.get(lane).and_then(VecDeque::front).cloned() {
             if self.begin(next).await {
@@ -202,7 +203,7 @@ impl Commands {
         self.lanes.values().flatten().any(|command| command.id == id)
     }
 
-    /// Records it, then lets it be done. Something that cannot be recorded is not begun.
+    /// Records a command and then starts it. A command that cannot be recorded does not start.
     async fn begin(&mut self, command: Command) -> bool {
         let Command { id, kind, lane, payload, timeout_ms, retry_safe, self_terminating, fence } =
             command;
@@ -214,18 +215,18 @@ impl Commands {
             let why =
                 "the command was not started, because it could not be recorded on the node's disk";
             let problem = Problem::new("NOT_RECORDED", why);
-            self.say(&id, CommandOutcome::CommandFailed, Some(problem), &Value::Null);
+            self.respond(&id, CommandOutcome::CommandFailed, Some(problem), &Value::Null);
             return false;
         }
         self.rt.crash_point("agent_command_recorded").await;
-        self.say(&id, CommandOutcome::CommandRunning, None, &Value::Null);
+        self.respond(&id, CommandOutcome::CommandRunning, None, &Value::Null);
         let work = self.work(&kind, &payload);
         let (rt, inputs) = (self.rt.clone(), self.to_self.clone());
         let limit = Duration::from_millis(timeout_ms.max(1));
         let task = async move {
             let result = match work {
                 Ok((executor, payload)) => {
-                    // What panics must not keep its lane for ever.
+                    // A panicking executor must not block its lane forever.
                     let work = async move { executor.run(payload).await };
                     let work = AssertUnwindSafe(work).catch_unwind();
                     match timeout(rt.as_ref(), limit, Box::pin(work)).await {
@@ -251,7 +252,7 @@ impl Commands {
         true
     }
 
-    /// Who does a command, and with what.
+    /// Finds a command's executor and decodes its payload.
     fn work(&self, kind: &str, payload: &[u8]) -> Result<(Arc<dyn Executor>, Value), Problem> {
         let executor = self.executors.get(kind).ok_or_else(|| {
             Problem::new(
@@ -271,7 +272,7 @@ impl Commands {
         if let Some(entry) = self.journal.entries.get_mut(id) {
             entry.ended = Some(ended);
             self.save(id).await;
-            self.tell(id);
+            self.report_result(id);
         }
         self.leave(lane);
         self.advance(lane).await;
@@ -283,21 +284,26 @@ impl Commands {
             return;
         }
         if self.waits_or_runs(&query.id) {
-            return self.say(&query.id, CommandOutcome::CommandRunning, None, &Value::Null);
+            return self.respond(&query.id, CommandOutcome::CommandRunning, None, &Value::Null);
         }
         let ended = self.journal.entries.get(&query.id).map(|entry| entry.ended.is_some());
         match ended {
-            Some(true) => return self.tell(&query.id),
+            Some(true) => return self.report_result(&query.id),
             None if self.journal.lost => {
                 let why =
                     "the node's command journal was corrupt: the command's outcome is unknown";
                 let problem = Some(Problem::new("JOURNAL_LOST", why));
-                return self.say(&query.id, CommandOutcome::CommandFailed, problem, &Value::Null);
+                return self.respond(
+                    &query.id,
+                    CommandOutcome::CommandFailed,
+                    problem,
+                    &Value::Null,
+                );
             }
             _ => {}
         }
-        // What an earlier session may still bring is refused from here on, also after a restart: only then is
-        // "it never began" true for good.
+        // Persist the fence, so that a late command from an earlier session is rejected even after a restart. Only then
+        // does the response "never started" stay true.
         if fence > self.journal.fence {
             let before = std::mem::replace(&mut self.journal.fence, fence);
             if !self.save(&query.id).await {
@@ -305,7 +311,7 @@ impl Commands {
                 return;
             }
         }
-        self.say(&query.id, CommandOutcome::CommandUnknown, None, &Value::Null);
+        self.respond(&query.id, CommandOutcome::CommandUnknown, None, &Value::Null);
     }
 
     async fn save(&self, command: &str) -> bool {
@@ -319,8 +325,7 @@ impl Commands {
         }
     }
 
-    /// Says how a command ended.
-    fn tell(&self, id: &str) {
+    fn report_result(&self, id: &str) {
         let Some(ended) = self.journal.entries.get(id).and_then(|entry| entry.ended.clone()) else {
             return;
         };
@@ -328,11 +333,11 @@ impl Commands {
             None => CommandOutcome::CommandSucceeded,
             Some(_) => CommandOutcome::CommandFailed,
         };
-        self.say(id, outcome, ended.problem, &ended.data);
+        self.respond(id, outcome, ended.problem, &ended.data);
     }
 
-    /// An answer for which there is no room is asked for again.
-    fn say(&self, id: &str, outcome: CommandOutcome, problem: Option<Problem>, data: &Value) {
+    /// If the channel is full the response is dropped, and the control plane queries again.
+    fn respond(&self, id: &str, outcome: CommandOutcome, problem: Option<Problem>, data: &Value) {
         let Some(up) = &self.up else { return };
         let (code, message) =
             problem.map_or_else(Default::default, |problem| (problem.code, problem.message));
@@ -349,7 +354,7 @@ impl Commands {
     }
 }
 
-/// An answer, in bounds: it is kept.
+/// Limits the size of a result, because the journal stores it.
 fn bounded(data: Value) -> Value {
     let bytes = data.to_string().len();
     if bytes <= DATA_BYTES_MAX { data } else { serde_json::json!({ "tooLarge": bytes }) }

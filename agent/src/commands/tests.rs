@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::*;
 
-/// A journal that outlives its agent, and a disk that may refuse.
+/// A journal that outlives its agent, on a disk that can fail.
 #[derive(Default)]
 struct Disk {
     journal: Mutex<Journal>,
@@ -41,7 +41,7 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What was done, and what is under way.
+/// The finished and running commands.
 #[derive(Default)]
 struct Doings {
     begun: Vec<Value>,
@@ -50,7 +50,7 @@ struct Doings {
     going: BTreeMap<String, oneshot::Sender<Result<Value, Problem>>>,
 }
 
-/// Does what it is told when the test says so.
+/// An executor that finishes when the test releases it.
 struct Slow {
     disk: Arc<Disk>,
     doings: Arc<Mutex<Doings>>,
@@ -85,7 +85,7 @@ impl Executor for Panics {
     }
 }
 
-/// An agent, and what it said.
+/// An agent and its responses.
 struct World {
     rt: Arc<StepRuntime>,
     disk: Arc<Disk>,
@@ -132,7 +132,7 @@ impl World {
         world
     }
 
-    /// The agent's process ends; another one finds its disk.
+    /// Restarts the agent on the same disk.
     fn restarted(self) -> Self {
         Self::on(self.disk, Arc::default(), 1)
     }
@@ -170,7 +170,7 @@ impl World {
         all
     }
 
-    /// Outcomes and codes that were said since the last look.
+    /// The outcomes and codes reported since the last call.
     fn said(&mut self) -> Vec<(String, CommandOutcome, String)> {
         let said = self.updates().into_iter();
         said.map(|update| (update.id.clone(), update.outcome(), update.code)).collect()

@@ -1,9 +1,9 @@
-//! Convergence decided: what is wanted, what is seen, what to do. No clock, no I/O, no task.
+//! Convergence decisions: compares desired and observed state, and returns actions. No clock, I/O or tasks.
 //!
 //! # Invariants
 //! - `I4` Nothing is planned for an instance whose fence is below the one that it runs under.
 //! - `CONV-1` A run is started only when the run before it has ended.
-//! - `CONV-2` Without a NodeSpec nothing is planned: what runs goes on.
+//! - `CONV-2` Without a NodeSpec nothing is planned, and running instances continue.
 //! - `CONV-3` An instance that may run is neither reported as stopped nor left out of the status.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
@@ -32,14 +32,15 @@ pub const KILL_AGAIN: Duration = Duration::from_secs(1);
 /// An instance as the agent knows it.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// What its driver saw last; `None`: no trace of it.
+    /// The driver's last observation; `None` if the driver has no record of it.
     pub instance: Option<Instance>,
-    /// What the agent remembers.
+    /// The agent's in-memory state for it.
     pub track: Track,
 }
 
 impl Seen {
-    /// `CONV-3` Whether it runs, or may: an action under way can be a start, and unknown is not gone.
+    /// `CONV-3` Whether it may be running: an action in progress can be a start, and an unknown state does not mean
+    /// gone.
     pub(crate) fn may_run(&self) -> bool {
         let process = self.instance.as_ref().map(|one| &one.process);
         self.track.busy
@@ -95,7 +96,7 @@ pub enum Action {
         /// Why.
         reason: StopReason,
     },
-    /// End it: its grace is over.
+    /// Kill it, because its grace period is over.
     Kill {
         /// The instance.
         id: String,
@@ -112,14 +113,14 @@ pub enum Action {
         /// The number of the run.
         run: u32,
     },
-    /// Nothing before `until`.
+    /// Do nothing before `until`.
     Wait {
         /// The instance.
         id: String,
         /// Monotonic time.
         until: Duration,
     },
-    /// What is wanted cannot be done here.
+    /// This node cannot run the spec.
     Refuse {
         /// The instance.
         id: String,
@@ -142,7 +143,7 @@ impl Action {
         }
     }
 
-    /// What holds resources is ended before anything takes them.
+    /// The execution order: actions that release resources come before those that acquire them.
     pub(crate) fn rank(&self) -> u8 {
         match self {
             Self::Kill { .. } => 0,
@@ -250,7 +251,7 @@ fn wanted_one(spec: &InstanceSpec, seen: &Seen, now: Duration) -> Option<Action>
             Some(stop(instance, seen, StopReason::Unhealthy, now))
         }
         Process::Running { .. } => {
-            // A stop cannot be taken back; its end leads to a new run.
+            // A stop cannot be cancelled. A new run starts once it completes.
             instance.stop_asked.map(|_| stop(instance, seen, StopReason::Resumed, now))
         }
         Process::Prepared | Process::Ended(_) if !up => None,
@@ -283,7 +284,7 @@ fn stop(instance: &Instance, seen: &Seen, reason: StopReason, now: Duration) -> 
     match (instance.stop_asked, seen.track.kill_at) {
         (Some(_), Some(at)) if now >= at => Action::Kill { id },
         (Some(_), Some(until)) => Action::Wait { id, until },
-        // Not asked yet, or asked by an agent that was restarted since: the grace begins again.
+        // The stop is new, or was requested before the agent restarted. The grace period starts again.
         _ => match seen.track.next_try {
             Some(until) if until > now => Action::Wait { id, until },
             _ => Action::Stop {

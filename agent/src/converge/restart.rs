@@ -10,12 +10,12 @@ const BACKOFF_INITIAL_MS: u64 = 200;
 const BACKOFF_MAX_MS: u64 = 30_000;
 const CRASH_LOOP_THRESHOLD: u32 = 5;
 const CRASH_LOOP_WINDOW_MS: u64 = 60_000;
-/// How long a process without a health check must have run before it counts as healthy: whoever
-/// waits for health is not told of it by a program that ends at once.
+/// How long a process without a health check must run to count as healthy. This keeps a program that exits at once from
+/// being reported as healthy.
 pub const SETTLES_AFTER: Duration = Duration::from_secs(1);
 /// How long a run stays healthy while nobody can confirm that it continues. A quick restart of an engine fits in it.
 pub(crate) const UNCONFIRMED_GRACE: Duration = Duration::from_secs(5);
-/// Longer memories are of no use.
+/// The most exits that are remembered.
 const ENDS_MAX: usize = 64;
 
 /// A restart policy with its defaults filled in.
@@ -27,14 +27,14 @@ pub struct Policy {
     pub backoff_initial: Duration,
     /// The longest delay.
     pub backoff_max: Duration,
-    /// So many ends within the window are a crash loop.
+    /// This many exits within the window are a crash loop.
     pub crash_loop_threshold: u32,
     /// The window; a run that lasted longer clears the count.
     pub crash_loop_window: Duration,
 }
 
 impl Policy {
-    /// That of a spec.
+    /// The restart policy of a spec.
     #[must_use]
     pub fn of(spec: &InstanceSpec) -> Self {
         let policy = spec.restart.unwrap_or_default();
@@ -58,8 +58,7 @@ impl Policy {
         }
     }
 
-    /// Whether a run follows on such an end. A reboot is not the program's doing: what was
-    /// running comes back under every policy.
+    /// Whether to restart after this exit. A reboot is not the program's fault, so every policy restarts after one.
     #[must_use]
     pub fn restarts(&self, end: &End) -> bool {
         match self.mode {
@@ -71,22 +70,22 @@ impl Policy {
     }
 }
 
-/// What the agent remembers of an instance while it runs itself.
+/// The agent's in-memory state for an instance. It is lost when the agent restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Track {
     /// An action on it is under way.
     pub busy: bool,
-    /// Nothing is tried before.
+    /// The earliest time of the next attempt.
     pub next_try: Option<Duration>,
-    /// The grace of its stop ends.
+    /// When the grace period of its stop ends.
     pub kill_at: Option<Duration>,
     /// Why the last action failed.
     pub problem: Option<Problem>,
     /// What its start is waiting for.
     pub(crate) pending: Option<Problem>,
-    /// It ended too often.
+    /// It is in a crash loop.
     pub crash_loop: bool,
-    /// What its driver said of the run that was seen last.
+    /// The driver's details of the last observed run.
     pub(crate) details: Details,
     /// The last run that stayed unhealthy for `restartAfter`, and its check's output.
     pub(crate) unhealthy: Option<(u32, String)>,
@@ -97,7 +96,7 @@ pub struct Track {
     counted_run: u32,
     version: u64,
     unwanted: bool,
-    /// The run that goes on and when it has settled.
+    /// The current run, and when it settles.
     settles: Option<(u32, Duration)>,
 }
 
@@ -122,7 +121,7 @@ impl Track {
         }
     }
 
-    /// The spec names it no more: what put a restart off does not put its removal off.
+    /// Called when the instance leaves the spec, so that restart backoff does not delay its removal.
     pub fn leave(&mut self) {
         if !std::mem::replace(&mut self.unwanted, true) {
             self.next_try = None;
@@ -137,7 +136,7 @@ impl Track {
         (self.counted_run, self.settles) = (0, None);
     }
 
-    /// When the run that goes on has run for [`SETTLES_AFTER`]; `None`: none goes on.
+    /// When the current run will have lasted [`SETTLES_AFTER`]; `None` if it is not running.
     #[must_use]
     pub fn settles_at(&self) -> Option<Duration> {
         self.settles.map(|(_, at)| at)
@@ -147,13 +146,13 @@ impl Track {
         if !matches!(instance.process, Process::Running { .. }) {
             self.settles = None;
         } else if self.settles.is_none_or(|(run, _)| run != instance.run) {
-            // The process's own age: an agent that finds it running does not begin anew.
+            // Use the process's age, so that an agent that adopts it does not restart the timer.
             let left = SETTLES_AFTER.saturating_sub(instance.ran_for);
             self.settles = Some((instance.run, now + left));
         }
     }
 
-    /// Takes note of what was seen; counts each run's end once.
+    /// Records an observation. Each run's exit is counted once.
     pub fn saw(&mut self, instance: &Instance, policy: &Policy, now: Duration) {
         self.settle(instance, now);
         match &instance.process {

@@ -1,4 +1,4 @@
-//! What the agent tells about its instances.
+//! Computes the statuses that the agent reports for its instances.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -139,7 +139,7 @@ fn add_warnings(status: &mut InstanceStatus, details: &Details, failed_check: Op
     }
 }
 
-/// The phase, the code and the sentence.
+/// The phase, code and message.
 #[must_use]
 pub fn phase(
     spec: Option<&InstanceSpec>,
@@ -216,7 +216,7 @@ fn uncertain(
     Some((phase, code, message))
 }
 
-/// Without a health check, that it goes on running is all that can be known of its health.
+/// Without a health check, staying up is the only sign of health.
 fn running(health: Option<&Health>, settled: bool) -> (InstancePhase, String, String) {
     match health {
         None if !settled => (InstancePhase::Starting, String::new(), String::new()),
@@ -245,7 +245,7 @@ fn ended(
         return (InstancePhase::Pending, String::new(), String::new());
     }
     let again = Policy::of(spec).restarts(end);
-    // A program that cannot even be started is told by its reason, however often it is tried.
+    // If the program cannot start, report the cause, however many attempts have failed.
     if matches!(end.cause, Cause::NotStarted(_)) {
         return (InstancePhase::Failed, code, message);
     }

@@ -250,7 +250,7 @@ fn a_crash_loop_does_not_put_its_removal_off() {
     assert!(track.next_try.is_some());
     track.leave();
     assert_eq!(plan(Some(&node(vec![])), &all, at(1)), [Action::Remove { id: "a".into() }]);
-    // A removal that failed is put off like anything else.
+    // A failed removal backs off like any other action.
     let policy = Policy::of(&wanted("a"));
     let track = &mut all.get_mut("a").unwrap().track;
     track.failed(&policy, at(1));

@@ -8,10 +8,9 @@
 //! shim.lock   held by the shim as long as it lives
 //! out, err    pipes with names, from the workload to the shim
 //! log, log.1… the workload's output (see `log`)
-//! work/ tmp/  the workload's directory and its TMPDIR, its user's alone when they are made
+//! work/ tmp/  the workload's directory and its TMPDIR, created private to its user
 //! ```
-//! Each file carries the number of the run that it belongs to; one of another run is not looked
-//! at.
+//! Each file carries the number of its run. Files of other runs are ignored.
 
 use std::{
     collections::BTreeMap,
@@ -73,9 +72,9 @@ pub(crate) struct RunConfig {
     pub(crate) spec_version: u64,
     pub(crate) fence: Fence,
     pub(crate) command: Vec<String>,
-    /// The whole environment, but for the secrets in it.
+    /// The environment, without secrets.
     pub(crate) env: BTreeMap<String, String>,
-    /// The variables that hold secrets; what they hold is in no file.
+    /// The names of the variables that hold secrets. Their values are in no file.
     #[serde(default)]
     pub(crate) secret_env: Vec<String>,
     /// The positions in `command` that hold secrets; their values are in no file either.

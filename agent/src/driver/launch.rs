@@ -1,4 +1,4 @@
-//! Finding the program that a spec names, with errors that say what was looked for.
+//! Finds the program that a spec names. Errors say where it was searched for.
 
 use std::{
     io,
@@ -69,11 +69,11 @@ fn not_executable(file: &Path, why: &str) -> Problem {
     Problem::new("COMMAND_NOT_EXECUTABLE", format!("{} cannot be executed: {why}", file.display()))
 }
 
-/// The first directory on the way to `to` that this process's user may not enter, as a problem.
+/// Reports the first directory on the path to `to` that this process's user cannot enter.
 pub(crate) fn not_enterable(to: &Path, user: &str) -> Option<Problem> {
     let mut way: Vec<&Path> = to.ancestors().filter(|dir| dir.is_absolute()).collect();
     way.reverse();
-    // What is no directory, or is not there, is another problem; the way to it was open.
+    // A missing path or a non-directory is a different problem, and not one of permissions.
     let closed = way.into_iter().find(|dir| {
         rustix::fs::access(*dir, rustix::fs::Access::EXEC_OK) == Err(rustix::io::Errno::ACCESS)
             && dir.is_dir()

@@ -1,4 +1,4 @@
-//! An instance's log: both streams in one file, in order, with time; rotated; tailed; followed.
+//! An instance's log: both streams in one file, in order and with timestamps. It can be rotated, tailed and followed.
 //!
 //! A record is one line of text, `<unix ms> <o|e> <F|P> <bytes>\n`: stream out or err; `F` ends
 //! a line of output, `P` is a part of one (the rest follows, or the program has not written it
@@ -56,8 +56,8 @@ impl Writer {
         Self { path, file: None, size: 0, bytes_max, files_max, lost_bytes: 0, latest_ms: 0 }
     }
 
-    /// Writes what a stream gave. A disk that refuses loses it (and says so in the log later):
-    /// the workload must not stop for its log.
+    /// Appends a stream's output. If the write fails, the output is lost and the log notes that later, because logging
+    /// must not stop the workload.
     pub fn write(&mut self, now_ms: u64, stderr: bool, data: &[u8]) {
         let share = usize::try_from(self.bytes_max / 128).unwrap_or(usize::MAX);
         for part in data.chunks(share.clamp(*BATCH_BYTES.start(), *BATCH_BYTES.end())) {
@@ -215,13 +215,13 @@ pub enum Next {
     Gone,
 }
 
-/// Reads a log from some point to its end, over rotations, and on.
+/// Reads and follows a log across rotations.
 #[derive(Debug)]
 pub struct Reader {
     path: PathBuf,
     file: Option<File>,
     inode: u64,
-    /// Bytes read from the file and not given out yet.
+    /// Bytes read from the file and not yet returned.
     pending: Vec<u8>,
     /// Whether output that the reader asked for is missing before the current position.
     is_after_gap: bool,
@@ -291,7 +291,7 @@ impl Reader {
     /// The next output, if there is some.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// The log cannot be read.
     pub fn next_chunk(&mut self) -> io::Result<Next> {
         loop {
             if std::mem::take(&mut self.is_after_gap) {
@@ -304,7 +304,7 @@ impl Reader {
                 let there = self.path.parent().is_some_and(Path::exists);
                 return Ok(if there { Next::UpToDate } else { Next::Gone });
             }
-            // Looked at before reading: what was renamed away is complete.
+            // Check before reading: a file that has been rotated is complete.
             let place = self.place();
             if self.fill()? {
                 continue;

@@ -1,4 +1,4 @@
-//! Drivers: what runs instances on a node. Each verb is idempotent and addressed by instance id.
+//! Drivers run instances on a node. Each operation is idempotent and addressed by instance id.
 
 use std::{collections::BTreeMap, fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -51,17 +51,17 @@ pub use signal::SignalName;
 pub(crate) use size::Size;
 pub(crate) use user::{User, isolated_uid, lookup as lookup_user};
 
-/// What went wrong, for a machine and for a person.
+/// A failure, with a machine-readable code and a human-readable message.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Problem {
     /// Such as `COMMAND_NOT_FOUND`.
     pub code: String,
-    /// A sentence.
+    /// The human-readable message.
     pub message: String,
 }
 
 impl Problem {
-    /// A problem.
+    /// Creates a problem.
     #[must_use]
     pub fn new(code: &str, message: impl Into<String>) -> Self {
         Self { code: code.to_owned(), message: message.into() }
@@ -85,29 +85,29 @@ pub enum Cause {
     NotStarted(Problem),
     /// The machine or the container engine was restarted meanwhile.
     Rebooted,
-    /// It is gone and nobody saw how: its shim was killed.
+    /// Its exit was not observed, because its shim was killed.
     Unknown,
 }
 
 /// The end of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct End {
-    /// Why.
+    /// Why the run ended.
     pub cause: Cause,
     /// The exit code; -1 when a signal ended it or it is not known.
     pub code: i32,
     /// The signal, or 0.
     pub signal: i32,
-    /// When, by the node's clock; for people only.
+    /// The exit time by the node's clock, for display only.
     pub at_ms: u64,
-    /// The kernel ended it for its use of memory.
+    /// The kernel killed it for lack of memory.
     pub out_of_memory: bool,
     /// For how long it ran.
     pub ran_for: Duration,
 }
 
 impl End {
-    /// Whether it ended as a program that has done its work.
+    /// Whether it exited successfully.
     #[must_use]
     pub fn success(&self) -> bool {
         self.cause == Cause::Exited && self.code == 0 && self.signal == 0
@@ -123,14 +123,14 @@ pub enum Process {
     Running {
         /// The process id.
         pid: u32,
-        /// When it was started, by the node's clock; for people only.
+        /// The start time by the node's clock, for display only.
         started_at_ms: u64,
     },
-    /// It ran and does not any more.
+    /// It has exited.
     Ended(End),
 }
 
-/// That a stop was asked for, as it is kept on disk.
+/// The stored record of a stop request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StopAsked {
     /// The grace that was given.
@@ -154,7 +154,7 @@ pub struct Instance {
     pub stop_grace: Duration,
     /// What its process is doing.
     pub process: Process,
-    /// How long its process had run at this look; zero when none runs.
+    /// How long its process had run when it was inspected; zero if it is not running.
     pub ran_for: Duration,
     /// How often it was started again since its revision was first started.
     pub restarts: u32,
@@ -218,7 +218,7 @@ pub struct Start {
     pub restarts: u32,
     /// The node's name, for the environment.
     pub node: String,
-    /// What the variables of the spec's `secret_env` hold. In no file: `SEC-12`.
+    /// The values of the spec's `secret_env` variables. They are never written to a file (`SEC-12`).
     pub secrets: BTreeMap<String, SecretValue>,
 }
 
@@ -236,12 +236,12 @@ pub trait Driver: Send + Sync + 'static {
     /// Its name in instance specs.
     fn name(&self) -> &'static str;
 
-    /// Starts a run, unless this run was started before; answers when its process is there or
-    /// could not be made (then [`Process::Ended`] with [`Cause::NotStarted`] is what is seen).
+    /// Starts a run, unless it was started before. Returns once its process exists or has failed to start. After a
+    /// failure, inspection shows [`Process::Ended`] with [`Cause::NotStarted`].
     fn start(&self, start: Start) -> BoxFuture<'static, Result<(), Problem>>;
 
-    /// Records that the run is to stop and sends the signal to all its processes; answers at once.
-    /// The run ends with the last of them. The caller kills after the grace.
+    /// Records the stop request, signals all processes of the run, and returns at once. The run ends when the last
+    /// process exits. The caller kills it after the grace period.
     fn stop(
         &self,
         id: &str,
@@ -249,8 +249,8 @@ pub trait Driver: Send + Sync + 'static {
         grace: Duration,
     ) -> BoxFuture<'static, Result<(), Problem>>;
 
-    /// Sends the signal to its process and to no other; `false`: none runs. Not what stops an instance: nothing is
-    /// recorded, and what ends because of it is started again as its policy says.
+    /// Signals the main process only; `false` if it is not running. This is not a stop: nothing is recorded, and if the
+    /// process exits, its restart policy applies.
     fn signal(&self, _id: &str, _signal: SignalName) -> BoxFuture<'static, Result<bool, Problem>> {
         let why = format!("the driver {} does not support signals", self.name());
         Box::pin(std::future::ready(Err(Problem::new("UNSUPPORTED", why))))
@@ -265,13 +265,13 @@ pub trait Driver: Send + Sync + 'static {
         None
     }
 
-    /// Ends it and all it has started, at once.
+    /// Kills the instance and all its descendants at once.
     fn kill(&self, id: &str) -> BoxFuture<'static, Result<(), Problem>>;
 
-    /// One instance, or `None` when there is no trace of it.
+    /// Inspects one instance; `None` if the driver has no record of it.
     fn inspect(&self, id: &str) -> BoxFuture<'static, Result<Option<Instance>, Problem>>;
 
-    /// All instances that this driver has traces of.
+    /// All instances that this driver has a record of.
     fn list(&self) -> BoxFuture<'static, Result<Vec<Instance>, Problem>>;
 
     /// The ids that [`Driver::list`] leaves out because [`Driver::inspect`] fails for them. They may still run.
@@ -279,7 +279,7 @@ pub trait Driver: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
-    /// Ends when the run that is going on now has ended (at once if none is).
+    /// Completes when the current run has ended, or at once if there is none.
     fn ended(&self, id: &str) -> BoxFuture<'static, ()>;
 
     /// More about the current run.
@@ -379,7 +379,7 @@ pub trait Driver: Send + Sync + 'static {
     /// Removes all traces of an instance that does not run.
     fn remove(&self, id: &str) -> BoxFuture<'static, Result<(), Problem>>;
 
-    /// Runs a command in the instance's environment, for health checks; answers its exit code.
+    /// Runs a health check's command in the instance's environment, and returns its exit code.
     /// Dropping the future kills the command and all that it has started.
     fn exec(&self, id: &str, command: Vec<String>) -> BoxFuture<'static, Result<i32, Problem>>;
 

@@ -1,4 +1,4 @@
-//! Processes by what cannot be recycled: id, start time and boot id together.
+//! Identifies processes safely against pid reuse, by pid, start time and boot id.
 //!
 //! # Invariants
 //! - `AGENT-2` A signal goes only to a process that still is the one that was recorded.
@@ -33,8 +33,8 @@ impl ProcessId {
         boot_id().is_ok_and(|now| now == self.boot_id)
     }
 
-    /// Whether it still runs. A zombie does not, and process 1 is nobody's shim or workload: it
-    /// was recorded for a shim whose launcher it had taken over.
+    /// Whether it still runs. Zombies do not. Process 1 is never a shim or workload: it can only have been recorded as
+    /// the shim after adopting an orphaned launcher.
     pub(crate) fn alive(&self) -> bool {
         self.pid != 1
             && self.this_boot()
@@ -42,7 +42,7 @@ impl ProcessId {
                 .is_ok_and(|stat| stat.start_ticks == self.start_ticks && !stat.over())
     }
 
-    /// How long ago it was started, if that was in this boot; by a clock that nobody sets.
+    /// Its age by a monotonic clock, if it started in this boot.
     pub(crate) fn age(&self) -> Duration {
         if !self.this_boot() {
             return Duration::ZERO;
@@ -59,7 +59,7 @@ impl ProcessId {
     }
 
     /// A descriptor that names exactly this process, or `None` when it is gone. It is opened
-    /// first and compared after, so the number cannot change hands in between.
+    /// first and verified afterwards, so the pid cannot be reused in between.
     pub(crate) fn open(&self) -> Option<OwnedFd> {
         let fd = pidfd_open(self.rustix_pid()?, PidfdFlags::empty()).ok()?;
         self.alive().then_some(fd)

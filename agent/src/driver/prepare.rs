@@ -1,4 +1,4 @@
-//! What is made before the shim is started: directories, files, the environment, `run.json`.
+//! Creates what the shim needs before it starts: directories, files, the environment and `run.json`.
 
 use std::{
     collections::BTreeMap,
@@ -34,7 +34,7 @@ pub(super) struct LogLimits {
 }
 
 impl LogLimits {
-    /// Makes the directories and files, and answers what the shim is to start.
+    /// Creates the directories and files, and returns the shim's configuration.
     pub(super) fn prepare(
         self,
         dir: &InstanceDir,
@@ -139,7 +139,7 @@ pub(crate) fn id_is_sound(id: &str) -> bool {
         && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }
 
-/// Two programs on one port is an error that is clearer before the start than after it.
+/// Detects a port conflict before the start, where the error is clearer.
 pub(super) fn ports_are_free(start: &Start) -> Result<(), Problem> {
     let (spec, settings) = (&start.spec, super::settings::of(&start.spec));
     // Another task of the instance may hold them.
@@ -186,7 +186,7 @@ fn variables(
             misconfigured(ConfigError::Invalid { field: "data dir", reason })
         })
     };
-    // Commands are looked up in the agent's own PATH, which whoever runs the agent decides.
+    // Commands are looked up in the agent's own PATH, which the operator controls.
     let path = environment::variable("PATH").map_err(misconfigured)?;
     let mut env = BTreeMap::from([
         ("PATH".to_owned(), path.unwrap_or_else(|| PATH_DEFAULT.to_owned())),

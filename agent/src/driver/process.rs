@@ -3,7 +3,7 @@
 //! # Invariants
 //! - `AGENT-1`, `AGENT-2` and `SHIM-1`: see [`crate::shim`] and `pid`.
 //! - `PROC-1` Nothing is signalled or removed in an instance directory that this driver did not
-//!   make.
+//!   create.
 
 use std::{
     collections::BTreeMap,
@@ -53,7 +53,7 @@ pub struct ShimCommand {
 }
 
 impl ShimCommand {
-    /// This very program as `palisade shim`; also when its file was replaced meanwhile.
+    /// The running executable as `palisade shim`. This works even if its file has been replaced.
     #[must_use]
     pub fn current() -> Self {
         Self { program: PathBuf::from("/proc/self/exe"), args: vec![OsString::from("shim")] }
@@ -102,7 +102,7 @@ impl ProcessDriver {
         Self { inner: Arc::new(Inner { root, shim, log, starts, clients, bases }) }
     }
 
-    /// All instances, without mending anything.
+    /// Lists all instances without repairing anything.
     ///
     /// # Errors
     /// When the directory cannot be read.

@@ -1,5 +1,5 @@
-//! What secrets hold, on its way into a workload's environment: from process to process by their environments, which only their user and
-//! root can read, and never through a file.
+//! Passes secret values to a workload through process environments, which only their user and root can read, and never
+//! through a file.
 
 use std::{
     collections::BTreeMap,
@@ -11,21 +11,21 @@ use std::{
 
 use super::{Problem, RunConfig, RunState, Start};
 
-/// Before the name of a variable on its way, so that none of them (`LD_PRELOAD`) means anything to the agent's own processes.
+/// Prefixes a variable in transit, so that one such as `LD_PRELOAD` cannot affect the agent's own processes.
 const PREFIX: &str = "PALISADE_SECRET_";
 
-/// What a secret holds. Not shown by `Debug`.
+/// A secret's value. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SecretValue(Arc<[u8]>);
 
 impl SecretValue {
-    /// These bytes.
+    /// Wraps a value.
     #[must_use]
     pub fn new(bytes: Vec<u8>) -> Self {
         Self(bytes.into())
     }
 
-    /// The bytes. Whoever takes them keeps `SEC-12`.
+    /// The value. The caller must uphold `SEC-12`.
     #[must_use]
     pub fn reveal(&self) -> &[u8] {
         &self.0
@@ -91,7 +91,7 @@ pub(crate) fn given_command(config: &RunConfig) -> Result<Vec<String>, Problem> 
     config.command.iter().enumerate().map(arg).collect()
 }
 
-/// As [`given`], of a run that goes on, from its shim, or from the workload itself when its shim was replaced.
+/// As [`given`], for a running instance. It reads the shim's environment, or the workload's if the shim was replaced.
 pub(crate) fn of_run(
     config: &RunConfig,
     state: Option<&RunState>,

@@ -16,7 +16,7 @@ use rustix::process::{Gid, Uid};
 
 use super::{Problem, launch::resolve_command, prepare::PATH_DEFAULT};
 
-/// A user as a process is to have it.
+/// The user that a process runs as.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct User {
     pub(crate) uid: u32,
@@ -37,7 +37,7 @@ impl User {
         Self { uid, gid: uid, groups: vec![uid], name, home, shell }
     }
 
-    /// Gives the calling process, which must have one thread, this user's ids for good.
+    /// Permanently switches the calling process, which must have one thread, to this user.
     pub(crate) fn assume(&self) -> io::Result<()> {
         let groups: Vec<Gid> = self.groups.iter().copied().map(Gid::from_raw).collect();
         rustix::thread::set_thread_groups(&groups)?;

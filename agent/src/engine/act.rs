@@ -1,4 +1,4 @@
-//! Performing actions: each in a task of its own, with its result back as an input.
+//! Performs each action in its own task, and feeds the result back as an input.
 
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ impl Engine {
     fn work(&mut self, action: &Action, now: Duration) -> Result<Work, Problem> {
         let id = action.id();
         if let (Action::Start { .. }, Some(spec)) = (action, self.instance_spec(id)) {
-            // The spec decides for a new run, whoever ran the one before.
+            // A new run uses the spec's driver, even if another driver ran the previous one.
             let name = driver_name(spec);
             self.driver_of.insert(id.to_owned(), name);
         }
@@ -77,7 +77,7 @@ impl Engine {
                 let unhealthy = self.observed.get(id).is_some_and(|seen| seen.is_unhealthy_run());
                 let restarts = match before {
                     Some(before) if before.spec_version == spec.spec_version => {
-                        // A stop that was asked for is no restart, unless the health check caused it.
+                        // A requested stop does not count as a restart, unless the health check caused it.
                         let by_itself = u32::from(before.stop_asked.is_none() || unhealthy);
                         before.restarts.saturating_add(by_itself)
                     }
@@ -115,7 +115,7 @@ impl Engine {
         }
     }
 
-    /// The action is over: what is there now, and what went wrong.
+    /// Handles a finished action: inspects the instance and records any failure.
     pub(super) async fn done(&mut self, id: &str, problem: Option<Problem>, now: Duration) {
         if let Some(seen) = self.observed.get_mut(id) {
             seen.track.busy = false;
@@ -147,7 +147,7 @@ impl Engine {
         tracing::warn!(instance = id, code = %problem.code, reason = %problem.message, "action failed");
         let policy = self.policy(id);
         let seen = self.observed.entry(id.to_owned()).or_default();
-        // A stop that failed is begun again.
+        // Retry a failed stop from the beginning.
         seen.track.kill_at = None;
         seen.track.failed(&policy, now);
         seen.track.problem = Some(problem);

@@ -9,7 +9,7 @@
 //! # Invariants
 //! - `I4` A spec is durable before the first action under its fence.
 //! - `ENG-1` One instance has at most one action under way.
-//! - `ENG-2` Nothing that a session does (or does not) keeps the engine from converging.
+//! - `ENG-2` No session activity, or lack of it, keeps the engine from converging.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -66,15 +66,15 @@ const STORE_AGAIN: Duration = Duration::from_secs(5);
 /// Drivers by name.
 pub type Drivers = Arc<BTreeMap<String, SharedDriver>>;
 
-/// What the engine is made of.
+/// The engine's dependencies.
 pub struct Parts {
     /// Time and tasks.
     pub rt: Rt,
-    /// What runs instances.
+    /// The drivers that run instances.
     pub drivers: Drivers,
     /// Where the spec is kept.
     pub store: Arc<dyn SpecStore>,
-    /// What probes instances.
+    /// Runs health probes.
     pub prober: Arc<dyn Prober>,
     /// The node's name, for the instances' environment.
     pub node: String,
@@ -97,20 +97,20 @@ enum Input {
     Probed(String, u32, Result<(), String>),
 }
 
-/// What a session tells first.
+/// The state that a session reports in its first message.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
-    /// Of the spec that is converged to.
+    /// The generation of the current spec.
     pub generation: u64,
-    /// Of the spec that is converged to.
+    /// The hash of the current spec.
     pub hash: Vec<u8>,
-    /// The highest one on disk.
+    /// The highest fence on disk.
     pub fence: Fence,
     /// All instances.
     pub status: Status,
 }
 
-/// A way to the engine.
+/// A handle for sending inputs to the engine.
 #[derive(Clone)]
 pub struct Handle {
     inputs: mpsc::Sender<Input>,
@@ -131,22 +131,22 @@ impl Handle {
         &self.mask
     }
 
-    /// Offers a spec; a refusal goes up the attached session.
+    /// Offers a spec. A rejection is reported on the attached session.
     pub async fn offer(&self, spec: NodeSpec) {
         let _ = self.inputs.send(Input::Spec(spec)).await;
     }
 
-    /// From now on reports go there, until it is closed or another one is attached.
+    /// Sends reports to `up` until it is closed or another session is attached.
     pub async fn attach(&self, up: mpsc::Sender<Up>) {
         let _ = self.inputs.send(Input::Attach(up)).await;
     }
 
-    /// Brings what a secret holds, or why not.
+    /// Delivers a secret's value, or the reason why it is unavailable.
     pub async fn secret(&self, secret: Secret) {
         let _ = self.inputs.send(Input::Secret(secret)).await;
     }
 
-    /// The state of things; empty when the engine has ended.
+    /// Returns the current state, or an empty one if the engine has stopped.
     pub async fn snapshot(&self) -> Snapshot {
         let (answer, wait) = oneshot::channel();
         let _ = self.inputs.send(Input::Snapshot(answer)).await;
@@ -162,14 +162,14 @@ pub struct Engine {
     spec: Option<NodeSpec>,
     /// The position of each instance in `spec`.
     positions: BTreeMap<String, usize>,
-    /// Accepted, but the disk has refused it so far.
+    /// An accepted spec that could not be saved yet, and when to retry.
     unstored: Option<(NodeSpec, Duration)>,
     /// The stored spec, while `spec` is an empty one in its place.
     suspended: Option<NodeSpec>,
     observed: Observed,
     driver_of: BTreeMap<String, String>,
     monitors: BTreeMap<String, Monitor>,
-    /// Runs whose end is waited for.
+    /// The runs whose exit is being watched.
     watched: BTreeMap<String, u32>,
     conditions: BTreeMap<String, Condition>,
     reporter: Reporter,
@@ -195,10 +195,10 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Reads the stored spec and looks at what runs.
+    /// Loads the stored spec and adopts the running instances.
     ///
     /// # Errors
-    /// When the stored spec is damaged: then nothing may be done.
+    /// The stored spec is corrupt. The agent must not act in that case.
     pub async fn open(parts: Parts) -> Result<(Self, Handle), SpecError> {
         let spec = parts.store.load().await?;
         let (to_self, inputs) = mpsc::channel(INPUTS_MAX);
@@ -284,7 +284,7 @@ impl Engine {
             Input::Contact(sent, age) => self.in_contact(sent, age),
             Input::Attach(up) => {
                 self.reporter.attach(up);
-                self.secrets.ask_anew();
+                self.secrets.ask_again();
             }
             Input::Secret(secret) => {
                 self.take_secret(secret);
@@ -341,7 +341,7 @@ impl Engine {
         }
     }
 
-    /// Durable first, then in effect.
+    /// Saves the spec, and applies it only once it is durable.
     async fn accept(&mut self, new: NodeSpec) {
         let now = self.parts.rt.now();
         let stored = match planted::is(Defect::SpecNotStored) {
@@ -389,7 +389,7 @@ impl Engine {
         }
     }
 
-    /// Histories belong to revisions.
+    /// Applies the current spec. An instance's restart history is reset when its version changes.
     fn follow_spec(&mut self) {
         let Some(spec) = &self.spec else { return };
         // The empty spec of a suspension says nothing about them.
@@ -546,7 +546,7 @@ impl Engine {
         self.parts.rt.spawn("probe an instance", Box::pin(task));
     }
 
-    /// How long nothing will be due.
+    /// How long the engine can sleep before something is due.
     fn wake(&self, now: Duration) -> Duration {
         let deadlines = [
             self.agenda.next(),

@@ -1,5 +1,5 @@
-//! When a status is reported: a change goes up at once, together with those that follow within a
-//! few milliseconds. Only a node whose instances keep changing under one spec is slowed down.
+//! Rate-limits status reports. A change is sent at once, together with those that follow within a few milliseconds.
+//! Only a node whose instances keep changing under one spec is slowed down.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ impl Pace {
         }
     }
 
-    /// A report of so many instances was sent.
+    /// Records that a report with this many instances was sent.
     pub(super) fn sent(&mut self, now: Duration, instances: usize) {
         self.spent_until = self.spent_until.max(now) + EVERY;
         self.gap_until = now + GAP_PER_INSTANCE * u32::try_from(instances).unwrap_or(u32::MAX);

@@ -1,4 +1,4 @@
-//! What goes up: statuses at their pace, and refusals.
+//! Reports to the control plane: rate-limited statuses, and spec rejections.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,11 +44,11 @@ impl Reporter {
     pub(super) fn attach(&mut self, up: mpsc::Sender<Up>) {
         self.up = Some(up);
         self.pace = Pace::default();
-        // The session's first message told the state of things; what came since is told again.
+        // The session's first message carried a snapshot. Report again to cover changes since then.
         self.dirty = true;
     }
 
-    /// Something may have changed that is worth telling.
+    /// Notes that the status may have changed.
     pub(super) fn changed(&mut self) {
         self.dirty = true;
     }
@@ -61,7 +61,7 @@ impl Reporter {
         self.up.as_ref().map(|_| self.pace.due())
     }
 
-    /// Never waits: a session that does not take it is about to end, and the next one is told all.
+    /// Never blocks. A session that cannot accept the message is about to end, and the next one gets the full state.
     pub(super) fn send(&mut self, message: up::Msg) -> bool {
         let Some(up) = &self.up else { return false };
         match up.try_send(Up { msg: Some(message) }) {
@@ -116,7 +116,7 @@ impl Engine {
         self.reporter.pace.sent(now, status.instances.len());
         self.reporter.dirty = !self.reporter.send(up::Msg::Status(status));
         if self.reporter.dirty {
-            // The session did not take it: it is tried again at the same pace.
+            // The session did not accept the report. Retry at the normal rate.
             self.reporter.pace.changed(now);
         }
     }
@@ -161,7 +161,7 @@ impl Engine {
             message,
             next_try_in_ms: 0,
         });
-        // `CONV-3` With the spec's generation, the control plane takes an instance that is not listed for gone.
+        // `CONV-3` If the status has the spec's generation, the control plane treats unlisted instances as gone.
         let followed = self.spec.as_ref().filter(|_| self.adopt_at.is_none());
         let ids: BTreeSet<&str> = self.observed.keys().map(|id| instance_of(id)).collect();
         Status {

@@ -1,9 +1,10 @@
-//! What the secrets of this node's instances hold, in memory only: an agent that is started again asks anew.
+//! The secret values of this node's instances. They are kept only in memory, so a restarted agent requests them again.
 //!
 //! # Invariants
-//! - `SEC-12` What a secret holds is in no file of the agent, and in none of its logs: it goes into the environment of the shim, and from
+//! - `SEC-12` A secret's value is in none of the agent's files or logs. It goes into the shim's environment, and from
 //!   there into the workload's.
-//! - `SEC-13` No instance is started before what its spec names is here: neither without it, nor with an earlier version.
+//! - `SEC-13` An instance starts only once the secrets in its spec have arrived, never without one or with an earlier
+//!   version.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,11 +16,11 @@ use crate::{
     health,
 };
 
-/// Secrets of one question.
+/// The most secrets in one request.
 const ASK_MAX: usize = 256;
 const PAUSE_FIRST: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// How long nothing is said of one that is on its way.
+/// How long an instance waits for a secret before its status reports the wait.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Tenant and name.
@@ -29,15 +30,15 @@ fn key(secret: &SecretUse) -> Key {
     (secret.tenant.clone(), secret.name.clone())
 }
 
-/// What is here of one secret.
+/// The response received for one secret.
 enum Have {
-    /// What it holds, as it was asked for at this revision.
+    /// The revision that was requested, and the value.
     Value(u64, SecretValue),
-    /// Why it did not come when it was asked for at this revision.
+    /// The revision that was requested, and why it was refused.
     Refusal(u64, Problem),
 }
 
-/// See the module.
+/// The in-memory cache of secrets.
 #[derive(Default)]
 pub(super) struct Secrets {
     have: BTreeMap<Key, Have>,
@@ -45,15 +46,15 @@ pub(super) struct Secrets {
     pub(super) own: Option<SecretUse>,
     /// What the spec names and `have` lacks; `None` after either has changed.
     missing: Option<Vec<SecretUse>>,
-    /// Since when something is lacking.
+    /// Since when a secret has been missing.
     since: Option<Duration>,
     ask_at: Duration,
     pause: Option<Duration>,
 }
 
 impl Secrets {
-    /// Another spec, or another session: what is lacking is asked for at once.
-    pub(super) fn ask_anew(&mut self) {
+    /// Requests missing secrets at once. Called for a new spec or a new session.
+    pub(super) fn ask_again(&mut self) {
         self.ask_at = Duration::ZERO;
         self.pause = None;
     }
@@ -66,10 +67,10 @@ impl Secrets {
         self.have.retain(|of, _| named(of));
         self.missing = None;
         self.since = None;
-        self.ask_anew();
+        self.ask_again();
     }
 
-    /// Takes an answer.
+    /// Stores a replica's response.
     pub(super) fn take(&mut self, secret: Secret) {
         let Some(asked) = secret.asked else { return };
         let have = if secret.code.is_empty() {
@@ -82,7 +83,7 @@ impl Secrets {
                 format!("the secret {name} of {whose} was not delivered: {message} ({code})");
             Have::Refusal(asked.revision, Problem::new("SECRET_REFUSED", message))
         };
-        // What came before stays of no use: it was of another version.
+        // Replace any earlier value, which belongs to another version.
         self.have.insert(key(&asked), have);
         self.missing = None;
     }
@@ -112,19 +113,19 @@ impl Secrets {
             .collect()
     }
 
-    /// When an instance that waits for a secret begins to say so.
+    /// When a waiting instance starts to report the missing secret.
     pub(super) fn late_at(&self) -> Option<Duration> {
         self.since.map(|since| since + PATIENCE)
     }
 
-    /// When something is due although nothing happens.
+    /// The next time at which the engine must wake up for secrets.
     pub(super) fn due(&self, now: Duration) -> Option<Duration> {
-        // What is told once its time has come is no reason to wake again and again.
-        let told_at = self.late_at()?;
-        Some(if told_at > now { self.ask_at.min(told_at) } else { self.ask_at })
+        // Once this deadline has passed, it must not wake the engine repeatedly.
+        let late_at = self.late_at()?;
+        Some(if late_at > now { self.ask_at.min(late_at) } else { self.ask_at })
     }
 
-    /// What an instance's variables hold, by name.
+    /// The values of an instance's secret variables, by name.
     pub(super) fn of(&self, spec: &InstanceSpec) -> BTreeMap<String, SecretValue> {
         let value = |(variable, secret): (&String, &SecretUse)| {
             Some((variable.clone(), self.value(secret)?.clone()))
@@ -132,7 +133,8 @@ impl Secrets {
         spec.secret_env.iter().filter_map(value).collect()
     }
 
-    /// `SEC-13` Whether an instance can be started; if not, what is to be said of it, once there is something.
+    /// `SEC-13` Checks that an instance's secrets have arrived. The error has the problem to report, if there is one
+    /// yet.
     pub(super) fn ready(&self, spec: &InstanceSpec, now: Duration) -> Result<(), Option<Problem>> {
         if spec.secret_env.is_empty() && spec.driver.ends_with(".secrets") {
             let why =
@@ -156,7 +158,7 @@ impl Secrets {
     }
 }
 
-/// What the instances of a spec that are to run name.
+/// The secrets used by the instances that should run.
 fn uses(spec: &NodeSpec) -> impl Iterator<Item = &SecretUse> {
     let up = spec.instances.iter().filter(|instance| instance.wanted() != Wanted::Offline);
     up.flat_map(|instance| instance.secret_env.values())
@@ -188,7 +190,7 @@ impl Engine {
         health::summarise(output, self.mask.values_of(id).iter().map(SecretValue::reveal))
     }
 
-    /// Asks the attached session for what is lacking, at a slower and slower pace.
+    /// Requests missing secrets on the attached session, with backoff.
     pub(super) fn ask_for_secrets(&mut self, now: Duration) {
         if self.secrets.missing.is_none() {
             self.secrets.missing = Some(self.secrets.lacking(self.spec.as_ref()));
@@ -256,7 +258,7 @@ mod tests {
         assert!(said.code == "SECRET_REFUSED" && said.message.contains("db of acme"));
         secrets.take(answered(&two, "other", ""));
         assert_eq!(secrets.of(&two.instances[0])["DB"].reveal(), b"other");
-        // What is not named any more is forgotten.
+        // Secrets that the spec no longer uses are dropped.
         secrets.follow(&NodeSpec::default());
         assert_eq!(secrets.lacking(Some(&two)).len(), 1);
     }

@@ -1,4 +1,4 @@
-//! Health checks: the count of results, which is pure, and the probes themselves.
+//! Health checks: the probes, and the pure logic that evaluates their results.
 
 use std::time::Duration;
 
@@ -35,14 +35,14 @@ const OUTPUT_EVERY: Duration = Duration::from_secs(10);
 pub enum Health {
     /// Not known yet.
     Unknown {
-        /// What the last probe said; empty before the first.
+        /// The last probe's error; empty before the first probe.
         last_error: String,
     },
     /// It passes.
     Healthy,
     /// It fails.
     Unhealthy {
-        /// What the last probe said.
+        /// The last probe's error.
         last_error: String,
     },
 }
@@ -54,13 +54,13 @@ pub struct Probe {
     pub id: String,
     /// The driver that runs it.
     pub driver: String,
-    /// How.
+    /// The kind of probe.
     pub kind: Kind,
 }
 
-/// Probes; the caller limits the time.
+/// Runs probes. The caller enforces the timeout.
 pub trait Prober: Send + Sync + 'static {
-    /// One probe; the error is a sentence for people.
+    /// Runs one probe. The error is a human-readable message.
     fn probe(&self, probe: Probe) -> BoxFuture<'static, Result<(), String>>;
 }
 
@@ -106,8 +106,8 @@ impl Monitor {
             0 => UNHEALTHY_THRESHOLD,
             threshold => threshold,
         };
-        // Without a start period, a program still gets the time of its regular probes: the quick
-        // ones at the beginning must not condemn it.
+        // Without a start period, a program still gets as long as its regular probes would take. The fast initial
+        // probes must not mark it unhealthy.
         let start_period = match check.start_period_ms {
             0 => interval.saturating_mul(unhealthy_threshold),
             ms => Duration::from_millis(ms),
@@ -144,13 +144,13 @@ impl Monitor {
         self
     }
 
-    /// Which run it is about.
+    /// The number of the monitored run.
     #[must_use]
     pub fn run(&self) -> u32 {
         self.run
     }
 
-    /// What is known.
+    /// The current health.
     #[must_use]
     pub fn health(&self) -> &Health {
         &self.health
@@ -191,7 +191,7 @@ impl Monitor {
             (self.probing, self.next_at) = (false, now + self.interval);
             self.unhealthy_since = None;
             let since = *self.skipped_since.get_or_insert(now);
-            // After an agent restart, the control plane may still hold a run of unknown health for healthy.
+            // After an agent restart, the control plane may still consider a run of unknown health to be healthy.
             let may_serve = match self.health {
                 Health::Healthy => true,
                 Health::Unknown { .. } => now >= self.start_period_end,

@@ -1,4 +1,4 @@
-//! Answers a question about logs: selects lines, and merges several logs by time.
+//! Runs log queries: selects lines, and merges several logs by time.
 
 use std::{
     cmp::Reverse,
@@ -21,7 +21,7 @@ const HOLD_MS: u64 = 2000;
 /// More logs than this are not kept open while others are read.
 const OPEN_MAX: usize = 64;
 
-/// Takes the items of a response. It fails once nobody waits for them.
+/// Receives the items of a response. It fails once the requester is gone.
 pub(super) trait Sink {
     fn send(&mut self, item: &Item) -> io::Result<()>;
     fn check(&self) -> io::Result<()>;

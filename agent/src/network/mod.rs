@@ -292,7 +292,7 @@ impl Network {
         router.discovery.repairs = self.outcome.borrow().repairs;
     }
 
-    /// What to tell the control plane; `None` while that is not known. `router` is its status, or why it does not run.
+    /// The report for the control plane; `None` while it is unknown. `router` is its status, or why it is not running.
     pub(crate) fn report(&self, router: Option<Result<&control::Status, &str>>) -> Option<Report> {
         let (outcome, mut report) = (self.outcome.borrow().clone(), Report::default());
         let routes = outcome.routes?;

@@ -1,4 +1,4 @@
-//! Starts the node's router, keeps it running with this agent's binary, and tells it the plan.
+//! Starts the node's router, keeps it running with this agent's binary, and sends it the plan.
 
 use std::{
     collections::BTreeMap,
@@ -58,7 +58,7 @@ impl State {
         self.status.is_none() && self.problem.is_some()
     }
 
-    /// What to tell the control plane; `None` while that is not known.
+    /// The report for the control plane; `None` while it is unknown.
     pub(crate) fn report(&self) -> Option<Report> {
         let known = self.status.as_ref().map(|status| status.ingress.clone());
         let mut report = known.or_else(|| self.problem.as_ref().map(|_| Report::default()))?;

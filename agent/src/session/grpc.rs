@@ -47,7 +47,7 @@ impl GrpcTransport {
         Self { rt, router: None, uploads: None, volumes: None, history: None }
     }
 
-    /// Its tunnels also carry uploads, volumes and questions about the past.
+    /// Lets its tunnels carry uploads, volumes and history queries.
     pub(crate) fn with_transfers(
         self,
         uploads: Uploads,
@@ -86,8 +86,8 @@ impl Transport for GrpcTransport {
             let (down_in, down) = mpsc::channel(DOWN_MAX);
             let stream = Merged { control: control_out, bulk: bulk_out };
             let task = async move {
-                // The caller gives a silent session up by dropping its end: that ends the stream
-                // and with it the connection.
+                // The caller abandons a silent session by dropping its receiver, which closes the stream and the
+                // connection.
                 let given_up = down_in.clone();
                 let welcomed = Notify::new();
                 let work = std::pin::pin!(read(client.session(stream), down_in, &welcomed));
@@ -158,8 +158,8 @@ impl Transport for GrpcTransport {
     }
 }
 
-/// Hands on what comes down. The call itself may be answered only after the first message up, so
-/// it is waited for here and not before the caller can send one.
+/// Forwards incoming messages. The server may respond to the call only after the first outgoing message, so the
+/// response is awaited here, once the caller is able to send.
 async fn read(
     call: impl Future<Output = Result<Response<Streaming<Down>>, Status>>,
     down: mpsc::Sender<Result<Down, String>>,
@@ -188,7 +188,7 @@ pub(super) fn describe(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
-/// Both queues as one stream; what is small and urgent goes first.
+/// Merges both queues into one stream. Control messages have priority.
 struct Merged {
     control: mpsc::Receiver<Up>,
     bulk: mpsc::Receiver<Up>,
@@ -204,7 +204,7 @@ impl Stream for Merged {
         }
         match (control, self.bulk.poll_recv(context)) {
             (_, Poll::Ready(Some(message))) => Poll::Ready(Some(message)),
-            // The session is over when nothing can come any more.
+            // The session ends when both queues are closed.
             (Poll::Ready(None), Poll::Ready(None)) => Poll::Ready(None),
             _ => Poll::Pending,
         }

@@ -1,9 +1,9 @@
-//! The session with the control plane: one stream to any replica, found again when it is lost.
+//! The session with the control plane: one stream to any replica, reconnected when it is lost.
 //!
 //! # Invariants
-//! - `SESS-1` The first message up is `Hello`; nothing is taken before `Welcome`.
-//! - `SESS-2` Every channel is bounded; log bytes never stand before a heartbeat.
-//! - `SESS-3` A session whose replica is silent for three heartbeats is given up.
+//! - `SESS-1` The agent sends `Hello` first, and accepts nothing before `Welcome`.
+//! - `SESS-2` Every channel is bounded, and log data never delays a heartbeat.
+//! - `SESS-3` A session is closed if its replica is silent for three heartbeats.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -47,7 +47,7 @@ pub struct Link {
     pub control: mpsc::Sender<Up>,
     /// Log bytes; waits while the network is busy.
     pub bulk: mpsc::Sender<Up>,
-    /// What comes down; an error or the end when the stream is over.
+    /// Incoming messages. It yields an error or closes when the stream ends.
     pub down: mpsc::Receiver<Result<Down, String>>,
 }
 
@@ -60,7 +60,7 @@ pub trait Transport: Send + Sync + 'static {
         identity: Identity,
     ) -> futures::future::BoxFuture<'static, Result<Link, ConnectError>>;
 
-    /// Asks one server for a certificate for the key of `csr_der`; answers chain and authorities.
+    /// Requests a certificate for the key of `csr_der` from one server. Returns the chain and the CAs.
     fn renew(
         &self,
         server: String,
@@ -99,11 +99,11 @@ pub trait Transport: Send + Sync + 'static {
 pub struct Renewed {
     /// Leaf first.
     pub chain_der: Vec<Vec<u8>>,
-    /// Whom to trust; empty: as before.
+    /// The CAs to trust; empty if they are unchanged.
     pub ca_der: Vec<Vec<u8>>,
 }
 
-/// What a session is made of.
+/// A session's dependencies.
 pub struct Session {
     /// Time and tasks.
     pub rt: Rt,
@@ -111,11 +111,11 @@ pub struct Session {
     pub transport: Arc<dyn Transport>,
     /// The engine to feed.
     pub engine: Handle,
-    /// Who carries commands out.
+    /// Executes commands.
     pub commands: commands::Handle,
     /// For logs.
     pub drivers: Drivers,
-    /// Who this node is.
+    /// The node's identity.
     pub identity: Identity,
     /// Where the identity is kept.
     pub identities: Arc<dyn IdentityStore>,
@@ -123,7 +123,7 @@ pub struct Session {
     pub agent_version: String,
     /// Random for each start of the agent.
     pub incarnation: String,
-    /// The facts, when asked.
+    /// Returns the current inventory.
     pub inventory: Arc<dyn Fn() -> Inventory + Send + Sync>,
 }
 
@@ -300,7 +300,7 @@ impl Session {
         }
     }
 
-    /// Servers and authorities of a welcome replace what the agent knew.
+    /// Replaces the known servers and CAs with those of a welcome.
     fn welcome(&mut self, welcome: &Welcome, servers: &mut Servers, renewal: &mut Renewal) {
         let mut changed = self.identity.trust(&welcome.ca_der);
         if !welcome.servers.is_empty() && welcome.servers != self.identity.servers {
@@ -316,7 +316,7 @@ impl Session {
         }
     }
 
-    /// Heartbeats up, messages down, until something ends it.
+    /// Sends heartbeats and handles incoming messages until the session ends.
     async fn exchange(
         &mut self,
         server: &str,
@@ -385,11 +385,11 @@ impl Session {
                         Some(down::Msg::CommandQuery(query)) => self.commands.query(query).await,
                         Some(down::Msg::CommandTaken(taken)) => self.commands.taken(taken).await,
                         Some(down::Msg::Goodbye(goodbye)) => return End::Goodbye(goodbye),
-                        // The replicas are others by now.
+                        // The set of replicas has changed.
                         Some(down::Msg::Welcome(welcome)) => {
                             self.welcome(&welcome, servers, renewal)
                         }
-                        // An unknown message is of a later version, and is not for us.
+                        // Ignore unknown messages, which come from a later version.
                         Some(down::Msg::HeartbeatAck(_)) | None => {}
                     }
                 }
@@ -403,7 +403,7 @@ impl Session {
         }
     }
 
-    /// Whether there is a new certificate, so that the session is to be opened anew.
+    /// Returns whether there is a new certificate, in which case the session must reconnect.
     async fn renew(&mut self, server: &str, renewal: &mut Renewal) -> bool {
         let renewed = self.ask_for_renewal(server, renewal).await;
         match renewed {

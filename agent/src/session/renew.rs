@@ -1,5 +1,5 @@
-//! When the certificate is renewed: at a point between 50 and 67 % of its life, which is another
-//! one for each node, so that a fleet that joined at once does not renew at once.
+//! Schedules certificate renewal at 50 to 67 % of its lifetime. The point differs between nodes, so that nodes that
+//! joined together do not renew together.
 
 use std::time::Duration;
 
@@ -9,18 +9,18 @@ use crate::{
 };
 
 const AGAIN: Duration = Duration::from_secs(60);
-/// Within so much time all nodes renew when another CA issues.
+/// All nodes renew within this time after the issuing CA changes.
 const SOON_MS: u64 = 30_000;
-const LOOK_MAX: Duration = Duration::from_secs(600);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 /// The next renewal.
 #[derive(Clone, Debug)]
 pub(super) struct Renewal {
-    /// Unix milliseconds. The one decision by the wall clock: certificates know no other.
+    /// Unix milliseconds. This is the only decision by the wall clock, which certificate validity requires.
     at_ms: u64,
     /// After a failure: monotonic time.
     not_before: Duration,
-    /// Names the certificate that is renewed, so that a lost answer is asked for with the same key.
+    /// Identifies the certificate being renewed, so that a retry after a lost response uses the same key.
     purpose: String,
 }
 
@@ -38,7 +38,7 @@ impl Renewal {
         }
     }
 
-    /// Another CA issues by now: it is due within half a minute, at a point that is another one for each node.
+    /// The issuing CA has changed. Renews within 30 seconds, at a different time on each node.
     pub(super) fn soon(&mut self, rt: &dyn Runtime) {
         self.at_ms = self.at_ms.min(rt.wall_ms() + rt.random() % SOON_MS);
     }
@@ -51,13 +51,13 @@ impl Renewal {
         self.not_before = rt.now() + AGAIN;
     }
 
-    /// How long it is certainly not due. The wall clock may jump, so never very long.
+    /// How long to wait before the next check. It is capped because the wall clock may jump.
     pub(super) fn wait(&self, rt: &dyn Runtime) -> Duration {
         let wall = Duration::from_millis(self.at_ms.saturating_sub(rt.wall_ms()));
-        wall.max(self.not_before.saturating_sub(rt.now())).min(LOOK_MAX)
+        wall.max(self.not_before.saturating_sub(rt.now())).min(CHECK_INTERVAL_MAX)
     }
 
-    /// For what the new key is made.
+    /// The purpose under which the new key is stored.
     pub(super) fn purpose(&self) -> &str {
         &self.purpose
     }

@@ -1,10 +1,10 @@
-//! Which server is next, and how long to wait before it.
+//! Chooses the next server to connect to, and the delay before trying it.
 
 use std::time::Duration;
 
 use crate::port::Runtime;
 
-/// A round over all servers is quick: a lost replica has others beside it.
+/// The longest delay within a round. It is short because other replicas are probably up.
 const QUICK_MS_MAX: u64 = 100;
 const BASE_MS: u64 = 250;
 const PAUSE_MS_MAX: u64 = 15_000;
@@ -31,18 +31,18 @@ impl Servers {
         Some(server)
     }
 
-    /// A session was opened: the count begins anew.
+    /// Resets the backoff after a session has opened.
     pub fn opened(&mut self) {
         self.failures = 0;
     }
 
-    /// The last one again.
+    /// Makes the next attempt use the same server.
     pub fn stay(&mut self) {
         let count = self.list.len().max(1);
         self.next = (self.next + count - 1) % count;
     }
 
-    /// Other servers from now on; the turn goes to the one after the current.
+    /// Replaces the list, and continues with the server after the current one.
     pub fn replace(&mut self, list: Vec<String>) {
         let count = self.list.len().max(1);
         let current = self.list.get((self.next + count - 1) % count).cloned();
@@ -51,8 +51,8 @@ impl Servers {
         self.list = list;
     }
 
-    /// How long to wait now: hardly at all within a round over all servers, so that those that are gone do not keep a node
-    /// from the one that is back until it is lost; between rounds longer each time, never all nodes at once.
+    /// The delay before the next attempt. It is short within a round, so that a node reaches a live server before it is
+    /// marked lost. Between rounds it grows, with jitter.
     pub fn pause(&mut self, rt: &dyn Runtime) -> Duration {
         self.failures = self.failures.saturating_add(1);
         let (tried, count) = (self.failures as usize - 1, self.list.len().max(1));

@@ -29,7 +29,7 @@ use crate::{
 /// Those of signal(7) that are not real-time.
 const STANDARD_SIGNALS: std::ops::Range<i32> = 1..32;
 
-/// Becomes the workload, or tells the shim through standard input why not.
+/// Executes the workload, or reports the failure to the shim through standard input.
 /// `args` is the process id of the shim, when it began in clock ticks, and optionally the path of the standard input.
 pub(super) fn become_workload(dir: &InstanceDir, args: &[OsString]) -> io::Error {
     // Read first, because the workload's user may not read it.
@@ -147,12 +147,12 @@ pub(super) fn config(dir: &InstanceDir) -> Result<RunConfig, Problem> {
     }
 }
 
-/// The shim that started this process, which ends with it from here on. `SHIM-2`.
+/// The shim that started this process. From here on, this process exits if the shim does (`SHIM-2`).
 fn own_shim(told: &[OsString]) -> Result<ProcessId, Problem> {
     let failed = |why: String| Problem::new("START_FAILED", why);
     set_parent_process_death_signal(Some(Signal::KILL))
         .map_err(|error| failed(format!("cannot set the parent-death signal: {error}")))?;
-    // Asked only now: a parent that ended before the call above is not the parent any more.
+    // Check only now: if the parent exited before the call above, this process has been reparented.
     let parent =
         getppid().and_then(|pid| u32::try_from(pid.as_raw_nonzero().get()).ok()).unwrap_or(0);
     let parent = ProcessId::of(parent)

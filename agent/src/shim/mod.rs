@@ -1,5 +1,4 @@
-//! The shim: one small process beside each instance, so that the end of the agent is no end of
-//! the instance.
+//! The shim: one small process for each instance, which keeps the instance running when the agent exits.
 //!
 //! ```text
 //! agent ─spawn→ shim (own process group) ─spawn→ shim --stage detached (setsid) ─spawn→ launcher
@@ -21,10 +20,10 @@
 //!   shim or the workload.
 //! - `SHIM-1` One run has at most one workload: the shim holds `shim.lock`, and the launcher
 //!   records itself in `state.json` before it becomes the workload.
-//! - `SHIM-2` The shim in `state.json` is the one that started the launcher, never the process to
-//!   which the launcher came when that one was killed. A launcher without its shim ends.
-//! - `SHIM-3` A workload hears its signals, whichever its agent was started to ignore (`nohup`, or
-//!   `&` in a script).
+//! - `SHIM-2` The shim in `state.json` is the one that started the launcher, never the process that adopted the
+//!   launcher after that shim was killed. A launcher without its shim exits.
+//! - `SHIM-3` A workload receives its signals, even those that its agent was started to ignore (`nohup`, or `&` in a
+//!   script).
 #![allow(
     clippy::disallowed_methods,
     reason = "the shim is a process of its own, never simulated; it has real time"
@@ -69,14 +68,14 @@ use pump::Pump;
 
 const LOCK_TRIES_MAX: u32 = 50;
 
-/// What the shim was asked to be.
+/// The role of this shim process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// Detach from the agent.
     First,
-    /// Keep an instance.
+    /// Supervise an instance.
     Detached,
-    /// Keep an instance whose shim was killed.
+    /// Supervise an instance whose shim was killed.
     Attach,
     /// Become the workload.
     Launch,
@@ -95,7 +94,7 @@ enum Stage {
 struct Args {
     stage: Stage,
     dir: InstanceDir,
-    /// How this program is told to be the shim: its own arguments before ours.
+    /// The arguments that run this program as the shim. They precede the shim's own.
     prefix: Vec<OsString>,
     rest: Vec<OsString>,
 }
@@ -163,7 +162,7 @@ fn parse(args: Vec<OsString>) -> Result<Args, String> {
     Ok(Args { stage, dir: InstanceDir::new(dir), prefix, rest: args.collect() })
 }
 
-/// This program again, as another stage. The link also works when the file was replaced.
+/// A command that runs this program as another stage. The link works even if the file was replaced.
 fn again(args: &Args, stage: &str) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.args(&args.prefix).arg("--dir").arg(args.dir.path()).arg("--stage").arg(stage);
@@ -207,7 +206,7 @@ fn watchdog(args: &Args) -> io::Result<()> {
     crate::watchdog::run(args.dir.path())
 }
 
-/// `None` when another shim keeps the instance.
+/// `None` if another shim supervises the instance.
 fn lock(dir: &InstanceDir) -> io::Result<Option<File>> {
     let file = OpenOptions::new()
         .write(true)
@@ -252,7 +251,7 @@ fn end_of(run: u32, cause: Cause) -> Ended {
     Ended { run, cause, code: -1, signal: 0, at_ms: now_ms(), out_of_memory: false, ran_ms: 0 }
 }
 
-/// Starts the workload and stays until it and what it left behind are gone.
+/// Starts the workload, and waits until it and its remaining processes have exited.
 fn run(
     args: &Args,
     config: &RunConfig,
@@ -280,7 +279,7 @@ fn run(
         .stderr(Stdio::from(pipes.err_write))
         .spawn()
         .map_err(|error| failed("cannot start the launcher", &error))?;
-    // The launcher's end closes itself when the launcher has become the workload.
+    // The launcher's end closes when it executes the workload.
     let mut answer = Vec::new();
     let read = report.read_to_end(&mut answer);
     if let Err(error) = read {
@@ -305,7 +304,7 @@ fn run(
     if let Some((socket, state)) = socket.zip(state.clone()) {
         pump.attach(Client::new(socket, input, dir.clone(), state));
     }
-    tell_agent();
+    notify_agent();
     pump.until_gone(process.as_fd(), children, None)
         .map_err(|error| failed("cannot wait for the workload", &error))?;
     if let Some(state) = &state {
@@ -367,7 +366,7 @@ fn attach(args: &Args) -> io::Result<()> {
         (open_pipe(&dir.out(), OFlags::RDONLY)?, open_pipe(&dir.err(), OFlags::RDONLY)?);
     state.shim = ProcessId::of(std::process::id())?;
     write_json(&dir.state(), &state)?;
-    tell_agent();
+    notify_agent();
     let began = Instant::now();
     let log = log::Writer::new(dir.log(), config.log_bytes_max, config.log_files_max);
     let mut pump = Pump::new(out, err, log);
@@ -379,8 +378,8 @@ fn attach(args: &Args) -> io::Result<()> {
     write_json(&dir.exit(), &Ended { ran_ms, out_of_memory, ..end_of(state.run, Cause::Unknown) })
 }
 
-/// The agent reads our standard output to its end: that it ends says that the start is decided.
-fn tell_agent() {
+/// Closes standard output. The agent reads it to EOF, which signals that the start has succeeded or failed.
+fn notify_agent() {
     if let Ok(null) = OpenOptions::new().write(true).open("/dev/null") {
         let _ = rustix::stdio::dup2_stdout(&null);
     }
@@ -405,7 +404,7 @@ impl Pipes {
                 let _ = std::os::unix::fs::chown(&path, Some(user.uid), Some(user.gid));
             }
         }
-        // Read ends first: a write end alone would wait.
+        // Open the read ends first, because opening a write end alone would block.
         Ok(Self {
             out: open_pipe(&dir.out(), OFlags::RDONLY)?,
             err: open_pipe(&dir.err(), OFlags::RDONLY)?,
@@ -432,7 +431,7 @@ fn open_pipe(path: &std::path::Path, access: OFlags) -> io::Result<File> {
     Ok(File::from(rustix::fs::open(path, flags, Mode::empty())?))
 }
 
-/// A program expects its standard output to wait, not to fail.
+/// Programs expect writes to standard output to block, not to fail.
 fn blocking(file: File) -> io::Result<File> {
     let flags = rustix::fs::fcntl_getfl(&file)?;
     rustix::fs::fcntl_setfl(&file, flags - OFlags::NONBLOCK)?;

@@ -99,7 +99,7 @@ impl Upgrades {
         pending().await
     }
 
-    /// The section says that the upgrade is still wanted, which a command that was delayed cannot.
+    /// The section confirms that the upgrade is still wanted. A delayed command cannot confirm that.
     async fn fetch_while_wanted(&self, order: &Order, sections: Feed) -> Result<(), Problem> {
         let withdrawn =
             || Problem::new("WITHDRAWN", "the node's spec does not ask for this upgrade");

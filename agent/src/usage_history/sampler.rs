@@ -15,7 +15,7 @@ use crate::driver::access::Counters;
 /// The samples over which the load is averaged.
 const LOAD_SAMPLES: usize = 3;
 
-/// Tells the runs of one task apart: its process id and its start.
+/// Identifies a run of a task by its process id and start time.
 pub(super) type Run = (u32, u64);
 
 /// Counters, and when they were read.

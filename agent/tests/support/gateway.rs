@@ -1,4 +1,4 @@
-//! A gateway that does as it is told, over real TLS.
+//! A scripted gateway over real TLS.
 
 use std::{
     path::Path,
@@ -60,7 +60,7 @@ impl Ca {
         Identity::from_pem(leaf.pem() + &shown_ca.cert.pem(), key.serialize_pem())
     }
 
-    /// A node's leaf; an old one has lived for most of its life already.
+    /// A node's leaf certificate. An old one has used up most of its lifetime.
     fn node(&self, csr: &[u8], old: bool) -> Vec<u8> {
         let mut csr = CertificateSigningRequestParams::from_der(&csr.to_vec().into()).unwrap();
         csr.params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -75,9 +75,9 @@ impl Ca {
 /// How the gateway behaves.
 #[derive(Clone, Default)]
 pub struct Script {
-    /// What joins are answered before they succeed.
+    /// The errors that joins get before one succeeds.
     pub join_refusals: Vec<Status>,
-    /// Node certificates have lived for most of their life.
+    /// Node certificates have used up most of their lifetime.
     pub old_certificates: bool,
     /// The spec that each session gets.
     pub spec: Option<NodeSpec>,
@@ -99,7 +99,7 @@ pub struct Script {
     pub routes: Vec<Value>,
 }
 
-/// What the gateway has seen.
+/// What the gateway has received.
 #[derive(Default)]
 pub struct Seen {
     pub joins: Vec<(JoinRequest, Vec<u8>)>,

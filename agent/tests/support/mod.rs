@@ -49,7 +49,7 @@ pub fn lacks(has_it: bool, what: &str) -> bool {
     !has_it
 }
 
-/// Waits until the condition answers something.
+/// Polls until the condition returns a value.
 #[allow(clippy::disallowed_methods, reason = "a bounded poll on a condition, over real processes")]
 pub async fn until<T>(what: &str, mut condition: impl AsyncFnMut() -> Option<T>) -> T {
     let begin = std::time::Instant::now();
@@ -205,7 +205,7 @@ pub fn node(generation: u64, index: u64, instances: Vec<InstanceSpec>) -> NodeSp
     NodeSpec { generation, fence, instances, ..NodeSpec::default() }
 }
 
-/// The runtime port of production, which counts how often somebody waits.
+/// The production runtime port, with a count of sleeps.
 pub struct Counting {
     inner: Rt,
     pub sleeps: AtomicUsize,

@@ -93,7 +93,7 @@ fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
-/// A volume changes hands only when its instance's user changes. Owners that the instance has set are kept.
+/// A volume's owner changes only when its instance's user does. Owners that the instance has set are kept.
 fn give(mount: &Mount, path: &Path, dir: &Path, owner: Owner) -> io::Result<()> {
     if mount.generated {
         return chown(path, Some(owner.0), Some(owner.1));

@@ -20,7 +20,7 @@ use crate::driver::Problem;
 pub(super) const PROGRAM: &str = "/.palisade-idle";
 const NOBODY: &str = "65534:65534";
 
-/// Takes all rights and all data away from a container.
+/// Removes all privileges and data from a container.
 pub(super) fn restrict(body: &mut ContainerCreateBody) {
     (body.user, body.working_dir) = (Some(NOBODY.to_owned()), Some("/".to_owned()));
     let host = body.host_config.get_or_insert_default();

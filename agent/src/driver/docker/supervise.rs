@@ -33,7 +33,7 @@ impl Inner {
             self.connected().await;
             let Ok(engine) = self.engine() else { continue };
             // Boxed, so that a task which only waits does not hold the memory of this step.
-            match Box::pin(self.look(&engine, &entry, &container, &mut log)).await {
+            match Box::pin(self.check_running(&engine, &entry, &container, &mut log)).await {
                 Some(false) => return,
                 Some(true) => {
                     let (copy, check) =
@@ -51,8 +51,8 @@ impl Inner {
         }
     }
 
-    /// Whether the container still runs; `None` if the engine does not tell (`DOCKER-2`).
-    async fn look(
+    /// Whether the container still runs; `None` if the engine does not respond (`DOCKER-2`).
+    async fn check_running(
         &self,
         engine: &Connection,
         entry: &Entry,
