@@ -1,4 +1,4 @@
-//! What an operator could mend about secrets and their keys.
+//! Self-checks for missing keys, slow rotations and lost secrets.
 
 use palisade_contract::{Context, Finding, Result, Severity};
 use palisade_state::View;
@@ -9,14 +9,14 @@ use crate::{
     rotation::{holders, voters},
 };
 
-/// Logical milliseconds for which a rotation may go on before it is told.
+/// How long a rotation may take before it is reported, in logical milliseconds.
 const SLOW_MS: u64 = 60 * 1000;
 
 pub(crate) fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
     let ring = RingRow::of(view)?;
     let mut found = vec![];
     let Some(keys) = cx.ports.secret_keys.filled() else { return Ok(found) };
-    // Nothing is sealed with one that is pending: for that one, `secrets.rotation` says who is waited for.
+    // A pending key encrypts nothing yet. `secrets.rotation` reports the replicas that lack it.
     let opens = |key: &&KeyRow| key.is_needed() && key.state != KeyState::Pending;
     for key in ring.keys.iter().filter(opens).filter(|key| !keys.has(&key.id)) {
         found.push(Finding {

@@ -18,37 +18,37 @@ use crate::{
     rotation::KEYS_KIND,
 };
 
-/// How often a replica looks. Nothing is written when nothing has changed.
-const LOOK: Duration = Duration::from_secs(1);
-/// Looks between two times that the others are asked for a key that nobody had.
-const PATIENCE: u32 = 10;
+/// The poll interval. A poll writes nothing if nothing changed.
+const POLL: Duration = Duration::from_secs(1);
+/// Polls to wait before retrying a failed key fetch.
+const RETRY_POLLS: u32 = 10;
 
-/// See the module.
+/// The background task that syncs keys.
 #[derive(Debug, Default)]
 pub(crate) struct Keeper {
     ended: AtomicBool,
 }
 
 impl Keeper {
-    /// Looks again and again until [`Keeper::end`].
+    /// Polls until [`Keeper::end`] is called.
     pub async fn keep(&self, cx: &Context, keys: &Arc<dyn SecretKeys>) {
-        let (mut told, mut waits, mut is_stuck) = (false, 0, false);
+        let (mut warned, mut waits, mut is_stuck) = (false, 0, false);
         loop {
-            cx.rt.sleep(LOOK).await;
+            cx.rt.sleep(POLL).await;
             if self.ended.load(Ordering::Acquire) {
                 return;
             }
             let view = cx.store.view();
-            // A cluster that is not formed has nobody who could be told.
+            // Reports cannot be committed until the cluster is formed.
             if view.formation().is_none() {
                 continue;
             }
             if waits == 0 {
                 match fetch_missing(&view, keys).await {
-                    Ok(missing) if missing.is_empty() => told = false,
+                    Ok(missing) if missing.is_empty() => warned = false,
                     Ok(missing) => {
-                        waits = PATIENCE;
-                        if !std::mem::replace(&mut told, true) {
+                        waits = RETRY_POLLS;
+                        if !std::mem::replace(&mut warned, true) {
                             let files: Vec<String> =
                                 missing.iter().map(|id| format!("pki/{}", file_name(id))).collect();
                             tracing::warn!(
@@ -60,7 +60,7 @@ impl Keeper {
                         }
                     }
                     Err(error) => {
-                        waits = PATIENCE;
+                        waits = RETRY_POLLS;
                         tracing::warn!(%error, "failed to store an encryption key");
                     }
                 }
@@ -71,19 +71,19 @@ impl Keeper {
                 tracing::warn!(%error, "failed to delete a dropped encryption key from pki/; will retry");
             }
             is_stuck = stuck.is_some();
-            if let Err(error) = say(cx, &view, keys).await {
+            if let Err(error) = report(cx, &view, keys).await {
                 tracing::debug!(%error, "failed to report which encryption keys this replica has; will retry");
             }
         }
     }
 
-    /// Ends [`Keeper::keep`] at its next look.
+    /// Stops [`Keeper::keep`] at its next poll.
     pub fn end(&self) {
         self.ended.store(true, Ordering::Release);
     }
 }
 
-/// Gets the keys that this replica is to hold and does not; those that nobody had.
+/// Fetches the needed keys that this replica lacks. Returns the IDs that are still missing.
 async fn fetch_missing(view: &View, keys: &Arc<dyn SecretKeys>) -> Result<Vec<String>> {
     let ring = RingRow::of(view)?;
     let lacks = || {
@@ -97,7 +97,7 @@ async fn fetch_missing(view: &View, keys: &Arc<dyn SecretKeys>) -> Result<Vec<St
     Ok(lacks())
 }
 
-/// Removes the keys that were dropped. One that cannot be removed keeps no other one.
+/// Deletes dropped keys. A failure on one key does not stop the others from being deleted.
 pub(crate) fn remove_dropped(view: &View, keys: &Arc<dyn SecretKeys>) -> Result<()> {
     let (ring, mut ended) = (RingRow::of(view)?, Ok(()));
     for key in ring.keys.iter().filter(|key| key.state == KeyState::Dropped && keys.has(&key.id)) {
@@ -118,8 +118,8 @@ pub(crate) fn remove_dropped(view: &View, keys: &Arc<dyn SecretKeys>) -> Result<
     ended
 }
 
-/// Says which keys this replica holds, when that is another than it said before, and asks for the first key.
-pub(crate) async fn say(cx: &Context, view: &View, keys: &Arc<dyn SecretKeys>) -> Result<()> {
+/// Reports this replica's keys if they changed. On the leader, also requests the first key.
+pub(crate) async fn report(cx: &Context, view: &View, keys: &Arc<dyn SecretKeys>) -> Result<()> {
     let ring = RingRow::of(view)?;
     let status = cx.store.status();
     let is_wanted = ring.in_state(KeyState::Current).is_none()
@@ -130,9 +130,9 @@ pub(crate) async fn say(cx: &Context, view: &View, keys: &Arc<dyn SecretKeys>) -
     let mut held: Vec<String> = needed.map(|key| key.id.clone()).collect();
     held.sort_unstable();
     let me = cx.store.replica().0;
-    let said = HOLDERS.get(view, &me)?.map(|row| row.value.keys).unwrap_or_default();
+    let reported = HOLDERS.get(view, &me)?.map(|row| row.value.keys).unwrap_or_default();
     let is_member = status.members.iter().any(|member| member.id.0 == me);
-    if !is_wanted && (said == held || !is_member) {
+    if !is_wanted && (reported == held || !is_member) {
         return Ok(());
     }
     cx.commit(|tx| {

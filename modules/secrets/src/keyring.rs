@@ -1,9 +1,11 @@
-//! The keys of secrets in a replica's directory: one file each, `secrets-<id>.key`, and the cipher.
+//! The cipher and a replica's key files, one `secrets-<id>.key` per key.
 //!
 //! # Invariants
-//! - `SEC-2` A key is in no log entry, snapshot, answer or log line. It is in a file of mode 0600 of each replica, goes from replica to
-//!   replica over their own connections, and into a backup only sealed.
-//! - `SEC-3` A key's name is a digest of it: a file that holds something else than its name says is no key.
+//! - `SEC-2` A key never appears in a log entry, snapshot, response or log line. Each replica
+//!   stores it in a file with mode 0600. It travels only over connections between replicas, and
+//!   backups contain it only in encrypted form.
+//! - `SEC-3` A key's ID is a digest of the key. A file whose content does not match its name is not
+//!   accepted as a key.
 
 use std::{
     collections::BTreeMap,
@@ -28,17 +30,17 @@ use sha2::{Digest as _, Sha256};
 
 const KEY_BYTES: usize = 32;
 const ID_BYTES: usize = 8;
-const BEFORE: &str = "secrets-";
-const BEHIND: &str = ".key";
+const PREFIX: &str = "secrets-";
+const SUFFIX: &str = ".key";
 
-/// Files by name, as another replica hands them out.
+/// File names and contents, as another replica returns them.
 pub type Files = Vec<(String, Vec<u8>)>;
-/// Asks the other replicas for what they hold.
+/// Requests the key files of the other replicas.
 pub type Ask = Arc<dyn Fn() -> BoxFuture<'static, Vec<Files>> + Send + Sync>;
 
 type Key = [u8; KEY_BYTES];
 
-/// By what a key is recognised; it tells nothing of the key.
+/// Derives a key's ID, which reveals nothing about the key.
 fn id_of(key: &Key) -> String {
     let digest = Sha256::new().chain_update(b"palisade secrets key\n").chain_update(key).finalize();
     hex::encode(digest.get(..ID_BYTES).unwrap_or_default())
@@ -47,21 +49,21 @@ fn id_of(key: &Key) -> String {
 /// The name of a key's file.
 #[must_use]
 pub fn file_name(id: &str) -> String {
-    format!("{BEFORE}{id}{BEHIND}")
+    format!("{PREFIX}{id}{SUFFIX}")
 }
 
-/// The id of the key in a file of this name; `None`: it is no key's.
+/// Extracts the key ID from a file name. Returns `None` if it is not the name of a key file.
 #[must_use]
 pub fn id_in(name: &str) -> Option<&str> {
-    let id = name.strip_prefix(BEFORE)?.strip_suffix(BEHIND)?;
+    let id = name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?;
     let is_hex = id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
     (id.len() == 2 * ID_BYTES && is_hex).then_some(id)
 }
 
-/// The files with keys in a directory, by name. A directory that is not there has none.
+/// Reads the key files in a directory, sorted by name. A missing directory has none.
 ///
 /// # Errors
-/// It cannot be read.
+/// Fails if the directory or a key file cannot be read.
 pub fn files_in(dir: &Path) -> io::Result<Files> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(vec![]),
@@ -78,17 +80,18 @@ pub fn files_in(dir: &Path) -> io::Result<Files> {
     Ok(files)
 }
 
-/// Writes a key durably under its name, or not at all. `false`: it is no key, or not the one of that name (`SEC-3`).
+/// Writes a key file atomically and durably. Returns `false` if the content is not a key or does
+/// not match the name (`SEC-3`).
 ///
 /// # Errors
-/// It cannot be written.
+/// Fails if the file cannot be written.
 pub fn write(dir: &Path, name: &str, content: &[u8]) -> io::Result<bool> {
     let Ok(key) = Key::try_from(content) else { return Ok(false) };
     if id_in(name) != Some(id_of(&key).as_str()) {
         return Ok(false);
     }
     let (path, fresh) = (dir.join(name), dir.join(format!("{name}.tmp")));
-    // One that was left there could have another mode.
+    // A leftover temporary file could have a different mode.
     match fs::remove_file(&fresh) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -109,7 +112,7 @@ pub struct KeyRing {
     known: Arc<Mutex<BTreeMap<String, Key>>>,
 }
 
-/// `SEC-2`
+/// Omits the key material (`SEC-2`).
 impl fmt::Debug for KeyRing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("KeyRing").field("dir", &self.dir).finish_non_exhaustive()
@@ -120,7 +123,7 @@ fn lock(known: &Mutex<BTreeMap<String, Key>>) -> MutexGuard<'_, BTreeMap<String,
     known.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Reads the keys of a directory; what is no key, or not that of its name, is told and left where it is.
+/// Loads the keys in a directory. Invalid key files are logged and left in place.
 fn read(dir: &Path) -> io::Result<BTreeMap<String, Key>> {
     let mut known = BTreeMap::new();
     for (name, content) in files_in(dir)? {
@@ -143,10 +146,10 @@ fn read(dir: &Path) -> io::Result<BTreeMap<String, Key>> {
 }
 
 impl KeyRing {
-    /// The keys in a directory.
+    /// Loads the keys in a directory.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// Fails if the files cannot be read or their permissions cannot be corrected.
     pub fn open(dir: PathBuf, ask: Ask) -> io::Result<Self> {
         let known = Arc::new(Mutex::new(read(&dir)?));
         Ok(Self { dir, ask, known })
@@ -162,7 +165,7 @@ impl KeyRing {
     }
 }
 
-/// That this replica lacks a key.
+/// The error for a key that this replica lacks.
 pub(crate) fn lacking(id: &str) -> Error {
     Error::new(Code::Unavailable, format!("this replica lacks the encryption key {id} for secrets"))
         .hint(format!(
@@ -176,7 +179,7 @@ fn broken() -> Error {
     Error::internal("cannot decrypt a secret: it is corrupt, or was encrypted for another record")
 }
 
-fn unkept(error: &io::Error) -> Error {
+fn store_error(error: &io::Error) -> Error {
     Error::new(Code::Unavailable, format!("this replica cannot store an encryption key: {error}"))
         .hint("free up disk space, and check the permissions of pki/ in the data directory")
 }
@@ -192,7 +195,7 @@ impl SecretKeys for KeyRing {
             .fill(&mut key)
             .map_err(|_| Error::internal("the system's random number generator failed"))?;
         let id = id_of(&key);
-        write(&self.dir, &file_name(&id), &key).map_err(|error| unkept(&error))?;
+        write(&self.dir, &file_name(&id), &key).map_err(|error| store_error(&error))?;
         lock(&self.known).insert(id.clone(), key);
         Ok(id)
     }
@@ -223,7 +226,7 @@ impl SecretKeys for KeyRing {
     }
 
     fn digest(&self, id: &str, text: &[u8]) -> Result<String> {
-        // Of a key of its own, so that what is sealed with the other tells nothing of it.
+        // Use a derived key, so that digests and encryption do not share a key.
         let own = hmac::Key::new(hmac::HMAC_SHA256, &self.key(id)?);
         let own = hmac::sign(&own, b"palisade secrets: requests");
         let own = hmac::Key::new(hmac::HMAC_SHA256, own.as_ref());
@@ -232,9 +235,9 @@ impl SecretKeys for KeyRing {
 
     fn forget(&self, id: &str) -> Result<()> {
         match fs::remove_file(self.dir.join(file_name(id))) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(unkept(&error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(store_error(&error)),
             _ => {
-                // Only now: what is not known is not tried again.
+                // Do this last: deletion is retried only for keys that are still in memory.
                 lock(&self.known).remove(id);
                 Ok(())
             }
@@ -247,12 +250,12 @@ impl SecretKeys for KeyRing {
             let mut got = 0;
             for (name, content) in asked.await.into_iter().flatten() {
                 let Some(id) = id_in(&name) else { continue };
-                // What others still have of dropped keys does not come back by this.
+                // Accept only requested keys, so that a peer cannot bring back a dropped key.
                 if lock(&known).contains_key(id) || !wanted.iter().any(|wanted| wanted == id) {
                     continue;
                 }
                 let Ok(key) = Key::try_from(content.as_slice()) else { continue };
-                if write(&dir, &name, &content).map_err(|error| unkept(&error))? {
+                if write(&dir, &name, &content).map_err(|error| store_error(&error))? {
                     lock(&known).insert(id.to_owned(), key);
                     got += 1;
                 }

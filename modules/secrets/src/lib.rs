@@ -41,26 +41,26 @@ pub use rotation::{RotationRecord, SecretKeyRecord, forget_holders, lose_keys, n
 
 use records::{HOLDERS, RING, SECRETS};
 
-/// One look of what each replica does by itself once a second: it says which keys it holds, removes dropped ones, and asks for the
-/// first key.
+/// Runs one pass of a replica's key sync: deletes dropped keys, reports which keys the replica has,
+/// and requests the cluster's first key if needed.
 ///
 /// # Errors
-/// It could not be noted, or a dropped key could not be removed.
+/// Fails if the report cannot be committed or a dropped key cannot be deleted.
 pub async fn look(cx: &Context) -> Result<()> {
     let (view, keys) = (cx.store.view(), port::keys(cx)?);
     let removed = key_sync::remove_dropped(&view, keys);
-    key_sync::say(cx, &view, keys).await.and(removed)
+    key_sync::report(cx, &view, keys).await.and(removed)
 }
 
-/// Fills the port `secrets` of a process that has keys.
+/// Installs the `secrets` port.
 ///
 /// # Errors
-/// It has none, or the port is filled already.
+/// Fails if the process has no key ring or the port is already installed.
 pub fn fill(cx: &Context) -> Result<()> {
     cx.ports.secrets.fill(Arc::new(port::Port(port::keys(cx)?.clone())))
 }
 
-/// All modules of the process, once it is put together.
+/// All registered modules. Set once registration is complete.
 #[derive(Default)]
 pub(crate) struct Modules(OnceLock<Vec<Arc<dyn Module>>>);
 
@@ -79,8 +79,8 @@ impl Modules {
     }
 }
 
-/// The module `secrets`. It asks every registered module who uses a secret, so it is told of the registry once that is
-/// made.
+/// The `secrets` module. It needs the module registry, because it asks every module which resources
+/// use a secret.
 #[derive(Default)]
 pub struct SecretsModule {
     modules: Arc<Modules>,
@@ -88,7 +88,7 @@ pub struct SecretsModule {
 }
 
 impl SecretsModule {
-    /// Says which modules to ask. A second call changes nothing.
+    /// Sets the modules to ask. Later calls have no effect.
     pub fn bind(&self, registry: &Registry) {
         let _ = self.modules.0.set(registry.modules().to_vec());
     }

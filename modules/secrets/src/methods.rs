@@ -1,9 +1,10 @@
-//! The methods `secrets.*` and `secretKeys.*`. None of them answers what a secret holds.
+//! The `secrets.*` and `secretKeys.*` methods. None of them returns a secret's value.
 //!
 //! # Invariants
-//! - `SEC-5` The replica that takes a value seals it before anything is proposed; what is proposed, answered, published and recorded
-//!   has the name and the version alone.
-//! - `SEC-6` A secret that is used is not removed.
+//! - `SEC-5` The replica that receives a value encrypts it before proposing anything. Proposals,
+//!   responses, events and audit records identify it by name and version and never contain the
+//!   plaintext.
+//! - `SEC-6` A secret that is in use cannot be removed.
 //! - `SEC-17` The value of a secret that is for the control plane only goes to no node or machine. The restriction lasts
 //!   until the secret is removed.
 
@@ -32,7 +33,7 @@ use crate::{
     spread::SPREAD_KIND,
 };
 
-/// Secrets that one tenant, or the cluster itself, has at most.
+/// The maximum number of secrets per tenant, and of cluster-scoped secrets.
 pub const SECRETS_MAX: usize = 256;
 
 /// Input of `secrets.set`.
@@ -66,7 +67,7 @@ pub(crate) struct SetRequest {
 }
 
 impl SetRequest {
-    /// What it is to hold; `None`: it is not said, or not in one way.
+    /// The value to store. `None` if it is missing, ambiguous or malformed.
     fn content(&self) -> Option<Vec<u8>> {
         match (&self.value, &self.base64) {
             (Some(text), None) => Some(text.clone().into_bytes()),
@@ -386,7 +387,7 @@ fn remove(
     record(modules, &tx.view().clone(), &found.value, 0)
 }
 
-/// `SEC-6`. A resource that begins to use the secret meanwhile changes what this has read.
+/// Enforces `SEC-6`. A resource that starts using the secret concurrently causes a conflict.
 fn refuse_if_used(modules: &Modules, tx: &mut Tx, row: &SecretRow) -> Result<()> {
     let used = users(modules, tx, row)?.by;
     if used.is_empty() {

@@ -1,4 +1,5 @@
-//! Secrets for the rest of the process: what there is of one, and its content where it is used.
+//! The `secrets` port, through which other modules read metadata and values and store their own
+//! secrets.
 
 use std::sync::Arc;
 
@@ -16,10 +17,10 @@ use crate::{
 /// The most secrets that modules keep for the cluster.
 const KEPT_MAX: usize = 25_000;
 
-/// What fills `ports.secrets`.
+/// The implementation of `ports.secrets`.
 pub(crate) struct Port(pub Arc<dyn SecretKeys>);
 
-/// That there is no secret of this name, in the words that are said of another tenant's too.
+/// The error for a missing secret. Another tenant's secret gets the same error.
 pub(crate) fn not_found(name: &str) -> Error {
     Error::not_found("secret", name).hint("run `palisade secret ls` to list secrets")
 }
@@ -27,7 +28,7 @@ pub(crate) fn not_found(name: &str) -> Error {
 /// The keys of this replica.
 ///
 /// # Errors
-/// `UNSUPPORTED` where there are none.
+/// `UNSUPPORTED` if the process has no key ring.
 pub(crate) fn keys(cx: &Context) -> Result<&Arc<dyn SecretKeys>> {
     cx.ports.secret_keys.filled().ok_or_else(|| {
         Error::new(
@@ -37,7 +38,7 @@ pub(crate) fn keys(cx: &Context) -> Result<&Arc<dyn SecretKeys>> {
     })
 }
 
-/// That nothing can be sealed yet.
+/// The error for a cluster that has no current key yet.
 fn no_key(ring: &RingRow) -> Error {
     let waits = if ring.in_state(KeyState::Pending).is_some() {
         "the cluster's first encryption key for secrets has not reached every replica yet"
@@ -50,10 +51,10 @@ fn no_key(ring: &RingRow) -> Error {
     )
 }
 
-/// The key with which secrets are sealed now, as part of what the transaction has read.
+/// Returns the current key's ID and adds the ring to the transaction's read set.
 ///
 /// # Errors
-/// `UNAVAILABLE` while there is none.
+/// `UNAVAILABLE` if there is no current key.
 pub(crate) fn current(tx: &mut Tx) -> Result<String> {
     let ring = tx.get(&RING, &RING_KEY.to_owned())?.unwrap_or_default();
     match ring.in_state(KeyState::Current) {
@@ -62,7 +63,7 @@ pub(crate) fn current(tx: &mut Tx) -> Result<String> {
     }
 }
 
-/// That a secret was sealed with a key that no replica has.
+/// The error for a secret encrypted with a key that no replica has.
 fn lost(row: &SecretRow) -> Error {
     Error::new(
         Code::InvalidState,

@@ -1,4 +1,4 @@
-//! What is stored of secrets, of the keys that seal them, and of which replica holds which.
+//! Stored records: secrets, encryption keys, and which replica has which key.
 
 use std::collections::BTreeMap;
 
@@ -7,29 +7,28 @@ use palisade_contract::{Error, Result, secrets::Sealed};
 use palisade_state::{Table, View};
 use serde::{Deserialize, Serialize};
 
-/// Dropped keys that the ring remembers, so that replicas which were away remove their files.
+/// How many dropped keys the ring remembers, so that replicas that were offline delete their files.
 const DROPPED_MAX: usize = 32;
 
-/// A secret.
+/// A stored secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct SecretRow {
-    /// Its name.
     pub name: String,
-    /// Whose it is; empty: the cluster's.
+    /// The owning tenant. Empty for a cluster-scoped secret.
     #[serde(default)]
     pub tenant: String,
-    /// 1, 2, 3 …
+    /// Starts at 1.
     pub version: u64,
-    /// The state's revision when this version was made.
+    /// The state revision when this version was created.
     pub set_after: u64,
-    /// The id of the key that it is sealed with.
+    /// The ID of the key that encrypts the value.
     pub key: String,
     /// Base64.
     pub nonce: String,
-    /// Base64.
+    /// The ciphertext, in base64.
     pub sealed: String,
-    /// Bytes of the content.
+    /// The size of the plaintext.
     pub bytes: usize,
     /// Who set this version.
     #[serde(default)]
@@ -52,10 +51,10 @@ impl SecretRow {
         Self::key_of(&self.tenant, &self.name)
     }
 
-    /// What is sealed.
+    /// Decodes the nonce and ciphertext.
     ///
     /// # Errors
-    /// It is no base64.
+    /// Fails if either is not valid base64, or the nonce has the wrong length.
     pub fn sealed(&self) -> Result<Sealed> {
         let nonce = STANDARD.decode(&self.nonce).map_err(Error::internal)?;
         let nonce =
@@ -63,7 +62,7 @@ impl SecretRow {
         Ok(Sealed { nonce, data: STANDARD.decode(&self.sealed).map_err(Error::internal)? })
     }
 
-    /// With what is sealed.
+    /// Replaces the key ID, nonce and ciphertext.
     pub fn with(self, key: &str, sealed: &Sealed) -> Self {
         Self {
             key: key.to_owned(),
@@ -73,7 +72,8 @@ impl SecretRow {
         }
     }
 
-    /// `SEC-4` What a version is sealed for: each part with its length, so that no two are alike.
+    /// `SEC-4` The associated data that a version's ciphertext is bound to. Each part has a length
+    /// prefix, so the encoding is unambiguous.
     pub fn bound_to(&self, view: &View, key: &str) -> Vec<u8> {
         let lineage = view.formation().map_or("", |formation| formation.lineage.as_str());
         let version = self.version.to_string();
@@ -109,17 +109,16 @@ pub enum KeyState {
     Lost,
 }
 
-/// A key.
+/// The metadata of an encryption key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct KeyRow {
-    /// 1, 2, 3 …
+    /// Starts at 1.
     pub version: u64,
-    /// By what its file is known.
+    /// The ID in the key's file name.
     pub id: String,
-    /// Where it is in its life.
     pub state: KeyState,
-    /// Who asked for it.
+    /// Who requested the key.
     #[serde(default)]
     pub by: String,
     /// Wall-clock milliseconds.
@@ -130,19 +129,19 @@ pub(crate) struct KeyRow {
 }
 
 impl KeyRow {
-    /// Whether replicas are to hold it.
+    /// Whether replicas must have the key.
     pub fn is_needed(&self) -> bool {
         matches!(self.state, KeyState::Pending | KeyState::Current | KeyState::Retiring)
     }
 }
 
-/// All keys, oldest first: one row, so that whoever seals notices when the current one changes.
+/// All keys, oldest first. They share one row, so that a transaction that encrypts a secret
+/// conflicts with a change of the current key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct RingRow {
-    /// The keys.
     pub keys: Vec<KeyRow>,
-    /// Who asked for another key, while it is not made.
+    /// Who requested a new key. Cleared once the key is created.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wanted_by: Option<String>,
 }
@@ -160,7 +159,7 @@ impl RingRow {
         self.keys.iter().find(|key| key.id == id)
     }
 
-    /// Puts all keys of a state into another one.
+    /// Moves every key in state `from` to state `to`.
     pub fn turn(&mut self, from: KeyState, to: KeyState) {
         self.keys.iter_mut().filter(|key| key.state == from).for_each(|key| key.state = to);
     }
@@ -185,7 +184,7 @@ impl RingRow {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct HolderRow {
-    /// Their ids, in order.
+    /// Sorted key IDs.
     pub keys: Vec<String>,
 }
 
@@ -198,7 +197,7 @@ pub(crate) const RING: Table<String, RingRow> = Table::new("secret_keys", &[]);
 /// By replica.
 pub(crate) const HOLDERS: Table<u64, HolderRow> = Table::new("secret_key_holders", &[]);
 
-/// How many secrets each key seals.
+/// Counts the secrets encrypted with each key.
 pub(crate) fn sealed_with(view: &View) -> Result<BTreeMap<String, u64>> {
     let mut counts = BTreeMap::new();
     for found in SECRETS.page(view, &[], None) {
@@ -219,7 +218,7 @@ pub(crate) fn count_kept(view: &View) -> usize {
 }
 
 fn count_keys(view: &View, tenant: &str, counts: impl Fn(&[u8]) -> bool) -> usize {
-    // '0' is what comes behind '/'.
+    // '0' is the byte after '/'.
     let (start, end) = (format!("{tenant}/"), format!("{tenant}0"));
     view.rows(SECRETS.name(), start.as_bytes(), Some(end.as_bytes()))
         .filter(|(key, _)| counts(key))

@@ -1,11 +1,12 @@
-//! The cluster's keys: making one, waiting until every voter holds it, and sealing everything with it.
+//! Key rotation: create a key, wait until every voter has it, then re-encrypt all secrets.
 //!
 //! # Invariants
-//! - `SEC-7` Nothing is sealed with a key before every voter has said that it is in its directory.
-//! - `SEC-8` A key is dropped only in a transaction that has read that nothing is sealed with it. Whoever seals reads which key is current,
-//!   so that one of both is done again.
-//! - `SEC-9` A rotation can end anywhere and goes on: its steps are in state, each seals few secrets anew, and a secret
-//!   that was set meanwhile stays what it was set to.
+//! - `SEC-7` Nothing is encrypted with a key until every voter has reported storing it.
+//! - `SEC-8` A key is dropped only by a transaction that has read that no secret uses it. Every
+//!   transaction that encrypts reads the current key, so one of two racing transactions is retried.
+//! - `SEC-9` A rotation resumes after an interruption at any point. Its progress is in the
+//!   replicated state, each step re-encrypts a small batch, and a secret that is set concurrently
+//!   keeps its new value.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -26,17 +27,17 @@ use crate::{
     },
 };
 
-/// The kind of the work.
+/// The work queue kind.
 pub(crate) const KEYS_KIND: &str = "secrets.keys";
-/// How long to wait before looking again who holds a key: whoever gets it wakes the reconciler.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
-/// Milliseconds after which a new key that no member holds is taken to have gone with the replica that made it.
+/// The fallback interval for checking who has a key. A replica that gets it wakes the reconciler.
+const RECHECK: Duration = Duration::from_secs(10);
+/// How long until a new key that no member has is assumed lost with the replica that created it.
 const ORPHANED_MS: u64 = 300_000;
-/// Secrets that one transaction seals anew at most.
+/// The maximum number of secrets that one transaction re-encrypts.
 const STEP_MAX: usize = 20;
-/// Bytes that they hold together; the first may be longer.
+/// The maximum total size of a batch. Its first secret may exceed this.
 const STEP_BYTES_MAX: usize = 256 * 1024;
-/// Steps of one run.
+/// The maximum number of steps in one reconciler run.
 const STEPS_MAX: usize = 50;
 
 /// Metadata of a key that encrypts secrets. The key material is never returned.
@@ -113,13 +114,12 @@ fn list(cx: &MethodContext, view: &View, _: Nothing) -> Result<Vec<SecretKeyReco
     RingRow::of(view)?.keys.iter().map(record).collect()
 }
 
-/// The voters.
 pub(crate) fn voters(cx: &Context) -> BTreeSet<u64> {
     let members = cx.store.status().members;
     members.into_iter().filter(|member| member.voter).map(|member| member.id.0).collect()
 }
 
-/// The replicas that have said that they hold a key.
+/// The replicas that have reported having a key.
 pub(crate) fn holders(view: &View, id: &str) -> Result<BTreeSet<u64>> {
     let all = HOLDERS.all(view)?.into_iter();
     let holds = |keys: &[String]| keys.iter().any(|held| held == id);
@@ -152,15 +152,14 @@ fn rotate(cx: &MethodContext, tx: &mut Tx, _: Nothing) -> Result<RotationRecord>
     })
 }
 
-/// See the module.
+/// The reconciler that drives key rotation.
 pub(crate) struct Rotation;
 
-/// What one look came to.
+/// The outcome of one step.
 enum Step {
-    /// Something was done.
-    Went,
-    /// Somebody else must do something.
-    Waits,
+    Progress,
+    /// Some voter does not have the new key yet.
+    Waiting,
     /// There is nothing to do.
     Done,
 }
@@ -188,15 +187,15 @@ impl Reconciler for Rotation {
             if cx.context.ports.secret_keys.filled().is_none() {
                 return Ok(Run::Done);
             }
-            // Where the last step ended: looking at all from the first in each would cost the square of them.
+            // Resume where the last step ended. Rescanning from the start would be quadratic.
             let mut after = String::new();
             for _ in 0..STEPS_MAX {
                 if cx.cancelled.is_cancelled() {
                     break;
                 }
                 match step(cx, &mut after).await? {
-                    Step::Went => {}
-                    Step::Waits => return Ok(Run::After(LOOK_AGAIN)),
+                    Step::Progress => {}
+                    Step::Waiting => return Ok(Run::After(RECHECK)),
                     Step::Done => return Ok(Run::Done),
                 }
             }
@@ -221,7 +220,7 @@ async fn step(cx: &ReconcileContext, after: &mut String) -> Result<Step> {
     }
 }
 
-/// Makes a key. One that was made and not noted is a file that nothing refers to.
+/// Creates a key. If the commit does not record it, only an unreferenced file remains.
 async fn make(cx: &ReconcileContext, seen: &RingRow) -> Result<Step> {
     let id = keys(&cx.context)?.make()?;
     cx.context.rt.crash_point("secrets.key-made").await;
@@ -242,10 +241,10 @@ async fn make(cx: &ReconcileContext, seen: &RingRow) -> Result<Step> {
         Ok(tx.put(&RING, &RING_KEY.to_owned(), &ring)?)
     })
     .await?;
-    Ok(Step::Went)
+    Ok(Step::Progress)
 }
 
-/// `SEC-7`
+/// Makes the pending key current once every voter has it (`SEC-7`).
 async fn promote(cx: &ReconcileContext, view: &View, pending: &KeyRow) -> Result<Step> {
     let (voters, holders) = (voters(&cx.context), holders(view, &pending.id)?);
     let is_held =
@@ -254,7 +253,7 @@ async fn promote(cx: &ReconcileContext, view: &View, pending: &KeyRow) -> Result
         return give_up(cx, pending).await;
     }
     if voters.is_empty() || !voters.is_subset(&holders) {
-        return Ok(Step::Waits);
+        return Ok(Step::Waiting);
     }
     cx.commit(|tx| {
         let mut ring = tx.get(&RING, &RING_KEY.to_owned())?.unwrap_or_default();
@@ -264,7 +263,7 @@ async fn promote(cx: &ReconcileContext, view: &View, pending: &KeyRow) -> Result
         ring.turn(KeyState::Current, KeyState::Retiring);
         ring.turn(KeyState::Pending, KeyState::Current);
         tx.put(&RING, &RING_KEY.to_owned(), &ring)?;
-        // Of replicas that are gone nobody asks any more.
+        // Delete the reports of replicas that are no longer members.
         let members = cx.context.store.status().members;
         for (replica, _) in tx.scan(&HOLDERS, b"")? {
             if !members.iter().any(|member| member.id.0 == replica) {
@@ -276,10 +275,10 @@ async fn promote(cx: &ReconcileContext, view: &View, pending: &KeyRow) -> Result
         Ok(())
     })
     .await?;
-    Ok(Step::Went)
+    Ok(Step::Progress)
 }
 
-/// Asks for another key in place of one that nobody holds (`SEC-9`). Nothing is sealed with it (`SEC-7`).
+/// Replaces a pending key that no replica has (`SEC-9`). No secret uses it (`SEC-7`).
 async fn give_up(cx: &ReconcileContext, pending: &KeyRow) -> Result<Step> {
     tracing::warn!(key = pending.id, "no replica has the new encryption key; creating another");
     cx.commit(|tx| {
@@ -293,10 +292,10 @@ async fn give_up(cx: &ReconcileContext, pending: &KeyRow) -> Result<Step> {
         Ok(tx.put(&RING, &RING_KEY.to_owned(), &ring)?)
     })
     .await?;
-    Ok(Step::Went)
+    Ok(Step::Progress)
 }
 
-/// `SEC-9`
+/// Re-encrypts one batch of secrets with the current key (`SEC-9`).
 async fn reseal(
     cx: &ReconcileContext,
     view: &View,
@@ -319,7 +318,7 @@ async fn reseal(
         let opened = row.sealed().and_then(|sealed| ring_keys.open(&row.key, &bound, &sealed));
         let plain = match opened {
             Ok(plain) => plain,
-            // It holds up the key, but none of the others.
+            // An undecryptable secret blocks dropping the key, but not the other secrets.
             Err(error) if error.code == Code::Internal => {
                 closed.get_or_insert((row.id(), error));
                 continue;
@@ -341,16 +340,16 @@ async fn reseal(
             return Err(Error { detail, ..error }.hint("set the secret again, or remove it"));
         }
         (None, None) if is_whole => return drop_key(cx, retiring).await,
-        // What was set meanwhile may be before that place.
+        // Rescan from the start: a secret set in the meantime may sort before the cursor.
         (None, _) => {
             after.clear();
-            return Ok(Step::Went);
+            return Ok(Step::Progress);
         }
         (Some((last, _)), _) => *after = last.id(),
     }
     cx.commit(|tx| {
         for (before, after) in &fresh {
-            // What was set or removed meanwhile stays so.
+            // Skip secrets that were set or removed in the meantime.
             if tx.get(&SECRETS, &before.id())?.as_ref() == Some(before) {
                 tx.put(&SECRETS, &before.id(), after)?;
             }
@@ -359,10 +358,10 @@ async fn reseal(
     })
     .await?;
     cx.context.rt.crash_point("secrets.resealed").await;
-    Ok(Step::Went)
+    Ok(Step::Progress)
 }
 
-/// `SEC-8`
+/// Drops the retiring key if no secret uses it (`SEC-8`).
 async fn drop_key(cx: &ReconcileContext, retiring: &KeyRow) -> Result<Step> {
     cx.commit(|tx| {
         let mut ring = tx.get(&RING, &RING_KEY.to_owned())?.unwrap_or_default();
@@ -379,11 +378,11 @@ async fn drop_key(cx: &ReconcileContext, retiring: &KeyRow) -> Result<Step> {
         Ok(())
     })
     .await?;
-    Ok(Step::Went)
+    Ok(Step::Progress)
 }
 
-/// Says that no replica of this cluster will ever have the keys that there are: it is a fork, whose CA and keys are
-/// its own. What is sealed with them is lost to it; a new key is made by itself.
+/// Marks all keys in use as lost. This is for a fork, which has its own CA and keys and cannot
+/// decrypt the existing secrets. A new key is created automatically.
 ///
 /// # Errors
 /// The record cannot be read.
@@ -398,7 +397,7 @@ pub fn lose_keys(tx: &mut Tx) -> Result<()> {
     Ok(())
 }
 
-/// Believes nothing of what replicas have said that they hold: those of a restored cluster have what the backup had.
+/// Clears the replicas' key reports, because a restored cluster has only the keys in the backup.
 ///
 /// # Errors
 /// A record cannot be read.
@@ -409,7 +408,8 @@ pub fn forget_holders(tx: &mut Tx) -> Result<()> {
     Ok(())
 }
 
-/// The ids of the keys that a copy of this state needs to be of use. Nothing is sealed with one that is pending (`SEC-7`).
+/// The IDs of the keys needed to decrypt a copy of this state. Pending keys are left out, because
+/// they encrypt nothing (`SEC-7`).
 ///
 /// # Errors
 /// The record cannot be read.

@@ -1,4 +1,4 @@
-//! A new version of a secret on its way to the nodes whose specs name it.
+//! Propagates a new version of a secret to the nodes whose specs refer to it.
 
 use std::sync::Arc;
 
@@ -10,12 +10,12 @@ use palisade_state::Tx;
 
 use crate::Modules;
 
-/// The kind of the work; its keys are `<tenant>/<name>`.
+/// The work queue kind. Its keys are `<tenant>/<name>`.
 pub(crate) const SPREAD_KIND: &str = "secrets.spread";
-/// Nodes that one transaction wakes at most.
+/// The maximum number of node specs that one transaction invalidates.
 const NODES_MAX: usize = 500;
 
-/// Has the specs of the nodes that use a secret merged anew, however many they are.
+/// Invalidates the spec of every node that uses a secret, in batches.
 pub(crate) struct Spread(pub Arc<Modules>);
 
 impl Reconciler for Spread {

@@ -1,4 +1,4 @@
-//! The module on the kernel in memory, with keys in a directory of each test.
+//! Tests the module on an in-memory state machine, with a key directory for each test.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -51,7 +51,7 @@ impl Module for User {
     }
 }
 
-/// Keys that are of no use any more after so many uses, as those of a process that was killed.
+/// A key ring that fails after a set number of uses, to simulate a killed process.
 struct Cut {
     keys: Arc<KeyRing>,
     left: AtomicUsize,
@@ -113,7 +113,7 @@ fn nobody() -> Ask {
 }
 
 impl Place {
-    /// Before any key was made.
+    /// A cluster that has no key yet.
     fn bare() -> Self {
         let module = SecretsModule::default();
         let bench = Bench::new(&[&module]);
@@ -288,7 +288,7 @@ fn nothing_is_sealed_with_a_key_before_each_voter_holds_it() {
     place.look();
     place.bench.settle();
     assert_eq!(place.states(), [KeyState::Pending]);
-    // The replica that made it has not said so yet.
+    // The replica that created the key has not reported it yet.
     place.bench.advance(60_000);
     place.bench.settle();
     assert_eq!(place.states(), [KeyState::Pending], "SEC-7");
@@ -303,7 +303,7 @@ fn nothing_is_sealed_with_a_key_before_each_voter_holds_it() {
 
 #[test]
 fn a_rotation_that_is_cut_off_anywhere_goes_on_and_leaves_what_was_set_meanwhile() {
-    // To make a key is one use; each of 50 secrets is opened and sealed, 20 in a transaction.
+    // Creating a key is one use. Each of 50 secrets is decrypted and encrypted, 20 per transaction.
     for cut in [0, 1, 2, 3, 30, 41, 42, 81, 82, 100, 101] {
         let place = Place::new();
         for n in 0..50 {
@@ -318,7 +318,7 @@ fn a_rotation_that_is_cut_off_anywhere_goes_on_and_leaves_what_was_set_meanwhile
         place.cut.left.store(usize::MAX, Ordering::Relaxed);
         place.set("acme", "s7", "another");
         place.call("secrets.remove", &json!({"secret": "s9", "tenant": "acme"}), None).unwrap();
-        // Another process, with what is on the disk.
+        // Simulate a restart: load the keys from disk.
         let again = KeyRing::open(place.dir.path().to_owned(), nobody()).unwrap();
         assert!(place.ring().keys.iter().all(|key| !key.is_needed() || again.has(&key.id)));
         place.bench.advance(60_000);
@@ -382,7 +382,7 @@ fn a_replica_without_the_key_says_so_and_what_to_do() {
     let found = place.module.self_check(&place.bench.context, &place.bench.view()).unwrap();
     assert_eq!(found[0].check, "secrets.key-lacking");
     assert!(found[0].fix.contains(&file_name(&id)));
-    // It stops saying that it holds it.
+    // The replica stops reporting the key.
     place.look();
     let keys = place.call("secretKeys.list", &json!({}), None).unwrap();
     assert_eq!((&keys[0]["heldBy"], &keys[0]["lacking"]), (&json!([]), &json!([1])));
@@ -499,7 +499,7 @@ fn a_backup_needs_no_pending_key_and_its_restore_makes_another() {
         crate::forget_holders(tx)
     });
     place.bench.advance(6 * 60_000);
-    // The rotation looks before the replica has said what it really holds.
+    // The rotation runs before the replica has reported which keys it really has.
     place.bench.settle();
     place.settle();
     assert_eq!(place.ring().in_state(KeyState::Current).unwrap().version, 3);
