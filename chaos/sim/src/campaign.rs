@@ -1,4 +1,4 @@
-//! Many seeds, on several threads.
+//! Runs many seeds on several threads.
 
 use std::{
     collections::BTreeSet,
@@ -13,25 +13,25 @@ use palisade_chaos_common::clock::Clock;
 
 use super::{Options, Ran, nodes::lock, run};
 
-/// How often it is told how far it is, at most and at least.
-const TOLD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The minimum and maximum interval between progress reports.
+const PROGRESS_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
-/// See the module.
+/// A batch of seeds to run.
 pub(crate) struct Campaign<'a> {
     pub(crate) first: u64,
     pub(crate) seeds: u64,
-    /// No seed is begun after so much real time.
+    /// No new seed starts after this much real time.
     pub(crate) limit: Option<Duration>,
-    /// At the first seed that fails.
+    /// Whether to stop at the first failing seed.
     pub(crate) stops: bool,
     pub(crate) jobs: u64,
-    /// Checks of which one must fail for a seed to have failed; empty: any.
+    /// A seed counts as failed only if one of these checks fails. Empty means any check.
     pub(crate) wanted: &'a [&'static str],
-    /// What a seed decides.
+    /// Derives a run's options from its seed.
     pub(crate) options: &'a (dyn Fn(u64) -> Options + Sync),
 }
 
-/// Many runs together.
+/// Totals over all runs.
 #[derive(Default)]
 pub(crate) struct Sum {
     pub(crate) runs: u64,
@@ -39,20 +39,20 @@ pub(crate) struct Sum {
     pub(crate) ran: Ran,
     /// The first seed that failed, and what failed in it.
     pub(crate) caught: Option<(u64, BTreeSet<&'static str>)>,
-    /// When it was told last how far it is.
+    /// When progress was last reported.
     told: Duration,
 }
 
-/// Who is given each run that fails, with its seed.
-type Told<'a> = &'a (dyn Fn(u64, &Ran) + Sync);
+/// A callback that receives each failing run and its seed.
+type OnFailure<'a> = &'a (dyn Fn(u64, &Ran) + Sync);
 
 impl Campaign<'_> {
     fn is_over(&self, nth: u64, begun: &Clock) -> bool {
         nth >= self.seeds || self.limit.is_some_and(|limit| begun.elapsed() >= limit)
     }
 
-    /// Runs them; `told` is given each run that fails, and there are lines of progress then.
-    pub(crate) fn run(&self, begun: &Clock, told: Option<Told<'_>>) -> Sum {
+    /// Runs the seeds. With a callback, passes it each failing run and also prints progress.
+    pub(crate) fn run(&self, begun: &Clock, told: Option<OnFailure<'_>>) -> Sum {
         let next = AtomicU64::new(0);
         let sum = Mutex::new(Sum::default());
         let work = || {
@@ -85,14 +85,16 @@ impl Campaign<'_> {
     }
 
     fn progress(&self, sum: &mut Sum, begun: &Clock) {
-        let every = self.limit.map_or(TOLD.1, |limit| (limit / 5).clamp(TOLD.0, TOLD.1));
+        let every = self.limit.map_or(PROGRESS_INTERVAL.1, |limit| {
+            (limit / 5).clamp(PROGRESS_INTERVAL.0, PROGRESS_INTERVAL.1)
+        });
         let now = begun.elapsed();
         if now < sum.told + every {
             return;
         }
         sum.told = now;
         print!("so far {} failed; ", sum.failed);
-        told_speed(sum.runs, sum.ran.time, now.as_secs_f64());
+        report_speed(sum.runs, sum.ran.time, now.as_secs_f64());
     }
 }
 
@@ -126,8 +128,8 @@ impl Sum {
     }
 }
 
-/// Says how fast it went.
-pub(crate) fn told_speed(runs: u64, time: Duration, real: f64) {
+/// Reports the simulation speed.
+pub(crate) fn report_speed(runs: u64, time: Duration, real: f64) {
     let rate = time.as_secs_f64() / real.max(0.001);
     println!(
         "{runs} runs, {:.0} simulated seconds in {real:.1} s: {rate:.0} a second",
@@ -135,7 +137,7 @@ pub(crate) fn told_speed(runs: u64, time: Duration, real: f64) {
     );
 }
 
-/// What happened, in numbers.
+/// Summarizes a run's counters.
 pub(crate) fn summary(ran: &Ran) -> String {
     let died: Vec<String> =
         ran.died_at.iter().map(|(point, times)| format!("{point} {times}")).collect();

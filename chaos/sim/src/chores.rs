@@ -1,4 +1,5 @@
-//! Work for the product's own workers: chores that clients ask for and a reconciler does, under leases and fences.
+//! Load for the product's workers: clients request chores, and a reconciler runs them under leases
+//! and fences.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -14,11 +15,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     leases::Acted,
-    observer::{Breach, Eyes},
+    observer::{Breach, Observer},
     world::Handle,
 };
 
-/// The kind of the work.
+/// The work queue kind.
 pub(crate) const KIND: &str = "chores";
 pub(crate) const DONE: &str = "chore.done";
 
@@ -30,7 +31,7 @@ pub(crate) struct Chore {
 
 pub(crate) static CHORES: Table<String, Chore> = Table::new("chores", &[]);
 
-/// A client asks once more.
+/// Requests the chore once more.
 pub(crate) fn ask(tx: &mut Tx, key: &str) -> Result<(), TxError> {
     let mut chore = tx.get(&CHORES, &key.to_owned())?.unwrap_or_default();
     chore.wanted += 1;
@@ -38,11 +39,11 @@ pub(crate) fn ask(tx: &mut Tx, key: &str) -> Result<(), TxError> {
     tx.enqueue(KIND, key)
 }
 
-/// One commit of a run, as its event says.
+/// The event payload of one reconciler commit.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Done {
     key: String,
-    /// What it had been asked for when the run began.
+    /// The request count when the run began.
     upto: u64,
     generation: u64,
     lease: String,
@@ -66,9 +67,10 @@ impl Reconciler for Chores {
 
     fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
         Box::pin(async move {
-            // Nothing but the generation says whether more was asked for meanwhile: the row is not looked at again.
+            // The row is not read again, so only the generation reveals requests made during the
+            // run.
             let asked = Tx::new(cx.view()).get(&CHORES, &key.to_owned())?.unwrap_or_default();
-            // Long enough for the lease to move meanwhile, now and then.
+            // Occasionally take long enough for the lease to move.
             let millis = if self.rt.random().is_multiple_of(16) { 3_000 } else { 30 };
             self.rt.sleep(Duration::from_millis(self.rt.random() % millis)).await;
             let done = Done {
@@ -112,7 +114,8 @@ impl Module for Household {
     }
 }
 
-/// Whether work is left to do: a chore at any time, and what else is due. Modules have rows that come back by themselves.
+/// Whether a work row is outstanding. Chores always count. Other rows count only when due, because
+/// modules have periodic work.
 fn is_dirty(view: &View, kind: &str, row: &WorkRow) -> bool {
     kind == KIND || row.due_ms <= view.clock().now_ms
 }
@@ -137,8 +140,9 @@ pub(crate) async fn work(rt: Rt, replica: Handle) {
     worker.run(Box::pin(std::future::pending())).await;
 }
 
-/// Q1: nothing is left to do, and what was asked for is done. I3: what was done was under the fence of its time. Q2: no generation of a key was done twice.
-pub(crate) fn judge(last: &View, eyes: &Eyes) -> Vec<Breach> {
+/// Q1: no work is left and every request was served. I3: each commit used the fence that was
+/// current then. Q2: no generation of a key ran twice.
+pub(crate) fn judge(last: &View, eyes: &Observer) -> Vec<Breach> {
     let mut breaches = left(last);
     let mut done: BTreeMap<(String, u64), String> = BTreeMap::new();
     for (_, event) in last.events(1).filter(|(_, event)| event.kind.as_ref() == DONE) {
@@ -193,7 +197,8 @@ fn left(last: &View) -> Vec<Breach> {
     breaches
 }
 
-/// I5, in any state: every lease that a live worker can hold has an owner, and each owner lives, in that role and incarnation.
+/// I5, in any state: every lease that a live worker can hold has an owner, and each owner is alive
+/// with that role and incarnation.
 pub(crate) fn owners(view: &View) -> Option<Breach> {
     let breach =
         |what| Breach { check: "I5", message: format!("at {} {what}", view.applied().index) };
@@ -217,7 +222,7 @@ pub(crate) fn owners(view: &View) -> Option<Breach> {
     })
 }
 
-/// I5, at rest: somebody works, and no session is a lifetime over its time.
+/// I5, once converged: a worker exists, and no session is overdue by a full TTL.
 pub(crate) fn workers(last: &View) -> Option<Breach> {
     let first_end = last.sessions().map(|(_, session)| session.expires_ms).min();
     let message = match first_end {

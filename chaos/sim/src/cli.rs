@@ -6,16 +6,16 @@ use palisade_chaos_common::{cli::unknown, clock::Clock};
 
 use super::{
     Options, Ran,
-    campaign::{Campaign, summary, told_speed},
+    campaign::{Campaign, report_speed, summary},
     faults::Fault,
     planted::{Load, Plant},
     run,
     shrink::shrink,
 };
 
-/// Grows with each change of what a seed decides. The product's own changes change runs too.
+/// Increase this whenever a seed produces a different plan. Product changes also alter runs.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-12");
-/// Machines of a run that needs some, unless --agents gives their number.
+/// The number of machines for a run that needs them, unless `--agents` is given.
 const AGENTS: u64 = 4;
 
 /// Whole clusters in simulated time
@@ -109,9 +109,9 @@ impl Sim {
         found.map(Some).ok_or_else(|| unknown("defect", name, known()))
     }
 
-    /// What a seed decides, and what was asked for besides.
+    /// Combines the options derived from a seed with the command-line flags.
     fn options(&self, seed: u64, allowed: &[Fault], plant: Option<Plant>) -> Options {
-        // It can show nowhere else.
+        // A planted defect shows only under its own kind of load.
         let load = plant.map_or(Load::Clients, |plant| plant.aim().load);
         let has_operator = self.operator || matches!(load, Load::Operator(_));
         let agents =
@@ -133,7 +133,7 @@ impl Sim {
         options
     }
 
-    /// Runs; the exit code.
+    /// Runs the command and returns the exit code.
     pub fn run(self) -> Result<u8, String> {
         let allowed = self.faults()?;
         let plant = self.defect()?;
@@ -147,7 +147,7 @@ impl Sim {
             let name = fault.name();
             return Err(format!("{name} requires agent machines: pass --agents N"));
         }
-        // A task that panics is a breach, and told as one.
+        // A panic in a task is reported as a violation instead.
         std::panic::set_hook(Box::new(|_| {}));
         let begun = Clock::start();
         if self.plant.as_deref() == Some("all") {
@@ -161,13 +161,13 @@ impl Sim {
 
     fn one(&self, allowed: &[Fault], plant: Option<Plant>, begun: &Clock) -> u8 {
         let mut options = self.options(self.seed, allowed, plant);
-        options.is_told = self.trace;
+        options.is_traced = self.trace;
         if let Some(keep) = &self.keep {
             options.plan = keep.iter().filter_map(|at| options.plan.get(*at).cloned()).collect();
         }
         let ran = run(&options);
         print!("{}", self.shown(self.seed, &ran, true));
-        told_speed(1, ran.time, begun.elapsed().as_secs_f64());
+        report_speed(1, ran.time, begun.elapsed().as_secs_f64());
         if ran.breaches.is_empty() {
             return 0;
         }
@@ -177,7 +177,7 @@ impl Sim {
         1
     }
 
-    /// The command that runs a seed again, as far as it is the same for each.
+    /// The part of the command to reproduce a seed that all its runs share.
     fn command(&self, seed: u64) -> String {
         let mut text =
             format!("palisade-chaos sim --seed {VERSION}:{seed} --minutes {}", self.minutes);
@@ -199,7 +199,7 @@ impl Sim {
         text
     }
 
-    /// Says how little fails as well.
+    /// Shrinks a failing run and prints the result.
     fn shrunk(&self, options: &Options, ran: Ran) {
         let all = options.plan.len();
         let small = shrink(options, ran);
@@ -240,12 +240,12 @@ impl Sim {
         let told = |seed, ran: &Ran| print!("{}", self.shown(seed, ran, false));
         let sum = self.campaign(&options).run(begun, Some(&told));
         print!("{}", summary(&sum.ran));
-        told_speed(sum.runs, sum.ran.time, begun.elapsed().as_secs_f64());
+        report_speed(sum.runs, sum.ran.time, begun.elapsed().as_secs_f64());
         println!("{} of {} seeds failed", sum.failed, sum.runs);
         u8::from(sum.failed > 0)
     }
 
-    /// Puts each defect in and says what caught it.
+    /// Plants each defect and reports which check caught it.
     fn plants(&self, allowed: &[Fault]) -> u8 {
         let mut missed = 0;
         for defect in Plant::all() {
@@ -306,7 +306,7 @@ impl Sim {
     }
 }
 
-/// A seed means the same in this version only.
+/// Parses a seed. A seed is reproducible only within one simulator version.
 fn seed_of(text: &str) -> Result<u64, String> {
     let (version, number) = text.split_once(':').unwrap_or((VERSION, text));
     if version != VERSION {
@@ -317,7 +317,7 @@ fn seed_of(text: &str) -> Result<u64, String> {
     number.parse().map_err(|_| "a seed must be a whole number below 2^64".to_owned())
 }
 
-/// Hours, also parts of one.
+/// Parses a number of hours, which may be fractional.
 fn hours_of(text: &str) -> Result<Duration, String> {
     let hours: f64 = text.parse().map_err(|_| "hours must be a number".to_owned())?;
     if hours > 0.0 && hours <= 1_000.0 {

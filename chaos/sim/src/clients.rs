@@ -1,4 +1,5 @@
-//! Clients that read, write and swap registers, one thing after the other, and keep trying under one idempotency key.
+//! Clients that read, write and compare-and-swap registers sequentially, retrying each operation
+//! under one idempotency key.
 
 use std::{
     sync::{
@@ -27,7 +28,7 @@ pub(crate) const TABLE: &str = "registers";
 /// The kind of the event that each write leaves.
 pub(crate) const SET: &str = "register.set";
 const CHORES: u64 = 5;
-/// How long one operation is tried.
+/// How long an operation is retried.
 const PATIENCE: Duration = Duration::from_secs(12);
 const RETRY: Duration = Duration::from_millis(30);
 
@@ -53,16 +54,16 @@ pub(crate) struct Client {
     pub(crate) world: Arc<World>,
     pub(crate) number: u64,
     pub(crate) keys: u64,
-    /// Between two operations, in milliseconds at most.
+    /// The maximum pause between two operations.
     pub(crate) pause_ms: u64,
     pub(crate) random: Random,
     pub(crate) records: Arc<Mutex<Vec<Record>>>,
     pub(crate) stop: Arc<AtomicBool>,
-    /// How many of them are at it.
+    /// How many clients are still running.
     pub(crate) working: Arc<AtomicU64>,
 }
 
-/// What one try to write came to.
+/// The outcome of one write attempt.
 enum Try {
     Over(Outcome),
     Again { is_certain: bool },
@@ -102,7 +103,7 @@ impl Client {
         self.working.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Writes so often a second, whether the ones before are done or not, until it is stopped.
+    /// Writes at a fixed rate until stopped, without waiting for earlier writes.
     pub(crate) async fn write_steadily(self, a_second: u64) {
         let pause = Duration::from_micros(1_000_000 / a_second.max(1));
         let mut nth = 0;
@@ -207,7 +208,7 @@ impl Client {
         self.propose(key, Action::Swap { expected: value_of(&view, key), new }, txn).await;
     }
 
-    /// Asks for a chore to be done, once.
+    /// Requests a chore once.
     async fn ask_for_chore(&mut self, nth: u64) {
         let key = format!("c{}", self.random.below(CHORES));
         let view = self.read(0).await;
@@ -234,7 +235,7 @@ impl Client {
         self.note(Record { client, key, action, outcome, invoked, ended: now(), revision });
     }
 
-    /// Proposes until somebody says what became of it; also says when it began.
+    /// Retries a proposal until its outcome is known. Also returns when it began.
     async fn insist(&mut self, command: Command) -> (Outcome, Duration) {
         let invoked = now();
         let mut is_certain = true;

@@ -1,16 +1,16 @@
-//! A node's clock: its own beginning, its own pace.
+//! A node's clock, with its own origin and rate.
 
 use std::time::Duration;
 
 const MILLION: i128 = 1_000_000;
 
-/// Local time as a line over the world's.
+/// Local time as a linear function of global time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NodeClock {
-    /// Where it was set last: the world's nanoseconds and its own.
+    /// Global and local time when the clock was last set, in nanoseconds.
     global: i128,
     local: i128,
-    /// How much faster than the world's, in millionths.
+    /// Drift from global time, in parts per million.
     ppm: i128,
     /// How far wall time is off, in milliseconds.
     pub(crate) wall_off_ms: i64,
@@ -30,20 +30,20 @@ impl NodeClock {
         Self { global: nanos(now), local: nanos(local), ppm: ppm.into(), wall_off_ms }
     }
 
-    /// What it shows at `now`.
+    /// The local time at global time `now`.
     pub(crate) fn local(&self, now: Duration) -> Duration {
         let passed = nanos(now) - self.global;
         duration(self.local + passed * (MILLION + self.ppm) / MILLION)
     }
 
-    /// When it will show `local`: never a moment too early.
+    /// The global time at which the clock reaches `local`. Never rounds down.
     pub(crate) fn global(&self, local: Duration) -> Duration {
         let left = nanos(local) - self.local;
         let pace = MILLION + self.ppm;
         duration(self.global + (left * MILLION + pace - 1) / pace)
     }
 
-    /// Goes on at another pace from `now`.
+    /// Changes the rate from `now` on.
     pub(crate) fn set_pace(&mut self, now: Duration, ppm: i64) {
         *self = Self::new(now, self.local(now), ppm, self.wall_off_ms);
     }

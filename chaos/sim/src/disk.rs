@@ -1,4 +1,5 @@
-//! A node's disk: the product's in-memory model behind a wrapper that counts, waits, names its places and decays.
+//! A node's disk: the product's in-memory file system, plus counters, latency, crash points and
+//! corruption.
 
 use std::{
     io,
@@ -11,22 +12,22 @@ use palisade_chaos_common::random::Random;
 use palisade_raft::disk::{File, Files, MemFiles};
 
 use super::{
-    nodes::{Life, context, current, lock},
+    nodes::{Incarnation, context, current, lock},
     points::End,
 };
 
 struct Inner {
     files: MemFiles,
-    /// The disk as the next life finds it, once this one is to end.
+    /// The contents that the next incarnation will find. Set when this one is about to end.
     left: Option<MemFiles>,
     random: Random,
     sync_micros: (u64, u64),
-    /// Reads that are answered right before one is not.
+    /// The number of correct reads before a corrupt one.
     misread_in: Option<u64>,
     has_misread: bool,
 }
 
-/// See the module. Clones share it.
+/// A simulated disk. Clones share its state.
 #[derive(Clone)]
 pub(crate) struct SimDisk(Arc<Mutex<Inner>>);
 
@@ -41,7 +42,7 @@ impl SimDisk {
         lock(&self.0).files.clone()
     }
 
-    /// The life on it ends now.
+    /// Ends the incarnation that uses this disk.
     pub(crate) fn ends(&self, end: End, seed: u64) {
         let mut inner = lock(&self.0);
         if inner.left.is_none() {
@@ -53,7 +54,7 @@ impl SimDisk {
         }
     }
 
-    /// The disk for the next life.
+    /// The disk for the next incarnation.
     pub(crate) fn next(&self, random: Random) -> Self {
         let mut inner = lock(&self.0);
         let files = inner.left.take().unwrap_or_else(|| inner.files.after_kill());
@@ -61,22 +62,22 @@ impl SimDisk {
         Self::new(files, random)
     }
 
-    /// From now on a sync takes so many microseconds, at least and at most.
+    /// Sets the minimum and maximum sync latency in microseconds.
     pub(crate) fn set_sync(&self, micros: (u64, u64)) {
         lock(&self.0).sync_micros = micros;
     }
 
-    /// After so many reads one is answered with a bit that is another; what is on the disk stays as it is.
+    /// Flips a bit in one read after `reads` reads. The stored data stays intact.
     pub(crate) fn misread_in(&self, reads: u64) {
         lock(&self.0).misread_in = Some(reads);
     }
 
-    /// Whether that has happened in this life.
+    /// Whether this incarnation has had a corrupt read.
     pub(crate) fn has_misread(&self) -> bool {
         lock(&self.0).has_misread
     }
 
-    /// Whether a new replica finds no room on it, and is right to say so.
+    /// Whether a starting replica is right to report that the disk is full.
     pub(crate) fn is_full(&self) -> bool {
         self.files().free_bytes(Path::new("/data")).is_ok_and(|free| free < 1 << 20)
     }
@@ -84,7 +85,7 @@ impl SimDisk {
     fn misread(&self, read: &mut [u8]) {
         let mut inner = lock(&self.0);
         let Some(left) = inner.misread_in else { return };
-        // Zeros are what nobody reads.
+        // Trailing zeros are padding that is never used.
         let Some(last) = read.iter().rposition(|byte| *byte != 0) else { return };
         match left {
             0 => {
@@ -102,14 +103,14 @@ impl SimDisk {
         Box::new(SimFile { file, disk: self.clone() })
     }
 
-    /// Changes a bit of some file in `dir` as the next life finds it; says which.
+    /// Flips a bit in a file in `dir` for the next incarnation. Returns which one.
     pub(crate) fn decay(&self, dir: &Path, random: &mut Random) -> Option<String> {
         let inner = lock(&self.0);
         let files = inner.left.as_ref()?;
         let names = files.list(dir).ok()?;
         let path = dir.join(names.get(random.index(names.len()))?);
         let content = files.read(&path).ok()?;
-        // Most of a segment are zeros that nobody reads.
+        // Most of a segment is unused zero padding.
         let used = content.iter().rposition(|byte| *byte != 0)? as u64 + 1;
         let (at, bit) = (random.below(used), random.below(8));
         files.flip_bit(&path, at, u8::try_from(bit).unwrap_or(0)).ok()?;
@@ -127,7 +128,7 @@ impl SimDisk {
 
 fn pass(point: &'static str) {
     if let Some(nodes) = context() {
-        let life: Life = current();
+        let life: Incarnation = current();
         nodes.pass(life, point);
     }
 }

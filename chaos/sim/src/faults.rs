@@ -1,4 +1,4 @@
-//! Faults that a seed decides: what, when, for how long; and their doing.
+//! Plans faults from a seed (kind, time and duration) and injects them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ use super::{
     world::World,
 };
 
-/// What goes wrong.
+/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
     Kill,
@@ -167,12 +167,12 @@ impl Fault {
         Self::ALL.into_iter().find(|fault| fault.name() == name)
     }
 
-    /// Whether it happens only where there are machines.
+    /// Whether the fault applies only to runs with agent machines.
     pub(crate) fn needs_machines(self) -> bool {
         self == Self::LongIsolate || agents::faults::ALL.contains(&self)
     }
 
-    /// How often it is chosen.
+    /// The relative probability of choosing this fault.
     fn weight(self) -> u64 {
         match self {
             Self::Point => 8,
@@ -187,10 +187,10 @@ impl Fault {
     }
 }
 
-/// A worker's session, the wait for a node, and time to spare.
+/// Covers a worker's session, the node-loss timeout and a margin.
 const LONG_ISOLATION: Duration = Duration::from_secs(22);
 
-/// One fault of a plan. Each has a seed of its own, so that it stays what it is when others are left out.
+/// One fault of a plan. It has its own seed, so removing other faults does not change it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Planned {
     pub(crate) at: Duration,
@@ -198,7 +198,7 @@ pub(crate) struct Planned {
     pub(crate) seed: u64,
 }
 
-/// The plan of a run: what is done to replicas and, in a lane of its own, to machines where there are some.
+/// Plans a run's faults: one sequence for replicas and a separate one for machines, if any.
 pub(crate) fn plan(seed: u64, length: Duration, allowed: &[Fault], agents: u64) -> Vec<Planned> {
     let (machines, replicas): (Vec<Fault>, Vec<Fault>) = allowed
         .iter()
@@ -227,7 +227,7 @@ fn lane(mut random: Random, length: Duration, allowed: &[Fault]) -> Vec<Planned>
             planned.push(Planned { at, fault: *fault, seed: random.next() });
         }
         if chosen == Some(&Fault::LongIsolate) {
-            // Another cut would mend its links, and a kill would end the sessions that it is about.
+            // Another partition would heal its links, and a kill would end the sessions under test.
             at += LONG_ISOLATION;
         }
         at += Duration::from_millis(random.within(50, 4_000));
@@ -235,7 +235,7 @@ fn lane(mut random: Random, length: Duration, allowed: &[Fault]) -> Vec<Planned>
     planned
 }
 
-/// Carries a plan out.
+/// Injects the faults of a plan.
 pub(crate) async fn carry_out(world: Arc<World>, plan: Vec<Planned>, length: Duration) {
     for planned in plan.into_iter().filter(|planned| planned.at < length) {
         world_sleep(planned.at.saturating_sub(now())).await;
@@ -245,7 +245,7 @@ pub(crate) async fn carry_out(world: Arc<World>, plan: Vec<Planned>, length: Dur
     }
 }
 
-/// What is wrong with a clock: its pace in millionths, and its wall time in milliseconds.
+/// A random clock error: drift in parts per million, and wall time offset in milliseconds.
 pub(crate) fn skew(random: &mut Random) -> (i64, i64) {
     let mut up_to =
         |most: u32| random.below(2 * u64::from(most) + 1).cast_signed() - i64::from(most);
@@ -296,7 +296,7 @@ impl Strike {
         ids.get(self.random.index(ids.len())).copied().unwrap_or(1)
     }
 
-    /// The leader, mostly.
+    /// Usually the leader, otherwise any replica.
     fn leader_or_any(&mut self) -> u64 {
         let any = self.any();
         let is_leader = self.random.below(3) > 0;
@@ -319,7 +319,7 @@ impl Strike {
         }
     }
 
-    /// Waits at a named place, of one replica or of all.
+    /// Arms a crash point on one replica or on all.
     async fn aim(&mut self) {
         let point = POINTS.get(self.random.index(POINTS.len())).copied().unwrap_or("wal.sync");
         let end = if self.random.below(4) == 0 { End::Process } else { End::Power };
@@ -336,7 +336,7 @@ impl Strike {
             };
             self.world.nodes.state().armed.push(armed);
         }
-        // Something must happen there.
+        // Trigger activity that reaches the crash point.
         if point.contains("snapshot") {
             self.snapshot().await;
         } else if (point.contains("vote") || point.contains("transfer")) && self.random.coin() {
@@ -478,7 +478,7 @@ impl Strike {
         self.world.set_clock(id, ppm, off);
     }
 
-    /// A vote that is not durable by the time its answer leaves makes two leaders of one term here.
+    /// Produces two leaders in one term if a vote is not durable before its response is sent.
     async fn vote(&mut self) {
         let Some(leader) = self.world.leader() else { return };
         let others: Vec<u64> = self.world.ids().into_iter().filter(|id| *id != leader).collect();

@@ -1,4 +1,4 @@
-//! A plan is its seed's, and faults have names.
+//! Tests that a seed determines its plan and that faults have names.
 
 use std::time::Duration;
 

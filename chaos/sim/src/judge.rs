@@ -1,4 +1,4 @@
-//! What must be true of a run when it has ended.
+//! The checks that run at the end of a simulation.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,7 @@ use super::{
     chores,
     clients::{self, value_of},
     l1,
-    observer::{Breach, Eyes},
+    observer::{Breach, Observer},
     record::{Action, Outcome, Record},
 };
 
@@ -56,7 +56,7 @@ fn writes(records: &[Record], last: &View) -> Vec<Breach> {
     breaches
 }
 
-/// L3: what a client sees never goes back, and misses nothing that was acknowledged to it.
+/// L3: a client's reads never go backwards and include all of its acknowledged writes.
 fn revisions(records: &[Record]) -> Vec<Breach> {
     let mut seen: BTreeMap<u64, u64> = BTreeMap::new();
     let mut breaches = vec![];
@@ -78,7 +78,7 @@ fn revisions(records: &[Record]) -> Vec<Breach> {
     breaches
 }
 
-/// L3 across clients: a read misses nothing that was acknowledged, to whomever, before it began.
+/// L3 across clients: a read includes every write acknowledged to any client before it began.
 fn freshness(records: &[Record]) -> Vec<Breach> {
     let mut ended: Vec<(Duration, u64)> =
         records.iter().filter_map(|record| Some((record.ended, record.revision?))).collect();
@@ -105,7 +105,7 @@ fn freshness(records: &[Record]) -> Vec<Breach> {
         .collect()
 }
 
-/// E1 of events by their sequence numbers and revisions.
+/// Checks E1 on pairs of sequence number and revision.
 pub(crate) fn order(events: impl Iterator<Item = (u64, u64)>) -> Vec<Breach> {
     let mut breaches = vec![];
     let mut before: Option<(u64, u64)> = None;
@@ -132,7 +132,7 @@ fn events(last: &View) -> Vec<Breach> {
     breaches
 }
 
-/// What the registers hold at the end was written by somebody.
+/// Every register's final value was written by some client.
 fn ending(records: &[Record], last: &View, keys: u64) -> Vec<Breach> {
     let written: BTreeSet<u64> = records
         .iter()
@@ -150,8 +150,8 @@ fn ending(records: &[Record], last: &View, keys: u64) -> Vec<Breach> {
         .collect()
 }
 
-/// Judges the whole run by what clients saw and by the last state.
-pub(crate) fn judge(records: &[Record], last: &View, keys: u64, eyes: &Eyes) -> Vec<Breach> {
+/// Checks the whole run against the clients' history and the final state.
+pub(crate) fn judge(records: &[Record], last: &View, keys: u64, eyes: &Observer) -> Vec<Breach> {
     let mut breaches = writes(records, last);
     breaches.extend(l1::judge(records));
     breaches.extend(revisions(records));

@@ -1,4 +1,4 @@
-//! What was planted in a history, or in the state at the end, is found.
+//! Tests that the checks find errors planted in a history or in the final state.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::{
     chores,
     judge::judge,
     nodes::Nodes,
-    observer::{Breach, Eyes},
+    observer::{Breach, Observer},
     record::{Action, Outcome, Record},
 };
 
@@ -44,9 +44,9 @@ fn record(client: u64, action: Action, outcome: Outcome, ms: (u64, u64), revisio
     Record { client, key: 0, action, outcome, invoked, ended, revision }
 }
 
-/// What is found, but for the leases, of which these states have none.
+/// The checks that fail, except for lease checks: these states have no leases.
 fn found(records: &[Record], last: &View) -> Vec<&'static str> {
-    let eyes = Eyes::new(Nodes::new(1, false));
+    let eyes = Observer::new(Nodes::new(1, false));
     let breaches = judge(records, last, 1, &eyes);
     breaches.iter().map(|breach| breach.check).filter(|check| *check != "I5").collect()
 }

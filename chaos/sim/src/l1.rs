@@ -1,4 +1,4 @@
-//! L1: what clients saw of each register has an order that explains it.
+//! L1: the clients' history of each register is linearizable.
 
 use palisade_chaos_common::linear::{self, Budget, Expected, Op, Verdict, What};
 
@@ -33,7 +33,7 @@ fn op(record: &Record) -> Op {
     }
 }
 
-/// Judges all registers.
+/// Checks all registers.
 pub(crate) fn judge(records: &[Record]) -> Vec<Breach> {
     let ops: Vec<Op> = records.iter().map(op).collect();
     let mut breaches = vec![];

@@ -1,4 +1,5 @@
-//! A fault that is aimed at reads: a deposed leader hears what its followers said while they still followed it.
+//! A fault that targets reads: a deposed leader receives delayed responses from its former
+//! followers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,10 +11,10 @@ use palisade_state::{
 
 use super::{runtime::world_sleep, world::World};
 
-/// Longer than a message takes in good weather.
+/// Longer than a message takes on a healthy network.
 const STEP: Duration = Duration::from_millis(5);
 
-/// Commits an entry through a replica; its index.
+/// Commits an entry through a replica and returns its index.
 async fn commit(world: Arc<World>, id: u64) -> Option<u64> {
     let asked = world.ask(id, |replica| {
         async move { replica.propose(Kind::Tick(Tick {}).into()).await }.boxed()
@@ -21,7 +22,8 @@ async fn commit(world: Arc<World>, id: u64) -> Option<u64> {
     Some(asked.await?.ok()?.revision)
 }
 
-/// `L3`, of a read that begins now. Clients seldom ask at this moment: they wait for the leader that was cut off.
+/// Checks `L3` with a read that starts now. Clients rarely read at this moment, because they are
+/// waiting for the isolated leader.
 async fn read(world: Arc<World>, id: u64, acknowledged: u64) {
     let asked = world.ask(id, |replica| async move { replica.linearizable().await }.boxed());
     if let Some(Ok(view)) = asked.await
@@ -47,7 +49,7 @@ pub(super) async fn replies(world: Arc<World>) {
     if let Some(acknowledged) = commit(world.clone(), other).await {
         world.nodes.spawn(0, read(world.clone(), leader, acknowledged).boxed());
     }
-    // With what its successor has sent, it hears that it is deposed.
+    // Heal the link from the successor last, because its messages reveal the new term.
     others.sort_by_key(|id| {
         world
             .running(*id)

@@ -1,4 +1,4 @@
-//! I1 to I3 over all replicas of a run: who held each lease under which fence, and who acted under it.
+//! I1 to I3 across all replicas: who held each lease under which fence, and who committed under it.
 
 use std::{
     collections::BTreeMap,
@@ -13,42 +13,42 @@ use super::{nodes::lock, observer::Breach};
 type Holder = (String, u64);
 
 #[derive(Default)]
-struct Seen {
-    /// Every fence of each lease that any replica showed, and whose it was.
+struct Observed {
+    /// The holder of every fence of each lease seen on any replica.
     holders: BTreeMap<String, BTreeMap<Fence, Holder>>,
     /// The highest fence of each lease and the index of the state that had it.
     highest: BTreeMap<String, (Fence, u64)>,
 }
 
-/// See the module.
+/// Tracks leases across replicas.
 #[derive(Default)]
-pub(crate) struct Leases(Mutex<Seen>);
+pub(crate) struct Leases(Mutex<Observed>);
 
-/// What was committed under a fence.
+/// A commit made under a fence.
 pub(crate) struct Acted<'a> {
     pub(crate) what: &'a str,
     pub(crate) lease: &'a str,
     pub(crate) worker: &'a str,
     pub(crate) incarnation: u64,
     pub(crate) fence: Fence,
-    /// Where it was applied.
+    /// The log index of the commit.
     pub(crate) index: u64,
     /// The term of the entry there, if anybody saw it applied.
     pub(crate) term: Option<u64>,
 }
 
 impl Leases {
-    fn seen(&self) -> MutexGuard<'_, Seen> {
+    fn seen(&self) -> MutexGuard<'_, Observed> {
         lock(&self.0)
     }
 
-    /// Looks at all leases of a state.
+    /// Checks all leases in a state.
     pub(crate) fn look_at_all(&self, node: u64, view: &View) -> Vec<Breach> {
         let index = view.applied().index;
         view.leases().flat_map(|(name, lease)| self.look(node, index, name, lease)).collect()
     }
 
-    /// Looks at those that changed.
+    /// Checks the leases that changed.
     pub(crate) fn look_at<'a>(
         &self,
         node: u64,
@@ -94,7 +94,7 @@ impl Leases {
         breaches
     }
 
-    /// I3: what was applied was under the fence that its lease had there.
+    /// I3: a commit used the fence that its lease had at that index.
     pub(crate) fn judge(&self, acted: &Acted<'_>) -> Option<Breach> {
         let Acted { what, lease, worker, incarnation, fence, index, term } = *acted;
         let seen = self.seen();

@@ -149,10 +149,10 @@ fn quiet_limit(world: &World) -> Duration {
     })
 }
 
-/// How long clients work on when the faults are over.
+/// How long clients keep working after the faults end.
 const CALM: Duration = Duration::from_secs(4);
 
-/// What is run.
+/// The parameters of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) seed: u64,
@@ -160,34 +160,34 @@ pub(crate) struct Options {
     pub(crate) length: Duration,
     pub(crate) replicas: u64,
     pub(crate) clients: u64,
-    /// Writes a second, instead of what clients do.
+    /// A steady write rate per second that replaces the clients' normal operations.
     pub(crate) writes: Option<u64>,
-    /// Machines with agents; 0: the replicas alone.
+    /// The number of agent machines. With 0, only replicas run.
     pub(crate) agents: u64,
     /// Whether the operator uses the machines, in place of the users.
     pub(crate) has_operator: bool,
     pub(crate) plan: Vec<Planned>,
-    /// Whether to print what happens.
-    pub(crate) is_told: bool,
-    /// A defect of the product, in a build that can have some.
+    /// Whether to print a trace.
+    pub(crate) is_traced: bool,
+    /// The defect to plant, in a build that supports planted defects.
     pub(crate) plant: Option<Plant>,
-    /// Whether what clients recorded has an error in it once a replica has ended.
+    /// Whether to corrupt the clients' history once a replica has stopped.
     pub(crate) is_spoiled: bool,
 }
 
 impl Options {
-    /// What a seed decides.
+    /// Derives the options from a seed.
     #[cfg(test)]
     pub(crate) fn of(seed: u64, length: Duration, allowed: &[Fault]) -> Self {
         Self::with(seed, length, allowed, 0)
     }
 
-    /// What a seed decides, with so many machines.
+    /// Derives the options from a seed, for a given number of agent machines.
     pub(crate) fn with(seed: u64, length: Duration, allowed: &[Fault], agents: u64) -> Self {
         let clients = Random::part(seed, "clients").within(2, 5);
         let plan = faults::plan(seed, length, allowed, agents);
         let replicas = if Random::part(seed, "replicas").below(5) == 0 { 5 } else { 3 };
-        let (is_told, plant, is_spoiled) = (false, None, false);
+        let (is_traced, plant, is_spoiled) = (false, None, false);
         Self {
             seed,
             length,
@@ -197,20 +197,20 @@ impl Options {
             agents,
             has_operator: false,
             plan,
-            is_told,
+            is_traced,
             plant,
             is_spoiled,
         }
     }
 }
 
-/// How a run went.
+/// The result of a run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ran {
     pub(crate) hash: u64,
     /// Events in the hash.
     pub(crate) events: u64,
-    /// Virtual time, quiet phase and all.
+    /// Simulated time, including the quiet phase.
     pub(crate) time: Duration,
     pub(crate) breaches: Vec<Breach>,
     pub(crate) operations: usize,
@@ -219,9 +219,9 @@ pub(crate) struct Ran {
     pub(crate) terms: u64,
     pub(crate) applied: u64,
     pub(crate) compared: u64,
-    /// What histories knew of earlier states.
+    /// The results of the history check.
     pub(crate) recalled: past::Recalled,
-    /// Where replicas died, by the place.
+    /// How many replicas died at each crash point.
     pub(crate) died_at: BTreeMap<&'static str, u64>,
     /// How many cases each check examined, of those that count them.
     pub(crate) examined: BTreeMap<&'static str, u64>,
@@ -233,7 +233,7 @@ pub(crate) struct Ran {
 pub(crate) fn run(options: &Options) -> Ran {
     #[cfg(feature = "planted")]
     planted::choose(options.plant);
-    let nodes = Nodes::new(options.seed, options.is_told);
+    let nodes = Nodes::new(options.seed, options.is_traced);
     let entered = Entered::new(nodes.clone());
     let mut runtime = NodesRt::with_seed(options.seed);
     let ran = runtime.block_on(simulate(options.clone(), nodes));
@@ -292,7 +292,7 @@ async fn simulate(options: Options, nodes: Arc<Nodes>) -> Ran {
     ran
 }
 
-/// Ends once the planted defect's own check has failed, which is all that such a run is for.
+/// Returns once the check for the planted defect has failed, which is the goal of such a run.
 async fn caught(world: &World, plant: Option<Plant>) {
     let Some(checks) = plant.map(|plant| plant.aim().checks) else {
         return std::future::pending().await;
@@ -309,20 +309,20 @@ fn tear_down(world: &World) {
     world.tear_down();
 }
 
-/// How things are when everything has converged, or has been waited for long enough.
+/// The state once everything has converged or the wait has timed out.
 ///
-/// This is what is judged, and not what is there later: the judge asks each history for each state, time goes on
-/// meanwhile, and with it what comes back by itself, such as a periodic key whose time has come or the next step of an update.
+/// The checks use this capture instead of the live state. Time passes while they query the
+/// histories, and new work can become due, such as a periodic key or the next step of an update.
 struct Ending {
     /// The state of the replica that has applied most.
     last: Option<View>,
     records: Vec<Record>,
-    /// What is not as it must be on machines.
+    /// Violations found on the machines.
     unrest: Vec<Breach>,
 }
 
 impl Ending {
-    /// How things are now.
+    /// Captures the current state.
     fn of(world: &World, records: &Mutex<Vec<Record>>) -> Self {
         let last = furthest(world);
         let unrest = last.as_ref().zip(world.fleet()).map(|(last, fleet)| fleet.unsettled(last));
@@ -330,7 +330,7 @@ impl Ending {
     }
 }
 
-/// Gives the world machines, and users who want something of them.
+/// Adds agent machines to the world and starts their users.
 fn settle(options: &Options, world: &Arc<World>, stop: &Arc<AtomicBool>, working: &Arc<AtomicU64>) {
     let fleet = Fleet::found(world, options.seed, options.agents, options.has_operator);
     world.has(fleet.clone());
@@ -360,7 +360,7 @@ fn settle(options: &Options, world: &Arc<World>, stop: &Arc<AtomicBool>, working
     }
 }
 
-/// Ends all faults, lets the clients work in the calm and finish, and waits until all replicas are alike.
+/// Ends all faults, lets the clients finish, and waits for the replicas to converge.
 async fn calm(world: &Arc<World>, stop: &AtomicBool, working: &AtomicU64) -> bool {
     world.nodes.tell(|| "the faults are over".to_owned());
     let begun = now();
@@ -397,7 +397,7 @@ fn end_faults(world: &World) {
     }
 }
 
-/// Whether every member runs, nothing is left to do, and all have applied the same.
+/// Whether every member is running, no work is left, and all have applied the same entries.
 fn is_alike(world: &World) -> bool {
     let Some(members) = members::members(world) else { return false };
     let members: BTreeSet<u64> = members.into_iter().map(|member| member.id.0).collect();

@@ -1,4 +1,4 @@
-//! Changes of the control plane's members during everything else, as an operator makes them.
+//! Membership changes that an operator makes while other faults are injected.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ fn addresses(name: &str) -> (String, String) {
     (format!("{name}:1"), format!("{name}:2"))
 }
 
-/// Asks any replica for a change; what it answered, in a word.
+/// Requests a membership change from any replica.
 async fn change(world: &World, random: &mut Random, change: Change) -> Option<ReplicaId> {
     let ids = world.ids();
     let via = ids.get(random.index(ids.len())).copied()?;
@@ -26,7 +26,7 @@ async fn change(world: &World, random: &mut Random, change: Change) -> Option<Re
     answer?.ok().map(|managed| managed.replica)
 }
 
-/// Puts a new replica into an old one's place.
+/// Replaces a replica with a new one.
 pub(crate) async fn replace(world: Arc<World>, mut random: Random) {
     let ids = world.ids();
     if !world.has_place() {
@@ -36,7 +36,7 @@ pub(crate) async fn replace(world: Arc<World>, mut random: Random) {
     put_in_place_of(world, victim, random, 5).await;
 }
 
-/// Enrols a replica in another one's place; an operator tries that so often.
+/// Enrolls a replacement for a replica, with a limited number of attempts.
 pub(crate) async fn put_in_place_of(
     world: Arc<World>,
     victim: u64,
@@ -61,7 +61,7 @@ pub(crate) async fn put_in_place_of(
     }
 }
 
-/// Has another replica lead, or takes one out of service for a while.
+/// Transfers leadership, or takes a replica out of service for a while.
 pub(crate) async fn shift(world: Arc<World>, mut random: Random) {
     let ids = world.ids();
     let id = ids.get(random.index(ids.len())).copied().map(ReplicaId);
@@ -82,8 +82,8 @@ pub(crate) async fn shift(world: Arc<World>, mut random: Random) {
     }
 }
 
-/// M1: of three voters one has just ended; the removal of another would leave no majority that answers. It is a dry run, so
-/// that the run goes on with three whatever is answered.
+/// M1: one of three voters has just stopped, so removing another would leave no reachable majority.
+/// The removal is a dry run, so the cluster keeps three voters whatever the response.
 pub(crate) async fn rash_removal(world: Arc<World>) {
     let ids = world.ids();
     let are_the_voters = || {
@@ -108,7 +108,7 @@ pub(crate) async fn rash_removal(world: Arc<World>) {
     }
 }
 
-/// The members by the word of whoever leads.
+/// The members according to the leader.
 pub(crate) fn members(world: &World) -> Option<Vec<MemberStatus>> {
     let leader = world.leader()?;
     let (life, replica) = world.running(leader)?;

@@ -1,8 +1,9 @@
-//! The network between nodes: messages take time, get lost, come twice or late; links are cut in one direction or both.
+//! The simulated network. Messages are delayed, lost or duplicated, and links are cut in one
+//! direction or both.
 //!
-//! A call is a message and its answer, each on its own. A stream is a connection: in order and whole, until it breaks.
-//! What a cut link holds back comes when it is mended, however old it is by then. That the other end has gone is news
-//! too: it comes by the same way and takes as long.
+//! A call's request and response travel independently. A stream is ordered and lossless until it
+//! breaks. Messages held by a cut link arrive when it heals, however old they are. The notice that
+//! a peer has disconnected travels over the same link with the same delay.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,23 +21,23 @@ use palisade_raft::peer::{Answer, PeerApi, PeerError};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::{
-    nodes::{Life, Nodes, current, lock, now},
+    nodes::{Incarnation, Nodes, current, lock, now},
     runtime::world_sleep,
 };
 
-/// A vote's answer is on its way.
+/// The crash point just after a vote response is sent.
 pub(crate) const VOTED: &str = "said.vote";
-/// How long a cut link is waited for before its connections are given up.
+/// How long connections survive on a cut link.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// Items of a stream that are on their way at the same time.
+/// The maximum number of stream items in flight.
 const WINDOW: usize = 32;
 
-/// How bad the network is, in thousandths.
+/// Network fault rates, in thousandths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Weather {
     /// Calls that are lost.
     pub(crate) lost: u64,
-    /// Calls that come twice.
+    /// Calls that are duplicated.
     pub(crate) twice: u64,
     /// Messages that are slow.
     pub(crate) slow: u64,
@@ -44,9 +45,9 @@ pub(crate) struct Weather {
     pub(crate) broken: u64,
 }
 
-/// What a link carries by its kind.
+/// The network's mutable state.
 struct State {
-    ends: BTreeMap<u64, (Life, Arc<dyn PeerApi>)>,
+    ends: BTreeMap<u64, (Incarnation, Arc<dyn PeerApi>)>,
     cut: BTreeSet<(u64, u64)>,
     /// The node at each address.
     names: BTreeMap<String, u64>,
@@ -54,7 +55,7 @@ struct State {
     random: Random,
 }
 
-/// See the module.
+/// The network between all nodes.
 pub(crate) struct Net {
     pub(crate) nodes: Arc<Nodes>,
     state: Mutex<State>,
@@ -69,7 +70,7 @@ pub(crate) struct Link {
     pub(crate) to: u64,
 }
 
-/// Whoever waits for a call's answer; the first one counts.
+/// The channel for a call's response. The first response wins.
 pub(crate) type Answering<A> = Arc<Mutex<Option<oneshot::Sender<Result<A, PeerError>>>>>;
 
 /// What a call does at the other end.
@@ -101,17 +102,17 @@ impl Net {
         self.state().names.insert(addr.to_owned(), node);
     }
 
-    /// The node at an address; 0 is nobody.
+    /// The node at an address, or 0 if there is none.
     pub(crate) fn node_at(&self, addr: &str) -> u64 {
         self.state().names.get(addr).copied().unwrap_or(0)
     }
 
-    pub(crate) fn attach(&self, node: u64, life: Life, api: Arc<dyn PeerApi>) {
+    pub(crate) fn attach(&self, node: u64, life: Incarnation, api: Arc<dyn PeerApi>) {
         self.state().ends.insert(node, (life, api));
     }
 
-    /// Nobody answers at this node any more.
-    pub(crate) fn detach(&self, node: u64) -> Option<(Life, Arc<dyn PeerApi>)> {
+    /// Stops serving calls at this node.
+    pub(crate) fn detach(&self, node: u64) -> Option<(Incarnation, Arc<dyn PeerApi>)> {
         self.state().ends.remove(&node)
     }
 
@@ -137,18 +138,18 @@ impl Net {
         self.state().weather = weather;
     }
 
-    /// Who answers at a node, if its process runs.
-    pub(crate) fn end(&self, node: u64) -> Option<(Life, Arc<dyn PeerApi>)> {
+    /// The server at a node, if its process is running.
+    pub(crate) fn end(&self, node: u64) -> Option<(Incarnation, Arc<dyn PeerApi>)> {
         let (life, api) = self.state().ends.get(&node).cloned()?;
         (!self.nodes.is_gone(life)).then_some((life, api))
     }
 }
 
-/// Carries a call to the other end and its answer back.
+/// Delivers a request and returns its response.
 pub(crate) struct Call<A> {
     pub(crate) link: Link,
     pub(crate) kind: &'static str,
-    pub(crate) life: Life,
+    pub(crate) life: Incarnation,
     pub(crate) serve: Serve<A>,
     pub(crate) answer: Answering<A>,
 }
@@ -185,7 +186,7 @@ impl Link {
         self.strikes(|weather| weather.twice)
     }
 
-    /// Waits until the link carries again; false when that takes too long.
+    /// Waits until the link heals. Returns false on timeout.
     async fn passable(&self) -> bool {
         let begun = now();
         loop {
@@ -201,7 +202,7 @@ impl Link {
         }
     }
 
-    /// One message's way; false when it never gets there.
+    /// Simulates one message in transit. Returns false if it never arrives.
     pub(crate) async fn cross(&self) -> bool {
         world_sleep(self.delay()).await;
         self.passable().await
@@ -217,7 +218,7 @@ fn failed(what: &str) -> PeerError {
 }
 
 impl<A: Send + 'static> Call<A> {
-    /// Goes its way, whether its caller still waits or not.
+    /// Runs the call, even if the caller has stopped waiting.
     pub(crate) fn go(self) {
         let nodes = self.link.net.nodes.clone();
         nodes.spawn(0, self.travel().boxed());
@@ -273,10 +274,10 @@ fn answered(kind: &str) -> &'static str {
     }
 }
 
-/// Runs a call as a task of the other end; `None` when that ended meanwhile.
+/// Runs a call as a task of the remote node. Returns `None` if that node stops first.
 async fn serve_there<A: Send + 'static>(
     nodes: &Arc<Nodes>,
-    there: Life,
+    there: Incarnation,
     kind: &'static str,
     api: Arc<dyn PeerApi>,
     serve: Serve<A>,
@@ -305,8 +306,8 @@ async fn serve_there<A: Send + 'static>(
     serving.await.ok()
 }
 
-/// Carries a stream whose items are made by the calling node and taken by the other one. `broken` is what the taker
-/// gets, if anything, when the stream did not end by itself.
+/// Carries a stream from the calling node to the remote one. If the stream breaks, the receiver
+/// gets `broken`, if given.
 pub(crate) fn pipe<T: Send + 'static>(
     link: &Link,
     items: BoxStream<'static, T>,
@@ -345,7 +346,7 @@ pub(crate) fn pipe<T: Send + 'static>(
 /// The sending side of a stream.
 async fn pump<T: Send + 'static>(
     link: Link,
-    life: Life,
+    life: Incarnation,
     mut items: BoxStream<'static, T>,
     sent: mpsc::Sender<(Duration, Item<T>)>,
 ) {
@@ -356,7 +357,7 @@ async fn pump<T: Send + 'static>(
             match select(items.next(), closed).await {
                 Either::Left((next, _)) => next,
                 Either::Right(_) => {
-                    // That the other end hung up is heard later.
+                    // The sender learns of the disconnect after a network delay.
                     link.back().cross().await;
                     return;
                 }
@@ -378,7 +379,7 @@ async fn pump<T: Send + 'static>(
     }
 }
 
-/// What a look at a node's port tells.
+/// The result of probing a node's port.
 pub(crate) fn probe(link: Link) -> BoxFuture<'static, palisade_raft::peer::Probe> {
     use palisade_raft::peer::Probe;
     async move {

@@ -1,10 +1,10 @@
-//! The nodes of a simulation: tasks that belong to one, can be frozen and killed with it, and see its clock.
+//! Simulated nodes. A node's tasks use its clock and are frozen and killed with it.
 //!
 //! # Invariants
-//! - `SIM-1` Everything that happens in a run is decided by its seed: no thread, no clock and no random number of the
-//!   machine is used, and nothing depends on an address in memory.
-//! - `SIM-2` After a kill no task of the node is polled again, and what it did after the place where it was to die is
-//!   seen by nobody.
+//! - `SIM-1` The seed determines everything in a run. No host thread, clock or random number is
+//!   used, and nothing depends on a memory address.
+//! - `SIM-2` After a kill, no task of the node is polled again, and nothing that it did after its
+//!   crash point is observable.
 
 use std::{
     any::Any,
@@ -23,24 +23,24 @@ use palisade_chaos_common::random::Random;
 
 use super::{clock::NodeClock, disk::SimDisk, points::Armed};
 
-/// One life of a node, from a start to its end; 0 is the world around the nodes.
-pub(crate) type Life = u32;
+/// One run of a node's process, from start to stop. 0 is the simulator itself.
+pub(crate) type Incarnation = u32;
 
-/// So often may a life wait for no time at all.
+/// The limit on zero-length sleeps by one incarnation.
 const SPINS_MAX: u64 = 50_000;
 
-/// Locks what no panic can leave half changed.
+/// Locks a mutex, ignoring poisoning: no panic can leave this data half updated.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 thread_local! {
     static CONTEXT: RefCell<Option<Arc<Nodes>>> = const { RefCell::new(None) };
-    static CURRENT: Cell<Life> = const { Cell::new(0) };
+    static CURRENT: Cell<Incarnation> = const { Cell::new(0) };
 }
 
-/// The life whose task is being polled.
-pub(crate) fn current() -> Life {
+/// The incarnation whose task is being polled.
+pub(crate) fn current() -> Incarnation {
     CURRENT.get()
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn context() -> Option<Arc<Nodes>> {
     CONTEXT.with(|context| context.borrow().clone())
 }
 
-/// Makes `nodes` those of this thread until it is dropped.
+/// Keeps `nodes` installed as this thread's context until dropped.
 pub(crate) struct Entered(());
 
 impl Entered {
@@ -72,24 +72,24 @@ pub(crate) fn now() -> Duration {
 
 type Work = Option<BoxFuture<'static, ()>>;
 
-/// A task's place; whoever takes the work out has ended the task.
+/// Holds a task's future. Taking the future out ends the task.
 #[derive(Default)]
 struct Slot {
     work: Mutex<Work>,
     waker: Mutex<Option<Waker>>,
 }
 
-/// What is known of one life.
+/// The state of one incarnation.
 #[derive(Default)]
-pub(crate) struct LifeState {
+pub(crate) struct IncarnationState {
     pub(crate) node: u64,
     pub(crate) clock: NodeClock,
     pub(crate) disk: Option<SimDisk>,
     dead: bool,
-    /// Why it ends as soon as its running task pauses.
+    /// If set, why it will be killed as soon as its running task yields.
     dying: Option<&'static str>,
     frozen: bool,
-    /// Times it waited for no time at all.
+    /// The number of zero-length sleeps.
     spins: u64,
     waiting: Vec<Waker>,
 }
@@ -97,33 +97,33 @@ pub(crate) struct LifeState {
 #[derive(Default)]
 pub(crate) struct State {
     next: u64,
-    slots: BTreeMap<(Life, u64), Arc<Slot>>,
-    pub(crate) lives: BTreeMap<Life, LifeState>,
+    slots: BTreeMap<(Incarnation, u64), Arc<Slot>>,
+    pub(crate) lives: BTreeMap<Incarnation, IncarnationState>,
     pub(crate) armed: Vec<Armed>,
-    /// Places at which somebody died.
+    /// How many nodes died at each crash point.
     pub(crate) died_at: BTreeMap<&'static str, u64>,
     panics: Vec<String>,
     hash: u64,
     events: u64,
-    ended: BTreeSet<Life>,
+    ended: BTreeSet<Incarnation>,
 }
 
-/// See the module.
+/// All nodes of a simulation and their tasks.
 pub(crate) struct Nodes {
     state: Mutex<State>,
     noise: Mutex<Random>,
     random: Mutex<Random>,
-    is_told: bool,
+    is_traced: bool,
 }
 
 impl Nodes {
-    pub(crate) fn new(seed: u64, is_told: bool) -> Arc<Self> {
+    pub(crate) fn new(seed: u64, is_traced: bool) -> Arc<Self> {
         let state = State { hash: 0xcbf2_9ce4_8422_2325, ..State::default() };
         Arc::new(Self {
             state: Mutex::new(state),
             noise: Mutex::new(Random::part(seed, "noise")),
             random: Mutex::new(Random::part(seed, "random")),
-            is_told,
+            is_traced,
         })
     }
 
@@ -147,45 +147,51 @@ impl Nodes {
         state.events += 1;
     }
 
-    /// The hash of all that was noted, and how much that was.
+    /// The trace hash and the number of events in it.
     pub(crate) fn hash(&self) -> (u64, u64) {
         let state = self.state();
         (state.hash, state.events)
     }
 
-    /// A line of the trace that a person reads.
+    /// Adds a line to the human-readable trace.
     pub(crate) fn tell(&self, line: impl FnOnce() -> String) {
-        if self.is_told {
+        if self.is_traced {
             let at = now();
             println!("{:>4}.{:06} {}", at.as_secs(), at.subsec_micros(), line());
         }
     }
 
-    /// Several such lines.
+    /// Adds several lines to the human-readable trace.
     pub(crate) fn tell_all(&self, lines: impl FnOnce() -> Vec<String>) {
-        if self.is_told {
+        if self.is_traced {
             lines().into_iter().for_each(|line| self.tell(|| line));
         }
     }
 
-    /// Begins a life of `node`.
-    pub(crate) fn begin(&self, life: Life, node: u64, clock: NodeClock, disk: Option<SimDisk>) {
-        let begun = LifeState { node, clock, disk, ..LifeState::default() };
+    /// Starts an incarnation of `node`.
+    pub(crate) fn begin(
+        &self,
+        life: Incarnation,
+        node: u64,
+        clock: NodeClock,
+        disk: Option<SimDisk>,
+    ) {
+        let begun = IncarnationState { node, clock, disk, ..IncarnationState::default() };
         self.state().lives.insert(life, begun);
     }
 
-    /// Whether nothing that this life does counts any more.
-    pub(crate) fn is_gone(&self, life: Life) -> bool {
+    /// Whether this incarnation's actions no longer have any effect.
+    pub(crate) fn is_gone(&self, life: Incarnation) -> bool {
         let state = self.state();
         state.lives.get(&life).is_some_and(|life| life.dead || life.dying.is_some())
     }
 
-    /// Whether any life has ended.
+    /// Whether any incarnation has ended.
     pub(crate) fn has_ended(&self) -> bool {
         !self.state().ended.is_empty()
     }
 
-    pub(crate) fn clock(&self, life: Life) -> NodeClock {
+    pub(crate) fn clock(&self, life: Incarnation) -> NodeClock {
         self.state().lives.get(&life).map(|life| life.clock).unwrap_or_default()
     }
 
@@ -193,8 +199,8 @@ impl Nodes {
         self.state().panics.clone()
     }
 
-    /// Runs a task of `life`; of one that has ended, never.
-    pub(crate) fn spawn(self: &Arc<Self>, life: Life, work: BoxFuture<'static, ()>) {
+    /// Spawns a task of `life`. Does nothing if that incarnation has ended.
+    pub(crate) fn spawn(self: &Arc<Self>, life: Incarnation, work: BoxFuture<'static, ()>) {
         let (id, slot) = {
             let mut state = self.state();
             if state.lives.get(&life).is_some_and(|life| life.dead) {
@@ -212,8 +218,8 @@ impl Nodes {
         drop(<openraft_rt_sim::SimRuntime as openraft::AsyncRuntime>::spawn(member));
     }
 
-    /// Ends a life where it stands. Its futures are dropped, and see its clock while they are.
-    pub(crate) fn kill(&self, life: Life) {
+    /// Kills an incarnation immediately. Its futures still see its clock while they are dropped.
+    pub(crate) fn kill(&self, life: Incarnation) {
         let slots: Vec<Arc<Slot>> = {
             let mut state = self.state();
             let Some(known) = state.lives.get_mut(&life) else { return };
@@ -224,7 +230,7 @@ impl Nodes {
             known.waiting.clear();
             state.ended.insert(life);
             let of = (life, 0)..=(life, u64::MAX);
-            let ids: Vec<(Life, u64)> = state.slots.range(of).map(|(id, _)| *id).collect();
+            let ids: Vec<(Incarnation, u64)> = state.slots.range(of).map(|(id, _)| *id).collect();
             ids.iter().filter_map(|id| state.slots.remove(id)).collect()
         };
         let before = CURRENT.replace(life);
@@ -238,8 +244,8 @@ impl Nodes {
         CURRENT.set(before);
     }
 
-    /// Says that a life ends as soon as its running task pauses.
-    pub(crate) fn doom(&self, life: Life, why: &'static str) {
+    /// Marks an incarnation to be killed as soon as its running task yields.
+    pub(crate) fn doom(&self, life: Incarnation, why: &'static str) {
         let mut state = self.state();
         if let Some(known) = state.lives.get_mut(&life) {
             known.dying.get_or_insert(why);
@@ -247,8 +253,8 @@ impl Nodes {
         *state.died_at.entry(why).or_default() += 1;
     }
 
-    /// A life waits for no time at all; true when it has done nothing else for too long.
-    pub(crate) fn spins(&self, life: Life) -> bool {
+    /// Counts a zero-length sleep. Returns true if the incarnation is busy-looping.
+    pub(crate) fn spins(&self, life: Incarnation) -> bool {
         let mut state = self.state();
         let Some(known) = state.lives.get_mut(&life) else { return false };
         known.spins += 1;
@@ -256,15 +262,15 @@ impl Nodes {
     }
 
     /// Runs `work` as if it were a task of `life`.
-    pub(crate) fn within<T>(&self, life: Life, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn within<T>(&self, life: Incarnation, work: impl FnOnce() -> T) -> T {
         let before = CURRENT.replace(life);
         let value = work();
         CURRENT.set(before);
         value
     }
 
-    /// Stops polling a life's tasks, or goes on with it.
-    pub(crate) fn freeze(&self, life: Life, is_frozen: bool) {
+    /// Pauses or resumes polling an incarnation's tasks.
+    pub(crate) fn freeze(&self, life: Incarnation, is_frozen: bool) {
         let waiting = {
             let mut state = self.state();
             let Some(known) = state.lives.get_mut(&life) else { return };
@@ -274,7 +280,7 @@ impl Nodes {
         waiting.into_iter().for_each(Waker::wake);
     }
 
-    fn holds_back(&self, life: Life, cx: &Context<'_>) -> bool {
+    fn holds_back(&self, life: Incarnation, cx: &Context<'_>) -> bool {
         let mut state = self.state();
         match state.lives.get_mut(&life) {
             Some(known) if known.frozen && !known.dead => {
@@ -285,7 +291,7 @@ impl Nodes {
         }
     }
 
-    fn panicked(&self, life: Life, payload: &(dyn Any + Send)) {
+    fn panicked(&self, life: Incarnation, payload: &(dyn Any + Send)) {
         let text = payload.downcast_ref::<&str>().map(|text| (*text).to_owned());
         let text = text.or_else(|| payload.downcast_ref::<String>().cloned()).unwrap_or_default();
         let mut state = self.state();
@@ -294,10 +300,10 @@ impl Nodes {
     }
 }
 
-/// A task of a life.
+/// A task that belongs to an incarnation.
 struct Member {
     nodes: Arc<Nodes>,
-    life: Life,
+    life: Incarnation,
     id: u64,
     slot: Arc<Slot>,
 }
@@ -316,7 +322,7 @@ impl Member {
                 Poll::Ready(())
             }
             Ok(Poll::Ready(())) => Poll::Ready(()),
-            // Killed from within: nobody else could drop it.
+            // The task killed its own node, so only it can drop its future.
             Ok(Poll::Pending) if is_dead => Poll::Ready(()),
             Ok(Poll::Pending) => {
                 *lock(&self.slot.work) = Some(work);
@@ -337,7 +343,7 @@ impl Future for Member {
         if self.nodes.holds_back(self.life, cx) {
             return Poll::Pending;
         }
-        // Another order of what could run at this moment.
+        // Randomly reorder the tasks that are ready.
         if lock(&self.nodes.noise).next().is_multiple_of(8) {
             cx.waker().wake_by_ref();
             return Poll::Pending;

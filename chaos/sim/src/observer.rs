@@ -15,25 +15,25 @@ use super::{
     past::Past,
 };
 
-/// States are compared at each index that this divides. What differs once stays different, so that not each has to be.
+/// States are compared at multiples of this index. Divergence persists, so sampling is enough.
 pub(crate) const EVERY: u64 = 64;
-/// The newest events are part of a state; more than are published between two comparisons.
+/// How many recent events the state hash covers. More than are published between two comparisons.
 const EVENTS: u64 = 256;
 /// How many breaches of one check are kept.
 const BREACHES_MAX: usize = 5;
 
-/// A claim that was not kept.
+/// A violation of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Breach {
-    /// Which check says so.
+    /// The ID of the check.
     pub(crate) check: &'static str,
     /// What is wrong.
     pub(crate) message: String,
 }
 
 #[derive(Default)]
-struct Seen {
-    /// Who led in each term, and who said so.
+struct Observed {
+    /// The leader of each term, and the node that reported it.
     leaders: BTreeMap<u64, (u64, u64)>,
     /// The term of each applied entry, and who applied it first.
     terms: BTreeMap<u64, (u64, u64)>,
@@ -46,15 +46,15 @@ struct Seen {
     examined: BTreeMap<&'static str, u64>,
 }
 
-/// See the module.
-pub(crate) struct Eyes {
+/// Collects observations from all replicas and records violations.
+pub(crate) struct Observer {
     nodes: Arc<Nodes>,
-    seen: Mutex<Seen>,
+    seen: Mutex<Observed>,
     pub(crate) leases: Leases,
     pub(crate) past: Past,
 }
 
-/// A hash of everything that a view shows. It is made without the product's own encoding, which may be what is wrong.
+/// Hashes everything in a view. It avoids the product's own encoding, which could be the bug.
 fn digest(view: &View) -> u64 {
     let mut hash = Digest::default();
     hash.say(&(view.revision(), view.applied(), view.clock(), view.format(), view.formation()));
@@ -77,7 +77,7 @@ fn digest(view: &View) -> u64 {
     view.sessions().for_each(|session| hash.say(&session));
     view.all_work().for_each(|work| hash.say(&work));
     view.replicas().for_each(|replica| hash.say(&replica));
-    // What is older was compared when it was new.
+    // Older events were covered by earlier comparisons.
     let newest = view.last_event().saturating_sub(EVENTS);
     for (sequence, event) in view.events(newest) {
         hash.words([sequence, event.revision, u64::from(event.n), event.at_ms]);
@@ -91,7 +91,7 @@ fn digest(view: &View) -> u64 {
     hash.0
 }
 
-/// Nobody chooses what it is given: it must be quick, and tell states apart that differ by accident.
+/// A fast hasher. Its input is not adversarial, so it only has to detect accidental differences.
 struct Digest(u64);
 
 impl Default for Digest {
@@ -121,7 +121,7 @@ impl Digest {
     }
 
     fn say(&mut self, value: &impl std::fmt::Debug) {
-        // It cannot fail: what it is written to does not.
+        // Writing to the hasher cannot fail.
         let _ = std::fmt::write(self, format_args!("{value:?};"));
     }
 }
@@ -133,7 +133,7 @@ impl std::fmt::Write for Digest {
     }
 }
 
-impl Eyes {
+impl Observer {
     pub(crate) fn new(nodes: Arc<Nodes>) -> Arc<Self> {
         Arc::new(Self {
             nodes,
@@ -143,7 +143,7 @@ impl Eyes {
         })
     }
 
-    fn seen(&self) -> MutexGuard<'_, Seen> {
+    fn seen(&self) -> MutexGuard<'_, Observed> {
         lock(&self.seen)
     }
 
@@ -186,7 +186,7 @@ impl Eyes {
         (seen.leaders.len() as u64, applied, seen.compared)
     }
 
-    /// A replica tells of itself.
+    /// Records an event that a replica reports about itself.
     pub(crate) fn saw(&self, node: u64, event: &[u64]) {
         let mut words = vec![4, node];
         words.extend_from_slice(event);
@@ -235,7 +235,7 @@ impl Eyes {
         self.seen().terms.get(&index).map(|(term, _)| *term)
     }
 
-    /// Looks at what changed on a replica.
+    /// Checks a change on a replica.
     pub(crate) fn changed(&self, node: u64, view: &View, event: &WatchEvent) {
         self.past.saw(view);
         let breaches = match event {

@@ -1,18 +1,19 @@
-//! CLOCK: logical time never runs ahead of the clock of whoever led, and is the same at an index everywhere.
+//! CLOCK: logical time never runs ahead of the leaders' clocks, and all replicas agree on it at
+//! each index.
 //!
-//! What a deposed leader counted, and what passed while nobody led, is on no entry: each term's entries together add
-//! no more than what has passed since its leader was first seen.
+//! No entry includes time counted by a deposed leader or time without a leader. The entries of a
+//! term together add no more than the time since its leader was first seen.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use super::observer::Breach;
 
-/// How much faster than the world a clock can be, in millionths.
+/// The maximum clock drift, in parts per million.
 const FASTEST_PPM: u128 = 50_000;
-/// Stamps are whole milliseconds.
+/// Timestamps are rounded to whole milliseconds.
 const SLACK_MS: u128 = 5;
 
-/// See the module.
+/// Tracks logical time across replicas.
 #[derive(Default)]
 pub(crate) struct Pace {
     /// Logical time after each entry, and who applied it first.
@@ -24,12 +25,12 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// Somebody leads in this term.
+    /// Records that this term has a leader.
     pub(crate) fn leads(&mut self, term: u64, now: Duration) {
         self.led.entry(term).or_insert(now);
     }
 
-    /// An entry was applied on `node`, and logical time is `ms` behind it.
+    /// Records that `node` applied an entry, after which logical time is `ms`.
     pub(crate) fn applied(
         &mut self,
         node: u64,

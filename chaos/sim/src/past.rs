@@ -1,4 +1,5 @@
-//! H1: what a replica's history says of an earlier revision is what states of that revision were.
+//! H1: a replica's history of an earlier revision matches the state that was observed at that
+//! revision.
 
 use std::{
     collections::BTreeMap,
@@ -11,20 +12,20 @@ use palisade_state::View;
 
 use super::{clients::TABLE, nodes::lock, observer::Breach, world::World};
 
-/// One state in so many is remembered.
+/// The sampling interval for states.
 const EVERY: u64 = 64;
 const ROWS_MAX: usize = 1_000;
 
-/// States that were seen, by their revision; of all replicas, which are alike (`S1`).
+/// Sampled states by revision. They come from any replica, since replicas agree (`S1`).
 #[derive(Default)]
 pub(crate) struct Past(Mutex<BTreeMap<u64, View>>);
 
-/// What histories answered.
+/// The results of querying the histories.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Recalled {
     /// States that were compared.
     pub(crate) right: u64,
-    /// Those that a history does not reach.
+    /// States that a history does not cover.
     pub(crate) unknown: u64,
 }
 
@@ -49,14 +50,14 @@ fn differs(view: &View, rows: &[OldRow]) -> Option<String> {
 }
 
 impl Past {
-    /// Remembers a state now and then.
+    /// Samples a state.
     pub(crate) fn saw(&self, view: &View) {
         if view.applied().index.is_multiple_of(EVERY) {
             lock(&self.0).entry(view.revision()).or_insert_with(|| view.clone());
         }
     }
 
-    /// Asks every history for every state.
+    /// Compares every replica's history with every sampled state.
     pub(crate) async fn judge(&self, world: &Arc<World>) -> (Recalled, Vec<Breach>) {
         let states = lock(&self.0).clone();
         let (mut recalled, mut breaches) = (Recalled::default(), vec![]);

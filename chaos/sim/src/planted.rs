@@ -12,7 +12,7 @@ pub(crate) enum Plant {
     Named(&'static Named),
 }
 
-/// A defect that has only a name, the check that must catch it, and who uses the cluster meanwhile.
+/// A defect known only by name, the checks that must catch it, and the load that it needs.
 type Named = (&'static str, &'static [&'static str], Load);
 
 /// What a defect needs in order to show.
@@ -78,7 +78,7 @@ impl Plant {
         }
     }
 
-    /// The faults that aim at a defect which all of them together seldom bring out.
+    /// The faults that target this defect, if the full mix rarely exposes it.
     pub(crate) fn faults(self) -> Option<&'static [Fault]> {
         match self {
             Self::Listed(Defect::LateReplyConfirms) => Some(&[Fault::LateReplies]),

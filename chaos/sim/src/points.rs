@@ -1,29 +1,29 @@
-//! Named places in the product, at which a node's power can be cut or its process killed.
+//! Crash points: named places in the product where a node can lose power or be killed.
 
-use super::nodes::{Life, Nodes};
+use super::nodes::{Incarnation, Nodes};
 
 /// How a node ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// The process alone: what was written is there.
+    /// The process is killed. Written data survives.
     Process,
-    /// The power: what was not synced is lost, whole or in part.
+    /// Power is lost. Unsynced data is lost, wholly or in part.
     Power,
 }
 
-/// A place that is waited for.
+/// An armed crash point.
 #[derive(Clone, Debug)]
 pub(crate) struct Armed {
     pub(crate) node: u64,
     pub(crate) point: &'static str,
-    /// How often it is passed unharmed before.
+    /// How many times the point is passed before it fires.
     pub(crate) after: u64,
     pub(crate) end: End,
     /// Decides what the disk keeps.
     pub(crate) seed: u64,
 }
 
-/// Places in the log and on the disk that are aimed at.
+/// The crash points in the log and disk code that faults target.
 pub(crate) const POINTS: &[&str] = &[
     "wal.after_write",
     "wal.before_sync",
@@ -49,8 +49,8 @@ pub(crate) const POINTS: &[&str] = &[
 ];
 
 impl Nodes {
-    /// A life passes a named place, and may end there.
-    pub(crate) fn pass(&self, life: Life, point: &'static str) {
+    /// Called when an incarnation reaches a crash point, where it may be killed.
+    pub(crate) fn pass(&self, life: Incarnation, point: &'static str) {
         let (armed, disk) = {
             let mut state = self.state();
             let Some(known) = state.lives.get(&life) else { return };
@@ -69,7 +69,7 @@ impl Nodes {
         }
         self.tell(|| format!("node {} ends at {point} ({:?})", armed.node, armed.end));
         self.note(&[0xdead, armed.node, point.len() as u64]);
-        // The disk as it is now: nothing that the task does before it pauses reaches it.
+        // Capture the disk now, so that nothing the task writes before it yields survives.
         if let Some(disk) = disk {
             disk.ends(armed.end, armed.seed);
         }

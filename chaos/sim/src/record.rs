@@ -1,30 +1,30 @@
-//! What clients did, as the checks read it.
+//! The history of client operations that the checks read.
 
 use std::time::Duration;
 
-/// What a client wanted of one key. Every value is written by one operation only.
+/// An operation on one key. Every written value is unique to its operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     /// Read it.
     Read,
     /// Write this value.
     Write(u64),
-    /// Write `new` if it still is what this client read before.
+    /// Write `new` if the value is still the one that this client read before.
     Swap { expected: Option<u64>, new: u64 },
 }
 
-/// What came of it.
+/// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// This was read.
     Value(Option<u64>),
     /// It was written, at this revision.
     Done(u64),
-    /// The key was another by then: nothing was written.
+    /// The value had changed, so nothing was written.
     Refused,
-    /// Nobody said.
+    /// No definite response arrived.
     Unknown,
-    /// It certainly was not done.
+    /// The operation definitely had no effect.
     Failed,
 }
 
@@ -37,11 +37,11 @@ pub(crate) struct Record {
     pub(crate) outcome: Outcome,
     pub(crate) invoked: Duration,
     pub(crate) ended: Duration,
-    /// The revision of what was read, or at which was written.
+    /// The revision of the read or write.
     pub(crate) revision: Option<u64>,
 }
 
-/// A write that was never made, as if it had been acknowledged.
+/// A fabricated record of an acknowledged write that never happened.
 pub(crate) fn spoiled(now: Duration) -> Record {
     let (action, outcome) = (Action::Write(0), Outcome::Done(1));
     Record { client: 0, key: 0, action, outcome, invoked: now, ended: now, revision: Some(1) }

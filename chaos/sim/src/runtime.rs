@@ -1,4 +1,4 @@
-//! The two runtimes that the product asks for, over one simulated executor.
+//! The product's two runtime interfaces, implemented on one simulated executor.
 
 use std::{
     fmt,
@@ -16,17 +16,17 @@ use openraft_rt_sim::{Elapsed, SimRuntime, SimSleep, SimTimeout};
 use palisade_state::Runtime;
 use tokio::sync::oneshot;
 
-use super::nodes::{Life, Nodes, context, current, now};
+use super::nodes::{Incarnation, Nodes, context, current, now};
 
 /// Wall time at the beginning of each run: 2026-01-01.
 const WALL_MS: u64 = 1_767_225_600_000;
 
-/// The right wall time.
+/// Wall time without any clock error.
 pub(crate) fn true_wall_ms() -> u64 {
     WALL_MS + u64::try_from(now().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A moment on the clock of the node that asks.
+/// An instant on the calling node's clock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct NodeInstant(Duration);
 
@@ -72,13 +72,13 @@ impl Sub for NodeInstant {
     }
 }
 
-/// What the clock of a life shows.
-pub(crate) fn local_now(life: Life) -> Duration {
+/// The time on an incarnation's clock.
+pub(crate) fn local_now(life: Incarnation) -> Duration {
     context().map_or(Duration::ZERO, |nodes| nodes.clock(life).local(now()))
 }
 
-/// How long the world must wait until that clock shows `local`.
-fn until(life: Life, local: Duration) -> Duration {
+/// The global time left until that clock reaches `local`.
+fn until(life: Incarnation, local: Duration) -> Duration {
     let at = context().map_or(local, |nodes| nodes.clock(life).global(local));
     at.saturating_sub(now())
 }
@@ -198,11 +198,11 @@ pub(crate) fn world_sleep(time: Duration) -> SimSleep {
     SimRuntime::sleep(time)
 }
 
-/// The product's runtime port, for one life of a node.
+/// The product's runtime port for one incarnation of a node.
 pub(crate) struct NodePort {
     pub(crate) nodes: Arc<Nodes>,
-    pub(crate) life: Life,
-    pub(crate) eyes: Arc<super::observer::Eyes>,
+    pub(crate) life: Incarnation,
+    pub(crate) eyes: Arc<super::observer::Observer>,
 }
 
 impl Runtime for NodePort {

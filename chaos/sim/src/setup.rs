@@ -12,8 +12,8 @@ pub(crate) fn member(id: u64, peer_addr: &str) -> Member {
     Member { id: ReplicaId(id), peer_addr: peer_addr.to_owned(), api_addr }
 }
 
-/// Small files and short times, so that much happens in a minute. With one seed in four what waits for history is more
-/// than it may hold, which makes gaps.
+/// Small files and short timeouts, so that a lot happens in a minute. For one seed in four, the
+/// history backlog overflows, which creates gaps.
 pub(crate) fn tuning(seed: u64) -> Tuning {
     let queue_bytes = if Random::part(seed, "history").below(4) == 0 { 2 << 10 } else { 4 << 20 };
     let log = LogSizes {

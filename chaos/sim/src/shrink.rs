@@ -1,10 +1,10 @@
-//! Making a failing run small: fewer faults, fewer clients, less time, as long as the same check fails.
+//! Shrinks a failing run to fewer faults, fewer clients and less time while the same check fails.
 
 use std::time::Duration;
 
 use super::{Options, Ran, run};
 
-/// Runs that are spent on it.
+/// The maximum number of runs spent on shrinking.
 const RUNS_MAX: u32 = 60;
 
 /// A run that fails, and what is left of its plan.
@@ -55,11 +55,11 @@ impl Small {
 
 /// Shrinks a run that failed.
 pub(crate) fn shrink(whole: &Options, ran: Ran) -> Small {
-    // What is planned for later never happened.
+    // Faults planned after the end of the run never happened.
     let happened = |at: &usize| whole.plan.get(*at).is_some_and(|p| p.at < whole.length);
     let kept: Vec<usize> = (0..whole.plan.len()).filter(happened).collect();
     let mut small = Small { options: whole.clone(), ran, kept: kept.clone(), runs: 0 };
-    // What came after it does not matter: faults end a little behind the first breach.
+    // Try to end the faults shortly after the first violation. Later ones do not matter.
     for share in [8, 4, 2] {
         let length = whole.length / share;
         let early: Vec<usize> = kept

@@ -34,7 +34,7 @@ fn each_check_of_the_lifecycle_has_a_planted_defect() {
     }
 }
 
-/// Waits until it is so.
+/// Waits until the condition holds.
 async fn until(is: impl Fn() -> bool) {
     let begun = now();
     while !is() {
@@ -43,7 +43,7 @@ async fn until(is: impl Fn() -> bool) {
     }
 }
 
-/// What the judge finds of the state before a key was woken, and of the one after.
+/// The violations found before and after a key is enqueued.
 async fn judged_before_and_after(nodes: Arc<Nodes>) -> (Vec<Breach>, Vec<Breach>) {
     let world = World::new(5, nodes.clone(), 3);
     nodes.spawn(0, world.clone().keep().boxed());

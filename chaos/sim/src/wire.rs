@@ -1,4 +1,4 @@
-//! A node's ways to its peers, as the product asks for them.
+//! The product's peer transport, implemented on the simulated network.
 
 use std::sync::{Arc, Mutex};
 
@@ -8,14 +8,14 @@ use tokio::sync::oneshot;
 
 use super::{
     net::{Call, Link, Net, Serve, pipe, probe},
-    nodes::Life,
+    nodes::Incarnation,
 };
 
-/// One life's transport.
+/// One incarnation's transport.
 pub(crate) struct Wires {
     pub(crate) net: Arc<Net>,
     pub(crate) node: u64,
-    pub(crate) life: Life,
+    pub(crate) life: Incarnation,
 }
 
 impl Transport for Wires {
@@ -29,10 +29,10 @@ impl Transport for Wires {
     }
 }
 
-/// The way to one peer.
+/// The connection to one peer.
 struct Peer {
     link: Link,
-    life: Life,
+    life: Incarnation,
 }
 
 fn broken<T>() -> Option<Result<T, PeerError>> {
@@ -58,7 +58,7 @@ impl Peer {
         .boxed()
     }
 
-    /// A call that the network may carry twice.
+    /// A call that the network may duplicate.
     fn repeatable<Q: Clone + Send + 'static, A: Send + 'static>(
         &self,
         kind: &'static str,
@@ -78,7 +78,7 @@ impl Peer {
         self.call(kind, vec![Box::new(serve)])
     }
 
-    /// The stream of answers on its way back; to be called at the other end.
+    /// Carries a response stream back to the caller. Call this on the remote node.
     fn answers<T: Send + 'static>(link: &Link, answers: Answers<T>) -> Answers<T> {
         let back = Link { net: link.net.clone(), from: link.to, to: link.from };
         pipe(&back, answers, broken)
@@ -151,7 +151,7 @@ impl PeerApi for Peer {
     }
 
     fn manage(&self, request: wire::ManageRequest) -> Answer<wire::ManageReply> {
-        // Who calls is what its certificate says, as everywhere.
+        // As in production, the caller's identity is that of its certificate.
         let from = self.link.from;
         self.once("manage", move |api| api.manage(wire::ManageRequest { from, ..request }))
     }

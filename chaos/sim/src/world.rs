@@ -1,4 +1,5 @@
-//! The replicas of a simulated cluster and whoever looks after them: starts, ends, restarts, repairs.
+//! The replicas of a simulated cluster, and the supervisor that starts, stops, restarts and repairs
+//! them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,64 +23,64 @@ use super::{
     disk::SimDisk,
     members,
     net::Net,
-    nodes::{Life, Nodes, lock, now},
-    observer::{self, Eyes},
+    nodes::{Incarnation, Nodes, lock, now},
+    observer::{self, Observer},
     points::End,
     runtime::{NodePort, NodesRt, world_sleep},
     setup::{member, tuning},
     wire,
 };
 
-/// How often the replicas are looked after.
+/// The supervisor's poll interval.
 const LOOK: Duration = Duration::from_millis(20);
-/// How long a client's connection waits for an answer.
+/// How long a client waits for a response.
 const ASK_LIMIT: Duration = Duration::from_secs(6);
 
 pub(crate) type Handle = Arc<Replica<NodesRt>>;
 
-/// A place for a replica.
+/// The state of a replica that persists across restarts.
 struct Place {
-    life: Life,
+    life: Incarnation,
     disk: SimDisk,
     replica: Option<Handle>,
     /// When it is started again.
     start_at: Option<Duration>,
-    /// Its clock's pace, and how far its wall time is off.
+    /// Its clock's drift and wall time offset.
     ppm: i64,
     wall_off_ms: i64,
     starts: u64,
-    /// Which read of the next life has a wrong bit.
+    /// Which read of the next incarnation is corrupt.
     misread: Option<u64>,
-    /// A read of an earlier life had one.
+    /// An earlier incarnation had a corrupt read.
     has_misread: bool,
-    /// A bit of its files is another for good.
+    /// One of its files is permanently corrupt.
     has_decayed: bool,
     peer_addr: String,
-    /// Whom it was told of when it was enrolled; the first members know each other.
+    /// The members that it was given at enrollment. The initial members know each other.
     hints: Option<Vec<Member>>,
 }
 
 struct State {
     places: BTreeMap<u64, Place>,
-    next_life: Life,
+    next_life: Incarnation,
     random: Random,
     /// Faults that replicas gave for stopping.
     stops: Vec<String>,
-    /// The replica whose disk does not keep what it was given, or gives back something else: one in a run.
+    /// The replica whose disk may lose or corrupt data. A run has at most one.
     spoilt: Option<u64>,
-    /// Who is started again at once.
+    /// The replicas to restart immediately.
     soon: BTreeSet<u64>,
 }
 
-/// See the module.
+/// A simulated cluster.
 pub(crate) struct World {
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) net: Arc<Net>,
-    pub(crate) eyes: Arc<Eyes>,
+    pub(crate) eyes: Arc<Observer>,
     seed: u64,
-    /// How many there are at first.
+    /// The initial number of replicas.
     replicas: u64,
-    /// Machines with agents, where there are some.
+    /// The agent machines, if any.
     fleet: OnceLock<Arc<Fleet>>,
     state: Mutex<State>,
 }
@@ -106,7 +107,7 @@ impl Place {
 impl World {
     pub(crate) fn new(seed: u64, nodes: Arc<Nodes>, replicas: u64) -> Arc<Self> {
         let net = Net::new(nodes.clone(), seed);
-        let eyes = Eyes::new(nodes.clone());
+        let eyes = Observer::new(nodes.clone());
         let mut random = Random::part(seed, "world");
         let place = |id: u64, random: &mut Random| {
             let disk = SimDisk::new(MemFiles::new(), Random::part(seed, &format!("disk-{id}")));
@@ -127,12 +128,12 @@ impl World {
         Arc::new(Self { nodes, net, eyes, seed, replicas, fleet, state })
     }
 
-    /// Gives the world machines.
+    /// Attaches the agent machines.
     pub(crate) fn has(&self, fleet: Arc<Fleet>) {
         let _ = self.fleet.set(fleet);
     }
 
-    /// The machines, where there are some.
+    /// The agent machines, if any.
     pub(crate) fn fleet(&self) -> Option<Arc<Fleet>> {
         self.fleet.get().cloned()
     }
@@ -141,17 +142,17 @@ impl World {
         lock(&self.state)
     }
 
-    /// All places, whether somebody is there or not.
+    /// The IDs of all replicas, running or not.
     pub(crate) fn ids(&self) -> Vec<u64> {
         self.state().places.keys().copied().collect()
     }
 
-    /// Whether one more may come; more of them cost time and show nothing new.
+    /// Whether another replica may be added. More would cost time and reveal nothing new.
     pub(crate) fn has_place(&self) -> bool {
         (self.ids().len() as u64) < self.replicas + 2
     }
 
-    /// The first members, as everybody is started with them.
+    /// The initial members that every replica is started with.
     fn members(&self) -> Vec<Member> {
         (1..=self.replicas).map(|id| member(id, &format!("replica-{id}:1"))).collect()
     }
@@ -161,7 +162,7 @@ impl World {
         told.unwrap_or_else(|| self.members())
     }
 
-    /// Makes a place for a replica that was enrolled, unless there is one; it starts with an empty disk.
+    /// Adds an enrolled replica with an empty disk, unless it already exists.
     pub(crate) fn add(&self, id: u64, peer_addr: &str) {
         self.net.name(peer_addr, id);
         self.net.name(&peer_addr.replace(":1", ":2"), id);
@@ -183,8 +184,8 @@ impl World {
         self.state().places.remove(&id);
     }
 
-    /// The replica at a place, if it runs.
-    pub(crate) fn running(&self, id: u64) -> Option<(Life, Handle)> {
+    /// The replica with this ID, if it is running.
+    pub(crate) fn running(&self, id: u64) -> Option<(Incarnation, Handle)> {
         let state = self.state();
         let place = state.places.get(&id)?;
         let replica = place.replica.clone()?;
@@ -193,17 +194,16 @@ impl World {
         (!self.nodes.is_gone(life)).then_some((life, replica))
     }
 
-    /// The disk at a place.
     pub(crate) fn disk(&self, id: u64) -> Option<SimDisk> {
         self.state().places.get(&id).map(|place| place.disk.clone())
     }
 
-    /// The present life at a place.
-    pub(crate) fn life(&self, id: u64) -> Option<Life> {
+    /// A replica's current incarnation.
+    pub(crate) fn life(&self, id: u64) -> Option<Incarnation> {
         self.state().places.get(&id).map(|place| place.life)
     }
 
-    /// Whoever leads, as far as it knows itself.
+    /// The replica that believes it is the leader.
     pub(crate) fn leader(&self) -> Option<u64> {
         self.ids().into_iter().find(|id| {
             self.running(*id)
@@ -217,7 +217,7 @@ impl World {
         Some(self.nodes.within(life, || replica.view()))
     }
 
-    /// Sets a clock's pace, now and for later lives, and how far its wall time is off.
+    /// Sets the clock drift and wall time offset for this and later incarnations.
     pub(crate) fn set_clock(&self, id: u64, ppm: i64, wall_off_ms: i64) {
         let life = {
             let mut state = self.state();
@@ -231,7 +231,7 @@ impl World {
         }
     }
 
-    /// Ends a replica where it stands; it is started again after `pause`.
+    /// Stops a replica immediately and restarts it after `pause`.
     pub(crate) fn end(&self, id: u64, end: End, pause: Duration) {
         let seed = self.state().random.next();
         let Some((life, _)) = self.running(id) else { return };
@@ -243,7 +243,7 @@ impl World {
         self.clear(id, pause);
     }
 
-    /// Takes away what an ended life has left.
+    /// Cleans up after an incarnation has ended.
     fn clear(&self, id: u64, pause: Duration) {
         let end = self.net.detach(id);
         let (life, replica) = {
@@ -261,13 +261,14 @@ impl World {
         self.nodes.note(&[5, id, u64::from(life)]);
     }
 
-    /// When a replica ends at a named place, it is started again at once.
+    /// Restarts the replica immediately if it dies at a crash point.
     pub(crate) fn start_soon(&self, id: u64) {
         self.state().soon.insert(id);
     }
 
-    /// The replica of the run whose disk lies: this one, unless there is another. `None`: it is not there at the moment.
-    /// Of a second replica that is lost nothing good could be said.
+    /// Picks the run's one replica with a faulty disk: this one, unless another was already picked.
+    /// Returns `None` if it is currently absent. Losing a second replica would void the guarantees
+    /// under test.
     pub(crate) fn spoil(&self, id: u64) -> Option<u64> {
         let id = self.state().spoilt.unwrap_or(id);
         self.running(id)?;
@@ -275,7 +276,7 @@ impl World {
         Some(id)
     }
 
-    /// Changes a bit of a file of a replica that does not run; false when there is none.
+    /// Flips a bit in a file of a stopped replica. Returns false if there is none.
     pub(crate) fn decay(&self, id: u64, dir: &str, random: &mut Random) -> bool {
         let dir = PathBuf::from("/data").join(dir);
         let Some(what) = self.disk(id).and_then(|disk| disk.decay(&dir, random)) else {
@@ -288,14 +289,14 @@ impl World {
         true
     }
 
-    /// The next life at a place reads a wrong bit, once.
+    /// Gives the replica's next incarnation one corrupt read.
     pub(crate) fn misread_at_start(&self, id: u64, after: u64) {
         if let Some(place) = self.state().places.get_mut(&id) {
             place.misread = Some(after);
         }
     }
 
-    /// Looks after all places until the world ends.
+    /// Supervises all replicas until the run ends.
     pub(crate) async fn keep(self: Arc<Self>) {
         loop {
             world_sleep(LOOK).await;
@@ -335,7 +336,7 @@ impl World {
         }
     }
 
-    /// What an operator does when a replica says that it must not serve any more.
+    /// Acts as an operator would when a replica reports that it must not serve any more.
     fn is_barred(self: &Arc<Self>, id: u64, why: &str) {
         let was_removed = why.starts_with(&format!("replica {id} was removed"));
         if was_removed {
@@ -350,7 +351,7 @@ impl World {
         self.repair(id);
     }
 
-    /// Whether this replica's disk has given it something else than it was given.
+    /// Whether this replica's disk has returned corrupt data.
     fn has_lied(&self, id: u64) -> bool {
         let state = self.state();
         let place = state.places.get(&id);
@@ -400,7 +401,7 @@ impl World {
                     self.repair(id);
                     return;
                 }
-                // The next start reads what is there, or finds room.
+                // The next start will read correctly, or find free space.
                 if self.disk(id).is_some_and(|disk| disk.has_misread() || disk.is_full()) {
                     return;
                 }
@@ -409,7 +410,7 @@ impl World {
         }
     }
 
-    /// Has another replica take the place of one that cannot be started any more.
+    /// Replaces a replica that can no longer start.
     fn repair(self: &Arc<Self>, id: u64) {
         self.state().places.remove(&id);
         let random = Random::part(self.seed, &format!("repair-{id}"));
@@ -417,7 +418,7 @@ impl World {
         self.nodes.spawn(0, repairing.boxed());
     }
 
-    fn begin(&self, id: u64) -> Option<(Life, SimDisk)> {
+    fn begin(&self, id: u64) -> Option<(Incarnation, SimDisk)> {
         let mut state = self.state();
         let life = state.next_life;
         state.next_life += 1;
@@ -440,7 +441,7 @@ impl World {
         Some((life, disk))
     }
 
-    fn started(self: &Arc<Self>, id: u64, life: Life, rt: Rt, replica: Handle) {
+    fn started(self: &Arc<Self>, id: u64, life: Incarnation, rt: Rt, replica: Handle) {
         self.nodes.tell(|| format!("replica {id} runs"));
         let api = self.nodes.within(life, || replica.peer_api());
         self.net.attach(id, life, api);
@@ -498,7 +499,7 @@ impl World {
         self.state().stops.clone()
     }
 
-    /// Asks a replica something, as a client does over the network: what runs there runs as one of its tasks.
+    /// Sends a request to a replica as a client would. The handler runs as a task of that replica.
     pub(crate) async fn ask<T: Send + 'static>(
         &self,
         id: u64,

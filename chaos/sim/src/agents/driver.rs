@@ -1,6 +1,6 @@
-//! What an agent has beneath it: a driver over the machine's process table, and the machine's disk.
+//! The agent's simulated environment: a driver over the machine's process table, and its disk.
 //!
-//! What an agent does here is checked as it does it: `A1`, `A2` (the agent's half) and `I4`.
+//! Each action of the agent is checked as it happens: `A1`, `A2` (the agent's half) and `I4`.
 
 use std::{collections::BTreeMap, io, path::PathBuf, sync::Arc, time::Duration};
 
@@ -18,7 +18,7 @@ use rcgen::KeyPair;
 
 use super::{
     super::{
-        nodes::{Life, now},
+        nodes::{Incarnation, now},
         runtime::world_sleep,
     },
     Fleet,
@@ -27,16 +27,16 @@ use super::{
     programs::{own_end, variable},
 };
 
-/// An agent knows of a process that has run for so long.
+/// An agent must know about a process that has run this long.
 const SETTLED: Duration = Duration::from_secs(3);
 
-/// One life's hold on its machine.
+/// One agent incarnation's access to its machine.
 #[derive(Clone)]
 pub(crate) struct Rig {
     pub(crate) fleet: Arc<Fleet>,
     pub(crate) machine: Arc<Machine>,
-    pub(crate) life: Life,
-    /// The name under which it is a driver.
+    pub(crate) life: Incarnation,
+    /// The driver name.
     pub(crate) driver: &'static str,
 }
 
@@ -51,7 +51,7 @@ impl Rig {
     }
 
     pub(super) fn breach(&self, check: &'static str, message: String) {
-        // What an agent does after the place where it was to end is seen by nobody.
+        // Nothing that an agent does after its crash point is observable.
         if !self.is_gone() {
             let name = &self.machine.name;
             self.fleet.eyes.breach(check, format!("{name}: {message}"));
@@ -101,7 +101,7 @@ impl Rig {
         }
     }
 
-    /// Nothing is stopped without a reason in the spec that is on the disk.
+    /// Checks that the spec on disk justifies stopping the instance.
     fn check_stop(&self, id: &str) {
         let Some(proc) = self.machine.state().procs.get(id).cloned().filter(Proc::runs) else {
             return;
@@ -179,7 +179,7 @@ impl Rig {
             if !by_force {
                 proc.stop_asked.get_or_insert(StopAsked { grace });
             }
-            // One in eight does not listen.
+            // One process in eight ignores the stop signal.
             let takes = if by_force { Some(1) } else { (!late).then_some(takes) };
             (proc.run, takes)
         };
@@ -198,7 +198,8 @@ impl Rig {
         Ok(())
     }
 
-    /// A signal that is no stop. What it ends is started again.
+    /// Sends a signal that is not a stop request. If it kills the process, the process is
+    /// restarted.
     async fn signals(self, id: String, signal: SignalName) -> Result<bool, Problem> {
         world_sleep(self.takes(20)).await;
         if self.is_gone() {
@@ -375,7 +376,7 @@ impl JournalStore for Rig {
 }
 
 impl Rig {
-    /// I4: fences and generations on a node's disk never fall.
+    /// I4: fences and generations on a node's disk never decrease.
     fn keep(&self, spec: NodeSpec) {
         let rank = |spec: &NodeSpec| (Fence::of(spec.fence.as_ref()), spec.generation);
         let held = self.machine.state().spec.as_ref().map(rank);

@@ -1,4 +1,4 @@
-//! What goes wrong with machines and their agents.
+//! Faults of machines and their agents.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,12 +15,12 @@ use super::{
     machine::{Machine, Proc},
 };
 
-/// Places in the agent that are aimed at.
+/// The agent's crash points that faults target.
 const POINTS: [&str; 2] = ["agent_command_recorded", "agent_spec_stored"];
-/// How long it is waited for that an agent comes to one.
+/// How long to wait for an agent to reach a crash point.
 const POINT_LIMIT: Duration = Duration::from_secs(10);
 
-/// All of them.
+/// All machine faults.
 pub(crate) const ALL: [Fault; 7] = [
     Fault::AgentClock,
     Fault::AgentKill,
@@ -59,7 +59,7 @@ pub(crate) fn describe(fault: Fault) -> &'static str {
     }
 }
 
-/// How often it is chosen.
+/// The relative probability of choosing a fault.
 pub(crate) fn weight(fault: Fault) -> u64 {
     match fault {
         Fault::AgentKill | Fault::MachinePower | Fault::AgentCut => 4,
@@ -75,7 +75,7 @@ struct Strike {
     random: Random,
 }
 
-/// Does one of them to one machine.
+/// Injects a fault into one machine.
 pub(crate) async fn strike(world: Arc<World>, fault: Fault, mut random: Random) {
     let Some(fleet) = world.fleet() else { return };
     let count = fleet.machines().count();
@@ -103,7 +103,7 @@ impl Strike {
         self.fleet.nodes.tell(|| format!("{name}: {}", line()));
     }
 
-    /// Mostly short; in one of three cases longer than a node is waited for.
+    /// A downtime. Usually short, but one in three exceeds the node-loss timeout.
     fn away(&mut self) -> Duration {
         let (low, high) = if self.random.below(3) == 0 { (10_000, 20_000) } else { (100, 4_000) };
         let away = Duration::from_millis(self.random.within(low, high));
@@ -113,7 +113,7 @@ impl Strike {
         }
     }
 
-    /// The agent's process ends at a named place, if it comes there in time.
+    /// Kills the agent at a crash point, if it reaches the point in time.
     async fn point(&mut self) {
         let point = POINTS[self.random.index(POINTS.len())];
         let (node, after) = (self.machine.number, self.random.below(2));
@@ -139,7 +139,7 @@ impl Strike {
         self.machine.power_off();
     }
 
-    /// The agent's ways to some replicas or to all are cut, in one direction or both.
+    /// Cuts the agent's links to some or all replicas, in one direction or both.
     async fn cut(&mut self) {
         let mut replicas = self.world.ids();
         if self.random.coin() {
@@ -188,7 +188,7 @@ impl Strike {
         self.machine.state().is_full = false;
     }
 
-    /// A process ends by itself.
+    /// Makes a process exit unexpectedly.
     fn end_process(&mut self) {
         let running: Vec<(String, u32)> = {
             let state = self.machine.state();

@@ -9,7 +9,7 @@ use palisade_state::View;
 use serde_json::{Value, json};
 
 use super::{
-    super::observer::Eyes,
+    super::observer::Observer,
     programs::{CRASH, FINISH},
     rows::{all, number, text},
     users::spec,
@@ -47,7 +47,7 @@ pub(super) struct Guarded {
 }
 
 impl Guarded {
-    pub(super) fn check(&mut self, eyes: &Eyes, view: &View) {
+    pub(super) fn check(&mut self, eyes: &Observer, view: &View) {
         let before = std::mem::take(&mut self.finished);
         for (id, row) in all(view, INSTANCES) {
             let name = text(&row, "/workloadName");

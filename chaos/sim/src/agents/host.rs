@@ -1,4 +1,4 @@
-//! The lives of agents: joining, starting from what the machine's disk holds, ending.
+//! The agent lifecycle: joining, starting from the machine's disk, and stopping.
 
 use std::{sync::Arc, time::Duration};
 
@@ -35,7 +35,7 @@ const LOOK: Duration = Duration::from_millis(25);
 const JOIN_AGAIN: Duration = Duration::from_millis(300);
 
 impl Fleet {
-    /// Looks after all agents until the world ends.
+    /// Supervises all agents until the run ends.
     pub(crate) async fn keep(self: Arc<Self>) {
         loop {
             world_sleep(LOOK).await;
@@ -55,7 +55,7 @@ impl Fleet {
         }
     }
 
-    /// Ends an agent where it stands; it is started again after `pause`.
+    /// Kills an agent immediately and restarts it after `pause`.
     pub(crate) fn end_agent(&self, machine: &Machine, pause: Duration) {
         let life = {
             let mut state = machine.state();
@@ -69,7 +69,7 @@ impl Fleet {
         }
     }
 
-    /// Sets the pace of a machine's clock.
+    /// Sets the drift and offset of a machine's clock.
     pub(crate) fn set_clock(&self, machine: &Machine, ppm: i64, wall_off_ms: i64) {
         let life = {
             let mut state = machine.state();
@@ -82,7 +82,8 @@ impl Fleet {
         }
     }
 
-    /// What an operator does for an agent that was away while every replica that it knew was replaced: names others.
+    /// Gives an agent new server addresses, as an operator would if every replica that it knew was
+    /// replaced while it was down.
     pub(crate) fn tell_servers(&self, machine: &Machine, present: &[u64]) {
         let servers: Vec<String> = present.iter().map(|id| format!("replica-{id}:2")).collect();
         let is_lost = {
@@ -120,7 +121,7 @@ impl Fleet {
     }
 }
 
-/// One life of an agent, put together as its daemon does.
+/// Runs one incarnation of an agent, assembled as in the real daemon.
 async fn run(rig: Rig, rt: Rt) {
     let identity = loop {
         if let Some(identity) = rig.machine.state().identity.clone() {
@@ -182,7 +183,8 @@ async fn run(rig: Rig, rt: Rt) {
 }
 
 impl Rig {
-    /// Joins through any replica. Who the node is decides the replica; the certificate is not simulated.
+    /// Joins through any replica, which assigns the node's identity. The certificate is not
+    /// simulated.
     async fn joins(&self) -> Option<Identity> {
         let token = match self.machine.state().tenure.clone() {
             Tenure::Rented { token, .. } => token?,
@@ -218,7 +220,8 @@ impl Rig {
         link.back().cross().await;
         let (node, name) = answered.ok()?;
         self.fleet.nodes.tell(|| format!("{name} has joined"));
-        // Those of when it was asked: the answer names members, whether they run or not.
+        // Use the replicas from the time of the request: the response lists members whether or not
+        // they are running.
         let servers = doors.into_iter().map(|id| format!("replica-{id}:2"));
         grant(node.to_string(), name, servers.collect())
     }

@@ -1,4 +1,4 @@
-//! What must be true of machines, their books and what runs on them.
+//! Checks of the machines, their allocation ledgers and their processes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,10 +32,10 @@ fn breach(check: &'static str, message: String) -> Breach {
     Breach { check, message }
 }
 
-/// What is seen of the books while a run goes on.
+/// Observations of the allocation ledgers during a run.
 #[derive(Default)]
 pub(crate) struct Book {
-    /// The newest view that was looked at, and what its books' newest change was.
+    /// The newest view that was checked, and the latest ledger change in it.
     pub(super) index: u64,
     newest: (u64, usize),
     event: u64,
@@ -43,25 +43,25 @@ pub(crate) struct Book {
     reached: BTreeMap<u64, Duration>,
     /// Nodes that were lost.
     lost: BTreeSet<String>,
-    /// Instances that were given up with their nodes. An instance has one place in its life; what replaces it has
-    /// another id.
+    /// Instances that were abandoned with their nodes. An instance is placed only once, and its
+    /// replacement has another ID.
     given_up: BTreeSet<String>,
     guarded: Guarded,
-    /// What happened since it was last told.
+    /// Trace lines that have not been printed yet.
     pub(crate) news: Vec<String>,
-    /// What is told of commands.
+    /// The reported outcomes of commands.
     pub(crate) orders: Orders,
 }
 
 impl Book {
-    /// Some replica has applied so much.
+    /// Records that some replica has applied this index.
     pub(crate) fn reached(&mut self, index: u64, now: Duration) {
         if self.reached.last_key_value().is_none_or(|(last, _)| index > *last) {
             self.reached.insert(index, now);
         }
     }
 
-    /// Since when the cluster is beyond an index.
+    /// When the cluster first moved past an index.
     pub(crate) fn passed(&self, index: u64) -> Option<Duration> {
         self.reached.range(index + 1..).next().map(|(_, at)| *at)
     }
@@ -90,7 +90,7 @@ impl Book {
         }
     }
 
-    /// Looks at a view, unless a newer one was seen: C1 at every revision that a replica shows.
+    /// Checks C1 on a view, unless a newer one was already seen.
     pub(crate) fn look(&mut self, fleet: &Fleet, view: &View) -> Vec<Breach> {
         let index = view.applied().index;
         if index <= self.index {
@@ -120,7 +120,7 @@ impl Book {
     }
 }
 
-/// C1: what a node has given away is what its instances hold, and never more than it has.
+/// C1: a node's allocated resources equal what its instances hold and never exceed its capacity.
 fn books(fleet: &Fleet, view: &View) -> Vec<Breach> {
     let index = view.applied().index;
     let at = |node: &str, what: String| breach("C1", format!("{node} at {index}: {what}"));
@@ -181,7 +181,7 @@ pub(crate) fn leaked(view: &View, is_instance: impl Fn(&str) -> bool) -> Vec<Bre
         .collect()
 }
 
-/// An instance that is to run.
+/// An instance that should be running.
 struct Wanted {
     node: String,
     generation: u64,
@@ -193,7 +193,7 @@ fn fence_of(value: Option<&Value>) -> Fence {
     Fence { epoch: part("/epoch"), term: part("/term"), index: part("/index") }
 }
 
-/// What is not as it must be at the end: A1, Q1, and whatever has not come to rest.
+/// The violations at the end of a run: A1, Q1, and anything that has not converged.
 pub(crate) fn unsettled(machines: &[Arc<Machine>], view: &View) -> Vec<Breach> {
     let nodes: BTreeMap<String, Value> = all(view, NODES).into_iter().collect();
     let specs: BTreeMap<String, Value> = all(view, SPECS).into_iter().collect();
@@ -226,8 +226,8 @@ pub(crate) fn unsettled(machines: &[Arc<Machine>], view: &View) -> Vec<Breach> {
     breaches
 }
 
-/// Q1: an update goes on until all that counts is of the newest template, unless something waits for a place or
-/// the rollout has halted, as it does when faults kill a new instance twice.
+/// Q1: an update continues until all active instances use the newest template, unless one is
+/// waiting for placement or the rollout has halted. It halts when faults kill a new instance twice.
 fn updates(view: &View, workloads: &BTreeMap<String, Value>) -> Vec<Breach> {
     let mut behind: BTreeMap<&str, String> = BTreeMap::new();
     let mut waiting: BTreeSet<&str> = BTreeSet::new();
@@ -254,7 +254,7 @@ fn updates(view: &View, workloads: &BTreeMap<String, Value>) -> Vec<Breach> {
     behind.into_values().map(|message| breach("Q1", message)).collect()
 }
 
-/// Whether a machine's agent is there and follows the newest spec.
+/// Whether a machine's agent is connected and follows the newest spec.
 fn followed(
     machine: &Machine,
     nodes: &BTreeMap<String, Value>,
@@ -277,7 +277,7 @@ fn followed(
     vec![]
 }
 
-/// A1: what is wanted up runs where it has its place, and nothing else runs.
+/// A1: every desired instance runs on its assigned node, and nothing else runs.
 fn running(machines: &[Arc<Machine>], wanted: &BTreeMap<String, Wanted>) -> Vec<Breach> {
     let mut breaches = vec![];
     for machine in machines {
@@ -307,7 +307,7 @@ fn running(machines: &[Arc<Machine>], wanted: &BTreeMap<String, Wanted>) -> Vec<
     breaches
 }
 
-/// Q1: nothing waits for a place while there is one.
+/// Q1: no instance waits for placement while a node can fit it.
 fn waits(
     machines: &[Arc<Machine>],
     view: &View,
@@ -347,7 +347,7 @@ fn waits(
     ))
 }
 
-/// Whether a machine has so much left by its books.
+/// Whether a machine's ledger has this much free capacity.
 pub(crate) fn has_room(machine: &Machine, view: &View, cpu: u64, memory: u64) -> bool {
     let node = machine.node_id().unwrap_or_default();
     let books: Option<Value> = view
@@ -358,7 +358,7 @@ pub(crate) fn has_room(machine: &Machine, view: &View, cpu: u64, memory: u64) ->
         && used("/used/memoryBytes") + memory <= machine.memory_bytes
 }
 
-/// Instances that have a place, of workloads whose names begin so.
+/// The placed instances of workloads whose names have this prefix.
 pub(crate) fn placed(view: &View, workloads: &str) -> Vec<String> {
     let instances = all(view, INSTANCES).into_iter().filter(|(_, row)| {
         text(row, "/workloadName").starts_with(workloads) && !text(row, "/place/node").is_empty()
@@ -366,7 +366,7 @@ pub(crate) fn placed(view: &View, workloads: &str) -> Vec<String> {
     instances.map(|(id, _)| id).collect()
 }
 
-/// Whether an instance of a workload waits for a place.
+/// Whether an instance of a workload is waiting for placement.
 pub(crate) fn is_waiting(view: &View, workload: &str) -> bool {
     all(view, INSTANCES).iter().filter(|(_, row)| text(row, "/workloadName") == workload).any(
         |(id, _)| {

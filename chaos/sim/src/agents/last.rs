@@ -1,6 +1,7 @@
-//! The last wish: a place for one more while none is open, and then one machine that opens, with nothing else going on.
+//! The final scenario: request an instance while all machines are cordoned, then uncordon one while
+//! the cluster is idle.
 //!
-//! Whoever waits must be told of it by that one change: no other comes that would.
+//! That single change must wake the pending placement, because no other change follows.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -13,13 +14,14 @@ use super::{
     users::{User, spec},
 };
 
-/// How long the others may take to finish, and all of it to come to rest.
+/// How long to wait for the other users to finish and the cluster to converge.
 const PATIENCE: Duration = Duration::from_secs(15);
 const LOOK: Duration = Duration::from_millis(200);
 const NAME: &str = "last";
 
 impl User {
-    /// Closes all machines, asks for a place, and opens one machine when everything rests.
+    /// Cordons all machines, requests an instance, and uncordons one machine once the cluster is
+    /// idle.
     pub(super) async fn last_wish(&mut self) {
         if !self.rests(|user| user.working.load(Ordering::Relaxed) == 1).await {
             return;
@@ -49,7 +51,7 @@ impl User {
         }
     }
 
-    /// Waits until it has been so for a second; false when that takes too long.
+    /// Waits until the condition has held for a second. Returns false on timeout.
     async fn rests(&self, is: impl Fn(&Self) -> bool) -> bool {
         let begun = now();
         let mut since = now();

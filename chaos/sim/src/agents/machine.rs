@@ -17,7 +17,7 @@ use palisade_proto::agent::{Command, InstanceSpec, Inventory, Mount, NodeSpec};
 use tokio::sync::Notify;
 
 use super::{
-    super::nodes::{Life, lock, now},
+    super::nodes::{Incarnation, lock, now},
     cloud,
     programs::PULL,
     test_commands::Done,
@@ -29,7 +29,7 @@ pub(crate) const DRIVERS: [&str; 2] = ["process", "docker"];
 /// One instance in the process table.
 #[derive(Clone, Debug)]
 pub(crate) struct Proc {
-    /// What it was started from.
+    /// The spec that it was started from.
     pub(crate) spec: Arc<InstanceSpec>,
     pub(crate) run: u32,
     pub(crate) spec_version: u64,
@@ -38,7 +38,7 @@ pub(crate) struct Proc {
     pub(crate) stop_asked: Option<StopAsked>,
     /// An agent has called for its stop.
     pub(crate) is_leaving: bool,
-    /// When this run's process was there.
+    /// When this run's process started.
     pub(crate) since: Duration,
     signal: SignalName,
     grace: Duration,
@@ -94,7 +94,7 @@ impl Proc {
     }
 }
 
-/// Whose a machine is.
+/// Who owns a machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Tenure {
     /// The cluster's own.
@@ -109,14 +109,14 @@ pub(crate) enum Tenure {
     Returned,
 }
 
-/// What changes of a machine.
+/// A machine's mutable state.
 pub(crate) struct State {
     pub(crate) tenure: Tenure,
-    /// Which start of the machine; 0: it is off.
+    /// The boot number, or 0 while the machine is off.
     pub(crate) boot: u64,
     boots: u64,
-    /// The agent's present life; 0: none runs.
-    pub(crate) life: Life,
+    /// The agent's current incarnation, or 0 if it is not running.
+    pub(crate) life: Incarnation,
     /// When the agent is started again.
     pub(crate) start_at: Option<Duration>,
     pub(crate) identity: Option<Identity>,
@@ -129,11 +129,11 @@ pub(crate) struct State {
     pub(crate) mounts: BTreeMap<String, Vec<Mount>>,
     /// When watchdogs kill their instances.
     pub(crate) deadlines: BTreeMap<String, Duration>,
-    /// What was done of errands, by their names.
+    /// The executions of each errand, by name.
     pub(crate) errands: BTreeMap<String, Done>,
-    /// How often each signal came to each instance.
+    /// How often each instance received each signal.
     pub(crate) signals: BTreeMap<(String, String), u64>,
-    /// What came down in earlier sessions.
+    /// The specs received in earlier sessions.
     pub(crate) heard: Vec<NodeSpec>,
     pub(crate) commands: Vec<Command>,
     pub(crate) is_full: bool,
@@ -143,7 +143,7 @@ pub(crate) struct State {
     next_pid: u32,
 }
 
-/// See the module.
+/// A simulated agent machine.
 pub(crate) struct Machine {
     pub(crate) number: u64,
     pub(crate) name: String,
@@ -214,7 +214,7 @@ impl Machine {
         self.state().identity.as_ref().map(|identity| identity.node_id.clone())
     }
 
-    /// The key that it proves to hold.
+    /// The key that it authenticates with.
     pub(crate) fn key(&self) -> String {
         format!("{:064x}", self.number)
     }
@@ -246,7 +246,6 @@ impl Machine {
         }
     }
 
-    /// The power is there.
     pub(crate) fn power_on(&self) {
         let mut state = self.state();
         if state.boot == 0 {
@@ -255,7 +254,7 @@ impl Machine {
         }
     }
 
-    /// The power is gone, and with it all processes.
+    /// Cuts the power, which kills all processes.
     pub(crate) fn power_off(&self) {
         let mut state = self.state();
         state.boot = 0;
@@ -266,7 +265,7 @@ impl Machine {
         self.changed.notify_waiters();
     }
 
-    /// The driver made an instance's directory.
+    /// Records that the driver created an instance's directory.
     pub(crate) fn prepare(&self, id: &str, proc: Proc) {
         let mut state = self.state();
         state.procs.insert(id.to_owned(), proc);
@@ -274,7 +273,7 @@ impl Machine {
         self.changed.notify_waiters();
     }
 
-    /// The driver started the run, unless the power went meanwhile.
+    /// Records that the driver started a run, unless power was lost in the meantime.
     pub(crate) fn begin(&self, id: &str, run: u32) {
         let mut state = self.state();
         state.next_pid += 1;
@@ -288,7 +287,7 @@ impl Machine {
         self.changed.notify_waiters();
     }
 
-    /// A run's process ends, if it still goes on.
+    /// Ends a run's process, if it is still running.
     pub(crate) fn end(&self, id: &str, run: u32, signal: i32) {
         let mut state = self.state();
         if let Some(proc) = state.procs.get_mut(id).filter(|proc| proc.run == run && proc.runs()) {
@@ -314,7 +313,7 @@ impl Machine {
             .collect()
     }
 
-    /// Ends when the run that goes on now has ended.
+    /// Waits for the current run to end.
     pub(crate) async fn ended(&self, id: &str) {
         let run = match self.state().procs.get(id) {
             Some(proc) if proc.runs() => proc.run,

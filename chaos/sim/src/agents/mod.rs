@@ -1,7 +1,9 @@
-//! Simulated machines whose agents run the product's convergence, below replicas that run the product's modules.
+//! Simulated machines that run the product's agent, connected to replicas that run the product's
+//! modules.
 //!
-//! What runs is the agent's engine and session, the gateway, the envelope, inventory, capacity, workloads, placement, and
-//! the workers. What is simulated is around it: the streams between them, the driver's process table, the agent's disk.
+//! The agent's engine and session, the gateway, the request pipeline, inventory, capacity,
+//! workloads, placement and the workers are real. The streams between them, the driver's process
+//! table and the agent's disk are simulated.
 
 mod checks;
 mod client;
@@ -56,37 +58,37 @@ use self::{
 };
 use super::{
     net::Net,
-    nodes::{Life, Nodes, lock},
-    observer::Eyes,
+    nodes::{Incarnation, Nodes, lock},
+    observer::Observer,
     world::{Handle, World},
 };
 
-/// The number before the first machine's; replicas have smaller ones.
+/// Machine numbers start after this. Replica numbers are lower.
 const BEFORE: u64 = 1_000_000;
-/// Lives of agents are counted from here; replicas' lives are smaller.
-const FIRST_LIFE: Life = 1_000_000;
+/// Agent incarnations are numbered from here. Those of replicas are lower.
+const FIRST_INCARNATION: Incarnation = 1_000_000;
 /// The workload that no user touches.
 const STEADY: &str = "steady";
 
-/// For how long a replica that has agents may be behind: a worker's session and the wait for a node, after which they are
-/// lost.
+/// How long a replica with agents may lag: a worker's session plus the node-loss timeout. After
+/// that, its nodes are lost.
 const BEHIND_MAX: Duration =
     Duration::from_millis(palisade_state::limits::SESSION_MS).saturating_add(replica::NODE_LOST);
 
 struct Door {
-    life: Life,
+    life: Incarnation,
     api: Arc<LocalApi>,
     context: Context,
 }
 
-/// All machines of a run, and the doors through which they reach the replicas.
+/// All machines of a run, and the gateways through which they reach the replicas.
 pub(crate) struct Fleet {
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) net: Arc<Net>,
-    pub(crate) eyes: Arc<Eyes>,
+    pub(crate) eyes: Arc<Observer>,
     /// Whether the operator uses the cluster, in place of the users.
     pub(crate) has_operator: bool,
-    /// With those that the provider has for rent.
+    /// Includes the machines that the provider has for rent.
     machines: Vec<Arc<Machine>>,
     lives: AtomicU32,
     /// The join token, once there is one.
@@ -98,7 +100,7 @@ pub(crate) struct Fleet {
 }
 
 impl Fleet {
-    /// So many machines, none of which has joined.
+    /// Creates `count` machines that have not joined yet.
     pub(crate) fn found(world: &World, seed: u64, count: u64, has_operator: bool) -> Arc<Self> {
         let machine = |nth| Arc::new(Machine::new(seed, nth, BEFORE + nth));
         let for_rent = |nth| Arc::new(Machine::for_rent(seed, nth, BEFORE + nth));
@@ -112,7 +114,7 @@ impl Fleet {
             eyes: world.eyes.clone(),
             has_operator,
             machines: (1..=count).map(machine).chain(rentable.map(for_rent)).collect(),
-            lives: AtomicU32::new(FIRST_LIFE),
+            lives: AtomicU32::new(FIRST_INCARNATION),
             token: OnceLock::new(),
             doors: Mutex::default(),
             held: Mutex::default(),
@@ -127,12 +129,12 @@ impl Fleet {
         self.machines.iter().filter(move |machine| is_here(&machine.state().tenure))
     }
 
-    fn next_life(&self) -> Life {
+    fn next_life(&self) -> Incarnation {
         self.lives.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Begins what a replica does above consensus.
-    pub(crate) fn serve(self: &Arc<Self>, id: u64, life: Life, rt: Rt, replica: Handle) {
+    /// Starts a replica's layers above consensus.
+    pub(crate) fn serve(self: &Arc<Self>, id: u64, life: Incarnation, rt: Rt, replica: Handle) {
         self.net.name(&format!("replica-{id}:2"), id);
         let store = Held::new(replica);
         lock(&self.held).insert(id, store.clone());
@@ -140,21 +142,21 @@ impl Fleet {
         self.nodes.spawn(life, serving.boxed());
     }
 
-    fn attach(&self, id: u64, life: Life, api: Arc<LocalApi>, context: Context) {
+    fn attach(&self, id: u64, life: Incarnation, api: Arc<LocalApi>, context: Context) {
         if !self.nodes.is_gone(life) {
             lock(&self.doors).insert(id, Door { life, api, context });
         }
     }
 
-    /// A replica has ended; to be called as if by one of its tasks.
+    /// Cleans up after a replica has stopped. Call this in the context of that replica's tasks.
     pub(crate) fn leave(&self, id: u64) {
         let door = lock(&self.doors).remove(&id);
-        let held = lock(&self.held).remove(&id).and_then(|held| held.let_go());
+        let held = lock(&self.held).remove(&id).and_then(|held| held.release());
         drop((door, held));
     }
 
     /// The gateway of a replica, if its process runs.
-    fn door(&self, id: u64) -> Option<(Life, Arc<LocalApi>)> {
+    fn door(&self, id: u64) -> Option<(Incarnation, Arc<LocalApi>)> {
         let doors = lock(&self.doors);
         let door = doors.get(&id)?;
         let (life, api) = (door.life, door.api.clone());
@@ -167,7 +169,7 @@ impl Fleet {
         lock(&self.doors).keys().copied().collect()
     }
 
-    /// Looks at what a replica shows.
+    /// Checks a replica's view.
     pub(crate) fn look(&self, view: &View) {
         let (breaches, news) = {
             let mut book = lock(&self.book);
@@ -184,7 +186,7 @@ impl Fleet {
         }
     }
 
-    /// What is not as it must be when everything is quiet.
+    /// The violations once the cluster is idle.
     pub(crate) fn unsettled(&self, view: &View) -> Vec<super::Breach> {
         self.look(view);
         let mut unsettled = match self.has_operator {
@@ -195,9 +197,9 @@ impl Fleet {
         unsettled
     }
 
-    /// A2: an instance that nobody touches is stopped only where it was given up because its node was lost. When the
-    /// machine knew of the instance does not matter: what it was told may wait until it is given up, on the way to a
-    /// machine that stands still, or in an agent whose disk is full.
+    /// A2: an untouched instance is stopped only if it was abandoned because its node was lost. It
+    /// does not matter when the machine learned of the instance: its spec can be delayed until
+    /// after that, in transit to a frozen machine or in an agent whose disk is full.
     fn check_steady(&self, machine: &Machine, id: &str, proc: &Proc) {
         if proc.spec.workload != STEADY {
             return;

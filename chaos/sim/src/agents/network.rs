@@ -53,7 +53,7 @@ pub(super) fn has_rented_peer(fleet: &Fleet) -> bool {
     plans.any(|(_, plan)| rented.iter().any(|one| plan.peers.contains_key(&one.name)))
 }
 
-/// What earlier looks have shown.
+/// Observations from earlier checks.
 #[derive(Default)]
 pub(super) struct Addresses {
     /// The address of each instance.

@@ -1,4 +1,4 @@
-//! C2 with errors in what was told, and in what machines did.
+//! Tests that C2 finds errors in reported outcomes and in what machines did.
 
 use palisade_state::{
     Machine as States, Position, Txn, View,
@@ -37,7 +37,7 @@ fn finished(id: &str, state: &str, code: &str) -> EventDraft {
     }
 }
 
-/// An errand whose one command ended so, as its reconciler has written it down.
+/// An errand with one finished command, as its reconciler recorded it.
 fn errand(name: &str, kind: &str, state: &str, code: &str, data: &Value) -> Write {
     let ended = json!({ "state": state, "code": code, "data": data });
     let node = "nd_01890a5d-ac96-774b-bcce-b302099a8057";
@@ -60,7 +60,7 @@ fn fleet() -> (Arc<Fleet>, Entered, Arc<World>) {
     (Fleet::found(&world, 1, 2, false), entered, world)
 }
 
-/// What C2 says of a state in which the machine has done this.
+/// The C2 violations for a state and the given machine activity.
 fn found(writes: Vec<Write>, events: Vec<EventDraft>, prepare: impl FnOnce(&Fleet)) -> Vec<String> {
     let (fleet, _entered, world) = fleet();
     prepare(&fleet);
@@ -188,8 +188,8 @@ fn a_signal_that_comes_more_often_than_it_was_asked_for_is_found() {
     assert!(is_one(&came(2), "acted on in_1 2 times"));
 }
 
-/// What the machine says when it begins an errand in each of these lives of its agent.
-fn begins(kind: &'static str, lives: &[Life]) -> usize {
+/// The number of violations when an errand starts in each of these agent incarnations.
+fn begins(kind: &'static str, lives: &[Incarnation]) -> usize {
     let (fleet, _entered, world) = fleet();
     for life in lives {
         let machine = fleet.machines[0].clone();

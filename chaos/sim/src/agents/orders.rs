@@ -1,4 +1,4 @@
-//! C2: what became of commands, as it was told of, against what machines have done.
+//! C2: compares the reported outcomes of commands with what the machines did.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -21,14 +21,14 @@ fn breach(message: String) -> Breach {
 /// How a command ended: its state, and its result's code.
 type End = (String, String);
 
-/// What was told of commands while a run goes on.
+/// The command outcomes reported during a run.
 #[derive(Default)]
 pub(crate) struct Orders {
-    /// How each ended, by the event that said so.
+    /// Each command's outcome, according to its event.
     ended: BTreeMap<String, End>,
-    /// Those that users were told of, and how they ended, as soon as a user was told that.
+    /// The commands returned to users, with the outcome once a user has seen it.
     told: BTreeMap<String, Option<End>>,
-    /// How often each signal was asked for of each instance.
+    /// How often each signal was requested for each instance.
     signals: BTreeMap<(String, String), u64>,
     breaches: Vec<Breach>,
 }
@@ -42,7 +42,7 @@ fn end_of(record: &Value) -> End {
 }
 
 impl Orders {
-    /// What was found since it was last asked for.
+    /// Takes the violations found since the last call.
     pub(crate) fn take_breaches(&mut self) -> Vec<Breach> {
         std::mem::take(&mut self.breaches)
     }
@@ -60,12 +60,12 @@ impl Orders {
         }
     }
 
-    /// A user was shown a command.
+    /// Records that a command was returned to a user.
     pub(crate) fn tells(&mut self, record: &Value) {
         let id = text(record, "/id").to_owned();
         let before = self.told.entry(id.clone()).or_default();
         let end = end_of(record);
-        // Of two users who look, the one who looked first may hear later.
+        // Responses to two users can arrive out of order.
         if !is_finished(&end.0) {
             return;
         }
@@ -81,13 +81,13 @@ impl Orders {
         *self.signals.entry((instance.to_owned(), signal.to_owned())).or_default() += 1;
     }
 
-    /// Commands of which a user has not been told the end.
+    /// The commands whose outcome no user has seen yet.
     pub(crate) fn open(&self) -> Vec<String> {
         let open = self.told.iter().filter(|(_, end)| end.is_none());
         open.map(|(id, _)| id.clone()).collect()
     }
 
-    /// What is not as it must be at the end.
+    /// The violations at the end of a run.
     pub(crate) fn unsettled(&self, machines: &[Arc<Machine>], view: &View) -> Vec<Breach> {
         let mut breaches = self.rows(view);
         breaches.extend(self.answers());
@@ -96,7 +96,7 @@ impl Orders {
         breaches
     }
 
-    /// None is open, and those that are kept ended as was told.
+    /// No command is unfinished, and the stored outcomes match the reported ones.
     fn rows(&self, view: &View) -> Vec<Breach> {
         let mut breaches = vec![];
         for (_, row) in all(view, COMMANDS) {
@@ -113,7 +113,7 @@ impl Orders {
         breaches
     }
 
-    /// Each command that a user was told of has ended, and as it was told.
+    /// Every command returned to a user has finished with the outcome that the user saw.
     fn answers(&self) -> Vec<Breach> {
         let mut breaches = vec![];
         for (id, told) in &self.told {
@@ -132,7 +132,7 @@ impl Orders {
         breaches
     }
 
-    /// What reconcilers have learnt of their errands, against what machines did.
+    /// Compares the errand outcomes that reconcilers recorded with what the machines did.
     fn errands(&self, machines: &[Arc<Machine>], view: &View) -> Vec<Breach> {
         let mut breaches = vec![];
         let mut done: BTreeMap<String, (String, Done)> = BTreeMap::new();
@@ -174,7 +174,7 @@ impl Orders {
         }
         let said = &done.said;
         let is_true = match ended.state.as_str() {
-            // The agent ended with it, before it could say so.
+            // The command terminated the agent before it could report.
             "succeeded" if row.kind == LAST => true,
             "succeeded" => said.contains(&Ok(ended.data.clone())),
             "failed" if ended.code == "UNABLE" => said.contains(&Err(ended.code.clone())),
@@ -187,7 +187,7 @@ impl Orders {
         })
     }
 
-    /// Of each signal no more come than were asked for.
+    /// No signal is delivered more often than it was requested.
     fn sent_signals(&self, machines: &[Arc<Machine>]) -> Vec<Breach> {
         let mut came: BTreeMap<(String, String), u64> = BTreeMap::new();
         for machine in machines {

@@ -4,7 +4,7 @@ use palisade_state::View;
 use serde_json::{Value, json};
 
 use super::{
-    super::observer::Eyes,
+    super::observer::Observer,
     rows::{all, text},
     users::spec,
 };
@@ -31,7 +31,7 @@ pub(super) fn second_provider(view: &View) -> Option<Value> {
     all(view, BINDINGS).iter().any(is_bound).then(|| related(SECOND, "provides"))
 }
 
-pub(super) fn check(eyes: &Eyes, view: &View) {
+pub(super) fn check(eyes: &Observer, view: &View) {
     for (key, row) in all(view, BINDINGS) {
         let has_stayed = text(&row, "/provider/name") != SECOND;
         eyes.verify("SVC-1", has_stayed, || format!("{key} moved to the second provider"));

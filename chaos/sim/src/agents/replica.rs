@@ -1,5 +1,6 @@
-//! What `palisade serve` puts above consensus, on a simulated replica: the modules, their workers, the envelope and the
-//! agent gateway. Left out are what needs an operating system: the listener, and backups.
+//! The layers that `palisade serve` runs above consensus, on a simulated replica: the modules,
+//! their workers, the request pipeline and the agent gateway. The listener and backups are left
+//! out, because they need an operating system.
 
 use std::{
     sync::{Arc, Mutex, OnceLock},
@@ -25,7 +26,7 @@ use palisade_state::{
 use super::{
     super::{
         chores,
-        nodes::{Life, lock},
+        nodes::{Incarnation, lock},
         world::Handle,
     },
     Fleet, cloud,
@@ -40,13 +41,14 @@ const RETRY: Duration = Duration::from_millis(50);
 /// Wall time when the simulated certificates were made.
 const ISSUED_MS: u64 = 1_767_225_600_000;
 
-/// Certificates of the simulated cluster. Their bytes are of this process and decide nothing.
+/// The simulated cluster's certificates. Their bytes differ between processes and do not affect a
+/// run.
 pub(crate) struct Pki {
     pub(crate) authority: Arc<Authority>,
     identity: Identity,
 }
 
-/// The certificates, made once in a process.
+/// The certificates, created once per process.
 pub(crate) fn pki() -> Result<&'static Pki, String> {
     static PKI: OnceLock<Result<Pki, String>> = OnceLock::new();
     let make = || {
@@ -60,7 +62,7 @@ pub(crate) fn pki() -> Result<&'static Pki, String> {
     PKI.get_or_init(make).as_ref().map_err(Clone::clone)
 }
 
-/// A replica's store, which can be let go: what modules keep of it must not keep a replica that has ended.
+/// A releasable handle to a replica's store, so that modules do not keep a stopped replica alive.
 pub(crate) struct Held {
     id: ReplicaId,
     replica: Mutex<Option<Handle>>,
@@ -71,8 +73,8 @@ impl Held {
         Arc::new(Self { id: replica.replica(), replica: Mutex::new(Some(replica)) })
     }
 
-    /// The replica has ended.
-    pub(crate) fn let_go(&self) -> Option<Handle> {
+    /// Releases the store once the replica has stopped.
+    pub(crate) fn release(&self) -> Option<Handle> {
         lock(&self.replica).take()
     }
 
@@ -83,7 +85,7 @@ impl Held {
 
 const ENDED: &str = "the replica has ended";
 
-/// Asked only by what still runs: a life that has ended asks nothing any more.
+/// Only running tasks call these methods. A stopped incarnation makes no more calls.
 impl Store for Held {
     fn view(&self) -> View {
         self.get().map_or_else(|| MemoryStore::default().view(), |replica| replica.view())
@@ -149,8 +151,14 @@ impl Store for Held {
     }
 }
 
-/// Puts a replica together as `palisade serve` does, and opens its gateway once the tables are there.
-pub(crate) async fn serve(fleet: Arc<Fleet>, id: u64, life: Life, rt: Rt, store: SharedStore) {
+/// Assembles a replica as `palisade serve` does, and opens its gateway once the tables exist.
+pub(crate) async fn serve(
+    fleet: Arc<Fleet>,
+    id: u64,
+    life: Incarnation,
+    rt: Rt,
+    store: SharedStore,
+) {
     if let Err(error) = serves(&fleet, id, life, rt, store).await {
         fleet.eyes.breach("start", format!("the modules of replica {id} do not start: {error}"));
     }
@@ -159,7 +167,7 @@ pub(crate) async fn serve(fleet: Arc<Fleet>, id: u64, life: Life, rt: Rt, store:
 async fn serves(
     fleet: &Arc<Fleet>,
     id: u64,
-    life: Life,
+    life: Incarnation,
     rt: Rt,
     store: SharedStore,
 ) -> Result<(), Error> {
@@ -203,7 +211,7 @@ async fn serves(
         let worker = Worker::new(context.clone(), &registry, role, options);
         rt.spawn("worker", worker.run(Box::pin(std::future::pending())).boxed());
     }
-    // Modules are held by nobody else.
+    // Nothing else keeps the modules alive.
     let _registry = registry;
     std::future::pending().await
 }

@@ -24,12 +24,12 @@ pub(crate) fn newest(view: &View, tables: &[&str]) -> (u64, usize) {
     newest
 }
 
-/// A number behind a pointer; 0 when there is none.
+/// The number at a JSON pointer, or 0 if there is none.
 pub(crate) fn number(value: &Value, pointer: &str) -> u64 {
     value.pointer(pointer).and_then(Value::as_u64).unwrap_or(0)
 }
 
-/// A text behind a pointer; empty when there is none.
+/// The string at a JSON pointer, or an empty string if there is none.
 pub(crate) fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
     value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }

@@ -1,6 +1,6 @@
-//! Errands: what a module has agents do once. A user asks for one by a name of its own; a reconciler sends it as a command
-//! and writes down what became of it, which it learns only because it is woken (`CMD-6`). The machine that does it counts
-//! what it does on its disk.
+//! Errands: one-off test commands for agents. A user requests one under a unique name. A reconciler
+//! sends it as a command and records the outcome, which it learns only by being woken (`CMD-6`).
+//! The machine counts each execution on its disk.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -19,24 +19,24 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    super::{nodes::Life, runtime::world_sleep},
+    super::{nodes::Incarnation, runtime::world_sleep},
     driver::Rig,
 };
 
-/// The reconciler, and the table.
+/// The name of the reconciler and of the table.
 pub(crate) const ERRANDS: &str = "errands";
 /// Done at most once.
 pub(crate) const ONCE: &str = "errand.once";
-/// May be done again when its end is not known.
+/// May be retried if its outcome is unknown.
 pub(crate) const AGAIN: &str = "errand.again";
-/// The agent ends with it.
+/// Terminates the agent.
 pub(crate) const LAST: &str = "errand.last";
-/// All of them.
+/// All errand kinds.
 pub(crate) const KINDS: [&str; 3] = [ONCE, AGAIN, LAST];
 
-/// How long an agent has for one; some take longer.
+/// The execution timeout. Some errands exceed it.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// For how long one may be sent.
+/// The deadline for sending an errand.
 const NOT_AFTER: Duration = Duration::from_secs(15);
 
 /// What an agent is told.
@@ -72,13 +72,13 @@ impl Check for Ask {}
 pub(crate) struct ErrandRow {
     pub(crate) node: NodeId,
     pub(crate) kind: String,
-    /// The commands that its one key has given.
+    /// The commands created under its idempotency key.
     pub(crate) commands: BTreeSet<String>,
-    /// What became of it, as its reconciler has seen.
+    /// The outcome that its reconciler saw.
     pub(crate) ended: Option<Ended>,
 }
 
-/// How one ended.
+/// An errand's outcome.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Ended {
@@ -122,7 +122,7 @@ impl Reconciler for Errands {
     }
 }
 
-/// Sends it, or looks at how it goes: the same key is the same command.
+/// Sends the errand or checks its progress. The same key always gives the same command.
 fn go(cx: &ReconcileContext, tx: &mut Tx, key: &String) -> Result<()> {
     let Some(before) = tx.get(&TABLE, key)?.filter(|row| row.ended.is_none()) else {
         return Ok(());
@@ -171,7 +171,7 @@ impl Module for ErrandsModule {
 
     fn command_kinds(&self) -> Vec<CommandKind> {
         let kind = |name| CommandKind::new::<ToDo>(name, "errands", TIMEOUT);
-        // Ends agents beside what else they do.
+        // Terminates agents while they run other commands.
         let last = CommandKind::new::<ToDo>(LAST, "last-errands", TIMEOUT).self_terminating();
         vec![kind(ONCE), kind(AGAIN).retry_safe(), last]
     }
@@ -181,21 +181,20 @@ impl Module for ErrandsModule {
     }
 }
 
-/// The module.
 pub(super) fn module() -> Arc<dyn Module> {
     Arc::new(ErrandsModule)
 }
 
-/// What a machine knows of an errand, on its disk.
+/// A machine's on-disk record of an errand.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Done {
-    /// In which lives of the agent it was begun.
-    pub(crate) begun: Vec<Life>,
-    /// What was answered each time.
+    /// The agent incarnations in which it started.
+    pub(crate) begun: Vec<Incarnation>,
+    /// The result of each execution.
     pub(crate) said: Vec<std::result::Result<Value, String>>,
 }
 
-/// Who does errands on a machine.
+/// The errand executors of a machine.
 pub(super) fn executors(rig: &Arc<Rig>) -> Executors {
     let mut all = Executors::default();
     for kind in KINDS {
@@ -226,7 +225,7 @@ impl Executor for Doer {
 }
 
 impl Rig {
-    /// Does an errand, which takes its time.
+    /// Executes an errand, which takes simulated time.
     async fn does(
         &self,
         errand: String,
@@ -261,7 +260,8 @@ impl Rig {
         said
     }
 
-    /// C2: what is not retry-safe begins once, for ever; what is, once in each life of an agent.
+    /// C2: an errand that is not retry-safe starts at most once. A retry-safe one starts at most
+    /// once per agent incarnation.
     pub(super) fn begins(&self, errand: &str, kind: &'static str) -> (usize, Duration, bool) {
         let (begun, last, takes, is_able) = {
             let mut state = self.machine.state();

@@ -1,4 +1,4 @@
-//! When what nobody touches may be stopped.
+//! Tests of when an untouched instance may be stopped.
 
 use palisade_proto::agent::InstanceSpec;
 use palisade_state::{
@@ -38,7 +38,7 @@ fn state(events: Vec<EventDraft>) -> View {
     states.published().view()
 }
 
-/// What is found when an instance of a workload is stopped on a machine that has just learnt of it.
+/// The checks that fail when an instance is stopped on a machine that has just learned of it.
 fn found(events: Vec<EventDraft>, workload: &str, instance: &str) -> Vec<&'static str> {
     let nodes = Nodes::new(1, false);
     let _entered = Entered::new(nodes.clone());

@@ -28,11 +28,11 @@ use super::{
 };
 
 const WORKLOADS: u64 = 5;
-/// Errands that are asked for at once.
+/// The maximum number of errands in one request.
 const ERRANDS_MAX: u64 = 12;
-/// Methods whose answer is a command.
+/// Methods that return a command.
 const COMMANDS: [&str; 4] = ["nodes.ping", "instances.signal", "commands.get", "commands.cancel"];
-/// How long one change is tried.
+/// How long a change is retried.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// A secret of 32 zero bytes, as tokens show it, and its SHA-256.
 const SECRET: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
@@ -46,7 +46,7 @@ pub(crate) struct User {
     pub(crate) pause_ms: u64,
     pub(crate) random: Random,
     pub(crate) stop: Arc<AtomicBool>,
-    /// How many users and clients are at it.
+    /// How many users and clients are still running.
     pub(crate) working: Arc<AtomicU64>,
 }
 
@@ -61,7 +61,8 @@ pub(super) fn join_token(created: &Value) -> String {
 }
 
 impl User {
-    /// Works until it is stopped. The first user makes the join token and what nobody touches before.
+    /// Runs until stopped. The first user starts by creating the join token and the untouched
+    /// workload.
     pub(crate) async fn run(mut self) {
         let mut nth = 0;
         let mut owes_bad_update = self.number == 1;
@@ -108,7 +109,7 @@ impl User {
                 break;
             }
         }
-        // All machines are there, so that each gets a share of it.
+        // Wait for all machines to join, so that each gets some of its instances.
         let is_there = |fleet: &Fleet| fleet.machines().all(|machine| machine.node_id().is_some());
         let begun = now();
         while !is_there(&self.fleet) && now() < begun + Duration::from_secs(10) {
@@ -170,7 +171,7 @@ impl User {
         chosen.map_or(String::new(), |machine| machine.name.clone())
     }
 
-    /// Something that an agent is to do once, or a look at how that goes.
+    /// A request that sends a command to an agent, or checks on one.
     fn order(&mut self, nth: u64) -> Option<(&'static str, Value)> {
         match self.random.below(8) {
             0 => Some(("nodes.ping", json!({ "node": self.node() }))),
@@ -194,14 +195,14 @@ impl User {
         }
     }
 
-    /// One that goes on, or seems to.
+    /// A request about a command that appears to be unfinished.
     fn look(&mut self, method: &'static str) -> Option<(&'static str, Value)> {
         let open = lock(&self.fleet.book).orders.open();
         let command = open.get(self.random.index(open.len()))?;
         Some((method, json!({ "command": command })))
     }
 
-    /// A signal to an instance that has a place, but to none of what nobody touches.
+    /// A request to signal a placed instance, except those of the untouched workload.
     fn signal(&mut self) -> Option<(&'static str, Value)> {
         let placed = judge::placed(&self.newest()?, "work-");
         let instance = placed.get(self.random.index(placed.len()))?;
@@ -210,7 +211,7 @@ impl User {
         Some(("instances.signal", json!({ "instance": instance, "signal": signal })))
     }
 
-    /// Calls until somebody says for certain what became of it; `None`: nobody ever did.
+    /// Retries a call until it gets a definite response. Returns `None` if it never does.
     pub(super) async fn insist(
         &mut self,
         method: &'static str,

@@ -1,4 +1,5 @@
-//! The way between an agent and the gateways of replicas: a stream each way, which the network carries as it does.
+//! The connection between an agent and a replica's gateway: one stream in each direction over the
+//! simulated network.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -20,7 +21,7 @@ use tonic::Status;
 use super::{
     super::{
         net::{Link, pipe},
-        nodes::Life,
+        nodes::Incarnation,
         runtime::world_sleep,
     },
     driver::Rig,
@@ -28,7 +29,7 @@ use super::{
 
 const OPEN_LIMIT: Duration = Duration::from_secs(3);
 const QUEUE: usize = 64;
-/// Specs, and commands, of earlier sessions that the network may still bring.
+/// How many specs and commands from earlier sessions the network may replay.
 const HEARD_MAX: usize = 16;
 
 type Downward = BoxStream<'static, Result<Down, String>>;
@@ -102,11 +103,11 @@ impl Rig {
         Ok(Ends { control, bulk, down })
     }
 
-    /// Hands on what comes down, until the agent hangs up.
+    /// Forwards messages from the gateway until the agent disconnects.
     async fn reads(
         self,
         link: Link,
-        there: Life,
+        there: Incarnation,
         api: Arc<LocalApi>,
         identity: Identity,
         up: BoxStream<'static, Result<Up, Status>>,
@@ -139,11 +140,11 @@ impl Rig {
         select(std::pin::pin!(work), std::pin::pin!(given_up.closed())).await;
     }
 
-    /// Calls the gateway: what runs there runs as the replica's task.
+    /// Calls the gateway. The handler runs as a task of the replica.
     async fn calls(
         &self,
         link: &Link,
-        there: Life,
+        there: Incarnation,
         api: Arc<LocalApi>,
         identity: &Identity,
         up: BoxStream<'static, Result<Up, Status>>,
@@ -177,7 +178,8 @@ impl Rig {
         answer
     }
 
-    /// Keeps the specs and commands that came; in bad weather one of an earlier time comes once more.
+    /// Records received specs and commands. On a faulty network, may return an earlier one to
+    /// replay.
     fn late(&self, item: &Result<Down, String>, link: &Link) -> Option<Down> {
         let Ok(Down { msg: Some(message) }) = item else { return None };
         let mut state = self.machine.state();
@@ -219,7 +221,7 @@ fn told(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
-/// Both queues as one stream, the first before the second.
+/// Merges both queues into one stream, giving priority to `control`.
 fn merged(control: mpsc::Receiver<Up>, bulk: mpsc::Receiver<Up>) -> BoxStream<'static, Up> {
     futures::stream::unfold((control, bulk), |(mut control, mut bulk)| async move {
         let next = {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use palisade_proto::agent::InstanceSpec;
 
 use super::{
-    super::{super::observer::Eyes, programs::variable},
+    super::{super::observer::Observer, programs::variable},
     Process, RELEASE,
 };
 
@@ -23,7 +23,7 @@ impl Migrations {
         }
     }
 
-    pub(super) fn begun(&self, eyes: &Eyes, new: &Process) {
+    pub(super) fn begun(&self, eyes: &Observer, new: &Process) {
         let release = variable(&new.spec, RELEASE);
         if new.spec.env.contains_key(MIGRATED) {
             eyes.verify("APP-2", self.0.contains(release), || {

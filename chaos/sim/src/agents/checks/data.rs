@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::{
     super::{
-        super::{Breach, nodes::now, observer::Eyes},
+        super::{Breach, nodes::now, observer::Observer},
         programs::variable,
         rows::text,
     },
@@ -44,7 +44,7 @@ struct Home {
 }
 
 pub(crate) struct Data {
-    eyes: Arc<Eyes>,
+    eyes: Arc<Observer>,
     /// By id.
     volumes: BTreeMap<String, Volume>,
     /// The first volume from which each copy descends, by id.
@@ -59,7 +59,7 @@ pub(crate) struct Data {
 }
 
 impl Data {
-    pub(super) fn new(eyes: Arc<Eyes>) -> Self {
+    pub(super) fn new(eyes: Arc<Observer>) -> Self {
         Self {
             eyes,
             volumes: BTreeMap::new(),

@@ -33,7 +33,7 @@ use super::{
     super::{
         Breach,
         nodes::{lock, now},
-        observer::Eyes,
+        observer::Observer,
         runtime::world_sleep,
     },
     Fleet, judge,
@@ -112,7 +112,7 @@ pub(super) struct Checks {
 }
 
 impl Checks {
-    pub(super) fn new(eyes: &Arc<Eyes>) -> Self {
+    pub(super) fn new(eyes: &Arc<Observer>) -> Self {
         Self {
             data: data::Data::new(eyes.clone()),
             stops: stops::Stops::new(eyes.clone()),

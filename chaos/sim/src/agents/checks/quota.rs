@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use super::{
-    super::super::{nodes::now, observer::Eyes},
+    super::super::{nodes::now, observer::Observer},
     Key, Process, Snapshot, is_recent, names,
     rollouts::Moves,
 };
@@ -18,7 +18,7 @@ pub(crate) struct Quota {
 }
 
 pub(crate) struct Quotas {
-    eyes: Arc<Eyes>,
+    eyes: Arc<Observer>,
     /// By tenant. The operator never lowers one.
     pub(crate) limits: BTreeMap<String, Quota>,
     /// When each workload last had an update or a move under way.
@@ -26,7 +26,7 @@ pub(crate) struct Quotas {
 }
 
 impl Quotas {
-    pub(super) fn new(eyes: Arc<Eyes>) -> Self {
+    pub(super) fn new(eyes: Arc<Observer>) -> Self {
         Self { eyes, limits: BTreeMap::new(), surged: BTreeMap::new() }
     }
 

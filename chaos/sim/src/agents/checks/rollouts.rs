@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{
-    super::super::{nodes::now, observer::Eyes},
+    super::super::{nodes::now, observer::Observer},
     Key, Snapshot, is_recent,
 };
 
@@ -48,7 +48,7 @@ impl Moves {
 }
 
 /// Compares two consecutive snapshots.
-pub(super) fn check(eyes: &Eyes, moves: &Moves, before: &Snapshot, after: &Snapshot) {
+pub(super) fn check(eyes: &Observer, moves: &Moves, before: &Snapshot, after: &Snapshot) {
     for (key, workload) in &after.workloads {
         let is_held = matches!(workload.rollout.as_str(), "halted" | "paused")
             && before.workloads.get(key).is_some_and(|earlier| {

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::{
     super::{
-        super::{Breach, observer::Eyes},
+        super::{Breach, observer::Observer},
         Fleet,
         machine::Tenure,
         programs::variable,
@@ -19,7 +19,7 @@ use super::{
 const STALE_MS: u64 = 30_000;
 
 pub(crate) struct Status {
-    eyes: Arc<Eyes>,
+    eyes: Arc<Observer>,
     /// Since when each instance has had a status that is false or says nothing.
     suspect_ms: BTreeMap<String, u64>,
     /// The term in which they have.
@@ -29,7 +29,7 @@ pub(crate) struct Status {
 }
 
 impl Status {
-    pub(super) fn new(eyes: Arc<Eyes>) -> Self {
+    pub(super) fn new(eyes: Arc<Observer>) -> Self {
         Self { eyes, suspect_ms: BTreeMap::new(), term: 0, starts: BTreeMap::new() }
     }
 

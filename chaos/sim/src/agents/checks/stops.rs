@@ -4,17 +4,17 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::{super::super::observer::Eyes, Key, Process, Snapshot, names};
+use super::{super::super::observer::Observer, Key, Process, Snapshot, names};
 
 pub(crate) struct Stops {
-    eyes: Arc<Eyes>,
+    eyes: Arc<Observer>,
     /// How many instances may run, for each workload of which some are stopped. The operator removes an entry before
     /// it asks for anything that may start one.
     pub(crate) allowed: BTreeMap<Key, usize>,
 }
 
 impl Stops {
-    pub(super) fn new(eyes: Arc<Eyes>) -> Self {
+    pub(super) fn new(eyes: Arc<Observer>) -> Self {
         Self { eyes, allowed: BTreeMap::new() }
     }
 

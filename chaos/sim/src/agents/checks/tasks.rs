@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::{
     super::{
-        super::observer::Eyes,
+        super::observer::Observer,
         client::Response,
         programs::variable,
         rows::{number, text},
@@ -51,7 +51,7 @@ fn second_of_day(time: &str) -> Option<u64> {
 }
 
 pub(crate) struct Tasks {
-    eyes: Arc<Eyes>,
+    eyes: Arc<Observer>,
     /// The latest process of each attempt.
     attempts: BTreeMap<(Task, u64), Process>,
     /// The attempts that exited with code 0, and whether each had been asked to stop.
@@ -69,7 +69,7 @@ pub(crate) struct Tasks {
 }
 
 impl Tasks {
-    pub(super) fn new(eyes: Arc<Eyes>) -> Self {
+    pub(super) fn new(eyes: Arc<Observer>) -> Self {
         Self {
             eyes,
             attempts: BTreeMap::new(),

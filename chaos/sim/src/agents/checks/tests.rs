@@ -9,8 +9,8 @@ use super::{
 };
 
 /// The checks that fail in a scene.
-fn failed(scene: impl FnOnce(&Arc<Eyes>, &mut Checks)) -> Vec<&'static str> {
-    let eyes = Eyes::new(Nodes::new(1, false));
+fn failed(scene: impl FnOnce(&Arc<Observer>, &mut Checks)) -> Vec<&'static str> {
+    let eyes = Observer::new(Nodes::new(1, false));
     scene(&eyes, &mut Checks::new(&eyes));
     eyes.breaches().iter().map(|breach| breach.check).collect()
 }

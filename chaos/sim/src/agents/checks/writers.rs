@@ -3,12 +3,12 @@
 use palisade_proto::agent::Mount;
 
 use super::{
-    super::{super::observer::Eyes, programs::variable},
+    super::{super::observer::Observer, programs::variable},
     AT_MOST, Process, names,
 };
 
 /// Checks a process that has just started. `running` includes it.
-pub(super) fn check(eyes: &Eyes, new: &Process, running: &[Process]) {
+pub(super) fn check(eyes: &Observer, new: &Process, running: &[Process]) {
     let has_one_writer =
         |mount: &&Mount| !mount.read_only && !mount.volume_name.ends_with(super::OVERLAPPED);
     for mount in new.spec.mounts.iter().filter(has_one_writer) {
