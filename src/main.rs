@@ -1,5 +1,8 @@
 //! The binary.
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> std::process::ExitCode {
     palisade::Builder::new().run()
 }

@@ -155,7 +155,7 @@ impl<R: AsyncRuntime> Reporter<R> {
             let voters: Vec<u64> = membership.voter_ids().collect();
             let members: Vec<u64> = membership.nodes().map(|(id, _)| *id).collect();
             if clock.is_stuck(&self.published.view(), self.rt.wall_ms())
-                && let Err(error) = self.correct_clock(&voters, &members).await
+                && let Err(error) = self.correct_clock(&voters).await
             {
                 tracing::error!(%error, "cannot correct the cluster's clock");
             }
@@ -166,7 +166,7 @@ impl<R: AsyncRuntime> Reporter<R> {
     }
 
     /// Reports a stuck wall clock. A leader sets it back once a majority has, and every member can apply that.
-    async fn correct_clock(&self, voters: &[u64], members: &[u64]) -> Result<(), TxError> {
+    async fn correct_clock(&self, voters: &[u64]) -> Result<(), TxError> {
         let view = self.published.view();
         let (from_ms, to_ms) = (view.clock().wall_ms, self.rt.wall_ms());
         let ahead_ms = from_ms.saturating_sub(to_ms);
@@ -182,11 +182,7 @@ impl<R: AsyncRuntime> Reporter<R> {
         let Some(correction) = clock_check::correction(&view, voters, to_ms)? else {
             return Ok(());
         };
-        if view.format() < wall_clock::FORMAT {
-            if let Some(raise) = raise(&view, members, self.build.format_max) {
-                self.raise_format(raise).await;
-            }
-        } else if self.propose(Kind::Txn(correction)).await {
+        if view.format() >= wall_clock::FORMAT && self.propose(Kind::Txn(correction)).await {
             tracing::warn!(ahead_ms, "the cluster's clock was ahead, and has been set back");
         }
         Ok(())
@@ -212,10 +208,7 @@ impl<R: AsyncRuntime> Reporter<R> {
 
     async fn lead(&self, voters: &[u64], members: &[u64]) {
         let view = self.published.view();
-        // Only a clock correction needs format 2. Until then, earlier releases can read the log and the backups.
-        if let Some(raise) = raise(&view, members, self.build.format_max)
-            && raise.format > wall_clock::FORMAT
-        {
+        if let Some(raise) = raise(&view, members, self.build.format_max) {
             self.raise_format(raise).await;
         }
         for _ in 0..TRIMS_MAX {

@@ -16,9 +16,10 @@ use palisade_contract::{
     node::{Node, NodePhase},
     node_spec::{
         self, HEADS, Head, NODE_SPEC_KIND, NODE_SPECS, NodeSpecPart, NodeSpecRecord, PAGES,
+        TEMPLATE_KIND, TEMPLATES,
     },
 };
-use palisade_state::{Declared, View};
+use palisade_state::{Declared, Tx, View};
 
 /// The built-in module `node-controllers`. It asks every registered module, so it is told of the
 /// registry once that is made.
@@ -50,11 +51,11 @@ impl Module for NodeControllers {
     }
 
     fn tables(&self) -> Vec<Declared> {
-        vec![NODE_SPECS.declared(), HEADS.declared(), PAGES.declared()]
+        vec![NODE_SPECS.declared(), HEADS.declared(), PAGES.declared(), TEMPLATES.declared()]
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {
-        vec![self.reconciler.clone()]
+        vec![self.reconciler.clone(), Arc::new(SweepTemplates)]
     }
 }
 
@@ -117,6 +118,36 @@ impl Reconciler for Merge {
             })
             .await?;
             Ok(Run::Done)
+        })
+    }
+}
+
+/// Deletes the templates that no spec uses.
+struct SweepTemplates;
+
+impl Reconciler for SweepTemplates {
+    fn name(&self) -> &'static str {
+        TEMPLATE_KIND
+    }
+
+    fn shard_by(&self) -> ShardBy {
+        ShardBy::Key
+    }
+
+    fn keys(&self, view: &View) -> Result<Vec<String>> {
+        let rows = view.rows(TEMPLATES.name(), &[], None);
+        Ok(rows.map(|(key, _)| String::from_utf8_lossy(key).into_owned()).collect())
+    }
+
+    fn is_settled(&self, _: &Context, view: &View, key: &str) -> Result<bool> {
+        let mut trial = Tx::new(view.clone());
+        node_spec::sweep_template(&mut trial, key)?;
+        Ok(trial.is_empty())
+    }
+
+    fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
+        Box::pin(async move {
+            cx.finish(|tx| node_spec::sweep_template(tx, key)).await.map(|_| Run::Done)
         })
     }
 }

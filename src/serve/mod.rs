@@ -116,8 +116,11 @@ impl Drop for Island {
 /// # Errors
 /// What keeps it from starting, or the fault that made it stop.
 pub async fn run(options: ServeOptions, stop: impl Future<Output = ()> + Send) -> Outcome {
-    // Before anything opens or is asked of another replica; once more below, with this replica's settings.
-    options.builder.check().map_err(|error| refused("cannot assemble the modules", &error))?;
+    // Before anything opens or is asked of another replica; once more below, with this replica's settings. A test
+    // checks the built-in modules.
+    if options.builder.added().next().is_some() {
+        options.builder.check().map_err(|error| refused("cannot assemble the modules", &error))?;
+    }
     // Before anything is looked at: nobody mends what is being read.
     let only = options.dir.is_dir().then(|| DirLock::acquire(&options.dir)).transpose();
     let _only = only.map_err(|error| failed("cannot start", &error))?;

@@ -25,6 +25,7 @@ pub mod machine;
 pub mod memory;
 mod new_epoch;
 pub mod outbox;
+pub mod packed;
 pub mod past;
 pub mod planted;
 pub mod port;

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures::future::{BoxFuture, ready};
+use prost::Message;
 
 use crate::{
     change::Watch,
@@ -33,14 +34,21 @@ struct Inner {
     /// How far the wall clock on new entries is ahead.
     ahead_ms: u64,
     voters: Vec<ReplicaId>,
+    logged_bytes: u64,
 }
 
 impl Default for MemoryStore {
     fn default() -> Self {
         let machine = Machine::default();
         let published = machine.published();
-        let inner =
-            Inner { machine, term: 1, delta_ms: 0, ahead_ms: 0, voters: vec![ReplicaId(1)] };
+        let inner = Inner {
+            machine,
+            term: 1,
+            delta_ms: 0,
+            ahead_ms: 0,
+            voters: vec![ReplicaId(1)],
+            logged_bytes: 0,
+        };
         let store = Self { inner: Mutex::new(inner), published };
         let form = Form { cluster: "memory".into(), lineage: "memory".into(), epoch: 0 };
         let formed = store.apply(Kind::Form(form).into());
@@ -82,17 +90,25 @@ impl MemoryStore {
     /// The correction cannot be built.
     pub fn correct_clock(&self) -> Result<(), StoreError> {
         self.lock().ahead_ms = 0;
-        let format = wall_clock::FORMAT;
-        let version = env!("CARGO_PKG_VERSION").to_owned();
-        let report =
-            ReplicaReport { replica: 1, format_max: format, version, ..ReplicaReport::default() };
-        self.apply(Kind::Report(report).into())?;
-        self.apply(Kind::RaiseFormat(RaiseFormat { format, members: vec![1] }).into())?;
+        self.raise_format(wall_clock::FORMAT)?;
         let mut tx = Tx::new(self.published.view());
         let to_ms = WALL_START_MS + tx.view().clock().now_ms;
         let txn = wall_clock::correct(&mut tx, to_ms).and_then(|()| tx.build());
         let txn = txn.map_err(|error| StoreError::Unavailable(error.to_string()))?;
         self.apply(txn.into()).map(drop)
+    }
+
+    /// Makes a format active, unless a newer one is. A new store has format 1.
+    ///
+    /// # Errors
+    /// This build does not read that format.
+    pub fn raise_format(&self, format: u32) -> Result<(), StoreError> {
+        let format = format.max(self.view().format());
+        let version = env!("CARGO_PKG_VERSION").to_owned();
+        let report =
+            ReplicaReport { replica: 1, format_max: format, version, ..ReplicaReport::default() };
+        self.apply(Kind::Report(report).into())?;
+        self.apply(Kind::RaiseFormat(RaiseFormat { format, members: vec![1] }).into()).map(drop)
     }
 
     /// Begins a new term.
@@ -122,12 +138,19 @@ impl MemoryStore {
             wall_ms,
             commands: vec![command],
         };
+        inner.logged_bytes += entry.encoded_len() as u64;
         let outcomes = inner
             .machine
             .apply(at, entry)
             .map_err(|error| StoreError::Unavailable(error.to_string()))?;
         inner.machine.publish();
         outcomes.into_iter().next().ok_or_else(|| StoreError::Unavailable("no outcome".to_owned()))
+    }
+
+    /// The bytes of all entries so far, as a log would hold them.
+    #[must_use]
+    pub fn logged_bytes(&self) -> u64 {
+        self.lock().logged_bytes
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {

@@ -3,17 +3,27 @@
 //! Records are self-describing (JSON): a reader of the previous or the next minor version skips fields that it does not
 //! know and defaults those that are missing.
 
-use std::marker::PhantomData;
+use std::{cell::Cell, marker::PhantomData};
 
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     key::{Key, KeyBytes, after_prefix, joined},
-    lenient,
+    lenient, packed,
     past::Kept,
     record::{Record, Stamp},
     view::View,
 };
+
+thread_local! {
+    static DECODED: Cell<u64> = const { Cell::new(0) };
+}
+
+/// How many rows this thread has decoded. Tests use it to bound the cost of a change.
+#[must_use]
+pub fn decoded_rows() -> u64 {
+    DECODED.get()
+}
 
 /// A row that cannot be decoded as its table's type.
 #[derive(Debug, thiserror::Error)]
@@ -42,6 +52,7 @@ pub struct Index<V> {
 pub struct Table<K, V: 'static> {
     name: &'static str,
     indexes: &'static [Index<V>],
+    is_packed: bool,
     types: PhantomData<fn() -> (K, V)>,
 }
 
@@ -84,7 +95,19 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
     /// A table with its secondary indexes.
     #[must_use]
     pub const fn new(name: &'static str, indexes: &'static [Index<V>]) -> Self {
-        Self { name, indexes, types: PhantomData }
+        Self { name, indexes, is_packed: false, types: PhantomData }
+    }
+
+    /// The same table, whose rows are written [packed] once every replica can read that. Use [`packed::json`] to read
+    /// the bytes of such a row.
+    #[must_use]
+    pub const fn packed(self) -> Self {
+        Self { is_packed: true, ..self }
+    }
+
+    /// The bytes that are stored for a record's JSON (`PACK-1`).
+    pub(crate) fn stored(&self, view: &View, json: Vec<u8>) -> Vec<u8> {
+        if self.is_packed && view.format() >= packed::FORMAT { packed::pack(json) } else { json }
     }
 
     /// Its name.
@@ -142,6 +165,8 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
     /// # Errors
     /// They cannot be read.
     pub fn read_value(&self, key: &[u8], value: &[u8]) -> Result<V, Corrupt> {
+        DECODED.set(DECODED.get() + 1);
+        let value = &*packed::json(value).map_err(|error| self.corrupt(key, Some(error)))?;
         let strictly = match serde_json::from_slice(value) {
             Ok(read) => return Ok(read),
             Err(error) => error,

@@ -240,28 +240,53 @@ impl Tx {
         self.note_range(&table.index_table(index), &start, end.as_deref());
     }
 
+    /// Whether a record exists, including this transaction's own writes. It is not decoded.
+    pub fn contains<K: Key, V: Serialize + DeserializeOwned>(
+        &mut self,
+        table: &Table<K, V>,
+        key: &K,
+    ) -> bool {
+        let id = (table.name().to_owned(), key.to_key());
+        let is_stored = self.note_read(&id.0, &id.1).version > 0;
+        self.writes.get(&id).map_or(is_stored, Option::is_some)
+    }
+
     /// Writes a record.
     ///
     /// # Errors
-    /// The record cannot be encoded, is over a limit, or the old one cannot be read.
+    /// The record cannot be encoded or is over a limit, or the table has an index and the old record cannot be read.
     pub fn put<K: Key, V: Serialize + DeserializeOwned>(
         &mut self,
         table: &Table<K, V>,
         key: &K,
         value: &V,
     ) -> Result<(), TxError> {
-        let bytes = serde_json::to_vec(value)
+        let json = serde_json::to_vec(value)
             .map_err(|source| TxError::Encode { table: table.name(), source })?;
-        let row = key.to_key();
-        check::row_key(table.name(), &row)?;
-        check::value(table.name(), &row, bytes.len())?;
-        self.write(table, key, Some(value), Some(bytes))
+        self.write(table, key, Some(value), Some(json))
+    }
+
+    /// Writes a record that the caller has already encoded.
+    ///
+    /// # Errors
+    /// The record is over a limit, or the table has an index.
+    pub fn put_json<K: Key, V: Serialize + DeserializeOwned>(
+        &mut self,
+        table: &Table<K, V>,
+        key: &K,
+        json: Vec<u8>,
+    ) -> Result<(), TxError> {
+        if !table.indexes().is_empty() {
+            let name = table.name();
+            return Err(TxError::Invalid(format!("table {name} has an index, so use `put`")));
+        }
+        self.write(table, key, None, Some(json))
     }
 
     /// Deletes a record; nothing happens when there is none.
     ///
     /// # Errors
-    /// The old record cannot be read.
+    /// The table has an index, and the old record cannot be read.
     pub fn delete<K: Key, V: Serialize + DeserializeOwned>(
         &mut self,
         table: &Table<K, V>,
@@ -275,25 +300,33 @@ impl Tx {
         table: &Table<K, V>,
         key: &K,
         new: Option<&V>,
-        bytes: Option<Vec<u8>>,
+        json: Option<Vec<u8>>,
     ) -> Result<(), TxError> {
-        let old = self.get(table, key)?;
         let primary = key.to_key();
-        for index in table.indexes() {
-            let rows = |value: Option<&V>| -> Result<Vec<KeyBytes>, TxError> {
-                let keys = value.map(index.keys).unwrap_or_default();
-                keys.iter().map(|key| index_row(table.name(), index.name, key, &primary)).collect()
-            };
-            let (before, after) = (rows(old.as_ref())?, rows(new)?);
-            let name = table.index_table(index.name);
-            for row in before.iter().filter(|row| !after.contains(row)) {
-                self.index_writes.insert((name.clone(), row.clone()), None);
-            }
-            for row in after.iter().filter(|row| !before.contains(row)) {
-                self.index_writes.insert((name.clone(), row.clone()), Some(vec![]));
-            }
+        if let Some(json) = &json {
+            check::row_key(table.name(), &primary)?;
+            check::value(table.name(), &primary, json.len())?;
         }
-        self.writes.insert((table.name().to_owned(), primary), bytes);
+        // Only indexes need the old record.
+        let old = if table.indexes().is_empty() {
+            self.note_read(table.name(), &primary);
+            None
+        } else {
+            self.get(table, key)?
+        };
+        for index in table.indexes() {
+            let keys = |value: Option<&V>| value.map(index.keys).unwrap_or_default();
+            let (before, after) = (keys(old.as_ref()), keys(new));
+            let gone = before.iter().filter(|key| !after.contains(key)).map(|key| (key, None));
+            let added = after.iter().filter(|key| !before.contains(key));
+            let changes = gone.chain(added.map(|key| (key, Some(vec![])))).map(|(key, value)| {
+                let row = index_row(table.name(), index.name, key, &primary)?;
+                Ok(((table.index_table(index.name), row), value))
+            });
+            self.index_writes.extend(changes.collect::<Result<Vec<_>, TxError>>()?);
+        }
+        let value = json.map(|json| table.stored(&self.view, json));
+        self.writes.insert((table.name().to_owned(), primary), value);
         Ok(())
     }
 

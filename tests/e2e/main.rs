@@ -31,6 +31,7 @@ mod discovery;
 mod drains;
 mod failover;
 mod fleet;
+mod footprint;
 mod full_disk;
 mod golden;
 mod identity;

@@ -299,7 +299,9 @@ fn told(id: &str, versions: &[Version]) -> Result<Vec<Change>> {
         by: None,
         differences: None,
     };
-    let read = |version: &Version| serde_json::from_slice::<Value>(&version.value);
+    let read = |version: &Version| {
+        serde_json::from_slice::<Value>(&palisade_state::packed::json(&version.value)?)
+    };
     let mut changes = vec![];
     let mut before: Option<&Version> = None;
     for version in versions {

@@ -6,6 +6,7 @@
 //!   node's shard.
 
 mod storage;
+mod templates;
 
 use std::collections::BTreeMap;
 
@@ -21,6 +22,7 @@ use crate::{
 };
 
 pub use storage::{HEADS, Head, PAGES, head, instance_ids, nodes, read, remove, write};
+pub use templates::{TEMPLATE_KIND, TEMPLATES, Template, sweep_template};
 
 /// The reconciler that merges specs; its keys are node ids.
 pub const NODE_SPEC_KIND: &str = "node-controllers";
@@ -125,7 +127,7 @@ pub struct NodeSpecRecord {
 }
 
 /// The merged specs that are stored as one record, by node id. Use [`read`], which also finds the large ones.
-pub const NODE_SPECS: Table<String, NodeSpecRecord> = Table::new("node_specs", &[]);
+pub const NODE_SPECS: Table<String, NodeSpecRecord> = Table::new("node_specs", &[]).packed();
 
 /// Marks the node's spec for recomputation. Call it in the transaction that changes a contribution to the spec.
 ///

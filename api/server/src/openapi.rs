@@ -34,9 +34,8 @@ pub(crate) fn of_routes<'a>(routes: impl Iterator<Item = &'a Route>) -> Value {
         let input = (route.method.input)(&mut generator).to_value();
         let output = (route.method.output)(&mut generator).to_value();
         let verb = http_method(route.binding.verb).as_str().to_ascii_lowercase();
-        let definitions = Value::Object(generator.definitions().clone());
         let place = paths.entry(format!("{BASE}{}", route.binding.path)).or_default();
-        place.insert(verb, operation(route, &input, &output, &definitions));
+        place.insert(verb, operation(route, &input, &output, generator.definitions()));
     }
     let mut schemas = generator.take_definitions(true);
     schemas.insert("ProblemDocument".to_owned(), problem_schema());
@@ -68,7 +67,9 @@ pub(crate) fn of_routes<'a>(routes: impl Iterator<Item = &'a Route>) -> Value {
     document
 }
 
-fn resolve<'a>(schema: &'a Value, definitions: &'a Value) -> &'a Value {
+type Definitions = Map<String, Value>;
+
+fn resolve<'a>(schema: &'a Value, definitions: &'a Definitions) -> &'a Value {
     schema
         .get("$ref")
         .and_then(Value::as_str)
@@ -76,7 +77,7 @@ fn resolve<'a>(schema: &'a Value, definitions: &'a Value) -> &'a Value {
         .unwrap_or(schema)
 }
 
-fn operation(route: &Route, input: &Value, output: &Value, definitions: &Value) -> Value {
+fn operation(route: &Route, input: &Value, output: &Value, definitions: &Definitions) -> Value {
     let method = &route.method;
     let writes = matches!(method.kind, MethodKind::Mutation | MethodKind::Destructive);
     let in_path: Vec<&str> = route.parameters().collect();
@@ -172,7 +173,7 @@ fn body_schema(input: &Value, resolved: &Value, in_path: &[&str]) -> Option<Valu
     Some(body)
 }
 
-fn success(method: &Method, output: &Value, definitions: &Value) -> Value {
+fn success(method: &Method, output: &Value, definitions: &Definitions) -> Value {
     if method.kind == MethodKind::Stream {
         let media = method.media.split(';').next().unwrap_or(method.media);
         let mut content = json!({media: {"schema": {"type": "string"}}});
@@ -227,7 +228,7 @@ fn held() -> Value {
     })
 }
 
-fn list_schema(output: &Value, definitions: &Value) -> Value {
+fn list_schema(output: &Value, definitions: &Definitions) -> Value {
     let resolved = resolve(output, definitions);
     let items = match resolved.get("type").and_then(Value::as_str) {
         Some("array") => resolved.clone(),

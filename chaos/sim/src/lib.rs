@@ -108,7 +108,7 @@ pub const CHECKS: [(&str, &str); 26] = [
 ];
 
 /// The checks of workloads, jobs and services, by id.
-const LIFECYCLE_CHECKS: [(&str, &str); 21] = [
+const LIFECYCLE_CHECKS: [(&str, &str); 22] = [
     ("SAFE-1", "a writer or a stop-first instance starts only after its predecessor is gone"),
     ("SAFE-2", "an instance stays on the node of its volume or host path"),
     ("SAFE-3", "no volume or machine is deleted with data, unless it was named or forced"),
@@ -124,6 +124,7 @@ const LIFECYCLE_CHECKS: [(&str, &str); 21] = [
     ("JOB-5", "no job step takes effect twice, or before it is stored"),
     ("CRON-1", "each due time of a schedule fires once"),
     ("APP-2", "a deploy runs its one-off step once, before what depends on it"),
+    ("SPEC-4", "a node spec names only templates that exist"),
     ("WL-4", "finished work does not run again"),
     ("ROLL-3", "a halted or paused rollout creates no instance of its version"),
     ("ROLL-4", "a version that crashes within minHealthy costs no healthy instance"),

@@ -26,7 +26,7 @@ pub(crate) enum Load {
     Operator(Option<Kind>),
 }
 
-static NAMED: [Named; 24] = [
+static NAMED: [Named; 25] = [
     ("clock-stays-ahead", &["CLOCK"], Load::Clients),
     ("second-writer", &["SAFE-1"], Load::Operator(Some(Kind::HostPath))),
     ("forget-node", &["SAFE-2"], Load::Operator(Some(Kind::HostPath))),
@@ -48,6 +48,7 @@ static NAMED: [Named; 24] = [
     ("address-reused-while-known", &["MESH-2"], Load::Operator(Some(Kind::Networked))),
     ("removed-node-stays-peer", &["MESH-3"], Load::Operator(Some(Kind::Networked))),
     ("rerun-finished", &["WL-4"], Load::Users),
+    ("used-template-deleted", &["SPEC-4"], Load::Users),
     ("skip-min-healthy", &["ROLL-4"], Load::Users),
     ("second-provider-wins", &["SVC-1"], Load::Users),
     ("credential-not-awaited", &["SVC-5"], Load::Users),

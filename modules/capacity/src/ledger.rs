@@ -177,7 +177,8 @@ pub const DEMANDS: Table<String, DemandRow> = Table::new(
             },
         },
     ],
-);
+)
+.packed();
 
 const FIRST_RELEASE: &str = "0.1.0";
 

@@ -29,6 +29,9 @@ pub(crate) const WAITS: Table<String, Wait> = Table::new("capacity_waits", &[]);
 
 /// Why a pending request is not placed; `None` if the placer has not tried it.
 pub(crate) fn reasons(view: &View, row: &Versioned<DemandRow>) -> Result<Option<Vec<Misfit>>> {
+    if view.count(WAITS.name()) == 0 {
+        return Ok(None);
+    }
     let wait = WAITS.get(view, &request::queue_key(&row.value.demand)?)?.map(|wait| wait.value);
     Ok(wait.filter(|wait| row.stamp.created_rev <= wait.newest_rev).map(|wait| wait.misfits))
 }

@@ -17,33 +17,43 @@ use palisade_state::{View, key::after_prefix};
 
 use crate::records::{BY_NODE, BY_WORKLOAD, Entry, INSTANCES, Rows};
 
-/// Fewer rows than this are decoded each time.
-const GROUP_MIN: usize = 32;
+/// Fewer nodes than this are decoded each time.
+const NODES_MIN: usize = 32;
 /// Rows that are kept at most. The groups that were used longest ago go first.
-const ROWS_MAX: usize = 50_000;
+const ROWS_MAX: usize = 30_000;
 
 #[derive(Default)]
 struct Groups {
     /// By index key, with the number of their last use.
     by_key: BTreeMap<String, (u64, Rows)>,
+    /// The same keys by that number.
+    by_use: BTreeMap<u64, String>,
     uses: u64,
     rows: usize,
 }
 
 impl Groups {
+    fn forget(&mut self, key: &str) {
+        if let Some((used, rows)) = self.by_key.remove(key) {
+            self.by_use.remove(&used);
+            self.rows -= rows.0.len();
+        }
+    }
+
     fn keep(&mut self, key: &str, rows: &Rows) {
-        self.rows -= self.by_key.remove(key).map_or(0, |(_, before)| before.0.len());
-        if rows.0.len() < GROUP_MIN {
+        self.forget(key);
+        if rows.is_empty() {
             return;
+        }
+        while self.rows + rows.0.len() > ROWS_MAX
+            && let Some((_, oldest)) = self.by_use.pop_first()
+        {
+            self.forget(&oldest);
         }
         self.uses += 1;
         self.rows += rows.0.len();
+        self.by_use.insert(self.uses, key.to_owned());
         self.by_key.insert(key.to_owned(), (self.uses, rows.clone()));
-        while self.rows > ROWS_MAX
-            && let Some((oldest, _)) = self.by_key.iter().min_by_key(|(_, (used, _))| *used)
-        {
-            self.keep(&oldest.clone(), &Rows::default());
-        }
     }
 }
 
@@ -73,7 +83,7 @@ fn listed<K: PartialEq>(
         return Ok(nodes.clone());
     }
     let nodes = Arc::new(list()?);
-    *lock(slot) = key.filter(|_| nodes.len() >= GROUP_MIN).map(|key| (key, nodes.clone()));
+    *lock(slot) = key.filter(|_| nodes.len() >= NODES_MIN).map(|key| (key, nodes.clone()));
     Ok(nodes)
 }
 

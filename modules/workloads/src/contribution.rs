@@ -57,6 +57,8 @@ struct Shared {
     secret_env: BTreeMap<String, SecretUse>,
     user: String,
     options: InstanceOptions,
+    /// The encoded size of the first of them. The others differ only in names and ports.
+    bytes: Option<usize>,
 }
 
 impl Shared {
@@ -74,7 +76,7 @@ impl Shared {
             spec.companion_options(&digest, |alone| crate::tenancy::user(cx, view, alone))?;
         let secret_env = secrets::uses(cx, view, &spec)?;
         let user = crate::tenancy::user(cx, view, &spec)?;
-        Ok(Some(Self { workload, spec, secret_env, user, options }))
+        Ok(Some(Self { workload, spec, secret_env, user, options, bytes: None }))
     }
 }
 
@@ -100,7 +102,9 @@ pub(crate) fn fitting(
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(unknown) => unknown.insert(Shared::of(cx, view, row)?),
         };
-        let Some(Shared { workload, spec, secret_env, user, options }) = &*shared else { continue };
+        let Some(Shared { workload, spec, secret_env, user, options, bytes: each }) = shared else {
+            continue;
+        };
         let Some(mut instance) = instance(workload, spec, row) else { continue };
         (instance.secret_env, instance.user) = (secret_env.clone(), user.clone());
         let mut options = options.clone();
@@ -112,10 +116,10 @@ pub(crate) fn fitting(
         }
         add_builds(spec, row, &mut instance, &mut options);
         let options = (options != InstanceOptions::default()).then_some(options);
-        let mut size = serde_json::to_vec(&instance).map_err(Error::internal)?.len();
-        if let Some(options) = &options {
-            size += serde_json::to_vec(options).map_err(Error::internal)?.len();
-        }
+        let size = match *each {
+            Some(size) => size,
+            None => *each.insert(encoded_size(&instance, options.as_ref())?),
+        };
         if bytes + size > bytes_max {
             left_out.push(row.name.clone());
             continue;
@@ -125,6 +129,12 @@ pub(crate) fn fitting(
         part.instances.insert(row.id.clone(), instance);
     }
     Ok((part, left_out))
+}
+
+fn encoded_size(instance: &InstanceSpec, options: Option<&InstanceOptions>) -> Result<usize> {
+    let options = options.map(serde_json::to_vec).transpose().map_err(Error::internal)?;
+    let instance = serde_json::to_vec(instance).map_err(Error::internal)?;
+    Ok(instance.len() + options.map_or(0, |json| json.len()))
 }
 
 fn instance(

@@ -276,7 +276,7 @@ fn hex(bytes: &[u8]) -> String {
     })
 }
 
-fn from_hex(text: &str) -> Vec<u8> {
+pub fn from_hex(text: &str) -> Vec<u8> {
     let digits: Vec<u8> = text.bytes().filter(u8::is_ascii_hexdigit).collect();
     digits
         .chunks(2)
@@ -284,7 +284,7 @@ fn from_hex(text: &str) -> Vec<u8> {
         .collect()
 }
 
-fn path(name: &str) -> PathBuf {
+pub fn path(name: &str) -> PathBuf {
     PathBuf::from(DIR).join(format!("{name}.hex"))
 }
 
@@ -438,6 +438,7 @@ fn a_golden_file_stays_as_it_was_made() {
         assert!(today.contains(line), "{line}: a golden file was changed or is gone");
     }
     assert_eq!(known.lines().count(), files.len(), "a new file has a new line: sha256sum *.hex");
-    let tested = entries().len() + outcomes().len() + 1;
+    // The others are the snapshot and the packed row.
+    let tested = entries().len() + outcomes().len() + 2;
     assert_eq!(files.len(), tested, "every file is read by a test");
 }

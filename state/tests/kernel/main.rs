@@ -10,6 +10,7 @@ mod leases;
 mod limits;
 mod logs;
 mod model;
+mod packed;
 mod ranges;
 mod replicas;
 mod transactions;

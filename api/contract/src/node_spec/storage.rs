@@ -1,16 +1,22 @@
 //! How NodeSpecs are stored. A small one is one record of [`NODE_SPECS`]. A large one is a head and pages, so that it has
-//! no size limit of its own and a change writes only the pages that it touches.
+//! no size limit of its own and a change writes only the pages that it touches. So is one that uses
+//! [templates](super::templates).
 //!
 //! # Invariants
 //! - `SPEC-3` A head names only pages that exist, so a reader sees all of one generation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_state::{Fence, Table, Tx, View, key::after_prefix, limits::VALUE_BYTES_MAX};
+use palisade_state::{
+    Fence, Index, Table, Tx, View, key::after_prefix, limits::VALUE_BYTES_MAX, packed,
+};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::{NODE_SPECS, NodeSpecPart, NodeSpecRecord};
+use super::{
+    NODE_SPECS, NodeSpecPart, NodeSpecRecord,
+    templates::{self, TEMPLATE_KIND, TEMPLATES, Uses},
+};
 use crate::{
     error::{Error, Result},
     id::InstanceId,
@@ -39,13 +45,37 @@ pub struct Head {
     /// The names of its pages; empty if it is one record.
     #[serde(default)]
     pages: Vec<String>,
+    /// The names of the templates that its pages use.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    templates: Vec<String>,
 }
 
+/// The index of heads by the templates that they use.
+pub(super) const BY_TEMPLATE: &str = "template";
+
 /// The heads of large specs by node id.
-pub const HEADS: Table<String, Head> = Table::new("node_spec_heads", &[]);
+pub const HEADS: Table<String, Head> = Table::new(
+    "node_spec_heads",
+    &[Index { name: BY_TEMPLATE, keys: |head: &Head| head.templates.clone() }],
+);
 
 /// Their pages by `<node id>/<hash of the page>`.
-pub const PAGES: Table<String, NodeSpecPart> = Table::new("node_spec_pages", &[]);
+pub const PAGES: Table<String, NodeSpecPart> = Table::new("node_spec_pages", &[]).packed();
+
+/// A page as it is written.
+#[derive(Serialize)]
+struct Page {
+    #[serde(flatten)]
+    part: NodeSpecPart,
+    #[serde(skip_serializing_if = "Uses::is_empty")]
+    templates: Uses,
+}
+
+#[derive(Serialize, Deserialize)]
+struct PageUses {
+    #[serde(default)]
+    templates: Uses,
+}
 
 #[derive(Serialize, Deserialize)]
 struct Ids {
@@ -64,6 +94,7 @@ struct Skipped {}
 // The same rows, decoded only in part.
 const RECORD_HEADS: Table<String, Head> = Table::new(NODE_SPECS.name(), &[]);
 const RECORD_IDS: Table<String, RecordIds> = Table::new(NODE_SPECS.name(), &[]);
+const PAGE_USES: Table<String, PageUses> = Table::new(PAGES.name(), &[]);
 const PAGE_IDS: Table<String, Ids> = Table::new(PAGES.name(), &[]);
 
 /// The head of a node's spec. This is much cheaper than [`read`].
@@ -91,10 +122,15 @@ pub fn read(view: &View, node: &str) -> Result<Option<NodeSpecRecord>> {
     if let Some(row) = NODE_SPECS.get(view, &node.to_owned())? {
         return Ok(Some(row.value));
     }
-    let Some(Head { generation, hash, fence, pages }) = head(view, node)? else { return Ok(None) };
+    let Some(head) = head(view, node)? else { return Ok(None) };
+    let Head { generation, hash, fence, pages, templates } = head;
     let mut spec = NodeSpecPart::default();
     for key in pages.iter().map(|page| format!("{node}/{page}")) {
         spec.merge(PAGES.get(view, &key)?.ok_or_else(|| missing(&key))?.value);
+        if !templates.is_empty() {
+            let page = PAGE_USES.get(view, &key)?.ok_or_else(|| missing(&key))?.value;
+            templates::restore(view, &mut spec, &page.templates)?;
+        }
     }
     Ok(Some(NodeSpecRecord { generation, hash, fence, spec }))
 }
@@ -124,8 +160,13 @@ pub fn nodes(view: &View) -> Vec<String> {
     rows.map(|(key, _)| String::from_utf8_lossy(key).into_owned()).collect()
 }
 
-fn encoded(value: &impl Serialize) -> Result<Vec<u8>> {
+pub(super) fn encoded(value: &impl Serialize) -> Result<Vec<u8>> {
     serde_json::to_vec(value).map_err(Error::internal)
+}
+
+/// The name of a page or a template.
+pub(super) fn name_of(json: &[u8]) -> String {
+    hex::encode(&Sha256::digest(json)[..16])
 }
 
 /// The first page has everything but the instances and the large entries of `hostConfig`. Where a page ends depends on
@@ -160,39 +201,65 @@ fn paginate(mut spec: NodeSpecPart) -> Result<Vec<NodeSpecPart>> {
     Ok(pages)
 }
 
-/// Stores a node's spec. Returns false if its new pages need more than this transaction: the stored spec is then
-/// unchanged, and the next call continues.
+/// Stores a node's spec. Returns false if its new pages and templates need more than this transaction: the stored spec
+/// is then unchanged, and the next call continues.
 ///
 /// # Errors
 /// A record cannot be read or written.
-pub fn write(tx: &mut Tx, node: &str, record: NodeSpecRecord) -> Result<bool> {
-    let spec = &record.spec;
-    if encoded(&(&spec.instances, &spec.instance_options))?.len() <= INLINE_BYTES_MAX
-        && encoded(&record)?.len() <= VALUE_BYTES_MAX
+pub fn write(tx: &mut Tx, node: &str, mut record: NodeSpecRecord) -> Result<bool> {
+    // Replicas that do not read packed rows know no templates either.
+    let (mut uses, templates) = match tx.view().format() >= packed::FORMAT {
+        true => templates::extract(&mut record.spec)?,
+        false => Default::default(),
+    };
+    if uses.is_empty()
+        && let Some(json) = as_one_row(&record)?
     {
-        tx.put(&NODE_SPECS, &node.to_owned(), &record)?;
-        delete(tx, &HEADS, node)?;
+        tx.put_json(&NODE_SPECS, &node.to_owned(), json)?;
+        set_head(tx, node, None)?;
         return keep_pages(tx, node, &[]).map(|()| true);
     }
     let NodeSpecRecord { generation, hash, fence, spec } = record;
-    let (mut pages, mut written) = (Vec::new(), 0);
-    for page in paginate(spec)? {
-        let bytes = encoded(&page)?;
-        let name = hex::encode(&Sha256::digest(&bytes)[..16]);
-        let key = format!("{node}/{name}");
-        if tx.view().row(PAGES.name(), key.as_bytes()).is_none() {
-            if written > 0 && written + bytes.len() > WRITE_BYTES_MAX {
+    let (mut head, mut written) = (Head { generation, hash, fence, ..Head::default() }, 0);
+    let mut has_room = |json: &[u8]| {
+        written += json.len();
+        written == json.len() || written <= WRITE_BYTES_MAX
+    };
+    for (name, json) in templates {
+        // This read makes the transaction conflict with the template's deletion.
+        if !tx.contains(&TEMPLATES, &name) {
+            if !has_room(&json) {
                 return Ok(false);
             }
-            written += bytes.len();
-            tx.put(&PAGES, &key, &page)?;
+            tx.put_json(&TEMPLATES, &name, json)?;
         }
-        pages.push(name);
+        head.templates.push(name);
     }
-    keep_pages(tx, node, &pages)?;
-    delete(tx, &RECORD_HEADS, node)?;
-    tx.put(&HEADS, &node.to_owned(), &Head { generation, hash, fence, pages })?;
-    Ok(true)
+    for part in paginate(spec)? {
+        let templates = part.instances.keys().filter_map(|id| uses.remove_entry(id)).collect();
+        let json = encoded(&Page { part, templates })?;
+        let name = name_of(&json);
+        let key = format!("{node}/{name}");
+        if tx.view().row(PAGES.name(), key.as_bytes()).is_none() {
+            if !has_room(&json) {
+                return Ok(false);
+            }
+            tx.put_json(&PAGES, &key, json)?;
+        }
+        head.pages.push(name);
+    }
+    keep_pages(tx, node, &head.pages)?;
+    delete_record(tx, node)?;
+    set_head(tx, node, Some(&head)).map(|()| true)
+}
+
+/// The JSON of a spec that is small enough for one row.
+fn as_one_row(record: &NodeSpecRecord) -> Result<Option<Vec<u8>>> {
+    let (json, spec) = (encoded(record)?, &record.spec);
+    let fits = json.len() <= INLINE_BYTES_MAX
+        || (json.len() <= VALUE_BYTES_MAX
+            && encoded(&(&spec.instances, &spec.instance_options))?.len() <= INLINE_BYTES_MAX);
+    Ok(fits.then_some(json))
 }
 
 /// Deletes a node's spec, if it has one.
@@ -200,17 +267,33 @@ pub fn write(tx: &mut Tx, node: &str, record: NodeSpecRecord) -> Result<bool> {
 /// # Errors
 /// A record cannot be read.
 pub fn remove(tx: &mut Tx, node: &str) -> Result<()> {
-    delete(tx, &RECORD_HEADS, node)?;
-    delete(tx, &HEADS, node)?;
+    delete_record(tx, node)?;
+    set_head(tx, node, None)?;
     keep_pages(tx, node, &[])
 }
 
 /// The row is in the read set even if it does not exist.
-fn delete(tx: &mut Tx, table: &Table<String, Head>, node: &str) -> Result<()> {
-    if tx.get(table, &node.to_owned())?.is_some() {
-        tx.delete(table, &node.to_owned())?;
+fn delete_record(tx: &mut Tx, node: &str) -> Result<()> {
+    if tx.contains(&NODE_SPECS, &node.to_owned()) {
+        tx.delete(&NODE_SPECS, &node.to_owned())?;
     }
     Ok(())
+}
+
+/// Writes or deletes a head, and schedules the sweep of the templates that it no longer uses.
+fn set_head(tx: &mut Tx, node: &str, new: Option<&Head>) -> Result<()> {
+    let key = node.to_owned();
+    let old = tx.get(&HEADS, &key)?;
+    for name in old.iter().flat_map(|old| &old.templates) {
+        if new.is_none_or(|new| !new.templates.contains(name)) {
+            tx.enqueue(TEMPLATE_KIND, name)?;
+        }
+    }
+    match (old, new) {
+        (_, Some(new)) => Ok(tx.put(&HEADS, &key, new)?),
+        (Some(_), None) => Ok(tx.delete(&HEADS, &key)?),
+        (None, None) => Ok(()),
+    }
 }
 
 /// Deletes a node's other pages.

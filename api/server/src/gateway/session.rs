@@ -44,6 +44,8 @@ mod reports;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the newest status is reprocessed, even without a new message or change.
 const RECHECK: Duration = Duration::from_secs(30);
+/// With many sessions, the interval grows by this much for each, so that a replica rechecks at most ten a second.
+const RECHECK_EACH: Duration = Duration::from_millis(100);
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a redirected agent may take to appear on another replica.
 const DRAIN_WAIT: Duration = Duration::from_secs(2);
@@ -280,7 +282,7 @@ impl Session {
             if rt.now().saturating_sub(heard) >= silence_max {
                 return End::Silent;
             }
-            if rt.now().saturating_sub(checked) >= RECHECK {
+            if self.is_recheck_due(rt.now().saturating_sub(checked)) {
                 checked = rt.now();
                 reports.again();
             }
@@ -321,6 +323,11 @@ impl Session {
                 () = rt.sleep(wake) => {}
             }
         }
+    }
+
+    fn is_recheck_due(&self, waited: Duration) -> bool {
+        let sessions = || u32::try_from(self.core.sessions.count()).unwrap_or(u32::MAX);
+        waited >= RECHECK && waited >= RECHECK_EACH.saturating_mul(sessions())
     }
 
     fn asked(&self) -> End {

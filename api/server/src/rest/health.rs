@@ -13,6 +13,7 @@ use super::{Admitted, Body, Incoming, Refusal, Rest, full, insert, request};
 use crate::{
     envelope::Consistency,
     module::{METRICS_READ, SYSTEM_READ},
+    openapi,
     pki::PeerRole,
 };
 
@@ -91,7 +92,10 @@ impl Rest {
         query: &request::Query,
     ) -> Result<Response<Body>, Refusal> {
         self.admit(incoming, query.consistency).await?;
-        let mut response = Response::new(full(self.openapi.clone()));
+        let document = self.openapi.get_or_init(|| {
+            format!("{:#}", openapi::of_routes(self.envelope.routes().map(|route| &**route))).into()
+        });
+        let mut response = Response::new(full(document.clone()));
         insert(&mut response, header::CONTENT_TYPE, "application/json");
         Ok(response)
     }

@@ -42,7 +42,7 @@ use crate::{
     Limits,
     envelope::{Answer, CallOptions, Envelope, Reply, Route, within},
     gateway::Core,
-    json, openapi,
+    json,
     pki::Peer,
     problem,
     rate::Pass,
@@ -73,7 +73,8 @@ pub(crate) struct Rest {
     envelope: Arc<Envelope>,
     routes: Routes,
     limits: Limits,
-    openapi: Bytes,
+    /// Built for the first request, since that would be half of a replica's start.
+    openapi: OnceLock<Bytes>,
     /// Locked for a scrape, so that scrapes occupy one blocking thread at most.
     metrics: Arc<tokio::sync::Mutex<MetricsRegistry>>,
     gateway: Arc<Core>,
@@ -125,10 +126,9 @@ impl Rest {
         metrics: MetricsRegistry,
         gateway: Arc<Core>,
     ) -> Result<Self> {
-        let document = openapi::of_routes(envelope.routes().map(|route| &**route));
         Ok(Self {
             routes: Routes::new(&envelope)?,
-            openapi: serde_json::to_vec_pretty(&document).map_err(Error::internal)?.into(),
+            openapi: OnceLock::new(),
             in_flight: Arc::new(Semaphore::new(limits.in_flight_max)),
             streams: Arc::new(Semaphore::new(limits.streams_max)),
             feeds: Arc::default(),

@@ -16,7 +16,7 @@ use super::{
     guarded::Guarded,
     machine::{Machine, Proc},
     orders::Orders,
-    rows::{all, newest, number, text},
+    rows::{all, newest, number, one, text},
     widgets,
 };
 
@@ -26,6 +26,8 @@ const INSTANCES: &str = "workload_instances";
 const WORKLOADS: &str = "workloads";
 const VERSIONS: &str = "workload_versions";
 const SPECS: &str = "node_specs";
+const HEADS: &str = "node_spec_heads";
+const TEMPLATES: &str = "node_spec_templates";
 const NODES: &str = "nodes";
 
 fn breach(check: &'static str, message: String) -> Breach {
@@ -113,6 +115,7 @@ impl Book {
         if newest != self.newest {
             self.newest = newest;
             breaches.extend(books(fleet, view));
+            templates(fleet, view);
             if !fleet.has_operator {
                 self.guarded.check(&fleet.eyes, view);
                 super::relations::check(&fleet.eyes, view);
@@ -198,7 +201,8 @@ fn fence_of(value: Option<&Value>) -> Fence {
 /// The violations at the end of a run: A1, Q1, and anything that has not converged.
 pub(crate) fn unsettled(machines: &[Arc<Machine>], view: &View) -> Vec<Breach> {
     let nodes: BTreeMap<String, Value> = all(view, NODES).into_iter().collect();
-    let specs: BTreeMap<String, Value> = all(view, SPECS).into_iter().collect();
+    let specs: BTreeMap<String, Value> =
+        all(view, HEADS).into_iter().chain(all(view, SPECS)).collect();
     let workloads: BTreeMap<String, Value> = all(view, WORKLOADS).into_iter().collect();
     let mut breaches = vec![];
     for machine in machines {
@@ -227,6 +231,17 @@ pub(crate) fn unsettled(machines: &[Arc<Machine>], view: &View) -> Vec<Breach> {
     breaches.extend(updates(view, &workloads));
     breaches.extend(running(machines, &wanted));
     breaches
+}
+
+/// SPEC-4: each template that a node spec names exists.
+fn templates(fleet: &Fleet, view: &View) {
+    for (node, head) in all(view, HEADS) {
+        for name in head["templates"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+            fleet.eyes.verify("SPEC-4", view.row(TEMPLATES, name.as_bytes()).is_some(), || {
+                format!("the spec of {node} names template {name}, which is gone")
+            });
+        }
+    }
 }
 
 /// Q1: an update continues until all active instances use the newest template, unless one is
@@ -317,7 +332,7 @@ fn waits(
     nodes: &BTreeMap<String, Value>,
     id: &str,
 ) -> Option<Breach> {
-    let demand: Value = serde_json::from_slice(view.row(DEMANDS, id.as_bytes())?.value()).ok()?;
+    let demand = one(view, DEMANDS, id)?;
     if text(&demand, "/state/is") != "pending" {
         return Some(breach("Q1", format!("{id} was placed but not notified")));
     }
@@ -353,9 +368,7 @@ fn waits(
 /// Whether a machine's ledger has this much free capacity.
 pub(crate) fn has_room(machine: &Machine, view: &View, cpu: u64, memory: u64) -> bool {
     let node = machine.node_id().unwrap_or_default();
-    let books: Option<Value> = view
-        .row(BOOKS, node.as_bytes())
-        .and_then(|record| serde_json::from_slice(record.value()).ok());
+    let books = one(view, BOOKS, &node);
     let used = |what: &str| books.as_ref().map_or(0, |books| number(books, what));
     used("/used/cpuMilli") + cpu <= machine.cpu_milli
         && used("/used/memoryBytes") + memory <= machine.memory_bytes
@@ -373,10 +386,7 @@ pub(crate) fn placed(view: &View, workloads: &str) -> Vec<String> {
 pub(crate) fn is_waiting(view: &View, workload: &str) -> bool {
     all(view, INSTANCES).iter().filter(|(_, row)| text(row, "/workloadName") == workload).any(
         |(id, _)| {
-            let demand = view.row(DEMANDS, id.as_bytes());
-            let demand =
-                demand.and_then(|record| serde_json::from_slice::<Value>(record.value()).ok());
-            demand.is_some_and(|demand| text(&demand, "/state/is") == "pending")
+            one(view, DEMANDS, id).is_some_and(|demand| text(&demand, "/state/is") == "pending")
         },
     )
 }

@@ -1,13 +1,22 @@
 //! The rows of the product's tables as the checks read them: by their stored form, without the product's own types.
 
-use palisade_state::View;
+use palisade_state::{Record, View, packed};
 use serde_json::Value;
+
+fn decoded(record: &Record) -> Option<Value> {
+    serde_json::from_slice(&packed::json(record.value()).ok()?).ok()
+}
+
+/// A row, if it exists and can be read.
+pub(crate) fn one(view: &View, table: &str, key: &str) -> Option<Value> {
+    decoded(view.row(table, key.as_bytes())?)
+}
 
 /// A table's rows that can be read.
 pub(crate) fn all(view: &View, table: &str) -> Vec<(String, Value)> {
     let read = view.rows(table, b"", None).filter_map(|(key, record)| {
         let key = String::from_utf8_lossy(key.as_slice()).into_owned();
-        Some((key, serde_json::from_slice(record.value()).ok()?))
+        Some((key, decoded(record)?))
     });
     read.collect()
 }

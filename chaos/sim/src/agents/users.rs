@@ -251,6 +251,10 @@ pub(super) fn spec(name: &str, count: u64, cpu_milli: u64, memory: u64, kind: u6
         "update": { "minHealthy": "0s" },
         "restart": { "backoffInitial": "200ms", "backoffMax": "2s" },
     });
+    if kind == 0 {
+        // Node specs store so large an environment as a template.
+        spec["task"]["env"] = json!({ "PADDING": "x".repeat(2048) });
+    }
     if kind == 1 {
         spec["health"] = json!({ "exec": { "command": ["check"] }, "interval": "1s" });
     }

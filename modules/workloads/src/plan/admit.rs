@@ -3,6 +3,8 @@
 //! # Invariants
 //! - `WL-6` An instance of an exclusive or stop-first workload gets its place only while fewer than `count` others may run.
 
+use std::collections::BTreeSet;
+
 use palisade_contract::Result;
 use palisade_instances::State;
 use palisade_state::planted;
@@ -31,6 +33,7 @@ impl Plan<'_> {
         let limit = (stops_first && !spec.is_per_node()).then(|| spec.count + spec.canaries());
         let mut running = rows.values().filter(|row| occupies(row)).count();
         let mut usage = Usage::of(&self.workload, rows.values());
+        let mut relied_on = BTreeSet::new();
         for row in pending {
             let Some(place) = self.cluster.place(&rows, &row.id)? else {
                 self.explain(row, "", "");
@@ -54,7 +57,9 @@ impl Plan<'_> {
                 continue;
             }
             running += 1;
-            self.actions.push(Action::RelyOn(place.node.clone()));
+            if relied_on.insert(place.node.clone()) {
+                self.actions.push(Action::RelyOn(place.node.clone()));
+            }
             let keeps_binding = self.slots.is_some() || row.replaces.is_some();
             let Some(row) = self.edit(&row.id) else { break };
             row.instance.assign(place);

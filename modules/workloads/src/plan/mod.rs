@@ -43,8 +43,8 @@ use crate::{
     spec::WorkloadSpec,
 };
 
-/// The most records that one plan changes.
-const BATCH_MAX: usize = 200;
+/// So many changed instances always fit in one transaction.
+pub(crate) const BATCH_MAX: usize = 200;
 
 /// What is stored about a workload, and the time.
 #[derive(Clone)]
@@ -55,6 +55,8 @@ pub(crate) struct Input {
     pub vacancies: BTreeMap<InstanceId, Vacancy>,
     pub now_ms: u64,
     pub wall_ms: u64,
+    /// The most instances that the plan may change.
+    pub batch_max: usize,
 }
 
 /// What must be done besides writing the changed instances.
@@ -105,6 +107,7 @@ pub(crate) struct Plan<'a> {
     followed: BTreeSet<InstanceId>,
     now_ms: u64,
     wall_ms: u64,
+    batch_max: usize,
     pub workload: WorkloadRow,
     pub rollout: Option<RolloutRow>,
     pub rows: Rows,
@@ -123,7 +126,7 @@ pub(crate) struct Plan<'a> {
 
 /// The next step that brings a workload's instances to what is wanted.
 pub(crate) fn plan(cluster: &dyn Cluster, input: Input) -> Result<Plan<'_>> {
-    let Input { mut workload, rollout, rows, vacancies, now_ms, wall_ms } = input;
+    let Input { mut workload, rollout, rows, vacancies, now_ms, wall_ms, batch_max } = input;
     let slots = Slots::of(cluster, &workload.spec)?;
     workload.nodes = slots.as_ref().map(|slots| slots.count(rows.values()));
     let (changed, actions, charge, again, timer_ms) = Default::default();
@@ -134,6 +137,7 @@ pub(crate) fn plan(cluster: &dyn Cluster, input: Input) -> Result<Plan<'_>> {
         slots,
         now_ms,
         wall_ms,
+        batch_max,
         workload,
         rollout,
         rows,
@@ -157,7 +161,7 @@ impl Plan<'_> {
         self.resolve_spared()?;
         self.end_delays()?;
         if self.workload.removing {
-            let live = self.rows.values().filter(|row| row.is_live()).take(BATCH_MAX);
+            let live = self.rows.values().filter(|row| row.is_live()).take(self.batch_max);
             let live: Vec<InstanceId> = live.map(|row| row.id.clone()).collect();
             // Some may be on a node that will never report again.
             self.again |= !live.is_empty();
@@ -207,7 +211,7 @@ impl Plan<'_> {
 
     /// Whether this plan takes another change. If not, the next one will.
     fn has_room(&mut self) -> bool {
-        let has_room = self.changed.len() < BATCH_MAX;
+        let has_room = self.changed.len() < self.batch_max;
         self.again |= !has_room;
         has_room
     }

@@ -20,15 +20,11 @@ use palisade_contract::{
 use palisade_instances::{Event, InstanceData, State, volumes::pin_to};
 use palisade_state::planted;
 
-use super::{
-    Action, Plan,
-    adopt::allows,
-    demand::{demand, free_numbers},
-};
+use super::{Action, Plan, adopt::allows, demand::demand};
 use crate::records::{InstanceRow, Ops, Trial, Vacancy, WorkloadRow};
 
-/// The most bytes that the new instances of one plan take, as estimated.
-const BATCH_BYTES_MAX: usize = 384 * 1024;
+/// The estimated bytes that the new instances of one plan may take, for each instance that it may change.
+const BYTES_EACH: usize = 1966;
 /// The bytes of an instance's or a volume's record.
 const ROW_BYTES: usize = 1024;
 /// How soon to check again whether the node that an instance waits for was removed.
@@ -50,7 +46,18 @@ pub(super) enum Cause {
 /// The instances that one pass creates.
 pub(super) struct Batch {
     taken: BTreeSet<u64>,
+    /// All lower numbers are taken.
+    lowest_free: u64,
     bytes: usize,
+}
+
+impl Batch {
+    fn free_number(&mut self) -> u64 {
+        while self.taken.contains(&self.lowest_free) {
+            self.lowest_free += 1;
+        }
+        self.lowest_free
+    }
 }
 
 /// What a new instance gets from the one whose place it takes.
@@ -144,7 +151,11 @@ impl Plan<'_> {
     }
 
     pub(super) fn batch(&self) -> Batch {
-        Batch { taken: self.rows.values().map(|row| row.number).collect(), bytes: 0 }
+        Batch {
+            taken: self.rows.values().map(|row| row.number).collect(),
+            lowest_free: 1,
+            bytes: 0,
+        }
     }
 
     /// Creates an instance's successor while the instance is still there.
@@ -205,7 +216,7 @@ impl Plan<'_> {
                     || one.vacancy.node.is_some()
             });
             vacant.sort_by_key(|one| (!one.vacancy.stopped, one.vacancy.number));
-            vacant.resize_with(count.min(super::BATCH_MAX + 1), Origin::default);
+            vacant.resize_with(count.min(self.batch_max + 1), Origin::default);
         }
         let mut batch = self.batch();
         for origin in vacant.into_iter().take(count) {
@@ -235,7 +246,7 @@ impl Plan<'_> {
         Origin { old, vacancy, moves_from }: Origin,
         trial: Option<Trial>,
     ) -> Result<()> {
-        if batch.bytes > BATCH_BYTES_MAX || !self.has_room() {
+        if batch.bytes > self.batch_max * BYTES_EACH || !self.has_room() {
             self.again = true;
             return Ok(());
         }
@@ -247,7 +258,7 @@ impl Plan<'_> {
         let highest = spec.task.has_volumes().then_some(u64::from(self.workload.spec.count));
         let is_usable = |number: &u64| highest.is_none_or(|highest| *number <= highest);
         let inherited = Some(vacancy.number).filter(|n| *n > 0 && !batch.taken.contains(n));
-        let number = inherited.filter(is_usable).or_else(|| free_numbers(&batch.taken).next());
+        let number = inherited.filter(is_usable).or_else(|| Some(batch.free_number()));
         let Some(number) = number.filter(is_usable) else { return Ok(()) };
         let (mut data, name) =
             (InstanceData::new(self.cluster.new_id()), format!("{}-{number}", spec.name));

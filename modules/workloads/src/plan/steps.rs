@@ -120,7 +120,7 @@ impl Plan<'_> {
         let mut old: Vec<&InstanceRow> = self.counted().filter(is_due).collect();
         old.sort_by_key(|row| (row.ops.stopped, row.is_good(), Reverse((row.version, row.number))));
         let old: Vec<InstanceRow> =
-            old.into_iter().take(count.min(super::BATCH_MAX + 1)).cloned().collect();
+            old.into_iter().take(count.min(self.batch_max + 1)).cloned().collect();
         let mut batch = self.batch();
         old.iter().try_for_each(|row| self.start_successor(&mut batch, row, Cause::Update))?;
         Ok(old.len())
@@ -130,7 +130,7 @@ impl Plan<'_> {
     pub(super) fn take(&mut self, step: &Step, trial: Option<Trial>) -> Result<()> {
         let rows = |ids: &[String]| -> Vec<InstanceRow> {
             let rows = ids.iter().filter_map(|id| self.rows.get(&InstanceId::parse(id)?));
-            rows.filter(|row| row.lease.is_none()).take(super::BATCH_MAX + 1).cloned().collect()
+            rows.filter(|row| row.lease.is_none()).take(self.batch_max + 1).cloned().collect()
         };
         let (up, restarts) = (self.workload.is_up(), self.workload.restarts);
         // A finished instance has no allocation to run with, so a new one takes its place.

@@ -133,7 +133,15 @@ impl Model {
                 versions: vec![spec],
                 ..Fake::default()
             },
-            input: Input { workload, rollout: None, rows, vacancies, now_ms: 1, wall_ms: 1 },
+            input: Input {
+                workload,
+                rollout: None,
+                rows,
+                vacancies,
+                now_ms: 1,
+                wall_ms: 1,
+                batch_max: super::BATCH_MAX,
+            },
         }
     }
 

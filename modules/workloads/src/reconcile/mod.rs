@@ -8,7 +8,7 @@ pub(crate) mod report;
 use futures::future::BoxFuture;
 use palisade_capacity::service::Pools;
 use palisade_contract::{
-    Context, Error, InstanceId, NodeId, ReconcileContext, Reconciler, Result, ShardBy,
+    Code, Context, Error, InstanceId, NodeId, ReconcileContext, Reconciler, Result, ShardBy,
     module::Run,
     node::NodePhase,
     tenants::{Amounts, Charging},
@@ -18,7 +18,7 @@ use palisade_instances::{
     volumes::{self, VOLUMES},
 };
 use palisade_jobs::Jobs;
-use palisade_state::{Tx, View};
+use palisade_state::{Tx, View, packed};
 use serde_json::json;
 
 use crate::{
@@ -27,7 +27,7 @@ use crate::{
     ops::templates::Chain,
     outage,
     plan::{
-        Action, Input, Job, Plan,
+        Action, BATCH_MAX, Input, Job, Plan,
         demand::{demand, rules},
         plan,
     },
@@ -42,6 +42,9 @@ use crate::{
 
 /// The author of the versions that `update.autoRevert` creates.
 const CONTROL_PLANE: &str = "(control plane)";
+/// So many changed instances usually fit in one transaction if their rows are packed. Each transaction costs every node
+/// that it concerns a merge and a report.
+const PACKED_BATCH_MAX: usize = 600;
 /// The most vacancies of a removed workload that one transaction deletes.
 const SWEEP_MAX: usize = 200;
 /// How soon a volume that was attached gets its size and its schedule.
@@ -66,13 +69,22 @@ impl Reconciler for Reconcile {
 
     fn is_settled(&self, cx: &Context, view: &View, key: &str) -> Result<bool> {
         let mut trial = Tx::new(view.clone());
-        converge(cx, &mut trial, key)?;
+        converge(cx, &mut trial, key, BATCH_MAX)?;
         Ok(trial.is_empty())
     }
 
     fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
         Box::pin(async move {
-            cx.finish(|tx| converge(&cx.context, tx, key)).await?;
+            let is_packed = cx.view().format() >= packed::FORMAT;
+            let mut most = if is_packed { PACKED_BATCH_MAX } else { BATCH_MAX };
+            // After a conflict or a transaction that was too large, the batch is small.
+            let mut build = |tx: &mut Tx| {
+                converge(&cx.context, tx, key, std::mem::replace(&mut most, BATCH_MAX))
+            };
+            match cx.finish(&mut build).await {
+                Err(error) if error.code == Code::TooLarge => cx.finish(&mut build).await,
+                finished => finished,
+            }?;
             Ok(Run::Done)
         })
     }
@@ -101,7 +113,7 @@ impl Reconciler for Timer {
 }
 
 /// Instances are read from the view. Those that are written join the transaction's read set then.
-fn converge(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
+fn converge(cx: &Context, tx: &mut Tx, key: &str, batch_max: usize) -> Result<()> {
     let Some(workload) = tx.get(&WORKLOADS, &key.to_owned())? else { return Ok(()) };
     let cluster = Snapshot::new(cx, tx.view());
     let (view, prefix) = (&cluster.view, format!("{key}/"));
@@ -118,6 +130,7 @@ fn converge(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
         vacancies: vacancies.clone(),
         now_ms: clock.now_ms,
         wall_ms: clock.wall_ms,
+        batch_max,
     };
     let mut plan = plan(&cluster, input)?;
     for action in std::mem::take(&mut plan.actions) {
@@ -210,7 +223,7 @@ fn move_volume(
     let Some(mut volume) = tx.get(&VOLUMES, id)? else { return Ok(()) };
     match started {
         // A job works on another volume of its group.
-        Some(Err(error)) if error.code == palisade_contract::Code::Conflict => return Ok(()),
+        Some(Err(error)) if error.code == Code::Conflict => return Ok(()),
         Some(Err(error)) => volume.upkeep.failure = error.detail,
         _ => {}
     }

@@ -266,7 +266,8 @@ pub const INSTANCES: Table<String, InstanceRow> = Table::new(
             keys: |row: &InstanceRow| row.node().map(NodeId::key).into_iter().collect(),
         },
     ],
-);
+)
+.packed();
 
 /// Vacancies by `<workload id>/<id of the instance that left it>`.
 pub const VACANCIES: Table<String, Vacancy> = Table::new("workload_vacancies", &[]);

@@ -8,6 +8,7 @@ use palisade_contract::{
     node_spec::{NODE_SPEC_KIND, PAGES},
 };
 use palisade_scheduler::placement::ALLOCATIONS_MAX;
+use palisade_state::{packed, table::decoded_rows};
 use serde_json::json;
 
 use super::World;
@@ -107,4 +108,51 @@ fn a_resync_wakes_only_what_has_missed_a_change() {
     world.bench.commit(|tx| Ok(tx.put(&INSTANCES, &id, &row.value)?));
     world.bench.nodes.change("b", |node| node.phase = NodePhase::Lost);
     assert_eq!(unsettled(), [crate::RECONCILE_KIND, crate::NODES_KIND, NODE_SPEC_KIND]);
+}
+
+/// Transactions, bytes of log and decoded rows for each instance of a new workload with 20 on each node.
+fn cost_of_a_start(nodes: usize) -> [f64; 3] {
+    let names: Vec<String> = (0..nodes).map(|number| format!("n{number}")).collect();
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    let (world, count) = (World::new(&names), nodes * 20);
+    world.bench.store.raise_format(packed::FORMAT).unwrap();
+    let totals =
+        || [world.bench.view().applied().index, world.bench.store.logged_bytes(), decoded_rows()];
+    let before = totals();
+    let resources = json!({"cpumem": {"cpu-request": "100m", "memory-request": "64MiB"}});
+    let task = json!({"command": ["server"]});
+    world.apply(json!({"name": "web", "count": count, "task": task, "resources": resources}));
+    world.settle(&names);
+    let after = totals();
+    assert_eq!(world.ready(), count);
+    std::array::from_fn(|at| (after[at] - before[at]) as f64 / count as f64)
+}
+
+#[test]
+fn the_cost_of_starting_an_instance_is_bounded_at_any_size() {
+    for nodes in [10, 100] {
+        let costs @ [transactions, bytes, decodes] = cost_of_a_start(nodes);
+        assert!(transactions <= 0.5 && bytes <= 2800.0 && decodes <= 16.0, "{nodes}: {costs:?}");
+    }
+}
+
+#[test]
+fn a_batch_that_is_too_large_is_made_smaller() {
+    let world = World::new(&["a"]);
+    world.bench.store.raise_format(packed::FORMAT).unwrap();
+    let noise = |n: u32| super::templates::noise(&n.to_string(), 40);
+    let placement = json!({"excludes": Vec::from_iter((0..250).map(noise))});
+    world.apply(
+        json!({"name": "web", "count": 150, "task": {"command": ["x"]}, "placement": placement}),
+    );
+    world.settle(&["a"]);
+    assert_eq!(world.ready(), 150);
+}
+
+#[test]
+fn a_report_with_nothing_new_decodes_no_instance() {
+    let world = World::new(&["a"]);
+    world.apply(super::web(3));
+    world.settle(&["a"]);
+    assert_eq!(cost(&world, || assert!(!world.report("a"))), (0, vec![]));
 }

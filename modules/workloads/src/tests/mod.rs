@@ -29,6 +29,7 @@ mod rollouts;
 mod secrets;
 mod shared;
 mod signals;
+mod templates;
 mod volume_removal;
 mod volumes;
 mod volumes_random;
