@@ -61,7 +61,7 @@ async fn an_emptied_replica_makes_nobody_leader_who_lacks_what_was_acknowledged(
     let Simulated { wires, disks, mut replicas, .. } = formed(tuning()).await;
     for replica in &replicas {
         eventually("all have reported", || {
-            (1..=3).all(|id| replica.view().replica(id).is_some()).then_some(())
+            crate::support::is_settled(&replica.view(), 3).then_some(())
         })
         .await;
     }
@@ -92,7 +92,7 @@ async fn a_request_from_before_its_log_grew_does_not_end_a_sound_replica() {
     let Simulated { wires, mut replicas, .. } = formed(tuning()).await;
     for replica in &replicas {
         eventually("all have reported", || {
-            (1..=3).all(|id| replica.view().replica(id).is_some()).then_some(())
+            crate::support::is_settled(&replica.view(), 3).then_some(())
         })
         .await;
     }

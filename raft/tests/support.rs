@@ -220,7 +220,7 @@ impl Cluster {
         // Wait for every replica's report, so that only the test writes from now on.
         for replica in self.replicas() {
             eventually("all have reported", || {
-                (replica.view().replicas().count() == members.len()).then_some(())
+                is_settled(&replica.view(), members.len()).then_some(())
             })
             .await;
         }
@@ -381,4 +381,10 @@ pub fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
         .collect();
     found.sort();
     found
+}
+
+/// Whether all members have reported, and the format that they read is active. The replicas then write nothing more.
+pub fn is_settled(view: &palisade_state::View, members: usize) -> bool {
+    let common = view.replicas().map(|(_, row)| row.format_max).min();
+    view.replicas().count() == members && common == Some(view.format())
 }

@@ -475,7 +475,7 @@ async fn replies_that_were_given_before_a_read_do_not_confirm_it() {
         || futures::stream::iter(0..200).for_each(|_| tokio::task::yield_now());
     let Simulated { wires, replicas, .. } = formed(Tuning { silence: None, ..tuning() }).await;
     let leader = replicas[leads(&replicas).await].clone();
-    let has_all_reports = |replica: &Arc<Replica>| replica.view().replicas().count() == 3;
+    let has_all_reports = |replica: &Arc<Replica>| crate::support::is_settled(&replica.view(), 3);
     eventually("nothing is left to say", || replicas.iter().all(has_all_reports).then_some(()))
         .await;
     all_have_had_their_turn().await;

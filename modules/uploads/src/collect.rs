@@ -11,7 +11,7 @@ use std::{
 
 use futures::future::BoxFuture;
 use palisade_contract::{Error, ReconcileContext, Reconciler, Registry, Result, Run, ShardBy};
-use palisade_state::{Tx, View};
+use palisade_state::{Tx, View, packed};
 
 use crate::records::{UPLOADS, UploadRow, save};
 
@@ -35,13 +35,15 @@ impl SpecTables {
     }
 
     /// The digests that specs contain.
-    pub(crate) fn digests<'a>(&self, view: &'a View) -> Result<BTreeSet<&'a str>> {
+    pub(crate) fn digests(&self, view: &View) -> Result<BTreeSet<String>> {
         let tables = self.0.get().ok_or_else(|| Error::internal("uploads is not registered"))?;
         let mut digests = BTreeSet::new();
         for (_, row) in tables.iter().flat_map(|table| view.rows(table, &[], None)) {
-            let text = str::from_utf8(row.value()).map_err(Error::internal)?;
+            let json = packed::json(row.value()).map_err(Error::internal)?;
+            let text = str::from_utf8(&json).map_err(Error::internal)?;
             let found = text.match_indices("sha256:");
-            digests.extend(found.filter_map(|(at, prefix)| text.get(at..at + prefix.len() + 64)));
+            let found = found.filter_map(|(at, prefix)| text.get(at..at + prefix.len() + 64));
+            digests.extend(found.map(str::to_owned));
         }
         Ok(digests)
     }
