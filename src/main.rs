@@ -1,8 +1,5 @@
 //! The binary.
 
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 fn main() -> std::process::ExitCode {
     palisade::Builder::new().run()
 }

@@ -325,12 +325,6 @@ fn user(config: &RunConfig) -> Result<Option<User>, Problem> {
 }
 
 fn assume(config: &RunConfig, user: Option<&User>) -> Result<(), Problem> {
-    // Our allocator turns huge pages off for its process, and the workload would inherit that.
-    if rustix::thread::transparent_huge_pages_are_disabled().unwrap_or(false) {
-        rustix::thread::disable_transparent_huge_pages(false).map_err(|error| {
-            Problem::new("START_FAILED", format!("cannot allow transparent huge pages: {error}"))
-        })?;
-    }
     if isolated_uid(&config.user).is_some() {
         rustix::thread::set_no_new_privs(true).map_err(|error| {
             Problem::new("START_FAILED", format!("cannot set no_new_privs: {error}"))
