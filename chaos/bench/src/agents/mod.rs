@@ -50,6 +50,18 @@ const BEFORE_LOSS: Duration = Duration::from_secs(29);
 const PATIENCE: Duration = Duration::from_secs(120);
 /// Linux reports CPU time in hundredths of a second.
 const TICKS_PER_SECOND: f64 = 100.0;
+/// The goal for starting instances.
+const STARTS_PER_SECOND: f64 = 5000.0;
+
+/// What the replicas use while nothing changes.
+struct Idle {
+    /// In percent of a core.
+    cpu: f64,
+    /// The part of `cpu` that the history writers use. After a large start they are still catching up.
+    history_cpu: f64,
+    /// Log entries a second.
+    entries: f64,
+}
 
 struct Run {
     rig: Rig,
@@ -93,7 +105,7 @@ impl Run {
         self.deploy("victim".to_owned(), VICTIM_INSTANCES, json!({})).await?;
         let cordon = Request::post(format!("{BASE}/nodes/{VICTIM}/cordon"), "cordon", json!({}));
         self.http.ask(&cordon, PATIENCE).await?;
-        let (_, baseline) = self.idle(IDLE / 2).await?;
+        let baseline = self.idle(IDLE / 2).await?.entries;
         let clock = Clock::start();
         self.fleet.join(agents - 1).await?;
         self.show(&format!("join {agents} agents"), clock.elapsed().as_secs_f64(), "s", None);
@@ -105,25 +117,18 @@ impl Run {
         });
         stream::iter(racks).buffer_unordered(DEPLOYS_AT_ONCE).try_collect::<()>().await?;
         let instances = agents * each;
-        self.show(
-            &format!("start {instances} instances"),
-            clock.elapsed().as_secs_f64(),
-            "s",
-            None,
-        );
+        let (seconds, goal) = (clock.elapsed().as_secs_f64(), instances as f64 / STARTS_PER_SECOND);
+        self.show(&format!("start {instances} instances"), seconds, "s", Some(goal));
 
         // The node's grace period passes while the idle fleet is measured.
         let (wanted, others, ended) = (self.fleet.running(), self.fleet.len() - 1, Clock::start());
         self.fleet.end(VICTIM);
         let displaced = wanted - self.fleet.running();
         clock::sleep(IDLE).await;
-        let (cpu, entries) = self.idle(IDLE).await?;
-        self.show(
-            &format!("CPU of all replicas, {others} idle agents"),
-            cpu,
-            "% of a core",
-            Some(40.0),
-        );
+        let Idle { cpu, history_cpu, entries } = self.idle(IDLE).await?;
+        let measure = format!("CPU of all replicas, {others} idle agents");
+        self.show(&measure, cpu, "% of a core", Some(20.0));
+        self.show("of which writing history", history_cpu, "% of a core", None);
         // The replicas' own heartbeats vary by about one entry a second.
         self.show(
             "log entries caused by idle agents",
@@ -133,7 +138,7 @@ impl Run {
         );
         let memory = self.pids().into_iter().filter_map(system::resident).map(|one| one.all).max();
         let memory = memory.context("no replica runs")? as f64 / 1e6;
-        self.show(&format!("memory of a replica, {wanted} instances"), memory, "MB", Some(600.0));
+        self.show(&format!("memory of a replica, {wanted} instances"), memory, "MB", Some(500.0));
 
         clock::sleep(BEFORE_LOSS.saturating_sub(ended.elapsed())).await;
         let lost = self.until_lost().await?;
@@ -167,18 +172,22 @@ impl Run {
         healthy.with_context(|| format!("workload {name} does not become healthy"))
     }
 
-    /// The replicas' CPU in percent of a core, and their log entries a second.
-    async fn idle(&self, time: Duration) -> Result<(f64, f64)> {
+    async fn idle(&self, time: Duration) -> Result<Idle> {
         let applied = || async {
             let status = self.rig.status(0, PATIENCE).await.context("replica 1 does not answer")?;
             anyhow::Ok(status.applied)
         };
         let (pids, first) = (self.pids(), applied().await?);
-        let (ticks, clock) = (system::cpu_ticks(&pids), Clock::start());
+        let ticks = || (system::cpu_ticks(&pids), system::thread_ticks(&pids, "history"));
+        let (before, clock) = (ticks(), Clock::start());
         clock::sleep(time).await;
-        let (ticks, seconds) = (system::cpu_ticks(&pids) - ticks, clock.elapsed().as_secs_f64());
-        let entries = (applied().await? - first) as f64;
-        Ok((ticks as f64 / TICKS_PER_SECOND / seconds * 100.0, entries / seconds))
+        let (after, seconds) = (ticks(), clock.elapsed().as_secs_f64());
+        let percent = |ticks: u64| ticks as f64 / TICKS_PER_SECOND / seconds * 100.0;
+        Ok(Idle {
+            cpu: percent(after.0 - before.0),
+            history_cpu: percent(after.1.saturating_sub(before.1)),
+            entries: (applied().await? - first) as f64 / seconds,
+        })
     }
 
     /// Returns a clock that started before the node was lost: with the last request that did not find it so.

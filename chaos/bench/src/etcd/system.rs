@@ -43,6 +43,19 @@ pub(crate) fn cpu_ticks(pids: &[u32]) -> u64 {
     pids.iter().filter_map(|pid| Stat::read(*pid)).map(|stat| stat.cpu_ticks).sum()
 }
 
+/// CPU ticks of the threads called `name` in these processes.
+pub(crate) fn thread_ticks(pids: &[u32], name: &str) -> u64 {
+    let threads = pids.iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task")));
+    let stats = threads.flatten().flatten().map(|thread| thread.path().join("stat"));
+    stats.flat_map(fs::read_to_string).filter_map(|stat| parse_thread(&stat, name)).sum()
+}
+
+/// The user and system time in a thread's `stat` file, which are its 14th and 15th fields.
+fn parse_thread(stat: &str, name: &str) -> Option<u64> {
+    let (_, rest) = stat.split_once(&format!(" ({name}) "))?;
+    rest.split_ascii_whitespace().skip(11).take(2).map(|ticks| ticks.parse::<u64>().ok()).sum()
+}
+
 /// Waits until these processes do next to nothing: what one measurement leaves behind (snapshots,
 /// compaction, collection of garbage) must not be charged to the next one. Answers whether they do.
 pub(crate) async fn until_idle(pids: &[u32], limit: Duration) -> bool {
@@ -161,6 +174,13 @@ mod tests {
         assert_eq!(parse_resident("VmRSS:\t  2048 kB\nRssAnon:\t    1234 kB\n"), read);
         assert_eq!(parse_resident("VmRSS:\t  10 kB\n"), None);
         assert!(resident(std::process::id()).unwrap().anonymous > 0);
+    }
+
+    #[test]
+    fn a_thread_counts_its_own_time_and_only_under_its_name() {
+        let stat = "7 (history) S 1 7 7 0 -1 4194368 9 0 0 0 30 4 500 600 25 5 9 0 100";
+        assert_eq!(parse_thread(stat, "history"), Some(34));
+        assert_eq!(parse_thread(stat, "apply"), None);
     }
 
     #[test]

@@ -126,12 +126,12 @@ fn lines(rounds: &[(Sample, Sample)], instances: usize) -> Vec<Line> {
         line((measure, unit, goal), figures).of("nomad").with("instances", instances)
     };
     vec![
-        of("start a cluster", "s", Goal::None, |it| it.start),
-        of("memory of the empty cluster (PSS)", "MiB", Goal::None, |it| it.empty),
-        of(&format!("deploy {instances} instances"), "s", goal(0.04), |it| it.deploy),
-        of("memory for each instance (PSS)", "MiB", goal(0.016), |it| it.each),
-        of("idle CPU", "% of a core", Goal::None, |it| it.idle),
-        of(&format!("rolling update by {BATCH}"), "s", goal(0.1), |it| it.update),
+        of("start a cluster", "s", goal(0.1), |it| it.start),
+        of("memory of the empty cluster (PSS)", "MiB", goal(0.4), |it| it.empty),
+        of(&format!("deploy {instances} instances"), "s", goal(0.02), |it| it.deploy),
+        of("memory for each instance (PSS)", "MiB", goal(0.005), |it| it.each),
+        of("idle CPU", "% of a core", goal(0.05), |it| it.idle),
+        of(&format!("rolling update by {BATCH}"), "s", goal(0.05), |it| it.update),
         of("remove all instances", "s", Goal::None, |it| it.remove),
     ]
 }
@@ -157,8 +157,11 @@ mod tests {
     #[test]
     fn goals_are_ratios_of_ours_to_nomad_at_100_instances() {
         let expected = [
+            json!(["start a cluster", 0.05, true, 0.03]),
+            json!(["memory of the empty cluster (PSS)", 0.05, true, 0.03]),
             json!(["deploy 100 instances", 0.05, false, 0.03]),
             json!(["memory for each instance (PSS)", 0.05, false, 0.03]),
+            json!(["idle CPU", 0.05, true, 0.03]),
             json!(["rolling update by 10", 0.05, true, 0.03]),
         ];
         assert_eq!(judged(100), expected);
