@@ -44,6 +44,9 @@ use crate::{
 
 /// Pause after the system refused to accept a connection, so that it can recover.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// How many connections may wait to be accepted, if `net.core.somaxconn` allows it. When a replica dies, all its agents
+/// connect to the others at once. The kernel ignores those that do not fit, and they try again only after a second or more.
+const BACKLOG: i32 = 4096;
 const CHECK: Duration = Duration::from_secs(1);
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
@@ -258,6 +261,8 @@ async fn bind(address: &str) -> Result<(TcpListener, SocketAddr), ServeError> {
         }
     };
     let listener = TcpListener::bind(address).await.map_err(failed)?;
+    // `bind` listens with a backlog of 128.
+    rustix::net::listen(&listener, BACKLOG).map_err(|errno| failed(errno.into()))?;
     let local = listener.local_addr().map_err(failed)?;
     Ok((listener, local))
 }
@@ -526,4 +531,19 @@ async fn answer(
         };
     }
     shared.rest.handle(request, peer.as_ref()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_burst_of_connections_waits_to_be_accepted() {
+        let (_listener, address) = bind("127.0.0.1:0").await.unwrap();
+        // Nothing accepts them, so each stays in the kernel's queue, even after it is closed.
+        for number in 0..500 {
+            let connected = std::net::TcpStream::connect_timeout(&address, Duration::from_secs(30));
+            assert!(connected.is_ok(), "connection {number}: {connected:?}");
+        }
+    }
 }
