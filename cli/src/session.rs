@@ -2,7 +2,7 @@
 
 use std::{
     ops::ControlFlow,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
     time::Duration,
 };
 
@@ -101,8 +101,10 @@ impl Narrow {
 #[derive(Debug)]
 pub struct Session {
     global: Global,
-    /// The verb was given several things.
-    is_list: AtomicBool,
+    /// How many names or files the command was given.
+    count: AtomicUsize,
+    /// Which of them it is working on, from 1. It is 0 before the first and after the last.
+    position: AtomicUsize,
     /// A JSON array is begun on stdout.
     is_open: AtomicBool,
 }
@@ -111,7 +113,7 @@ impl Session {
     /// A session with these flags.
     #[must_use]
     pub fn new(global: Global) -> Self {
-        Self { global, is_list: AtomicBool::default(), is_open: AtomicBool::default() }
+        Self { global, count: 0.into(), position: 0.into(), is_open: AtomicBool::default() }
     }
 
     /// Runs a verb. What it has printed is one document, also when it fails halfway.
@@ -119,14 +121,31 @@ impl Session {
     /// # Errors
     /// The runtime cannot start, or the verb fails.
     pub fn run(&self, verb: impl Future<Output = Outcome>) -> Outcome {
-        let ended = super::small_runtime()?.block_on(verb);
+        let ended = super::small_runtime()?.block_on(verb).map_err(|error| self.locate(error));
         if self.is_open.load(Ordering::Relaxed) { ended.and(output::data(b"\n]\n")) } else { ended }
     }
 
     /// The things that the verb changes one by one: of several, the records are printed as one list.
-    pub(super) fn each<'a, T>(&self, things: &'a [T]) -> &'a [T] {
-        self.is_list.store(things.len() > 1, Ordering::Relaxed);
-        things
+    pub(super) fn each<'a, T>(&'a self, things: &'a [T]) -> impl Iterator<Item = &'a T> {
+        self.count.store(things.len(), Ordering::Relaxed);
+        let mut rest = things.iter();
+        std::iter::from_fn(move || {
+            let next = rest.next();
+            let position = if next.is_some() { things.len() - rest.len() } else { 0 };
+            self.position.store(position, Ordering::Relaxed);
+            next
+        })
+    }
+
+    /// Adds which of several names or files failed, and that the command did not go on.
+    fn locate(&self, failure: Failure) -> Failure {
+        let count = self.count.load(Ordering::Relaxed);
+        let position = self.position.load(Ordering::Relaxed);
+        if count < 2 || position == 0 {
+            return failure;
+        }
+        let rest = if position < count { "; later items were not tried" } else { "" };
+        failure.note(format!("stopped at item {position} of {count}{rest}"))
     }
 
     /// Prints the record of a thing that was changed, at once: the verb may be interrupted at the next.
@@ -157,7 +176,7 @@ impl Session {
 
     pub(crate) fn print_as(&self, layout: &Layout, record: &Value) -> Outcome {
         match self.format() {
-            format @ (Format::Json | Format::Yaml) if self.is_list.load(Ordering::Relaxed) => {
+            format @ (Format::Json | Format::Yaml) if self.count.load(Ordering::Relaxed) > 1 => {
                 let (before, after) = match format {
                     Format::Yaml => ("- ", "\n"),
                     _ if self.is_open.swap(true, Ordering::Relaxed) => (",\n  ", ""),

@@ -204,6 +204,11 @@ fn commands_take_several_files_and_names_and_a_start_time() {
     let jobs = names("job submit -f a-job.json -f b-job.json --no-wait").replace('\n', " ");
     let cancelled = run(&dev, &format!("job cancel {jobs}-o json")).json();
     assert_eq!([&cancelled[0]["state"], &cancelled[1]["state"]], ["cancelled"; 2]);
+    let skipped = "stopped at item 2 of 3; later items were not tried";
+    for group in ["workload", "subscription"] {
+        run(&dev, &format!("{group} rm a missing b --dry-run")).ends(3).says(&[skipped]);
+    }
+    run(&dev, "pool rm missing default").ends(3).says(&["stopped at item 1 of 2"]);
     assert_eq!(names("subscription rm a b").lines().count(), 2);
     assert_eq!(names("subscription ls"), "");
 

@@ -81,7 +81,7 @@ impl ApiToken {
                 output::print_list::<ApiTokens>(session.format(), &tokens)
             }
             Verb::Rm { tokens, dry_run } => {
-                for token in session.each(&tokens).iter().map(|given| super::token::id_of(given)) {
+                for token in session.each(&tokens).map(|given| super::token::id_of(given)) {
                     let call = Call::delete(format!("{BASE}/api-tokens/{}", segment(token)));
                     let answer = client.call(call.dry_run(dry_run)).await?;
                     print_change::<ApiTokens>(session, &answer.body, token, "revoked", dry_run)?;

@@ -184,7 +184,7 @@ fn remove(session: &Session, path: &std::path::Path, names: &[String]) -> Outcom
         contexts.current.take_if(|current| current == name);
     }
     contexts.save(path)?;
-    session.each(names).iter().try_for_each(|name| {
+    session.each(names).try_for_each(|name| {
         super::node::print_change::<Stores>(
             session,
             &json!({ "name": name }),

@@ -420,7 +420,7 @@ impl Letters {
             }
         }
         let (mut handled, mut left, mut held) = (0, 0, false);
-        for call in session.each(&calls).iter().cloned() {
+        for call in session.each(&calls).cloned() {
             let answer = self.one.post(session, "/dead-letters/drop", call, self.dry_run).await?;
             if is_held(session, &answer)? {
                 held = true;

@@ -147,7 +147,7 @@ impl Token {
                 flag.list::<Tokens>(session, call).await
             }
             Verb::Rm { tokens, whose, dry_run } => {
-                for token in session.each(&tokens).iter().map(|given| id_of(given)) {
+                for token in session.each(&tokens).map(|given| id_of(given)) {
                     let call = Call::delete(format!("{BASE}/join-tokens/{}", segment(token)));
                     let answer = client.call(whose.say(call).dry_run(dry_run)).await?;
                     print_change::<Tokens>(session, &answer.body, token, "revoked", dry_run)?;
