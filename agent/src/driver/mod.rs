@@ -313,6 +313,11 @@ pub trait Driver: Send + Sync + 'static {
         false
     }
 
+    /// Whether the instance counts as running only because its start got no response. Its health checks then fail.
+    fn is_start_unconfirmed(&self, _id: &str) -> bool {
+        false
+    }
+
     /// Where to reach a port, given by its number on the node or in the instance. `None`: on the node's own addresses.
     fn endpoint(&self, _id: &str, _port: u16) -> Option<Endpoint> {
         None

@@ -31,9 +31,12 @@ impl Prober for NetProber {
     fn probe(&self, probe: Probe) -> BoxFuture<'static, Result<(), String>> {
         let mut probe = probe;
         let mut hosts = self.hosts.clone();
-        let endpoint = self
-            .drivers
-            .get(&probe.driver)
+        let driver = self.drivers.get(&probe.driver);
+        // An engine that dies during a start can leave its proxy on the published port, which accepts connections.
+        if driver.is_some_and(|driver| driver.is_start_unconfirmed(&probe.id)) {
+            return Box::pin(async { Err("its start has not been confirmed".to_owned()) });
+        }
+        let endpoint = driver
             .and_then(|driver| super::endpoint::redirect(driver.as_ref(), &mut probe, &mut hosts));
         match probe.kind {
             Kind::Tcp(tcp) if matches!(endpoint, Some(Endpoint::Proxy(_))) => {

@@ -1,6 +1,12 @@
 //! An engine that goes away and comes back.
 
-use palisade_agent::driver::{Cause, Driver, SignalName, docker::DockerDriver};
+use std::{collections::BTreeMap, fs, net::TcpListener, sync::Arc};
+
+use palisade_agent::{
+    driver::{Cause, Driver, DriverContext, SharedDriver, SignalName, docker::DockerDriver},
+    health::{NetProber, Probe, Prober},
+};
+use palisade_proto::agent::{TcpCheck, health_check::Kind};
 use palisade_test_engine::{BUSYBOX, Engine};
 
 use super::{Node, end, kill, launch, output, run_of};
@@ -73,4 +79,29 @@ async fn an_outage_of_docker_is_a_warning_and_ends_only_what_it_stopped() {
     assert_eq!(end(&driver, "stays").await.cause, Cause::Rebooted);
     engine.stop();
     engine.start(true);
+}
+
+#[tokio::test]
+async fn a_container_whose_start_was_not_confirmed_is_not_healthy() {
+    // Like the proxy of an engine that died, it takes connections and keeps them open.
+    let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = proxy.local_addr().unwrap().port();
+    let dir = tempfile::tempdir().unwrap();
+    for (id, pid) in [("confirmed", 7), ("unconfirmed", 0)] {
+        let record = serde_json::json!({"id": id, "run": 1, "container": id, "pid": pid, "ports": [[port, 80]]});
+        let instance = dir.path().join("instances").join(id);
+        fs::create_dir_all(&instance).unwrap();
+        fs::write(instance.join("record.json"), record.to_string()).unwrap();
+    }
+    let mut context = DriverContext::default();
+    context.dir = dir.path().to_owned();
+    context.settings.insert("socket".into(), dir.path().join("absent").to_str().unwrap().into());
+    let driver: SharedDriver = Arc::new(DockerDriver::open(context).await.unwrap());
+    let prober = NetProber::new("", Arc::new(BTreeMap::from([("docker".to_owned(), driver)])));
+    let probe = |id: &str| {
+        let kind = Kind::Tcp(TcpCheck { port: port.into() });
+        prober.probe(Probe { id: id.into(), driver: "docker".into(), kind })
+    };
+    assert_eq!(probe("confirmed").await, Ok(()));
+    assert_eq!(probe("unconfirmed").await, Err("its start has not been confirmed".to_owned()));
 }

@@ -377,6 +377,11 @@ impl Driver for DockerDriver {
             || problem.code == CLIENT_AWAITED
     }
 
+    fn is_start_unconfirmed(&self, id: &str) -> bool {
+        let is_unconfirmed = |record: &Record| record.is_running() && record.pid == 0;
+        self.inner.entry(id).is_some_and(|entry| entry.read(is_unconfirmed))
+    }
+
     fn endpoint(&self, id: &str, port: u16) -> Option<Endpoint> {
         self.inner.entry(id)?.read(|record| record.endpoint(port))
     }
