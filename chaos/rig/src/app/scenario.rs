@@ -161,7 +161,11 @@ impl<'a> Scenario<'a> {
 
     pub async fn serving(&self) -> Result<Serving> {
         let instances = self.laptop.json(&["ps", "--app", APP]).await?;
-        let instances = instances.as_array().into_iter().flatten().map(|one| {
+        // `up` can return while an instance that it replaced is still stopping.
+        let instances = instances.as_array().into_iter().flatten().filter(|one| {
+            !["stopping", "stopped"].iter().any(|phase| one["status"]["phase"] == *phase)
+        });
+        let instances = instances.map(|one| {
             format!("{} {} {}", one["id"], one["status"]["pid"], one["status"]["restarts"])
         });
         Ok(Serving { instances: instances.collect(), migration_runs: self.migration_runs().await? })
