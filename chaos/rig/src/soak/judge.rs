@@ -22,6 +22,8 @@ pub struct Sample {
     pub log: u64,
     /// Writes that were acknowledged by then, by all clients.
     pub writes: u64,
+    /// For an agent, the workloads that had been created and removed by then. For a replica, 0.
+    pub workloads: u64,
 }
 
 /// Something that is watched.
@@ -53,6 +55,14 @@ pub struct Bound {
     pub each_write: u64,
     /// Allowed for each minute.
     pub each_minute: u64,
+    /// Allowed to an agent for each workload.
+    pub each_workload: u64,
+}
+
+impl Bound {
+    const fn once(measure: Measure, once: u64) -> Self {
+        Self { measure, once, each_write: 0, each_minute: 0, each_workload: 0 }
+    }
 }
 
 const MIB: u64 = 1 << 20;
@@ -62,14 +72,15 @@ const KIB: u64 = 1 << 10;
 pub const BOUNDS: [Bound; 5] = [
     // Two caches that a short soak still fills: the newest 16 MiB of the log, and 32 MiB of history.
     // A write stays: with its record, its event, its audit record and the answer under its key.
-    Bound { measure: Measure::Memory, once: 48 * MIB, each_write: 8 * KIB, each_minute: 0 },
+    Bound { each_write: 8 * KIB, ..Bound::once(Measure::Memory, 48 * MIB) },
     // Connections come and go.
-    Bound { measure: Measure::Files, once: 12, each_write: 0, each_minute: 0 },
-    Bound { measure: Measure::Threads, once: 4, each_write: 0, each_minute: 0 },
+    Bound::once(Measure::Files, 12),
+    Bound::once(Measure::Threads, 4),
     // The next segment of the log is made ahead of use, up to 64 MiB at once. The slope takes one that comes in the
     // middle for half as much again, and history's store grows at the same time.
-    Bound { measure: Measure::Disk, once: 128 * MIB, each_write: 8 * KIB, each_minute: 0 },
-    Bound { measure: Measure::Log, once: 16 * KIB, each_write: 0, each_minute: 16 * KIB },
+    Bound { each_write: 8 * KIB, ..Bound::once(Measure::Disk, 128 * MIB) },
+    // An agent logs the start, stop and removal of each instance, and may run both instances of a workload.
+    Bound { each_minute: 16 * KIB, each_workload: KIB, ..Bound::once(Measure::Log, 16 * KIB) },
 ];
 
 /// What came of one measure of one process.
@@ -137,6 +148,7 @@ pub fn judge(process: &str, samples: &[Sample], warm_ms: u64) -> Option<Vec<Grow
     }
     let minutes = (last.at_ms - first.at_ms) as f64 / 60_000.0;
     let writes = last.writes.saturating_sub(first.writes) as f64;
+    let workloads = last.workloads.saturating_sub(first.workloads) as f64;
     let growth = |bound: Bound| {
         let point =
             |sample: &&Sample| (sample.at_ms as f64 / 60_000.0, bound.measure.of(sample) as f64);
@@ -149,6 +161,7 @@ pub fn judge(process: &str, samples: &[Sample], warm_ms: u64) -> Option<Vec<Grow
             grew: slope(&points) * minutes,
             bound: bound.once as f64
                 + bound.each_write as f64 * writes
+                + bound.each_workload as f64 * workloads
                 + bound.each_minute as f64 * minutes,
         }
     };
@@ -171,6 +184,7 @@ mod tests {
                 disk: 20 * MIB + number * 100 * KIB,
                 log: 4 * KIB,
                 writes: number * 100,
+                workloads: 0,
             };
             change(number, &mut sample);
             sample
@@ -211,6 +225,18 @@ mod tests {
         assert_eq!(too_much(&leaks), [Measure::Disk]);
         let talks = samples(|number, sample| sample.log += number * 8 * KIB);
         assert_eq!(too_much(&talks), [Measure::Log]);
+    }
+
+    #[test]
+    fn an_agent_may_log_a_few_lines_for_each_workload() {
+        let logging = |bytes: u64| {
+            samples(move |number, sample| {
+                sample.workloads = number * 12;
+                sample.log += sample.workloads * bytes;
+            })
+        };
+        assert_eq!(too_much(&logging(600)), []);
+        assert_eq!(too_much(&logging(2 * KIB)), [Measure::Log]);
     }
 
     #[test]

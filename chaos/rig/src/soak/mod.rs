@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -145,6 +145,9 @@ pub fn stated() -> String {
         if bound.each_minute > 0 {
             let _ = write!(text, ", {} a minute", show(bound.each_minute));
         }
+        if bound.each_workload > 0 {
+            let _ = write!(text, ", {} on an agent for each workload", show(bound.each_workload));
+        }
         text.push('\n');
     }
     text
@@ -172,23 +175,24 @@ async fn drive(options: &Options, binary: &Binary, folder: &Folder) -> Result<So
     let rig = Arc::new(rig);
     let (clock, stop) = (Clock::start(), Arc::new(AtomicBool::new(false)));
     let exits = clock::spawn(watch::exits(rig.clone(), clock, stop.clone()));
-    let churn = clock::spawn(churn(rig.clone(), stop.clone()));
+    let workloads = Arc::new(AtomicU64::new(0));
+    let churn = clock::spawn(churn(rig.clone(), workloads.clone(), stop.clone()));
     let stir = clock::spawn(stir(rig.clone(), clock, stop.clone()));
-    let written = Arc::new(std::sync::atomic::AtomicU64::new(0));
+    let written = Arc::new(AtomicU64::new(0));
     let mut clients = Vec::new();
     for id in 0..options.clients {
         let http = Http::new(rig.access.clone())?;
         let client = Client::new(id, options.clients, options.seed, http, clock, stop.clone());
         clients.push(clock::spawn(client.counted(written.clone()).run()));
     }
-    let samples = sample(&rig, clock, options.minutes * 60_000, &written).await;
+    let samples = sample(&rig, clock, options.minutes * 60_000, &written, &workloads).await;
     stop.store(true, Ordering::Relaxed);
     let mut operations: Vec<Operation> = Vec::new();
     for client in clients {
         operations.extend(client.await.context("a client ended")?);
     }
     stir.await.context("the leadership transfers ended")?;
-    let workloads = churn.await.context("the churn ended")?;
+    churn.await.context("the churn ended")?;
     let exits = exits.await.context("a watcher ended")?;
     let warm_ms = options.minutes * 60_000 / 3;
     let (mut growth, mut undecided) = (Vec::new(), Vec::new());
@@ -205,7 +209,7 @@ async fn drive(options: &Options, binary: &Binary, folder: &Folder) -> Result<So
         exits,
         samples,
         writes: written.load(Ordering::Relaxed),
-        workloads,
+        workloads: workloads.load(Ordering::Relaxed),
     })
 }
 
@@ -214,20 +218,23 @@ async fn sample(
     rig: &Rig,
     clock: Clock,
     until_ms: u64,
-    written: &std::sync::atomic::AtomicU64,
+    written: &AtomicU64,
+    workloads: &AtomicU64,
 ) -> Vec<(String, Vec<Sample>)> {
     let replicas = rig.seats.iter().filter(|seat| seat.id().is_some());
     let mut watched: Vec<(Arc<Member>, PathBuf, Vec<Sample>)> =
         replicas.map(|seat| (seat.member.clone(), seat.dir.clone(), Vec::new())).collect();
+    let first_agent = watched.len();
     for (index, agent) in rig.agents.iter().enumerate() {
         let dir = rig.dir.join(format!("agent-{}", index + 1));
         watched.push((agent.clone(), dir, Vec::new()));
     }
     while clock.millis() < until_ms {
-        for (member, dir, samples) in &mut watched {
+        for (index, (member, dir, samples)) in watched.iter_mut().enumerate() {
             let at_ms = clock.millis();
             let writes = written.load(Ordering::Relaxed);
-            if let Some(sample) = measure(member, dir, at_ms, writes) {
+            let workloads = if index < first_agent { 0 } else { workloads.load(Ordering::Relaxed) };
+            if let Some(sample) = measure(member, dir, at_ms, writes, workloads) {
                 samples.push(sample);
             }
         }
@@ -236,7 +243,7 @@ async fn sample(
     watched.into_iter().map(|(member, _, samples)| (member.name.clone(), samples)).collect()
 }
 
-fn measure(member: &Member, dir: &Path, at_ms: u64, writes: u64) -> Option<Sample> {
+fn measure(member: &Member, dir: &Path, at_ms: u64, writes: u64, workloads: u64) -> Option<Sample> {
     let pid = member.pid()?;
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let field = |name: &str| {
@@ -254,6 +261,7 @@ fn measure(member: &Member, dir: &Path, at_ms: u64, writes: u64) -> Option<Sampl
         disk: size(dir),
         log: member.log_length(),
         writes,
+        workloads,
     })
 }
 
@@ -268,15 +276,16 @@ fn size(dir: &Path) -> u64 {
     sizes.sum()
 }
 
-/// Workloads come, grow, shrink and go, one after the other; answers how many did.
-async fn churn(rig: Arc<Rig>, stop: Arc<AtomicBool>) -> u64 {
-    let mut done = 0;
+/// Creates, scales and removes one workload after another, and counts them in `done`.
+async fn churn(rig: Arc<Rig>, done: Arc<AtomicU64>, stop: Arc<AtomicBool>) {
     for number in 0_u64.. {
         if stop.load(Ordering::Relaxed) || rig.agents.is_empty() {
             break;
         }
         match one_workload(&rig, number).await {
-            Ok(()) => done += 1,
+            Ok(()) => {
+                done.fetch_add(1, Ordering::Relaxed);
+            }
             Err(error) => {
                 tracing::warn!(
                     error = format!("{error:#}"),
@@ -286,7 +295,6 @@ async fn churn(rig: Arc<Rig>, stop: Arc<AtomicBool>) -> u64 {
             }
         }
     }
-    done
 }
 
 async fn one_workload(rig: &Rig, number: u64) -> Result<()> {
