@@ -43,7 +43,7 @@ fn without_kind(arg: Arg, noun: &str) -> Arg {
     let kinds = match (noun, arg.get_id().as_str().trim_end_matches('s')) {
         ("approval", "tenant") => vec!["tenant", "approval-policy"],
         ("api-token", "token") => vec!["api-token"],
-        (_, "token") => vec!["token"],
+        (_, "token") => vec!["token", "join-token"],
         (_, "letter") => vec!["dead-letter"],
         (_, "key") => vec!["certificate"],
         (kind, "name") | (_, kind) => KINDS.into_iter().filter(|one| *one == kind).collect(),

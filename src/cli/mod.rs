@@ -11,6 +11,7 @@ mod init;
 mod login;
 mod man;
 mod serve;
+mod tips;
 pub(crate) mod ui;
 
 use std::{ffi::OsString, process::ExitCode};
@@ -142,10 +143,15 @@ fn check(args: &[OsString], builder: &Builder) -> Outcome {
     Ok(())
 }
 
+fn parse(mut root: clap::Command, args: &[OsString]) -> Result<clap::ArgMatches, clap::Error> {
+    root.try_get_matches_from_mut(args)
+        .map_err(|error| tips::for_unknown_command(usage::near(error), &root))
+}
+
 /// Runs the command, and returns the format in which to report its failure.
 fn parse_and_run(args: &[OsString], builder: Builder) -> Result<(Format, Outcome), clap::Error> {
     let declared = Declared::of(&builder.unchecked());
-    let line = help::shortened(command(&declared)).try_get_matches_from(args)?;
+    let line = parse(help::shortened(command(&declared)), args)?;
     if let Some(invocation) = declared.find(&line) {
         let session = Session::new(Global::from_arg_matches(&line)?);
         return Ok((session.format(), invocation.run(&session)));

@@ -149,6 +149,30 @@ fn an_unknown_verb_is_answered_with_the_near_one() {
 }
 
 #[test]
+fn a_tip_names_the_current_command() {
+    let tip = |line: &str| {
+        let args: Vec<OsString> = format!("palisade {line}").split(' ').map(Into::into).collect();
+        let text = near(parse(command(), &args).unwrap_err()).to_string();
+        text.lines().filter_map(|line| Some(line.split_once("tip: ")?.1)).collect::<String>()
+    };
+    assert_eq!(tip("tokn ls"), "did you mean `palisade join-token`?");
+    assert_eq!(tip("-o json imag ls"), "did you mean `palisade disk-image`?");
+    assert_eq!(tip("apply -f web.yaml"), "did you mean `palisade workload apply`?");
+    assert_eq!(tip("scale web 3"), "did you mean `palisade workload scale`?");
+    assert_eq!(tip("workload aply"), "a similar subcommand exists: 'apply'");
+    assert_eq!(tip("node scale"), "");
+}
+
+#[test]
+fn a_join_token_is_accepted_with_either_kind() {
+    for given in ["token/abc", "join-token/abc"] {
+        let line = command().get_matches_from(["palisade", "join-token", "rm", given]);
+        let verb = line.subcommand().unwrap().1.subcommand().unwrap().1;
+        assert_eq!(verb.get_one::<String>("tokens").unwrap(), "abc");
+    }
+}
+
+#[test]
 fn json_is_asked_for_also_on_a_line_that_cannot_be_read() {
     let asks = |line: &str| {
         let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();

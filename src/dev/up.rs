@@ -259,7 +259,7 @@ fn announce(
              \n\
              Try in another terminal:\n\
              \x20 palisade node ls\n\
-             \x20 palisade workload apply -f examples/hello.yaml\n\
+             \x20 palisade run -- uname -a\n\
              \x20 {}\n\n",
             addrs.join(" "),
             super::ingress::url(layout)?,

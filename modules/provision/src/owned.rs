@@ -59,7 +59,7 @@ pub fn key(tenant: &str, name: &str) -> String {
 pub fn missing(kind: &str, name: &str) -> Error {
     let group = if kind == "image" { "disk-image" } else { kind };
     Error::not_found(kind, name)
-        .hint(format!("run `palisade {group} ls`; a tenant's needs --tenant"))
+        .hint(format!("run `palisade {group} ls`; add --tenant if it belongs to a tenant"))
 }
 
 pub fn resource(kind: &'static str) -> impl Fn(&Value) -> Resource + Copy {

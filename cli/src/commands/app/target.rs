@@ -106,7 +106,7 @@ impl Target {
     pub async fn read(&self, client: &Client) -> Outcome<Value> {
         self.find(client).await?.ok_or_else(|| {
             Failure::new(Exit::NotFound, format!("there is no app {:?}", self.name))
-                .hint("`palisade up` deploys it, and `palisade app ls` lists the apps; a tenant's needs --tenant")
+                .hint("`palisade up` deploys it, and `palisade app ls` lists the apps; add --tenant if it belongs to a tenant")
         })
     }
 }

@@ -57,6 +57,6 @@ pub fn all() -> Vec<Method> {
 fn found(row: Option<Versioned<AppRow>>, name: &str) -> Result<Versioned<AppRow>> {
     row.ok_or_else(|| {
         Error::not_found("app", name)
-            .hint("run `palisade app ls` to list apps; a tenant's needs --tenant")
+            .hint("run `palisade app ls` to list apps; add --tenant if it belongs to a tenant")
     })
 }

@@ -166,8 +166,9 @@ pub(crate) fn store(cx: &MethodContext, tx: &mut Tx, pipeline: Pipeline) -> Resu
 
 fn find(view: &View, input: &OneSchedule) -> Result<Versioned<ScheduleRow>> {
     SCHEDULES.get(view, &format!("{}/{}", input.tenant, input.name))?.ok_or_else(|| {
-        Error::not_found("schedule", &input.name)
-            .hint("run `palisade schedule ls` to list schedules; a tenant's needs --tenant")
+        Error::not_found("schedule", &input.name).hint(
+            "run `palisade schedule ls` to list schedules; add --tenant if it belongs to a tenant",
+        )
     })
 }
 

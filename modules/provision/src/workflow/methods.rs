@@ -180,7 +180,7 @@ fn start(
 
 fn missing(input: &One) -> Error {
     Error::not_found("workflow of machine", &input.name)
-        .hint("run `palisade provision ls`; a tenant's needs --tenant")
+        .hint("run `palisade provision ls`; add --tenant if it belongs to a tenant")
 }
 
 fn cancel(cx: &MethodContext, tx: &mut Tx, input: One) -> Result<WorkflowRecord> {
