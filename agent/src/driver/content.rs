@@ -43,7 +43,7 @@ pub(super) use owner::{mounts_to_own, set_process_owner};
 pub(crate) use seeds::SEEDED;
 pub(crate) use tokens::{AWAITED as TOKEN_AWAITED, Tokens, hide_tokens};
 use volumes::Lock;
-pub(crate) use volumes::{OWNER, Volumes};
+pub(crate) use volumes::{OWNER, Volumes, is_shared};
 
 /// Follows the driver's name in the spec of an instance that an older agent must not start.
 pub(crate) const SUFFIX: &str = ".v2";

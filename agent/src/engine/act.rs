@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::{TryFutureExt, future::BoxFuture};
 
-use super::{Engine, Input, driver_name, host_paths, observe::INSPECT_AGAIN};
+use super::{Engine, Input, driver_name, host_paths, observe::INSPECT_AGAIN, predecessors};
 use crate::{
     converge::{Action, KILL_AGAIN},
     driver::{Problem, SecretValue, Start, content::TOKEN_AWAITED},
@@ -87,16 +87,16 @@ impl Engine {
                 let node = self.parts.node.clone();
                 let secrets = self.secrets.of(&spec);
                 self.mask.starts(id, secrets.values().cloned().collect());
-                let is_free = self.check_host_paths(&spec);
+                let checks = [self.check_host_paths(&spec), self.check_predecessors(&spec)];
                 let start = Start { spec, run: *run, restarts, node, secrets };
                 let mut start = self.start(driver.clone(), start)?;
                 if let Some((recorder, last)) = recorded(self) {
                     start = recorder.around_start(driver, id, last, start);
                 }
-                Ok(match is_free {
-                    Some(is_free) => Box::pin(is_free.and_then(|()| start)),
-                    None => start,
-                })
+                for check in checks.into_iter().flatten() {
+                    start = Box::pin(check.and_then(|()| start));
+                }
+                Ok(start)
             }
             Action::Stop { signal, grace, .. } => {
                 self.observed.entry(id.to_owned()).or_default().track.kill_at = Some(now + *grace);
@@ -126,6 +126,7 @@ impl Engine {
         if let Some(problem) = problem {
             let pause = match self.driver(id) {
                 _ if problem.code == host_paths::IN_USE => Some(host_paths::CHECK_AGAIN),
+                _ if problem.code == predecessors::AWAITED => Some(host_paths::CHECK_AGAIN),
                 _ if problem.code == crate::network::PENDING => Some(PENDING_PAUSE),
                 _ if problem.code == TOKEN_AWAITED => Some(PENDING_PAUSE),
                 driver => driver.filter(|one| one.is_pending(&problem)).map(|_| PENDING_PAUSE),

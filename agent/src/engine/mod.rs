@@ -43,6 +43,7 @@ mod group;
 mod host_paths;
 mod observe;
 mod pace;
+mod predecessors;
 mod report;
 mod resize;
 mod secrets;
@@ -168,6 +169,8 @@ pub struct Engine {
     suspended: Option<NodeSpec>,
     observed: Observed,
     driver_of: BTreeMap<String, String>,
+    /// The workload of each instance that is in the spec, or was and is still on the node.
+    workload_of: BTreeMap<String, String>,
     monitors: BTreeMap<String, Monitor>,
     /// The runs whose exit is being watched.
     watched: BTreeMap<String, u32>,
@@ -220,6 +223,7 @@ impl Engine {
             suspended: None,
             observed: Observed::new(),
             driver_of: BTreeMap::new(),
+            workload_of: BTreeMap::new(),
             monitors: BTreeMap::new(),
             watched: BTreeMap::new(),
             conditions: BTreeMap::new(),
@@ -410,6 +414,9 @@ impl Engine {
                 self.uncertain.now(&instance.id);
             }
             self.driver_of.entry(instance.id.clone()).or_insert_with(|| driver_name(instance));
+            self.workload_of
+                .entry(instance.id.clone())
+                .or_insert_with(|| instance.workload.clone());
         }
         self.observed.retain(|id, seen| {
             self.agenda.now(id);
@@ -421,6 +428,7 @@ impl Engine {
             seen.instance.is_some() || seen.may_run()
         });
         self.driver_of.retain(|id, _| self.observed.contains_key(id));
+        self.workload_of.retain(|id, _| self.observed.contains_key(id));
         self.forget_unused_sizes();
         self.follow_tokens();
         self.remove_unused_files();

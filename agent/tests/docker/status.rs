@@ -63,6 +63,30 @@ async fn a_writer_waits_for_one_that_has_left_the_spec() {
 }
 
 #[tokio::test]
+async fn a_shared_volume_waits_for_an_instance_of_the_same_workload_that_has_left_the_spec() {
+    let Some(engine) = palisade_test_engine::docker() else { return };
+    let (rig, node) = (Rig::new(), Node::new(&engine, "predecessor"));
+    let of = |workload: &str, id: &str| {
+        let (volume, volume_name) = ("vol_1".into(), "shop_data".into());
+        let spec = mounting(id, Mount { volume, volume_name, ..Mount::default() });
+        InstanceSpec { workload: workload.into(), ..spec }
+    };
+    let agent = agent_of(&rig, &node).await;
+    agent.handle.offer(spec_of(1, 1, vec![of("db", "first")])).await;
+    agent.reaches("first", InstancePhase::Healthy).await;
+
+    agent.handle.offer(spec_of(2, 1, vec![of("db", "second"), of("web", "other")])).await;
+    agent.reaches("other", InstancePhase::Healthy).await;
+    let waiting = agent.shows("second", "PREDECESSOR_AWAITED").await;
+    assert_eq!((waiting.phase(), node.containers()), (InstancePhase::Pending, 2), "SAFE-1");
+    assert_eq!(waiting.message, "waiting for first to stop before mounting volume shop_data");
+    engine.run(&["kill", "palisade-first-first"]);
+    agent.reaches("second", InstancePhase::Healthy).await;
+    drop(agent);
+    engine.run(&["rm", "-f", "palisade-second-second", "palisade-other-other"]);
+}
+
+#[tokio::test]
 async fn a_paused_container_is_not_healthy() {
     let Some(engine) = palisade_test_engine::docker() else { return };
     let (rig, node) = (Rig::new(), Node::new(&engine, "paused"));

@@ -147,6 +147,18 @@ impl Volumes {
         Ok((lock, dir))
     }
 
+    /// The instances that may still run with a volume.
+    pub(crate) async fn users(&self, id: &str) -> Result<Vec<String>, Problem> {
+        let last = self.last_user(id).await?.into_iter();
+        Ok(last.flat_map(|last| last.others.into_keys().chain([last.instance])).collect())
+    }
+
+    async fn last_user(&self, id: &str) -> Result<Option<LastUser>, Problem> {
+        let path = self.dir(id)?.join("user.json");
+        let last = blocking(move || read_json::<LastUser>(&path)).await.flatten();
+        last.map_err(|error| io_problem(&format!("cannot read volume {id}"), &error))
+    }
+
     /// `VOL-2`: locks a volume that is shared, or that no instance but `instance` runs with.
     async fn lock(
         &self,
@@ -154,7 +166,6 @@ impl Volumes {
         instance: Option<&str>,
         is_shared: bool,
     ) -> Result<Lock, Problem> {
-        let path = self.dir(id)?.join("user.json");
         let in_use = |why: String| Problem::new("VOLUME_IN_USE", why);
         loop {
             let released = self.locked.released.notified();
@@ -168,8 +179,7 @@ impl Volumes {
         }
         let mut lock =
             Lock { id: id.to_owned(), locked: self.locked.clone(), others: BTreeMap::new() };
-        let last = blocking(move || read_json::<LastUser>(&path)).await.flatten();
-        let last = last.map_err(|error| io_problem(&format!("cannot read volume {id}"), &error))?;
+        let last = self.last_user(id).await?;
         let Some(LastUser { volume, instance: last, driver, mut others }) = last else {
             return Ok(lock);
         };
