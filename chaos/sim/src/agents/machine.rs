@@ -280,7 +280,9 @@ impl Machine {
         let pid = state.next_pid;
         let is_on = state.boot > 0;
         if let Some(proc) = state.procs.get_mut(id).filter(|proc| proc.run == run && is_on) {
-            proc.process = Process::Running { pid, started_at_ms: 0 };
+            // The control plane takes 0 to mean that it has not run.
+            let started_at_ms = u64::try_from(now().as_millis()).unwrap_or(u64::MAX).max(1);
+            proc.process = Process::Running { pid, started_at_ms };
             proc.since = now();
         }
         drop(state);

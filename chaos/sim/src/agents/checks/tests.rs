@@ -63,6 +63,18 @@ fn a_host_path_has_one_writer_on_each_machine() {
 }
 
 #[test]
+fn an_abandoned_writer_counts_only_on_another_machine() {
+    let beside = |machine: &str, is_abandoned| {
+        let old = Process { is_abandoned, ..process("a", "m1", with_volume("v1")) };
+        let new = process("b", machine, with_volume("v1"));
+        failed(|eyes, _| writers::check(eyes, &new, &[old, new.clone()]))
+    };
+    assert_eq!(beside("m1", false), ["SAFE-1"]);
+    assert_eq!(beside("m1", true), NONE);
+    assert_eq!(beside("m2", true), ["SAFE-1"]);
+}
+
+#[test]
 fn an_abandoned_instance_counts_only_if_it_is_exclusive() {
     let beside = |stop_after_ms, is_abandoned| {
         let single = |spec: &mut InstanceSpec| {

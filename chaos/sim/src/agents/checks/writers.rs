@@ -17,7 +17,11 @@ pub(super) fn check(eyes: &Observer, new: &Process, running: &[Process]) {
                 "" => other.host_path == mount.host_path && one.machine == new.machine,
                 volume => other.volume == volume,
             };
-            one.spec.mounts.iter().any(|other| !other.read_only && is_same(other))
+            // The control plane cannot wait for what it has given up. The agent does, in code that is not simulated.
+            let is_left_to_agent =
+                one.is_abandoned && one.machine == new.machine && one.spec.id != new.spec.id;
+            !is_left_to_agent
+                && one.spec.mounts.iter().any(|other| !other.read_only && is_same(other))
         };
         let writers: Vec<&Process> = running.iter().filter(writes).collect();
         eyes.verify("SAFE-1", writers.len() == 1, || {
