@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
+use palisade_raft::Tuning;
 use palisade_raft::peer::{
     GatewayStore,
     wire::{
@@ -53,9 +54,12 @@ fn keys(rows: &Rows) -> Vec<String> {
     rows.rows.iter().map(|row| String::from_utf8(row.key.to_vec()).unwrap()).collect()
 }
 
-/// Three replicas, and connections to the leader and to a follower.
+/// Three replicas, and connections to the leader and to a follower. The timers are long, so that the leader stays the
+/// same on a busy machine.
 async fn connected() -> (Cluster, GatewayStore, GatewayStore) {
-    let cluster = Cluster::formed(tuning()).await;
+    let (election_min, election_max) = (Duration::from_secs(5), Duration::from_secs(10));
+    let steady = Tuning { election_min, election_max, silence: Some(election_min), ..tuning() };
+    let cluster = Cluster::formed(steady).await;
     let leader = cluster.gateway(cluster.leader().await).await;
     let follower = cluster.gateway(cluster.follower().await).await;
     (cluster, leader, follower)
