@@ -155,10 +155,10 @@ fn a_tip_names_the_current_command() {
         let text = near(parse(command(), &args).unwrap_err()).to_string();
         text.lines().filter_map(|line| Some(line.split_once("tip: ")?.1)).collect::<String>()
     };
-    assert_eq!(tip("tokn ls"), "did you mean `palisade join-token`?");
-    assert_eq!(tip("-o json imag ls"), "did you mean `palisade disk-image`?");
-    assert_eq!(tip("apply -f web.yaml"), "did you mean `palisade workload apply`?");
-    assert_eq!(tip("scale web 3"), "did you mean `palisade workload scale`?");
+    assert_eq!(tip("tokn ls"), "did you mean 'join-token'?");
+    assert_eq!(tip("-o json imag ls"), "did you mean 'disk-image'?");
+    assert_eq!(tip("apply -f web.yaml"), "did you mean 'workload apply'?");
+    assert_eq!(tip("scale web 3"), "did you mean 'workload scale'?");
     assert_eq!(tip("workload aply"), "a similar subcommand exists: 'apply'");
     assert_eq!(tip("node scale"), "");
 }

@@ -31,7 +31,7 @@ pub(super) fn for_unknown_command(mut error: Error, root: &Command) -> Error {
     };
     names.sort();
     names.dedup();
-    let tips = names.iter().map(|name| format!("did you mean `palisade {name}`?").into());
+    let tips = names.iter().map(|name| format!("did you mean '{name}'?").into());
     error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips.collect()));
     error
 }
