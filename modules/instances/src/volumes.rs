@@ -39,6 +39,10 @@ pub struct VolumeRow {
     /// An instance may have written to it.
     #[serde(default)]
     pub used: bool,
+    /// It is shared, and a user has left that may have run without a report. So it keeps its node, although its directory
+    /// may not exist.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub maybe_used: bool,
     /// Present once it is being deleted.
     #[serde(default)]
     pub deletion: Option<Deletion>,
@@ -208,10 +212,17 @@ pub(crate) fn leave_shared(tx: &mut Tx, instance: &Instance) -> Result<()> {
     for (_, id) in instance.volumes.iter().filter(|(name, _)| shared_scope(name).is_some()) {
         let Some(mut volume) = tx.get(&VOLUMES, id)? else { continue };
         if volume.users.remove(&instance.id) {
+            volume.maybe_used |= !volume.used && may_have_run(instance);
             tx.put(&VOLUMES, id, &volume)?;
         }
     }
     Ok(())
+}
+
+/// Whether an instance may have run. It has not if it has no node, or if its connected agent says why it cannot start.
+fn may_have_run(instance: &Instance) -> bool {
+    let is_out_of_contact = instance.is_cut_off() || instance.unreachable;
+    instance.place.is_some() && (is_out_of_contact || instance.seen.code.is_empty())
 }
 
 /// Records the node of an instance's volumes when it is placed, and their use when it has run. Returns whether they changed.

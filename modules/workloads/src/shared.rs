@@ -32,7 +32,7 @@ struct Group<'a> {
     volumes: BTreeSet<String>,
 }
 
-/// Gives each shared volume of these specs a node on which all of its users fit. A volume that has been used keeps its
+/// Gives each shared volume of these specs a node on which all of its users fit. A volume that may hold data keeps its
 /// node. Nothing is written if every volume has a suitable node. The specs belong to one tenant; give a task's spec a
 /// count of 0.
 ///
@@ -82,7 +82,9 @@ impl Group<'_> {
             let found = volumes::find_in(tx, tenant, name)?;
             rows.push(found.unwrap_or_else(|| VolumeRow::new(cx, &view, tenant, name.clone())));
         }
-        let is_fixed = |row: &VolumeRow| row.node.is_some() && (row.used || !row.users.is_empty());
+        let is_fixed = |row: &VolumeRow| {
+            row.node.is_some() && (row.used || row.maybe_used || !row.users.is_empty())
+        };
         let mut fixed = rows.iter().filter(|row| is_fixed(row));
         let home = fixed.next();
         if let Some((one, other)) =

@@ -119,6 +119,54 @@ fn a_group_gets_a_node_that_suits_all_or_is_refused() {
     assert!(error.detail.contains("b holds volume web_files"), "{error}");
 }
 
+/// A world in which the only user of `web_files` is placed on `a`, whose agent has not reported it.
+fn placed_without_a_report() -> World {
+    let world = world();
+    world.apply(with(sharing(1, "v1", false), &json!({"placement": {"includes": ["a"]}})));
+    world.bench.settle();
+    assert_eq!(places(&world).into_keys().collect::<Vec<_>>(), ["a"]);
+    world
+}
+
+#[test]
+fn a_volume_keeps_its_lost_node_if_its_user_may_have_run_there() {
+    let world = placed_without_a_report();
+    set_phase(&world, "a", NodePhase::Lost);
+    world.settle(&["b"]);
+    world.call("workloads.remove", json!({"workload": "web"})).unwrap();
+    world.settle(&["b"]);
+    assert!(world.instances().is_empty());
+
+    let again = [sharing(1, "v2", false)];
+    let error = reserve(&world, &again).unwrap_err();
+    assert!(error.detail.contains("a holds volume web_files"), "SAFE-2: {error}");
+    set_phase(&world, "a", NodePhase::Ready);
+    assert!(!reserve(&world, &again).unwrap());
+    world.apply(again[0].clone());
+    world.bench.settle();
+    let mounts = Vec::from_iter(mounted(&world, &BOTH).into_values());
+    assert!(matches!(&mounts[..], [("a", mount)] if !mount.must_exist), "{mounts:?}");
+}
+
+#[test]
+fn a_volume_whose_user_could_not_start_can_get_another_node() {
+    let world = placed_without_a_report();
+    let mut status = world.status_of("a");
+    for instance in &mut status.instances {
+        (instance.phase, instance.pid, instance.started_at_ms) = (InstancePhase::Failed, 0, 0);
+        instance.code = "START_FAILED".into();
+    }
+    assert!(world.report_as("a", &status));
+    world.call("workloads.remove", json!({"workload": "web"})).unwrap();
+    settle(&world);
+
+    let on_b = with(sharing(1, "v2", false), &json!({"placement": {"includes": ["b"]}}));
+    assert!(reserve(&world, std::slice::from_ref(&on_b)).unwrap());
+    world.apply(on_b);
+    settle(&world);
+    assert_eq!(places(&world).into_keys().collect::<Vec<_>>(), ["b"]);
+}
+
 #[test]
 fn a_group_that_lacks_only_a_driver_waits_with_a_warning() {
     let world = world();
