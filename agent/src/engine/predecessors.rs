@@ -5,6 +5,7 @@
 
 use palisade_plan::instance::instance_of;
 use palisade_proto::agent::InstanceSpec;
+use palisade_state::planted;
 
 use super::{Engine, act::Work};
 use crate::driver::{Problem, content::is_shared};
@@ -19,7 +20,7 @@ impl Engine {
         let has_run = self.observed.get(&spec.id).is_some_and(|seen| seen.instance.is_some());
         let mounts = spec.mounts.iter().filter(|mount| is_shared(mount) && !mount.read_only);
         let mounts: Vec<_> = mounts.cloned().collect();
-        if has_run || mounts.is_empty() {
+        if has_run || mounts.is_empty() || planted::named("predecessor-ignored") {
             return None;
         }
         // The workload is unknown if the instance left the spec before the agent started.

@@ -62,6 +62,8 @@ pub enum Fault {
     Restart,
     /// A database's node is drained without force and with it, and uncordoned.
     DrainNode,
+    /// A database's workload is removed and created again while its node is lost.
+    Recreate,
     /// SIGKILL of a container engine, and its start some time later.
     KillEngine,
     /// SIGKILL of the leader, and its start some time later.
@@ -233,11 +235,12 @@ const TABLE: [About; 24] = [
 
 /// What only the scenarios do. They plan their own steps, so these have no lane, aim or duration.
 #[rustfmt::skip]
-const SCENARIOS: [(Fault, &str, &str); 35] = [
+const SCENARIOS: [(Fault, &str, &str); 36] = [
     (Fault::Update, "update", "one environment variable changes"),
     (Fault::Resize, "resize", "the memory limit falls, which replaces the instance"),
     (Fault::Restart, "restart", "the instance is restarted"),
     (Fault::DrainNode, "drain-node", "the node is drained, which must block; then drained by force, and uncordoned"),
+    (Fault::Recreate, "recreate", "the node is lost, the workload is removed and created again, and the node returns"),
     (Fault::KillEngine, "kill-engine", "SIGKILL of the node's dockerd, then a restart"),
     (Fault::KillLeader, "kill-leader", "SIGKILL of the leader, then a restart"),
     (Fault::KillOrder, "kill-order", "SIGKILL of the replica that orders a certificate, before it learns the order's URL"),

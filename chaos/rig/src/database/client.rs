@@ -39,13 +39,20 @@ fn psql(server: &Server, address: SocketAddr) -> Command {
 }
 
 /// One connection. Any error ends it.
-struct Session {
+pub(super) struct Session {
     _psql: Child,
     input: ChildStdin,
     output: Lines<BufReader<ChildStdout>>,
 }
 
 impl Session {
+    /// An idle connection. While it is open, a server that is asked to stop runs until it is killed.
+    pub(super) async fn idle(server: &Server) -> Result<Self> {
+        let mut session = Self::open(server, server.address().await?)?;
+        session.execute(CREATE, "CREATE TABLE").await?;
+        Ok(session)
+    }
+
     fn open(server: &Server, address: SocketAddr) -> Result<Self> {
         let mut command = psql(server, address);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());

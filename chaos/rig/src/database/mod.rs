@@ -1,4 +1,4 @@
-//! `palisade-chaos database`: two PostgreSQL servers in containers, one on a volume and one on a host path, are
+//! `palisade-chaos database`: PostgreSQL servers in containers, on a volume, a host path and a shared volume, are
 //! updated, restarted, drained and exposed to faults while clients insert rows.
 
 mod cli;
@@ -40,7 +40,7 @@ use crate::{
 };
 
 /// One node for each server, and a spare one to which a server could be moved by mistake.
-const NODES: usize = 3;
+const NODES: usize = 4;
 const SPARE_NODE: usize = 2;
 
 struct Options {
@@ -88,7 +88,7 @@ async fn drive(
 ) -> Result<(Report, History)> {
     let (rig, engines) = start(binary, postgres, folder).await?;
     let (rig, clock) = (Arc::new(rig), Clock::start());
-    let servers = [(0, Storage::Volume), (1, Storage::HostPath)]
+    let servers = [(0, Storage::Volume), (1, Storage::HostPath), (3, Storage::Shared)]
         .map(|(node, storage)| Arc::new(Server::new(rig.clone(), postgres, node, storage)));
     let stop = watch::Stop::default();
     let exits = clock::spawn(watch::exits(rig.clone(), clock, stop.clone()));
@@ -186,6 +186,6 @@ fn ending(rows: impl IntoIterator<Item = String>) -> Ending {
 
 /// The name and description of each operation and fault of `database`.
 pub fn database_fault_list() -> impl Iterator<Item = (&'static str, &'static str)> {
-    let all = plan::OPERATIONS.into_iter().chain(plan::KILLS);
+    let all = plan::OPERATIONS.into_iter().chain([Fault::Recreate]).chain(plan::KILLS);
     all.map(|fault: Fault| (fault.name(), fault.describe()))
 }

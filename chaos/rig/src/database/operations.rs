@@ -5,7 +5,10 @@ use std::{sync::atomic::Ordering, time::Duration};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use palisade_chaos_common::clock;
 
-use super::server::Server;
+use super::{
+    client::Session,
+    server::{Instance, STOP_GRACE, Server},
+};
 use crate::{
     fault::Fault,
     rig::{Rig, node_name},
@@ -47,7 +50,12 @@ pub(super) async fn palisade(rig: &Rig, args: &[&str]) -> Result<()> {
 }
 
 pub(super) async fn apply(rig: &Rig, server: &Server) -> Result<()> {
-    palisade(rig, &["workload", "apply", "-f", &server.write_spec()?.to_string_lossy()]).await
+    apply_with(rig, server, STOP_GRACE, &[]).await
+}
+
+async fn apply_with(rig: &Rig, server: &Server, stop_grace: &str, flags: &[&str]) -> Result<()> {
+    let spec = server.write_spec(stop_grace)?;
+    palisade(rig, &[&["workload", "apply", "-f", &spec.to_string_lossy()], flags].concat()).await
 }
 
 /// Performs an operation, and checks that its success was reported truthfully.
@@ -82,9 +90,41 @@ pub(super) async fn perform(rig: &Rig, server: &Server, operation: Fault) -> Res
             let drained = drain(rig, server, &node).await;
             drained.and(palisade(rig, &["node", "uncordon", &node]).await)?;
         }
+        Fault::Recreate => recreate(rig, server).await?,
         other => bail!("{} is not an operation", other.name()),
     }
     Ok(())
+}
+
+/// The old server must stop slowly, or it would be gone before the returning node gets the new one.
+async fn recreate(rig: &Rig, server: &Server) -> Result<()> {
+    server.release.fetch_add(1, Ordering::Relaxed);
+    apply_with(rig, server, "15s", &[]).await?;
+    let (_session, agent) = (Session::idle(server).await?, &rig.agents[server.node]);
+    let release = server.release.fetch_add(1, Ordering::Relaxed) + 1;
+    agent.kill()?;
+    let recreated = recreate_once_lost(rig, server).await;
+    agent.start()?;
+    recreated?;
+    until_serving(server).await?;
+    let has_started = server.starts()?.iter().any(|start| start.release == release);
+    ensure!(has_started, "the new workload is healthy, but release {release} has not started");
+    Ok(())
+}
+
+/// Waits until the server's node is lost, then removes its workload and creates it again.
+async fn recreate_once_lost(rig: &Rig, server: &Server) -> Result<()> {
+    let until = async |is_reached: fn(&[Instance]) -> bool| {
+        clock::poll(LIMIT, POLL, || async {
+            is_reached(&server.instances().await.ok()?).then_some(())
+        })
+        .await
+    };
+    let is_lost = until(|all| all.iter().any(|instance| instance.is_lost)).await;
+    is_lost.context("the instance is not lost without its agent")?;
+    palisade(rig, &["workload", "rm", server.name()]).await?;
+    apply_with(rig, server, STOP_GRACE, &["--no-wait"]).await?;
+    until(|all| !all.is_empty()).await.context("the new workload has no instance")
 }
 
 async fn drain(rig: &Rig, server: &Server, node: &str) -> Result<()> {

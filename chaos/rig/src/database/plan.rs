@@ -8,7 +8,7 @@ pub(super) const OPERATIONS: [Fault; 4] =
     [Fault::Update, Fault::Resize, Fault::Restart, Fault::DrainNode];
 pub(super) const KILLS: [Fault; 3] = [Fault::KillAgent, Fault::KillEngine, Fault::KillLeader];
 
-/// An operation on both servers, a kill, or both at once.
+/// An operation on all servers, a kill, or both at once.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Step {
     pub(super) operation: Option<Fault>,
@@ -24,6 +24,11 @@ pub(super) struct Kill {
     pub(super) down_ms: u64,
     /// Whether a killed engine keeps its containers when it starts again.
     pub(super) live_restore: bool,
+}
+
+/// The steps during which the spare node is cordoned, so that a server can only stay on its node, where two could overlap.
+pub(super) fn without_a_spare() -> [Step; 2] {
+    [Fault::Update, Fault::Recreate].map(|fault| Step { operation: Some(fault), kill: None })
 }
 
 /// Each operation and each kill alone.

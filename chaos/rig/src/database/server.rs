@@ -31,18 +31,22 @@ use crate::{
 const ENTRYPOINT: &str = r#"set -e
 exec 9>>/data/lock
 if flock --nonblock 9; then lock=free; else lock=taken; fi
-echo "$RELEASE $lock" >>/data/starts
+echo "$RELEASE $lock" >>"/data/starts-$SERVER"
 if [ ! -d "$PGDATA" ]; then
     initdb --auth=trust --no-sync --no-locale
     echo 'host all all all trust' >>"$PGDATA/pg_hba.conf"
 fi
 exec postgres -c listen_addresses=0.0.0.0 -c unix_socket_directories= -c shared_buffers=16MB"#;
 
+/// After SIGTERM, PostgreSQL serves its open sessions to their end. So some stops are clean, and some are kills.
+pub(super) const STOP_GRACE: &str = "2s";
+
 /// Where a server keeps its data.
 #[derive(Clone, Copy)]
 pub(super) enum Storage {
     Volume,
     HostPath,
+    Shared,
 }
 
 /// One start of a server, as its entrypoint recorded it.
@@ -61,6 +65,7 @@ pub(super) struct Start {
 pub(super) struct Instance {
     pub(super) id: String,
     pub(super) is_healthy: bool,
+    pub(super) is_lost: bool,
     pub(super) address: Option<SocketAddr>,
     status: Value,
 }
@@ -90,14 +95,16 @@ impl Server {
         match self.storage {
             Storage::Volume => "volume",
             Storage::HostPath => "host-path",
+            Storage::Shared => "shared",
         }
     }
 
     /// Writes the current spec to a file. Nothing in it asks for a safe update: that must be the default.
-    pub(super) fn write_spec(&self) -> Result<PathBuf> {
+    pub(super) fn write_spec(&self, stop_grace: &str) -> Result<PathBuf> {
         let mount = match self.storage {
             Storage::Volume => json!({"volume": "data", "path": "/data"}),
             Storage::HostPath => json!({"hostPath": HOST_PATH, "path": "/data"}),
+            Storage::Shared => json!({"volume": "data", "path": "/data", "shared": true}),
         };
         let release = self.release.load(Ordering::Relaxed).to_string();
         let limit_kib = (1 << 20) - 4 * self.reductions.load(Ordering::Relaxed);
@@ -107,7 +114,7 @@ impl Server {
                 "image": IMAGE,
                 "container": {"pull": "never"},
                 "command": ["/bin/sh", "-c", ENTRYPOINT],
-                "env": {"PGDATA": "/data/postgres", "RELEASE": release},
+                "env": {"PGDATA": "/data/postgres", "RELEASE": release, "SERVER": self.name()},
                 "mounts": [mount],
             },
             "ports": [{"name": "sql", "containerPort": 5432}],
@@ -115,8 +122,7 @@ impl Server {
             "placement": {"includes": [node_name(self.node), node_name(SPARE_NODE)]},
             "health": {"tcp": {"port": "sql"}, "interval": "250ms", "startPeriod": "1m"},
             "update": {"minHealthy": "1s"},
-            // After SIGTERM, PostgreSQL serves its open sessions to their end. So some stops are clean, and some are kills.
-            "stopGrace": "2s",
+            "stopGrace": stop_grace,
         });
         let file = self.rig.dir.join(format!("{}.json", self.name()));
         fs::write(&file, spec.to_string())
@@ -133,6 +139,7 @@ impl Server {
             Instance {
                 id: record["id"].as_str().unwrap_or_default().to_owned(),
                 is_healthy: record["status"]["phase"] == "healthy",
+                is_lost: record["status"]["phase"] == "lost",
                 address: node
                     .map(|node| spaces::address(Host::Agent(node)))
                     .zip(port)
@@ -159,7 +166,7 @@ impl Server {
     pub(super) fn starts(&self) -> Result<Vec<Start>> {
         let mut starts = Vec::new();
         for directory in (0..NODES).flat_map(|node| self.directories(node)) {
-            let file = directory.join("starts");
+            let file = directory.join(format!("starts-{}", self.name()));
             let text = match fs::read_to_string(&file) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 read => read.with_context(|| format!("cannot read {}", file.display()))?,
@@ -186,7 +193,7 @@ impl Server {
     fn directories(&self, node: usize) -> Vec<PathBuf> {
         match self.storage {
             Storage::HostPath => vec![host_directory(&self.rig.dir, node)],
-            Storage::Volume => {
+            Storage::Volume | Storage::Shared => {
                 // An agent that never had a volume does not have this directory.
                 let volumes =
                     fs::read_dir(self.rig.dir.join(format!("agent-{}/volumes", node + 1)));

@@ -58,11 +58,11 @@ impl<'a> Scenario<'a> {
     /// Runs each operation and kill alone, and then combinations of them for `seconds`.
     pub(super) async fn run(&mut self, seed: u64, seconds: u64) -> Result<()> {
         try_join_all(self.servers.iter().map(|server| until_serving(server))).await?;
-        for (index, step) in plan::singles().enumerate() {
-            // The first update can only stay on its node, where two servers could overlap. Later steps could also move.
-            if index == 1 {
-                palisade(&self.rig, &["node", "uncordon", &node_name(SPARE_NODE)]).await?;
-            }
+        for step in plan::without_a_spare() {
+            self.step(step).await?;
+        }
+        palisade(&self.rig, &["node", "uncordon", &node_name(SPARE_NODE)]).await?;
+        for step in plan::singles() {
             self.step(step).await?;
         }
         let begin = Clock::start();
