@@ -96,10 +96,10 @@ pub(super) async fn perform(rig: &Rig, server: &Server, operation: Fault) -> Res
     Ok(())
 }
 
-/// The old server must stop slowly, or it would be gone before the returning node gets the new one.
+/// The old server must stop slowly, because a returning node gets no new instance for up to 15 s.
 async fn recreate(rig: &Rig, server: &Server) -> Result<()> {
     server.release.fetch_add(1, Ordering::Relaxed);
-    apply_with(rig, server, "15s", &[]).await?;
+    apply_with(rig, server, "25s", &[]).await?;
     let (_session, agent) = (Session::idle(server).await?, &rig.agents[server.node]);
     let release = server.release.fetch_add(1, Ordering::Relaxed) + 1;
     agent.kill()?;
