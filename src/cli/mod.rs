@@ -190,7 +190,10 @@ pub(crate) fn large_runtime() -> Outcome<tokio::runtime::Runtime> {
     #[cfg(feature = "planted")]
     if let Ok(name) = std::env::var("PALISADE_PLANT") {
         let name: &'static str = name.leak();
-        builder.on_thread_start(move || palisade_state::planted::choose_named(Some(name)));
+        let plant = move || palisade_state::planted::choose_named(Some(name));
+        // The agent's engine runs on the calling thread.
+        plant();
+        builder.on_thread_start(plant);
     }
     builder
         .enable_all()
