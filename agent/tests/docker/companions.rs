@@ -80,7 +80,6 @@ async fn tasks_share_a_network(
 
     let driver = Arc::new(host.open().await);
     let agent = Agent::with_driver(&rig, TokioRuntime::shared(), driver.clone()).await;
-    until("the engine", async || driver.is_available().then_some(())).await;
     driver.kill("a.side").await.unwrap();
     order(dir, &[&round[..], &["side starts"]].concat()).await;
     answers(port).await;

@@ -41,7 +41,14 @@ impl<'a> Node<'a> {
         self
     }
 
+    /// Waits for the engine. On a busy machine, it can miss the driver's first attempt to connect.
     pub async fn open(&self) -> DockerDriver {
+        let driver = self.open_without_waiting().await;
+        until("the engine", async || driver.is_available().then_some(())).await;
+        driver
+    }
+
+    pub async fn open_without_waiting(&self) -> DockerDriver {
         DockerDriver::open(self.context.clone()).await.unwrap()
     }
 

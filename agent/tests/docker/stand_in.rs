@@ -64,7 +64,7 @@ async fn an_engine_that_is_slow_to_describe_itself_is_awaited() {
         Some(released) => released.map(|_| "{}").into_stream().boxed(),
         None => stream::pending().boxed(),
     });
-    let driver = node.open().await;
+    let driver = node.open_without_waiting().await;
     assert!(!driver.is_available());
     drop(release);
     until("the engine", async || driver.is_available().then_some(())).await;

@@ -132,7 +132,8 @@ async fn without_its_engine_a_container_is_neither_healthy_nor_gone() {
     agent.shows("new", "VOLUME_IN_USE").await;
     drop(agent);
     fs::write(node.context.dir.join("instances/damaged/record.json"), "{").unwrap();
-    let agent = agent_of(&rig, &node).await;
+    let driver = Arc::new(node.open_without_waiting().await);
+    let agent = Agent::with_driver(&rig, TokioRuntime::shared(), driver).await;
     let status = agent.snapshot().await.status;
     let phase = |id| status.instances.iter().find(|one| one.id == id).map(|one| one.phase());
     assert_eq!(phase("stays"), Some(InstancePhase::Unhealthy), "SAFE-8");
