@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use super::tenants::{World, admin, furnished};
 
 /// The rows of each release, oldest first; the last one has some of every table there is.
-const RELEASES: [&str; 2] = ["tables-0.1.0.jsonl", "tables-0.2.0.jsonl"];
+const RELEASES: [&str; 3] = ["tables-0.1.0.jsonl", "tables-0.2.0.jsonl", "tables-0.3.0.jsonl"];
 /// How many rows of a table are kept.
 const SOME: usize = 4;
 
@@ -93,10 +93,15 @@ fn rows_of(world: &World) -> Vec<Row> {
     let view = world.view();
     let mut rows = vec![];
     for (table, _) in view.tables().filter(|(table, _)| !table.contains('#')) {
-        rows.extend(view.rows(table, &[], None).take(SOME).map(|(key, record)| Row {
-            table: table.to_string(),
-            key: hex::encode(&key[..]),
-            value: serde_json::from_slice(record.value()).unwrap(),
+        rows.extend(view.rows(table, &[], None).take(SOME).map(|(key, record)| {
+            Row {
+                table: table.to_string(),
+                key: hex::encode(&key[..]),
+                value: serde_json::from_slice(
+                    &palisade_state::packed::json(record.value()).unwrap(),
+                )
+                .unwrap(),
+            }
         }));
     }
     rows.extend(parsed(RARE));
