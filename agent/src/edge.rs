@@ -55,6 +55,13 @@ impl Runtime for TokioRuntime {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, std::io::Error> {
+    let (sender, result) = tokio::sync::oneshot::channel();
+    run_blocking(Box::new(move || drop(sender.send(work())))).await?;
+    result.await.map_err(std::io::Error::other)
+}
+
+/// Not generic, because tokio's task code is compiled again for each type of closure and of result.
+async fn run_blocking(work: Box<dyn FnOnce() + Send>) -> Result<(), std::io::Error> {
     tokio::task::spawn_blocking(work)
         .await
         .map_err(|error| std::io::Error::other(format!("a blocking task did not finish: {error}")))

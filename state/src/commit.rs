@@ -64,9 +64,9 @@ pub async fn run<E>(
     store: &dyn Store,
     rt: &dyn Runtime,
     first: View,
-    build: impl FnMut(&mut Tx) -> Result<(), E> + Send,
+    mut build: impl FnMut(&mut Tx) -> Result<(), E> + Send,
 ) -> Result<Committed, CommitError<E>> {
-    tries(store, rt, first, None, build).await
+    tries(store, rt, first, None, &mut build).await
 }
 
 /// Like [`run`], with a `deadline` on the runtime's clock. At the deadline it reports no quorum or an unknown outcome.
@@ -78,17 +78,18 @@ pub async fn run_by<E>(
     rt: &dyn Runtime,
     first: View,
     deadline: Duration,
-    build: impl FnMut(&mut Tx) -> Result<(), E> + Send,
+    mut build: impl FnMut(&mut Tx) -> Result<(), E> + Send,
 ) -> Result<Committed, CommitError<E>> {
-    tries(store, rt, first, Some(deadline), build).await
+    tries(store, rt, first, Some(deadline), &mut build).await
 }
 
+/// Takes a trait object, so that it is not compiled again for each caller.
 async fn tries<E>(
     store: &dyn Store,
     rt: &dyn Runtime,
     first: View,
     deadline: Option<Duration>,
-    mut build: impl FnMut(&mut Tx) -> Result<(), E> + Send,
+    build: &mut (dyn FnMut(&mut Tx) -> Result<(), E> + Send),
 ) -> Result<Committed, CommitError<E>> {
     let begun = rt.now();
     let left = || deadline.map(|deadline| deadline.saturating_sub(rt.now()));

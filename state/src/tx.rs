@@ -317,16 +317,30 @@ impl Tx {
         for index in table.indexes() {
             let keys = |value: Option<&V>| value.map(index.keys).unwrap_or_default();
             let (before, after) = (keys(old.as_ref()), keys(new));
-            let gone = before.iter().filter(|key| !after.contains(key)).map(|key| (key, None));
-            let added = after.iter().filter(|key| !before.contains(key));
-            let changes = gone.chain(added.map(|key| (key, Some(vec![])))).map(|(key, value)| {
-                let row = index_row(table.name(), index.name, key, &primary)?;
-                Ok(((table.index_table(index.name), row), value))
-            });
-            self.index_writes.extend(changes.collect::<Result<Vec<_>, TxError>>()?);
+            if before != after {
+                let names = (table.name(), index.name, table.index_table(index.name));
+                self.reindex(names, &primary, &before, &after)?;
+            }
         }
         let value = json.map(|json| table.stored(&self.view, json));
         self.writes.insert((table.name().to_owned(), primary), value);
+        Ok(())
+    }
+
+    /// Updates a record's rows in one index. It is not generic, so it is compiled once for all tables.
+    fn reindex(
+        &mut self,
+        (table, index, index_table): (&str, &str, String),
+        primary: &[u8],
+        before: &[String],
+        after: &[String],
+    ) -> Result<(), TxError> {
+        let gone = before.iter().filter(|key| !after.contains(key)).map(|key| (key, None));
+        let added = after.iter().filter(|key| !before.contains(key));
+        let changes = gone.chain(added.map(|key| (key, Some(vec![])))).map(|(key, value)| {
+            Ok(((index_table.clone(), index_row(table, index, key, primary)?), value))
+        });
+        self.index_writes.extend(changes.collect::<Result<Vec<_>, TxError>>()?);
         Ok(())
     }
 

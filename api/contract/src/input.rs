@@ -60,34 +60,48 @@ impl Check for Nothing {}
 /// # Errors
 /// `INVALID_INPUT` with every problem that the schema or [`Check`] found.
 pub fn decode<I: DeserializeOwned + JsonSchema + Check + 'static>(value: &Value) -> Result<I> {
-    let schema = root_schema::<I>();
-    let mut problems = Problems::default();
-    Walker { root: schema.as_value() }.walk(schema.as_value(), value, At::Root, &mut problems);
-    if !problems.found.is_empty() {
-        // What is wrong with the rest is told in the same answer, where the rest can be read.
-        if problems.unknown.len() == problems.found.len()
-            && let Ok(rest) = I::deserialize(&without(value, &problems.unknown))
-        {
-            rest.check("", &mut problems);
+    let schema = root_schema(TypeId::of::<I>(), SchemaGenerator::into_root_schema_for::<I>);
+    check_schema(&schema, value, |rest, problems| {
+        if let Ok(rest) = I::deserialize(rest) {
+            rest.check("", problems);
         }
-        return Err(Error::invalid(problems.found));
-    }
-    let input = I::deserialize(value).map_err(|error| {
-        Error::invalid(vec![Problem { pointer: String::new(), message: error.to_string() }])
     })?;
+    let input = I::deserialize(value).map_err(unreadable)?;
+    let mut problems = Problems::default();
     input.check("", &mut problems);
     problems.into_result()?;
     Ok(input)
 }
 
-/// Made once for each type and thread: making it costs more than all the rest of reading an input.
-fn root_schema<I: JsonSchema + 'static>() -> Rc<Schema> {
-    thread_local! {
-        static MADE: RefCell<BTreeMap<TypeId, Rc<Schema>>> = RefCell::default();
+/// The part of [`decode`] that is not generic, and so is compiled once. If the only problems are unknown fields,
+/// `check_rest` adds the problems of the other fields to the same error.
+fn check_schema(
+    schema: &Schema,
+    value: &Value,
+    check_rest: fn(&Value, &mut Problems),
+) -> Result<()> {
+    let mut problems = Problems::default();
+    Walker { root: schema.as_value() }.walk(schema.as_value(), value, At::Root, &mut problems);
+    if problems.found.is_empty() {
+        return Ok(());
     }
-    let make =
-        || SchemaSettings::draft2020_12().into_generator().into_root_schema_for::<I>().into();
-    MADE.with_borrow_mut(|made| made.entry(TypeId::of::<I>()).or_insert_with(make).clone())
+    if problems.unknown.len() == problems.found.len() {
+        check_rest(&without(value, &problems.unknown), &mut problems);
+    }
+    Err(Error::invalid(problems.found))
+}
+
+fn unreadable(error: serde_json::Error) -> Error {
+    Error::invalid(vec![Problem { pointer: String::new(), message: error.to_string() }])
+}
+
+/// Generated once for each type and thread, because that costs more than all the rest of reading an input.
+fn root_schema(of: TypeId, generate: fn(SchemaGenerator) -> Schema) -> Rc<Schema> {
+    thread_local! {
+        static SCHEMAS: RefCell<BTreeMap<TypeId, Rc<Schema>>> = RefCell::default();
+    }
+    let create = || generate(SchemaSettings::draft2020_12().into_generator()).into();
+    SCHEMAS.with_borrow_mut(|schemas| schemas.entry(of).or_insert_with(create).clone())
 }
 
 fn without(value: &Value, fields: &[(String, String)]) -> Value {
