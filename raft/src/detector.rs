@@ -222,9 +222,6 @@ impl<R: AsyncRuntime> Watchdog<R> {
 
     /// Monitors the time since the leader's last message. While messages arrive, it sleeps until shortly before the
     /// limit.
-    ///
-    /// It also switches off openraft's tick, which fires five times for each heartbeat. On a follower the tick only
-    /// checks the election timeout, which cannot expire while messages arrive.
     pub(crate) async fn watch_silence(self) {
         let Some(limit) = self.tuning.silence else {
             return;
@@ -232,24 +229,18 @@ impl<R: AsyncRuntime> Watchdog<R> {
         // Short steps from here on, so that a pause of this process that covers the limit is seen as lateness.
         let close = limit.saturating_sub(LATE + LOOK_EVERY);
         let mut server = self.raft.server_metrics();
-        let mut words = self.detector.words();
         loop {
             let pause = close.saturating_sub(self.detector.silent_for()).max(LOOK_EVERY);
             let due = self.rt().now() + pause;
-            // A new leader needs its tick at once.
             if let Some(Err(_stopped)) = timeout(self.rt().as_ref(), pause, server.changed()).await
             {
                 return;
             }
             let suspect = self.suspect();
-            let is_heard = std::mem::replace(&mut words, self.detector.words()) != words;
-            let is_follower = server.borrow_watched().state == ServerState::Follower;
-            self.raft.runtime_config().tick(!(is_heard && is_follower));
             let is_late = self.rt().now().saturating_sub(due) > LATE;
             match suspect {
                 Some(_) if !is_late && self.detector.silent_for() < limit => continue,
                 Some(suspect) if !is_late => {
-                    self.raft.runtime_config().tick(true);
                     self.campaign(suspect, Cause::Silence, SILENCE_GRACE).await;
                 }
                 _ => {}

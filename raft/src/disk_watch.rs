@@ -10,15 +10,8 @@ use openraft::AsyncRuntime;
 use palisade_state::{Published, ReplicaId, Rt, roster};
 
 use crate::{
-    Tuning,
-    fault::chain,
-    handover::{leading, take_back},
-    membership::health::Members,
-    metrics::Metrics,
-    offload::Disk,
-    peer_disks::Rivals,
-    sync_times::SyncTimes,
-    types::Raft,
+    Tuning, fault::chain, handover::leading, membership::health::Members, metrics::Metrics,
+    offload::Disk, peer_disks::Rivals, sync_times::SyncTimes, types::Raft,
 };
 
 /// The delay before the disk is measured at startup, so that serving starts first.
@@ -68,8 +61,8 @@ struct Watching {
     term: u64,
     since: Duration,
     rivals: Rivals,
-    /// The time and target of the last leadership transfer, if it has not completed.
-    handed: Option<(Duration, u64)>,
+    /// The time of the last leadership transfer. The term ends whether or not it succeeds.
+    handed: Option<Duration>,
 }
 
 impl<R: AsyncRuntime> DiskWatch<R> {
@@ -118,16 +111,8 @@ impl<R: AsyncRuntime> DiskWatch<R> {
             held.rivals.look(members);
         }
         let hangs = pending.filter(|took| *took > self.tuning.election_max * HUNG_ELECTIONS);
-        if let Some((at, to)) = held.handed
-            && hangs.is_none()
-            && now.saturating_sub(at) >= self.tuning.handover
-        {
-            held.handed = None;
-            take_back(&self.raft, to).await;
-            return;
-        }
         if let Some(took) = hangs {
-            let is_due = held.handed.is_none_or(|(at, _)| now >= at + HUNG_PAUSE);
+            let is_due = held.handed.is_none_or(|at| now >= at + HUNG_PAUSE);
             let to = held.rivals.ahead(members, |id| self.fits(members, id));
             if let Some(to) = to.filter(|_| is_due) {
                 self.hand_over(held, now, to, "a log sync is hanging", took).await;
@@ -185,7 +170,7 @@ impl<R: AsyncRuntime> DiskWatch<R> {
         let took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
         tracing::warn!(successor = to, why, took_ms, "transferring leadership");
         self.metrics.disk_handovers.inc();
-        held.handed = Some((now, to));
+        held.handed = Some(now);
         if self.raft.trigger().transfer_leader(to).await.is_err() {
             tracing::debug!("consensus has stopped");
         }

@@ -1,14 +1,12 @@
-//! Chooses the target of a leadership transfer, and recovers from a transfer that fails.
+//! Chooses the target of a leadership transfer. If it does not take over within an election timeout, openraft
+//! starts another election.
 
 use std::time::Duration;
 
-use openraft::{AsyncRuntime, ServerState, async_runtime::WatchReceiver, raft::VoteRequest};
+use openraft::{AsyncRuntime, ServerState, async_runtime::WatchReceiver};
 use palisade_state::{ReplicaId, View, roster};
 
-use crate::{
-    membership::health::Members,
-    types::{Raft, log_id, make_vote},
-};
+use crate::{membership::health::Members, types::Raft};
 
 /// The term in which this replica leads, and its members; `None` when it does not lead.
 pub(crate) fn leading<R: AsyncRuntime>(raft: &Raft<R>) -> Option<(u64, Members)> {
@@ -29,28 +27,4 @@ pub(crate) fn successor<R: AsyncRuntime>(
         .successor(answered, |id| !drained(id))
         .or_else(|| members.successor(answered, |_| true))
         .or_else(|| members.successor(Duration::MAX, |_| true))
-}
-
-/// Aborts a failed transfer to `to`. openraft never does: it sends no heartbeats and rejects reads and writes until
-/// another replica wins, which may be impossible. So this replica steps down by granting its vote to `to`, as if `to`
-/// had requested it, and then starts an election.
-pub(crate) async fn take_back<R: AsyncRuntime>(raft: &Raft<R>, to: u64) {
-    let Some((term, members)) = leading(raft).filter(|(_, members)| members.me != to) else {
-        return;
-    };
-    tracing::warn!(
-        successor = to,
-        term,
-        "the leadership transfer did not complete: starting another election"
-    );
-    let request = VoteRequest {
-        vote: make_vote(term + 1, to, false),
-        // This is only compared with the end of the local log.
-        last_log_id: Some(log_id(term, u64::MAX)),
-        leadership_transfer: true,
-    };
-    let stepped_down = raft.vote(request).await;
-    if stepped_down.is_err() || raft.trigger().elect(true).await.is_err() {
-        tracing::warn!(replica = members.me, "consensus has stopped");
-    }
 }

@@ -17,9 +17,8 @@ use openraft::{
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::{RPCOption, stream_append_sequential},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-        StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
-        VoteResponse,
+        AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+        TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
 use palisade_state::{Rt, port::timeout};
@@ -232,9 +231,7 @@ impl Session {
     }
 
     /// The next reply that openraft is to see; `None` once the stream has ended.
-    async fn next<R: AsyncRuntime>(
-        &mut self,
-    ) -> Option<Result<StreamAppendResult<C<R>>, PeerError>> {
+    async fn next<R: AsyncRuntime>(&mut self) -> Option<Result<AppendResult<C<R>>, PeerError>> {
         self.opening.sent.digest();
         loop {
             let next = self.checked::<R>().await?;
@@ -245,9 +242,7 @@ impl Session {
         }
     }
 
-    async fn checked<R: AsyncRuntime>(
-        &mut self,
-    ) -> Option<Result<StreamAppendResult<C<R>>, PeerError>> {
+    async fn checked<R: AsyncRuntime>(&mut self) -> Option<Result<AppendResult<C<R>>, PeerError>> {
         let Some(reply) = self.reply().await else {
             // Back off, or a peer that closes the stream immediately would be retried in a tight loop.
             if self.opening.sent.replies() == 0 {
@@ -271,8 +266,8 @@ impl Session {
     /// becomes an error, because openraft would treat it as its own bug.
     fn keeps_what_it_had<R: AsyncRuntime>(
         &self,
-        appended: StreamAppendResult<C<R>>,
-    ) -> Result<StreamAppendResult<C<R>>, PeerError> {
+        appended: AppendResult<C<R>>,
+    ) -> Result<AppendResult<C<R>>, PeerError> {
         let Opening { target, link, known, .. } = &self.opening;
         let (term, commit) = self.opening.sent.last();
         match &appended {
@@ -280,13 +275,13 @@ impl Session {
                 link.confirmed(term, last.index);
                 known.had(*target, last.index.min(commit));
             }
-            Err(StreamAppendError::Conflict(at)) => {
+            Err(AppendError::Conflict { log_id: at, .. }) => {
                 if let Some(had) = link.had(term).filter(|had| at.index <= *had) {
                     let last = at.index.saturating_sub(1);
                     return Err(PeerError::Refused(peer_logs::lost(*target, last, had)));
                 }
             }
-            Ok(None) | Err(StreamAppendError::HigherVote(_)) => {}
+            Ok(None) | Err(AppendError::HigherVote(_)) => {}
         }
         Ok(appended)
     }
@@ -325,7 +320,7 @@ enum Stage<S> {
 fn answers<R: AsyncRuntime, S>(
     opening: Opening,
     input: S,
-) -> BoxStream<'static, Result<StreamAppendResult<C<R>>, Rpc<R>>>
+) -> BoxStream<'static, Result<AppendResult<C<R>>, Rpc<R>>>
 where
     S: Stream<Item = AppendEntriesRequest<C<R>>> + Send + Unpin + 'static,
 {
@@ -371,22 +366,21 @@ impl<R: AsyncRuntime> RaftNetworkV2<C<R>> for Network {
         &mut self,
         rpc: AppendEntriesRequest<C<R>>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<C<R>>, Rpc<R>> {
-        let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+    ) -> Result<AppendResult<C<R>>, Rpc<R>> {
         let mut request = convert::append_out::<R>(&rpc).map_err(|e| NetworkError::new(&e))?;
         request.confirmed = self.factory.known.floor(self.target);
         let beat = self.link.heartbeat();
         let answer = self.heartbeat.heartbeat(request);
         let call = answer.inspect(move |result| beat.ended(result));
         let reply = self.limited::<_, R>(option.hard_ttl(), call.boxed()).await?;
-        convert::heartbeat_in::<R>(reply, last).map_err(|error| rpc_error(&error))
+        convert::appended_in::<R>(reply).map_err(|error| rpc_error(&error))
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<OpenStream<'s, Result<StreamAppendResult<C<R>>, Rpc<R>>>, Rpc<R>>>
+    ) -> BoxFuture<'s, Result<OpenStream<'s, Result<AppendResult<C<R>>, Rpc<R>>>, Rpc<R>>>
     where
         S: Stream<Item = AppendEntriesRequest<C<R>>> + OptionalSend + Unpin + 'static,
     {

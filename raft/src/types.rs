@@ -32,12 +32,13 @@ pub(crate) type LeaderId = leader_id_std::LeaderId<u64, u64>;
 pub(crate) type CommittedLeaderId = <LeaderId as RaftLeaderId>::Committed;
 pub(crate) type LogId = openraft::LogId<CommittedLeaderId>;
 pub(crate) type Vote = openraft::Vote<LeaderId>;
-pub(crate) type EntryPayload = openraft::EntryPayload<Payload, u64, Node>;
+type Membership = openraft::Membership<u64, Node>;
+pub(crate) type EntryPayload = openraft::EntryPayload<Payload, Membership>;
 pub(crate) type Entry = openraft::Entry<CommittedLeaderId, EntryPayload>;
-pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, u64, Node>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, u64, Node>;
+pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
 pub(crate) type Snapshot =
-    openraft::Snapshot<CommittedLeaderId, u64, Node, crate::snapshots::SnapshotData>;
+    openraft::Snapshot<CommittedLeaderId, Membership, crate::snapshots::SnapshotData>;
 pub(crate) type Raft<R> = openraft::Raft<TypeConfig<R>, crate::machine::StateMachine>;
 
 /// The type configuration, for one runtime.
@@ -91,6 +92,8 @@ impl<R: AsyncRuntime> RaftTypeConfig for TypeConfig<R> {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<u64, Node>;
     type Payload = EntryPayload;
     type Entry = Entry;
     type AsyncRuntime = R;

@@ -62,7 +62,6 @@ impl Address {
     }
 
     /// An address of a stub that speaks plain HTTP.
-    #[cfg(any(test, feature = "stub"))]
     #[must_use]
     pub fn plain(port: u16) -> Self {
         Self(format!("http://127.0.0.1:{port}"))

@@ -494,7 +494,6 @@ async fn refusal(response: reqwest::Response) -> Refusal {
 }
 
 /// A plain HTTP stub server, for tests of CLI commands.
-#[cfg(any(test, feature = "stub"))]
 pub mod stub;
 
 #[cfg(test)]

@@ -71,7 +71,6 @@ pub(super) fn config(
 }
 
 /// A configuration that trusts no CA, for tests over plain HTTP.
-#[cfg(any(test, feature = "stub"))]
 #[allow(clippy::unwrap_used, reason = "test support")]
 pub(super) fn test_config() -> rustls::ClientConfig {
     palisade_https::tls(rustls::RootCertStore::empty()).unwrap()

@@ -10,6 +10,7 @@ mod cli;
 mod clients;
 mod clock;
 mod disk;
+mod executor;
 mod faults;
 #[cfg(test)]
 mod faults_tests;
@@ -23,6 +24,7 @@ mod members;
 mod net;
 mod nodes;
 mod observer;
+mod ordered_watch;
 mod pace;
 mod past;
 mod planted;
@@ -51,7 +53,6 @@ use futures::{
     FutureExt,
     future::{Either, select},
 };
-use openraft::AsyncRuntime;
 use palisade_chaos_common::random::Random;
 use palisade_state::{View, wall_clock};
 
@@ -63,7 +64,7 @@ use self::{
     nodes::{Entered, Nodes, lock, now},
     planted::{Load, Plant},
     record::Record,
-    runtime::{NodesRt, true_wall_ms, world_sleep},
+    runtime::{true_wall_ms, world_sleep},
     world::World,
 };
 pub(crate) use self::{faults::Fault, observer::Breach};
@@ -237,9 +238,7 @@ pub(crate) fn run(options: &Options) -> Ran {
     planted::choose(options.plant);
     let nodes = Nodes::new(options.seed, options.is_traced);
     let entered = Entered::new(nodes.clone());
-    let mut runtime = NodesRt::with_seed(options.seed);
-    let ran = runtime.block_on(simulate(options.clone(), nodes));
-    drop(runtime);
+    let ran = executor::block_on(simulate(options.clone(), nodes));
     drop(entered);
     ran
 }

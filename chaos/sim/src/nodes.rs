@@ -14,14 +14,13 @@ use std::{
     pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll, Waker},
-    time::Duration,
 };
 
 use futures::future::BoxFuture;
-use openraft_rt_sim::SimInstant;
 use palisade_chaos_common::random::Random;
 
-use super::{clock::NodeClock, disk::SimDisk, points::Armed};
+pub(crate) use super::executor::now;
+use super::{clock::NodeClock, disk::SimDisk, executor, points::Armed};
 
 /// One run of a node's process, from start to stop. 0 is the simulator itself.
 pub(crate) type Incarnation = u32;
@@ -63,11 +62,6 @@ impl Drop for Entered {
     fn drop(&mut self) {
         CONTEXT.with(|context| *context.borrow_mut() = None);
     }
-}
-
-/// Virtual time since the run began.
-pub(crate) fn now() -> Duration {
-    SimInstant::try_now().map_or(Duration::ZERO, SimInstant::elapsed_since_start)
 }
 
 type Work = Option<BoxFuture<'static, ()>>;
@@ -215,7 +209,7 @@ impl Nodes {
             (id, slot)
         };
         let member = Member { nodes: self.clone(), life, id, slot };
-        drop(<openraft_rt_sim::SimRuntime as openraft::AsyncRuntime>::spawn(member));
+        executor::spawn(Box::pin(member));
     }
 
     /// Kills an incarnation immediately. Its futures still see its clock while they are dropped.

@@ -12,11 +12,17 @@ use std::{
 
 use futures::{FutureExt, future::BoxFuture};
 use openraft::{AsyncRuntime, OptionalSend, async_runtime::Instant};
-use openraft_rt_sim::{Elapsed, SimRuntime, SimSleep, SimTimeout};
+use palisade_raft::TokioExecutor;
 use palisade_state::Runtime;
+use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 use tokio::sync::oneshot;
 
-use super::nodes::{Incarnation, Nodes, context, current, now};
+pub(crate) use super::executor::sleep as world_sleep;
+use super::{
+    executor::{self, Sleep},
+    nodes::{Incarnation, Nodes, context, current, now},
+    ordered_watch::OrderedWatch,
+};
 
 /// Wall time at the beginning of each run: 2026-01-01.
 const WALL_MS: u64 = 1_767_225_600_000;
@@ -87,6 +93,14 @@ impl Instant for NodeInstant {
     fn now() -> Self {
         Self(local_now(current()))
     }
+
+    fn checked_add(&self, time: Duration) -> Option<Self> {
+        self.0.checked_add(time).map(Self)
+    }
+
+    fn checked_sub(&self, time: Duration) -> Option<Self> {
+        self.0.checked_sub(time).map(Self)
+    }
 }
 
 /// Why a task has no result.
@@ -110,34 +124,36 @@ impl<T> Future for Join<T> {
     }
 }
 
+/// A future with a deadline. If both are ready, the future wins.
+pub(crate) struct Timeout<F>(Pin<Box<F>>, Sleep);
+
+impl<F: Future> Future for Timeout<F> {
+    type Output = Result<F::Output, &'static str>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        match self.0.poll_unpin(cx) {
+            Poll::Ready(output) => Poll::Ready(Ok(output)),
+            Poll::Pending => self.1.poll_unpin(cx).map(|()| Err("timed out")),
+        }
+    }
+}
+
 /// openraft's runtime: tasks belong to the node that spawns them.
-pub(crate) struct NodesRt(SimRuntime);
-
-impl fmt::Debug for NodesRt {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("NodesRt")
-    }
-}
-
-impl NodesRt {
-    /// A runtime whose random numbers come from `seed`.
-    pub(crate) fn with_seed(seed: u64) -> Self {
-        Self(SimRuntime::with_seed(seed))
-    }
-}
+#[derive(Debug)]
+pub(crate) struct NodesRt;
 
 impl AsyncRuntime for NodesRt {
     type JoinError = Ended;
     type JoinHandle<T: OptionalSend + 'static> = Join<T>;
-    type Sleep = SimSleep;
+    type Sleep = Sleep;
     type Instant = NodeInstant;
-    type TimeoutError = Elapsed;
-    type Timeout<R, T: Future<Output = R> + OptionalSend> = SimTimeout<T>;
-    type ThreadLocalRng = <SimRuntime as AsyncRuntime>::ThreadLocalRng;
-    type Mpsc = <SimRuntime as AsyncRuntime>::Mpsc;
-    type Watch = <SimRuntime as AsyncRuntime>::Watch;
-    type Oneshot = <SimRuntime as AsyncRuntime>::Oneshot;
-    type Mutex<T: OptionalSend + 'static> = <SimRuntime as AsyncRuntime>::Mutex<T>;
+    type TimeoutError = &'static str;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = Timeout<T>;
+    type ThreadLocalRng = Xoshiro256PlusPlus;
+    type Mpsc = <TokioExecutor as AsyncRuntime>::Mpsc;
+    type Watch = OrderedWatch;
+    type Oneshot = <TokioExecutor as AsyncRuntime>::Oneshot;
+    type Mutex<T: OptionalSend + 'static> = <TokioExecutor as AsyncRuntime>::Mutex<T>;
 
     fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
     where
@@ -159,7 +175,7 @@ impl AsyncRuntime for NodesRt {
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        SimRuntime::sleep(until(current(), deadline.0))
+        world_sleep(until(current(), deadline.0))
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(
@@ -173,7 +189,7 @@ impl AsyncRuntime for NodesRt {
         deadline: Self::Instant,
         future: F,
     ) -> Self::Timeout<R, F> {
-        SimRuntime::timeout(until(current(), deadline.0), future)
+        Timeout(Box::pin(future), Self::sleep_until(deadline))
     }
 
     fn is_panic(_: &Self::JoinError) -> bool {
@@ -181,21 +197,16 @@ impl AsyncRuntime for NodesRt {
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
-        SimRuntime::thread_rng()
+        Xoshiro256PlusPlus::seed_from_u64(context().map_or(0, |nodes| nodes.random()))
     }
 
     fn new(_: usize) -> Self {
-        Self::with_seed(0)
+        Self
     }
 
     fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
-        self.0.block_on(future)
+        executor::block_on(future)
     }
-}
-
-/// Sleeps on the world's clock.
-pub(crate) fn world_sleep(time: Duration) -> SimSleep {
-    SimRuntime::sleep(time)
 }
 
 /// The product's runtime port for one incarnation of a node.
@@ -221,7 +232,7 @@ impl Runtime for NodePort {
             self.nodes.doom(self.life, "spin");
         }
         let at = self.nodes.clock(self.life).local(now()) + duration;
-        Box::pin(SimRuntime::sleep(until(self.life, at)))
+        Box::pin(world_sleep(until(self.life, at)))
     }
 
     fn spawn(&self, _: &'static str, task: BoxFuture<'static, ()>) {

@@ -65,9 +65,8 @@ async fn judged_before_and_after(nodes: Arc<Nodes>) -> (Vec<Breach>, Vec<Breach>
 fn a_key_that_is_woken_while_the_judge_asks_is_not_left_over() {
     let nodes = Nodes::new(5, false);
     let entered = Entered::new(nodes.clone());
-    let mut runtime = NodesRt::with_seed(5);
-    let (before, after) = runtime.block_on(judged_before_and_after(nodes));
-    drop((runtime, entered));
+    let (before, after) = executor::block_on(judged_before_and_after(nodes));
+    drop(entered);
     let is_left = |breach: &Breach| breach.check == "Q1";
     assert!(!before.iter().any(is_left), "{before:?}");
     assert!(after.iter().any(is_left), "{after:?}");

@@ -24,7 +24,7 @@ use super::{
     reply,
 };
 use crate::{
-    Identity, handover,
+    Identity,
     leadership::Leadership,
     options::Tuning,
     peer::{Answer, PeerError, Purpose, wire},
@@ -314,7 +314,6 @@ impl<R: AsyncRuntime> Members<R> {
                 format!("another replica became the leader instead of replica {to}"),
             ),
             None => {
-                handover::take_back(&self.raft, to).await;
                 refuse(Why::NotHealthy, format!("replica {to} did not become the leader in time"))
             }
         }

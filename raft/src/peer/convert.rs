@@ -3,8 +3,8 @@
 use openraft::{
     AsyncRuntime,
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult,
-        TransferLeaderRequest, VoteRequest, VoteResponse,
+        AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
+        VoteResponse,
     },
 };
 
@@ -92,76 +92,54 @@ pub(crate) fn stopped(why: String) -> wire::AppendReply {
     reply(Reply::Stopped(why))
 }
 
-/// Encodes a stream reply.
+/// Encodes the reply to an append or a heartbeat. The protocol has no hint for a conflict, so the leader bisects.
 pub(crate) fn appended_out<R: AsyncRuntime>(
-    result: StreamAppendResult<TypeConfig<R>>,
+    result: AppendResult<TypeConfig<R>>,
 ) -> wire::AppendReply {
     reply(match result {
         Ok(last) => Reply::Matched(wire::Matched { last: last.map(Into::into) }),
-        Err(StreamAppendError::Conflict(at)) => Reply::Conflict(at.into()),
-        Err(StreamAppendError::HigherVote(vote)) => Reply::Higher((&vote).into()),
+        Err(AppendError::Conflict { log_id, hint: _ }) => Reply::Conflict(log_id.into()),
+        Err(AppendError::HigherVote(vote)) => Reply::Higher((&vote).into()),
     })
 }
 
-/// Decodes a stream reply.
+/// Decodes the reply to an append or a heartbeat.
 pub(crate) fn appended_in<R: AsyncRuntime>(
     reply: wire::AppendReply,
-) -> Result<StreamAppendResult<TypeConfig<R>>, PeerError> {
+) -> Result<AppendResult<TypeConfig<R>>, PeerError> {
     match reply.result {
         Some(Reply::Matched(matched)) => Ok(Ok(matched.last.map(Into::into))),
-        Some(Reply::Conflict(at)) => Ok(Err(StreamAppendError::Conflict(at.into()))),
-        Some(Reply::Higher(vote)) => Ok(Err(StreamAppendError::HigherVote(vote.into()))),
+        Some(Reply::Conflict(at)) => {
+            Ok(Err(AppendError::Conflict { log_id: at.into(), hint: None }))
+        }
+        Some(Reply::Higher(vote)) => Ok(Err(AppendError::HigherVote(vote.into()))),
         Some(Reply::Stopped(why)) => Err(PeerError::Failed(why)),
         None => Err(missing("a result")),
     }
-}
-
-/// Encodes a unary reply. `prev` and `last` come from the request.
-pub(crate) fn heartbeat_out<R: AsyncRuntime>(
-    response: AppendEntriesResponse<TypeConfig<R>>,
-    prev: Option<LogId>,
-    last: Option<LogId>,
-) -> wire::AppendReply {
-    match response {
-        AppendEntriesResponse::Success => appended_out::<R>(Ok(last)),
-        AppendEntriesResponse::PartialSuccess(upto) => appended_out::<R>(Ok(upto)),
-        AppendEntriesResponse::Conflict => appended_out::<R>(Err(StreamAppendError::Conflict(
-            prev.unwrap_or_else(|| log_id(0, 0)),
-        ))),
-        AppendEntriesResponse::HigherVote(vote) => {
-            appended_out::<R>(Err(StreamAppendError::HigherVote(vote)))
-        }
-    }
-}
-
-/// Decodes a unary reply. `last` comes from the request.
-pub(crate) fn heartbeat_in<R: AsyncRuntime>(
-    reply: wire::AppendReply,
-    last: Option<LogId>,
-) -> Result<AppendEntriesResponse<TypeConfig<R>>, PeerError> {
-    Ok(match appended_in::<R>(reply)? {
-        Ok(upto) if upto == last => AppendEntriesResponse::Success,
-        Ok(upto) => AppendEntriesResponse::PartialSuccess(upto),
-        Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-        Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-    })
 }
 
 pub(crate) fn vote_out<R: AsyncRuntime>(request: &VoteRequest<TypeConfig<R>>) -> wire::VoteRequest {
     wire::VoteRequest {
         vote: Some((&request.vote).into()),
         last: request.last_log_id.map(Into::into),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer: request.leadership_transfer_from.is_some(),
     }
 }
 
+/// Decodes a vote request for a replica whose vote is `own`.
+///
+/// The protocol says that an election is a transfer, but not from which leader. A successor campaigns in the term after
+/// that leader's, and a term has one leader (`TERM-1`). So it is this replica's leader exactly if the terms are adjacent.
 pub(crate) fn vote_in<R: AsyncRuntime>(
     request: wire::VoteRequest,
+    own: Vote,
 ) -> Result<VoteRequest<TypeConfig<R>>, PeerError> {
+    let vote = vote_of(request.vote)?;
+    let is_next_term = own.leader_id.term.checked_add(1) == Some(vote.leader_id.term);
     Ok(VoteRequest {
-        vote: vote_of(request.vote)?,
+        vote,
         last_log_id: request.last.map(Into::into),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer_from: (request.leadership_transfer && is_next_term).then_some(own),
     })
 }
 
@@ -200,4 +178,25 @@ pub(crate) fn transfer_in<R: AsyncRuntime>(
 ) -> Result<TransferLeaderRequest<TypeConfig<R>>, PeerError> {
     let last = request.last.map(Into::into);
     Ok(TransferLeaderRequest::new(vote_of(request.from)?, request.to, last))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::TokioExecutor;
+
+    #[test]
+    fn a_transfer_overrides_only_the_lease_of_the_leader_that_started_it() {
+        let leader = make_vote(4, 1, true);
+        let received = |leadership_transfer_from, own| {
+            let vote = make_vote(5, 2, false);
+            let sent = VoteRequest { vote, last_log_id: None, leadership_transfer_from };
+            let sent = vote_out::<TokioExecutor>(&sent);
+            vote_in::<TokioExecutor>(sent, own).unwrap().leadership_transfer_from
+        };
+        assert_eq!(received(Some(leader), leader), Some(leader));
+        assert_eq!(received(None, leader), None);
+        assert_eq!(received(Some(leader), make_vote(3, 3, true)), None);
+        assert_eq!(received(Some(leader), make_vote(5, 3, true)), None);
+    }
 }

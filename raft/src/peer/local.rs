@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::{FutureExt, StreamExt, stream::BoxStream};
-use openraft::AsyncRuntime;
+use openraft::{AsyncRuntime, async_runtime::WatchReceiver};
 use palisade_state::Rt;
 
 use super::{Answer, Answers, Door, PeerApi, PeerError, convert, receive::Receiving, wire};
@@ -79,10 +79,8 @@ impl<R: AsyncRuntime> PeerApi for Local<R> {
             exile.check(request.confirmed)?;
             let request = convert::append_in::<R>(request)?;
             detector.heard(&request.vote);
-            let prev = request.prev_log_id;
-            let last = request.entries.last().map(|entry| entry.log_id).or(prev);
             let response = raft.append_entries(request).await.map_err(|error| failed(&error))?;
-            Ok(convert::heartbeat_out::<R>(response, prev, last))
+            Ok(convert::appended_out::<R>(response))
         }
         .boxed()
     }
@@ -90,7 +88,8 @@ impl<R: AsyncRuntime> PeerApi for Local<R> {
     fn vote(&self, request: wire::VoteRequest) -> Answer<wire::VoteReply> {
         let (raft, door, known) = (self.raft.clone(), self.door.clone(), self.known.clone());
         async move {
-            let request = convert::vote_in::<R>(request)?;
+            let own = raft.metrics().borrow_watched().vote;
+            let request = convert::vote_in::<R>(request, own)?;
             let candidate = request.vote.leader_id.voted_for;
             door.admit(candidate)?;
             known.check(candidate, request.last_log_id)?;
@@ -103,7 +102,8 @@ impl<R: AsyncRuntime> PeerApi for Local<R> {
     fn pre_vote(&self, request: wire::VoteRequest) -> Answer<wire::VoteReply> {
         let (raft, door, known) = (self.raft.clone(), self.door.clone(), self.known.clone());
         async move {
-            let request = convert::vote_in::<R>(request)?;
+            let own = raft.metrics().borrow_watched().vote;
+            let request = convert::vote_in::<R>(request, own)?;
             let candidate = request.vote.leader_id.voted_for;
             door.admit(candidate)?;
             known.check(candidate, request.last_log_id)?;
