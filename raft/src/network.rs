@@ -315,8 +315,8 @@ enum Stage<S> {
     Over,
 }
 
-/// The replies of an append stream. The stream opens on the first poll, so the caller can cancel the connection
-/// attempt.
+/// The replies of an append stream. It opens on the first poll. When replication stops, openraft polls it to its end,
+/// so every wait for the peer has a limit.
 fn answers<R: AsyncRuntime, S>(
     opening: Opening,
     input: S,

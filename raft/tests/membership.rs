@@ -214,7 +214,7 @@ async fn a_change_that_waits_for_a_dead_replica_is_shown_until_it_is_back() {
     });
     let shown = eventually("it is shown", || replica.status().change).await;
     let ids = |ids: Vec<ReplicaId>| ids.into_iter().map(|id| id.0).collect::<Vec<_>>();
-    assert_eq!(ids(shown.from), [1, 2, 3]);
+    assert_eq!(shown.from, [], "a change of one voter needs only a majority of the new voters");
     let mut left = vec![leader, dead];
     left.sort_unstable();
     assert_eq!(ids(shown.to), left);

@@ -18,7 +18,7 @@ use crate::{
     machine::{Shared, StateMachine},
     metrics::Metrics,
     progress::Progress,
-    snapshots::SnapshotStore,
+    snapshots::{Kept, SnapshotStore},
     types::{TokioExecutor, TypeConfig, log_id},
     wal::{Driver, Identity, Options, Running, Wal},
 };
@@ -70,13 +70,14 @@ impl StoreBuilder<Config, LogStore, StateMachine, Guard> for Stores {
         let at = dir.path().join("snapshots");
         let (snapshots, _) = SnapshotStore::open(disk.clone(), at, IDENTITY.cluster, 0).unwrap();
         // The suite purges what no snapshot covers, which the store refuses to do.
-        snapshots.kept.set(vec![log_id(u64::MAX, u64::MAX)]);
+        let kept = Arc::new(Kept::default());
+        kept.set(vec![log_id(u64::MAX, u64::MAX)]);
         let log = dir.path().join("log");
         let (wal, recovered) = Wal::open(disk.files, &log, IDENTITY, options()).unwrap();
         let (handle, driver) = Driver::new(wal);
         let running = Some(driver.spawn().unwrap());
         let fault = Arc::new(Fault::default());
-        let log = LogStore::new(handle, recovered, snapshots.kept.clone(), fault.clone()).unwrap();
+        let log = LogStore::new(handle, recovered, kept, fault.clone()).unwrap();
         let rt = Arc::new(TokioRuntime::current().unwrap());
         let shared = Arc::new(Shared {
             outflow: Arc::new(crate::network::Outflow::new(rt.clone(), log.appended.clone())),

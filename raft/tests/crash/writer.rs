@@ -82,6 +82,10 @@ async fn run(dir: &Path, acked: Counts) {
     }
     let replica = match start(dir, tuning).await {
         Ok(replica) => replica,
+        // The power was cut during the start. The next round checks that it recovers.
+        Err(error) if format!("{error:?}").contains("Input/output error") => {
+            return eprintln!("its disk failed during the start: {error}");
+        }
         Err(error) => {
             eprintln!("lost: it does not start: {error}: {:?}", std::error::Error::source(&error));
             return;
