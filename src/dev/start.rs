@@ -60,6 +60,13 @@ pub(super) struct Plan {
     reservation: Reservation,
 }
 
+/// In a debug build, a test that is not about replicas can ask for only one.
+fn replica_count() -> u64 {
+    let is_small =
+        cfg!(debug_assertions) && std::env::var_os("PALISADE_TEST_ONE_REPLICA").is_some();
+    if is_small { 1 } else { REPLICAS }
+}
+
 /// Makes the cluster, or finds the one that is there. The caller holds the lock.
 pub(super) fn prepare(layout: &Layout, first_port: u16) -> Outcome<Plan> {
     if let Some(record) = layout.record()? {
@@ -87,7 +94,7 @@ pub(super) fn prepare(layout: &Layout, first_port: u16) -> Outcome<Plan> {
     };
     let made = init(&InitOptions {
         dir: layout.staging(),
-        replicas: (1..=REPLICAS).map(replica).collect(),
+        replicas: (1..=replica_count()).map(replica).collect(),
         context: CONTEXT.to_owned(),
         heartbeat_ms: HEARTBEAT_MS,
         node_lost_ms: NODE_LOST_MS,
@@ -215,7 +222,7 @@ impl Cluster {
         is_new: bool,
         say: &mut impl FnMut(&str),
     ) -> Outcome {
-        for id in 1..=REPLICAS {
+        for id in 1..=replica_count() {
             let args = ["serve", "--stop-with-stdin", "--dir"].map(OsString::from);
             let recipe = self.recipe(
                 &format!("replica-{id}"),

@@ -4,7 +4,7 @@ use crate::support::{Dev, Replicas, agents::Agent, probe::Probe, procs, skipped,
 
 #[test]
 fn a_killed_agent_ends_no_instance_and_its_next_life_adopts_them() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     let instances = dev.hello(3);
     let probe = Probe::start(&instances);
     for agent in ["agent-1", "agent-2"] {

@@ -6,7 +6,7 @@ use crate::support::{Dev, list, number, procs, text, until};
 
 #[test]
 fn a_busy_workload_grows_and_its_usage_is_kept_after_it_is_gone() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     let spec = json!({
         "name": "busy",
         "task": {"command": ["sh", "-c", "while :; do sleep 0.02; done"]},

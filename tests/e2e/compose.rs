@@ -4,7 +4,7 @@ use crate::support::Dev;
 
 #[test]
 fn a_compose_file_waits_for_dependencies_and_replaces_only_its_own_workloads() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     let services = "services: {app: {image: app, depends_on: [db]}, db: {image: postgres}}";
     dev.home.write("shop.yaml", format!("name: shop\n{services}"));
     dev.home.write("blog.yaml", format!("name: blog\n{}", services.replace("app:", "a:")));
@@ -28,7 +28,7 @@ fn a_compose_file_waits_for_dependencies_and_replaces_only_its_own_workloads() {
 
 #[test]
 fn up_never_overwrites_a_secret_and_notices_plain_workloads_and_a_count_of_zero() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     let run = |line: &str| dev.palisade(&line.split(' ').collect::<Vec<_>>());
     dev.home.write("old.yaml", "name: shop\nservices: {web: {image: app}}");
     run("workload apply -f old.yaml --no-wait").ok();

@@ -47,7 +47,7 @@ fn a_workload_has_its_own_postgres_user_until_it_is_removed() {
         lacks_tool("postgresql");
         return skipped("it needs postgresql");
     }
-    let dev = Dev::start();
+    let dev = Dev::small();
     set_secret(&dev, "postgres-admin", "admin-password");
     apply(&dev, "workload", &read_example("web.yaml"), &["--no-wait"]).ok();
     let message = || dev.json(&["workload", "show", "web"])["status"]["message"].to_string();
@@ -122,7 +122,7 @@ fn a_container_issues_a_credential_again_after_it_has_lost_its_users() {
 
 #[test]
 fn a_bundle_gets_a_stored_secret_only_from_an_author_who_can_read_it() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     dev.nodes_ready();
     set_secret(&dev, "token", "s3cret");
     let seen = dev.home.path().join("seen");

@@ -31,7 +31,7 @@ fn blocked(dev: &Dev) -> Value {
 
 #[test]
 fn a_blocked_drain_is_visible_and_yields_to_later_wishes() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     let here = json!({"includes": ["node-2"]});
     apply(
         &dev,

@@ -10,7 +10,7 @@ use crate::support::{Dev, Out, lacks_tool, number, skipped, text, until};
 fn apply(dev: &Dev, name: &str, tenant: &str, user: &str, more: &[&str]) -> Out {
     let who = "id -u; id -G; grep NoNewPrivs /proc/self/status";
     let spec = json!({
-        "name": name, "tenant": tenant,
+        "name": name, "tenant": tenant, "update": {"minHealthy": "0s"},
         "task": {
             "command": ["sh", "-c", format!("({who}) > who; exec sleep 600")],
             "user": user, "files": {"conf/private": "x"},
@@ -34,7 +34,7 @@ fn who(dev: &Dev, workload: &str) -> String {
 
 #[test]
 fn a_tenant_runs_as_its_own_user_unless_a_cluster_admin_allows_otherwise() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     fs::set_permissions(dev.home.path(), fs::Permissions::from_mode(0o711)).unwrap();
     let [acme, other] = ["acme", "other"]
         .map(|name| number(&dev.json(&["tenant", "create", name]), "/isolation/uid"));

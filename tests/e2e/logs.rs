@@ -16,7 +16,7 @@ fn apply(dev: &Dev, script: &str, more: &str) {
 
 #[test]
 fn a_followed_log_ends_with_its_reader_its_workload_or_its_last_instance() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     let quickly = "update: {minHealthy: 0s}";
     apply(&dev, "echo old; exec sleep 600", quickly);
     let follow = || dev.home.command(&["workload", "logs", "-f", "w"]);

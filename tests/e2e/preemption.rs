@@ -15,7 +15,7 @@ fn apply(dev: &Dev, name: &str, count: u32, priority: i32, cpu: f64, nodes: &[&s
 
 #[test]
 fn it_names_the_budget_until_the_instances_can_move() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     for node in ["node-1", "node-2"] {
         dev.palisade(&["node", "set", node, "--cpu", "1"]).ok();
     }

@@ -17,7 +17,7 @@ fn apply(dev: &Dev, script: &str, auto_revert: bool) -> Out {
 
 #[test]
 fn a_version_that_crashes_after_it_was_healthy_replaces_no_good_instance() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     apply(&dev, "exec sleep 999\n", false).ok();
     let good = dev.instances();
     let crashing = "echo no database\nsleep 2\nexit 3\n";

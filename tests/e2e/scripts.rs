@@ -15,14 +15,14 @@ fn run(dev: &Dev, line: &str) -> Out {
 fn specs(dev: &Dev, names: &[&str], script: &str) -> fs::File {
     let specs: Vec<_> = names
         .iter()
-        .map(|name| json!({"name": name, "task": {"command": ["sh", "-c", script]}}))
+        .map(|name| json!({"name": name, "task": {"command": ["sh", "-c", script]}, "update": {"minHealthy": "0s"}}))
         .collect();
     fs::File::open(dev.home.write("specs.json", json!(specs).to_string())).unwrap()
 }
 
 #[test]
 fn a_verb_does_all_its_work_and_prints_what_a_script_can_use() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     let (reader, nobody_reads) = std::io::pipe().unwrap();
     drop(reader);
     let mut apply = dev.home.command(&["workload", "apply", "-f", "-"]);
@@ -66,7 +66,7 @@ fn a_verb_does_all_its_work_and_prints_what_a_script_can_use() {
 
 #[test]
 fn the_name_of_a_tenants_thing_does_not_remove_the_clusters() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     run(&dev, "tenant create acme").ok();
     dev.home.write("value", "x");
     for (noun, make) in
@@ -90,7 +90,7 @@ fn the_name_of_a_tenants_thing_does_not_remove_the_clusters() {
 
 #[test]
 fn the_name_of_what_has_ended_does_not_remove_its_successor() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     run(&dev, "api-token create ci --role viewer").ok();
     let revoked = run(&dev, "api-token rm ci -o name").ok().stdout;
     let next = run(&dev, "api-token create ci --role viewer").ok().stdout;
@@ -182,11 +182,14 @@ fn a_flag_wins_over_the_environment_and_that_over_the_context() {
 
 #[test]
 fn commands_take_several_files_and_names_and_a_start_time() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     let names = |line: &str| run(&dev, &format!("-o name {line}")).ok().stdout;
     for name in ["a", "b"] {
         let task = json!({"command": ["sleep", "999"]});
-        dev.home.write(&format!("{name}.json"), json!({"name": name, "task": task}).to_string());
+        dev.home.write(
+            &format!("{name}.json"),
+            json!({"name": name, "task": task, "update": {"minHealthy": "0s"}}).to_string(),
+        );
         let pipeline = json!({"name": name, "steps": [{"name": "one", "task": task}]});
         dev.home.write(&format!("{name}-job.json"), pipeline.to_string());
         run(&dev, &format!("subscription create {name} --url https://x.test/ --type none")).ok();
@@ -229,7 +232,7 @@ fn commands_take_several_files_and_names_and_a_start_time() {
 
 #[test]
 fn the_verbs_of_dead_letters_reach_their_subscription() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     run(&dev, "tenant create acme").ok();
     run(&dev, "subscription create pager --tenant acme --url https://x.test/").ok();
     assert_eq!(run(&dev, "subscription dead-letters acme/pager -o json").json(), json!([]));

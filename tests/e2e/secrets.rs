@@ -31,7 +31,7 @@ pub fn holding(dir: &Path, text: &str) -> Vec<PathBuf> {
     let encoded = STANDARD_NO_PAD.encode(text);
     // The last characters depend on what follows.
     let encoded = &encoded.as_bytes()[..encoded.len() - 2];
-    let has = |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
+    let has = |bytes: &[u8], part: &[u8]| memchr::memmem::find(bytes, part).is_some();
     let mut found = vec![];
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let (path, kind) = (entry.path(), entry.file_type().unwrap());

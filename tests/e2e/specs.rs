@@ -16,7 +16,7 @@ fn counted(count: &str) -> String {
 
 #[test]
 fn a_bad_spec_is_refused_with_what_is_wrong_and_changes_nothing() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     let kept = dev.hello(1);
     apply(&dev, "name: bad\ncuont: 1\ntask: {comand: [sleep], command: [sleep, '9']}\n")
         .ends(2)
@@ -78,7 +78,7 @@ fn over_rest(dev: &Dev) {
 
 #[test]
 fn a_workload_that_no_node_can_hold_says_why_for_each_node() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     let spec = "name: big\ncount: 2\ntask: {command: [sleep, '9']}\n\
         update: {minHealthy: 0s}\nresources: {cpumem: {cpu-request: 512}}\n";
     apply(&dev, spec).ends(8).says(&[

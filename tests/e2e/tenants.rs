@@ -151,7 +151,7 @@ fn of_two_tenants_workloads_with_one_name_each_is_meant_by_its_tenant() {
 
 #[test]
 fn a_principal_with_roles_in_two_tenants_works_in_the_one_that_it_names() {
-    let dev = crate::support::Dev::start();
+    let dev = crate::support::Dev::small();
     let admin = |line: &str| dev.palisade(&line.split(' ').collect::<Vec<_>>());
     let token = dev.home.path().join("token").display().to_string();
     admin("principal create shipper").ok();

@@ -164,5 +164,5 @@ fn secrets_are_nowhere(cluster: &Replicas) {
 
 fn holds(path: &Path, secret: &[u8]) -> bool {
     let bytes = fs::read(path).unwrap();
-    bytes.windows(secret.len()).any(|part| part == secret)
+    memchr::memmem::find(&bytes, secret).is_some()
 }

@@ -141,7 +141,7 @@ fn a_volume_moves_by_command_placement_and_drain_and_is_copied_in_and_out() {
 
 #[test]
 fn a_move_keeps_its_source_until_the_instance_has_stayed_healthy() {
-    let site = Site(Dev::start());
+    let site = Site(Dev::small());
     let spec = SPEC.replace("minHealthy: 0s", "minHealthy: 1h, healthDeadline: 2h");
     site.0.home.write("db.yaml", spec);
     site.run("workload apply -f db.yaml --no-wait").ok();
@@ -159,7 +159,7 @@ fn a_process_is_given_a_shared_volume_that_was_copied_in() {
     if !rustix::process::geteuid().is_root() {
         return skipped("only root can run a process as another user");
     }
-    let site = Site(Dev::start());
+    let site = Site(Dev::small());
     let home = &site.0.home;
     fs::set_permissions(home.path(), fs::Permissions::from_mode(0o711)).unwrap();
     fs::create_dir(home.path().join("old")).unwrap();
@@ -176,7 +176,7 @@ fn a_schedule_pauses_one_instance_at_a_time() {
     if !has_restic() {
         return;
     }
-    let site = Site(Dev::start());
+    let site = Site(Dev::small());
     let home = site.0.home.path();
     fs::create_dir(home.join("store")).unwrap();
     let url = format!("--url {}", home.join("store").display());
@@ -204,7 +204,7 @@ fn a_backup_is_restored_by_palisade_or_restic_and_a_failed_one_does_not_count() 
     if !has_restic() {
         return;
     }
-    let site = Site(Dev::start());
+    let site = Site(Dev::small());
     let (home, store) = (&site.0.home, site.0.home.path().join("store"));
     site.apply("apply", "backup: {keep: {last: 1}}").ends(4).says(&["volume-store set"]);
     fs::create_dir(&store).unwrap();
@@ -279,7 +279,7 @@ fn a_tenants_schedule_makes_backups_that_no_other_tenant_gets_and_its_quota_hold
     if !has_restic() {
         return;
     }
-    let site = Site(Dev::start());
+    let site = Site(Dev::small());
     let store = site.0.home.path().join("store");
     fs::create_dir(&store).unwrap();
     site.store("default", "open sesame", &format!("--url {}", store.display()));

@@ -4,7 +4,7 @@ use crate::support::{Dev, list, procs, skipped, text, until};
 
 #[test]
 fn the_cause_of_a_crash_outlives_its_instance_and_its_agent() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     let apply = |script: &str, flags: &[&str]| {
         let spec = format!(
             "name: web\ntask: {{command: [sh, -c, '{script}']}}\nupdate: {{minHealthy: 0s}}\n\

@@ -7,10 +7,15 @@ use super::packaging::{published, sources};
 /// A crate and everything that it links, as far as the workspace's manifests show.
 fn linked(packages: &[serde_json::Value], name: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::from([name.to_owned()]);
-    for package in packages.iter().filter(|package| package["name"] == name) {
+    let mut unvisited = vec![name];
+    while let Some(name) = unvisited.pop() {
+        let Some(package) = packages.iter().find(|package| package["name"] == name) else {
+            continue;
+        };
         for one in package["dependencies"].as_array().unwrap() {
-            if one["kind"].is_null() {
-                found.extend(linked(packages, one["name"].as_str().unwrap()));
+            let name = one["name"].as_str().unwrap();
+            if one["kind"].is_null() && found.insert(name.to_owned()) {
+                unvisited.push(name);
             }
         }
     }
@@ -52,6 +57,13 @@ fn the_state_machine_does_no_io() {
     }
 }
 
+/// The string literals that directly follow `start`.
+fn strings_after<'a>(code: &'a str, start: &'a str) -> impl Iterator<Item = &'a str> {
+    code.split(start)
+        .skip(1)
+        .filter_map(|rest| rest.trim_start().strip_prefix('"')?.split('"').next())
+}
+
 #[test]
 fn only_the_documented_files_hold_the_name_of_another_crates_table() {
     let (root, mut found) = (Path::new(env!("CARGO_MANIFEST_DIR")), BTreeSet::new());
@@ -60,12 +72,13 @@ fn only_the_documented_files_hold_the_name_of_another_crates_table() {
     for dir in modules.chain([root.join("api/server"), root.join("scheduler")]) {
         let read = |path| (fs::read_to_string(&path).unwrap(), path);
         let files: Vec<_> = sources(&dir.join("src")).into_iter().map(read).collect();
-        let code: String = files.iter().flat_map(|(code, _)| code.split_whitespace()).collect();
-        for table in tables.iter().filter(|name| !code.contains(&format!("Table::new(\"{name}\"")))
-        {
-            let constant = format!(": &str = \"{table}\";");
-            for (_, path) in files.iter().filter(|(code, _)| code.contains(&constant)) {
-                found.insert(format!("{} {table}", path.strip_prefix(root).unwrap().display()));
+        let own: BTreeSet<&str> =
+            files.iter().flat_map(|(code, _)| strings_after(code, "Table::new(")).collect();
+        for (code, path) in &files {
+            for table in strings_after(code, ": &str =") {
+                if tables.contains(table) && !own.contains(table) {
+                    found.insert(format!("{} {table}", path.strip_prefix(root).unwrap().display()));
+                }
             }
         }
     }

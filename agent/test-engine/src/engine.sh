@@ -12,6 +12,8 @@ ip link set lo up
 for path in /run/containerd /run/docker /run/netns /run/runc /run/libpod /etc/docker /var/lib/containers /var/lib/cni; do
     mkdir -p $path && mount -t tmpfs tmpfs $path
 done
+# Podman looks up the packages of its tools for each `info` request, which costs as much CPU time as all its other work.
+[ ! -x /usr/bin/dpkg-query ] || mount --bind /bin/false /usr/bin/dpkg-query
 
 registry() {
     printf 'version: 0.1\nstorage: {filesystem: {rootdirectory: %s/registry}}\nhttp: {addr: "127.0.0.1:%s"}\n%s\n' \

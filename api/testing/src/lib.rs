@@ -273,12 +273,13 @@ impl Bench {
 
     /// Lets time pass without losing a lease.
     pub fn advance(&self, ms: u64) {
-        let mut left = ms;
+        // The last heartbeat may be some time ago, so the first step is short.
+        let (mut left, mut step_max) = (ms, 3000);
         while left > 0 {
-            let step = left.min(3000);
+            let step = left.min(step_max);
             self.store.advance(step);
             self.beat();
-            left -= step;
+            (left, step_max) = (left - step, palisade_state::limits::SESSION_MS - 1);
         }
     }
 

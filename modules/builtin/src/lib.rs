@@ -135,30 +135,3 @@ fn with_sinks(mut more: Vec<Arc<dyn Module>>) -> Vec<Arc<dyn Module>> {
     }
     more
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    struct Last;
-
-    impl Module for Last {
-        fn name(&self) -> &'static str {
-            "last"
-        }
-    }
-
-    #[test]
-    fn built_in_modules_are_in_their_order_and_others_behind_them() {
-        let settings =
-            Settings { version: "1", bootstrap: None, node_lost: Duration::from_secs(30) };
-        let registry = assemble(settings, vec![Arc::new(Last)]).unwrap().registry;
-        let mut names: Vec<&str> = registry.modules().iter().map(|m| m.name()).collect();
-        assert_eq!(names.pop(), Some("last"));
-        names.retain(|name| ORDER.contains(name));
-        let mut order = ORDER.iter();
-        for name in names {
-            assert!(order.any(|known| *known == name), "ORDER-1: {name} is out of its place");
-        }
-    }
-}

@@ -25,18 +25,25 @@ pub struct Instance {
 }
 
 impl Dev {
-    /// Starts one and waits until it is ready.
+    /// Starts one with three replicas, and waits until it is ready.
     #[track_caller]
     pub fn start() -> Self {
+        Self::with_flags(&[])
+    }
+
+    /// Starts one with a single replica, for a test that is not about replicas. It needs much less CPU time.
+    #[track_caller]
+    pub fn small() -> Self {
         Self::with_engine(Path::new("off"))
     }
 
-    /// As [`Dev::start`], with agents that use the container engine at this socket.
+    /// As [`Dev::small`], with agents that use the container engine at this socket.
     #[track_caller]
     pub fn with_engine(socket: &Path) -> Self {
         let slot = Slot::take();
         let mut dev = Self { home: Home::new(), slot };
         dev.home.engine = socket.to_owned();
+        dev.home.environment.push(("PALISADE_TEST_ONE_REPLICA", "1".into()));
         dev.up(&[]).ok();
         dev
     }

@@ -28,6 +28,7 @@ pub const BINARY: &str = env!("CARGO_BIN_EXE_palisade");
 pub const DEADLINE: Duration = Duration::from_secs(60);
 const COMMAND_DEADLINE: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(20);
+const POLL_MAX: Duration = Duration::from_millis(400);
 
 /// Says that a test proved nothing, past the capture of what tests print.
 pub fn skipped(why: &str) {
@@ -56,11 +57,12 @@ pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
             return found;
         }
         assert!(begin.elapsed() < DEADLINE, "not within {} s: {what}", DEADLINE.as_secs());
-        std::thread::sleep(POLL);
+        // Most polls start the binary, so a long wait polls less often.
+        std::thread::sleep((begin.elapsed() / 4).clamp(POLL, POLL_MAX));
     }
 }
 
-static TAKEN_SLOTS: Mutex<[bool; 3]> = Mutex::new([false; 3]);
+static TAKEN_SLOTS: Mutex<[bool; 4]> = Mutex::new([false; 4]);
 static SLOT_FREED: Condvar = Condvar::new();
 
 /// The right to run a cluster.
@@ -81,7 +83,7 @@ impl Slot {
     /// Each slot has its own ports for `palisade dev`, so that no other test takes those of a stopped cluster. Lower ports
     /// are left to scripts that run it with its default.
     pub fn first_dev_port(&self) -> usize {
-        7480 + 80 * self.0
+        7480 + 60 * self.0
     }
 }
 
@@ -97,12 +99,14 @@ pub struct Home {
     dir: tempfile::TempDir,
     /// The socket of the container engine that its agents use, or `off`.
     pub engine: PathBuf,
+    /// More variables for every command.
+    pub environment: Vec<(&'static str, String)>,
 }
 
 impl Home {
     pub fn new() -> Self {
         let dir = tempfile::Builder::new().prefix("palisade-e2e-").tempdir().unwrap();
-        Self { dir, engine: "off".into() }
+        Self { dir, engine: "off".into(), environment: Vec::new() }
     }
 
     pub fn path(&self) -> &Path {
@@ -132,6 +136,7 @@ impl Home {
             .env("HOME", self.path())
             .env("PALISADE_DOCKER_SOCKET", &self.engine)
             .env("PALISADE_CONTEXT_FILE", self.context_file())
+            .envs(self.environment.iter().cloned())
             .stdin(Stdio::null());
         command
     }

@@ -51,7 +51,7 @@ pub fn naming(dir: &Path) -> Vec<u64> {
             continue;
         };
         let names_it = fs::read(entry.path().join("cmdline"))
-            .is_ok_and(|line| line.windows(word.len()).any(|part| part == word));
+            .is_ok_and(|line| memchr::memmem::find(&line, word).is_some());
         let works_there =
             || fs::read_link(entry.path().join("cwd")).is_ok_and(|cwd| cwd.starts_with(dir));
         if pid != u64::from(std::process::id()) && (names_it || works_there()) && alive(pid) {

@@ -466,16 +466,15 @@ impl World {
     }
 
     /// All that there is but the audit chain: each row with its stamps, the work, and the number of events.
-    pub fn state(&self) -> Vec<String> {
+    pub fn state(&self) -> impl PartialEq + std::fmt::Debug + use<> {
         let view = self.view();
-        let mut all = vec![format!("{} events", view.last_event())];
+        let mut rows = Vec::new();
         for (table, _) in view.tables() {
-            let rows = view.rows(table, &[], None);
-            all.extend(rows.map(|(key, record)| {
-                format!("{table} {key:?} {:?} {:?}", record.stamp(), record.value())
-            }));
+            let all = view.rows(table, &[], None);
+            rows.extend(all.map(|(key, record)| (table.to_string(), key.clone(), record.clone())));
         }
-        all.extend(view.all_work().map(|(key, row)| format!("{key:?} {row:?}")));
-        all
+        let work =
+            Vec::from_iter(view.all_work().map(|(key, row)| (format!("{key:?}"), row.clone())));
+        (view.last_event(), rows, work)
     }
 }

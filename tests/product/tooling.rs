@@ -1,0 +1,107 @@
+//! The test command and the gate's cache, on a crate of a few lines. Neither may pass code that fails.
+
+use std::{
+    fs::{self, File},
+    io::Write,
+    os::unix::fs::symlink,
+    path::Path,
+    process::Command,
+    time::{Duration, UNIX_EPOCH},
+};
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+fn has(tool: &str) -> bool {
+    let is_there = palisade_test_engine::which(tool).is_some();
+    if !is_there {
+        assert!(std::env::var_os("CI").is_none(), "it needs {tool}");
+        let _ = writeln!(std::io::stderr(), "skipped: a test of the tooling needs {tool}");
+    }
+    is_there
+}
+
+/// Writes a file that is older than any build, as in a checkout from long ago.
+fn write_old(dir: &Path, name: &str, text: &str) {
+    let path = dir.join(name);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(&path, text).unwrap();
+    File::open(path).unwrap().set_modified(UNIX_EPOCH + Duration::from_secs(1)).unwrap();
+}
+
+fn small_crate() -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    write_old(
+        dir.path(),
+        "Cargo.toml",
+        "[package]\nname = 'small'\nedition = '2024'\n[workspace]\n",
+    );
+    dir
+}
+
+/// Returns the exit code, and standard error followed by standard output.
+fn run(command: &mut Command) -> (i32, String) {
+    let out = command
+        .env_remove("CARGO_TARGET_DIR")
+        .env_remove("CARGO_BUILD_BUILD_DIR")
+        .output()
+        .unwrap();
+    (out.status.code().unwrap(), String::from_utf8([out.stderr, out.stdout].concat()).unwrap())
+}
+
+#[test]
+fn the_cache_is_reused_by_content_and_never_stale() {
+    if !has("rsync") {
+        return;
+    }
+    let (checkout, mirror) = (small_crate(), tempfile::tempdir().unwrap());
+    let (checkout, mirror) = (checkout.path(), mirror.path());
+    let copy = |from, to| run(Command::new(format!("{ROOT}/.ci/mirror")).args([from, to]));
+    let prints = |word: &str, compiles: bool| {
+        assert_eq!(copy(checkout, mirror).0, 0);
+        let (_, out) =
+            run(Command::new(env!("CARGO")).args(["run", "--offline"]).current_dir(mirror));
+        assert!(out.ends_with(word) && out.contains("Compiling") == compiles, "{word}: {out}");
+    };
+    write_old(checkout, "src/main.rs", r#"fn main() { print!(include_str!("link")) }"#);
+    write_old(checkout, "src/a", "one");
+    write_old(checkout, "src/b", "other");
+    symlink("a", checkout.join("src/link")).unwrap();
+    prints("one", true);
+    fs::write(checkout.join("src/a"), "one").unwrap();
+    prints("one", false);
+    write_old(checkout, "src/a", "two");
+    prints("two", true);
+
+    // The last build ran while the clock was ahead.
+    let ahead = ["target", "-exec", "touch", "-d", "tomorrow", "{}", "+"];
+    assert_eq!(run(Command::new("find").args(ahead).current_dir(mirror)).0, 0);
+    write_old(checkout, "src/a", "six");
+    prints("six", true);
+
+    fs::remove_file(checkout.join("src/link")).unwrap();
+    symlink("b", checkout.join("src/link")).unwrap();
+    prints("other", true);
+    assert_eq!(copy(mirror, checkout).0, 2, "it overwrites only a directory of its own");
+}
+
+#[test]
+fn the_test_command_fails_unless_tests_ran_and_passed() {
+    if !has("python3") {
+        return;
+    }
+    let dir = small_crate();
+    write_old(dir.path(), "src/lib.rs", "#[test] fn passes() {} #[test] fn fails() { panic!() }");
+    write_old(dir.path(), "tests/other.rs", "#[test] fn dies() { std::process::exit(3) }");
+    write_old(dir.path(), "tests/run", include_str!("../run"));
+    for (args, code, words) in [
+        ("passes", 0, "s  small passes\n"),
+        ("--lib", 1, "tests/run -p small fails\n1 passed, 1 failed\n"),
+        ("-- passes dies", 1, "small/other exited with status 3"),
+        ("mistyped", 1, "no test ran"),
+        ("-p mistyped", 2, "no crate named mistyped"),
+    ] {
+        let out =
+            run(Command::new("python3").arg(dir.path().join("tests/run")).args(args.split(' ')));
+        assert!(out.0 == code && out.1.contains(words), "{args}: {out:?}");
+    }
+}
