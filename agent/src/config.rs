@@ -287,6 +287,10 @@ impl Layout {
         self.dir.join("drivers").join(name)
     }
 
+    pub(crate) fn wireguard(&self) -> PathBuf {
+        self.dir.join("wireguard")
+    }
+
     pub(crate) fn instances(&self) -> PathBuf {
         self.dir.join("instances")
     }

@@ -237,6 +237,30 @@ impl Identity {
         !self.revoked && self.validity().is_some_and(|validity| now_s < validity.not_after_s)
     }
 
+    /// Identifies the certificate that is being replaced, so that a retry after a lost response uses the same new key.
+    pub(crate) fn renewal_purpose(&self) -> String {
+        format!("{}/{}", self.node_id, self.validity().map_or(0, |validity| validity.not_after_s))
+    }
+
+    /// This identity with a new certificate, once it is stored.
+    pub(crate) fn renewed(
+        &self,
+        (chain_der, ca_der): (&[Vec<u8>], &[Vec<u8>]),
+        key: &KeyPair,
+        store: &dyn IdentityStore,
+    ) -> Result<Self, IdentityError> {
+        let mut identity = self.clone();
+        identity.replace(chain_der, ca_der, key)?;
+        store.save(&identity)?;
+        store.renewed();
+        Ok(identity)
+    }
+
+    pub(crate) fn sign(&self, message: &[u8]) -> Result<Vec<u8>, IdentityError> {
+        let key = KeyPair::from_pem(&self.key_pem).map_err(IdentityError::Key)?;
+        rcgen::SigningKey::sign(&key, message).map_err(IdentityError::Key)
+    }
+
     pub(crate) fn chain_der(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         decode(&self.chain)
     }

@@ -4,18 +4,24 @@
 //! - `AGENT-3` The token is sent only over a connection whose server has proven a pinned key.
 //! - `NODEKEY-1` The node's key is on disk before the first request, so a retry after a lost response uses the same key
 //!   and gets the same node.
+//! - `NODEKEY-2` A join keeps the directory's volumes and its records of instances. So the agent still knows who writes
+//!   to a volume, and stops that instance before it starts another (`VOL-2`).
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use palisade_proto::agent::{JoinRequest, JoinResponse, gateway_client::GatewayClient};
 
 use crate::{
     config::{Config, ConfigError, Layout},
     durable,
-    identity::{Grant, Identity, IdentityError, pending_key, signing_request},
+    identity::{FileIdentities, Grant, Identity, IdentityError, pending_key, signing_request},
     inventory,
     lock::{DirLock, LockError},
     port::{Rt, timeout},
+    readmission,
     tls::{self, ConnectError, Pin, PinError},
     token::{Token, TokenError},
 };
@@ -89,6 +95,14 @@ pub enum JoinError {
         /// What to do.
         advice: &'static str,
     },
+    /// The directory has the identity of a node that the cluster still knows, but does not accept now.
+    #[error("this directory belongs to node {node}, which cannot return: {message}")]
+    NotReadmitted {
+        /// The node's name.
+        node: String,
+        /// The server's error message.
+        message: String,
+    },
     /// No server completed the join.
     #[error(
         "no server completed the join; last error: {message}; run the same command again: the token remains valid for this node"
@@ -99,30 +113,98 @@ pub enum JoinError {
     },
 }
 
-/// Joins, or says that the node has joined already.
+/// Joins, unless the cluster still knows the node in this directory. That node gets a new certificate if it needs one.
 ///
 /// # Errors
 /// See [`JoinError`]; each says what to do.
 pub async fn join(rt: &Rt, options: JoinOptions) -> Result<Joined, JoinError> {
+    let config = &options.config;
+    config.check()?;
+    crate::environment::check()?;
+    let Some(identity) = Identity::load(&config.data_dir)?.filter(|one| !one.revoked) else {
+        return join_as_new(rt, options).await;
+    };
+    let is_usable = identity.usable(i64::try_from(rt.wall_ms() / 1000).unwrap_or(i64::MAX));
+    match (standing(rt, &options, &identity).await, is_usable) {
+        (Ok(Standing::Removed), _) | (Ok(Standing::Unknown), false) => {
+            return join_as_new(rt, options).await;
+        }
+        (Err(error @ JoinError::NotReadmitted { .. }), _) | (Err(error), false) => {
+            return Err(error);
+        }
+        // A repeated join must succeed while the agent runs, and without a replica.
+        (Err(error), true) => {
+            tracing::info!(%error, "did not check whether the cluster still knows this node")
+        }
+        (Ok(_), _) => {}
+    }
+    Ok(Joined { node_id: identity.node_id, node_name: identity.node_name, already: true })
+}
+
+/// What a cluster says about an identity.
+enum Standing {
+    Member,
+    /// It was removed or revoked, or the cluster has another key for it.
+    Removed,
+    /// It belongs to another cluster, or the replica is too old to say.
+    Unknown,
+}
+
+/// Asks the first server that responds, and stores the new certificate if it sends one. The pins identify the server, so
+/// this works however often the CA was rotated.
+async fn standing(
+    rt: &Rt,
+    options: &JoinOptions,
+    identity: &Identity,
+) -> Result<Standing, JoinError> {
+    use tonic::Code;
+    let config = &options.config;
+    let _lock = DirLock::acquire(&config.data_dir)?;
+    let (pins, store) = (parse_pins(&options.pins)?, FileIdentities::new(&config.data_dir));
+    let (request, key) = readmission::request(identity, &store)?;
+    let mut last = JoinError::NoServer;
+    for server in &config.servers {
+        let response = match connect(rt, server, &pins).await {
+            Ok(channel) => readmission::send(rt.as_ref(), channel, request.clone()).await,
+            Err(error) => {
+                last = error.into();
+                continue;
+            }
+        };
+        match response.map_err(|status| (status.code(), status.message().to_owned())) {
+            Ok(None) => return Ok(Standing::Member),
+            Ok(Some(new)) => {
+                config.save()?;
+                identity.renewed((&new.chain_der, &new.ca_der), &key, &store)?;
+                tracing::info!(node = %identity.node_id, "certificate renewed");
+                return Ok(Standing::Member);
+            }
+            Err((Code::Unauthenticated, _)) => return Ok(Standing::Removed),
+            Err((Code::NotFound | Code::Unimplemented, _)) => return Ok(Standing::Unknown),
+            Err((Code::PermissionDenied | Code::FailedPrecondition, message)) => {
+                return Err(JoinError::NotReadmitted { node: identity.node_name.clone(), message });
+            }
+            Err((_, message)) => last = JoinError::Unavailable { message },
+        }
+    }
+    Err(last)
+}
+
+fn parse_pins(pins: &[String]) -> Result<Vec<Pin>, JoinError> {
+    let pins = pins.iter().map(|pin| Pin::parse(pin)).collect::<Result<Vec<_>, _>>()?;
+    if pins.is_empty() { Err(JoinError::NoPin) } else { Ok(pins) }
+}
+
+/// Joins as a new node, whatever identity the directory has. Its volumes are kept.
+///
+/// # Errors
+/// See [`JoinError`]; each says what to do.
+pub async fn join_as_new(rt: &Rt, options: JoinOptions) -> Result<Joined, JoinError> {
     let JoinOptions { config, token_file, pins, agent_version } = options;
     config.check()?;
     crate::environment::check()?;
-    let now_s = i64::try_from(rt.wall_ms() / 1000).unwrap_or(i64::MAX);
-    // Check before locking: a running agent holds the lock, and `join` must still succeed.
-    if let Some(identity) = Identity::load(&config.data_dir)?
-        && identity.usable(now_s)
-    {
-        return Ok(Joined {
-            node_id: identity.node_id,
-            node_name: identity.node_name,
-            already: true,
-        });
-    }
     let _lock = DirLock::acquire(&config.data_dir)?;
-    let pins = pins.iter().map(|pin| Pin::parse(pin)).collect::<Result<Vec<_>, _>>()?;
-    if pins.is_empty() {
-        return Err(JoinError::NoPin);
-    }
+    let pins = parse_pins(&pins)?;
     if config.servers.is_empty() {
         return Err(JoinError::NoServer);
     }
@@ -140,11 +222,26 @@ pub async fn join(rt: &Rt, options: JoinOptions) -> Result<Joined, JoinError> {
     };
     let answer = ask(rt, &config.servers, &pins, &token, &request).await?;
     let identity = Identity::new(grant(answer, &config.servers), &key)?;
+    forget_earlier_node(&config.data_dir).await?;
     config.save()?;
     identity.save(&config.data_dir)?;
     let _ = durable::remove(&layout.join_key());
     tracing::info!(node = %identity.node_id, name = %identity.node_name, "joined");
     Ok(Joined { node_id: identity.node_id, node_name: identity.node_name, already: false })
+}
+
+/// `NODEKEY-2`: removes only what was addressed to an earlier node. Its spec's fence could outrank the new node's, its
+/// commands must not run again, and a clone or a thief may have its WireGuard key, which the router has loaded.
+async fn forget_earlier_node(data_dir: &Path) -> Result<(), IdentityError> {
+    let (layout, router) =
+        (Layout::new(data_dir), palisade_router::control::Dir::path_in(data_dir));
+    let stopped = palisade_router::process::stop(&router).await;
+    stopped.map_err(|source| IdentityError::Io { path: router, source })?;
+    let wireguard_key = palisade_router::tunnel::key_file(&layout.wireguard());
+    for path in [layout.spec(), layout.commands(), layout.renew_key(), wireguard_key] {
+        durable::remove(&path).map_err(|source| IdentityError::Io { path, source })?;
+    }
+    Ok(())
 }
 
 fn grant(answer: JoinResponse, asked: &[String]) -> Grant {
@@ -188,6 +285,20 @@ async fn ask(
     Err(last.unwrap_or(JoinError::NoServer))
 }
 
+async fn connect(
+    rt: &Rt,
+    server: &str,
+    pins: &[Pin],
+) -> Result<tonic::transport::Channel, ConnectError> {
+    let (config, verifier) = tls::join_config(pins.to_vec())?;
+    tls::connect(rt.as_ref(), server, config, CONNECT_LIMIT).await.map_err(|error| {
+        match verifier.refused() {
+            Some(presented) => ConnectError::Pin { server: server.to_owned(), presented },
+            None => error,
+        }
+    })
+}
+
 async fn ask_one(
     rt: &Rt,
     server: &str,
@@ -195,15 +306,7 @@ async fn ask_one(
     token: &Token,
     request: &JoinRequest,
 ) -> Result<JoinResponse, JoinError> {
-    let (config, verifier) = tls::join_config(pins.to_vec())?;
-    let channel =
-        tls::connect(rt.as_ref(), server, config, CONNECT_LIMIT).await.map_err(|error| {
-            match verifier.refused() {
-                Some(presented) => ConnectError::Pin { server: server.to_owned(), presented },
-                None => error,
-            }
-        })?;
-    let mut client = GatewayClient::new(channel);
+    let mut client = GatewayClient::new(connect(rt, server, pins).await?);
     match timeout(rt.as_ref(), CALL_LIMIT, client.join(request.clone())).await {
         None => {
             Err(JoinError::Unavailable { message: format!("{server} did not respond in time") })

@@ -34,6 +34,7 @@ mod mask;
 mod network;
 pub mod plan;
 pub mod port;
+mod readmission;
 pub mod sections;
 pub mod services;
 pub mod session;

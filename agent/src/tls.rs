@@ -121,7 +121,9 @@ pub enum ConnectError {
         source: io::Error,
     },
     /// The identity cannot be used for TLS.
-    #[error("the node's identity cannot be used: {0}; join again with a new token")]
+    #[error(
+        "the node's identity cannot be used: {0}; run `palisade agent join --new-identity` with a new token"
+    )]
     Identity(String),
     /// The HTTP/2 connection could not be set up.
     #[error("cannot connect to {server}")]
@@ -157,16 +159,28 @@ pub(crate) fn join_config(
     Ok((Arc::new(config), verifier))
 }
 
-/// For sessions: the cluster's authorities, and the node's own certificate.
-pub(crate) fn session_config(identity: &Identity) -> Result<Arc<ClientConfig>, ConnectError> {
+fn trusting(
+    identity: &Identity,
+) -> Result<rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert>, ConnectError> {
     let mut roots = RootCertStore::empty();
     for der in identity.ca_der().map_err(ConnectError::Identity)? {
         roots.add(der).map_err(|error| ConnectError::Identity(error.to_string()))?;
     }
+    Ok(base(Arc::new(ring::default_provider()))?.with_root_certificates(roots))
+}
+
+/// For a readmission: the cluster's authorities, and no client certificate.
+pub(crate) fn readmission_config(identity: &Identity) -> Result<Arc<ClientConfig>, ConnectError> {
+    let mut config = trusting(identity)?.with_no_client_auth();
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    Ok(Arc::new(config))
+}
+
+/// For sessions: the cluster's authorities, and the node's own certificate.
+pub(crate) fn session_config(identity: &Identity) -> Result<Arc<ClientConfig>, ConnectError> {
     let chain = identity.chain_der().map_err(ConnectError::Identity)?;
     let key = identity.key_der().map_err(ConnectError::Identity)?;
-    let mut config = base(Arc::new(ring::default_provider()))?
-        .with_root_certificates(roots)
+    let mut config = trusting(identity)?
         .with_client_auth_cert(chain, key)
         .map_err(|error| ConnectError::Identity(error.to_string()))?;
     config.alpn_protocols = vec![b"h2".to_vec()];

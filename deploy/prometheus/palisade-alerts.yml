@@ -178,7 +178,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} node certificates expire within 4 hours."
-          runbook: "`palisade doctor` names the nodes. Reconnect their agents in time, or they must join again."
+          runbook: "`palisade doctor` names the nodes. Reconnect their agents. One older than 0.4.0 cannot renew an expired certificate."
 
   - name: palisade-workloads
     rules:

@@ -66,6 +66,9 @@ struct Join {
     /// File that contains the join token, mode 0600
     #[arg(long, value_name = "FILE")]
     token_file: PathBuf,
+    /// Join as a new node even if the data directory has joined before, as on a cloned disk; its volumes are kept
+    #[arg(long)]
+    new_identity: bool,
     #[command(flatten)]
     settings: Settings,
 }
@@ -266,9 +269,12 @@ impl Join {
             agent_version: VERSION.to_owned(),
         };
         let runtime = palisade_cli::small_runtime()?;
-        let joined = runtime
-            .block_on(join::join(&TokioRuntime::shared(), options))
-            .map_err(|error| Failure { exit: exit_of(&error), ..failed(&error) })?;
+        let rt = TokioRuntime::shared();
+        let joined = match self.new_identity {
+            true => runtime.block_on(join::join_as_new(&rt, options)),
+            false => runtime.block_on(join::join(&rt, options)),
+        };
+        let joined = joined.map_err(|error| Failure { exit: exit_of(&error), ..failed(&error) })?;
         if matches!(global.output, Format::Json | Format::Yaml) {
             let value =
                 json!({"id": joined.node_id, "name": joined.node_name, "already": joined.already});
@@ -291,7 +297,7 @@ fn run_command(data_dir: &Path) -> String {
 
 fn exit_of(error: &JoinError) -> Exit {
     match error {
-        JoinError::Refused { .. } => Exit::Denied,
+        JoinError::Refused { .. } | JoinError::NotReadmitted { .. } => Exit::Denied,
         JoinError::Connect(_) | JoinError::Unavailable { .. } => Exit::Unavailable,
         JoinError::Lock(_) => Exit::Conflict,
         JoinError::Identity(_) => Exit::Error,

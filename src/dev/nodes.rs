@@ -33,8 +33,8 @@ fn is_forgotten(identity: &Identity, nodes: &[Value]) -> bool {
     identity.revoked || !nodes.iter().any(|node| text(node, "/id") == Some(&identity.node_id))
 }
 
-/// Clears the directories of agents whose nodes were removed, so that they join anew; what they
-/// ran belongs to nobody and is stopped first. Answers what was done, as lines for a person.
+/// Removes the identities of agents whose nodes were removed, so that they join again with their volumes. Their instances
+/// are stopped first. Returns a line for each.
 pub(super) async fn forget_removed(layout: &Layout, client: &Client) -> Outcome<Vec<String>> {
     let mut known = Vec::new();
     for id in 1..=AGENTS {
@@ -53,9 +53,10 @@ pub(super) async fn forget_removed(layout: &Layout, client: &Client) -> Outcome<
             continue;
         }
         orphans::stop_instances_of(layout, id).await?;
-        let dir = layout.agent(id);
-        fs::remove_dir_all(&dir)
-            .map_err(|error| Failure::caused(format!("cannot clear {}", dir.display()), &error))?;
+        let file = layout.agent(id).join("identity.json");
+        fs::remove_file(&file).map_err(|error| {
+            Failure::caused(format!("cannot remove {}", file.display()), &error)
+        })?;
         lines.push(format!(
             "{} was removed from the cluster; agent-{id} is joining again",
             identity.node_name

@@ -3,9 +3,12 @@
 use std::{ffi::OsString, fs, path::Path, time::Duration};
 
 use futures::future::{Either, join_all, select};
-use palisade_cli::output::{Exit, Failure, Outcome, text};
+use palisade_cli::{
+    commands::version::VERSION,
+    output::{Exit, Failure, Outcome, text},
+};
 use palisade_client::{
-    Address, Client, Options,
+    Address, BASE, Call, Client, Options,
     context_file::{Context, Contexts},
     edge,
 };
@@ -234,6 +237,7 @@ impl Cluster {
         }
         say("starting three replicas");
         self.unless_ended(serving(client)).await??;
+        self.unless_ended(releases_recorded(client)).await??;
         say("the replicas elected a leader; starting two agents");
         let layout = self.layout.clone();
         for line in self.unless_ended(nodes::forget_removed(&layout, client)).await?? {
@@ -380,6 +384,19 @@ async fn serving(client: &Client) -> Outcome {
         let asked = client.addresses().iter().map(|address| client.ask(address, "/readyz"));
         let answers = join_all(asked).await;
         if answers.iter().any(|answer| matches!(answer, Ok((200, _)))) {
+            return Ok(());
+        }
+        edge::sleep(POLL).await;
+    }
+}
+
+/// Until no replica is on record with another release than this one. A replica records its release only after it is
+/// ready, and the cluster refuses newer features until all have.
+async fn releases_recorded(client: &Client) -> Outcome {
+    loop {
+        let cluster = client.call(Call::get(format!("{BASE}/cluster"))).await?.body;
+        let mut members = cluster["members"].as_array().into_iter().flatten();
+        if members.all(|member| text(member, "/version").is_none_or(|version| version == VERSION)) {
             return Ok(());
         }
         edge::sleep(POLL).await;

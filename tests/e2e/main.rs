@@ -56,6 +56,7 @@ mod recovery;
 mod repair;
 mod resources;
 mod resume;
+mod returning;
 mod rollouts;
 mod scripts;
 mod secrets;

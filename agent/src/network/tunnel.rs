@@ -13,7 +13,7 @@ use futures::{StreamExt, stream};
 use palisade_plan::network::{Cidr, Plan, Probe, ProbeState, Report};
 use palisade_router::tunnel::{self, Config, Implementation, Peer, State, Status, Subnet};
 
-use crate::edge::blocking;
+use crate::{config::Layout, edge::blocking};
 
 /// Set to `userspace` to keep a node from using the kernel's WireGuard.
 const IMPLEMENTATION_VARIABLE: &str = "PALISADE_WIREGUARD";
@@ -37,7 +37,7 @@ impl Tunnel {
     pub(crate) fn new(data_dir: &Path) -> Self {
         // The router can have another working directory.
         let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
-        Self { dir: data_dir.join("wireguard"), resolved: Arc::default() }
+        Self { dir: Layout::new(&data_dir).wireguard(), resolved: Arc::default() }
     }
 
     /// Creates the private key if there is none. It blocks.

@@ -8,7 +8,9 @@ use std::{
 };
 
 use futures::{Stream, StreamExt, future::BoxFuture};
-use palisade_proto::agent::{Down, RenewRequest, Up, down, gateway_client::GatewayClient};
+use palisade_proto::agent::{
+    Down, ReadmitRequest, RenewRequest, Up, down, gateway_client::GatewayClient,
+};
 use palisade_tunnel::Tunnel;
 use tokio::sync::{Notify, mpsc};
 use tonic::{Response, Status, Streaming, transport::Channel};
@@ -19,6 +21,7 @@ use crate::{
     history::History,
     identity::Identity,
     port::{Rt, timeout},
+    readmission,
     services::router::Router,
     tls::{self, ConnectError},
     uploads::Uploads,
@@ -137,6 +140,27 @@ impl Transport for GrpcTransport {
                 .map_err(|status| describe(&status))?
                 .into_inner();
             Ok(Renewed { chain_der: answer.chain_der, ca_der: answer.ca_der })
+        })
+    }
+
+    fn readmit(
+        &self,
+        server: String,
+        identity: Identity,
+        request: ReadmitRequest,
+    ) -> BoxFuture<'static, Result<Option<Renewed>, String>> {
+        let rt = self.rt.clone();
+        Box::pin(async move {
+            let config = tls::readmission_config(&identity).map_err(|error| error.to_string())?;
+            let channel = tls::connect(rt.as_ref(), &server, config, CONNECT_LIMIT).await;
+            let channel = channel.map_err(|error| error.to_string())?;
+            match readmission::send(rt.as_ref(), channel, request).await {
+                Ok(new) => Ok(new.map(|new| Renewed { chain_der: new.chain_der, ca_der: new.ca_der })),
+                Err(status) if status.code() == tonic::Code::Unimplemented => {
+                    Err("the replica is older than 0.4.0; upgrade it, and keep this node's data directory".to_owned())
+                }
+                Err(status) => Err(describe(&status)),
+            }
         })
     }
 

@@ -9,7 +9,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use futures::future::{Either, select};
 use palisade_proto::agent::{
-    Contact, Down, Goodbye, Heartbeat, Hello, Inventory, Up, Welcome, down, up,
+    Contact, Down, Goodbye, Heartbeat, Hello, Inventory, ReadmitRequest, Up, Welcome, down, up,
 };
 use tokio::sync::mpsc;
 
@@ -18,7 +18,7 @@ use crate::{
     commands,
     engine::{Drivers, Handle},
     fence::Fence,
-    identity::{Identity, IdentityError, IdentityStore},
+    identity::{Identity, IdentityStore},
     logs::LogServer,
     port::{Rt, timeout},
     tls::ConnectError,
@@ -68,6 +68,16 @@ pub trait Transport: Send + Sync + 'static {
         identity: Identity,
         csr_der: Vec<u8>,
     ) -> futures::future::BoxFuture<'static, Result<Renewed, String>>;
+
+    /// Requests a certificate in place of one that the server may no longer accept. `None` if it still does.
+    fn readmit(
+        &self,
+        _server: String,
+        _identity: Identity,
+        _request: ReadmitRequest,
+    ) -> futures::future::BoxFuture<'static, Result<Option<Renewed>, String>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
 
     /// The uploads that its tunnels carry, if they carry any.
     fn uploads(&self) -> Option<&crate::uploads::Uploads> {
@@ -131,6 +141,8 @@ pub struct Session {
 /// Why a stream is over.
 #[derive(Debug)]
 enum End {
+    /// It failed before the welcome, perhaps because of the certificate.
+    Refused(String),
     Lost(String),
     Goodbye(Goodbye),
     Renewed,
@@ -172,8 +184,10 @@ impl Session {
                 self.identity.validity().map(|validity| validity.not_after_s);
             let opened = self.transport.open(server.clone(), self.identity.clone()).await;
             let mut wait = None;
+            // In TLS 1.3, a client learns that its certificate was rejected only after its handshake.
+            let mut is_refused = matches!(opened, Err(ConnectError::Http2 { .. }));
             match opened {
-                Err(error) => self.not_opened(&server, &error),
+                Err(error) => not_opened(&server, &error),
                 Ok(link) => match self.serve(&server, link, &mut servers, &mut renewal).await {
                     End::Goodbye(goodbye) if goodbye.revoked => return self.revoked(&goodbye),
                     End::Goodbye(goodbye) if goodbye.quarantined => {
@@ -186,21 +200,17 @@ impl Session {
                     }
                     End::Renewed => servers.stay(),
                     End::Lost(reason) => tracing::warn!(server, reason, "session lost"),
+                    End::Refused(reason) => {
+                        tracing::warn!(server, reason, "session lost");
+                        is_refused = true;
+                    }
                 },
+            }
+            if is_refused && self.readmit(&server, &mut renewal).await {
+                servers.stay();
             }
             let pause = servers.pause(self.rt.as_ref());
             self.rt.sleep(wait.map_or(pause, |wait| wait.max(pause))).await;
-        }
-    }
-
-    fn not_opened(&self, server: &str, error: &ConnectError) {
-        let cause = std::error::Error::source(error).map(ToString::to_string);
-        tracing::warn!(server, error = %error, cause, "no session");
-        let now_s = i64::try_from(self.rt.wall_ms() / 1000).unwrap_or(i64::MAX);
-        if !self.identity.usable(now_s) {
-            tracing::error!(
-                "the node's certificate has expired; run `palisade agent join` with a new token. Instances keep running"
-            );
         }
     }
 
@@ -209,7 +219,7 @@ impl Session {
             node = %self.identity.node_id,
             reason = %goodbye.reason,
             "the control plane has revoked this node, so the agent no longer reconnects. Instances keep running; \
-             to bring the node back, run `palisade agent join` with a new token"
+             to bring the node back with its volumes, stop the agent and run `palisade agent join` with a new token"
         );
         self.identity.revoked = true;
         self.save();
@@ -220,7 +230,7 @@ impl Session {
             node = %self.identity.node_id,
             agent = format!("{:.8}", self.incarnation),
             reason = %goodbye.reason,
-            "this agent is quarantined as a clone and runs no instances; stop it, empty its data directory, and run `palisade agent join` with a new token"
+            "this agent is quarantined as a clone and runs no instances; stop it, and run `palisade agent join --new-identity` with a new token and another --name"
         );
         self.engine.suspend().await;
     }
@@ -246,14 +256,14 @@ impl Session {
         let epoch = Fence::of(hello.fence.as_ref()).epoch;
         let greeted = self.rt.now();
         if !say(&link, up::Msg::Hello(hello)).await {
-            return End::Lost("the stream closed immediately".to_owned());
+            return End::Refused("the stream closed immediately".to_owned());
         }
         let welcome = match timeout(self.rt.as_ref(), WELCOME_LIMIT, link.down.recv()).await {
             None => return End::Lost("timed out waiting for the welcome message".to_owned()),
             Some(None) => {
-                return End::Lost("the stream closed before the welcome message".to_owned());
+                return End::Refused("the stream closed before the welcome message".to_owned());
             }
-            Some(Some(Err(reason))) => return End::Lost(reason),
+            Some(Some(Err(reason))) => return End::Refused(reason),
             Some(Some(Ok(Down { msg: Some(down::Msg::Welcome(welcome)) }))) => welcome,
             Some(Some(Ok(Down { msg: Some(down::Msg::Goodbye(goodbye)) }))) => {
                 return End::Goodbye(goodbye);
@@ -264,6 +274,7 @@ impl Session {
         };
         tracing::info!(server, session = %welcome.session_id, "session open");
         servers.opened();
+        renewal.readmit_at = None;
         self.transport.uploads().inspect(|uploads| uploads.connected(server));
         self.welcome(&welcome, servers, renewal);
         self.engine.attach(link.control.clone()).await;
@@ -403,39 +414,20 @@ impl Session {
             self.engine.contact(*sent, Duration::from_millis(contact.age_ms)).await;
         }
     }
+}
 
-    /// Returns whether there is a new certificate, in which case the session must reconnect.
-    async fn renew(&mut self, server: &str, renewal: &mut Renewal) -> bool {
-        let renewed = self.ask_for_renewal(server, renewal).await;
-        match renewed {
-            Ok(identity) => {
-                tracing::info!(node = %identity.node_id, "certificate renewed");
-                self.identity = identity;
-                *renewal = Renewal::new(&self.identity, self.rt.as_ref());
-                true
-            }
-            Err(reason) => {
-                tracing::warn!(server, reason, "cannot renew the certificate; retrying later");
-                renewal.failed(self.rt.as_ref());
-                false
-            }
-        }
-    }
-
-    async fn ask_for_renewal(&self, server: &str, renewal: &Renewal) -> Result<Identity, String> {
-        let describe = |error: IdentityError| error.to_string();
-        let key = self.identities.renewal_key(renewal.purpose()).map_err(describe)?;
-        let csr =
-            crate::identity::signing_request(&key, &self.identity.node_name).map_err(describe)?;
-        let work = self.transport.renew(server.to_owned(), self.identity.clone(), csr);
-        let renewed = timeout(self.rt.as_ref(), Duration::from_secs(15), work)
-            .await
-            .unwrap_or_else(|| Err("no response in time".to_owned()))?;
-        let mut identity = self.identity.clone();
-        identity.replace(&renewed.chain_der, &renewed.ca_der, &key).map_err(describe)?;
-        self.identities.save(&identity).map_err(describe)?;
-        self.identities.renewed();
-        Ok(identity)
+fn not_opened(server: &str, error: &ConnectError) {
+    let cause = std::error::Error::source(error).map(ToString::to_string);
+    tracing::warn!(server, error = %error, cause, "no session");
+    if let ConnectError::Tls { source, .. } = error
+        && let Some(rustls::Error::InvalidCertificate(_)) =
+            source.get_ref().and_then(|inner| inner.downcast_ref())
+    {
+        tracing::warn!(
+            "cannot verify the replica: check its address and this machine's clock. If the CA was rotated more than once \
+             while this node was away, stop the agent and run the command that `palisade join-token create` prints; the \
+             node keeps its identity and its volumes"
+        );
     }
 }
 

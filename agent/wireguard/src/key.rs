@@ -4,7 +4,7 @@ use std::{
     fs::{self, DirBuilder, File},
     io::{self, Write},
     os::unix::fs::{DirBuilderExt, OpenOptionsExt},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -24,8 +24,14 @@ pub(crate) fn public_of(private: Key) -> Key {
     PublicKey::from(&StaticSecret::from(private)).to_bytes()
 }
 
+/// The file of the private key in this directory.
+#[must_use]
+pub fn key_file(dir: &Path) -> PathBuf {
+    dir.join(FILE)
+}
+
 pub(crate) fn read(dir: &Path) -> io::Result<Key> {
-    let path = dir.join(FILE);
+    let path = key_file(dir);
     let bytes = fs::read(&path).map_err(context(format_args!("cannot read {}", path.display())))?;
     decode(&String::from_utf8_lossy(&bytes)).ok_or_else(|| {
         let path = path.display();

@@ -30,7 +30,7 @@ mod userspace;
 use std::{fmt::Display, io};
 
 pub use config::{Config, Peer, Subnet};
-pub use key::public_key;
+pub use key::{key_file, public_key};
 pub use status::{Implementation, PeerStatus, State, Status};
 pub use tunnel::Tunnel;
 

@@ -1,6 +1,7 @@
 //! Who a certificate names.
 
 use palisade_contract::{NodeId, pki::Leaf, time::rfc3339};
+use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use x509_parser::{
     extensions::GeneralName,
     prelude::{FromDer, X509Certificate},
@@ -80,6 +81,16 @@ fn certificate(der: &[u8]) -> Result<X509Certificate<'_>, PkiError> {
 pub(super) fn is_signed_by(leaf: &[u8], ca: &[u8]) -> bool {
     let (Ok(leaf), Ok(ca)) = (certificate(leaf), certificate(ca)) else { return false };
     leaf.verify_signature(Some(ca.public_key())).is_ok()
+}
+
+/// Whether the P-256 key in a DER certificate created this ASN.1 signature of `message`. The certificate itself is not
+/// verified.
+#[must_use]
+pub fn holder_signed(der: &[u8], message: &[u8], signature: &[u8]) -> bool {
+    certificate(der).is_ok_and(|parsed| {
+        let key = &parsed.public_key().subject_public_key.data;
+        UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, key).verify(message, signature).is_ok()
+    })
 }
 
 /// The holder that a DER certificate names.

@@ -34,7 +34,7 @@ use x509_parser::{
 };
 
 pub use ca::{ca_of, certificates_of, pem_of};
-pub use identity::{Peer, PeerRole, lineage_of_ca, not_after_ms, peer_of};
+pub use identity::{Peer, PeerRole, holder_signed, lineage_of_ca, not_after_ms, peer_of};
 pub use live::{Live, Material};
 pub use own::{Own, OwnCertificate};
 pub use tls::{ClientAuth, Identity, client_config, load_certificates, server_config};

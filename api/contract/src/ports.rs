@@ -181,6 +181,14 @@ pub trait Nodes: Send + Sync {
     /// The node is gone, or the key used for the renewal is not its current one.
     fn renew(&self, tx: &mut Tx, node: &NodeId, old_key: &str, new_key: &str) -> Result<()>;
 
+    /// As [`Nodes::renew`], for a node whose certificate is no longer accepted. It also writes an audit record.
+    ///
+    /// # Errors
+    /// As [`Nodes::renew`], or `ACCESS_DENIED` if the node has been away for too long.
+    fn readmit(&self, _tx: &mut Tx, _node: &NodeId, _old_key: &str, _new_key: &str) -> Result<()> {
+        Err(crate::Error::new(crate::Code::Unsupported, "this inventory does not readmit nodes"))
+    }
+
     /// Records a new session: the node is ready and has these facts.
     ///
     /// # Errors

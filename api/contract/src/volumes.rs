@@ -1,4 +1,4 @@
-//! What the server needs to let agents copy volumes and reach the stores of backups.
+//! What the server and the inventory need from the volumes module.
 
 use palisade_state::View;
 
@@ -21,4 +21,14 @@ pub trait VolumeGrants: Send + Sync {
     /// # Errors
     /// `ACCESS_DENIED` unless the command is part of an unfinished job.
     fn grant(&self, cx: &Context, view: &View, node: &NodeId, key: &str) -> Result<Grant>;
+}
+
+/// Says which volumes a node holds. The volumes module provides it.
+pub trait NodeVolumes: Send + Sync {
+    /// The names of the volumes on the node of this name, each with its tenant if it has one. If the node belongs to a
+    /// tenant, only that tenant's are listed.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn names(&self, view: &View, node: &crate::node::Node) -> Result<Vec<String>>;
 }

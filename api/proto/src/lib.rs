@@ -7,6 +7,13 @@ pub mod agent {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("palisade.agent.v1");
 
+    impl ReadmitRequest {
+        /// What its signature covers. The prefix keeps it apart from anything that the key signs in TLS.
+        pub fn signed_bytes(&self) -> Vec<u8> {
+            [b"palisade readmit 1\0", self.csr_der.as_slice()].concat()
+        }
+    }
+
     /// Without what it holds.
     impl std::fmt::Debug for Secret {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -19,7 +19,7 @@ use hyper_util::{
 use palisade_contract::{Context, Error, Registry};
 use palisade_proto::agent::{
     gateway_server::GatewayServer, ingress_server::IngressServer, network_server::NetworkServer,
-    workload_identity_server::WorkloadIdentityServer,
+    readmission_server::ReadmissionServer, workload_identity_server::WorkloadIdentityServer,
 };
 use palisade_state::{Rt, port::timeout};
 use prometheus_client::registry::Registry as MetricsRegistry;
@@ -47,6 +47,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How many connections may wait to be accepted, if `net.core.somaxconn` allows it. When a replica dies, all its agents
 /// connect to the others at once. The kernel ignores those that do not fit, and they try again only after a second or more.
 const BACKLOG: i32 = 4096;
+/// A request for readmission needs no client certificate, and has about 1 KiB.
+const READMIT_BYTES_MAX: usize = 16 << 10;
 const CHECK: Duration = Duration::from_secs(1);
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
@@ -124,6 +126,7 @@ struct Shared {
     rt: Rt,
     rest: Arc<Rest>,
     gateway: GatewayServer<gateway::Service>,
+    readmission: ReadmissionServer<gateway::Service>,
     ingress: IngressServer<gateway::Service>,
     network: NetworkServer<gateway::Service>,
     identity: WorkloadIdentityServer<gateway::Service>,
@@ -180,6 +183,8 @@ impl ApiServer {
             rt: rt.clone(),
             rest: rest.clone(),
             gateway: GatewayServer::new(gateway::Service(core.clone())),
+            readmission: ReadmissionServer::new(gateway::Service(core.clone()))
+                .max_decoding_message_size(READMIT_BYTES_MAX),
             ingress: IngressServer::new(gateway::Service(core.clone())),
             network: NetworkServer::new(gateway::Service(core.clone())),
             identity: WorkloadIdentityServer::new(gateway::Service(core.clone())),
@@ -518,6 +523,7 @@ async fn answer(
         }
         let response = match request.uri().path().split('/').nth(1) {
             Some("palisade.agent.v1.Ingress") => shared.ingress.clone().call(request),
+            Some("palisade.agent.v1.Readmission") => shared.readmission.clone().call(request),
             Some("palisade.agent.v1.Network") => shared.network.clone().call(request),
             Some("palisade.agent.v1.WorkloadIdentity") => shared.identity.clone().call(request),
             _ => shared.gateway.clone().call(request),

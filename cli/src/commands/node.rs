@@ -64,6 +64,8 @@ enum Verb {
     Uncordon(Change),
     /// Cordon a node and move its instances to other nodes
     Drain(super::job::Drain),
+    /// Let nodes return that were away for longer than `nodeAbsenceMax`
+    Readmit(Change),
     /// Remove nodes from the cluster
     #[command(visible_alias = "remove")]
     Rm(Removal),
@@ -132,6 +134,7 @@ impl Node {
             Verb::Ping(asked) => ping(session, &asked).await,
             Verb::Cordon(change) => change.each(session, "cordon", "cordoned", false).await,
             Verb::Uncordon(change) => change.each(session, "uncordon", "uncordoned", false).await,
+            Verb::Readmit(change) => change.each(session, "readmit", "readmitted", false).await,
             Verb::Rm(Removal { change, force }) => change.each(session, "", "removed", force).await,
         }
     }
@@ -179,6 +182,15 @@ impl Change {
                 continue;
             }
             print_change::<Nodes>(session, &answer.body, node, done, self.dry_run)?;
+            if let Some(left) = answer.body["volumesLeft"].as_array() {
+                let left: Vec<&str> = left.iter().filter_map(Value::as_str).collect();
+                output::say(format!(
+                    "warning: these volumes stay on the machine: {}. To use them again, join it with the same data \
+                     directory and `--name {}`",
+                    left.join(", "),
+                    cell(&answer.body, "/name")
+                ));
+            }
         }
         Ok(())
     }

@@ -27,7 +27,7 @@ fn unauthenticated(node: &NodeId) -> Error {
         Code::Unauthenticated,
         format!("the certificate of node {node} is not accepted: the node was removed, or has newer keys"),
     )
-    .hint("rejoin the machine with a new token from `palisade join-token create`")
+    .hint(crate::join::AGAIN)
 }
 
 /// See [`palisade_contract::ports::Nodes::authenticate`].
@@ -79,7 +79,7 @@ pub(crate) fn cloned(id: &NodeId) -> Error {
         Code::InvalidState,
         format!("node {id} has already renewed with a newer key, so two machines share its identity"),
     )
-    .hint("give the clone its own identity: empty its agent data directory and join it with a new token")
+    .hint("give the clone its own identity: stop its agent, and run `palisade agent join --new-identity` with a new token and another --name")
 }
 
 /// Notes the discovery once per key.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use palisade_contract::{
-    Finding, Result, Severity,
+    Context, Finding, Result, Severity,
     node::{Node, NodePhase},
 };
 use palisade_state::View;
@@ -24,7 +24,7 @@ const EXPIRING_MS: u64 = 15 * 60 * 1000;
 const NAMED_MAX: usize = 10;
 
 /// All findings, worst first within each kind.
-pub(crate) fn findings(view: &View) -> Result<Vec<Finding>> {
+pub(crate) fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
     let nodes: Vec<NodeRow> = NODES
         .all(view)?
         .into_iter()
@@ -35,6 +35,7 @@ pub(crate) fn findings(view: &View) -> Result<Vec<Finding>> {
         JOIN_TOKENS.all(view)?.into_iter().map(|(_, found)| found.value).collect();
     let mut found = vec![];
     found.extend(lost(&nodes));
+    found.extend(away_too_long(cx, view, &nodes));
     found.extend(disconnected(&nodes));
     found.extend(not_applying(&nodes));
     found.extend(crate::warnings::findings(&nodes));
@@ -85,6 +86,20 @@ fn lost(nodes: &[NodeRow]) -> Option<Finding> {
     ))
 }
 
+fn away_too_long(cx: &Context, view: &View, nodes: &[NodeRow]) -> Option<Finding> {
+    let away = nodes.iter().filter(|row| crate::absence::is_over_limit(cx, view, row));
+    let who: Vec<&str> = away.map(|row| row.node.name.as_str()).collect();
+    (!who.is_empty()).then(|| {
+        let message = format!(
+            "nodes have been away for longer than `nodeAbsenceMax`, so they cannot replace an expired \
+             certificate: {}",
+            names(who.iter().copied())
+        );
+        let fix = "if you still trust the machine, run `palisade node readmit <node>`";
+        finding("nodes.away-too-long", Severity::Warning, message, fix, who.len())
+    })
+}
+
 fn disconnected(nodes: &[NodeRow]) -> Option<Finding> {
     let away = nodes.iter().filter(|row| row.agent_left && row.node.phase == NodePhase::Unhealthy);
     let who: Vec<&str> = away.map(|row| row.node.name.as_str()).collect();
@@ -125,8 +140,8 @@ fn quarantined(nodes: &[NodeRow], view: &View) -> impl Iterator<Item = Finding> 
             "nodes.quarantined",
             Severity::Error,
             format!("several agents run with the identity of node {}: {agents}", row.node.name),
-            "stop the quarantined agent (a cloned disk), empty its data directory and join it with a \
-             new token; this finding ends within 3 min",
+            "stop the quarantined agent (a cloned disk), and run `palisade agent join --new-identity` \
+             there with a new token and another --name; this finding ends within 3 min",
             1,
         ))
     })
@@ -164,8 +179,9 @@ fn clones(nodes: &[NodeRow]) -> impl Iterator<Item = Finding> {
                 mark.key
             ),
             format!(
-                "find the clone (a copied or restored disk), empty its agent data directory and \
-                 join it with a new token; if you cannot tell which is the clone, run `palisade \
+                "find the clone (a copied or restored disk), stop its agent, and run `palisade agent \
+                 join --new-identity` there with a new token and another --name; \
+                 if you cannot tell which is the clone, run `palisade \
                  node rm {name}`"
             ),
             1,

@@ -22,6 +22,10 @@ use crate::{
     token::{self, Presented, Standing},
 };
 
+/// The hint for a machine whose identity is no longer accepted.
+pub(crate) const AGAIN: &str = "stop its agent, and run the command that `palisade join-token create` prints, with \
+                                the same data directory and name; its volumes are kept";
+
 /// See [`palisade_contract::ports::Nodes::join`].
 pub(crate) fn join(
     cx: &Context,
@@ -100,7 +104,7 @@ fn redeem(
             Code::Conflict,
             format!("this agent has already joined as node {}", taken.node.name),
         )
-        .hint("start it with `palisade agent run`; to join again, use an empty data directory"));
+        .hint("start it with `palisade agent run`; to join as another node, use a new token and add --new-identity"));
     }
     let id = NodeId::mint(&*cx.rt);
     let name = choose_name(tx, &id, request)?;

@@ -5,6 +5,7 @@
 //! - `INV-2` A name or a key belongs to at most one node that is not retired.
 //! - `INV-3` Unchanged data is not written, so a node in steady state adds no log entries.
 
+mod absence;
 mod attest;
 mod certificate;
 mod check;
@@ -38,7 +39,7 @@ use std::{
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Catalog, Context, Finding, Method, Module, NodeId, Reconciler, Result, SessionId,
+    Catalog, Context, Error, Finding, Method, Module, NodeId, Reconciler, Result, SessionId,
     StatusHandler, Sweep,
     node::{Condition, HostFacts, Node, NodePhase, NodeSession},
     ports::{JoinRequest, Nodes},
@@ -46,6 +47,7 @@ use palisade_contract::{
 };
 use palisade_state::{Declared, Tx, View, past::Kept};
 
+pub use absence::AbsenceLimit;
 pub use attest::{ATTESTOR_EXTENSION, Attestor};
 pub use cordon::{Cordon, DrainJobs, NodeDrain, Uncordon};
 pub use identity::ProductUuid;
@@ -140,8 +142,8 @@ impl Module for Inventory {
         }
     }
 
-    fn self_check(&self, _cx: &Context, view: &View) -> Result<Vec<Finding>> {
-        check::findings(view)
+    fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
+        check::findings(cx, view)
     }
 
     fn tenants_in_use(&self, view: &View) -> Result<BTreeSet<String>> {
@@ -210,6 +212,13 @@ impl Nodes for Port {
                 Err(certificate::cloned(node))
             }
         }
+    }
+
+    fn readmit(&self, tx: &mut Tx, node: &NodeId, old_key: &str, new_key: &str) -> Result<()> {
+        let cx =
+            self.context.get().ok_or_else(|| Error::internal("the inventory has not started"))?;
+        self.renew(tx, node, old_key, new_key)?;
+        absence::record_return(cx, tx, node)
     }
 
     fn session_opened(

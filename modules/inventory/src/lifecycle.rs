@@ -57,8 +57,7 @@ pub(crate) fn wake_workloads(tx: &mut Tx, node: &Node) -> Result<()> {
 }
 
 fn gone(id: &NodeId) -> Error {
-    Error::new(Code::Unauthenticated, format!("node {id} was removed"))
-        .hint("rejoin the machine with a new token from `palisade join-token create`")
+    Error::new(Code::Unauthenticated, format!("node {id} was removed")).hint(crate::join::AGAIN)
 }
 
 /// See [`palisade_contract::ports::Nodes::session_opened`].
@@ -76,6 +75,7 @@ pub(crate) fn session_opened(
     after.node.disconnected_at_ms = None;
     after.awaited_until_ms = None;
     after.agent_left = false;
+    after.may_return_until_ms = None;
     if before.node.phase == NodePhase::Lost {
         crate::returning::begin(tx, &mut after, lost_grace)?;
     }

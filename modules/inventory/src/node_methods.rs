@@ -9,6 +9,7 @@ use palisade_contract::{
     method::Records,
     node::{HostFacts, Node, NodePhase},
     ports::NodeCapacity,
+    volumes::NodeVolumes,
 };
 use palisade_state::{Tx, Versioned, View};
 use schemars::JsonSchema;
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
-    DrainJobs, NodeDrain, clones, labels, lifecycle, problems,
+    DrainJobs, NodeDrain, absence, clones, labels, lifecycle, problems,
     records::{self, NODES, NodeRow, rfc3339},
     restored,
 };
@@ -113,6 +114,9 @@ struct NodeResponse {
     /// The drain that is emptying the node. Absent if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
     drain: Option<NodeDrain>,
+    /// The volumes whose data stays on the machine. Only in the response to a removal, and absent if there are none.
+    #[serde(rename = "volumesLeft", skip_serializing_if = "Option::is_none")]
+    volumes_left: Option<Vec<String>>,
 }
 
 /// The status of a node.
@@ -166,6 +170,13 @@ pub(crate) fn methods() -> Vec<Method> {
         Method::mutation("nodes", "setLabels", "compute:nodes:write", set_labels)
             .summary("Set or remove labels of a node. They outlast restarts of its agent.")
             .rest(Verb::Post, "/nodes/{node}/labels")
+            .on(one),
+        // It lets a machine into the cluster, as a join token does.
+        Method::mutation("nodes", "readmit", "compute:join-tokens:write", readmit)
+            .summary(
+                "Let a node that was away for longer than the limit return within the next day.",
+            )
+            .rest(Verb::Post, "/nodes/{node}/readmit")
             .on(one),
         Method::mutation("nodes", "remove", "compute:nodes:remove", remove)
             .summary(
@@ -265,7 +276,17 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveNode) -> Result<NodeResp
         ));
     }
     let after = lifecycle::retire(tx, &found.value, force, instances)?;
-    record(cx, tx.view(), &after, 0)
+    let volumes = cx.context.optional_service::<dyn NodeVolumes>();
+    let left = volumes.map(|volumes| volumes.names(tx.view(), &after.node)).transpose()?;
+    let volumes_left = left.filter(|names| !names.is_empty());
+    Ok(NodeResponse { volumes_left, ..record(cx, tx.view(), &after, 0)? })
+}
+
+fn readmit(cx: &MethodContext, tx: &mut Tx, input: OneNode) -> Result<NodeResponse> {
+    let found = changeable(cx, tx, &input)?;
+    let after = absence::permit(tx, &found.value)?;
+    let revision = if after == found.value { found.stamp.modified_rev } else { 0 };
+    record(cx, tx.view(), &after, revision)
 }
 
 /// What a node holds; nothing when nobody keeps books.
@@ -325,7 +346,7 @@ fn record(cx: &MethodContext, view: &View, row: &NodeRow, revision: u64) -> Resu
         allocations: held.allocations,
         revision,
     };
-    Ok(NodeResponse { node, drain })
+    Ok(NodeResponse { node, drain, volumes_left: None })
 }
 
 fn message(view: &View, row: &NodeRow) -> String {

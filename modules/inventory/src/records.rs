@@ -43,6 +43,9 @@ pub(crate) struct NodeRow {
     /// Logical milliseconds before which it takes no new instances, because it was lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub returning_until_ms: Option<u64>,
+    /// Logical milliseconds before which it can be readmitted however long it has been away.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub may_return_until_ms: Option<u64>,
     /// Labels that an operator has set, or removed (`None`).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub label_overrides: BTreeMap<String, Option<String>>,
@@ -67,6 +70,7 @@ impl NodeRow {
             agents: vec![],
             agent_left: false,
             returning_until_ms: None,
+            may_return_until_ms: None,
             label_overrides: BTreeMap::new(),
             cordon_requested: false,
             drains: Vec::new(),

@@ -138,7 +138,7 @@ impl Seen {
 /// The problem of a node whose first report has not arrived.
 const NOT_REPORTED: &str = "its agent has not reported yet";
 const SHARED_KEY: &str = "its WireGuard key is another node's, probably from a copied data directory; \
-                          remove the node, and join it again with an empty one";
+                          remove the node, stop its agent, and run `palisade agent join` with a new token";
 
 /// Whether a member needs its node to be on the network.
 fn needs_network(view: &View, member: &Member) -> bool {

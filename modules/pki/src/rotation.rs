@@ -116,8 +116,8 @@ fn nodes_of_old(
                     "{} has no certificate of the new CA yet; its own ends at {ends}",
                     node.name
                 ),
-                loses: "it will be rejected and must rejoin with a new token; its instances keep \
-                     running"
+                loses: "its agent will be rejected until it replaces its certificate, which needs 0.4.0 \
+                     or later; its instances keep running"
                     .to_owned(),
             });
         }

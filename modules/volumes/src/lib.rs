@@ -30,11 +30,15 @@ use futures::future::{BoxFuture, ready};
 use palisade_contract::{
     Catalog, CommandKind, Context, Finding, Method, Module, NodeId, Reconciler, Result, Sweep,
     cli::CliGroup,
+    node::Node,
     secrets::{SecretRef, SecretUsers},
     upgrade::require_upgraded,
-    volumes::VolumeGrants,
+    volumes::{NodeVolumes, VolumeGrants},
 };
-use palisade_instances::{upkeep::VolumeJobs, volumes::VolumeRow};
+use palisade_instances::{
+    upkeep::VolumeJobs,
+    volumes::{VOLUMES, VolumeRow},
+};
 use palisade_jobs::Jobs;
 use palisade_state::{Declared, Tx, View};
 
@@ -51,6 +55,24 @@ impl VolumeJobs for VolumesModule {
     fn check_store(&self, view: &View, store: Option<&str>) -> Result<()> {
         require_upgraded(view, claims::FEATURE)?;
         stores::check(view, store)
+    }
+}
+
+impl NodeVolumes for VolumesModule {
+    fn names(&self, view: &View, node: &Node) -> Result<Vec<String>> {
+        let mut names = Vec::new();
+        for found in VOLUMES.page(view, &[], None) {
+            let VolumeRow { name, tenant, node_name, .. } = found?.1.value;
+            if node_name == node.name && (node.tenant.is_empty() || node.tenant == tenant) {
+                names.push(if tenant.is_empty() {
+                    name
+                } else {
+                    format!("{name} of tenant {tenant}")
+                });
+            }
+        }
+        names.sort();
+        Ok(names)
     }
 }
 
@@ -102,6 +124,7 @@ impl Module for VolumesModule {
             jobs.register("volume.evacuate", evacuate::step);
             observe::register(cx);
             cx.provide::<dyn VolumeGrants>(Arc::new(grants::Grants))?;
+            cx.provide::<dyn NodeVolumes>(Arc::new(Self))?;
             cx.provide::<dyn VolumeJobs>(Arc::new(Self))
         })))
     }

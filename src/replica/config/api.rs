@@ -1,7 +1,8 @@
-//! `[api]` in `replica.toml`: the names and the certificate of the API port.
+//! `[api]` in `replica.toml`: the names and the certificate of the API port, and which nodes it readmits.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
+use palisade_inventory::AbsenceLimit;
 use rustls::pki_types::ServerName;
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +17,8 @@ pub struct ApiConfig {
     pub cert_file: Option<PathBuf>,
     /// Its private key, PEM.
     pub key_file: Option<PathBuf>,
+    /// How long a node may be away and still replace an expired certificate by itself, such as `30d`. Default: no limit.
+    pub node_absence_max: Option<String>,
 }
 
 impl ApiConfig {
@@ -23,7 +26,15 @@ impl ApiConfig {
         *self == Self::default()
     }
 
+    pub(crate) fn absence_limit(&self) -> Result<AbsenceLimit, String> {
+        let ms =
+            self.node_absence_max.as_deref().map_or(Ok(u64::MAX), palisade_units::duration::parse);
+        let ms = ms.map_err(|why| format!("nodeAbsenceMax: {why}"))?;
+        Ok(AbsenceLimit::new(Duration::from_millis(ms)))
+    }
+
     pub(crate) fn check(&self) -> Result<(), String> {
+        self.absence_limit()?;
         if self.cert_file.is_some() != self.key_file.is_some() {
             return Err("needs both certFile and keyFile, which can name the same file".to_owned());
         }
@@ -52,5 +63,7 @@ mod tests {
             assert!(error.contains(&format!("{name:?}")), "{error}");
         }
         assert!(check("certFile = 'a.pem'").unwrap_err().contains("keyFile"));
+        assert_eq!(check("nodeAbsenceMax = '400d'"), Ok(()));
+        assert!(check("nodeAbsenceMax = 'a month'").unwrap_err().contains("nodeAbsenceMax"));
     }
 }

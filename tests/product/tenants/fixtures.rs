@@ -297,7 +297,7 @@ fn providers(all: &mut BTreeMap<&'static str, Vec<Case>>) {
 
 fn nodes(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
     let names = ["vault-1", victim.node.as_str(), "shared-1"];
-    for name in ["nodes.get", "nodes.history", "nodes.cordon", "nodes.uncordon"] {
+    for name in ["nodes.get", "nodes.history", "nodes.cordon", "nodes.uncordon", "nodes.readmit"] {
         all.insert(name, of("node", &names, &json!({})));
     }
     for name in ["nodes.resources", "nodes.fix", "nodes.setCapacity", "nodes.setLabels"] {

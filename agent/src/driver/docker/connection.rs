@@ -159,7 +159,8 @@ impl Inner {
     async fn follow_events(&self, engine: &Connection) -> Problem {
         let filters = [
             ("type".to_owned(), vec!["container".to_owned()]),
-            ("label".to_owned(), vec![format!("{LABEL_NODE}={}", self.context.node_id)]),
+            // With any value: a container keeps its label when its machine joins again as a new node.
+            ("label".to_owned(), vec![LABEL_NODE.to_owned()]),
         ];
         let options = EventsOptions { filters: Some(filters.into()), ..EventsOptions::default() };
         let mut events = pin!(engine.docker.events(Some(options)));

@@ -7,8 +7,8 @@ use super::Core;
 
 fn revoked() -> Error {
     Error::new(Code::Unauthenticated, "the certificate's key was revoked").hint(
-        "remove the node with `palisade node rm`, then rejoin its machine with an empty data \
-         directory and a new token",
+        "remove the node with `palisade node rm`, stop its agent, and run `palisade agent join` with a \
+         new token; its volumes are kept",
     )
 }
 

@@ -15,6 +15,7 @@ mod keys;
 mod network;
 mod refusals;
 mod relay;
+mod renewal;
 mod secrets;
 mod sections;
 mod session;
@@ -47,7 +48,7 @@ use palisade_proto::agent::{
 use palisade_state::{Fence, Tx, View, WatchEvent, command::Idempotency, commit::CommitError};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
@@ -144,6 +145,23 @@ impl Core {
             return Err(Status::unavailable("this replica is starting"));
         }
         Ok(())
+    }
+
+    /// Limits the concurrent requests that need no client certificate.
+    fn join_permit(&self) -> Result<SemaphorePermit<'_>, Status> {
+        self.joins.try_acquire().map_err(|_| {
+            self.metrics.refused_busy.inc();
+            Status::resource_exhausted(
+                "this replica has reached its limit of concurrent joins; try again in a second",
+            )
+        })
+    }
+
+    /// Authenticates a node against the latest state, and returns that state.
+    async fn authenticated(&self, node: &NodeId, key: &str) -> Result<View, Status> {
+        let view = self.context.store.linearizable().await.map_err(|e| refused(&e.into()))?;
+        self.authenticate(&view, node, key).map_err(|e| refused(&e))?;
+        Ok(view)
     }
 
     /// Refuses a session that this replica would not keep.
@@ -389,12 +407,7 @@ impl Service {
 impl Gateway for Service {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         self.0.check_open()?;
-        let _permit = self.0.joins.try_acquire().map_err(|_| {
-            self.0.metrics.refused_busy.inc();
-            Status::resource_exhausted(
-                "this replica has reached its limit of concurrent joins; try again in a second",
-            )
-        })?;
+        let _permit = self.0.join_permit()?;
         let request = request.into_inner();
         let key = pki::request_key(&request.csr_der).map_err(|error| pki_status(&error))?;
         self.0.check_key(&self.0.context.store.view(), &key).map_err(|e| refused(&e))?;
@@ -425,33 +438,9 @@ impl Gateway for Service {
     ) -> Result<Response<RenewResponse>, Status> {
         self.0.check_open()?;
         let (node, Leaf { key: old_key, .. }) = node_peer(&request)?;
-        let csr_der = request.into_inner().csr_der;
-        let new_key = pki::request_key(&csr_der).map_err(|error| pki_status(&error))?;
-        let context = &self.0.context;
-        let nodes = context.ports.nodes.get().map_err(|e| refused(&e))?.clone();
-        let deadline = context.rt.now() + WRITE_BUDGET;
-        let view = context.store.linearizable().await.map_err(|e| refused(&e.into()))?;
-        self.0.authenticate(&view, &node, &old_key).map_err(|e| refused(&e))?;
-        self.0.check_key(&view, &new_key).map_err(|e| refused(&e))?;
-        let once = Once {
-            may_be_known: true,
-            key: Idempotency {
-                scope: format!("gateway.renew {node}"),
-                key: new_key.clone(),
-                request_hash: Sha256::digest(old_key.as_bytes()).to_vec(),
-            },
-        };
-        let renew = |tx: &mut Tx| {
-            // PKI-3: do not bind a new key to a node whose key was revoked concurrently.
-            self.0.check_keys_in(tx, [&old_key, &new_key])?;
-            nodes.renew(tx, &node, &old_key, &new_key)
-        };
-        commit_once(context, view, once, deadline, renew).await.map_err(commit_status)?;
-        self.0.metrics.count("gateway.renew", "OK");
-        Ok(Response::new(RenewResponse {
-            chain_der: self.certify(&csr_der, &node)?,
-            ca_der: self.0.ca_der(),
-        }))
+        let view = self.0.authenticated(&node, &old_key).await?;
+        self.rekey(view, (&node, &old_key), &request.into_inner().csr_der, renewal::Kind::Renew)
+            .await
     }
 
     type SessionStream = Outbound;
@@ -497,8 +486,7 @@ impl Service {
         let store = &self.0.context.store;
         let known = self.0.authenticate(&store.view(), node, key);
         if known.as_ref().is_err_and(|error| error.code == Code::Unauthenticated) {
-            let view = store.linearizable().await.map_err(|e| refused(&e.into()))?;
-            return self.0.authenticate(&view, node, key).map_err(|e| refused(&e));
+            return self.0.authenticated(node, key).await.map(drop);
         }
         known.map_err(|e| refused(&e))
     }

@@ -84,6 +84,9 @@ fn of_node(event: &Decoded) -> (Level, String) {
         "node.uncordoned" => (Info, "was uncordoned"),
         "node.removed" if event.data["forced"] == true => (Warning, "was removed by force"),
         "node.removed" => (Info, "was removed"),
+        "node.readmitted" => {
+            (Info, "returned, and replaced a certificate that was no longer valid")
+        }
         "node.cloned" => (Warning, "had a copy that tried to use the same certificate"),
         "node.quarantined" => (Warning, "had a second agent, which was quarantined"),
         "node.labels.changed" => (Info, "got other labels"),
