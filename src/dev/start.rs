@@ -407,3 +407,20 @@ async fn releases_recorded(client: &Client) -> Outcome {
 pub(super) fn ready(nodes: &[Value]) -> u64 {
     nodes.iter().filter(|node| text(node, "/status/phase") == Some("ready")).count() as u64
 }
+
+#[cfg(test)]
+mod tests {
+    use palisade_client::stub::{self, Stub};
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_start_waits_while_a_replica_is_on_record_with_another_release() {
+        let cluster =
+            |last| (200, json!({"members": [{"version": VERSION}, {}, {"version": last}]}));
+        let server = Stub::new(vec![cluster("0.2.0"), cluster("0.3.0"), cluster(VERSION)]);
+        releases_recorded(&stub::client(vec![server.address()], BUDGET)).await.unwrap();
+        assert_eq!(server.seen().len(), 3);
+    }
+}

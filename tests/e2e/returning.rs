@@ -85,17 +85,17 @@ fn dev_keeps_its_volumes_after_400_days_off_and_after_its_nodes_are_removed() {
             run(&dev.home, "instance logs counter-1").stdout.contains(&line).then_some(())
         });
     };
-    let mut dev = Dev::start();
+    let mut dev = Dev::small();
     dev.palisade(&["workload", "apply", "-f", example("counter.yaml").to_str().unwrap()]).ok();
     started(&dev, 1);
     dev.dev("stop", &[]).ok();
-    dev.home.environment = vec![
+    dev.home.environment.extend([
         ("LD_PRELOAD", library.display().to_string()),
         ("FAKETIME", "+400d".into()),
         ("DONT_FAKE_MONOTONIC", "1".into()),
         ("FAKETIME_FORCE_MONOTONIC_FIX", "0".into()),
         ("NO_FAKE_STAT", "1".into()),
-    ];
+    ]);
     dev.up(&[]).ok();
     run(&dev.home, "node ping node-1 node-2").ok();
     started(&dev, 2);

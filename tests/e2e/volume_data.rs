@@ -306,3 +306,56 @@ fn a_tenants_schedule_makes_backups_that_no_other_tenant_gets_and_its_quota_hold
     site.apply("apply", "tenant: north\nlabels: {still: allowed}").ok();
     assert!(site.run("doctor").stdout.contains("volumes.over-quota"));
 }
+
+fn site_with_store() -> Option<Site> {
+    let site = Site(has_restic().then(Dev::small)?);
+    let store = site.0.home.path().join("store");
+    fs::create_dir(&store).unwrap();
+    site.store("default", "open sesame", &format!("--url {}", store.display()));
+    Some(site)
+}
+
+#[test]
+fn neither_a_doubtful_backup_nor_that_of_a_new_volume_pushes_out_a_good_one() {
+    let Some(site) = site_with_store() else { return };
+    let backup = "backup: {consistency: commands, before: [touch, data/dump], keep: {last: 1}}";
+    let backups = || list(&site.0.json(&["volume", "backups", "db-1.data"]), "/backups").to_vec();
+    site.apply("apply", backup).ok();
+    site.run("volume backup db-1.data").ok();
+    let good = backups().remove(0);
+
+    site.run("volume move db-1.data").ok();
+    site.run("workload stop db").ok();
+    site.run("volume backup db-1.data").ok().says(&["doubtful"]);
+    assert_eq!(backups()[0]["lineage"], good["lineage"], "a move keeps the lineage");
+
+    site.run("workload rm db").ok();
+    site.run("volume rm db-1.data").ok();
+    site.apply("apply", backup).ok();
+    site.run("volume backup db-1.data").ok();
+    assert_eq!(backups().get(2), Some(&good), "VOL-9");
+}
+
+#[test]
+fn volumes_that_were_backed_up_together_are_restored_together() {
+    let Some(site) = site_with_store() else { return };
+    let spec = SPEC.replace("path: data}", "path: data}, {volume: wal, path: wal}");
+    site.0.home.write("db.yaml", spec + "backup: {consistency: live}");
+    site.run("workload apply -f db.yaml").ok();
+    let files = || ["db-1.data", "db-1.wal"].map(|volume| site.path(volume, "position"));
+    let write = |text| files().iter().for_each(|file| fs::write(file, text).unwrap());
+    let read = || files().map(|file| fs::read_to_string(file).unwrap());
+    write("old");
+    site.run("volume backup db-1.data").ok();
+    write("new");
+    site.run("volume restore db-1.wal --switch --only").ok();
+    assert_eq!(read(), ["new", "old"]);
+    site.run("volume restore db-1.wal --switch").ok();
+    assert_eq!(read(), ["old", "old"]);
+
+    write("new");
+    fs::remove_dir_all(site.0.home.path().join("store/_cluster/db-1.data")).unwrap();
+    site.run("volume backups db-1.data --refresh").ends(3);
+    site.run("volume restore db-1.wal --switch").ends(1).says(&["one of 2 volumes", "--only"]);
+    assert_eq!(read(), ["new", "new"]);
+}

@@ -211,6 +211,21 @@ class Drill:
             cluster.stop(name)
 
 
+def resume_dev(cluster: Cluster) -> None:
+    """Opens the old release's `palisade dev` directory with the new release."""
+    cluster.environment["PALISADE_CONTEXT_FILE"] = str(cluster.home / "dev-contexts.toml")
+    spec = cluster.home / "dev.json"
+    spec.write_text(json.dumps({"name": "kept", "task": {"command": ["sleep", "600"]}}))
+    cluster.cli("old", "dev", "--detach", "--dir", "dev")
+    cluster.cli("old", "workload", "apply", "-f", str(spec))
+    cluster.cli("old", "dev", "stop", "--dir", "dev")
+    cluster.cli("new", "dev", "--detach", "--dir", "dev")
+    check(cluster.json("new", "cluster", "upgrade")["done"], "`dev` was ready before its replicas had recorded their release")
+    cluster.cli("new", "workload", "restart", "kept")
+    cluster.cli("new", "dev", "stop", "--dir", "dev")
+    say("`palisade dev` opened the old release's directory")
+
+
 def logged_errors(home: Path) -> list[str]:
     """Errors, and lines that no logger wrote, such as panics."""
     found = []
@@ -241,6 +256,7 @@ def run(home: Path, old: Path, new: Path) -> None:
     drill.upgrade_replicas()
     drill.upgrade_agents()
     drill.finish()
+    resume_dev(cluster)
     check(not drill.failed_steps, f"records changed at these steps: {drill.failed_steps}")
     errors = logged_errors(home)
     check(not errors, "errors were logged:\n" + "\n".join(errors[:20]))

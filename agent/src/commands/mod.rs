@@ -39,7 +39,7 @@ pub use kinds::{Executor, Executors};
 const INPUTS_MAX: usize = 64;
 /// How many results are sent when a session opens. The control plane queries the rest.
 const INITIAL_RESULTS_MAX: usize = 16;
-const DATA_BYTES_MAX: usize = 16 * 1024;
+pub(crate) const DATA_BYTES_MAX: usize = 16 * 1024;
 
 enum Input {
     Attach(mpsc::Sender<Up>, u64),

@@ -5,6 +5,7 @@
 //!   of the repository have succeeded.
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     os::unix::fs::{DirBuilderExt, MetadataExt},
     path::Path,
@@ -15,11 +16,11 @@ use std::{
 use palisade_mirror::Meter;
 use palisade_plan::volumes::{Backup, Consistency, LISTED_MAX, Order, Report, StoreAccess, Work};
 use palisade_tunnel::{Control, Message};
-use serde::Deserialize;
 
 use super::{
     VolumeWork, hooks,
     restic::{Reading, Restic},
+    snapshot::{self, COMPLETE, Snapshot, UNFINISHED},
     transfer::{problem, require_directory},
     unavailable,
 };
@@ -32,44 +33,14 @@ use crate::{
     edge::blocking,
 };
 
-const COMPLETE: &str = "complete";
-const UNFINISHED: &str = "unfinished";
 /// Each check reads this part of the data, so that damage is found over time.
 const CHECKED: &str = "--read-data-subset=5%";
 /// The file beside a volume's `data` whose change time is the start of the last pass beside a running instance.
 const LIVE_PASS: &str = "live-pass";
+/// How many other backups a restore mentions.
+const OTHERS_MAX: usize = 3;
 /// Longer than a tick of the file system's clock.
 const CLOCK_TICK: Duration = Duration::from_millis(20);
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Snapshot {
-    id: String,
-    /// Its id before its tags changed.
-    original: String,
-    time: String,
-    hostname: String,
-    tags: Vec<String>,
-}
-
-impl Snapshot {
-    fn is_complete(&self) -> bool {
-        self.tags.iter().any(|tag| tag == COMPLETE)
-    }
-
-    fn backup(&self, cluster: &str) -> Backup {
-        let tag =
-            |name| self.tags.iter().find_map(|tag| tag.strip_prefix(name)).unwrap_or_default();
-        let time = self.time.parse::<jiff::Timestamp>().unwrap_or_default();
-        let mut backup = Backup::default();
-        backup.id = self.id.chars().take(8).collect();
-        backup.at_ms = time.as_millisecond().try_into().unwrap_or(0);
-        backup.bytes = tag("bytes=").parse().unwrap_or(0);
-        backup.consistency = tag("consistency=").chars().take(16).collect();
-        backup.is_foreign = self.hostname != cluster;
-        backup
-    }
-}
 
 /// One tenant's part of a store, for one piece of work.
 struct Store<'a> {
@@ -104,16 +75,24 @@ pub(super) async fn carry_out(
             vec![store.verify(name, backup, *reads_all).await?]
         }
         Work::Prune { name, keep, .. } => {
-            store.prune(name, keep).await?;
+            store.prune(name, keep, COMPLETE).await?;
+            store.backups(name).await?
+        }
+        Work::PruneLineage { name, keep, like, .. } => {
+            store.prune(name, keep, &snapshot::retention_tags(like)).await?;
             store.backups(name).await?
         }
         Work::List { name, .. } => store.backups(name).await?,
         Work::Restore { name, backup, volume, .. } => {
-            vec![store.restore(name, backup.as_deref(), volume).await?]
+            store.restore(name, backup.as_deref(), volume).await?
         }
         _ => return Err(Problem::new("UNSUPPORTED", "the agent is too old for this work")),
     };
     report.backups.truncate(LISTED_MAX);
+    while serde_json::to_vec(&report).is_ok_and(|json| json.len() > crate::commands::DATA_BYTES_MAX)
+    {
+        report.backups.pop();
+    }
     Ok(report)
 }
 
@@ -233,6 +212,7 @@ impl Store<'_> {
         backup.id =
             id.ok_or_else(|| Problem::new("STORE_FAILED", "restic saved no snapshot"))?.to_owned();
         backup.bytes = summary["total_bytes_processed"].as_u64().unwrap_or(0);
+        backup.is_empty = fs::read_dir(dir.join("data")).is_ok_and(|mut all| all.next().is_none());
         Ok(backup)
     }
 
@@ -262,14 +242,8 @@ impl Store<'_> {
         let restic = self.restic(name);
         self.open(name).await?;
         let check = ["check", "--quiet", if reads_all { "--read-data" } else { CHECKED }];
-        restic.run(&check, None).await.map_err(|mut problem| {
-            problem.message += &format!(
-                "; if it is damaged, rename {} in the store, and the next backup starts a new repository",
-                restic.repository()
-            );
-            problem
-        })?;
-        let tags = format!("{COMPLETE},consistency={},bytes={}", made.consistency, made.bytes);
+        restic.run(&check, None).await?;
+        let tags = snapshot::tags(made);
         // If an earlier attempt has changed the tags, and with them the id, this changes nothing.
         restic.run(&["tag", "--set", &tags, &made.id], None).await?;
         let all = self.snapshots(name).await?;
@@ -280,14 +254,14 @@ impl Store<'_> {
         Ok(found.ok_or_else(gone)?.backup(&self.work.cluster))
     }
 
-    async fn prune(&self, name: &str, keep: &[(String, u32)]) -> Result<(), Problem> {
+    /// Applies the rules to this cluster's backups that have all of `tags`.
+    async fn prune(&self, name: &str, keep: &[(String, u32)], tags: &str) -> Result<(), Problem> {
         let (restic, cluster) = (self.restic(name), self.work.cluster.as_str());
         self.open(name).await?;
         if !keep.is_empty() {
             let rules: Vec<String> =
                 keep.iter().map(|(unit, count)| format!("--keep-{unit}={count}")).collect();
-            let mut args =
-                vec!["forget", "--host", cluster, "--tag", COMPLETE, "--group-by", "host"];
+            let mut args = vec!["forget", "--host", cluster, "--tag", tags, "--group-by", "host"];
             args.extend(rules.iter().map(String::as_str));
             restic.run(&args, None).await?;
         }
@@ -302,13 +276,15 @@ impl Store<'_> {
         restic.run(&args, None).await.map(drop)
     }
 
-    /// Without an id it takes this cluster's newest backup, or else the newest of any.
-    async fn restore(&self, name: &str, id: Option<&str>, volume: &str) -> Result<Backup, Problem> {
+    /// See [`Work::Restore`].
+    async fn restore(
+        &self,
+        name: &str,
+        id: Option<&str>,
+        volume: &str,
+    ) -> Result<Vec<Backup>, Problem> {
         let (restic, all) = (self.restic(name), self.backups(name).await?);
-        let found = match id {
-            Some(id) => all.iter().find(|one| id.starts_with(&one.id)),
-            None => all.iter().find(|one| !one.is_foreign).or(all.first()),
-        };
+        let found = Backup::choose(&all, id);
         let backup = found.ok_or_else(|| {
             let which = id.map(|id| format!(" {id}")).unwrap_or_default();
             Problem::new("NOT_FOUND", format!("{} has no backup{which}", restic.repository()))
@@ -340,6 +316,8 @@ impl Store<'_> {
             io::Result::Ok(rustix::fs::syncfs(fs::File::open(dir)?)?)
         };
         blocking(flush).await.flatten().map_err(cannot)?;
-        Ok(backup.clone())
+        let mut lineages = BTreeSet::new();
+        let others = all.iter().filter(|one| lineages.insert(&one.lineage) && one.id != backup.id);
+        Ok(others.take(OTHERS_MAX).chain([backup]).cloned().collect())
     }
 }

@@ -8,6 +8,7 @@ mod backup;
 mod hooks;
 mod measure;
 mod restic;
+mod snapshot;
 mod transfer;
 
 use std::{

@@ -32,6 +32,10 @@ echo "a tenant's backup needs the mount option nosymfollow; upgrade the kernel a
 exit 1"#;
 /// restic's exit code for a snapshot that lacks some files.
 const INCOMPLETE: i32 = 3;
+/// Its exit codes since 0.17 for a repository that is missing or locked. Older releases say so only in words.
+const NO_REPOSITORY: i32 = 10;
+const LOCKED: i32 = 11;
+const LOCK_PAUSE: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(500);
 /// Less input and output than this is no progress.
 const PROGRESS_BYTES: u64 = 16 * 1024;
@@ -64,6 +68,8 @@ pub(super) struct Printed {
     /// How many of its errors are about files that changed under it.
     excused: u64,
     bytes: u64,
+    /// How many files it has found, plus how many it has finished.
+    files: u64,
 }
 
 impl Printed {
@@ -73,7 +79,11 @@ impl Printed {
             .unwrap_or_default();
         let text = |at: &str| json.pointer(at).and_then(Value::as_str).unwrap_or_default();
         let complaint = match text("/message_type") {
-            "status" => return meter.set(json["bytes_done"].as_u64().unwrap_or(0)),
+            "status" => {
+                let count = |name| json[name].as_u64().unwrap_or(0);
+                self.files = count("total_files") + count("files_done");
+                return meter.set(count("bytes_done"));
+            }
             "error" if reading.is_some_and(|reading| reading.excuses(text("/item"))) => {
                 return self.excused += 1;
             }
@@ -169,8 +179,25 @@ impl Restic {
         Ok(command)
     }
 
-    /// Runs a subcommand. It is killed when it makes no progress, or the work is cancelled.
+    /// Runs a subcommand. It waits for another process's lock for as long as it would wait for progress.
     pub(super) async fn run(
+        &self,
+        args: &[&str],
+        reading: Option<Reading<'_>>,
+    ) -> Result<Printed, Problem> {
+        let deadline = Instant::now() + Duration::from_secs(self.access.timeout_seconds);
+        loop {
+            match self.run_once(args, reading).await {
+                Err(problem) if problem.code == "STORE_LOCKED" && Instant::now() < deadline => {
+                    tokio::time::sleep(LOCK_PAUSE).await;
+                }
+                ended => return ended,
+            }
+        }
+    }
+
+    /// The process is killed when it makes no progress, or the work is cancelled.
+    async fn run_once(
         &self,
         args: &[&str],
         reading: Option<Reading<'_>>,
@@ -194,7 +221,9 @@ impl Restic {
             if args.first() == Some(&"restore") {
                 self.meter.set(written);
             }
-            let total = (read + written).saturating_sub(printed.bytes);
+            // Listing files and reading empty ones is progress without traffic.
+            let total =
+                (read + written).saturating_sub(printed.bytes) + printed.files * PROGRESS_BYTES;
             if total >= progress.0 + PROGRESS_BYTES {
                 progress = (total, Instant::now());
             } else if progress.1.elapsed() > limit {
@@ -212,17 +241,23 @@ impl Restic {
         if code == Some(0) || is_excused {
             return Ok(printed);
         }
-        Err(self.failure(args.first().unwrap_or(&""), &printed.reason()))
+        Err(self.failure(args.first().unwrap_or(&""), code, &printed.reason()))
     }
 
-    fn failure(&self, subcommand: &str, reason: &str) -> Problem {
+    fn failure(&self, subcommand: &str, code: Option<i32>, reason: &str) -> Problem {
         let repository = self.repository();
         let is_absent = reason.contains("unable to open config file")
-            && ["no such file", "does not exist", "key does not"]
+            && ["no such file", "specified key does not exist", "specified bucket does not exist"]
                 .iter()
                 .any(|words| reason.contains(words));
         match subcommand {
-            _ if is_absent => {
+            _ if code == Some(LOCKED) || reason.contains("already locked") => Problem::new(
+                "STORE_LOCKED",
+                format!(
+                    "another restic process has locked {repository}; try again when it has ended: {reason}"
+                ),
+            ),
+            _ if code == Some(NO_REPOSITORY) || is_absent => {
                 Problem::new("NO_REPOSITORY", format!("there is no repository at {repository}"))
             }
             _ if reason.contains("wrong password") => Problem::new(
@@ -231,10 +266,11 @@ impl Restic {
                     "the store's password does not open {repository}; set the right one with `palisade volume-store set`"
                 ),
             ),
-            "check" if !reason.contains("locked") => Problem::new(
+            "check" => Problem::new(
                 "STORE_FAILED",
                 format!(
-                    "the repository {repository} fails its check; see `restic check --read-data`: {reason}"
+                    "the repository {repository} fails its check; see `restic check --read-data`: {reason}; if it is \
+                     damaged, rename it in the store, and the next backup starts a new repository"
                 ),
             ),
             _ => Problem::new(
@@ -248,6 +284,39 @@ impl Restic {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_refused_key_or_a_lock_is_not_a_missing_or_damaged_repository() {
+        let (access, name, cache, meter) = Default::default();
+        let restic = Restic { access, name, cache, meter };
+        for (code, reason, wanted) in [
+            (
+                1,
+                "The AWS Access Key Id you provided does not exist in our records.",
+                "STORE_FAILED",
+            ),
+            (1, "The specified key does not exist.", "NO_REPOSITORY"),
+            (1, "stat /store/config: no such file or directory", "NO_REPOSITORY"),
+            (NO_REPOSITORY, "", "NO_REPOSITORY"),
+            (1, "repository is already locked by PID 7", "STORE_LOCKED"),
+            (LOCKED, "", "STORE_LOCKED"),
+        ] {
+            let reason = format!("unable to open config file: Stat: {reason}");
+            assert_eq!(restic.failure("check", Some(code), &reason).code, wanted, "{reason}");
+        }
+    }
+
+    #[test]
+    fn more_files_are_progress_and_a_repeated_status_is_not() {
+        let mut printed = Printed::default();
+        let seen = [(5, 0), (5, 0), (9, 0), (9, 2)].map(|(total, done)| {
+            let line =
+                format!(r#"{{"message_type":"status","total_files":{total},"files_done":{done}}}"#);
+            printed.take(&line, false, None, &Meter::default());
+            printed.files
+        });
+        assert_eq!(seen, [5, 5, 9, 11]);
+    }
 
     #[test]
     fn only_a_live_pass_may_lose_files_and_only_those_that_changed() {

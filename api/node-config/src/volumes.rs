@@ -59,8 +59,12 @@ pub enum Work {
     Prune { store: String, name: String, keep: Vec<(String, u32)> },
     /// Lists the backups.
     List { store: String, name: String },
-    /// Fills a new volume from the backup with this id, or else from the newest.
+    /// Fills a new volume from the backup that [`Backup::choose`] returns for `backup`. The report ends with that one.
+    /// Before it are the newest of each other lineage, and a newer doubtful one.
     Restore { store: String, name: String, backup: Option<String>, volume: String },
+    /// As `Prune`, but only among the backups that have the lineage of `like` and are as doubtful as it is. Only an agent
+    /// whose `Verify` returns a lineage knows this work.
+    PruneLineage { store: String, name: String, keep: Vec<(String, u32)>, like: Backup },
 }
 
 /// What keeps the files of a snapshot consistent.
@@ -94,6 +98,48 @@ pub struct Backup {
     /// Another cluster made it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_foreign: bool,
+    /// Tells apart the volumes that have had the same name. Empty in a backup of release 0.3.0.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub lineage: String,
+    /// The id and the number of the backups that were taken together, if there were several.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub group: Option<(String, usize)>,
+    /// It has less consistency than its workload asks for, as when `before` did not run.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_doubtful: bool,
+    /// The volume had no files.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_empty: bool,
+}
+
+const GROUP_PREFIX: &str = "group=";
+
+impl Backup {
+    /// What asks [`Backup::choose`] for a backup that was taken together with this one.
+    #[must_use]
+    pub fn group_selector(&self) -> Option<String> {
+        self.group.as_ref().map(|(id, _)| format!("{GROUP_PREFIX}{id}"))
+    }
+
+    /// The backup to restore, of a list with the newest first. `wanted` is an id, or a group to prefer.
+    ///
+    /// By default it takes the newest lineage, preferring those that have files and then this cluster's. Of that lineage
+    /// it takes the newest backup that is not doubtful, if there is one.
+    #[must_use]
+    pub fn choose<'a>(all: &'a [Self], wanted: Option<&str>) -> Option<&'a Self> {
+        if let Some(id) = wanted.filter(|wanted| !wanted.starts_with(GROUP_PREFIX)) {
+            return all.iter().find(|one| id.starts_with(&one.id));
+        }
+        let of_group =
+            wanted.and_then(|_| all.iter().find(|one| one.group_selector().as_deref() == wanted));
+        let has_files =
+            |of: &Self| all.iter().any(|one| one.lineage == of.lineage && !one.is_empty);
+        let newest = all.iter().min_by_key(|one| (!has_files(one), one.is_foreign))?;
+        let alike = all
+            .iter()
+            .filter(|one| (&one.lineage, one.is_foreign) == (&newest.lineage, newest.is_foreign));
+        of_group.or(alike.min_by_key(|one| one.is_doubtful))
+    }
 }
 
 /// How far some work has come.
@@ -161,5 +207,33 @@ impl fmt::Display for Transfer {
             write!(text, "{byte:02x}")?;
         }
         f.write_str(&text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_restore_prefers_files_then_this_cluster_then_a_backup_without_doubt() {
+        let all: Vec<Backup> = serde_json::from_value(json!([
+            {"id": "namesake", "lineage": "b", "isEmpty": true},
+            {"id": "foreign", "lineage": "a", "isForeign": true},
+            {"id": "doubtful", "lineage": "a", "isDoubtful": true},
+            {"id": "emptied", "lineage": "a", "isEmpty": true},
+            {"id": "old", "lineage": "a", "group": ["g", 2]},
+        ]))
+        .unwrap();
+        let chosen =
+            |count, wanted| Backup::choose(&all[..count], wanted).map(|one| one.id.as_str());
+        for (count, id) in (1..).zip(["namesake", "foreign", "doubtful", "emptied", "emptied"]) {
+            assert_eq!(chosen(count, None), Some(id));
+        }
+        assert_eq!(chosen(5, Some("namesake")), Some("namesake"));
+        assert_eq!(chosen(5, Some("group=g")), Some("old"));
+        assert_eq!(chosen(5, Some("group=other")), Some("emptied"));
+        assert_eq!(chosen(5, Some("unknown")), None);
     }
 }

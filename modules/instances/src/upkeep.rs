@@ -38,7 +38,7 @@ pub struct Upkeep {
     pub moved_for: Option<u64>,
     /// Its size when it was last measured.
     pub bytes: Option<u64>,
-    /// The snapshot of its job, until that is verified.
+    /// The snapshot that its job has taken or restored.
     pub snapshot: Option<Backup>,
     /// Its newest backup.
     pub last_backup: Option<Backup>,
@@ -50,6 +50,9 @@ pub struct Upkeep {
     pub next_backup_ms: Option<u64>,
     /// The first scheduled time after its newest backup.
     pub backup_due_ms: Option<u64>,
+    /// The lineage of the volume or backup that it was filled from. See [`VolumeRow::lineage`].
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub lineage: String,
 }
 
 impl Upkeep {
@@ -69,6 +72,15 @@ impl VolumeRow {
     #[must_use]
     pub fn is_aside(&self) -> bool {
         self.name.contains('~')
+    }
+
+    /// Identifies its data through moves and restores. A new volume of the same name has another lineage.
+    #[must_use]
+    pub fn lineage(&self) -> &str {
+        match self.upkeep.lineage.as_str() {
+            "" => self.id.get(self.id.len().saturating_sub(10)..).unwrap_or(&self.id),
+            inherited => inherited,
+        }
     }
 
     /// A copy that a move has left to expire does not.

@@ -1,4 +1,7 @@
 //! Backs volumes up: a first pass while they are in use, a consistent last pass, a check, and retention.
+//!
+//! # Invariants
+//! - `VOL-9` A backup pushes out only backups of its own lineage, and a doubtful one only other doubtful ones.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -40,6 +43,20 @@ struct Data {
     /// The workload whose `backup` applies, if there is one.
     workload: Option<String>,
     spec: BackupSpec,
+    /// The consistency that the workload asks for. The user may have chosen another for `spec`.
+    #[serde(default)]
+    required: Option<BackupConsistency>,
+}
+
+impl Data {
+    /// Whether a pass gives less than the workload asks for. A stop does not replace `before`, which may write a dump.
+    fn doubts(&self, pass: &Consistency) -> bool {
+        match (self.required, pass) {
+            (None | Some(BackupConsistency::Live), _) | (_, Consistency::Commands { .. }) => false,
+            (_, Consistency::Stopped) => !self.spec.before.is_empty(),
+            _ => true,
+        }
+    }
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -102,6 +119,7 @@ pub(crate) fn prepare(
             first.name
         ));
     }
+    let required = workload.as_ref().map(|_| spec.consistency);
     spec.consistency = consistency.unwrap_or(spec.consistency);
     for volume in &mut all {
         match () {
@@ -130,13 +148,8 @@ pub(crate) fn prepare(
             .then(|| StepSpec::new("last-pass", CONSISTENT)),
     );
     steps.extend([StepSpec::new("verify", VERIFY), StepSpec::new("prune", PRUNE)]);
-    let data = Data {
-        volumes: all.iter().map(|one| one.id.clone()).collect(),
-        node: node.id,
-        store,
-        workload,
-        spec,
-    };
+    let volumes = all.iter().map(|one| one.id.clone()).collect();
+    let data = Data { volumes, node: node.id, store, workload, spec, required };
     // This backup makes up for a scheduled one that is due.
     let (cron, wall_ms) = (data.spec.cron(), view.clock().wall_ms);
     for next_ms in
@@ -157,6 +170,7 @@ fn pass(
 ) -> Result<Outcome> {
     let retries = if consistency == Consistency::Live { PATIENT } else { HURRIED };
     let named = volumes.iter().map(|one| (one.id.clone(), one.name.clone())).collect();
+    let is_doubtful = data.doubts(&consistency);
     let work = Work::Snapshot { store: data.store.clone(), volumes: named, consistency };
     let polled = errand.poll(step, tx, (&data.node, retries), work)?;
     claims::tell(step, volumes, &format!("backing up to store {}", data.store), errand.bytes);
@@ -164,7 +178,11 @@ fn pass(
         Break(outcome) => return Ok(outcome),
         Continue(report) => report,
     };
+    let first = report.backups.first().filter(|_| volumes.len() > 1);
+    let group = first.map(|first| (first.id.chars().take(8).collect::<String>(), volumes.len()));
     for (volume, mut snapshot) in volumes.iter_mut().zip(report.backups) {
+        volume.lineage().clone_into(&mut snapshot.lineage);
+        (snapshot.group, snapshot.is_doubtful) = (group.clone(), is_doubtful);
         snapshot.consistency = word.unwrap_or_default().to_owned();
         volume.upkeep.snapshot = word.map(|_| snapshot);
     }
@@ -270,10 +288,17 @@ fn prune(
     claims::tell(step, volumes, "deleting expired backups", 0);
     let keep = if data.workload.is_some() { data.spec.rules() } else { Vec::new() };
     for volume in volumes.iter().skip(memo.errand.round as usize) {
-        let work = Work::Prune {
-            store: data.store.clone(),
-            name: volume.name.clone(),
-            keep: keep.clone(),
+        let (store, name) = (data.store.clone(), volume.name.clone());
+        // VOL-9: an agent of 0.3.0 records no lineage, and would apply the rules to all backups of the name.
+        let work = match volume.upkeep.last_backup.clone().filter(|one| !one.lineage.is_empty()) {
+            Some(like) => Work::PruneLineage { store, name, keep: keep.clone(), like },
+            None => {
+                step.output(
+                    "warning",
+                    "no expired backup was deleted: upgrade the node's agent to 0.4.0",
+                );
+                Work::Prune { store, name, keep: Vec::new() }
+            }
         };
         match memo.errand.poll(step, tx, (&data.node, PATIENT), work)? {
             Break(Outcome::Failed(why)) => {
@@ -286,6 +311,11 @@ fn prune(
                 history::set(tx, (&volume.tenant, &volume.name), &data.store, report.backups)?
             }
         }
+    }
+    if volumes.iter().flat_map(|one| &one.upkeep.last_backup).any(|one| one.is_doubtful) {
+        let warning = "the backup is doubtful, because it lacks the consistency that the workload's spec asks for; \
+                       it replaces no good backup";
+        step.output("warning", warning);
     }
     let made = volumes
         .iter()

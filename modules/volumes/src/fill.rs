@@ -5,7 +5,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use palisade_contract::{Code, Context, Error, NodeId, Result, node::Node, time::rfc3339};
 use palisade_instances::volumes::{self, VolumeRow};
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
-use palisade_plan::volumes::Work;
+use palisade_plan::volumes::{Backup, Work};
 use palisade_state::{Tx, View};
 use palisade_workloads::volume_users::{Group, require_volume_quota};
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,11 @@ pub(crate) struct Origin {
     pub store: Option<String>,
     /// The name under which each volume was backed up.
     pub names: Vec<String>,
+    /// The id of the first volume's backup.
     pub backup: Option<String>,
+    /// Volumes that were backed up together must be restored together.
+    #[serde(default)]
+    pub needs_group: bool,
 }
 
 /// What to fill.
@@ -138,12 +142,16 @@ fn advance(
     (data, errand): (&Data, &mut Errand),
     copies: &mut [VolumeRow],
 ) -> Result<Outcome> {
-    while let Some(copy) = copies.get_mut(errand.round as usize) {
+    while let Some((filled, [copy, ..])) = copies.split_at_mut_checked(errand.round as usize) {
         let name = data.origin.as_ref().and_then(|origin| origin.names.get(errand.round as usize));
         let (work, retries, doing) = match data.origin.as_ref().zip(name) {
             Some((origin, name)) => {
                 let (store, name) = (origin.store.clone().unwrap_or_default(), name.clone());
-                let (backup, volume) = (origin.backup.clone(), copy.id.clone());
+                let backup = match filled.first() {
+                    Some(first) => first.upkeep.snapshot.as_ref().and_then(Backup::group_selector),
+                    None => origin.backup.clone(),
+                };
+                let volume = copy.id.clone();
                 (Work::Restore { store, name, backup, volume }, PATIENT, "restoring")
             }
             None => (Work::Receive, AWAITED, "receiving"),
@@ -168,14 +176,46 @@ fn advance(
                 origin.store.as_deref().unwrap_or_default(),
                 &backup,
             )?;
-            let made = rfc3339(backup.at_ms / 1000 * 1000).replace(".000", "");
-            step.output(
-                &format!("backup of {name}"),
-                format!("{} ({made}, consistency: {})", backup.id, backup.consistency),
-            );
+            step.output(&format!("backup of {name}"), describe(&backup));
+            if origin.backup.is_none() && !report.backups.is_empty() {
+                let others = Vec::from_iter(report.backups.iter().map(describe)).join(", ");
+                step.output(&format!("other backups of {name}, for --backup"), others);
+            }
+            copy.upkeep.lineage.clone_from(&backup.lineage);
+            copy.upkeep.snapshot = Some(backup);
         }
     }
+    let needs_group = data.origin.as_ref().is_some_and(|origin| origin.needs_group);
+    match incomplete_group(copies).filter(|_| needs_group) {
+        Some(why) if data.switches => return Ok(Outcome::Failed(why)),
+        Some(why) => step.output("warning", why),
+        None => {}
+    }
     Ok(Outcome::Done)
+}
+
+fn describe(backup: &Backup) -> String {
+    let created = rfc3339(backup.at_ms / 1000 * 1000).replace(".000", "");
+    let (id, size) = (&backup.id, palisade_units::size::rounded(backup.bytes));
+    let doubt = if backup.is_doubtful { ", doubtful" } else { "" };
+    format!("{id} ({created}, {size}{doubt}, consistency: {})", backup.consistency)
+}
+
+/// Explains that a volume was restored without others that were backed up with it, if one was. That happens if the
+/// cluster does not know their backups.
+fn incomplete_group(copies: &[VolumeRow]) -> Option<String> {
+    let group_of = |copy: &VolumeRow| copy.upkeep.snapshot.as_ref()?.group.clone();
+    copies.iter().find_map(|copy| {
+        let (_, size) = group_of(copy)?;
+        let restored = copies.iter().filter(|other| group_of(other) == group_of(copy)).count();
+        (restored < size).then(|| {
+            format!(
+                "{} is one of {size} volumes that were backed up together, but this restore has only {restored} from \
+                 that moment; name all of them, or add --only",
+                copy.plain_name()
+            )
+        })
+    })
 }
 
 /// Unless a switch follows, a copy gets its plain name if no volume has that.

@@ -38,6 +38,7 @@ impl VolumeGrants for Grants {
             Work::Snapshot { store, .. }
             | Work::Verify { store, .. }
             | Work::Prune { store, .. }
+            | Work::PruneLineage { store, .. }
             | Work::List { store, .. }
             | Work::Restore { store, .. } => {
                 let node = claims::node(cx, view, &order.tenant, node.as_str())?;

@@ -38,6 +38,27 @@ pub(crate) fn of(view: &View, volume: (&str, &str)) -> Result<Option<History>> {
     Ok(HISTORIES.get(view, &key(volume))?.map(|row| row.value))
 }
 
+/// The other volumes that are known to have been backed up together with the backup that a restore would choose.
+pub(crate) fn taken_with(
+    view: &View,
+    (tenant, name): (&str, &str),
+    wanted: Option<&str>,
+) -> Result<Vec<String>> {
+    let known = of(view, (tenant, name))?.unwrap_or_default();
+    let chosen = Backup::choose(&known.backups, wanted).filter(|one| one.group.is_some());
+    let (Some(chosen), prefix, mut names) = (chosen, key((tenant, "")), Vec::new()) else {
+        return Ok(Vec::new());
+    };
+    for (key, row) in HISTORIES.all(view)? {
+        if row.value.backups.iter().any(|one| one.group == chosen.group) {
+            names.extend(
+                key.strip_prefix(&prefix).filter(|other| *other != name).map(str::to_owned),
+            );
+        }
+    }
+    Ok(names)
+}
+
 pub(crate) fn set(
     tx: &mut Tx,
     volume: (&str, &str),

@@ -95,8 +95,11 @@ pub(crate) fn prepare(
         is_trusted &= owner.is_empty() || owner == node.tenant;
         sources.push(claims::take(cx, tx, one)?);
     }
-    let copy =
-        |one: &VolumeRow| claims::new_copy(cx, &view, (&one.tenant, &one.name), "copy", &node);
+    let copy = |one: &VolumeRow| {
+        let mut copy = claims::new_copy(cx, &view, (&one.tenant, &one.name), "copy", &node);
+        one.lineage().clone_into(&mut copy.upkeep.lineage);
+        copy
+    };
     let copies: Vec<VolumeRow> = sources.iter().map(copy).collect();
     let ids = |all: &[VolumeRow]| all.iter().map(|one| one.id.clone()).collect::<Vec<_>>();
     let data =

@@ -70,7 +70,7 @@ pub struct Restore {
     /// Names of the volumes that were backed up; they need not exist
     #[arg(required = true, value_name = "VOLUME")]
     volumes: Vec<String>,
-    /// The backup [default: the newest]
+    /// The backup [default: the newest that is not doubtful]
     #[arg(long, value_name = "ID")]
     backup: Option<String>,
     /// The store [default: the one that was used last]
@@ -82,6 +82,9 @@ pub struct Restore {
     /// The node [default: the volume's if it is connected, or else one that suits its instances]
     #[arg(long)]
     node: Option<String>,
+    /// Do not restore the volumes that were backed up together with these
+    #[arg(long)]
+    only: bool,
     /// Give the restored volumes to the instances; the earlier ones are kept
     #[arg(long)]
     switch: bool,
@@ -176,8 +179,12 @@ impl VolumeCommand {
                     let input = json!({ "store": store, "consistency": consistency });
                     start(session, &submit, (&volumes, "backups"), input).await
                 }
-                Self::Restore(Restore { volumes, backup, store, into, node, switch, submit }) => {
-                    let input = json!({ "backup": backup, "store": store, "into": into, "node": node, "switch": switch });
+                Self::Restore(Restore { volumes, backup, store, into, node, only, switch, submit }) => {
+                    let mut input = json!({ "backup": backup, "store": store, "into": into, "node": node, "switch": switch });
+                    // An older replica would refuse the field.
+                    if only {
+                        input["only"] = true.into();
+                    }
                     start(session, &submit, (&volumes, "restore"), input).await
                 }
                 Self::Switch(Switch { volumes, submit }) => start(session, &submit, (&volumes, "switch"), json!({})).await,
@@ -203,17 +210,27 @@ impl Backups {
         if let format @ (Format::Json | Format::Yaml) = session.format() {
             return output::data(output::render_value(format, &known)?.as_bytes());
         }
-        let mut table =
-            Table::new(&["ID", "CREATED", "AGE", "SIZE", "CONSISTENCY", "STORE", "CLUSTER"]);
+        let mut table = Table::new(&[
+            "ID",
+            "CREATED",
+            "AGE",
+            "SIZE",
+            "CONSISTENCY",
+            "STORE",
+            "CLUSTER",
+            "LINEAGE",
+        ]);
         for backup in known["backups"].as_array().into_iter().flatten() {
             table.row(vec![
                 cell(backup, "/id"),
                 cell(backup, "/createdAt"),
                 human::age(text(backup, "/createdAt"), Timestamp::now()),
                 human::bytes(number(backup, "/bytes")),
-                cell(backup, "/consistency"),
+                cell(backup, "/consistency")
+                    + if backup["doubtful"] == true { ",doubtful" } else { "" },
                 cell(&known, "/store"),
                 if backup["foreign"] == true { "another" } else { "this" }.to_owned(),
+                cell(backup, "/lineage"),
             ]);
         }
         output::data(table.render().as_bytes())

@@ -82,10 +82,10 @@ pub(super) struct RestoreVolume {
     /// Its tenant.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// More volumes, to restore on the same node from their newest backups.
+    /// More volumes, to restore on the same node, from the same moment if they were backed up together.
     #[serde(default)]
     pub with: Vec<String>,
-    /// The backup's id. Default: this cluster's newest, or else the newest of any.
+    /// The backup's id. Default: the newest that is not doubtful, preferring this cluster's and a volume with files.
     #[serde(default)]
     pub backup: Option<String>,
     /// The store's name. Default: the one that was used last, or else the default one.
@@ -97,6 +97,9 @@ pub(super) struct RestoreVolume {
     /// The node's id or name. Default: the volume's if that is connected, or else one that can take its instances.
     #[serde(default)]
     pub node: Option<String>,
+    /// Restore only the named volumes, without those that were backed up together with them. `into` implies it.
+    #[serde(default)]
+    pub only: bool,
     /// Give the restored volume to the instances. The earlier one is kept.
     #[serde(default)]
     pub switch: bool,

@@ -53,6 +53,10 @@ struct VolumeBackup {
     consistency: String,
     /// Another cluster made it.
     foreign: bool,
+    /// Tells apart the volumes that have had this name. Moves and restores keep it. Empty before release 0.4.0.
+    lineage: String,
+    /// It lacks the consistency that the workload's spec asks for, as when `before` did not run.
+    doubtful: bool,
 }
 
 pub(crate) fn all() -> Vec<Method> {
@@ -143,6 +147,8 @@ fn backups(_: &MethodContext, view: &View, input: ListVolumeBackups) -> Result<V
         bytes: one.bytes,
         consistency: one.consistency,
         foreign: one.is_foreign,
+        lineage: one.lineage,
+        doubtful: one.is_doubtful,
     });
     Ok(VolumeBackups { store: known.store, backups: backups.collect() })
 }
@@ -163,13 +169,16 @@ fn find_backups(cx: &MethodContext, tx: &mut Tx, input: FindVolumeBackups) -> Re
 
 fn restore(cx: &MethodContext, tx: &mut Tx, input: RestoreVolume) -> Result<JobRecord> {
     let tenant = &tenant_of(tx.view(), &input.volume, input.tenant)?;
-    let from = [vec![input.volume], input.with].concat();
+    let backup = input.backup.map(|id| id.to_lowercase());
+    let needs_group = !input.only && input.into.is_none();
+    let mut from = [vec![input.volume], input.with].concat();
+    for name in from.clone().iter().filter(|_| needs_group) {
+        let mut others = history::taken_with(tx.view(), (tenant, name), backup.as_deref())?;
+        others.retain(|other| !from.contains(other));
+        from.extend(others);
+    }
     let names = input.into.map_or_else(|| from.clone(), |name| vec![name]);
-    let origin = Some(fill::Origin {
-        store: input.store,
-        names: from,
-        backup: input.backup.map(|id| id.to_lowercase()),
-    });
+    let origin = Some(fill::Origin { store: input.store, names: from, backup, needs_group });
     let request = fill::Request {
         tenant,
         names,

@@ -1,0 +1,59 @@
+//! What the tags of a restic snapshot record about a backup.
+
+use palisade_plan::volumes::Backup;
+use serde::Deserialize;
+
+pub(super) const COMPLETE: &str = "complete";
+pub(super) const UNFINISHED: &str = "unfinished";
+
+/// The tags that a backup shares with those that it can push out (`VOL-9`).
+pub(super) fn retention_tags(backup: &Backup) -> String {
+    format!("{COMPLETE},lineage={},doubtful={}", backup.lineage, backup.is_doubtful)
+}
+
+/// All tags of a verified backup.
+pub(super) fn tags(backup: &Backup) -> String {
+    let Backup { consistency, bytes, is_empty, group, .. } = backup;
+    let group = group.as_ref().map(|(id, size)| format!(",group={id}/{size}")).unwrap_or_default();
+    format!(
+        "{},consistency={consistency},bytes={bytes},empty={is_empty}{group}",
+        retention_tags(backup)
+    )
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Snapshot {
+    pub id: String,
+    /// Its id before its tags changed.
+    pub original: String,
+    time: String,
+    pub hostname: String,
+    pub tags: Vec<String>,
+}
+
+impl Snapshot {
+    pub(super) fn is_complete(&self) -> bool {
+        self.tags.iter().any(|tag| tag == COMPLETE)
+    }
+
+    pub(super) fn backup(&self, cluster: &str) -> Backup {
+        let tag =
+            |name| self.tags.iter().find_map(|tag| tag.strip_prefix(name)).unwrap_or_default();
+        let time = self.time.parse::<jiff::Timestamp>().unwrap_or_default();
+        let mut backup = Backup::default();
+        backup.id = self.id.chars().take(8).collect();
+        backup.at_ms = time.as_millisecond().try_into().unwrap_or(0);
+        backup.bytes = tag("bytes=").parse().unwrap_or(0);
+        backup.consistency = tag("consistency=").chars().take(16).collect();
+        backup.is_foreign = self.hostname != cluster;
+        backup.lineage =
+            tag("lineage=").chars().filter(char::is_ascii_alphanumeric).take(16).collect();
+        let group = tag("group=").split_once('/');
+        backup.group =
+            group.and_then(|(id, size)| Some((id.chars().take(8).collect(), size.parse().ok()?)));
+        backup.is_doubtful = tag("doubtful=") == "true";
+        backup.is_empty = tag("empty=") == "true";
+        backup
+    }
+}
