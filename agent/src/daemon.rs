@@ -182,7 +182,7 @@ async fn serve(
     executors.add(Arc::new(uploads.clone()));
     let home = (config.data_dir.as_path(), identity.lineage.as_str());
     let volumes = VolumeWork::new(home, content.volumes(), drivers.clone(), uploads.clone());
-    volumes.add_executors(&mut executors);
+    volumes.start(rt, handle.sections(), &mut executors);
     executors.add(Arc::new(host::Run::new(rt, &config)));
     executors.add(Arc::new(host::Reboot::new(rt, &config)));
     upgrades.add_executors(&mut executors, handle.sections());

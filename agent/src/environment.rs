@@ -10,6 +10,9 @@ const PIDS_MAX: &str = "PALISADE_PIDS_MAX";
 /// The highest value that `pids.max` takes.
 const PIDS_MAX_MAX: u32 = 1 << 22;
 
+const TRASH_KEEP: &str = "PALISADE_TRASH_KEEP";
+pub(crate) const TRASH_KEEP_MS: u64 = 7 * 24 * 3_600_000;
+
 static OPEN_FILES_BEFORE: OnceLock<u64> = OnceLock::new();
 
 fn invalid(reason: String) -> ConfigError {
@@ -22,7 +25,16 @@ pub(crate) fn check() -> Result<(), ConfigError> {
     for name in names.filter(|name| name == "PATH" || name.starts_with("PALISADE_")) {
         variable(&name)?;
     }
+    trash_keep_ms()?;
     pids_default().map(drop)
+}
+
+/// How long the node keeps a deleted volume.
+pub(crate) fn trash_keep_ms() -> Result<u64, ConfigError> {
+    variable(TRASH_KEEP)?.map_or(Ok(TRASH_KEEP_MS), |text| {
+        palisade_units::duration::parse(&text)
+            .map_err(|why| invalid(format!("{TRASH_KEEP} is `{text}`: {why}")))
+    })
 }
 
 /// The value of a variable; `None` when it is unset or empty.

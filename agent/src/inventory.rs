@@ -88,7 +88,9 @@ fn offered(config: &Config, drivers: &[SharedDriver]) -> Vec<String> {
         }
     }
     names.extend([palisade_plan::CAPABILITY, ASSIGNMENTS].map(str::to_owned));
-    names.push(palisade_plan::ingress::CAPABILITY.to_owned());
+    names.extend(
+        [palisade_plan::ingress::CAPABILITY, palisade_plan::disks::CAPABILITY].map(str::to_owned),
+    );
     names.extend(crate::network::capabilities(drivers));
     names.extend(
         [palisade_plan::uploads::CAPABILITY, palisade_plan::volumes::CAPABILITY].map(str::to_owned),

@@ -160,6 +160,13 @@ fn parse_and_run(args: &[OsString], builder: Builder) -> Result<(Format, Outcome
         let global = Global::from_arg_matches(&line)?;
         return Ok((global.output, commands::VolumeCommand::from_arg_matches(rest)?.run(&global)));
     }
+    if let Some(rest) = line.subcommand_matches("volume-store") {
+        let global = Global::from_arg_matches(&line)?;
+        return Ok((
+            global.output,
+            commands::VolumeStoreCommand::from_arg_matches(rest)?.run(&global),
+        ));
+    }
     let Cli { global, noun } = Cli::from_arg_matches(&line)?;
     let outcome = match noun {
         Noun::Dev(dev) => dev.run(&global),
@@ -205,6 +212,7 @@ pub(crate) fn large_runtime() -> Outcome<tokio::runtime::Runtime> {
 fn command(declared: &Declared) -> clap::Command {
     let root = declared.extend(kinds::accepted(Cli::command(), ""));
     root.mut_subcommands(commands::VolumeCommand::add_to)
+        .mut_subcommands(commands::VolumeStoreCommand::add_to)
 }
 
 #[cfg(test)]

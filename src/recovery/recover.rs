@@ -29,7 +29,7 @@ use palisade_raft::{
 use palisade_state::{Formation, ReplicaId, Tx, command::AuditDraft};
 use serde_json::json;
 
-use super::{EPOCH_MAX, Reach, Source, reach, renew::renew_specs};
+use super::{EPOCH_MAX, Reach, Source, reach, renew};
 use crate::replica::{
     dir::{DirError, MemberConfig, ReplicaDir},
     files,
@@ -382,7 +382,7 @@ impl Recovery {
             "entriesThatMayNotHaveBeenCommitted": unsure});
         tx.publish("cluster.recovered", "", "cluster/*".to_owned(), &data);
         reborn.commit(edge::wall_ms(), tx)?;
-        renew_specs(&mut reborn).map_err(RecoverError::First)?;
+        renew::prepare(&mut reborn, false).map_err(RecoverError::First)?;
         let next = self.dir.path.join(NEXT);
         remove_begun(&next)?;
         seed(&next, &self.identity(), &reborn.view(), term, &[self.member()])?;

@@ -24,10 +24,7 @@ use palisade_secrets::keyring::{self, Files};
 use palisade_state::{Formation, ReplicaId, Tx, command::AuditDraft};
 use serde_json::json;
 
-use super::{
-    EPOCH_MAX,
-    renew::{await_agents, renew_specs},
-};
+use super::{EPOCH_MAX, renew};
 use crate::replica::{
     epoch::{Life, write_replicas},
     init::{InitError, NewReplica, check, claim, new_id},
@@ -280,10 +277,7 @@ fn first_entry(
     let data = json!({"fromCluster": from, "atRevision": view.revision()});
     tx.publish("cluster.restored", "", "cluster/*".to_owned(), &data);
     reborn.commit(edge::wall_ms(), tx)?;
-    if !is_fork {
-        await_agents(reborn).map_err(RestoreError::First)?;
-    }
-    renew_specs(reborn).map_err(RestoreError::First)
+    renew::prepare(reborn, !is_fork).map_err(RestoreError::First)
 }
 
 fn write(

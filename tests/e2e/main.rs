@@ -28,6 +28,7 @@ mod credentials;
 mod cut_off;
 mod damage;
 mod discovery;
+mod disks;
 mod drains;
 mod failover;
 mod fleet;

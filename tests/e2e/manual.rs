@@ -37,10 +37,24 @@ fn script(page: &Page) -> Option<String> {
 
 /// Runs a page in `home`, with `palisade` on the path.
 fn run(home: &Home, page: &Page) {
-    let Some(script) = script(page) else { return };
+    script(page).inspect(|script| run_script(home, page, script));
+}
+
+/// Follows the page for a new cluster, with another URL for its store.
+pub fn rebuild(home: &Home, url: &str) {
+    let pages = markdown::pages();
+    let page = pages.iter().find(|page| page.path == "docs/guides/rebuild.md").unwrap();
+    for block in page.blocks.iter().filter(|block| block.info == "sh rebuild") {
+        let script = block.text.replace("s3:https://s3.example.com/backups/volumes", url);
+        assert!(!script.contains("https:"), "{script}");
+        run_script(home, page, &script);
+    }
+}
+
+fn run_script(home: &Home, page: &Page, script: &str) {
     let path = std::env::var("PATH").unwrap();
     let mut shell = Command::new("bash");
-    shell.args(["-euxo", "pipefail", "-c", &script]).current_dir(home.path()).env_clear();
+    shell.args(["-euxo", "pipefail", "-c", script]).current_dir(home.path()).env_clear();
     shell.env("PATH", format!("{}:{path}", Path::new(BINARY).parent().unwrap().display()));
     // The same environment as in every other test: its own contexts, and no container engine.
     let isolated = home.command::<&str>(&[]);

@@ -26,13 +26,13 @@ fn run(home: &Home, line: &str) -> Out {
     home.palisade(&Vec::from_iter(line.split(' ')))
 }
 
-fn identity(cluster: &Replicas) -> Value {
+pub fn identity(cluster: &Replicas) -> Value {
     serde_json::from_slice(&fs::read(cluster.home.path().join("node/identity.json")).unwrap())
         .unwrap()
 }
 
 /// Stores an identity with a certificate for its key that was issued this many days from now.
-fn store_issued(cluster: &Replicas, mut identity: Value, days: i64) {
+pub fn store_issued(cluster: &Replicas, mut identity: Value, days: i64) {
     let pki = cluster.dir(0).join("pki");
     let authority = Authority::load(&pki.join("ca.pem"), &pki.join("ca.key")).unwrap();
     let key = KeyPair::from_pem(text(&identity, "/keyPem")).unwrap();
@@ -52,7 +52,7 @@ fn logs(agent: &Agent, words: &str) {
 
 /// Runs the agent until it logs these words, and returns its log.
 #[track_caller]
-fn run_until(cluster: &Replicas, words: &str) -> String {
+pub fn run_until(cluster: &Replicas, words: &str) -> String {
     let agent = Agent::run(cluster, "node", &[]);
     logs(&agent, words);
     agent.log()

@@ -245,7 +245,11 @@ fn a_backup_is_restored_by_palisade_or_restic_and_a_failed_one_does_not_count() 
     finish(restic.args(["restore", "latest", "--tag=complete", "--target=plain"])).ok();
     assert_eq!(fs::read_to_string(home.path().join("plain/data/rows")).unwrap(), "second\n");
 
-    site.store("default", "wrong", "--stall 2m");
+    home.write("password", "wrong");
+    site.run("volume-store set default --password-file password")
+        .ends(1)
+        .says(&["keeps its old password"]);
+    site.store("default", "wrong", "--force");
     site.run("volume backup db-1.data --consistency stop")
         .ends(1)
         .says(&["password does not open"]);
@@ -258,7 +262,10 @@ fn a_backup_is_restored_by_palisade_or_restic_and_a_failed_one_does_not_count() 
 
     site.run("volume backup db-1.data --consistency live").ends(1).says(&["if it is damaged"]);
     fs::rename(&repository, store.join("damaged")).unwrap();
-    site.run("volume backup db-1.data --consistency live").ok();
+    site.run("volume backup db-1.data --consistency live")
+        .ends(1)
+        .says(&["had backups and is gone"]);
+    site.run("volume backup db-1.data --consistency live --new-repository").ok();
 
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("s3:http://{}/bucket", silent.local_addr().unwrap());
@@ -354,8 +361,88 @@ fn volumes_that_were_backed_up_together_are_restored_together() {
     assert_eq!(read(), ["old", "old"]);
 
     write("new");
-    fs::remove_dir_all(site.0.home.path().join("store/_cluster/db-1.data")).unwrap();
+    fs::remove_dir_all(site.0.home.path().join("store/_cluster/db-1.data/snapshots")).unwrap();
     site.run("volume backups db-1.data --refresh").ends(3);
     site.run("volume restore db-1.wal --switch").ends(1).says(&["one of 2 volumes", "--only"]);
     assert_eq!(read(), ["new", "new"]);
+}
+
+/// Backs a database up, ends its cluster, and follows the manual in a new one.
+fn rebuilt_from(url: &str) -> Site {
+    let site = || {
+        let site = Site(Dev::small());
+        for (file, text) in
+            [("offsite.password", "open sesame"), ("s3.secret", "secret"), ("db.yaml", SPEC)]
+        {
+            site.0.home.write(file, text);
+        }
+        site
+    };
+    let old = site();
+    old.store(
+        "offsite",
+        "open sesame",
+        &format!(
+            "--url {url} --region us-east-1 --access-key-id KEY_ID --secret-key-file s3.secret"
+        ),
+    );
+    old.apply("apply", "").ok();
+    fs::write(old.path("db-1.data", "rows"), "kept").unwrap();
+    old.run("volume backup db-1.data --consistency live").ok();
+    drop(old);
+
+    let new = site();
+    crate::manual::rebuild(&new.0.home, url);
+    assert_eq!(fs::read_to_string(new.path("db-1.data", "rows")).unwrap(), "kept");
+    let held = new.0.json(&["volume-store", "show", "offsite"]);
+    assert!(
+        matches!(list(&held, ""), [one] if one["volume"] == "db-1.data" && one["backups"] == 2),
+        "{held}"
+    );
+    new
+}
+
+#[test]
+fn the_manual_brings_a_database_back_on_new_machines_but_not_onto_a_disk_that_is_too_small() {
+    if !has_restic() {
+        return;
+    }
+    let store = tempfile::tempdir().unwrap();
+    let site = rebuilt_from(store.path().to_str().unwrap());
+    let mut restic = Command::new("restic");
+    restic
+        .env("RESTIC_PASSWORD", "open sesame")
+        .env("RESTIC_REPOSITORY", store.path().join("_cluster/db-1.data"));
+    finish(restic.args(["--no-cache", "tag", "--set=complete,bytes=9000000000000000"])).ok();
+    site.run("volume restore db-1.data").ends(1).says(&["not enough space"]);
+}
+
+struct Server(std::process::Child);
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.0.kill().and_then(|()| self.0.wait()).unwrap();
+    }
+}
+
+#[test]
+#[ignore = "needs rclone 1.65 or later; the gate runs it with .ci/conda"]
+fn the_manual_brings_a_database_back_from_s3() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::create_dir(dir.path().join("backups")).unwrap();
+    let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let mut rclone = Command::new("rclone");
+    rclone.args([
+        "serve",
+        "s3",
+        "--config=",
+        "--auth-key=KEY_ID,secret",
+        &format!("--addr={address}"),
+    ]);
+    let _server = Server(rclone.arg(dir.path()).spawn().unwrap());
+    until("the S3 server", || std::net::TcpStream::connect(address).ok());
+    let site = rebuilt_from(&format!("s3:http://{address}/backups/volumes"));
+    site.run("volume-store set offsite --access-key-id MISTYPED --stall 3s").ok();
+    site.run("volume-store show offsite").ends(1).says(&["check the store's URL, key"]);
+    assert!(!site.run("volume restore db-1.data").ends(1).stderr.contains("no backup"));
 }

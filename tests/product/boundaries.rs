@@ -92,3 +92,33 @@ fn only_the_documented_files_hold_the_name_of_another_crates_table() {
     ];
     assert_eq!(Vec::from_iter(found), documented);
 }
+
+/// `VOL-10`. A new entry here must not be able to reach what an instance has written to a volume.
+#[test]
+fn only_the_trash_deletes_the_data_of_volumes() {
+    let allowed = [
+        ("driver/content/filling.rs", 2, "an image's files on their way into an empty volume"),
+        ("driver/content/generated.rs", 1, "the files of a spec"),
+        ("driver/content/seeds.rs", 1, "read-only copies of uploads"),
+        ("driver/content/trash.rs", 1, "volumes"),
+        ("driver/docker/fill.rs", 1, "the engine's name for a directory, without its files"),
+        ("driver/docker/mod.rs", 1, "a container's record"),
+        ("driver/docker/volumes/compare.rs", 1, "a fresh copy of an image's VOLUME"),
+        ("driver/docker/volumes.rs", 2, "an image's VOLUME that has only the image's files"),
+        ("driver/process/lifecycle.rs", 1, "an instance's directory, which only links to volumes"),
+        ("history/archive.rs", 1, "logs"),
+        ("services/sync.rs", 1, "the files of service discovery"),
+        ("upgrade/store.rs", 1, "binaries"),
+        ("uploads/unpack.rs", 2, "a staging directory"),
+        ("watchdog.rs", 1, "a watchdog's record"),
+    ];
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("agent/src");
+    for file in sources(&root) {
+        let code = fs::read_to_string(&file).unwrap();
+        let code = code.split("mod tests {").next().unwrap();
+        let calls =
+            code.matches("remove_dir_all").count() + code.matches(".remove_volume(").count();
+        let own = allowed.iter().find(|(name, ..)| file == root.join(name));
+        assert_eq!(calls, own.map_or(0, |one| one.1), "{} may delete only {own:?}", file.display());
+    }
+}

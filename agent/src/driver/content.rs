@@ -25,6 +25,7 @@ use crate::{
 };
 
 mod builds;
+mod disks;
 mod expand;
 mod filling;
 mod generated;
@@ -32,8 +33,10 @@ mod host_path;
 mod owner;
 mod seeds;
 mod tokens;
+mod trash;
 mod volumes;
 
+pub(crate) use disks::Disks;
 use expand::Expander;
 pub(super) use filling::Filling;
 use generated::Generated;
@@ -179,6 +182,7 @@ impl Inner {
             };
             mount.host_path = text(path)?;
         }
+        self.volumes.record_start(spec)?;
         for (position, mut file) in std::mem::take(&mut spec.file_entries).into_iter().enumerate() {
             let (content, is_secret) = match file.expand {
                 true => expander.bytes(&file.content)?,

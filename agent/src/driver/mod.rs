@@ -279,6 +279,12 @@ pub trait Driver: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
+    /// Asks the kernel or the engine whether an instance of which there is no record still runs. If it does, returns how
+    /// an operator stops it.
+    fn find_unrecorded(&self, _id: &str) -> BoxFuture<'static, Result<Option<String>, Problem>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
+
     /// Completes when the current run has ended, or at once if there is none.
     fn ended(&self, id: &str) -> BoxFuture<'static, ()>;
 

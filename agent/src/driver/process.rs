@@ -35,6 +35,7 @@ mod attach;
 mod lifecycle;
 mod resize;
 mod spawn;
+mod unrecorded;
 
 /// Starts under way at one time. More only take the CPU from the node's other processes.
 pub(super) const STARTS_PER_CPU: usize = 4;
@@ -198,6 +199,15 @@ impl Driver for ProcessDriver {
 
     fn list(&self) -> BoxFuture<'static, Result<Vec<Instance>, Problem>> {
         self.run(|inner| inner.list(true))
+    }
+
+    fn find_unrecorded(&self, id: &str) -> BoxFuture<'static, Result<Option<String>, Problem>> {
+        let id = id.to_owned();
+        self.run(move |inner| {
+            let found = unrecorded::process_of(inner.dir(&id)?.path(), &id);
+            let found = found.map_err(|error| io_problem("cannot list the processes", &error))?;
+            Ok(found.map(|pid| format!("stop it with `kill {pid}` on the node")))
+        })
     }
 
     fn unreadable(&self) -> BoxFuture<'static, Result<Vec<String>, Problem>> {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::{TryFutureExt, future::BoxFuture};
+use palisade_plan::{disks::WAIT_LABEL, instance::instance_of};
 
 use super::{Engine, Input, driver_name, host_paths, observe::INSPECT_AGAIN, predecessors};
 use crate::{
@@ -14,6 +15,9 @@ use crate::{
 
 /// The pause before a pending start is repeated.
 const PENDING_PAUSE: Duration = Duration::from_millis(20);
+
+/// The code of an instance that the control plane keeps from starting on what may be old data.
+const VOLUME_AWAITED: &str = "VOLUME_AWAITED";
 
 pub(super) type Work = BoxFuture<'static, Result<(), Problem>>;
 
@@ -73,6 +77,10 @@ impl Engine {
                 let spec = spec.ok_or_else(|| {
                     Problem::new("NOT_WANTED", "the instance is not assigned to this node")
                 })?;
+                let main = self.instance_spec(instance_of(id));
+                if let Some(why) = main.and_then(|main| main.labels.get(WAIT_LABEL)).cloned() {
+                    return Ok(Box::pin(async { Err(Problem::new(VOLUME_AWAITED, why)) }));
+                }
                 let before = self.observed.get(id).and_then(|seen| seen.instance.as_ref());
                 let unhealthy = self.observed.get(id).is_some_and(|seen| seen.is_unhealthy_run());
                 let restarts = match before {
@@ -126,6 +134,7 @@ impl Engine {
         if let Some(problem) = problem {
             let pause = match self.driver(id) {
                 _ if problem.code == host_paths::IN_USE => Some(host_paths::CHECK_AGAIN),
+                _ if problem.code == VOLUME_AWAITED => Some(host_paths::CHECK_AGAIN),
                 _ if problem.code == predecessors::AWAITED => Some(host_paths::CHECK_AGAIN),
                 _ if problem.code == crate::network::PENDING => Some(PENDING_PAUSE),
                 _ if problem.code == TOKEN_AWAITED => Some(PENDING_PAUSE),

@@ -12,10 +12,10 @@ use palisade_proto::agent::{
     Down, ReadmitRequest, RenewRequest, Up, down, gateway_client::GatewayClient,
 };
 use palisade_tunnel::Tunnel;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{mpsc, oneshot};
 use tonic::{Response, Status, Streaming, transport::Channel};
 
-use super::{CONTROL_MAX, Link, Renewed, Transport, ingress, network, tokens};
+use super::{CONTROL_MAX, Link, Renewed, Transport, ingress, network, tokens, volumes};
 use crate::{
     driver::content::{Content, Tokens},
     history::History,
@@ -88,6 +88,7 @@ impl Transport for GrpcTransport {
         identity: Identity,
     ) -> BoxFuture<'static, Result<Link, ConnectError>> {
         let (rt, router, tokens) = (self.rt.clone(), self.router.clone(), self.tokens.clone());
+        let disks = self.volumes.as_ref().map(|work| work.volumes.disks.clone());
         Box::pin(async move {
             let channel = connect(&rt, &server, &identity).await?;
             let mut client = client(channel.clone());
@@ -99,8 +100,8 @@ impl Transport for GrpcTransport {
                 // The caller abandons a silent session by dropping its receiver, which closes the stream and the
                 // connection.
                 let given_up = down_in.clone();
-                let welcomed = Notify::new();
-                let work = std::pin::pin!(read(client.session(stream), down_in, &welcomed));
+                let (welcomed, session) = oneshot::channel::<String>();
+                let work = std::pin::pin!(read(client.session(stream), down_in, Some(welcomed)));
                 let routes = async {
                     let Some(router) = router else { return futures::future::pending().await };
                     let routes = std::pin::pin!(ingress::follow(channel.clone(), &router));
@@ -112,8 +113,12 @@ impl Transport for GrpcTransport {
                     tokens::fetch(channel.clone(), &tokens).await
                 };
                 let beside = std::pin::pin!(async {
-                    welcomed.notified().await;
-                    futures::future::select(std::pin::pin!(routes), std::pin::pin!(renewals)).await;
+                    let Ok(session) = session.await else { return };
+                    let reports = async {
+                        let Some(disks) = disks else { return futures::future::pending().await };
+                        volumes::report(channel.clone(), &session, &disks).await
+                    };
+                    futures::future::join3(routes, renewals, reports).await;
                 });
                 let work = futures::future::select(work, beside);
                 futures::future::select(work, std::pin::pin!(given_up.closed())).await;
@@ -201,7 +206,7 @@ impl Transport for GrpcTransport {
 async fn read(
     call: impl Future<Output = Result<Response<Streaming<Down>>, Status>>,
     down: mpsc::Sender<Result<Down, String>>,
-    welcomed: &Notify,
+    mut welcomed: Option<oneshot::Sender<String>>,
 ) {
     let mut answers = match call.await {
         Ok(answer) => answer.into_inner(),
@@ -211,8 +216,10 @@ async fn read(
         }
     };
     while let Some(answer) = answers.next().await {
-        if let Ok(Down { msg: Some(down::Msg::Welcome(_)) }) = &answer {
-            welcomed.notify_one();
+        if let Ok(Down { msg: Some(down::Msg::Welcome(welcome)) }) = &answer
+            && let Some(first) = welcomed.take()
+        {
+            let _ = first.send(welcome.session_id.clone());
         }
         let failed = answer.is_err();
         let sent = down.send(answer.map_err(|status| describe(&status))).await;

@@ -30,6 +30,7 @@ mod network;
 mod renew;
 mod retry;
 mod tokens;
+mod volumes;
 
 pub use grpc::GrpcTransport;
 use renew::Renewal;

@@ -5,12 +5,7 @@
 //!   of the repository have succeeded.
 
 use std::{
-    collections::BTreeSet,
-    fs, io,
-    os::unix::fs::{DirBuilderExt, MetadataExt},
-    path::Path,
-    sync::Arc,
-    time::Duration,
+    collections::BTreeSet, fs, io, os::unix::fs::MetadataExt, path::Path, sync::Arc, time::Duration,
 };
 
 use palisade_mirror::Meter;
@@ -37,15 +32,18 @@ use crate::{
 const CHECKED: &str = "--read-data-subset=5%";
 /// The file beside a volume's `data` whose change time is the start of the last pass beside a running instance.
 const LIVE_PASS: &str = "live-pass";
+/// What a restore leaves free.
+const SPARE_BYTES: u64 = 32 << 20;
 /// How many other backups a restore mentions.
 const OTHERS_MAX: usize = 3;
 /// Longer than a tick of the file system's clock.
 const CLOCK_TICK: Duration = Duration::from_millis(20);
 
 /// One tenant's part of a store, for one piece of work.
-struct Store<'a> {
+#[derive(Clone)]
+pub(super) struct Store<'a> {
     work: &'a VolumeWork,
-    access: StoreAccess,
+    pub access: StoreAccess,
     meter: Arc<Meter>,
     /// A tenant's instance must not lead restic out of its volume.
     is_confined: bool,
@@ -82,6 +80,8 @@ pub(super) async fn carry_out(
             store.prune(name, keep, &snapshot::retention_tags(like)).await?;
             store.backups(name).await?
         }
+        Work::Survey { after, .. } => return store.survey(after).await,
+        Work::TryPassword { .. } => return store.try_password().await.map(|()| report),
         Work::List { name, .. } => store.backups(name).await?,
         Work::Restore { name, backup, volume, .. } => {
             store.restore(name, backup.as_deref(), volume).await?
@@ -116,6 +116,18 @@ fn prepare(dir: &Path, is_live: bool) -> io::Result<Option<i64>> {
     // A write through a mapping sets the change time only if its page was clean.
     rustix::fs::syncfs(fs::File::open(&marker)?)?;
     Ok(Some(fs::metadata(marker)?.ctime()))
+}
+
+fn require_space(needed: u64, free: u64) -> Result<(), Problem> {
+    if needed.saturating_add(SPARE_BYTES) <= free {
+        return Ok(());
+    }
+    let [needed, spare, free] = [needed, SPARE_BYTES, free].map(palisade_units::size::rounded);
+    let message = format!(
+        "not enough space: the backup needs {needed} and {spare} must stay free, but the node has {free}; choose \
+         another with --node, or purge volumes that `palisade volume ls --deleted` lists"
+    );
+    Err(Problem::new("NO_SPACE", message))
 }
 
 impl Store<'_> {
@@ -212,6 +224,10 @@ impl Store<'_> {
         backup.id =
             id.ok_or_else(|| Problem::new("STORE_FAILED", "restic saved no snapshot"))?.to_owned();
         backup.bytes = summary["total_bytes_processed"].as_u64().unwrap_or(0);
+        let data = dir.join("data");
+        // Without a measurement, a restore needs space for the whole size.
+        let measured = blocking(move || palisade_mirror::disk_usage(&data)).await.flatten();
+        backup.disk_bytes = measured.ok().filter(|bytes| *bytes < backup.bytes);
         backup.is_empty = fs::read_dir(dir.join("data")).is_ok_and(|mut all| all.next().is_none());
         Ok(backup)
     }
@@ -226,7 +242,7 @@ impl Store<'_> {
     }
 
     /// The backups, the newest first.
-    async fn backups(&self, name: &str) -> Result<Vec<Backup>, Problem> {
+    pub(super) async fn backups(&self, name: &str) -> Result<Vec<Backup>, Problem> {
         let snapshots = match self.snapshots(name).await {
             Err(problem) if problem.code == "NO_REPOSITORY" => Vec::new(),
             other => other?,
@@ -289,31 +305,23 @@ impl Store<'_> {
             let which = id.map(|id| format!(" {id}")).unwrap_or_default();
             Problem::new("NOT_FOUND", format!("{} has no backup{which}", restic.repository()))
         })?;
-        let (_lock, dir) = self.work.volumes.lock_new(volume).await?;
+        let (_lock, dir) = self.work.volumes.lock_new(volume, true).await?;
         let cannot =
             |error: io::Error| io_problem(&format!("cannot restore volume {name}"), &error);
-        let own = dir.clone();
-        let empty = move || {
-            if own.try_exists()? {
-                fs::remove_dir_all(&own)?;
-            }
-            fs::DirBuilder::new().mode(0o700).create(own)
-        };
-        blocking(empty).await.flatten().map_err(cannot)?;
         let target = format!("--target={}", dir.display());
         let mut args = vec!["restore", "--no-lock", &target, &backup.id];
         // restic 0.14 does not have this flag.
-        args.extend(
-            restic
-                .run(&["restore", "--sparse", "--help"], None)
-                .await
-                .is_ok()
-                .then_some("--sparse"),
-        );
+        let is_sparse = restic.run(&["restore", "--sparse", "--help"], None).await.is_ok();
+        args.extend(is_sparse.then_some("--sparse"));
+        let disk = rustix::fs::statvfs(&dir).map_err(|error| cannot(error.into()))?;
+        let needed = backup.disk_bytes.filter(|_| is_sparse).unwrap_or(backup.bytes);
+        require_space(needed, disk.f_bavail * disk.f_frsize)?;
         restic.run(&args, None).await?;
+        let (disks, volume) = (self.work.volumes.disks.clone(), volume.to_owned());
         let flush = move || {
             require_directory(&dir.join("data"))?;
-            io::Result::Ok(rustix::fs::syncfs(fs::File::open(dir)?)?)
+            rustix::fs::syncfs(fs::File::open(dir)?)?;
+            disks.filled(&volume, Vec::new())
         };
         blocking(flush).await.flatten().map_err(cannot)?;
         let mut lineages = BTreeSet::new();

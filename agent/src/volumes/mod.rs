@@ -9,7 +9,9 @@ mod hooks;
 mod measure;
 mod restic;
 mod snapshot;
+mod survey;
 mod transfer;
+mod upkeep;
 
 use std::{
     collections::BTreeMap,
@@ -33,6 +35,8 @@ use crate::{
     commands::{Executor, Executors},
     driver::{Problem, content::Volumes},
     engine::Drivers,
+    port::Rt,
+    sections::Feed,
     uploads::Uploads,
 };
 
@@ -53,7 +57,7 @@ struct Running {
 /// Carries out the work on this node's volumes.
 #[derive(Clone)]
 pub struct VolumeWork {
-    volumes: Volumes,
+    pub(crate) volumes: Volumes,
     drivers: Drivers,
     /// For its connections to the control plane.
     uploads: Uploads,
@@ -79,7 +83,8 @@ impl VolumeWork {
         Self { volumes, drivers, uploads, cache, cluster, running }
     }
 
-    pub(crate) fn add_executors(&self, executors: &mut Executors) {
+    pub(crate) fn start(&self, rt: &Rt, sections: Feed, executors: &mut Executors) {
+        upkeep::start(rt, &self.volumes.disks, sections);
         executors.add(Arc::new(self.clone()));
         executors.add(Arc::new(measure::Measure(self.volumes.clone())));
     }
@@ -156,6 +161,12 @@ impl VolumeWork {
         match &order.work {
             Work::Copy { volume, is_last, is_trusted, .. } => {
                 self.copy(&order.key, volume, (*is_last, *is_trusted), meter).await
+            }
+            Work::Undelete { volume } => {
+                self.volumes.dir(volume)?;
+                let (disks, id) = (self.volumes.disks.clone(), volume.clone());
+                let done = crate::edge::blocking(move || disks.undelete(&id)).await;
+                done.map_err(|error| unavailable(error.to_string()))?.map(|()| Report::default())
             }
             _ => backup::carry_out(self, &order, meter).await,
         }

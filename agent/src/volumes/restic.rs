@@ -35,6 +35,7 @@ const INCOMPLETE: i32 = 3;
 /// Its exit codes since 0.17 for a repository that is missing or locked. Older releases say so only in words.
 const NO_REPOSITORY: i32 = 10;
 const LOCKED: i32 = 11;
+const WRONG_PASSWORD: i32 = 12;
 const LOCK_PAUSE: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(500);
 /// Less input and output than this is no progress.
@@ -246,8 +247,13 @@ impl Restic {
 
     fn failure(&self, subcommand: &str, code: Option<i32>, reason: &str) -> Problem {
         let repository = self.repository();
-        let is_absent = reason.contains("unable to open config file")
-            && ["no such file", "specified key does not exist", "specified bucket does not exist"]
+        let is_absent = code == Some(NO_REPOSITORY)
+            || reason.contains("unable to open config file")
+                && [
+                    "no such file",
+                    "specified key does not exist",
+                    "specified bucket does not exist",
+                ]
                 .iter()
                 .any(|words| reason.contains(words));
         match subcommand {
@@ -257,11 +263,19 @@ impl Restic {
                     "another restic process has locked {repository}; try again when it has ended: {reason}"
                 ),
             ),
-            _ if code == Some(NO_REPOSITORY) || is_absent => {
+            _ if is_absent && self.access.known.contains(&self.name) => Problem::new(
+                "STORE_FAILED",
+                format!(
+                    "the repository {repository} had backups and is gone; check the store's mount and URL. To start a \
+                     new one, run `palisade volume backup {} --new-repository`",
+                    self.name
+                ),
+            ),
+            _ if is_absent => {
                 Problem::new("NO_REPOSITORY", format!("there is no repository at {repository}"))
             }
-            _ if reason.contains("wrong password") => Problem::new(
-                "STORE_FAILED",
+            _ if code == Some(WRONG_PASSWORD) || reason.contains("wrong password") => Problem::new(
+                "WRONG_PASSWORD",
                 format!(
                     "the store's password does not open {repository}; set the right one with `palisade volume-store set`"
                 ),
@@ -270,7 +284,7 @@ impl Restic {
                 "STORE_FAILED",
                 format!(
                     "the repository {repository} fails its check; see `restic check --read-data`: {reason}; if it is \
-                     damaged, rename it in the store, and the next backup starts a new repository"
+                     damaged, rename it in the store, and run `palisade volume backup --new-repository`"
                 ),
             ),
             _ => Problem::new(

@@ -15,8 +15,9 @@ pub(super) fn retention_tags(backup: &Backup) -> String {
 pub(super) fn tags(backup: &Backup) -> String {
     let Backup { consistency, bytes, is_empty, group, .. } = backup;
     let group = group.as_ref().map(|(id, size)| format!(",group={id}/{size}")).unwrap_or_default();
+    let disk = backup.disk_bytes.map(|bytes| format!(",disk={bytes}")).unwrap_or_default();
     format!(
-        "{},consistency={consistency},bytes={bytes},empty={is_empty}{group}",
+        "{},consistency={consistency},bytes={bytes},empty={is_empty}{group}{disk}",
         retention_tags(backup)
     )
 }
@@ -45,6 +46,7 @@ impl Snapshot {
         backup.id = self.id.chars().take(8).collect();
         backup.at_ms = time.as_millisecond().try_into().unwrap_or(0);
         backup.bytes = tag("bytes=").parse().unwrap_or(0);
+        backup.disk_bytes = tag("disk=").parse().ok();
         backup.consistency = tag("consistency=").chars().take(16).collect();
         backup.is_foreign = self.hostname != cluster;
         backup.lineage =

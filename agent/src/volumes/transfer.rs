@@ -25,21 +25,23 @@ use crate::driver::{
 const UNUSED: &str = "VOLUME_UNUSED";
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 
-/// What the agent knows about a volume's owner. It travels with the files.
+/// What the agent knows about a volume. It travels with the files.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Ownership {
+struct Note {
     owner: Option<(u32, u32)>,
     is_seeded: bool,
     is_imported: bool,
+    generations: Vec<String>,
 }
 
-impl Ownership {
+impl Note {
     fn read(dir: &Path) -> io::Result<Self> {
         Ok(Self {
             owner: read_json(&dir.join(OWNER))?,
             is_seeded: dir.join(SEEDED).try_exists()?,
             is_imported: dir.join(IMPORTED).try_exists()?,
+            generations: Vec::new(),
         })
     }
 
@@ -88,7 +90,8 @@ impl VolumeWork {
         (is_last, is_trusted): (bool, bool),
         meter: Arc<Meter>,
     ) -> Result<Report, Problem> {
-        let (lock, dir) = self.volumes.lock_new(volume).await?;
+        let (lock, dir) = self.volumes.lock_new(volume, false).await?;
+        let (disks, id) = (self.volumes.disks.clone(), volume.to_owned());
         let mut tunnel = self.connect(key).await?;
         let work = move |link| {
             let (_lock, inventory) = (lock, dir.join("inventory"));
@@ -97,7 +100,9 @@ impl VolumeWork {
             require_directory(&dir.join("data"))?;
             if is_last {
                 fs::remove_file(inventory)?;
-                serde_json::from_slice::<Ownership>(&summary.note)?.write(&dir)?;
+                let note: Note = serde_json::from_slice(&summary.note)?;
+                note.write(&dir)?;
+                disks.filled(&id, note.generations)?;
             }
             Ok(summary)
         };
@@ -170,8 +175,19 @@ impl VolumeWork {
                 format!("{} is missing from its node", source.base.display()),
             ));
         }
+        let (disks, id) = (self.volumes.disks.clone(), volume.to_owned());
         let work = move |link| {
-            source.note = serde_json::to_vec(&Ownership::read(&dir)?)?;
+            let mut note = Note::read(&dir)?;
+            if source.is_still {
+                match disks.change(&id, |disk| note.generations = disk.hand_over()) {
+                    // A volume must be able to leave a disk that is full or has become read-only.
+                    Err(error) if !note.generations.is_empty() => {
+                        tracing::warn!(volume = id, %error, "cannot record that a volume moves");
+                    }
+                    recorded => recorded?,
+                }
+            }
+            source.note = serde_json::to_vec(&note)?;
             let confirm =
                 || still.map_or(Ok(()), |still| still.confirm().map_err(io::Error::other));
             send(link, &source, &Meter::default(), confirm)
@@ -186,14 +202,21 @@ impl VolumeWork {
         meter: Arc<Meter>,
         tunnel: &mut Tunnel,
     ) -> Result<Report, Failure> {
-        let (lock, dir) = self.volumes.lock_new(volume).await?;
+        let (lock, dir) = self.volumes.lock_new(volume, false).await?;
+        let (disks, id) = (self.volumes.disks.clone(), volume.to_owned());
         let work = move |link| {
             let _lock = lock;
             let summary = receive(link, &target(&dir, None, is_trusted), &meter)?;
             let top = require_directory(&dir.join("data"))?;
             // A container finds the owners as they were. A process is given the files of the directory's owner.
-            Ownership { owner: Some((top.uid(), top.gid())), is_seeded: true, is_imported: true }
-                .write(&dir)?;
+            Note {
+                owner: Some((top.uid(), top.gid())),
+                is_seeded: true,
+                is_imported: true,
+                ..Note::default()
+            }
+            .write(&dir)?;
+            disks.filled(&id, Vec::new())?;
             Ok(report(&summary))
         };
         over(tunnel, work).await

@@ -1,7 +1,7 @@
 // The console in Chromium, against `palisade dev`. Usage: node browser/test.js PALISADE [SCREENSHOT_DIRECTORY]
 
 import assert from "node:assert/strict";
-import { readFileSync } from "node:fs";
+import { mkdirSync, readFileSync } from "node:fs";
 import axe from "axe-core";
 import { behindPrefix, Cluster, launch, serve } from "./support.js";
 
@@ -255,6 +255,34 @@ async function deletions(page, root) {
   });
 }
 
+/**
+ * @param {Page} page
+ * @param {string} root
+ */
+async function volumes(page, root) {
+  await step("delete, undelete, back up and restore a volume", async () => {
+    const store = `${cluster.directory}/store`;
+    mkdirSync(store);
+    await cluster.cli("volume cp store db-1.data:");
+    await cluster.cli(`volume-store set default --url ${store} --password-file ${cluster.file({ name: "password" })}`);
+    await page.goto(`${root}volumes`);
+    await press(page, "Delete");
+    await press(page, "Confirm");
+    await shows(page, "#all-volumes", "No volumes");
+    await press(page, "Undelete");
+    await follow(page, "db-1.data");
+    for (const action of ["Back up now", "Restore"]) {
+      await page.getByRole("button", { name: action }).waitFor();
+      await page.locator("#details dt", { hasText: "Job" }).waitFor({ state: "detached" });
+      await press(page, action);
+      await press(page, "Confirm");
+    }
+    await shows(page, "main", "db-1.data~old-");
+    await page.goto(`${root}volumes/db-1.data`);
+    await inspect(page, "volume");
+  });
+}
+
 /** @param {string} root The console behind a reverse proxy. */
 async function access(root) {
   const [requester, approver, viewer] = await Promise.all([
@@ -326,6 +354,7 @@ async function main() {
   await workloads(page);
   await jobs(page, root);
   await deletions(page, root);
+  await volumes(page, root);
   await step("inspect the other pages", async () => {
     const paths = ["", "workloads", "workloads/web/versions", "workloads/report", "nodes", "nodes/node-1", "jobs"];
     paths.push("services?without=node-1", "cluster", "approvals", "audit", "events", "lists", "lists/role/ls", "none");

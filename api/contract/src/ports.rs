@@ -189,6 +189,14 @@ pub trait Nodes: Send + Sync {
         Err(crate::Error::new(crate::Code::Unsupported, "this inventory does not readmit nodes"))
     }
 
+    /// Binds the key of a certificate that the cluster's CA has issued, if a restore may have lost the record of it.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn recover_key(&self, _tx: &mut Tx, _node: &NodeId, _leaf: &crate::pki::Leaf) -> Result<()> {
+        Ok(())
+    }
+
     /// Records a new session: the node is ready and has these facts.
     ///
     /// # Errors

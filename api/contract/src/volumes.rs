@@ -1,8 +1,8 @@
 //! What the server and the inventory need from the volumes module.
 
-use palisade_state::View;
+use palisade_state::{Tx, View};
 
-use crate::{Context, NodeId, Result, SecretBytes, uploads::TransferTarget};
+use crate::{Context, NodeId, Result, SecretBytes, SessionId, uploads::TransferTarget};
 
 /// What an agent gets on a tunnel for its work on a volume.
 #[derive(Debug)]
@@ -31,4 +31,19 @@ pub trait NodeVolumes: Send + Sync {
     /// # Errors
     /// A record cannot be read.
     fn names(&self, view: &View, node: &crate::node::Node) -> Result<Vec<String>>;
+}
+
+/// Compares what nodes report about their volumes with the records. The volumes module provides it.
+pub trait VolumeReports: Send + Sync {
+    /// Stores a report. One that says nothing new leaves the transaction empty.
+    ///
+    /// # Errors
+    /// The report is malformed, the node has another session, or a replica is too old.
+    fn report(
+        &self,
+        cx: &Context,
+        tx: &mut Tx,
+        from: (&NodeId, &SessionId),
+        json: &[u8],
+    ) -> Result<()>;
 }

@@ -3,6 +3,7 @@
 //! The control plane stores it under [`KEY`] in the `hostConfig` of the node's spec, and `palisade bundle-plan NODE --json`
 //! prints it. Maps are ordered, so equal plans have equal bytes. Readers ignore fields that they do not know.
 
+pub mod disks;
 pub mod identity;
 pub mod ingress;
 pub mod instance;

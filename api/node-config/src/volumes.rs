@@ -65,6 +65,12 @@ pub enum Work {
     /// As `Prune`, but only among the backups that have the lineage of `like` and are as doubtful as it is. Only an agent
     /// whose `Verify` returns a lineage knows this work.
     PruneLineage { store: String, name: String, keep: Vec<(String, u32)>, like: Backup },
+    /// Takes a volume out of the trash. This and the following need [`crate::disks::CAPABILITY`].
+    Undelete { volume: String },
+    /// Lists some of the store's repositories, of all tenants: those whose paths come after `after`.
+    Survey { store: String, after: String },
+    /// Fails if the store has repositories, and its candidate password opens none of them.
+    TryPassword { store: String },
 }
 
 /// What keeps the files of a snapshot consistent.
@@ -93,6 +99,9 @@ pub struct Backup {
     pub at_ms: u64,
     /// The size of its files.
     pub bytes: u64,
+    /// The space that its files took, if that is less, as with sparse files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_bytes: Option<u64>,
     /// `stop`, `commands` or `live`.
     pub consistency: String,
     /// Another cluster made it.
@@ -155,6 +164,24 @@ pub struct Report {
     pub is_unused: bool,
     /// The snapshots that it made, verified or restored, or the backups that it listed, the newest first.
     pub backups: Vec<Backup>,
+    /// The repositories of a survey, in order. There are none after the last.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub repositories: Vec<Repository>,
+}
+
+/// The backups of one volume's name in a store.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct Repository {
+    /// `<tenant's directory>/<volume's name>`.
+    pub path: String,
+    /// How many backups it has.
+    pub count: usize,
+    /// The backup that a restore would choose.
+    pub chosen: Option<Backup>,
+    /// Why it cannot be read, if it cannot.
+    pub error: String,
 }
 
 /// How an agent reaches one tenant's part of a store. It has secrets, so it travels only in a tunnel.
@@ -170,6 +197,8 @@ pub struct StoreAccess {
     pub env: Vec<(String, String)>,
     /// How long restic may go without progress.
     pub timeout_seconds: u64,
+    /// The volumes of this work that are known to have backups there, so their repositories must exist.
+    pub known: Vec<String>,
 }
 
 const TRANSFER_PREFIX: &str = "volume-";

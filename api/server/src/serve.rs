@@ -19,7 +19,8 @@ use hyper_util::{
 use palisade_contract::{Context, Error, Registry};
 use palisade_proto::agent::{
     gateway_server::GatewayServer, ingress_server::IngressServer, network_server::NetworkServer,
-    readmission_server::ReadmissionServer, workload_identity_server::WorkloadIdentityServer,
+    readmission_server::ReadmissionServer, volumes_server::VolumesServer,
+    workload_identity_server::WorkloadIdentityServer,
 };
 use palisade_state::{Rt, port::timeout};
 use prometheus_client::registry::Registry as MetricsRegistry;
@@ -129,6 +130,7 @@ struct Shared {
     readmission: ReadmissionServer<gateway::Service>,
     ingress: IngressServer<gateway::Service>,
     network: NetworkServer<gateway::Service>,
+    volumes: VolumesServer<gateway::Service>,
     identity: WorkloadIdentityServer<gateway::Service>,
     live: Arc<Live>,
     context: Context,
@@ -186,6 +188,7 @@ impl ApiServer {
             readmission: ReadmissionServer::new(gateway::Service(core.clone()))
                 .max_decoding_message_size(READMIT_BYTES_MAX),
             ingress: IngressServer::new(gateway::Service(core.clone())),
+            volumes: VolumesServer::new(gateway::Service(core.clone())),
             network: NetworkServer::new(gateway::Service(core.clone())),
             identity: WorkloadIdentityServer::new(gateway::Service(core.clone())),
             live: live.clone(),
@@ -524,6 +527,7 @@ async fn answer(
         let response = match request.uri().path().split('/').nth(1) {
             Some("palisade.agent.v1.Ingress") => shared.ingress.clone().call(request),
             Some("palisade.agent.v1.Readmission") => shared.readmission.clone().call(request),
+            Some("palisade.agent.v1.Volumes") => shared.volumes.clone().call(request),
             Some("palisade.agent.v1.Network") => shared.network.clone().call(request),
             Some("palisade.agent.v1.WorkloadIdentity") => shared.identity.clone().call(request),
             _ => shared.gateway.clone().call(request),

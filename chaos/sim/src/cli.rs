@@ -14,7 +14,7 @@ use super::{
 };
 
 /// Increase this whenever a seed produces a different plan. Product changes also alter runs.
-const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-14");
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-15");
 /// The number of machines for a run that needs them, unless `--agents` is given.
 const AGENTS: u64 = 4;
 
@@ -54,6 +54,9 @@ pub struct Sim {
     /// Let an operator run jobs, drains, volumes and rollouts in two tenants; implies --agents 4 --clients 0
     #[arg(long)]
     operator: bool,
+    /// Let an operator move and delete volumes, join nodes again and restore the cluster; implies --agents 4 --clients 0
+    #[arg(long, conflicts_with_all = ["operator", "writes"])]
+    data: bool,
     /// Do not shrink a failure to a smaller plan
     #[arg(long)]
     no_shrink: bool,
@@ -113,13 +116,21 @@ impl Sim {
     fn options(&self, seed: u64, allowed: &[Fault], plant: Option<Plant>) -> Options {
         // A planted defect shows only under its own kind of load.
         let load = plant.map_or(Load::Clients, |plant| plant.aim().load);
-        let has_operator = self.operator || matches!(load, Load::Operator(_));
+        let is_about_data = self.data || load == Load::Data;
+        let has_operator = self.operator || is_about_data || matches!(load, Load::Operator(_));
         let agents =
             self.agents.unwrap_or(if has_operator || load == Load::Users { AGENTS } else { 0 });
         let aimed = plant.and_then(Plant::faults).filter(|_| self.faults.is_none());
-        let allowed = aimed.unwrap_or(allowed);
+        let mut allowed = aimed.unwrap_or(allowed).to_vec();
+        // A restore replaces the replicas, so their members and disks are left alone.
+        allowed.retain(|fault| {
+            !is_about_data
+                || fault.needs_machines()
+                || matches!(fault, Fault::Kill | Fault::Isolate)
+        });
         let length = Duration::from_secs(self.minutes * 60);
-        let mut options = Options::with(seed, length, allowed, agents);
+        let mut options = Options::with(seed, length, &allowed, agents);
+        options.is_about_data = is_about_data;
         options.plant = plant;
         options.is_spoiled = self.spoil;
         options.writes = self.writes;
@@ -137,10 +148,11 @@ impl Sim {
     pub fn run(self) -> Result<u8, String> {
         let allowed = self.faults()?;
         let plant = self.defect()?;
-        if self.operator && self.agents == Some(0) {
+        if (self.operator || self.data) && self.agents == Some(0) {
             return Err("--operator requires agent machines: pass --agents 1 or more".to_owned());
         }
-        let only_machines = !self.operator && allowed.iter().all(|fault| fault.needs_machines());
+        let only_machines =
+            !self.operator && !self.data && allowed.iter().all(|fault| fault.needs_machines());
         if let (Some(fault), true, None, None) =
             (allowed.first(), only_machines, self.agents, &self.plant)
         {
@@ -192,6 +204,9 @@ impl Sim {
         }
         if self.operator {
             text.push_str(" --operator");
+        }
+        if self.data {
+            text.push_str(" --data");
         }
         if self.spoil {
             text.push_str(" --spoil");

@@ -42,6 +42,10 @@ impl Leases {
         lock(&self.0)
     }
 
+    pub(crate) fn clear(&self) {
+        *self.seen() = Observed::default();
+    }
+
     /// Checks all leases in a state.
     pub(crate) fn look_at_all(&self, node: u64, view: &View) -> Vec<Breach> {
         let index = view.applied().index;

@@ -30,6 +30,7 @@ mod past;
 mod planted;
 mod points;
 mod record;
+mod restore;
 mod runtime;
 mod setup;
 mod shrink;
@@ -109,7 +110,7 @@ pub const CHECKS: [(&str, &str); 26] = [
 ];
 
 /// The checks of workloads, jobs and services, by id.
-const LIFECYCLE_CHECKS: [(&str, &str); 22] = [
+const LIFECYCLE_CHECKS: [(&str, &str); 25] = [
     ("SAFE-1", "a writer or a stop-first instance starts only after its predecessor is gone"),
     ("SAFE-2", "an instance stays on the node of its volume or host path"),
     ("SAFE-3", "no volume or machine is deleted with data, unless it was named or forced"),
@@ -122,6 +123,12 @@ const LIFECYCLE_CHECKS: [(&str, &str); 22] = [
     ("SAFE-7", "a secret, volume, provider or pool that is still needed cannot be removed"),
     ("SAFE-8", "a job that succeeds has reached its goal, and an instance's status is true"),
     ("VOL-4", "an instance starts on the newest data of its volume, also after a move"),
+    ("VOL-11", "the newest generation of a volume is removed only if a user named it"),
+    (
+        "VOL-12",
+        "an instance starts on the newest generation, also after a cluster restore or a new join",
+    ),
+    ("VOL-13", "each volume on a node's disk or in its trash is listed"),
     ("JOB-5", "no job step takes effect twice, or before it is stored"),
     ("CRON-1", "each due time of a schedule fires once"),
     ("APP-2", "a deploy runs its one-off step once, before what depends on it"),
@@ -169,6 +176,8 @@ pub(crate) struct Options {
     pub(crate) agents: u64,
     /// Whether the operator uses the machines, in place of the users.
     pub(crate) has_operator: bool,
+    /// Whether the operator only looks after databases, and restores the cluster.
+    pub(crate) is_about_data: bool,
     pub(crate) plan: Vec<Planned>,
     /// Whether to print a trace.
     pub(crate) is_traced: bool,
@@ -199,6 +208,7 @@ impl Options {
             writes: None,
             agents,
             has_operator: false,
+            is_about_data: false,
             plan,
             is_traced,
             plant,
@@ -336,6 +346,9 @@ fn settle(options: &Options, world: &Arc<World>, stop: &Arc<AtomicBool>, working
     let fleet = Fleet::found(world, options.seed, options.agents, options.has_operator);
     world.has(fleet.clone());
     world.nodes.spawn(0, fleet.clone().keep().boxed());
+    if options.is_about_data {
+        fleet.ledger.keep();
+    }
     if options.has_operator {
         let kind = match options.plant.map(|plant| plant.aim().load) {
             Some(Load::Operator(kind)) => kind,

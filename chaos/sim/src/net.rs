@@ -60,6 +60,8 @@ pub(crate) struct Net {
     pub(crate) nodes: Arc<Nodes>,
     state: Mutex<State>,
     mended: Notify,
+    /// Earlier incarnations are replicas of the cluster before a restore. The real transport refuses their calls.
+    pub(crate) first_life: Mutex<Incarnation>,
 }
 
 /// One direction between two nodes.
@@ -90,7 +92,12 @@ impl Net {
             weather: Weather::default(),
             random: Random::part(seed, "network"),
         };
-        Arc::new(Self { nodes, state: Mutex::new(state), mended: Notify::new() })
+        Arc::new(Self {
+            nodes,
+            state: Mutex::new(state),
+            mended: Notify::new(),
+            first_life: Mutex::default(),
+        })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -239,7 +246,8 @@ impl<A: Send + 'static> Call<A> {
             world_sleep(PATIENCE).await;
             return reply(Err(failed("the connection timed out")));
         }
-        let Some((there, api)) = link.net.end(link.to) else {
+        let is_same_cluster = life >= *lock(&link.net.first_life);
+        let Some((there, api)) = link.net.end(link.to).filter(|_| is_same_cluster) else {
             let word = link.back().cross().await;
             let refused = || PeerError::Unreachable("the port refuses".to_owned());
             return reply(Err(if word { refused() } else { failed("the connection timed out") }));

@@ -147,6 +147,15 @@ impl Observer {
         lock(&self.seen)
     }
 
+    /// Forgets the log of the old cluster, whose positions a restored one uses again.
+    pub(crate) fn begin_epoch(&self) {
+        let mut seen = self.seen();
+        let Observed { breaches, examined, .. } = std::mem::take(&mut *seen);
+        (seen.breaches, seen.examined) = (breaches, examined);
+        self.leases.clear();
+        self.past.clear();
+    }
+
     pub(crate) fn breach(&self, check: &'static str, message: String) {
         let breach = Breach { check, message };
         let mut seen = self.seen();

@@ -45,7 +45,7 @@ impl Pace {
             ));
         }
         let begun = index.checked_sub(1).and_then(|index| self.after.get(&index));
-        let begun = begun.map_or(0, |(ms, _)| *ms);
+        let begun = begun.map_or(if index > 1 { ms } else { 0 }, |(ms, _)| *ms);
         let before = *self.before.entry(term).or_insert(begun);
         let led = *self.led.get(&term)?;
         let added = u128::from(ms.saturating_sub(before));

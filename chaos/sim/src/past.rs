@@ -50,6 +50,10 @@ fn differs(view: &View, rows: &[OldRow]) -> Option<String> {
 }
 
 impl Past {
+    pub(crate) fn clear(&self) {
+        lock(&self.0).clear();
+    }
+
     /// Samples a state.
     pub(crate) fn saw(&self, view: &View) {
         if view.applied().index.is_multiple_of(EVERY) {

@@ -24,13 +24,18 @@ pub(crate) enum Load {
     Users,
     /// Machines, and the operator, who then always has a workload of this kind.
     Operator(Option<Kind>),
+    /// Machines, and the operator who restores the cluster.
+    Data,
 }
 
-static NAMED: [Named; 25] = [
+static NAMED: [Named; 28] = [
     ("clock-stays-ahead", &["CLOCK"], Load::Clients),
     ("second-writer", &["SAFE-1"], Load::Operator(Some(Kind::HostPath))),
     ("forget-node", &["SAFE-2"], Load::Operator(Some(Kind::HostPath))),
     ("move-without-stop", &["VOL-4"], Load::Operator(Some(Kind::Volume))),
+    ("restore-keeps-deleting", &["VOL-11"], Load::Data),
+    ("records-trusted", &["VOL-12"], Load::Data),
+    ("found-volume-ignored", &["VOL-13"], Load::Data),
     ("shared-volume-splits", &["SAFE-2"], Load::Operator(Some(Kind::Shared))),
     ("tenant-rm-unchecked", &["SAFE-3"], Load::Operator(Some(Kind::Volume))),
     ("stop-not-inherited", &["SAFE-4"], Load::Operator(Some(Kind::Rolling))),

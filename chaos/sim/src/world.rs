@@ -10,9 +10,7 @@ use std::{
 
 use futures::{FutureExt, StreamExt, future::BoxFuture};
 use palisade_chaos_common::random::Random;
-use palisade_raft::{
-    Disk, Identity, Member, Neighbours, Replica, ReplicaOptions, Wires, disk::MemFiles,
-};
+use palisade_raft::{Disk, Member, Neighbours, Replica, ReplicaOptions, Wires, disk::MemFiles};
 use palisade_state::{ReplicaId, Rt, Store, View};
 use tokio::sync::oneshot;
 
@@ -26,6 +24,7 @@ use super::{
     nodes::{Incarnation, Nodes, lock, now},
     observer::{self, Observer},
     points::End,
+    restore,
     runtime::{NodePort, NodesRt, world_sleep},
     setup::{member, tuning},
     wire,
@@ -70,6 +69,9 @@ struct State {
     spoilt: Option<u64>,
     /// The replicas to restart immediately.
     soon: BTreeSet<u64>,
+    epoch: u64,
+    /// The backup to restore next.
+    backup: Option<View>,
 }
 
 /// A simulated cluster.
@@ -123,6 +125,8 @@ impl World {
             stops: vec![],
             spoilt: None,
             soon: BTreeSet::new(),
+            epoch: 0,
+            backup: None,
         };
         let (fleet, state) = (OnceLock::new(), Mutex::new(state));
         Arc::new(Self { nodes, net, eyes, seed, replicas, fleet, state })
@@ -296,10 +300,39 @@ impl World {
         }
     }
 
+    /// Replaces all replicas by those of a cluster that is restored from a backup.
+    pub(crate) async fn restore(&self, backup: View) {
+        self.state().backup = Some(backup);
+        while self.state().backup.is_some() {
+            world_sleep(LOOK).await;
+        }
+    }
+
+    /// The supervisor does this itself, so that no replica is starting meanwhile.
+    fn begin_epoch(&self) {
+        let Some(backup) = self.state().backup.take() else { return };
+        self.tear_down();
+        self.eyes.begin_epoch();
+        self.fleet().inspect(|fleet| fleet.begin_epoch());
+        let state = &mut *self.state();
+        state.epoch += 1;
+        *lock(&self.net.first_life) = state.next_life;
+        match restore::disks(&backup, state.epoch, &self.members()) {
+            Err(error) => self.eyes.breach("start", format!("the restore fails: {error}")),
+            Ok(disks) => {
+                for (place, files) in state.places.values_mut().zip(disks) {
+                    (place.disk, place.start_at) =
+                        (SimDisk::new(files, state.random.clone()), Some(now()));
+                }
+            }
+        }
+    }
+
     /// Supervises all replicas until the run ends.
     pub(crate) async fn keep(self: Arc<Self>) {
         loop {
             world_sleep(LOOK).await;
+            self.begin_epoch();
             for id in self.ids() {
                 self.look_after(id).await;
             }
@@ -370,15 +403,11 @@ impl World {
         let port = NodePort { nodes: self.nodes.clone(), life, eyes: self.eyes.clone() };
         let rt: Rt = Arc::new(port);
         let wires = wire::Wires { net: self.net.clone(), node: id, life };
+        let epoch = self.state().epoch;
         let options = ReplicaOptions {
             dir: PathBuf::from("/data"),
             disk: Disk::simulated(Arc::new(disk)),
-            identity: Identity {
-                cluster: "sim".into(),
-                lineage: "sim".into(),
-                epoch: 0,
-                replica: ReplicaId(id),
-            },
+            identity: restore::identity(epoch, ReplicaId(id)),
             wires: Wires::Custom(Arc::new(wires)),
             tuning: tuning(self.seed),
             rt: rt.clone(),

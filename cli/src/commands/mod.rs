@@ -46,7 +46,7 @@ mod workload;
 mod workload_history;
 
 pub use app::{AppCommand, parse_app};
-pub use job::volumes::VolumeCommand;
+pub use job::{volume_stores::VolumeStoreCommand, volumes::VolumeCommand};
 pub use spec_file::{TEXT_FIELDS, parse_specs};
 
 use crate::{Global, Session, output::Outcome};

@@ -91,11 +91,17 @@ impl Invocation<'_> {
         if let Some(tenant) = input.get("tenant").filter(|_| known.contains("tenant")) {
             key.insert("tenant".to_owned(), tenant.clone());
         }
+        // An older replica may have no way to poll a record that it has finished putting.
+        let is_put =
+            self.command.binding.verb == Verb::Put && (wait.progress)(&response) == Progress::Done;
         let is_delete = self.command.binding.verb == Verb::Delete;
         let poll =
             async || {
                 let record = match client.call(show.call(key.clone(), false)?).await {
-                    Err(error) if is_delete && error.is("NOT_FOUND") => {
+                    Err(error)
+                        if (is_delete && error.is("NOT_FOUND"))
+                            || (is_put && error.is("UNSUPPORTED")) =>
+                    {
                         return Ok(ControlFlow::Break(response.clone()));
                     }
                     answer => answer?.body,

@@ -21,6 +21,8 @@ pub const KIND: &str = "batch.task";
 pub const JOIN: &str = "batch.join";
 
 const RETRY_DELAY_MS: u64 = 1000;
+/// The longest that an attempt waits for services to make room on its volume's node.
+const CROWDED_MS: u64 = 3_600_000;
 /// How often a task checks whether its tenant's quota allows it, and its volumes are free.
 const WAIT_POLL_MS: u64 = 2000;
 
@@ -131,9 +133,34 @@ impl Task {
             step.stop_process(tx, attach::AGENTS_TOO_OLD)
         } else if limit.is_some_and(|(limit, since_ms)| step.is_due(since_ms + limit.ms())) {
             step.stop_process(tx, "it exceeded its timeout")
+        } else if fits_nowhere && !self.spec.task.mounts.is_empty() {
+            self.limit_wait(step, tx, process)
         } else {
             Ok(())
         }
+    }
+
+    /// Ends an attempt that would wait for ever, because services fill the only node that it can use.
+    fn limit_wait(&self, step: &mut Step<'_>, tx: &mut Tx, process: &Process) -> Result<()> {
+        let limit_ms = self.timeout.as_ref().map_or(CROWDED_MS, Span::ms).min(CROWDED_MS);
+        let at_ms = process.requested_ms.unwrap_or(0) + limit_ms;
+        if !step.is_due(at_ms) {
+            return Ok(());
+        }
+        step.poll_within(limit_ms);
+        let Some(volume) = step.crowded_volume(tx.view(), process)? else { return Ok(()) };
+        let tenant = if step.tenant.is_empty() {
+            String::new()
+        } else {
+            format!(" --tenant {}", step.tenant)
+        };
+        step.stop_process(
+            tx,
+            &format!(
+                "{}; make room there, or run `palisade volume move {volume}{tenant}`",
+                process.message
+            ),
+        )
     }
 
     fn start(&self, step: &mut Step<'_>, tx: &mut Tx) -> Result<()> {

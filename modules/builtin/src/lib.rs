@@ -5,6 +5,8 @@
 //! - `ORDER-1` Registration order determines the order of migrations, startup and NodeSpec merging.
 //!   It is defined only here: the built-in modules as listed in [`ORDER`], then any added modules.
 
+pub mod restored;
+
 use std::{sync::Arc, time::Duration};
 
 use palisade_api::ServerModule;

@@ -214,6 +214,10 @@ impl Instance {
                 (data.seen.phase, data.unreachable) = (InstancePhase::Lost, false);
                 is_delayed
             }
+            Event::Finish => {
+                data.unreachable = false;
+                false
+            }
             _ => false,
         };
         if let Some(place) = data.place.as_mut().filter(|_| is_new_run) {

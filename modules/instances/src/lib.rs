@@ -8,6 +8,8 @@
 //! - `WL-1` An instance keeps its allocation until its agent has confirmed that it is gone, was never sent it, or is gone
 //!   itself.
 
+#[expect(clippy::missing_errors_doc, reason = "the module says when its functions fail")]
+pub mod disks;
 mod effects;
 mod instance;
 mod loss;

@@ -67,3 +67,11 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn an_instance_that_finishes_is_no_longer_unreachable() {
+    let id = InstanceId::parse(&format!("in_{}", "0".repeat(26))).unwrap();
+    let mut instance = Instance::from(InstanceData::new(id));
+    instance.set_unreachable(true);
+    assert!(instance.apply(Event::Finish, 1) && !instance.unreachable);
+}

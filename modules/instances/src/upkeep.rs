@@ -2,7 +2,7 @@
 //!
 //! Each of them fills a new volume, and then swaps names. A volume that no instance is to get has a `~` in its name.
 
-use palisade_contract::{Context, NodeId, Result};
+use palisade_contract::{Context, InstanceId, NodeId, Result};
 pub use palisade_plan::volumes::Backup;
 use palisade_state::{Tx, View};
 use serde::{Deserialize, Serialize};
@@ -53,9 +53,32 @@ pub struct Upkeep {
     /// The lineage of the volume or backup that it was filled from. See [`VolumeRow::lineage`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub lineage: String,
+    /// A node reported it, the records lacked it or its data, and nothing has used it since.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_found: bool,
+    /// Its node has reported that its directory is gone, or in the trash.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_missing: bool,
+    /// No node has reported its directory since the cluster was restored.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unconfirmed: bool,
+    /// Its directory and its name disagree on whether it is the copy that instances get.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_contested: bool,
+    /// Why it may lack the newest data, then `; ` and what the user can do. No instance starts with it meanwhile.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub conflict: String,
+    /// The instances that must be replaced, because it turned up on another node than they were to run on.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub displaced: Vec<InstanceId>,
 }
 
 impl Upkeep {
+    /// Makes the record, not the directory, decide which copy instances get.
+    pub fn end_conflict(&mut self) {
+        (self.is_found, self.is_contested, self.conflict) = (false, false, String::new());
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -92,7 +115,7 @@ impl VolumeRow {
     /// The name under which instances would get it.
     #[must_use]
     pub fn plain_name(&self) -> &str {
-        self.name.split('~').next().unwrap_or_default()
+        palisade_plan::disks::plain_name(&self.name)
     }
 
     /// Gives it a name such as `db-1.data~old-3x9f2k`.

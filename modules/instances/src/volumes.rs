@@ -70,15 +70,38 @@ pub struct Deletion {
     pub error: String,
     /// Logical milliseconds before which no attempt is made.
     pub retry_at_ms: u64,
+    /// The state's revision at the request, which tells its commands from those of an earlier deletion.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub revision: u64,
+    /// No user named the volume.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_automatic: bool,
+    /// It skips the trash.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub purges: bool,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// The index of volumes by name.
 pub const BY_NAME: &str = "name";
+/// The index of [contested](Upkeep::is_contested) volumes by their plain names.
+pub const CONTESTED: &str = "contested";
 
 /// Volumes by id.
 pub const VOLUMES: Table<String, VolumeRow> = Table::new(
     "workload_volumes",
-    &[Index { name: BY_NAME, keys: |row: &VolumeRow| vec![row.name.clone()] }],
+    &[
+        Index { name: BY_NAME, keys: |row: &VolumeRow| vec![row.name.clone()] },
+        Index {
+            name: CONTESTED,
+            keys: |row: &VolumeRow| {
+                Vec::from_iter(row.upkeep.is_contested.then(|| row.plain_name().to_owned()))
+            },
+        },
+    ],
 );
 
 /// The name of an instance's volume. `volume` is its name in the spec, or a [`shared_name`].
@@ -185,7 +208,8 @@ pub fn attach<'a>(
         let found = find_in(tx, &demand.tenant, &name)?;
         let is_new = found.is_none();
         let mut row = found.unwrap_or_else(|| VolumeRow::new(cx, tx.view(), &demand.tenant, name));
-        if (row.is_shared() && row.users.insert(demand.id.clone())) || is_new {
+        let was_found = std::mem::take(&mut row.upkeep.is_found);
+        if (row.is_shared() && row.users.insert(demand.id.clone())) || is_new || was_found {
             tx.put(&VOLUMES, &row.id, &row)?;
         }
         ids.insert(volume.clone(), row.id.clone());
@@ -231,7 +255,9 @@ pub(crate) fn record_use(tx: &mut Tx, before: &Instance, after: &Instance) -> Re
     let Some(place) = after.place.as_ref().filter(|_| is_news) else { return Ok(false) };
     let mut is_changed = false;
     for stored in of(tx.view(), after)? {
-        if stored.node.as_ref() == Some(&place.node) && (stored.used || !after.seen.has_run()) {
+        let is_known =
+            stored.node.as_ref() == Some(&place.node) && (stored.used || !after.seen.has_run());
+        if is_known || stored.upkeep.displaced.contains(&after.id) {
             continue;
         }
         let Some(mut volume) = tx.get(&VOLUMES, &stored.id)? else { continue };

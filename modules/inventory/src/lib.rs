@@ -55,7 +55,7 @@ pub use join_token_methods::{CreateToken, ListTokens, RevokeToken, TokenRecord};
 pub use node_methods::{ListNodes, NodeCondition, NodeRecord, OneNode, RemoveNode};
 pub use provisioning::{Grant, Provisioning};
 pub use records::Expect;
-pub use restored::{RESTORE_GRACE, await_agent, nodes_to_await};
+pub use restored::{RESTORE_GRACE, await_agent, expect_newer_key, nodes_to_await, remaining_nodes};
 
 /// How long a node without a session may stay away before it is lost.
 pub const LOST_GRACE: Duration = Duration::from_secs(30);
@@ -212,6 +212,15 @@ impl Nodes for Port {
                 Err(certificate::cloned(node))
             }
         }
+    }
+
+    fn recover_key(
+        &self,
+        tx: &mut Tx,
+        node: &NodeId,
+        leaf: &palisade_contract::pki::Leaf,
+    ) -> Result<()> {
+        restored::recover_key(tx, node, leaf)
     }
 
     fn readmit(&self, tx: &mut Tx, node: &NodeId, old_key: &str, new_key: &str) -> Result<()> {

@@ -74,6 +74,7 @@ pub(crate) fn session_opened(
     after.node.session = Some(session.clone());
     after.node.disconnected_at_ms = None;
     after.awaited_until_ms = None;
+    after.keys_as_of_ms = None;
     after.agent_left = false;
     after.may_return_until_ms = None;
     if before.node.phase == NodePhase::Lost {

@@ -34,6 +34,9 @@ pub(crate) struct NodeRow {
     /// Logical milliseconds before which it is not lost, because its agent has not connected since a restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub awaited_until_ms: Option<u64>,
+    /// Until its agent connects to a restored cluster: the wall-clock milliseconds to which the records go back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keys_as_of_ms: Option<u64>,
     /// Recent runs of agents with its identity, in the order in which they first connected.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub agents: Vec<AgentRun>,
@@ -67,6 +70,7 @@ impl NodeRow {
             problem: None,
             warnings: Vec::new(),
             awaited_until_ms: None,
+            keys_as_of_ms: None,
             agents: vec![],
             agent_left: false,
             returning_until_ms: None,

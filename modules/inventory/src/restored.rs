@@ -48,3 +48,38 @@ pub fn await_agent(tx: &mut Tx, id: &NodeId) -> Result<()> {
 pub(crate) fn seconds_left(row: &NodeRow, now_ms: u64) -> Option<u64> {
     row.awaited_until_ms.map(|until_ms| until_ms.saturating_sub(now_ms) / 1000)
 }
+
+/// The nodes that have not been removed.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn remaining_nodes(view: &View) -> Result<Vec<NodeId>> {
+    let nodes = NODES.all(view)?.into_iter().map(|(_, found)| found.value.node);
+    Ok(nodes.filter(|node| node.phase != NodePhase::Retired).map(|node| node.id).collect())
+}
+
+/// Records that a node may have renewed its certificate after `as_of_ms`, the time of the restored records.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn expect_newer_key(tx: &mut Tx, id: &NodeId, as_of_ms: u64) -> Result<()> {
+    let Some(before) = live_node(tx, id)? else { return Ok(()) };
+    let keys_as_of_ms = before.keys_as_of_ms.or(Some(as_of_ms));
+    store(tx, &before, &NodeRow { keys_as_of_ms, ..before.clone() })
+}
+
+/// `PKI-10`: only before the node's first session, and not for a certificate that had expired by the time of the backup.
+pub(crate) fn recover_key(
+    tx: &mut Tx,
+    id: &NodeId,
+    leaf: &palisade_contract::pki::Leaf,
+) -> Result<()> {
+    let Some(before) = live_node(tx, id)? else { return Ok(()) };
+    let is_newer = before.keys_as_of_ms.is_some_and(|as_of_ms| leaf.not_after_ms > as_of_ms);
+    if !is_newer || !tx.by_index(&NODES, "key", &leaf.key)?.is_empty() {
+        return Ok(());
+    }
+    let mut after = before.clone();
+    (after.node.keys, after.keys_as_of_ms) = (vec![leaf.key.clone()], None);
+    store(tx, &before, &after)
+}

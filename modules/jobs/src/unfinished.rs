@@ -56,6 +56,11 @@ impl UnfinishedJob {
         Ok(found)
     }
 
+    /// Cancels it and its cleanup steps.
+    pub fn abort(&self, tx: &mut Tx, by: &str) -> Result<()> {
+        crate::Jobs::default().abort(tx, &self.id, by)
+    }
+
     /// See [`JobRequest::data`](crate::JobRequest::data).
     pub fn data(&self, view: &View) -> Result<Value> {
         let missing = || Error::internal(format!("the plan of job {} is missing", self.id));

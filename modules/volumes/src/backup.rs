@@ -6,7 +6,10 @@
 use std::ops::ControlFlow::{Break, Continue};
 
 use palisade_contract::{Code, Context, Error, NodeId, Result};
-use palisade_instances::volumes::{self, VolumeRow};
+use palisade_instances::{
+    disks,
+    volumes::{self, VolumeRow},
+};
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
 use palisade_plan::volumes::{Consistency, Work};
 use palisade_state::Tx;
@@ -30,6 +33,7 @@ const CONSISTENT: &str = "volume.consistentSnapshot";
 const STOPPED: &str = "volume.stoppedSnapshot";
 const VERIFY: &str = "volume.verifyBackup";
 const PRUNE: &str = "volume.pruneBackups";
+const TIDY: &str = "volume.tidyBackups";
 const COMMAND_TIMEOUT_MS: u64 = 300_000;
 /// How often a pass is tried again while instances are stopped or paused for it.
 const HURRIED: u32 = 2;
@@ -71,12 +75,13 @@ struct Memo {
 type Advance = fn(&mut Step<'_>, &mut Tx, (&Data, &mut Memo), &mut [VolumeRow]) -> Result<Outcome>;
 
 pub(crate) fn register(jobs: &Jobs) {
-    let steps: [(_, Advance); 5] = [
+    let steps: [(_, Advance); 6] = [
         (FIRST_PASS, first_pass),
         (CONSISTENT, consistent),
         (STOPPED, stopped),
         (VERIFY, verify),
         (PRUNE, prune),
+        (TIDY, tidy),
     ];
     for (kind, advance) in steps {
         jobs.register(kind, move |step: &mut Step<'_>, tx: &mut Tx| {
@@ -138,11 +143,14 @@ pub(crate) fn prepare(
                     first.name, volume.name
                 ));
             }
-            () => *volume = claims::take(cx, tx, volume)?,
+            () => *volume = claims::take_source(cx, tx, volume)?,
         }
     }
     let store = stores::choose(&view, store.or(spec.store.as_deref()), &node)?.name;
-    let mut steps = vec![StepSpec::new("first-pass", FIRST_PASS)];
+    let tidies = all.iter().any(|one| one.upkeep.failure.starts_with("backup"))
+        && disks::require_upgraded(&view).is_ok();
+    let mut steps = Vec::from_iter(tidies.then(|| StepSpec::new("tidy", TIDY)));
+    steps.push(StepSpec::new("first-pass", FIRST_PASS));
     steps.extend(
         (spec.consistency != BackupConsistency::Live)
             .then(|| StepSpec::new("last-pass", CONSISTENT)),
@@ -279,7 +287,23 @@ fn verify(
     Ok(Outcome::Done)
 }
 
-fn prune(
+/// Prunes before a backup that follows a failed one, which may have failed because the store is full.
+fn tidy(
+    step: &mut Step<'_>,
+    tx: &mut Tx,
+    job: (&Data, &mut Memo),
+    volumes: &mut [VolumeRow],
+) -> Result<Outcome> {
+    Ok(match delete_expired(step, tx, job, volumes)? {
+        Outcome::Failed(why) => {
+            step.say(format!("nothing was deleted: {why}"));
+            Outcome::Done
+        }
+        other => other,
+    })
+}
+
+fn delete_expired(
     step: &mut Step<'_>,
     tx: &mut Tx,
     (data, memo): (&Data, &mut Memo),
@@ -292,6 +316,7 @@ fn prune(
         // VOL-9: an agent of 0.3.0 records no lineage, and would apply the rules to all backups of the name.
         let work = match volume.upkeep.last_backup.clone().filter(|one| !one.lineage.is_empty()) {
             Some(like) => Work::PruneLineage { store, name, keep: keep.clone(), like },
+            None if step.spec.kind == TIDY => Work::Prune { store, name, keep: Vec::new() },
             None => {
                 step.output(
                     "warning",
@@ -301,16 +326,29 @@ fn prune(
             }
         };
         match memo.errand.poll(step, tx, (&data.node, PATIENT), work)? {
-            Break(Outcome::Failed(why)) => {
-                return Ok(Outcome::Failed(format!(
-                    "the backup was made, but expired ones were not deleted: {why}"
-                )));
-            }
             Break(outcome) => return Ok(outcome),
             Continue(report) => {
                 history::set(tx, (&volume.tenant, &volume.name), &data.store, report.backups)?
             }
         }
+    }
+    Ok(Outcome::Done)
+}
+
+fn prune(
+    step: &mut Step<'_>,
+    tx: &mut Tx,
+    (data, memo): (&Data, &mut Memo),
+    volumes: &mut [VolumeRow],
+) -> Result<Outcome> {
+    match delete_expired(step, tx, (data, memo), volumes)? {
+        Outcome::Done => {}
+        Outcome::Failed(why) => {
+            return Ok(Outcome::Failed(format!(
+                "the backup was made, but expired ones were not deleted: {why}"
+            )));
+        }
+        other => return Ok(other),
     }
     if volumes.iter().flat_map(|one| &one.upkeep.last_backup).any(|one| one.is_doubtful) {
         let warning = "the backup is doubtful, because it lacks the consistency that the workload's spec asks for; \

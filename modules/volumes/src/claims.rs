@@ -3,16 +3,18 @@
 use palisade_contract::{
     Code, Context, Error, Result,
     node::{Node, NodePhase},
+    node_spec,
     upgrade::require_upgraded,
 };
 use palisade_instances::{
+    disks,
     upkeep::UPKEEP_KIND,
     volumes::{VOLUMES, VolumeRow},
 };
 use palisade_jobs::{Edge, JobRecord, JobRequest, JobState, Jobs, Step, StepSpec};
 use palisade_plan::volumes::CAPABILITY;
 use palisade_state::{Tx, View};
-use palisade_workloads::apps::delete_volume;
+use palisade_workloads::volume_users::discard_volume;
 use serde::{Serialize, de::DeserializeOwned};
 
 pub(crate) const FEATURE: &str = "backups and moves of volumes";
@@ -22,7 +24,7 @@ pub(crate) const VOLUMES_MAX: usize = 64;
 /// A job that is ready to be submitted, and the volumes that it will claim.
 pub(crate) struct Prepared {
     pub request: JobRequest,
-    volumes: Vec<VolumeRow>,
+    pub volumes: Vec<VolumeRow>,
 }
 
 impl Prepared {
@@ -78,9 +80,9 @@ pub(crate) fn tidy(cx: &Context, tx: &mut Tx, id: &String) -> Result<Option<Volu
     };
     (upkeep.job, upkeep.snapshot, upkeep.is_frozen) = (None, None, false);
     (upkeep.progress, upkeep.progress_bytes) = (String::new(), 0);
-    tx.put(&VOLUMES, id, &volume)?;
+    save(tx, std::slice::from_ref(&volume))?;
     if volume.upkeep.is_incomplete {
-        delete_volume(tx, id)?;
+        discard_volume(tx, id)?;
     }
     Ok(tx.get(&VOLUMES, id)?)
 }
@@ -120,13 +122,39 @@ pub(crate) fn claimed<'a>(
     Ok(all)
 }
 
+/// Writes the volumes that have changed, and wakes what depends on them.
 pub(crate) fn save(tx: &mut Tx, volumes: &[VolumeRow]) -> Result<()> {
+    let sent = |VolumeRow { name, node, used, upkeep: own, .. }: &VolumeRow| {
+        let flags = [*used, own.is_frozen, own.is_found, own.is_contested, own.is_unconfirmed];
+        (name.clone(), node.clone(), own.lineage.clone(), own.conflict.clone(), flags)
+    };
     for volume in volumes {
-        if tx.get(&VOLUMES, &volume.id)?.as_ref() != Some(volume) {
+        let before = tx.get(&VOLUMES, &volume.id)?.unwrap_or_default();
+        if before != *volume {
             tx.put(&VOLUMES, &volume.id, volume)?;
+        }
+        if sent(&before) != sent(volume) {
+            before
+                .node
+                .iter()
+                .chain(&volume.node)
+                .try_for_each(|node| node_spec::invalidate(tx, node))?;
+            tx.enqueue(UPKEEP_KIND, &volume.id)?;
         }
     }
     Ok(())
+}
+
+/// As [`take`], for a job that would pass the volume's data on as the newest.
+pub(crate) fn take_source(cx: &Context, tx: &mut Tx, volume: &VolumeRow) -> Result<VolumeRow> {
+    let is_rival = volume.upkeep.is_contested;
+    let rival = is_rival.then(|| {
+        format!("{} is in conflict with another copy; see `palisade doctor`", volume.name)
+    });
+    match disks::doubt(tx.view(), volume)?.or(rival) {
+        Some(why) => Err(Error::new(Code::Conflict, why)),
+        None => take(cx, tx, volume),
+    }
 }
 
 /// Says what a step is doing, in its job and on its volumes. The caller saves those.

@@ -1,7 +1,7 @@
 //! `VOL-8`: what an agent may reach for its work.
 
 use palisade_contract::{
-    Code, Context, Error, NodeId, Result,
+    Code, Context, Error, NodeId, Result, SecretBytes,
     uploads::TransferTarget,
     volumes::{Grant, VolumeGrants},
 };
@@ -10,7 +10,7 @@ use palisade_jobs::Jobs;
 use palisade_plan::volumes::{Order, Transfer, WORK_COMMAND, Work};
 use palisade_state::View;
 
-use crate::{claims, stores};
+use crate::{claims, history, stores};
 
 pub(crate) struct Grants;
 
@@ -26,26 +26,37 @@ impl VolumeGrants for Grants {
         if !cx.service::<Jobs>()?.is_open(view, &order.job)? {
             return Err(denied());
         }
-        match &order.work {
+        let (store, names) = match &order.work {
             Work::Copy { source, is_last, .. } => {
                 let source = VOLUMES.get(view, source)?.ok_or_else(denied)?.value;
                 let home = claims::home(cx, view, &source);
                 let home = home.map_err(|error| Error::new(Code::Unavailable, error.detail))?;
                 let transfer =
                     Transfer::Pass { volume: source.id, is_used: source.used, is_last: *is_last };
-                Ok(Grant::Source(TransferTarget::new(home.id, transfer.to_string())))
+                return Ok(Grant::Source(TransferTarget::new(home.id, transfer.to_string())));
             }
-            Work::Snapshot { store, .. }
-            | Work::Verify { store, .. }
-            | Work::Prune { store, .. }
-            | Work::PruneLineage { store, .. }
-            | Work::List { store, .. }
-            | Work::Restore { store, .. } => {
-                let node = claims::node(cx, view, &order.tenant, node.as_str())?;
-                let store = stores::choose(view, Some(store), &node)?;
-                stores::access(cx, view, &store, &order.tenant).map(Grant::Store)
+            Work::Snapshot { store, volumes, .. } => {
+                (store, volumes.iter().map(|(_, name)| name).collect())
             }
-            _ => Err(denied()),
+            Work::Verify { store, name, .. }
+            | Work::Prune { store, name, .. }
+            | Work::PruneLineage { store, name, .. }
+            | Work::List { store, name }
+            | Work::Restore { store, name, .. } => (store, vec![name]),
+            Work::Survey { store, .. } | Work::TryPassword { store } => (store, Vec::new()),
+            _ => return Err(denied()),
+        };
+        let node = match names.is_empty() {
+            true => cx.ports.nodes.get()?.find(view, node.as_str())?.ok_or_else(denied)?,
+            false => claims::node(cx, view, &order.tenant, node.as_str())?,
+        };
+        let store = stores::choose(view, Some(store), &node)?;
+        let mut access = stores::access(cx, view, &store, &order)?;
+        for name in names {
+            access.known.extend(
+                history::expects(view, (&order.tenant, name), &store)?.then(|| name.clone()),
+            );
         }
+        serde_json::to_vec(&access).map(SecretBytes::new).map(Grant::Store).map_err(Error::internal)
     }
 }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     claims,
     errand::{Errand, PATIENT},
+    stores::StoreRow,
 };
 
 pub(crate) const REFRESH: &str = "volume.listBackups";
@@ -25,12 +26,15 @@ pub(crate) struct History {
     /// A restore or a check has failed since the last backup. The next check reads all data, because a new snapshot
     /// would refer to the same damaged parts.
     pub is_suspect: bool,
+    /// The user has asked for a new repository.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_gone: bool,
 }
 
 /// By `<tenant>/<volume's name>`.
 pub(crate) const HISTORIES: Table<String, History> = Table::new("volume_backups", &[]);
 
-fn key((tenant, name): (&str, &str)) -> String {
+pub(crate) fn key((tenant, name): (&str, &str)) -> String {
     format!("{tenant}/{name}")
 }
 
@@ -71,7 +75,7 @@ pub(crate) fn set(
         tx.put(
             &HISTORIES,
             &key(volume),
-            &History { store: store.to_owned(), backups, is_suspect },
+            &History { store: store.to_owned(), backups, is_suspect, may_be_gone: false },
         )?;
     } else if before.is_some_and(|before| before.store == store) {
         tx.delete(&HISTORIES, &key(volume))?;
@@ -86,6 +90,20 @@ pub(crate) fn set_suspect(tx: &mut Tx, volume: (&str, &str), is_suspect: bool) -
         }
         _ => Ok(()),
     }
+}
+
+/// Lets the next backup create a repository in place of one that has gone.
+pub(crate) fn allow_new(tx: &mut Tx, key: &String) -> Result<()> {
+    let Some(known) = tx.get(&HISTORIES, key)? else { return Ok(()) };
+    Ok(tx.put(&HISTORIES, key, &History { may_be_gone: true, ..known })?)
+}
+
+/// Whether a store must have a repository for a volume.
+pub(crate) fn expects(view: &View, volume: (&str, &str), store: &StoreRow) -> Result<bool> {
+    let known = HISTORIES
+        .get(view, &key(volume))?
+        .filter(|row| row.stamp.modified_rev > store.url_revision.unwrap_or(0));
+    Ok(known.is_some_and(|row| row.value.store == store.name && !row.value.may_be_gone))
 }
 
 pub(crate) fn add(tx: &mut Tx, volume: (&str, &str), store: &str, new: &Backup) -> Result<()> {

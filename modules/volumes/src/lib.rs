@@ -10,6 +10,7 @@
 
 mod backup;
 mod claims;
+mod disks;
 mod errand;
 mod evacuate;
 mod fill;
@@ -22,18 +23,21 @@ mod sizes;
 mod stop;
 mod stores;
 mod switch;
+mod undelete;
 mod upkeep;
 
 use std::sync::Arc;
 
+pub use disks::restored::{await_confirmation, await_report, volume_ids};
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{
     Catalog, CommandKind, Context, Finding, Method, Module, NodeId, Reconciler, Result, Sweep,
     cli::CliGroup,
     node::Node,
+    node_spec::NodeSpecPart,
     secrets::{SecretRef, SecretUsers},
     upgrade::require_upgraded,
-    volumes::{NodeVolumes, VolumeGrants},
+    volumes::{NodeVolumes, VolumeGrants, VolumeReports},
 };
 use palisade_instances::{
     upkeep::VolumeJobs,
@@ -98,7 +102,7 @@ impl Module for VolumesModule {
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {
-        vec![Arc::new(upkeep::Upkeep), Arc::new(sizes::Sizes)]
+        vec![Arc::new(upkeep::Upkeep), Arc::new(sizes::Sizes), Arc::new(disks::restored::Nodes)]
     }
 
     fn command_kinds(&self) -> Vec<CommandKind> {
@@ -110,8 +114,12 @@ impl Module for VolumesModule {
         Catalog { actions, resource_types: vec!["volume-store"] }
     }
 
-    fn self_check(&self, _: &Context, view: &View) -> Result<Vec<Finding>> {
-        observe::findings(view)
+    fn node_spec(&self, _: &Context, view: &View, node: &Node) -> Result<NodeSpecPart> {
+        disks::labels::node_spec(view, &node.id)
+    }
+
+    fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
+        Ok([disks::findings::all(cx, view)?, observe::findings(view)?].concat())
     }
 
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
@@ -122,7 +130,10 @@ impl Module for VolumesModule {
             switch::register(&jobs);
             jobs.register(history::REFRESH, history::refresh);
             jobs.register("volume.evacuate", evacuate::step);
+            jobs.register(undelete::UNDELETE, undelete::step);
+            stores::jobs::register(&jobs);
             observe::register(cx);
+            cx.provide::<dyn VolumeReports>(Arc::new(disks::reports::Reports))?;
             cx.provide::<dyn VolumeGrants>(Arc::new(grants::Grants))?;
             cx.provide::<dyn NodeVolumes>(Arc::new(Self))?;
             cx.provide::<dyn VolumeJobs>(Arc::new(Self))

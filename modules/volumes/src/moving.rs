@@ -93,7 +93,7 @@ pub(crate) fn prepare(
         // A tenant is root on its own nodes.
         let owner = claims::home(cx, &view, one)?.tenant;
         is_trusted &= owner.is_empty() || owner == node.tenant;
-        sources.push(claims::take(cx, tx, one)?);
+        sources.push(claims::take_source(cx, tx, one)?);
     }
     let copy = |one: &VolumeRow| {
         let mut copy = claims::new_copy(cx, &view, (&one.tenant, &one.name), "copy", &node);

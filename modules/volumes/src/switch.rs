@@ -8,10 +8,14 @@ use palisade_workloads::volume_users::{Group, Users};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::claims::{self, Prepared};
+use crate::{
+    claims::{self, Prepared},
+    disks::conflict,
+};
 
 const SWAP: &str = "volume.swap";
 const AWAIT_START: &str = "volume.awaitStart";
+const CONFIRM: &str = "volume.confirm";
 const POLL_MS: u64 = 250;
 /// How long after `update.healthDeadline` a job gives up.
 const SLACK_MS: u64 = 60_000;
@@ -27,6 +31,7 @@ struct Input {
 
 pub(crate) fn register(jobs: &Jobs) {
     jobs.register(SWAP, swap_step);
+    jobs.register(CONFIRM, confirm_step);
     jobs.register(AWAIT_START, start_step);
 }
 
@@ -75,6 +80,12 @@ pub(crate) fn steps(
 /// The job that replaces volumes by these copies.
 pub(crate) fn prepare(cx: &Context, tx: &mut Tx, named: &[VolumeRow]) -> Result<Prepared> {
     let mut copies: Vec<VolumeRow> = Vec::new();
+    if named
+        .iter()
+        .all(|one| !one.is_aside() && (one.upkeep.is_found || !one.upkeep.conflict.is_empty()))
+    {
+        return confirm(cx, tx, named);
+    }
     for copy in named {
         if !copy.is_aside() || copies.iter().any(|other| other.plain_name() == copy.plain_name()) {
             return Err(Error::new(
@@ -100,6 +111,26 @@ pub(crate) fn prepare(cx: &Context, tx: &mut Tx, named: &[VolumeRow]) -> Result<
         }
     }
     Prepared::new(("switch", &claims::names(&copies)), steps, &(), [old, copies].concat())
+}
+
+/// The job that keeps volumes under their names, whatever the disks say. It does not wait for the instances, which may
+/// have another volume in conflict.
+fn confirm(cx: &Context, tx: &mut Tx, named: &[VolumeRow]) -> Result<Prepared> {
+    let chosen = named.iter().map(|one| claims::take(cx, tx, one)).collect::<Result<Vec<_>>>()?;
+    let ids = Vec::from_iter(chosen.iter().map(|one| one.id.clone()));
+    Prepared::new(
+        ("switch", &claims::names(&chosen)),
+        vec![StepSpec::new("keep", CONFIRM)],
+        &ids,
+        chosen,
+    )
+}
+
+fn confirm_step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+    let mut chosen = claims::claimed(tx, &step.reference.job, &claims::data::<Vec<String>>(step)?)?;
+    chosen.iter_mut().try_for_each(|one| conflict::choose(tx, one))?;
+    step.say(format!("instances get {} as it is; any other copy is kept", claims::names(&chosen)));
+    claims::save(tx, &chosen).map(|()| Outcome::Done)
 }
 
 /// Refuses copies that would leave an instance with volumes on two nodes, or on one that it cannot use.
@@ -156,32 +187,47 @@ pub(crate) fn swap(
                 format!("volume {name} was created or deleted meanwhile"),
             ));
         }
-        (copy.name, copy.upkeep.expires_ms) = (name, None);
-        if let Some(replaced) = replaced {
-            let users = Users::of(tx, std::slice::from_ref(replaced))?;
-            if users.has_task() {
-                return Err(Error::new(
-                    Code::Conflict,
-                    format!("a task uses volume {}", replaced.name),
-                ));
-            }
-            users.release(cx, tx, replaced)?;
-            replaced.set_aside("old");
-            let (from, to) = (&mut replaced.upkeep, &mut copy.upkeep);
-            (to.schedule, to.store) = (std::mem::take(&mut from.schedule), from.store.take());
-            (to.next_backup_ms, to.backup_due_ms) =
-                (from.next_backup_ms.take(), from.backup_due_ms.take());
-            to.last_backup = from.last_backup.take().or(to.last_backup.take());
-        }
-        let data = json!({ "volume": copy.id, "name": copy.name, "node": copy.node });
-        tx.publish("volume.switched", &copy.tenant, format!("volume/{}", copy.id), &data);
+        replace(cx, tx, replaced, copy)?;
     }
+    Ok(())
+}
+
+/// Gives one copy its plain name, and sets aside the volume that had it. The caller saves both.
+pub(crate) fn replace(
+    cx: &Context,
+    tx: &mut Tx,
+    replaced: Option<&mut VolumeRow>,
+    copy: &mut VolumeRow,
+) -> Result<()> {
+    conflict::choose(tx, copy)?;
+    (copy.name, copy.upkeep.expires_ms) = (copy.plain_name().to_owned(), None);
+    if let Some(replaced) = replaced {
+        let users = Users::of(tx, std::slice::from_ref(replaced))?;
+        if users.has_task() {
+            return Err(Error::new(
+                Code::Conflict,
+                format!("a task uses volume {}", replaced.name),
+            ));
+        }
+        users.release(cx, tx, replaced)?;
+        replaced.set_aside("old");
+        replaced.upkeep.end_conflict();
+        let (from, to) = (&mut replaced.upkeep, &mut copy.upkeep);
+        (to.schedule, to.store) = (std::mem::take(&mut from.schedule), from.store.take());
+        (to.next_backup_ms, to.backup_due_ms) =
+            (from.next_backup_ms.take(), from.backup_due_ms.take());
+        to.last_backup = from.last_backup.take().or(to.last_backup.take());
+    }
+    let data = json!({ "volume": copy.id, "name": copy.name, "node": copy.node });
+    tx.publish("volume.switched", &copy.tenant, format!("volume/{}", copy.id), &data);
     Ok(())
 }
 
 fn swap_step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if let Some(outcome) = step.after_commit(tx)? {
         return Ok(outcome);
+    } else if step.cancelling {
+        return Ok(Outcome::Cancelled);
     }
     let (input, job): (Input, _) = (step.input()?, step.reference.job.clone());
     let (mut old, mut new) =

@@ -5,17 +5,17 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use palisade_contract::{Code, Context, ReconcileContext, Reconciler, Result, Run, ShardBy};
 use palisade_instances::{
+    disks::DISKS,
     upkeep::UPKEEP_KIND,
     volumes::{VOLUMES, VolumeRow},
 };
 use palisade_state::{Tx, View};
 use palisade_workloads::{
-    apps::delete_volume,
     spec::BackupConsistency,
-    volume_users::{has_user_with_backup, policy},
+    volume_users::{discard_volume, has_user_with_backup, policy},
 };
 
-use crate::{backup, claims, sizes};
+use crate::{backup, claims, disks::conflict, sizes};
 
 /// Timers use the cluster's clock, which stands still without a leader. So the wall clock is checked this often.
 const CHECK_MS: u64 = 600_000;
@@ -24,14 +24,26 @@ const BUSY_MS: u64 = 10_000;
 
 /// Takes one step. Returns in how many milliseconds the next is due, if any is.
 fn step(cx: &Context, tx: &mut Tx, id: &String) -> Result<Option<u64>> {
-    let found = claims::tidy(cx, tx, id)?;
+    let mut found = claims::tidy(cx, tx, id)?;
+    if let Some(volume) =
+        found.take_if(|one| one.upkeep.is_contested || !one.upkeep.conflict.is_empty())
+    {
+        return conflict::settle(cx, tx, &volume).map(|()| Some(BUSY_MS));
+    }
     let Some(volume) = found.filter(|one| one.deletion.is_none() && one.upkeep.job.is_none())
     else {
         return Ok(None);
     };
+    // The copy was deleted after the backup from which the cluster was restored.
+    if volume.is_aside()
+        && volume.upkeep.is_missing
+        && tx.get(&DISKS, &volume.disk_key())?.is_some_and(|row| row.is_deleted())
+    {
+        return discard_volume(tx, id).map(|()| None);
+    }
     if let Some((at_ms, _)) = volume.upkeep.expires_ms {
         let left_ms = at_ms.saturating_sub(tx.view().clock().now_ms);
-        return if left_ms > 0 { Ok(Some(left_ms)) } else { delete_volume(tx, id).map(|()| None) };
+        return if left_ms > 0 { Ok(Some(left_ms)) } else { discard_volume(tx, id).map(|()| None) };
     }
     if volume.used && volume.upkeep.bytes.is_none() {
         sizes::request(cx, tx, &volume)?;

@@ -137,6 +137,7 @@ impl Fleet for Cluster {
             (cx.service::<dyn Pools>()?, palisade_workloads::nodes_with_volumes(view)?);
         let (mover, with_files) =
             (cx.service::<dyn Mover>()?, palisade_workloads::nodes_with_host_data(view)?);
+        let with_trash = palisade_workloads::nodes_with_trash(view)?;
         let load = |node: Node| {
             let usage = pools.usage(view, &node.id)?;
             let occupants = mover.occupants(view, &node.id)?;
@@ -148,6 +149,7 @@ impl Fleet for Cluster {
                 used: size(usage.used),
                 instances: usage.allocations.saturating_sub(per_node),
                 has_data: with_volumes.contains(&node.id)
+                    || with_trash.contains(&node.id)
                     || with_files.contains(&node.name)
                     || occupants.iter().any(|one| one.has_volume),
                 id: node.id,

@@ -14,7 +14,10 @@ use palisade_contract::{
     secrets::SecretUse,
 };
 use palisade_history_wire::{APP_LABEL, TENANT_LABEL};
-use palisade_instances::volumes::{self, VolumeRow};
+use palisade_instances::{
+    disks,
+    volumes::{self, VolumeRow},
+};
 use palisade_state::View;
 
 use crate::{
@@ -110,6 +113,7 @@ pub(crate) fn fitting(
         let mut options = options.clone();
         options.mounts = spec.mounts(&row.name, &row.volumes);
         volumes::mark_used(view, &mut options.mounts)?;
+        disks::hold(view, &mut instance, &options.mounts)?;
         // `VOL-4`: whatever it wrote to a volume that has been replaced would be lost.
         if volumes::of(view, row)?.iter().any(VolumeRow::is_aside) {
             instance.wanted = Wanted::Offline;

@@ -71,8 +71,9 @@ pub use status::{
 };
 pub use versions::Change;
 pub use volumes::{
-    methods::{VolumeState, VolumeStatus},
-    nodes_with_host_data, nodes_with_volumes, users as volume_users,
+    nodes_with_host_data, nodes_with_trash, nodes_with_volumes,
+    status::{VolumePhase, VolumeState, VolumeStatus},
+    users as volume_users,
 };
 
 /// The module.
@@ -99,6 +100,8 @@ impl Module for WorkloadsModule {
             VACANCIES.declared(),
             known::REMOVED.declared(),
             palisade_instances::volumes::VOLUMES.declared(),
+            palisade_instances::disks::DISKS.declared(),
+            palisade_instances::disks::UNREPORTED.declared(),
         ]
     }
 

@@ -22,7 +22,7 @@ use crate::{
     spec::*,
     status::WorkloadStatus,
     versions::Change,
-    volumes::methods::VolumeState,
+    volumes::status::VolumeState,
 };
 
 #[deprecated(note = "use VolumeStatus")]

@@ -168,9 +168,11 @@ impl Cluster for Snapshot<'_> {
     }
 
     fn is_losing_volume(&self, row: &InstanceRow) -> Result<bool> {
-        Ok(volumes::of(&self.view, row)?
-            .iter()
-            .any(|volume| volume.deletion.is_some() || volume.is_aside()))
+        Ok(volumes::of(&self.view, row)?.iter().any(|volume| {
+            volume.deletion.is_some()
+                || volume.is_aside()
+                || volume.upkeep.displaced.contains(&row.id)
+        }))
     }
 
     fn moves_volumes(&self) -> bool {

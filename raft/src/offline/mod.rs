@@ -24,7 +24,7 @@ use crate::{
 
 pub use examine::{Examined, examine};
 pub use new_epoch::Reborn;
-pub use seed::seed;
+pub use seed::{seed, seed_files};
 pub use survivor::{Survivor, SurvivorMember};
 
 /// Why a replica's data cannot be read or created.

@@ -29,6 +29,12 @@ impl Reborn {
         !matches!(roster::enrolment(&self.before, replica), Ok(None))
     }
 
+    /// The wall-clock milliseconds of the old epoch's last entry.
+    #[must_use]
+    pub fn as_of_ms(&self) -> u64 {
+        self.before.clock().wall_ms
+    }
+
     /// The state.
     #[must_use]
     pub fn view(&self) -> View {

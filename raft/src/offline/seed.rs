@@ -31,10 +31,24 @@ pub fn seed(
     let files: Arc<dyn Files> = Arc::new(StdFiles);
     files.create_dir_all(data).map_err(in_dir)?;
     identity.claim(data)?;
+    seed_files(&files, data, identity, (view, term), members)
+}
+
+/// As [`seed`] on any file system, without the file that names the directory's replica.
+///
+/// # Errors
+/// As [`seed`].
+pub fn seed_files(
+    files: &Arc<dyn Files>,
+    data: &Path,
+    identity: &Identity,
+    (view, term): (&View, u64),
+    members: &[Member],
+) -> Result<(), OfflineError> {
     let at = Position { term: view.applied().term, index: view.applied().index };
-    write_log(&files, data, identity, at, term.max(at.term))?;
-    write_snapshot(&files, data, identity, view, at, members)?;
-    files.sync_dir(data).map_err(in_dir)
+    write_log(files, data, identity, at, term.max(at.term))?;
+    write_snapshot(files, data, identity, view, at, members)?;
+    files.sync_dir(data).map_err(|source| OfflineError::Dir { dir: data.to_owned(), source })
 }
 
 /// Writes a log that has metadata records but no entries.

@@ -35,6 +35,16 @@ impl Agent {
         Self { child: command.spawn().unwrap(), log }
     }
 
+    /// Stops or continues its process.
+    pub fn pause(&self, is_paused: bool) {
+        use rustix::process::{Pid, Signal, kill_process};
+        kill_process(
+            Pid::from_child(&self.child),
+            if is_paused { Signal::STOP } else { Signal::CONT },
+        )
+        .unwrap();
+    }
+
     /// What it has logged.
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
@@ -82,6 +92,7 @@ impl Drop for Agent {
             eprintln!("== agent\n{}", self.log());
         }
         if let Ok(None) = self.child.try_wait() {
+            self.pause(false);
             procs::terminate(self.child.id().into());
         }
         let _ = self.child.wait();

@@ -122,9 +122,14 @@ fn workloads(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
 }
 
 fn volumes(all: &mut BTreeMap<&'static str, Vec<Case>>) {
-    for method in
-        ["volumes.move", "volumes.backup", "volumes.backups", "volumes.switch", "volumes.export"]
-    {
+    for method in [
+        "volumes.move",
+        "volumes.backup",
+        "volumes.backups",
+        "volumes.switch",
+        "volumes.undelete",
+        "volumes.export",
+    ] {
         all.insert(method, of("volume", &["ledger-1.data"], &json!({})));
     }
     all.insert("volumes.send", of("volume", &["ledger-1.data"], &json!({"job": "jb_1"})));
@@ -142,7 +147,9 @@ fn volumes(all: &mut BTreeMap<&'static str, Vec<Case>>) {
         "volumeStores.set",
         refused([json!({"store": "mine", "url": "/etc", "password": "x"})]),
     );
-    all.insert("volumeStores.remove", refused([json!({"store": "default"})]));
+    for method in ["volumeStores.remove", "volumeStores.get", "volumeStores.survey"] {
+        all.insert(method, refused([json!({"store": "default"})]));
+    }
 }
 
 fn uploads(all: &mut BTreeMap<&'static str, Vec<Case>>) {

@@ -41,7 +41,10 @@ impl Inner {
             let volumes = self.data_dir.join("volumes");
             let dir = volumes.join(&mount.volume);
             // `VOL-3`
-            if !mount.must_exist && !dir.join("user.json").exists() {
+            let found = self.volumes.disks.locate(&mount.volume);
+            let found = found.map_err(|error| io_problem("cannot list the volumes", &error))?;
+            let is_deleted = found.is_some_and(|name| name != mount.volume);
+            if !mount.must_exist && !is_deleted && !dir.join("user.json").exists() {
                 passable(&volumes).map_err(|error| io_problem("cannot create a volume", &error))?;
                 fill(uploads, upload, mount, dir.join("data")).await?;
             }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! volumes/<id>/data        what the instance sees
+//! volumes/<id>/volume.json its description
 //! volumes/<id>/user.json   the volume's name, and the instances that may still run with it
 //! volumes/<id>/owner.json  the user and group that it was last given to
 //! ```
@@ -19,15 +20,17 @@ use std::{
 };
 
 use futures::future::BoxFuture;
-use palisade_plan::instance::instance_of;
+use palisade_history_wire::{APP_LABEL, TENANT_LABEL};
+use palisade_plan::{disks::Removal, instance::instance_of};
 use palisade_proto::agent::{InstanceSpec, Mount};
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
+use super::Disks;
 use crate::{
     commands::Executor,
     driver::{Problem, Process, id_is_sound, passable, prepare::io_problem, read_json, write_json},
-    edge::blocking,
+    edge::{TokioRuntime, blocking},
     engine::Drivers,
 };
 
@@ -50,8 +53,13 @@ pub(crate) fn is_shared(mount: &Mount) -> bool {
     mount.volume_name.contains('_') && !mount.volume_name.contains('.')
 }
 
+pub(super) fn random() -> u64 {
+    TokioRuntime::shared().random()
+}
+
 #[derive(Clone)]
 pub(crate) struct Volumes {
+    pub(crate) disks: Arc<Disks>,
     root: PathBuf,
     drivers: Drivers,
     /// The volumes for which a start or a deletion is under way.
@@ -98,7 +106,7 @@ impl Drop for Lock {
 
 impl Volumes {
     pub(super) fn new(root: PathBuf, drivers: Drivers) -> Self {
-        Self { root, drivers, locked: Arc::default() }
+        Self { disks: Arc::new(Disks::new(root.clone())), root, drivers, locked: Arc::default() }
     }
 
     /// Locks the volumes of an instance that starts. The order is fixed, because starts wait for each other.
@@ -137,14 +145,21 @@ impl Volumes {
     }
 
     /// Locks a volume that is to be filled, and returns its directory. It refuses one that an instance has had.
-    pub(crate) async fn lock_new(&self, id: &str) -> Result<(Lock, PathBuf), Problem> {
+    /// `afresh` discards the files of an earlier attempt.
+    pub(crate) async fn lock_new(
+        &self,
+        id: &str,
+        afresh: bool,
+    ) -> Result<(Lock, PathBuf), Problem> {
         let (lock, dir) = (self.lock(id, None, false).await?, self.dir(id)?);
         let cannot = |error| io_problem("cannot create a volume", &error);
         if dir.join("user.json").try_exists().map_err(cannot)? {
             return Err(Problem::new("INVALID_STATE", format!("volume {id} has been used")));
         }
         passable(&self.root).map_err(cannot)?;
-        Ok((lock, dir))
+        let (disks, id) = (self.disks.clone(), id.to_owned());
+        let begun = blocking(move || disks.begin_filling(&id, afresh).map(|()| lock)).await;
+        Ok((begun.flatten().map_err(cannot)?, dir))
     }
 
     /// The instances that may still run with a volume.
@@ -184,10 +199,19 @@ impl Volumes {
             return Ok(lock);
         };
         others.insert(last, driver);
-        for (other, name) in others.into_iter().filter(|one| Some(one.0.as_str()) != instance) {
+        for (other, name) in others {
             let Some(driver) = self.drivers.get(&name) else { continue };
             let found = driver.inspect(&other).await?;
-            if found.is_none_or(|found| matches!(found.process, Process::Ended(_))) {
+            if found.is_none()
+                && let Some(advice) = driver.find_unrecorded(&other).await?
+            {
+                return Err(in_use(format!(
+                    "volume {volume} is in use by {other}, of which this agent has no record; {advice}"
+                )));
+            }
+            if instance == Some(&other)
+                || found.is_none_or(|found| matches!(found.process, Process::Ended(_)))
+            {
                 continue;
             } else if !is_shared && instance.map(instance_of) != Some(instance_of(&other)) {
                 return Err(in_use(format!("volume {volume} is in use until {other} has stopped")));
@@ -212,6 +236,15 @@ impl Volumes {
         let last = read_json::<LastUser>(&record).map_err(fail)?;
         if !data.try_exists().map_err(fail)? {
             // `VOL-3`
+            if self.disks.locate(&mount.volume).map_err(fail)?.is_some_and(|at| at != mount.volume)
+            {
+                let message = format!(
+                    "volume {name} is in this node's trash: run `palisade volume undelete {}`, or `palisade volume rm \
+                     {name} --force` to start with an empty one",
+                    mount.volume
+                );
+                return Err(Problem::new("VOLUME_MISSING", message));
+            }
             if mount.must_exist || last.is_some() {
                 let message = format!(
                     "volume {name} is missing from this node: restore {}, or run `palisade volume rm {name} \
@@ -243,6 +276,23 @@ impl Volumes {
         }
         Ok(data)
     }
+
+    /// Gives the open volumes of an instance that starts their names, and a new generation if it can write to them.
+    pub(super) fn record_start(&self, spec: &InstanceSpec) -> Result<(), Problem> {
+        let label = |key| spec.labels.get(key).cloned().unwrap_or_default();
+        for mount in spec.mounts.iter().filter(|mount| !mount.volume.is_empty()) {
+            let recorded = self.disks.change(&mount.volume, |disk| {
+                (disk.label.name, disk.app) = (mount.volume_name.clone(), label(APP_LABEL));
+                disk.label.tenant.get_or_insert_with(|| label(TENANT_LABEL));
+                if !mount.read_only {
+                    disk.add_generation(random());
+                }
+            });
+            let what = || format!("cannot prepare volume {}", mount.volume_name);
+            recorded.map_err(|error| io_problem(&what(), &error))?;
+        }
+        Ok(())
+    }
 }
 
 impl Executor for Volumes {
@@ -253,19 +303,17 @@ impl Executor for Volumes {
     fn run(&self, payload: Value) -> BoxFuture<'static, Result<Value, Problem>> {
         let volumes = self.clone();
         Box::pin(async move {
-            let id = payload.get("volume").and_then(Value::as_str).unwrap_or_default();
-            let lock = volumes.lock(id, None, false).await?;
-            let dir = volumes.root.join(id);
-            let delete = move || {
+            let request: Removal = serde_json::from_value(payload)
+                .map_err(|error| Problem::new("INVALID_PAYLOAD", error.to_string()))?;
+            let lock = volumes.lock(&request.volume, None, false).await?;
+            let remove = move || {
                 let _lock = lock;
-                fs::remove_dir_all(dir)
+                volumes.disks.remove(&request, TokioRuntime::shared().wall_ms())
             };
-            match blocking(delete).await.flatten() {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    Err(io_problem(&format!("cannot delete volume {id}"), &error))
-                }
-                _ => Ok(json!({})),
-            }
+            blocking(remove)
+                .await
+                .map_err(|error| io_problem("cannot delete a volume", &error))??;
+            Ok(json!({}))
         })
     }
 }

@@ -329,6 +329,19 @@ impl Driver for DockerDriver {
         }))
     }
 
+    fn find_unrecorded(&self, id: &str) -> BoxFuture<'static, Result<Option<String>, Problem>> {
+        let (inner, id) = (self.inner.clone(), id.to_owned());
+        Box::pin(async move {
+            // No container starts without an engine, and a node whose engine was uninstalled must keep its volumes usable.
+            let Ok(engine) = inner.engine() else { return Ok(None) };
+            let found = engine.containers().await?.into_iter().find(|one| {
+                let instance = one.labels.as_ref().and_then(|all| all.get(create::LABEL_INSTANCE));
+                instance == Some(&id) && ["running", "paused", "stopping"].contains(&&*one.state)
+            });
+            Ok(found.map(|one| format!("stop the container {:.12} on the node", one.id)))
+        })
+    }
+
     fn unreadable(&self) -> BoxFuture<'static, Result<Vec<String>, Problem>> {
         Box::pin(ready(Ok(lock(&self.inner.damaged).keys().cloned().collect())))
     }

@@ -120,6 +120,7 @@ fn find<'a>(visit: &'a Visit, path: &[&'a str]) -> Option<BoxFuture<'a, Fetched<
         ["services"] => services::page(visit).boxed(),
         ["routes"] => routes::page(visit).boxed(),
         ["volumes"] => volumes::page(visit).boxed(),
+        ["volumes", name] => volumes::one(visit, name).boxed(),
         ["secrets"] => secrets::page(visit).boxed(),
         ["machines"] => machines::page(visit).boxed(),
         ["cluster"] => cluster::page(visit).boxed(),

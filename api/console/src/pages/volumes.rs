@@ -7,15 +7,22 @@ use super::{Page, instance};
 use crate::{
     format::{self, Fields as _, abridged, command},
     visit::{Fetched, Visit, url},
-    widgets::{card_with, listed, or_no_match, prose, search, status, time},
+    widgets::{
+        card, card_with, facts, fetched, link, listed, or_no_match, prose, search, status, table,
+        time,
+    },
 };
 
 pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
     let list = visit.list_if_allowed("volumes.list", json!({}), "name").await?;
+    let deleted = visit.get_if_allowed("volumes.list", json!({ "deleted": true })).await;
     let columns = ["Name", "State", "Node", "Size", "Last backup", "Tenant", "Message", "Action"];
     let empty = or_no_match(visit, "No volumes. Add one to `task.mounts` in a workload's spec.");
     let rows = listed(visit, &list, &columns, empty, |volume| row(visit, volume));
-    let body = card_with("All volumes", search(visit, "Name, or state = detached"), rows);
+    let body = html! {
+        (card_with("All volumes", search(visit, "Name, or state = detached"), rows))
+        @if let Some(deleted) = &deleted { (card("Trash", fetched(deleted, |list| trash(visit, list)))) }
+    };
     Ok(Page::new("Volumes", command(&["volume", "ls"], &[("--tenant", &visit.tenant)]), body))
 }
 
@@ -26,7 +33,7 @@ fn row(visit: &Visit, volume: &Value) -> Markup {
         .action("Delete", "volumes.remove", json!({ "volume": volume["id"], "tenant": tenant }))
         .confirm(format!("Delete the volume {name} and all its data?"));
     html! {
-        td.name { (name) }
+        td.name { a href=(url(&["volumes", volume.text("/id")], &[("tenant", tenant)])) { (name) } }
         td { (status(state)) }
         td { (instance::node(visit, volume)) }
         td { @if volume.has("/bytes") { (format::bytes(volume.real("/bytes"))) } }
@@ -39,6 +46,79 @@ fn row(visit: &Visit, volume: &Value) -> Markup {
             (prose(&abridged(volume.text("/message"), 160)))
             @if volume.has("/job") { " " a href=(url(&["jobs", volume.text("/job")], &[("tenant", tenant)])) { "Show the job" } }
         }
-        td { @if state == "detached" { (delete) } }
+        td { @if ["detached", "found"].contains(&state) { (delete) } }
     }
+}
+
+fn trash(visit: &Visit, list: &Value) -> Markup {
+    let columns = ["Name", "Node", "Deleted", "Kept until", "Tenant", "Action"];
+    table(&columns, list.items("/items"), "No deleted volumes.", |volume| {
+        let input = json!({ "volume": volume["id"], "tenant": volume["tenant"] });
+        html! {
+            td.name { (volume.text("/name")) }
+            td { (instance::node(visit, volume)) }
+            td { (time(visit, volume.text("/deletedAt"))) }
+            td { (time(visit, volume.text("/expiresAt"))) }
+            td { (volume.text("/tenant")) }
+            td { (visit.action("Undelete", "volumes.undelete", input)) }
+        }
+    })
+}
+
+fn backups(visit: &Visit, volume: &Value, known: &Value) -> Markup {
+    let (name, columns) =
+        (volume.text("/name"), ["Backup", "Created", "Size", "Consistency", "Store", "Action"]);
+    table(&columns, known.items("/backups"), "No backups are known.", |backup| {
+        let id = backup.text("/id");
+        let input =
+            json!({ "volume": name, "tenant": volume["tenant"], "backup": id, "switch": true });
+        let question = format!(
+            "Restore {name}, and any volume that was backed up with it, from {id}? Its instances restart. The current \
+             data is kept as a copy."
+        );
+        html! {
+            td.name { code { (id) } }
+            td { (time(visit, backup.text("/createdAt"))) }
+            td { (format::bytes(backup.real("/bytes"))) }
+            td { (backup.text("/consistency")) @if backup.is("/doubtful") { ", doubtful" } }
+            td { (known.text("/store")) }
+            td { (visit.action("Restore", "volumes.restore", input).confirm(question).then(visit.link(&["volumes"], &[]))) }
+        }
+    })
+}
+
+/// One volume with its backups. A copy has none of its own.
+pub(super) async fn one(visit: &Visit, id: &str) -> Fetched<Page> {
+    let volume = visit.get("volumes.get", json!({ "volume": id })).await?;
+    let (name, tenant) = (volume.text("/name"), volume.text("/tenant"));
+    let (is_copy, named) = (name.contains('~'), json!({ "volume": name, "tenant": tenant }));
+    let known = if is_copy { None } else { visit.get_if_allowed("volumes.backups", named).await };
+    let known = known.map(|known| {
+        known.or_else(|error| if error.status() == 404 { Ok(Value::Null) } else { Err(error) })
+    });
+    let details = facts(&[
+        ("Node", instance::node(visit, &volume)),
+        ("Size", html! { @if volume.has("/bytes") { (format::bytes(volume.real("/bytes"))) } }),
+        ("Next backup", time(visit, volume.text("/nextBackupAt"))),
+        ("Tenant", html! { (tenant) }),
+        ("Job", link("jobs", volume.text("/job"), tenant)),
+        ("Message", prose(volume.text("/message"))),
+    ]);
+    let body = html! {
+        (card("Details", details))
+        @if let Some(known) = &known { (card("Backups", fetched(known, |known| backups(visit, &volume, known)))) }
+    };
+    let back_up = visit
+        .action(
+            "Back up now",
+            "volumes.backup",
+            json!({ "volume": volume["id"], "tenant": tenant }),
+        )
+        .confirm(format!("Back up {name} now? By default its instances stop for the last pass."));
+    Ok(Page {
+        parents: vec![("Volumes".to_owned(), visit.link(&["volumes"], &[]))],
+        badges: status(volume.text("/state")),
+        actions: html! { @if !is_copy { (back_up) } },
+        ..Page::new(name, command(&["volume", "show", name], &[("--tenant", tenant)]), body)
+    })
 }

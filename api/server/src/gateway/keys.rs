@@ -1,6 +1,6 @@
 //! Authenticates nodes by their keys.
 
-use palisade_contract::{Code, Error, NodeId, Result};
+use palisade_contract::{Code, Error, NodeId, Result, pki::Leaf};
 use palisade_state::{Tx, View};
 
 use super::Core;
@@ -17,6 +17,19 @@ impl Core {
     pub(super) fn authenticate(&self, view: &View, node: &NodeId, key: &str) -> Result<()> {
         self.context.ports.nodes.get()?.authenticate(view, node, key)?;
         self.check_key(view, key)
+    }
+
+    /// Accepts a key that a node got after the backup from which the cluster was restored. A trusted CA must have issued
+    /// `leaf`, and the caller must have proven its key.
+    pub(super) async fn recover_key(&self, node: &NodeId, leaf: &Leaf) -> Result<()> {
+        let build = |tx: &mut Tx| self.context.ports.nodes.get()?.recover_key(tx, node, leaf);
+        let mut trial = Tx::new(self.context.store.view());
+        build(&mut trial)?;
+        if !trial.is_empty() {
+            self.check_key(trial.view(), &leaf.key)?;
+            self.context.commit(build).await?;
+        }
+        Ok(())
     }
 
     /// `PKI-3`

@@ -24,6 +24,7 @@ mod stalls;
 mod sweep;
 pub(crate) mod tunnels;
 pub(crate) mod usage;
+mod volumes;
 
 use std::{
     pin::Pin,
@@ -337,6 +338,24 @@ fn node_peer<T>(request: &Request<T>) -> Result<(NodeId, Leaf), Status> {
 }
 
 impl Service {
+    /// Commits what a node reports beside its session, unless it says nothing new.
+    async fn store_report(
+        &self,
+        (node, key): (&NodeId, &str),
+        write: &(dyn Fn(&mut Tx) -> Result<()> + Sync),
+    ) -> Result<(), Status> {
+        self.0.check_keeps()?;
+        // A view that lags could make an older report look current.
+        let mut trial = Tx::new(self.0.authenticated(node, key).await?);
+        write(&mut trial).map_err(|error| refused(&error))?;
+        if !trial.is_empty() {
+            let build =
+                |tx: &mut Tx| self.0.authenticate(tx.view(), node, key).and_then(|()| write(tx));
+            self.0.context.commit(build).await.map_err(|error| refused(&error))?;
+        }
+        Ok(())
+    }
+
     async fn note_replay(&self, request: &ports::JoinRequest) -> Result<()> {
         let context = &self.0.context;
         let nodes = context.ports.nodes.get()?.clone();
@@ -450,6 +469,7 @@ impl Gateway for Service {
         request: Request<Streaming<Up>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
         let (node, leaf) = node_peer(&request)?;
+        self.0.recover_key(&node, &leaf).await.map_err(|error| refused(&error))?;
         let (key, inbound) = (leaf.key.clone(), Box::pin(request.into_inner()));
         let opened = self.open(node, key, Some(leaf), inbound).await?;
         Ok(Response::new(opened))

@@ -92,6 +92,9 @@ impl Readmission for Service {
         if peer.lineage != core.live.authority().lineage() {
             return Err(Status::not_found("the node belongs to another cluster"));
         }
+        if core.live.trusts(&peer.issuer) {
+            core.recover_key(node, &peer.leaf()).await.map_err(|error| refused(&error))?;
+        }
         let view = core.authenticated(node, &peer.key).await?;
         if !crate::refused::is(&core.context, &core.live, &peer) {
             return Ok(Response::new(RenewResponse::default()));

@@ -141,8 +141,9 @@ impl Rig {
         if self.machine.state().procs.get(&id).is_some_and(|proc| proc.run >= run && proc.runs()) {
             return Ok(());
         }
-        self.machine
-            .prepare(&id, Proc::new(&self.machine.with_mounts(&start.spec), run, start.restarts));
+        let spec = self.machine.with_mounts(&start.spec);
+        self.open_volumes(&spec)?;
+        self.machine.prepare(&id, Proc::new(&spec, run, start.restarts));
         world_sleep(self.takes(30)).await;
         if self.is_gone() {
             return std::future::pending().await;
@@ -350,6 +351,7 @@ impl SpecStore for Rig {
                 let source = io::Error::from(io::ErrorKind::StorageFull);
                 return Err(SpecError::Io { path: PathBuf::from("spec"), source });
             }
+            rig.machine.label_volumes(&spec);
             rig.keep(spec);
             world_sleep(rig.takes(4)).await;
             Ok(())

@@ -186,6 +186,7 @@ impl Rig {
     /// Joins through any replica, which assigns the node's identity. The certificate is not
     /// simulated.
     async fn joins(&self) -> Option<Identity> {
+        self.machine.state().may_join.then_some(())?;
         let token = match self.machine.state().tenure.clone() {
             Tenure::Rented { token, .. } => token?,
             _ => self.fleet.token.get()?.clone(),

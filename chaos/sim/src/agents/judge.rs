@@ -174,6 +174,10 @@ fn books(fleet: &Fleet, view: &View) -> Vec<Breach> {
             breaches.push(at(&node, over));
         }
     }
+    // A node that is removed by force loses its ledger before its instances are given up.
+    by_node.retain(|node, _| {
+        one(view, NODES, node).is_none_or(|row| row["node"]["phase"] != "retired")
+    });
     breaches
         .extend(by_node.keys().map(|node| at(node, "has allocations but no ledger".to_owned())));
     breaches

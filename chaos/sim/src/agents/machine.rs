@@ -66,6 +66,11 @@ impl Proc {
         matches!(self.process, Process::Running { .. })
     }
 
+    /// A real agent has its volumes locked meanwhile.
+    pub(crate) fn is_starting(&self) -> bool {
+        self.process == Process::Prepared && now() <= self.since + Duration::from_millis(30)
+    }
+
     fn end(&mut self, cause: Cause, signal: i32) {
         self.process = Process::Ended(End {
             cause,
@@ -127,6 +132,14 @@ pub(crate) struct State {
     pub(crate) procs: BTreeMap<String, Proc>,
     /// The mounts of instances, by id.
     pub(crate) mounts: BTreeMap<String, Vec<Mount>>,
+    /// By id.
+    pub(crate) volumes: BTreeMap<String, super::disks::Directory>,
+    /// The ids of the volumes that it has removed.
+    pub(crate) removed: Vec<String>,
+    /// False while the operator removes its earlier node.
+    pub(crate) may_join: bool,
+    /// How many nodes it has been before.
+    earlier_nodes: u64,
     /// When watchdogs kill their instances.
     pub(crate) deadlines: BTreeMap<String, Duration>,
     /// The executions of each errand, by name.
@@ -159,6 +172,10 @@ impl Machine {
         let state = State {
             tenure: Tenure::Owned,
             mounts: BTreeMap::new(),
+            volumes: BTreeMap::new(),
+            may_join: true,
+            removed: Vec::new(),
+            earlier_nodes: 0,
             boot: 0,
             boots: 0,
             life: 0,
@@ -216,7 +233,15 @@ impl Machine {
 
     /// The key that it authenticates with.
     pub(crate) fn key(&self) -> String {
-        format!("{:064x}", self.number)
+        format!("{:032x}{:032x}", self.state().earlier_nodes, self.number)
+    }
+
+    /// Forgets what `palisade agent join` forgets of a removed node.
+    pub(crate) fn forget_node(&self) {
+        let state = &mut *self.state();
+        (state.identity, state.spec, state.journal, state.heard, state.commands) =
+            Default::default();
+        (state.earlier_nodes, state.may_join) = (state.earlier_nodes + 1, false);
     }
 
     pub(crate) fn inventory(&self) -> Inventory {
@@ -226,6 +251,7 @@ impl Machine {
             PULL,
             palisade_plan::CAPABILITY,
             palisade_plan::network::CAPABILITY,
+            palisade_plan::disks::CAPABILITY,
             palisade_plan::volumes::CAPABILITY,
             palisade_scheduler::placement::index::CAPABILITY,
         ];

@@ -8,6 +8,7 @@
 mod checks;
 mod client;
 mod cloud;
+mod disks;
 mod driver;
 mod exclusive;
 pub(super) mod faults;
@@ -97,6 +98,7 @@ pub(crate) struct Fleet {
     held: Mutex<BTreeMap<u64, Arc<Held>>>,
     book: Mutex<Book>,
     checks: Mutex<Checks>,
+    pub(crate) ledger: checks::ledger::Ledger,
 }
 
 impl Fleet {
@@ -119,6 +121,7 @@ impl Fleet {
             doors: Mutex::default(),
             held: Mutex::default(),
             book: Mutex::default(),
+            ledger: Default::default(),
             checks: Mutex::new(Checks::new(&world.eyes)),
         })
     }
@@ -169,6 +172,11 @@ impl Fleet {
         lock(&self.doors).keys().copied().collect()
     }
 
+    /// Forgets what it has seen of the old cluster.
+    pub(crate) fn begin_epoch(&self) {
+        *lock(&self.book) = Book::default();
+    }
+
     /// Checks a replica's view.
     pub(crate) fn look(&self, view: &View) {
         let (breaches, news) = {
@@ -189,6 +197,9 @@ impl Fleet {
     /// The violations once the cluster is idle.
     pub(crate) fn unsettled(&self, view: &View) -> Vec<super::Breach> {
         self.look(view);
+        if self.ledger.is_kept() {
+            return checks::ledger::unlisted(self);
+        }
         let mut unsettled = match self.has_operator {
             true => self.unsettled_by_operator(view),
             false => judge::unsettled(&self.machines, view),

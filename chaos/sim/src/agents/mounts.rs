@@ -37,7 +37,7 @@ impl Machine {
     /// The instance that runs with a volume.
     pub(super) fn user_of(&self, volume: &str) -> Option<String> {
         let state = self.state();
-        let mut running = state.procs.iter().filter(|(_, proc)| proc.runs());
+        let mut running = state.procs.iter().filter(|(_, proc)| proc.runs() || proc.is_starting());
         let user = running.find(|(_, proc)| proc.spec.mounts.iter().any(|m| m.volume == volume));
         user.map(|(id, _)| id.clone())
     }
@@ -61,6 +61,10 @@ impl Executor for VolumeDeleter {
             if let Some(user) = rig.machine.user_of(volume) {
                 return Err(Problem::new("VOLUME_IN_USE", format!("{user} runs with it")));
             }
+            let request = serde_json::from_value(payload.clone());
+            rig.remove_volume(
+                &request.map_err(|error| Problem::new("INVALID_PAYLOAD", error.to_string()))?,
+            )?;
             rig.fleet.nodes.tell(|| format!("{name}: volume {volume} is deleted"));
             rig.fleet.checks().data.deleted(name, volume);
             Ok(json!({}))

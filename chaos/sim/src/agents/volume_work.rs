@@ -18,7 +18,8 @@ fn unavailable(why: &str) -> Problem {
 
 /// Returns whether the source has been used.
 fn copy(rig: &Rig, (volume, source): (&str, &str), is_last: bool) -> Result<bool, Problem> {
-    let Some(home) = rig.fleet.checks().data.machine_of(source) else { return Ok(false) };
+    let is_used = rig.copy_volume((volume, source), is_last)?;
+    let Some(home) = rig.fleet.checks().data.machine_of(source) else { return Ok(is_used) };
     let home = rig.fleet.machines().find(|one| one.name == home && one.state().life > 0);
     let is_whole =
         home.ok_or_else(|| unavailable("the source is away"))?.user_of(source).is_none() && is_last;
@@ -41,6 +42,10 @@ fn carry_out(rig: &Rig, order: &Order) -> Result<Report, Problem> {
         Work::Copy { volume, source, is_last, .. } => {
             report.is_unused = !copy(rig, (volume, source), *is_last)?
         }
+        Work::Undelete { volume } => match rig.machine.state().volumes.get_mut(volume) {
+            Some(one) => one.disk.trash_ms = None,
+            None => return Err(Problem::new("NOT_FOUND", "it is no longer in the trash")),
+        },
         Work::Snapshot { volumes, .. } => report.backups = vec![Backup::default(); volumes.len()],
         Work::Verify { backup, .. } => report.backups = vec![backup.clone()],
         _ => {}

@@ -114,6 +114,15 @@ impl Rig {
         down_in: mpsc::Sender<Result<Down, String>>,
     ) {
         let given_up = down_in.clone();
+        let (welcomed, mut welcomes) = mpsc::channel(1);
+        let reports = async {
+            if let Some(welcome) = welcomes.recv().await
+                && self.fleet.has_operator
+            {
+                self.report_volumes(&link, &welcome).await;
+            }
+            std::future::pending::<()>().await;
+        };
         let work = async {
             let mut downs = match self.calls(&link, there, api, &identity, up).await {
                 Ok(downs) => downs,
@@ -126,6 +135,9 @@ impl Rig {
                 if let Ok(Down { msg: Some(down::Msg::NodeSpec(spec)) }) = &mut item {
                     self.machine.take_mounts(spec);
                 }
+                if let Ok(Down { msg: Some(down::Msg::Welcome(welcome)) }) = &item {
+                    let _ = welcomed.try_send(welcome.clone());
+                }
                 let has_failed = item.is_err();
                 if let Some(old) = self.late(&item, &link)
                     && down_in.send(Ok(old)).await.is_err()
@@ -137,7 +149,11 @@ impl Rig {
                 }
             }
         };
-        select(std::pin::pin!(work), std::pin::pin!(given_up.closed())).await;
+        select(
+            select(std::pin::pin!(work), std::pin::pin!(reports)),
+            std::pin::pin!(given_up.closed()),
+        )
+        .await;
     }
 
     /// Calls the gateway. The handler runs as a task of the replica.

@@ -6,6 +6,7 @@ pub(super) mod logs;
 mod operations;
 mod run;
 mod volume_copy;
+pub(super) mod volume_stores;
 pub(super) mod volumes;
 
 use std::path::PathBuf;

@@ -31,6 +31,18 @@ pub enum VolumeCommand {
     Move(Move),
     /// Copy a directory into a new volume, or files out of a volume
     Cp(Copy),
+    /// Bring deleted volumes back from the trash
+    Undelete(Undelete),
+}
+
+/// Flags of `volume undelete`.
+#[derive(Debug, clap::Args)]
+pub struct Undelete {
+    /// Names or ids from `palisade volume ls --deleted`
+    #[arg(required = true, value_name = "VOLUME")]
+    volumes: Vec<String>,
+    #[command(flatten)]
+    submit: Submit,
 }
 
 /// Flags of `volume backup`.
@@ -45,6 +57,9 @@ pub struct Backup {
     /// What keeps the files consistent [default: that of the workload's `backup`, or else stop]
     #[arg(long, value_parser = ["stop", "commands", "live"])]
     consistency: Option<String>,
+    /// Create the repository if it has gone from the store
+    #[arg(long)]
+    new_repository: bool,
     #[command(flatten)]
     submit: Submit,
 }
@@ -95,7 +110,7 @@ pub struct Restore {
 /// Flags of `volume switch`.
 #[derive(Debug, clap::Args)]
 pub struct Switch {
-    /// Names or ids of copies, such as db-1.data~restored-3x9f2k
+    /// Names or ids of copies, such as db-1.data~restored-3x9f2k, or of volumes in conflict that should stay as they are
     #[arg(required = true, value_name = "COPY")]
     volumes: Vec<String>,
     #[command(flatten)]
@@ -175,8 +190,11 @@ impl VolumeCommand {
         let session = &Session::new(global.clone());
         session.run(async {
             match self {
-                Self::Backup(Backup { volumes, store, consistency, submit }) => {
-                    let input = json!({ "store": store, "consistency": consistency });
+                Self::Backup(Backup { volumes, store, consistency, new_repository, submit }) => {
+                    let mut input = json!({ "store": store, "consistency": consistency });
+                    if new_repository {
+                        input["newRepository"] = true.into();
+                    }
                     start(session, &submit, (&volumes, "backups"), input).await
                 }
                 Self::Restore(Restore { volumes, backup, store, into, node, only, switch, submit }) => {
@@ -190,6 +208,12 @@ impl VolumeCommand {
                 Self::Switch(Switch { volumes, submit }) => start(session, &submit, (&volumes, "switch"), json!({})).await,
                 Self::Move(Move { volume, to, keep, submit }) => {
                     start(session, &submit, (&[volume], "move"), json!({ "to": to, "keepSeconds": keep.as_secs() })).await
+                }
+                Self::Undelete(Undelete { volumes, submit }) => {
+                    for volume in volumes {
+                        start(session, &submit, (&[volume], "undelete"), json!({})).await?;
+                    }
+                    Ok(())
                 }
                 Self::Backups(backups) => backups.run(session).await,
                 Self::Cp(copy) => copy.run(session).await,

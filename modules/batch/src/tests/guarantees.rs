@@ -184,3 +184,18 @@ fn a_stopped_instance_outlasts_the_failed_surge_of_a_halted_rollout() {
     let count = |phase| all.iter().filter(|one| one.ends_with(phase)).count();
     assert_eq!((count("healthy"), count("stopped")), (1, 1), "SAFE-4: {all:?}");
 }
+
+#[test]
+fn a_task_does_not_wait_for_ever_for_room_on_the_node_of_its_volume() {
+    let world = World::new(&["a"]);
+    let task = json!({"command": ["dump"], "mounts": [{"volume": "out", "path": "out"}]});
+    let first = run(&world, json!({"name": "dump", "task": task}));
+    world.call("jobs.cancel", json!({ "job": first }));
+    world.pass(3);
+    let resources = json!({"cpumem": {"cpu-request": 500}});
+    let second =
+        run(&world, json!({"name": "dump", "task": task, "resources": resources, "timeout": "5s"}));
+    world.pass(7);
+    let error = world.job(&second)["error"].to_string();
+    assert!(error.contains("palisade volume move p.dump.out"), "{error}");
+}

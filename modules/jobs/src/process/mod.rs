@@ -88,6 +88,9 @@ pub struct Process {
     pub node_name: String,
     /// Logical milliseconds at which it got its node.
     pub assigned_ms: Option<u64>,
+    /// Logical milliseconds at which it asked for a node, if it has volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requested_ms: Option<u64>,
     /// The image that it was started from.
     pub image_digest: String,
     pub(crate) node: Option<NodeId>,
@@ -315,6 +318,7 @@ impl Step<'_> {
             exit_code: None,
             node_name: String::new(),
             assigned_ms: None,
+            requested_ms: (!needs.volumes.is_empty()).then_some(self.now_ms),
             image_digest: String::new(),
             node: None,
             has_log: false,
@@ -353,6 +357,22 @@ impl Step<'_> {
             Some(process) => Ok(Some(process)),
             None => Ok(tx.get(&PROCESSES, &id.key())?),
         }
+    }
+
+    /// The name of a volume that ties an unplaced process to an open node, if no other process there will end and make room.
+    pub fn crowded_volume(&self, view: &View, process: &Process) -> Result<Option<String>> {
+        for volume in volumes::of(view, &process.instance())? {
+            let Some(id) = volume.node.filter(|_| process.phase == Phase::Placing) else {
+                continue;
+            };
+            let node = self.cx.ports.nodes.get()?.find(view, id.as_str())?;
+            if node.is_some_and(|node| node.session.is_some() && node.schedulable)
+                && PROCESSES.by_index_behind(view, ACTIVE, id.as_str(), "").next().is_none()
+            {
+                return Ok(Some(volume.name));
+            }
+        }
+        Ok(None)
     }
 
     /// Stops the latest process, unless it has ended. `why` becomes its message.

@@ -46,6 +46,9 @@ pub(super) struct BackUpVolume {
     /// What keeps the files consistent. Default: that of its workload's `backup`, or else `stop`.
     #[serde(default)]
     pub consistency: Option<BackupConsistency>,
+    /// Create the repository if it has gone from the store, which is otherwise an error.
+    #[serde(default)]
+    pub new_repository: bool,
 }
 
 /// Input of `volumes.backups`.
@@ -117,6 +120,17 @@ pub(super) struct SwitchVolume {
     /// More copies, to switch to at the same moment.
     #[serde(default)]
     pub with: Vec<String>,
+}
+
+/// Input of `volumes.undelete`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(super) struct UndeleteVolume {
+    /// Its id, or its name if no other deleted volume has that.
+    pub volume: String,
+    /// The tenant that it must belong to.
+    #[serde(default)]
+    pub tenant: Option<String>,
 }
 
 /// Input of `volumes.import`.
@@ -246,6 +260,7 @@ impl Check for RestoreVolume {
 }
 
 impl Check for SendVolume {}
+impl Check for UndeleteVolume {}
 
 impl Check for ExportVolume {
     fn check(&self, at: &str, problems: &mut Problems) {

@@ -10,16 +10,16 @@ use palisade_instances::volumes::{VOLUMES, VolumeRow};
 use palisade_jobs::{JobRecord, JobRequest, Jobs, StepSpec};
 use palisade_plan::volumes::Transfer;
 use palisade_state::{Tx, View};
-use palisade_workloads::volume_users::find;
+use palisade_workloads::volume_users::{find, find_deleted};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use self::inputs::{
     BackUpVolume, ExportVolume, FindVolumeBackups, ImportVolume, ListVolumeBackups, MoveVolume,
-    RestoreVolume, SendVolume, SwitchVolume,
+    RestoreVolume, SendVolume, SwitchVolume, UndeleteVolume,
 };
-use crate::{backup, claims, errand::work_id, fill, history, moving, stores, switch};
+use crate::{backup, claims, errand::work_id, fill, history, moving, stores, switch, undelete};
 
 // Areas of their own, so that no existing role gains them through `compute:volumes:*`.
 const MOVE: &str = "compute:volume-data:move";
@@ -79,6 +79,9 @@ pub(crate) fn all() -> Vec<Method> {
         Method::mutation("volumes", "switch", REPLACE, switch_to)
             .summary("Starts a job that gives a copy to the instances of its volume, and keeps that volume as a copy.")
             .rest(Verb::Post, "/volumes/{volume}/switch"),
+        Method::mutation("volumes", "undelete", REPLACE, undelete_volume)
+            .summary("Starts a job that takes a volume out of its node's trash.")
+            .rest(Verb::Post, "/volumes/{volume}/undelete"),
         Method::mutation("volumes", "import", REPLACE, import)
             .summary("Starts a job that fills a new volume with the files that `volumes.send` brings.")
             .rest(Verb::Post, "/volumes/{volume}/import"),
@@ -132,7 +135,11 @@ fn move_volume(cx: &MethodContext, tx: &mut Tx, input: MoveVolume) -> Result<Job
 fn back_up(cx: &MethodContext, tx: &mut Tx, input: BackUpVolume) -> Result<JobRecord> {
     let volumes = named(tx.view(), (&input.volume, &input.with), input.tenant.as_ref())?;
     let choices = (input.store.as_deref(), input.consistency);
-    backup::prepare(&cx.context, tx, &volumes, choices)?.submit(&cx.context, tx, &cx.principal.name)
+    let prepared = backup::prepare(&cx.context, tx, &volumes, choices)?;
+    for one in prepared.volumes.iter().filter(|_| input.new_repository) {
+        history::allow_new(tx, &history::key((&one.tenant, &one.name)))?;
+    }
+    prepared.submit(&cx.context, tx, &cx.principal.name)
 }
 
 fn backups(_: &MethodContext, view: &View, input: ListVolumeBackups) -> Result<VolumeBackups> {
@@ -192,6 +199,11 @@ fn restore(cx: &MethodContext, tx: &mut Tx, input: RestoreVolume) -> Result<JobR
 fn switch_to(cx: &MethodContext, tx: &mut Tx, input: SwitchVolume) -> Result<JobRecord> {
     let copies = named(tx.view(), (&input.volume, &input.with), input.tenant.as_ref())?;
     switch::prepare(&cx.context, tx, &copies)?.submit(&cx.context, tx, &cx.principal.name)
+}
+
+fn undelete_volume(cx: &MethodContext, tx: &mut Tx, input: UndeleteVolume) -> Result<JobRecord> {
+    let former = find_deleted(&cx.context, tx.view(), &input.volume, input.tenant.as_ref())?;
+    undelete::prepare(&cx.context, tx, &former)?.submit(&cx.context, tx, &cx.principal.name)
 }
 
 fn import(cx: &MethodContext, tx: &mut Tx, input: ImportVolume) -> Result<JobRecord> {

@@ -1,6 +1,8 @@
 //! The `palisade volume-store` commands.
 
-use palisade_contract::cli::{CliArg, CliColumn, CliCommand, CliGroup, text_file};
+use palisade_contract::cli::{
+    CliArg, CliColumn, CliCommand, CliGroup, CliWait, Progress, text_file,
+};
 use serde_json::Value;
 
 use super::methods::SECRET_BYTES_MAX;
@@ -16,6 +18,11 @@ pub(crate) fn group() -> CliGroup {
     let set = CliCommand::new("set", "volumeStores.set")
         .about("Create or change a store")
         .done("saved")
+        .wait(
+            CliWait::new("get", password_change)
+                .started("saved")
+                .help("Do not wait until a node has tried a new password"),
+        )
         .args([
             name(),
             CliArg::flag(
@@ -39,6 +46,7 @@ pub(crate) fn group() -> CliGroup {
             )
             .long("stall")
             .seconds(),
+            CliArg::switch("force", "Replace the password without trying it on the store"),
         ]);
     let remove = CliCommand::new("rm", "volumeStores.remove")
         .about("Forget a store and its password; its backups stay where they are")
@@ -57,6 +65,21 @@ pub(crate) fn group() -> CliGroup {
         .command(
             CliCommand::new("ls", "volumeStores.list").about("List stores").alias("list").args([]),
         )
+        .command(
+            CliCommand::new("get", "volumeStores.get")
+                .about("Show the settings of a store")
+                .args([name()]),
+        )
         .command(set)
         .command(remove)
+}
+
+fn password_change(store: &Value) -> Progress {
+    match store["passwordError"].as_str() {
+        Some(why) => Progress::Failed(format!(
+            "the store keeps its old password: {why}; --force replaces it anyway"
+        )),
+        None if store["passwordJob"].is_null() => Progress::Done,
+        None => Progress::Waiting("a node is trying the new password".to_owned()),
+    }
 }

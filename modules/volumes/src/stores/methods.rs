@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{
-    Check, Error, Method, MethodContext, Nothing, Problems, Resource, Result, SecretBytes, Verb,
-    Watched,
+    Check, Error, Method, MethodContext, Nothing, Problems, Resource, Result, SecretBytes,
+    SecretRef, Verb, Watched,
     id::{NAME_RULE, is_name},
     method::Records,
     removal::refuse_if_needed,
@@ -12,12 +12,13 @@ use palisade_contract::{
     upgrade::require_upgraded,
 };
 use palisade_instances::volumes::VOLUMES;
-use palisade_state::{Tx, View};
+use palisade_jobs::{JobRecord, Jobs};
+use palisade_state::{Tx, Versioned, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{PASSWORD, SECRET_KEY, STORES, StoreRow, secret_name};
+use super::{CANDIDATE, PASSWORD, SECRET_KEY, STORES, StoreRow, jobs, secret_name};
 use crate::{claims, history::HISTORIES};
 
 const READ: &str = "compute:volume-stores:read";
@@ -45,6 +46,12 @@ struct VolumeStoreRecord {
     nodes_of: String,
     /// Work that makes no progress for this long fails.
     stall_seconds: u64,
+    /// The job that is trying a new password.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    password_job: Option<String>,
+    /// Why the last change of its password was refused.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    password_error: Option<String>,
     /// The revision of its record.
     revision: u64,
 }
@@ -58,7 +65,8 @@ struct SetVolumeStore {
     /// `s3:https://HOST/BUCKET/PREFIX`, or the absolute path of a directory that every node has mounted.
     #[serde(default)]
     url: Option<String>,
-    /// The password of its repositories. Setting another does not change theirs.
+    /// The password of its repositories. Setting another does not change theirs. If the store has backups, a job
+    /// replaces the password once the new one has opened a repository.
     #[serde(default)]
     password: Option<String>,
     /// The id of the S3 access key.
@@ -76,6 +84,28 @@ struct SetVolumeStore {
     /// Work that makes no progress for this long fails, from 1 to 3600. Default: 120.
     #[serde(default)]
     stall_seconds: Option<u64>,
+    /// Replace the password without trying it.
+    #[serde(default)]
+    force: bool,
+}
+
+/// Input of `volumeStores.get`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct OneVolumeStore {
+    /// Its name.
+    store: String,
+}
+
+/// Input of `volumeStores.survey`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct SurveyVolumeStore {
+    /// Its name.
+    store: String,
+    /// The name of the node that reads it. Default: any that may.
+    #[serde(default)]
+    node: Option<String>,
 }
 
 /// Input of `volumeStores.remove`.
@@ -89,6 +119,8 @@ struct RemoveVolumeStore {
     force: bool,
 }
 
+impl Check for OneVolumeStore {}
+impl Check for SurveyVolumeStore {}
 impl Check for RemoveVolumeStore {}
 
 fn is_location(url: &str) -> bool {
@@ -144,6 +176,12 @@ pub(crate) fn all() -> Vec<Method> {
             .summary("Lists the places that backups of volumes go to.")
             .rest(Verb::Get, "/volume-stores")
             .watched(Watched::Records),
+        Method::query("volumeStores", "get", READ, get)
+            .summary("Shows the settings of a store.")
+            .rest(Verb::Get, "/volume-stores/{store}"),
+        Method::mutation("volumeStores", "survey", WRITE, survey)
+            .summary("Starts a job whose step outputs the volumes that a store has backups of.")
+            .rest(Verb::Post, "/volume-stores/{store}/survey"),
         Method::mutation("volumeStores", "set", WRITE, set)
             .summary("Creates or changes a store for backups of volumes.")
             .rest(Verb::Put, "/volume-stores/{store}")
@@ -160,8 +198,12 @@ pub(crate) fn all() -> Vec<Method> {
 }
 
 fn record(row: StoreRow, revision: u64) -> VolumeStoreRecord {
-    let StoreRow { name, url, access_key_id, region, nodes_of, timeout_seconds } = row;
+    let StoreRow {
+        name, url, access_key_id, region, nodes_of, timeout_seconds, password_job, ..
+    } = row;
     VolumeStoreRecord {
+        password_job,
+        password_error: None,
         id: name.clone(),
         name,
         url,
@@ -173,16 +215,44 @@ fn record(row: StoreRow, revision: u64) -> VolumeStoreRecord {
     }
 }
 
+fn stored(cx: &MethodContext, view: &View, row: Versioned<StoreRow>) -> Result<VolumeStoreRecord> {
+    let mut record = record(row.value, row.stamp.modified_rev);
+    let Some(id) = record.password_job.take() else { return Ok(record) };
+    match cx.context.service::<Jobs>()?.get(view, &id)? {
+        Some(job) if !job.is_finished() => record.password_job = Some(id),
+        Some(job) if !job.error.is_empty() => record.password_error = Some(job.error),
+        _ => record.password_error = Some(format!("job {id} did not succeed")),
+    }
+    Ok(record)
+}
+
+fn unknown(name: &str) -> Error {
+    Error::not_found("volume-store", name).hint("`palisade volume-store ls` lists them")
+}
+
+fn get(cx: &MethodContext, view: &View, input: OneVolumeStore) -> Result<VolumeStoreRecord> {
+    stored(cx, view, STORES.get(view, &input.store)?.ok_or_else(|| unknown(&input.store))?)
+}
+
+fn survey(cx: &MethodContext, tx: &mut Tx, input: SurveyVolumeStore) -> Result<JobRecord> {
+    let store = tx.get(&STORES, &input.store)?.ok_or_else(|| unknown(&input.store))?;
+    jobs::submit(cx, tx, jobs::SURVEY, (&store, input.node.as_ref()))
+}
+
+/// Whether a password would replace one that backups are known to need.
+fn needs_trial(cx: &MethodContext, view: &View, store: &str, new: &str) -> Result<bool> {
+    let secret = SecretRef { secret: secret_name(store, PASSWORD) };
+    Ok(HISTORIES.all(view)?.iter().any(|(_, one)| one.value.store == store)
+        && cx.context.ports.secrets.get()?.open(view, "", &secret)?.reveal() != new.as_bytes())
+}
+
 fn list<'a>(
-    _: &'a MethodContext,
+    cx: &'a MethodContext,
     view: &'a View,
     _: Nothing,
     after: &str,
 ) -> Result<Records<'a, VolumeStoreRecord>> {
-    Ok(Box::new(STORES.behind(view, after).map(|row| {
-        let (_, row) = row?;
-        Ok(record(row.value, row.stamp.modified_rev))
-    })))
+    Ok(Box::new(STORES.behind(view, after).map(|row| stored(cx, view, row?.1))))
 }
 
 fn set(cx: &MethodContext, tx: &mut Tx, input: SetVolumeStore) -> Result<VolumeStoreRecord> {
@@ -195,7 +265,10 @@ fn set(cx: &MethodContext, tx: &mut Tx, input: SetVolumeStore) -> Result<VolumeS
             row.value
         });
     let has_secret_key = input.secret_access_key.is_some() || !old.access_key_id.is_empty();
-    let row = StoreRow {
+    let has_moved = input.url.as_ref().is_some_and(|url| *url != old.url);
+    let mut row = StoreRow {
+        url_revision: has_moved.then(|| tx.view().revision()).or(old.url_revision),
+        password_job: None,
         name: input.store,
         url: input.url.unwrap_or(old.url),
         access_key_id: input.access_key_id.unwrap_or(old.access_key_id),
@@ -218,7 +291,19 @@ fn set(cx: &MethodContext, tx: &mut Tx, input: SetVolumeStore) -> Result<VolumeS
     ];
     lacking.into_iter().filter(|one| one.1).for_each(|(at, _, why)| problems.add(at, why));
     problems.into_result()?;
-    for (which, value) in [(PASSWORD, input.password), (SECRET_KEY, input.secret_access_key)] {
+    if let Some(new) = input.password.as_ref().filter(|_| !is_new && !input.force)
+        && needs_trial(cx, tx.view(), &row.name, new)?
+    {
+        let job = jobs::submit(cx, tx, jobs::TRY_PASSWORD, (&row, None));
+        row.password_job = Some(
+            job.map_err(|error| {
+                error.hint("add --force to replace the password without trying it")
+            })?
+            .id,
+        );
+    }
+    let password = if row.password_job.is_some() { CANDIDATE } else { PASSWORD };
+    for (which, value) in [(password, input.password), (SECRET_KEY, input.secret_access_key)] {
         if let Some(content) = value.map(|value| SecretBytes::new(value.into_bytes())) {
             let (name, by) = (&secret_name(&row.name, which), &cx.principal.name);
             cx.context
@@ -234,9 +319,7 @@ fn set(cx: &MethodContext, tx: &mut Tx, input: SetVolumeStore) -> Result<VolumeS
 
 fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolumeStore) -> Result<VolumeStoreRecord> {
     let (name, found) = (&input.store, tx.get_versioned(&STORES, &input.store)?);
-    let row = found.ok_or_else(|| {
-        Error::not_found("volume-store", name).hint("`palisade volume-store ls` lists them")
-    })?;
+    let row = found.ok_or_else(|| unknown(name))?;
     cx.check_if_match(row.stamp.modified_rev)?;
     if !input.force {
         let histories =
@@ -253,7 +336,7 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolumeStore) -> Result<V
         }
         refuse_if_needed(format!("store {name}"), &users)?;
     }
-    for which in [PASSWORD, SECRET_KEY] {
+    for which in [PASSWORD, CANDIDATE, SECRET_KEY] {
         cx.context.ports.secrets.get()?.discard(tx, "", &secret_name(name, which))?;
     }
     tx.delete(&STORES, name)?;

@@ -1,10 +1,11 @@
 //! Stores: the places that backups go to. Only cluster admins define them, because agents reach them as root.
 
 pub(crate) mod cli;
+pub(crate) mod jobs;
 pub(crate) mod methods;
 
-use palisade_contract::{Code, Context, Error, Result, SecretBytes, SecretRef, node::Node};
-use palisade_plan::volumes::StoreAccess;
+use palisade_contract::{Code, Context, Error, Result, SecretRef, node::Node};
+use palisade_plan::volumes::{Order, StoreAccess, Work};
 use palisade_state::{Table, View};
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +13,8 @@ const DEFAULT: &str = "default";
 /// The directory of the volumes that belong to no tenant. No tenant can have this name.
 const CLUSTER_DIRECTORY: &str = "_cluster";
 const PASSWORD: &str = "password";
+/// A new password, until a node has tried it.
+const CANDIDATE: &str = "new-password";
 const SECRET_KEY: &str = "secret-key";
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -24,6 +27,12 @@ pub(crate) struct StoreRow {
     /// Only this tenant's own nodes get its credentials. If it is empty, only the cluster's do.
     nodes_of: String,
     timeout_seconds: u64,
+    /// The state's revision when its URL last changed. The backups that were known before may be elsewhere.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub url_revision: Option<u64>,
+    /// The job that tries, or has refused, a new password.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    password_job: Option<String>,
 }
 
 /// By name.
@@ -92,14 +101,15 @@ pub(crate) fn access(
     cx: &Context,
     view: &View,
     store: &StoreRow,
-    tenant: &str,
-) -> Result<SecretBytes> {
+    Order { tenant, work, .. }: &Order,
+) -> Result<StoreAccess> {
+    let password = if matches!(work, Work::TryPassword { .. }) { CANDIDATE } else { PASSWORD };
     let secret = |which| -> Result<String> {
         let secret = SecretRef { secret: secret_name(&store.name, which) };
         Ok(String::from_utf8_lossy(cx.ports.secrets.get()?.open(view, "", &secret)?.reveal())
             .into_owned())
     };
-    let mut env = vec![("RESTIC_PASSWORD", secret(PASSWORD)?)];
+    let mut env = vec![("RESTIC_PASSWORD", secret(password)?)];
     if !store.access_key_id.is_empty() {
         env.extend([
             ("AWS_ACCESS_KEY_ID", store.access_key_id.clone()),
@@ -113,5 +123,5 @@ pub(crate) fn access(
     (access.url, access.timeout_seconds) = (store.url.clone(), store.timeout_seconds);
     access.directory = if tenant.is_empty() { CLUSTER_DIRECTORY } else { tenant }.to_owned();
     access.env = env.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-    serde_json::to_vec(&access).map(SecretBytes::new).map_err(Error::internal)
+    Ok(access)
 }

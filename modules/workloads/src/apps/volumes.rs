@@ -6,7 +6,7 @@ use palisade_state::{Tx, View};
 
 use crate::volumes::{
     delete,
-    methods::{self, VolumeStatus},
+    status::{self, VolumeStatus},
 };
 
 /// The name that a volume is named after: its app's if it is shared, and otherwise its workload's or its pipeline's.
@@ -34,7 +34,7 @@ pub fn volumes(
         let (_, row) = row?;
         let volume = row.value;
         if volume.tenant == tenant && volume.deletion.is_none() && is_wanted(&volume.name) {
-            found.push(methods::record(cx, view, volume, row.stamp.modified_rev)?);
+            found.push(status::record(cx, view, volume, row.stamp.modified_rev)?);
         }
     }
     found.sort_by(|a, b| a.name.cmp(&b.name));
@@ -43,8 +43,5 @@ pub fn volumes(
 
 /// Starts the deletion of a volume. Its data goes when no instance holds it any more.
 pub fn delete_volume(tx: &mut Tx, id: &str) -> Result<()> {
-    match tx.get(&VOLUMES, &id.to_owned())? {
-        Some(mut volume) if volume.deletion.is_none() => delete::begin(tx, &mut volume),
-        _ => Ok(()),
-    }
+    delete::by_id(tx, id, Default::default())
 }

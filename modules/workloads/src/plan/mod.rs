@@ -33,7 +33,7 @@ pub(crate) use cluster::{Cluster, JobEnd};
 pub(crate) use jobs::has_image_data;
 pub(crate) use jobs::{PULL_ONLY, can_run, fits, has_work, is_in_place, needs_build};
 use palisade_contract::{InstanceId, NodeId, Result, ports::Demand, tenants::Amounts};
-use palisade_instances::{Event, State};
+use palisade_instances::Event;
 use palisade_state::planted;
 pub(crate) use volumes::is_beyond_count;
 
@@ -185,11 +185,7 @@ impl Plan<'_> {
 
     /// Releases the allocations of instances that their agents will not start again.
     fn release_finished(&mut self) -> Result<()> {
-        let has_exited = |row: &InstanceRow| {
-            matches!(row.state, State::Assigned | State::Running)
-                && row.seen.has_ended(palisade_contract::node::RestartMode::Never)
-        };
-        for row in self.select(|row| has_exited(row) && row.is_reported() && row.lease.is_none()) {
+        for row in self.select(InstanceRow::may_have_finished) {
             if row.seen.has_ended(self.cluster.spec_of(&row, &self.workload)?.restart.mode) {
                 match planted::named("rerun-finished") {
                     true => self.remove(&row.id)?,

@@ -20,7 +20,7 @@ use crate::{
         BY_NODE, INSTANCES, InstanceRow, NODES_KIND, PER_NODE, RECONCILE_KIND, Rows, WORKLOADS,
     },
     status::unreachable,
-    store,
+    store, versions,
 };
 
 /// The most instances that one transaction changes.
@@ -66,7 +66,7 @@ impl Reconciler for NodeWatch {
     }
 }
 
-fn inspect(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
+pub(crate) fn inspect(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     discovery::node_changed(cx, tx, key)?;
     let Some(id) = NodeId::parse(key) else { return Ok(()) };
     let (view, nodes) = (tx.view().clone(), cx.ports.nodes.get()?);
@@ -81,6 +81,8 @@ fn inspect(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     for before in rows.values().filter(|row| !(row.is_live() && row.has_finished())) {
         let mut row = before.clone();
         match absence {
+            // `WL-4`: its last report came just before the loss, and the planner has not seen it yet.
+            Some(_) if has_ended(&view, before)? => _ = row.instance.apply(Event::Finish, now_ms),
             Some(absence) => row.instance.lose(absence, now_ms),
             None if is_stuck
                 && row.is_live()
@@ -104,9 +106,15 @@ fn inspect(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
         }
         changed += 1;
         store::save(cx, tx, before, Some(&row))?;
-        announce(tx, before, &row, absence.is_some());
+        announce(tx, before, &row, absence.is_some() && !row.has_finished());
     }
     Ok(())
+}
+
+fn has_ended(view: &View, row: &InstanceRow) -> Result<bool> {
+    Ok(row.may_have_finished()
+        && versions::get(view, &row.workload, row.version)?
+            .is_some_and(|own| row.seen.has_ended(own.spec.restart.mode)))
 }
 
 fn announce(tx: &mut Tx, before: &InstanceRow, row: &InstanceRow, is_lost: bool) {

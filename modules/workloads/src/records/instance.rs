@@ -52,6 +52,14 @@ impl Deref for InstanceRow {
 }
 
 impl InstanceRow {
+    /// Whether its process has exited, so that its restart mode decides whether it has finished.
+    pub(crate) fn may_have_finished(&self) -> bool {
+        matches!(self.state, State::Assigned | State::Running)
+            && self.seen.has_ended(palisade_contract::node::RestartMode::Never)
+            && self.is_reported()
+            && self.lease.is_none()
+    }
+
     /// Whether it is one of its workload's `count`: live, and not the replacement in a move that is under way.
     pub fn is_counted(&self) -> bool {
         self.is_live() && self.replaces.is_none()

@@ -73,3 +73,18 @@ fn a_new_version_of_finished_work_completes_when_it_has_run() {
         ("complete".into(), "stopped".into())
     );
 }
+
+#[test]
+fn work_that_ends_just_before_its_node_is_lost_does_not_run_again() {
+    let cluster = Cluster::new(&["a", "b"]);
+    cluster.apply(spec("done", &json!({"count": 1, "restart": {"mode": "never"}})));
+    let (world, mut status) = (&cluster.world, cluster.world.status_of("a"));
+    (status.instances[0].phase, status.instances[0].pid) =
+        (palisade_contract::node::InstancePhase::Exited, 0);
+    world.report_as("a", &status);
+    world.bench.nodes.change("a", |node| node.phase = NodePhase::Lost);
+    let (node, cx) = (world.node_id("a"), &world.bench.context);
+    world.bench.commit(|tx| crate::reconcile::nodes::inspect(cx, tx, node.as_str()));
+    world.settle(&["b"]);
+    assert_eq!(world.lines(), ["web-1 a exited"], "WL-4");
+}

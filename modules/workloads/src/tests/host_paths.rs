@@ -80,6 +80,7 @@ fn a_writer_returns_to_its_node_after_a_scale_to_zero() {
     scale(&world, 1);
     world.settle(&ALL);
     assert_eq!(world.lines(), ["db-1  pending"]);
+    assert!(crate::nodes_with_host_data(&world.bench.view()).unwrap().contains("c"), "SAFE-3");
     assert_eq!(
         world.instances()[0]["status"]["message"],
         "fits on no node: c: holds its files in /srv/db, but cannot take the instance: cordoned"

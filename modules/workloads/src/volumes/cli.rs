@@ -13,10 +13,18 @@ pub(crate) fn group() -> CliGroup {
         .started("is being deleted")
         .help("Do not wait until its node has deleted the data");
     let remove = CliCommand::new("rm", "volumes.remove")
-        .about("Delete volumes and their data")
+        .about("Move volumes to the trash, from which `volume undelete` brings them back")
         .alias("remove")
         .alias("delete")
-        .args([CliArg::each("volume", help), tenant(), CliArg::switch("force", force)])
+        .args([
+            CliArg::each("volume", help),
+            tenant(),
+            CliArg::switch("force", force),
+            CliArg::switch(
+                "purge",
+                "Delete the data at once, also from the trash; this cannot be undone",
+            ),
+        ])
         .wait(wait);
     CliGroup::new("volume")
         .about("List, back up, restore, move and delete named volumes")
@@ -33,7 +41,7 @@ pub(crate) fn group() -> CliGroup {
             CliColumn::text("ID", "/id").wide(),
             CliColumn::text("MESSAGE", "/message"),
         ])
-        .command(list.args([tenant()]))
+        .command(list.args([tenant(), CliArg::switch("deleted", "List the volumes in the trash")]))
         .command(show.args([CliArg::positional("volume", help), tenant()]))
         .command(remove.done("deleted"))
 }

@@ -4,9 +4,19 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Check, CommandKind, CommandRequest, Context, ReconcileContext, Reconciler, Result, ShardBy,
-    Sweep, command::CommandState, module::Run, node::NodePhase, tenants::rows_of,
+    Check, CommandKind, CommandRequest, Context, NodeId, ReconcileContext, Reconciler, Result,
+    ShardBy, Sweep,
+    command::CommandState,
+    module::Run,
+    node::{Node, NodePhase},
+    node_spec,
+    tenants::rows_of,
 };
+use palisade_instances::{
+    disks::{self, DISKS},
+    upkeep::{UPKEEP_KIND, VolumeJobs},
+};
+use palisade_plan::disks::Removal;
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -21,16 +31,24 @@ const COMMAND: &str = "volume.delete";
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// How often a deletion checks whether its instance has stopped.
 const HOLDER_POLL_MS: u64 = 500;
+/// How often it checks whether its node has reported after a cluster restore.
+const REPORT_POLL_MS: u64 = 5000;
 /// How often it checks whether its node was removed, and the longest pause after a failure.
 const NODE_POLL_MS: u64 = 30_000;
 
 /// What the agent is told.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[expect(dead_code, reason = "the agent reads it")]
 struct Payload {
     /// The volume's id.
-    #[expect(dead_code, reason = "the agent reads it")]
     volume: String,
+    /// The newest generation that the cluster knows.
+    #[serde(default)]
+    generation: Option<String>,
+    /// Skip the trash.
+    #[serde(default)]
+    purge: bool,
 }
 
 impl Check for Payload {}
@@ -56,30 +74,70 @@ fn publish(tx: &mut Tx, kind: &str, volume: &VolumeRow) {
 }
 
 /// Starts a deletion. The volume's name is free from here on.
-pub(crate) fn begin(tx: &mut Tx, volume: &mut VolumeRow) -> Result<()> {
-    volume.deletion = Some(Deletion::default());
+pub(crate) fn begin(tx: &mut Tx, volume: &mut VolumeRow, mut how: Deletion) -> Result<()> {
+    if disks::require_upgraded(tx.view()).is_ok() {
+        how.revision = tx.view().revision();
+    }
+    volume.deletion = Some(how);
     publish(tx, "volume.deleting", volume);
     tx.put(&VOLUMES, &volume.id, volume)?;
-    Ok(tx.enqueue(KIND, &volume.id)?)
+    if volume.upkeep.is_contested || !volume.upkeep.conflict.is_empty() {
+        tx.enqueue(UPKEEP_KIND, &volume.id)?;
+    }
+    wake_deletion(tx, &volume.id)
+}
+
+pub(crate) fn by_id(tx: &mut Tx, id: &str, how: Deletion) -> Result<()> {
+    match tx.get(&VOLUMES, &id.to_owned())? {
+        Some(mut volume) if volume.deletion.is_none() => begin(tx, &mut volume, how),
+        _ => Ok(()),
+    }
+}
+
+/// Starts the deletion of a volume that no user has named.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn discard_volume(tx: &mut Tx, id: &str) -> Result<()> {
+    let mut how = Deletion::default();
+    how.is_automatic = true;
+    by_id(tx, id, how)
+}
+
+/// Has a deletion check its node's report.
+///
+/// # Errors
+/// The transaction is full.
+pub fn wake_deletion(tx: &mut Tx, id: &str) -> Result<()> {
+    Ok(tx.enqueue(KIND, id)?)
 }
 
 /// Deletes the volumes of a deleted tenant whose workloads are all being removed.
 pub(crate) fn of_tenant(cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
     let view = tx.view().clone();
-    let (ids, _) = rows_of(&view, &VOLUMES, |row| row.tenant == tenant && row.deletion.is_none())?;
-    for id in ids {
-        if let Some(mut volume) = tx.get(&VOLUMES, &id)? {
-            begin(tx, &mut volume)?;
+    let (ids, _) = rows_of(&view, &VOLUMES, |row| {
+        row.tenant == tenant && row.deletion.as_ref().is_none_or(|how| how.is_automatic)
+    })?;
+    for id in &ids {
+        if let Some(mut volume) = tx.get(&VOLUMES, id)? {
+            begin(tx, &mut volume, Deletion::default())?;
         }
     }
     let (left, _) = rows_of(&view, &VOLUMES, |row| row.tenant == tenant)?;
     // Without this, the teardown would sit out the reconciler's pauses as well as its own.
     for id in &left {
-        if let Some(volume) = VOLUMES.get(&view, id)? {
+        if let Some(volume) = VOLUMES.get(&view, id)?.filter(|_| !ids.contains(id)) {
             step(cx, tx, volume.value)?;
         }
     }
-    Ok(if left.is_empty() { Sweep::Done } else { Sweep::Again })
+    let (keys, _) = rows_of(&view, &DISKS, |row| row.tenant == tenant)?;
+    for key in &keys {
+        let Some(mut row) = tx.get(&DISKS, key)?.filter(|_| left.is_empty()) else { continue };
+        row.orphan();
+        tx.put(&DISKS, key, &row)?;
+        NodeId::parse(&row.node).map_or(Ok(()), |node| node_spec::invalidate(tx, &node))?;
+    }
+    Ok(if left.is_empty() && keys.is_empty() { Sweep::Done } else { Sweep::Again })
 }
 
 /// Takes one step. Returns in how many milliseconds to check again, unless the deletion is over.
@@ -89,37 +147,78 @@ fn step(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<Option<u64>>
     {
         return Ok(Some(HOLDER_POLL_MS));
     }
-    let (view, nodes) = (tx.view().clone(), cx.ports.nodes.get()?);
-    let node = volume.node.as_ref().map(|id| nodes.find(&view, id.as_str())).transpose()?.flatten();
-    if let Some(node) = node.filter(|node| node.phase != NodePhase::Retired) {
-        let (commands, now_ms) = (cx.ports.commands.get()?, view.clock().now_ms);
-        // This form of key wakes the reconciler when the command has finished.
-        let key = format!("{KIND}:{}:{}", volume.id, deletion.failures);
-        match commands.by_key(&view, &node.id, &key)? {
-            None if now_ms < deletion.retry_at_ms => {
-                return Ok(Some(deletion.retry_at_ms - now_ms));
-            }
-            None => {
-                let payload = json!({ "volume": volume.id });
-                commands.enqueue(cx, tx, &CommandRequest::new(&node.id, COMMAND, payload, key))?;
-                return Ok(Some(NODE_POLL_MS));
-            }
-            Some(sent) if !sent.state.is_finished() => return Ok(Some(NODE_POLL_MS)),
-            Some(sent) if sent.state == CommandState::Succeeded => {}
-            Some(sent) => {
-                let pause_ms = NODE_POLL_MS.min(1000 << deletion.failures.min(5));
-                deletion.error = sent.result.map(|result| result.message).unwrap_or_default();
-                deletion.failures = deletion.failures.saturating_add(1);
-                deletion.retry_at_ms = now_ms + pause_ms;
-                volume.deletion = Some(deletion);
-                tx.put(&VOLUMES, &volume.id, &volume)?;
-                return Ok(Some(pause_ms));
-            }
+    let node = super::status::node_of(cx, tx.view(), &volume)?;
+    if let Some(node) = node.filter(|node| node.phase != NodePhase::Retired)
+        && let Some(wait_ms) = remove_directory(cx, tx, (&volume, &node), &mut deletion)?
+    {
+        if volume.deletion.replace(deletion) != volume.deletion {
+            tx.put(&VOLUMES, &volume.id, &volume)?;
         }
+        return Ok(Some(wait_ms));
     }
     tx.delete(&VOLUMES, &volume.id)?;
     publish(tx, "volume.removed", &volume);
     Ok(None)
+}
+
+/// Has a node remove a volume. Returns in how many milliseconds to check again, unless that is done.
+fn remove_directory(
+    cx: &Context,
+    tx: &mut Tx,
+    (volume, node): (&VolumeRow, &Node),
+    deletion: &mut Deletion,
+) -> Result<Option<u64>> {
+    let view = tx.view().clone();
+    let is_checked = disks::is_capable(node)
+        && disks::require_upgraded(&view).is_ok()
+        && cx.optional_service::<dyn VolumeJobs>().is_some();
+    // `VOL-12`
+    if disks::UNREPORTED.get(&view, &node.id.key())?.is_some() {
+        deletion.error =
+            format!("waits for the first report of {} since the cluster was restored", node.name);
+        return Ok(Some(REPORT_POLL_MS));
+    } else if deletion.is_automatic && !is_checked {
+        deletion.error = format!(
+            "kept until the replicas and the agent of {} run 0.4.0; `palisade volume rm {}` deletes it now",
+            node.name, volume.id
+        );
+        return Ok(Some(NODE_POLL_MS));
+    }
+    let reported = tx.get(&DISKS, &volume.disk_key())?.filter(|_| is_checked);
+    let (commands, now_ms) = (cx.ports.commands.get()?, view.clock().now_ms);
+    // This form of key wakes the reconciler when the command has finished.
+    let key = format!("{KIND}:{}:{}", volume.id, deletion.revision + u64::from(deletion.failures));
+    Ok(match commands.by_key(&view, &node.id, &key)? {
+        None if now_ms < deletion.retry_at_ms => Some(deletion.retry_at_ms - now_ms),
+        None => {
+            let mut request = Removal::default();
+            (request.volume, request.purge) = (volume.id.clone(), deletion.purges);
+            request.generation =
+                is_checked.then(|| reported.unwrap_or_default().disk.generation().to_owned());
+            commands.enqueue(
+                cx,
+                tx,
+                &CommandRequest::new(&node.id, COMMAND, json!(request), key),
+            )?;
+            Some(NODE_POLL_MS)
+        }
+        Some(sent) if !sent.state.is_finished() => Some(NODE_POLL_MS),
+        // The record stays until the node's report agrees, or the volume would be found again.
+        Some(sent)
+            if sent.state == CommandState::Succeeded
+                && reported.is_none_or(|row| row.is_deleted() && !deletion.purges) =>
+        {
+            None
+        }
+        Some(sent) => {
+            let pause_ms = NODE_POLL_MS.min(1000 << deletion.failures.min(5));
+            deletion.error = sent.result.map(|result| result.message).unwrap_or_default();
+            deletion.failures = deletion.failures.saturating_add(1);
+            deletion.retry_at_ms = now_ms
+                + if sent.state == CommandState::Succeeded { pause_ms / 10 } else { pause_ms };
+            Some(deletion.retry_at_ms - now_ms)
+        }
+    })
 }
 
 /// See the module documentation.

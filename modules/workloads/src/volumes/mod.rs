@@ -3,22 +3,46 @@
 pub(crate) mod cli;
 pub(crate) mod delete;
 pub(crate) mod methods;
+pub(crate) mod status;
+mod trash;
 pub mod users;
 
 use std::collections::BTreeSet;
 
 use palisade_contract::{NodeId, Result};
-use palisade_instances::volumes::{Deletion, VOLUMES, VolumeRow};
+use palisade_instances::{
+    disks::{DISKS, UNREPORTED},
+    volumes::{Deletion, VOLUMES, VolumeRow},
+};
 use palisade_state::View;
 
-use crate::records::VACANCIES;
+use crate::{
+    lookup::instances_of,
+    records::{VACANCIES, WORKLOADS},
+};
 
-/// The nodes that hold a volume, attached or not.
+/// The nodes that hold a volume, attached or not. After a cluster restore, any node may until it has reported.
 ///
 /// # Errors
 /// A record cannot be read.
 pub fn nodes_with_volumes(view: &View) -> Result<BTreeSet<NodeId>> {
-    Ok(VOLUMES.all(view)?.into_iter().filter_map(|(_, row)| row.value.node).collect())
+    let unreported = UNREPORTED.all(view)?.into_iter().filter_map(|(id, _)| NodeId::parse(&id));
+    Ok(VOLUMES
+        .all(view)?
+        .into_iter()
+        .filter_map(|(_, row)| row.value.node)
+        .chain(unreported)
+        .collect())
+}
+
+/// The nodes whose trash has a volume that is not just a copy.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn nodes_with_trash(view: &View) -> Result<BTreeSet<NodeId>> {
+    let rows = DISKS.all(view)?.into_iter().map(|(_, row)| row.value);
+    let deleted = rows.filter(|row| row.is_deleted() && (row.is_orphan || !row.name.contains('~')));
+    Ok(deleted.filter_map(|row| NodeId::parse(&row.node)).collect())
 }
 
 /// The names of the nodes with a host path that an instance has written to, and that its successor will need.
@@ -27,5 +51,15 @@ pub fn nodes_with_volumes(view: &View) -> Result<BTreeSet<NodeId>> {
 /// A record cannot be read.
 pub fn nodes_with_host_data(view: &View) -> Result<BTreeSet<String>> {
     let vacancies = VACANCIES.all(view)?.into_iter().map(|(_, row)| row.value);
-    Ok(vacancies.filter(|one| one.writes).filter_map(|one| one.node).collect())
+    let mut nodes: BTreeSet<String> =
+        vacancies.filter(|one| one.writes).filter_map(|one| one.node).collect();
+    // A successor that is not placed yet has taken its vacancy, but occupies no node.
+    for (_, workload) in WORKLOADS.all(view)? {
+        let (spec, id) = (&workload.value.spec, &workload.value.id);
+        if spec.task.written_host_path().is_some() && !spec.is_per_node() {
+            let pending = instances_of(view, id)?.into_iter().filter(|row| row.place.is_none());
+            nodes.extend(pending.filter_map(|row| row.bound_to));
+        }
+    }
+    Ok(nodes)
 }

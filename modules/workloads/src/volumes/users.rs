@@ -15,7 +15,11 @@ use palisade_jobs::{
 use palisade_state::{Tx, View};
 
 use super::delete::holders;
-pub use super::methods::find;
+pub use super::{
+    delete::{discard_volume, wake_deletion},
+    methods::find,
+    trash::find_deleted,
+};
 use crate::{
     lookup::instances_of,
     ops::{self, templates},
@@ -117,6 +121,12 @@ impl Users {
         steps.push(step);
         steps.extend(later.into_iter().filter(|_| awaits_start));
         templates::job(template, subject, steps, &self.rows)
+    }
+
+    /// Has the users replaced, because `volume` is on another node than they were to run on.
+    pub fn displace(&self, tx: &mut Tx, volume: &mut VolumeRow) -> Result<()> {
+        volume.upkeep.displaced = self.unfinished().map(|row| row.id.clone()).collect();
+        self.unfinished().try_for_each(|row| Ok(tx.enqueue(RECONCILE_KIND, row.workload.as_str())?))
     }
 
     /// Has the users replaced, because `volume` is being set aside. One that has finished only gives the volume up, so that

@@ -3,6 +3,7 @@
 
 mod apps;
 mod data;
+pub(super) mod ledger;
 mod losses;
 mod quota;
 mod rollouts;
@@ -214,7 +215,7 @@ impl Fleet {
 
     /// Checks a process that has just started.
     pub(super) fn check_begun(&self, machine: &Machine, id: &str) {
-        if self.has_operator {
+        if self.has_operator && !self.ledger.is_kept() {
             self.observe();
         }
         self.checks().losses.begun(id);

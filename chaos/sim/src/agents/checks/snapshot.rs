@@ -167,7 +167,7 @@ impl Snapshot {
 
 impl Fleet {
     /// A replica that serves, and has applied all that any replica ever has.
-    pub(super) fn newest_replica(&self) -> Option<(u64, Arc<Held>)> {
+    pub(crate) fn newest_replica(&self) -> Option<(u64, Arc<Held>)> {
         let (newest, all) = (lock(&self.book).index, lock(&self.held).clone());
         let serving = all.into_iter().filter(|(id, _)| self.door(*id).is_some());
         let best = serving.max_by_key(|(_, held)| held.view().applied().index);

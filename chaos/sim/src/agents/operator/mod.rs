@@ -5,6 +5,7 @@
 //! tasks withdraw whatever may block for ever, and everything must converge.
 
 mod apps;
+mod data;
 mod deploys;
 mod instances;
 mod nodes;
@@ -78,6 +79,9 @@ pub(crate) fn start(
         working: working.clone(),
         are_nodes_open: AtomicBool::new(false),
     });
+    if fleet.ledger.is_kept() {
+        return operator.spawn(data::run(operator.session("data", admin("admin"))));
+    }
     world.nodes.spawn(0, fleet.clone().observe_always().boxed());
     operator.spawn(setup::run(operator.session("setup", admin("admin"))));
 }

@@ -56,7 +56,10 @@ impl Pipelines {
         });
         match self.session.random.below(6) {
             0 => step["exclusive"] = true.into(),
-            1 => step["task"]["mounts"] = json!([{ "volume": "dumps", "path": "dumps" }]),
+            1 => {
+                step["task"]["mounts"] = json!([{ "volume": "dumps", "path": "dumps" }]);
+                step["timeout"] = "10s".into();
+            }
             2 => step["requires"] = json!([Kind::Volume.name()]),
             _ => {}
         }

@@ -1,0 +1,173 @@
+//! Reads and writes `volumes/<id>/volume.json`, in which each volume describes itself. All functions block.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, OpenOptions},
+    io::{self, Write},
+    path::{Path, PathBuf},
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use palisade_plan::disks::{Disk, PAGE_MAX, Report};
+use serde_json::Value;
+use tokio::sync::Notify;
+
+use super::trash;
+use crate::{driver::read_json, durable, environment};
+
+const FILE: &str = "volume.json";
+/// The file is padded to this size, so that it can be rewritten in place on a full disk.
+const FILE_BYTES: usize = 1024;
+/// What the id of a user's volume begins with. Other directories hold builds.
+pub(super) const PREFIX: &str = "vol_";
+
+/// The volumes that changed since the last report, each with the reason to give if it no longer exists.
+pub(super) type Changes = BTreeMap<String, &'static str>;
+
+/// The directories of a node's volumes.
+pub(crate) struct Disks {
+    pub(super) root: PathBuf,
+    /// How long the trash keeps a volume.
+    pub(super) keep_ms: u64,
+    /// Also held while a description is written or a directory is renamed.
+    changes: Mutex<Changes>,
+    pub(crate) changed: Notify,
+    /// Held while files are deleted.
+    pub(super) purging: Mutex<()>,
+}
+
+/// A directory of an earlier release has no description. Its first generation follows from its id.
+pub(super) fn describe(dir: &Path, id: &str) -> io::Result<Disk> {
+    match read_json(&dir.join(FILE)) {
+        Ok(Some(disk)) => return Ok(disk),
+        Err(error) if error.kind() != io::ErrorKind::InvalidData => return Err(error),
+        Err(error) => tracing::warn!(%error, "ignoring the description of a volume"),
+        Ok(None) => {}
+    }
+    let (mut disk, user) = (Disk::default(), durable::read(&dir.join("user.json"))?);
+    let user: Value = serde_json::from_slice(&user.unwrap_or_default()).unwrap_or_default();
+    user["volume"].as_str().unwrap_or_default().clone_into(&mut disk.label.name);
+    disk.generations.push(id.to_owned());
+    Ok(disk)
+}
+
+fn write(dir: &Path, disk: &Disk) -> io::Result<()> {
+    let (path, mut bytes) = (dir.join(FILE), serde_json::to_vec(disk)?);
+    bytes.resize(bytes.len().max(FILE_BYTES), b' ');
+    match durable::write(&path, &bytes, 0o600) {
+        Err(error) if error.kind() == io::ErrorKind::StorageFull && path.exists() => {
+            let mut file = OpenOptions::new().write(true).open(path)?;
+            file.write_all(&bytes).and_then(|()| file.sync_data())
+        }
+        written => written,
+    }
+}
+
+impl Disks {
+    pub(super) fn new(root: PathBuf) -> Self {
+        // The daemon does not start with an invalid value.
+        let keep_ms = environment::trash_keep_ms().unwrap_or(environment::TRASH_KEEP_MS);
+        let (changes, changed, purging) = Default::default();
+        Self { root, keep_ms, changes, changed, purging }
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Changes> {
+        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Has a volume reported.
+    pub(super) fn note(&self, changes: &mut Changes, id: &str, reason: &'static str) {
+        if id.starts_with(PREFIX) {
+            changes.insert(id.to_owned(), reason);
+            self.changed.notify_one();
+        }
+    }
+
+    /// The names of all directories.
+    pub(super) fn names(&self) -> io::Result<Vec<String>> {
+        match fs::read_dir(&self.root) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            all => {
+                all?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+            }
+        }
+    }
+
+    /// The name of a volume's directory, which may be in the trash.
+    pub(super) fn locate(&self, id: &str) -> io::Result<Option<String>> {
+        if self.root.join(id).try_exists()? {
+            return Ok(Some(id.to_owned()));
+        }
+        let is_it = |name: &String| trash::parse(name).is_some_and(|(_, own)| own == id);
+        Ok(self.names()?.into_iter().filter(is_it).max())
+    }
+
+    /// The id and the description of a directory, if it holds a user's volume.
+    pub(super) fn read(&self, name: &str) -> io::Result<Option<(String, Disk)>> {
+        let (dir, trashed) = (self.root.join(name), trash::parse(name));
+        let id = trashed.map_or(name, |(_, id)| id);
+        if !id.starts_with(PREFIX) || !dir.is_dir() {
+            return Ok(None);
+        }
+        let mut disk = describe(&dir, id)?;
+        disk.trash_ms = trashed.map(|(at_ms, _)| (at_ms, at_ms.saturating_add(self.keep_ms)));
+        let exists = disk.generations.is_empty() || dir.join("data").try_exists()?;
+        Ok(exists.then(|| (id.to_owned(), disk)))
+    }
+
+    /// Changes the description of a volume, if it has a directory.
+    pub(crate) fn change(&self, id: &str, change: impl FnOnce(&mut Disk)) -> io::Result<()> {
+        let mut changes = self.lock();
+        let Some(name) = self.locate(id)?.filter(|_| id.starts_with(PREFIX)) else { return Ok(()) };
+        let dir = self.root.join(name);
+        let before = describe(&dir, id)?;
+        let mut after = before.clone();
+        change(&mut after);
+        if after != before {
+            write(&dir, &after)?;
+            self.note(&mut changes, id, "");
+        }
+        Ok(())
+    }
+
+    /// Records that a new volume is filled. A copy has the generations of its source.
+    pub(crate) fn filled(&self, id: &str, generations: Vec<String>) -> io::Result<()> {
+        self.change(id, |disk| {
+            disk.generations = generations;
+            if disk.generations.is_empty() {
+                disk.add_generation(super::volumes::random());
+            }
+        })
+    }
+
+    /// The complete list.
+    pub(crate) fn report_all(&self) -> io::Result<Vec<Report>> {
+        let (changes, mut names, mut all) = (self.lock(), self.names()?, BTreeMap::new());
+        // A volume comes after, and so hides, a directory of the same id in the trash.
+        names.sort();
+        for name in names {
+            match self.read(&name) {
+                Ok(found) => all.extend(found),
+                Err(error) => tracing::error!(name, %error, "cannot read a volume"),
+            }
+        }
+        let mut pages = Report::pages(all);
+        for page in &mut pages {
+            let gone = changes.iter().filter(|(id, _)| page.lacks(id)).take(PAGE_MAX);
+            page.gone = gone.map(|(id, why)| (id.clone(), (*why).to_owned())).collect();
+        }
+        Ok(pages)
+    }
+
+    /// Some of what has changed since the last call; `None` if nothing has.
+    pub(crate) fn report_changes(&self) -> io::Result<Option<Report>> {
+        let (mut changes, mut report) = (self.lock(), Report::default());
+        for (id, reason) in std::iter::from_fn(|| changes.pop_first()).take(PAGE_MAX) {
+            match self.locate(&id)?.map(|name| self.read(&name)).transpose()?.flatten() {
+                Some((_, disk)) => _ = report.disks.insert(id, disk),
+                None => _ = report.gone.insert(id, reason.to_owned()),
+            }
+        }
+        Ok((report != Report::default()).then_some(report))
+    }
+}

@@ -1,0 +1,191 @@
+//! Removes volumes. A removed volume is renamed to `volumes/deleted-<milliseconds>-<id>`, which needs no free space.
+//! All functions block.
+//!
+//! # Invariants
+//! - `VOL-10` Only [`Disks::purge`] deletes a volume's files: on request, when they have been in the trash for long
+//!   enough, when space is short, or if the agent never finished filling the volume.
+//! - `VOL-11` A volume that was written after the generation which a request names is not removed.
+
+use std::{
+    fs, io,
+    os::unix::fs::DirBuilderExt,
+    sync::{MutexGuard, PoisonError},
+};
+
+use palisade_plan::disks::{CHANGED, Removal};
+
+use super::disks::{Changes, Disks, PREFIX, describe};
+use crate::driver::{Problem, prepare::io_problem};
+
+const DELETED: &str = "deleted-";
+/// What the name of a directory begins with while its files are deleted, so that half a volume is never undeleted.
+const PURGING: &str = "purging-";
+/// Space is short if less than this much, and less than a twentieth of the file system, is free.
+const FREE_BYTES_MIN: u64 = 5 << 30;
+
+/// When a directory entered the trash, and its volume's id.
+pub(super) fn parse(name: &str) -> Option<(u64, &str)> {
+    let (at_ms, id) = name.strip_prefix(DELETED)?.split_once('-')?;
+    Some((at_ms.parse().ok()?, id))
+}
+
+impl Disks {
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        fs::rename(self.root.join(from), self.root.join(to))?;
+        fs::File::open(&self.root)?.sync_all()
+    }
+
+    /// `VOL-10`
+    fn purge(&self, changes: MutexGuard<'_, Changes>, name: &str) -> io::Result<()> {
+        let doomed = format!("{PURGING}{}", name.trim_start_matches(PURGING));
+        let renamed = self.rename(name, &doomed);
+        drop(changes);
+        let _purging = self.purging.lock().unwrap_or_else(PoisonError::into_inner);
+        match renamed.and_then(|()| fs::remove_dir_all(self.root.join(doomed))) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            ended => ended,
+        }
+    }
+
+    /// Moves a volume that nothing runs with to the trash, or purges it.
+    pub(super) fn remove(&self, request: &Removal, wall_ms: u64) -> Result<(), Problem> {
+        let (mut changes, id) = (self.lock(), &request.volume);
+        let fail = |error| io_problem(&format!("cannot delete volume {id}"), &error);
+        self.note(&mut changes, id, "requested");
+        let Some(name) = self.locate(id).map_err(fail)? else { return Ok(()) };
+        let found = self.read(&name).map_err(fail)?.map(|(_, disk)| disk);
+        // `VOL-11`
+        if found.as_ref().is_some_and(|disk| request.is_stale(disk)) {
+            return Err(Problem::new(CHANGED, "it was written after the node's last report"));
+        }
+        // An agent of an earlier release may have finished the copy without describing it.
+        let is_unfinished = found.is_some_and(|disk| disk.generations.is_empty())
+            && !self.root.join(&name).join("user.json").try_exists().map_err(fail)?;
+        if request.purge || is_unfinished || !id.starts_with(PREFIX) {
+            self.purge(changes, &name).map_err(fail)
+        } else if name == *id {
+            self.rename(id, &format!("{DELETED}{wall_ms}-{id}")).map_err(fail)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Creates the directory of a locked volume that no instance has had. `afresh` discards an earlier attempt's files.
+    pub(crate) fn begin_filling(&self, id: &str, afresh: bool) -> io::Result<()> {
+        let dir = self.root.join(id);
+        let label = describe(&dir, id)?.label;
+        if afresh {
+            self.purge(self.lock(), id)?;
+        }
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        self.change(id, |disk| (disk.label, disk.generations) = (label, Vec::new()))
+    }
+
+    /// Takes a volume out of the trash, unless that has happened already.
+    pub(crate) fn undelete(&self, id: &str) -> Result<(), Problem> {
+        let mut changes = self.lock();
+        let fail = |error| io_problem(&format!("cannot undelete volume {id}"), &error);
+        self.note(&mut changes, id, "");
+        let gone = || Problem::new("NOT_FOUND", "the volume is no longer in the trash");
+        self.rename(&self.locate(id).map_err(fail)?.ok_or_else(gone)?, id).map_err(fail)
+    }
+
+    pub(crate) fn is_space_short(&self) -> io::Result<bool> {
+        let disk = rustix::fs::statvfs(&self.root)?;
+        Ok(disk.f_bavail < disk.f_blocks / 20 && disk.f_bavail * disk.f_frsize < FREE_BYTES_MIN)
+    }
+
+    /// Purges what has expired, and then the oldest while space is short.
+    pub(crate) fn empty_trash(
+        &self,
+        wall_ms: u64,
+        mut is_space_short: impl FnMut() -> io::Result<bool>,
+    ) -> io::Result<()> {
+        let (mut names, mut ended) = (self.names()?, Ok(()));
+        names.sort_by_key(|name| parse(name).map(|(at_ms, _)| at_ms));
+        for name in &names {
+            let mut changes = self.lock();
+            if let Some((at_ms, id)) = parse(name) {
+                let has_expired = at_ms.saturating_add(self.keep_ms) <= wall_ms;
+                if !has_expired && !is_space_short()? {
+                    break;
+                }
+                let reason = if has_expired { "expired" } else { "space" };
+                tracing::info!(volume = id, reason, "purging a deleted volume");
+                self.note(&mut changes, id, reason);
+            } else if !name.starts_with(PURGING) {
+                continue;
+            }
+            // One that cannot be deleted must not keep the others.
+            ended = ended.and(self.purge(changes, name));
+        }
+        ended
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// Directories as release 0.3.0 left them.
+    fn disks(ids: &[&str]) -> (tempfile::TempDir, Disks) {
+        let dir = tempfile::tempdir().unwrap();
+        for id in ids {
+            fs::create_dir_all(dir.path().join(id).join("data/rows")).unwrap();
+            fs::write(dir.path().join(id).join("user.json"), r#"{"volume": "db-1.data"}"#).unwrap();
+        }
+        let disks = Disks::new(dir.path().into());
+        (dir, disks)
+    }
+
+    fn remove(disks: &Disks, request: Value, wall_ms: u64) -> Result<(), Problem> {
+        disks.remove(&serde_json::from_value(request).unwrap(), wall_ms)
+    }
+
+    #[test]
+    fn a_stale_request_removes_nothing_and_any_other_can_be_undone() {
+        let (dir, disks) = disks(&["vol_a"]);
+        let known = disks.report_all().unwrap()[0].disks["vol_a"].clone();
+        assert_eq!((known.label.name.as_str(), &known.label.tenant), ("db-1.data", &None));
+        assert_eq!(disks.report_changes().unwrap(), None, "an idle node reports nothing");
+        disks.change("vol_a", |disk| disk.add_generation(1)).unwrap();
+        let stale = json!({"volume": "vol_a", "generation": known.generation(), "purge": true});
+        assert_eq!(remove(&disks, stale, 1).unwrap_err().code, CHANGED, "VOL-11");
+        for _ in 0..2 {
+            remove(&disks, json!({"volume": "vol_a"}), 7).unwrap();
+        }
+        assert_eq!(disks.names().unwrap(), ["deleted-7-vol_a"]);
+        (0..2).for_each(|_| disks.undelete("vol_a").unwrap());
+        assert!(dir.path().join("vol_a/data/rows").exists());
+    }
+
+    #[test]
+    fn the_trash_loses_what_has_expired_and_then_the_oldest_until_there_is_space() {
+        let (_dir, disks) = disks(&["vol_a", "vol_b", "vol_c", "vol_live", "purging-vol_x"]);
+        for (id, at_ms) in [("vol_a", 100), ("vol_b", 20), ("vol_c", 3)] {
+            remove(&disks, json!({"volume": id}), at_ms).unwrap();
+        }
+        let mut is_short = true;
+        disks.empty_trash(disks.keep_ms + 3, || Ok(std::mem::take(&mut is_short))).unwrap();
+        let report = disks.report_changes().unwrap().unwrap();
+        assert_eq!(json!(report.gone), json!({"vol_b": "space", "vol_c": "expired"}));
+        disks.empty_trash(0, || Ok(true)).unwrap();
+        assert_eq!(disks.names().unwrap(), ["vol_live"]);
+    }
+
+    #[test]
+    fn only_an_unfinished_copy_skips_the_trash() {
+        let (dir, disks) = disks(&[]);
+        for id in ["vol_half", "vol_whole"] {
+            disks.begin_filling(id, true).unwrap();
+            fs::create_dir(dir.path().join(id).join("data")).unwrap();
+        }
+        disks.filled("vol_whole", Vec::new()).unwrap();
+        for id in ["vol_half", "vol_whole"] {
+            remove(&disks, json!({"volume": id}), 1).unwrap();
+        }
+        assert_eq!(disks.names().unwrap(), ["deleted-1-vol_whole"]);
+    }
+}

@@ -1,0 +1,200 @@
+//! What a volume's directory says about itself, and how agents report that. See `docs/internals/volumes.md`.
+
+use std::{cmp::Ordering, collections::BTreeMap};
+
+use serde::{Deserialize, Serialize};
+
+/// The entry of a node's `drivers` that says that its agent reports its volumes, checks deletions and has a trash.
+pub const CAPABILITY: &str = "volumes.v2";
+/// The key in a node's `hostConfig` with the [`Label`]s that its agent must write, by volume id.
+pub const LABELS_KEY: &str = "volumeLabels";
+/// The label of an instance that must not start, with the reason. One that runs already keeps running.
+pub const WAIT_LABEL: &str = "palisade.volumeWait";
+/// The code of a deletion that names another generation than the disk has.
+pub const CHANGED: &str = "VOLUME_CHANGED";
+/// The most volumes in one [`Report`].
+pub const PAGE_MAX: usize = 100;
+/// The longest list of generations.
+pub const GENERATIONS_MAX: usize = 12;
+/// How many generations a copy inherits. It keeps them for ever, so it can always be compared with its source.
+const INHERITED: usize = 4;
+
+/// Whose data a directory holds.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct Label {
+    /// The volume's name. It has a `~` if the directory is a copy, or was replaced by one.
+    pub name: String,
+    /// Its tenant; empty for the cluster. Absent if that is not known, as in a directory of release 0.3.0.
+    pub tenant: Option<String>,
+    /// Identifies its data through moves and restores.
+    pub lineage: String,
+    /// Its tenant was removed, so a later tenant of that name must not get it.
+    pub is_orphan: bool,
+}
+
+/// The description of a volume's directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct Disk {
+    /// Whose it is.
+    pub label: Label,
+    /// The app of its last user.
+    pub app: String,
+    /// A random id for each start of a writer, the newest last. Empty in a copy that is not completely filled.
+    pub generations: Vec<String>,
+    /// If it is in the trash: since when and until when, in milliseconds of the node's wall clock.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trash_ms: Option<(u64, u64)>,
+}
+
+/// A volume's name without the suffix of a copy.
+#[must_use]
+pub fn plain_name(name: &str) -> &str {
+    name.split('~').next().unwrap_or_default()
+}
+
+impl Disk {
+    /// The newest generation, or an empty text.
+    #[must_use]
+    pub fn generation(&self) -> &str {
+        self.generations.last().map_or("", String::as_str)
+    }
+
+    /// Records that a writer starts.
+    pub fn add_generation(&mut self, random: u64) {
+        self.generations.push(format!("{:012x}", random >> 16));
+        if self.generations.len() > GENERATIONS_MAX {
+            self.generations.remove(INHERITED);
+        }
+    }
+
+    /// Records that a move takes its last pass, and returns the generations of the copy. From here on, the copy may be
+    /// the newer one, whatever becomes of this node or of the cluster's records.
+    pub fn hand_over(&mut self) -> Vec<String> {
+        self.label.name = format!("{}~old", plain_name(&self.label.name));
+        self.generations[self.generations.len().saturating_sub(INHERITED)..].to_vec()
+    }
+
+    /// Whether it says that it is the volume which instances get.
+    #[must_use]
+    pub fn is_current(&self) -> bool {
+        let Label { name, tenant, is_orphan, .. } = &self.label;
+        tenant.is_some() && !is_orphan && !name.is_empty() && !name.contains('~')
+    }
+
+    /// Whether it says that another copy has taken its place.
+    #[must_use]
+    pub fn is_replaced(&self) -> bool {
+        self.label.name.contains("~old")
+    }
+
+    /// `Greater` if it has all that was written to `other`, and more. `None` if each has writes that the other lacks.
+    #[must_use]
+    pub fn compare(&self, other: &Self) -> Option<Ordering> {
+        let covers = |a: &Self, b: &Self| a.generations.iter().any(|one| one == b.generation());
+        match (covers(self, other), covers(other, self)) {
+            (true, true) => Some(Ordering::Equal),
+            (true, false) => Some(Ordering::Greater),
+            (false, true) => Some(Ordering::Less),
+            (false, false) => None,
+        }
+    }
+}
+
+/// The payload of the command `volume.delete`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct Removal {
+    /// The volume's id.
+    pub volume: String,
+    /// The newest generation that the cluster knows. A replica before 0.4.0 names none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub generation: Option<String>,
+    /// Delete it at once, also from the trash.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub purge: bool,
+}
+
+impl Removal {
+    /// Whether the volume was written after what the cluster knows of it, in which case it must stay.
+    #[must_use]
+    pub fn is_stale(&self, disk: &Disk) -> bool {
+        self.generation.as_ref().is_some_and(|known| known != disk.generation())
+    }
+}
+
+/// Some of a node's volumes. A session begins with a complete list in pages, and continues with what changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct Report {
+    /// By volume id.
+    pub disks: BTreeMap<String, Disk>,
+    /// Why each of these volumes no longer exists: `requested`, `expired` or `space`.
+    pub gone: BTreeMap<String, String>,
+    /// In a page of the complete list, the last id of the page before; empty in the first.
+    pub after: Option<String>,
+    /// It is the last page of the complete list.
+    pub is_last: bool,
+}
+
+impl Report {
+    /// The pages of a complete list. There is at least one.
+    #[must_use]
+    pub fn pages(disks: BTreeMap<String, Disk>) -> Vec<Self> {
+        let (mut pages, mut rest) = (Vec::<Self>::new(), disks.into_iter());
+        while pages.last().is_none_or(|page| !page.is_last) {
+            let after = pages.last().and_then(|page| page.disks.keys().next_back().cloned());
+            pages.push(Self {
+                disks: rest.by_ref().take(PAGE_MAX).collect(),
+                after: Some(after.unwrap_or_default()),
+                is_last: rest.len() == 0,
+                ..Self::default()
+            });
+        }
+        pages
+    }
+
+    /// Whether it is the page that would list this volume, and does not.
+    #[must_use]
+    pub fn lacks(&self, id: &String) -> bool {
+        self.after.as_ref().is_some_and(|after| id > after)
+            && (self.is_last || self.disks.keys().next_back().is_some_and(|last| id < last))
+            && !self.disks.contains_key(id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_stays_comparable_with_its_source_however_often_it_restarts() {
+        let mut source = Disk::default();
+        (1..30).for_each(|n| source.add_generation(n << 16));
+        let mut copy = Disk { generations: source.hand_over(), ..Disk::default() };
+        assert_eq!(copy.compare(&source), Some(Ordering::Equal));
+        (30..90).for_each(|n| copy.add_generation(n << 16));
+        assert_eq!(copy.generations.len(), GENERATIONS_MAX);
+        assert_eq!(copy.compare(&source), Some(Ordering::Greater));
+        assert_eq!(source.compare(&copy), Some(Ordering::Less));
+        source.add_generation(90 << 16);
+        assert_eq!(copy.compare(&source), None);
+    }
+
+    #[test]
+    fn exactly_one_page_lacks_each_absent_volume() {
+        for count in [0, PAGE_MAX, 2 * PAGE_MAX + 1] {
+            let disks = (0..count).map(|n| (format!("{:04}", 2 * n + 1), Disk::default()));
+            let pages = Report::pages(disks.collect());
+            for n in 0..=2 * count {
+                let lacking = pages.iter().filter(|page| page.lacks(&format!("{n:04}")));
+                assert_eq!(lacking.count(), usize::from(n % 2 == 0), "{n} of {count}");
+            }
+        }
+    }
+}

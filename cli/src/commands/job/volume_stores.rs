@@ -1,0 +1,83 @@
+//! `palisade volume-store show`. The volumes module declares the other subcommands.
+
+use clap::Subcommand;
+use jiff::Timestamp;
+use palisade_client::{BASE, Call, segment};
+use serde_json::{Value, json};
+
+use super::{below, follow};
+use crate::{
+    Global, Session,
+    output::{self, Failure, Format, Outcome, Table, cell, human, text},
+};
+
+/// The subcommands of `volume-store` that do more than call one method.
+#[derive(Debug, Subcommand)]
+#[non_exhaustive]
+pub enum VolumeStoreCommand {
+    /// List the volumes that a store has backups of, also in a new cluster
+    #[non_exhaustive]
+    Show {
+        /// The store's name
+        store: String,
+        /// The node that reads it, which needs restic [default: any]
+        #[arg(long)]
+        node: Option<String>,
+    },
+}
+
+fn table(all: &[&Value]) -> String {
+    let mut table = Table::new(&["VOLUME", "TENANT", "BACKUPS", "NEWEST", "AGE", "SIZE", "GROUP"]);
+    for one in all {
+        let mut cells =
+            ["/volume", "/tenant", "/backups", "/backup"].map(|at| cell(one, at)).to_vec();
+        cells.push(human::age(text(one, "/createdAt"), Timestamp::now()));
+        cells.extend([
+            one["bytes"].as_u64().map(human::bytes).unwrap_or_default(),
+            cell(one, "/group"),
+        ]);
+        if one["error"] != "" {
+            "unknown".clone_into(&mut cells[2]);
+        }
+        table.row(cells);
+    }
+    table.render()
+}
+
+impl VolumeStoreCommand {
+    /// Adds the subcommands to a top-level command, if it is `volume-store`.
+    #[must_use]
+    pub fn add_to(command: clap::Command) -> clap::Command {
+        match command.get_about().filter(|_| command.get_name() == "volume-store").cloned() {
+            Some(about) => Self::augment_subcommands(command).about(about),
+            None => command,
+        }
+    }
+
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// The store or one of its repositories cannot be read.
+    pub fn run(self, global: &Global) -> Outcome {
+        let (Self::Show { store, node }, session) = (self, &Session::new(global.clone()));
+        session.run(async {
+            let (client, path) =
+                (session.client()?, format!("{BASE}/volume-stores/{}/survey", segment(&store)));
+            let job = client.call(Call::post(path).json(json!({ "node": node }))).await?.body;
+            let ended = follow::wait(session, &client, &job).await;
+            let steps = client.list(below(&job, "/steps")).await?;
+            let outputs = steps.iter().filter_map(|step| step["output"].as_object());
+            let all: Vec<&Value> = outputs.flat_map(|all| all.values()).collect();
+            match session.format() {
+                _ if ended.is_err() && all.is_empty() => {}
+                format @ (Format::Json | Format::Yaml) => {
+                    output::data(output::render_value(format, &json!(all))?.as_bytes())?;
+                }
+                _ => output::data(table(&all).as_bytes())?,
+            }
+            ended?;
+            let unread = all.iter().find(|one| one["error"] != "");
+            unread.map_or(Ok(()), |one| Err(Failure::new(output::Exit::Error, cell(one, "/error"))))
+        })
+    }
+}

@@ -1,0 +1,78 @@
+//! Prepares a restored or recovered state. Only the records go back in time: nodes, their keys and their disks do not.
+
+use palisade_contract::{
+    Result,
+    node_spec::{self, NODE_SPEC_KIND},
+};
+use palisade_jobs::UnfinishedJob;
+use palisade_state::{Tx, View};
+
+/// Records of one transaction, few enough that large ones fit.
+const BATCH: usize = 10;
+/// The templates of the jobs that move or delete data or machines. What they still had to do may be harmful now.
+const CANCELLED: [&str; 10] = [
+    "move",
+    "last-pass",
+    "switch",
+    "restore",
+    "import",
+    "undelete",
+    "backup",
+    "down",
+    "drain",
+    "provision",
+];
+
+/// Commits a transaction, and returns the state after it.
+pub type Commit<'a> = &'a mut dyn FnMut(Tx) -> Result<View>;
+
+fn each<T>(
+    items: &[T],
+    (view, commit): (&mut View, Commit<'_>),
+    change: impl Fn(&mut Tx, &T) -> Result<()>,
+) -> Result<()> {
+    for batch in items.chunks(BATCH) {
+        let mut tx = Tx::new(view.clone());
+        batch.iter().try_for_each(|item| change(&mut tx, item))?;
+        if !tx.is_empty() {
+            *view = commit(tx)?;
+        }
+    }
+    Ok(())
+}
+
+/// Runs before the first replica of a new epoch starts. `as_of_ms` is the wall-clock time of the records. With
+/// `awaits_agents`, each agent gets time to find the cluster before its node is lost.
+///
+/// # Errors
+/// A record cannot be read, or a commit fails.
+pub fn prepare(
+    mut view: View,
+    as_of_ms: u64,
+    awaits_agents: bool,
+    commit: Commit<'_>,
+) -> Result<()> {
+    if awaits_agents {
+        each(
+            &palisade_inventory::nodes_to_await(&view)?,
+            (&mut view, commit),
+            palisade_inventory::await_agent,
+        )?;
+    }
+    each(&palisade_inventory::remaining_nodes(&view)?, (&mut view, commit), |tx, node| {
+        palisade_inventory::expect_newer_key(tx, node, as_of_ms)?;
+        palisade_volumes::await_report(tx, node)
+    })?;
+    each(
+        &palisade_volumes::volume_ids(&view)?,
+        (&mut view, commit),
+        palisade_volumes::await_confirmation,
+    )?;
+    let mut jobs = UnfinishedJob::all(&mut Tx::new(view.clone()), None)?;
+    jobs.retain(|job| CANCELLED.contains(&job.template.as_str()));
+    each(&jobs, (&mut view, commit), |tx, job| job.abort(tx, "the cluster restore"))?;
+    // `SPEC-2`: an agent ignores its spec until that has a fence of the new epoch.
+    each(&node_spec::nodes(&view), (&mut view, commit), |tx, node| {
+        Ok(tx.enqueue(NODE_SPEC_KIND, node)?)
+    })
+}

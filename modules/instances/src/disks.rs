@@ -1,0 +1,145 @@
+//! What nodes have reported about their volumes, and which instances must wait because of it.
+//!
+//! # Invariants
+//! - `VOL-12` After a cluster restore, no instance starts with a volume, and no volume is deleted, until its node has
+//!   reported. No instance starts on a copy while a newer one is known.
+//!
+//! Each function fails if a record cannot be read or written.
+
+use palisade_contract::{
+    NodeId, Result,
+    instance_options::Mount,
+    node::{InstanceSpec, Node},
+    upgrade::require_release,
+};
+pub use palisade_plan::disks::Disk;
+use palisade_plan::disks::{CAPABILITY, WAIT_LABEL, plain_name};
+use palisade_state::{Index, Table, View, planted};
+use serde::{Deserialize, Serialize};
+
+use crate::volumes::{BY_NAME, VOLUMES, VolumeRow};
+
+/// A volume's directory on a node, as last reported.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct DiskRow {
+    /// The node's id.
+    pub node: String,
+    /// The volume's id.
+    pub id: String,
+    /// The volume's tenant. This and the following fields outlive its record, for the trash.
+    pub tenant: String,
+    /// The volume's name.
+    pub name: String,
+    /// Its last measured size.
+    pub bytes: Option<u64>,
+    /// When it was created, in wall-clock milliseconds.
+    pub created_at_ms: u64,
+    /// Its tenant was removed, and it is now the cluster's.
+    pub is_orphan: bool,
+    /// What the directory says.
+    pub disk: Disk,
+}
+
+/// The index of directories by their volume's id.
+pub const BY_ID: &str = "id";
+
+/// By `<node>/<volume>`. The index [`BY_NAME`] has names without the suffix of a copy.
+pub const DISKS: Table<String, DiskRow> = Table::new(
+    "volume_disks",
+    &[
+        Index { name: BY_ID, keys: |row: &DiskRow| vec![row.id.clone()] },
+        Index { name: BY_NAME, keys: |row: &DiskRow| vec![plain_name(&row.name).to_owned()] },
+    ],
+);
+
+/// The index, and its only key, of the nodes that new volumes wait for.
+pub const EXPECTED: &str = "expected";
+
+/// The nodes that have not reported their volumes since the cluster was restored, by id. The value is false once the node
+/// is lost.
+pub const UNREPORTED: Table<String, bool> = Table::new(
+    "volume_unreported",
+    &[Index { name: EXPECTED, keys: |is: &bool| Vec::from_iter(is.then(|| EXPECTED.to_owned())) }],
+);
+
+impl DiskRow {
+    /// Its key in [`DISKS`].
+    #[must_use]
+    pub fn key(&self) -> String {
+        format!("{}/{}", self.node, self.id)
+    }
+
+    /// Whether it is in its node's trash.
+    #[must_use]
+    pub fn is_deleted(&self) -> bool {
+        self.disk.trash_ms.is_some()
+    }
+
+    /// Takes it from a tenant that is being removed, under a name that no instance asks for.
+    pub fn orphan(&mut self) {
+        self.name = format!("{}~of-{}", plain_name(&self.name), std::mem::take(&mut self.tenant));
+        self.is_orphan = true;
+    }
+}
+
+impl VolumeRow {
+    /// The key of its directory in [`DISKS`].
+    #[must_use]
+    pub fn disk_key(&self) -> String {
+        format!("{}/{}", self.node.as_ref().map_or("", NodeId::as_str), self.id)
+    }
+}
+
+/// Fails while a replica is too old for the reports of volumes.
+pub fn require_upgraded(view: &View) -> Result<()> {
+    require_release(view, 4, "reports of volumes")
+}
+
+/// Whether a node's agent reports its volumes, checks deletions and has a trash.
+#[must_use]
+pub fn is_capable(node: &Node) -> bool {
+    node.facts.drivers.iter().any(|name| name == CAPABILITY)
+}
+
+/// Whether a volume's node has not reported since the cluster was restored. Its machine may have joined again meanwhile.
+pub fn is_unreported(view: &View, volume: &VolumeRow) -> Result<bool> {
+    let Some(node) = &volume.node else { return Ok(false) };
+    Ok(UNREPORTED.get(view, &node.key())?.is_some()
+        || (volume.upkeep.is_unconfirmed && !DISKS.by_index(view, BY_ID, &volume.id)?.is_empty()))
+}
+
+/// `VOL-12`: why a volume may not have the newest data, if it may not.
+pub fn doubt(view: &View, volume: &VolumeRow) -> Result<Option<String>> {
+    let VolumeRow { name, node_name, upkeep, .. } = volume;
+    let is_any_expected =
+        || UNREPORTED.by_index_behind(view, EXPECTED, EXPECTED, "").next().is_some();
+    Ok(if planted::named("records-trusted") {
+        None
+    } else if !upkeep.conflict.is_empty() {
+        Some(upkeep.conflict.clone())
+    } else if is_unreported(view, volume)? {
+        Some(format!(
+            "the cluster was restored, and node {node_name} has not reported volume {name} yet"
+        ))
+    } else if !volume.used && is_any_expected() {
+        Some(format!(
+            "the cluster was restored, and a node that has not reported yet may have volume {name}; see `palisade doctor`"
+        ))
+    } else {
+        None
+    })
+}
+
+/// Keeps an instance from starting while there is [`doubt`] about one of its volumes.
+pub fn hold(view: &View, instance: &mut InstanceSpec, mounts: &[Mount]) -> Result<()> {
+    for mount in mounts {
+        if let Some(volume) = VOLUMES.get(view, &mount.volume)?
+            && let Some(why) = doubt(view, &volume.value)?
+        {
+            instance.labels.insert(WAIT_LABEL.to_owned(), why);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,156 @@
+//! Corrects the record of one volume by what its directory says.
+
+use palisade_contract::{
+    Context, Result,
+    node::{Node, NodePhase},
+};
+use palisade_instances::{
+    disks::{DISKS, Disk, DiskRow},
+    upkeep::UPKEEP_KIND,
+    volumes::{self, VOLUMES, VolumeRow},
+};
+use palisade_state::{Tx, planted};
+use palisade_workloads::volume_users::{Users, discard_volume, wake_deletion};
+use serde_json::json;
+
+use super::conflict;
+use crate::claims;
+
+/// A node has a volume. `is_first` is true of its first list since a restore, when the disk is newer than the records.
+pub(super) fn present(
+    cx: &Context,
+    tx: &mut Tx,
+    (node, is_first): (&Node, bool),
+    before: Option<&Disk>,
+    row: &DiskRow,
+) -> Result<()> {
+    let Some(recorded) = tx.get(&VOLUMES, &row.id)? else {
+        return found(cx, tx, (node, is_first), row);
+    };
+    if recorded.disk_key() != row.key() {
+        return Ok(());
+    }
+    let mut volume = recorded.clone();
+    (volume.upkeep.is_missing, volume.upkeep.is_unconfirmed) = (false, false);
+    if is_first || recorded.upkeep.is_unconfirmed {
+        catch_up(tx, &mut volume, before, &row.disk)?;
+    }
+    if volume == recorded {
+        return Ok(());
+    }
+    claims::save(tx, std::slice::from_ref(&volume))?;
+    conflict::settle(cx, tx, &volume)
+}
+
+/// Gives a volume the node that reports it, if its record names none that can have its data. Otherwise the node has a
+/// clone of the directory.
+pub(super) fn relocate(cx: &Context, tx: &mut Tx, node: &Node, row: &DiskRow) -> Result<()> {
+    let Some(mut volume) = tx.get(&VOLUMES, &row.id)?.filter(|one| one.disk_key() != row.key())
+    else {
+        return Ok(());
+    };
+    let home = volume.node.as_ref().map(|id| cx.ports.nodes.get()?.find_in(tx, id.as_str()));
+    let is_removed =
+        home.transpose()?.flatten().is_none_or(|home| home.phase == NodePhase::Retired);
+    let last = tx.get(&DISKS, &volume.disk_key())?.unwrap_or_default().disk;
+    let is_own = node.tenant.is_empty() || node.tenant == volume.tenant;
+    let is_older = row.disk.compare(&last) == Some(std::cmp::Ordering::Less);
+    if !is_own || !(is_removed || conflict::is_unused(tx, &volume)?) {
+        return Ok(());
+    }
+    tx.delete(&DISKS, &volume.disk_key())?;
+    if volume.node_name != node.name {
+        Users::of(tx, std::slice::from_ref(&volume))?.displace(tx, &mut volume)?;
+    }
+    (volume.node, volume.node_name) = (Some(node.id.clone()), node.name.clone());
+    volume.used |= !row.disk.generations.is_empty();
+    volume.upkeep.is_contested |= is_older && !volume.is_aside();
+    claims::save(tx, std::slice::from_ref(&volume))?;
+    conflict::settle(cx, tx, &volume)
+}
+
+/// Learns what happened to a volume after the backup from which the cluster was restored.
+fn catch_up(tx: &mut Tx, volume: &mut VolumeRow, before: Option<&Disk>, disk: &Disk) -> Result<()> {
+    let is_written = disk.generation() != before.map_or("", Disk::generation);
+    let is_promoted = disk.is_current() && !before.is_some_and(Disk::is_current);
+    volume.used |= is_written;
+    if volume.deletion.is_none() && !volume.is_aside() {
+        volume.upkeep.is_contested |= disk.is_replaced();
+    } else if (is_written || is_promoted) && !planted::named("restore-keeps-deleting") {
+        let upkeep = &mut volume.upkeep;
+        (upkeep.is_incomplete, upkeep.expires_ms) = (false, None);
+        (upkeep.is_found, upkeep.is_contested) = (true, disk.is_current());
+        volume.deletion = None;
+        volume.set_aside("found");
+    } else if let Some(deletion) = &mut volume.deletion {
+        // The result of an earlier command no longer describes the disk.
+        deletion.revision = tx.view().revision();
+        wake_deletion(tx, &volume.id)?;
+    }
+    Ok(())
+}
+
+/// Creates the record of a volume that the cluster does not know.
+fn found(cx: &Context, tx: &mut Tx, (node, is_first): (&Node, bool), row: &DiskRow) -> Result<()> {
+    if planted::named("found-volume-ignored") {
+        return Ok(());
+    }
+    let (mut volume, disk) =
+        (VolumeRow::new(cx, tx.view(), &row.tenant, row.name.clone()), &row.disk);
+    (volume.id, volume.used) = (row.id.clone(), true);
+    (volume.node, volume.node_name) = (Some(node.id.clone()), node.name.clone());
+    (volume.upkeep.is_found, volume.upkeep.lineage) = (true, disk.label.lineage.clone());
+    if !row.is_orphan {
+        volume.set_aside("found");
+    }
+    if disk.generations.is_empty() {
+        tx.put(&VOLUMES, &volume.id, &volume)?;
+        return discard_volume(tx, &volume.id);
+    }
+    match volumes::find_in(tx, &volume.tenant, volume.plain_name())? {
+        _ if row.is_orphan || disk.label.tenant.is_none() => {}
+        // It keeps the name from going to an empty volume while the copy that replaced it is away.
+        None if disk.is_replaced() => {
+            (volume.name, volume.upkeep.is_contested) = (volume.plain_name().to_owned(), true);
+        }
+        None => volume.upkeep.is_contested = disk.is_current(),
+        Some(current) => {
+            volume.upkeep.is_contested =
+                disk.is_current() && (is_first || challenges(tx, disk, &current)?);
+        }
+    }
+    let data = json!({ "volume": volume.id, "name": volume.plain_name(), "node": node.id, "app": disk.app });
+    tx.publish("volume.found", &volume.tenant, format!("volume/{}", volume.id), &data);
+    tx.enqueue(UPKEEP_KIND, &volume.id)?;
+    claims::save(tx, std::slice::from_ref(&volume))?;
+    conflict::settle(cx, tx, &volume)
+}
+
+/// Whether a directory on a machine that joins may be what the instances of `current` should get. It is not if the user
+/// has given it up, and has started again with an empty or a restored volume.
+fn challenges(tx: &mut Tx, disk: &Disk, current: &VolumeRow) -> Result<bool> {
+    let own = tx.get(&DISKS, &current.disk_key())?.unwrap_or_default().disk;
+    let upkeep = &current.upkeep;
+    Ok(upkeep.is_contested
+        || upkeep.is_found
+        || upkeep.is_missing
+        || upkeep.is_unconfirmed
+        || own.generations.iter().any(|one| disk.generations.contains(one))
+        || conflict::is_unused(tx, current)?)
+}
+
+/// A directory is in the trash, or gone.
+pub(super) fn absent(cx: &Context, tx: &mut Tx, row: &DiskRow) -> Result<()> {
+    let found = tx.get(&VOLUMES, &row.id)?.filter(|one| one.disk_key() == row.key());
+    let Some(mut volume) = found else { return Ok(()) };
+    if volume.deletion.is_some() {
+        return wake_deletion(tx, &volume.id);
+    } else if volume.upkeep.is_missing && !volume.upkeep.is_unconfirmed {
+        return Ok(());
+    }
+    (volume.upkeep.is_missing, volume.upkeep.is_unconfirmed) = (true, false);
+    volume.used |= !row.disk.generations.is_empty();
+    claims::save(tx, std::slice::from_ref(&volume))?;
+    tx.enqueue(UPKEEP_KIND, &volume.id)?;
+    conflict::settle(cx, tx, &volume)
+}

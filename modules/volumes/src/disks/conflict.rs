@@ -1,0 +1,126 @@
+//! Decides which of several copies of a volume instances get (`VOL-12`).
+//!
+//! A record is *contested* if its directory contradicts it: the record has the plain name and the directory says that it
+//! was replaced, or the record is set aside and the directory has the plain name. A copy of the second kind is a *rival*.
+
+use std::cmp::Ordering::{Equal, Greater, Less};
+
+use palisade_contract::{Context, Result};
+use palisade_instances::{
+    disks::{self, DISKS, Disk},
+    volumes::{self, BY_NAME, CONTESTED, VOLUMES, VolumeRow},
+};
+use palisade_state::Tx;
+use palisade_workloads::volume_users::{Users, discard_volume};
+
+use crate::{claims, switch};
+
+/// How many rivals a message names.
+const NAMED_MAX: usize = 3;
+
+fn disk_of(tx: &mut Tx, volume: &VolumeRow) -> Result<Disk> {
+    Ok(tx.get(&DISKS, &volume.disk_key())?.unwrap_or_default().disk)
+}
+
+/// Whether nothing can have been written to a volume.
+pub(super) fn is_unused(tx: &mut Tx, volume: &VolumeRow) -> Result<bool> {
+    Ok(!volume.used && !volume.maybe_used && disk_of(tx, volume)?.generations.is_empty())
+}
+
+/// The rivals for a volume's plain name.
+fn rivals(tx: &mut Tx, of: &VolumeRow) -> Result<Vec<VolumeRow>> {
+    let all = tx.by_index(&VOLUMES, CONTESTED, of.plain_name())?.into_iter().map(|(_, row)| row);
+    Ok(all
+        .filter(|one| one.tenant == of.tenant && one.is_aside() && one.deletion.is_none())
+        .collect())
+}
+
+/// Ends a conflict in favour of `chosen`, which the caller saves. The others are kept as ordinary copies.
+pub(crate) fn choose(tx: &mut Tx, chosen: &mut VolumeRow) -> Result<()> {
+    let mut others = rivals(tx, chosen)?;
+    others.iter_mut().chain([chosen]).for_each(|one| one.upkeep.end_conflict());
+    claims::save(tx, &others)
+}
+
+/// Gives a volume's plain name to the copy with the newest data, or records why the user must choose.
+pub(crate) fn settle(cx: &Context, tx: &mut Tx, of: &VolumeRow) -> Result<()> {
+    let mut rivals = rivals(tx, of)?;
+    rivals.retain(|one| !one.upkeep.is_missing);
+    let current = volumes::find_in(tx, &of.tenant, of.plain_name())?.or_else(|| {
+        let mut first = rivals.pop()?;
+        (first.name, first.upkeep.is_contested) = (of.plain_name().to_owned(), false);
+        Some(first)
+    });
+    let Some(mut current) = current else { return Ok(()) };
+    let (own, is_known) = (disk_of(tx, &current)?, !disks::is_unreported(tx.view(), &current)?);
+    if is_known
+        && rivals.is_empty()
+        && current.upkeep.is_contested
+        && has_unused_copy(tx, &current, &own)?
+    {
+        current.upkeep.is_contested = false;
+    }
+    let is_unused = is_unused(tx, &current)?;
+    let is_superseded = current.upkeep.is_contested || current.upkeep.is_missing || is_unused;
+    if let [rival] = rivals.as_mut_slice()
+        && is_known
+    {
+        let is_busy = current.upkeep.job.is_some()
+            || rival.upkeep.job.is_some()
+            || Users::of(tx, std::slice::from_ref(&current))?.has_task();
+        match disk_of(tx, rival)?.compare(&own) {
+            Some(Less | Equal) if !is_superseded => {
+                rival.upkeep.is_contested = false;
+                claims::save(tx, &std::mem::take(&mut rivals))?;
+            }
+            Some(Less) => {}
+            order if !is_busy && (is_superseded || order == Some(Greater)) => {
+                let is_found = current.upkeep.is_found;
+                switch::replace(cx, tx, Some(&mut current), rival)?;
+                rival.upkeep.is_found = is_found;
+                claims::save(tx, &[current.clone(), rival.clone()])?;
+                return if is_unused { discard_volume(tx, &current.id) } else { Ok(()) };
+            }
+            _ => {}
+        }
+    }
+    current.upkeep.conflict = describe(&current, &rivals);
+    claims::save(tx, &[current])
+}
+
+/// Whether a volume was handed over to a copy that never took its place, so that it is still the newest.
+fn has_unused_copy(tx: &mut Tx, volume: &VolumeRow, own: &Disk) -> Result<bool> {
+    for (_, row) in tx.by_index(&DISKS, BY_NAME, &volume.name)? {
+        if row.tenant == volume.tenant
+            && own.label.name.ends_with("~old")
+            && !row.is_deleted()
+            && row.disk.label.name.contains("~copy")
+            && row.disk.compare(own) == Some(Equal)
+            && tx.get(&disks::UNREPORTED, &row.node)?.is_none()
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn describe(current: &VolumeRow, rivals: &[VolumeRow]) -> String {
+    let (VolumeRow { name, node_name, .. }, flag) = (current, claims::tenant_flag(&current.tenant));
+    let choice = |one: &VolumeRow| {
+        format!("`palisade volume switch {}{flag}` (on {})", one.name, one.node_name)
+    };
+    if !rivals.is_empty() {
+        let choices = Vec::from_iter(rivals.iter().take(NAMED_MAX).chain([current]).map(choice));
+        format!(
+            "volume {name} has copies with different data, which are all kept; choose one with {}",
+            choices.join(" or ")
+        )
+    } else if current.upkeep.is_contested {
+        format!(
+            "volume {name} on {node_name} was replaced by a newer copy that no node has reported; bring that copy's \
+             node back or join it again, or go back to this data with `palisade volume switch {name}{flag}`"
+        )
+    } else {
+        String::new()
+    }
+}

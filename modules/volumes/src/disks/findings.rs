@@ -1,0 +1,107 @@
+//! The differences between the records and the disks, for `doctor`.
+
+use palisade_contract::{Context, Finding, Result, Severity, node::NodePhase};
+use palisade_instances::{
+    disks::{BY_ID, DISKS, UNREPORTED},
+    volumes::{VOLUMES, VolumeRow},
+};
+use palisade_state::View;
+
+use crate::claims::tenant_flag;
+
+/// So many differences get a finding each.
+const FINDINGS_MAX: usize = 50;
+
+fn finding(check: &str, severity: Severity, message: String, fix: String) -> Finding {
+    Finding { check: format!("volumes.{check}"), severity, message, fix, count: None }
+}
+
+fn node_name(cx: &Context, view: &View, id: &str) -> Result<Option<String>> {
+    let node = cx.ports.nodes.get()?.find(view, id)?;
+    Ok(node.filter(|node| node.phase != NodePhase::Retired).map(|node| node.name))
+}
+
+fn difference(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Finding>> {
+    let (VolumeRow { id, name, tenant, node_name: node, upkeep, .. }, mut is_deleted) =
+        (volume, false);
+    let run = |verb: &str| format!("`palisade volume {verb} {name}{}`", tenant_flag(tenant));
+    let what = format!("volume {}", format!("{tenant}/{name}").trim_start_matches('/'));
+    let mut clone = None;
+    for (key, row) in DISKS.by_index(view, BY_ID, id)? {
+        if key == volume.disk_key() {
+            is_deleted = row.value.is_deleted();
+        } else if !row.value.is_deleted() {
+            clone = clone.or(node_name(cx, view, &row.value.node)?);
+        }
+    }
+    Ok(Some(if !upkeep.conflict.is_empty() {
+        let (_, fix) = upkeep.conflict.split_once("; ").unwrap_or_default();
+        let message =
+            format!("{what} on {node} may lack the newest data, so no instance starts with it");
+        finding("conflict", Severity::Error, message, fix.to_owned())
+    } else if let Some(other) = clone {
+        let fix = format!(
+            "if {other} replaces {node}, run `palisade node rm {node}` and restart the agent of {other}; otherwise move \
+             volumes/{id} out of the data directory of {other}, and restart its agent"
+        );
+        finding(
+            "cloned",
+            Severity::Warning,
+            format!("{what} is on {node}, and {other} has its directory too"),
+            fix,
+        )
+    } else if upkeep.is_missing && upkeep.job.is_none() {
+        let (state, back) = match is_deleted {
+            true => ("in the trash of", format!("`palisade volume undelete {id}`")),
+            false => ("missing from", run("restore --switch")),
+        };
+        let fix = format!("bring it back with {back}, or forget it with {}", run("rm --force"));
+        finding("missing", Severity::Error, format!("{what} is {state} {node}"), fix)
+    } else if upkeep.is_found && !upkeep.is_contested {
+        let keep = match volume.is_aside() {
+            true => format!("give it to the instances with {}", run("switch")),
+            false => format!("deploy its workload again, or keep it with {}", run("switch")),
+        };
+        let fix = format!("{keep}, or delete it with {}", run("rm"));
+        finding(
+            "found",
+            Severity::Warning,
+            format!("{node} has {what}, which the records lacked"),
+            fix,
+        )
+    } else {
+        return Ok(None);
+    }))
+}
+
+pub(crate) fn all(cx: &Context, view: &View) -> Result<Vec<Finding>> {
+    let (mut found, mut nodes) = (Vec::new(), Vec::new());
+    for (_, row) in VOLUMES.all(view)?.into_iter().filter(|(_, row)| row.value.deletion.is_none()) {
+        found.extend(difference(cx, view, &row.value)?);
+    }
+    found.sort_by_key(|one| one.severity != Severity::Error);
+    if found.len() > FINDINGS_MAX {
+        let message = format!(
+            "{} more volumes differ from their records",
+            found.split_off(FINDINGS_MAX).len()
+        );
+        found.push(finding(
+            "different",
+            Severity::Warning,
+            message,
+            "see `palisade volume ls`".to_owned(),
+        ));
+    }
+    for (id, _) in UNREPORTED.all(view)?.into_iter().take(FINDINGS_MAX) {
+        nodes.extend(node_name(cx, view, &id)?);
+    }
+    if !nodes.is_empty() {
+        let message = format!(
+            "nodes have not reported their volumes since the restore: {}",
+            nodes.join(", ")
+        );
+        let fix = "start their agents; if a machine is gone for good, run `palisade node rm --force NODE`";
+        found.push(finding("unreported", Severity::Warning, message, fix.to_owned()));
+    }
+    Ok(found)
+}

@@ -1,0 +1,47 @@
+//! Sends each node the labels that its volumes' directories lack.
+
+use std::collections::BTreeMap;
+
+use palisade_contract::{NodeId, Result, node_spec::NodeSpecPart};
+use palisade_instances::{
+    disks::{DISKS, DiskRow, UNREPORTED},
+    volumes::{VOLUMES, VolumeRow},
+};
+use palisade_plan::disks::{LABELS_KEY, Label, PAGE_MAX};
+use palisade_state::View;
+use serde_json::json;
+
+/// The label that a directory should have, unless it has that, or knows more than its record.
+pub(crate) fn due(row: &DiskRow, volume: Option<&VolumeRow>) -> Option<Label> {
+    let mut label = row.disk.label.clone();
+    if row.is_orphan {
+        (label.name, label.tenant) = (row.name.clone(), Some(String::new()));
+    } else {
+        let volume = volume.filter(|one| one.disk_key() == row.key() && one.deletion.is_none())?;
+        // During a last pass, the source labels itself as replaced.
+        let is_leaving = volume.upkeep.is_frozen && !volume.is_aside();
+        if is_leaving || volume.upkeep.is_found || volume.upkeep.is_contested {
+            return None;
+        }
+        (label.name, label.tenant) = (volume.name.clone(), Some(volume.tenant.clone()));
+        volume.lineage().clone_into(&mut label.lineage);
+    }
+    label.is_orphan = row.is_orphan;
+    (label != row.disk.label).then_some(label)
+}
+
+pub(crate) fn node_spec(view: &View, node: &NodeId) -> Result<NodeSpecPart> {
+    let (mut part, mut labels) = (NodeSpecPart::default(), BTreeMap::new());
+    if UNREPORTED.get(view, &node.key())?.is_some() {
+        return Ok(part);
+    }
+    for (_, row) in DISKS.with_prefix(view, format!("{node}/").as_bytes())? {
+        let volume = VOLUMES.get(view, &row.value.id)?.map(|one| one.value);
+        labels.extend(due(&row.value, volume.as_ref()).map(|label| (row.value.id, label)));
+        if labels.len() == PAGE_MAX {
+            break;
+        }
+    }
+    part.host_config.extend((!labels.is_empty()).then(|| (LABELS_KEY.to_owned(), json!(labels))));
+    Ok(part)
+}

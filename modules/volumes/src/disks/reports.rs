@@ -1,0 +1,158 @@
+//! Stores the reports of agents.
+
+use palisade_contract::{
+    Code, Context, Error, NodeId, Result, SessionId, id::is_name, node::Node, node_spec,
+    volumes::VolumeReports,
+};
+use palisade_instances::{
+    disks::{self, BY_ID, DISKS, Disk, DiskRow, UNREPORTED},
+    volumes::VOLUMES,
+};
+use palisade_plan::disks::{GENERATIONS_MAX, PAGE_MAX, Report};
+use palisade_state::Tx;
+use serde_json::json;
+
+use super::{compare, labels, restored};
+
+/// The most directories that are recorded for one node.
+const DISKS_MAX: usize = 20_000;
+const REPORT_BYTES_MAX: usize = 256 * 1024;
+
+pub(crate) struct Reports;
+
+fn is_word(text: &str, bytes_max: usize) -> bool {
+    text.len() <= bytes_max
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte))
+}
+
+/// A tenant is root on its own nodes, so nothing in a description is trusted to be well formed, or to name the owner.
+fn sanitize(disk: &mut Disk, node: &Node) {
+    let label = &mut disk.label;
+    let is_sound = is_word(&label.name, 300)
+        && !label.name.starts_with(['.', '-', '~'])
+        && is_word(&label.lineage, 16)
+        && label.tenant.as_ref().is_none_or(|name| name.is_empty() || is_name(name));
+    let is_foreign = !node.tenant.is_empty()
+        && (label.is_orphan || label.tenant.as_ref().is_some_and(|name| *name != node.tenant));
+    if !is_sound || is_foreign {
+        *label = Default::default();
+    }
+    if !is_word(&disk.app, 64) {
+        disk.app.clear();
+    }
+    disk.generations.retain(|one| is_word(one, 40));
+    disk.generations.truncate(GENERATIONS_MAX);
+}
+
+impl VolumeReports for Reports {
+    fn report(
+        &self,
+        cx: &Context,
+        tx: &mut Tx,
+        (id, session): (&NodeId, &SessionId),
+        json: &[u8],
+    ) -> Result<()> {
+        let (view, nodes) = (tx.view().clone(), cx.ports.nodes.get()?);
+        disks::require_upgraded(&view)?;
+        let report =
+            (json.len() <= REPORT_BYTES_MAX).then(|| serde_json::from_slice::<Report>(json));
+        let report = report
+            .and_then(Result::ok)
+            .filter(|one| one.disks.len().max(one.gone.len()) <= PAGE_MAX);
+        let report = report.ok_or_else(|| {
+            Error::new(Code::InvalidInput, "the report is malformed or too large")
+        })?;
+        let is_current = nodes.holds_session(tx, id, session)?;
+        let node = nodes.find(&view, id.as_str())?.filter(|_| is_current);
+        let node =
+            node.ok_or_else(|| Error::new(Code::Unavailable, "the node has another session"))?;
+        let is_first = tx.get(&UNREPORTED, &id.key())?.is_some();
+
+        let (prefix, mut count) = (format!("{id}/"), report.disks.len());
+        for (key, _) in view.rows(DISKS.name(), prefix.as_bytes(), None) {
+            let Some(own) = key.as_slice().strip_prefix(prefix.as_bytes()) else { break };
+            let own = String::from_utf8_lossy(own).into_owned();
+            if report.lacks(&own) || report.gone.contains_key(&own) {
+                forget(cx, tx, &node, (&format!("{prefix}{own}"), report.gone.get(&own)))?;
+            } else if !report.disks.contains_key(&own) {
+                count += 1;
+            }
+        }
+        if count > DISKS_MAX {
+            return Err(Error::new(
+                Code::TooLarge,
+                format!("a node can have at most {DISKS_MAX} volumes"),
+            ));
+        }
+        for (id, mut disk) in report.disks {
+            if id.starts_with("vol_") && is_word(&id, 40) && !id.contains('~') {
+                sanitize(&mut disk, &node);
+                store(cx, tx, (&node, is_first), id, disk)?;
+            }
+        }
+        if is_first && report.is_last { restored::has_reported(tx, id) } else { Ok(()) }
+    }
+}
+
+fn store(
+    cx: &Context,
+    tx: &mut Tx,
+    (node, is_first): (&Node, bool),
+    id: String,
+    disk: Disk,
+) -> Result<()> {
+    let mut known =
+        Vec::from_iter(tx.by_index(&DISKS, BY_ID, &id)?.into_iter().map(|(_, row)| row));
+    let before = known.iter().find(|row| row.node == node.id.as_str()).cloned();
+    // The machine may have been another node before.
+    let last = before.as_ref().or(known.first()).map(|row| row.disk.clone());
+    known.retain(|row| row.is_orphan && node.tenant.is_empty());
+    let mut row = before.clone().or(known.pop()).unwrap_or_else(|| {
+        let (mut new, label) = (DiskRow::default(), disk.label.clone());
+        new.name = if label.name.is_empty() { "unknown.data".to_owned() } else { label.name };
+        (new.tenant, new.is_orphan) =
+            (label.tenant.unwrap_or(node.tenant.clone()), label.is_orphan);
+        new.created_at_ms = tx.view().clock().wall_ms;
+        new
+    });
+    (row.node, row.id, row.disk) = (node.id.key(), id, disk);
+    let volume = tx.get(&VOLUMES, &row.id)?.filter(|one| one.disk_key() == row.key());
+    if let Some(volume) = volume.as_ref().filter(|_| !row.is_orphan) {
+        (row.tenant, row.name) = (volume.tenant.clone(), volume.name.clone());
+        if row.is_deleted() {
+            (row.bytes, row.created_at_ms) = (volume.upkeep.bytes, volume.created_at_ms);
+        }
+    }
+    if before.as_ref() != Some(&row) {
+        tx.put(&DISKS, &row.key(), &row)?;
+        let is_due = |row: &DiskRow| labels::due(row, volume.as_ref()).is_some();
+        if is_due(&row) || before.as_ref().is_some_and(is_due) {
+            node_spec::invalidate(tx, &node.id)?;
+        }
+    }
+    compare::relocate(cx, tx, node, &row)?;
+    match row.is_deleted() {
+        true => compare::absent(cx, tx, &row),
+        false => compare::present(cx, tx, (node, is_first), last.as_ref(), &row),
+    }
+}
+
+fn forget(
+    cx: &Context,
+    tx: &mut Tx,
+    node: &Node,
+    (key, reason): (&String, Option<&String>),
+) -> Result<()> {
+    let Some(row) = tx.get(&DISKS, key)? else { return Ok(()) };
+    tx.delete(&DISKS, key)?;
+    node_spec::invalidate(tx, &node.id)?;
+    let reason = ["requested", "expired", "space"]
+        .into_iter()
+        .find(|one| reason.is_some_and(|own| own == one));
+    if (row.is_deleted() || reason.is_some()) && !row.disk.generations.is_empty() {
+        let reason = reason.unwrap_or("unknown");
+        let data = json!({ "volume": row.id, "name": row.name, "node": node.id, "reason": reason });
+        tx.publish("volume.purged", &row.tenant, format!("volume/{}", row.id), &data);
+    }
+    compare::absent(cx, tx, &row)
+}

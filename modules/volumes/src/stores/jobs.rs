@@ -1,0 +1,122 @@
+//! The jobs in which a node reads a whole store: to list it, and to try a new password.
+
+use std::ops::ControlFlow::{Break, Continue};
+
+use palisade_contract::{
+    Code, Error, MethodContext, NodeId, Result, SecretRef, node::NodePhase, secrets::KeptSecret,
+    time::rfc3339,
+};
+use palisade_instances::disks;
+use palisade_jobs::{JobRecord, JobRequest, Jobs, Outcome, Step, StepSpec};
+use palisade_plan::volumes::{Repository, Work};
+use palisade_state::Tx;
+use serde_json::{Value, json};
+
+use super::{CANDIDATE, CLUSTER_DIRECTORY, PASSWORD, STORES, StoreRow, secret_name};
+use crate::{
+    claims,
+    errand::{Errand, PATIENT},
+};
+
+/// Each job's template, and the kind of its step.
+pub(super) const SURVEY: (&str, &str) = ("list-store", "volume.listStore");
+pub(super) const TRY_PASSWORD: (&str, &str) = ("try-password", "volume.tryPassword");
+/// A step's output has room for so many pages of repositories.
+const PAGES_MAX: u32 = 50;
+
+pub(crate) fn register(jobs: &Jobs) {
+    jobs.register(SURVEY.1, survey);
+    jobs.register(TRY_PASSWORD.1, try_password);
+}
+
+pub(super) fn submit(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    (template, kind): (&'static str, &str),
+    (store, wanted): (&StoreRow, Option<&String>),
+) -> Result<JobRecord> {
+    disks::require_upgraded(tx.view())?;
+    let with_volumes = palisade_workloads::nodes_with_volumes(tx.view())?;
+    let able = cx.context.ports.nodes.get()?.list(tx.view())?.into_iter().filter(|node| {
+        node.phase == NodePhase::Ready
+            && node.tenant == store.nodes_of
+            && disks::is_capable(node)
+            && wanted.is_none_or(|name| *name == node.name)
+    });
+    // A node with volumes is the most likely to have restic.
+    let node = able.min_by_key(|node| !with_volumes.contains(&node.id)).ok_or_else(|| {
+        let named = wanted.map(|name| format!(" named {name}")).unwrap_or_default();
+        Error::new(Code::InvalidState, format!("no node{named} can read store {}", store.name))
+            .hint("that needs a ready node with an agent of 0.4.0 or later; see `palisade node ls`")
+    })?;
+    let mut request = JobRequest::new(template, &store.name, vec![StepSpec::new(template, kind)])?;
+    request.created_by.clone_from(&cx.principal.name);
+    request.data = json!([node.id, store.name, cx.principal.name]);
+    cx.context.service::<Jobs>()?.submit(&cx.context, tx, request)
+}
+
+fn describe(repository: &Repository) -> Value {
+    let (tenant, volume) = repository.path.split_once('/').unwrap_or_default();
+    let backup = repository.chosen.as_ref();
+    json!({
+        "tenant": if tenant == CLUSTER_DIRECTORY { "" } else { tenant },
+        "volume": volume,
+        "backups": repository.count,
+        "backup": backup.map(|one| &one.id),
+        "createdAt": backup.map(|one| rfc3339(one.at_ms)),
+        "bytes": backup.map(|one| one.bytes),
+        "group": backup.and_then(|one| one.group.as_ref()).map(|(id, _)| id),
+        "error": repository.error,
+    })
+}
+
+fn survey(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+    let (node, store, _): (NodeId, String, String) = claims::data(step)?;
+    let (mut errand, mut after): (Errand, String) = step.memo()?.unwrap_or_default();
+    let outcome = loop {
+        let work = Work::Survey { store: store.clone(), after: after.clone() };
+        match errand.poll(step, tx, (&node, PATIENT), work)? {
+            Break(outcome) => break outcome,
+            Continue(page) if page.repositories.is_empty() => break Outcome::Done,
+            Continue(_) if errand.round > PAGES_MAX => {
+                break Outcome::Failed(format!(
+                    "the store has too many repositories; the list ends at {after}"
+                ));
+            }
+            Continue(page) => {
+                for one in page.repositories {
+                    step.output(&one.path, describe(&one));
+                    after = one.path;
+                }
+            }
+        }
+    };
+    step.remember(&(errand, after)).map(|()| outcome)
+}
+
+fn try_password(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+    let (node, store, by): (NodeId, String, String) = claims::data(step)?;
+    let row = tx
+        .get(&STORES, &store)?
+        .filter(|row| row.password_job.as_ref() == Some(&step.reference.job));
+    let Some(row) = row else {
+        return Ok(Outcome::Failed("the store was changed meanwhile".to_owned()));
+    };
+    let mut errand: Errand = step.memo()?.unwrap_or_default();
+    let polled = errand.poll(step, tx, (&node, PATIENT), Work::TryPassword { store })?;
+    step.remember(&errand)?;
+    let (secrets, secret) = (step.cx.ports.secrets.get()?, secret_name(&row.name, CANDIDATE));
+    let outcome = polled.break_value().unwrap_or(Outcome::Done);
+    if outcome == Outcome::Done {
+        let content = &secrets.open(tx.view(), "", &SecretRef { secret: secret.clone() })?;
+        secrets.keep(
+            tx,
+            &KeptSecret { tenant: "", name: &secret_name(&row.name, PASSWORD), content, by: &by },
+        )?;
+        tx.put(&STORES, &row.name, &StoreRow { password_job: None, ..row.clone() })?;
+    }
+    if outcome != Outcome::Waiting {
+        secrets.discard(tx, "", &secret)?;
+    }
+    Ok(outcome)
+}

@@ -1,0 +1,187 @@
+//! A volume as the API returns it.
+
+use palisade_contract::{
+    Context, NodeId, Result,
+    node::{Node, NodePhase},
+    time::rfc3339,
+};
+use palisade_instances::disks;
+use palisade_state::View;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::VolumeRow;
+use crate::records::{BY_NAME, INSTANCES};
+
+/// The states that a volume had before release 0.4.0. [`VolumePhase`] has all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum VolumeState {
+    /// An instance holds it, whether that runs or not.
+    Attached,
+    /// No instance holds it. The next one with its instance's name gets it.
+    Detached,
+    /// Its node is lost or was removed.
+    Unavailable,
+    /// It is being deleted.
+    Deleting,
+}
+
+/// The state of a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(rename = "VolumeState")]
+#[non_exhaustive]
+pub enum VolumePhase {
+    /// An instance holds it, whether that runs or not.
+    Attached,
+    /// No instance holds it. The next one with its instance's name gets it.
+    Detached,
+    /// Its node is lost or was removed.
+    Unavailable,
+    /// It is being deleted.
+    Deleting,
+    /// A node has it, and the records lacked it. Nothing has used it since.
+    Found,
+    /// It is in its node's trash.
+    Deleted,
+}
+
+/// A named volume.
+#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "VolumeRecord")]
+#[non_exhaustive]
+pub struct VolumeStatus {
+    /// Its id. Its files are in `volumes/<id>/data` in the agent's data directory.
+    pub id: String,
+    /// `<instance>.<volume>`, such as `db-1.data`. If it is shared, `<app>_<volume>`, such as `shop_uploads`.
+    pub name: String,
+    /// Its tenant; empty for the cluster's own.
+    pub tenant: String,
+    /// The name of the instance that it belongs to; empty if it is shared.
+    pub instance: String,
+    /// Its node's id; absent until its instance is first placed.
+    pub node: Option<NodeId>,
+    /// Its node's name.
+    pub node_name: String,
+    /// Its state, with `Detached` for a found volume and `Deleting` for a deleted one.
+    #[serde(skip)]
+    pub state: VolumeState,
+    /// Its state.
+    #[serde(rename = "state")]
+    pub phase: VolumePhase,
+    /// What is wrong or what it waits for, if anything.
+    pub message: String,
+    /// An instance has run with it, so a seed no longer fills it.
+    pub used: bool,
+    /// The bytes that it took on its node when it was last measured.
+    pub bytes: Option<u64>,
+    /// The id of its newest backup.
+    pub last_backup: Option<String>,
+    /// When that was made.
+    pub last_backup_at: Option<String>,
+    /// When its schedule starts the next backup.
+    pub next_backup_at: Option<String>,
+    /// A scheduled backup is more than an hour overdue.
+    pub backup_late: bool,
+    /// The job that is backing it up, moving it or filling it.
+    pub job: Option<String>,
+    /// When it is deleted, if it is what a move has left behind, or when it leaves the trash.
+    pub expires_at: Option<String>,
+    /// When it entered the trash.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deleted_at: Option<String>,
+    /// When it was created.
+    pub created_at: String,
+    /// The revision of its record.
+    pub revision: u64,
+}
+
+pub(super) fn node_of(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Node>> {
+    let Some(id) = &volume.node else { return Ok(None) };
+    cx.ports.nodes.get()?.find(view, id.as_str())
+}
+
+/// What a job is doing with a volume, or what went wrong last.
+fn activity(volume: &VolumeRow, wall_ms: u64) -> String {
+    let upkeep = &volume.upkeep;
+    let late = if upkeep.is_backup_late(wall_ms) { "its backup is late" } else { "" };
+    match upkeep.expires_ms {
+        _ if upkeep.job.is_some() => upkeep.progress.clone(),
+        _ if upkeep.is_missing => {
+            "its directory is missing or in the trash; see `palisade doctor`".to_owned()
+        }
+        _ if upkeep.is_found && !volume.is_aside() => {
+            "the records lacked it; the next instance that asks for its name gets it".to_owned()
+        }
+        Some((_, at_ms)) => format!(
+            "left by a move; deleted at {}",
+            rfc3339(at_ms / 1000 * 1000).replace(".000", "")
+        ),
+        None if volume.is_aside() => {
+            "a copy that nothing mounts; see `palisade volume switch`".to_owned()
+        }
+        None => Vec::from_iter([late, &upkeep.failure].into_iter().filter(|part| !part.is_empty()))
+            .join("; "),
+    }
+}
+
+pub(crate) fn record(
+    cx: &Context,
+    view: &View,
+    volume: VolumeRow,
+    revision: u64,
+) -> Result<VolumeStatus> {
+    let named = INSTANCES.by_index(view, BY_NAME, volume.instance())?;
+    let is_held = volume.claimed_by.is_some()
+        || !volume.users.is_empty()
+        || named.iter().any(|(_, row)| volume.is_held_by(&row.value));
+    let phase = node_of(cx, view, &volume)?.map_or(NodePhase::Retired, |node| node.phase);
+    let (node, wall_ms) = (&volume.node_name, view.clock().wall_ms);
+    let activity = disks::doubt(view, &volume)?.unwrap_or_else(|| activity(&volume, wall_ms));
+    let (state, message) = match (&volume.deletion, phase) {
+        (Some(_), NodePhase::Lost) => (
+            VolumeState::Deleting,
+            format!(
+                "waits for lost node {node}; if it is gone for good, run `palisade node rm {node}`"
+            ),
+        ),
+        (Some(deletion), _) => (VolumeState::Deleting, deletion.error.clone()),
+        (None, NodePhase::Lost) => (VolumeState::Unavailable, format!("node {node} is lost")),
+        (None, NodePhase::Retired) if volume.node.is_some() => {
+            (VolumeState::Unavailable, format!("node {node} was removed"))
+        }
+        (None, _) if is_held => (VolumeState::Attached, activity),
+        (None, _) => (VolumeState::Detached, activity),
+    };
+    let upkeep = &volume.upkeep;
+    Ok(VolumeStatus {
+        phase: match state {
+            VolumeState::Attached => VolumePhase::Attached,
+            VolumeState::Detached if upkeep.is_found => VolumePhase::Found,
+            VolumeState::Detached => VolumePhase::Detached,
+            VolumeState::Unavailable => VolumePhase::Unavailable,
+            VolumeState::Deleting => VolumePhase::Deleting,
+        },
+        deleted_at: None,
+        bytes: upkeep.bytes,
+        last_backup: upkeep.last_backup.as_ref().map(|backup| backup.id.clone()),
+        last_backup_at: upkeep.last_backup.as_ref().map(|backup| rfc3339(backup.at_ms)),
+        next_backup_at: upkeep.next_backup_ms.map(rfc3339),
+        backup_late: upkeep.is_backup_late(wall_ms),
+        job: upkeep.job.clone(),
+        expires_at: upkeep.expires_ms.map(|(_, wall_ms)| rfc3339(wall_ms)),
+        instance: volume.instance().to_owned(),
+        id: volume.id,
+        name: volume.name,
+        tenant: volume.tenant,
+        node: volume.node,
+        node_name: volume.node_name,
+        state,
+        message,
+        used: volume.used,
+        created_at: rfc3339(volume.created_at_ms),
+        revision,
+    })
+}

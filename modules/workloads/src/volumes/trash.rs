@@ -1,0 +1,101 @@
+//! The volumes in the nodes' trash. They have no records of their own: the nodes' reports say what there is.
+
+use std::cmp::Reverse;
+
+use palisade_contract::{Context, Error, NodeId, Result, node::NodePhase, time::rfc3339};
+use palisade_instances::{
+    disks::{BY_ID, DISKS, DiskRow},
+    volumes::{BY_NAME, VolumeRow},
+};
+use palisade_plan::disks::plain_name;
+use palisade_state::View;
+
+use super::status::{VolumePhase, VolumeState, VolumeStatus, record};
+use crate::lookup;
+
+/// The record that a directory had, if it is in the trash of a node that was not removed.
+fn former(
+    cx: &Context,
+    view: &View,
+    row: &DiskRow,
+    tenant: Option<&String>,
+) -> Result<Option<VolumeRow>> {
+    if !row.is_deleted() || tenant.is_some_and(|tenant| *tenant != row.tenant) {
+        return Ok(None);
+    }
+    let node = cx.ports.nodes.get()?.find(view, &row.node)?;
+    Ok(node.filter(|node| node.phase != NodePhase::Retired).map(|node| {
+        let mut volume = VolumeRow::default();
+        (volume.id, volume.name, volume.tenant) =
+            (row.id.clone(), row.name.clone(), row.tenant.clone());
+        (volume.node, volume.node_name) = (NodeId::parse(&row.node), node.name);
+        (volume.used, volume.created_at_ms) = (true, row.created_at_ms);
+        (volume.upkeep.bytes, volume.upkeep.lineage) = (row.bytes, row.disk.label.lineage.clone());
+        volume
+    }))
+}
+
+/// The deleted volumes with this id or name, the last deleted first.
+pub(super) fn named(
+    cx: &Context,
+    view: &View,
+    id_or_name: &str,
+    tenant: Option<&String>,
+) -> Result<Vec<VolumeRow>> {
+    let mut rows = DISKS.by_index(view, BY_NAME, plain_name(id_or_name))?;
+    rows.retain(|(_, row)| row.value.name == id_or_name);
+    rows.extend(DISKS.by_index(view, BY_ID, id_or_name)?);
+    rows.sort_by_key(|(_, row)| Reverse(row.value.disk.trash_ms));
+    rows.iter().filter_map(|(_, row)| former(cx, view, &row.value, tenant).transpose()).collect()
+}
+
+/// The one deleted volume with this id or name.
+///
+/// # Errors
+/// `NOT_FOUND`; `CONFLICT` if several have the name.
+pub fn find_deleted(
+    cx: &Context,
+    view: &View,
+    id_or_name: &str,
+    tenant: Option<&String>,
+) -> Result<VolumeRow> {
+    match named(cx, view, id_or_name, tenant)? {
+        found if found.is_empty() => Err(Error::not_found("deleted volume", id_or_name)
+            .hint("`palisade volume ls --deleted` lists the trash, and `palisade volume backups NAME` the backups")),
+        found if found.len() > 1 => Err(ambiguous(id_or_name)),
+        found => lookup::one("volume", id_or_name, found),
+    }
+}
+
+pub(super) fn ambiguous(name: &str) -> Error {
+    Error::new(
+        palisade_contract::Code::Conflict,
+        format!("more than one volume has had the name {name}"),
+    )
+    .hint("use the id, which `palisade volume ls --deleted` or `palisade volume ls -o wide` shows")
+}
+
+/// The deleted volumes whose ids come after `after`, in order.
+pub(super) fn list(
+    cx: &Context,
+    view: &View,
+    tenant: Option<&String>,
+    after: &str,
+) -> Result<Vec<VolumeStatus>> {
+    let mut all = Vec::new();
+    for (_, row) in DISKS.all(view)?.into_iter().filter(|(_, row)| *row.value.id > *after) {
+        let Some(volume) = former(cx, view, &row.value, tenant)? else { continue };
+        let (at_ms, until_ms) = row.value.disk.trash_ms.unwrap_or_default();
+        let [at, until] = [at_ms, until_ms].map(|ms| rfc3339(ms / 1000 * 1000).replace(".000", ""));
+        all.push(VolumeStatus {
+            state: VolumeState::Deleting,
+            phase: VolumePhase::Deleted,
+            message: format!("{}, deleted {at}, kept until {until}", volume.id),
+            deleted_at: Some(rfc3339(at_ms)),
+            expires_at: Some(rfc3339(until_ms)),
+            ..record(cx, view, volume, row.stamp.modified_rev)?
+        });
+    }
+    all.sort_by(|a, b| a.id.cmp(&b.id));
+    Ok(all)
+}
