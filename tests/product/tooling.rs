@@ -91,12 +91,13 @@ fn the_test_command_fails_unless_tests_ran_and_passed() {
     }
     let dir = small_crate();
     write_old(dir.path(), "src/lib.rs", "#[test] fn passes() {} #[test] fn fails() { panic!() }");
-    write_old(dir.path(), "tests/other.rs", "#[test] fn dies() { std::process::exit(3) }");
+    write_old(dir.path(), "tests/other.rs", "#[test] fn dies() { std::process::exit(3) } #[test] fn leaves() { std::process::exit(0) }");
     write_old(dir.path(), "tests/run", include_str!("../run"));
     for (args, code, words) in [
         ("passes", 0, "s  small passes\n"),
         ("--lib", 1, "tests/run -p small fails\n1 passed, 1 failed\n"),
         ("-- passes dies", 1, "small/other exited with status 3"),
+        ("-- passes leaves", 1, "before all tests had run"),
         ("mistyped", 1, "no test ran"),
         ("-p mistyped", 2, "no crate named mistyped"),
     ] {
