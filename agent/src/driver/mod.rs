@@ -20,7 +20,7 @@ mod listeners;
 pub mod log;
 mod meter;
 mod netlink;
-mod pid;
+pub(crate) mod pid;
 pub(crate) mod prepare;
 mod process;
 mod secret;

@@ -19,7 +19,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::driver::{Problem, prepare::io_problem};
+use crate::driver::{Problem, pid::Stat, prepare::io_problem};
 
 /// The agent's own variables that restic gets.
 const INHERITED: [&str; 7] =
@@ -142,6 +142,11 @@ fn traffic(pid: Option<u32>) -> Option<(u64, u64)> {
     field("rchar:").zip(field("wchar:"))
 }
 
+fn cpu_time(pid: Option<u32>) -> Option<Duration> {
+    let ticks = Stat::read(pid?).ok()?.cpu_ticks;
+    Some(Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second().max(1)))
+}
+
 impl Restic {
     pub(super) fn repository(&self) -> String {
         format!("{}/{}/{}", self.access.url.trim_end_matches('/'), self.access.directory, self.name)
@@ -209,7 +214,7 @@ impl Restic {
             stream::select(lines(child.stdout.take(), false), lines(child.stderr.take(), true));
         let (mut printed, limit) =
             (Printed::default(), Duration::from_secs(self.access.timeout_seconds));
-        let mut progress = (0, Instant::now());
+        let mut progress = (0, Instant::now(), Duration::ZERO);
         loop {
             match timeout(TICK, output.next()).await {
                 Ok(Some((line, is_error))) => printed.take(&line, is_error, reading, &self.meter),
@@ -225,8 +230,10 @@ impl Restic {
             // Listing files and reading empty ones is progress without traffic.
             let total =
                 (read + written).saturating_sub(printed.bytes) + printed.files * PROGRESS_BYTES;
-            if total >= progress.0 + PROGRESS_BYTES {
-                progress = (total, Instant::now());
+            // So is sorting or encoding a large directory. Waiting for a store takes almost no CPU time.
+            let cpu = cpu_time(child.id()).unwrap_or_default();
+            if total >= progress.0 + PROGRESS_BYTES || cpu >= progress.2 + limit / 20 {
+                progress = (total, Instant::now(), cpu);
             } else if progress.1.elapsed() > limit {
                 let why =
                     format!("made no progress for {} s. {}", limit.as_secs(), printed.reason());
