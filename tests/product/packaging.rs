@@ -119,7 +119,8 @@ fn a_library_whose_tests_are_switched_off_has_none() {
     for package in published() {
         let library = &package["targets"][0];
         if library["kind"][0] == "lib" && library["test"] == false {
-            for file in sources(Path::new(library["src_path"].as_str().unwrap()).parent().unwrap()) {
+            for file in sources(Path::new(library["src_path"].as_str().unwrap()).parent().unwrap())
+            {
                 let code = fs::read_to_string(&file).unwrap();
                 let has_tests = ["cfg(test)", "#[test]"].iter().any(|mark| code.contains(mark));
                 assert!(!has_tests, "remove `test = false` from the crate of {}", file.display());

@@ -91,7 +91,11 @@ fn the_test_command_fails_unless_tests_ran_and_passed() {
     }
     let dir = small_crate();
     write_old(dir.path(), "src/lib.rs", "#[test] fn passes() {} #[test] fn fails() { panic!() }");
-    write_old(dir.path(), "tests/other.rs", "#[test] fn dies() { std::process::exit(3) } #[test] fn leaves() { std::process::exit(0) }");
+    write_old(
+        dir.path(),
+        "tests/other.rs",
+        "#[test] fn dies() { std::process::exit(3) } #[test] fn leaves() { std::process::exit(0) }",
+    );
     write_old(dir.path(), "tests/run", include_str!("../run"));
     for (args, code, words) in [
         ("passes", 0, "s  small passes\n"),
