@@ -103,6 +103,14 @@ pub enum JoinError {
         /// The server's error message.
         message: String,
     },
+    /// The directory has a valid identity from another cluster.
+    #[error(
+        "this directory belongs to node {node} of another cluster; to move it to this one with its volumes, add --new-identity"
+    )]
+    OtherCluster {
+        /// The node's name.
+        node: String,
+    },
     /// No server completed the join.
     #[error(
         "no server completed the join; last error: {message}; run the same command again: the token remains valid for this node"
@@ -126,8 +134,11 @@ pub async fn join(rt: &Rt, options: JoinOptions) -> Result<Joined, JoinError> {
     };
     let is_usable = identity.usable(i64::try_from(rt.wall_ms() / 1000).unwrap_or(i64::MAX));
     match (standing(rt, &options, &identity).await, is_usable) {
-        (Ok(Standing::Removed), _) | (Ok(Standing::Unknown), false) => {
+        (Ok(Standing::Removed), _) | (Ok(Standing::Unknown | Standing::Foreign), false) => {
             return join_as_new(rt, options).await;
+        }
+        (Ok(Standing::Foreign), true) => {
+            return Err(JoinError::OtherCluster { node: identity.node_name });
         }
         (Err(error @ JoinError::NotReadmitted { .. }), _) | (Err(error), false) => {
             return Err(error);
@@ -146,7 +157,9 @@ enum Standing {
     Member,
     /// It was removed or revoked, or the cluster has another key for it.
     Removed,
-    /// It belongs to another cluster, or the replica is too old to say.
+    /// It belongs to another cluster.
+    Foreign,
+    /// The replica is too old to say.
     Unknown,
 }
 
@@ -180,7 +193,8 @@ async fn standing(
                 return Ok(Standing::Member);
             }
             Err((Code::Unauthenticated, _)) => return Ok(Standing::Removed),
-            Err((Code::NotFound | Code::Unimplemented, _)) => return Ok(Standing::Unknown),
+            Err((Code::NotFound, _)) => return Ok(Standing::Foreign),
+            Err((Code::Unimplemented, _)) => return Ok(Standing::Unknown),
             Err((Code::PermissionDenied | Code::FailedPrecondition, message)) => {
                 return Err(JoinError::NotReadmitted { node: identity.node_name.clone(), message });
             }

@@ -299,7 +299,7 @@ fn exit_of(error: &JoinError) -> Exit {
     match error {
         JoinError::Refused { .. } | JoinError::NotReadmitted { .. } => Exit::Denied,
         JoinError::Connect(_) | JoinError::Unavailable { .. } => Exit::Unavailable,
-        JoinError::Lock(_) => Exit::Conflict,
+        JoinError::Lock(_) | JoinError::OtherCluster { .. } => Exit::Conflict,
         JoinError::Identity(_) => Exit::Error,
         _ => Exit::Usage,
     }

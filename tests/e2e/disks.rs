@@ -118,6 +118,22 @@ fn a_deleted_volume_comes_back_until_it_is_purged() {
 }
 
 #[test]
+fn the_source_of_a_move_does_not_expire_while_it_is_the_last_copy() {
+    let (site, _a) = site();
+    let b = site.node("b");
+    site.run("volume move db-1.data --to b --keep 10s").ok();
+    let pid = Agent::pids(&site.0.home)[0].1;
+    drop(b);
+    procs::kill(pid);
+    site.run("node rm b --force").ok();
+    site.shows("doctor", "volumes.stranded");
+    site.shows("volume ls", "kept while the moved volume is unavailable");
+    site.run(&format!("volume switch {}", site.copy())).ok();
+    site.has("db-1.data", "aa");
+    site.run("workload rm db").ok();
+}
+
+#[test]
 fn the_trash_of_a_removed_tenant_is_the_clusters() {
     let site = Site(Replicas::start(1));
     let _a = site.node("a");
@@ -129,7 +145,8 @@ fn the_trash_of_a_removed_tenant_is_the_clusters() {
     let deleted = site.volumes(" --deleted");
     assert!(matches!(&deleted[..], [one] if one["tenant"] == ""), "{deleted:?}");
     site.run("volume undelete db-1.data~of-acme").ok();
-    site.has("db-1.data~of-acme", "a");
+    site.run("volume cp db-1.data~of-acme: saved").ok();
+    assert_eq!(fs::read_to_string(site.0.home.path().join("saved/starts")).unwrap(), "a");
 }
 
 #[test]

@@ -242,3 +242,11 @@ fn a_copy_of_a_directory_gets_its_own_identity_only_when_asked() {
     );
     assert_eq!(list(&run(&cluster.home, "-o json node ls").json(), "").len(), 2);
 }
+
+#[test]
+fn a_node_of_another_cluster_is_not_said_to_have_joined() {
+    let (first, second) = (Replicas::start(1), Replicas::start(1));
+    join_again(&first, "first").ok();
+    fs::rename(first.home.path().join("node"), second.home.path().join("node")).unwrap();
+    join_again(&second, "second").ends(4).says(&["another cluster", "--new-identity"]);
+}

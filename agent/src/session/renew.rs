@@ -47,6 +47,18 @@ impl Renewal {
         }
     }
 
+    /// For a certificate that was issued just now. If this node's clock is ahead, it seems to be due already.
+    fn issued(identity: &Identity, rt: &dyn Runtime) -> Self {
+        let mut renewal = Self::new(identity, rt);
+        if renewal.due(rt) {
+            tracing::warn!(
+                "the new certificate is due for renewal already; check this machine's clock"
+            );
+            renewal.not_before = rt.now() + CHECK_INTERVAL_MAX;
+        }
+        renewal
+    }
+
     /// The issuing CA has changed. Renews within 30 seconds, at a different time on each node.
     pub(super) fn soon(&mut self, rt: &dyn Runtime) {
         self.at_ms = self.at_ms.min(rt.wall_ms() + rt.random() % SOON_MS);
@@ -120,7 +132,7 @@ impl Session {
         self.identity =
             self.identity.renewed((&new.chain_der, &new.ca_der), key, &*self.identities)?;
         tracing::info!(node = %self.identity.node_id, "certificate renewed");
-        *renewal = Renewal::new(&self.identity, self.rt.as_ref());
+        *renewal = Renewal::issued(&self.identity, self.rt.as_ref());
         Ok(())
     }
 }

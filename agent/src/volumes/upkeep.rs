@@ -14,6 +14,7 @@ use crate::{
 };
 
 const CHECK_EVERY: Duration = Duration::from_secs(10);
+const JUMP_MS: u64 = 3_600_000;
 
 pub(crate) fn start(rt: &Rt, disks: &Arc<Disks>, sections: Feed) {
     rt.spawn("label volumes", Box::pin(label(disks.clone(), sections)));
@@ -38,10 +39,18 @@ async fn label(disks: Arc<Disks>, mut feed: Feed) {
 }
 
 async fn empty_trash(rt: Rt, disks: Arc<Disks>) {
+    let mut steady = (rt.now(), rt.wall_ms());
     loop {
         sleep(CHECK_EVERY).await;
         let (disks, wall_ms) = (disks.clone(), rt.wall_ms());
-        let emptied = blocking(move || disks.empty_trash(wall_ms, || disks.is_space_short())).await;
+        let mut steady_ms = u64::try_from((rt.now() - steady.0).as_millis()).unwrap_or(0);
+        if wall_ms.abs_diff(steady.1 + steady_ms) > JUMP_MS {
+            (steady, steady_ms) = ((rt.now(), wall_ms), 0);
+        }
+        let emptied = blocking(move || {
+            disks.empty_trash((wall_ms, steady_ms), |is_recent| disks.is_space_short(is_recent))
+        })
+        .await;
         if let Err(error) = emptied.flatten() {
             tracing::warn!(%error, "cannot purge a deleted volume");
         }

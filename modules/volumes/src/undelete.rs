@@ -59,6 +59,9 @@ pub(crate) fn step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     }
     let (name, flag) = (&volume.name, claims::tenant_flag(step.tenant));
     step.say(match volume.is_aside() {
+        true if name.contains("~of-") => format!(
+            "it is back as a copy that nothing uses; download its files with `palisade volume cp {name}: DIRECTORY`"
+        ),
         true => format!("it is back as a copy that nothing uses; switch to it with `palisade volume switch {name}{flag}`"),
         false => format!("{name} is back on {}", volume.node_name),
     });

@@ -7,7 +7,7 @@ use palisade_contract::{Code, Context, ReconcileContext, Reconciler, Result, Run
 use palisade_instances::{
     disks::DISKS,
     upkeep::UPKEEP_KIND,
-    volumes::{VOLUMES, VolumeRow},
+    volumes::{VOLUMES, VolumeRow, find_in},
 };
 use palisade_state::{Tx, View};
 use palisade_workloads::{
@@ -43,12 +43,24 @@ fn step(cx: &Context, tx: &mut Tx, id: &String) -> Result<Option<u64>> {
     }
     if let Some((at_ms, _)) = volume.upkeep.expires_ms {
         let left_ms = at_ms.saturating_sub(tx.view().clock().now_ms);
-        return if left_ms > 0 { Ok(Some(left_ms)) } else { discard_volume(tx, id).map(|()| None) };
+        return match left_ms {
+            0 if may_be_last_copy(cx, tx, &volume)? => Ok(Some(BUSY_MS)),
+            0 => discard_volume(tx, id).map(|()| None),
+            _ => Ok(Some(left_ms)),
+        };
     }
     if volume.used && volume.upkeep.bytes.is_none() {
         sizes::request(cx, tx, &volume)?;
     }
     follow_schedule(cx, tx, volume)
+}
+
+/// Whether the volume that replaced a copy is missing, or on a node that is not connected.
+fn may_be_last_copy(cx: &Context, tx: &mut Tx, copy: &VolumeRow) -> Result<bool> {
+    let Some(current) = find_in(tx, &copy.tenant, copy.plain_name())? else { return Ok(false) };
+    let Some(node) = &current.node else { return Ok(false) };
+    let node = cx.ports.nodes.get()?.find(tx.view(), node.as_str())?;
+    Ok(current.upkeep.is_missing || node.is_none_or(|node| node.session.is_none()))
 }
 
 fn follow_schedule(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<Option<u64>> {

@@ -22,6 +22,11 @@ const DELETED: &str = "deleted-";
 const PURGING: &str = "purging-";
 /// Space is short if less than this much, and less than a twentieth of the file system, is free.
 const FREE_BYTES_MIN: u64 = 5 << 30;
+/// For this long, a volume is purged only at a fifth of that free space, so that a mistake can still be undone.
+const RECENT_MS: u64 = 3_600_000;
+/// Nothing expires for this long after a start or a jump of the clock: the clock may be wrong, and while the node was
+/// off, nobody could undelete.
+const STEADY_MS: u64 = 6 * 3_600_000;
 
 /// When a directory entered the trash, and its volume's id.
 pub(super) fn parse(name: &str) -> Option<(u64, &str)> {
@@ -90,24 +95,27 @@ impl Disks {
         self.rename(&self.locate(id).map_err(fail)?.ok_or_else(gone)?, id).map_err(fail)
     }
 
-    pub(crate) fn is_space_short(&self) -> io::Result<bool> {
+    pub(crate) fn is_space_short(&self, is_recent: bool) -> io::Result<bool> {
         let disk = rustix::fs::statvfs(&self.root)?;
-        Ok(disk.f_bavail < disk.f_blocks / 20 && disk.f_bavail * disk.f_frsize < FREE_BYTES_MIN)
+        let free = disk.f_bavail * if is_recent { 5 } else { 1 };
+        Ok(free < disk.f_blocks / 20 && free * disk.f_frsize < FREE_BYTES_MIN)
     }
 
-    /// Purges what has expired, and then the oldest while space is short.
+    /// Purges what has expired, and then the oldest while space is short. `steady_ms` is how long the agent has run since
+    /// its start or the last jump of the clock.
     pub(crate) fn empty_trash(
         &self,
-        wall_ms: u64,
-        mut is_space_short: impl FnMut() -> io::Result<bool>,
+        (wall_ms, steady_ms): (u64, u64),
+        mut is_space_short: impl FnMut(bool) -> io::Result<bool>,
     ) -> io::Result<()> {
         let (mut names, mut ended) = (self.names()?, Ok(()));
         names.sort_by_key(|name| parse(name).map(|(at_ms, _)| at_ms));
         for name in &names {
             let mut changes = self.lock();
             if let Some((at_ms, id)) = parse(name) {
-                let has_expired = at_ms.saturating_add(self.keep_ms) <= wall_ms;
-                if !has_expired && !is_space_short()? {
+                let has_expired = at_ms.saturating_add(self.keep_ms) <= wall_ms
+                    && steady_ms >= self.keep_ms.min(STEADY_MS);
+                if !has_expired && !is_space_short(wall_ms.abs_diff(at_ms) < RECENT_MS)? {
                     break;
                 }
                 let reason = if has_expired { "expired" } else { "space" };
@@ -168,10 +176,19 @@ mod tests {
             remove(&disks, json!({"volume": id}), at_ms).unwrap();
         }
         let mut is_short = true;
-        disks.empty_trash(disks.keep_ms + 3, || Ok(std::mem::take(&mut is_short))).unwrap();
+        disks.empty_trash((u64::MAX, STEADY_MS - 1), |_| Ok(false)).unwrap();
+        disks.empty_trash((RECENT_MS, 0), |is_recent| Ok(!is_recent)).unwrap();
+        assert_eq!(
+            disks.names().unwrap().len(),
+            4,
+            "a wrong clock or a new deletion loses nothing"
+        );
+        disks
+            .empty_trash((disks.keep_ms + 3, STEADY_MS), |_| Ok(std::mem::take(&mut is_short)))
+            .unwrap();
         let report = disks.report_changes().unwrap().unwrap();
         assert_eq!(json!(report.gone), json!({"vol_b": "space", "vol_c": "expired"}));
-        disks.empty_trash(0, || Ok(true)).unwrap();
+        disks.empty_trash((0, 0), |_| Ok(true)).unwrap();
         assert_eq!(disks.names().unwrap(), ["vol_live"]);
     }
 

@@ -2,7 +2,7 @@
 
 use palisade_contract::{Context, Finding, Result, Severity, node::NodePhase};
 use palisade_instances::{
-    disks::{BY_ID, DISKS, UNREPORTED},
+    disks::{BY_ID, DISKS, DiskRow, UNREPORTED},
     volumes::{VOLUMES, VolumeRow},
 };
 use palisade_state::View;
@@ -22,14 +22,14 @@ fn node_name(cx: &Context, view: &View, id: &str) -> Result<Option<String>> {
 }
 
 fn difference(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Finding>> {
-    let (VolumeRow { id, name, tenant, node_name: node, upkeep, .. }, mut is_deleted) =
-        (volume, false);
+    let (VolumeRow { id, name, tenant, node_name: node, upkeep, .. }, mut own) =
+        (volume, DiskRow::default());
     let run = |verb: &str| format!("`palisade volume {verb} {name}{}`", tenant_flag(tenant));
     let what = format!("volume {}", format!("{tenant}/{name}").trim_start_matches('/'));
     let mut clone = None;
     for (key, row) in DISKS.by_index(view, BY_ID, id)? {
         if key == volume.disk_key() {
-            is_deleted = row.value.is_deleted();
+            own = row.value;
         } else if !row.value.is_deleted() {
             clone = clone.or(node_name(cx, view, &row.value.node)?);
         }
@@ -51,14 +51,44 @@ fn difference(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Fi
             fix,
         )
     } else if upkeep.is_missing && upkeep.job.is_none() {
-        let (state, back) = match is_deleted {
-            true => ("in the trash of", format!("`palisade volume undelete {id}`")),
-            false => ("missing from", run("restore --switch")),
+        let undelete = format!("`palisade volume undelete {id}`");
+        let (state, back) = match (own.is_deleted(), own.disk.is_replaced()) {
+            (true, true) => (
+                "in the trash of",
+                format!(
+                    "a newer copy replaced it, so start that copy's node or join it again; otherwise go back with {undelete}"
+                ),
+            ),
+            (true, false) => ("in the trash of", format!("bring it back with {undelete}")),
+            (false, _) => (
+                "missing from",
+                format!(
+                    "mount the node's disks and restart its agent; if the data is gone, run {}",
+                    run("restore --switch")
+                ),
+            ),
         };
-        let fix = format!("bring it back with {back}, or forget it with {}", run("rm --force"));
+        let fix = format!("{back}, or forget it with {}", run("rm --force"));
         finding("missing", Severity::Error, format!("{what} is {state} {node}"), fix)
+    } else if let Some(home) = volume.node.as_ref().filter(|_| volume.used && !volume.is_aside())
+        && node_name(cx, view, home.as_str())?.is_none()
+    {
+        let fix = format!(
+            "join that machine again with its data directory; if it is gone, run {}, or forget the volume with {}",
+            run("restore --switch"),
+            run("rm --force")
+        );
+        finding(
+            "stranded",
+            Severity::Warning,
+            format!("{what} is on {node}, which was removed"),
+            fix,
+        )
     } else if upkeep.is_found && !upkeep.is_contested {
         let keep = match volume.is_aside() {
+            true if own.disk.is_replaced() => {
+                "it is an earlier copy, which a newer one replaced; keep it".to_owned()
+            }
             true => format!("give it to the instances with {}", run("switch")),
             false => format!("deploy its workload again, or keep it with {}", run("switch")),
         };

@@ -52,5 +52,5 @@ fn deletion(volume: &Value) -> Progress {
         return Progress::Done;
     }
     let message = volume["message"].as_str().filter(|message| !message.is_empty());
-    Progress::Waiting(message.unwrap_or("its node is deleting the data").to_owned())
+    Progress::Waiting(message.unwrap_or("its node is removing it").to_owned())
 }

@@ -200,7 +200,6 @@ impl Admin {
                     .min_by_key(|one| text(one, "/message").contains("is missing"))
                     && self.session.is_over()
                 {
-                    fleet.eyes.verify("choices", true, String::new);
                     self.session.submit("volumes.switch", json!({ "volume": right["id"] })).await;
                 }
             } else if fleet
