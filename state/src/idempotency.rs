@@ -15,6 +15,11 @@ use crate::{
     state::Name,
 };
 
+/// From this format on, the oldest records are also evicted above [`BYTES_MAX`].
+const BYTES_FORMAT: u32 = 4;
+/// The bytes of all stored responses.
+const BYTES_MAX: usize = 256 << 20;
+
 /// Scope and key.
 pub type IdempotencyId = (Name, Name);
 
@@ -39,6 +44,8 @@ pub struct IdempotencyTable {
     by_age: OrdMap<(u64, IdempotencyId), ()>,
     /// How many records were evicted early because the table was full.
     pub(crate) evicted: u64,
+    /// The bytes of all responses.
+    bytes: usize,
 }
 
 impl IdempotencyTable {
@@ -50,7 +57,7 @@ impl IdempotencyTable {
     pub(crate) fn insert(
         &mut self,
         item: &Idempotency,
-        now_ms: u64,
+        (now_ms, format): (u64, u32),
         revision: u64,
         response: Vec<u8>,
     ) {
@@ -62,11 +69,11 @@ impl IdempotencyTable {
             expires_ms: now_ms.saturating_add(IDEMPOTENCY_MS),
         };
         self.put(id, row);
-        self.bound(IDEMPOTENCY_MAX);
+        self.bound(IDEMPOTENCY_MAX, if format >= BYTES_FORMAT { BYTES_MAX } else { usize::MAX });
     }
 
-    fn bound(&mut self, rows_max: usize) {
-        while self.rows.len() > rows_max {
+    fn bound(&mut self, rows_max: usize, bytes_max: usize) {
+        while self.rows.len() > rows_max || self.bytes > bytes_max {
             self.drop_oldest();
             self.evicted += 1;
         }
@@ -74,7 +81,9 @@ impl IdempotencyTable {
 
     pub(crate) fn put(&mut self, id: IdempotencyId, row: IdempotencyRow) {
         self.by_age.insert((row.expires_ms, id.clone()), ());
+        self.bytes += row.response.len();
         let earlier = self.rows.insert(id, Arc::new(row));
+        self.bytes -= earlier.as_ref().map_or(0, |row| row.response.len());
         debug_assert!(
             earlier.is_none() || planted::is(Defect::DoubledWrite),
             "L2: a live key is answered, never written again"
@@ -93,7 +102,7 @@ impl IdempotencyTable {
     fn drop_oldest(&mut self) {
         if let Some((oldest, ())) = self.by_age.get_min().cloned() {
             self.by_age.remove(&oldest);
-            self.rows.remove(&oldest.1);
+            self.bytes -= self.rows.remove(&oldest.1).map_or(0, |row| row.response.len());
         }
     }
 }
@@ -111,11 +120,13 @@ mod tests {
             ..Idempotency::default()
         };
         for n in 0..5 {
-            table.insert(&item(9 - n), 100 + n, n, vec![]);
+            table.insert(&item(9 - n), (100 + n, BYTES_FORMAT), n, vec![0; 10]);
         }
-        table.bound(3);
+        table.bound(3, 50);
         assert_eq!((table.rows.len(), table.by_age.len(), table.evicted), (3, 3, 2));
         assert!(table.get(&item(9)).is_none() && table.get(&item(8)).is_none());
         assert!(table.get(&item(7)).is_some());
+        table.bound(3, 29);
+        assert_eq!((table.get(&item(7)), table.bytes), (None, 20));
     }
 }

@@ -142,7 +142,8 @@ fn write(state: &mut State, at: Position, txn: Txn, changes: &mut Changes, recen
         state.audit.append(draft, at.index, wall_ms);
     }
     if let Some(item) = &txn.idempotency {
-        state.idempotency.insert(item, now_ms, at.index, txn.response);
+        let format = state.format();
+        state.idempotency.insert(item, (now_ms, format), at.index, txn.response);
     }
 }
 
