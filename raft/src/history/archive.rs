@@ -1,4 +1,4 @@
-//! The history archive in one key-value store: opened and checked, appended to in batches, trimmed by age.
+//! The history archive in one key-value store: opened and checked, appended to in batches, trimmed by age and size.
 //!
 //! # Invariants
 //! - `HIST-3` Numbers are dense: a record that is not there is in a known gap, or the store is damaged.
@@ -127,6 +127,8 @@ pub(super) struct Book {
     pub(super) progress: Progress,
     /// The time to which the cluster's clock was last set back.
     pub(super) corrected_ms: Option<u64>,
+    /// By [`Part`].
+    pub(super) bytes_max: [u64; 3],
 }
 
 fn broken(what: String) -> ShelfError {
@@ -233,8 +235,11 @@ impl Book {
                 Progress::default()
             }
         };
-        let book = Self { shelf, progress, corrected_ms: None };
+        let mut book = Self { shelf, progress, corrected_ms: None, bytes_max: [u64::MAX; 3] };
         book.check_edges()?;
+        if book.progress.bytes.is_empty() {
+            book.progress.bytes = super::sizes::count(&*book.shelf)?;
+        }
         Ok(book)
     }
 
@@ -311,10 +316,11 @@ impl Book {
         Ok(())
     }
 
-    pub(super) fn commit(&mut self, progress: Progress, mut changes: Changes) -> Shelved<()> {
+    pub(super) fn commit(&mut self, mut progress: Progress, mut changes: Changes) -> Shelved<()> {
         if changes.is_empty() && progress == self.progress {
             return Ok(());
         }
+        self.account(&mut progress, &changes)?;
         changes.push((keys::PROGRESS.to_vec(), Some(seal(&progress))));
         self.shelf.write(changes)?;
         self.shelf.sync()?;
@@ -322,7 +328,7 @@ impl Book {
         Ok(())
     }
 
-    /// Removes one step of what is too old; whether there may be more.
+    /// Removes one step of what is too old or too large; whether there may be more.
     pub(super) fn trim(&mut self, now_ms: u64, retention: &Retention) -> Shelved<bool> {
         let mut progress = self.progress.clone();
         let mut changes = Changes::new();
@@ -331,13 +337,13 @@ impl Book {
         let dated = |at_ms: u64| self.corrected_ms.filter(|_| at_ms > now_ms).unwrap_or(at_ms);
         let audit = horizon(now_ms, retention.audit);
         self.trim_numbered(Numbered::Audit, first, last, &mut changes, |seq, sealed| {
-            Ok(dated(read_audit(seq, sealed)?.at_ms) < audit)
+            Ok(dated(read_audit(seq, sealed)?.at_ms) < audit || self.exceeds(Part::Audit, 100))
         })?;
         let (first, last) = (&mut progress.event_first, progress.event_last);
         let events = horizon(now_ms, retention.events);
         self.trim_numbered(Numbered::Event, first, last, &mut changes, |seq, sealed| {
             let event: StoredEvent = open(sealed, &format!("event {seq}"))?;
-            Ok(dated(event.at_ms) < events)
+            Ok(dated(event.at_ms) < events || self.exceeds(Part::Events, 100))
         })?;
         let versions = horizon(now_ms, retention.versions);
         self.trim_versions(versions, dated, &mut progress, &mut changes)?;
@@ -385,20 +391,21 @@ impl Book {
         progress: &mut Progress,
         changes: &mut Changes,
     ) -> Shelved<()> {
-        let (from, to) = Numbered::Sheet.from(progress.sheet_first);
+        let ((from, to), mut until_ms) = (Numbered::Sheet.from(progress.sheet_first), horizon);
         for (key, sealed) in self.shelf.scan(&from, &to, TRIM_SHEETS_MAX)? {
             let number = keys::number_of(&key).unwrap_or_default();
             let sheet: Sheet = open(&sealed, &format!("change set {number}"))?;
-            if dated(sheet.ended_ms) >= horizon {
+            if dated(sheet.ended_ms) >= horizon && !self.exceeds(Part::Versions, 100) {
                 break;
             }
+            until_ms = until_ms.max(dated(sheet.ended_ms));
             progress.sheet_first = number + 1;
             progress.versions_from = progress.versions_from.max(sheet.through);
             changes.extend(sheet.versions.into_iter().map(|key| (key, None)));
             changes.push((key, None));
         }
         let (from, _) = Numbered::Time.all();
-        let until = Numbered::Time.key(horizon);
+        let until = Numbered::Time.key(until_ms);
         for (key, _) in self.shelf.scan(&from, &until, TRIM_MAX)? {
             changes.push((key, None));
         }

@@ -17,6 +17,9 @@ use tokio::sync::Notify;
 
 use super::archive::{Ended, Moment, Range};
 
+/// While no row changes, the clock is recorded only this often.
+const IDLE_STEP_MS: u64 = 60_000;
+
 /// The approximate memory that a batch retains.
 fn weight(batch: &Range) -> usize {
     batch.bytes() + 128
@@ -179,11 +182,13 @@ pub(crate) struct Feeder {
     with_versions: bool,
     /// What was applied since the last publication.
     batch: Range,
+    /// The wall clock of the last moment that was queued.
+    recorded_ms: u64,
 }
 
 impl Feeder {
     pub(crate) fn new(feed: Arc<Feed>, with_versions: bool) -> Self {
-        Self { feed, with_versions, batch: Range::default() }
+        Self { feed, with_versions, batch: Range::default(), recorded_ms: 0 }
     }
 
     /// Collects the row versions replaced by the entry that was just applied.
@@ -208,8 +213,14 @@ impl Feeder {
 
     pub(super) fn take(&mut self, first: u64, last: u64, before: Clock) -> Range {
         let mut batch = Range { first, last, ..std::mem::take(&mut self.batch) };
+        let is_recent =
+            (self.recorded_ms..self.recorded_ms + IDLE_STEP_MS).contains(&before.wall_ms);
+        if batch.moments.is_empty() && first <= last && self.recorded_ms > 0 && is_recent {
+            return batch;
+        }
         // Entries after the last one that changed rows have the same state as that entry.
         let clock = batch.moments.pop().map_or(before, |moment| moment.clock);
+        self.recorded_ms = clock.wall_ms;
         batch.moments.push(Moment { revision: last, clock });
         batch
     }

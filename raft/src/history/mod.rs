@@ -23,6 +23,7 @@ mod refill;
 mod rows;
 mod run;
 mod scrub;
+mod sizes;
 mod sled_kv;
 mod writer;
 

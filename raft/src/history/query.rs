@@ -60,7 +60,7 @@ impl History {
         let (ended, moment) = read.await?;
         // Versions may have expired during the read.
         self.known_at(revision).await?;
-        let clock = moment.unwrap_or_default().clock;
+        let clock = moment.map_or(view.clock(), |moment| moment.clock);
         Ok(Then { moment: Moment { revision, clock }, view, ended })
     }
 

@@ -72,6 +72,9 @@ pub(crate) struct Progress {
     pub(crate) sheet_last: u64,
     #[prost(message, repeated, tag = "10")]
     pub(crate) gaps: Vec<Gap>,
+    /// The size of each [`Part`]. Empty if an earlier release wrote last.
+    #[prost(uint64, repeated, tag = "11")]
+    pub(crate) bytes: Vec<u64>,
 }
 
 /// The watermark: how far history reached at its last write. Its encoding never shrinks, so it is overwritten in place.

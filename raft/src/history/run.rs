@@ -149,7 +149,9 @@ impl Book {
         let (of, from) = (run.of, run.first);
         let to = from.saturating_add(run.rows.len() as u64).saturating_sub(1);
         let holds_it = |gap: &Gap| gap.from <= from && from <= to && to <= gap.to;
-        if !of.lacking(&self.progress).iter().any(holds_it) {
+        // What the limit in bytes has removed must not come back.
+        let is_unwanted = from < of.ends(&self.progress).0 && self.exceeds(of.part(), 50);
+        if is_unwanted || !of.lacking(&self.progress).iter().any(holds_it) {
             return Ok(Filled::NotLacking);
         }
         if let Err(why) = fits(&run, self.row(of, from - 1)?, self.row(of, to + 1)?) {

@@ -217,7 +217,13 @@ impl Keeper {
         };
         match opened {
             Opened::Newer(why) => self.turn_off(why),
-            Opened::Book(book) => {
+            Opened::Book(mut book) => {
+                if let Some(Ok(disk)) =
+                    self.parts.place.as_ref().map(|place| rustix::fs::statvfs(place.dir()))
+                {
+                    book.bytes_max =
+                        super::sizes::limits(disk.f_blocks.saturating_mul(disk.f_frsize));
+                }
                 let progress = &book.progress;
                 let (audit, events) = (progress.audit_last, progress.event_last);
                 tracing::info!(audit, events, through = progress.through, "history opened");

@@ -210,3 +210,26 @@ fn records_from_a_clock_that_was_ahead_hold_up_neither_lookups_nor_retention() {
     while book.trim(14_000, &retention).unwrap() {}
     assert_eq!((book.progress.event_first, book.progress.audit_first), (3, 3));
 }
+
+#[test]
+fn a_part_over_its_limit_in_bytes_loses_its_oldest_rows_and_the_others_nothing() {
+    let (mut world, mut book) = full();
+    world.tell(1900);
+    book.append(&world.more(&book, vec![])).unwrap();
+    let limit = book.progress.bytes[Part::Events as usize] / 2;
+    book.bytes_max[Part::Events as usize] = limit;
+    while book.trim(0, &Retention::default()).unwrap() {}
+    assert!((limit / 3..=limit).contains(&book.progress.bytes[Part::Events as usize]));
+    assert_eq!((book.progress.audit_first, book.progress.event_last), (1, 2000));
+    assert_eq!(book.progress.bytes, crate::history::sizes::count(&*book.shelf).unwrap());
+    scrub(&book).unwrap();
+}
+
+#[test]
+fn an_idle_cluster_records_its_clock_once_a_minute() {
+    let mut feeder = crate::history::Feeder::new(Arc::new(crate::history::Feed::new(0)), true);
+    let idle = |second: u64| {
+        feeder.take(second, second, Clock { now_ms: 0, wall_ms: second * 1000 }).moments
+    };
+    assert_eq!((1..=600).flat_map(idle).count(), 10);
+}
