@@ -5,7 +5,7 @@ use std::{ffi::OsString, process::ExitCode};
 use clap::{Parser, Subcommand};
 use palisade_chaos_bench::Bench;
 use palisade_chaos_common::{checks, cli::USAGE};
-use palisade_chaos_rig::{App, Database, Ingress, Network, Run, Soak};
+use palisade_chaos_rig::{App, Database, Ingress, Life, Network, Run, Soak};
 use palisade_chaos_sim::Sim;
 
 /// Drives real Palisade clusters into trouble and judges what they did.
@@ -15,7 +15,7 @@ use palisade_chaos_sim::Sim;
     version,
     arg_required_else_help = true,
     max_term_width = 100,
-    after_help = "Exit codes of run, app, database, ingress, network and soak: 0 passed, 1 a check failed, 2 usage, 3 incomplete\n(a fault was skipped or a \
+    after_help = "Exit codes of run, app, database, ingress, life, network and soak: 0 passed, 1 a check failed, 2 usage, 3 incomplete\n(a fault was skipped or a \
      check had nothing to check, for lack of privileges or time).\nExit codes of sim: 0 passed, 1 a check \
      failed, 2 usage.\nExit codes of bench: 0 measured, 2 usage, 3 something could not be measured."
 )]
@@ -36,6 +36,8 @@ enum Verb {
     Network(Network),
     /// Deploy and change the example application with `palisade up`, and check that no request fails
     App(App),
+    /// Live through months of a small team's work, mistakes and outages, and check that nothing is lost
+    Life(Life),
     /// Run a steady load for a long time and check for resource leaks
     Soak(Soak),
     /// Simulate whole clusters in virtual time, with faults determined by a seed
@@ -69,6 +71,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Verb::Ingress(ingress) => ingress.run(),
         Verb::App(app) => app.run(),
         Verb::Network(network) => network.run(),
+        Verb::Life(life) => life.run(),
         Verb::Soak(soak) => soak.run(),
         Verb::Sim(sim) => sim.run().unwrap_or_else(|message| {
             eprintln!("error: {message}");
@@ -106,6 +109,10 @@ fn list() -> u8 {
     }
     println!("network steps");
     for (name, description) in palisade_chaos_rig::network_fault_list() {
+        println!("  {name:<13} {description}");
+    }
+    println!("life operations");
+    for (name, description) in palisade_chaos_rig::life_operation_list() {
         println!("  {name:<13} {description}");
     }
     println!("simulated faults");

@@ -252,11 +252,10 @@ impl Report {
         text
     }
 
-    fn write_summary(&self, out: &mut String) -> std::fmt::Result {
+    fn write_load(&self, out: &mut String) -> std::fmt::Result {
         let counts = &self.counts;
         let faults: Vec<String> =
             counts.faults.iter().map(|(name, count)| format!("{count} {name}")).collect();
-        writeln!(out, "seed       {}   ({}, rig {})", self.seed, self.product, self.version)?;
         writeln!(
             out,
             "faults     {}",
@@ -286,7 +285,14 @@ impl Report {
             out,
             "silence    {:.0} ms without an acknowledged write at most",
             self.longest_silence_ms
-        )?;
+        )
+    }
+
+    fn write_summary(&self, out: &mut String) -> std::fmt::Result {
+        writeln!(out, "seed       {}   ({}, rig {})", self.seed, self.product, self.version)?;
+        if self.counts.operations > 0 || !self.counts.faults.is_empty() {
+            self.write_load(out)?;
+        }
         if let Some(quiet_ms) = self.quiet_ms {
             writeln!(out, "quiet      converged or given up after {quiet_ms} ms")?;
         }

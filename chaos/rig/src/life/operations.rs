@@ -1,0 +1,377 @@
+//! What a team does, and what happens to it. An operation is one function and one line of [`OPERATIONS`].
+
+use std::{cell::RefCell, collections::BTreeMap};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use futures::future::{LocalBoxFuture, join};
+use palisade_chaos_common::{clock, random::Random};
+use serde_json::Value;
+
+use super::{
+    checks::{APART, HEALS, Recorded, eventually},
+    shop::{Release, Shop},
+    world::{NODES, World, disk},
+};
+use crate::{ingress::judge::Findings, rig::node_name};
+
+#[derive(Debug)]
+pub(super) struct Operation {
+    pub name: &'static str,
+    pub about: &'static str,
+    /// It concerns one tenant, so the other must not notice it.
+    is_of_tenant: bool,
+    run: for<'a> fn(&'a mut Team<'_>) -> LocalBoxFuture<'a, Result<()>>,
+}
+
+macro_rules! operations {
+    ($($name:literal $function:ident $is_of_tenant:literal $about:literal,)*) => {
+        &[$(Operation { name: $name, about: $about, is_of_tenant: $is_of_tenant, run: |team| Box::pin(team.$function()) }),*]
+    };
+}
+
+pub(super) static OPERATIONS: &[Operation] = operations! {
+    "deploy" deploy true "deploy new code",
+    "broken" broken true "deploy a version that crashes, and then the last good one",
+    "port" port true "change the port of the web service",
+    "rename" rename true "rename the web service",
+    "rollback" rollback true "deploy new code, and roll it back",
+    "scale" scale true "scale the web service",
+    "down" down true "take the app down and up",
+    "move" move_volume true "move the database to the other node",
+    "restore" restore true "back up the database, go back to the backup, and return to the newer data",
+    "volume-rm" volume_rm true "delete the database by mistake, and undelete it",
+    "down-volumes" down_volumes true "run down --volumes by mistake, and undelete",
+    "no-tenant" no_tenant true "run destructive commands without --tenant",
+    "store-away" store_away true "back up while the store is not mounted",
+    "drain" drain false "drain a node with its volumes",
+    "node-rm" node_rm false "remove a node by mistake, and join it again",
+    "agent-stop" agent_stop false "stop an agent for a while",
+    "reboot" reboot false "reboot a node",
+    "node-off" node_off false "switch a node off for a day, a month or a year",
+    "all-off" all_off false "switch everything off for a day, a month or a year",
+    "full-disk" full_disk false "fill a node's disk",
+    "recover" recover false "lose all replicas, and restore a backup from an earlier operation",
+};
+
+pub(super) struct Team<'a> {
+    pub world: &'a World,
+    pub shops: [Shop; 2],
+    /// The present operation, and the tenant and the node that it hits.
+    pub operation: &'static str,
+    pub tenant: usize,
+    pub node: usize,
+    pub findings: RefCell<Findings>,
+    pub memory_mib: BTreeMap<String, Vec<u64>>,
+    random: Random,
+    releases: u32,
+    /// The files of cluster backups, oldest first.
+    backups: Vec<String>,
+    performed: usize,
+}
+
+fn text<'a>(record: &'a Value, field: &str) -> &'a str {
+    record[field].as_str().unwrap_or_default()
+}
+
+impl<'a> Team<'a> {
+    /// The team's first day.
+    pub async fn start(world: &'a World, seed: u64) -> Result<Self> {
+        for command in ["ingress enable --local-ca", "network enable"] {
+            eventually(async || world.run(&format!("palisade {command}")).await).await?;
+        }
+        let shops = [Shop::create(world, "red").await?, Shop::create(world, "blue").await?];
+        let (findings, memory_mib, releases, performed, tenant, node) = Default::default();
+        let (random, backups) = (Random::part(seed, "team"), vec!["backup-0".to_owned()]);
+        let mut team = Self {
+            world,
+            shops,
+            operation: "start",
+            tenant,
+            node,
+            findings,
+            memory_mib,
+            random,
+            releases,
+            backups,
+            performed,
+        };
+        world
+            .run(
+                "cp cluster/replica-1/pki/backup.key . && echo the password of the store >password",
+            )
+            .await?;
+        world
+            .run("palisade volume-store set default --url $PWD/store --password-file password")
+            .await?;
+        team.up_both().await?;
+        world.run("palisade ingress ca >ca.pem && palisade cluster backup backup-0").await?;
+        Ok(team)
+    }
+
+    pub fn finish(self) -> Findings {
+        self.findings.into_inner()
+    }
+
+    /// Runs an operation and the checks. A command that should work and does not counts against `heals`.
+    pub async fn perform(&mut self, operation: &'static Operation) -> Result<()> {
+        (self.operation, self.tenant, self.node) =
+            (operation.name, self.random.index(2), self.random.index(NODES));
+        self.world.note(&format!("--- {}", operation.about));
+        match self.try_perform(operation).await {
+            Err(error) if !error.is::<Recorded>() => self.record(HEALS, Err(error)),
+            outcome => outcome,
+        }
+    }
+
+    async fn try_perform(&mut self, operation: &'static Operation) -> Result<()> {
+        self.performed += 1;
+        let (world, before) = (self.world, self.other_tenant().await?);
+        let (file, delay_ms) = (format!("backup-{}", self.performed), self.random.below(2000));
+        let backup = async {
+            clock::sleep_ms(delay_ms).await;
+            world.attempt(&format!("palisade --timeout 3s cluster backup {file}")).await
+        };
+        let (done, backup) = join((operation.run)(self), backup).await;
+        self.backups.extend(backup?.0.then_some(file));
+        done?;
+        if operation.is_of_tenant {
+            let after = self.other_tenant().await?;
+            self.record(
+                APART,
+                (before == after)
+                    .then_some(())
+                    .ok_or_else(|| anyhow!("{before:?} became {after:?}")),
+            )?;
+        }
+        self.check_all().await
+    }
+
+    pub fn shop(&self) -> &Shop {
+        &self.shops[self.tenant]
+    }
+
+    fn line(&self, args: &str) -> String {
+        format!("(cd {0} && palisade {args} --tenant {0})", self.shop().visitor.tenant)
+    }
+
+    async fn cli(&self, args: &str) -> Result<String> {
+        self.world.run(&self.line(args)).await
+    }
+
+    async fn database(&self) -> Result<Value> {
+        let all =
+            self.world.json(&format!("volume ls --tenant {}", self.shop().visitor.tenant)).await?;
+        all.into_iter().find(|one| one["state"] == "attached").context("no volume is attached")
+    }
+
+    /// Deploys the files of the release that should run.
+    async fn up(&self) -> Result<()> {
+        self.world.run(&self.shop().edit(&self.shop().release)).await?;
+        self.cli("up").await.map(drop)
+    }
+
+    async fn up_both(&mut self) -> Result<()> {
+        for tenant in 0..2 {
+            self.tenant = tenant;
+            self.up().await?;
+        }
+        Ok(())
+    }
+
+    /// Tries to deploy a new release, and returns whether `up` says that it has.
+    async fn release(&mut self, change: impl FnOnce(&mut Release)) -> Result<(bool, String)> {
+        self.releases += 1;
+        let mut new = Release { number: self.releases, ..self.shop().release.clone() };
+        change(&mut new);
+        self.world.run(&self.shop().edit(&new)).await?;
+        let (is_deployed, printed) = self.world.attempt(&self.line("up")).await?;
+        if is_deployed {
+            self.shops[self.tenant].release = new;
+        }
+        self.check_true().await.map(|()| (is_deployed, printed))
+    }
+
+    async fn good_release(&mut self, change: impl FnOnce(&mut Release)) -> Result<()> {
+        let (is_deployed, printed) = self.release(change).await?;
+        ensure!(is_deployed, "up failed:\n{printed}");
+        Ok(())
+    }
+
+    async fn deploy(&mut self) -> Result<()> {
+        self.good_release(|_| {}).await
+    }
+
+    async fn broken(&mut self) -> Result<()> {
+        self.release(|new| new.is_broken = true).await?;
+        self.up().await
+    }
+
+    async fn port(&mut self) -> Result<()> {
+        self.good_release(|new| new.port += 1).await
+    }
+
+    async fn rename(&mut self) -> Result<()> {
+        self.good_release(|new| new.service = if new.service == "web" { "front" } else { "web" })
+            .await
+    }
+
+    async fn rollback(&mut self) -> Result<()> {
+        let before = self.shop().release.clone();
+        self.deploy().await?;
+        self.cli("app rollback").await?;
+        self.shops[self.tenant].release = before;
+        self.check_true().await
+    }
+
+    async fn scale(&mut self) -> Result<()> {
+        let count = self.random.within(1, 3);
+        self.cli(&format!("workload scale shop-{} {count}", self.shop().release.service)).await?;
+        self.check_true().await
+    }
+
+    async fn down(&mut self) -> Result<()> {
+        self.cli("down").await?;
+        self.deploy().await
+    }
+
+    async fn move_volume(&mut self) -> Result<()> {
+        let volume = self.database().await?;
+        let to = node_name(usize::from(volume["nodeName"] == node_name(0)));
+        self.cli(&format!("volume move {} --to {to}", text(&volume, "name"))).await.map(drop)
+    }
+
+    async fn restore(&mut self) -> Result<()> {
+        let (volume, shop) = (self.database().await?, self.shop());
+        let (name, backed_up) = (text(&volume, "name"), shop.acknowledged.lock().await.clone());
+        self.cli(&format!("volume backup {name}")).await?;
+        let _no_writes = shop.acknowledged.lock().await;
+        self.cli(&format!("volume restore {name} --switch")).await?;
+        self.check_kept(shop, &backed_up).await?;
+        self.cli(&format!("volume switch {}", text(&volume, "id"))).await.map(drop)
+    }
+
+    async fn delete_and_undelete(&self, commands: &[&str]) -> Result<()> {
+        let volume = self.database().await?;
+        for command in commands.iter().chain(&["volume undelete VOLUME"]) {
+            self.cli(&command.replace("VOLUME", text(&volume, "id"))).await?;
+        }
+        self.up().await
+    }
+
+    async fn volume_rm(&mut self) -> Result<()> {
+        self.delete_and_undelete(&["down", "volume rm VOLUME"]).await
+    }
+
+    async fn down_volumes(&mut self) -> Result<()> {
+        self.delete_and_undelete(&["down --volumes"]).await
+    }
+
+    async fn no_tenant(&mut self) -> Result<()> {
+        let remove = format!("volume rm --force {}", text(&self.database().await?, "name"));
+        for command in ["down --app shop --volumes", "workload rm shop-db", &remove] {
+            self.world.attempt(&format!("palisade {command}")).await?;
+        }
+        self.check_true().await
+    }
+
+    async fn store_away(&mut self) -> Result<()> {
+        let volume = self.database().await?;
+        let backup = format!("volume backup {} --consistency live", text(&volume, "name"));
+        self.cli(&backup).await?;
+        self.world.run("mv store away && mkdir store").await?;
+        ensure!(
+            !self.world.attempt(&self.line(&backup)).await?.0,
+            "a backup to a store that is away succeeded"
+        );
+        self.check_named(&["backup", text(&volume, "name")]).await?;
+        self.world.run("rm -r store && mv away store").await?;
+        self.cli(&backup).await.map(drop)
+    }
+
+    async fn drain(&mut self) -> Result<()> {
+        let name = node_name(self.node);
+        self.world
+            .run(&format!(
+                "palisade node drain {name} --move-volumes && palisade node uncordon {name}"
+            ))
+            .await
+            .map(drop)
+    }
+
+    async fn node_rm(&mut self) -> Result<()> {
+        self.world.run(&format!("palisade node rm {} --force", node_name(self.node))).await?;
+        self.world.agents[self.node].kill()?;
+        self.world.join(self.node).await
+    }
+
+    async fn agent_stop(&mut self) -> Result<()> {
+        self.world.agents[self.node].kill()?;
+        self.check_named(&["nodes.", &node_name(self.node)]).await?;
+        self.world.agents[self.node].start()
+    }
+
+    async fn reboot(&mut self) -> Result<()> {
+        self.world.switch_off(self.node).await?;
+        self.world.switch_on(self.node).await
+    }
+
+    async fn pass_time(&mut self) -> Result<()> {
+        self.world.pass_days([2, 30, 400][self.random.index(3)]).await
+    }
+
+    async fn node_off(&mut self) -> Result<()> {
+        self.world.switch_off(self.node).await?;
+        self.check_named(&["nodes.", &node_name(self.node)]).await?;
+        self.pass_time().await?;
+        self.world.switch_on(self.node).await
+    }
+
+    async fn all_off(&mut self) -> Result<()> {
+        self.world.stop_replicas()?;
+        for node in 0..NODES {
+            self.world.switch_off(node).await?;
+        }
+        self.pass_time().await?;
+        for node in 0..NODES {
+            self.world.switch_on(node).await?;
+        }
+        self.world.start_replicas().await
+    }
+
+    async fn full_disk(&mut self) -> Result<()> {
+        let (filler, name) = (format!("{}/filler", disk(self.node)), node_name(self.node));
+        self.world.attempt(&format!("cat /dev/zero >{filler}")).await?;
+        let keep_full = async || self.world.output(&format!("cat /dev/zero >>{filler}")).await;
+        clock::sleep_ms(6000).await;
+        keep_full().await?;
+        self.check_named(&["disk-low", &name]).await?;
+        self.world.run(&format!("palisade node ping {name} && rm {filler}")).await.map(drop)
+    }
+
+    async fn recover(&mut self) -> Result<()> {
+        let (world, back) = (self.world, self.random.index(self.backups.len().min(3)));
+        let (before, file) =
+            (world.json("node ls").await?, &self.backups[self.backups.len() - 1 - back]);
+        world.stop_replicas()?;
+        world.start_cluster(&format!("cluster restore {file} --key backup.key")).await?;
+        let after = world.json("node ls").await?;
+        for (node, name) in (0..NODES).map(node_name).enumerate() {
+            let id = |all: &[Value]| {
+                all.iter().find(|one| one["name"] == name).map(|one| one["id"].clone())
+            };
+            if id(&before) != id(&after) {
+                world.attempt(&format!("palisade node rm {name} --force")).await?;
+                world.agents[node].kill()?;
+                world.join(node).await?;
+            }
+            eventually(async || {
+                world
+                    .run(&format!("palisade node uncordon {name} && palisade node ping {name}"))
+                    .await
+            })
+            .await?;
+        }
+        self.follow_hints().await?;
+        self.up_both().await
+    }
+}

@@ -1,0 +1,257 @@
+//! The machines: replicas, two nodes with an engine and a small disk each, a laptop with the CLI, and their clock.
+
+use std::{
+    cell::{Cell, RefCell},
+    ffi::OsString,
+    fs::{self, OpenOptions},
+    io::Write as _,
+    os::unix::fs::{MetadataExt, PermissionsExt},
+    path::PathBuf,
+    process::{Output, Stdio},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use futures::future::try_join_all;
+use palisade_chaos_common::clock;
+use serde_json::Value;
+use tokio::process::Command;
+
+use crate::{
+    database::engine::Engine,
+    enclosure::Means,
+    ingress::scenario::until,
+    net::Host,
+    proc,
+    rig::{Binary, Folder, Launch, Member, node_name, spaces, words},
+};
+
+pub(super) const NODES: usize = 2;
+const COMMAND_LIMIT: Duration = Duration::from_secs(180);
+/// libfaketime reads its file once a second.
+const CLOCK_DELAY: Duration = Duration::from_millis(2100);
+
+pub(super) struct World {
+    pub dir: PathBuf,
+    pub replicas: Vec<Member>,
+    pub agents: Vec<Member>,
+    /// Of the nodes, and then of the laptop.
+    engines: Vec<Engine>,
+    env: Vec<(OsString, OsString)>,
+    day: Cell<u64>,
+    script: RefCell<String>,
+}
+
+/// Where a node's disk is mounted.
+pub(super) fn disk(node: usize) -> String {
+    format!("/run/engine-{}", node + 1)
+}
+
+impl World {
+    pub async fn start(
+        binary: &Binary,
+        folder: &Folder,
+        replicas: u16,
+        disk_mib: u32,
+    ) -> Result<Self> {
+        let (dir, faketime) =
+            (folder.path().to_owned(), Means::find().clocks.map_err(anyhow::Error::msg)?);
+        ["logs", "bin", "store"].iter().try_for_each(|name| fs::create_dir_all(dir.join(name)))?;
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o711))?;
+        std::os::unix::fs::symlink(binary.path(), dir.join("bin/palisade"))?;
+        fs::write(dir.join("clock"), "+0d")?;
+        spaces::make(&Vec::from_iter((0..=NODES).map(Host::Agent))).await?;
+        spaces::connect((0..NODES).map(Host::Agent)).await?;
+        let env: [(&str, OsString); 8] = [
+            ("LD_PRELOAD", faketime.with_file_name("libfaketimeMT.so.1").into()),
+            ("FAKETIME_TIMESTAMP_FILE", dir.join("clock").into()),
+            ("FAKETIME_CACHE_DURATION", "1".into()),
+            ("FAKETIME_FORCE_MONOTONIC_FIX", "0".into()),
+            ("DONT_FAKE_MONOTONIC", "1".into()),
+            ("NO_FAKE_STAT", "1".into()),
+            ("HOME", dir.clone().into()),
+            ("PALISADE_CONTEXT_FILE", dir.join("contexts.toml").into()),
+        ];
+        let env = env.map(|(name, value)| (name.into(), value)).into();
+        let (agents, engines, day, script) = Default::default();
+        let mut world = Self { dir, replicas: Vec::new(), agents, engines, env, day, script };
+        for disk in (0..NODES).map(disk) {
+            world
+                .run(&format!(
+                    "mkdir {disk} && mount -t tmpfs -o size={disk_mib}m,mode=755 disk {disk}"
+                ))
+                .await?;
+        }
+        world.engines = try_join_all((0..=NODES).map(|host| Engine::create(folder, host))).await?;
+        let launch = |args| Launch {
+            program: binary.path().into(),
+            args,
+            within: vec![],
+            env: world.env.clone(),
+        };
+        let member = |name: String, launch| {
+            Member::launched(name.clone(), launch, world.dir.join(format!("logs/{name}.log")))
+        };
+        for name in (1..=replicas).map(|id| format!("replica-{id}")) {
+            let args = words(&[&"serve", &"--dir", &world.dir.join("cluster").join(&name)]);
+            world.replicas.push(member(name, launch(args)));
+        }
+        for node in 0..NODES {
+            let mut launch =
+                launch(words(&[&"agent", &"run", &"--data-dir", &format!("{}/agent", disk(node))]));
+            world.engines[node].configure_agent(&mut launch);
+            world.agents.push(member(node_name(node), launch));
+        }
+        world.start_cluster("init").await?;
+        for node in 0..NODES {
+            world.join(node).await?;
+        }
+        Ok(world)
+    }
+
+    /// Creates the replicas with `init` or `cluster restore`, and starts them.
+    pub async fn start_cluster(&self, command: &str) -> Result<()> {
+        let flag = |id| format!(" --replica {id}={}:{},{}", spaces::HUB, 7610 + id, 7600 + id);
+        let flags = String::from_iter((1..=self.replicas.len()).map(flag));
+        self.run(&format!(
+            "rm -rf cluster contexts.toml && palisade {command} --dir cluster --as life{flags}"
+        ))
+        .await?;
+        self.start_replicas().await
+    }
+
+    pub async fn start_replicas(&self) -> Result<()> {
+        self.note("the replicas start");
+        self.replicas.iter().try_for_each(Member::start)?;
+        until(async || self.json("node ls").await.map(drop)).await
+    }
+
+    pub fn stop_replicas(&self) -> Result<()> {
+        self.note("the replicas are killed");
+        self.replicas.iter().try_for_each(|replica| replica.kill().map(drop))
+    }
+
+    /// Joins a node whose agent does not run, and starts that.
+    pub async fn join(&self, node: usize) -> Result<()> {
+        let printed = self.run("rm -f token && palisade join-token create --out token").await?;
+        let command = printed
+            .lines()
+            .find(|line| line.contains("agent join"))
+            .context("no join command was printed")?;
+        let (net, disk, name) = (spaces::file(Host::Agent(node)), disk(node), node_name(node));
+        self.run(&format!(
+            "nsenter --net={net} {} --data-dir {disk}/agent --name {name}",
+            command.trim()
+        ))
+        .await?;
+        self.agents[node].start()
+    }
+
+    /// Kills a node's agent, containers, engine and router.
+    pub async fn switch_off(&self, node: usize) -> Result<()> {
+        self.note(&format!("{} is switched off", node_name(node)));
+        self.agents[node].kill()?;
+        let engine = &self.engines[node];
+        until(async || {
+            let running = engine.docker(&["ps", "--quiet"]).await?;
+            try_join_all(
+                running.split_whitespace().map(async |id| engine.docker(&["kill", id]).await),
+            )
+            .await
+        })
+        .await?;
+        engine.dockerd.kill()?;
+        // `RIG-1`: the rig has its own PID namespace.
+        let inode = |path: String| fs::metadata(path).ok().map(|found| found.ino());
+        let own = [
+            inode(spaces::file(Host::Agent(node))),
+            inode(format!("{}/bin/palisade", self.dir.display())),
+        ];
+        let is_own =
+            |pid: &u32| ["ns/net", "exe"].map(|name| inode(format!("/proc/{pid}/{name}"))) == own;
+        for pid in proc::all().into_keys().filter(is_own) {
+            self.output(&format!("kill -9 {pid}")).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn switch_on(&self, node: usize) -> Result<()> {
+        self.note(&format!("{} is switched on", node_name(node)));
+        self.engines[node].start(false).await?;
+        self.agents[node].start()
+    }
+
+    pub fn day(&self) -> u64 {
+        self.day.get()
+    }
+
+    /// Moves the clock of everything but the engines, the containers and restic.
+    pub async fn pass_days(&self, days: u64) -> Result<()> {
+        self.day.set(self.day() + days);
+        self.run(&format!("printf +{}d >clock.new && mv clock.new clock", self.day())).await?;
+        clock::sleep(CLOCK_DELAY).await;
+        Ok(())
+    }
+
+    /// Adds a comment to the script.
+    pub fn note(&self, text: &str) {
+        self.script.borrow_mut().push_str(&format!("# {text}\n"));
+    }
+
+    /// What has been done so far.
+    pub fn script(&self) -> String {
+        format!("#!/bin/sh\ncd {}\n{}", self.dir.display(), self.script.borrow())
+    }
+
+    /// Runs a line of shell on the laptop. It is not part of the script.
+    pub async fn output(&self, line: &str) -> Result<Output> {
+        let path =
+            format!("{}/bin:{}", self.dir.display(), std::env::var("PATH").unwrap_or_default());
+        let mut command = Command::new("sh");
+        command
+            .args(["-c", line])
+            .current_dir(&self.dir)
+            .env_clear()
+            .envs(self.env.iter().cloned());
+        command.env("PATH", path).env("PALISADE_DOCKER_SOCKET", "off");
+        command.envs(self.engines.get(NODES).map(|engine| ("DOCKER_HOST", engine.host())));
+        let ended =
+            clock::within(COMMAND_LIMIT, command.stdin(Stdio::null()).kill_on_drop(true).output())
+                .await;
+        Ok(ended.with_context(|| format!("`{line}` did not end"))??)
+    }
+
+    /// Runs a line of the script. Returns whether it succeeded, and what it printed.
+    pub async fn attempt(&self, line: &str) -> Result<(bool, String)> {
+        self.script.borrow_mut().push_str(&format!("{line}\n"));
+        let Output { status, stdout, stderr } = self.output(line).await?;
+        let printed = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
+        let mut log =
+            OpenOptions::new().create(true).append(true).open(self.dir.join("logs/laptop.log"))?;
+        writeln!(log, "$ {line}\n{printed}({status})")?;
+        Ok((status.success(), printed))
+    }
+
+    /// Runs a line that must succeed.
+    pub async fn run(&self, line: &str) -> Result<String> {
+        let (is_ok, printed) = self.attempt(line).await?;
+        ensure!(is_ok, "`{line}` failed:\n{printed}");
+        Ok(printed)
+    }
+
+    /// What a command of the CLI prints as JSON, whatever its exit code.
+    pub async fn json(&self, args: &str) -> Result<Vec<Value>> {
+        let output = self.output(&format!("palisade --timeout 10s -o json {args}")).await?;
+        serde_json::from_slice(&output.stdout).with_context(|| {
+            format!("palisade {args}: {}", String::from_utf8_lossy(&output.stderr))
+        })
+    }
+
+    pub async fn log_state(&self) -> Result<()> {
+        let lists =
+            "for all in node instance volume route upload; do palisade --timeout 5s $all ls; done";
+        self.attempt(&format!("{lists}; palisade --timeout 5s doctor; df /run/engine-*"))
+            .await
+            .map(drop)
+    }
+}
