@@ -76,6 +76,9 @@ pub fn certificates_of(pem: &str) -> Result<Vec<CertificateDer<'static>>, PkiErr
     read.map_err(|_| PkiError::Pem { what: "a CA".to_owned(), wanted: "certificate" })
 }
 
+/// How long a CA that has expired still introduces its successor.
+const INTRODUCTION_MIN: std::time::Duration = std::time::Duration::from_secs(90 * 86_400);
+
 impl Authority {
     /// What everybody may know of it.
     ///
@@ -93,7 +96,9 @@ impl Authority {
         let ends_ms = parsed(&self.cert_der)?.validity().not_after.timestamp();
         let life = std::time::Duration::from_millis(seconds_ms(ends_ms).saturating_sub(now_ms));
         let uri = format!("palisade://{}/ca", self.lineage);
-        let mut params = params(&format!("palisade {}", self.lineage), uri, now_ms, life)?;
+        let mut params =
+            params(&format!("palisade {}", self.lineage), uri, now_ms, life.max(INTRODUCTION_MIN))?;
+        params.not_before = std::time::UNIX_EPOCH.into();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.use_authority_key_identifier_extension = true;

@@ -165,6 +165,8 @@ impl Authority {
         let key = new_key()?;
         let uri = format!("palisade://{lineage}/ca");
         let mut params = params(&format!("palisade {lineage}"), uri, now_ms, CA_LIFE)?;
+        // It must stay valid when a clock that was ahead is corrected.
+        params.not_before = std::time::UNIX_EPOCH.into();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let cert = params.self_signed(&key).map_err(make("CA certificate"))?;

@@ -6,6 +6,7 @@ use palisade_contract::{Code, Error, Result};
 use palisade_state::{Tx, View};
 
 use crate::{
+    access::ADMIN,
     records::{API_TOKENS, PRINCIPALS, PrincipalRow, ROLE_BINDINGS, TokenRow, binding_id},
     roles::Role,
 };
@@ -65,8 +66,12 @@ pub(crate) fn is_one(tx: &mut Tx, token: &TokenRow, life_ms: u64) -> Result<bool
 /// Rejects a transaction that removes the last admin access. `what` describes the removal. Everything checked joins the
 /// read set, so two concurrent changes cannot each rely on the access that the other removes.
 pub(crate) fn keep_one(tx: &mut Tx, what: &str) -> Result<()> {
+    // The CA's key restores access only through the principal `admin`.
+    let is_closed = tx
+        .get(&PRINCIPALS, &ADMIN.to_owned())?
+        .is_some_and(|row| row.disabled || row.keys.is_some());
     for (_, token) in tx.scan(&API_TOKENS, &[])? {
-        if is_one(tx, &token, LIFE_MS_MIN)? {
+        if is_one(tx, &token, if is_closed { u64::MAX } else { LIFE_MS_MIN })? {
             return Ok(());
         }
     }
@@ -75,6 +80,6 @@ pub(crate) fn keep_one(tx: &mut Tx, what: &str) -> Result<()> {
     );
     Err(Error::new(Code::InvalidState, detail).hint(
         "create a new token first with `palisade api-token create NAME --role cluster-admin`; \
-             a token that expires within an hour does not count",
+             a token that expires within an hour does not count, nor does any with --ttl while `admin` is disabled or restricted",
     ))
 }

@@ -313,8 +313,10 @@ pub(crate) fn forget_old(tx: &mut Tx, newest: &str) -> Result<()> {
         }
     }
     for id in old {
+        let principal = tx.get(&API_TOKENS, &id)?.map(|row| row.principal).unwrap_or_default();
         tx.delete(&API_TOKENS, &id)?;
         tx.delete(&TOKEN_USES, &id)?;
+        crate::sessions::forget_job(tx, &principal)?;
     }
     Ok(())
 }

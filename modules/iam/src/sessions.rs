@@ -270,6 +270,22 @@ pub fn start(tx: &mut Tx, name: &str, once: &str, secret_sha256: &str, ttl_ms: u
     forget_old(tx, &id)
 }
 
+/// Deletes the principal of a CI job that has no session left, unless an administrator has disabled it or given it a role.
+pub(crate) fn forget_job(tx: &mut Tx, name: &String) -> Result<()> {
+    if !name.is_empty()
+        && tx.get(&SIGNINS, name)?.is_some_and(|row| row.is_job)
+        && tx.get(&PRINCIPALS, name)?.is_some_and(|row| !row.disabled)
+        && tx.by_index(&API_TOKENS, "principal", name)?.is_empty()
+        && tx
+            .scan(&crate::records::ROLE_BINDINGS, crate::rights::prefix(name).as_bytes())?
+            .is_empty()
+    {
+        tx.delete(&PRINCIPALS, name)?;
+        tx.delete(&SIGNINS, name)?;
+    }
+    Ok(())
+}
+
 /// Revokes the session with this token, and returns its principal's name. `None` if the text is not the token of a
 /// valid session.
 ///

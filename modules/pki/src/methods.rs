@@ -460,6 +460,29 @@ fn keeps_a_quorum(cx: &MethodContext, tx: &mut Tx) -> Result<()> {
     Err(Error::new(Code::InvalidState, detail).hint(hint))
 }
 
+/// Deletes a revocation that no longer refuses anything: that of a removed node, or that of a client from before the last
+/// complete rotation. Returns whether there was one.
+fn forget_one(cx: &MethodContext, tx: &mut Tx) -> Result<bool> {
+    let rotated_ms = held(tx)?
+        .filter(|row| row.rotation > 0 && row.other.is_none())
+        .map_or(0, |row| row.begun_ms);
+    let nodes = cx.context.ports.nodes.get()?.list(tx.view())?;
+    let present =
+        nodes.iter().filter(|node| node.phase != palisade_contract::node::NodePhase::Retired);
+    // Readmission accepts a node's key whichever CA has certified it.
+    let in_use = std::collections::BTreeSet::from_iter(present.flat_map(|node| &node.keys));
+    for (key, row) in REVOCATIONS.all(tx.view())? {
+        let row = row.value;
+        let is_void =
+            row.holder.starts_with("node/") || (row.holder.is_empty() && row.at_ms < rotated_ms);
+        if is_void && !in_use.contains(&key) && tx.get(&REVOCATIONS, &key)?.is_some() {
+            tx.delete(&REVOCATIONS, &key)?;
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 fn revoke(cx: &MethodContext, tx: &mut Tx, input: Revoke) -> Result<Revoked> {
     let is_ca = |row: Authorities, key: &str| {
         std::iter::once(&row.issuing).chain(row.other.iter()).any(|ca| ca.key == key)
@@ -483,7 +506,9 @@ fn revoke(cx: &MethodContext, tx: &mut Tx, input: Revoke) -> Result<Revoked> {
             }
             Some(row) => RevocationRow { waits_for: None, ..row },
             None => {
-                if tx.view().count(REVOCATIONS.name()) + revocations.len() >= REVOCATIONS_MAX {
+                if tx.view().count(REVOCATIONS.name()) + revocations.len() >= REVOCATIONS_MAX
+                    && !forget_one(cx, tx)?
+                {
                     let detail =
                         format!("the limit of {REVOCATIONS_MAX} revoked keys has been reached");
                     return Err(Error::new(Code::InvalidState, detail).hint(

@@ -90,7 +90,13 @@ fn need(cx: &Context, view: &View, name: &str) -> Result<Need> {
         });
     };
     let wait_ms = row.failure.map_or(0, |one| one.retry_at_ms.saturating_sub(view.clock().now_ms));
-    let is_good = |issued: &Issued| issued.issuer == issuer && issued.renew_at_ms > wall_ms;
+    let is_good = |issued: &Issued| {
+        // A clock that was ahead leaves a local certificate that is not valid yet, or a renewal that is too late.
+        let life_ms = issued.not_after_ms.saturating_sub(issued.not_before_ms).max(86_400_000);
+        let is_misdated = (issuer == LOCAL && issued.not_before_ms > wall_ms)
+            || issued.renew_at_ms > wall_ms.max(issued.not_before_ms).saturating_add(life_ms);
+        issued.issuer == issuer && issued.renew_at_ms > wall_ms && !is_misdated
+    };
     let good = match row.issued.filter(|issued| is_good(issued) && row.order.is_none()) {
         Some(_) if keys::open_unless_lost(cx, view, &keys::served(name))?.is_none() => None,
         good => good,
