@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use futures::{
     FutureExt,
-    future::{FusedFuture, select},
+    future::{FusedFuture, join3, select},
 };
 
 use crate::{
     commands::{Commands, Executors, FileJournal, JournalError, host},
     config::{Config, ConfigError, Layout},
+    disk_watch,
     driver::{self, DriverFactory, SharedDriver, ShimCommand, content::Content, passable},
     engine::{Engine, Parts},
     environment,
@@ -186,19 +187,19 @@ async fn serve(
     executors.add(Arc::new(host::Run::new(rt, &config)));
     executors.add(Arc::new(host::Reboot::new(rt, &config)));
     upgrades.add_executors(&mut executors, handle.sections());
-    crate::site::start(rt, &config, handle.sections(), &mut executors)
-        .await
-        .map_err(RunError::Site)?;
+    let site = crate::site::start(rt, &config, handle.sections(), &mut executors);
+    site.await.map_err(RunError::Site)?;
     executors.extend(&more);
     let journal = Arc::new(FileJournal::new(layout.commands()));
     let (commands, commands_handle) = Commands::open(rt, journal, executors).await?;
-    let (node, name, dir) = (&identity.node_id, &identity.node_name, config.data_dir.display());
-    tracing::info!(%node, %name, %dir, "agent started");
+    let (node, name, dir) = (&identity.node_id, &identity.node_name, &config.data_dir);
+    tracing::info!(%node, %name, dir = %dir.display(), "agent started");
     let (sent, _shipping) = Shipping::new(rt, &handle, history.archive(), name, &config).start();
     let telemetry = Telemetry::new(rt, &handle, &drivers, services.router(), &agent_version, sent);
     let telemetry = std::pin::pin!(telemetry.run(address, config.metrics()?));
     let sampling = history.usage().run(handle.clone(), drivers.clone(), services.router());
-    let keeping = Box::pin(futures::future::join(history.clone().run(handle.sections()), sampling));
+    let disks = disk_watch::run(rt, handle.clone(), dir, drivers.clone(), uploads.clone());
+    let keeping = Box::pin(join3(history.clone().run(handle.sections()), sampling, disks));
     let transport = GrpcTransport::new(rt.clone()).with_transfers(uploads, volumes, history);
     let session = Session {
         rt: rt.clone(),

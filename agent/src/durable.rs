@@ -7,29 +7,34 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use crate::space::reserve;
+
 /// Replaces `path` with `bytes` so that a crash leaves the old content or the new, never a mix.
 pub(crate) fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let aside = aside(path);
-    // A leftover file may have another mode, so create a new one.
-    match fs::remove_file(&aside) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&aside)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    drop(file);
-    fs::rename(&aside, path)?;
+    swap(path, bytes, mode, File::sync_all)?;
     sync_parent(path)
 }
 
 /// Replaces `path` atomically but leaves its durability to the kernel.
 pub(crate) fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    swap(path, bytes, mode, |_| Ok(()))
+}
+
+fn swap(path: &Path, bytes: &[u8], mode: u32, sync: fn(&File) -> io::Result<()>) -> io::Result<()> {
     let aside = aside(path);
-    let _ = fs::remove_file(&aside);
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&aside)?;
-    file.write_all(bytes)?;
-    fs::rename(&aside, path)
+    reserve::with(path, || {
+        // A leftover file may have another mode, so create a new one.
+        match fs::remove_file(&aside) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&aside)?;
+        if let Err(error) = file.write_all(bytes).and_then(|()| sync(&file)) {
+            return fs::remove_file(&aside).and(Err(error));
+        }
+        drop(file);
+        fs::rename(&aside, path)
+    })
 }
 
 /// The content, or `None` when there is no such file.

@@ -98,6 +98,7 @@ fn offered(config: &Config, drivers: &[SharedDriver]) -> Vec<String> {
     names.extend(
         [palisade_history_wire::CAPABILITY, palisade_plan::identity::CAPABILITY].map(str::to_owned),
     );
+    names.push(palisade_history_wire::shipping::HEADERS_CAPABILITY.to_owned());
     names.extend(config.site.map(|_| palisade_site::CAPABILITY.to_owned()));
     let roots = config.file_roots.iter();
     names.extend(roots.map(|root| format!("{}{}", palisade_plan::FILE_ROOT, root.display())));

@@ -2,7 +2,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use serde::Deserialize;
@@ -30,6 +33,7 @@ pub struct Sections {
 struct Shared {
     current: Mutex<Arc<Sections>>,
     changed: Notify,
+    is_set: AtomicBool,
 }
 
 /// Follows the sections. Get one from [`crate::engine::Handle::sections`]; clone it for each reader.
@@ -44,6 +48,11 @@ impl Feed {
     #[must_use]
     pub fn current(&self) -> Arc<Sections> {
         self.shared.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Whether they come from a spec.
+    pub(crate) fn is_set(&self) -> bool {
+        self.shared.is_set.load(Ordering::Acquire)
     }
 
     /// Returns the sections at once on the first call, and after that when they have changed.
@@ -69,8 +78,11 @@ impl Feed {
                 *self.shared.current.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
                 self.shared.changed.notify_waiters();
             }
-            Err(error) => tracing::error!(%error, "cannot read the sections of the node spec"),
+            Err(error) => {
+                return tracing::error!(%error, "cannot read the sections of the node spec");
+            }
         }
+        self.shared.is_set.store(true, Ordering::Release);
     }
 }
 

@@ -120,10 +120,12 @@ async fn a_spec_becomes_healthy_instances_and_logs_quickly() {
             "plan.v1",
             "assignments",
             "ingress.v1",
+            "volumes.v2",
             "uploads.v1",
             "volumes.v1",
             "history.v1",
-            "identity.v1"
+            "identity.v1",
+            "shipping.v2"
         ]
     );
     assert_eq!(inventory.address, "127.0.0.1");

@@ -33,6 +33,7 @@ tests:
       - {series: 'palisade_node_certificates_expiring{cluster="c",instance="r1"}', values: 0x80}
       - {series: 'palisade_nodes{cluster="c",instance="r1",pool="p",phase="lost"}', values: 0x80}
       - {series: 'palisade_nodes{cluster="c",instance="r1",pool="p",phase="ready"}', values: 9x80}
+      - {series: 'palisade_nodes_disk_low{cluster="c",instance="r1",pool="p"}', values: 0x80}
       - {series: 'palisade_pool_memory_allocated_bytes{cluster="c",instance="r1",pool="p"}', values: 8x80}
       - {series: 'palisade_pool_memory_capacity_bytes{cluster="c",instance="r1",pool="p"}', values: 10x80}
       - {series: 'palisade_instances_oldest_pending_age_seconds{cluster="c",instance="r1"}', values: 30x80}
@@ -245,6 +246,14 @@ tests:
     promql_expr_test:
       - <<: *firing
         exp_samples: [{labels: '{alertname="PalisadeNodesDown"}', value: 1}]
+
+  - name: PalisadeNodeDiskLow
+    interval: 1m
+    input_series:
+      - {series: 'palisade_nodes_disk_low{cluster="c",instance="r1",pool="p"}', values: 1x80}
+    promql_expr_test:
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="PalisadeNodeDiskLow"}', value: 1}]
 
   - name: PalisadePoolNearlyFull
     interval: 1m

@@ -190,6 +190,14 @@ groups:
           summary: "{{ $value }} nodes of pool {{ $labels.pool }} are unhealthy or lost."
           runbook: Find them with `palisade node ls`. Start their agents, or remove machines that are gone with `palisade node rm NODE`.
 
+      - alert: PalisadeNodeDiskLow
+        expr: max by (cluster, pool) (palisade_nodes_disk_low) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} nodes of pool {{ $labels.pool }} have a nearly full disk."
+          runbook: "`palisade doctor` names the nodes and the disks. Enlarge the disks, or move volumes with `palisade volume move`."
+
       - alert: PalisadePoolNearlyFull
         expr: |-
           max by (cluster, pool) (palisade_pool_memory_allocated_bytes / palisade_pool_memory_capacity_bytes) > 0.9

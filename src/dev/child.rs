@@ -27,6 +27,7 @@ const PAUSE_FIRST: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Who ran so long is forgiven what was before.
 const STEADY: Duration = Duration::from_secs(30);
+const LOG_CHECK: Duration = Duration::from_secs(60);
 const LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// What is started, and where what it says goes.
@@ -110,7 +111,13 @@ async fn keep(recipe: Recipe, first: Child, stop: Arc<Stop>, ended: mpsc::Unboun
             Ok(mut child) => {
                 // Held here: waiting for a child would close it, and that tells the child to end.
                 let _stdin = child.stdin.take();
-                match unless_asked(&mut child, &stop).await {
+                let status = loop {
+                    match edge::within(LOG_CHECK, unless_asked(&mut child, &stop)).await {
+                        Some(status) => break status,
+                        None => recipe.rotate_log(),
+                    }
+                };
+                match status {
                     None => {
                         end(child, recipe.grace).await;
                         let _ = fs::remove_file(recipe.layout.pid_file(&recipe.name));
@@ -167,16 +174,23 @@ impl Recipe {
         self.layout.log(&self.name)
     }
 
+    /// Empties a large log, which the child may have open for appending, and keeps one copy.
+    fn rotate_log(&self) {
+        let (log, older) = (self.log(), self.layout.log(&format!("{}.1", self.name)));
+        if fs::metadata(&log).is_ok_and(|meta| meta.len() > LOG_BYTES_MAX)
+            && let Err(error) = fs::copy(&log, older).and(fs::write(&log, ""))
+        {
+            tracing::warn!(log = %log.display(), %error, "cannot rotate the log");
+        }
+    }
+
     /// A command of this very program, with its output in the log and its own process group, so
     /// that a Ctrl-C of the terminal reaches the supervisor alone.
     pub fn command(&self) -> Outcome<Command> {
         let failed =
             |error: io::Error| Failure::caused(format!("cannot start {}", self.name), &error);
         let log = self.log();
-        // A log that grew large begins anew; the one before is kept.
-        if fs::metadata(&log).is_ok_and(|meta| meta.len() > LOG_BYTES_MAX) {
-            let _ = fs::rename(&log, self.layout.log(&format!("{}.1", self.name)));
-        }
+        self.rotate_log();
         let out = OpenOptions::new().create(true).append(true).open(&log).map_err(failed)?;
         let err = out.try_clone().map_err(failed)?;
         let mut command = Command::new(THIS_PROGRAM);

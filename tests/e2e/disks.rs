@@ -10,22 +10,22 @@ use crate::{
     tokens::{create, join},
 };
 
-struct Site(Replicas);
+pub struct Site(pub Replicas);
 
 impl Site {
     #[track_caller]
-    fn run(&self, line: &str) -> Out {
+    pub fn run(&self, line: &str) -> Out {
         self.0.home.palisade(&Vec::from_iter(line.split(' ')))
     }
 
     #[track_caller]
-    fn shows(&self, line: &str, words: &str) -> String {
+    pub fn shows(&self, line: &str, words: &str) -> String {
         until(&format!("{words} in {line}"), || {
             Some(self.run(line).stdout).filter(|out| out.contains(words))
         })
     }
 
-    fn node(&self, name: &str) -> Agent {
+    pub fn node(&self, name: &str) -> Agent {
         let token = create(&self.0, "token", &[]);
         join(&self.0, name, &token.file, &token.pin).ok();
         let _ = fs::remove_file(self.0.home.path().join("token"));
@@ -35,7 +35,7 @@ impl Site {
     }
 
     /// Each start adds its node's name to the volume.
-    fn deploy(&self, name: &str, flags: &str) {
+    pub fn deploy(&self, name: &str, flags: &str) {
         let script = "printf %s $PALISADE_NODE >>data/starts; exec sleep 600";
         let mut task = json!({"command": ["sh", "-c", script], "mounts": [{"volume": "data", "path": "data"}]});
         if self.0.home.engine.exists() {

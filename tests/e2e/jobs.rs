@@ -77,7 +77,7 @@ fn task_with_a_service_and_a_volume(dev: &Dev) {
         let logs = run(dev, &format!("job logs {}", text(&job, "/id"))).ok().stdout;
         assert!(logs.ends_with(dumps), "{logs}");
     }
-    run(dev, "volume rm backup.dump.out").ok();
+    run(dev, "volume rm backup.dump.out --purge").ok();
     run(dev, "instance stop db-1").ok();
     run(dev, "workload start db").ends(1).says(&["palisade instance start --workload db"]);
     run(dev, "workload rm db").ok();

@@ -48,6 +48,7 @@ mod membership;
 mod monitoring;
 mod names;
 mod network_boot;
+mod node_disk;
 mod node_failures;
 mod pki;
 mod preemption;

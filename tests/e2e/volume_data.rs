@@ -267,6 +267,11 @@ fn a_backup_is_restored_by_palisade_or_restic_and_a_failed_one_does_not_count() 
         .says(&["had backups and is gone"]);
     site.run("volume backup db-1.data --consistency live --new-repository").ok();
 
+    a_silent_store_fails_a_backup(&site);
+    assert_eq!(site.field("db-1.data", "/lastBackup"), text(&backups()[0], "/id"));
+}
+
+fn a_silent_store_fails_a_backup(site: &Site) {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("s3:http://{}/bucket", silent.local_addr().unwrap());
     site.store(
@@ -277,7 +282,9 @@ fn a_backup_is_restored_by_palisade_or_restic_and_a_failed_one_does_not_count() 
     site.run("volume backup db-1.data --store hangs --consistency stop")
         .ends(1)
         .says(&["made no progress for 2 s"]);
-    assert_eq!(site.field("db-1.data", "/lastBackup"), text(&backups()[0], "/id"));
+    until("the finding", || {
+        site.run("doctor").stdout.contains("volumes.backup-failed").then_some(())
+    });
     site.started(2);
 }
 

@@ -110,6 +110,7 @@ fn only_the_trash_deletes_the_data_of_volumes() {
         ("services/sync.rs", 1, "the files of service discovery"),
         ("upgrade/store.rs", 1, "binaries"),
         ("uploads/unpack.rs", 2, "a staging directory"),
+        ("volumes/cache.rs", 1, "restic's cache"),
         ("watchdog.rs", 1, "a watchdog's record"),
     ];
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("agent/src");

@@ -69,7 +69,8 @@ impl Writer {
         let mut records = Vec::with_capacity(data.len() + data.len() / 4 + 64);
         if self.lost_bytes > 0 {
             let lost = self.lost_bytes;
-            let note = format!("[{lost} bytes of output were lost: writing to disk failed]\n");
+            let note =
+                format!("[output is missing here: {lost} bytes could not be written to disk]\n");
             encode(&mut records, now_ms, true, note.as_bytes());
         }
         encode(&mut records, now_ms, stderr, data);
@@ -87,7 +88,7 @@ impl Writer {
         let went_back = now_ms.saturating_add(CLOCK_SLACK_MS) < self.latest_ms;
         let is_full = self.size + records.len() as u64 > self.bytes_max;
         if self.file.is_some() && self.size > 0 && (is_full || went_back) {
-            self.rotate()?;
+            self.rotate(1)?;
         }
         let file = match self.file.take() {
             Some(file) => file,
@@ -118,14 +119,20 @@ impl Writer {
             .and_then(|()| segments::trim(&dir, self.bytes_max, self.files_max));
     }
 
-    fn rotate(&mut self) -> io::Result<()> {
+    /// Records that output is missing here. Readers see that as they see a deleted file.
+    pub(crate) fn mark_gap(&mut self) -> io::Result<()> {
+        self.open()?;
+        self.rotate(2)
+    }
+
+    fn rotate(&mut self, step: u64) -> io::Result<()> {
         (self.file, self.latest_ms) = (None, 0);
         let full = File::open(&self.path)?;
         // The agent may have begun to keep the log since this file was opened.
         self.keep(&full);
         // The header is in the file before it gets its name, because the agent numbers files by their headers.
         let (header, next) =
-            (format!("#{}\n", sequence(&full)? + 1), self.path.with_extension("next"));
+            (format!("#{}\n", sequence(&full)? + step), self.path.with_extension("next"));
         let mut options = OpenOptions::new();
         let mut file = options.create(true).write(true).truncate(true).mode(0o640).open(&next)?;
         file.write_all(header.as_bytes())?;
@@ -221,6 +228,8 @@ pub struct Reader {
     path: PathBuf,
     file: Option<File>,
     inode: u64,
+    /// The directory of its kept files.
+    kept: Option<PathBuf>,
     /// Bytes read from the file and not yet returned.
     pending: Vec<u8>,
     /// Whether output that the reader asked for is missing before the current position.
@@ -233,8 +242,9 @@ impl Reader {
     /// # Errors
     /// When a file that is there cannot be read.
     pub fn open(path: PathBuf, tail_lines: u32) -> io::Result<Self> {
+        let kept = fs::read_link(segments::link_of(&path)).ok();
         let mut reader =
-            Self { path, file: None, inode: 0, pending: Vec::new(), is_after_gap: false };
+            Self { path, kept, file: None, inode: 0, pending: Vec::new(), is_after_gap: false };
         let oldest = (0..FILES_MAX)
             .take_while(|number| *number == 0 || numbered(&reader.path, *number).exists())
             .last()
@@ -305,35 +315,33 @@ impl Reader {
                 return Ok(if there { Next::UpToDate } else { Next::Gone });
             }
             // Check before reading: a file that has been rotated is complete.
-            let place = self.place();
+            let is_newest = fs::metadata(&self.path).is_ok_and(|meta| meta.ino() == self.inode);
             if self.fill()? {
                 continue;
             }
-            match place {
-                Some(0) => return Ok(Next::UpToDate),
-                Some(number) => {
-                    self.enter(number - 1, 0)?;
-                }
-                None => {
-                    if !self.path.parent().is_some_and(Path::exists) {
-                        return Ok(Next::Gone);
-                    }
-                    let next = self.file.take().as_ref().map_or(Ok(0), sequence)? + 1;
-                    let oldest =
-                        (0..FILES_MAX).rev().find(|number| numbered(&self.path, *number).exists());
-                    match oldest {
-                        Some(number) => self.enter_expecting(number, next)?,
-                        None => return Ok(Next::UpToDate),
-                    }
-                }
-            }
+            let own = self.file.as_ref().map_or(Ok(0), sequence)?;
+            let Some(next) = (if is_newest { None } else { self.successor(own)? }) else {
+                let there = is_newest || self.path.parent().is_some_and(Path::exists);
+                return Ok(if there { Next::UpToDate } else { Next::Gone });
+            };
+            self.is_after_gap |= sequence(&next)? > own + 1;
+            (self.inode, self.file) = (next.metadata()?.ino(), Some(next));
+            self.pending.clear();
         }
     }
 
-    fn place(&self) -> Option<u32> {
-        (0..FILES_MAX).find(|number| {
-            fs::metadata(numbered(&self.path, *number)).is_ok_and(|meta| meta.ino() == self.inode)
-        })
+    /// The file after the open one, whose sequence number is `own`. A slow reader finds it among the kept files.
+    fn successor(&self, own: u64) -> io::Result<Option<File>> {
+        let kept = self.kept.as_ref().and_then(|dir| {
+            let mut all = segments::list(dir).ok()?.into_iter();
+            all.find(|(_, inode)| *inode == self.inode)?;
+            File::open(segments::path(dir, all.next()?.0)).ok()
+        });
+        let mut files = open_files(&self.path)?;
+        let is_own = |file: &File| file.metadata().is_ok_and(|meta| meta.ino() == self.inode);
+        files.drain(..files.iter().rposition(is_own).map_or(0, |at| at + 1));
+        let later = kept.into_iter().chain(files);
+        Ok(later.min_by_key(|file| sequence(file).unwrap_or(0).wrapping_sub(own + 1)))
     }
 
     fn fill(&mut self) -> io::Result<bool> {
@@ -419,6 +427,23 @@ mod tests {
         let expected = [(false, "one\npart"), (true, "two\n"), (false, " whole\n\n")]
             .map(|(e, t)| (e, t.to_owned()));
         assert_eq!(seen, expected);
+    }
+
+    #[test]
+    fn a_slow_reader_gets_the_kept_files_and_a_mark_for_each_gap() {
+        let dir = tempfile::tempdir().unwrap();
+        let [live, kept] = ["live", "kept"].map(|name| dir.path().join(name));
+        [&live, &kept].iter().for_each(|dir| fs::create_dir(dir).unwrap());
+        fs::write(dir.path().join(segments::BUDGET_FILE), "100000").unwrap();
+        std::os::unix::fs::symlink(kept, live.join("log.kept")).unwrap();
+        let mut writer = Writer::new(live.join("log"), 20, 2);
+        writer.write(1, false, b"first\n");
+        let mut reader = Reader::open(live.join("log"), 0).unwrap();
+        (0..20).for_each(|_| writer.write(1, false, b"line\n"));
+        writer.mark_gap().unwrap();
+        writer.write(1, false, b"last\n");
+        fs::remove_dir_all(live).unwrap();
+        assert_eq!(all(&mut reader), format!("first\n{}{GAP_NOTE}last\n", "line\n".repeat(20)));
     }
 
     #[test]

@@ -313,6 +313,11 @@ pub trait Driver: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// The directories outside the agent's own in which it stores data. The node reports their free space.
+    fn storage(&self) -> Vec<std::path::PathBuf> {
+        Vec::new()
+    }
+
     /// Whether this error of [`Driver::start`] only means "not yet", as during an image pull. The instance is then pending
     /// with that message, no failure is counted, and `start` is called again at once, so it should take about a second.
     fn is_pending(&self, _problem: &Problem) -> bool {

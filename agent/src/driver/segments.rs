@@ -14,12 +14,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rustix::fs::{AtFlags, CWD, linkat, statvfs};
+use rustix::fs::{AtFlags, CWD, linkat};
+
+use crate::space::{Level, Space};
 
 /// The file, beside the directories of all logs, that holds the node's budget in bytes.
 pub(crate) const BUDGET_FILE: &str = "budget";
-/// Kept files leave this much of a disk free, or a twentieth of a small one.
-const FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// The symbolic link, beside a log, to its directory.
 pub(crate) fn link_of(log: &Path) -> PathBuf {
@@ -79,9 +79,7 @@ pub(crate) fn keep(dir: &Path, file: &File) -> io::Result<()> {
 
 /// How many bytes must be deleted to leave enough of the disk free.
 pub(crate) fn shortage(dir: &Path) -> io::Result<u64> {
-    let disk = statvfs(dir)?;
-    let wanted = FREE_BYTES_MIN.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 20);
-    Ok(wanted.saturating_sub(disk.f_bavail.saturating_mul(disk.f_frsize)))
+    Ok(Space::of(dir)?.shortage(Level::Logs))
 }
 
 /// Keeps one log within the budget of the whole node, and off a full disk. This holds while no agent runs.

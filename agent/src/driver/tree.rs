@@ -96,6 +96,13 @@ pub(crate) fn descendants(root: u32) -> Vec<Member> {
     walk(root, |parent| children.get(&parent).cloned().unwrap_or_default())
 }
 
+/// The live processes below `root` that have no children.
+pub(crate) fn leaves(root: u32) -> Vec<ProcessId> {
+    let all = descendants(root);
+    let parents = Vec::from_iter(all.iter().map(|member| member.stat.ppid));
+    all.into_iter().map(|member| member.id).filter(|id| !parents.contains(&id.pid)).collect()
+}
+
 fn walk(root: u32, children_of: impl Fn(u32) -> Vec<u32>) -> Vec<Member> {
     let mut found = Vec::new();
     let mut parents = vec![root];

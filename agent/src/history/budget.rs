@@ -21,6 +21,10 @@ const RETENTION_SECONDS: u64 = 7 * 24 * 3600;
 const BUDGET_BYTES: u64 = 2 << 30;
 /// What a removed instance's directory and record count as, which also limits their number.
 const DIRECTORY_BYTES: u64 = 16 * 1024;
+/// A shortage is left to unused uploads and images for so many sweeps.
+const SHORT_SWEEPS: u32 = 3;
+/// What a workload keeps on a full disk.
+const QUIET_BYTES: u64 = 256 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Limits {
@@ -57,6 +61,8 @@ pub(super) struct Sweeper {
     /// Whether each log was live when it was measured, and the inode of its newest file then.
     states: BTreeMap<String, (bool, u64)>,
     published: Option<u64>,
+    /// The sweeps in a row that found the disk short of space.
+    short_sweeps: u32,
 }
 
 /// The parts of one workload's logs, oldest last, and their size.
@@ -68,7 +74,13 @@ struct Share {
 
 impl Sweeper {
     pub(super) fn new(archive: Archive) -> Self {
-        Self { archive, measured: BTreeMap::new(), states: BTreeMap::new(), published: None }
+        Self {
+            archive,
+            measured: BTreeMap::new(),
+            states: BTreeMap::new(),
+            published: None,
+            short_sweeps: 0,
+        }
     }
 
     /// Continues after an error, and returns the first.
@@ -86,8 +98,11 @@ impl Sweeper {
         }
         let total: u64 = self.measured.values().flatten().map(|part| part.bytes).sum();
         let shortage = segments::shortage(self.archive.root())?;
+        self.short_sweeps = if shortage > 0 { self.short_sweeps.saturating_add(1) } else { 0 };
+        let shortage = if self.short_sweeps > SHORT_SWEEPS { shortage } else { 0 };
         let excess = total.saturating_sub(limits.budget_bytes).max(shortage);
-        outcome.and(if excess > 0 { self.free(excess, &owners) } else { Ok(()) })
+        let spared_bytes = if total > limits.budget_bytes { 0 } else { QUIET_BYTES };
+        outcome.and(if excess > 0 { self.free((excess, spared_bytes), &owners) } else { Ok(()) })
     }
 
     /// Writers read the budget, to keep to it while no agent runs.
@@ -146,12 +161,22 @@ impl Sweeper {
     }
 
     /// `KEEP-1`
-    fn free(&mut self, mut excess: u64, owners: &BTreeMap<String, Arc<Owner>>) -> io::Result<()> {
+    fn free(
+        &mut self,
+        (mut excess, spared_bytes): (u64, u64),
+        owners: &BTreeMap<String, Arc<Owner>>,
+    ) -> io::Result<()> {
         let mut tenants: BTreeMap<&str, BTreeMap<&str, Share>> = BTreeMap::new();
         for (id, parts) in &self.measured {
             let Some(owner) = owners.get(id) else { continue };
-            let share =
-                tenants.entry(&owner.tenant).or_default().entry(&owner.workload).or_default();
+            // A task is named `PIPELINE.STEP`, and many pipelines have a step of the same name.
+            let pipeline =
+                owner.name.split_once('.').filter(|_| !id.contains('.')).map(|parts| parts.0);
+            let share = tenants
+                .entry(&owner.tenant)
+                .or_default()
+                .entry(pipeline.unwrap_or(&owner.workload))
+                .or_default();
             share.bytes += parts.iter().map(|part| part.bytes).sum::<u64>();
             share.parts.extend(parts.iter().rev().map(|part| (id.clone(), *part)));
         }
@@ -166,6 +191,12 @@ impl Sweeper {
             let share = largest.and_then(|shares| shares.values_mut().max_by_key(|one| one.bytes));
             let Some(share) = share else { break };
             let Some((id, part)) = share.parts.pop() else { break };
+            // Giving up last night's small log would not help a disk that something else has filled.
+            if share.bytes <= spared_bytes {
+                share.bytes = 0;
+                share.parts.clear();
+                continue;
+            }
             self.delete(&id, part)?;
             share.bytes -= part.bytes;
             excess = excess.saturating_sub(part.bytes);

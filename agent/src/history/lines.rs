@@ -21,10 +21,12 @@ const RECORD_LIMIT: usize = RECORD_BYTES_MAX + 64;
 const BUFFER_BYTES: usize = 16 * 1024;
 
 /// A line of output, without its line end.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Line {
     /// Unix milliseconds at which its first byte was written.
     pub(crate) at_ms: u64,
+    /// How many earlier lines have that time. Only shipping counts them: receivers sort and deduplicate by time.
+    pub(crate) ordinal: u32,
     pub(crate) stderr: bool,
     /// The line continues in the next one of this stream.
     pub(crate) partial: bool,
@@ -119,6 +121,7 @@ impl Lines {
             }
             let current = line.get_or_insert_with(|| Line {
                 at_ms: record.at_ms,
+                ordinal: 0,
                 stderr: record.stderr,
                 partial: true,
                 text: Vec::new(),

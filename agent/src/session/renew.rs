@@ -105,7 +105,9 @@ impl Session {
         // A replica that is stopping or has no quorum refuses sessions too. So unless the certificate has expired, try
         // the other replicas first.
         let due = *renewal.readmit_at.get_or_insert(self.rt.now() + READMIT_FIRST);
-        if self.identity.usable(now_s) && self.rt.now() < due {
+        if (self.identity.usable(now_s) && self.rt.now() < due)
+            || palisade_state::planted::named("node-not-readmitted")
+        {
             return false;
         }
         let readmitted = self.try_readmit(server, renewal).await;

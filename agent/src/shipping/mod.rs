@@ -139,8 +139,7 @@ impl Shipping {
         let (rt, node, stats) = (self.rt.clone(), self.node.clone(), self.stats.clone());
         let (source, places) = (self.source.clone(), self.places.clone());
         let open = move || {
-            let ca_pem = destination.ca_pem.as_deref();
-            let sink = Sink::new(&rt, &endpoint, ca_pem, authorization.as_ref(), &node)?;
+            let sink = Sink::new(&rt, &endpoint, &destination, authorization.as_ref(), &node)?;
             let queue = Queue::open(source, places)?;
             tracing::info!(to = endpoint.url, "shipping logs");
             Ok(Shipper::new(rt, queue, sink, endpoint.url, stats))

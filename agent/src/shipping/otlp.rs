@@ -1,8 +1,8 @@
 //! OTLP over HTTP, with binary protobuf. The messages have the fields of `opentelemetry.proto` that the agent uses.
 
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 
-use palisade_history_wire::shipping::Endpoint;
+use palisade_history_wire::shipping::{self, Destination, Endpoint};
 use prost::Message;
 use reqwest::{
     Client, Response, StatusCode,
@@ -16,12 +16,17 @@ use super::{
 };
 use crate::{
     driver::SecretValue,
-    history::{archive::Kept, lines::Line},
+    history::{
+        archive::{Kept, Owner},
+        lines::Line,
+    },
     port::Rt,
 };
 
 /// No OTLP receiver returns more.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
+/// Enough to find a few bad lines in the largest batch. A batch of nothing but bad lines must not take for ever.
+const SPLITS_MAX: usize = 40;
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct ExportRequest {
@@ -115,7 +120,10 @@ fn resource(log: &Kept, node: &str) -> Resource {
 fn record(line: &Line, now_ms: u64) -> LogRecord {
     let partial = if line.partial { "true" } else { "" };
     LogRecord {
-        time_unix_nano: line.at_ms.saturating_mul(1_000_000),
+        time_unix_nano: line
+            .at_ms
+            .saturating_mul(1_000_000)
+            .saturating_add(line.ordinal.min(999_999).into()),
         body: Some(AnyValue { string_value: Some(String::from_utf8_lossy(&line.text).into()) }),
         attributes: attributes(&[("log.iostream", stream(line)), ("palisade.partial", partial)]),
         observed_time_unix_nano: now_ms.saturating_mul(1_000_000),
@@ -134,17 +142,22 @@ impl Otlp {
         rt: &Rt,
         endpoint: &Endpoint,
         tls: rustls::ClientConfig,
-        authorization: Option<&SecretValue>,
+        (to, authorization): (&Destination, Option<&SecretValue>),
         node: &str,
     ) -> Result<Self, String> {
         let mut headers = HeaderMap::new();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
+        for text in &to.headers {
+            let (name, value) = shipping::header(text).map_err(|why| format!("a header {why}"))?;
+            headers.append(name, value);
+        }
         if let Some(secret) = authorization {
             let mut value = HeaderValue::from_bytes(secret.reveal().trim_ascii()).map_err(
                 |_| "the secret for the Authorization header must be one line, such as `Bearer TOKEN`",
             )?;
             value.set_sensitive(true);
-            headers.insert(AUTHORIZATION, value);
+            let name = to.auth_header.as_deref().map_or(Ok(AUTHORIZATION), shipping::header_name);
+            headers.insert(name.map_err(|why| format!("the secret's header {why}"))?, value);
         }
         let client = palisade_https::client(tls)
             .default_headers(headers)
@@ -153,11 +166,11 @@ impl Otlp {
         Ok(Self { rt: rt.clone(), client, url: endpoint.url.clone(), node: node.to_owned() })
     }
 
-    fn encode(&self, batch: &Batch) -> Vec<u8> {
+    fn encode(&self, lines: &[(&Kept, &Line)]) -> Vec<u8> {
         let now_ms = self.rt.wall_ms();
-        let resource_logs = batch.parts.iter().map(|(log, lines)| {
-            let log_records = lines.iter().map(|line| record(line, now_ms)).collect();
-            let resource = Some(resource(log, &self.node));
+        let resource_logs = lines.chunk_by(|a, b| std::ptr::eq(a.0, b.0)).map(|same| {
+            let log_records = same.iter().map(|(_, line)| record(line, now_ms)).collect();
+            let resource = Some(resource(same[0].0, &self.node));
             ResourceLogs { resource, scope_logs: vec![ScopeLogs { log_records }] }
         });
         ExportRequest { resource_logs: resource_logs.collect() }.encode_to_vec()
@@ -167,27 +180,50 @@ impl Otlp {
         self.client.post(&self.url).body(body).send().await.map_err(Failure::of)
     }
 
+    /// After a 400 it sends the batch in halves, so that a bad line takes few others with it.
+    pub async fn send(&self, batch: &Batch) -> Result<Outcome, Failure> {
+        let mut all = Vec::new();
+        for (log, lines) in &batch.parts {
+            all.extend(lines.iter().map(|line| (&**log, line)));
+        }
+        let (mut waiting, mut splits, mut rejected) = (VecDeque::from([&all[..]]), 0, 0);
+        while let Some(lines) = waiting.pop_front() {
+            match self.try_send(lines, splits == 0).await? {
+                Some(Outcome::Taken { rejected: more }) => rejected += more,
+                Some(Outcome::TooLarge) => return Ok(Outcome::TooLarge),
+                None if lines.len() > 1 && splits < SPLITS_MAX => {
+                    splits += 1;
+                    waiting.extend(lines.chunks(lines.len().div_ceil(2)));
+                }
+                None => rejected += lines.len() as u64,
+            }
+        }
+        Ok(Outcome::Taken { rejected })
+    }
+
+    /// `None` if the receiver refuses some of these lines.
+    ///
     /// OTLP retries only 429, 502, 503 and 504. This retries every status that is not about the lines themselves, so that
     /// an expired token or a wrong path loses nothing.
-    pub async fn send(&self, batch: &Batch) -> Result<Outcome, Failure> {
-        let response = self.post(self.encode(batch)).await?;
+    async fn try_send(
+        &self,
+        lines: &[(&Kept, &Line)],
+        is_first: bool,
+    ) -> Result<Option<Outcome>, Failure> {
+        let response = self.post(self.encode(lines)).await?;
         let status = response.status();
         if status.is_success() {
             if header(&response, &CONTENT_TYPE).starts_with("text/html") {
                 return Err("it returned a web page; check the address".to_owned().into());
             }
-            return Ok(Outcome::Taken { rejected: rejected(response).await? });
+            return Ok(Some(Outcome::Taken { rejected: rejected(response).await? }));
         }
         let retry_after = self.retry_after(header(&response, &RETRY_AFTER)).unwrap_or_default();
         drop(response);
-        // If a request without lines gets the same status, the lines are not the cause.
-        let is_about_lines =
-            matches!(status, StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE)
-                && self.accepts_requests(status).await?;
         let advice = match status.as_u16() {
-            400 if is_about_lines => return Ok(Outcome::Taken { rejected: batch.lines() }),
-            413 if is_about_lines => return Ok(Outcome::TooLarge),
-            400 => "; check whether it expects https",
+            400 if !is_first || self.accepts(self.notice(), status).await? => return Ok(None),
+            413 if self.accepts(Vec::new(), status).await? => return Ok(Some(Outcome::TooLarge)),
+            400 => "; check whether it expects https, or a header",
             401 | 403 => "; check the secret of --ship-auth-secret",
             300..=399 | 404 | 405 | 415 => "; check the address, which must accept OTLP over HTTP",
             _ => "",
@@ -195,9 +231,21 @@ impl Otlp {
         Err(Failure { why: format!("it returned {status}{advice}"), retry_after })
     }
 
-    /// Whether a request without lines gets past what refused a batch. A receiver may refuse it for being empty.
-    async fn accepts_requests(&self, refusal: StatusCode) -> Result<bool, Failure> {
-        let status = self.post(Vec::new()).await?.status();
+    /// A request with one line of the agent's own, which any working receiver takes.
+    fn notice(&self) -> Vec<u8> {
+        let owner = Owner { workload: "palisade-agent".to_owned(), ..Owner::default() };
+        let log =
+            Kept { id: String::new(), dir: Default::default(), owner: owner.into(), is_live: true };
+        let text = b"the receiver refused log lines from this node; some may be missing".to_vec();
+        self.encode(&[(
+            &log,
+            &Line { at_ms: self.rt.wall_ms(), stderr: true, text, ..Line::default() },
+        )])
+    }
+
+    /// Whether a harmless request gets past what refused a batch, so that the batch's lines were the cause.
+    async fn accepts(&self, request: Vec<u8>, refusal: StatusCode) -> Result<bool, Failure> {
+        let status = self.post(request).await?.status();
         Ok(status != refusal && (status.is_success() || status.is_client_error()))
     }
 

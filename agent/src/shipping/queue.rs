@@ -28,6 +28,8 @@ struct Place {
     position: Option<Position>,
     /// Its instance is gone, and this is its end.
     is_finished: bool,
+    /// The time and the ordinal of the line before it.
+    last: (u64, u32),
 }
 
 /// The lines of several logs.
@@ -112,7 +114,7 @@ impl Queue {
         let position = (!mem::take(&mut self.is_new)).then(Position::default);
         for log in &logs {
             if !self.confirmed.contains_key(&log.id) {
-                self.confirmed.insert(log.id.clone(), Place { position, is_finished: false });
+                self.confirmed.insert(log.id.clone(), Place { position, ..Place::default() });
                 self.is_saved = false;
             }
         }
@@ -167,7 +169,7 @@ impl Queue {
     /// Some lines of one log, and whether it has more. A log that cannot be read does not stop the others.
     fn read(&mut self, log: &Kept, share: usize, now: Duration) -> (Vec<Line>, bool) {
         let before = self.place(&log.id);
-        let chunk = match self.source.read(log, before.position.unwrap_or_default(), share) {
+        let mut chunk = match self.source.read(log, before.position.unwrap_or_default(), share) {
             Ok(chunk) => chunk,
             Err(error) => {
                 // A log that was deleted is left to the next listing.
@@ -180,8 +182,13 @@ impl Queue {
             }
         };
         self.unreadable.remove(&log.id);
+        let mut last = before.last;
+        for line in &mut chunk.lines {
+            line.ordinal = if line.at_ms == last.0 { last.1.saturating_add(1) } else { 0 };
+            last = (line.at_ms, line.ordinal);
+        }
         let place =
-            Place { position: Some(chunk.end), is_finished: !log.is_live && !chunk.has_more };
+            Place { position: Some(chunk.end), last, is_finished: !log.is_live && !chunk.has_more };
         if place != before {
             self.taken.insert(log.id.clone(), place);
         }

@@ -2,7 +2,7 @@
 
 use std::{error::Error, time::Duration};
 
-use palisade_history_wire::shipping::{Endpoint, Protocol};
+use palisade_history_wire::shipping::{Destination, Endpoint, Protocol};
 use rustls::ClientConfig;
 
 use super::{otlp::Otlp, queue::Batch, syslog::Syslog};
@@ -49,13 +49,16 @@ impl Sink {
     pub fn new(
         rt: &Rt,
         endpoint: &Endpoint,
-        ca_pem: Option<&str>,
+        to: &Destination,
         authorization: Option<&SecretValue>,
         node: &str,
     ) -> Result<Self, String> {
-        let tls = tls(ca_pem).map_err(|error| format!("cannot set up TLS: {error}"))?;
+        let tls =
+            tls(to.ca_pem.as_deref()).map_err(|error| format!("cannot set up TLS: {error}"))?;
         match endpoint.protocol {
-            Protocol::Otlp => Otlp::new(rt, endpoint, tls, authorization, node).map(Self::Otlp),
+            Protocol::Otlp => {
+                Otlp::new(rt, endpoint, tls, (to, authorization), node).map(Self::Otlp)
+            }
             _ => Ok(Self::Syslog(Box::new(Syslog::new(rt, endpoint, tls, node)))),
         }
     }

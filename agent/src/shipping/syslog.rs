@@ -61,9 +61,10 @@ fn structured_data(log: &Kept, node: &str) -> String {
     data
 }
 
-fn timestamp(at_ms: u64) -> String {
-    let at = i64::try_from(at_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-    at.map_or_else(|| "-".to_owned(), |at| format!("{at:.3}"))
+fn timestamp(line: &Line) -> String {
+    let micros = line.at_ms.saturating_mul(1000).saturating_add(line.ordinal.min(999).into());
+    let at = i64::try_from(micros).ok().and_then(|at| jiff::Timestamp::from_microsecond(at).ok());
+    at.map_or_else(|| "-".to_owned(), |at| format!("{at:.6}"))
 }
 
 /// Splits after at most `max` bytes, and not within a UTF-8 character.
@@ -81,7 +82,7 @@ pub(super) fn messages(log: &Kept, lines: &[Line], node: &str, max: usize) -> Ve
         [field(node, 255), field(&log.owner.workload, 48), field(&log.owner.name, 128)].join(" ");
     let (data, mut all) = (structured_data(log, node), Vec::new());
     for line in lines {
-        let head = format!("{START} {} {names} {} {data}", timestamp(line.at_ms), stream(line));
+        let head = format!("{START} {} {names} {} {data}", timestamp(line), stream(line));
         let space = max.saturating_sub(head.len() + PARTIAL.len() + 2).max(64);
         let mut rest = line.text.as_slice();
         loop {

@@ -74,8 +74,7 @@ fn kept(id: &str, is_live: bool) -> Kept {
 }
 
 fn line(text: &[u8]) -> Line {
-    let (at_ms, text, start) = (1_700_000_000_050, text.to_vec(), Position::default());
-    Line { at_ms, stderr: false, partial: false, text, is_after_gap: false, start }
+    Line { at_ms: 1_700_000_000_050, text: text.to_vec(), ..Line::default() }
 }
 
 /// A position's offset is the index of a line. An id that starts with `gone` is that of a removed instance.
@@ -132,7 +131,9 @@ impl World {
     fn shipper(&self, url: &str) -> Shipper {
         let rt: Rt = self.clock.clone();
         let secret = SecretValue::new(b"Bearer canary\n".to_vec());
-        let sink = Sink::new(&rt, &url.parse().unwrap(), None, Some(&secret), "node-a").unwrap();
+        let mut to = super::Destination::default();
+        to.headers.push("X-Scope-OrgID=a=b".to_owned());
+        let sink = Sink::new(&rt, &url.parse().unwrap(), &to, Some(&secret), "node-a").unwrap();
         Shipper::new(rt, self.queue(), sink, url.to_owned(), self.stats.clone())
     }
 
@@ -177,12 +178,15 @@ impl Collector {
         assert!(
             head.starts_with("POST /v1/logs ") && head.contains("authorization: Bearer canary\r")
         );
+        assert!(head.contains("x-scope-orgid: a=b\r"));
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
         let mut request = vec![0; length.map_or(0, |length| length.parse().unwrap())];
         stream.read_exact(&mut request).await.unwrap();
         let scripted = self.script.lock().unwrap().pop_front();
         let (status, body) = scripted.unwrap_or_else(|| {
-            if request.len() > 4096 {
+            if request.is_empty() || request.windows(8).any(|part| part == b"unwanted") {
+                return ("400 Bad", vec![]);
+            } else if request.len() > 4096 {
                 return ("413 Too Large", vec![]);
             }
             self.accepted.lock().unwrap().push(ExportRequest::decode(&*request).unwrap());
@@ -257,24 +261,28 @@ async fn only_lines_that_the_receiver_will_never_take_are_dropped() {
     let world = World::new();
     let (collector, url) = Collector::start(&world.clock.real).await;
     let mut shipper = world.shipper(&url);
-    world.logs.write("web", [line(b"one"), line(b"two")]);
+    world.logs.write("web", [line(b"one"), line(b"unwanted"), line(b"two")]);
     // As a TLS port responds to plain HTTP, with or without lines.
     (0..2).for_each(|_| collector.will("400 Bad", b""));
     world.step(&mut shipper).await;
     assert!(shipper.failure().unwrap().contains("expects https") && world.counts() == [0; 3]);
-    collector.will("400 Bad", b"");
     world.step(&mut shipper).await;
-    assert_eq!((shipper.failure(), world.counts()), (None, [0, 2, 0]));
+    assert_eq!((shipper.failure(), world.counts()), (None, [2, 1, 0]));
+    assert_eq!(collector.bodies()[1..], ["two", "one"]);
+    let accepted = std::mem::take(&mut *collector.accepted.lock().unwrap());
+    let time =
+        |at: usize| accepted[at].resource_logs[0].scope_logs[0].log_records[0].time_unix_nano;
+    assert_eq!(time(1) - time(2), 2, "lines of one millisecond keep their order");
     world.logs.write("web", [line(b"three"), line(b"four")]);
     // partial_success { rejected_log_records: 1 }
     collector.will("200 OK", &[0x0a, 2, 0x08, 1]);
     world.step(&mut shipper).await;
-    assert_eq!(world.counts(), [1, 3, 0]);
+    assert_eq!(world.counts(), [3, 2, 0]);
     let sizes = [3000, 3001, 5000, 3002];
     world.logs.write("web", sizes.map(|size| line(&vec![b'x'; size])));
     while world.step(&mut shipper).await.is_zero() {}
     assert_eq!(collector.bodies().iter().map(String::len).collect::<Vec<_>>(), [3000, 3001, 3002]);
-    assert_eq!(world.counts(), [4, 4, 0]);
+    assert_eq!(world.counts(), [6, 3, 0]);
     assert!(shipper.recent_drop().unwrap().contains("rejected"));
     world.clock.seconds.fetch_add(600, Ordering::Relaxed);
     assert_eq!(shipper.recent_drop(), None);
@@ -335,7 +343,7 @@ fn a_damaged_place_or_a_shortened_log_does_not_stop_shipping() {
     assert_eq!(queue.take(Duration::ZERO, 4096).lines(), 1);
 }
 
-const HEAD: &str = "<14>1 2023-11-14T22:13:20.050Z node-a web web-1 stdout [palisade@32473 tenant=\"acme\" \
+const HEAD: &str = "<14>1 2023-11-14T22:13:20.050000Z node-a web web-1 stdout [palisade@32473 tenant=\"acme\" \
                     app=\"shop\" workload=\"web\" instance=\"web-1\" id=\"web\" node=\"node-a\"";
 
 #[test]

@@ -1,17 +1,24 @@
 //! Deletes the blobs that are no longer needed, and notices when one that the node must keep is gone.
 
-use std::{fs, io, time::Duration};
+use std::{collections::BTreeSet, fs, io, time::Duration};
 
 use futures::FutureExt;
-use palisade_plan::uploads::{KEY, UploadId};
-use tokio::time::{Instant, sleep};
+use palisade_plan::uploads::{KEY, SPARE_KEY, UploadId};
+use serde::Deserialize;
+use tokio::time::{Instant, timeout};
 
 use super::{Uploads, lock, transfer::on_disk};
-use crate::{port::Rt, sections::Feed};
+use crate::{
+    port::Rt,
+    sections::Feed,
+    space::{Level, Space},
+};
 
 const EVERY: Duration = Duration::from_secs(60);
 /// How long an upload is kept after it was last needed. An upload that broke off can continue within this time.
 const KEEP: Duration = Duration::from_secs(1800);
+/// The same when space is short. It is longer than the pause in which a running container's image counts as used.
+const SHORT_KEEP: Duration = Duration::from_secs(45);
 
 impl Uploads {
     /// Follows the list of uploads in the node's spec.
@@ -19,12 +26,12 @@ impl Uploads {
         if let Err(error) = self.store().remove_partials() {
             tracing::warn!(%error, "cannot delete partial uploads");
         }
+        *lock(&self.0.sections) = sections;
         let (uploads, started) = (self.clone(), Instant::now());
         let task = async move {
             loop {
-                sleep(EVERY).await;
-                let kept = sections.current().host_config.get(KEY).cloned();
-                match kept.map_or(Ok(Vec::new()), serde_json::from_value::<Vec<UploadId>>) {
+                let _elapsed = timeout(EVERY, uploads.0.evicted.notified()).await;
+                match uploads.listed(KEY) {
                     // Until then, it is not known what has been used lately.
                     Ok(kept) => uploads.check(kept, started.elapsed() >= KEEP).await,
                     Err(error) => tracing::error!(%error, "cannot read the list of uploads"),
@@ -34,8 +41,19 @@ impl Uploads {
         rt.spawn("collect uploads", Box::pin(task));
     }
 
+    fn listed(&self, key: &str) -> io::Result<Vec<UploadId>> {
+        let sections = lock(&self.0.sections).current();
+        Ok(sections.host_config.get(key).map_or(Ok(Vec::new()), Vec::deserialize)?)
+    }
+
     async fn check(&self, kept: Vec<UploadId>, may_delete: bool) {
-        kept.iter().for_each(|upload| self.touch(upload, 0));
+        // Being listed does not count as a use when space is short.
+        let earlier = Instant::now().checked_sub(SHORT_KEEP).unwrap_or_else(Instant::now);
+        for upload in &kept {
+            let mut used = lock(&self.0.used);
+            let (at, _) = used.entry(upload.clone()).or_insert((earlier, 0));
+            *at = earlier.max(*at);
+        }
         lock(&self.0.used).retain(|_, (at, _)| at.elapsed() < KEEP);
         lock(&self.0.jobs).retain(|_, outcome| outcome.clone().now_or_never().is_none());
         let uploads = self.clone();
@@ -43,9 +61,13 @@ impl Uploads {
             tracing::warn!(reason = failure.detail, "cannot delete unused uploads");
         }
         for upload in kept {
-            // The request alone makes the control plane stop counting this copy, and make a new one.
-            if self.missing(&upload).await.is_ok_and(|(missing, _)| !missing.is_empty()) {
-                tracing::warn!(%upload, "parts of an upload are missing from this node");
+            let (store, id) = (self.store().clone(), upload.clone());
+            // The request alone makes the control plane stop counting this copy, and make a new one if it needs one.
+            if on_disk(move || store.missing(&id))
+                .await
+                .is_ok_and(|(missing, _)| !missing.is_empty())
+            {
+                tracing::info!(%upload, "parts of an upload are no longer on this node");
                 if let Err(failure) = self.try_fetch(&upload, 0).await {
                     tracing::debug!(%upload, reason = failure.detail, "fetch failed");
                 }
@@ -55,14 +77,58 @@ impl Uploads {
 
     /// Deletes the blobs that belong to no upload in use. This blocks.
     pub(super) fn remove_unused(&self) -> io::Result<()> {
+        self.remove_all_but(|| Ok(lock(&self.0.used).keys().cloned().collect()))
+    }
+
+    fn remove_all_but(
+        &self,
+        used: impl FnOnce() -> io::Result<BTreeSet<UploadId>>,
+    ) -> io::Result<()> {
         let _collecting = lock(&self.0.collecting);
         // In this order, a blob that arrives meanwhile is either not listed or known to be needed.
         let all = self.store().all()?;
-        let used: Vec<UploadId> = lock(&self.0.used).keys().cloned().collect();
-        let needed = self.store().paths(&used)?;
+        let needed = self.store().paths(&used()?)?;
         for path in all.iter().filter(|path| !needed.contains(*path)) {
             fs::remove_file(path)?;
             tracing::info!(path = %path.display(), "unused blob removed");
+            self.0.evicted.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Deletes what it can while the disk would be low after so many more bytes. This blocks.
+    pub(crate) fn free_space(&self, bytes: u64) -> io::Result<()> {
+        let root = &self.store().root;
+        self.evict(None, || Ok(root.exists() && Space::of(root)?.after(bytes).is_below(Level::Low)))
+    }
+
+    /// While `is_short`, deletes the uploads that the node need not keep, and then the spare ones of a tenant or of all,
+    /// oldest first. This blocks.
+    pub(super) fn evict(
+        &self,
+        tenant: Option<&str>,
+        mut is_short: impl FnMut() -> io::Result<bool>,
+    ) -> io::Result<()> {
+        // An agent that has no spec yet does not know what it must keep.
+        if !is_short()? || !lock(&self.0.sections).is_set() {
+            return Ok(());
+        }
+        let mut spare = self.listed(SPARE_KEY)?;
+        spare.retain(|one| tenant.is_none_or(|tenant| tenant == one.tenant()));
+        for count in (0..spare.len()).step_by(1 + spare.len() / 10).chain([spare.len()]) {
+            self.remove_all_but(|| {
+                let mut needed = BTreeSet::from_iter(self.listed(KEY)?);
+                let recent = |(id, (at, _)): (&UploadId, &(Instant, u64))| {
+                    (at.elapsed() < SHORT_KEEP).then(|| id.clone())
+                };
+                needed.extend(lock(&self.0.used).iter().filter_map(recent));
+                spare[..count].iter().for_each(|id| _ = needed.remove(id));
+                needed.extend(lock(&self.0.jobs).keys().cloned());
+                Ok(needed)
+            })?;
+            if !is_short()? {
+                break;
+            }
         }
         Ok(())
     }

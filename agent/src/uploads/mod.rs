@@ -63,6 +63,9 @@ struct Inner {
     fetching: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// The work that starts are waiting for.
     jobs: Mutex<BTreeMap<UploadId, Outcome>>,
+    sections: Mutex<crate::sections::Feed>,
+    /// Blobs were deleted, perhaps of an upload that the control plane counts on.
+    evicted: tokio::sync::Notify,
 }
 
 impl fmt::Debug for Uploads {
@@ -87,6 +90,8 @@ impl Uploads {
             collecting: Mutex::default(),
             fetching: Mutex::default(),
             jobs: Mutex::default(),
+            sections: Mutex::default(),
+            evicted: tokio::sync::Notify::new(),
         }))
     }
 

@@ -95,6 +95,16 @@ pub(super) struct Partial {
 }
 
 impl Partial {
+    /// Whether so many more bytes would exceed the tenant's share of the disk.
+    pub(super) fn exceeds_share(&mut self, bytes: u64) -> io::Result<bool> {
+        if self.allowance < bytes
+            && let Some(dir) = self.target.parent()
+        {
+            self.allowance = allowance(dir)?.saturating_sub(self.file.metadata()?.len());
+        }
+        Ok(self.allowance < bytes)
+    }
+
     pub(super) fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
         let length = chunk.len() as u64;
         require_space(&self.path, length)?;
@@ -147,6 +157,12 @@ fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
+/// How many more bytes the tenant with this directory may store.
+fn allowance(dir: &Path) -> io::Result<u64> {
+    let used: u64 = entries(dir)?.iter().filter_map(|path| size(path)).sum();
+    Ok((crate::space::Space::of(dir)?.size_bytes / 2).saturating_sub(used))
+}
+
 fn size(path: &Path) -> Option<u64> {
     fs::metadata(path).ok().map(|found| found.len())
 }
@@ -197,9 +213,7 @@ impl Store {
         for dir in [&dir, &partial] {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         }
-        let used: u64 = entries(&dir)?.iter().filter_map(|path| size(path)).sum();
-        let disk = rustix::fs::statvfs(&dir)?;
-        let allowance = (disk.f_blocks * disk.f_frsize / 2).saturating_sub(used);
+        let allowance = allowance(&dir)?;
         let path = partial.join(rand::random::<u64>().to_string());
         let file = File::create_new(&path)?;
         Ok(Partial { file, path, target: dir.join(hash), hasher: Sha256::new(), allowance })

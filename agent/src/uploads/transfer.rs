@@ -99,7 +99,14 @@ impl Uploads {
         let mut partial = on_disk(move || store.begin(&id, &hash)).await?;
         while let Some(chunk) = blobs::next_chunk(receiver).await? {
             self.touch(upload, chunk.len() as u64);
-            partial = on_disk(move || partial.write(&chunk).map(|()| partial)).await?;
+            let (uploads, id, bytes) = (self.clone(), upload.clone(), chunk.len() as u64);
+            partial = on_disk(move || {
+                uploads.evict(Some(id.tenant()), || partial.exceeds_share(bytes))?;
+                let root = &uploads.store().root;
+                uploads.evict(None, || Ok(super::store::require_space(root, bytes).is_err()))?;
+                partial.write(&chunk).map(|()| partial)
+            })
+            .await?;
         }
         on_disk(move || partial.finish()).await
     }

@@ -5,6 +5,7 @@
 #![allow(clippy::disallowed_methods, reason = "volumes are real files, and never simulated")]
 
 mod backup;
+mod cache;
 mod hooks;
 mod measure;
 mod restic;
@@ -85,6 +86,12 @@ impl VolumeWork {
 
     pub(crate) fn start(&self, rt: &Rt, sections: Feed, executors: &mut Executors) {
         upkeep::start(rt, &self.volumes.disks, sections);
+        let running = self.running.clone();
+        let is_idle = move || running.lock().is_ok_and(|all| all.is_empty());
+        rt.spawn(
+            "limit restic's cache",
+            Box::pin(cache::run(rt.clone(), self.cache.clone(), is_idle)),
+        );
         executors.add(Arc::new(self.clone()));
         executors.add(Arc::new(measure::Measure(self.volumes.clone())));
     }

@@ -14,6 +14,8 @@ use crate::{
 };
 
 const CHECK_EVERY: Duration = Duration::from_secs(10);
+/// A shortage of space is left to images and logs for so many checks.
+const SHORT_CHECKS: u32 = 5;
 const JUMP_MS: u64 = 3_600_000;
 
 pub(crate) fn start(rt: &Rt, disks: &Arc<Disks>, sections: Feed) {
@@ -39,7 +41,7 @@ async fn label(disks: Arc<Disks>, mut feed: Feed) {
 }
 
 async fn empty_trash(rt: Rt, disks: Arc<Disks>) {
-    let mut steady = (rt.now(), rt.wall_ms());
+    let (mut steady, mut short_checks) = ((rt.now(), rt.wall_ms()), 0);
     loop {
         sleep(CHECK_EVERY).await;
         let (disks, wall_ms) = (disks.clone(), rt.wall_ms());
@@ -48,10 +50,16 @@ async fn empty_trash(rt: Rt, disks: Arc<Disks>) {
             (steady, steady_ms) = ((rt.now(), wall_ms), 0);
         }
         let emptied = blocking(move || {
-            disks.empty_trash((wall_ms, steady_ms), |is_recent| disks.is_space_short(is_recent))
-        })
-        .await;
-        if let Err(error) = emptied.flatten() {
+            let mut is_short = false;
+            let outcome = disks.empty_trash((wall_ms, steady_ms), |is_recent| {
+                is_short = disks.is_space_short(is_recent)?;
+                Ok(is_short && short_checks >= SHORT_CHECKS)
+            });
+            (is_short, outcome)
+        });
+        let (is_short, outcome) = emptied.await.unwrap_or_else(|error| (false, Err(error)));
+        short_checks = if is_short { SHORT_CHECKS.min(short_checks + 1) } else { 0 };
+        if let Err(error) = outcome {
             tracing::warn!(%error, "cannot purge a deleted volume");
         }
     }

@@ -45,6 +45,21 @@ async fn ports_and_probes(engine: &Engine) {
     drop(futures::future::select(hangs, Box::pin(appears)).await);
     until("the end of an abandoned command", async || (!sleeps().await).then_some(())).await;
     kill(&driver, "ports").await;
+
+    // This main process reaps no orphans, and `pidof` finds zombies too.
+    launch(&driver, &run_of("plain", BUSYBOX, "exec tail -f /dev/null")).await.unwrap();
+    let hangs = driver
+        .exec("plain", ["sh", "-c", "sleep 987 | sleep 986; true"].map(String::from).to_vec());
+    let sleeps = async || driver.exec("plain", vec!["pidof".into(), "sleep".into()]).await == Ok(0);
+    drop(
+        futures::future::select(
+            hangs,
+            Box::pin(until("the command", async || sleeps().await.then_some(()))),
+        )
+        .await,
+    );
+    until("no process to be left", async || (!sleeps().await).then_some(())).await;
+    kill(&driver, "plain").await;
 }
 
 #[tokio::test]
@@ -92,6 +107,16 @@ async fn output_isolation_and_memory(engine: &Engine) -> palisade_agent::driver:
     let text = finish(&driver, &long).await;
     let expected = format!("{numbers}{}\nend", "0".repeat(40_000));
     assert!(text.trim_end() == expected, "{} bytes, {} lines", text.len(), text.lines().count());
+
+    // Several rotations of the engine's files.
+    let burst =
+        finish(&driver, &run_of("burst", BUSYBOX, "seq 5000 | sed \"s/$/ $(printf %07000d 0)/\""))
+            .await;
+    let numbers = Vec::from_iter(
+        burst.lines().filter_map(|line| line.split(' ').next()?.parse::<u32>().ok()),
+    );
+    let is_whole = numbers.iter().copied().eq(1..=5000);
+    assert!(is_whole || burst.contains("[output is missing here"), "{} lines", numbers.len());
 
     let text = "echo $(id -u; id -g; grep -E 'CapBnd|NoNewPrivs' /proc/self/status)";
     let mut tenant = run_of("tenant", BUSYBOX, text);

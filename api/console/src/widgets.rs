@@ -18,7 +18,7 @@ pub(crate) fn tone(state: &str) -> &'static str {
         "pending" | "starting" | "progressing" | "joining" | "stopping" | "removing"
         | "draining" | "inProgress" | "deploying" | "deleting" => "busy",
         "degraded" | "warning" | "blocked" | "paused" | "awaitingPromotion" | "held"
-        | "cordoned" | "suspended" | "overdue" | "missing" | "found" => "warn",
+        | "cordoned" | "suspended" | "overdue" | "missing" | "found" | "disk-low" => "warn",
         "unhealthy" | "failed" | "crashLoop" | "lost" | "halted" | "error" | "rejected"
         | "unreachable" | "unavailable" | "broken" | "timed_out" => "bad",
         _ => "idle",

@@ -54,6 +54,15 @@ pub trait Module: Send + Sync {
         vec![]
     }
 
+    /// Whether a row of one of those tables is only kept for a rollback or as history. A node that needs space may delete
+    /// an upload that only such rows name.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn is_past_spec(&self, _view: &View, _table: &str, _key: &str) -> Result<bool> {
+        Ok(false)
+    }
+
     /// Steps that bring its tables up to date, in order.
     fn migrations(&self) -> Vec<Migration> {
         vec![]

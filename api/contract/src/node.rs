@@ -135,6 +135,25 @@ pub struct HostFacts {
     pub gpus: Vec<Gpu>,
 }
 
+/// A file system that a node uses, as last reported. Changes of less than 2 % of its size are not reported.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct FileSystem {
+    /// A directory on it.
+    pub path: String,
+    /// Its size, without the blocks that are reserved for root.
+    pub size_bytes: u64,
+    /// Free bytes.
+    pub free_bytes: u64,
+    /// Its number of inodes; 0 if it has no such limit.
+    pub inodes: u64,
+    /// Free inodes.
+    pub free_inodes: u64,
+    /// It is nearly full.
+    pub low: bool,
+}
+
 /// A NUMA node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]

@@ -238,6 +238,14 @@ pub trait Nodes: Send + Sync {
         Ok(None)
     }
 
+    /// The file systems of a connected node, beginning with that of the agent's data directory.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn file_systems(&self, _view: &View, _node: &NodeId) -> Result<Vec<crate::node::FileSystem>> {
+        Ok(Vec::new())
+    }
+
     /// Whether this run of an agent must not open a session, because it runs from a copy of another agent's data.
     /// Call it before [`Nodes::session_opened`], in the same transaction.
     ///

@@ -155,6 +155,15 @@ impl From<Vec<u8>> for Text {
 }
 
 impl Text {
+    /// The exact bytes.
+    #[must_use]
+    pub fn into_bytes(self) -> Vec<u8> {
+        match self {
+            Self::Utf8(text) => text.into_bytes(),
+            Self::Base64(encoded) => STANDARD.decode(encoded).unwrap_or_default(),
+        }
+    }
+
     /// The text, with U+FFFD for invalid bytes. If there were any, also the exact bytes in Base64.
     #[must_use]
     pub fn into_parts(self) -> (String, Option<String>) {

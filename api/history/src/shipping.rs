@@ -2,13 +2,17 @@
 
 use std::{collections::BTreeMap, net::IpAddr, str::FromStr};
 
-use http::Uri;
+use http::{HeaderName, HeaderValue, Uri};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// The key of a [`Destination`] in the section.
 pub const KEY: &str = "logShipping";
 
+/// The entry of a node's `drivers` that says that its agent sends the headers of a [`Destination`].
+pub const HEADERS_CAPABILITY: &str = "shipping.v2";
+
+const HEADER_BYTES_MAX: usize = 1024;
 const URL_BYTES_MAX: usize = 1024;
 const FORMS: &str = "must be an OTLP address (https://HOST:PORT or http://HOST:PORT) or a syslog address \
                      (syslog+tls://HOST:PORT, syslog+tcp://HOST:PORT or syslog+udp://HOST:PORT)";
@@ -29,9 +33,47 @@ pub struct Destination {
     /// The revision at which that secret was last set, so that agents fetch each new value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auth_revision: Option<u64>,
+    /// The header that gets the secret's value, if that is not `Authorization`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub auth_header: Option<String>,
+    /// More headers, each as `NAME=VALUE`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub headers: Vec<String>,
+}
+
+/// Reads the name of a header that a user may set.
+///
+/// # Errors
+/// It is invalid, or the agent sets it.
+pub fn header_name(text: &str) -> Result<HeaderName, &'static str> {
+    let name: HeaderName =
+        text.trim().parse().map_err(|_| "must have a header name such as X-Scope-OrgID")?;
+    let is_own = name.as_str().starts_with("content-")
+        || ["host", "connection", "transfer-encoding", "upgrade", "te"].contains(&name.as_str());
+    if is_own {
+        Err("cannot set a header that describes the body or the connection")
+    } else {
+        Ok(name)
+    }
+}
+
+/// Reads `NAME=VALUE`.
+///
+/// # Errors
+/// It is invalid. The error does not quote it.
+pub fn header(text: &str) -> Result<(HeaderName, HeaderValue), &'static str> {
+    let parts = text.split_once('=').filter(|_| text.len() <= HEADER_BYTES_MAX);
+    let (name, value) = parts.ok_or("must be NAME=VALUE, in at most 1024 bytes")?;
+    Ok((header_name(name)?, value.trim().parse().map_err(|_| "must have a value of one line")?))
 }
 
 impl Destination {
+    /// Whether it needs an agent with [`HEADERS_CAPABILITY`].
+    #[must_use]
+    pub fn has_headers(&self) -> bool {
+        self.auth_header.is_some() || !self.headers.is_empty()
+    }
+
     /// The destination in a `telemetry` section.
     ///
     /// # Errors

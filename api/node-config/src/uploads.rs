@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 
 /// The key in a node spec's `hostConfig` of the list of [`UploadId`]s that the node must keep.
 pub const KEY: &str = "uploads";
+/// The key that lists those of them that only earlier versions name, oldest first. A node deletes them when it needs space.
+pub const SPARE_KEY: &str = "spareUploads";
 
 /// The entry of a node's `drivers` that says that its agent stores uploads.
 pub const CAPABILITY: &str = "uploads.v1";

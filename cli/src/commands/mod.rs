@@ -42,6 +42,7 @@ mod variables;
 pub mod version;
 mod wait;
 mod why;
+mod why_runs;
 mod workload;
 mod workload_history;
 

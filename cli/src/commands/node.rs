@@ -213,7 +213,10 @@ pub(super) struct Nodes;
 impl Nodes {
     /// The phase, with what an operator did to it.
     pub(super) fn status(node: &Value) -> String {
-        let phase = cell(node, "/status/phase");
+        let mut phase = cell(node, "/status/phase");
+        if node["fileSystems"].as_array().into_iter().flatten().any(|one| one["low"] == true) {
+            phase.push_str(",disk-low");
+        }
         match node.pointer("/schedulable").and_then(Value::as_bool) {
             Some(false) if node.get("drain").is_some() => format!("{phase},cordoned,draining"),
             Some(false) => format!("{phase},cordoned"),

@@ -1,22 +1,26 @@
-//! `palisade why`: what happened to a workload, an instance or a node.
+//! `palisade why`: what happened to a workload, an instance, a node, an app or a schedule.
 
 use jiff::{Timestamp, tz::TimeZone};
-use palisade_client::{BASE, Call};
-use serde_json::Value;
+use palisade_client::{BASE, Call, Client};
+use serde_json::{Value, json};
 
+use super::{
+    app::names::{self, Named},
+    why_runs,
+};
 use crate::{
     Session,
-    output::{self, Format, Outcome, cell, text},
+    output::{self, Exit, Failure, Format, Outcome, cell, text},
     session::Whose,
 };
 
 /// Flags of `why`.
 #[derive(Debug, clap::Args)]
 pub struct Why {
-    /// Name or ID of a workload, an instance or a node; it may have been removed
+    /// Name or ID of a workload, an instance or a node, even a removed one; or an app, a service, a schedule, a sidecar or an init task
     name: String,
     /// What the name refers to, if several things have it
-    #[arg(long, value_parser = ["workload", "instance", "node"])]
+    #[arg(long, value_parser = ["workload", "instance", "node", "app", "schedule"])]
     kind: Option<String>,
     /// Start of the period: an age such as 30m or 7d, or an RFC 3339 time [default: 24h before --until]
     #[arg(long, value_name = "TIME")]
@@ -29,13 +33,123 @@ pub struct Why {
 }
 
 impl Why {
-    pub(super) async fn run(self, session: &Session) -> Outcome {
+    /// The timeline that a replica has.
+    async fn ask(
+        &self,
+        client: &Client,
+        (kind, name): (Option<&str>, &str),
+        whose: &Whose,
+    ) -> Outcome<Value> {
         let call = Call::get(format!("{BASE}/timeline"))
-            .query("name", &self.name)
-            .query_some("kind", self.kind.as_ref())
+            .query("name", name)
+            .query_some("kind", kind)
             .query_some("since", self.since.as_ref())
             .query_some("until", self.until.as_ref());
-        let timeline = session.client()?.call(self.whose.say(call)).await?.body;
+        Ok(client.call(whose.say(call)).await?.body)
+    }
+
+    async fn of_kind(
+        &self,
+        client: &Client,
+        (kind, name): (&str, &str),
+        whose: &Whose,
+    ) -> Outcome<Value> {
+        if !["app", "schedule"].contains(&kind) {
+            return self.ask(client, (Some(kind), name), whose).await;
+        }
+        let unknown = || Failure::new(Exit::NotFound, format!("there is no {kind} {name:?}"));
+        let found = names::read(client, kind, name, whose).await?.ok_or_else(unknown)?;
+        Box::pin(self.of_named(client, found)).await
+    }
+
+    async fn timeline(&self, client: &Client) -> Outcome<Value> {
+        let (name, whose) = (self.name.as_str(), &self.whose);
+        if let Some(kind) = &self.kind {
+            return self.of_kind(client, (kind, name), whose).await;
+        }
+        let unknown = match self.ask(client, (None, name), whose).await {
+            Err(failure) if failure.exit == Exit::NotFound => failure,
+            found => return found,
+        };
+        match names::service(client, name, whose).await? {
+            Some((app, member)) if member["kind"] == "step" => {
+                self.of_named(client, Named::App(app)).await
+            }
+            Some((app, member)) => {
+                self.of_kind(
+                    client,
+                    (&cell(&member, "/kind"), &cell(&member, "/name")),
+                    &Whose::of(&app),
+                )
+                .await
+            }
+            None => {
+                self.of_named(client, names::find(client, name, whose).await?.ok_or(unknown)?).await
+            }
+        }
+    }
+
+    async fn of_named(&self, client: &Client, named: Named) -> Outcome<Value> {
+        let (mut timeline, record) = match &named {
+            Named::Task(one, _) => {
+                return self
+                    .ask(client, (Some("workload"), &cell(one, "/id")), &Whose::of(one))
+                    .await;
+            }
+            Named::App(app) => (why_runs::of_app(app), app),
+            Named::Schedule(schedule) => (why_runs::of_schedule(schedule), schedule),
+        };
+        // Few deploys and runs are kept, and the last one may be older than a day.
+        let (since, until) = (
+            instant(self.since.as_deref(), Timestamp::UNIX_EPOCH)?,
+            instant(self.until.as_deref(), Timestamp::MAX)?,
+        );
+        let (mut entries, mut missing, whose) =
+            (list(&timeline, "entries").to_vec(), Vec::new(), Whose::of(record));
+        entries.retain(|one| {
+            cell(one, "/at").parse().is_ok_and(|at: Timestamp| (since..=until).contains(&at))
+        });
+        if let Some(last) = entries
+            .iter_mut()
+            .filter(|one| one["level"] == "error")
+            .max_by_key(|one| cell(one, "/at"))
+        {
+            match why_runs::last_lines(client, &cell(last, "/job"), &whose).await {
+                Ok(lines) => last["lines"] = json!(lines),
+                Err(failure) => missing
+                    .push(json!(format!("The last lines could not be read: {}.", failure.detail))),
+            }
+        }
+        for member in list(record, "members")
+            .iter()
+            .filter(|one| one["kind"] == "workload" || one["kind"] == "schedule")
+        {
+            match self
+                .of_kind(client, (&cell(member, "/kind"), &cell(member, "/name")), &whose)
+                .await
+            {
+                Err(failure) if failure.exit == Exit::NotFound => {}
+                part => {
+                    let part = part?;
+                    entries.extend_from_slice(list(&part, "entries"));
+                    missing.extend_from_slice(list(&part, "missing"));
+                }
+            }
+        }
+        entries.sort_by_key(|one| cell(one, "/at"));
+        // Workloads on one node each have its events.
+        entries.dedup();
+        missing.dedup();
+        if let Some(failure) = entries.iter().rfind(|one| one["level"] == "error") {
+            timeline["lastFailure"] = failure["text"].clone();
+        }
+        (timeline["entries"], timeline["missing"], timeline["since"]) =
+            (json!(entries), json!(missing), json!(since.to_string()));
+        Ok(timeline)
+    }
+
+    pub(super) async fn run(self, session: &Session) -> Outcome {
+        let timeline = self.timeline(&session.client()?).await?;
         let page = match session.format() {
             format @ (Format::Json | Format::Yaml) => output::render_value(format, &timeline)?,
             Format::Name => format!("{}/{}\n", cell(&timeline, "/kind"), cell(&timeline, "/name")),
@@ -45,7 +159,18 @@ impl Why {
     }
 }
 
-fn list<'a>(record: &'a Value, field: &str) -> &'a [Value] {
+/// Reads an age or a time.
+fn instant(text: Option<&str>, default: Timestamp) -> Outcome<Timestamp> {
+    let Some(text) = text else { return Ok(default) };
+    let age = palisade_units::duration::parse(text)
+        .ok()
+        .and_then(|ms| Timestamp::now().checked_sub(std::time::Duration::from_millis(ms)).ok());
+    age.or(text.parse().ok()).ok_or_else(|| {
+        Failure::usage(format!("{text:?} is not an age such as 30m, or an RFC 3339 time"))
+    })
+}
+
+pub(super) fn list<'a>(record: &'a Value, field: &str) -> &'a [Value] {
     record[field].as_array().map_or(&[], Vec::as_slice)
 }
 
@@ -76,7 +201,9 @@ fn render(timeline: &Value, zone: &TimeZone) -> String {
             lines.push(format!("            | {}", output::on_one_line(line.to_owned())));
         }
     }
-    if entries.is_empty() {
+    if entries.is_empty() && timeline["kind"] == "schedule" {
+        lines.push("It has no run in this period.".to_owned());
+    } else if entries.is_empty() {
         let since = time(timeline, "/since", zone, "%F %T %Z");
         lines.push(format!("Nothing happened in the period from {since}. Try an earlier --since."));
     }
@@ -93,7 +220,6 @@ fn render(timeline: &Value, zone: &TimeZone) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
 
     use super::*;
 

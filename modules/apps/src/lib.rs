@@ -55,6 +55,11 @@ impl Module for AppsModule {
         vec![DOCUMENTS.declared()]
     }
 
+    /// What runs of an app is in the rows of its workloads, schedules and jobs.
+    fn is_past_spec(&self, _: &View, _: &str, _: &str) -> Result<bool> {
+        Ok(true)
+    }
+
     fn methods(&self) -> Vec<Method> {
         methods::all()
     }

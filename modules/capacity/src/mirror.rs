@@ -287,6 +287,8 @@ impl Mirror {
             pool.version += 1;
             pool.unsynced.extend((!engine.manager.plugins().is_empty()).then(|| id.to_owned()));
         }
+        pool.index
+            .set_avoided(id, engine.nodes.file_systems(view, &node.id)?.iter().any(|one| one.low));
         self.nodes.insert(id.to_owned(), self.key_of(&node.pool));
         Ok(())
     }

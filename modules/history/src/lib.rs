@@ -5,10 +5,15 @@
 
 mod autoscale;
 mod logs;
-pub mod nodes;
 pub mod time;
 mod timeline;
 pub mod usage;
+
+pub mod nodes {
+    //! Asks a node about its history.
+
+    pub use palisade_instances::node_history::{REMOVED, ask, ask_all};
+}
 
 use std::sync::Arc;
 

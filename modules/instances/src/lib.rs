@@ -13,6 +13,7 @@ pub mod disks;
 mod effects;
 mod instance;
 mod loss;
+pub mod node_history;
 mod report;
 mod state;
 #[cfg(test)]

@@ -11,6 +11,7 @@ mod certificate;
 mod check;
 mod clones;
 mod cordon;
+mod file_systems;
 mod identity;
 mod join;
 mod join_token_methods;
@@ -41,7 +42,7 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Catalog, Context, Error, Finding, Method, Module, NodeId, Reconciler, Result, SessionId,
     StatusHandler, Sweep,
-    node::{Condition, HostFacts, Node, NodePhase, NodeSession},
+    node::{Condition, FileSystem, HostFacts, Node, NodePhase, NodeSession},
     ports::{JoinRequest, Nodes},
     removal::Loss,
 };
@@ -294,6 +295,11 @@ impl Nodes for Port {
     fn problem(&self, view: &View, node: &NodeId) -> Result<Option<Condition>> {
         let found = records::NODES.get(view, &node.key())?;
         Ok(found.and_then(|found| problems::current(&found.value).map(problems::explained)))
+    }
+
+    fn file_systems(&self, view: &View, node: &NodeId) -> Result<Vec<FileSystem>> {
+        let found = records::NODES.get(view, &node.key())?;
+        Ok(found.map(|found| file_systems::current(&found.value).to_vec()).unwrap_or_default())
     }
 
     fn check_quarantine(&self, tx: &mut Tx, node: &NodeId, incarnation: &str) -> Result<bool> {

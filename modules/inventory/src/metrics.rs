@@ -19,6 +19,7 @@ struct Summary {
     pool: String,
     phase: NodePhase,
     schedulable: bool,
+    is_disk_low: bool,
 }
 
 pub(crate) fn register(cx: &Context) {
@@ -29,7 +30,8 @@ pub(crate) fn register(cx: &Context) {
 }
 
 fn collect(tally: &mut Tally<Summary>, scrape: &Scrape, samples: &mut Samples) -> Result<()> {
-    let summarise = |NodeRow { node, .. }: NodeRow| Summary {
+    let summarise = |NodeRow { node, file_systems, .. }: NodeRow| Summary {
+        is_disk_low: node.session.is_some() && file_systems.iter().any(|one| one.low),
         pool: node.pool,
         phase: node.phase,
         schedulable: node.schedulable,
@@ -51,6 +53,10 @@ fn collect(tally: &mut Tally<Summary>, scrape: &Scrape, samples: &mut Samples) -
     for (pool, nodes) in &pools {
         let count = nodes.iter().filter(|node| !node.schedulable).count();
         cordoned.add(&[("pool", pool)], count as f64);
+    }
+    let low = samples.gauge("palisade_nodes_disk_low", "Nodes with a nearly full disk, by pool.");
+    for (pool, nodes) in &pools {
+        low.add(&[("pool", pool)], nodes.iter().filter(|node| node.is_disk_low).count() as f64);
     }
     Ok(())
 }

@@ -117,6 +117,9 @@ struct NodeResponse {
     /// The volumes whose data stays on the machine. Only in the response to a removal, and absent if there are none.
     #[serde(rename = "volumesLeft", skip_serializing_if = "Option::is_none")]
     volumes_left: Option<Vec<String>>,
+    /// The file systems that it uses. Absent unless an agent of 0.4.0 or later is connected.
+    #[serde(rename = "fileSystems", skip_serializing_if = "Option::is_none")]
+    file_systems: Option<Vec<palisade_contract::node::FileSystem>>,
 }
 
 /// The status of a node.
@@ -346,7 +349,9 @@ fn record(cx: &MethodContext, view: &View, row: &NodeRow, revision: u64) -> Resu
         allocations: held.allocations,
         revision,
     };
-    Ok(NodeResponse { node, drain, volumes_left: None })
+    let file_systems =
+        Some(crate::file_systems::current(row).to_vec()).filter(|all| !all.is_empty());
+    Ok(NodeResponse { node, drain, volumes_left: None, file_systems })
 }
 
 fn message(view: &View, row: &NodeRow) -> String {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use palisade_contract::{
     NodeId, Result,
     id::is_name,
-    node::{Condition, Node, NodePhase},
+    node::{Condition, FileSystem, Node, NodePhase},
 };
 use palisade_state::{Index, Table, Tx, Versioned, View, key::after_prefix};
 use schemars::JsonSchema;
@@ -31,6 +31,9 @@ pub(crate) struct NodeRow {
     /// The parts of its plan that its agent could not apply, as last reported.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Condition>,
+    /// Its free space, as last reported.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub file_systems: Vec<FileSystem>,
     /// Logical milliseconds before which it is not lost, because its agent has not connected since a restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub awaited_until_ms: Option<u64>,
@@ -74,6 +77,7 @@ impl NodeRow {
             agents: vec![],
             agent_left: false,
             returning_until_ms: None,
+            file_systems: Vec::new(),
             may_return_until_ms: None,
             label_overrides: BTreeMap::new(),
             cordon_requested: false,

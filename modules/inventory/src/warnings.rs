@@ -18,7 +18,15 @@ struct Kind {
     fix: &'static str,
 }
 
-const KINDS: [Kind; 6] = [
+const KINDS: [Kind; 7] = [
+    Kind {
+        prefix: crate::file_systems::DISK_LOW,
+        check: "nodes.disk-low",
+        severity: Severity::Warning,
+        what: "is short of free space",
+        fix: "enlarge the disk, or move a volume with `palisade volume move`; `palisade volume ls` shows their sizes. \
+              The agent deletes unused images, old logs and then the trash by itself",
+    },
     Kind {
         prefix: "ENGINE_UNAVAILABLE",
         check: "nodes.engine-unavailable",

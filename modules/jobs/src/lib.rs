@@ -63,6 +63,16 @@ impl Module for JobsModule {
         vec![records::PLANS.declared(), records::PAGES.declared(), process::PROCESSES.declared()]
     }
 
+    fn is_past_spec(&self, view: &View, table: &str, key: &str) -> Result<bool> {
+        let id = key.split('/').next().unwrap_or_default().to_owned();
+        Ok(match table == process::PROCESSES.name() {
+            true => process::PROCESSES
+                .get(view, &id)?
+                .is_none_or(|row| row.value.phase == process::Phase::Ended),
+            false => records::JOBS.get(view, &id)?.is_none_or(|row| row.value.state.ended),
+        })
+    }
+
     fn methods(&self) -> Vec<Method> {
         methods::all()
     }

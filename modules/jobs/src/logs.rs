@@ -3,13 +3,18 @@
 use std::time::Duration;
 
 use futures::{
-    StreamExt,
+    StreamExt, TryStreamExt,
     future::{BoxFuture, Either, select},
     stream,
 };
 use palisade_contract::{
-    Check, Code, Context, Error, InstanceId, MethodContext, Result, method::ByteStream,
+    Check, Code, Context, Error, InstanceId, MethodContext, NodeId, Result, method::ByteStream,
 };
+use palisade_history_wire::{
+    Question,
+    logs::{Item, Query, Source},
+};
+use palisade_instances::node_history;
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -26,6 +31,8 @@ const POLL: Duration = Duration::from_millis(20);
 const REREAD_MAX: u64 = 4 << 20;
 /// A longer log is complete when its process has ended and it has been silent for this long.
 const QUIET: Duration = Duration::from_secs(2);
+/// The lines of an archived log that are sent together.
+const LINES_MAX: usize = 64;
 
 /// Input of `jobs.logs`.
 #[derive(Deserialize, JsonSchema)]
@@ -91,6 +98,47 @@ pub fn open(
     })
 }
 
+/// The log of a process that its node has removed, and keeps with those of other removed instances.
+async fn archived(
+    cx: &Context,
+    (node, name): (&NodeId, &str),
+    id: &InstanceId,
+) -> Result<ByteStream> {
+    let gone = || {
+        Error::new(Code::NotFound, format!("node {name} no longer keeps this log"))
+            .hint("`palisade telemetry nodes` shows how long each node keeps logs")
+    };
+    let (mut source, mut query) = (Source::default(), Query::default());
+    source.id = id.key();
+    query.sources.push(source);
+    let asked = node_history::ask::<Item>(cx, node, &Question::Logs(query)).await;
+    let mut items = asked.map_err(|error| match error.code {
+        code if code == Code::Unsupported || error.detail == node_history::REMOVED => gone(),
+        code => Error::new(code, format!("cannot read the log on node {name}: {}", error.detail)),
+    })?;
+    let first = items
+        .try_next()
+        .await?
+        .filter(|item| !matches!(item, Item::Unknown { .. }))
+        .ok_or_else(gone)?;
+    let text = |items: Vec<Result<Item>>| {
+        let mut bytes = Vec::new();
+        for item in items {
+            match item? {
+                Item::Line { data, partial, .. } => {
+                    bytes.extend(data.into_bytes().into_iter().chain((!partial).then_some(b'\n')))
+                }
+                Item::Gap { .. } => {
+                    bytes.extend(b"[output is missing here: the node has deleted it]\n")
+                }
+                _ => {}
+            }
+        }
+        Ok(bytes)
+    };
+    Ok(stream::iter([Ok(first)]).chain(items).ready_chunks(LINES_MAX).map(text).boxed())
+}
+
 struct Log {
     cx: Context,
     id: InstanceId,
@@ -113,14 +161,12 @@ impl Log {
         let process = self.process()?;
         self.follow &= process.phase != Phase::Ended;
         (self.source, self.position) = (None, 0);
-        if process.forgotten {
-            let detail = format!("node {} no longer keeps this log", process.node_name);
-            return Err(Error::new(Code::NotFound, detail)
-                .hint(format!("a node keeps the logs of its last {} tasks", process::LOGS_KEPT)));
-        }
         if let Some(node) = process.node.filter(|_| process.has_log) {
             let (agents, view) = (self.cx.ports.agents.get()?, self.cx.store.view());
-            self.source = Some(agents.logs(view, node, self.id.clone(), self.follow, 0).await?);
+            self.source = Some(match process.forgotten {
+                true => archived(&self.cx, (&node, &process.node_name), &self.id).await?,
+                false => agents.logs(view, node, self.id.clone(), self.follow, 0).await?,
+            });
         }
         Ok(())
     }

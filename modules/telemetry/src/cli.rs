@@ -37,7 +37,7 @@ fn ca_file(path: &str) -> Result<Value, String> {
     Ok(pem.into())
 }
 
-fn log_flags() -> [CliArg; 5] {
+fn log_flags() -> [CliArg; 7] {
     let retention = "How long nodes keep instances' logs, from 1h to 30d; without a rule, 7d";
     let budget =
         "Disk space for instances' logs on each node, at least 64MiB; without a rule, 2GiB";
@@ -54,6 +54,14 @@ fn log_flags() -> [CliArg; 5] {
         .file(ca_file),
         CliArg::flag("shipAuthSecret", "The secret that holds the Authorization header for OTLP")
             .value_name("NAME"),
+        CliArg::flag("shipAuthHeader", "Send that secret in this header instead")
+            .value_name("NAME"),
+        CliArg::flag(
+            "shipHeaders",
+            "Another header for OTLP, which is not secret; can be repeated",
+        )
+        .long("ship-header")
+        .value_name("NAME=VALUE"),
     ]
 }
 

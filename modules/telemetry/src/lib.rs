@@ -61,7 +61,8 @@ impl Module for TelemetryModule {
     fn node_spec(&self, cx: &Context, view: &View, node: &Node) -> Result<NodeSpecPart> {
         let rules = rules::Rules::read(view)?;
         let (mut settings, _) = rules.resolve(node);
-        settings.log_shipping = logs::for_agent(cx, view, &settings)?;
+        settings.log_shipping =
+            logs::for_agent(cx, view, &settings)?.filter(|to| !logs::drops_headers(node, to));
         let section = serde_json::to_value(settings).and_then(serde_json::from_value);
         let telemetry = section.map_err(palisade_contract::Error::internal)?;
         Ok(NodeSpecPart { telemetry, ..NodeSpecPart::default() })

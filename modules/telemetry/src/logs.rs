@@ -9,7 +9,7 @@ use palisade_contract::{
 use palisade_history_wire::{
     CAPABILITY,
     logs::RETENTION_DAYS_MAX,
-    shipping::{Destination, Endpoint, Protocol},
+    shipping::{Destination, Endpoint, HEADERS_CAPABILITY, Protocol, header, header_name},
 };
 use palisade_state::{Tx, View};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
@@ -24,6 +24,7 @@ pub(crate) const CA_BYTES_MAX: usize = 32 * 1024;
 
 const RETENTION_SECONDS: RangeInclusive<u64> = 3600..=RETENTION_DAYS_MAX * 86_400;
 const BUDGET_BYTES_MIN: u64 = 64 << 20;
+const HEADERS_MAX: usize = 16;
 const NAMES_SHOWN: usize = 10;
 
 /// Checks the log settings of a request.
@@ -46,6 +47,24 @@ pub(crate) fn check(settings: &Settings, at: &str, problems: &mut Problems) {
             refuse("shipCa", "needs an address with https:// or syslog+tls://");
         } else if let Err(why) = check_ca(pem) {
             refuse("shipCa", why);
+        }
+    }
+    if let Some(Err(why)) = to.auth_header.as_deref().map(header_name) {
+        refuse("shipAuthHeader", why);
+    } else if to.auth_header.is_some() && to.auth_secret.is_none() {
+        refuse("shipAuthHeader", "needs --ship-auth-secret");
+    }
+    if to.headers.len() > HEADERS_MAX {
+        refuse("shipHeaders", "can have at most 16 headers");
+    }
+    for text in to.headers.iter().take(HEADERS_MAX) {
+        match header(text) {
+            Err(why) => refuse("shipHeaders", why),
+            Ok((name, _)) if name == "authorization" => {
+                refuse("shipHeaders", "cannot hold credentials; use --ship-auth-secret")
+            }
+            Ok(_) if endpoint.as_ref().is_some_and(|one| one.protocol == Protocol::Otlp) => {}
+            Ok(_) => refuse("shipHeaders", "needs an OTLP address"),
         }
     }
     if let Some(name) = &to.auth_secret {
@@ -96,6 +115,9 @@ pub(crate) fn admit(cx: &MethodContext, tx: &mut Tx, settings: &Settings) -> Res
     if settings.is_about_logs() {
         palisade_contract::upgrade::require_upgraded(tx.view(), "settings for instances' logs")?;
     }
+    if settings.log_shipping.as_ref().is_some_and(Destination::has_headers) {
+        palisade_contract::upgrade::require_release(tx.view(), 4, "headers for log shipping")?;
+    }
     let Some(secret) = secret_of(settings) else { return Ok(()) };
     let secrets = cx.context.ports.secrets.get()?;
     secrets.require(tx, "", &secret)?;
@@ -139,7 +161,13 @@ pub(crate) fn secret_users(tx: &mut Tx, secret: &SecretRef) -> Result<SecretUser
 pub(crate) fn are_ignored(node: &Node, settings: &Settings) -> bool {
     let mut wanted = settings.clone();
     wanted.log_shipping.take_if(|to| to.url == OFF);
-    wanted.is_about_logs() && !node.facts.drivers.iter().any(|one| one == CAPABILITY)
+    (wanted.is_about_logs() && !node.facts.drivers.iter().any(|one| one == CAPABILITY))
+        || wanted.log_shipping.is_some_and(|to| drops_headers(node, &to))
+}
+
+/// Such an agent ships nothing: without the headers, its lines could reach another tenant of the receiver.
+pub(crate) fn drops_headers(node: &Node, to: &Destination) -> bool {
+    to.has_headers() && !node.facts.drivers.iter().any(|one| one == HEADERS_CAPABILITY)
 }
 
 pub(crate) fn finding(cx: &Context, view: &View) -> Result<Option<Finding>> {

@@ -43,6 +43,12 @@ struct LogSettings {
     has_ship_ca: bool,
     /// The name of the secret that holds the `Authorization` header.
     ship_auth_secret: Option<String>,
+    /// The header that gets that secret instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ship_auth_header: Option<String>,
+    /// More headers, each as `NAME=VALUE`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ship_headers: Option<Vec<String>>,
 }
 
 impl LogSettings {
@@ -54,6 +60,8 @@ impl LogSettings {
             ship_logs: to.map(|to| to.url.clone()),
             has_ship_ca: to.is_some_and(|to| to.ca_pem.is_some()),
             ship_auth_secret: to.and_then(|to| to.auth_secret.clone()),
+            ship_auth_header: to.and_then(|to| to.auth_header.clone()),
+            ship_headers: to.map(|to| to.headers.clone()).filter(|all| !all.is_empty()),
         }
     }
 }
@@ -143,6 +151,12 @@ struct SetTelemetryRule {
     /// The name of a secret of the cluster that holds the `Authorization` header for OTLP.
     #[serde(default)]
     ship_auth_secret: Option<String>,
+    /// The header that gets that secret, instead of `Authorization`.
+    #[serde(default)]
+    ship_auth_header: Option<String>,
+    /// Up to 16 more headers for OTLP, each as `NAME=VALUE`. They are not secret.
+    #[serde(default)]
+    ship_headers: Vec<String>,
 }
 
 impl SetTelemetryRule {
@@ -151,6 +165,8 @@ impl SetTelemetryRule {
             let mut to = Destination::default();
             (to.url, to.ca_pem) = (url.clone(), self.ship_ca.clone());
             to.auth_secret.clone_from(&self.ship_auth_secret);
+            (to.auth_header, to.headers) =
+                (self.ship_auth_header.clone(), self.ship_headers.clone());
             to
         };
         Settings {
@@ -188,8 +204,11 @@ impl Check for SetTelemetryRule {
         }
         let settings = self.settings();
         logs::check(&settings, at, problems);
-        if self.ship_logs.is_none() && (self.ship_ca.is_some() || self.ship_auth_secret.is_some()) {
-            problems.add(format!("{at}/shipLogs"), "is required with a CA or a secret");
+        let options = [&self.ship_ca, &self.ship_auth_secret, &self.ship_auth_header];
+        if self.ship_logs.is_none()
+            && (options.iter().any(|one| one.is_some()) || !self.ship_headers.is_empty())
+        {
+            problems.add(format!("{at}/shipLogs"), "is required with a CA, a secret or a header");
         } else if settings == Settings::default() {
             let why = "give a log level, a metrics address, a log retention, a log budget or an address to ship logs to";
             problems.add(format!("{at}/logLevel"), why);

@@ -135,6 +135,12 @@ fn a_bad_rule_is_refused_and_changes_nothing() {
         (with("logRetentionSeconds", json!(30 * 86_400 + 1)), Code::InvalidInput),
         (with("logBudgetBytes", json!((64 << 20) - 1)), Code::InvalidInput),
         (with("shipLogs", json!("https://user:canary@logs.test")), Code::InvalidInput),
+        (with("shipHeaders", json!(["a=b"])), Code::InvalidInput),
+        (ship("https://logs.test", "shipAuthHeader", "api-key"), Code::InvalidInput),
+        (
+            json!({"name": "a", "shipLogs": "https://logs.test", "shipHeaders": ["a=canary\r\nb: c"]}),
+            Code::InvalidInput,
+        ),
         (with("shipAuthSecret", json!("token")), Code::InvalidInput),
         (ship("http://logs.test", "shipAuthSecret", "token"), Code::InvalidInput),
         (ship("syslog+tls://logs.test", "shipAuthSecret", "token"), Code::InvalidInput),

@@ -82,6 +82,11 @@ pub(crate) fn choose(cx: &Context, view: &View, row: &UploadRow) -> Result<Optio
     let family = UPLOADS.by_index(view, BY_FAMILY, &row.family())?;
     let with_layers: BTreeSet<NodeId> =
         family.into_iter().flat_map(|(_, other)| other.value.stored).collect();
+    let mut short = BTreeSet::new();
+    for node in &nodes {
+        let disks = cx.ports.nodes.get()?.file_systems(view, &node.id)?;
+        short.extend(disks.iter().any(|one| one.low).then(|| node.id.clone()));
+    }
     Ok(nodes.into_iter().max_by_key(|node| {
         let has_failed = row.failure.as_ref().is_some_and(|failure| failure.node == node.id);
         let runs_containers = node.facts.drivers.iter().any(|name| name == "docker");
@@ -90,6 +95,7 @@ pub(crate) fn choose(cx: &Context, view: &View, row: &UploadRow) -> Result<Optio
         let is_own = node.tenant == row.tenant;
         (
             !has_failed,
+            !short.contains(&node.id),
             with_layers.contains(&node.id),
             is_own,
             node.schedulable,
@@ -160,6 +166,11 @@ fn step(cx: &Context, tx: &mut Tx, id: &String) -> Result<Option<u64>> {
         row.failure = None;
     }
     row.stored = holders.iter().map(|node| node.id.clone()).collect();
+    if row.is_spare && holders.is_empty() && row.fetch.is_none() && row.receiver.is_none() {
+        return save(tx, id, None).map(|()| None);
+    }
+    // A node that has deleted a spare upload must not get it again.
+    let is_enough = is_enough || (row.is_spare && holders.iter().any(is_in_service));
     let mut wait_ms = None;
     if !is_enough && row.fetch.is_none() && holders.iter().any(is_reachable) {
         let retry_at_ms = row.failure.as_ref().map_or(0, |failure| failure.retry_at_ms);

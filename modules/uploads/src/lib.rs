@@ -65,6 +65,12 @@ impl Module for UploadsModule {
     fn node_spec(&self, _: &Context, view: &View, node: &Node) -> Result<NodeSpecPart> {
         let kept = UPLOADS.by_index(view, BY_NODE, node.id.as_str())?;
         let mut part = NodeSpecPart::default();
+        let mut spare = Vec::from_iter(kept.iter().filter(|(_, row)| row.value.is_spare));
+        spare.sort_by_key(|(_, row)| row.stamp.created_rev);
+        if !spare.is_empty() {
+            let ids = spare.into_iter().map(|(id, _)| id.as_str()).collect();
+            part.host_config.insert(palisade_plan::uploads::SPARE_KEY.to_owned(), ids);
+        }
         if !kept.is_empty() {
             let ids: Vec<String> = kept.into_iter().map(|(id, _)| id).collect();
             part.host_config.insert(palisade_plan::uploads::KEY.to_owned(), ids.into());
@@ -85,7 +91,7 @@ impl Module for UploadsModule {
         let mut names = Vec::new();
         for (_, row) in UPLOADS.all(view)? {
             let is_lost = methods::state(cx, view, &row.value)? == UploadState::Unavailable;
-            if is_lost && row.value.unused_since_ms.is_none() {
+            if is_lost && !row.value.is_spare && row.value.unused_since_ms.is_none() {
                 names.push(row.value.name);
             }
         }

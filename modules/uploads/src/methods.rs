@@ -68,6 +68,11 @@ struct UploadRecord {
     message: String,
     /// No spec names it, so it will be deleted within a day.
     unused: bool,
+    /// Only earlier versions name it, so a node that needs space deletes it.
+    spare: bool,
+    /// While it waits for data: the most that the receiving node can store, if that is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bytes_max: Option<u64>,
     /// When it was created.
     created_at: String,
 }
@@ -164,6 +169,8 @@ fn resource(input: &Value) -> Resource {
 pub(crate) fn all(spec_tables: &SpecTables) -> Vec<Method> {
     let tables = spec_tables.clone();
     let remove = move |cx: &MethodContext, tx: &mut Tx, input| remove(&tables, cx, tx, input);
+    let tables = spec_tables.clone();
+    let begin = move |cx: &MethodContext, tx: &mut Tx, input| begin(&tables, cx, tx, input);
     let methods = [
         Method::listing("uploads", "list", READ, list)
             .summary("Lists uploaded images and files.")
@@ -214,11 +221,30 @@ pub(crate) fn state(cx: &Context, view: &View, row: &UploadRow) -> Result<Upload
     })
 }
 
+/// An upload may share layers with those that a node has, or replace them.
+fn capacity(cx: &Context, view: &View, node: &palisade_contract::NodeId) -> Result<Option<u64>> {
+    let disks = cx.ports.nodes.get()?.file_systems(view, node)?;
+    let kept = UPLOADS.by_index(view, crate::records::BY_NODE, node.as_str())?;
+    let disk = disks.iter().find(|one| one.path.ends_with("/uploads")).or(disks.first());
+    Ok(disk.map(|disk| {
+        let free =
+            kept.iter().fold(disk.free_bytes, |sum, (_, row)| sum.saturating_add(row.value.bytes));
+        free.min(disk.size_bytes / 2)
+    }))
+}
+
 fn record(cx: &Context, view: &View, id: String, row: UploadRow) -> Result<UploadRecord> {
     Ok(UploadRecord {
         id,
         state: state(cx, view, &row)?,
         nodes: holders(cx, view, &row)?.into_iter().map(|node| node.name).collect(),
+        bytes_max: row
+            .receiver
+            .as_ref()
+            .map(|node| capacity(cx, view, node))
+            .transpose()?
+            .flatten(),
+        spare: row.is_spare,
         digest: row.digest,
         name: row.name,
         tenant: row.tenant,
@@ -249,17 +275,31 @@ fn get(cx: &MethodContext, view: &View, input: OneUpload) -> Result<UploadRecord
     record(&cx.context, view, id.to_string(), row.value)
 }
 
-fn begin(cx: &MethodContext, tx: &mut Tx, input: BeginUpload) -> Result<UploadRecord> {
+fn begin(
+    spec_tables: &SpecTables,
+    cx: &MethodContext,
+    tx: &mut Tx,
+    input: BeginUpload,
+) -> Result<UploadRecord> {
     let (cx, view) = (&cx.context, tx.view().clone());
     let id = id_of(input.tenant.as_ref(), &input.digest)?;
     cx.ports.tenant_open(tx, id.tenant())?;
     let mut row = match tx.get(&UPLOADS, &id.to_string())? {
-        Some(row) => UploadRow { unused_since_ms: None, ..row },
+        Some(row) => UploadRow {
+            unused_since_ms: None,
+            is_spare: false,
+            sent_rev: Some(view.revision() + 1),
+            ..row
+        },
         None => {
             tx.enqueue_after(collect::KIND, collect::KEY, collect::EVERY_MS)?;
             new_row(cx, &view, &id, input)?
         }
     };
+    let others = UPLOADS.by_index(&view, BY_TENANT, &format!("{}/", id.tenant()))?;
+    if others.len() >= 2 {
+        collect::mark_spares(tx, &spec_tables.digests(&view)?, others, Some(&row))?;
+    }
     if matches!(state(cx, &view, &row)?, UploadState::Incomplete | UploadState::Unavailable) {
         let receiver = copies::choose(cx, &view, &row)?;
         let Some(receiver) = receiver else { return Err(no_receiver(cx, &view, &row)?) };
@@ -348,7 +388,7 @@ fn remove(
 ) -> Result<UploadRecord> {
     let id = id_of(input.tenant.as_ref(), &input.digest)?;
     let row = tx.get(&UPLOADS, &id.to_string())?.ok_or_else(|| not_found(&id))?;
-    if !input.force && spec_tables.digests(tx.view())?.contains(row.digest.as_str()) {
+    if !input.force && spec_tables.digests(tx.view())?.contains_key(row.digest.as_str()) {
         let detail = format!("a spec, or a version that is kept for rollback, names {}", row.name);
         return Err(Error::new(Code::Conflict, detail).hint("use --force to delete it anyway"));
     }

@@ -30,6 +30,12 @@ pub(crate) struct UploadRow {
     pub(crate) unused_since_ms: Option<u64>,
     /// Wall-clock milliseconds.
     pub(crate) created_at_ms: u64,
+    /// The revision at which a client last offered it again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) sent_rev: Option<u64>,
+    /// Only past specs name it, so its nodes delete it when they need space.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_spare: bool,
 }
 
 /// A copy that is being made.
@@ -90,10 +96,12 @@ pub(crate) fn save(tx: &mut Tx, id: &String, row: Option<&UploadRow>) -> Result<
     if before.as_ref() == row {
         return Ok(());
     }
-    let nodes = |row: Option<&UploadRow>| -> BTreeSet<NodeId> {
-        row.iter().flat_map(|row| row.stored.clone()).collect()
+    let nodes = |row: Option<&UploadRow>| -> BTreeSet<(NodeId, bool)> {
+        row.iter()
+            .flat_map(|row| row.stored.iter().map(|node| (node.clone(), row.is_spare)))
+            .collect()
     };
-    for node in nodes(before.as_ref()).symmetric_difference(&nodes(row)) {
+    for (node, _) in nodes(before.as_ref()).symmetric_difference(&nodes(row)) {
         node_spec::invalidate(tx, node)?;
     }
     match row {

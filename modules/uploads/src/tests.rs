@@ -263,3 +263,25 @@ fn only_what_no_spec_has_named_for_a_day_is_collected() {
     assert_eq!(pass(collect::KEEP_MS), [None; 3]);
     assert!(world.keepers().is_empty());
 }
+
+#[test]
+fn an_upload_is_spare_unless_it_is_in_use_or_one_of_the_last_two() {
+    let world = World::new(&["a", "b"]);
+    world.bench.commit(|tx| Ok(tx.put(&SPECS, &"web".to_owned(), &digest('1'))?));
+    "12345".chars().for_each(|digit| _ = world.upload(digit));
+    let spare = || {
+        String::from_iter(
+            "12345".chars().filter(|digit| world.call("get", *digit).unwrap()["spare"] == true),
+        )
+    };
+    assert_eq!(spare(), "23");
+    world.call("begin", '2').unwrap();
+    assert_eq!(spare(), "34");
+    let id = UploadId::new("a", &digest('3')).unwrap().to_string();
+    for node in ["a", "b"] {
+        world.bench.commit(|tx| Sources.note_missing(tx, &world.id(node), &id));
+        world.bench.settle();
+        assert_eq!(world.answer(&stored()), None, "it is not copied back");
+    }
+    assert_eq!(world.call("get", '3').unwrap_err().code, Code::NotFound);
+}

@@ -125,7 +125,14 @@ pub(crate) fn claimed<'a>(
 /// Writes the volumes that have changed, and wakes what depends on them.
 pub(crate) fn save(tx: &mut Tx, volumes: &[VolumeRow]) -> Result<()> {
     let sent = |VolumeRow { name, node, used, upkeep: own, .. }: &VolumeRow| {
-        let flags = [*used, own.is_frozen, own.is_found, own.is_contested, own.is_unconfirmed];
+        let flags = [
+            *used,
+            own.is_frozen,
+            own.is_found,
+            own.is_contested,
+            own.is_unconfirmed,
+            own.is_missing,
+        ];
         (name.clone(), node.clone(), own.lineage.clone(), own.conflict.clone(), flags)
     };
     for volume in volumes {
@@ -151,7 +158,11 @@ pub(crate) fn take_source(cx: &Context, tx: &mut Tx, volume: &VolumeRow) -> Resu
     let rival = is_rival.then(|| {
         format!("{} is in conflict with another copy; see `palisade doctor`", volume.name)
     });
-    match disks::doubt(tx.view(), volume)?.or(rival) {
+    let missing = volume
+        .upkeep
+        .is_missing
+        .then(|| format!("{} is missing from its node; see `palisade doctor`", volume.name));
+    match disks::doubt(tx.view(), volume)?.or(rival).or(missing) {
         Some(why) => Err(Error::new(Code::Conflict, why)),
         None => take(cx, tx, volume),
     }

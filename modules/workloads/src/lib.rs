@@ -109,6 +109,12 @@ impl Module for WorkloadsModule {
         vec![records::WORKLOADS.declared(), records::VERSIONS.declared()]
     }
 
+    fn is_past_spec(&self, view: &View, _: &str, key: &str) -> Result<bool> {
+        let Some((workload, version)) = key.split_once('/') else { return Ok(false) };
+        let instances = records::INSTANCES.by_index(view, records::BY_WORKLOAD, workload)?;
+        Ok(instances.iter().all(|(_, row)| version.parse() != Ok(row.value.version)))
+    }
+
     fn kept(&self) -> Vec<Kept> {
         use records::{INSTANCES, VERSIONS, WORKLOADS};
         vec![WORKLOADS.kept(), VERSIONS.kept(), INSTANCES.kept()]

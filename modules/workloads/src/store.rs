@@ -49,10 +49,12 @@ pub(crate) fn publish(tx: &mut Tx, kind: &str, row: &InstanceRow, seen: &palisad
     });
     if let Some(exit) = seen.last_exit.as_ref().filter(|_| kind == "instance.failed") {
         data["exitedAtMs"] = exit.at_ms.into();
-        let limit = row.place.as_ref().map_or(0, |place| place.limits.memory_limit_bytes);
-        if exit.out_of_memory && limit > 0 {
-            data["memoryLimitBytes"] = limit.into();
-        }
+    }
+    let was_killed =
+        kind == "instance.failed" && seen.last_exit.as_ref().is_some_and(|exit| exit.out_of_memory);
+    let limit = row.place.as_ref().map_or(0, |place| place.limits.memory_limit_bytes);
+    if limit > 0 && (was_killed || kind == "instance.oom") {
+        data["memoryLimitBytes"] = limit.into();
     }
     tx.publish(kind, &row.tenant, format!("instance/{}", row.id), &data);
 }

@@ -15,14 +15,15 @@ use std::{
 use palisade_plan::disks::{CHANGED, Removal};
 
 use super::disks::{Changes, Disks, PREFIX, describe};
-use crate::driver::{Problem, prepare::io_problem};
+use crate::{
+    driver::{Problem, prepare::io_problem},
+    space::{Level, Space},
+};
 
 const DELETED: &str = "deleted-";
 /// What the name of a directory begins with while its files are deleted, so that half a volume is never undeleted.
 const PURGING: &str = "purging-";
-/// Space is short if less than this much, and less than a twentieth of the file system, is free.
-const FREE_BYTES_MIN: u64 = 5 << 30;
-/// For this long, a volume is purged only at a fifth of that free space, so that a mistake can still be undone.
+/// For this long, a volume is purged only from a full disk, so that a mistake can still be undone.
 const RECENT_MS: u64 = 3_600_000;
 /// Nothing expires for this long after a start or a jump of the clock: the clock may be wrong, and while the node was
 /// off, nobody could undelete.
@@ -96,9 +97,7 @@ impl Disks {
     }
 
     pub(crate) fn is_space_short(&self, is_recent: bool) -> io::Result<bool> {
-        let disk = rustix::fs::statvfs(&self.root)?;
-        let free = disk.f_bavail * if is_recent { 5 } else { 1 };
-        Ok(free < disk.f_blocks / 20 && free * disk.f_frsize < FREE_BYTES_MIN)
+        Ok(Space::of(&self.root)?.is_below(if is_recent { Level::Full } else { Level::Trash }))
     }
 
     /// Purges what has expired, and then the oldest while space is short. `steady_ms` is how long the agent has run since

@@ -36,6 +36,7 @@ pub(super) struct Inspected {
     pub(super) network_settings: Value,
     /// The id of its image.
     pub(super) image: String,
+    pub(super) log_path: String,
     mounts: Option<Vec<Mounted>>,
 }
 

@@ -44,8 +44,9 @@ pub(super) struct Connection {
     pub(super) is_rootless: bool,
     /// Its containers can use only files that have an SELinux label for containers.
     pub(super) has_selinux: bool,
-    /// Where it stores images.
+    /// Where it stores containers' logs and volumes.
     pub(super) data_dir: PathBuf,
+    pub(super) image_dir: PathBuf,
     /// Held while a network is created.
     pub(super) networks: tokio::sync::Mutex<()>,
 }
@@ -78,6 +79,7 @@ impl Connection {
             is_podman,
             is_rootless: is_rootless(&info),
             has_selinux: info["SecurityOptions"].to_string().contains("name=selinux"),
+            image_dir: super::storage::image_dir(&info),
             data_dir: info["DockerRootDir"].as_str().unwrap_or_default().into(),
         })
     }

@@ -203,8 +203,8 @@ impl Plan<'_> {
                 cgroup_permissions: Some(access.to_owned()),
             }
         };
-        // The engine's log only has to last while the agent is down.
-        let log = [("max-size", "10m"), ("max-file", "2")].map(|(k, v)| (k.into(), v.into()));
+        let files = super::log_files::FILES_MAX.to_string();
+        let log = [("max-size", "10m"), ("max-file", &files)].map(|(k, v)| (k.into(), v.into()));
         let is_isolated = isolated_uid(&spec.user).is_some();
         Ok(HostConfig {
             memory: limits.memory,

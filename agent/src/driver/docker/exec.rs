@@ -9,9 +9,10 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use super::{Inner, api, connection::Connection};
-use crate::driver::{Problem, ProcessId};
+use crate::driver::{Problem, ProcessId, tree};
 
 const EXIT_POLL: Duration = Duration::from_millis(20);
+const KILL_ROUNDS_MAX: usize = 10;
 
 impl Inner {
     /// Returns the command's exit code and the end of its output. Dropping the future kills the command.
@@ -98,6 +99,16 @@ impl Connection {
         let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
         if !groups.contains(container) {
             return Err(failed("it is not in the container".to_owned()));
+        }
+        // Children go first, so that their parents reap them. Many images' main process never reaps an orphan.
+        for _ in 0..KILL_ROUNDS_MAX {
+            let leaves = tree::leaves(pid);
+            if leaves.is_empty() || !process.alive() {
+                break;
+            }
+            let killed = leaves.iter().try_for_each(|leaf| leaf.signal(Signal::KILL).map(drop));
+            killed.map_err(|error| failed(error.to_string()))?;
+            sleep(EXIT_POLL).await;
         }
         process.signal_group(Signal::KILL).map(drop).map_err(|error| failed(error.to_string()))
     }

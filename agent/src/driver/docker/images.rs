@@ -22,10 +22,13 @@ use super::{
 use crate::{
     driver::{Problem, Start, passable, prepare::io_problem, read_json, write_json},
     edge::blocking,
+    space::{Level, Space},
 };
 
 /// An image that was used this recently is kept even when the disk is full, since a restart may be about to need it.
 const PRESSURE_KEEP_MS: u64 = 120_000;
+/// The same, when a new image would not fit otherwise.
+const URGENT_KEEP_MS: u64 = 5000;
 /// How far the stored time of an image's last use may lag.
 const USE_PRECISION_MS: u64 = 600_000;
 
@@ -187,10 +190,12 @@ impl Inner {
     }
 
     /// Removes pulled images that no container uses: the old ones, and while the disk is too full the least recently used.
+    /// `needed_bytes` are about to be stored.
     pub(super) async fn collect_images(
         &self,
         engine: &Connection,
         in_use: &BTreeSet<&str>,
+        needed_bytes: u64,
     ) -> Result<(), Problem> {
         let mut ledger = self.ledger.lock().await;
         let now = now_ms();
@@ -210,9 +215,13 @@ impl Inner {
         let mut is_changed = unused.len() < ledger.images.len()
             && now.saturating_sub(ledger.saved_at_ms) > USE_PRECISION_MS;
         for (used_at_ms, id, names) in unused {
-            let is_full =
-                || disk_percent(&engine.data_dir) > Some(self.settings.image_disk_percent);
-            let keep_ms = self.settings.image_keep_seconds.saturating_mul(1000);
+            let space = Space::of(&engine.image_dir).unwrap_or_default().after(needed_bytes);
+            let is_low = space.is_below(Level::Low);
+            let is_full = || is_low || used_percent(space) > Some(self.settings.image_disk_percent);
+            let keep_ms = match is_low && needed_bytes > 0 {
+                true => URGENT_KEEP_MS,
+                false => self.settings.image_keep_seconds.saturating_mul(1000),
+            };
             if !is_due(now.saturating_sub(used_at_ms), keep_ms, is_full) {
                 break;
             }
@@ -269,10 +278,8 @@ async fn remove(engine: &Connection, id: &str, names: &BTreeSet<String>) -> Resu
     Ok(())
 }
 
-fn disk_percent(dir: &Path) -> Option<u64> {
-    let disk = rustix::fs::statvfs(dir).ok()?;
-    let used = disk.f_blocks.saturating_sub(disk.f_bfree);
-    (used * 100).checked_div(used + disk.f_bavail)
+fn used_percent(space: Space) -> Option<u64> {
+    ((space.size_bytes - space.free_bytes).saturating_mul(100)).checked_div(space.size_bytes)
 }
 
 #[cfg(test)]
@@ -284,6 +291,9 @@ mod tests {
         let day = 86_400_000;
         assert!(is_due(day, day, || false) && !is_due(day - 1, day, || false));
         assert!(is_due(PRESSURE_KEEP_MS, day, || true) && !is_due(1000, day, || true));
-        assert!(disk_percent(&std::env::temp_dir()).is_some_and(|percent| percent <= 100));
+        assert_eq!(
+            used_percent(Space { size_bytes: 50, free_bytes: 5, ..Space::default() }),
+            Some(90)
+        );
     }
 }

@@ -76,7 +76,11 @@ impl Inner {
         uploads: Uploads,
         upload: UploadId,
     ) -> Result<(), Problem> {
-        uploads.fetch(&upload).await?;
+        // An engine unpacks the archive before it stores the layers.
+        let (bytes, own) = (2 * uploads.fetch(&upload).await?, uploads.clone());
+        self.make_space(&engine, bytes).await?;
+        let freed = blocking(move || own.free_space(bytes)).await.flatten();
+        freed.map_err(|error| io_problem("cannot delete unused uploads", &error))?;
         let (store, id) = (uploads.store().clone(), upload.clone());
         let config = blocking(move || store.config(&id)).await.flatten();
         let config = config.map_err(|error| io_problem("cannot read it", &error))?;

@@ -21,6 +21,7 @@ mod idle;
 mod images;
 mod links;
 mod load;
+mod log_files;
 mod logs;
 mod network;
 mod owner;
@@ -31,6 +32,7 @@ mod reference;
 mod selinux;
 mod settings;
 mod start;
+mod storage;
 mod supervise;
 mod sweep;
 mod tuning;
@@ -382,6 +384,12 @@ impl Driver for DockerDriver {
         // An engine can also be out of reach because it refuses the first request.
         let outage = outage.map(|problem| Problem::new(ENGINE_UNAVAILABLE, problem.message));
         outage.into_iter().chain(self.inner.volumes.condition()).collect()
+    }
+
+    fn storage(&self) -> Vec<std::path::PathBuf> {
+        let dirs =
+            self.inner.engine().map(|engine| [engine.data_dir.clone(), engine.image_dir.clone()]);
+        dirs.into_iter().flatten().collect()
     }
 
     fn is_pending(&self, problem: &Problem) -> bool {

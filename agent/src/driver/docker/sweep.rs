@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::{Inner, connection::Connection, create, lock};
-use crate::driver::Problem;
+use crate::{
+    driver::Problem,
+    space::{Level, Space},
+};
 
 impl Inner {
     pub(super) async fn sweep(&self, engine: &Connection) -> Result<(), Problem> {
@@ -43,6 +46,19 @@ impl Inner {
         // Before the images, because a volume is compared with its image.
         self.collect_volumes(engine).await?;
         let in_use = containers.iter().map(|one| one.image_id.as_str()).collect();
-        self.collect_images(engine, &in_use).await
+        self.collect_images(engine, &in_use, 0).await
+    }
+
+    /// Removes unused images if the disk would be low after storing so many bytes.
+    pub(super) async fn make_space(&self, engine: &Connection, bytes: u64) -> Result<(), Problem> {
+        if !Space::of(&engine.image_dir).is_ok_and(|space| space.after(bytes).is_below(Level::Low))
+        {
+            return Ok(());
+        }
+        let _sweeping = self.sweeping.lock().await;
+        let containers = engine.containers().await?;
+        self.collect_volumes(engine).await?;
+        let in_use = containers.iter().map(|one| one.image_id.as_str()).collect();
+        self.collect_images(engine, &in_use, bytes).await
     }
 }

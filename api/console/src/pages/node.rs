@@ -77,12 +77,18 @@ fn details(visit: &Visit, node: &Value) -> Markup {
             html! { (host.number("/threads")) " threads " span.muted { (host.text("/cpuModel")) } },
         ),
         ("Memory", html! { (format::bytes(host.real("/memoryBytes"))) }),
+        ("Disks", html! { @for one in node.items("/fileSystems") { div { (free_space(one)) } } }),
         ("GPUs", html! { @if gpus > 0 { (gpus) } }),
         ("Drivers", html! { (drivers.join(", ")) }),
         ("Labels", labels(node, "/labels")),
         ("Agent", html! { (node.text("/agentVersion")) }),
         ("Joined", time(visit, node.text("/joinedAt"))),
     ])
+}
+
+fn free_space(disk: &Value) -> Markup {
+    let [free, size] = ["/freeBytes", "/sizeBytes"].map(|field| format::bytes(disk.real(field)));
+    html! { (free) " of " (size) " free " span.muted { (disk.text("/path")) } }
 }
 
 fn resolved(plan: &Value) -> Markup {

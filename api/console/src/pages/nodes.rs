@@ -20,7 +20,11 @@ const BLOCKS_MAX: usize = 40;
 
 pub(super) fn badges(node: &Value) -> Markup {
     let cordon = if node.has("/drain") { "draining" } else { "cordoned" };
-    html! { (status(node.text("/status/phase"))) @if !node.is("/schedulable") { " " (status(cordon)) } }
+    html! {
+        (status(node.text("/status/phase")))
+        @if !node.is("/schedulable") { " " (status(cordon)) }
+        @if node.items("/fileSystems").iter().any(|one| one.is("/low")) { " " (status("disk-low")) }
+    }
 }
 
 pub(super) fn allocated(node: &Value) -> Markup {

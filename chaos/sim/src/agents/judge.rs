@@ -48,6 +48,9 @@ pub(crate) struct Book {
     /// Instances that were abandoned with their nodes. An instance is placed only once, and its
     /// replacement has another ID.
     given_up: BTreeSet<String>,
+    /// The nodes that have said that they cannot apply their specs, and the instances that have been healthy.
+    blocked: BTreeSet<String>,
+    healthy: BTreeSet<String>,
     guarded: Guarded,
     /// The secrets of the credentials that their provider has accepted.
     pub(super) issued: BTreeSet<Vec<u8>>,
@@ -75,8 +78,19 @@ impl Book {
         self.given_up.contains(instance)
     }
 
+    /// Whether an instance may have been moved because its node could not start it.
+    pub(crate) fn was_blocked(&self, node: &str, instance: &str) -> bool {
+        self.blocked.contains(node) && !self.healthy.contains(instance)
+    }
+
     fn happens(&mut self, event: &Event) {
+        let id = || event.subject.rsplit('/').next().unwrap_or_default().to_owned();
         match event.kind.as_ref() {
+            "instance.healthy" => _ = self.healthy.insert(id()),
+            "node.unhealthy" => {
+                let data: Value = serde_json::from_slice(&event.data).unwrap_or_default();
+                self.blocked.extend(data.get("code").map(|_| id()));
+            }
             "node.lost" => {
                 let node = event.subject.trim_start_matches("node/");
                 self.news.push(format!("{node} is lost"));

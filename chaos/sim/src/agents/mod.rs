@@ -217,7 +217,9 @@ impl Fleet {
         }
         let held: Vec<Arc<Held>> = lock(&self.held).values().cloned().collect();
         held.iter().for_each(|held| self.look(&held.view()));
-        if !lock(&self.book).is_given_up(id) {
+        let node = machine.node_id().unwrap_or_default();
+        let was_blocked = lock(&self.book).was_blocked(&node, id);
+        if !was_blocked && !lock(&self.book).is_given_up(id) {
             let name = &machine.name;
             let message = format!("{name}: {id} of a workload that nobody touches is stopped");
             self.eyes.breach("A2", message);

@@ -9,7 +9,11 @@ use futures::future::try_join_all;
 use palisade_client::{BASE, Call, Client, segment};
 use serde_json::{Value, json};
 
-use super::{items, target::AppFlags};
+use super::{
+    items,
+    names::{self, Named},
+    target::AppFlags,
+};
 use crate::{
     Session,
     commands::{
@@ -26,7 +30,7 @@ use crate::{
 /// Flags of `logs`.
 #[derive(Debug, clap::Args)]
 pub struct Logs {
-    /// Services of the app, workloads or instances [default: all of the app's workloads]
+    /// Services of the app or workloads; or one instance, app, schedule, sidecar or init task [default: all of the app's workloads]
     #[arg(value_name = "NAME")]
     names: Vec<String>,
     #[command(flatten)]
@@ -176,7 +180,7 @@ impl Logs {
         let found = self.names.iter().map(|name| self.scope.find(&client, &app, name));
         let (found, mut workloads) = match try_join_all(found).await {
             Ok(found) => (found, Vec::new()),
-            Err(failure) => return self.of_removed(session, &app, failure).await,
+            Err(failure) => return self.of_other(session, &app, failure).await,
         };
         for (name, one) in self.names.iter().zip(found) {
             match one {
@@ -205,6 +209,35 @@ impl Logs {
             return search::print(session, &client, &target, &self.flags).await;
         }
         logs::of_workloads(&client, &workloads, &self.flags).await
+    }
+
+    /// A name may also be that of an app, a schedule, a sidecar or an init task.
+    async fn of_other(mut self, session: &Session, app: &Value, unknown: Failure) -> Outcome {
+        let client = session.client()?;
+        let found = match self.names.as_slice() {
+            [name] if unknown.exit == Exit::NotFound && !self.scope.is_named() => {
+                names::find(&client, name, &self.scope.app.whose).await?
+            }
+            _ => None,
+        };
+        match found {
+            None => return self.of_removed(session, app, unknown).await,
+            Some(Named::Schedule(_)) if self.flags.is_search() => {
+                return Err(Failure::usage("the log of a schedule cannot be searched")
+                    .hint("print its last run whole, without these flags"));
+            }
+            Some(Named::Schedule(one)) => {
+                let member = json!({ "service": one["name"], "job": one["lastJob"] });
+                return self.of_task(&client, &one, &member).await;
+            }
+            Some(Named::App(one)) => {
+                self.scope.app = AppFlags { app: self.names.pop(), whose: Whose::of(&one) }
+            }
+            Some(Named::Task(one, task)) => {
+                (self.names, self.flags.task) = (vec![cell(&one, "/id")], Some(task))
+            }
+        }
+        Box::pin(self.run(session)).await
     }
 
     /// A name that means nothing now may have been a service of the app, a workload or an instance.

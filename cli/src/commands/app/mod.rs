@@ -4,6 +4,7 @@ mod attach;
 mod data;
 mod files;
 mod follow;
+pub(super) mod names;
 mod pasted;
 mod plan;
 mod project;

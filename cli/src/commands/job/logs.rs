@@ -7,7 +7,10 @@ use palisade_client::{Call, Client, edge, segment};
 use serde_json::Value;
 
 use super::{below, follow::pause};
-use crate::output::{self, Exit, Failure, Outcome, Untrusted, cell, number, text};
+use crate::{
+    commands::logs::marks::Marks,
+    output::{self, Exit, Failure, Outcome, Untrusted, cell, number, text},
+};
 
 /// How often in a row a log is asked for again without progress.
 const RECONNECTS_MAX: u32 = 5;
@@ -39,14 +42,18 @@ pub(super) async fn attempt(
 }
 
 async fn copy(client: &Client, call: &Call, name: &str, filter: &mut Untrusted) -> Outcome<bool> {
-    let (mut offset, mut failures) = (0, 0);
+    let (mut offset, mut failures, mut marks) = (0, 0, Marks::default());
     'connect: loop {
         let mut body = client.chunks(client.stream(call.clone().query("offset", offset)).await?);
         while let Some(chunk) = body.next().await {
             match chunk {
                 Ok(bytes) => {
                     (offset, failures) = (offset + bytes.len(), 0);
-                    if !output::is_read(&filter.feed(&bytes))? {
+                    let mut is_read = true;
+                    marks.feed(name, &bytes, |bytes| {
+                        output::is_read(&filter.feed(bytes)).map(|is| is_read &= is)
+                    })?;
+                    if !is_read {
                         return Ok(false);
                     }
                 }
@@ -63,7 +70,7 @@ async fn copy(client: &Client, call: &Call, name: &str, filter: &mut Untrusted) 
                 }
             }
         }
-        return Ok(true);
+        return output::is_read(&filter.feed(&marks.finish()));
     }
 }
 

@@ -1,5 +1,6 @@
 //! `palisade workload logs` and `palisade instance logs`: which logs are printed, and for how long.
 
+pub(super) mod marks;
 pub(crate) mod search;
 mod stream;
 
@@ -35,7 +36,7 @@ pub struct LogFlags {
     tail: u32,
     /// Print the log of this init task or sidecar
     #[arg(long, value_name = "NAME")]
-    task: Option<String>,
+    pub(super) task: Option<String>,
     /// Only lines from this time on: a duration such as 15m or 2d, or a date and time
     #[arg(long, value_name = "TIME", value_parser = search::parse_time)]
     since: Option<String>,
@@ -73,10 +74,10 @@ pub(super) async fn of_instance(client: &Client, instance: &Value, flags: &LogFl
     let shared = Shared::new(client, flags.follow);
     let mut log = Log::new(instance, flags);
     if !flags.follow {
-        return match out_of_reach(instance) {
-            Some(failure) => Err(failure),
-            None => log.print(&shared).await,
-        };
+        return print_once(&shared, instance, flags).await;
+    }
+    if let Some(flags) = for_init_task(instance, flags) {
+        log = Log::new(instance, &flags);
     }
     let finished = async {
         let call = Call::get(format!("{BASE}/instances/{}", segment(&cell(instance, "/id"))));
@@ -109,6 +110,14 @@ pub(super) async fn of_workloads(
         shared
     };
     if flags.follow {
+        for (instance, flags) in
+            instances().filter_map(|one| Some((one, for_init_task(one, flags)?)))
+        {
+            let mut log = Log::new(instance, &flags);
+            if let Err(failure) = log.print(&Shared::new(client, false)).await {
+                log.report_once(&failure);
+            }
+        }
         // Each has its own, because one workload can end while the others continue.
         let follow = async |(workload, first): &(Value, Vec<Value>)| {
             follow(&shared(), workload, first, flags).await
@@ -122,13 +131,29 @@ pub(super) async fn of_workloads(
     // One after the other, so that each log stays in one piece, and one that fails hides no other.
     let mut outcome = Ok(());
     for instance in instances() {
-        let printed = match out_of_reach(instance) {
-            Some(failure) => Err(failure),
-            None => Log::new(instance, flags).print(&shared).await,
-        };
-        outcome = outcome.and(printed);
+        outcome = outcome.and(print_once(&shared, instance, flags).await);
     }
     outcome
+}
+
+async fn print_once(shared: &Shared<'_>, instance: &Value, flags: &LogFlags) -> Outcome {
+    out_of_reach(instance).map_or(Ok(()), Err)?;
+    Log::new(instance, for_init_task(instance, flags).as_ref().unwrap_or(flags)).print(shared).await
+}
+
+/// If the main task is wanted and waits for an init task, says so and returns the flags for that task's log.
+fn for_init_task(instance: &Value, flags: &LogFlags) -> Option<LogFlags> {
+    let message = text(instance, "/status/message").filter(|_| flags.task.is_none())?;
+    let task = message
+        .trim_start_matches("waiting for ")
+        .strip_prefix("init task ")?
+        .split([':', ';', ' '])
+        .next()?;
+    output::say(format!(
+        "--- {} has not started; this is the log of its init task {task}",
+        cell(instance, "/name")
+    ));
+    Some(LogFlags { task: Some(task.to_owned()), ..flags.clone() })
 }
 
 /// Why a log cannot be read. Asking for it would wait for its node until the timeout.

@@ -230,6 +230,9 @@ impl Printer {
                 self.width = self.width.max(instance.len());
                 return Ok(());
             }
+            "stderr" if text.starts_with(super::marks::START) => {
+                return self.flush().map(|()| super::marks::say(instance, text));
+            }
             "stdout" | "stderr" => {
                 self.line(entry);
                 return Ok(());

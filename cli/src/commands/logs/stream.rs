@@ -10,6 +10,7 @@ use futures::StreamExt;
 use palisade_client::{BASE, Call, Client, edge, segment};
 use serde_json::Value;
 
+use super::marks::Marks;
 use crate::{
     output::{self, Exit, Failure, Outcome, Untrusted, cell},
     session::Whose,
@@ -208,6 +209,11 @@ impl Resume {
 
     /// Prints all that was held back: the place is not there.
     fn give_up(&mut self) -> Vec<u8> {
+        if self.is_waiting() {
+            output::say(
+                "--- the log could not be continued where it broke off; lines may be missing or repeated here",
+            );
+        }
         let held = self.held.take().unwrap_or_default();
         self.note(held)
     }
@@ -224,16 +230,22 @@ struct Printer {
     name: String,
     line: Vec<u8>,
     filter: Untrusted,
+    marks: Marks,
 }
 
 impl Printer {
     fn new(name: String) -> Self {
-        Self { name, line: Vec::new(), filter: Untrusted::for_stdout() }
+        Self { name, line: Vec::new(), filter: Untrusted::for_stdout(), marks: Marks::default() }
     }
 
     fn print(&mut self, shared: &Shared<'_>, bytes: &[u8]) -> Outcome {
-        let shown = self.filter.feed(bytes);
-        self.write(shared, &shown)
+        let (mut marks, name) = (std::mem::take(&mut self.marks), self.name.clone());
+        let printed = marks.feed(&name, bytes, |bytes| {
+            let shown = self.filter.feed(bytes);
+            self.write(shared, &shown)
+        });
+        self.marks = marks;
+        printed
     }
 
     fn write(&mut self, shared: &Shared<'_>, bytes: &[u8]) -> Outcome {
@@ -255,6 +267,8 @@ impl Printer {
 
     /// Prints a last line that has no end.
     fn end(&mut self, shared: &Shared<'_>) -> Outcome {
+        let held = self.filter.feed(&self.marks.finish());
+        self.write(shared, &held)?;
         let rest = self.filter.finish();
         if self.line.is_empty() {
             return output::stream(&rest);

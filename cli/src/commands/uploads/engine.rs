@@ -35,6 +35,8 @@ pub(super) struct Image {
     /// The digest of its configuration, which names its layers and is the same in every engine.
     pub(super) digest: String,
     pub(super) architecture: String,
+    /// Its size as the engine counts it.
+    pub(super) bytes: u64,
     saved: Option<Saved>,
 }
 
@@ -102,10 +104,11 @@ impl Engine {
 
     /// Finds an image. The digest of the last image that was uploaded as `name` is cached.
     pub(super) fn image(&self, reference: &str, name: &str) -> Outcome<Image> {
-        let format = "{{.Id}} {{.Os}} {{.Architecture}}";
+        let format = "{{.Id}} {{.Os}} {{.Architecture}} {{.Size}}";
         let found =
             self.run(&["image", "inspect", "--format", format, "--", reference], Stdio::piped())?;
-        let [id, "linux", architecture] = found.split_whitespace().collect::<Vec<_>>()[..] else {
+        let [id, "linux", architecture, size] = found.split_whitespace().collect::<Vec<_>>()[..]
+        else {
             let detail = format!("{reference} is not an image for Linux: {}", found.trim());
             return Err(Failure::usage(detail));
         };
@@ -122,7 +125,14 @@ impl Engine {
             let _ = fs::write(path, format!("{id} {digest}"));
         }
         let (id, architecture) = (id.to_owned(), architecture.to_owned());
-        Ok(Image { engine: self.clone(), id, digest, architecture, saved })
+        Ok(Image {
+            engine: self.clone(),
+            id,
+            digest,
+            architecture,
+            bytes: size.parse().unwrap_or(0),
+            saved,
+        })
     }
 
     fn save(&self, id: &str) -> Outcome<Saved> {

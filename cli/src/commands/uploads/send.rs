@@ -95,7 +95,7 @@ pub(super) async fn send(
         if record["nodes"] == json!([]) {
             record = copied(client, &show, name, record).await?;
         }
-        if is_there(&record) && record["unused"] == false {
+        if is_there(&record) && record["unused"] == false && record["spare"] != true {
             return Ok(());
         }
     }
@@ -107,6 +107,7 @@ pub(super) async fn send(
     let mut record = client.call(Call::put(&path).json(input)).await?.body;
     let mut sent = None;
     if !is_there(&record) {
+        require_space(name, &content, &record)?;
         let data = Call::get(format!("{path}/data")).query_some("tenant", tenant);
         let complete = Call::post(format!("{path}/complete")).json(json!({ "tenant": tenant }));
         match transfer(client, data, name, content).await {
@@ -142,6 +143,23 @@ pub(super) async fn send(
     output::say(format!("sent {name}: {amount}"));
     problem.inspect(|problem| output::say(format!("warning: {name} has only one copy: {problem}")));
     Ok(())
+}
+
+/// Refuses an upload that cannot fit, before anything is sent.
+fn require_space(name: &str, content: &Content, record: &Value) -> Outcome {
+    let bytes = match content {
+        Content::Image(image) => image.bytes,
+        Content::Files(archive) => archive.file.metadata().map_or(0, |found| found.len()),
+    };
+    let Some(most) = record["bytesMax"].as_u64().filter(|most| *most < bytes) else {
+        return Ok(());
+    };
+    let detail = format!(
+        "cannot send {name}: it has {}, and the node has no space for more than {}",
+        human::bytes(bytes),
+        human::bytes(most)
+    );
+    Err(Failure::new(Exit::Error, detail).hint("free or add disk space; one tenant's uploads may fill half of a disk. What runs has not changed"))
 }
 
 /// Waits while nodes copy it. The cluster ends that state if a node fails or leaves.

@@ -29,6 +29,7 @@ pub(super) fn item(event: &Decoded, instance: &str, node: &str) -> Item {
     };
     match event.kind.as_str() {
         "instance.failed" if EXIT_CODES.contains(&event.text("code")) => as_exit(event, &mut item),
+        "instance.oom" => item.memory_limit = event.data["memoryLimitBytes"].as_u64(),
         "instance.healthy" if item.detail.starts_with("last exit: ") => item.detail.clear(),
         "workload.autoscaled" if item.detail.starts_with("scaled from") => {
             item.what = format!("The autoscaler {}", std::mem::take(&mut item.detail));
@@ -66,6 +67,8 @@ fn of_instance(event: &Decoded) -> (Level, String) {
         "instance.unhealthy" => (Warning, "became unhealthy"),
         "instance.failed" => (Error, "failed"),
         "instance.lost" => (Error, "was lost, because the node stayed disconnected or was removed"),
+        "instance.oom" => (Error, "lost a process for lack of memory"),
+        "instance.check.failed" => (Warning, "failed its health check"),
         "instance.evicted" => (Warning, "was evicted"),
         "instance.preempted" => (Warning, "was preempted by work of a higher priority"),
         _ => return (Info, unknown(event)),
@@ -80,6 +83,8 @@ fn of_node(event: &Decoded) -> (Level, String) {
         "node.unhealthy" if event.text("code").is_empty() => (Warning, "disconnected"),
         "node.unhealthy" => (Warning, "could not start or stop instances"),
         "node.lost" => (Error, "was declared lost after the grace period"),
+        "node.disk.low" => (Warning, "ran short of free space"),
+        "node.disk.recovered" => (Info, "had enough disk space again"),
         "node.cordoned" => (Warning, "was cordoned"),
         "node.uncordoned" => (Info, "was uncordoned"),
         "node.removed" if event.data["forced"] == true => (Warning, "was removed by force"),

@@ -104,6 +104,9 @@ fn existing(request: &Request, name: &str) -> Result<Vec<Subject>> {
         if !node.schedulable && node.phase == NodePhase::Ready {
             state.push_str(", and cordoned");
         }
+        for disk in nodes.file_systems(view, &node.id)?.iter().filter(|one| one.low) {
+            state.push_str(&format!(". Its disk is nearly full at {}", disk.path));
+        }
         let subject = Subject::new(Kind::Node, &node.name, &node.tenant, Some(state));
         found.push(Subject { node_ids: [node.id.key()].into(), ..subject });
     }

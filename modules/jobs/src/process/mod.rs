@@ -25,7 +25,7 @@ use crate::{Step, StepRef, service::wake_step, step::shortened};
 /// The label that keeps an agent from starting a process again after it has stopped it for lack of contact.
 const ONCE_LABEL: &str = "palisade.once";
 
-/// How many finished processes a node keeps the logs of.
+/// How many finished processes a node keeps, if its agent is too old to keep the logs of removed ones.
 pub const LOGS_KEPT: usize = 256;
 
 /// Where a process runs.
@@ -366,8 +366,9 @@ impl Step<'_> {
                 continue;
             };
             let node = self.cx.ports.nodes.get()?.find(view, id.as_str())?;
-            if node.is_some_and(|node| node.session.is_some() && node.schedulable)
-                && PROCESSES.by_index_behind(view, ACTIVE, id.as_str(), "").next().is_none()
+            if node.is_some_and(|node| {
+                node.phase == palisade_contract::node::NodePhase::Ready && node.schedulable
+            }) && PROCESSES.by_index_behind(view, ACTIVE, id.as_str(), "").next().is_none()
             {
                 return Ok(Some(volume.name));
             }

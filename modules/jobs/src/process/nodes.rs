@@ -24,6 +24,7 @@ pub const NODES_KIND: &str = "jobs.nodes";
 /// How often a node with active processes is checked for its loss.
 pub const CHECK_MS: u64 = 5000;
 
+const FINISHED_KEPT: usize = 32;
 /// The most processes that one transaction changes.
 const BATCH_MAX: usize = 200;
 /// The most bytes of processes that one transaction writes, about.
@@ -198,7 +199,7 @@ impl Reconciler for NodeWatch {
                 let has = |index, count| {
                     PROCESSES.by_index_behind(&view, index, key, "").nth(count).is_some()
                 };
-                has(ACTIVE, 0) || has(KEPT, LOGS_KEPT)
+                has(ACTIVE, 0) || has(KEPT, kept_max(&cx.context, &view, key)?)
             };
             if !is_needed {
                 return Ok(Run::Done);
@@ -207,6 +208,14 @@ impl Reconciler for NodeWatch {
             Ok(Run::After(Duration::from_millis(CHECK_MS)))
         })
     }
+}
+
+/// How many finished processes stay on a node. Their files count against no budget until they are removed.
+fn kept_max(cx: &Context, view: &View, node: &str) -> Result<usize> {
+    let drivers = cx.ports.nodes.get()?.find(view, node)?.map(|node| node.facts.drivers);
+    let has_archive =
+        drivers.iter().flatten().any(|name| name == palisade_history_wire::CAPABILITY);
+    Ok(if has_archive { FINISHED_KEPT } else { LOGS_KEPT })
 }
 
 fn check(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
@@ -227,7 +236,7 @@ fn check(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     }
     let mut kept = PROCESSES.by_index(&view, KEPT, key)?;
     kept.sort_by_key(|(_, row)| row.stamp.modified_rev);
-    let surplus = kept.len().saturating_sub(LOGS_KEPT).min(BATCH_MAX);
+    let surplus = kept.len().saturating_sub(kept_max(cx, &view, key)?).min(BATCH_MAX);
     for (id, row) in kept.into_iter().take(surplus) {
         row.value.node.as_ref().map_or(Ok(()), |node| node_spec::invalidate(tx, node))?;
         tx.put(&PROCESSES, &id, &Process { forgotten: true, ..row.value })?;

@@ -3,9 +3,9 @@
 use palisade_contract::{Context, Finding, Result, Severity, node::NodePhase};
 use palisade_instances::{
     disks::{BY_ID, DISKS, DiskRow, UNREPORTED},
-    volumes::{VOLUMES, VolumeRow},
+    volumes::{self, VOLUMES, VolumeRow},
 };
-use palisade_state::View;
+use palisade_state::{Tx, View};
 
 use crate::claims::tenant_flag;
 
@@ -21,10 +21,44 @@ fn node_name(cx: &Context, view: &View, id: &str) -> Result<Option<String>> {
     Ok(node.filter(|node| node.phase != NodePhase::Retired).map(|node| node.name))
 }
 
+/// Whether a copy says that it was replaced, and the volume of its name is sound.
+fn is_superseded(view: &View, copy: &VolumeRow, own: &DiskRow) -> Result<bool> {
+    let current = volumes::find_in(&mut Tx::new(view.clone()), &copy.tenant, copy.plain_name())?;
+    Ok(own.disk.is_replaced()
+        && current.is_some_and(|one| !one.upkeep.is_missing && !one.upkeep.is_contested))
+}
+
+fn command(verb: &str, volume: &VolumeRow) -> String {
+    format!("`palisade volume {verb} {}{}`", volume.name, tenant_flag(&volume.tenant))
+}
+
+fn missing(volume: &VolumeRow, own: &DiskRow, what: &str) -> Finding {
+    let (VolumeRow { id, node_name: node, .. }, run) = (volume, |verb| command(verb, volume));
+    let undelete = format!("`palisade volume undelete {id}`");
+    let (state, back) = match (own.is_deleted(), own.disk.is_replaced()) {
+        (true, true) => (
+            "in the trash of",
+            format!(
+                "a newer copy replaced it, so start that copy's node or join it again; otherwise go back with {undelete}"
+            ),
+        ),
+        (true, false) => ("in the trash of", format!("bring it back with {undelete}")),
+        (false, _) => (
+            "missing from",
+            format!(
+                "mount the node's disks and restart its agent; if the data is gone, run {}",
+                run("restore --switch")
+            ),
+        ),
+    };
+    let fix = format!("{back}, or forget it with {}", run("rm --force"));
+    finding("missing", Severity::Error, format!("{what} is {state} {node}"), fix)
+}
+
 fn difference(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Finding>> {
     let (VolumeRow { id, name, tenant, node_name: node, upkeep, .. }, mut own) =
         (volume, DiskRow::default());
-    let run = |verb: &str| format!("`palisade volume {verb} {name}{}`", tenant_flag(tenant));
+    let run = |verb: &str| command(verb, volume);
     let what = format!("volume {}", format!("{tenant}/{name}").trim_start_matches('/'));
     let mut clone = None;
     for (key, row) in DISKS.by_index(view, BY_ID, id)? {
@@ -51,25 +85,7 @@ fn difference(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Fi
             fix,
         )
     } else if upkeep.is_missing && upkeep.job.is_none() {
-        let undelete = format!("`palisade volume undelete {id}`");
-        let (state, back) = match (own.is_deleted(), own.disk.is_replaced()) {
-            (true, true) => (
-                "in the trash of",
-                format!(
-                    "a newer copy replaced it, so start that copy's node or join it again; otherwise go back with {undelete}"
-                ),
-            ),
-            (true, false) => ("in the trash of", format!("bring it back with {undelete}")),
-            (false, _) => (
-                "missing from",
-                format!(
-                    "mount the node's disks and restart its agent; if the data is gone, run {}",
-                    run("restore --switch")
-                ),
-            ),
-        };
-        let fix = format!("{back}, or forget it with {}", run("rm --force"));
-        finding("missing", Severity::Error, format!("{what} is {state} {node}"), fix)
+        missing(volume, &own, &what)
     } else if let Some(home) = volume.node.as_ref().filter(|_| volume.used && !volume.is_aside())
         && node_name(cx, view, home.as_str())?.is_none()
     {
@@ -86,7 +102,7 @@ fn difference(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Fi
         )
     } else if upkeep.is_found && !upkeep.is_contested {
         let keep = match volume.is_aside() {
-            true if own.disk.is_replaced() => {
+            true if is_superseded(view, volume, &own)? => {
                 "it is an earlier copy, which a newer one replaced; keep it".to_owned()
             }
             true => format!("give it to the instances with {}", run("switch")),
@@ -99,6 +115,9 @@ fn difference(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Fi
             format!("{node} has {what}, which the records lacked"),
             fix,
         )
+    } else if upkeep.failure.starts_with("backup failed") && !volume.is_aside() {
+        let fix = format!("remove the cause, and run {}", run("backup"));
+        finding("backup-failed", Severity::Warning, format!("{what}: {}", upkeep.failure), fix)
     } else {
         return Ok(None);
     }))

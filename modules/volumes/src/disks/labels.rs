@@ -20,7 +20,11 @@ pub(crate) fn due(row: &DiskRow, volume: Option<&VolumeRow>) -> Option<Label> {
         let volume = volume.filter(|one| one.disk_key() == row.key() && one.deletion.is_none())?;
         // During a last pass, the source labels itself as replaced.
         let is_leaving = volume.upkeep.is_frozen && !volume.is_aside();
-        if is_leaving || volume.upkeep.is_found || volume.upkeep.is_contested {
+        if is_leaving
+            || volume.upkeep.is_found
+            || volume.upkeep.is_contested
+            || volume.upkeep.is_missing
+        {
             return None;
         }
         (label.name, label.tenant) = (volume.name.clone(), Some(volume.tenant.clone()));

@@ -97,6 +97,7 @@ fn record(
     if is_new_phase || before.generation != row.seen.generation || affects_rollout {
         tx.enqueue(RECONCILE_KIND, row.workload.as_str())?;
     }
+    publish_hidden_failures(tx, &row, &before);
     if is_new_phase {
         discovery::reported(cx, tx, &row)?;
         let kind = match row.seen.phase {
@@ -108,4 +109,31 @@ fn record(
         store::publish(tx, kind, &row, &row.seen);
     }
     Ok(true)
+}
+
+/// Publishes the failures that an agent reports only in the message of an instance that still runs.
+fn publish_hidden_failures(tx: &mut Tx, row: &InstanceRow, before: &Seen) {
+    let mut publish = |kind, message| {
+        let mut seen = row.seen.clone();
+        seen.message = message;
+        store::publish(tx, kind, row, &seen);
+    };
+    let is_new_run = before.restarts != row.seen.restarts;
+    let kills = |seen: &Seen| {
+        seen.message
+            .split("; ")
+            .find(|part| part.starts_with("the kernel killed "))
+            .map(str::to_owned)
+    };
+    if let Some(message) =
+        kills(&row.seen).filter(|now| is_new_run || kills(before).as_ref() != Some(now))
+    {
+        publish("instance.oom", message);
+    }
+    let output = |seen: &Seen| {
+        Some(seen.message.split_once("restarted after failing its health check: ")?.1.to_owned())
+    };
+    if let Some(message) = output(&row.seen).filter(|_| is_new_run || output(before).is_none()) {
+        publish("instance.check.failed", message);
+    }
 }

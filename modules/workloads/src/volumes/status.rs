@@ -151,6 +151,11 @@ pub(crate) fn record(
             ),
         ),
         (Some(deletion), _) => (VolumeState::Deleting, deletion.error.clone()),
+        (None, NodePhase::Lost | NodePhase::Retired)
+            if volume.node.is_some() && !volume.upkeep.conflict.is_empty() =>
+        {
+            (VolumeState::Unavailable, activity)
+        }
         (None, NodePhase::Lost) => (VolumeState::Unavailable, format!("node {node} is lost")),
         (None, NodePhase::Retired) if volume.node.is_some() => {
             (VolumeState::Unavailable, format!("node {node} was removed"))

@@ -18,6 +18,8 @@ use crate::{
 
 /// The penalty for a preference that a node does not meet.
 const PREFERENCE: u64 = 100;
+/// More than all other penalties together.
+const AVOIDED: u64 = 1 << 48;
 /// In a larger pool, nodes that `includes` leaves out are not listed.
 const LISTED_MAX: usize = 100;
 
@@ -174,6 +176,7 @@ impl<'a> Judge<'a> {
         let others = extensions.map(|one| one.code.penalty(&self.request.ask, host.candidate()));
         (self.broken(host).count() + unmatched.count()) as u64 * PREFERENCE
             + others.map(u64::from).sum::<u64>()
+            + u64::from(host.is_avoided) * AVOIDED
     }
 
     /// A node's values of the labels to spread over.

@@ -110,6 +110,8 @@ pub struct Host {
     name: Option<Arc<str>>,
     /// Changes with everything but its allocations.
     version: u64,
+    /// It gets only what no other node takes.
+    is_avoided: bool,
 }
 
 impl Host {
@@ -290,6 +292,13 @@ impl Index {
         (host.machine, host.facts, host.topology) = (machine, facts, topology);
         (host.name, host.version) = (Some(name), self.changes);
         true
+    }
+
+    /// Sets whether a node is the last choice, as when its disk is nearly full.
+    pub fn set_avoided(&mut self, id: &str, is_avoided: bool) {
+        if let Some(slot) = self.by_id.get(id) {
+            self.hosts[*slot].is_avoided = is_avoided;
+        }
     }
 
     /// Sets where a node's next search for a free port begins.

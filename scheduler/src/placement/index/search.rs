@@ -31,7 +31,18 @@ impl Index {
         let (shape, ranking) = self.ranking(&judge);
         let placed = match request.ask.class.strategy.ranks() {
             true => self.by_rank(&mut judge, &ranking.order, ids),
-            false => self.by_division(&mut judge, &ranking.order, ids),
+            false if request.ask.class.strategy.counts_nodes() => {
+                self.by_division(&mut judge, &ranking.order, ids)
+            }
+            false => {
+                let (last, first): (BTreeSet<_>, _) =
+                    ranking.order.iter().cloned().partition(|entry| self.hosts[entry.2].is_avoided);
+                let mut placed = self.by_division(&mut judge, &first, ids);
+                if !last.is_empty() && placed.len() < ids.len() {
+                    placed.extend(self.by_division(&mut judge, &last, &ids[placed.len()..]));
+                }
+                placed
+            }
         };
         self.keep(shape, ranking);
         placed

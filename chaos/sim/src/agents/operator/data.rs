@@ -88,6 +88,14 @@ pub(super) async fn run(mut session: Session) {
         quiet = if DATABASES.iter().all(|one| serves(&admin.session.fleet, one)) {
             quiet + 1
         } else {
+            let fleet = &admin.session.fleet;
+            let state = |one: Value| json!([one["name"], one["state"], one["message"]]);
+            fleet.nodes.tell(|| {
+                format!(
+                    "not serving: {}",
+                    Value::from_iter(volumes(fleet, false).into_iter().map(state))
+                )
+            });
             0
         };
     }

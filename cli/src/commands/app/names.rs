@@ -1,0 +1,100 @@
+//! What a name means to `logs` and `why` when it is not that of a workload, an instance or a node.
+
+use palisade_client::{BASE, Call, Client};
+use serde_json::Value;
+
+use super::{items, target::AppFlags};
+use crate::{
+    output::{Exit, Failure, Outcome, cell},
+    session::Whose,
+};
+
+/// Something with its record.
+pub(in crate::commands) enum Named {
+    App(Value),
+    Schedule(Value),
+    /// A workload, and the name of one of its sidecars or init tasks.
+    Task(Value, String),
+}
+
+/// The records of a kind. A caller who may not list them cannot mean one.
+async fn list(client: &Client, kind: &str, whose: &Whose) -> Outcome<Vec<Value>> {
+    match client.list(whose.say(Call::get(format!("{BASE}/{kind}s")))).await.map_err(Failure::from)
+    {
+        Err(failure) if matches!(failure.exit, Exit::Denied | Exit::NotFound) => Ok(Vec::new()),
+        listed => listed,
+    }
+}
+
+/// The whole record of an `app` or a `schedule`.
+pub(in crate::commands) async fn read(
+    client: &Client,
+    kind: &str,
+    name: &str,
+    whose: &Whose,
+) -> Outcome<Option<Named>> {
+    let mut found = list(client, kind, whose).await?;
+    found.retain(|one| one["name"] == name);
+    let whose = match &found[..] {
+        [] => return Ok(None),
+        [one] => Whose::of(one),
+        _ => {
+            return Err(Failure::new(
+                Exit::Conflict,
+                format!("more than one tenant has the {kind} {name:?}"),
+            )
+            .hint("choose one with --tenant"));
+        }
+    };
+    let record = client.call(whose.say(Call::get(format!("{BASE}/{kind}s/{name}")))).await?.body;
+    Ok(Some(if kind == "app" { Named::App(record) } else { Named::Schedule(record) }))
+}
+
+/// A sidecar or an init task is named alone, or as `WORKLOAD/TASK`.
+pub(in crate::commands) async fn find(
+    client: &Client,
+    name: &str,
+    whose: &Whose,
+) -> Outcome<Option<Named>> {
+    for kind in ["app", "schedule"] {
+        if let Some(found) = read(client, kind, name, whose).await? {
+            return Ok(Some(found));
+        }
+    }
+    let (owner, task) =
+        name.split_once(['/', '.']).map_or((None, name), |(owner, task)| (Some(owner), task));
+    let mut found = list(client, "workload", whose).await?;
+    found.retain(|one| {
+        let mut tasks =
+            ["init", "sidecars"].into_iter().flat_map(|field| items(&one["spec"], field));
+        owner.is_none_or(|owner| one["name"] == owner) && tasks.any(|one| one["name"] == task)
+    });
+    if let [first, _, ..] = &found[..] {
+        let hint = format!(
+            "name one, such as {}/{task}, and its --tenant if it has one",
+            cell(first, "/name")
+        );
+        return Err(Failure::new(
+            Exit::Conflict,
+            format!("{} workloads have a task {task:?}", found.len()),
+        )
+        .hint(hint));
+    }
+    Ok(found.pop().map(|workload| Named::Task(workload, task.to_owned())))
+}
+
+/// The app of this directory and its member, if that has a service of this name.
+pub(in crate::commands) async fn service(
+    client: &Client,
+    name: &str,
+    whose: &Whose,
+) -> Outcome<Option<(Value, Value)>> {
+    let flags = AppFlags { app: None, whose: whose.clone() };
+    let Some(target) = flags.find(&[])? else { return Ok(None) };
+    let app = target.find(client).await?.unwrap_or_default();
+    Ok(items(&app, "members")
+        .iter()
+        .find(|one| one["service"] == name)
+        .cloned()
+        .map(|member| (app, member)))
+}

@@ -1,0 +1,82 @@
+//! The timelines of apps and schedules, from their deploys and runs.
+
+use futures::StreamExt;
+use palisade_client::{BASE, Call, Client, segment};
+use serde_json::{Value, json};
+
+use super::why::list;
+use crate::{
+    output::{Failure, Outcome, cell, number, text},
+    session::Whose,
+};
+
+const LINES: usize = 10;
+const TAIL_BYTES: usize = 4096;
+
+fn with_message(what: String, message: Option<&str>) -> String {
+    match message.filter(|message| !message.is_empty()) {
+        Some(message) => format!("{what}: {}.", message.trim_end_matches('.')),
+        None => format!("{what}."),
+    }
+}
+
+/// The entry of a deploy or a run, which `what` names.
+fn entry(what: &str, run: &Value) -> Value {
+    let (level, how) = match text(run, "/state") {
+        Some("failed") => ("error", "failed"),
+        Some("cancelled") => ("warning", "was cancelled"),
+        Some("done") => ("info", "succeeded"),
+        _ => ("info", "has not finished"),
+    };
+    let message = text(run, "/error").or(text(run, "/message"));
+    json!({
+        "at": text(run, "/finishedAt").or(text(run, "/createdAt")), "count": 1, "level": level, "kind": "job", "job": run["job"],
+        "text": with_message(format!("{what} ({}) {how}", cell(run, "/job")), message),
+    })
+}
+
+fn timeline(kind: &str, record: &Value, state: String, entries: Vec<Value>) -> Value {
+    let summary = with_message(state, text(record, "/message"));
+    json!({ "kind": kind, "name": record["name"], "tenant": record["tenant"], "summary": summary, "entries": entries, "missing": [] })
+}
+
+/// Without its members.
+pub(super) fn of_app(app: &Value) -> Value {
+    let [name, state, healthy, desired] =
+        ["/name", "/state", "/healthy", "/desired"].map(|field| cell(app, field));
+    let deploy = |one: &Value| {
+        entry(
+            &format!("The `{}` of {name} by {}", cell(one, "/cause"), cell(one, "/createdBy")),
+            one,
+        )
+    };
+    let state = format!("App {name} is {state}, with {healthy} of {desired} instances healthy");
+    timeline("app", app, state, list(app, "history").iter().map(deploy).collect())
+}
+
+pub(super) fn of_schedule(schedule: &Value) -> Value {
+    let name = cell(schedule, "/name");
+    let state = match text(schedule, "/nextRunAt") {
+        _ if schedule["paused"] == true => format!("Schedule {name} is paused"),
+        Some(at) => format!("Schedule {name} runs next at {at}"),
+        None => format!("Schedule {name} has no next run"),
+    };
+    let runs = list(schedule, "runs").iter().map(|run| entry(&format!("A run of {name}"), run));
+    timeline("schedule", schedule, state, runs.collect())
+}
+
+/// The last lines of a job's first failed step that has a log.
+pub(super) async fn last_lines(client: &Client, job: &str, whose: &Whose) -> Outcome<Vec<String>> {
+    let path = format!("{BASE}/jobs/{}/steps", segment(job));
+    let steps = client.list(whose.say(Call::get(&path))).await?;
+    let failed = steps.iter().find(|step| step["state"] == "failed" && number(step, "/logs") > 0);
+    let Some(step) = failed else { return Ok(Vec::new()) };
+    let call = Call::get(format!("{path}/{}/logs", segment(&cell(step, "/name"))));
+    let (mut body, mut tail) = (client.chunks(client.stream(whose.say(call)).await?), Vec::new());
+    while let Some(chunk) = body.next().await {
+        tail.extend(chunk.map_err(|error| Failure::caused("the log was interrupted", &error))?);
+        tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
+    }
+    let mut lines = Vec::from_iter(String::from_utf8_lossy(&tail).lines().map(str::to_owned));
+    Ok(lines.split_off(lines.len().saturating_sub(LINES)))
+}

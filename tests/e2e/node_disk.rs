@@ -1,0 +1,79 @@
+//! A node's disk fills up.
+
+use std::{fs, path::PathBuf, process::Command};
+
+use crate::{
+    disks::Site,
+    support::{Replicas, skipped, until},
+};
+
+struct Mounted(PathBuf);
+
+impl Drop for Mounted {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).output();
+    }
+}
+
+/// Gives the node `a` a disk of 16 MiB.
+fn small_disk(site: &Site) -> Option<Mounted> {
+    let dir = site.0.home.path().join("a");
+    fs::create_dir(&dir).unwrap();
+    let mount = Command::new("mount")
+        .args(["-t", "tmpfs", "-o", "size=16m,mode=700", "disk"])
+        .arg(&dir)
+        .output();
+    if !mount.is_ok_and(|out| out.status.success()) {
+        skipped("a tmpfs cannot be mounted here, so no disk can be made full");
+        return None;
+    }
+    Some(Mounted(dir))
+}
+
+#[test]
+fn a_full_disk_is_named_and_avoided_and_can_be_cleaned_up() {
+    let site = Site(Replicas::start(1));
+    let Some(disk) = small_disk(&site) else { return };
+    let _a = site.node("a");
+    site.deploy("db", "");
+    let _b = site.node("b");
+    let volume = fs::read_dir(disk.0.join("volumes")).unwrap().next().unwrap().unwrap().path();
+    let fill =
+        |name: &str| fs::write(volume.join("data").join(name), vec![0; 16 << 20]).unwrap_err();
+    fill("rows");
+    assert!(site.shows("doctor", "nodes.disk-low").contains("the disk is full"));
+    site.shows("node ls", "ready,disk-low");
+    site.shows("why db", "ran short of free space");
+
+    site.0.home.write(
+        "web.yaml",
+        "name: web\ncount: 2\ntask: {command: [sleep, '600']}\nupdate: {minHealthy: 0s}",
+    );
+    site.run("workload apply -f web.yaml").ok();
+    assert!(!site.run("instance ls --node a").ok().stdout.contains("web-"));
+    site.run("workload rm web db").ok();
+    fill("more");
+    site.run("volume rm db-1.data --purge").ok();
+    until("the end of the warning", || {
+        (!site.run("doctor").stdout.contains("disk-low")).then_some(())
+    });
+}
+
+#[test]
+fn old_uploads_give_way_to_a_new_one_and_one_that_cannot_fit_is_not_sent() {
+    let site = Site(Replicas::start(1));
+    let Some(_disk) = small_disk(&site) else { return };
+    let _a = site.node("a");
+    site.shows("-o json node ls", "freeInodes");
+    let upload = |byte: u8, mib: usize| {
+        site.0.home.write("assets", vec![byte; mib << 20]);
+        site.run("upload files assets")
+    };
+    for byte in 0..6 {
+        upload(byte, 2).ok();
+    }
+    until("the oldest to go", || {
+        (site.run("-o name upload ls").stdout.lines().count() == 3).then_some(())
+    });
+    upload(9, 9).ends(1).says(&["no space for more than 8"]);
+}
