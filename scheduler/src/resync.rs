@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use palisade_contract::{Context, Reconciler};
-use palisade_state::{Tx, port::Runtime};
+use palisade_state::{Tx, View, port::Runtime};
 
 use crate::run::WorkId;
 
@@ -12,6 +12,9 @@ const BATCH: usize = 1000;
 /// A resync checks so many keys, and then pauses.
 const CHECKS_AT_ONCE: usize = 20;
 const CHECK_PAUSE: Duration = Duration::from_millis(100);
+const JUMP_MS: u64 = 3_600_000;
+/// Time for the leases to find their workers after a start.
+const AFTER_JUMP: Duration = Duration::from_secs(15);
 
 type Reconcilers = BTreeMap<&'static str, Arc<dyn Reconciler>>;
 
@@ -20,6 +23,8 @@ pub struct Resync {
     every: Duration,
     next: Duration,
     seed: bool,
+    /// How far the wall clock was ahead of the cluster's running time.
+    lead_ms: Option<u64>,
 }
 
 impl Resync {
@@ -27,7 +32,7 @@ impl Resync {
     #[must_use]
     pub fn new(context: &Context, every: Duration) -> Self {
         let next = context.rt.now() + spread(&*context.rt, every);
-        Self { every, next, seed: true }
+        Self { every, next, seed: true, lead_ms: None }
     }
 
     /// Everything was read again: rows may be missing.
@@ -43,6 +48,20 @@ impl Resync {
     /// Whether periodic keys are to be looked at now.
     pub fn take_seeding(&mut self) -> bool {
         std::mem::take(&mut self.seed)
+    }
+
+    /// Brings the next resync forward after the cluster was off or its clock jumped. Timers count only running time, so
+    /// none fires for a certificate that has expired meanwhile.
+    pub fn follow_clock(&mut self, context: &Context, view: &View) {
+        // A worker that has just started compares with the cluster's beginning.
+        let Some(before) = self.lead_ms.or_else(|| Some(view.events(0).next()?.1.at_ms)) else {
+            return;
+        };
+        let lead_ms = view.clock().wall_ms.saturating_sub(view.clock().now_ms);
+        if before.abs_diff(lead_ms) > JUMP_MS {
+            self.next = context.rt.now() + AFTER_JUMP.min(self.every);
+        }
+        self.lead_ms = Some(lead_ms);
     }
 
     /// Whether all keys are to be woken now; says so once each time.

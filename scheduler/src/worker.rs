@@ -307,6 +307,7 @@ impl Loop {
             self.beat();
         }
         self.seed_periodic(&view);
+        self.resync.follow_clock(&self.worker.context, &view);
         if self.resync.is_due(&self.worker.context) {
             let keys = self.all_keys(&view);
             self.resync.check(&self.worker.context, self.worker.reconcilers.clone(), keys);

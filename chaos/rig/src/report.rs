@@ -304,7 +304,7 @@ impl Report {
             };
             writeln!(out, "{:<10} {word}: {}", check.id, check.claim)?;
         }
-        for (code, count) in &counts.refused {
+        for (code, count) in &self.counts.refused {
             writeln!(out, "refused    {count} × {code}")?;
         }
         for reason in &self.incomplete {
