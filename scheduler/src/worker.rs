@@ -185,6 +185,8 @@ impl Loop {
                     Some(Event::Ended(ended)) => self.ended(ended),
                     Some(Event::BeatSent { applied }) => {
                         self.beating = false;
+                        // An idle cluster has no change that would start it.
+                        self.resync_if_due();
                         // A release that was lost on its way is repeated.
                         self.releasing.clear();
                         next_beat = rt.sleep(self.beat_pause(applied)).fuse();
@@ -307,6 +309,11 @@ impl Loop {
             self.beat();
         }
         self.seed_periodic(&view);
+        self.resync_if_due();
+    }
+
+    fn resync_if_due(&mut self) {
+        let view = self.view();
         self.resync.follow_clock(&self.worker.context, &view);
         if self.resync.is_due(&self.worker.context) {
             let keys = self.all_keys(&view);

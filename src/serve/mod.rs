@@ -40,6 +40,7 @@ use crate::{
 };
 
 mod audit_sinks;
+mod ballast;
 mod batched;
 mod certificate;
 mod history_port;
@@ -156,6 +157,8 @@ pub async fn run(options: ServeOptions, stop: impl Future<Output = ()> + Send) -
     let replica = start_replica(&dir, &material, &island, neighbours.clone()).await?;
     certificate::keep_current(&dir, &mut material, &replica, &neighbours)?;
     let pki = Pki { material, source, neighbours };
+    let (ballast, _ends_when_dropped) = ballast::keep(dir.data()).remote_handle();
+    rt.spawn("ballast", Box::pin(ballast));
     let result = with_replica(assembled, &dir, pki, rt, replica.clone(), stop).await;
     let stopping = replica.clone();
     let stopped = island.handle.spawn(async move { stopping.shutdown().await }).await;

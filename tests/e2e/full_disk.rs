@@ -158,3 +158,25 @@ fn a_backup_to_a_full_disk_leaves_no_partial_file_and_keeps_the_older_backups() 
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 2, "no partial file is left");
     assert!(older.iter().all(|file| fs::read(file).unwrap() == b"older"), "SCHED-1");
 }
+
+#[test]
+fn deleting_the_ballast_lets_a_full_disk_take_writes() {
+    let mut replicas = Replicas::prepare(1, Some(Slot::take()));
+    let data = replicas.dir(0).join("data");
+    let Some(_mounts) = Mounts::make(vec![data.clone()], "size=540m") else {
+        return skipped("a tmpfs cannot be mounted here, so no disk can be made full");
+    };
+    replicas.start_all();
+    until("the ballast", || (data.join("ballast").metadata().ok()?.len() > 0).then_some(()));
+    let mut filler = fs::File::create(data.join("filler")).unwrap();
+    std::io::copy(&mut std::io::Read::take(std::io::repeat(1), 540 << 20), &mut filler)
+        .unwrap_err();
+    replicas
+        .home
+        .palisade(&["--timeout", "3s", "token", "create", "--out", "t"])
+        .ends(6)
+        .says(&["data/ballast"]);
+    fs::remove_file(data.join("ballast")).unwrap();
+    replicas.write(0, "after");
+    replicas.stop(0);
+}

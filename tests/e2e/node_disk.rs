@@ -51,7 +51,13 @@ fn a_full_disk_is_named_and_avoided_and_can_be_cleaned_up() {
     );
     site.run("workload apply -f web.yaml").ok();
     assert!(!site.run("instance ls --node a").ok().stdout.contains("web-"));
-    site.run("workload rm web db").ok();
+    let spec = "name: last\nplacement: {includes: [a]}\ntask: {command: [sh, -c, 'cat /dev/zero >x; seq 9999; sleep 600']}";
+    site.0.home.write("last.yaml", spec);
+    site.run("workload apply -f last.yaml").ok();
+    until("the mark of the gap", || {
+        site.run("logs last").stderr.contains("output is missing").then_some(())
+    });
+    site.run("workload rm web db last").ok();
     fill("more");
     site.run("volume rm db-1.data --purge").ok();
     until("the end of the warning", || {

@@ -24,7 +24,9 @@ const BATCH_BYTES: std::ops::RangeInclusive<usize> = 4096..=64 * 1024;
 const CHUNK_BYTES_MAX: usize = 32 * 1024;
 /// More rotated files than any configuration keeps.
 const FILES_MAX: u32 = 64;
-const GAP_NOTE: &str = "[output is missing here: log rotation removed it]\n";
+const GAP_NOTE: &str =
+    "[output is missing here: the log was rotated; `palisade logs --all` may have more]\n";
+const FULL_NOTE_EVERY_MS: u64 = 3_600_000;
 
 /// Bytes of one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,6 +46,8 @@ pub struct Writer {
     bytes_max: u64,
     files_max: u32,
     lost_bytes: u64,
+    /// When it last marked the start of a gap.
+    noted_ms: Option<u64>,
     /// The latest time in the open file.
     latest_ms: u64,
 }
@@ -53,7 +57,16 @@ impl Writer {
     #[must_use]
     pub fn new(path: PathBuf, bytes_max: u64, files_max: u32) -> Self {
         let files_max = files_max.clamp(1, FILES_MAX);
-        Self { path, file: None, size: 0, bytes_max, files_max, lost_bytes: 0, latest_ms: 0 }
+        Self {
+            path,
+            file: None,
+            size: 0,
+            bytes_max,
+            files_max,
+            lost_bytes: 0,
+            noted_ms: None,
+            latest_ms: 0,
+        }
     }
 
     /// Appends a stream's output. If the write fails, the output is lost and the log notes that later, because logging
@@ -79,7 +92,24 @@ impl Writer {
             Err(_) => {
                 self.lost_bytes += data.len() as u64;
                 self.file = None;
+                self.note_full_disk(now_ms);
             }
+        }
+    }
+
+    /// Marks the start of a gap, because a program that fails on a full disk may never write again.
+    fn note_full_disk(&mut self, now_ms: u64) {
+        if self.noted_ms.is_some_and(|at_ms| at_ms.abs_diff(now_ms) < FULL_NOTE_EVERY_MS) {
+            return;
+        }
+        self.noted_ms = Some(now_ms);
+        let mut note = Vec::new();
+        encode(&mut note, now_ms, true, b"[output is missing here: the disk is full]\n");
+        // If this fails too, the next write that succeeds still counts what was lost.
+        if crate::space::reserve::with_share(&self.path.clone(), || self.append(now_ms, &note))
+            .is_err()
+        {
+            self.file = None;
         }
     }
 

@@ -17,7 +17,7 @@ const PIECES: u64 = 8;
 const PIECE_BYTES_MAX: u64 = 2 << 20;
 const BLOCK_BYTES: u64 = 4096;
 
-fn pieces(dir: &Path) -> impl Iterator<Item = PathBuf> {
+fn pieces(dir: &Path) -> impl DoubleEndedIterator<Item = PathBuf> {
     (0..PIECES).map(move |number| dir.join(format!(".palisade-reserve-{number}")))
 }
 
@@ -48,13 +48,27 @@ pub(crate) fn fill(dir: &Path) -> io::Result<()> {
         Ok(())
     };
     pieces(dir)
+        .rev()
         .try_for_each(grow)
         .or_else(|error| if is_full(&error) { Ok(()) } else { Err(error) })
 }
 
 /// Runs `write`. If the disk is full, it releases the reserve of the data directory above `path` piece by piece, and
 /// afterwards takes back what is left.
-pub(crate) fn with(path: &Path, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
+pub(crate) fn with(path: &Path, write: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+    release(path, usize::MAX, write)
+}
+
+/// The same for a write that never gives its space back. All such writes share a quarter of the reserve.
+pub(crate) fn with_share(path: &Path, write: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+    release(path, PIECES as usize / 4, write)
+}
+
+fn release(
+    path: &Path,
+    pieces_max: usize,
+    mut write: impl FnMut() -> io::Result<()>,
+) -> io::Result<()> {
     let mut outcome = write();
     if !outcome.as_ref().is_err_and(is_full) {
         return outcome;
@@ -62,7 +76,7 @@ pub(crate) fn with(path: &Path, write: impl Fn() -> io::Result<()>) -> io::Resul
     let Some(dir) = path.ancestors().find(|dir| pieces(dir).any(|piece| piece.is_file())) else {
         return outcome;
     };
-    for piece in pieces(dir) {
+    for piece in pieces(dir).take(pieces_max) {
         if outcome.as_ref().is_err_and(is_full) && fs::remove_file(piece).is_ok() {
             outcome = write();
         }

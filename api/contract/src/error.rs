@@ -223,9 +223,10 @@ impl From<StoreError> for Error {
                 Code::Unavailable,
                 "retry the request with the same Idempotency-Key; it will not be applied twice",
             ),
-            StoreError::NoSpace(_) => {
-                (Code::NoSpace, "free up space on the leader's disk; writes resume automatically")
-            }
+            StoreError::NoSpace(_) => (
+                Code::NoSpace,
+                "free up space on the leader's disk, if need be by deleting data/ballast in its directory; writes resume automatically",
+            ),
             StoreError::NotReached { .. } => (
                 Code::Unavailable,
                 "request a revision that the cluster has already returned, or wait until it \

@@ -67,25 +67,22 @@ impl Why {
         if let Some(kind) = &self.kind {
             return self.of_kind(client, (kind, name), whose).await;
         }
-        let unknown = match self.ask(client, (None, name), whose).await {
-            Err(failure) if failure.exit == Exit::NotFound => failure,
-            found => return found,
-        };
-        match names::service(client, name, whose).await? {
-            Some((app, member)) if member["kind"] == "step" => {
-                self.of_named(client, Named::App(app)).await
+        // As for `logs`, the app of this directory comes first. A file that is being edited hides nothing else.
+        let service = names::service(client, name, whose).await;
+        if let Ok(Some((app, member))) = service {
+            return match text(&member, "/kind").unwrap_or("instance") {
+                "step" => self.of_named(client, Named::App(app)).await,
+                kind => {
+                    self.of_kind(client, (kind, &cell(&member, "/name")), &Whose::of(&app)).await
+                }
+            };
+        }
+        match self.ask(client, (None, name), whose).await {
+            Err(unknown) if unknown.exit == Exit::NotFound => {
+                let found = names::find(client, name, whose).await?;
+                self.of_named(client, found.ok_or(service.err().unwrap_or(unknown))?).await
             }
-            Some((app, member)) => {
-                self.of_kind(
-                    client,
-                    (&cell(&member, "/kind"), &cell(&member, "/name")),
-                    &Whose::of(&app),
-                )
-                .await
-            }
-            None => {
-                self.of_named(client, names::find(client, name, whose).await?.ok_or(unknown)?).await
-            }
+            found => found,
         }
     }
 
@@ -96,6 +93,7 @@ impl Why {
                     .ask(client, (Some("workload"), &cell(one, "/id")), &Whose::of(one))
                     .await;
             }
+            Named::Job(job) => (why_runs::of_job(job), job),
             Named::App(app) => (why_runs::of_app(app), app),
             Named::Schedule(schedule) => (why_runs::of_schedule(schedule), schedule),
         };

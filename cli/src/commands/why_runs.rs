@@ -54,6 +54,18 @@ pub(super) fn of_app(app: &Value) -> Value {
     timeline("app", app, state, list(app, "history").iter().map(deploy).collect())
 }
 
+pub(super) fn of_job(job: &Value) -> Value {
+    let mut run = job.clone();
+    (run["job"], run["name"]) = (job["id"].clone(), job["id"].clone());
+    let state = format!("Job {} is {}", cell(job, "/id"), cell(job, "/state"));
+    timeline(
+        "job",
+        &run,
+        state,
+        vec![entry(&format!("The job for {}", cell(job, "/subject")), &run)],
+    )
+}
+
 pub(super) fn of_schedule(schedule: &Value) -> Value {
     let name = cell(schedule, "/name");
     let state = match text(schedule, "/nextRunAt") {

@@ -235,7 +235,8 @@ impl Module for ServerModule {
                 "cluster.no-space",
                 Severity::Error,
                 format!("{short}; all writes are rejected while it is the leader"),
-                "free up space on that disk, and writes resume automatically; reads and `palisade \
+                "free up space on that disk, if need be by deleting data/ballast in the replica's directory, and \
+                 writes resume automatically; reads and `palisade \
                  cluster backup` still work",
             ));
         }

@@ -222,9 +222,12 @@ impl Logs {
         };
         match found {
             None => return self.of_removed(session, app, unknown).await,
-            Some(Named::Schedule(_)) if self.flags.is_search() => {
-                return Err(Failure::usage("the log of a schedule cannot be searched")
-                    .hint("print its last run whole, without these flags"));
+            Some(Named::Schedule(_) | Named::Job(_)) if self.flags.is_search() => {
+                return Err(Failure::usage("the log of a schedule or a job cannot be searched")
+                    .hint("print it whole, without these flags"));
+            }
+            Some(Named::Job(one)) => {
+                return job::logs::print(&client, &one, None, self.flags.follow).await;
             }
             Some(Named::Schedule(one)) => {
                 let member = json!({ "service": one["name"], "job": one["lastJob"] });
@@ -247,10 +250,11 @@ impl Logs {
             text(app, "/name").map(|app_name| (format!("{app_name}-{name}"), Whose::of(app)));
         let alone = (!self.scope.is_named()).then(|| (name.clone(), self.scope.app.whose.clone()));
         for (name, whose) in in_app.into_iter().chain(alone) {
-            for (workloads, instance) in [(vec![name.clone()], None), (vec![], Some(name.as_str()))]
+            let one = Some(name.as_str());
+            for (workloads, instance, app) in
+                [(vec![name.clone()], None, None), (vec![], one, None), (vec![], None, one)]
             {
-                let target =
-                    search::Target { workloads, app: None, instance, whose: whose.clone() };
+                let target = search::Target { workloads, app, instance, whose: whose.clone() };
                 match search::of_removed(session, &target, &self.flags, unknown).await {
                     Ok(()) => return Ok(()),
                     Err(failure) => unknown = failure,

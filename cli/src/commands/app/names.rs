@@ -1,6 +1,6 @@
 //! What a name means to `logs` and `why` when it is not that of a workload, an instance or a node.
 
-use palisade_client::{BASE, Call, Client};
+use palisade_client::{BASE, Call, Client, segment};
 use serde_json::Value;
 
 use super::{items, target::AppFlags};
@@ -13,6 +13,7 @@ use crate::{
 pub(in crate::commands) enum Named {
     App(Value),
     Schedule(Value),
+    Job(Value),
     /// A workload, and the name of one of its sidecars or init tasks.
     Task(Value, String),
 }
@@ -56,6 +57,10 @@ pub(in crate::commands) async fn find(
     name: &str,
     whose: &Whose,
 ) -> Outcome<Option<Named>> {
+    if name.starts_with("jb_") {
+        let call = whose.say(Call::get(format!("{BASE}/jobs/{}", segment(name))));
+        return Ok(Some(Named::Job(client.call(call).await?.body)));
+    }
     for kind in ["app", "schedule"] {
         if let Some(found) = read(client, kind, name, whose).await? {
             return Ok(Some(found));
@@ -83,7 +88,7 @@ pub(in crate::commands) async fn find(
     Ok(found.pop().map(|workload| Named::Task(workload, task.to_owned())))
 }
 
-/// The app of this directory and its member, if that has a service of this name.
+/// The app of this directory and its service or instance of this name.
 pub(in crate::commands) async fn service(
     client: &Client,
     name: &str,
@@ -92,9 +97,8 @@ pub(in crate::commands) async fn service(
     let flags = AppFlags { app: None, whose: whose.clone() };
     let Some(target) = flags.find(&[])? else { return Ok(None) };
     let app = target.find(client).await?.unwrap_or_default();
-    Ok(items(&app, "members")
-        .iter()
-        .find(|one| one["service"] == name)
-        .cloned()
-        .map(|member| (app, member)))
+    let full = format!("{}-{name}", target.name);
+    let member = items(&app, "members").iter().find(|one| one["service"] == name);
+    let found = member.or(items(&app, "instances").iter().find(|one| one["name"] == full));
+    Ok(found.cloned().map(|member| (app, member)))
 }

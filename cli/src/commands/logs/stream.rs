@@ -211,7 +211,7 @@ impl Resume {
     fn give_up(&mut self) -> Vec<u8> {
         if self.is_waiting() {
             output::say(
-                "--- the log could not be continued where it broke off; lines may be missing or repeated here",
+                "--- the log could not be continued where it broke off; lines may be missing or repeated here, but not with --all",
             );
         }
         let held = self.held.take().unwrap_or_default();
