@@ -324,8 +324,7 @@ impl Loop {
     /// All keys of this worker's leases.
     fn all_keys(&self, view: &View) -> Vec<WorkId> {
         let mut keys: Vec<WorkId> = vec![];
-        let sharded = self.worker.reconcilers.iter().filter(|(_, r)| r.shard_by() != ShardBy::None);
-        for (name, reconciler) in sharded {
+        for (name, reconciler) in &self.worker.reconcilers {
             match reconciler.keys(view) {
                 Ok(all) => keys.extend(all.iter().map(|key| ((*name).into(), key.as_str().into()))),
                 Err(error) => tracing::error!(kind = name, %error, "cannot list keys to resync"),

@@ -253,10 +253,12 @@ fn a_periodic_key_comes_back() {
 
 #[test]
 fn resync_wakes_every_key() {
-    let rig = Rig::done(ShardBy::Key);
-    let _stop = rig.start();
-    rig.pass(610_000);
-    assert!(rig.ran().contains(&"resynced".to_owned()));
+    for shard_by in [ShardBy::Key, ShardBy::None] {
+        let rig = Rig::done(shard_by);
+        let _stop = rig.start();
+        rig.pass(610_000);
+        assert!(rig.ran().contains(&"resynced".to_owned()), "{shard_by:?}");
+    }
 }
 
 #[test]
