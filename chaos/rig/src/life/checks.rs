@@ -102,6 +102,8 @@ impl Team<'_> {
     async fn problems(&self) -> Result<Vec<Value>> {
         let mut all = self.world.json("doctor").await?;
         all.retain(|one| one["severity"] == "warning" || one["severity"] == "error");
+        // The run does not control how fast the host's disk is.
+        all.retain(|one| !one["message"].to_string().contains("p99 log sync time"));
         Ok(all)
     }
 
