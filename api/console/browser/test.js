@@ -1,7 +1,7 @@
 // The console in Chromium, against `palisade dev`. Usage: node browser/test.js PALISADE [SCREENSHOT_DIRECTORY]
 
 import assert from "node:assert/strict";
-import { mkdirSync, readFileSync } from "node:fs";
+import { chmodSync, mkdirSync, readFileSync } from "node:fs";
 import axe from "axe-core";
 import { behindPrefix, Cluster, launch, serve } from "./support.js";
 
@@ -255,6 +255,39 @@ async function deletions(page, root) {
   });
 }
 
+/** @param {string} root */
+async function tenant(root) {
+  await step("a tenant's user sees the quota, sets a secret, restarts an app and meets no dead link", async () => {
+    // A tenant's instances run as another user.
+    chmodSync(cluster.directory, 0o711);
+    await cluster.cli("tenant create acme");
+    const token = await cluster.token("acme", "operator --tenant acme");
+    const task = { command: ["sleep", "600"], mounts: [{ volume: "data", path: "data" }] };
+    await cluster.cli(`up --app blog -f ${cluster.file({ name: "site", task, update: { minHealthy: "0s" } })}`, token);
+    const page = await signIn(root, token);
+    await shows(page, "#quota", "1, no limit");
+    await inspect(page, "tenant");
+    await follow(page, "Secrets");
+    await page.locator("#secret").fill("key");
+    await page.getByLabel("Value").fill("hunter2");
+    await press(page, "Set secret");
+    await press(page, "Confirm");
+    await shows(page, "#all-secrets tr", /key\s*acme/);
+    const pid = async () => JSON.parse(await cluster.cli("instance ls -o json", token))[0]?.status.pid;
+    const before = await pid();
+    await page.goto(`${root}apps/blog`);
+    await press(page, "Restart");
+    await press(page, "Confirm");
+    await shows(page, "#toasts", "accepted");
+    const deadline = Date.now() + 45000;
+    while (((await pid()) || before) === before) assert(Date.now() < deadline);
+    for (const href of await page.evaluate(() => [...document.links].map((link) => link.href))) {
+      assert.equal(await page.evaluate(async (url) => (await fetch(url)).status, href), 200, href);
+    }
+    await page.close();
+  });
+}
+
 /**
  * @param {Page} page
  * @param {string} root
@@ -364,7 +397,9 @@ async function main() {
       await inspect(page, path.replace(/\?.*/, "").replaceAll("/", "-") || "overview");
     }
   });
-  await access(await behindPrefix(dev.console, JSON.parse(await cluster.cli("cluster trust -o json")).caPem));
+  const prefixed = await behindPrefix(dev.console, JSON.parse(await cluster.cli("cluster trust -o json")).caPem);
+  await tenant(prefixed);
+  await access(prefixed);
   await step("the cluster page follows a failover without a reload", () => failover(page));
 }
 

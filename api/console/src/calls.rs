@@ -3,12 +3,13 @@
 use bytes::Bytes;
 use http::{Request, StatusCode, header};
 use palisade_contract::{Code, Error, Result};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{
     format::Fields as _,
     pages,
     respond::{self, Response},
+    restart,
     session::CSRF_HEADER,
     visit::Visit,
 };
@@ -32,6 +33,7 @@ const CHANGES: &[&str] = &[
     "schedules.pause",
     "schedules.resume",
     "secrets.remove",
+    "secrets.set",
     "volumes.backup",
     "volumes.remove",
     "volumes.restore",
@@ -75,13 +77,29 @@ pub(crate) async fn post(visit: &Visit, request: &Request<Bytes>) -> Result<Resp
             let changes = pages::up::changes(visit, &input).await;
             Ok(respond::html(StatusCode::OK, changes))
         }
+        [restart::PATH] => Ok(restart::app(visit, input()?).await),
         ["call", method] if CHANGES.contains(method) => {
+            if *method == "secrets.set" {
+                refuse_restricted(visit, &input()?).await?;
+            }
             let mut call = visit.request(method, input()?, "")?;
             copy_headers(request, &mut call, &["idempotency-key", "if-match"]);
             Ok(visit.send(call).await)
         }
         _ => Err(not_offered()),
     }
+}
+
+/// The control plane's secrets include signing keys, with which a stolen cookie could create a lasting credential.
+async fn refuse_restricted(visit: &Visit, input: &Value) -> Result<()> {
+    let selector = json!({ "secret": input["secret"], "tenant": input["tenant"] });
+    let why = match visit.get("secrets.get", selector).await {
+        Ok(secret) if secret.is("/controlPlaneOnly") => "it is for the control plane only".into(),
+        Err(problem) if problem.status() != StatusCode::NOT_FOUND => problem.0.cell("/detail"),
+        _ => return Ok(()),
+    };
+    Err(Error::new(Code::AccessDenied, format!("the console cannot set this secret: {why}"))
+        .hint("use `palisade secret set`"))
 }
 
 fn query(visit: &Visit) -> Value {

@@ -4,7 +4,7 @@ use maud::{DOCTYPE, Markup, html};
 
 use crate::{
     assets,
-    pages::{Page, SECTIONS},
+    pages::{Page, Section},
     visit::{Location, Problem, Visit, url},
     widgets::notice,
 };
@@ -28,7 +28,7 @@ fn logo() -> Markup {
     html! { img src=(assets::url("icon.svg")) alt="" width="24" height="24"; "Palisade" }
 }
 
-pub(crate) fn document(visit: &Visit, page: &Page) -> Markup {
+pub(crate) fn document(visit: &Visit, page: &Page, sections: &[&Section]) -> Markup {
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -37,7 +37,7 @@ pub(crate) fn document(visit: &Visit, page: &Page) -> Markup {
                 @if page.has_terminal { link rel="stylesheet" href=(assets::url("vendor/xterm.css")); }
             }
             body.console {
-                (sidebar(visit, page))
+                (sidebar(visit, page, sections))
                 div.content {
                     div #offline role="status" {}
                     main #main tabindex="-1" { (main(visit, page)) }
@@ -54,13 +54,13 @@ pub(crate) fn document(visit: &Visit, page: &Page) -> Markup {
     }
 }
 
-fn sidebar(visit: &Visit, page: &Page) -> Markup {
+fn sidebar(visit: &Visit, page: &Page, sections: &[&Section]) -> Markup {
     html! {
         header.sidebar {
             a.skip href={ (visit.at.with(&[])) "#main" } { "Skip to content" }
             a.logo href=(visit.link(&[], &[])) { (logo()) }
             nav aria-label="Sections" {
-                @for section in SECTIONS {
+                @for section in sections {
                     @if let Some(link) = section.link(visit) {
                         a href=(link) aria-current=[(section.title == page.section).then_some("page")] { (section.title) }
                     }

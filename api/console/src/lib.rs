@@ -15,11 +15,13 @@ mod download;
 mod format;
 mod graph;
 mod layout;
+mod links;
 mod live;
 mod pages;
 mod providers;
 pub mod proxy;
 mod respond;
+mod restart;
 mod session;
 #[cfg(test)]
 mod tests;
@@ -123,7 +125,8 @@ impl Console {
             _ if is_live => live::stream(visit),
             _ => {
                 let page = pages::render(&visit).await;
-                let mut response = respond::html(page.status, layout::document(&visit, &page));
+                let document = layout::document(&visit, &page, &pages::sections(&visit).await);
+                let mut response = respond::html(page.status, document);
                 if page.has_terminal {
                     respond::allow_inline_styles(&mut response);
                 }

@@ -165,7 +165,9 @@ impl Visit {
             visit.tenants.dedup();
         }
         if let (true, Some(first)) = (visit.tenant.is_empty(), visit.tenants.first()) {
-            visit.tenant = first.clone();
+            let access = visit.context().ports.access.get()?;
+            let own = access.default_tenant(&visit.view, &visit.principal)?;
+            visit.tenant = if own.is_empty() { first.clone() } else { own };
         }
         Ok(visit)
     }

@@ -522,12 +522,29 @@ pub trait Access: Send + Sync {
     /// A record cannot be read.
     fn roles(&self, view: &View, principal: &Principal, tenant: &str) -> Result<Vec<String>>;
 
+    /// The tenant of a call that names none, or the empty string. Unlike [`Principal::tenant`], it restricts nothing.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn default_tenant(&self, _view: &View, principal: &Principal) -> Result<String> {
+        Ok(principal.tenant.clone())
+    }
+
     /// Looks up an earlier caller's current identity by its [`Principal::name`]. The principal and its permissions join
     /// the transaction's read set.
     ///
     /// # Errors
     /// `UNAUTHENTICATED` if it can no longer authenticate.
     fn standing(&self, tx: &mut Tx, name: &str) -> Result<Principal>;
+
+    /// Whether the principal that has a name now was created after a revision. It is then not the one that had the name
+    /// at that revision.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn is_newer_than(&self, _tx: &mut Tx, _name: &str, _revision: u64) -> Result<bool> {
+        Ok(false)
+    }
 
     /// The sorted names of all known principals that may perform an action.
     ///

@@ -186,7 +186,10 @@ fn create(cx: &MethodContext, tx: &mut Tx, input: CreateBinding) -> Result<Bindi
     let role = role(tx, &input.role, &tenant)?;
     own.give(&cx.principal, &role, &tenant)?;
     cx.context.ports.tenant_open(tx, &tenant)?;
+    let signin = tx.get(&crate::sessions::SIGNINS, &input.principal)?;
+    let grants = signin.map(|signin| crate::signin_scope::needed(tx.view(), &signin, &tenant));
     let row = BindingRow {
+        grants: grants.transpose()?,
         principal: input.principal,
         role: input.role,
         tenant,
@@ -194,10 +197,13 @@ fn create(cx: &MethodContext, tx: &mut Tx, input: CreateBinding) -> Result<Bindi
         created_at_ms: tx.view().clock().wall_ms,
     };
     let id = row.id();
-    if let Some(Versioned { value, stamp }) = tx.get_versioned(&ROLE_BINDINGS, &id)? {
-        return Ok(record(&value, stamp.modified_rev));
+    let old = tx.get_versioned(&ROLE_BINDINGS, &id)?;
+    if let Some(old) = old.as_ref().filter(|old| old.value.grants == row.grants) {
+        return Ok(record(&old.value, old.stamp.modified_rev));
     }
-    if tx.scan(&ROLE_BINDINGS, prefix(&row.principal).as_bytes())?.len() >= BINDINGS_MAX {
+    if old.is_none()
+        && tx.scan(&ROLE_BINDINGS, prefix(&row.principal).as_bytes())?.len() >= BINDINGS_MAX
+    {
         let detail =
             format!("{} has reached the limit of {BINDINGS_MAX} role bindings", row.principal);
         return Err(Error::new(Code::TooLarge, detail)

@@ -39,8 +39,11 @@ pub(crate) fn standing(tx: &mut Tx, name: &str) -> Result<Principal> {
         row => row.filter(|row| !row.disabled).ok_or_else(|| gone(name))?,
     };
     // Read only to add these rows to the read set. The permissions are looked up in the view.
-    for (_, binding) in tx.scan(&ROLE_BINDINGS, prefix(user).as_bytes())? {
-        tx.get(&CUSTOM_ROLES, &binding.role)?;
+    let earlier = tx.get(&SIGNINS, &row.name)?.map(|signin| signin.continues).unwrap_or_default();
+    for name in earlier.iter().chain([&row.name]) {
+        for (_, binding) in tx.scan(&ROLE_BINDINGS, prefix(name).as_bytes())? {
+            tx.get(&CUSTOM_ROLES, &binding.role)?;
+        }
     }
     for id in tx.get(&SIGNINS, &row.name)?.map(|signin| signin.grants).unwrap_or_default() {
         if let Some(grant) = tx.get(&GRANTS, &id)? {
@@ -48,6 +51,15 @@ pub(crate) fn standing(tx: &mut Tx, name: &str) -> Result<Principal> {
         }
     }
     principal_of(tx.view(), row)
+}
+
+/// See [`palisade_contract::ports::Access::is_newer_than`]. A token's name has its id, and `admin` always exists.
+pub(crate) fn is_newer_than(tx: &mut Tx, name: &str, revision: u64) -> Result<bool> {
+    let Some(user) = name.strip_prefix(USER).filter(|user| *user != ADMIN) else {
+        return Ok(false);
+    };
+    let row = tx.get_versioned(&PRINCIPALS, &user.to_owned())?;
+    Ok(row.is_some_and(|row| row.stamp.created_rev > revision))
 }
 
 /// See [`palisade_contract::ports::Access::able`].

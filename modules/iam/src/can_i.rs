@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use palisade_contract::{
     Check, Error, Method, MethodContext, Principal, Problem, Problems, Resource, Result, Verb,
     id::{NAME_RULE, is_name},
+    scope,
 };
 use palisade_state::View;
 use schemars::JsonSchema;
@@ -43,7 +44,7 @@ pub struct OnWhat {
 
 impl Check for CanI {
     fn check(&self, at: &str, problems: &mut Problems) {
-        let tenant = self.resource.tenant.as_deref().unwrap_or_default();
+        let tenant = scope::stored(self.resource.tenant.as_deref().unwrap_or_default());
         if !tenant.is_empty() && !is_name(tenant) {
             problems.add(format!("{at}/resource/tenant"), format!("must have {NAME_RULE}"));
         }
@@ -94,8 +95,8 @@ fn answer(
     let tenant = match tenant {
         _ if !takes_tenant => String::new(),
         // Default to the caller's tenant, as every call that takes a tenant does.
-        None => principal.tenant.clone(),
-        Some(named) => named,
+        None => crate::signin_scope::default_tenant(view, principal)?,
+        Some(named) => scope::stored(&named).to_owned(),
     };
     let kind = if kind.is_empty() { area(&action).to_owned() } else { kind };
     let on = Resource::of_tenant(&kind, &id, &tenant);

@@ -7,7 +7,7 @@
 //! - `IAM-3` While a cluster-admin has a valid token, no call can revoke, remove, disable or unbind
 //!   the last one.
 //! - `IAM-4` and `IAM-5` are in `rights.rs`, `IAM-6` is in `uses.rs`, `IAM-8` is in
-//!   `decoded.rs`, and `IAM-9` to `IAM-11` are in `sessions.rs`.
+//!   `decoded.rs`, `IAM-9` to `IAM-11` are in `sessions.rs`, and `IAM-12` is in `signin_scope.rs`.
 
 mod access;
 mod admin_access;
@@ -25,6 +25,7 @@ mod records;
 mod rights;
 mod roles;
 pub mod sessions;
+mod signin_scope;
 mod teardown;
 mod uses;
 
@@ -39,6 +40,7 @@ use palisade_contract::{
     Sweep,
     cli::CliGroup,
     ports::{Access, Credential},
+    scope::owner_in,
 };
 use palisade_state::{Declared, Tx, View};
 
@@ -133,6 +135,14 @@ impl Module for Iam {
         vec![cli::role(), cli::binding()]
     }
 
+    fn owner(&self, _: &Context, view: &View, kind: &str, id: &str) -> Result<Option<String>> {
+        match kind {
+            "role-binding" => owner_in(view, &records::ROLE_BINDINGS, id, |row| row.tenant),
+            "principal" => owner_in(view, &records::PRINCIPALS, id, |row| row.tenant),
+            _ => Ok(None),
+        }
+    }
+
     fn methods(&self) -> Vec<Method> {
         let mut methods = methods::methods(&self.port.uses);
         methods.extend(principals::methods());
@@ -220,8 +230,16 @@ impl Access for Port {
             .collect())
     }
 
+    fn default_tenant(&self, view: &View, principal: &Principal) -> Result<String> {
+        signin_scope::default_tenant(view, principal)
+    }
+
     fn standing(&self, tx: &mut Tx, name: &str) -> Result<Principal> {
         caller_lookup::standing(tx, name)
+    }
+
+    fn is_newer_than(&self, tx: &mut Tx, name: &str, revision: u64) -> Result<bool> {
+        caller_lookup::is_newer_than(tx, name, revision)
     }
 
     fn able(&self, view: &View, action: &str, resource: &Resource) -> Result<Vec<String>> {

@@ -384,15 +384,16 @@ fn take(cx: &MethodContext, tx: &mut Tx, row: &TokenRow) -> Result<()> {
 }
 
 /// Revokes a token that is not yet revoked.
-pub(crate) fn revoke_row(cx: &MethodContext, tx: &mut Tx, mut row: TokenRow) -> Result<TokenRow> {
+pub(crate) fn revoke_row(cx: &MethodContext, tx: &mut Tx, row: TokenRow) -> Result<TokenRow> {
+    revoke_as(&cx.principal.name, tx, row)
+}
+
+pub(crate) fn revoke_as(by: &str, tx: &mut Tx, mut row: TokenRow) -> Result<TokenRow> {
     let clock = tx.view().clock();
-    row.revoked = Some(Revocation {
-        by: cx.principal.name.clone(),
-        at_ms: clock.wall_ms,
-        at_logical_ms: clock.now_ms,
-    });
+    row.revoked =
+        Some(Revocation { by: by.to_owned(), at_ms: clock.wall_ms, at_logical_ms: clock.now_ms });
     tx.put(&API_TOKENS, &row.id.clone(), &row)?;
-    let data = json!({"token": row.id, "name": row.name, "by": cx.principal.name});
+    let data = json!({"token": row.id, "name": row.name, "by": by});
     tx.publish("api-token.revoked", &row.tenant, format!("api-token/{}", row.id), &data);
     Ok(row)
 }

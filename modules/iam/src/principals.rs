@@ -2,7 +2,7 @@
 //!
 //! Creating a principal needs a cluster permission, whichever tenant it belongs to. Names are unique across the
 //! cluster, because a client certificate identifies a principal by name. A caller with read access to a tenant sees
-//! that tenant's principals.
+//! that tenant's principals, and those that sign in and have a role in it.
 
 use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Problems, Resource, Result, Verb, Watched,
@@ -273,13 +273,27 @@ fn list(_cx: &MethodContext, view: &View, input: ListPrincipals) -> Result<Vec<P
         let admin = Versioned { value: PrincipalRow::admin(), stamp: Stamp::default() };
         all.insert(0, (ADMIN.to_owned(), admin));
     }
-    all.retain(|(_, found)| is_of(input.tenant.as_ref(), &found.value));
-    let records = all.iter().map(|(_, found)| record(view, &found.value, found.stamp.modified_rev));
-    records.collect()
+    let tenant = input.tenant.as_ref();
+    let seen = all.iter().map(|(_, row)| seen_in(view, tenant, &row.value, row.stamp.modified_rev));
+    seen.filter_map(Result::transpose).collect()
 }
 
-fn is_of(tenant: Option<&String>, row: &PrincipalRow) -> bool {
-    tenant.is_none_or(|tenant| *tenant == row.tenant)
+/// What a tenant sees of a principal. Of one that signs in, it sees only the roles in the tenant.
+fn seen_in(
+    view: &View,
+    tenant: Option<&String>,
+    row: &PrincipalRow,
+    revision: u64,
+) -> Result<Option<PrincipalRecord>> {
+    let Some(tenant) = tenant.filter(|tenant| **tenant != row.tenant) else {
+        return record(view, row, revision).map(Some);
+    };
+    if sessions::grants(view, &row.name)?.is_empty() {
+        return Ok(None);
+    }
+    let mut seen = record(view, row, revision)?;
+    seen.roles.retain(|held| held.tenant == *tenant);
+    Ok((!seen.roles.is_empty()).then_some(seen))
 }
 
 fn get(_cx: &MethodContext, view: &View, input: GetPrincipal) -> Result<PrincipalRecord> {
@@ -289,10 +303,7 @@ fn get(_cx: &MethodContext, view: &View, input: GetPrincipal) -> Result<Principa
         None if input.principal == ADMIN => (PrincipalRow::admin(), 0),
         None => return Err(not_found(&input.principal)),
     };
-    if !is_of(input.tenant.as_ref(), &row) {
-        return Err(not_found(&input.principal));
-    }
-    record(view, &row, revision)
+    seen_in(view, input.tenant.as_ref(), &row, revision)?.ok_or_else(|| not_found(&input.principal))
 }
 
 fn update(cx: &MethodContext, tx: &mut Tx, input: UpdatePrincipal) -> Result<PrincipalRecord> {
@@ -321,6 +332,10 @@ fn update(cx: &MethodContext, tx: &mut Tx, input: UpdatePrincipal) -> Result<Pri
         take_all(cx, tx, &row)?;
     }
     tx.put(&PRINCIPALS, &row.name, &row)?;
+    if row.disabled != before.disabled {
+        // Enabling does it too, for a principal that an older release has disabled.
+        sessions::end_all(tx, &row.name, &cx.principal.name)?;
+    }
     let closes = (row.disabled && !before.disabled) || row.keys != before.keys;
     if closes && admin_access::is_admin(tx, &row)? {
         admin_access::keep_one(tx, &format!("principal {}", row.name))?;

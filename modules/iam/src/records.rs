@@ -145,6 +145,10 @@ pub(crate) struct BindingRow {
     pub created_by: String,
     /// Wall-clock milliseconds.
     pub created_at_ms: u64,
+    /// For a principal that signs in: the grants that together keep the binding in force, although none is for its
+    /// tenant or the cluster. If absent, those of the latest sign-in. `IAM-12`
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grants: Option<Vec<String>>,
 }
 
 /// When a token was used.

@@ -14,7 +14,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    records::{CUSTOM_ROLES, PrincipalRow, ROLE_BINDINGS, RoleRow},
+    records::{CUSTOM_ROLES, PrincipalRow, RoleRow},
     roles::{Role, is_for_everybody, reaches},
 };
 
@@ -102,11 +102,10 @@ impl Rights {
     }
 
     fn bind(&mut self, view: &View, name: &str) -> Result<()> {
-        for (_, found) in ROLE_BINDINGS.with_prefix(view, prefix(name).as_bytes())? {
+        for binding in crate::signin_scope::bindings(view, name)? {
             // A binding's role always exists, because a bound role cannot be removed.
-            if let Some(allows) = Allows::find(view, &found.value.role)? {
-                debug_assert_eq!(found.value.principal, name, "names have no dot");
-                self.0.push((allows, found.value.tenant));
+            if let Some(allows) = Allows::find(view, &binding.role)? {
+                self.0.push((allows, binding.tenant));
             }
         }
         for grant in crate::sessions::grants(view, name)? {

@@ -4,7 +4,8 @@
 //!
 //! # Invariants
 //! - `IAM-9` One identity is always the same principal, and has no credential except its sessions.
-//! - `IAM-10` A session is valid only while a rule that matched the latest sign-in still exists.
+//! - `IAM-10` A session is valid only while a rule that matched the latest sign-in still exists. One that has ended
+//!   stays ended.
 //! - `IAM-11` A CI job cannot approve a request, or create a credential or a rule with which someone could.
 
 use std::collections::BTreeSet;
@@ -19,13 +20,11 @@ use subtle::ConstantTimeEq;
 use crate::{
     bindings,
     caller_lookup::hand_of,
-    methods::forget_old,
+    methods::{forget_old, revoke_as},
     principals::DESCRIPTION_MAX,
-    records::{
-        API_TOKENS, PRINCIPALS, PrincipalRow, Revocation, TOKEN_USES, TokenRow, mint_id,
-        parse_token,
-    },
+    records::{API_TOKENS, PRINCIPALS, PrincipalRow, TOKEN_USES, TokenRow, mint_id, parse_token},
     rights::{Allows, Held, Rights},
+    signin_scope,
 };
 
 /// The prefix of a session's token ID. Other IDs have no underscore.
@@ -59,6 +58,12 @@ pub(crate) struct SigninRow {
     pub is_job: bool,
     /// The IDs of the grants whose rules matched.
     pub grants: Vec<String>,
+    /// The tenant of calls that name none, if it has roles in several.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub tenant: String,
+    /// The principals that this job was before further tenants' rules matched it. Their bindings apply to it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub continues: Vec<String>,
 }
 
 /// Grants, by a random ID, so that a new rule with an old name inherits nobody.
@@ -95,8 +100,37 @@ impl Identity {
     /// What identifies it. Jobs with one subject can differ in other claims, so jobs that match different rules are
     /// different principals. Otherwise a job would get the roles of the one that signed in after it.
     fn key(&self) -> String {
-        let grants = self.is_job.then_some(&self.grants);
+        self.key_with(&self.grants)
+    }
+
+    fn key_with(&self, grants: &impl Serialize) -> String {
+        let grants = self.is_job.then_some(grants);
         hex::encode(Sha256::digest(json!([self.issuer, self.subject, grants]).to_string()))
+    }
+
+    /// The principals of jobs with its subject that share some of its rules, but not all.
+    fn related(&self, view: &View) -> Result<Vec<(String, SigninRow)>> {
+        if !self.is_job {
+            return Ok(vec![]);
+        }
+        let (name, key) = (self.new_name(), self.key());
+        let label = name.trim_end_matches(|c| c != '-');
+        let is_related = |row: &SigninRow| {
+            row.identity != key
+                && row.grants.iter().any(|id| self.grants.contains(id))
+                && row.identity == self.key_with(&row.grants)
+        };
+        let all = SIGNINS.with_prefix(view, label.as_bytes())?.into_iter();
+        Ok(all.map(|(name, row)| (name, row.value)).filter(|(_, row)| is_related(row)).collect())
+    }
+
+    /// The grants of its latest sign-in.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    pub fn earlier_grants(&self, tx: &mut Tx) -> Result<Vec<String>> {
+        let known = tx.by_index(&SIGNINS, "identity", &self.key())?;
+        Ok(known.into_iter().flat_map(|(_, row)| row.grants).collect())
     }
 
     fn new_name(&self) -> String {
@@ -203,10 +237,7 @@ pub fn record(tx: &mut Tx, identity: &Identity) -> Result<Option<String>> {
             return Err(Error::new(Code::InvalidState, detail)
                 .hint(format!("an administrator can remove it: `palisade principal rm {name}`")));
         }
-        Some(row) if row.disabled => {
-            return Err(Error::new(Code::AccessDenied, format!("principal {name} is disabled"))
-                .hint(format!("an administrator can run `palisade principal enable {name}`")));
-        }
+        Some(row) if row.disabled => return Err(disabled(&name)),
         Some(row) => row.clone(),
         None => PrincipalRow {
             name: name.clone(),
@@ -226,12 +257,56 @@ pub fn record(tx: &mut Tx, identity: &Identity) -> Result<Option<String>> {
         let data = json!({"principal": name, "disabled": false, "by": row.created_by});
         tx.publish("principal.created", "", format!("principal/{name}"), &data);
     }
-    let grants = identity.grants.iter().cloned().collect();
-    let signin = SigninRow { identity: key, is_job: identity.is_job, grants };
-    if known.is_none_or(|(_, known)| known != signin) {
-        tx.put(&SIGNINS, &name, &signin)?;
-    }
+    replace_grants(tx, &name, identity, known.map(|(_, row)| row))?;
     Ok(Some(name))
+}
+
+fn disabled(name: &str) -> Error {
+    Error::new(Code::AccessDenied, format!("principal {name} is disabled"))
+        .hint(format!("an administrator can run `palisade principal enable {name}`"))
+}
+
+fn replace_grants(
+    tx: &mut Tx,
+    name: &String,
+    identity: &Identity,
+    before: Option<SigninRow>,
+) -> Result<()> {
+    let grants = Vec::from_iter(identity.grants.iter().cloned());
+    let live = signin_scope::live(tx.view(), &grants)?;
+    let mut related = identity.related(tx.view())?;
+    for (other, _) in &related {
+        // Otherwise a new rule would readmit a disabled job as a new principal.
+        if tx.get(&PRINCIPALS, other)?.is_some_and(|row| row.disabled) {
+            return Err(disabled(other));
+        }
+    }
+    related.retain(|(_, other)| signin_scope::continues(&live, other));
+    if let Some(before) = &before {
+        signin_scope::pin_bindings(tx, name, before)?;
+        let mut had_rule = false;
+        for id in &before.grants {
+            had_rule |= tx.get(&GRANTS, id)?.is_some();
+        }
+        // IAM-10
+        if !had_rule || grants.is_empty() {
+            end_all(tx, name, &format!("user/{name}"))?;
+        }
+    }
+    let earlier = before.iter().chain(related.iter().map(|(_, row)| row));
+    let tenant = signin_scope::home(tx.view(), &live, earlier)?;
+    let continues = related.into_iter().map(|(name, _)| name).collect();
+    let signin =
+        SigninRow { identity: identity.key(), is_job: identity.is_job, grants, tenant, continues };
+    if before.as_ref() != Some(&signin) {
+        tx.put(&SIGNINS, name, &signin)?;
+    }
+    for tenant in BTreeSet::from_iter(live.values().map(|grant| &grant.tenant)) {
+        let rules = live.values().filter(|grant| grant.tenant == *tenant).map(|grant| &grant.rule);
+        let data = json!({"principal": name, "rules": BTreeSet::from_iter(rules)});
+        tx.publish("principal.signed-in", tenant, format!("principal/{name}"), &data);
+    }
+    Ok(())
 }
 
 /// Starts a session of a principal from [`record`]. Each value of `once` starts one session at most; read it with
@@ -300,13 +375,20 @@ pub fn end(tx: &mut Tx, token: &str) -> Result<Option<String>> {
         let equal: bool = hex::encode(hash).as_bytes().ct_eq(row.secret_sha256.as_bytes()).into();
         equal && row.is_valid(clock.now_ms)
     };
-    let Some(mut row) = tx.get(&API_TOKENS, &id)?.filter(is_right) else { return Ok(None) };
-    let by = format!("user/{}", row.principal);
-    let data = json!({"token": id, "name": row.name, "by": by});
-    row.revoked = Some(Revocation { by, at_ms: clock.wall_ms, at_logical_ms: clock.now_ms });
-    tx.put(&API_TOKENS, &id, &row)?;
-    tx.publish("api-token.revoked", "", format!("api-token/{id}"), &data);
-    Ok(Some(row.principal))
+    let Some(row) = tx.get(&API_TOKENS, &id)?.filter(is_right) else { return Ok(None) };
+    let name = row.principal.clone();
+    revoke_as(&format!("user/{name}"), tx, row)?;
+    Ok(Some(name))
+}
+
+/// Revokes a principal's open sessions.
+pub(crate) fn end_all(tx: &mut Tx, name: &str, by: &str) -> Result<()> {
+    for (id, row) in tx.by_index(&API_TOKENS, "principal", name)? {
+        if is_session(&id) && row.is_valid(tx.view().clock().now_ms) {
+            revoke_as(by, tx, row)?;
+        }
+    }
+    Ok(())
 }
 
 /// Whether a token ID has the form of a session's.
@@ -316,11 +398,8 @@ pub(crate) fn is_session(id: &str) -> bool {
 
 /// The grants that a principal holds through rules that still exist.
 pub(crate) fn grants(view: &View, name: &str) -> Result<Vec<GrantRow>> {
-    let mut found = vec![];
-    for id in SIGNINS.get(view, &name.to_owned())?.iter().flat_map(|row| &row.value.grants) {
-        found.extend(GRANTS.get(view, id)?.map(|row| row.value));
-    }
-    Ok(found)
+    let ids = SIGNINS.get(view, &name.to_owned())?.map(|row| row.value.grants).unwrap_or_default();
+    Ok(signin_scope::live(view, &ids)?.into_values().collect())
 }
 
 /// Refuses another credential for a principal that signs in. It would outlive the person's account. `IAM-9`

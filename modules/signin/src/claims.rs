@@ -4,21 +4,26 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-const GITHUB: &str = "https://token.actions.githubusercontent.com";
-const GOOGLE: &str = "https://accounts.google.com";
+use crate::providers::{Kind, Provider};
 
-/// Claims that name one repository or one owner.
-const OWNER_CLAIMS: [&str; 9] = [
-    "repository_id",
-    "repository_owner",
-    "repository_owner_id",
+const GITHUB: &str = "https://token.actions.githubusercontent.com";
+/// Google writes its issuer in both ways.
+pub(crate) const GOOGLE: [&str; 2] = ["https://accounts.google.com", "accounts.google.com"];
+
+/// What belongs to one customer of a CI system. A claim for one of these, followed by `id` or `uuid`, names an owner.
+const OWNED: [&str; 9] = [
     "enterprise",
-    "enterprise_id",
-    "project_id",
-    "namespace_id",
-    "organization_id",
-    "organization_slug",
+    "namespace",
+    "org",
+    "organization",
+    "project",
+    "repo",
+    "repository",
+    "repositoryowner",
+    "workspace",
 ];
+/// Claims with an owner's name.
+const OWNER_CLAIMS: [&str; 3] = ["repository_owner", "enterprise", "organization_slug"];
 /// Claims that are a path that starts with the owner.
 const PATH_CLAIMS: [&str; 4] = ["repository", "workflow_ref", "project_path", "namespace_path"];
 
@@ -70,10 +75,7 @@ fn fits(pattern: &str, value: &Value) -> bool {
 pub(crate) fn unusable(claims: &Value, name: &str) -> Option<String> {
     let plain = name.trim_start_matches('/');
     if find(claims, name).is_some() {
-        // Anyone can enter someone else's address in their own profile.
-        let is_verified = claims.get("email_verified").is_some_and(|value| fits("true", value));
-        return (plain == "email" && !is_verified)
-            .then(|| "the provider has not verified the e-mail address".to_owned());
+        return unproven_email(claims).filter(|_| plain == "email").map(str::to_owned);
     }
     let nested = format!("/{}", name.replace('.', "/"));
     Some(if is_left_out(claims, plain) {
@@ -86,6 +88,22 @@ pub(crate) fn unusable(claims: &Value, name: &str) -> Option<String> {
     } else {
         format!("the token has no claim {name}; check the provider's claim settings and --scope")
     })
+}
+
+/// Why the person may not own the address in `email`.
+fn unproven_email(claims: &Value) -> Option<&'static str> {
+    // Anyone can enter someone else's address in their own profile.
+    if !claims.get("email_verified").is_some_and(|value| fits("true", value)) {
+        return Some("the provider has not verified the e-mail address");
+    }
+    // Google verifies another host's address only once, and the account outlives the mailbox.
+    let own = ["@gmail.com", "@googlemail.com", ".gserviceaccount.com"];
+    let is_hosted = !text(claims, "hd").is_empty()
+        || own.iter().any(|domain| text(claims, "email").ends_with(domain));
+    (GOOGLE.contains(&text(claims, "iss")) && !is_hosted).then_some(
+        "the token has no claim hd, so this is a private Google account and its address proves \
+         nothing; use your organization's account",
+    )
 }
 
 /// Whether the token says that a claim was too large to include.
@@ -117,33 +135,51 @@ impl<'a> Conditions<'a> {
     }
 
     /// Why the conditions would admit strangers who share the issuer. `SIGN-3`
-    pub fn too_wide(&self, issuer: &str, is_ci: bool) -> Option<&'static str> {
+    pub fn too_wide(&self, provider: &Provider) -> Option<&'static str> {
+        let (issuer, is_ci) = (provider.issuer.as_str(), provider.kind == Kind::Ci);
         let is_narrowed = |narrows: &dyn Fn(&str, &str) -> bool| {
             self.0.iter().any(|(claim, all)| all.iter().all(|pattern| narrows(claim, pattern)))
         };
-        if is_ci && !is_narrowed(&|claim, pattern| names_owner(issuer, claim, pattern)) {
+        if is_ci && !is_narrowed(&|claim, pattern| names_owner(provider, claim, pattern)) {
             return Some(
                 "would admit other people's repositories on this issuer; add a claim that names \
-                 yours, such as repository=acme/shop or repository_owner=acme (GitHub), or \
-                 project_path=acme/shop or namespace_path=acme (GitLab)",
+                 yours, such as repository=acme/shop or the ID of your project or workspace; if \
+                 another claim does that, a cluster-admin can declare it with `palisade \
+                 identity-provider set NAME --owner-claim CLAIM`",
             );
         }
-        (issuer == GOOGLE && !is_narrowed(&names_domain)).then_some(
+        (GOOGLE.contains(&issuer) && !is_narrowed(&names_domain)).then_some(
             "would admit other people's Google accounts; add a claim such as hd=example.com",
         )
     }
 }
 
-fn names_owner(issuer: &str, claim: &str, pattern: &str) -> bool {
+/// Whether a claim is the ID of something [`OWNED`], as in `project_id`, `projectUuid` or `ci.example.com/project-id`.
+fn is_owner_id(claim: &str) -> bool {
+    let name = claim.rsplit('/').next().unwrap_or_default();
+    let name = name.replace(['_', '-'], "").to_ascii_lowercase();
+    let thing = name.strip_suffix("uuid").or_else(|| name.strip_suffix("id"));
+    // A nested claim can be a label that the job has chosen.
+    !claim.starts_with('/') && thing.is_some_and(|thing| OWNED.contains(&thing))
+}
+
+fn has_uuid(text: &str) -> bool {
+    let mut words = text.split(|c: char| !c.is_ascii_hexdigit() && c != '-');
+    words.any(|word| word.split('-').map(str::len).eq([8, 4, 4, 4, 12]))
+}
+
+fn names_owner(provider: &Provider, claim: &str, pattern: &str) -> bool {
     let is_exact = !pattern.contains('*');
     let fixed = pattern.split('*').next().unwrap_or_default();
     let has_owner = |path: &str| path.find('/').is_some_and(|at| at > 0);
     if claim == "sub" {
         let path = fixed.strip_prefix("repo:").or_else(|| fixed.strip_prefix("project_path:"));
         // Any GitHub repository can choose a subject that leaves out its own name.
-        return path.is_some_and(has_owner) || is_exact && issuer != GITHUB;
+        return path.is_some_and(has_owner)
+            || (is_exact || has_uuid(fixed)) && provider.issuer != GITHUB;
     }
-    OWNER_CLAIMS.contains(&claim) && is_exact
+    (OWNER_CLAIMS.contains(&claim) || is_owner_id(claim) || claim == provider.owner_claim)
+        && is_exact
         || PATH_CLAIMS.contains(&claim) && (is_exact || has_owner(fixed))
 }
 
@@ -204,9 +240,40 @@ mod tests {
     }
 
     #[test]
+    fn an_address_from_google_counts_only_if_google_hosts_it() {
+        for (email, hd, expected) in [
+            ("ada@acme.test", None, false),
+            ("ada@acme.test", Some("acme.test"), true),
+            ("ada@gmail.com", None, true),
+        ] {
+            for iss in GOOGLE {
+                let claims = json!({"iss": iss, "email": email, "email_verified": true, "hd": hd});
+                assert_eq!(Conditions::of(&[format!("email={email}")]).matches(&claims), expected);
+            }
+        }
+    }
+
+    #[test]
     fn a_rule_for_a_shared_issuer_must_name_an_owner() {
-        let is_wide =
-            |issuer, text| Conditions::of(&list(text)).too_wide(issuer, issuer == GITHUB).is_some();
+        const GOOGLE: &str = super::GOOGLE[0];
+        let is_wide = |issuer: &str, text| {
+            let kind = if issuer == GOOGLE { Kind::People } else { Kind::Ci };
+            let (issuer, owner_claim) = (issuer.to_owned(), "prj".to_owned());
+            let provider = Provider { issuer, kind, owner_claim, ..Provider::default() };
+            Conditions::of(&list(text)).too_wide(&provider).is_some()
+        };
+        for (conditions, expected) in [
+            ("repositoryUuid={1} branchName=main", false),
+            ("oidc.circleci.com/project-id=1", false),
+            ("sub={3a2f5b1c-7d4e-4f6a-9b8c-0d1e2f3a4b5c}:*", false),
+            ("prj=1", false),
+            ("prj=*", true),
+            ("sub=org/*", true),
+            ("workspaceUuid=* branchName=main runner_id=1", true),
+            ("repo_property_workspace_id=1 /tags/project_id=1", true),
+        ] {
+            assert_eq!(is_wide("https://ci.test", conditions), expected, "{conditions}");
+        }
         for wide in [
             "ref=refs/heads/main",
             "repository=*",

@@ -26,6 +26,8 @@ pub(crate) fn providers() -> CliGroup {
             CliArg::flag("consoleUrl", "For people: show a button in the console at this address")
                 .value_name("URL"),
             CliArg::flag("audience", "For CI jobs: the audience that they request"),
+            CliArg::flag("ownerClaim", "For CI jobs: a further claim that names their owner")
+                .value_name("CLAIM"),
             CliArg::flag("caPem", "CA certificates of the provider [default: the system's]")
                 .long("ca-file")
                 .file(file),

@@ -132,6 +132,9 @@ struct SigninProgress {
     session: Option<SigninSession>,
     /// Whether to wait five seconds longer between polls from now on.
     slow_down: bool,
+    /// Why the provider could not be asked this time. Keep polling.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
 }
 
 /// Input of `signin.jwt`.
@@ -219,7 +222,13 @@ where
         let from = cx.principal.name.clone();
         let work = run(issuers.clone(), cx, input);
         Box::pin(async move {
+            // The replica has already repeated its calls to the provider.
+            let settled = |error: Error| Error {
+                retryable: error.retryable && error.code != Code::ProviderError,
+                ..error
+            };
             work.await
+                .map_err(settled)
                 .inspect_err(|error| tracing::warn!(%from, step = name, %error, "sign-in refused"))
         })
     };
@@ -323,10 +332,18 @@ async fn admit(
         claims::unusable(&person.claims, name).is_some()
             && !claims::is_left_out(&person.claims, name)
     });
-    if lacks_claim || LABELS.iter().all(|name| person.claims.get(name).is_none()) {
-        issuer.complete(&mut person).await?;
+    let mut warning = None;
+    if (lacks_claim || LABELS.iter().all(|name| person.claims.get(name).is_none()))
+        && let Err(error) = issuer.complete(&mut person).await
+    {
+        if !session::suffices(cx.context.store.view(), &issuer.provider, &person.claims)? {
+            return Err(error);
+        }
+        warning = Some(format!("only the ID token's claims were used: {}", error.detail));
     }
-    request.start(cx, &issuer.provider, &person.claims).await
+    let mut session = request.start(cx, &issuer.provider, &person.claims).await?;
+    session.warnings.extend(warning);
+    Ok(session)
 }
 
 async fn device(
@@ -335,11 +352,11 @@ async fn device(
     input: BeginDeviceSignin,
 ) -> Result<DeviceSignin> {
     let (issuer, secret) = open(&issuers, &cx, &input.provider)?;
-    let details = issuer.device(secret).await?;
+    let (details, device_code) = issuer.device(secret).await?;
     Ok(DeviceSignin {
         url: details.verification_uri().url().to_string(),
         user_code: details.user_code().secret().replace(char::is_control, ""),
-        device_code: details.device_code().secret().clone(),
+        device_code,
         interval_seconds: details.interval().as_secs(),
         expires_in_seconds: details.expires_in().as_secs(),
     })
@@ -358,11 +375,15 @@ async fn poll(
         None => match issuer.poll(&input.device_code, secret).await? {
             Polled::Done(person) => admit(&cx, &issuer, &request, person).await?,
             Polled::Pending { slow_down } => {
-                return Ok(SigninProgress { session: None, slow_down });
+                return Ok(SigninProgress { session: None, slow_down, warning: None });
+            }
+            Polled::Unavailable(error) => {
+                let warning = Some(error.detail);
+                return Ok(SigninProgress { session: None, slow_down: true, warning });
             }
         },
     };
-    Ok(SigninProgress { session: Some(session), slow_down: false })
+    Ok(SigninProgress { session: Some(session), slow_down: false, warning: None })
 }
 
 async fn jwt(issuers: Arc<Issuers>, cx: MethodContext, input: JwtSignin) -> Result<SigninSession> {

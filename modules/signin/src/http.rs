@@ -1,27 +1,36 @@
 //! Bounded HTTP calls to an identity provider. `SIGN-4`
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use futures::future::BoxFuture;
-use oauth2::{AsyncHttpClient, HttpRequest, HttpResponse};
+use oauth2::{HttpRequest, HttpResponse};
 use palisade_contract::{Code, Error, Result};
 use palisade_provider::http::is_allowed_url;
+use palisade_state::Rt;
 use serde::de::DeserializeOwned;
 
 const TIME_LIMIT: Duration = Duration::from_secs(5);
 const BYTES_MAX: usize = 1 << 20;
+/// The pauses before a request is repeated. None begins after [`TIME_LIMIT`].
+const PAUSES_MS: [u64; 3] = [250, 1000, 2000];
 
 /// The client for one sign-in.
 pub(crate) struct Http {
     pub provider: String,
     pub client: reqwest::Client,
-    /// The last failure. The OAuth library's device flow would hide it.
-    pub failure: Mutex<Option<Error>>,
+    pub rt: Rt,
     /// Counts the sign-ins in progress.
     pub _counted: Arc<()>,
+}
+
+/// The `error` of an OAuth response, or the empty string.
+pub(crate) fn error_code(response: &HttpResponse) -> String {
+    let body = serde_json::from_slice(response.body()).unwrap_or_default();
+    crate::claims::text(&body, "error").to_owned()
+}
+
+fn is_busy(response: &HttpResponse) -> bool {
+    response.status().is_server_error()
+        || response.status() == 429 && error_code(response) != "slow_down"
 }
 
 impl Http {
@@ -35,11 +44,34 @@ impl Http {
         ))
     }
 
-    pub fn take_failure(&self) -> Option<Error> {
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner).take()
+    /// The same for a failure that may pass. Only these errors are retryable.
+    fn outage(&self, what: String) -> Error {
+        Error { retryable: true, ..self.error(what) }
     }
 
-    async fn send(&self, request: HttpRequest) -> Result<HttpResponse> {
+    /// Sends a request, with a user and password for HTTP Basic, and repeats it during a short outage.
+    pub async fn send(
+        &self,
+        request: HttpRequest,
+        basic: Option<(String, String)>,
+    ) -> Result<HttpResponse> {
+        let end = self.rt.now() + TIME_LIMIT;
+        for pause in PAUSES_MS.map(Duration::from_millis) {
+            match self.send_once(request.clone(), basic.as_ref()).await {
+                Err(error) if error.retryable && self.rt.now() + pause < end => {
+                    self.rt.sleep(pause).await;
+                }
+                result => return result,
+            }
+        }
+        self.send_once(request, basic.as_ref()).await
+    }
+
+    async fn send_once(
+        &self,
+        request: HttpRequest,
+        basic: Option<&(String, String)>,
+    ) -> Result<HttpResponse> {
         let url = request.uri().to_string();
         let url = url.split('?').next().unwrap_or_default();
         if !is_allowed_url(url) {
@@ -47,15 +79,18 @@ impl Http {
         }
         let failed = |error: reqwest::Error| {
             if error.is_timeout() {
-                return self.error(format!("{url:.200} did not answer within {TIME_LIMIT:?}"));
+                return self.outage(format!("{url:.200} did not answer within {TIME_LIMIT:?}"));
             }
             let error: &dyn std::error::Error = &error.without_url();
             let cause = std::iter::successors(Some(error), |error| error.source()).last();
-            self.error(format!("cannot reach {url:.200}: {}", cause.unwrap_or(error)))
+            self.outage(format!("cannot reach {url:.200}: {}", cause.unwrap_or(error)))
         };
-        let mut request = reqwest::Request::try_from(request).map_err(failed)?;
-        *request.timeout_mut() = Some(TIME_LIMIT);
-        let mut received = self.client.execute(request).await.map_err(failed)?;
+        let request = reqwest::Request::try_from(request).map_err(failed)?;
+        let mut request = reqwest::RequestBuilder::from_parts(self.client.clone(), request);
+        if let Some((user, password)) = basic {
+            request = request.basic_auth(user, Some(password));
+        }
+        let mut received = request.timeout(TIME_LIMIT).send().await.map_err(failed)?;
         let mut response = HttpResponse::default();
         *response.status_mut() = received.status();
         *response.headers_mut() = received.headers().clone();
@@ -64,6 +99,9 @@ impl Http {
                 return Err(self.error(format!("the response of {url:.200} is larger than 1 MiB")));
             }
             response.body_mut().extend_from_slice(&chunk);
+        }
+        if is_busy(&response) {
+            return Err(self.outage(format!("{url:.200} answered {}", response.status())));
         }
         Ok(response)
     }
@@ -75,30 +113,11 @@ impl Http {
             request = request.header("authorization", format!("Bearer {token}"));
         }
         let request = request.body(vec![]);
-        let response = self.send(request.map_err(|error| self.error(error))?).await?;
+        let response = self.send(request.map_err(|error| self.error(error))?, None).await?;
         if !response.status().is_success() {
             return Err(self.error(format!("{url:.200} answered {}", response.status())));
         }
         serde_json::from_slice(response.body())
             .map_err(|_| self.error(format!("{url:.200} did not return the expected JSON")))
-    }
-}
-
-/// A request of the OAuth library has failed. [`Http::take_failure`] says why.
-#[derive(Debug, thiserror::Error)]
-#[error("the request failed")]
-pub(crate) struct Failed;
-
-impl<'c> AsyncHttpClient<'c> for Http {
-    type Error = Failed;
-    type Future = BoxFuture<'c, Result<HttpResponse, Failed>>;
-
-    fn call(&'c self, request: HttpRequest) -> Self::Future {
-        Box::pin(async move {
-            self.send(request).await.map_err(|error| {
-                *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
-                Failed
-            })
-        })
     }
 }

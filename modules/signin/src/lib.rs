@@ -12,6 +12,7 @@
 
 mod claims;
 mod cli;
+mod client_auth;
 mod flows;
 mod http;
 mod oauth;
@@ -19,6 +20,9 @@ mod providers;
 mod rules;
 mod session;
 mod verify;
+
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 

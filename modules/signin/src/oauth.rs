@@ -8,10 +8,10 @@ use futures::{
     future::{Either, pending, select},
 };
 use oauth2::{
-    AuthType, AuthUrl, AuthorizationCode, Client, ClientId, ClientSecret, CsrfToken,
-    DeviceAuthorizationUrl, ExtraTokenFields, PkceCodeChallenge, PkceCodeVerifier, RedirectUrl,
-    RequestTokenError, Scope, StandardDeviceAuthorizationResponse, StandardRevocableToken,
-    StandardTokenResponse, TokenResponse, TokenUrl,
+    AuthUrl, AuthorizationCode, Client, ClientId, CsrfToken, DeviceAuthorizationUrl,
+    ExtraTokenFields, PkceCodeChallenge, PkceCodeVerifier, RedirectUrl, RequestTokenError, Scope,
+    StandardDeviceAuthorizationResponse, StandardRevocableToken, StandardTokenResponse,
+    TokenResponse, TokenUrl,
     basic::{
         BasicErrorResponse, BasicRevocationErrorResponse, BasicTokenIntrospectionResponse,
         BasicTokenType,
@@ -26,9 +26,12 @@ use sha2::{Digest, Sha256};
 
 use crate::{
     claims::text,
-    http::Failed,
-    verify::{Discovery, Issuer, refused},
+    client_auth::{Failed, Transport},
+    verify::{Issuer, refused},
 };
+
+/// Separates a device code from its PKCE verifier. The client keeps both, and a device code has no control character.
+const VERIFIER: char = '\t';
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct IdToken {
@@ -55,7 +58,11 @@ pub(crate) struct Person {
 /// The result of one poll of the device flow.
 pub(crate) enum Polled {
     Done(Person),
-    Pending { slow_down: bool },
+    Pending {
+        slow_down: bool,
+    },
+    /// The provider is unavailable, and the device code can still be used.
+    Unavailable(Error),
 }
 
 /// One browser sign-in. Its state, nonce and PKCE verifier derive from a secret that only the client holds.
@@ -98,16 +105,8 @@ impl Flow<'_> {
 }
 
 impl Issuer {
-    fn client(&self, discovery: &Discovery, secret: Option<String>) -> OidcClient {
-        let client = OidcClient::new(ClientId::new(self.provider.audience.clone()));
-        let methods = &discovery.token_endpoint_auth_methods_supported;
-        // Providers disagree on how a secret is encoded in the header, but not on the body.
-        let in_body = methods.iter().any(|method| method == "client_secret_post");
-        let how = if in_body { AuthType::RequestBody } else { AuthType::BasicAuth };
-        match secret {
-            Some(secret) => client.set_client_secret(ClientSecret::new(secret)).set_auth_type(how),
-            None => client,
-        }
+    fn client(&self) -> OidcClient {
+        OidcClient::new(ClientId::new(self.provider.audience.clone()))
     }
 
     fn endpoint<T>(
@@ -126,8 +125,12 @@ impl Issuer {
         std::iter::once("openid".to_owned()).chain(more).map(Scope::new).collect()
     }
 
-    fn failed<T: oauth2::ErrorResponse>(&self, error: RequestTokenError<Failed, T>) -> Error {
-        if let Some(failure) = self.http.take_failure() {
+    fn failed<T: oauth2::ErrorResponse>(
+        &self,
+        http: &Transport,
+        error: RequestTokenError<Failed, T>,
+    ) -> Error {
+        if let Some(failure) = http.take_failure() {
             return failure;
         }
         let response = match error {
@@ -139,7 +142,7 @@ impl Issuer {
         let said = format!("it answered {code:.60}: {words:.300}").replace(char::is_control, " ");
         let error = self.http.error(said.trim_end_matches([':', ' ']));
         match code {
-            "invalid_grant" | "expired_token" | "access_denied" => {
+            "invalid_grant" | "expired_token" | "access_denied" | "authorization_declined" => {
                 Error { code: Code::Unauthenticated, ..error }
                     .hint("the code has expired, was already used or was declined; sign in again")
             }
@@ -156,7 +159,7 @@ impl Issuer {
         let discovery = &self.published().await?.discovery;
         let url = self.endpoint(discovery.authorization_endpoint.as_ref(), "sign-in", AuthUrl::new);
         let verifier = PkceCodeVerifier::new(flow.derive(self, "verifier"));
-        let client = self.client(discovery, None).set_auth_uri(url?).set_redirect_uri(redirect);
+        let client = self.client().set_auth_uri(url?).set_redirect_uri(redirect);
         let request = client
             .authorize_url(|| CsrfToken::new(flow.state(self)))
             .add_scopes(self.scopes())
@@ -172,13 +175,15 @@ impl Issuer {
         secret: Option<String>,
     ) -> Result<Person> {
         let redirect = flow.redirect(self)?;
-        let discovery = &self.published().await?.discovery;
+        let published = self.published().await?;
+        let (discovery, http) = (&published.discovery, Transport::new(self, &published, secret));
         let url = self.endpoint(discovery.token_endpoint.as_ref(), "tokens", TokenUrl::new)?;
-        let client = self.client(discovery, secret).set_token_uri(url).set_redirect_uri(redirect);
+        let client = self.client().set_token_uri(url).set_redirect_uri(redirect);
         let request = client
             .exchange_code(AuthorizationCode::new(code.to_owned()))
             .set_pkce_verifier(PkceCodeVerifier::new(flow.derive(self, "verifier")));
-        let tokens = request.request_async(&self.http).await.map_err(|error| self.failed(error))?;
+        let tokens =
+            request.request_async(&http).await.map_err(|error| self.failed(&http, error))?;
         let person = self.person(&tokens).await?;
         if text(&person.claims, "nonce") != flow.derive(self, "nonce") {
             return Err(refused("it belongs to another sign-in", "sign in again"));
@@ -186,23 +191,45 @@ impl Issuer {
         Ok(person)
     }
 
+    /// Begins the device flow. Returns the provider's response, and the code for [`Self::poll`].
     pub async fn device(
         &self,
         secret: Option<String>,
-    ) -> Result<StandardDeviceAuthorizationResponse> {
-        let discovery = &self.published().await?.discovery;
+    ) -> Result<(StandardDeviceAuthorizationResponse, String)> {
+        let published = self.published().await?;
+        let (discovery, http) = (&published.discovery, Transport::new(self, &published, secret));
         let url = discovery.device_authorization_endpoint.as_ref();
         let url = self.endpoint(url, "the device flow", DeviceAuthorizationUrl::new)?;
-        let client = self.client(discovery, secret).set_device_authorization_url(url);
-        let request = client.exchange_device_code().add_scopes(self.scopes());
-        request.request_async(&self.http).await.map_err(|error| self.failed(error))
+        let client = self.client().set_device_authorization_url(url);
+        let request = || client.exchange_device_code().add_scopes(self.scopes());
+        let (mut result, mut suffix) = (request().request_async(&http).await, String::new());
+        // PKCE is no part of the standard flow, and discovery does not say whether a client needs it there.
+        if let Err(RequestTokenError::ServerResponse(refusal)) = &result
+            && matches!(refusal.error().as_ref(), "invalid_request" | "invalid_grant")
+        {
+            let (challenge, verifier) = PkceCodeChallenge::new_random_sha256();
+            suffix = format!("{VERIFIER}{}", verifier.secret());
+            let request = request()
+                .add_extra_param("code_challenge", challenge.as_str().to_owned())
+                .add_extra_param("code_challenge_method", "S256");
+            result = request.request_async(&http).await;
+        }
+        let details: StandardDeviceAuthorizationResponse =
+            result.map_err(|error| self.failed(&http, error))?;
+        let code = format!("{}{suffix}", details.device_code().secret());
+        Ok((details, code))
     }
 
     /// Polls once. The client does the waiting, so that no replica keeps any state.
-    pub async fn poll(&self, device_code: &str, secret: Option<String>) -> Result<Polled> {
-        let discovery = &self.published().await?.discovery;
+    pub async fn poll(&self, code: &str, secret: Option<String>) -> Result<Polled> {
+        let (device_code, verifier) = code.split_once(VERIFIER).unwrap_or((code, ""));
+        let published = match self.published().await {
+            Err(error) if error.retryable => return Ok(Polled::Unavailable(error)),
+            published => published?,
+        };
+        let (discovery, http) = (&published.discovery, Transport::new(self, &published, secret));
         let url = self.endpoint(discovery.token_endpoint.as_ref(), "tokens", TokenUrl::new)?;
-        let client = self.client(discovery, secret).set_token_uri(url);
+        let client = self.client().set_token_uri(url);
         let details: StandardDeviceAuthorizationResponse = serde_json::from_value(json!({
             "device_code": device_code, "user_code": "", "expires_in": 60, "interval": 1,
             "verification_uri": self.provider.issuer,
@@ -214,13 +241,17 @@ impl Issuer {
             let _ = sender.unbounded_send(wait);
             pending()
         };
-        let request = client.exchange_device_access_token(&details);
-        match select(pin!(request.request_async(&self.http, wait, None)), waits.next()).await {
+        let mut request = client.exchange_device_access_token(&details);
+        if !verifier.is_empty() {
+            request = request.add_extra_param("code_verifier", verifier);
+        }
+        match select(pin!(request.request_async(&http, wait, None)), waits.next()).await {
             Either::Left((tokens, _)) => {
-                let tokens = tokens.map_err(|error| self.failed(error))?;
+                let tokens = tokens.map_err(|error| self.failed(&http, error))?;
                 Ok(Polled::Done(self.person(&tokens).await?))
             }
-            Either::Right((wait, _)) => match self.http.take_failure() {
+            Either::Right((wait, _)) => match http.take_failure() {
+                Some(error) if error.retryable => Ok(Polled::Unavailable(error)),
                 Some(error) => Err(error),
                 None => Ok(Polled::Pending { slow_down: wait > Some(details.interval()) }),
             },

@@ -7,7 +7,7 @@ use palisade_contract::{
     id::{NAME_RULE, is_name},
     input::Nothing,
     secrets::{KeptSecret, SecretBytes, SecretRef},
-    upgrade::require_upgraded,
+    upgrade::{require_release, require_upgraded},
 };
 use palisade_iam::sessions;
 use palisade_provider::http::{SystemHttp, is_allowed_url};
@@ -62,6 +62,9 @@ pub(crate) struct Provider {
     pub session_seconds: u64,
     /// Whether tenant administrators may write rules for it.
     pub tenant_rules: bool,
+    /// A further claim that names a CI job's repository or its owner.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub owner_claim: String,
     /// The principals that have changed it, and their creators.
     pub configured_by: BTreeSet<String>,
 }
@@ -108,6 +111,9 @@ struct SetIdentityProvider {
     session_seconds: Option<u64>,
     /// Whether tenant administrators may write rules for it. Default: false.
     tenant_rules: Option<bool>,
+    /// A claim that names a CI job's repository or its owner, if rules do not accept it by its
+    /// name. An empty one removes it.
+    owner_claim: Option<String>,
 }
 
 /// The console's address without a trailing slash. An address without a path means `/ui`.
@@ -136,6 +142,8 @@ impl Check for SetIdentityProvider {
         }
         refuse(!self.client_id.iter().all(is_word), "clientId", word);
         refuse(!self.audience.iter().all(is_word), "audience", word);
+        let is_bad = |claim: &String| !claim.is_empty() && (!is_word(claim) || claim.contains('='));
+        refuse(self.owner_claim.iter().any(is_bad), "ownerClaim", "must be a claim's name");
         let both = "is for CI jobs, and clientId is for people; add a provider for each";
         refuse(self.audience.is_some() && self.client_id.is_some(), "audience", both);
         let scopes = self.scopes.as_deref().unwrap_or_default();
@@ -255,13 +263,18 @@ fn check_kind(old: &Provider, input: &SetIdentityProvider, problems: &mut Proble
     for (at, _) in for_people.into_iter().filter(|(_, given)| *given && old.kind == Kind::Ci) {
         problems.add(at, "does not apply to a provider for CI jobs");
     }
-    if old.kind == Kind::People && input.audience.is_some() {
-        problems.add("/audience", "does not apply to a provider for people");
+    for (at, value) in [("/audience", &input.audience), ("/ownerClaim", &input.owner_claim)] {
+        if old.kind == Kind::People && value.is_some() {
+            problems.add(at, "does not apply to a provider for people");
+        }
     }
 }
 
 fn set(cx: &MethodContext, tx: &mut Tx, input: SetIdentityProvider) -> Result<Provider> {
     require_upgraded(tx.view(), crate::FEATURE)?;
+    if input.owner_claim.is_some() {
+        require_release(tx.view(), 4, "owner claims")?;
+    }
     let before = tx.get_versioned(&PROVIDERS, &input.provider)?;
     cx.check_if_match(before.as_ref().map_or(0, |row| row.stamp.modified_rev))?;
     // An admin of a provider can impersonate anyone who signs in through it.
@@ -284,6 +297,7 @@ fn set(cx: &MethodContext, tx: &mut Tx, input: SetIdentityProvider) -> Result<Pr
         console_url: console_url.unwrap_or(old.console_url),
         session_seconds: input.session_seconds.unwrap_or(old.session_seconds),
         tenant_rules: input.tenant_rules.unwrap_or(old.tenant_rules),
+        owner_claim: input.owner_claim.unwrap_or(old.owner_claim),
         ..old
     };
     row.configured_by.append(&mut sessions::creators(cx, tx)?);

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::{
     claims::{self, Conditions, text},
-    providers::{self, Kind, PROVIDERS},
+    providers::{self, PROVIDERS},
 };
 
 const READ: &str = "compute:role-bindings:read";
@@ -154,8 +154,7 @@ fn create(cx: &MethodContext, tx: &mut Tx, input: CreateSigninRule) -> Result<Ru
             "a cluster-admin can allow it: `palisade identity-provider set {name} --tenant-rules`"
         )));
     }
-    let is_ci = provider.kind == Kind::Ci;
-    if let Some(why) = Conditions::of(&input.claims).too_wide(&provider.issuer, is_ci) {
+    if let Some(why) = Conditions::of(&input.claims).too_wide(&provider) {
         let problem = Problem { pointer: "/claims".to_owned(), message: why.to_owned() };
         return Err(Error::invalid(vec![problem]));
     }

@@ -35,7 +35,7 @@ pub(crate) struct SigninSession {
     /// Expiry time.
     expires_at: String,
     /// Reasons why roles may be missing.
-    warnings: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// A request for a session.
@@ -73,6 +73,18 @@ fn identity(tx: &mut Tx, verified_by: &Provider, claims: &Value) -> Result<Ident
         }
     }
     Ok(identity)
+}
+
+/// Whether incomplete claims admit a person, and decide each rule that matched last time. An outage must not take roles
+/// from open sessions.
+pub(crate) fn suffices(view: View, provider: &Provider, claims: &Value) -> Result<bool> {
+    let mut trial = Tx::new(view);
+    let identity = identity(&mut trial, provider, claims)?;
+    let earlier = identity.earlier_grants(&mut trial)?;
+    let rules = trial.by_index(&RULES, "provider", &provider.name)?;
+    let held = rules.iter().filter(|(_, rule)| earlier.contains(&rule.grant));
+    let mut needed = held.flat_map(|(_, rule)| Conditions::of(&rule.claims).claims());
+    Ok(!identity.grants.is_empty() && needed.all(|name| claims::unusable(claims, name).is_none()))
 }
 
 /// The refusal shows the caller's own claims, and nothing of the patterns.

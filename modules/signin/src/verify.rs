@@ -13,7 +13,12 @@ use palisade_state::Rt;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::{claims::text, http::Http, providers::Provider};
+use crate::{
+    claims::{GOOGLE, text},
+    client_auth,
+    http::Http,
+    providers::Provider,
+};
 
 /// How long a document is cached, and so how long a withdrawn key is still accepted.
 const CACHED: Duration = Duration::from_secs(300);
@@ -46,6 +51,8 @@ struct KeySet {
 /// What a provider publishes.
 pub(crate) struct Published {
     pub discovery: Discovery,
+    /// How the provider last accepted the client secret.
+    pub accepted: Mutex<Option<client_auth::Method>>,
     keys: Vec<Jwk>,
     fetched: Duration,
     /// Whether a token with an unknown key caused the fetch.
@@ -86,8 +93,8 @@ impl Issuers {
             return Err(Error::new(Code::Unavailable, detail).hint("try again in a few seconds"));
         }
         let client = self.clients.client(&provider.ca_pem, None).map_err(Error::internal)?;
-        let (name, failure) = (provider.name.clone(), Mutex::default());
-        let http = Http { provider: name, client, failure, _counted: counted };
+        let http =
+            Http { provider: provider.name.clone(), client, rt: rt.clone(), _counted: counted };
         Ok(Issuer { issuers: self.clone(), rt: rt.clone(), provider, http })
     }
 }
@@ -143,7 +150,8 @@ impl Issuer {
         let set: KeySet = self.http.get(&discovery.jwks_uri, None).await?;
         let signing = set.keys.into_iter().filter(|key| text(key, "use") != "enc");
         let keys = signing.flat_map(serde_json::from_value).collect();
-        let published = Arc::new(Published { discovery, keys, fetched: self.rt.now(), is_refetch });
+        let (accepted, fetched) = (Mutex::default(), self.rt.now());
+        let published = Arc::new(Published { discovery, accepted, keys, fetched, is_refetch });
         self.issuers.with(&self.provider, |cached| cached.published = Some(published.clone()));
         Ok(published)
     }
@@ -175,7 +183,10 @@ impl Issuer {
         published: &Published,
     ) -> Option<Result<Value, ErrorKind>> {
         let mut validation = Validation::new(header.alg);
-        validation.set_issuer(&[&self.provider.issuer]);
+        match self.provider.issuer.as_str() {
+            issuer if GOOGLE.contains(&issuer) => validation.set_issuer(&GOOGLE),
+            issuer => validation.set_issuer(&[issuer]),
+        }
         validation.set_audience(&[&self.provider.audience]);
         validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
         validation.validate_nbf = true;

@@ -158,6 +158,9 @@ async fn on_another_device(client: &Client, provider: &str, hash: &str) -> Outco
         if polled["session"].is_object() {
             return Ok(polled["session"].take());
         }
+        if let Some(warning) = polled["warning"].as_str() {
+            output::say(format!("warning: {warning}; still trying"));
+        }
         seconds += if polled["slowDown"] == true { 5 } else { 0 };
     }
 }

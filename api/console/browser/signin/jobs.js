@@ -55,7 +55,7 @@ export async function jobs(target) {
     const [github, gitlab] = [...guide.matchAll(/ \|\n((?: {6,}\S.*\n)+)```/g)].map((found) => found[1]);
     const shared = { PALISADE_ADDR: target.addr, PALISADE_DOWNLOAD: `${issuer}/palisade` };
     const actions = { ACTIONS_ID_TOKEN_REQUEST_URL: `${issuer}/token?v=2`, ACTIONS_ID_TOKEN_REQUEST_TOKEN: "runner" };
-    const project = jwt({ project_id: "4242", ref: "main", ref_protected: "true" });
+    const project = jwt({ project_id: "4242", ref: "main", ref_type: "branch", ref_protected: "true" });
     const runs = [
       [github, { ...actions, PALISADE_CA: target.ca, RUNNER_TEMP: job.home }],
       [gitlab, { PALISADE_JWT: project, PALISADE_CA: `${job.home}/ca.pem`, TMPDIR: job.home }],
@@ -68,8 +68,11 @@ export async function jobs(target) {
     }
   });
 
-  await step("a tenant's job can plan a new app from a Compose file", async () => {
+  await step("a tenant's job can plan a new app from a Compose file, also if another tenant admits it", async () => {
+    await admin("tenant create lab");
+    await admin("signin-rule create all --provider ci --role viewer --tenant lab --claim repository=acme/shop");
     await job.ok(login, using(jwt()));
+    assert.match(await admin("event ls --tenant lab -o json"), /principal\.signed-in/);
     job.write("compose.yaml", "services: {db: {image: postgres}}\n");
     assert.match(await job.ok("diff -f compose.yaml --app new"), /db/);
   });

@@ -166,6 +166,12 @@ export async function people(target, browser) {
     await enter(page, "ada");
     await page.waitForURL(`${consoleUrl}workloads`);
     assert.equal(await active(), before + 1);
+    await admin(`secret set guarded --tenant shop --control-plane-only --from-file ${file}`);
+    await page.goto(`${consoleUrl}secrets`);
+    await page.locator("#secret").fill("guarded");
+    await page.locator("#value").fill("other");
+    for (const name of ["Set secret", "Confirm"]) await page.getByRole("button", { name }).click();
+    await page.getByText("the console cannot set this secret").waitFor();
     await page.getByRole("button", { name: "Sign out" }).click();
     await page.getByRole("link", { name: "Sign in with corp" }).waitFor();
     assert.equal(await active(), before);

@@ -10,6 +10,7 @@ use super::Page;
 use crate::{
     cache::Scan,
     format::{self, Fields as _, abridged, command},
+    links::{Links, Target},
     visit::{Fetched, PAGE_SIZE, Visit, url},
     widgets::{
         self, badge, card, card_with, facts, listed, notice, or_no_match, pager, scanned, search,
@@ -112,6 +113,7 @@ pub(super) async fn approval(visit: &Visit, id: &str) -> Fetched<Page> {
     let body = html! {
         div.columns #summary { (card("Details", details)) (card("What it does", widgets::code(&format::yaml(&approval[asked])))) }
         @if !targets.is_empty() { (card("What the calls resolve to", widgets::code(&format::yaml(&json!(targets))))) }
+        @if is_held { (plan(&approval)) }
         (card("Approvers", approvers))
     };
     let me = visit.principal.name.as_str();
@@ -129,6 +131,34 @@ pub(super) async fn approval(visit: &Visit, id: &str) -> Fetched<Page> {
     };
     let page = Page::new(title, command(&["approval", "show", id], &[]), body);
     Ok(Page { badges: status(approval.text("/state")), actions, ..page })
+}
+
+/// Each effect of a pending request, with every value in full.
+fn plan(approval: &Value) -> Markup {
+    if !approval.has("/plan") {
+        return notice(
+            "warn",
+            html! { "No plan was recorded, because an earlier release created this request." },
+        );
+    }
+    let effects = approval.items("/plan");
+    let rows = table(&["Action", "Resource", "Values"], effects, "", |effect| {
+        html! {
+            td { @if effect.has("/countsAs") { (badge("bad", effect.text("/action"))) } @else { (effect.text("/action")) } }
+            td { (effect.text("/subject")) div.muted { (effect.text("/id")) } }
+            td.wrap {
+                (effect.text("/note"))
+                @for field in effect.items("/fields") {
+                    div {
+                        (field.text("/path")) ": "
+                        @if field.has("/before") { code { (field.text("/before")) } " → " }
+                        @if field.has("/after") { code { (field.text("/after")) } } @else { "none" }
+                    }
+                }
+            }
+        }
+    });
+    html! { @if !effects.is_empty() { (card("Plan", rows)) } }
 }
 
 /// The newest numbered records, or those in the range that ends at the URL's `before`, and links to other pages.
@@ -189,7 +219,8 @@ fn verified(chain: &Value) -> Markup {
 
 pub(super) async fn events(visit: &Visit) -> Fetched<Page> {
     let (records, links) = numbered(visit, "events.list").await?;
-    let content = card("Events", html! { (event_table(visit, &records)) (links) });
+    let rows = event_table(visit, &records).await;
+    let content = card("Events", html! { (rows) (links) });
     Ok(frame(visit, "events", "event", content))
 }
 
@@ -225,11 +256,18 @@ pub(super) async fn tokens(visit: &Visit) -> Fetched<Page> {
     Ok(frame(visit, "tokens", "api-token", content))
 }
 
+fn event_subject(event: &Value) -> Target<'_> {
+    let kind = event.text("/subject").split('/').next().unwrap_or_default();
+    (kind, event.text("/data/name"), event.text("/tenant"))
+}
+
 /// Events, newest first.
-pub(super) fn event_table(visit: &Visit, events: &[Value]) -> Markup {
+pub(super) async fn event_table(visit: &Visit, events: &[Value]) -> Markup {
+    let mut subjects = std::collections::BTreeSet::from_iter(events.iter().map(event_subject));
+    subjects.retain(|(kind, ..)| matches!(*kind, "workload" | "instance" | "node"));
+    let links = Links::check(visit, subjects).await;
     let columns = ["When", "Event", "Subject", "Details"];
     table(&columns, events.iter().rev(), "No events here.", |event| {
-        let kind = event.text("/subject").split('/').next().unwrap_or_default();
         let name = event.text("/data/name");
         let fields = event.entries("/data").filter(|(field, value)| {
             *field != "name" && !value.cell("").is_empty() && !is_id(value.text(""))
@@ -239,9 +277,7 @@ pub(super) fn event_table(visit: &Visit, events: &[Value]) -> Markup {
             td { (event.text("/kind")) }
             td {
                 @if name.is_empty() { (event.text("/subject")) }
-                @else if matches!(kind, "workload" | "instance" | "node") {
-                    (widgets::link(&format!("{kind}s"), name, event.text("/tenant")))
-                } @else { (name) }
+                @else { (links.to(event_subject(event), name)) }
             }
             td.wrap { @for (field, value) in fields.take(5) { (widgets::pair(field, &value.cell(""))) } }
         }

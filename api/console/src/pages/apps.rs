@@ -6,6 +6,8 @@ use serde_json::{Value, json};
 use super::{Page, history::Subject, instance, routes};
 use crate::{
     format::{self, Fields as _, abridged, command},
+    links::{Links, Target},
+    restart,
     visit::{Fetched, PAGE_SIZE, Visit, url},
     widgets::{
         badge, bar, card, card_with, link, listed, notice, or_no_match, prose, search, status,
@@ -28,6 +30,11 @@ fn health(record: &Value) -> Markup {
 /// A running workload is as it should be, but a running deploy or step is still busy.
 fn progress(state: &str) -> Markup {
     badge(if state == "running" { "busy" } else { tone(state) }, state)
+}
+
+/// The job of a deploy or a member. Old jobs are deleted.
+fn job_of<'a>(app: &'a Value, record: &'a Value) -> Target<'a> {
+    ("job", record.text("/job"), app.text("/tenant"))
 }
 
 fn job_url(app: &Value, job: &str, step: &str) -> String {
@@ -65,17 +72,20 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
         (app.text("/state"), app.text("/message"), app.items("/instances"));
     let shows_steps =
         matches!(state, "deploying" | "removing" | "failed") && app.has("/deploy/steps/0");
+    let with_jobs = app.items("/history").iter().chain(app.items("/members"));
+    let jobs = with_jobs.map(|record| job_of(&app, record)).collect();
+    let jobs = Links::check(visit, jobs).await;
     let subject = Subject::of("app", &app);
     let body = html! {
         @if !message.is_empty() { (notice(tone(state), prose(message))) }
         @if shows_steps { (deploy(&app)) }
         @if app.has("/urls/0") { (card("URLs", urls(&app))) }
-        (card("Services", members(&app)))
+        (card("Services", members(&app, &jobs)))
         (card("Instances", instance::table(visit, &instances[..instances.len().min(PAGE_SIZE)], "Node")))
         (subject.usage(visit))
         (subject.logs(visit))
-        @if app.has("/volumes/0") { (card("Volumes", volumes(&app))) }
-        (card("Deploys", history(visit, &app)))
+        @if app.has("/volumes/0") { (card("Volumes", volumes(visit, &app))) }
+        (card("Deploys", history(visit, &app, &jobs)))
     };
     let cli = command(&["app", "show", name], &[("--tenant", app.text("/tenant"))]);
     Ok(Page { badges: status(state), actions: actions(visit, &app), ..Page::new(name, cli, body) })
@@ -99,6 +109,10 @@ fn actions(visit: &Visit, app: &Value) -> Markup {
     html! {
         @if app.text("/deploy/state") == "running" {
             (visit.action("Cancel", "jobs.cancel", cancel).confirm(format!("Stop this deploy of {name} where it is?")))
+        }
+        @if !restart::services(app).is_empty() && visit.may(restart::METHOD, &json!({ "tenant": tenant })) {
+            form.action data-post=(restart::PATH) data-input=(selector(app))
+                data-confirm={ "Restart all services of " (name) " at the same time?" } { button { "Restart" } }
         }
         @if visit.may("apps.up", &selector(app)) {
             a.button href=(url(&["up"], &[("app", name), ("tenant", tenant)])) { "Edit" }
@@ -144,7 +158,7 @@ fn urls(app: &Value) -> Markup {
     })
 }
 
-fn members(app: &Value) -> Markup {
+fn members(app: &Value, jobs: &Links) -> Markup {
     let columns = ["Service", "Kind", "Status", "Healthy", "Image", "Message"];
     table(&columns, app.items("/members"), "No services.", |member| {
         let (service, state) = (member.text("/service"), member.text("/state"));
@@ -154,7 +168,7 @@ fn members(app: &Value) -> Markup {
                 Some(url(&["workloads", member.text("/name")], &[("tenant", app.text("/tenant"))]))
             }
             "" => None,
-            job => Some(job_url(app, job, service)),
+            job => jobs.has(job_of(app, member)).then(|| job_url(app, job, service)),
         };
         html! {
             td.name { @if let Some(href) = href { a href=(href) { (service) } } @else { (service) } }
@@ -167,7 +181,7 @@ fn members(app: &Value) -> Markup {
     })
 }
 
-fn volumes(app: &Value) -> Markup {
+fn volumes(visit: &Visit, app: &Value) -> Markup {
     table(
         &["Name", "State", "Node", "Message"],
         app.items("/volumes").iter().take(PAGE_SIZE),
@@ -176,14 +190,14 @@ fn volumes(app: &Value) -> Markup {
             html! {
                 td.name { (volume.text("/name")) }
                 td { (status(volume.text("/state"))) }
-                td { (link("nodes", volume.text("/nodeName"), "")) }
+                td { (instance::node(visit, volume)) }
                 td.wrap.muted { (prose(volume.text("/message"))) }
             }
         },
     )
 }
 
-fn history(visit: &Visit, app: &Value) -> Markup {
+fn history(visit: &Visit, app: &Value, jobs: &Links) -> Markup {
     let columns = ["Version", "State", "Cause", "By", "When", "Message", "Action"];
     table(&columns, app.items("/history"), "", |deploy| {
         let version = deploy.number("/version");
@@ -197,7 +211,7 @@ fn history(visit: &Visit, app: &Value) -> Markup {
             && deploy["cause"] != "down"
             && deploy["version"] != app["version"];
         html! {
-            td.name { a href=(job_url(app, deploy.text("/job"), "")) { (version) } }
+            td.name { (jobs.to(job_of(app, deploy), &version.to_string())) }
             td { (progress(deploy.text("/state"))) }
             td { (deploy.text("/cause")) }
             td { (deploy.text("/createdBy")) }

@@ -27,6 +27,7 @@ use futures::future::{BoxFuture, FutureExt as _};
 use http::StatusCode;
 use maud::Markup;
 use palisade_contract::{Code, Error};
+use serde_json::json;
 
 use crate::{
     visit::{Fetched, Visit},
@@ -66,7 +67,7 @@ pub(crate) struct Section {
     methods: &'static [&'static str],
 }
 
-pub(crate) const SECTIONS: &[Section] = &[
+const SECTIONS: &[Section] = &[
     Section { title: "Overview", paths: &[], methods: &[] },
     Section { title: "Apps", paths: &["apps", "up"], methods: &["apps.list"] },
     Section {
@@ -97,6 +98,22 @@ impl Section {
         let position = allowed.or(self.methods.is_empty().then_some(0))?;
         Some(visit.link(self.paths.get(position..=position).unwrap_or_default(), &[]))
     }
+}
+
+/// The entries of the navigation. A tenant that runs on shared nodes gets none for nodes or machines.
+pub(crate) async fn sections(visit: &Visit) -> Vec<&'static Section> {
+    let mut shown = vec![];
+    for section in SECTIONS {
+        if let [method @ ("nodes.list" | machines::LIST)] = section.methods
+            && !visit.tenants.is_empty()
+            && let Some(Ok(list)) = visit.get_if_allowed(method, json!({ "limit": 1 })).await
+            && list["items"] == json!([])
+        {
+            continue;
+        }
+        shown.push(section);
+    }
+    shown
 }
 
 fn find<'a>(visit: &'a Visit, path: &[&'a str]) -> Option<BoxFuture<'a, Fetched<Page>>> {

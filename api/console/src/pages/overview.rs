@@ -37,6 +37,16 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
         visit.get_if_allowed("approvals.list", json!({ "state": "held", "limit": 10 })),
         visit.get_if_allowed("events.list", json!({ "limit": 8 })),
     );
+    let events = match events {
+        Some(Ok(list)) => Some(access::event_table(visit, list.items("/items")).await),
+        Some(Err(why)) => Some(problem(&why)),
+        None => None,
+    };
+    let is_tenant = !palisade_contract::scope::stored(&visit.tenant).is_empty();
+    let quota = if is_tenant { quota(visit).await } else { None };
+    // A tenant sees only the nodes that it owns, and most own none.
+    let has_none = |scan: &Scanned| matches!(&*scan.result, Ok(all) if all.number("/count") == 0);
+    let nodes = nodes.filter(|scan| !(is_tenant && scan.as_ref().is_none_or(has_none)));
     let all_events = html! { a href=(visit.link(&["events"], &[])) { "All events" } };
     let body = html! {
         @if visit.roles.is_empty() {
@@ -50,6 +60,7 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
                 })))
                 (card("Instances", scanned(visit, scan.as_ref(), instances)))
             }
+            @if let Some(quota) = quota { (card("Quota", quota)) }
             @if let Some(scan) = &nodes {
                 (card("Nodes", scanned(visit, scan.as_ref(), |totals| html! {
                     p.figure { (format::count(totals.number("/count"))) }
@@ -59,8 +70,8 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
             }
         }
         (card("Needs attention", attention(visit, [&workloads, &nodes, &findings], approvals.as_ref())))
-        @if let Some(events) = &events {
-            (card_with("Recent events", all_events, fetched(events, |list| access::event_table(visit, list.items("/items")))))
+        @if let Some(events) = events {
+            (card_with("Recent events", all_events, events))
         }
     };
     let cli = if findings.is_some() {
@@ -83,6 +94,40 @@ fn instances(totals: &Value) -> Markup {
             @if down == 1 { (badge("bad", "1 workload is down")) }
             @if down > 1 { (badge("bad", &format!("{} workloads are down", format::count(down)))) }
         }
+    }
+}
+
+async fn quota(visit: &Visit) -> Option<Markup> {
+    let usage = visit.get_if_allowed("tenants.usage", json!({})).await?;
+    let limits = visit.get("tenants.limits", json!({})).await;
+    let row = |name: &str, limit: &Value, unit: fn(f64) -> String| {
+        html! { @if let Some(limit) = limit.as_f64() { div.meter { span { (name) } span.muted { "up to " (unit(limit)) } } } }
+    };
+    Some(html! {
+        (fetched(&usage, used_quota))
+        (fetched(&limits, |limits| html! {
+            (row("Volumes", &limits["volumeQuota"], format::bytes))
+            (row("Uploads", &limits["uploadQuota"], format::bytes))
+            (row("Host names", &limits["hostQuota"], format::decimal))
+        }))
+    })
+}
+
+fn used_quota(usage: &Value) -> Markup {
+    let row = |name: &str, field: &str, unit: fn(f64) -> String| {
+        let used = usage["used"][field].real("");
+        match usage["quotas"][field].as_f64() {
+            Some(limit) => meter(name, used, limit, unit),
+            None => {
+                html! { div.meter { span { (name) } span.muted { (unit(used)) ", no limit" } } }
+            }
+        }
+    };
+    html! {
+        (row("CPU", "cpu", format::decimal))
+        (row("Memory", "memory", format::bytes))
+        (row("Workloads", "workloads", format::decimal))
+        (row("Instances", "instances", format::decimal))
     }
 }
 

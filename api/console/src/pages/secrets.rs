@@ -1,13 +1,13 @@
 //! The names of secrets, and what uses them. No method returns a value.
 
-use maud::html;
+use maud::{Markup, html};
 use serde_json::{Value, json};
 
 use super::Page;
 use crate::{
     format::{Fields as _, abridged, command},
     visit::{Fetched, Visit},
-    widgets::{card_with, listed, or_no_match, search, time},
+    widgets::{card, card_with, listed, or_no_match, search, time},
 };
 
 pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
@@ -30,6 +30,26 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
             td { @if users.is_empty() { (delete) } }
         }
     });
-    let body = card_with("All secrets", search(visit, "Name"), rows);
+    let body = html! {
+        (card_with("All secrets", search(visit, "Name"), rows))
+        @if visit.may_list("secrets.set") { (card("Set a secret", form(visit))) }
+    };
     Ok(Page::new("Secrets", command(&["secret", "ls"], &[("--tenant", &visit.tenant)]), body))
+}
+
+fn form(visit: &Visit) -> Markup {
+    html! {
+        form.editor data-keep data-post="call/secrets.set" data-input=(json!({ "tenant": visit.tenant })) autocomplete="off"
+            data-confirm="Set this secret? If it exists, its present value cannot be recovered." {
+            label.muted for="secret" { "Name" }
+            input #secret name="secret" required;
+            @if visit.tenant.is_empty() {
+                label.muted for="tenant" { "Tenant, or empty for the cluster" }
+                input #tenant name="tenant";
+            }
+            label.muted for="value" { "Value" }
+            textarea #value name="value" rows="3" spellcheck="false" autocapitalize="off" required {}
+            button.primary { "Set secret" }
+        }
+    }
 }

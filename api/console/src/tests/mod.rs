@@ -1,4 +1,5 @@
 mod changes;
 mod pages;
 mod sessions;
+mod tenants;
 mod world;

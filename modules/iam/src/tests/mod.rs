@@ -6,6 +6,7 @@ mod escalation;
 mod matrix;
 mod principals;
 mod sessions;
+mod signin_scope;
 mod taking;
 mod tokens;
 mod uses;

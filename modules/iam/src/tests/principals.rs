@@ -172,6 +172,7 @@ fn records_of_before_there_were_principals_are_read() {
 #[test]
 fn a_bindings_id_tells_all_of_it() {
     let row = |principal: &str, role: &str, tenant: &str| BindingRow {
+        grants: None,
         principal: principal.into(),
         role: role.into(),
         tenant: tenant.into(),

@@ -1,0 +1,40 @@
+//! The console as a tenant's user sees it.
+
+use serde_json::json;
+
+use super::world::{World, between, until};
+use crate::format::Fields as _;
+
+#[tokio::test]
+async fn a_tenant_sees_its_quota_and_no_link_to_what_is_gone() {
+    let world = World::start().await;
+    world.call("tenants.create", json!({ "name": "acme", "quotas": { "instances": 7 } })).await;
+    world.apply("web", "acme").await;
+    let gone = world.server.envelope().context().commit(|tx| {
+        for kind in ["workload", "instance", "node"] {
+            tx.publish("test.removed", "acme", format!("{kind}/1"), &json!({ "name": "old" }));
+        }
+        Ok(())
+    });
+    gone.await.unwrap();
+    let user = world.user("operator", Some("acme")).await;
+    until(&mut user.live("/").await, "<p class=\\\"figure\\\">1<").await;
+    let page = user.page("/").await;
+    assert!(between(&page, "id=\"quota\"", "</section>").contains("1 of 7"), "{page}");
+    assert!(!page.contains("Nodes") && !page.contains("Allocated"), "{page}");
+    assert!(page.contains(">old<") && page.contains("href=\"workloads/web"), "{page}");
+    for link in page.split("<a href=\"").skip(1) {
+        user.page(&format!("/{}", between(link, "", "\"").replace("&amp;", "&"))).await;
+    }
+}
+
+#[tokio::test]
+async fn an_app_without_services_is_not_reported_as_restarted() {
+    let world = World::start().await;
+    let workloads = json!([{ "name": "web", "task": { "command": ["true"] } }]);
+    world.call("apps.up", json!({ "app": "shop", "workloads": workloads })).await;
+    let user = world.user("operator", None).await;
+    let refused = user.post("/restart-app", json!({ "app": "shop" })).await;
+    let problem: serde_json::Value = refused.json().await.unwrap();
+    assert_eq!(problem.text("/detail"), "the app has no deployed services");
+}
