@@ -46,7 +46,12 @@ pub fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
                 row.consumer
             ));
         } else if !row.message.is_empty() {
-            failing.push(format!("credential {id} of {}: {}", row.consumer, row.message));
+            let tenant = if row.tenant.is_empty() {
+                String::new()
+            } else {
+                format!(" in tenant {}", row.tenant)
+            };
+            failing.push(format!("credential {id} of {}{tenant}: {}", row.consumer, row.message));
         }
     }
     let details = "`palisade bundle-plan NODE` shows the details";

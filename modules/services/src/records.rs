@@ -371,6 +371,22 @@ pub struct Credential {
     pub serial: u64,
     /// Why the provider's command failed, or cannot run.
     pub message: String,
+    /// How often the command has not succeeded within its time limit.
+    #[serde(default)]
+    pub timeouts: u32,
+    /// Set while the provider's node reports the command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deadline: Option<Deadline>,
+}
+
+/// When an attempt of a provider's command must have succeeded.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Deadline {
+    /// The instance that runs it.
+    pub instance: InstanceId,
+    /// Logical milliseconds.
+    pub at_ms: u64,
 }
 
 impl Credential {
@@ -393,6 +409,8 @@ impl Credential {
             stage: Stage::New,
             serial: 0,
             message: String::new(),
+            timeouts: 0,
+            deadline: None,
         }
     }
 

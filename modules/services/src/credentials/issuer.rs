@@ -46,7 +46,7 @@ fn of_workload(cx: &Context, view: &View, mut row: Credential) -> Result<Option<
             if row.stage == Stage::Issued {
                 (row.stage, row.is_reissue) = (Stage::Issuing, true);
             }
-            (row.issuer, row.message) = (Some(found), String::new());
+            (row.issuer, row.message, row.timeouts) = (Some(found), String::new(), 0);
         }
         Err(_) if row.stage == Stage::Issued => {}
         // The user would work again when the provider returns to its data.

@@ -8,6 +8,7 @@
 //!   nodes, and in no other.
 
 mod issuer;
+mod slots;
 pub mod workloads;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -37,9 +38,6 @@ const SECRET_PREFIX: &str = "credential.";
 
 /// Credentials that one transaction changes at most.
 const BATCH_MAX: usize = 20;
-
-/// Commands that one provider's node runs at a time.
-const RUNNING_MAX: usize = 4;
 
 /// How soon a tenant that has too many secrets is tried again.
 const QUOTA_RETRY: Duration = Duration::from_secs(30);
@@ -87,7 +85,7 @@ fn retire(tx: &mut Tx, id: &String, row: &Credential) -> Result<()> {
         return Ok(tx.delete(&CREDENTIALS, id)?);
     }
     let (stage, message) = (Stage::Revoking, String::new());
-    store(tx, id, &Credential { stage, message, issuer: None, ..row.clone() })?;
+    store(tx, id, &Credential { stage, message, issuer: None, timeouts: 0, ..row.clone() })?;
     Ok(tx.enqueue(KIND, id)?)
 }
 
@@ -159,6 +157,11 @@ fn command_of(id: &str, row: &Credential) -> Result<Option<InstanceSpec>> {
         Some(issuer) => instance::id(&(id, row.serial, verb, issuer))?,
         None => instance::id(&(id, row.serial, verb, command))?,
     };
+    // Each attempt is an instance of its own, so that the exit of one that was stopped cannot count as a success.
+    let instance = match row.timeouts {
+        0 => instance,
+        timeouts => instance::id(&(instance, timeouts))?,
+    };
     let mut spec = instance::spec(instance, &row.provider.name, verb, command.clone());
     spec.restart.mode = RestartMode::OnFailure;
     spec.env = BTreeMap::from([
@@ -168,19 +171,18 @@ fn command_of(id: &str, row: &Credential) -> Result<Option<InstanceSpec>> {
     Ok(Some(spec))
 }
 
-/// Adds the commands that a node runs as a provider. Those that keep failing make way for others.
+/// Adds the commands that a node runs as a provider.
 pub fn add_commands(cx: &Context, view: &View, node: &NodeId, to: &mut NodeSpecPart) -> Result<()> {
     let mut rows = CREDENTIALS.by_index(view, BY_PROVIDER, node.as_str())?;
     rows.retain(|(_, row)| matches!(row.value.stage, Stage::Issuing | Stage::Revoking));
-    rows.sort_by_key(|(_, row)| (!row.value.message.is_empty(), row.value.serial));
-    for (id, row) in rows.into_iter().take(RUNNING_MAX) {
-        let Some(mut spec) = command_of(&id, &row.value)? else { continue };
-        if row.value.stage == Stage::Issuing {
-            let secret = secret_use(cx, view, &row.value.tenant, secret_of(&id))?;
+    for (id, row) in slots::running(rows.into_iter().map(|(id, row)| (id, row.value)).collect()) {
+        let Some(mut spec) = command_of(&id, &row)? else { continue };
+        if row.stage == Stage::Issuing {
+            let secret = secret_use(cx, view, &row.tenant, secret_of(&id))?;
             spec.secret_env.insert("CREDENTIAL_SECRET".to_owned(), secret);
             spec.driver = with_secrets(instance::DRIVER);
         }
-        if let Some(issuer) = &row.value.issuer {
+        if let Some(issuer) = &row.issuer {
             let Some((whole, options)) = beside(cx, view, issuer, &spec)? else { continue };
             spec = whole;
             if options != Task::default() {
@@ -192,7 +194,7 @@ pub fn add_commands(cx: &Context, view: &View, node: &NodeId, to: &mut NodeSpecP
     Ok(())
 }
 
-/// Advances the credentials whose commands have exited on a provider's node.
+/// Advances the credentials whose commands have exited on a provider's node, and times the others.
 pub fn observe(
     cx: &Context,
     tx: &mut Tx,
@@ -200,26 +202,34 @@ pub fn observe(
     seen: &BTreeMap<InstanceId, (InstancePhase, String)>,
 ) -> Result<()> {
     for (id, row) in CREDENTIALS.by_index(tx.view(), BY_PROVIDER, node.as_str())? {
-        let row = row.value;
-        let Some((phase, message)) = command_of(&id, &row)?.and_then(|one| seen.get(&one.id))
-        else {
-            continue;
-        };
+        let mut row = row.value;
+        let Some(command) = command_of(&id, &row)? else { continue };
+        let status = seen.get(&command.id);
+        let unfinished = status.filter(|(phase, _)| *phase != InstancePhase::Exited);
+        let deadline = unfinished.and_then(|_| slots::deadline(tx.view(), &row, command.id));
+        if deadline != row.deadline {
+            row.deadline = deadline;
+            store(tx, &id, &row)?;
+            tx.enqueue(KIND, &id)?;
+        }
+        let Some((phase, message)) = status else { continue };
         let is_offered = row.issuer.is_some()
             || OFFERS.get(tx.view(), &Offer::key(&row.provision, &row.provider))?.is_some();
         match (phase, row.stage) {
             (InstancePhase::Exited, Stage::Revoking) => delete(cx, tx, &id, &row, true)?,
             (InstancePhase::Exited, _) => {
                 let (stage, message) = (Stage::Issued, String::new());
-                let row = Credential { stage, message, is_reissue: false, ..row };
+                let row = Credential { stage, message, is_reissue: false, timeouts: 0, ..row };
                 store(tx, &id, &row)?;
             }
             // The command went with its bundle.
             (InstancePhase::Failed | InstancePhase::CrashLoop, Stage::Revoking) if !is_offered => {
                 delete(cx, tx, &id, &row, false)?;
             }
-            (InstancePhase::Failed | InstancePhase::CrashLoop, _) if row.message.is_empty() => {
-                let message = format!("the provider's command failed: {message}");
+            (InstancePhase::Failed | InstancePhase::CrashLoop, _)
+                if !row.message.starts_with(slots::FAILED) =>
+            {
+                let message = format!("{}: {message}", slots::FAILED);
                 store(tx, &id, &Credential { message, ..row })?;
             }
             _ => {}
@@ -245,7 +255,9 @@ fn step(cx: &Context, tx: &mut Tx, id: &String) -> Result<Run> {
     let Some(mut row) = issuer::next(cx, tx.view(), &before)? else {
         return delete(cx, tx, id, &before, false).map(|()| Run::Done);
     };
-    let mut run = Run::Done;
+    let current = command_of(id, &row)?.map(|command| command.id);
+    let left = slots::expire(&mut row, current.as_ref(), tx.view().clock().now_ms);
+    let mut run = left.map_or(Run::Done, Run::After);
     if row.stage == Stage::New && row.message.is_empty() {
         let random: String = (0..4).map(|_| format!("{:016x}", cx.rt.random())).collect();
         let (name, content) = (&secret_of(id), &SecretBytes::new(random.into_bytes()));
@@ -264,7 +276,8 @@ fn step(cx: &Context, tx: &mut Tx, id: &String) -> Result<Run> {
     Ok(run)
 }
 
-/// Follows providers, seals the secrets of new credentials, and drops those that no provider is left to revoke. Its keys are their ids.
+/// Follows providers, seals the secrets of new credentials, ends commands that take too long, and drops the credentials
+/// that no provider is left to revoke. Its keys are their ids.
 pub struct Seal;
 
 impl Reconciler for Seal {

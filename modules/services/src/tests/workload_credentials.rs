@@ -253,3 +253,50 @@ fn a_bundle_gets_only_the_stored_secrets_that_its_variables_name() {
     let users = ServicesModule.secret_users(&mut tx, "", &token).unwrap();
     assert!(users.by.iter().eq(["bundle/board"]) && users.nodes.len() == 1);
 }
+
+/// A provider in tenant `lab` whose `issue` never exits, with six consumers.
+fn hang(world: &World) {
+    world.set_phase("pg.issue", InstancePhase::Healthy);
+    world.run("pg", &["b"], &in_tenant("lab", provider()));
+    for name in ["web", "w2", "w3", "w4", "w5", "w6"] {
+        world.run(name, &["c"], &in_tenant("lab", asking()));
+    }
+}
+
+#[test]
+fn a_hung_command_blocks_no_other_tenant_or_provider() {
+    let (world, _) = world();
+    hang(&world);
+    let from = consumer(&json!({"name": "db", "credential": true, "from": "other"}));
+    for tenant in ["shop", "lab"] {
+        world.run("other", &["b"], &in_tenant(tenant, provider()));
+        world.run(tenant, &["a"], &in_tenant(tenant, from.clone()));
+        assert!(world.instance("a", tenant).is_some(), "{tenant}");
+    }
+}
+
+#[test]
+fn a_hung_command_is_stopped_reported_and_retried_with_more_time() {
+    let (world, _) = world();
+    hang(&world);
+    let after = |ms| {
+        world.bench.advance(ms);
+        world.settle();
+        let all = world.spec("b").spec.instances.into_values();
+        Vec::from_iter(all.filter(|one| one.name == "pg.issue"))
+    };
+    let first = after(59_000);
+    assert!(first.len() == 4 && world.findings().is_empty());
+    let second = after(1_000);
+    assert!(second.iter().all(|new| first.iter().all(|old| old.id != new.id)));
+    assert!(second.iter().any(|one| one.env["CREDENTIAL_CONSUMER"] == "w6"));
+    has(&world.waits_for("lab"), "timed out after 1 min");
+    assert_eq!(world.findings(), ["bundles.failing"]);
+    after(120_000);
+    has(&world.waits_for("lab"), "timed out after 2 min");
+    world.set_phase("pg.issue", InstancePhase::Exited);
+    assert!(world.instance("c", "web-").is_some() && world.findings().is_empty());
+    assert!(
+        !world.bench.view().all_work().any(|((kind, _), _)| &**kind == crate::credentials::KIND)
+    );
+}
