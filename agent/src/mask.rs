@@ -221,18 +221,39 @@ fn hide<'a>(text: &mut String, values: impl Iterator<Item = &'a [u8]>) {
 /// Hides values of any length, and parts of long ones. Use it for an instance's own text that may have been cut or
 /// reformatted, before that text is stored or logged on the node.
 pub(crate) fn hide_parts<'a>(text: &str, values: impl Iterator<Item = &'a [u8]>) -> String {
-    let mut hidden = vec![false; text.len()];
-    for value in values.flat_map(with_lines).filter(|value| !value.is_empty()) {
-        let value = String::from_utf8_lossy(value);
-        let length = value.len().min(PART_BYTES);
-        let parts: BTreeSet<&[u8]> = value.as_bytes().windows(length).collect();
-        for (at, window) in text.as_bytes().windows(length).enumerate() {
-            if parts.contains(window) {
-                hidden.iter_mut().skip(at).take(length).for_each(|byte| *byte = true);
+    Parts::of(values).hide(text)
+}
+
+/// What [`hide_parts`] searches for, by length, for use on many texts.
+pub(crate) struct Parts(BTreeMap<usize, BTreeSet<u128>>);
+
+/// At most [`PART_BYTES`] as one number.
+fn packed(part: &[u8]) -> u128 {
+    part.iter().fold(0, |all, byte| (all << 8) | u128::from(*byte))
+}
+
+impl Parts {
+    pub(crate) fn of<'a>(values: impl Iterator<Item = &'a [u8]>) -> Self {
+        let mut parts: BTreeMap<usize, BTreeSet<u128>> = BTreeMap::new();
+        for value in values.flat_map(with_lines).filter(|value| !value.is_empty()) {
+            let value = String::from_utf8_lossy(value);
+            let length = value.len().min(PART_BYTES);
+            parts.entry(length).or_default().extend(value.as_bytes().windows(length).map(packed));
+        }
+        Self(parts)
+    }
+
+    pub(crate) fn hide(&self, text: &str) -> String {
+        let mut hidden = vec![false; text.len()];
+        for (length, parts) in &self.0 {
+            for (at, window) in text.as_bytes().windows(*length).enumerate() {
+                if parts.contains(&packed(window)) {
+                    hidden.iter_mut().skip(at).take(*length).for_each(|byte| *byte = true);
+                }
             }
         }
+        replaced(text, &hidden)
     }
-    replaced(text, &hidden)
 }
 
 /// The text with [`HIDDEN`] in place of each run of hidden bytes.

@@ -137,7 +137,7 @@ impl Archive {
     }
 
     /// The directory of a log that is kept.
-    pub(super) fn dir(&self, id: &str) -> Option<PathBuf> {
+    pub(crate) fn dir(&self, id: &str) -> Option<PathBuf> {
         lock(&self.entries).contains_key(id).then(|| self.root.join(id))
     }
 

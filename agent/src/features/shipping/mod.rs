@@ -6,6 +6,7 @@
 //! - `SHIP-1` A log's stored place passes a line only after the receiver has taken it, or it was counted as dropped.
 //! - `SHIP-2` No message holds the authorization header, or text from the receiver, which could repeat it.
 
+mod masks;
 mod otlp;
 mod queue;
 mod shipper;
@@ -25,15 +26,10 @@ use futures::{
 use palisade_history_wire::shipping::{Destination, Endpoint};
 use palisade_proto::agent::SecretUse;
 
-use self::{
-    queue::Queue,
-    shipper::Shipper,
-    sink::Sink,
-    source::{Disk, Source},
-};
+use self::{masks::Masks, queue::Queue, shipper::Shipper, sink::Sink, source::Disk};
 use super::{Agent, Hooks};
 use crate::{
-    engine::{Feature, Handle},
+    engine::{Assignment, Feature, Handle, Hook, Launch},
     port::Rt,
     sections::Sections,
     system::blocking,
@@ -57,7 +53,7 @@ fn secret_of(destination: &Destination) -> Option<SecretUse> {
 pub(crate) struct Shipping {
     rt: Rt,
     engine: Handle,
-    source: Arc<dyn Source>,
+    source: Arc<Disk>,
     node: String,
     places: PathBuf,
     stats: Stats,
@@ -67,7 +63,11 @@ pub(super) fn open(agent: &mut Agent) -> Hooks {
     let shipping = Arc::new(Shipping {
         rt: agent.rt.clone(),
         engine: agent.engine.clone(),
-        source: Arc::new(Disk { rt: agent.rt.clone(), archive: agent.history.archive.clone() }),
+        source: Arc::new(Disk {
+            rt: agent.rt.clone(),
+            archive: agent.history.archive.clone(),
+            masks: Masks::default(),
+        }),
         node: agent.identity.node_name.clone(),
         places: agent.config.data_dir.join(PLACES_FILE),
         stats: agent.shipped.clone(),
@@ -80,6 +80,17 @@ pub(super) fn open(agent: &mut Agent) -> Hooks {
 }
 
 impl Feature for Shipping {
+    fn follow(&self, node: &Assignment<'_>) {
+        let is_left = |id: &str| node.present.contains(id) || self.source.archive.dir(id).is_some();
+        self.source.masks.follow(&node.spec.instances, is_left);
+    }
+
+    fn start(&self, launch: Launch) -> Hook<'_> {
+        let spec = &launch.start.spec;
+        self.source.masks.starts(spec, self.engine.mask.values_of(&spec.id), self.rt.wall_ms());
+        launch.proceed()
+    }
+
     fn secret(&self, sections: &Sections) -> Option<SecretUse> {
         secret_of(&Destination::of(&sections.telemetry).ok()??)
     }

@@ -4,6 +4,7 @@ use std::io;
 
 use palisade_history_wire::logs::Position;
 
+use super::masks::Masks;
 use crate::{
     features::logs::{
         archive::{Archive, Kept},
@@ -47,6 +48,7 @@ pub(super) trait Source: Send + Sync {
 pub(super) struct Disk {
     pub rt: Rt,
     pub archive: Archive,
+    pub masks: Masks,
 }
 
 impl Source for Disk {
@@ -77,6 +79,7 @@ impl Source for Disk {
             // A deleted log would look like one that was read to its end.
             log.dir.metadata()?;
         }
+        self.masks.apply(log, &mut lines);
         Ok(Chunk { lines, end: reader.position(), has_more: total >= bytes })
     }
 }
