@@ -132,6 +132,14 @@ fn set_limits() -> CliCommand {
             )
             .value_name("SIZE")
             .parser(size_or_none),
+            CliArg::flag("uploadQuota", "Total size of the tenant's uploads, or none")
+                .value_name("SIZE")
+                .parser(size_or_none),
+            CliArg::flag(
+                "hostQuota",
+                "Number of host names in the tenant's routes and certificates",
+            )
+            .value_name("COUNT"),
         ])
         .check(names_a_limit)
 }
@@ -141,7 +149,8 @@ fn names_a_limit(input: &Value) -> Result<()> {
         return Ok(());
     }
     Err(Error::new(Code::InvalidInput, "no limit was specified").hint(
-        "specify at least one of --default-cpu, --default-memory, --require-cpu, --require-memory and --volume-quota",
+        "specify at least one of --default-cpu, --default-memory, --require-cpu, --require-memory, --volume-quota, \
+         --upload-quota and --host-quota",
     ))
 }
 
@@ -152,12 +161,17 @@ fn limit_rows(limits: &Value) -> Vec<Value> {
         let required = if limits[required] == true { "yes" } else { "no" };
         json!([resource, amount(&defaults, "default", resource), required])
     };
-    let quota = limits["volumeQuota"].as_u64().map(palisade_units::size::rounded);
-    let volumes = quota.map(|quota| json!(["volumes", format!("quota of {quota}"), "-"]));
+    let quotas = [
+        ("volumes", limits["volumeQuota"].as_u64().map(size::rounded)),
+        ("uploads", limits["uploadQuota"].as_u64().map(size::rounded)),
+        ("host names", limits["hostQuota"].as_u64().map(|count| count.to_string())),
+    ];
+    let quotas = quotas
+        .map(|(what, quota)| quota.map(|quota| json!([what, format!("quota of {quota}"), "-"])));
     [("cpu", "requireCpu"), ("memory", "requireMemory")]
         .map(row)
         .into_iter()
-        .chain(volumes)
+        .chain(quotas.into_iter().flatten())
         .collect()
 }
 

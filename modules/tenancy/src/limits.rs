@@ -1,6 +1,6 @@
 //! A tenant's default and required resource limits, which keep work without `resources` from escaping its quotas.
 
-use palisade_contract::{Check, MethodContext, Problems, Result};
+use palisade_contract::{Check, MethodContext, Problems, Result, upgrade::require_release};
 use palisade_state::{Table, Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -15,6 +15,8 @@ use crate::{
 const CPUS_MIN: f64 = 0.01;
 /// The smallest default memory limit, which is the least that Docker accepts.
 const MEMORY_MIN: u64 = 6 << 20;
+/// All tenants share the store of certificates, so each has a quota of host names even if no admin has set one.
+const HOSTS_DEFAULT: u64 = 1000;
 
 /// What a tenant's instances and tasks must say about one resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,12 +42,24 @@ pub struct Limits {
     /// Once its volumes take this many bytes, it gets no new one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume_bytes: Option<u64>,
+    /// The most bytes of its uploads.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub upload_bytes: Option<u64>,
+    /// Its quota of host names, if an admin has set one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hosts: Option<u64>,
 }
 
 /// By tenant. These are not fields of the tenant's row, because an older replica would drop them when it writes that row.
 pub(crate) const LIMITS: Table<String, Limits> = Table::new("tenant_limits", &[]);
 
 impl Limits {
+    /// The most host names that it may have in routes and certificates.
+    #[must_use]
+    pub fn host_quota(&self) -> u64 {
+        self.hosts.unwrap_or(HOSTS_DEFAULT)
+    }
+
     /// The rules of a tenant. The cluster, and a tenant for which no admin has set any, have none.
     ///
     /// # Errors
@@ -89,6 +103,13 @@ pub(crate) struct SetTenantLimits {
     #[serde(default, deserialize_with = "said")]
     #[expect(clippy::option_option, reason = "null differs from an omitted field")]
     volume_quota: Option<Option<u64>>,
+    /// The most bytes of its uploads. Null removes the quota.
+    #[serde(default, deserialize_with = "said")]
+    #[expect(clippy::option_option, reason = "null differs from an omitted field")]
+    upload_quota: Option<Option<u64>>,
+    /// The most host names in its routes and certificates. It is 1000 until you set it.
+    #[serde(default)]
+    host_quota: Option<u64>,
 }
 
 impl Check for SetTenantLimits {
@@ -98,6 +119,13 @@ impl Check for SetTenantLimits {
         }
         if self.volume_quota.flatten().is_some_and(|bytes| bytes > QUOTA_MAX) {
             problems.add(format!("{at}/volumeQuota"), format!("must be at most {QUOTA_MAX} bytes"));
+        }
+        for (field, quota) in
+            [("uploadQuota", self.upload_quota.flatten()), ("hostQuota", self.host_quota)]
+        {
+            if quota.is_some_and(|quota| quota > QUOTA_MAX) {
+                problems.add(format!("{at}/{field}"), format!("must be at most {QUOTA_MAX}"));
+            }
         }
         let memory = self.default_memory.flatten();
         if memory.is_some_and(|bytes| !(MEMORY_MIN..=QUOTA_MAX).contains(&bytes)) {
@@ -123,9 +151,14 @@ pub(crate) struct TenantLimits {
     require_memory: bool,
     /// Once its volumes take this many bytes, it gets no new one. Null if there is no quota.
     volume_quota: Option<u64>,
+    /// The most bytes of its uploads. Null if there is no quota.
+    upload_quota: Option<u64>,
+    /// The most host names in its routes and certificates.
+    host_quota: u64,
 }
 
-fn record(tenant: String, Limits { cpu, memory, volume_bytes }: Limits) -> TenantLimits {
+fn record(tenant: String, limits: Limits) -> TenantLimits {
+    let Limits { cpu, memory, volume_bytes, upload_bytes, .. } = limits;
     TenantLimits {
         tenant,
         default_cpu: cpu.default.map(threads),
@@ -133,6 +166,8 @@ fn record(tenant: String, Limits { cpu, memory, volume_bytes }: Limits) -> Tenan
         require_cpu: cpu.required,
         require_memory: memory.required,
         volume_quota: volume_bytes,
+        upload_quota: upload_bytes,
+        host_quota: limits.host_quota(),
     }
 }
 
@@ -154,7 +189,12 @@ pub(crate) fn set(cx: &MethodContext, tx: &mut Tx, input: SetTenantLimits) -> Re
             required: input.require_memory.unwrap_or(before.memory.required),
         },
         volume_bytes: input.volume_quota.unwrap_or(before.volume_bytes),
+        upload_bytes: input.upload_quota.unwrap_or(before.upload_bytes),
+        hosts: input.host_quota.or(before.hosts),
     };
+    if input.upload_quota.flatten().or(input.host_quota).is_some() {
+        require_release(tx.view(), 4, "quota for uploads or host names")?;
+    }
     if after != before {
         tx.put(&LIMITS, &row.name, &after)?;
         write(cx, tx, &row, "tenant.updated")?;

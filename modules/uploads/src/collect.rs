@@ -25,7 +25,7 @@ pub(crate) const EVERY_MS: u64 = 900_000;
 /// How long an upload is kept although no spec names it.
 pub(crate) const KEEP_MS: u64 = 24 * 3_600_000;
 /// The most rows that one transaction changes.
-const BATCH_MAX: usize = 100;
+pub(crate) const BATCH_MAX: usize = 100;
 
 /// The modules that have tables with specs.
 #[derive(Clone, Default)]

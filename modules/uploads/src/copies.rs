@@ -20,7 +20,11 @@ use serde::Deserialize;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use crate::records::{BY_FAMILY, BY_FETCHER, Failure, Fetch, UPLOADS, UploadRow, save};
+use crate::{
+    collect::SpecTables,
+    quota::Quota,
+    records::{BY_FAMILY, BY_FETCHER, Failure, Fetch, UPLOADS, UploadRow, save},
+};
 
 /// The reconciler. Its keys are those of the rows.
 pub(crate) const KIND: &str = "uploads.copies";
@@ -148,11 +152,29 @@ fn follow_fetch(cx: &Context, view: &View, row: &mut UploadRow) -> Result<()> {
     Ok(())
 }
 
+/// Charges an upload that has just been measured, or takes it from its node if it exceeds the quota.
+fn charge(tables: &SpecTables, tx: &mut Tx, row: &mut UploadRow) -> Result<()> {
+    let Some(quota) = Quota::of(tables, tx, row)? else { return Ok(()) };
+    if row.bytes <= quota.left() {
+        return quota.free(tx, row.bytes);
+    }
+    let (size, refusal) = (palisade_units::size::rounded(row.bytes), quota.refusal());
+    let message =
+        format!("it has {size}, and {}; {}", refusal.detail, refusal.hint.unwrap_or_default());
+    row.failure = row.stored.pop().map(|node| Failure { node, message, count: 0, retry_at_ms: 0 });
+    (row.bytes, row.stored) = (0, Vec::new());
+    Ok(())
+}
+
 /// Takes one step. Returns in how many milliseconds the next one is due, if nothing else will wake it.
-fn step(cx: &Context, tx: &mut Tx, id: &String) -> Result<Option<u64>> {
+fn step(cx: &Context, tables: &SpecTables, tx: &mut Tx, id: &String) -> Result<Option<u64>> {
     let Some(mut row) = tx.get(&UPLOADS, id)? else { return Ok(None) };
     let (view, nodes) = (tx.view().clone(), cx.ports.nodes.get()?);
+    let is_new = row.bytes == 0;
     follow_fetch(cx, &view, &mut row)?;
+    if is_new && row.bytes > 0 {
+        charge(tables, tx, &mut row)?;
+    }
     let mut holders = Vec::new();
     for node in &row.stored {
         holders.extend(nodes.find(&view, node.as_str())?);
@@ -189,7 +211,7 @@ fn step(cx: &Context, tx: &mut Tx, id: &String) -> Result<Option<u64>> {
 }
 
 /// See the module documentation.
-pub(crate) struct Copies;
+pub(crate) struct Copies(pub(crate) SpecTables);
 
 impl Reconciler for Copies {
     fn name(&self) -> &'static str {
@@ -206,14 +228,14 @@ impl Reconciler for Copies {
 
     fn is_settled(&self, cx: &Context, view: &View, key: &str) -> Result<bool> {
         let mut trial = Tx::new(view.clone());
-        Ok(step(cx, &mut trial, &key.to_owned())?.is_none() && trial.is_empty())
+        Ok(step(cx, &self.0, &mut trial, &key.to_owned())?.is_none() && trial.is_empty())
     }
 
     fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
         Box::pin(async move {
             let mut wait_ms = None;
             cx.commit(|tx| {
-                wait_ms = step(&cx.context, tx, &key.to_owned())?;
+                wait_ms = step(&cx.context, &self.0, tx, &key.to_owned())?;
                 Ok(())
             })
             .await?;
@@ -225,13 +247,14 @@ impl Reconciler for Copies {
 /// Wakes [`Copies`] when a node joins, leaves or changes its phase.
 pub(crate) struct NodeChanges {
     cx: Context,
+    copies: Copies,
     /// The last event that was checked.
     seen: AtomicU64,
 }
 
 impl NodeChanges {
-    pub(crate) fn new(cx: &Context) -> Self {
-        Self { cx: cx.clone(), seen: AtomicU64::new(0) }
+    pub(crate) fn new(cx: &Context, tables: &SpecTables) -> Self {
+        Self { cx: cx.clone(), copies: Copies(tables.clone()), seen: AtomicU64::new(0) }
     }
 }
 
@@ -253,9 +276,9 @@ impl Waker for NodeChanges {
         if !anew && !view.events(seen + 1).any(|(_, event)| event.kind.starts_with("node.")) {
             return Ok(Vec::new());
         }
-        let mut keys = Copies.keys(view)?;
+        let mut keys = self.copies.keys(view)?;
         // The run meets the same error, and reports it.
-        keys.retain(|key| !Copies.is_settled(&self.cx, view, key).unwrap_or(false));
+        keys.retain(|key| !self.copies.is_settled(&self.cx, view, key).unwrap_or(false));
         Ok(keys)
     }
 }

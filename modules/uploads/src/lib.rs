@@ -10,6 +10,7 @@
 mod collect;
 mod copies;
 mod methods;
+mod quota;
 mod records;
 mod sources;
 #[cfg(test)]
@@ -55,7 +56,10 @@ impl Module for UploadsModule {
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {
-        vec![Arc::new(copies::Copies), Arc::new(collect::Collect(self.spec_tables.clone()))]
+        vec![
+            Arc::new(copies::Copies(self.spec_tables.clone())),
+            Arc::new(collect::Collect(self.spec_tables.clone())),
+        ]
     }
 
     fn command_kinds(&self) -> Vec<CommandKind> {
@@ -109,7 +113,8 @@ impl Module for UploadsModule {
     }
 
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
-        self.watching.begin(cx, "watch the nodes of uploads", copies::NodeChanges::new(cx));
+        let changes = copies::NodeChanges::new(cx, &self.spec_tables);
+        self.watching.begin(cx, "watch the nodes of uploads", changes);
         Box::pin(ready(cx.provide::<dyn UploadSources>(Arc::new(sources::Sources))))
     }
 

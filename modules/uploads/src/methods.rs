@@ -19,6 +19,7 @@ use serde_json::Value;
 use crate::{
     collect::{self, SpecTables},
     copies::{self, is_open_to, is_reachable, stores_uploads},
+    quota::Quota,
     records::{BY_TENANT, UPLOADS, UploadRow, save},
 };
 
@@ -73,6 +74,9 @@ struct UploadRecord {
     /// While it waits for data: the most that the receiving node can store, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     bytes_max: Option<u64>,
+    /// From `uploads.begin`, for a new upload of a tenant that has a quota: the most bytes that the quota allows it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    quota_left: Option<u64>,
     /// When it was created.
     created_at: String,
 }
@@ -244,6 +248,7 @@ fn record(cx: &Context, view: &View, id: String, row: UploadRow) -> Result<Uploa
             .map(|node| capacity(cx, view, node))
             .transpose()?
             .flatten(),
+        quota_left: None,
         spare: row.is_spare,
         digest: row.digest,
         name: row.name,
@@ -300,13 +305,18 @@ fn begin(
     if others.len() >= 2 {
         collect::mark_spares(tx, &spec_tables.digests(&view)?, others, Some(&row))?;
     }
+    let quota = if row.bytes == 0 { Quota::of(spec_tables, tx, &row)? } else { None };
+    if let Some(quota) = quota.as_ref().filter(|quota| quota.left() == 0) {
+        return Err(quota.refusal());
+    }
     if matches!(state(cx, &view, &row)?, UploadState::Incomplete | UploadState::Unavailable) {
         let receiver = copies::choose(cx, &view, &row)?;
         let Some(receiver) = receiver else { return Err(no_receiver(cx, &view, &row)?) };
         row.receiver = Some(receiver.id);
     }
     save(tx, &id.to_string(), Some(&row))?;
-    record(cx, &view, id.to_string(), row)
+    let quota_left = quota.as_ref().map(Quota::left);
+    Ok(UploadRecord { quota_left, ..record(cx, &view, id.to_string(), row)? })
 }
 
 /// The nodes that a tenant can use.

@@ -94,7 +94,8 @@ impl World {
 
     fn change(&self, name: &str, change: impl FnOnce(&mut Node)) {
         self.bench.nodes.change(name, change);
-        let keys = NodeChanges::new(&self.bench.context).wanting(&self.bench.view(), true).unwrap();
+        let changes = NodeChanges::new(&self.bench.context, &self.module.spec_tables);
+        let keys = changes.wanting(&self.bench.view(), true).unwrap();
         self.bench
             .commit(|tx| Ok(keys.iter().try_for_each(|key| tx.enqueue(copies::KIND, key))?));
         self.bench.settle();
@@ -284,4 +285,35 @@ fn an_upload_is_spare_unless_it_is_in_use_or_one_of_the_last_two() {
         assert_eq!(world.answer(&stored()), None, "it is not copied back");
     }
     assert_eq!(world.call("get", '3').unwrap_err().code, Code::NotFound);
+}
+
+#[test]
+fn a_quota_refuses_by_the_measured_size_and_deletes_only_spare_uploads() {
+    let world = World::new(&["n1"]);
+    let set_quota = |bytes: u64| {
+        let limits = Table::<String, Value>::new("tenant_limits", &[]);
+        let row = json!({ "uploadBytes": bytes });
+        world.bench.commit(|tx| Ok(tx.put(&limits, &"a".to_owned(), &row)?));
+    };
+    set_quota(20);
+    for digit in ['1', '2', '3'] {
+        assert_eq!(world.upload(digit), ["n1"]);
+    }
+    assert_eq!(world.call("get", '1').unwrap_err().code, Code::NotFound);
+
+    // A rollback returns to a spare upload while the next one is on its way.
+    assert_eq!(world.call("begin", '4').unwrap()["quotaLeft"], 13);
+    world.bench.commit(|tx| Ok(tx.put(&SPECS, &"web".to_owned(), &digest('2'))?));
+    world.call("complete", '4').unwrap();
+    world.answer(&stored()).unwrap();
+    let refused = world.call("get", '4').unwrap();
+    assert_eq!((&refused["state"], &refused["nodes"]), (&json!("incomplete"), &json!([])));
+    assert!(refused["message"].as_str().unwrap().contains("--upload-quota"), "{refused}");
+
+    set_quota(14);
+    assert_eq!(world.call("begin", '4').unwrap_err().code, Code::QuotaExceeded);
+    set_quota(0);
+    assert_eq!(world.upload('2'), ["n1"], "what is there can be sent again");
+    set_quota(21);
+    assert_eq!(world.upload('4'), ["n1"]);
 }

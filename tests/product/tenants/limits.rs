@@ -114,10 +114,11 @@ fn limits_are_validated_and_changed_one_at_a_time() {
         "tenants.setLimits",
         json!({"defaultCpu": 2, "defaultMemory": 64 * MIB, "requireCpu": true}),
     );
+    lab.call("tenants.setLimits", json!({"uploadQuota": 5}));
     lab.call("tenants.setLimits", json!({"defaultMemory": null}));
     let expected = json!({
         "tenant": "lab", "defaultCpu": 2.0, "defaultMemory": null, "requireCpu": true, "requireMemory": false,
-        "volumeQuota": null,
+        "volumeQuota": null, "uploadQuota": 5, "hostQuota": 1000,
     });
     assert_eq!(lab.call("tenants.limits", json!({})), expected);
 }

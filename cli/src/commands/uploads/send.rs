@@ -151,6 +151,17 @@ fn require_space(name: &str, content: &Content, record: &Value) -> Outcome {
         Content::Image(image) => image.bytes,
         Content::Files(archive) => archive.file.metadata().map_or(0, |found| found.len()),
     };
+    if let Some(left) = record["quotaLeft"].as_u64().filter(|left| *left < bytes) {
+        let (size, left) = (human::bytes(bytes), human::bytes(left));
+        let tenant = text(record, "/tenant").unwrap_or_default();
+        let detail = format!(
+            "cannot send {name}: it has {size}, and tenant {tenant} has {left} left of its quota for uploads"
+        );
+        return Err(Failure::new(Exit::NoRoom, detail).hint(format!(
+            "delete some (see `palisade upload ls --tenant {tenant}`), or ask an admin to run \
+             `palisade tenant set-limits {tenant} --upload-quota SIZE`"
+        )));
+    }
     let Some(most) = record["bytesMax"].as_u64().filter(|most| *most < bytes) else {
         return Ok(());
     };

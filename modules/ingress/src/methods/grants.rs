@@ -145,6 +145,9 @@ fn grant(cx: &MethodContext, tx: &mut Tx, input: GrantDomain) -> Result<DomainRe
         )
         .hint("remove those routes first, or grant a name below that domain"));
     }
+    if let Some(port) = domain.strip_prefix("tcp:").and_then(|port| port.parse().ok()) {
+        crate::shares::require_free_port(&cx.context, tx.view(), &tenant, port)?;
+    }
     tx.put(&GRANTS, &domain, &GrantRow { tenant: tenant.clone() })?;
     // Certificates outlive their routes, so an earlier owner may have left some.
     let mut left = tx.scan(&CERTIFICATES, b"")?;
@@ -181,6 +184,7 @@ fn revoke(cx: &MethodContext, tx: &mut Tx, input: RevokeDomain) -> Result<Domain
     let addresses = routes.iter().map(|(address, _)| address.clone());
     let losses =
         Loss::of("route", addresses).into_iter().chain(Loss::of("uploaded certificate", uploaded));
+    let losses = losses.inspect(|loss| loss.record(tx));
     let losses = losses.map(|loss| loss.to_string()).collect::<Vec<_>>().join(" and ");
     let is_too_many = routes.len() + owned.len() > REVOKED_MAX;
     if !losses.is_empty() && (!input.force || is_too_many) {
@@ -199,6 +203,7 @@ fn revoke(cx: &MethodContext, tx: &mut Tx, input: RevokeDomain) -> Result<Domain
         certificates::remove(&cx.context, tx, name)?;
     }
     tx.delete(&GRANTS, &domain)?;
+    palisade_capacity::reserved::changed(tx)?;
     tx.publish("domain.revoked", &tenant, format!("domain/{domain}"), &json!({ "domain": domain }));
     Ok(DomainRecord { id: domain, tenant })
 }
