@@ -35,6 +35,7 @@ const GUARDED_AREAS: &[&str] = &[
     "system",
     "tenants",
     "secret-keys",
+    "control-plane-secrets",
     "quorum-policy",
     "pki",
     "ssh",
@@ -49,7 +50,8 @@ const GUARDED_AREAS: &[&str] = &[
 ];
 
 /// The guarded areas that a tenant-admin may change within its tenant.
-const TENANT_ADMINS_AREAS: [&str; 3] = ["role-bindings", "quorum-policy", "signers"];
+const TENANT_ADMINS_AREAS: [&str; 4] =
+    ["control-plane-secrets", "role-bindings", "quorum-policy", "signers"];
 
 /// The actions that any role allows, even one bound to a tenant. They reveal no tenant data and no secrets: the
 /// caller's identity and permissions, the roles, the version, and how to trust the cluster.

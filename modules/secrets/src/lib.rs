@@ -120,6 +120,7 @@ impl Module for SecretsModule {
             actions: vec![
                 "compute:secrets:read",
                 "compute:secrets:write",
+                methods::WRITE_RESTRICTED,
                 "compute:secret-keys:read",
                 "compute:secret-keys:rotate",
             ],

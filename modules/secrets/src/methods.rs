@@ -6,7 +6,7 @@
 //!   plaintext.
 //! - `SEC-6` A secret that is in use cannot be removed.
 //! - `SEC-17` The value of a secret that is for the control plane only goes to no node or machine. The restriction lasts
-//!   until the secret is removed.
+//!   until the secret is removed. Only an admin can replace or remove it.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -17,7 +17,7 @@ use palisade_contract::{
     id::{NAME_RULE, is_name},
     method::Records,
     removal::{Removable, refuse_if_needed},
-    secrets::{SECRET_BYTES_MAX, SecretUsers, Secrets as _},
+    secrets::{SECRET_BYTES_MAX, SecretUsers, Secrets as _, is_kept},
     time::rfc3339,
 };
 use palisade_state::{Tx, Versioned, View};
@@ -35,6 +35,9 @@ use crate::{
 
 /// The maximum number of secrets per tenant, and of cluster-scoped secrets.
 pub const SECRETS_MAX: usize = 256;
+
+/// What it also takes to replace or remove a secret of the control plane.
+pub(crate) const WRITE_RESTRICTED: &str = "compute:control-plane-secrets:write";
 
 /// Input of `secrets.set`.
 // Must not derive `Debug`, because it holds a secret (`SEC-1`).
@@ -57,7 +60,8 @@ pub(crate) struct SetRequest {
     #[schemars(extend("writeOnly" = true))]
     pub base64: Option<String>,
     /// Restrict the secret to the control plane, so that no workload, task or machine can get it. Use this for BMC
-    /// passwords and provider tokens. Later versions keep the restriction, whatever they set here.
+    /// passwords and provider tokens. Later versions keep the restriction, whatever they set here. To replace or
+    /// remove it, you need the action `compute:control-plane-secrets:write`.
     #[serde(default)]
     pub control_plane_only: bool,
     /// Create no new version if the secret already has this value. So that it cannot be used to guess a value, it is
@@ -258,6 +262,7 @@ fn set(modules: &Modules, cx: &MethodContext, tx: &mut Tx, input: SetRequest) ->
     let content = SecretBytes::new(input.content().unwrap_or_default());
     let key = SecretRow::key_of(&input.tenant, &input.secret);
     let before = tx.get_versioned(&SECRETS, &key)?;
+    before.iter().try_for_each(|before| authorize_change(cx, tx.view(), &before.value))?;
     cx.check_if_match(before.as_ref().map_or(0, |before| before.stamp.modified_rev))?;
     cx.context.ports.tenant_open(tx, &input.tenant)?;
     let view = tx.view().clone();
@@ -303,6 +308,22 @@ fn set(modules: &Modules, cx: &MethodContext, tx: &mut Tx, input: SetRequest) ->
     told(cx, tx, "secret.set", &row);
     tx.enqueue(SPREAD_KIND, &key)?;
     record(modules, &view, &row, 0)
+}
+
+/// `SEC-17`. The secrets that modules keep for the cluster are the control plane's too.
+fn authorize_change(cx: &MethodContext, view: &View, row: &SecretRow) -> Result<()> {
+    if !(row.control_plane_only || (row.tenant.is_empty() && is_kept(&row.name))) {
+        return Ok(());
+    }
+    let (access, on) =
+        (cx.context.ports.access.get()?, Resource::of_tenant("secret", &row.name, &row.tenant));
+    access.authorize(view, &cx.principal, WRITE_RESTRICTED, &on).map_err(|error| {
+        let role = if row.tenant.is_empty() { "cluster-admin" } else { "tenant-admin" };
+        error.hint(format!(
+            "secret {} is for the control plane; ask a {role} to replace or remove it",
+            row.name
+        ))
+    })
 }
 
 /// Such a caller can read any unrestricted secret of the tenant through a workload, so a comparison reveals nothing more.
@@ -374,6 +395,7 @@ fn remove(
 ) -> Result<Response> {
     let key = SecretRow::key_of(&input.tenant, &input.secret);
     let found = tx.get_versioned(&SECRETS, &key)?.ok_or_else(|| not_found(&input.secret))?;
+    authorize_change(cx, tx.view(), &found.value)?;
     cx.check_if_match(found.stamp.modified_rev)?;
     if !palisade_state::planted::named("secret-rm-unchecked") {
         refuse_if_used(modules, tx, &found.value)?;

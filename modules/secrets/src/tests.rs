@@ -122,6 +122,7 @@ impl Place {
         let cut = Arc::new(Cut { keys: keys.clone(), left: AtomicUsize::new(usize::MAX) });
         bench.context.ports.secret_keys.fill(cut.clone()).unwrap();
         bench.context.ports.secrets.fill(Arc::new(Port(cut.clone()))).unwrap();
+        bench.context.ports.access.fill(Arc::new(palisade_testing::OpenAccess)).unwrap();
         let known = SecretsModule::default();
         let registry = Registry::new(vec![Arc::new(known), Arc::new(User)]).unwrap();
         module.bind(&registry);

@@ -41,14 +41,14 @@ impl Lab {
 }
 
 /// A [`Lab`] with two operators, so that one can approve what the other requests.
-struct Team {
-    lab: Lab,
-    requester: palisade_api::envelope::Caller,
+pub(super) struct Team {
+    pub lab: Lab,
+    pub requester: palisade_api::envelope::Caller,
     approver: palisade_api::envelope::Caller,
 }
 
 impl Team {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let mut lab = Lab::new();
         let [requester, approver] =
             ["ada", "bob"].map(|name| lab.0.token(name, "operator", "lab").0);
@@ -56,13 +56,13 @@ impl Team {
     }
 
     /// Submits a job, and returns its id.
-    fn submit(&self, method: &str, input: &Value) -> String {
+    pub fn submit(&self, method: &str, input: &Value) -> String {
         let job = self.lab.0.done(&self.requester, method, input);
         self.lab.0.settle();
         job["id"].as_str().unwrap().to_owned()
     }
 
-    fn deploy(&self, spec: &Value) -> String {
+    pub fn deploy(&self, spec: &Value) -> String {
         self.submit(
             "workloads.deploy",
             &json!({"workload": spec["name"], "spec": spec, "approvals": 1}),
@@ -70,7 +70,7 @@ impl Team {
     }
 
     /// Approves the only pending request, and returns it.
-    fn approve(&self) -> Value {
+    pub fn approve(&self) -> Value {
         let held = self.lab.call("approvals.list", json!({"state": "held"}))["items"][0].clone();
         let input = json!({"approval": held["id"], "digest": held["digest"]});
         let approved = self.lab.0.done(&self.approver, "approvals.approve", &input);
@@ -95,7 +95,7 @@ fn gated(task: &Value) -> Value {
 }
 
 /// Leaves the volume `db-1.data` without a workload. No node can take its instance, so no agent has to stop it.
-fn detached_volume(lab: &Lab) -> Value {
+pub(super) fn detached_volume(lab: &Lab) -> Value {
     let task = json!({"command": ["db"], "mounts": [{"volume": "data", "path": "data"}]});
     let spec = json!({"name": "db", "task": task, "placement": {"includes": ["nowhere"]}});
     lab.call("workloads.apply", spec.clone());
@@ -172,7 +172,7 @@ fn a_held_deploy_does_not_undo_a_later_change() {
         team.approve();
         assert_eq!(team.web(), wanted, "SAFE-5: {method}");
         let error = team.lab.call("jobs.get", json!({ "job": job }))["error"].clone();
-        assert_eq!(error, "commit: web was changed after this deploy began; deploy again");
+        assert!(error.to_string().contains("the plan is stale: web was changed"), "{error}");
     }
 }
 
@@ -312,6 +312,29 @@ fn the_output_of_a_fleet_command_is_only_for_those_who_may_run_one() {
             let shown = world.done(&super::world::somebody(role, ""), method, &input).to_string();
             assert!(shown.contains("succeeded"), "{shown}");
             assert_eq!(shown.contains("marker"), role == "cluster-admin", "{role}: {shown}");
+        }
+    }
+}
+
+#[test]
+fn only_an_admin_changes_or_removes_a_secret_of_the_control_plane() {
+    use super::world::somebody;
+
+    let Lab(world) = Lab::new();
+    for (tenant, owner) in [("", admin()), ("lab", somebody("tenant-admin", "lab"))] {
+        let first =
+            json!({"secret": "bmc", "tenant": tenant, "value": "a", "controlPlaneOnly": true});
+        world.done(&owner, "secrets.set", &first);
+        for (method, input) in [
+            ("secrets.set", first),
+            ("secrets.set", json!({"secret": "bmc", "tenant": tenant, "value": "b"})),
+            ("secrets.remove", json!({"secret": "bmc", "tenant": tenant, "force": true})),
+        ] {
+            for operator in [somebody("operator", ""), somebody("operator", tenant)] {
+                let error = world.call(&operator, method, &input, false).unwrap_err();
+                assert_eq!(error.code, Code::AccessDenied, "SEC-17: {method} {input}");
+            }
+            world.done(&owner, method, &input);
         }
     }
 }

@@ -57,10 +57,13 @@ pub(super) async fn choose(client: &Client, project: &mut Project) -> Outcome<Ve
                     missing.push(Missing { name: name.clone(), input });
                     break;
                 }
-                answer => number(&answer?.body, "/version"),
+                answer => answer?.body,
             };
             let trial = Call::put(path(&name)).json(input.clone()).dry_run(true);
-            if number(&client.call(trial).await?.body, "/version") == stored {
+            if stored["controlPlaneOnly"] != true
+                && number(&client.call(trial).await?.body, "/version")
+                    == number(&stored, "/version")
+            {
                 break;
             }
             version += 1;
