@@ -59,8 +59,8 @@ pub(super) fn open(link: &str) {
     let mut command = Command::new(opener);
     command.arg(link).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     match command.spawn() {
-        // Some openers run for as long as the browser does.
-        Ok(mut child) => edge::thread(move || drop(child.wait())),
+        // Some openers run for as long as the browser does. Without the thread, it is reaped when we exit.
+        Ok(mut child) => drop(edge::try_thread(move || drop(child.wait()))),
         Err(error) => output::say(format!("cannot run {opener} ({error}); open the link yourself")),
     }
 }

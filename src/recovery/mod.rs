@@ -10,6 +10,7 @@ mod restore;
 mod s3;
 mod schedule;
 mod source;
+mod unencrypted;
 
 pub use module::Backups;
 pub use reach::{Reach, reach};

@@ -1,10 +1,9 @@
 //! The module `backup`: a backup of the whole cluster as one stream.
 
-use std::sync::Arc;
+use std::{sync::Arc, thread};
 
 use futures::future::BoxFuture;
 use palisade_cli::output::failure::chain;
-use palisade_client::edge;
 use palisade_contract::{
     Catalog, Check, Code, Context, Error, Finding, Method, MethodContext, Module, Nothing,
     Problems, Reconciler, Resource, Result, Severity, Verb, method::ByteStream,
@@ -19,6 +18,7 @@ use super::{
     Source,
     schedule::{self, Schedule},
     source::Draft,
+    unencrypted,
 };
 
 const BACKUP: &str = "compute:cluster:backup";
@@ -44,7 +44,7 @@ impl Backups {
 #[serde(deny_unknown_fields)]
 struct BackupRequest {
     /// The file format. Format 2 is encrypted and authenticated. Format 1, which release 0.1.0 can read, encrypts only
-    /// the keys and secrets. Default: 1.
+    /// the keys and secrets. Default: 1, which a replica with `api.requireEncryptedBackups` refuses.
     #[serde(default)]
     #[schemars(range(min = 1, max = 2))]
     format: Option<u32>,
@@ -88,9 +88,13 @@ fn unusable(error: &BackupError) -> Error {
 }
 
 /// Encodes on a thread of its own, as fast as the reader takes it.
-fn encoded(Draft { head, view, encryption }: Draft, is_encrypted: bool) -> ByteStream {
+pub(super) fn encoded(
+    thread: thread::Builder,
+    Draft { head, view, encryption }: Draft,
+    is_encrypted: bool,
+) -> Result<ByteStream> {
     let (pieces, taken) = mpsc::channel::<Result<Vec<u8>>>(WAITING_MAX);
-    edge::thread(move || {
+    let started = thread.spawn(move || {
         let sink = |bytes| pieces.blocking_send(Ok(bytes)).map_err(|_| Ended::Gone);
         let encoded = if is_encrypted {
             Encoder::encode_encrypted::<Ended>(head, &view, encryption, sink)
@@ -106,10 +110,16 @@ fn encoded(Draft { head, view, encryption }: Draft, is_encrypted: bool) -> ByteS
             }
         }
     });
-    Box::pin(futures::stream::unfold(taken, |mut taken| async move {
+    started.map_err(|error| {
+        Error::new(Code::Unavailable, format!("cannot start a thread for the backup: {error}"))
+            .hint(
+                "try again or use another replica, and check this one's limits on tasks and memory",
+            )
+    })?;
+    Ok(Box::pin(futures::stream::unfold(taken, |mut taken| async move {
         let piece = taken.recv().await?;
         Some((piece, taken))
-    }))
+    })))
 }
 
 fn backup(
@@ -124,15 +134,22 @@ fn backup(
                 "this process does not create backups: send the request to a replica",
             )
         })?;
+        let is_encrypted = input.format == Some(FORMAT);
+        if source.requires_encryption && !is_encrypted {
+            return Err(unencrypted::refusal());
+        }
         // Always read linearizably, so that a backup contains every write acknowledged before it.
         let view = cx.context.store.linearizable().await?;
         let status = cx.context.store.status();
         let revision = view.revision();
         let draft = source.draft(&status, view, cx.context.rt.wall_ms());
         let draft = draft.map_err(|error| unusable(&error))?;
-        let is_encrypted = input.format == Some(FORMAT);
+        let stream = encoded(thread::Builder::new().name("backup".into()), draft, is_encrypted)?;
         tracing::info!(revision, is_encrypted, by = cx.principal.name, "a backup started");
-        Ok(encoded(draft, is_encrypted))
+        if !is_encrypted {
+            unencrypted::record(&cx).await;
+        }
+        Ok(stream)
     })
 }
 
@@ -142,7 +159,7 @@ impl Module for Backups {
     }
 
     fn tables(&self) -> Vec<Declared> {
-        vec![schedule::SCHEDULED.declared()]
+        vec![schedule::SCHEDULED.declared(), unencrypted::DOWNLOADS.declared()]
     }
 
     fn catalog(&self) -> Catalog {
@@ -194,6 +211,7 @@ impl Module for Backups {
             Some(config) => schedule::findings(view, config)?,
             None => vec![],
         };
+        found.extend(unencrypted::finding(view, view.clock().now_ms, source.requires_encryption)?);
         let Err(error) = BackupKey::load(source.key_file()) else { return Ok(found) };
         found.push(Finding {
             check: "backup.key".to_owned(),

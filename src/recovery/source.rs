@@ -31,6 +31,7 @@ pub struct Source {
     schedule: Option<BackupConfig>,
     /// Where a backup is written before it is sent.
     scratch: PathBuf,
+    pub(super) requires_encryption: bool,
 }
 
 /// A backup that is ready to be written.
@@ -77,6 +78,7 @@ impl Source {
             pki: dir.path.join("pki"),
             schedule: dir.config.backup.clone(),
             scratch: dir.path.join("scheduled.backup"),
+            requires_encryption: dir.config.api.require_encrypted_backups,
         }
     }
 

@@ -202,6 +202,7 @@ fn a_backup_that_cannot_be_used_or_written_is_refused_and_changes_nothing() {
         replicas.api.get(0, &format!("{BASE}/cluster/backup?format=3")).unwrap().status,
         400
     );
+    assert!(home.palisade(&["doctor"]).stdout.contains("took an unencrypted backup"));
     // Only a cluster-admin may have one.
     let viewer = Api { token: viewer(&replicas), ..replicas.api.clone() };
     let answer = viewer.get(0, &format!("{BASE}/cluster/backup")).unwrap();
@@ -322,9 +323,15 @@ fn a_schedule_writes_backups_and_the_doctor_says_when_it_cannot() {
     let config = replicas.dir(0).join("replica.toml");
     let plain = fs::read_to_string(&config).unwrap();
     let directory = directory.display();
+    let plain = format!("{plain}\n[api]\nrequireEncryptedBackups = true");
     fs::write(&config, format!("{plain}\n[backup]\ndirectory = \"{directory}\"\neveryHours = 1\n"))
         .unwrap();
     replicas.start_all();
+    replicas.home.palisade(&["cluster", "backup", "encrypted.backup"]).ok();
+    for query in ["", "?format=1"] {
+        let refused = replicas.api.get(0, &format!("{BASE}/cluster/backup{query}")).unwrap();
+        assert_eq!((refused.status, refused.body.contains("format=2")), (403, true));
+    }
     until("a word of the doctor", || {
         replicas
             .home

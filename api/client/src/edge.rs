@@ -55,6 +55,16 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 }
 
 /// Starts a detached thread.
+///
+/// # Errors
+/// The system has no thread to spare.
+pub fn try_thread(work: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
+    std::thread::Builder::new().spawn(work).map(drop).map_err(|error| {
+        std::io::Error::new(error.kind(), format!("cannot start a thread: {error}"))
+    })
+}
+
+/// As [`try_thread`], for tests: it panics if that fails.
 pub fn thread(work: impl FnOnce() + Send + 'static) {
     drop(std::thread::spawn(work));
 }
@@ -95,11 +105,16 @@ pub async fn stop_signal() {
 /// A supervisor holds the other end of the pipe, so its child exits when the supervisor does, for any reason.
 pub async fn stdin_closed() {
     let (tell, told) = tokio::sync::oneshot::channel();
-    thread(move || {
+    let started = try_thread(move || {
         let mut sink = std::io::sink();
         let _ = std::io::copy(&mut std::io::stdin().lock(), &mut sink);
         let _ = tell.send(());
     });
+    if let Err(error) = started {
+        use std::io::Write;
+        let _ =
+            writeln!(std::io::stderr(), "stopping, as standard input cannot be watched: {error}");
+    }
     let _ = told.await;
 }
 
@@ -112,11 +127,14 @@ pub async fn asked(question: &str) -> Option<bool> {
     let mut stderr = std::io::stderr();
     let _ = write!(stderr, "{question} [y/N] ").and_then(|()| stderr.flush());
     let (tell, told) = tokio::sync::oneshot::channel();
-    thread(move || {
+    let started = try_thread(move || {
         let mut line = String::new();
         let read = std::io::stdin().lock().read_line(&mut line);
         let _ = tell.send(read.is_ok() && is_yes(&line));
     });
+    if let Err(error) = started {
+        let _ = writeln!(stderr, "no ({error})");
+    }
     Some(told.await.unwrap_or(false))
 }
 

@@ -137,7 +137,10 @@ impl Store {
                 .put(self.signed(&action))
                 .header(CHECKSUM, &sum)
                 .header(CONTENT_LENGTH, range.end - range.start)
-                .body(body(read(file, &range)?, self.progress.clone()));
+                .body(
+                    body(read(file, &range)?, self.progress.clone())
+                        .map_err(file_error("read", file))?,
+                );
             let error = match self.exchange(op, (UPLOAD_LIMIT, self.silence), request).await {
                 Ok((headers, _)) => return Ok((headers, sum)),
                 Err(error) => error,
@@ -162,9 +165,9 @@ fn read(path: &Path, range: &Range<u64>) -> Result<io::Take<fs::File>> {
 }
 
 /// A request body that is read on a thread of its own.
-fn body(mut content: io::Take<fs::File>, progress: Arc<Notify>) -> reqwest::Body {
+fn body(mut content: io::Take<fs::File>, progress: Arc<Notify>) -> io::Result<reqwest::Body> {
     let (pieces, taken) = mpsc::channel::<io::Result<Vec<u8>>>(WAITING_MAX);
-    edge::thread(move || {
+    edge::try_thread(move || {
         loop {
             let mut piece = Vec::with_capacity(CHUNK);
             let piece = match content.by_ref().take(CHUNK as u64).read_to_end(&mut piece) {
@@ -177,10 +180,10 @@ fn body(mut content: io::Take<fs::File>, progress: Arc<Notify>) -> reqwest::Body
                 return;
             }
         }
-    });
+    })?;
     let stream = futures::stream::unfold(taken, |mut taken| async move {
         let piece = taken.recv().await?;
         Some((piece, taken))
     });
-    reqwest::Body::wrap_stream(stream.inspect(move |_| progress.notify_one()))
+    Ok(reqwest::Body::wrap_stream(stream.inspect(move |_| progress.notify_one())))
 }

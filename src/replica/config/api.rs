@@ -1,4 +1,5 @@
-//! `[api]` in `replica.toml`: the names and the certificate of the API port, and which nodes it readmits.
+//! `[api]` in `replica.toml`: the names and the certificate of the API port, which nodes it readmits, and
+//! which backups it serves.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -19,6 +20,9 @@ pub struct ApiConfig {
     pub key_file: Option<PathBuf>,
     /// How long a node may be away and still replace an expired certificate by itself, such as `30d`. Default: no limit.
     pub node_absence_max: Option<String>,
+    /// Refuse `GET /cluster/backup` unless it asks for an encrypted backup.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub require_encrypted_backups: bool,
 }
 
 impl ApiConfig {

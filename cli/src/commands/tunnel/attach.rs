@@ -39,7 +39,8 @@ pub(in crate::commands) async fn copy(mut tunnel: Tunnel, input: Input) -> Outco
     let _raw = if input == Input::Terminal { RawMode::enter()? } else { None };
     let ((queue, queued), (done, written)) = (mpsc::channel(QUEUED_MAX), oneshot::channel());
     // A thread that the end of the program does not wait for, so that Ctrl-C works while the reader is stalled.
-    edge::thread(move || drop(done.send(write(queued, input))));
+    edge::try_thread(move || drop(done.send(write(queued, input))))
+        .map_err(|error| Failure::caused("cannot write the output", &error))?;
     let network = async move {
         let Tunnel { sender, receiver } = &mut tunnel;
         let (down, up) = (pin!(receive(receiver, queue)), pin!(send(sender, input)));

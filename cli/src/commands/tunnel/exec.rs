@@ -150,7 +150,8 @@ pub(super) fn resizes() -> io::Result<BoxStream<'static, io::Result<Message>>> {
 /// Reads on a thread of its own, which the end of the program does not wait for.
 pub(super) fn read_stdin() -> mpsc::Receiver<io::Result<Message>> {
     let (sender, receiver) = mpsc::channel(2);
-    edge::thread(move || {
+    let failures = sender.clone();
+    let started = edge::try_thread(move || {
         let mut buffer = vec![0; READ_BYTES];
         let last = loop {
             match io::stdin().read(&mut buffer) {
@@ -168,6 +169,10 @@ pub(super) fn read_stdin() -> mpsc::Receiver<io::Result<Message>> {
         // It fails only after the command has ended.
         let _ = sender.blocking_send(last);
     });
+    if let Err(error) = started {
+        // The channel is open and empty.
+        let _ = failures.try_send(Err(error));
+    }
     receiver
 }
 
