@@ -70,6 +70,7 @@ pub struct Tx {
     writes: BTreeMap<RowId, Option<Vec<u8>>>,
     index_writes: BTreeMap<RowId, Option<Vec<u8>>>,
     about: Option<String>,
+    notes: Vec<serde_json::Value>,
     txn: Txn,
 }
 
@@ -86,6 +87,7 @@ impl Tx {
             writes: BTreeMap::new(),
             index_writes: BTreeMap::new(),
             about: None,
+            notes: Vec::new(),
             txn,
         }
     }
@@ -377,9 +379,11 @@ impl Tx {
             self.index_writes.clone(),
             self.txn.clone(),
         );
+        let noted = self.notes.len();
         let made = part(self);
         if made.is_err() {
             (self.enqueues, self.writes, self.index_writes, self.txn) = before;
+            self.notes.truncate(noted);
         }
         made
     }
@@ -390,6 +394,22 @@ impl Tx {
             let record = self.view.row(table, key)?;
             Some((table.as_str(), &key[..], record.stamp().created_rev))
         })
+    }
+
+    /// Describes a write to the code that decides whether to commit. A note is not stored.
+    pub fn note(&mut self, note: serde_json::Value) {
+        self.notes.push(note);
+    }
+
+    /// Its notes, oldest first.
+    #[must_use]
+    pub fn notes(&self) -> &[serde_json::Value] {
+        &self.notes
+    }
+
+    /// Drops its notes.
+    pub fn clear_notes(&mut self) {
+        self.notes.clear();
     }
 
     /// Ends a run of the work queue.

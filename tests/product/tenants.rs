@@ -8,6 +8,8 @@ mod guards;
 mod limits;
 mod lives;
 mod past;
+mod plans;
+mod scopes;
 mod world;
 
 use palisade_api::envelope::Caller;

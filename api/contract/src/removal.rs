@@ -2,26 +2,40 @@
 
 use std::{collections::BTreeSet, fmt};
 
-use palisade_state::{Table, View, key::Key};
+use palisade_state::{Table, Tx, View, key::Key};
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::error::{Code, Error, Result};
+use crate::{
+    effects::{self, Effect},
+    error::{Code, Error, Result},
+};
 
 /// The most names in one list of a message.
 const NAMES_MAX: usize = 5;
+/// The most resources of one loss that have an effect each. The others share one.
+const EFFECTS_MAX: usize = 500;
 
 /// The resources of one kind that a removal would destroy. It is displayed as `2 volumes (db-1.data, db-2.data)`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Loss {
     noun: &'static str,
-    names: Vec<String>,
+    /// Each name, and its id or nothing.
+    names: Vec<(String, String)>,
     note: String,
 }
 
 impl Loss {
     /// The loss of these resources, or `None` if there are none. `noun` is singular, and takes an `s` in the plural.
     pub fn of(noun: &'static str, names: impl IntoIterator<Item = String>) -> Option<Self> {
+        Self::with_ids(noun, names.into_iter().map(|name| (name, String::new())))
+    }
+
+    /// As [`Loss::of`], with an id after each name.
+    pub fn with_ids(
+        noun: &'static str,
+        names: impl IntoIterator<Item = (String, String)>,
+    ) -> Option<Self> {
         let mut names = Vec::from_iter(names);
         names.sort();
         (!names.is_empty()).then(|| Self { noun, names, note: String::new() })
@@ -44,6 +58,31 @@ impl Loss {
         Ok(Self::of(noun, names))
     }
 
+    /// Adds each resource to the plan of the call that builds this transaction.
+    pub fn record(&self, tx: &mut Tx) {
+        let kind = match self.noun {
+            // Schedules start and end jobs all the time, so no plan with them would last.
+            "unfinished job" => return,
+            "volume" => effects::REMOVES_VOLUMES,
+            "workload" => effects::REMOVES_WORKLOADS,
+            "secret" => "secrets.remove",
+            _ => "",
+        };
+        let noun = self.noun.replace(' ', "-");
+        let removal =
+            |name: &str| Effect::new("remove", format!("{noun}/{name}")).counting_as(kind);
+        for (name, id) in self.names.iter().take(EFFECTS_MAX) {
+            removal(name).with_id(id).record(tx);
+        }
+        let rest =
+            Vec::from_iter(self.names.iter().skip(EFFECTS_MAX).map(|(name, _)| name.as_str()));
+        if !rest.is_empty() {
+            removal("*")
+                .changing(&serde_json::json!({ "names": rest.join(" ") }), &serde_json::Value::Null)
+                .record(tx);
+        }
+    }
+
     /// Adds words after the noun, such as `with 3 instances`.
     #[must_use]
     pub fn noting(self, note: &str) -> Self {
@@ -55,7 +94,12 @@ impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { noun, names, note } = self;
         let plural = if names.len() == 1 { "" } else { "s" };
-        write!(f, "{} {noun}{plural}{note} ({})", names.len(), listed(names.iter()))
+        write!(
+            f,
+            "{} {noun}{plural}{note} ({})",
+            names.len(),
+            listed(names.iter().map(|(name, _)| name))
+        )
     }
 }
 
@@ -85,6 +129,8 @@ pub enum Removable<'a> {
         /// Its name, such as `db-1.data`.
         name: &'a str,
     },
+    /// The cluster network.
+    Network,
 }
 
 impl<'a> Removable<'a> {
@@ -93,7 +139,7 @@ impl<'a> Removable<'a> {
     pub fn tenant(self) -> Option<&'a str> {
         match self {
             Self::Secret { tenant, .. } | Self::Volume { tenant, .. } => Some(tenant),
-            Self::Pool(_) => None,
+            Self::Pool(_) | Self::Network => None,
         }
     }
 
@@ -113,6 +159,7 @@ impl fmt::Display for Removable<'_> {
             Self::Secret { name, .. } => write!(f, "secret {name}"),
             Self::Pool(name) => write!(f, "pool {name}"),
             Self::Volume { name, .. } => write!(f, "volume {name}"),
+            Self::Network => f.write_str("the cluster network"),
         }
     }
 }

@@ -11,6 +11,10 @@ const COMPILED_BYTES_MAX: usize = 512 * 1024;
 
 /// The longest retention, in days.
 pub const RETENTION_DAYS_MAX: u64 = 30;
+/// How long a node keeps logs if no rule says so.
+pub const RETENTION_SECONDS: u64 = 7 * 24 * 3600;
+/// The disk space for a node's logs if no rule sets it.
+pub const BUDGET_BYTES: u64 = 2 << 30;
 
 /// Compiles a regular expression. Matching takes linear time in the length of the text.
 ///

@@ -113,9 +113,8 @@ fn operation(route: &Route, input: &Value, output: &Value, definitions: &Definit
         }
         shared.extend(["limit", "cursor"].iter().filter(|name| !properties.contains_key(**name)));
     }
-    if method.past {
-        shared.push("at");
-    }
+    shared.extend(method.past.then_some("at"));
+    shared.extend(route.fields.contains_key("tenant").then_some("defaultTenant"));
     if method.watched.is_some() {
         shared.extend(["watch", "lastEventId", "lastEventIdHeader"]);
     }
@@ -140,7 +139,7 @@ fn operation(route: &Route, input: &Value, output: &Value, definitions: &Definit
             "default": { "$ref": "#/components/responses/Problem" },
         });
     }
-    if method.kind == MethodKind::Destructive && matches!(method.handler, Handler::Mutation(_)) {
+    if may_be_held(method) {
         operation["responses"]["202"] = held();
     }
     if let (true, Some(schema), Some(fields)) = (has_body, body, operation.as_object_mut()) {
@@ -205,6 +204,14 @@ fn success(method: &Method, output: &Value, definitions: &Definitions) -> Value 
     })
 }
 
+/// Whether a method is destructive, always or with some inputs.
+fn may_be_held(method: &palisade_contract::Method) -> bool {
+    let by_effect = ["workloads.apply", "workloads.rollback", "telemetry.set", "telemetry.remove"];
+    matches!(method.handler, Handler::Mutation(_))
+        && (method.kind == MethodKind::Destructive
+            || by_effect.contains(&method.full_name().as_str()))
+}
+
 /// The response of a destructive call that is pending approval.
 fn held() -> Value {
     let string = json!({ "type": "string" });
@@ -258,6 +265,7 @@ fn parameters() -> Value {
              Keys are kept for 24 hours."),
         "ifMatch": head("If-Match", "Apply the call only if the record is at this revision, such as `\"42\"`."),
         "dryRun": query("dryRun", json!({"type": "boolean"}), "Return the result without applying the change."),
+        "defaultTenant": query("defaultTenant", json!({"type": "string"}), "The tenant to use if the call names none and gives no ID. As in `tenant`, `_` is the cluster."),
         "consistency": query("consistency", json!({"enum": ["linearizable", "local"]}), "With `local`, read this replica's state immediately, even if it is stale."),
         "atRevision": query("atRevision", json!({"type": "integer"}), "Wait until the replica has reached this revision."),
         "at": query("at", json!({"type": "string"}), "Read past state, at a revision or at an RFC 3339 time by the cluster clock."),

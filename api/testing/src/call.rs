@@ -2,10 +2,12 @@
 
 use futures::executor::block_on;
 use palisade_contract::{
-    Context, Handler, Method, MethodContext, MethodKind, Principal, Result,
+    Context, Handler, Method, MethodContext, Principal, Result,
     approvals::{Asked, whose},
+    effects::may_need_approval,
     fields,
     method::ByteStream,
+    scope,
     tenants::whose_leave,
 };
 use palisade_state::Tx;
@@ -14,7 +16,7 @@ use serde_json::Value;
 /// One call of a method. [`Bench::request`](crate::Bench::request) creates one; without a bench, use [`Call::new`].
 ///
 /// A call takes these steps of the server's request pipeline:
-/// 1. If the caller is bound to a tenant, that tenant is the default for the input's `tenant` field.
+/// 1. The input's `tenant` field is filled in, as [`scope`] describes.
 /// 2. The input is validated.
 /// 3. If a module provides the access port, the caller is authorized.
 /// 4. If a module provides the tenants port, a write is refused unless the caller's tenant is writable.
@@ -115,8 +117,7 @@ impl Call {
     pub fn send_or_hold(mut self) -> Result<Outcome> {
         let tenant = self.admit()?;
         let Self { method, input, cx } = &self;
-        let may_hold = method.kind == MethodKind::Destructive && !cx.dry_run;
-        let Some(approvals) = cx.context.ports.approvals.filled().filter(|_| may_hold) else {
+        let Some(approvals) = cx.context.ports.approvals.filled().filter(|_| !cx.dry_run) else {
             return self.commit(|tx| self.mutate(tx, &tenant)).map(Outcome::Done);
         };
         let resource = (method.resource)(input);
@@ -126,7 +127,8 @@ impl Call {
                 let response = self.mutate(tx, &tenant).map_err(Err)?;
                 let owner = whose(tx, &resource);
                 let asked = Asked { method, input, tenant: &owner };
-                let is_held = !tx.is_empty() && approvals.asks(cx, tx, asked).map_err(Err)?;
+                let is_held =
+                    may_need_approval(method, tx) && approvals.asks(cx, tx, asked).map_err(Err)?;
                 if is_held { Err(Ok(owner)) } else { Ok(response) }
             });
             match attempt {
@@ -175,20 +177,22 @@ impl Call {
     /// Completes and validates the input, and authorizes the caller. Returns the tenant that must be writable for a write.
     fn admit(&mut self) -> Result<String> {
         let Self { method, input, cx: MethodContext { context, principal, .. } } = self;
-        if !principal.tenant.is_empty()
-            && fields::names(method).contains("tenant")
-            && input.is_object()
-            && input["tenant"].is_null()
-        {
-            input["tenant"] = principal.tenant.clone().into();
+        let (view, takes_tenant) = (context.store.view(), fields::names(method).contains("tenant"));
+        let default = scope::take_default(input)?;
+        if takes_tenant {
+            scope::resolve(context, &view, (principal, default), method, input)?;
         }
         (method.validate)(input)?;
-        let Some(access) = context.ports.access.filled() else {
-            return Ok(principal.tenant.clone());
-        };
-        let (view, resource) = (context.store.view(), (method.resource)(input));
-        access.authorize(&view, principal, &method.action, &resource)?;
-        Ok(whose_leave(&**access, &view, principal, &method.action, &resource))
+        let mut writable = principal.tenant.clone();
+        if let Some(access) = context.ports.access.filled() {
+            let resource = (method.resource)(input);
+            access.authorize(&view, principal, &method.action, &resource)?;
+            writable = whose_leave(&**access, &view, principal, &method.action, &resource);
+        }
+        if takes_tenant && let Some(tenant) = scope::search(context, &view, method, input)? {
+            input["tenant"] = tenant.into();
+        }
+        Ok(writable)
     }
 
     fn mutate(&self, tx: &mut Tx, tenant: &str) -> Result<Value> {

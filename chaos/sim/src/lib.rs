@@ -122,7 +122,7 @@ pub const CHECKS: [(&str, &str); 26] = [
 ];
 
 /// The checks of workloads, jobs and services, by id.
-const LIFECYCLE_CHECKS: [(&str, &str); 26] = [
+const LIFECYCLE_CHECKS: [(&str, &str); 27] = [
     ("SAFE-1", "a writer or a stop-first instance starts only after its predecessor is gone"),
     ("SAFE-2", "an instance stays on the node of its volume or host path"),
     ("SAFE-3", "no volume or machine is deleted with data, unless it was named or forced"),
@@ -134,6 +134,7 @@ const LIFECYCLE_CHECKS: [(&str, &str); 26] = [
     ("SAFE-6", "a tenant's processes fit in its quota, apart from the surge of updates and moves"),
     ("SAFE-7", "a secret, volume, provider or pool that is still needed cannot be removed"),
     ("SAFE-8", "a job that succeeds has reached its goal, and an instance's status is true"),
+    ("QUO-7", "a request whose plan has changed is not released"),
     ("VOL-4", "an instance starts on the newest data of its volume, also after a move"),
     ("VOL-11", "the newest generation of a volume is removed only if a user named it"),
     (

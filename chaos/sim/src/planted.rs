@@ -28,7 +28,7 @@ pub(crate) enum Load {
     Data,
 }
 
-static NAMED: [Named; 29] = [
+static NAMED: [Named; 30] = [
     ("clock-stays-ahead", &["CLOCK"], Load::Clients),
     ("second-writer", &["SAFE-1"], Load::Operator(Some(Kind::HostPath))),
     ("forget-node", &["SAFE-2"], Load::Operator(Some(Kind::HostPath))),
@@ -39,7 +39,8 @@ static NAMED: [Named; 29] = [
     ("shared-volume-splits", &["SAFE-2"], Load::Operator(Some(Kind::Shared))),
     ("tenant-rm-unchecked", &["SAFE-3"], Load::Operator(Some(Kind::Volume))),
     ("stop-not-inherited", &["SAFE-4"], Load::Operator(Some(Kind::Rolling))),
-    ("held-deploy-overwrites", &["SAFE-5"], Load::Operator(None)),
+    ("held-deploy-overwrites", &["SAFE-5", "QUO-7"], Load::Operator(None)),
+    ("stale-plan-released", &["QUO-7"], Load::Operator(None)),
     ("forced-drain-queues", &["SAFE-5"], Load::Operator(Some(Kind::Volume))),
     ("quota-at-apply-only", &["SAFE-6"], Load::Operator(Some(Kind::Lingering))),
     ("secret-rm-unchecked", &["SAFE-7"], Load::Operator(None)),

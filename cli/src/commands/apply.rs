@@ -4,9 +4,11 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use palisade_client::{Answer, BASE, Call, Client, edge, segment};
 use palisade_contract::id::{NAME_RULE, is_name};
+use palisade_contract::scope;
 use serde_json::{Value, json};
 
 use super::{
+    approval,
     compose::Member,
     dry_run, spec_file,
     variables::VariableFlags,
@@ -55,7 +57,8 @@ impl Apply {
             }
         }
         let mut answers: Vec<(String, Value)> = Vec::new();
-        let names: Vec<String> = calls.iter().map(|(name, ..)| name.clone()).collect();
+        let is_alone = calls.len() == 1;
+        let mut names: Vec<String> = calls.iter().map(|(name, ..)| name.clone()).collect();
         for (name, origin, call, compose) in calls {
             let after = compose.map(|member| member.after).unwrap_or_default();
             let answer = async {
@@ -75,6 +78,16 @@ impl Apply {
                 )),
                 _ => failure,
             })?;
+            if is_alone && approval::is_held(session, &answer)? {
+                return Ok(());
+            } else if answer.held {
+                output::say(format!(
+                    "workload/{name} is not applied yet: {}",
+                    approval::render::progress(&answer.body)
+                ));
+                names.remove(answers.len());
+                continue;
+            }
             announce(session, &name, &answer.body, self.dry_run)?;
             answers.push((name, answer.body));
         }
@@ -135,17 +148,17 @@ pub(super) fn calls(
 
 /// Fills in the tenant that the command line names.
 pub(super) fn own(tenant: Option<&str>, origin: &str, spec: &mut Value) -> Outcome {
-    let Some(tenant) = tenant else { return Ok(()) };
-    match text(spec, "/tenant") {
-        Some(other) if other != tenant => {
-            let detail = format!("{origin}: the spec belongs to tenant {other}, not {tenant}");
-            Err(Failure::usage(detail).hint("omit --tenant, or apply that file separately"))
-        }
-        _ => {
-            spec["tenant"] = json!(tenant);
-            Ok(())
-        }
+    let written = text(spec, "/tenant");
+    if let Some((other, tenant)) = written.zip(tenant)
+        && scope::stored(other) != scope::stored(tenant)
+    {
+        let detail = format!("{origin}: the spec belongs to tenant {other}, not {tenant}");
+        return Err(Failure::usage(detail).hint("omit --tenant, or apply that file separately"));
     }
+    if let Some(tenant) = tenant.or(written).map(|tenant| json!(scope::stored(tenant))) {
+        spec["tenant"] = tenant;
+    }
+    Ok(())
 }
 
 /// Sends one call, and adds the spec's origin to any error.
@@ -160,7 +173,8 @@ pub(super) async fn send(client: &Client, origin: &str, call: Call) -> Outcome<A
 fn announce(session: &Session, name: &str, record: &Value, dry: bool) -> Outcome {
     let change = text(record, "/change").unwrap_or("accepted");
     let dry_note = if dry { " (dry run)" } else { "" };
-    let line = format!("workload/{name} {change}, version {}{dry_note}", cell(record, "/version"));
+    let line = format!("workload/{name} {change}, version {}{dry_note}", cell(record, "/version"))
+        + &output::tenant_note(record);
     match session.format() {
         Format::Table | Format::Wide => {
             output::data(format!("{line}\n").as_bytes())?;

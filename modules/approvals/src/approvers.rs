@@ -14,7 +14,10 @@ use palisade_contract::{
 };
 use palisade_state::{Tx, View};
 
-use crate::{APPROVE, records::BatchRow};
+use crate::{
+    APPROVE,
+    records::{Approval, BATCHES, BatchRow},
+};
 
 /// A principal and its creators, both now and at the time of its request or approval.
 pub(crate) struct Hand {
@@ -78,6 +81,34 @@ pub(crate) fn resource(row: &BatchRow) -> Resource {
     Resource::of_tenant("approval", &row.id, &row.tenant)
 }
 
+/// The revision at which a batch was created, or the newest if that is happening now.
+fn created_rev(view: &View, row: &BatchRow) -> u64 {
+    let stored = view.row(BATCHES.name(), row.id.as_bytes());
+    stored.map_or(view.revision(), |stored| stored.stamp().created_rev)
+}
+
+/// Whether the principal that has this name now is the one that requested a batch.
+pub(crate) fn is_requester(
+    access: &dyn Access,
+    tx: &mut Tx,
+    row: &BatchRow,
+    name: &str,
+) -> Result<bool> {
+    let revision = created_rev(tx.view(), row);
+    Ok(name == row.created_by && !access.is_newer_than(tx, name, revision)?)
+}
+
+/// Whether another principal has taken the name of an approver.
+pub(crate) fn is_replaced(
+    access: &dyn Access,
+    tx: &mut Tx,
+    row: &BatchRow,
+    approval: &Approval,
+) -> Result<bool> {
+    let revision = approval.revision.unwrap_or_else(|| created_rev(tx.view(), row));
+    access.is_newer_than(tx, &approval.principal, revision)
+}
+
 /// For each approval of a batch, in order, why it does not count now. `None` if it counts. `QUO-1`
 pub(crate) fn counted(
     access: &dyn Access,
@@ -90,6 +121,8 @@ pub(crate) fn counted(
         let hand = Hand::since(access, tx, &approval.principal, &approval.makers)?;
         let why = if approval.digest != row.digest {
             Some("the batch has changed since this approval".to_owned())
+        } else if is_replaced(access, tx, row, approval)? {
+            Some(format!("{} was removed and created again", approval.principal))
         } else if let Some(why) =
             [&creator].into_iter().chain(&counting).find_map(|other| hand.same(other))
         {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use palisade_contract::{
     Code, Context, Error, Handler, MethodContext, Principal, Resource, Result,
     approvals::{Scoped, whose},
+    effects::{self, Effect},
     id,
     tenants::whose_leave,
 };
@@ -12,8 +13,10 @@ use palisade_state::Tx;
 use serde_json::Value;
 
 use crate::{
+    approvers::is_requester,
     digest, expiry, lifecycle,
     operations::Known,
+    plan,
     policy::{self, LIFE_SECONDS_MAX, wrong},
     records::{
         BATCHES, BatchRow, CallFootprint, HELD, HeldCall, Pin, PolicyRow, State, WISH, of_tenant,
@@ -34,6 +37,7 @@ pub(crate) struct New<'a> {
     pub scope: Vec<Scoped>,
     pub calls: Vec<HeldCall>,
     pub seen: Vec<CallFootprint>,
+    pub plan: Vec<Effect>,
     pub reason: String,
     /// The TTL in seconds. `None` uses the policy's.
     pub life_seconds: Option<u64>,
@@ -47,18 +51,24 @@ pub(crate) struct New<'a> {
 ///
 /// # Errors
 /// `CONFLICT` if that batch was requested with different options.
-pub(crate) fn waiting(tx: &mut Tx, new: &New<'_>) -> Result<Option<BatchRow>> {
+pub(crate) fn waiting(cx: &Context, tx: &mut Tx, new: &New<'_>) -> Result<Option<BatchRow>> {
     let now_ms = tx.view().clock().now_ms;
     let wish = digest::of_wish(&new.created_by.name, new.tenant, &new.calls);
     let is_of_these = |row: &BatchRow| {
         row.expires_ms > now_ms
             // Do not reuse a batch that needs more approvers than now exist.
             && new.most.is_none_or(|most| row.required <= most.max(new.least))
+            && plan::check(row, &new.plan).is_ok()
             && row.seen.len() == new.seen.len()
             && row.seen.iter().zip(&new.seen).all(|(then, now)| !then.is_other(now))
     };
     let all = tx.by_index(&BATCHES, WISH, &wish)?.into_iter().map(|(_, row)| row);
     let found = all.rev().find(is_of_these);
+    if let Some(row) = &found
+        && !is_requester(&**cx.ports.access.get()?, tx, row, &new.created_by.name)?
+    {
+        return Ok(None);
+    }
     match found.as_ref().and_then(|row| Some((row, differs(row, new)?))) {
         Some((row, what)) => Err(asked_otherwise(row, what)),
         None => Ok(found),
@@ -90,9 +100,11 @@ fn asked_otherwise(row: &BatchRow, what: String) -> Error {
 /// Writes a batch. It is held if it needs any approval, and otherwise released immediately.
 pub(crate) fn make(cx: &Context, tx: &mut Tx, new: New<'_>) -> Result<BatchRow> {
     check_scope(&new.scope)?;
-    let New { tenant, created_by, scope, calls, seen, reason, life_seconds, least, most } = new;
+    let New { tenant, created_by, scope, calls, seen, plan, reason, life_seconds, least, most } =
+        new;
     let policy = PolicyRow::of(tx, tenant)?;
-    let required = policy.required(&scope).min(most.unwrap_or(u32::MAX)).max(least);
+    let required = policy.required(&scope).max(plan::required(&policy, &plan));
+    let required = required.min(most.unwrap_or(u32::MAX)).max(least);
     let state = if required == 0 { State::Released } else { State::Held };
     if state == State::Held {
         check_room(tx, tenant, &created_by.name)?;
@@ -111,6 +123,7 @@ pub(crate) fn make(cx: &Context, tx: &mut Tx, new: New<'_>) -> Result<BatchRow> 
         scope,
         calls,
         seen,
+        plan: Some(plan),
         commands: vec![],
         digest: String::new(),
         wish,
@@ -127,6 +140,7 @@ pub(crate) fn make(cx: &Context, tx: &mut Tx, new: New<'_>) -> Result<BatchRow> 
     };
     row.digest = digest::of_batch(&row);
     if row.state == State::Held {
+        plan::check_size(&row)?;
         lifecycle::told(tx, &row, "approval.held", &created_by.name, "");
         tx.put(&BATCHES, &row.id, &row)?;
         expiry::wake(tx, &row)?;
@@ -181,6 +195,7 @@ fn check_room(tx: &Tx, tenant: &str, who: &str) -> Result<()> {
 pub(crate) struct Tried {
     pub about: Scoped,
     pub seen: CallFootprint,
+    pub effects: Vec<Effect>,
 }
 
 /// Dry-runs a call with the caller's permissions, so that an invalid call fails now and not after it has been approved.
@@ -209,8 +224,9 @@ pub(crate) fn rehearse(
     match run(known, cx, &mut alone, &cx.principal, call) {
         Ok(made) => {
             let tried = tried(alone, made, tenant)?;
-            run(known, cx, stage, &cx.principal, call)?;
-            Ok(tried)
+            // As at the release, its effects follow from the earlier calls.
+            let effects = run(known, cx, stage, &cx.principal, call)?.effects;
+            Ok(Tried { effects, ..tried })
         }
         // In a cluster batch, it would then be unknown whether the call targets a tenant's resource.
         Err(refused) if tenant.is_empty() => Err(refused),
@@ -223,7 +239,7 @@ pub(crate) fn rehearse(
                 return Err(refused);
             }
             check_whose(stage, &made, tenant)?;
-            Ok(Tried { about: made.about, seen })
+            Ok(Tried { about: made.about, seen, effects: made.effects })
         }
     }
 }
@@ -239,7 +255,7 @@ fn tried(alone: Tx, made: Made, tenant: &str) -> Result<Tried> {
     check_whose(&alone, &made, tenant)?;
     let seen = made.seen(&alone);
     alone.build()?;
-    Ok(Tried { about: made.about, seen })
+    Ok(Tried { about: made.about, seen, effects: made.effects })
 }
 
 /// Rejects a resource that does not belong to the batch's tenant. Its events determine its tenant, or else the call
@@ -272,6 +288,7 @@ fn pins(tx: &Tx) -> Vec<Pin> {
 /// A call that has run in a transaction.
 pub(crate) struct Made {
     pub about: Scoped,
+    pub effects: Vec<Effect>,
     resource: Resource,
     /// The id in its response, if there is one.
     id: Option<String>,
@@ -323,13 +340,16 @@ pub(crate) fn run(
         ..cx.clone()
     };
     let answer = handler(&own, tx, call.input.clone())?;
+    let effects = effects::recorded(tx)?;
+    // The request pipeline would otherwise hold the call that releases this one.
+    tx.clear_notes();
     let about = Scoped { subject: resource.to_string(), kind: call.method.clone() };
     let id = answer.get("id").and_then(Value::as_str).map(str::to_owned);
     let pinned = match call.method.as_str() {
         policy::SET => Some(policy::revision_before(tx.view(), &call.input)?.into()),
         _ => method.pinned.and_then(|at| answer.pointer(at)).cloned(),
     };
-    Ok(Made { about, resource, id, pinned })
+    Ok(Made { about, effects, resource, id, pinned })
 }
 
 /// Fills in the batch's tenant in a call's input, if the input omits it.

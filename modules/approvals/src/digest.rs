@@ -10,11 +10,12 @@ pub(crate) fn of(value: &Value) -> String {
     hex::encode(Sha256::digest(value.to_string()))
 }
 
-/// The digest of what is approved: the batch's id, tenant, creator, operations and reason.
+/// The digest of what is approved: the batch's id, tenant, creator, operations, plan and reason.
 pub(crate) fn of_batch(row: &BatchRow) -> String {
     of(&json!({
         "id": row.id, "tenant": row.tenant, "createdBy": row.created_by, "reason": row.reason,
         "scope": row.scope, "calls": row.calls, "commands": row.commands, "seen": row.seen,
+        "plan": row.plan,
     }))
 }
 

@@ -1,11 +1,12 @@
 //! Approvals that hold no call: a job waits at the gate, and continues or fails by the approval's result.
 
-use palisade_contract::{Context, Principal, Result, approvals::Scoped};
+use palisade_contract::{Context, Principal, Result, approvals::Scoped, effects::Effect};
 use palisade_state::Tx;
 
 use crate::{
     batch::{self, New},
     lifecycle,
+    policy::PolicyMode,
     records::{BATCHES, PolicyRow, State},
     responses::not_found,
 };
@@ -32,6 +33,31 @@ pub struct Gate<'a> {
     pub wake: (String, String),
 }
 
+/// The service that computes the plan of the work behind a gate: when it opens, and again at its release.
+pub trait GatePlans: Send + Sync {
+    /// What the work that waits for [`Gate::wake`] would do now.
+    ///
+    /// # Errors
+    /// The work can no longer be done.
+    fn plan(
+        &self,
+        cx: &Context,
+        tx: &mut Tx,
+        scope: &Scoped,
+        wake: &(String, String),
+    ) -> Result<Vec<Effect>>;
+}
+
+pub(crate) fn plan(
+    cx: &Context,
+    tx: &mut Tx,
+    scope: &Scoped,
+    wake: &(String, String),
+) -> Result<Vec<Effect>> {
+    cx.optional_service::<dyn GatePlans>()
+        .map_or(Ok(Vec::new()), |plans| plans.plan(cx, tx, scope, wake))
+}
+
 /// The service: `cx.service::<Gates>()`. Each call is part of the caller's transaction.
 #[derive(Debug)]
 #[non_exhaustive]
@@ -55,12 +81,15 @@ impl Gates {
         let Gate { tenant, created_by, scope, reason, least, wake } = gate;
         let creator =
             Principal { name: created_by.to_owned(), roles: vec![], tenant: String::new() };
+        let may_wait = least > 0 || PolicyRow::of(tx, tenant)?.mode == PolicyMode::On;
+        let plan = if may_wait { plan(cx, tx, &scope, &wake)? } else { Vec::new() };
         let new = New {
             tenant,
             created_by: &creator,
             scope: vec![scope],
             calls: vec![],
             seen: vec![],
+            plan,
             reason,
             life_seconds: None,
             least,

@@ -18,6 +18,7 @@
 //!   (`api/server/src/envelope/approval.rs`) holds a destructive call that is made outside a batch.
 //!   Weakening a policy is held too, as long as somebody could approve it: for a tenant's policy
 //!   when the tenant's own admin does it, and for the cluster's policy always.
+//! - `QUO-7` A batch is released only if its plan, computed again, is the one that its approvers saw.
 
 mod approvers;
 mod batch;
@@ -28,6 +29,7 @@ pub mod gates;
 mod lifecycle;
 mod methods;
 mod operations;
+mod plan;
 mod policy;
 mod port;
 mod records;
@@ -41,7 +43,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{
     Catalog, Context, Finding, Method, Module, Reconciler, Registry, Result, Sweep,
-    approvals::Approvals, tenants::sweep,
+    approvals::Approvals, scope::owner_in, tenants::sweep,
 };
 use palisade_state::{Declared, Tx, View};
 
@@ -94,6 +96,13 @@ impl Module for QuorumModule {
 
     fn tables(&self) -> Vec<Declared> {
         vec![BATCHES.declared(), POLICIES.declared()]
+    }
+
+    fn owner(&self, _: &Context, view: &View, kind: &str, id: &str) -> Result<Option<String>> {
+        match kind {
+            "approval" => owner_in(view, &records::BATCHES, id, |row| row.tenant),
+            _ => Ok(None),
+        }
     }
 
     fn methods(&self) -> Vec<Method> {

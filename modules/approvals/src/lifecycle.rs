@@ -34,6 +34,7 @@ pub(crate) fn close(
     row.ended = Some(ended(tx, by, why));
     row.calls.iter_mut().for_each(|call| call.input = Value::Null);
     row.seen.clear();
+    row.plan = None;
     tx.put(&BATCHES, &row.id, row)?;
     if let Some((kind, key)) = &row.wake {
         tx.enqueue(kind, key)?;

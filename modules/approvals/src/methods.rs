@@ -206,7 +206,10 @@ fn calls(
             error.detail = format!("call {} ({}): {}", position + 1, call.method, error.detail);
             error
         };
-        let given = Value::Object(call.input.clone());
+        known.destructive(&call.method).map_err(at)?;
+        let mut given = Value::Object(call.input.clone());
+        let method = known.method(&call.method).map_err(at)?;
+        palisade_contract::scope::normalize(&cx.context, method, &mut given).map_err(at)?;
         let given = batch::within(known, &call.method, given, &input.tenant).map_err(at)?;
         let one = HeldCall { method: call.method.clone(), input: given, if_match: call.if_match };
         if !about.insert(batch::about(known, &one).map_err(at)?) {
@@ -228,6 +231,7 @@ fn create(
     cx.context.ports.tenant_open(tx, &input.tenant)?;
     let (calls, tried) = calls(known, cx, tx, &input)?;
     let who = &cx.principal;
+    let plan = tried.iter().flat_map(|tried| tried.effects.clone()).collect();
     let (scope, seen): (Vec<_>, Vec<_>) =
         tried.into_iter().map(|tried| (tried.about, tried.seen)).unzip();
     let new = New {
@@ -236,12 +240,13 @@ fn create(
         scope,
         calls,
         seen,
+        plan,
         reason: input.reason,
         life_seconds: input.life_seconds,
         least: input.required.unwrap_or(0),
         most: None,
     };
-    if let Some(there) = batch::waiting(tx, &new)? {
+    if let Some(there) = batch::waiting(&cx.context, tx, &new)? {
         lifecycle::audited(tx, &there);
         return shown_now(cx, tx, &there);
     }
@@ -268,6 +273,8 @@ fn list<'a>(
     };
     Ok(Box::new(BATCHES.behind(view, after).filter_map(move |found| match found {
         Ok((_, Versioned { value, stamp })) => {
+            // Plans can be large, and a list is not for reviewing them.
+            let value = BatchRow { plan: None, ..value };
             wanted(&value).then(|| responses::record(&cx.context, view, &value, stamp.modified_rev))
         }
         Err(corrupt) => Some(Err(corrupt.into())),
@@ -308,7 +315,11 @@ fn approve(
     saw(cx, &row, found.stamp.modified_rev, input.digest.as_deref())?;
     let who = &cx.principal.name;
     let is_mine = |one: &Approval| one.principal == *who && one.digest == row.digest;
-    let again = row.approvals.iter().any(is_mine);
+    let access = &**cx.context.ports.access.get()?;
+    let again = match row.approvals.iter().rfind(|one| is_mine(one)) {
+        Some(earlier) => !approvers::is_replaced(access, tx, &row, earlier)?,
+        None => false,
+    };
     lifecycle::audited(tx, &row);
     if again && row.state == State::Released {
         return shown_now(cx, tx, &row);
@@ -323,8 +334,8 @@ fn approve(
             ));
         }
         let (at_ms, digest) = (tx.view().clock().wall_ms, row.digest.clone());
-        let makers = cx.context.ports.access.get()?.makers(tx, who)?;
-        row.approvals.push(Approval { principal: who.clone(), at_ms, digest, makers });
+        let (makers, revision) = (access.makers(tx, who)?, Some(tx.view().revision()));
+        row.approvals.push(Approval { principal: who.clone(), at_ms, revision, digest, makers });
         lifecycle::told(tx, &row, "approval.approved", who, "");
     }
     release::if_approved(known, cx, tx, &mut row)?;
@@ -388,7 +399,7 @@ fn held(tx: &mut Tx, cx: &MethodContext, input: &EndApproval, what: &str) -> Res
 fn reject(cx: &MethodContext, tx: &mut Tx, input: EndApproval) -> Result<ApprovalResponse> {
     let mut row = held(tx, cx, &input, "rejected")?;
     let who = &cx.principal.name;
-    if *who == row.created_by {
+    if approvers::is_requester(&**cx.context.ports.access.get()?, tx, &row, who)? {
         return Err(Error::new(Code::AccessDenied, format!("{who} requested approval {}", row.id))
             .hint(format!("withdraw it instead with `palisade approval withdraw {}`", row.id)));
     }
@@ -399,8 +410,13 @@ fn reject(cx: &MethodContext, tx: &mut Tx, input: EndApproval) -> Result<Approva
 fn withdraw(cx: &MethodContext, tx: &mut Tx, input: EndApproval) -> Result<ApprovalResponse> {
     let mut row = held(tx, cx, &input, "withdrawn")?;
     let who = &cx.principal.name;
-    if *who != row.created_by {
-        let detail = format!("{who} did not request approval {}; {} did", row.id, row.created_by);
+    if !approvers::is_requester(&**cx.context.ports.access.get()?, tx, &row, who)? {
+        let other = if *who == row.created_by {
+            "an earlier principal of that name"
+        } else {
+            &row.created_by
+        };
+        let detail = format!("{who} did not request approval {}; {other} did", row.id);
         return Err(Error::new(Code::AccessDenied, detail)
             .hint(format!("reject it instead with `palisade approval reject {}`", row.id)));
     }

@@ -6,7 +6,8 @@ use std::{
 };
 
 use palisade_contract::{
-    Code, Error, Handler, Method, MethodKind, Registry, Result, input::nearest,
+    Code, Error, Handler, Method, MethodKind, Registry, Result, effects::REMOVES_LOGS,
+    input::nearest,
 };
 
 #[derive(Default)]
@@ -26,13 +27,16 @@ impl Known {
         for module in registry.modules() {
             let plugin = module.plugin().map(|id| format!("{id}:")).unwrap_or_default();
             for method in module.methods() {
-                if method.kind == MethodKind::Destructive {
+                // Any mutation can be destructive by its effects.
+                if matches!(method.kind, MethodKind::Destructive | MethodKind::Mutation) {
                     all.methods.insert(format!("{plugin}{}", method.full_name()), method);
                 }
             }
             all.kinds.extend(module.command_kinds().into_iter().map(|kind| kind.kind.to_owned()));
         }
-        all.kinds.extend([crate::gates::DEPLOY, crate::gates::PIPELINE].map(str::to_owned));
+        all.kinds.extend(
+            [crate::gates::DEPLOY, crate::gates::PIPELINE, REMOVES_LOGS].map(str::to_owned),
+        );
         let _ = self.0.set(all);
     }
 
@@ -48,7 +52,9 @@ impl Known {
     /// All operations that a policy can cover, in order.
     pub fn kinds(&self) -> impl Iterator<Item = &str> {
         self.0.get().into_iter().flat_map(|all| {
-            let held = all.methods.iter().filter(|(_, method)| can_be_held(method).is_ok());
+            let held = all.methods.iter().filter(|(_, method)| {
+                method.kind == MethodKind::Destructive && can_be_held(method).is_ok()
+            });
             held.map(|(name, _)| name.as_str()).chain(all.kinds.iter().map(String::as_str))
         })
     }
@@ -58,10 +64,20 @@ impl Known {
     /// # Errors
     /// `NOT_FOUND`, with the closest name as a hint, or `UNSUPPORTED`.
     pub fn method(&self, name: &str) -> Result<&Method> {
+        self.find(name, |_| true)
+    }
+
+    /// As [`Known::method`], for one that is destructive with every input.
+    pub fn destructive(&self, name: &str) -> Result<&Method> {
+        self.find(name, |method| method.kind == MethodKind::Destructive)
+    }
+
+    fn find(&self, name: &str, is_wanted: fn(&Method) -> bool) -> Result<&Method> {
         let all = self.0.get().map(|all| &all.methods);
-        let Some(method) = all.and_then(|all| all.get(name)) else {
+        let Some(method) = all.and_then(|all| all.get(name)).filter(|one| is_wanted(one)) else {
             let error = Error::not_found("destructive method", name);
-            let names = all.into_iter().flat_map(BTreeMap::keys).map(String::as_str);
+            let names = all.into_iter().flatten().filter(|(_, one)| is_wanted(one));
+            let names = names.map(|(name, _)| name.as_str());
             return Err(match nearest(name, names) {
                 Some(near) => error.hint(format!("did you mean {near}?")),
                 None => error

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use palisade_contract::{
     Check, Error, Method, MethodContext, Problems, Resource, Result, Verb, Watched,
     approvals::Scoped,
+    effects::Effect,
     id::{NAME_RULE, is_name},
     input::nearest,
     method::Records,
@@ -383,6 +384,10 @@ fn set(known: &Known, cx: &MethodContext, tx: &mut Tx, input: SetPolicy) -> Resu
     {
         return Ok(before.record(revision));
     }
+    let rules = |one: &PolicyRow| json!({ "mode": one.mode, "thresholds": one.thresholds, "kinds": one.kinds, "lifeSeconds": one.life_seconds });
+    Effect::new("update", format!("approval-policy/{key}"))
+        .changing(&rules(&PolicyRow::of(tx, &tenant)?), &rules(&row))
+        .record(tx);
     tx.put(&POLICIES, &key, &row)?;
     let data = json!({
         "tenant": tenant, "mode": row.mode, "thresholds": row.thresholds, "kinds": row.kinds,

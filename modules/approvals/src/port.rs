@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use palisade_contract::{
-    Code, Context, Error, MethodContext, Result,
+    Code, Context, Error, MethodContext, MethodKind, Result,
     approvals::{Approvals, Asked, Batch, BatchRequest, Scoped},
     command::Command,
+    effects::{self, Effect},
     tenants::whose_leave,
 };
 use palisade_state::Tx;
@@ -16,6 +17,7 @@ use crate::{
     batch::{self, CALLS_MAX, New},
     digest, lifecycle,
     operations::{Known, can_be_held},
+    plan,
     policy::{SET, SetPolicy},
     records::{BATCHES, BatchRow, HeldCall, HeldCommand, POLICIES, PolicyRow, State, policy_key},
     responses,
@@ -40,6 +42,7 @@ impl Approvals for Port {
             scope: request.scope.clone(),
             calls: vec![],
             seen: vec![],
+            plan: vec![],
             reason: request.reason.clone(),
             life_seconds: life,
             least: 0,
@@ -93,7 +96,18 @@ impl Approvals for Port {
         if name == SET {
             return Ok(lets_himself_off(cx, tx, call)? && may_be_approved(cx, tx, call.tenant)?);
         }
-        Ok(can_be_held(call.method).is_ok() && PolicyRow::of(tx, call.tenant)?.covers(name))
+        let (policy, effects) = (PolicyRow::of(tx, call.tenant)?, effects::recorded(tx)?);
+        let destroys = plan::required(&policy, &effects) > 0;
+        match (can_be_held(call.method), effects.first().filter(|_| destroys)) {
+            (Ok(()), _) => {
+                Ok(destroys || (call.method.kind == MethodKind::Destructive && policy.covers(name)))
+            }
+            (Err(_), None) => Ok(false),
+            (Err(why), Some(Effect { action, subject, note, .. })) => {
+                let detail = format!("you need approval to {action} {subject}, but {}", why.detail);
+                Err(Error::new(Code::InvalidState, detail).hint(note.clone()))
+            }
+        }
     }
 
     fn hold(&self, cx: &MethodContext, tx: &mut Tx, call: Asked<'_>) -> Result<Value> {
@@ -156,12 +170,13 @@ impl Port {
             scope: vec![tried.about],
             calls: vec![held],
             seen: vec![tried.seen],
+            plan: tried.effects,
             reason: String::new(),
             life_seconds: None,
             least: 1,
             most,
         };
-        if let Some(there) = batch::waiting(tx, &new)? {
+        if let Some(there) = batch::waiting(&cx.context, tx, &new)? {
             return Ok(there);
         }
         batch::make(&cx.context, tx, new)

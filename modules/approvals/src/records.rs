@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{CommandId, approvals::Scoped};
+use palisade_contract::{CommandId, approvals::Scoped, effects::Effect};
 use palisade_state::{Index, Table};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -134,6 +134,9 @@ pub(crate) struct Approval {
     pub principal: String,
     /// Wall-clock milliseconds.
     pub at_ms: u64,
+    /// The state's revision then, which tells the approver from a later principal of that name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
     /// The digest of what was approved.
     pub digest: String,
     /// The creators of the approver and of its credentials, at the time of the approval.
@@ -175,6 +178,9 @@ pub(crate) struct BatchRow {
     /// What each of those calls changed when it was tried.
     #[serde(default)]
     pub seen: Vec<CallFootprint>,
+    /// What it would do. Absent once it has ended, and in a row that release 0.3.0 wrote.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plan: Option<Vec<Effect>>,
     /// The commands that were put in it.
     #[serde(default)]
     pub commands: Vec<HeldCommand>,

@@ -1,12 +1,13 @@
 //! Releases a batch: repeats all checks, and then runs all of it or nothing.
 
-use palisade_contract::{Code, Error, MethodContext, Result, tenants::whose_leave};
+use palisade_contract::{Code, Error, MethodContext, Result, effects::stale, tenants::whose_leave};
 use palisade_state::Tx;
 
 use crate::{
-    approvers::{counted, resource},
-    batch, lifecycle,
+    approvers::{counted, is_requester, resource},
+    batch, gates, lifecycle,
     operations::Known,
+    plan,
     records::{BATCHES, BatchRow, CallFootprint, State},
 };
 
@@ -41,11 +42,13 @@ pub(crate) fn if_approved(
 
 /// Whether a retry would fail the same way. Temporary or replica-local errors do not end a batch.
 fn is_final(why: &Error) -> bool {
+    if why.code == Code::Conflict {
+        return !why.retryable;
+    }
     !matches!(
         why.code,
         Code::Internal
             | Code::InvalidConfig
-            | Code::Conflict
             | Code::Unavailable
             | Code::NoQuorum
             | Code::NoSpace
@@ -57,6 +60,10 @@ fn carry_out(known: &Known, cx: &MethodContext, tx: &mut Tx, row: &BatchRow) -> 
     let ports = &cx.context.ports;
     let access = ports.access.get()?;
     let creator = access.standing(tx, &row.created_by)?;
+    if !is_requester(&**access, tx, row, &row.created_by)? {
+        let detail = format!("{} was removed and created again after the request", row.created_by);
+        return Err(Error::new(Code::Unauthenticated, detail));
+    }
     if row.calls.is_empty() {
         // The methods that added the commands were authorized at the time. Check here that the creator may still act in
         // the tenant.
@@ -65,10 +72,23 @@ fn carry_out(known: &Known, cx: &MethodContext, tx: &mut Tx, row: &BatchRow) -> 
         let leave = whose_leave(&**access, tx.view(), &creator, "compute:quorum:request", &about);
         ports.tenant_writable(tx, &leave)?;
     }
+    if row.wake.is_some()
+        && ["stale-plan-released", "held-deploy-overwrites"]
+            .into_iter()
+            .any(palisade_state::planted::named)
+    {
+        return Ok(());
+    }
+    let mut effects = match row.wake.as_ref().zip(row.scope.first()) {
+        Some((wake, scope)) => gates::plan(&cx.context, tx, scope, wake)?,
+        None => Vec::new(),
+    };
     for (position, call) in row.calls.iter().enumerate() {
         let made = batch::run(known, cx, tx, &creator, call)?;
         same_thing(row.seen.get(position), &made.seen(tx), &made.about.subject)?;
+        effects.extend(made.effects);
     }
+    plan::check(row, &effects)?;
     for command in &row.commands {
         ports.commands.get()?.release(tx, &command.id)?;
     }
@@ -82,6 +102,5 @@ fn same_thing(then: Option<&CallFootprint>, now: &CallFootprint, subject: &str) 
     }
     let is_changed = then.is_some_and(|then| then.pinned.is_some() && then.pinned != now.pinned);
     let what = if is_changed { "changed" } else { "removed and recreated" };
-    let detail = format!("{subject} was {what} after approval was requested");
-    Err(Error::new(Code::PreconditionFailed, detail))
+    Err(stale(&format!("{subject} was {what} after approval was requested")))
 }

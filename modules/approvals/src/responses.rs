@@ -1,6 +1,8 @@
 //! Response types for approval batches.
 
-use palisade_contract::{CommandId, Context, Error, Result, approvals::Scoped, time::rfc3339};
+use palisade_contract::{
+    CommandId, Context, Error, Result, approvals::Scoped, effects::Effect, time::rfc3339,
+};
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -106,6 +108,10 @@ pub(crate) struct ApprovalResponse {
     /// the image of an installation. The batch fails if that changes. An entry is null if the call
     /// resolves nothing, and the list is empty once the batch has ended.
     targets: Vec<Value>,
+    /// What the batch would do. It fails as stale if that differs at the last approval. Absent in a list, once the batch
+    /// has ended, and if a release before 0.4.0 created it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    plan: Option<Vec<Effect>>,
 }
 
 /// The error for an unknown batch id.
@@ -155,7 +161,7 @@ pub(crate) fn record(
         revision,
     };
     let targets = row.seen.iter().map(|seen| seen.pinned.clone().unwrap_or_default()).collect();
-    Ok(ApprovalResponse { record, targets })
+    Ok(ApprovalResponse { record, targets, plan: row.plan.clone() })
 }
 
 /// For an ended batch, only the digests are compared. Permissions are not checked again.

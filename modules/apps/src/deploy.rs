@@ -3,6 +3,7 @@
 use futures::future::BoxFuture;
 use palisade_contract::{
     Context, MethodContext, ReconcileContext, Reconciler, Result, Run, ShardBy, approvals::Scoped,
+    effects::Effect,
 };
 use palisade_jobs::{JobRequest, Jobs, StepSpec, approval_step};
 use palisade_quorum::gates::{self, Gates};
@@ -28,6 +29,7 @@ pub fn approval(
     tx: &mut Tx,
     (row, cause): (&AppRow, Cause),
     changes: &[MemberChange],
+    lost_backups: &[Effect],
 ) -> Result<(u32, Option<StepSpec>)> {
     let kind_of = |member: &MemberChange| match (member.kind, member.change) {
         (_, Change::Unchanged | Change::Kept) => None,
@@ -39,6 +41,7 @@ pub fn approval(
     let (gates, mut most) = (cx.service::<Gates>()?, (0, gates::DEPLOY));
     for kind in [gates::DEPLOY, "workloads.remove", "volumes.remove"] {
         let count = changes.iter().filter(|member| kind_of(member) == Some(kind)).count();
+        let count = count + lost_backups.iter().filter(|one| one.counts_as == kind).count();
         // A pull can change workloads that look unchanged.
         let count = count.max(usize::from(kind == gates::DEPLOY && cause != Cause::Down));
         if count > 0 {
@@ -54,7 +57,7 @@ pub fn approval(
     Ok((least, (least > 0).then(|| approval_step("app:approve", &scope, &reason, least))))
 }
 
-/// What approvers read about one change.
+/// One change, in the summary for approvers.
 fn describe(member: &MemberChange) -> String {
     let paths: Vec<&str> = member.differences.iter().take(3).map(|one| one.path.as_str()).collect();
     let paths = paths.join(" ").replace(char::is_control, "");
@@ -89,7 +92,8 @@ pub fn submit(
     };
     let mut request = JobRequest::new(template, &row.name, leased.collect())?;
     (request.tenant, request.created_by) = (row.tenant.clone(), cx.principal.name.clone());
-    request.data = json!(JobData { app: row.name.clone(), version: row.version });
+    request.data =
+        json!(JobData { app: row.name.clone(), version: row.version, volumes: steps.volumes });
     request.wake = vec![(KIND.to_owned(), key.clone())];
     deploy.job = cx.context.service::<Jobs>()?.submit(&cx.context, tx, request)?.id;
     (deploy.version, deploy.watchers) = (row.version, steps.watchers);

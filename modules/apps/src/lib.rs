@@ -13,6 +13,7 @@ mod data;
 mod deploy;
 mod differences;
 mod document;
+mod effects;
 mod hooks;
 mod methods;
 mod order;
@@ -79,6 +80,7 @@ impl Module for AppsModule {
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
         Box::pin(ready(cx.service::<Jobs>().and_then(|jobs| {
             steps::register(&jobs);
+            jobs.register_planner("app", effects::plan);
             cx.provide::<dyn Apps>(Arc::new(hooks::Hooks))
         })))
     }

@@ -2,7 +2,7 @@
 //!
 //! | job | steps |
 //! |---|---|
-//! | deploy | approve, pulls, then each member after what it waits for, then schedules, removals and finish |
+//! | deploy | pulls, approve, then each member after what it waits for, then schedules, removals and finish |
 //! | down | approve, schedules, removals in reverse order, finish |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +24,8 @@ pub struct Steps {
     pub specs: Vec<StepSpec>,
     /// By the full name of a workload, the positions of the steps that watch it.
     pub watchers: BTreeMap<String, Vec<u32>>,
+    /// See [`steps::JobData::volumes`].
+    pub volumes: Option<Vec<String>>,
     gate: Option<String>,
     /// The steps of the current phase.
     phase: Vec<String>,
@@ -69,10 +71,16 @@ impl Steps {
     /// The steps of a deploy.
     pub fn deploy(mut self, document: &Document, plan: &DeployPlan, pulls: Vec<Pulling>) -> Self {
         if !pulls.is_empty() {
+            // The pulls decide which images run, so approvers must see their results.
+            let approval = self.gate.take().zip(self.specs.pop());
             for pull in pulls {
                 self.add(format!("pull:{}", pull.service), steps::PULL, json!(pull), []);
             }
             self.end_phase("app:pulled", steps::JOIN, Value::Null);
+            if let Some((id, step)) = approval {
+                self.specs.push(step.after("app:pulled", Edge::AfterOk));
+                self.gate = Some(id);
+            }
         }
         let running = plan.steps.iter().filter(|step| step.change == Change::Run);
         let running: Vec<&str> = running.map(|step| step.service.as_str()).collect();
@@ -91,7 +99,7 @@ impl Steps {
             if palisade_state::planted::named("app-step-not-awaited") {
                 after.retain(|id| !running.contains(&id.as_str()));
             }
-            self.workload(document, (position, planned), after);
+            self.workload(document, plan, (position, planned), after);
         }
         for (position, step) in
             plan.steps.iter().enumerate().filter(|(_, one)| one.change == Change::Run)
@@ -111,11 +119,27 @@ impl Steps {
     fn workload(
         &mut self,
         document: &Document,
+        plan: &DeployPlan,
         (position, planned): (usize, &Planned),
-        after: BTreeSet<String>,
+        mut after: BTreeSet<String>,
     ) {
         let MemberChange { service, name, .. } = &planned.change;
+        let (mut given_routes, mut takers) = (Vec::new(), BTreeSet::new());
+        for other in &plan.workloads {
+            for (address, _) in other.taken_routes.iter().filter(|(_, holder)| *holder == name) {
+                given_routes.push(address.clone());
+                takers.insert(format!("routes:{}", other.change.service));
+            }
+        }
+        // It is updated after its routes have moved, unless the move may depend on that update.
+        if planned.taken_routes.is_empty()
+            && !document.after.values().any(|one| one.contains_key(service))
+        {
+            after.append(&mut takers);
+            given_routes.clear();
+        }
         let applying = Applying {
+            given_routes,
             position,
             displaced: planned.displaced.clone(),
             taken_routes: planned.taken_routes.clone(),
@@ -137,6 +161,13 @@ impl Steps {
                 json!(applying),
                 [format!("wait:{service}")],
             );
+        }
+        if !takers.is_empty() {
+            let last = if planned.taken_routes.is_empty() { "wait" } else { "routes" };
+            takers.insert(format!("{last}:{service}"));
+            let (taken_routes, given_routes) = Default::default();
+            let input = json!(Applying { taken_routes, given_routes, ..applying });
+            self.add(format!("release:{service}"), steps::ROUTES, input, takers);
         }
     }
 

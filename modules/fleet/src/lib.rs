@@ -77,6 +77,7 @@ impl Module for FleetModule {
         Box::pin(ready(cx.service::<Jobs>().map(|jobs| {
             jobs.register(run::Run::KIND, Wave(run::Run));
             jobs.register(reboot::Reboot::KIND, Wave(reboot::Reboot));
+            jobs.register_planner("fleet", plan::effects);
         })))
     }
 }

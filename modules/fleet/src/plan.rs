@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use palisade_contract::{
-    Check, Error, MethodContext, Problems, Result, approvals::Scoped, node::Node,
+    Check, Context, Error, MethodContext, Problems, Result, approvals::Scoped, effects::Effect,
+    node::Node,
 };
-use palisade_jobs::{Edge, JobRequest, Jobs, StepSpec, approval_step};
+use palisade_jobs::{Edge, HeldJob, JobRequest, Jobs, StepSpec, approval_step};
 use palisade_quorum::gates::Gates;
 use palisade_state::Tx;
 use schemars::JsonSchema;
@@ -174,6 +175,18 @@ pub fn submit<A: Action>(
     }
     tx.put(&OPERATIONS, &job.id, &row)?;
     Ok(responses::operation(job, row))
+}
+
+/// What approvers see. The job has fixed its parameters and the ids of its nodes, so this cannot become stale.
+pub(crate) fn effects(cx: &Context, tx: &mut Tx, job: &HeldJob) -> Result<Vec<Effect>> {
+    let (view, nodes, mut names) = (tx.view(), cx.ports.nodes.get()?, Vec::new());
+    for (_, page) in PAGES.with_prefix(view, format!("{}/", job.id).as_bytes())? {
+        for id in page.value {
+            names.push(nodes.find(view, id.as_str())?.map_or_else(|| id.key(), |node| node.name));
+        }
+    }
+    let effect = Effect::new(&job.template, format!("fleet/{}-nodes", names.len()));
+    Ok(vec![effect.setting(&job.data).noting(format!("on {}", names.join(" ")))])
 }
 
 /// One approval for all nodes. It meets the cluster's policy for their total, and each tenant's policy for its own.

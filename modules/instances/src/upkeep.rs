@@ -127,6 +127,14 @@ impl VolumeRow {
 
 /// The jobs of the volumes module, for the module that owns the volumes.
 pub trait VolumeJobs: Send + Sync {
+    /// The names of a tenant's volumes that are known to have backups, also if they were deleted.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn backed_up(&self, _view: &View, _tenant: &str) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
     /// Starts to move a volume, and those that must stay with it, to a node.
     ///
     /// # Errors

@@ -6,6 +6,7 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Check, Code, Error, Method, MethodContext, NodeId, Resource, Result, Verb, Watched,
     changes::{Changes, Subject},
+    effects::Effect,
     method::Records,
     node::{HostFacts, Node, NodePhase},
     ports::NodeCapacity,
@@ -281,6 +282,12 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveNode) -> Result<NodeResp
     let after = lifecycle::retire(tx, &found.value, force, instances)?;
     let volumes = cx.context.optional_service::<dyn NodeVolumes>();
     let left = volumes.map(|volumes| volumes.names(tx.view(), &after.node)).transpose()?;
+    if let Some(names) = left.as_ref().filter(|names| !names.is_empty()) {
+        let stranded = serde_json::json!({ "volumes": names });
+        Effect::new("lose the volumes of", format!("node/{name}"))
+            .changing(&stranded, &serde_json::Value::Null)
+            .record(tx);
+    }
     let volumes_left = left.filter(|names| !names.is_empty());
     Ok(NodeResponse { volumes_left, ..record(cx, tx.view(), &after, 0)? })
 }

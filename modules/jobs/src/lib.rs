@@ -13,6 +13,7 @@ mod host;
 mod logs;
 mod methods;
 mod metrics;
+mod plans;
 pub mod process;
 mod records;
 mod responses;
@@ -28,10 +29,12 @@ pub use approve::approval_step;
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{
     Catalog, Context, Method, Module, Reconciler, Result, SecretRef, StatusHandler, Sweep,
-    node::Node, node_spec::NodeSpecPart, removal::Loss, secrets::SecretUsers,
+    node::Node, node_spec::NodeSpecPart, removal::Loss, scope::owner_in, secrets::SecretUsers,
 };
+use palisade_quorum::gates::GatePlans;
 pub use palisade_scheduler::dag::{Dag, EDGES_MAX, Edge, Outcome, PlanError, STEPS_MAX, StepSpec};
 use palisade_state::{Declared, Tx, View};
+pub use plans::{HeldJob, Planner};
 pub use records::StepRef;
 pub use responses::{JobRecord, JobState, StepCounts, StepRecord};
 pub use runner::RUN_KIND;
@@ -73,6 +76,13 @@ impl Module for JobsModule {
         })
     }
 
+    fn owner(&self, _: &Context, view: &View, kind: &str, id: &str) -> Result<Option<String>> {
+        match kind {
+            "job" => owner_in(view, &records::JOBS, id, |row| row.tenant),
+            _ => Ok(None),
+        }
+    }
+
     fn methods(&self) -> Vec<Method> {
         methods::all()
     }
@@ -111,7 +121,8 @@ impl Module for JobsModule {
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
         self.jobs.register(approve::KIND, approve::run);
         metrics::register(cx);
-        Box::pin(ready(cx.provide::<Jobs>(self.jobs.clone())))
+        let provided = cx.provide::<Jobs>(self.jobs.clone());
+        Box::pin(ready(provided.and_then(|()| cx.provide::<dyn GatePlans>(self.jobs.clone()))))
     }
 
     fn tenants_in_use(&self, view: &View) -> Result<BTreeSet<String>> {

@@ -74,6 +74,7 @@ impl JobRequest {
 #[derive(Default)]
 pub struct Jobs {
     kinds: RwLock<BTreeMap<&'static str, Arc<dyn StepKind>>>,
+    pub(crate) planners: RwLock<BTreeMap<&'static str, crate::Planner>>,
 }
 
 #[expect(clippy::missing_errors_doc, reason = "each method fails if a record cannot be read")]

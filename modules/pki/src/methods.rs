@@ -3,6 +3,7 @@
 use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Nothing, Problem, Problems, Resource, Result, Verb,
     Watched,
+    effects::Effect,
     method::Records,
     node::NodePhase,
     pki::{Authorities, Ca, Phase},
@@ -372,6 +373,13 @@ fn advance(cx: &MethodContext, tx: &mut Tx, input: Advance) -> Result<StatusReco
     if matches!(row.phase, Phase::Trusting | Phase::Issuing) {
         takes_a_quorum_along(cx, &waits_for)?;
     }
+    let left_behind = Vec::from_iter(waits_for.iter().map(|one| &one.id));
+    Effect::new("advance", format!("rotation/{}", row.rotation))
+        .changing(
+            &serde_json::json!({ "phase": row.phase, "waitsFor": left_behind }),
+            &serde_json::Value::Null,
+        )
+        .record(tx);
     let row = rotation::leave(tx, row)?;
     shown(cx, tx.view(), &row)
 }

@@ -2,6 +2,7 @@
 //! instances' logs, through the `telemetry` section of each node's spec.
 
 mod cli;
+mod effects;
 mod logs;
 mod methods;
 mod rules;

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
-    logs,
+    effects, logs,
     rules::{LogLevel, RULES, Rule, Rules, Settings},
     wake,
 };
@@ -315,7 +315,9 @@ fn set(cx: &MethodContext, tx: &mut Tx, input: SetTelemetryRule) -> Result<Telem
         tx.put(&RULES, &rule.name, &rule)?;
         before.iter().chain([&rule]).try_for_each(|one| wake::selected(&cx.context, tx, one))?;
     }
-    Ok(record(rule, &live_nodes(cx, tx.view())?, 0))
+    let nodes = live_nodes(cx, tx.view())?;
+    effects::record(tx, &nodes)?;
+    Ok(record(rule, &nodes, 0))
 }
 
 fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveTelemetryRule) -> Result<TelemetryRule> {
@@ -327,7 +329,9 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveTelemetryRule) -> Result
     logs::authorize(cx, tx.view(), &found.value)?;
     tx.delete(&RULES, &input.name)?;
     wake::selected(&cx.context, tx, &found.value)?;
-    Ok(record(found.value, &live_nodes(cx, tx.view())?, 0))
+    let nodes = live_nodes(cx, tx.view())?;
+    effects::record(tx, &nodes)?;
+    Ok(record(found.value, &nodes, 0))
 }
 
 fn list<'a>(

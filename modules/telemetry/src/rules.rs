@@ -86,10 +86,14 @@ pub(crate) struct Rules(Vec<Rule>);
 
 impl Rules {
     pub fn read(view: &View) -> Result<Self> {
-        let mut all: Vec<Rule> = RULES.all(view)?.into_iter().map(|(_, row)| row.value).collect();
+        Ok(Self::of(RULES.all(view)?.into_iter().map(|(_, row)| row.value).collect()))
+    }
+
+    /// Orders rules that are sorted by name.
+    pub fn of(mut all: Vec<Rule>) -> Self {
         // The sort is stable, so names break ties.
         all.sort_by_key(|rule| Reverse((rule.node.is_some(), rule.labels.len())));
-        Ok(Self(all))
+        Self(all)
     }
 
     /// A node's settings, and the names of the rules that they come from.

@@ -15,6 +15,19 @@ pub trait RemovalGuard: Send + Sync {
     fn at_stake(&self, tx: &mut Tx, tenant: &str) -> Result<Option<String>>;
 }
 
+/// Adds all that a tenant would lose to the plan of its forced deletion.
+pub(crate) fn record_losses(
+    cx: &Context,
+    tx: &mut Tx,
+    modules: &Modules,
+    tenant: &str,
+) -> Result<()> {
+    for module in modules.all()? {
+        module.tenant_losses(cx, tx, tenant)?.iter().for_each(|loss| loss.record(tx));
+    }
+    Ok(())
+}
+
 /// Refuses the deletion of a tenant, with a list of all that it would lose.
 pub(crate) fn refuse_losses(
     cx: &Context,

@@ -410,7 +410,9 @@ fn remove(
     if found.value.deleted.is_some() {
         return shown(cx, tx.view(), &found.value, found.stamp.modified_rev);
     }
-    if !input.force {
+    if input.force {
+        guard::record_losses(&cx.context, tx, modules, &input.tenant)?;
+    } else {
         guard::refuse_losses(&cx.context, tx, modules, &input.tenant)?;
     }
     let clock = tx.view().clock();

@@ -310,12 +310,13 @@ fn delete_expired(
     volumes: &mut [VolumeRow],
 ) -> Result<Outcome> {
     claims::tell(step, volumes, "deleting expired backups", 0);
-    let keep = if data.workload.is_some() { data.spec.rules() } else { Vec::new() };
     for volume in volumes.iter().skip(memo.errand.round as usize) {
         let (store, name) = (data.store.clone(), volume.name.clone());
+        // Each volume has its own rules, also if it is backed up together with another workload's.
+        let keep = policy(tx.view(), volume)?.map(|own| own.spec.rules()).unwrap_or_default();
         // VOL-9: an agent of 0.3.0 records no lineage, and would apply the rules to all backups of the name.
         let work = match volume.upkeep.last_backup.clone().filter(|one| !one.lineage.is_empty()) {
-            Some(like) => Work::PruneLineage { store, name, keep: keep.clone(), like },
+            Some(like) => Work::PruneLineage { store, name, keep, like },
             None if step.spec.kind == TIDY => Work::Prune { store, name, keep: Vec::new() },
             None => {
                 step.output(

@@ -35,6 +35,7 @@ use palisade_contract::{
     cli::CliGroup,
     node::Node,
     node_spec::NodeSpecPart,
+    scope::Lookup,
     secrets::{SecretRef, SecretUsers},
     upgrade::require_upgraded,
     volumes::{NodeVolumes, VolumeGrants, VolumeReports},
@@ -54,6 +55,16 @@ impl VolumeJobs for VolumesModule {
     fn start_move(&self, cx: &Context, tx: &mut Tx, volume: &VolumeRow, to: &NodeId) -> Result<()> {
         let request = moving::prepare(cx, tx, volume, Some(to.as_str()), moving::KEEP_MS)?;
         request.submit(cx, tx, "").map(drop)
+    }
+
+    fn backed_up(&self, view: &View, tenant: &str) -> Result<Vec<String>> {
+        let prefix = history::key((tenant, ""));
+        let known = history::HISTORIES.with_prefix(view, prefix.as_bytes())?;
+        Ok(known
+            .iter()
+            .filter_map(|(key, _)| key.strip_prefix(&prefix))
+            .map(str::to_owned)
+            .collect())
     }
 
     fn check_store(&self, view: &View, store: Option<&str>) -> Result<()> {
@@ -91,6 +102,15 @@ impl Module for VolumesModule {
 
     fn tables(&self) -> Vec<Declared> {
         vec![stores::STORES.declared(), history::HISTORIES.declared(), sizes::SURVEYS.declared()]
+    }
+
+    fn scopes_with(
+        &self,
+        _: &Context,
+        view: &View,
+        lookup: Lookup<'_>,
+    ) -> Result<Option<std::collections::BTreeSet<String>>> {
+        history::scopes_with(view, lookup)
     }
 
     fn methods(&self) -> Vec<Method> {

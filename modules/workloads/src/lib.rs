@@ -24,6 +24,7 @@ mod contribution;
 pub mod credentials;
 pub mod directory;
 mod discovery;
+pub mod effects;
 pub mod known;
 mod lookup;
 mod membership;
@@ -36,6 +37,7 @@ pub mod placed;
 mod placement;
 mod plan;
 pub mod present;
+mod reach;
 mod reconcile;
 mod records;
 mod released;
@@ -44,6 +46,7 @@ mod removal;
 mod revive;
 pub mod rollout;
 pub mod routing;
+mod scopes;
 mod secrets;
 pub mod shared;
 mod snapshot;
@@ -70,6 +73,7 @@ use palisade_contract::{
     node::Node,
     node_spec::NodeSpecPart,
     removal::{Loss, Removable},
+    scope::Lookup,
     secrets::SecretUsers,
 };
 use palisade_state::{Declared, Tx, View, past::Kept};
@@ -133,6 +137,19 @@ impl Module for WorkloadsModule {
     fn kept(&self) -> Vec<Kept> {
         use records::{INSTANCES, VERSIONS, WORKLOADS};
         vec![WORKLOADS.kept(), VERSIONS.kept(), INSTANCES.kept()]
+    }
+
+    fn owner(&self, cx: &Context, view: &View, kind: &str, id: &str) -> Result<Option<String>> {
+        scopes::owner(cx, view, kind, id)
+    }
+
+    fn scopes_with(
+        &self,
+        cx: &Context,
+        view: &View,
+        lookup: Lookup<'_>,
+    ) -> Result<Option<BTreeSet<String>>> {
+        scopes::with(cx, view, lookup)
     }
 
     fn methods(&self) -> Vec<Method> {

@@ -6,7 +6,7 @@ use palisade_contract::{
     NodeId, Result,
     removal::{Loss, Removable},
 };
-use palisade_instances::volumes::{self, VOLUMES};
+use palisade_instances::volumes::{self, VOLUMES, VolumeRow};
 use palisade_state::{Tx, View};
 
 use crate::{
@@ -25,10 +25,9 @@ pub(crate) fn tenant_losses(view: &View, tenant: &str) -> Result<Vec<Loss>> {
     rows.retain(|row| row.spec.tenant == tenant);
     let instances: u64 = rows.iter().map(|row| u64::from(row.count())).sum();
     let note = format!("with {instances} instance{}", if instances == 1 { "" } else { "s" });
-    let workloads = Loss::of("workload", rows.into_iter().map(|row| row.spec.name));
-    let volumes = Loss::of_rows("volume", view, &VOLUMES, |row| {
-        (row.tenant == tenant && row.deletion.is_none()).then_some(row.name)
-    })?;
+    let workloads =
+        Loss::with_ids("workload", rows.into_iter().map(|row| (row.spec.name, row.id.key())));
+    let volumes = lost_volumes(view, |row| (row.tenant == tenant).then_some((row.name, row.id)))?;
     Ok(workloads.map(|loss| loss.noting(&note)).into_iter().chain(volumes).collect())
 }
 
@@ -37,13 +36,25 @@ pub(crate) fn tenant_losses(view: &View, tenant: &str) -> Result<Vec<Loss>> {
 /// # Errors
 /// A record cannot be read.
 pub fn volumes_lost_with(view: &View, node: &NodeId, viewer: &str) -> Result<Option<Loss>> {
-    Loss::of_rows("volume", view, &VOLUMES, |row| {
-        (row.node.as_ref() == Some(node) && row.deletion.is_none()).then(|| match viewer {
-            _ if row.tenant == viewer => row.name,
-            "" => format!("{}/{}", row.tenant, row.name),
-            _ => "another tenant's".to_owned(),
+    lost_volumes(view, |row| {
+        (row.node.as_ref() == Some(node)).then(|| match viewer {
+            _ if row.tenant == viewer => (row.name, row.id),
+            "" => (format!("{}/{}", row.tenant, row.name), row.id),
+            _ => ("another tenant's".to_owned(), String::new()),
         })
     })
+}
+
+/// The loss of the volumes for which `identify` returns a name and an id, unless they are being deleted.
+fn lost_volumes(
+    view: &View,
+    identify: impl Fn(VolumeRow) -> Option<(String, String)>,
+) -> Result<Option<Loss>> {
+    let mut lost = Vec::new();
+    for found in VOLUMES.page(view, &[], None) {
+        lost.extend(Some(found?.1.value).filter(|row| row.deletion.is_none()).and_then(&identify));
+    }
+    Ok(Loss::with_ids("volume", lost))
 }
 
 /// Whether a spec that is not applied yet will need a resource.
@@ -55,8 +66,12 @@ pub fn spec_needs(spec: &WorkloadSpec, what: Removable<'_>) -> bool {
 /// Whether `count` instances of a spec need a resource.
 fn needs(spec: &WorkloadSpec, count: u32, what: Removable<'_>) -> bool {
     match what {
-        Removable::Secret { name, .. } => crate::task::OneOff::new(spec).uses_secret(name),
+        Removable::Secret { name, .. } => {
+            crate::task::OneOff::new(spec).uses_secret(name)
+                || spec.route_secrets().any(|(_, used)| used == name)
+        }
         Removable::Pool(name) => spec.pool == name,
+        Removable::Network => spec.is_on_network(),
         Removable::Volume { name, .. } if volumes::shared_scope(name).is_some() => {
             count > 0 && spec.shared_volumes().contains(name)
         }
@@ -72,7 +87,7 @@ fn needs(spec: &WorkloadSpec, count: u32, what: Removable<'_>) -> bool {
 /// The workloads and the uncommitted deploys that need a resource.
 pub(crate) fn dependents(tx: &mut Tx, of: Removable<'_>) -> Result<BTreeSet<String>> {
     let candidates = match of {
-        Removable::Pool(_) => tx.scan(&WORKLOADS, &[])?,
+        Removable::Pool(_) | Removable::Network => tx.scan(&WORKLOADS, &[])?,
         Removable::Volume { name, .. } if volumes::shared_scope(name).is_some() => {
             tx.scan(&WORKLOADS, &[])?
         }

@@ -219,7 +219,7 @@ impl World {
         (id.key(), token)
     }
 
-    fn open(&self, id: &NodeId, facts: &HostFacts) {
+    pub fn open(&self, id: &NodeId, facts: &HostFacts) {
         let nodes = self.cx.ports.nodes.get().unwrap();
         let session = NodeSession {
             id: SessionId::mint(&*self.rt),

@@ -12,6 +12,7 @@ use std::{
     sync::Arc,
 };
 
+use palisade_history_wire::logs::{BUDGET_BYTES, RETENTION_SECONDS};
 use serde_json::Value;
 
 use super::archive::{Archive, Owner};
@@ -20,8 +21,6 @@ use crate::{
     system::{durable, if_found, lock},
 };
 
-const RETENTION_SECONDS: u64 = 7 * 24 * 3600;
-const BUDGET_BYTES: u64 = 2 << 30;
 /// What a removed instance's directory and record count as, which also limits their number.
 const DIRECTORY_BYTES: u64 = 16 * 1024;
 /// A shortage is left to unused uploads and images for so many sweeps.

@@ -1,12 +1,13 @@
-//! Holds destructive calls for approval.
+//! Holds destructive calls for approval. A call is destructive by its method, or by the effects that it records.
 //!
 //! # Invariants
 //! - `QUO-6` A destructive call does not run if the tenant whose resources it changes requires approval. Its writes are
 //!   undone, and the pending approval is written and returned instead.
 
 use palisade_contract::{
-    Error, MethodContext, MethodKind, Resource, Result,
+    Error, MethodContext, Resource, Result,
     approvals::{Asked, whose},
+    effects::may_need_approval,
 };
 use palisade_state::Tx;
 use serde_json::{Value, json};
@@ -32,13 +33,12 @@ pub(super) fn make_or_hold(
     run: &(dyn Fn(&MethodContext, &mut Tx, Value) -> Result<Value> + Send + Sync),
 ) -> Result<Value> {
     let method = &route.method;
-    let may_wait = method.kind == MethodKind::Destructive && !cx.dry_run;
-    let Some(approvals) = cx.context.ports.approvals.filled().filter(|_| may_wait) else {
+    let Some(approvals) = cx.context.ports.approvals.filled().filter(|_| !cx.dry_run) else {
         return run(cx, tx, input.clone());
     };
     let tried = tx.attempt(|tx| {
         let made = run(cx, tx, input.clone()).map_err(Ended::Refused)?;
-        if tx.is_empty() {
+        if !may_need_approval(method, tx) {
             return Ok(made);
         }
         let tenant = whose(tx, about);

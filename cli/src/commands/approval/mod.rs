@@ -1,7 +1,7 @@
 //! `palisade approval`: destructive work that waits until others approve it.
 
 mod policy;
-mod render;
+pub(crate) mod render;
 mod request;
 
 use std::time::Duration;

@@ -62,7 +62,7 @@ fn whose(record: &Value) -> String {
 }
 
 /// Who must do what next.
-pub(super) fn progress(record: &Value) -> String {
+pub(crate) fn progress(record: &Value) -> String {
     let id = cell(record, "/id");
     let (approved, required) = (number(record, "/approved"), number(record, "/required"));
     let left = required.saturating_sub(approved);
@@ -100,6 +100,7 @@ pub(super) fn page(record: &Value) -> String {
     }
     page.push('\n');
     page.push_str(&does(record).render());
+    page.push_str(&plan(record));
     let approvals = record.pointer("/approvals").and_then(Value::as_array);
     if let Some(all) = approvals.filter(|all| !all.is_empty()) {
         page.push('\n');
@@ -122,6 +123,31 @@ fn does(record: &Value) -> Table {
         }
     }
     table
+}
+
+/// Each effect, with every value in full.
+fn plan(record: &Value) -> String {
+    let mut lines = Vec::new();
+    for effect in record["plan"].as_array().into_iter().flatten() {
+        let id =
+            text(effect, "/id").map(|_| format!(" ({})", cell(effect, "/id"))).unwrap_or_default();
+        lines.push(format!("  {} {}{id}", cell(effect, "/action"), cell(effect, "/subject")));
+        lines.extend(text(effect, "/note").map(|_| format!("      {}", cell(effect, "/note"))));
+        for field in effect["fields"].as_array().into_iter().flatten() {
+            let [path, before, after] = ["/path", "/before", "/after"].map(|at| cell(field, at));
+            lines.push(match (field.get("before"), field.get("after")) {
+                (None, _) => format!("    + {path}: {after}"),
+                (_, None) => format!("    - {path}: {before}"),
+                _ => format!("    ~ {path}: {before} -> {after}"),
+            });
+        }
+    }
+    if record["state"] == "held" && record["plan"].is_null() {
+        lines.push(
+            "  none was recorded, because an earlier release created this request".to_owned(),
+        );
+    }
+    if lines.is_empty() { String::new() } else { format!("\nPLAN\n{}\n", lines.join("\n")) }
 }
 
 fn approvers(all: &[Value]) -> Table {
@@ -156,7 +182,7 @@ mod tests {
                 {"principal": "user/eve", "at": "2026-01-01T00:02:00.000Z",
                     "why": "user/eve would not be let in any more"},
             ],
-            "ended": null,
+            "ended": null, "plan": [],
         })
     }
 
@@ -170,6 +196,18 @@ mod tests {
         -                 resolves to   {"disk":"/dev/sda"}
         workloads.remove  workload/db   {"workload":"db"}
         "#);
+    }
+
+    #[test]
+    fn a_plan_shows_each_value_and_no_control_characters() {
+        let fields = json!([{"path": "/count", "before": "1", "after": "2"}, {"path": "/a\u{1b}", "after": "3"}]);
+        let effect =
+            json!({"action": "update", "subject": "workload/web", "id": "wl_1", "fields": fields});
+        assert_eq!(
+            plan(&json!({ "plan": [effect] })),
+            "\nPLAN\n  update workload/web (wl_1)\n    ~ /count: 1 -> 2\n    + /a\\u{1b}: 3\n"
+        );
+        assert!(plan(&json!({"state": "held"})).contains("none was recorded"));
     }
 
     #[test]

@@ -7,6 +7,7 @@ mod ends;
 mod findings;
 mod inputs;
 mod own;
+mod plans;
 mod release;
 mod walk;
 mod world;

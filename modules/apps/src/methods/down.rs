@@ -10,7 +10,7 @@ use serde::Deserialize;
 use crate::{
     admit::{authorize, removals, without_if_match},
     data::reason_to_keep,
-    deploy,
+    deploy, effects,
     order::Steps,
     records::{APPS, AppRow, Cause, DeployRow, State, scoped},
     responses::{Change, Changed, MemberChange},
@@ -38,7 +38,9 @@ pub fn down(cx: &MethodContext, tx: &mut Tx, input: RemoveApp) -> Result<Changed
     cx.check_if_match(found.stamp.modified_rev)?;
     let (view, mut row, mut members) = (tx.view().clone(), found.value, Vec::new());
     let mut trial = Tx::new(view.clone());
-    for (mut member, workload) in removals(tx, &row, &[])? {
+    let removed = removals(tx, &row, &[])?;
+    let lost = effects::lost_by_removal(&cx.context, &view, &removed)?;
+    for (mut member, workload) in removed {
         member.plan = workload
             .map(|one| apps::remove(&without_if_match(cx), &mut trial, &one))
             .transpose()?;
@@ -71,25 +73,16 @@ pub fn down(cx: &MethodContext, tx: &mut Tx, input: RemoveApp) -> Result<Changed
         return Ok(changed);
     }
     if is_open {
-        let job = Resource::of_tenant("job", &latest.job, &row.tenant);
-        cx.context.ports.access.get()?.authorize(
-            &view,
-            &cx.principal,
-            "compute:jobs:cancel",
-            &job,
-        )?;
-        cx.context.service::<Jobs>()?.cancel(tx, &latest.job, &cx.principal.name)?;
-        changed
-            .warnings
-            .push(format!("version {} ({}) is cancelled", latest.version, latest.cause));
+        changed.warnings.push(cancel(cx, tx, &row.tenant, &latest)?);
     }
     let (approvals, approval) =
-        deploy::approval(&cx.context, tx, (&row, Cause::Down), &changed.members)?;
+        deploy::approval(&cx.context, tx, (&row, Cause::Down), &changed.members, &lost)?;
     changed.warnings.extend(crate::steps::command::cancel_all(cx, tx, &row)?);
     let deployed = row.deploys(&view)?.into_iter().rfind(|one| one.cause != Cause::Down);
     let document = deployed.map(|one| row.document(&view, one.version)).transpose()?.flatten();
-    let steps =
+    let mut steps =
         Steps::new(approval).down(&document.unwrap_or_default(), &changed.members, with_volumes);
+    steps.volumes = (approvals > 0).then(|| removed_ids(&volumes, &changed.members));
     let deploy = DeployRow {
         cause: Cause::Down,
         network: latest.network,
@@ -99,6 +92,21 @@ pub fn down(cx: &MethodContext, tx: &mut Tx, input: RemoveApp) -> Result<Changed
     let job = deploy::submit(cx, tx, &mut row, deploy, steps)?;
     let job = (!cx.dry_run).then_some(job);
     Ok(Changed { version: row.version, change: Change::Removed, job, approvals, ..changed })
+}
+
+/// Cancels a deploy that is running, and returns a warning.
+fn cancel(cx: &MethodContext, tx: &mut Tx, tenant: &str, deploy: &DeployRow) -> Result<String> {
+    let (access, job) =
+        (cx.context.ports.access.get()?, Resource::of_tenant("job", &deploy.job, tenant));
+    access.authorize(tx.view(), &cx.principal, "compute:jobs:cancel", &job)?;
+    cx.context.service::<Jobs>()?.cancel(tx, &deploy.job, &cx.principal.name)?;
+    Ok(format!("version {} ({}) is cancelled", deploy.version, deploy.cause))
+}
+
+fn removed_ids(volumes: &[VolumeStatus], members: &[MemberChange]) -> Vec<String> {
+    let is_removed =
+        |name: &str| members.iter().any(|one| one.change == Change::Removed && one.name == name);
+    volumes.iter().filter(|one| is_removed(&one.name)).map(|one| one.id.clone()).collect()
 }
 
 /// Lists each volume as removed or kept. Returns why some are kept although `with_volumes` is set.

@@ -18,6 +18,7 @@ use crate::{
     admit::DeployPlan,
     data, deploy, differences,
     document::{After, Document, Network, Source, StepEntry, VolumeEntry, Written},
+    effects,
     order::Steps,
     records::{
         APPS, AppRow, Cause, DOCUMENTS, DeployRow, Member, Progress, State, numbered, scoped,
@@ -368,8 +369,9 @@ fn start(cx: &MethodContext, tx: &mut Tx, mut request: Request) -> Result<Change
     let mut row = before.row;
     note_volumes(cx, tx.view(), &row, &resolved, &mut changed)?;
     changed.warnings.extend(shared::reserve(&cx.context, tx, &resolved.specs())?);
+    let lost = effects::lost_by_deploy(&cx.context, tx.view(), &plan, &resolved)?;
     let (approvals, approval) =
-        deploy::approval(&cx.context, tx, (&row, request.cause), &changed.members)?;
+        deploy::approval(&cx.context, tx, (&row, request.cause), &changed.members, &lost)?;
     let steps = Steps::new(approval).deploy(document, &plan, pulls);
     let mut members = resolved.members();
     row.former.retain(|member| !member.is_among(&members));

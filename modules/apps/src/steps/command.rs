@@ -41,7 +41,7 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let Command { app, member, spec, digest, terminal } =
         Command::deserialize(step.data).map_err(Error::internal)?;
     if step.attempts() == 0 && !step.cancelling {
-        let caller = step.cx.ports.access.get()?.standing(tx, step.created_by)?;
+        let caller = step.creator(tx)?;
         authorize(step.cx, tx.view(), &caller, (step.tenant, &app))?;
     }
     // The name decides which volumes it gets of those that are not shared: a step's own, or new ones.

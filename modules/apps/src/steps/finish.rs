@@ -5,7 +5,7 @@ use palisade_jobs::{Outcome, Step};
 use palisade_state::Tx;
 use palisade_workloads::apps::{self, Current};
 
-use super::{Running, workloads::with_problems};
+use super::{JobData, Running, workloads::with_problems};
 use crate::{
     admit::{authorize, claim_schedule, own_workload, removals},
     data::reason_to_keep,
@@ -46,6 +46,10 @@ pub fn volumes(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         volumes.extend(
             reason_to_keep(tx.view(), &running.app, &volume.name)?.is_none().then_some(volume),
         );
+    }
+    // `QUO-7`: a volume can also appear between the approval and this step.
+    if let Some(approved) = JobData::of(step.data)?.volumes {
+        volumes.retain(|volume| approved.contains(&volume.id));
     }
     if volumes.is_empty() {
         return Ok(Outcome::Done);

@@ -2,6 +2,7 @@
 
 pub mod command;
 mod finish;
+mod routes;
 mod tasks;
 mod wait;
 mod workloads;
@@ -10,6 +11,7 @@ use palisade_contract::{Code, Error, MethodContext, Resource, Result};
 use palisade_jobs::{Jobs, Outcome, Step};
 use palisade_state::Tx;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 pub use tasks::Pulling;
 pub use wait::Watching;
 pub use workloads::Applying;
@@ -39,7 +41,7 @@ pub fn register(jobs: &Jobs) {
     jobs.register(command::KIND, command::run);
     jobs.register(APPLY, workloads::apply);
     jobs.register(WAIT, wait::run);
-    jobs.register(ROUTES, workloads::take_routes);
+    jobs.register(ROUTES, routes::take);
     jobs.register(REMOVE, workloads::remove);
     jobs.register(SCHEDULES, finish::schedules);
     jobs.register(VOLUMES, finish::volumes);
@@ -55,20 +57,33 @@ fn join(_: &mut Step<'_>, _: &mut Tx) -> Result<Outcome> {
 pub struct JobData {
     pub app: String,
     pub version: u64,
+    /// For a removal that needs approval, the ids of the only volumes that it may delete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volumes: Option<Vec<String>>,
+}
+
+impl JobData {
+    pub fn of(data: &Value) -> Result<Self> {
+        Self::deserialize(data).map_err(Error::internal)
+    }
 }
 
 /// The records of the deploy that a step belongs to.
-struct Running {
-    app: AppRow,
-    deploy: DeployRow,
+pub struct Running {
+    pub app: AppRow,
+    pub deploy: DeployRow,
 }
 
 impl Running {
     fn of(step: &Step<'_>, tx: &mut Tx) -> Result<Self> {
-        let JobData { app, version } = JobData::deserialize(step.data).map_err(Error::internal)?;
-        let key = scoped(step.tenant, &app);
+        Self::of_job(tx, (step.tenant, &step.reference.job), step.data)
+    }
+
+    pub fn of_job(tx: &mut Tx, (tenant, job): (&str, &str), data: &Value) -> Result<Self> {
+        let JobData { app, version, .. } = JobData::of(data)?;
+        let key = scoped(tenant, &app);
         let deploy = tx.get(&DEPLOYS, &numbered(&key, version))?;
-        match tx.get(&APPS, &key)?.zip(deploy.filter(|deploy| deploy.job == step.reference.job)) {
+        match tx.get(&APPS, &key)?.zip(deploy.filter(|deploy| deploy.job == job)) {
             Some((app, deploy)) => Ok(Self { app, deploy }),
             None => Err(Error::new(Code::NotFound, format!("app {app} was removed"))),
         }
@@ -79,7 +94,7 @@ impl Running {
     }
 
     /// Its document. That of a removal is empty.
-    fn document(&self, tx: &Tx) -> Result<Document> {
+    pub fn document(&self, tx: &Tx) -> Result<Document> {
         match self.app.document(tx.view(), self.deploy.version)? {
             Some(document) => Ok(document),
             None if self.deploy.cause == Cause::Down => Ok(Document::default()),
@@ -89,14 +104,14 @@ impl Running {
         }
     }
 
-    fn resolver<'a>(&'a self, document: &'a Document) -> Resolver<'a> {
+    pub fn resolver<'a>(&'a self, document: &'a Document) -> Resolver<'a> {
         Resolver::new(document, &self.app.tenant, &self.app.name, self.deploy.network)
     }
 
     /// The job's creator, with the permissions that they have now.
     fn caller(&self, step: &Step<'_>, tx: &mut Tx) -> Result<MethodContext> {
         let access = step.cx.ports.access.get()?;
-        let principal = access.standing(tx, step.created_by)?;
+        let principal = step.creator(tx)?;
         let action =
             if self.deploy.cause == Cause::Down { methods::REMOVE } else { methods::DEPLOY };
         let app = Resource::of_tenant("app", &self.app.name, &self.app.tenant);

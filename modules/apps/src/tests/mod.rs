@@ -1,6 +1,7 @@
 //! The module on a bench, with the real modules below it and simulated agents.
 
 mod admission;
+mod approvals;
 mod commands;
 mod data;
 mod deploys;

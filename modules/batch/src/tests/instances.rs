@@ -315,10 +315,8 @@ fn a_cancelled_rejected_or_overtaken_deploy_changes_nothing() {
     world.apply("v3", &json!({}));
     world.approve().unwrap();
     world.pass(2);
-    assert_eq!(
-        world.job(&id)["error"],
-        "commit: web was changed after this deploy began; deploy again"
-    );
+    let error = world.job(&id)["error"].to_string();
+    assert!(error.contains("the plan is stale: web was changed"), "{error}");
 }
 
 #[test]

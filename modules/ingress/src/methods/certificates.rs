@@ -2,6 +2,7 @@
 
 use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Problems, Result, Verb, Watched, method::Records,
+    removal::Loss, scope, upgrade::require_release,
 };
 use palisade_state::{Tx, View};
 use palisade_workloads::spec::host_problem;
@@ -72,6 +73,22 @@ struct OneCertificate {
     tenant: String,
 }
 
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(rename = "RemoveRouteCertificate")]
+struct RemoveCertificate {
+    /// A host, or `*.` and a domain.
+    name: String,
+    /// Its tenant. Default: the caller's, or the cluster.
+    #[serde(default)]
+    tenant: String,
+    /// Delete it now, even if routes then have no certificate.
+    #[serde(default)]
+    force: bool,
+}
+
+impl Check for RemoveCertificate {}
+
 impl Check for AddCertificate {
     fn check(&self, at: &str, problems: &mut Problems) {
         for (field, text, most) in
@@ -101,13 +118,14 @@ pub fn all() -> Vec<Method> {
             .on(on),
         Method::mutation("routes", "removeCertificate", ROUTES_WRITE, remove)
             .summary(
-                "Deletes an uploaded certificate and its key. Its routes then get automatic ones.",
+                "Deletes an uploaded certificate and its key, once its routes have automatic ones.",
             )
             .rest(Verb::Delete, "/route-certificates/{name}")
             .destructive()
+            .pinned("/expiresAt")
             .on(on),
         Method::mutation("routes", "renewCertificate", ROUTES_WRITE, renew)
-            .summary("Orders a new certificate now, or tries a failed order again.")
+            .summary("Orders a new certificate now, in place of an order that is under way.")
             .rest(Verb::Post, "/route-certificates/{name}/renew")
             .on(on),
     ]
@@ -182,6 +200,7 @@ fn add(cx: &MethodContext, tx: &mut Tx, input: AddCertificate) -> Result<AddedCe
         return Err(denial
             .unwrap_or_else(|| invalid("the certificate has no DNS name in its subjectAltName")));
     }
+    crate::shares::admit_hosts(&cx.context, tx, &tenant, &owned)?;
     let (settings, mut certificates) = (SettingsRow::read(tx.view())?, Vec::new());
     for name in owned {
         certificates::install(&cx.context, tx, (&tenant, &name), issued.clone(), &key)?;
@@ -203,7 +222,7 @@ fn replace_automatic(cx: &MethodContext, tx: &mut Tx, wildcard: &str) -> Result<
     }
     let mut covered = tx.scan(&CERTIFICATES, b"")?;
     covered
-        .retain(|(name, row)| wildcard_of(name).as_deref() == Some(wildcard) && !row.is_uploaded());
+        .retain(|(name, row)| wildcard_of(name).as_deref() == Some(wildcard) && !row.is_pinned());
     if covered.len() > HOSTS_MAX {
         return Err(invalid(format!("it would replace more than {HOSTS_MAX} certificates")));
     }
@@ -220,16 +239,43 @@ fn find(tx: &mut Tx, input: &OneCertificate) -> Result<(String, CertificateRow)>
     Ok((name.clone(), row.ok_or_else(missing)?))
 }
 
-fn remove(cx: &MethodContext, tx: &mut Tx, input: OneCertificate) -> Result<RouteCertificate> {
-    let (name, row) = find(tx, &input)?;
+/// Refuses unless each of these hosts can get an automatic certificate.
+fn require_successors(view: &View, mut hosts: Vec<String>, tenant: &str) -> Result<()> {
+    let settings = SettingsRow::read(view)?;
+    hosts.retain(|host| certificates::issuer_for(&settings, host).is_none());
+    if let Some(hosts) = Loss::of("host", hosts) {
+        let setup = if settings.issuer.is_empty() { "enable --acme-email" } else { "set-dns" };
+        let detail = format!("{hosts} would lose HTTPS: the cluster cannot order a successor");
+        return Err(Error::new(Code::InvalidState, detail).hint(format!(
+            "see `palisade ingress {setup}` or `palisade route add-certificate --tenant {}`, or \
+             add --force",
+            scope::label(tenant)
+        )));
+    }
+    require_release(view, 4, "way to serve a certificate until it has a successor")
+        .map_err(|error| error.hint("upgrade all replicas first, or add --force"))
+}
+
+fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveCertificate) -> Result<RouteCertificate> {
+    let (name, mut row) = find(tx, &OneCertificate { name: input.name, tenant: input.tenant })?;
     if !row.is_uploaded() {
         return Err(Error::new(
             Code::InvalidState,
             format!("the certificate of {name} is automatic"),
         )
-        .hint(format!("to replace it, run `palisade route renew {name}`")));
+        .hint(format!(
+            "to replace it, run `palisade route renew '{name}' --tenant {}`",
+            scope::label(&row.tenant)
+        )));
     }
-    certificates::remove(&cx.context, tx, &name)?;
+    let hosts = certificates::dependents(tx.view(), &name, cx.context.rt.wall_ms())?;
+    row.retiring = !input.force && !hosts.is_empty() && SettingsRow::read(tx.view())?.enabled;
+    if row.retiring {
+        require_successors(tx.view(), hosts, &row.tenant)?;
+        tx.put(&CERTIFICATES, &name, &row)?;
+    } else {
+        certificates::remove(&cx.context, tx, &name)?;
+    }
     certificates::wake(tx, &name)?;
     match hosts_under(tx.view(), &name)? {
         hosts if hosts.len() > HOSTS_MAX => crate::spread::wake(tx)?,
@@ -244,14 +290,21 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: OneCertificate) -> Result<Rout
     Ok(record(&SettingsRow::read(tx.view())?, tx.view(), name, row))
 }
 
-fn renew(_: &MethodContext, tx: &mut Tx, input: OneCertificate) -> Result<RouteCertificate> {
+fn renew(cx: &MethodContext, tx: &mut Tx, input: OneCertificate) -> Result<RouteCertificate> {
     let (name, mut row) = find(tx, &input)?;
-    if row.is_uploaded() {
+    if row.is_pinned() {
         return Err(Error::new(
             Code::InvalidState,
             format!("the certificate of {name} was uploaded"),
         )
-        .hint("add its successor with `palisade route add-certificate`"));
+        .hint(format!(
+            "upload its successor, or change to an automatic one without a gap: \
+             `palisade route rm-certificate '{name}' --tenant {}`",
+            scope::label(&row.tenant)
+        )));
+    }
+    if row.order.take().is_some() {
+        certificates::end_order(&cx.context, tx, &name)?;
     }
     row.issued.iter_mut().for_each(|issued| issued.renew_at_ms = 0);
     let clock = tx.view().clock();

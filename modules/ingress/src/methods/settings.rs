@@ -7,9 +7,11 @@ use std::{
 
 use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, Nothing, Problems, Resource, Result, Verb,
+    effects::Effect, upgrade::require_release,
 };
 use palisade_provider::http::is_allowed_url;
 use palisade_state::{Tx, View};
+use palisade_workloads::spec::host_problem;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -17,10 +19,11 @@ use serde_json::{Value, json};
 use super::{INGRESS_READ, INGRESS_WRITE, ROUTES_READ, of_tenant};
 use crate::{
     backends,
-    certificates::keys,
+    certificates::{self, keys},
     hooks, members,
     records::{
-        CERTIFICATES, CertificateRow, ISSUERS, LOCAL, ONLY, ROUTES, SETTINGS, SettingsRow, get,
+        CERTIFICATES, CertificateRow, DnsDomain, ISSUERS, LOCAL, ONLY, ROUTES, SETTINGS,
+        SettingsRow, get, wildcard_of,
     },
     spread,
 };
@@ -39,7 +42,7 @@ const DIRECTORIES: [(&str, &str); 2] = [
 /// The ingress: its settings and its nodes.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct IngressRecord {
+pub(super) struct IngressRecord {
     /// Whether it is on.
     enabled: bool,
     /// The labels that make a node an ingress node. Empty: any node that belongs to no tenant.
@@ -60,6 +63,12 @@ struct IngressRecord {
     issuer: String,
     /// The contact of the ACME account.
     acme_email: String,
+    /// The key id of the external account that the ACME account is bound to.
+    eab_key_id: String,
+    /// The host whose certificate a client without SNI gets. Empty: a self-signed one.
+    default_certificate: String,
+    /// The domains for which the cluster answers DNS challenges.
+    dns: Vec<DnsDomain>,
     /// The ingress nodes.
     nodes: Vec<IngressNode>,
     /// The revision of the settings.
@@ -119,6 +128,8 @@ struct EnableIngress {
     /// Issue all certificates from the cluster's own CA.
     #[serde(default)]
     local_ca: bool,
+    /// The host whose certificate a client without SNI gets, or `none` for a self-signed one (the default).
+    default_certificate: Option<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -204,6 +215,9 @@ impl Check for EnableIngress {
             |pem: &str| pem.len() <= CA_BYTES_MAX && !keys::blocks(pem, "CERTIFICATE").is_empty();
         let rule = "must be certificates in PEM format, of at most 32 KiB";
         require("acmeCa", self.acme_ca.as_deref().is_none_or(is_pem), rule);
+        if let Some(rule) = self.default_certificate.as_deref().and_then(host_problem) {
+            require("defaultCertificate", false, rule);
+        }
         let has_acme = self.acme_email.is_some() || self.acme_directory.is_some();
         require("localCa", !(self.local_ca && has_acme), "cannot be used with ACME");
     }
@@ -258,6 +272,9 @@ fn record(cx: &Context, view: &View, row: SettingsRow, revision: u64) -> Result<
         access_log: row.access_log,
         issuer: row.issuer,
         acme_email: row.acme_email,
+        eab_key_id: row.eab_id,
+        default_certificate: row.default_certificate,
+        dns: row.dns,
         nodes,
         revision,
     })
@@ -269,15 +286,21 @@ fn show(cx: &MethodContext, view: &View, _: Nothing) -> Result<IngressRecord> {
     record(&cx.context, view, found.map(|row| row.value).unwrap_or_default(), revision)
 }
 
-fn stored(cx: &MethodContext, tx: &mut Tx) -> Result<SettingsRow> {
+pub(super) fn stored(cx: &MethodContext, tx: &mut Tx) -> Result<SettingsRow> {
     let found = tx.get_versioned(&SETTINGS, &ONLY.to_owned())?;
     cx.check_if_match(found.as_ref().map_or(0, |row| row.stamp.modified_rev))?;
     Ok(found.map(|row| row.value).unwrap_or_default())
 }
 
-fn store(cx: &MethodContext, tx: &mut Tx, row: SettingsRow, event: &str) -> Result<IngressRecord> {
+pub(super) fn store(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    row: SettingsRow,
+    event: &str,
+) -> Result<IngressRecord> {
     tx.put(&SETTINGS, &ONLY.to_owned(), &row)?;
     spread::wake(tx)?;
+    palisade_capacity::reserved::changed(tx)?;
     tx.publish(event, "", "ingress".to_owned(), &json!({ "by": cx.principal.name }));
     record(&cx.context, tx.view(), row, 0)
 }
@@ -319,19 +342,47 @@ fn enable(cx: &MethodContext, tx: &mut Tx, input: EnableIngress) -> Result<Ingre
             .or((issuer == before.issuer).then(|| before.acme_ca.clone()))
             .unwrap_or_default(),
         issuer,
+        ..before.clone()
     };
+    if let Some(host) = input.default_certificate {
+        row.default_certificate = default_certificate(tx.view(), host.to_ascii_lowercase())?;
+    }
+    if row.issuer != before.issuer && !std::mem::take(&mut row.eab_id).is_empty() {
+        keys::discard(&cx.context, tx, keys::EAB)?;
+    }
     row.trusted_proxies.retain(|one| one != "none");
     check(&cx.context, tx, &before, &row)?;
     if (&row.issuer, &row.acme_ca, &row.acme_email)
         != (&before.issuer, &before.acme_ca, &before.acme_email)
     {
-        let all = CERTIFICATES.all(tx.view())?.into_iter();
-        for (name, one) in all.filter(|(_, one)| one.value.failure.is_some()).take(RETRIES_MAX) {
-            tx.put(&CERTIFICATES, &name, &CertificateRow { failure: None, ..one.value })?;
-        }
+        retry_failed(tx, |_| true)?;
     }
     backends::wake_incomplete(tx)?;
     store(cx, tx, row, "ingress.enabled")
+}
+
+/// Ends the wait of failed orders, because new settings may have fixed their cause.
+pub(super) fn retry_failed(tx: &mut Tx, concerns: impl Fn(&str) -> bool) -> Result<()> {
+    let mut all = CERTIFICATES.all(tx.view())?;
+    all.retain(|(name, one)| one.value.failure.is_some() && concerns(name));
+    for (name, one) in all.into_iter().take(RETRIES_MAX) {
+        tx.put(&CERTIFICATES, &name, &CertificateRow { failure: None, ..one.value })?;
+    }
+    Ok(())
+}
+
+fn default_certificate(view: &View, host: String) -> Result<String> {
+    if host == "none" {
+        return Ok(String::new());
+    }
+    require_release(view, 4, "default certificate")?;
+    let mut names = wildcard_of(&host).into_iter().chain([host.clone()]);
+    let exists = names.any(|name| view.row(CERTIFICATES.name(), name.as_bytes()).is_some());
+    if !exists && certificates::wanted_by(view, &host)?.is_none() {
+        return Err(Error::not_found("certificate", &host)
+            .hint("`palisade route certificates` lists them; add the host's route first"));
+    }
+    Ok(host)
 }
 
 /// Refuses settings with which routes would stop being served.
@@ -378,6 +429,11 @@ fn disable(cx: &MethodContext, tx: &mut Tx, input: DisableIngress) -> Result<Ing
         return Err(Error::new(Code::InvalidState, detail)
             .hint("`palisade route ls` lists them; add --force to turn it off anyway"));
     }
+    let addresses = Vec::from_iter(ROUTES.all(tx.view())?.into_iter().map(|(address, _)| address));
+    let served = serde_json::json!({ "routes": addresses });
+    Effect::new("stop", "ingress".to_owned())
+        .changing(&served, &serde_json::Value::Null)
+        .record(tx);
     store(cx, tx, SettingsRow { enabled: false, ..before }, "ingress.disabled")
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use palisade_contract::{
     Check, Error, Method, MethodContext, Nothing, Problems, Resource, Result, SecretBytes,
     SecretRef, Verb, Watched,
+    effects::Effect,
     id::{NAME_RULE, is_name},
     method::Records,
     removal::refuse_if_needed,
@@ -246,6 +247,17 @@ fn needs_trial(cx: &MethodContext, view: &View, store: &str, new: &str) -> Resul
         && cx.context.ports.secrets.get()?.open(view, "", &secret)?.reveal() != new.as_bytes())
 }
 
+/// An untried password loses the backups, as the removal of their store does.
+fn record_lost_password(cx: &MethodContext, tx: &mut Tx, store: &str, new: &str) {
+    // A forced password must also replace one that cannot be read.
+    if needs_trial(cx, tx.view(), store, new).unwrap_or(true) {
+        Effect::new("discard the password of", format!("volume-store/{store}"))
+            .counting_as("volumeStores.remove")
+            .noting("omit --force, so that a node tries the new password first".to_owned())
+            .record(tx);
+    }
+}
+
 fn list<'a>(
     cx: &'a MethodContext,
     view: &'a View,
@@ -302,6 +314,9 @@ fn set(cx: &MethodContext, tx: &mut Tx, input: SetVolumeStore) -> Result<VolumeS
             .id,
         );
     }
+    if let Some(new) = input.password.as_ref().filter(|_| !is_new && input.force) {
+        record_lost_password(cx, tx, &row.name, new);
+    }
     let password = if row.password_job.is_some() { CANDIDATE } else { PASSWORD };
     for (which, value) in [(password, input.password), (SECRET_KEY, input.secret_access_key)] {
         if let Some(content) = value.map(|value| SecretBytes::new(value.into_bytes())) {
@@ -336,6 +351,13 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolumeStore) -> Result<V
         }
         refuse_if_needed(format!("store {name}"), &users)?;
     }
+    let mut histories = HISTORIES.all(tx.view())?;
+    histories.retain(|(_, one)| one.value.store == *name);
+    let volumes = Vec::from_iter(histories.iter().map(|(key, _)| key.trim_start_matches('/')));
+    let lost = serde_json::json!({ "url": row.value.url, "hasBackupsOf": volumes });
+    Effect::new("remove", format!("volume-store/{name}"))
+        .changing(&lost, &serde_json::Value::Null)
+        .record(tx);
     for which in [PASSWORD, CANDIDATE, SECRET_KEY] {
         cx.context.ports.secrets.get()?.discard(tx, "", &secret_name(name, which))?;
     }

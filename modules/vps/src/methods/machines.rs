@@ -289,6 +289,11 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: EndMachine) -> Result<MachineR
             "delete them first with `palisade volume rm`, or add --force, which cannot be undone",
         ));
     }
+    if let Some(node) = &row.node
+        && let Some(volumes) = palisade_workloads::volumes_lost_with(tx.view(), node, &row.tenant)?
+    {
+        volumes.record(tx);
+    }
     let may_drain = !input.force && row.removal != Some(Removal::Delete);
     row.removal = Some(if may_drain { Removal::Drain } else { Removal::Delete });
     row.save_and_wake(tx)?;

@@ -165,6 +165,7 @@ fn create(cx: &MethodContext, tx: &mut Tx, spec: WorkloadSpec) -> Result<ChangeR
     let row = new_row(&cx.context, tx.view(), spec);
     tenancy::ask(&cx.context, tx, &row, &[])?;
     crate::routing::admit(&cx.context, tx, &row.spec)?;
+    crate::effects::record(&cx.context, tx, None, Some(&row.spec))?;
     versions::first(tx, &row, &cx.principal.name)?;
     answer(cx, tx, None, (&row, None), &[], (Change::Created, 0))
 }
@@ -192,6 +193,7 @@ pub(super) fn accept(
     if spec.routes != before.spec.routes {
         crate::routing::admit(&cx.context, tx, &spec)?;
     }
+    crate::effects::record(&cx.context, tx, Some(before), Some(&spec))?;
     let (after, rollout) = versions::advance(tx, before, &rows, spec, (cause, &cx.principal.name))?;
     tenancy::ask(&cx.context, tx, &after, &rows)?;
     if before.is_up() != after.is_up() {

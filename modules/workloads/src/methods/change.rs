@@ -99,6 +99,7 @@ pub(crate) fn remove(
     if before.removing {
         return same_version(cx, tx, &found, before, &rows);
     }
+    crate::effects::record(&cx.context, tx, Some(before), None)?;
     let after = WorkloadRow { removing: true, ..before.clone() };
     store(tx, &after, Change::Updated, ("remove", &cx.principal.name), &[])?;
     invalidate_all(tx, &rows)?;

@@ -5,11 +5,12 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{
-    Check, Error, Method, MethodContext, Problems, Resource, Result, Verb, WorkloadId,
+    Check, Context, Error, Method, MethodContext, Problems, Resource, Result, Verb, WorkloadId,
     approvals::Scoped,
+    effects::{Effect, stale},
 };
 use palisade_jobs::{
-    Edge, JobRecord, Jobs, Outcome, Step, StepRef, StepSpec, UnfinishedJob, approval_step,
+    Edge, HeldJob, JobRecord, Jobs, Outcome, Step, StepRef, StepSpec, UnfinishedJob, approval_step,
 };
 use palisade_state::Tx;
 use schemars::JsonSchema;
@@ -18,6 +19,7 @@ use serde_json::{Value, json};
 
 use super::apply::{Submitted, apply};
 use crate::{
+    effects,
     lookup::{self, instances_of},
     ops::templates::{self, Chain},
     records::{Phase, RolloutRow, WORKLOADS, WorkloadRow},
@@ -73,6 +75,7 @@ pub fn method() -> Method {
 pub fn register(jobs: &Jobs) {
     jobs.register(COMMIT, commit);
     jobs.register(FAN_OUT, follow);
+    jobs.register_planner("workload", plan);
 }
 
 /// The data of a deploy's job.
@@ -141,7 +144,29 @@ pub(crate) fn uncommitted(
     Ok(found)
 }
 
-/// What approvers read: the image or command, and the fields that change.
+/// What the commit would do now.
+fn plan(cx: &Context, tx: &mut Tx, job: &HeldJob) -> Result<Vec<Effect>> {
+    let mut deploy = Deploy::of(&job.data)?;
+    let now = deploy.workload(tx)?;
+    if deploy.is_overtaken(tx)? || now.as_ref().is_some_and(|now| now.removing) {
+        return Err(stale(&format!(
+            "{} was changed after this deploy began; deploy again",
+            deploy.spec.name
+        )));
+    }
+    let (before, spec) = (now.as_ref().map(|now| &now.spec), &mut deploy.spec);
+    if let Some(before) = before.filter(|_| !deploy.has_count && !spec.is_per_node()) {
+        spec.count = before.count;
+    }
+    spec.keep_autoscaled_count(before);
+    let change = (before, Some(&*spec));
+    let mut plan =
+        vec![effects::of_workload(now.as_ref().map_or("", |now| now.id.as_str()), change)];
+    plan.extend(effects::lost_backups(cx, tx.view(), &[change])?);
+    Ok(plan)
+}
+
+/// A summary for approvers: the image or command, and the fields that change.
 fn reason(before: Option<&WorkloadSpec>, spec: &WorkloadSpec) -> String {
     let what = spec.task.image.clone().unwrap_or_else(|| spec.argv().join(" "));
     let what: String = what.chars().filter(|c| !c.is_control()).take(200).collect();
@@ -226,7 +251,7 @@ fn commit(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         )));
     }
     let access = step.cx.ports.access.get()?;
-    let principal = access.standing(tx, step.created_by)?;
+    let principal = step.creator(tx)?;
     access.authorize(
         tx.view(),
         &principal,

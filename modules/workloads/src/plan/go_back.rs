@@ -8,6 +8,7 @@ use palisade_state::planted;
 
 use super::{Action, ReconcilePlan, WAITS, demand::demand, replace::Cause, trial};
 use crate::{
+    reach,
     records::{Halt, InstanceRow, Revert, RolloutRow, WorkloadRow},
     spec::WorkloadSpec,
 };
@@ -61,7 +62,7 @@ impl ReconcilePlan<'_> {
         let Some((good, _)) = self.goes_back_to()?.filter(|_| is_on) else { return Ok(false) };
         let (mut failed, mut others) = (Vec::new(), restoring);
         for row in self.rows.clone().values().filter(|row| row.is_counted()) {
-            if row.version > good && self.has_failed(row, halt) {
+            if row.version > good && self.has_failed(row, halt)? {
                 failed.push(row.clone());
             } else if row.place.is_some()
                 || (row.seen.code != WAITS && self.cluster.misfits(row)?.is_empty())
@@ -77,9 +78,9 @@ impl ReconcilePlan<'_> {
     }
 
     /// Whether an instance of an unproven version has failed, and can be replaced now.
-    fn has_failed(&mut self, row: &InstanceRow, halt: &Halt) -> bool {
+    fn has_failed(&mut self, row: &InstanceRow, halt: &Halt) -> Result<bool> {
         let is_busy = row.lease.is_some() || row.ops.job.is_some();
-        match row.seen.phase {
+        Ok(match row.seen.phase {
             _ if is_busy || row.ops.stopped || row.unreachable || row.is_cut_off() => false,
             _ if row.place.is_none() && row.trial.is_some() && row.id == halt.instance => true,
             _ if row.is_off => !row.ops.build_error.is_empty(),
@@ -88,9 +89,14 @@ impl ReconcilePlan<'_> {
             InstancePhase::Failed | InstancePhase::CrashLoop if row.trial.is_none() => {
                 row.is_reported() && !self.workload.is_current(row)
             }
+            _ if row.is_successor()
+                && reach::failure(self.cluster, &self.workload, row)?.is_some() =>
+            {
+                true
+            }
             _ => trial::fails_at(row, &self.workload.spec.update)
                 .is_some_and(|(at_ms, _)| self.is_due(at_ms)),
-        }
+        })
     }
 
     /// Makes the last good spec the newest, if the spec asks for that. A revert is never reverted.
@@ -105,6 +111,10 @@ impl ReconcilePlan<'_> {
         let count = scaled.filter(|_| !spec.is_per_node()).unwrap_or(spec.count);
         let mut spec = WorkloadSpec { count, wanted: now.wanted, ..spec };
         spec.keep_autoscaled_count(Some(now));
+        // Nobody approves a revert, so it must not delete backups.
+        if let (Some(restored), Some(newest)) = (&mut spec.backup, &now.backup) {
+            restored.keep_at_least(newest);
+        }
         let revert = Revert { from: self.workload.version, to, halt };
         self.actions.push(Action::Revert(Box::new(spec), revert));
         // Nothing more is decided for the version that failed.

@@ -87,11 +87,29 @@ impl BackupSpec {
         Some(Cron::new(self.schedule.as_ref()?, self.time_zone.as_deref()))
     }
 
+    fn retention(&self) -> Retention {
+        self.keep.unwrap_or(Retention { last: 3, daily: 7, weekly: 4, ..Retention::default() })
+    }
+
+    /// Also keeps whatever `other` keeps.
+    pub(crate) fn keep_at_least(&mut self, other: &Self) {
+        let (own, other) = (self.retention(), other.retention());
+        let both = Retention {
+            last: own.last.max(other.last),
+            hourly: own.hourly.max(other.hourly),
+            daily: own.daily.max(other.daily),
+            weekly: own.weekly.max(other.weekly),
+            monthly: own.monthly.max(other.monthly),
+        };
+        if both != own {
+            self.keep = Some(both);
+        }
+    }
+
     /// The rules that keep backups, each with its count.
     #[must_use]
     pub fn rules(&self) -> Vec<(String, u32)> {
-        let default = Retention { last: 3, daily: 7, weekly: 4, ..Retention::default() };
-        let Retention { last, hourly, daily, weekly, monthly } = self.keep.unwrap_or(default);
+        let Retention { last, hourly, daily, weekly, monthly } = self.retention();
         let all = [
             ("last", last),
             ("hourly", hourly),

@@ -1,6 +1,11 @@
 //! `ROLL-5`: a failed update gives its places back to the last good version.
 
-use palisade_contract::node::{Exit, InstancePhase};
+use palisade_contract::{
+    Context, NodeId, Result,
+    node::{Exit, InstancePhase},
+};
+use palisade_instances::{upkeep::VolumeJobs, volumes::VolumeRow};
+use palisade_state::{Tx, View};
 use serde_json::{Value, json};
 
 use super::{
@@ -103,4 +108,33 @@ fn an_exit_that_an_agent_reports_of_an_earlier_generation_is_no_failure() {
         world.report_as("a", &status);
         assert_eq!(world.lines(), [expected]);
     }
+}
+
+/// Accepts every store for backups.
+struct AnyStore;
+
+impl VolumeJobs for AnyStore {
+    fn start_move(&self, _: &Context, _: &mut Tx, _: &VolumeRow, _: &NodeId) -> Result<()> {
+        Ok(())
+    }
+
+    fn check_store(&self, _: &View, _: Option<&str>) -> Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn auto_revert_does_not_keep_fewer_backups() {
+    let cluster = Cluster::new(&["a"]);
+    cluster.world.bench.context.provide::<dyn VolumeJobs>(std::sync::Arc::new(AnyStore)).unwrap();
+    for (program, last) in [("v1", 1), ("missing", 30)] {
+        let mut spec = spec(program, &json!({"count": 1, "update": {"autoRevert": true}}));
+        spec["task"]["mounts"] = json!([{"volume": "data", "path": "data"}]);
+        spec["backup"] = json!({"keep": {"last": last}});
+        cluster.apply(spec);
+        cluster.pass(60);
+    }
+    let spec = &cluster.call("get", &json!({})).unwrap()["spec"];
+    assert_eq!(spec["task"]["command"][0], "v1");
+    assert_eq!(spec["backup"]["keep"]["last"], 30);
 }

@@ -78,6 +78,9 @@ pub(crate) fn begin(tx: &mut Tx, volume: &mut VolumeRow, mut how: Deletion) -> R
     if disks::require_upgraded(tx.view()).is_ok() {
         how.revision = tx.view().revision();
     }
+    if !how.is_automatic {
+        crate::effects::of_volume(&volume.name, &volume.id, how.purges).record(tx);
+    }
     volume.deletion = Some(how);
     publish(tx, "volume.deleting", volume);
     tx.put(&VOLUMES, &volume.id, volume)?;

@@ -69,7 +69,15 @@ impl Owner {
     async fn approve(&mut self, held: &Value) {
         let input = json!({ "approval": held["id"], "digest": held["digest"] });
         self.session.client.principal = self.tenant.approver.clone();
-        let _ = self.session.call("approvals.approve", input).await;
+        let response = self.session.call("approvals.approve", input).await;
+        let is_released = response.is_ok_and(|record| record["state"] == "released");
+        let is_stale = self.wish.as_ref().is_none_or(|wish| !wish.is_up);
+        self.session.fleet.eyes.verify("QUO-7", !(is_stale && is_released), || {
+            format!(
+                "{} was released although {} was stopped or removed",
+                held["id"], self.session.name
+            )
+        });
         self.session.client.principal = self.tenant.author.clone();
     }
 }

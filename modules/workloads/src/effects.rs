@@ -1,0 +1,113 @@
+//! What a change of workloads does, for the plan that approvers see.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use palisade_contract::{
+    Context, Result,
+    effects::{Effect, REMOVES_VOLUMES, REMOVES_WORKLOADS},
+};
+use palisade_instances::{upkeep::VolumeJobs, volumes};
+use palisade_state::{Tx, View};
+use serde_json::json;
+
+use crate::{
+    records::WorkloadRow,
+    relocation::{candidates, owner},
+    spec::WorkloadSpec,
+};
+
+/// A workload's spec before and after a change. It has none before it is created, and after it is removed.
+pub type Transition<'a> = (Option<&'a WorkloadSpec>, Option<&'a WorkloadSpec>);
+
+/// The effect of a change on the workload itself. `id` is empty for a new one.
+#[must_use]
+pub fn of_workload(id: &str, (before, after): Transition<'_>) -> Effect {
+    let spec = after.or(before);
+    let subject = format!("workload/{}", spec.map_or("", |spec| &spec.name));
+    let effect = match (before, after) {
+        (_, None) => Effect::new("remove", subject).counting_as(REMOVES_WORKLOADS),
+        (None, _) => Effect::new("create", subject).setting(&json!(after)),
+        _ => Effect::new("update", subject).changing(&json!(before), &json!(after)),
+    };
+    let image = spec.and_then(|spec| spec.task.image.as_ref());
+    effect.with_id(id).noting(image.map(|image| format!("image {image}")).unwrap_or_default())
+}
+
+/// The effect of a volume's deletion.
+#[must_use]
+pub fn of_volume(name: &str, id: &str, purges: bool) -> Effect {
+    let action = if purges { "purge" } else { "remove" };
+    Effect::new(action, format!("volume/{name}")).with_id(id).counting_as(REMOVES_VOLUMES)
+}
+
+/// Records the plan of a change that destroys something: the workload, or backups.
+pub(crate) fn record(
+    cx: &Context,
+    tx: &mut Tx,
+    before: Option<&WorkloadRow>,
+    after: Option<&WorkloadSpec>,
+) -> Result<()> {
+    let change = (before.map(|row| &row.spec), after);
+    let lost = lost_backups(cx, tx.view(), &[change])?;
+    if after.is_none() || !lost.is_empty() {
+        of_workload(before.map_or("", |row| row.id.as_str()), change).record(tx);
+        lost.iter().for_each(|effect| effect.record(tx));
+    }
+    Ok(())
+}
+
+/// The rules by which a spec keeps a volume's backups. Its count is ignored, because scaling needs no approval.
+fn rules(spec: &WorkloadSpec, volume: &str) -> Option<BTreeMap<String, u32>> {
+    let instance = format!("{}-{}", spec.name, owner(volume).map_or(1, |(_, number)| number));
+    let is_covered = spec.backed_up().any(|one| volumes::name(&instance, &one) == volume);
+    Some(spec.backup.as_ref().filter(|_| is_covered)?.rules().into_iter().collect())
+}
+
+fn alters_retention((before, after): &Transition<'_>) -> bool {
+    let retention = |spec: &WorkloadSpec| {
+        Some((spec.backup.as_ref()?.rules(), BTreeSet::from_iter(spec.backed_up())))
+    };
+    before.and_then(retention) != after.and_then(retention)
+}
+
+/// The volumes that would keep fewer backups after these changes of one tenant's workloads.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn lost_backups(cx: &Context, view: &View, changes: &[Transition<'_>]) -> Result<Vec<Effect>> {
+    let changes = Vec::from_iter(changes.iter().copied().filter(alters_retention));
+    let specs = || changes.iter().flat_map(|(before, after)| [*before, *after]).flatten();
+    let Some(tenant) = specs().next().map(|spec| &spec.tenant) else { return Ok(Vec::new()) };
+    let mut names = BTreeSet::new();
+    if let Some(jobs) = cx.optional_service::<dyn VolumeJobs>() {
+        names.extend(jobs.backed_up(view, tenant)?);
+        names.retain(|name| specs().any(|spec| rules(spec, name).is_some()));
+    }
+    // A store can have backups that the cluster does not know of.
+    for spec in changes.iter().filter_map(|(before, _)| *before) {
+        for instance in (1..=spec.count.max(1)).map(|number| format!("{}-{number}", spec.name)) {
+            names.extend(spec.backed_up().map(|one| volumes::name(&instance, &one)));
+        }
+    }
+    let mut lost = Vec::new();
+    for name in names {
+        // The first workload by name decides, as in `volume_users::policy`.
+        let rows = candidates(view, tenant, &name)?;
+        let mut all = BTreeMap::from_iter(rows.iter().map(|row| (&row.spec.name, &row.spec)));
+        let old = all.values().find_map(|spec| rules(spec, &name));
+        all.retain(|workload, _| specs().all(|spec| spec.name != **workload));
+        all.extend(changes.iter().filter_map(|(_, after)| *after).map(|spec| (&spec.name, spec)));
+        // Without rules, all backups are kept.
+        let Some(new) = all.values().find_map(|spec| rules(spec, &name)) else { continue };
+        if old
+            .as_ref()
+            .is_none_or(|old| old.iter().any(|(unit, count)| new.get(unit) < Some(count)))
+        {
+            let old = old.map_or(json!("all"), |old| json!(old));
+            let effect = Effect::new("delete backups of", format!("volume/{name}"))
+                .counting_as(REMOVES_VOLUMES);
+            lost.push(effect.changing(&json!({ "keep": old }), &json!({ "keep": new })));
+        }
+    }
+    Ok(lost)
+}

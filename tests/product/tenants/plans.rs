@@ -1,0 +1,212 @@
+//! An approval is for a fixed plan (`QUO-7`), and a call is destructive by its effects, with all built-in modules.
+
+use futures::executor::block_on;
+use palisade_contract::{
+    SessionId,
+    command::{Answer, CommandResult},
+};
+use palisade_state::{Fence, Table};
+use serde_json::{Value, json};
+
+use super::{
+    guards::{Team, detached_volume},
+    world::admin,
+};
+
+/// A team whose policy covers only the loss of volumes and backups.
+fn careful() -> Team {
+    let team = Team::new();
+    let store = json!({"store": "default", "url": "/nowhere", "password": "a-long-password"});
+    team.lab.0.done(&admin(), "volumeStores.set", &store);
+    team.lab.call("approvalPolicies.set", json!({"mode": "on", "kinds": ["volumes.remove"]}));
+    team
+}
+
+/// The plan of the only pending request, a line for each effect and field. Empty if there is none.
+fn plan(team: &Team) -> Vec<String> {
+    let call = |method, input| team.lab.0.done(&admin(), method, &input);
+    let held = call("approvals.list", json!({"state": "held"}));
+    let Some(held) = held["items"].get(0) else { return Vec::new() };
+    let words = |one: &Value, names: &[&str]| {
+        Vec::from_iter(names.iter().filter_map(|name| one[*name].as_str())).join(" ")
+    };
+    let mut lines = Vec::new();
+    for effect in call("approvals.get", json!({"approval": held["id"]}))["plan"].as_array().unwrap()
+    {
+        lines.push(words(effect, &["action", "subject"]));
+        let fields = effect["fields"].as_array().into_iter().flatten();
+        lines.extend(fields.map(|one| words(one, &["path", "before", "after"])));
+    }
+    lines
+}
+
+#[track_caller]
+fn assert_shows(team: &Team, line: &str) {
+    let plan = plan(team);
+    assert!(plan.iter().any(|one| one == line), "{line} is not in {plan:#?}");
+}
+
+#[track_caller]
+fn assert_stale(team: &Team, why: &str) {
+    let ended = team.approve();
+    assert!(
+        ended["ended"]["why"].to_string().contains(&format!("the plan is stale: {why}")),
+        "QUO-7: {ended}"
+    );
+}
+
+fn put(team: &Team, table: &'static str, key: &str, row: &Value) {
+    let table = Table::<String, Value>::new(table, &[]);
+    block_on(team.lab.0.cx.commit(|tx| Ok(tx.put(&table, &key.to_owned(), row)?))).unwrap();
+}
+
+fn db(last: u32) -> Value {
+    let task = json!({"command": ["db"], "mounts": [{"volume": "data", "path": "data"}]});
+    json!({"name": "db", "count": 0, "task": task, "backup": {"keep": {"last": last}}})
+}
+
+fn kept(team: &Team, name: &str) -> Value {
+    team.lab.call("workloads.get", json!({"workload": name}))["spec"]["backup"]["keep"]["last"]
+        .clone()
+}
+
+#[test]
+fn keeping_fewer_backups_waits_on_every_path() {
+    let team = careful();
+    let app = |last| json!({"app": "shop", "workloads": [db(last)]});
+    team.lab.call("workloads.apply", db(1));
+    team.lab.call("apps.up", app(1));
+    for (name, method, input) in [
+        ("db", "workloads.apply", db(1)),
+        ("db", "workloads.rollback", json!({"workload": "db", "to": 1})),
+        ("db", "workloads.deploy", json!({"workload": "db", "spec": db(1)})),
+        ("shop-db", "apps.up", app(1)),
+        ("shop-db", "apps.rollback", json!({"app": "shop", "version": 1})),
+    ] {
+        team.lab.call("workloads.apply", db(30));
+        team.lab.call("apps.up", app(30));
+        assert!(plan(&team).is_empty(), "keeping more needs no approval");
+        team.lab.0.done(&team.requester, method, &input);
+        team.lab.0.settle();
+        assert_eq!(kept(&team, name), 30, "{method}");
+        assert_shows(&team, &format!("delete backups of volume/{name}-1.data"));
+        assert_shows(&team, "/keep/last 30 1");
+        assert_eq!(team.approve()["state"], "released", "{method}");
+        assert_eq!(kept(&team, name), 1, "{method}");
+    }
+}
+
+#[test]
+fn rules_for_backups_that_were_all_kept_wait_too() {
+    let team = careful();
+    put(&team, "volume_backups", "lab/db-1.data", &json!({"store": "default"}));
+    team.submit("workloads.apply", &db(1));
+    assert_shows(&team, r#"/keep "all" {"last":1}"#);
+    assert_eq!(team.approve()["state"], "released");
+}
+
+#[test]
+fn a_held_apply_does_not_undo_a_later_change() {
+    let team = careful();
+    team.lab.call("workloads.apply", db(30));
+    let first = team.submit("workloads.apply", &db(1));
+    assert_eq!(team.submit("workloads.apply", &db(1)), first);
+    team.lab.call("workloads.stop", json!({"workload": "db"}));
+    assert_stale(&team, "workload/db was changed");
+    assert_eq!(kept(&team, "db"), 30);
+}
+
+#[test]
+fn a_tenant_loses_only_what_was_listed() {
+    let mut team = careful();
+    team.requester = team.lab.0.token("root", "cluster-admin", "").0;
+    detached_volume(&team.lab);
+    team.submit("tenants.remove", &json!({"tenant": "lab", "force": true}));
+    assert_shows(&team, "remove volume/db-1.data");
+    team.lab.call("secrets.set", json!({"secret": "key", "value": "x"}));
+    assert_stale(&team, "it would now also remove secret/key");
+}
+
+#[test]
+fn a_plan_has_values_and_only_the_names_of_secrets() {
+    let team = Team::new();
+    team.lab.call("secrets.set", json!({"secret": "key", "value": "hunter2"}));
+    let task = json!({"command": ["x"], "env": {"KEY": {"secret": "key"}, "MODE": "fast"}});
+    team.deploy(&json!({"name": "web", "task": task}));
+    assert_shows(&team, r#"/task/env/MODE "fast""#);
+    assert_shows(&team, r#"/task/env/KEY/secret "key""#);
+    assert!(!plan(&team).concat().contains("hunter2"));
+    team.approve();
+    let steps = json!([{"name": "gate", "approvals": 1}, {"name": "task", "after": ["gate"], "task": task}]);
+    team.submit("jobs.run", &json!({"name": "p", "steps": steps}));
+    assert_shows(&team, r#"/steps/1/task/env/MODE "fast""#);
+}
+
+#[test]
+fn keeping_logs_for_less_time_waits() {
+    let team = Team::new();
+    let call = |method, input| team.lab.0.done(&admin(), method, &input);
+    call("approvalPolicies.set", json!({"tenant": "_", "mode": "on", "kinds": ["logs.remove"]}));
+    call("telemetry.set", json!({"name": "long", "logRetentionSeconds": 1_000_000}));
+    assert!(plan(&team).is_empty());
+    call("telemetry.remove", json!({"name": "long"}));
+    assert_shows(&team, "/logRetentionSeconds 1000000 604800");
+    assert_eq!(
+        call("telemetry.set", json!({"name": "small", "logBudgetBytes": 64 << 20}))["state"],
+        "held"
+    );
+}
+
+#[test]
+fn a_password_that_backups_need_is_not_discarded() {
+    let team = careful();
+    put(&team, "volume_backups", "lab/db-1.data", &json!({"store": "default"}));
+    team.lab.0.done(&admin(), "approvalPolicies.set", &json!({"tenant": "_", "mode": "on"}));
+    let input = json!({"store": "default", "password": "another-password", "force": true});
+    let refusal = team.lab.0.call(&admin(), "volumeStores.set", &input, false).unwrap_err();
+    assert!(refusal.detail.starts_with("you need approval to discard the password"), "{refusal}");
+}
+
+#[test]
+fn a_joint_backup_prunes_each_volume_by_its_own_rules() {
+    let team = careful();
+    let (world, node) = (&team.lab.0, team.lab.0.nodes().remove(0));
+    let mut facts =
+        world.cx.ports.nodes.get().unwrap().find(&world.view(), "n1").unwrap().unwrap().facts;
+    facts.drivers.extend(["volumes.v1".to_owned()]);
+    world.open(&node, &facts);
+    for (name, last) in [("a", 1), ("b", 30)] {
+        let mut spec = db(last);
+        spec["name"] = json!(name);
+        spec["task"]["mounts"][0]["shared"] = json!(true);
+        team.lab.call("workloads.apply", spec);
+        let id = format!("vol_{name}");
+        let row = json!({"id": id, "tenant": "lab", "name": format!("{name}_data"), "node": node, "used": true, "createdAtMs": 1});
+        put(&team, "workload_volumes", &id, &row);
+    }
+    team.lab.call(
+        "volumes.backup",
+        json!({"volume": "vol_a", "with": ["vol_b"], "consistency": "live"}),
+    );
+    let backup = json!({"id": "1", "lineage": "x"});
+    let data = json!({"isDone": true, "backups": [backup, backup]});
+    let done = Answer::Succeeded(CommandResult { data, ..CommandResult::default() });
+    let (port, session) =
+        (world.cx.ports.deliveries.get().unwrap(), (&node, &SessionId::mint(&*world.cx.rt)));
+    let mut rules = Vec::new();
+    while let Some(command) = port
+        .due(&world.view(), &node)
+        .unwrap()
+        .into_iter()
+        .find(|one| one.payload["work"].is_object())
+    {
+        rules.extend(command.payload.pointer("/work/keep/0/1").cloned());
+        block_on(
+            world.cx.commit(|tx| port.send(tx, &command.id, session, Fence::NONE, false).map(drop)),
+        )
+        .unwrap();
+        block_on(world.cx.commit(|tx| port.answered(tx, &command.id, session, &done))).unwrap();
+        world.settle();
+    }
+    assert_eq!(rules, [1, 30]);
+}
