@@ -3,6 +3,7 @@
 use std::{any::TypeId, convert::Infallible};
 
 use clap::{Arg, Command};
+use palisade_contract::scope::{label, stored};
 use serde_json::Value;
 
 use crate::output::{Failure, Outcome, text};
@@ -46,6 +47,8 @@ fn without_kind(arg: Arg, noun: &str) -> Arg {
         ("api-token", "token") => vec!["api-token"],
         (_, "token") => vec!["token", "join-token"],
         (_, "letter") => vec!["dead-letter"],
+        (_, "digest") => vec!["upload"],
+        (_, "app") => vec!["app"],
         (_, "key") => vec!["certificate"],
         (kind, "name") | (_, kind) => KINDS.into_iter().filter(|one| *one == kind).collect(),
     };
@@ -68,12 +71,13 @@ pub(super) fn owned<'a>(
     given: &'a str,
     flag: Option<&'a str>,
 ) -> Outcome<(Option<&'a str>, &'a str)> {
-    match (given.split_once('/'), flag) {
-        (None | Some(("", _)), _) => Ok((flag, given)),
-        (Some((tenant, _)), Some(flag)) if tenant != flag => Err(Failure::usage(format!(
-            "{given} belongs to tenant {tenant}, but --tenant is {flag}"
-        ))
-        .hint("specify the tenant only once")),
-        (Some((tenant, name)), _) => Ok((Some(tenant), name)),
+    let Some((tenant, name)) = given.split_once('/') else { return Ok((flag, given)) };
+    match flag {
+        Some(flag) if stored(tenant) != stored(flag) => {
+            let (tenant, flag) = (label(tenant), label(flag));
+            let detail = format!("{given} belongs to tenant {tenant}, but --tenant is {flag}");
+            Err(Failure::usage(detail).hint("specify the tenant only once"))
+        }
+        _ => Ok((Some(stored(tenant)), name)),
     }
 }

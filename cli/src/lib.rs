@@ -14,7 +14,7 @@
 //! message, the hint and the exit code.
 //!
 //! Three modules support parsing: [`args`] parses flag values, [`kinds`] lets arguments accept `kind/name`, and
-//! [`usage`] reports an invalid command line.
+//! [`usage`] reports an invalid command line. [`tenant`] gives `--tenant` its default.
 //!
 //! **Architecture invariant:** this crate links no Raft, storage or server. Commands that work on a replica's or an
 //! agent's files are in the root package, which also puts the whole command line together.
@@ -27,6 +27,7 @@ mod global;
 pub mod kinds;
 pub mod output;
 mod session;
+pub mod tenant;
 pub mod usage;
 mod watch;
 

@@ -7,6 +7,7 @@ use std::{
 };
 
 use palisade_client::{Answer, Call, Client, Options, context_file::Resolved, edge};
+use palisade_contract::scope;
 use serde_json::{Value, json};
 
 use crate::{
@@ -49,7 +50,7 @@ impl Read {
 /// The `--tenant` flag.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(super) struct Whose {
-    /// Tenant [default: your tenant, or all tenants]
+    /// Tenant, or _ for the cluster itself [default: the context's, or your own]
     #[arg(long, value_name = "NAME")]
     pub tenant: Option<String>,
 }
@@ -57,12 +58,18 @@ pub(super) struct Whose {
 impl Whose {
     /// The tenant of a record. A caller with roles in several tenants must name it in each further request.
     pub fn of(record: &Value) -> Self {
-        Self { tenant: output::text(record, "/tenant").map(str::to_owned) }
+        Self { tenant: record["tenant"].as_str().map(str::to_owned) }
+    }
+
+    /// The tenant and the name for an argument that may be written `TENANT/NAME`.
+    pub fn split<'a>(&'a self, given: &'a str) -> Outcome<(Self, &'a str)> {
+        let (tenant, name) = crate::kinds::owned(given, self.tenant.as_deref())?;
+        Ok((Self { tenant: tenant.map(str::to_owned) }, name))
     }
 
     /// Adds the tenant to the call.
     pub fn say(&self, call: Call) -> Call {
-        call.query_some("tenant", self.tenant.as_ref())
+        call.query_some("tenant", self.tenant.as_deref().map(scope::stored))
     }
 }
 
@@ -139,6 +146,7 @@ impl Session {
 
     /// Adds which of several names or files failed, and that the command did not go on.
     fn locate(&self, failure: Failure) -> Failure {
+        let failure = crate::tenant::remind(failure);
         let count = self.count.load(Ordering::Relaxed);
         let position = self.position.load(Ordering::Relaxed);
         if count < 2 || position == 0 {
@@ -167,7 +175,10 @@ impl Session {
             Format::Name if name.is_none() => self.print_as(layout, &json!({ "name": asked })),
             Format::Table | Format::Wide => {
                 let (name, note) = (name.unwrap_or(asked), if dry { " (dry run)" } else { "" });
-                let line = output::on_one_line(format!("{}/{name} {done}{note}", layout.kind));
+                let is_owned = layout.kind == "job" || scope::is_per_tenant(layout.kind);
+                let owner = (is_owned && !name.contains('/')).then(|| output::tenant_note(record));
+                let (kind, owner) = (layout.kind, owner.unwrap_or_default());
+                let line = output::on_one_line(format!("{kind}/{name} {done}{note}{owner}"));
                 output::data(format!("{line}\n").as_bytes())
             }
             _ => self.print_as(layout, record),
@@ -288,7 +299,15 @@ impl Session {
     /// # Errors
     /// See [`Self::resolve`].
     pub fn client_within(&self, budget: Duration) -> Outcome<Client> {
-        client(self.resolve()?, budget)
+        let resolved = self.resolve()?;
+        let tenant = self.default_tenant(&resolved)?;
+        Ok(client(resolved, budget)?.with_default_tenant(tenant))
+    }
+
+    /// The context's tenant, if the command has a `--tenant` that was not given.
+    pub(crate) fn default_tenant(&self, resolved: &Resolved) -> Outcome<Option<String>> {
+        let Some(context) = &resolved.name else { return Ok(None) };
+        crate::tenant::default_of(&self.context_path()?, context)
     }
 }
 

@@ -145,6 +145,7 @@ fn check(args: &[OsString], builder: &Builder) -> Outcome {
 
 fn parse(mut root: clap::Command, args: &[OsString]) -> Result<clap::ArgMatches, clap::Error> {
     root.try_get_matches_from_mut(args)
+        .inspect(|line| palisade_cli::tenant::note(&root, line))
         .map_err(|error| tips::for_unknown_command(usage::near(error), &root))
         .map_err(tips::for_run)
 }

@@ -213,6 +213,7 @@ pub struct Client {
     silence: Duration,
     /// The replica that responded last.
     preferred: AtomicUsize,
+    default_tenant: Option<String>,
 }
 
 enum Tried {
@@ -246,6 +247,7 @@ impl Client {
             budget: options.budget,
             patience: options.budget,
             silence: TRY_LIMIT,
+            default_tenant: None,
         })
     }
 
@@ -253,6 +255,12 @@ impl Client {
     #[must_use]
     pub fn waiting_up_to(self, limit: Duration) -> Self {
         Self { patience: limit, ..self }
+    }
+
+    /// Sets the tenant of the calls that name none. A replica that does not support this refuses them.
+    #[must_use]
+    pub fn with_default_tenant(self, default_tenant: Option<String>) -> Self {
+        Self { default_tenant, ..self }
     }
 
     /// The replicas that this client uses.
@@ -424,7 +432,12 @@ impl Client {
     }
 
     async fn try_once(&self, call: &Call, address: &Address) -> Result<Tried, ClientError> {
-        let mut request = self.http.request(call.method.clone(), call.url(address));
+        let mut url = call.url(address);
+        if let Some(tenant) = &self.default_tenant {
+            let joint = if url.contains('?') { '&' } else { '?' };
+            url.push_str(&format!("{joint}defaultTenant={}", segment(tenant)));
+        }
+        let mut request = self.http.request(call.method.clone(), url);
         if let Some(token) = &self.token {
             request = request.bearer_auth(token);
         }

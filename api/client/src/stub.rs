@@ -136,6 +136,7 @@ pub fn dead_address() -> Address {
 /// A client for these addresses.
 pub fn client(addresses: Vec<Address>, budget: Duration) -> Client {
     Client {
+        default_tenant: None,
         http: reqwest::Client::builder()
             .tls_backend_preconfigured(super::tls::test_config())
             .redirect(reqwest::redirect::Policy::none())

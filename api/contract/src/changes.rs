@@ -217,13 +217,7 @@ impl<V: Serialize + DeserializeOwned + 'static> Subject<V> {
                 tenants.insert((self.tenant)(&record));
             }
         }
-        if tenants.len() > 1 {
-            let kind = self.kind;
-            let message = format!("more than one tenant has a {kind} named {asked:?}");
-            return Err(
-                Error::new(Code::Conflict, message).hint("specify the tenant, or use the ID")
-            );
-        }
+        crate::scope::only(self.kind, asked, &tenants)?;
         Ok(names)
     }
 

@@ -43,6 +43,7 @@ pub struct Context {
     extensions: Arc<[Extension]>,
     /// Weak, because modules keep contexts.
     modules: Arc<[std::sync::Weak<dyn Module>]>,
+    caller_address: Option<std::net::IpAddr>,
 }
 
 impl Context {
@@ -59,6 +60,7 @@ impl Context {
             tables: None,
             extensions: Arc::default(),
             modules: Arc::default(),
+            caller_address: None,
         }
     }
 
@@ -94,13 +96,30 @@ impl Context {
         self
     }
 
+    pub(crate) fn modules(&self) -> impl Iterator<Item = Arc<dyn Module>> {
+        self.modules.iter().filter_map(std::sync::Weak::upgrade)
+    }
+
+    /// The context for a call that comes from this address.
+    #[must_use]
+    pub fn called_from(mut self, address: Option<std::net::IpAddr>) -> Self {
+        self.caller_address = address;
+        self
+    }
+
+    /// In a method that is called over REST: where the connection comes from. That can be a proxy.
+    #[must_use]
+    pub fn caller_address(&self) -> Option<std::net::IpAddr> {
+        self.caller_address
+    }
+
     /// The unfinished work of all modules that will need a resource. See [`Module::dependents`].
     ///
     /// # Errors
     /// A record cannot be read.
     pub fn dependents(&self, tx: &mut Tx, of: Removable<'_>) -> Result<BTreeSet<String>> {
         let mut all = BTreeSet::new();
-        for module in self.modules.iter().filter_map(std::sync::Weak::upgrade) {
+        for module in self.modules() {
             all.append(&mut module.dependents(self, tx, of)?);
         }
         Ok(all)

@@ -19,6 +19,7 @@ use crate::{
     node_spec::NodeSpecPart,
     registry::Registry,
     removal::{Loss, Removable},
+    scope::Lookup,
     secrets::{SecretRef, SecretUsers},
 };
 
@@ -145,6 +146,29 @@ pub trait Module: Send + Sync {
     /// Releases the resources that `start` acquired.
     fn stop(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(ready(Ok(())))
+    }
+
+    /// The tenant of its resource of this kind with this id, or with a name that is unique in the cluster. A call for that
+    /// resource then needs no tenant. See [`crate::scope`].
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn owner(&self, _cx: &Context, _view: &View, _kind: &str, _id: &str) -> Result<Option<String>> {
+        Ok(None)
+    }
+
+    /// The tenants whose resource a bare name could mean in a call; the empty one is the cluster. If every module returns
+    /// `None`, the name is not searched for, and means the cluster's. See [`crate::scope`].
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn scopes_with(
+        &self,
+        _cx: &Context,
+        _view: &View,
+        _lookup: Lookup<'_>,
+    ) -> Result<Option<BTreeSet<String>>> {
+        Ok(None)
     }
 
     /// The tenants that its records refer to, so that tenants that predate the tenant records can be discovered.

@@ -79,7 +79,12 @@ fn input(asked: &CanI) -> Value {
 }
 
 impl CanI {
-    pub(super) async fn run(self, session: &Session) -> Outcome {
+    pub(super) async fn run(mut self, session: &Session) -> Outcome {
+        if let Some((kind, name)) = self.resource.clone().split_once('/') {
+            let (tenant, name) = crate::kinds::owned(name, self.tenant.as_deref())?;
+            (self.resource, self.tenant) = (format!("{kind}/{name}"), tenant.map(str::to_owned));
+        }
+        self.tenant = self.tenant.or(session.default_tenant(&session.resolve()?)?);
         let call = Call::post(format!("{BASE}/auth/can-i")).json(input(&self));
         let answer = session.client()?.call(call).await?.body;
         let is_allowed = answer.pointer("/allowed") == Some(&Value::Bool(true));

@@ -3,14 +3,18 @@
 use clap::Subcommand;
 use palisade_client::{
     BASE, Call,
-    context_file::{Context as Stored, Contexts},
+    context_file::{Context as Stored, ContextError, Contexts},
+};
+use palisade_contract::{
+    id::{NAME_RULE, is_name},
+    scope::CLUSTER,
 };
 use serde_json::{Value, json};
 
 use crate::{
     Global, Session,
     output::{self, Cell, Column, Exit, Failure, Format, Outcome, Table, View, computed, text},
-    session,
+    session, tenant,
 };
 
 /// Flags of `context`.
@@ -35,6 +39,15 @@ enum Verb {
     Use {
         /// Context name
         name: String,
+    },
+    /// Set the tenant that the current context uses when you omit --tenant
+    SetTenant {
+        /// Tenant name, or _ for the cluster itself
+        #[arg(required_unless_present = "unset")]
+        tenant: Option<String>,
+        /// Remove the default tenant
+        #[arg(long, conflicts_with = "tenant")]
+        unset: bool,
     },
     /// Show a context, without its token
     Show {
@@ -62,19 +75,17 @@ impl Context {
         let path = overrides.path()?;
         let contexts = Contexts::load(&path)?;
         let used = overrides.context.clone().or_else(|| contexts.current.clone());
+        let none_chosen = || ContextError::NoneChosen { path: path.clone() };
+        let tenants = tenant::defaults(&path)?;
+        let record = |one: &Stored| record(one, used.as_deref(), tenants.get(&one.name));
         match self.verb {
             Verb::Ls => {
-                let records: Vec<Value> =
-                    contexts.contexts.iter().map(|one| record(one, used.as_deref())).collect();
+                let records: Vec<Value> = contexts.contexts.iter().map(record).collect();
                 output::print_list::<Stores>(global.output, &records)
             }
             Verb::Show { name } => {
-                let Some(name) = name.or_else(|| used.clone()) else {
-                    return Err(
-                        palisade_client::context_file::ContextError::NoneChosen { path }.into()
-                    );
-                };
-                let record = record(contexts.named(&name, &path)?, used.as_deref());
+                let name = name.or_else(|| used.clone()).ok_or_else(none_chosen)?;
+                let record = record(contexts.named(&name, &path)?);
                 output::print_one::<Stores>(global.output, &record)
             }
             Verb::Add { name } => {
@@ -88,6 +99,7 @@ impl Context {
                     )
                     .hint(format!("choose another name, or run: palisade context rm {name}")));
                 }
+                tenant::set_default(&path, &name, None)?;
                 let note = contexts.put_new(context);
                 contexts.save(&path)?;
                 say_done(global, &name, "added")?;
@@ -102,12 +114,11 @@ impl Context {
                 say_done(global, &name, "in use")
             }
             Verb::Refresh { keep_addrs } => {
-                let Some(name) = used else {
-                    return Err(
-                        palisade_client::context_file::ContextError::NoneChosen { path }.into()
-                    );
-                };
-                refresh(global, &path, &name, keep_addrs)
+                refresh(global, &path, &used.ok_or_else(none_chosen)?, keep_addrs)
+            }
+            Verb::SetTenant { tenant, unset } => {
+                let tenant = tenant.as_deref().filter(|_| !unset);
+                set_tenant(global, &path, &used.ok_or_else(none_chosen)?, tenant)
             }
             Verb::Rm { names } => {
                 let session = Session::new(global.clone());
@@ -119,7 +130,7 @@ impl Context {
 
 /// Builds a context from the flags and environment, and checks that the cluster accepts its credentials.
 async fn tried(global: &Global, name: &str) -> Outcome<Stored> {
-    if !palisade_contract::id::is_name(name) {
+    if !is_name(name) {
         return Err(Failure::usage("invalid context name")
             .hint("use lower-case letters, digits and hyphens, such as prod-eu"));
     }
@@ -134,6 +145,57 @@ async fn tried(global: &Global, name: &str) -> Outcome<Stored> {
         token: resolved.token.unwrap_or_default(),
         identity_pem: resolved.identity_pem,
     })
+}
+
+fn set_tenant(
+    global: &Global,
+    path: &std::path::Path,
+    name: &str,
+    tenant: Option<&str>,
+) -> Outcome {
+    if let Some(tenant) = tenant {
+        crate::small_runtime()?.block_on(check_tenant(global, tenant))?;
+    }
+    let (contexts, _lock) = Contexts::hold(path)?;
+    contexts.named(name, path)?;
+    tenant::set_default(path, name, tenant)?;
+    let done = tenant.map(|tenant| format!("uses tenant {tenant}"));
+    say_done(global, name, done.as_deref().unwrap_or("has no default tenant"))
+}
+
+/// Checks that the cluster supports a default tenant, and that the caller can act in this one.
+async fn check_tenant(global: &Global, tenant: &str) -> Outcome {
+    if tenant != CLUSTER && !is_name(tenant) {
+        return Err(Failure::usage(format!("a tenant's name must be {NAME_RULE}"))
+            .hint("use _ for the cluster itself, or --unset for no default"));
+    }
+    let client =
+        Session::new(global.clone()).client()?.with_default_tenant(Some(tenant.to_owned()));
+    let me = match client.call(Call::get(format!("{BASE}/auth/whoami"))).await {
+        Err(error) if error.is("INVALID_INPUT") => {
+            return Err(Failure::new(
+                Exit::Error,
+                "this cluster does not support a default tenant",
+            )
+            .hint("upgrade its replicas, or pass --tenant to each command"));
+        }
+        answer => answer?.body,
+    };
+    let has_role = |scope: &str| {
+        me["holds"].as_array().into_iter().flatten().any(|held| held["tenant"] == scope)
+    };
+    if !has_role(tenant) && !has_role("") {
+        return Err(Failure::new(Exit::Denied, format!("you have no role in tenant {tenant}"))
+            .hint("`palisade auth whoami` lists your roles"));
+    }
+    if tenant == CLUSTER {
+        return Ok(());
+    }
+    match client.call(Call::get(format!("{BASE}/tenants/{tenant}"))).await {
+        // A custom role need not allow reading the tenant.
+        Err(error) if !error.is("ACCESS_DENIED") => Err(error.into()),
+        _ => Ok(()),
+    }
 }
 
 fn refresh(global: &Global, path: &std::path::Path, name: &str, keep_addrs: bool) -> Outcome {
@@ -184,6 +246,7 @@ fn remove(session: &Session, path: &std::path::Path, names: &[String]) -> Outcom
         contexts.current.take_if(|current| current == name);
     }
     contexts.save(path)?;
+    names.iter().try_for_each(|name| tenant::set_default(path, name, None))?;
     session.each(names).try_for_each(|name| {
         super::node::print_change::<Stores>(
             session,
@@ -202,10 +265,11 @@ fn say_done(global: &Global, name: &str, done: &str) -> Outcome {
     }
 }
 
-fn record(context: &Stored, used: Option<&str>) -> Value {
+fn record(context: &Stored, used: Option<&str>, tenant: Option<&String>) -> Value {
     json!({
         "name": context.name,
         "current": used == Some(context.name.as_str()),
+        "tenant": tenant,
         "addrs": context.addrs,
         "token": if context.token.reveal().is_empty() { "none" } else { "set" },
         "certificate": if context.identity_pem.is_some() { "set" } else { "none" },
@@ -226,6 +290,7 @@ impl View for Stores {
             Column::new("REPLICAS", Cell::List("/addrs")),
             Column::text("TOKEN", "/token"),
             Column::text("CERTIFICATE", "/certificate"),
+            Column::text("TENANT", "/tenant"),
         ];
         output::tabulate(contexts, wide, &columns)
     }

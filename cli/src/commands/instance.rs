@@ -124,7 +124,10 @@ impl Instance {
                 match session.format() {
                     Format::Table | Format::Wide => {
                         let signal = cell(&record, "/payload/signal");
-                        output::data(format!("instance/{instance} {got} {signal}\n").as_bytes())
+                        let owner = output::tenant_note(&record);
+                        output::data(
+                            format!("instance/{instance} {got} {signal}{owner}\n").as_bytes(),
+                        )
                     }
                     format => output::print_one::<Commands>(format, &record),
                 }

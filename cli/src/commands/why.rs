@@ -18,6 +18,7 @@ use crate::{
 #[derive(Debug, clap::Args)]
 pub struct Why {
     /// Name or ID of a workload, an instance or a node, even a removed one; or an app, a service, a schedule, a sidecar or an init task
+    #[arg(value_parser = names::printed_or_task)]
     name: String,
     /// What the name refers to, if several things have it
     #[arg(long, value_parser = ["workload", "instance", "node", "app", "schedule"])]
@@ -150,7 +151,10 @@ impl Why {
         let timeline = self.timeline(&session.client()?).await?;
         let page = match session.format() {
             format @ (Format::Json | Format::Yaml) => output::render_value(format, &timeline)?,
-            Format::Name => format!("{}/{}\n", cell(&timeline, "/kind"), cell(&timeline, "/name")),
+            Format::Name => {
+                let (kind, name) = (cell(&timeline, "/kind"), cell(&timeline, "/name"));
+                format!("{kind}/{}{name}\n", output::scope_prefix(&kind, &timeline, &name, false))
+            }
             Format::Table | Format::Wide => render(&timeline, &TimeZone::system()),
         };
         output::data(page.as_bytes())

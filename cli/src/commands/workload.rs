@@ -179,12 +179,13 @@ impl Workload {
 impl Action {
     async fn each(self, session: &Session, action: &str, done: &str) -> Outcome {
         let client = session.client()?;
-        for workload in session.each(&self.workloads) {
+        for given in session.each(&self.workloads) {
+            let (whose, workload) = self.change.whose.split(given)?;
             let call = match action {
                 "" => Call::delete(path(workload)),
                 action => Call::post(format!("{}/{action}", path(workload))),
             };
-            self.change.make(session, &client, workload, call, done).await?;
+            Change { whose, ..self.change }.make(session, &client, workload, call, done).await?;
         }
         Ok(())
     }
@@ -326,6 +327,9 @@ fn page(record: &Value, instances: &[Value], wide: bool) -> Outcome<String> {
         ("Updated", cell(record, "/updatedAt")),
     ] {
         page.push_str(&format!("{label:<9} {value}\n"));
+    }
+    if text(record, "/tenant").is_some() {
+        page.push_str(&format!("Tenant    {}\n", cell(record, "/tenant")));
     }
     for route in record["routes"].as_array().into_iter().flatten() {
         page.push_str(&format!("Route     {}\n", super::wait::route_line(route)));

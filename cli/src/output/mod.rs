@@ -17,6 +17,7 @@ mod untrusted;
 
 use std::{
     borrow::Cow,
+    collections::BTreeSet,
     io::{self, IsTerminal, Write},
     rc::Rc,
     sync::Once,
@@ -32,7 +33,7 @@ pub use exit::Exit;
 pub use failure::{Failure, Outcome};
 pub use progress::Progress;
 pub use table::Table;
-pub(crate) use tenants::TenantColumn;
+pub(crate) use tenants::{TenantColumn, scope_prefix, tenant_note};
 pub(crate) use untrusted::Untrusted;
 
 /// How data is printed.
@@ -116,9 +117,16 @@ impl Layout {
         Self { kind, table: Box::new(table), reference: name.clone(), label: name, empty: None }
     }
 
-    /// `kind/name`
+    /// `kind/name`, or `kind/tenant/name`.
     pub(crate) fn name(&self, record: &Value) -> String {
-        on_one_line(format!("{}/{}", self.kind, (self.reference)(record)))
+        self.name_among(record, &BTreeSet::new())
+    }
+
+    /// `taken` has the names that would be ambiguous without a scope.
+    fn name_among(&self, record: &Value, taken: &BTreeSet<&str>) -> String {
+        let name = (self.reference)(record);
+        let scope = scope_prefix(self.kind, record, name, taken.contains(name));
+        on_one_line(format!("{}/{scope}{name}", self.kind))
     }
 
     pub(crate) fn list(&self, format: Format, records: &[Value]) -> Outcome<String> {
@@ -128,7 +136,10 @@ impl Layout {
                 TenantColumn::default().add(&mut table, self.kind, records);
                 table.render()
             }
-            Format::Name => records.iter().map(|record| self.name(record) + "\n").collect(),
+            Format::Name => {
+                let taken = tenants::taken(self.kind, records);
+                records.iter().map(|record| self.name_among(record, &taken) + "\n").collect()
+            }
             Format::Json | Format::Yaml => render_value(format, &Value::Array(records.to_vec()))?,
         })
     }
@@ -165,7 +176,8 @@ pub fn data(bytes: &[u8]) -> Outcome {
 /// The output cannot be written.
 pub fn stream(bytes: &[u8]) -> Outcome {
     static WATCHING: Once = Once::new();
-    WATCHING.call_once(|| edge::thread(exit_with_reader));
+    // Without the thread, the next write finds that the reader is gone.
+    WATCHING.call_once(|| drop(edge::try_thread(exit_with_reader)));
     if is_read(bytes)? { Ok(()) } else { std::process::exit(0) }
 }
 

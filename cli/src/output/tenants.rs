@@ -1,8 +1,37 @@
-//! Adds the column `TENANT` to any list whose records belong to more than one tenant.
+//! Names the tenant in output: in the column `TENANT`, in `-o name`, and after a change.
 
+use std::collections::BTreeSet;
+
+use palisade_contract::scope::{CLUSTER, is_per_tenant};
 use serde_json::Value;
 
-use super::{Table, cell};
+use super::{Table, cell, name_or_id, text};
+use crate::tenant;
+
+/// The end of a line about a tenant's record. Empty for the cluster's.
+pub(crate) fn tenant_note(record: &Value) -> String {
+    let note = |_| format!(" (tenant {})", cell(record, "/tenant"));
+    text(record, "/tenant").map(note).unwrap_or_default()
+}
+
+/// The tenants' names in a list, for the kinds whose bare names are searched for in all tenants.
+pub(super) fn taken<'a>(kind: &str, records: &'a [Value]) -> BTreeSet<&'a str> {
+    let is_searched = ["instance", "volume", "workload"].contains(&kind);
+    let owned = records.iter().filter(|record| is_searched && text(record, "/tenant").is_some());
+    owned.map(name_or_id).collect()
+}
+
+/// What `-o name` prints between the kind and the name.
+pub(crate) fn scope_prefix(kind: &str, record: &Value, name: &str, is_taken: bool) -> String {
+    let owner = record["tenant"].as_str().or(record["spec"]["tenant"].as_str());
+    // The id of a tenant's sign-in rule contains the tenant, but the cluster's is a bare name.
+    let is_scoped = is_per_tenant(kind) || (kind == "signin-rule" && owner == Some(""));
+    match owner.filter(|_| is_scoped && !name.contains('/')) {
+        Some("") if is_taken || tenant::marks_cluster() => format!("{CLUSTER}/"),
+        Some("") | None => String::new(),
+        Some(tenant) => format!("{tenant}/"),
+    }
+}
 
 /// The tenants that a list has shown so far. The cluster counts as one.
 #[derive(Default)]
@@ -17,6 +46,10 @@ impl TenantColumn {
     pub(crate) fn add(&mut self, table: &mut Table, kind: &str, records: &[Value]) -> bool {
         if kind == "tenant" || table.has_column("TENANT") {
             return false;
+        }
+        if is_per_tenant(kind) && tenant::flag().is_none() {
+            // Without the column, a tenant's rows would pass for the cluster's.
+            self.first.get_or_insert_with(|| "-".to_owned());
         }
         let had_several = self.has_several;
         let tenants: Vec<String> = records.iter().map(|record| cell(record, "/tenant")).collect();
@@ -62,9 +95,23 @@ mod tests {
         web   live    up
         web   -       up
         ");
-        assert_eq!(list("workload", &["NAME"], &["live", "live"]), "NAME\nweb\nweb\n");
+        assert_eq!(list("job", &["NAME"], &["live", "live"]), "NAME\nweb\nweb\n");
+        assert_eq!(list("workload", &["NAME"], &["live"]), "NAME  TENANT\nweb   live\n");
+        assert_eq!(list("workload", &["NAME"], &[""]), "NAME\nweb\n");
         assert_eq!(list("secret", &["TENANT"], &["a", "b"]), "TENANT\na\nb\n");
         assert_eq!(list("tenant", &["NAME"], &["a", "b"]), "NAME\nweb\nweb\n");
+    }
+
+    #[test]
+    fn a_printed_name_has_the_scope_that_it_needs() {
+        let names = |kind, tenants: &[&str]| {
+            let layout = Layout::new(kind, |records, _| table(&[], records), name_or_id);
+            layout.list(Format::Name, &records(tenants)).unwrap()
+        };
+        assert_eq!(names("workload", &[""]), "workload/web\n");
+        assert_eq!(names("workload", &["", "lab"]), "workload/_/web\nworkload/lab/web\n");
+        assert_eq!(names("schedule", &["", "lab"]), "schedule/web\nschedule/lab/web\n");
+        assert_eq!(names("node", &["lab"]), "node/web\n");
     }
 
     #[test]
@@ -73,7 +120,7 @@ mod tests {
         let shown = ["a", "b", "a"].map(|tenant| {
             let records = records(&[tenant]);
             let mut table = table(&["NAME"], &records);
-            (column.add(&mut table, "workload", &records), table.has_column("TENANT"))
+            (column.add(&mut table, "job", &records), table.has_column("TENANT"))
         });
         assert_eq!(shown, [(false, false), (true, true), (false, true)]);
     }

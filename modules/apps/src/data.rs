@@ -111,8 +111,7 @@ fn choose(
     let found =
         existing.get(&new).or_else(|| existing.iter().find(|one| is_docker_name(name, one)));
     let app = &row.name;
-    let tenant =
-        if row.tenant.is_empty() { String::new() } else { format!(" --tenant {}", row.tenant) };
+    let tenant = format!(" --tenant {}", palisade_contract::scope::label(&row.tenant));
     let recorded = row.named.iter().find(|one| one.name == *name).map(|one| &one.volume);
     // Before 0.4.0 a name had no effect, so the data is in the app's own volume. Such an app has no source.
     let is_unnamed = row.named.iter().all(|one| one.volume != *own);

@@ -23,13 +23,14 @@ mod rebalance;
 mod relocate;
 mod replace_port;
 mod request;
+pub mod reserved;
 mod resize;
 pub mod service;
 #[cfg(test)]
 mod tests;
 mod waits;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{
@@ -68,6 +69,7 @@ struct Engine {
     manager: Arc<Manager>,
     mirror: Mutex<mirror::Mirror>,
     ledgers: Mutex<plugins::Synced>,
+    reserved: OnceLock<Box<dyn reserved::Source>>,
     subscribers: Mutex<Vec<&'static str>>,
 }
 
@@ -114,6 +116,10 @@ impl Module for CapacityModule {
             waits::WAITS.kept(),
             pools::POOLS.kept(),
         ]
+    }
+
+    fn owner(&self, _: &Context, view: &View, kind: &str, id: &str) -> Result<Option<String>> {
+        pools::owner(view, kind, id)
     }
 
     fn methods(&self) -> Vec<Method> {
@@ -178,6 +184,7 @@ fn fill(cx: &Context) -> Result<()> {
         manager: cx.optional_service().unwrap_or_default(),
         mirror: Mutex::default(),
         ledgers: Mutex::default(),
+        reserved: OnceLock::new(),
         subscribers: Mutex::default(),
     });
     metrics::register(cx, engine.clone());

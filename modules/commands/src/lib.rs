@@ -30,6 +30,7 @@ use palisade_contract::{
     Catalog, CommandKind, Context, Finding, Method, Module, Nothing, Reconciler, Registry, Result,
     Sweep,
     command::{Commands, Deliveries},
+    scope::owner_in,
 };
 use palisade_state::{Declared, Tx, View};
 
@@ -99,6 +100,13 @@ impl Module for CommandsModule {
 
     fn tables(&self) -> Vec<Declared> {
         vec![rows::COMMANDS.declared(), rows::NODES.declared()]
+    }
+
+    fn owner(&self, _: &Context, view: &View, kind: &str, id: &str) -> Result<Option<String>> {
+        match kind {
+            "command" => owner_in(view, &rows::COMMANDS, id, |row| row.tenant),
+            _ => Ok(None),
+        }
     }
 
     fn methods(&self) -> Vec<Method> {

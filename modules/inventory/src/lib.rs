@@ -45,6 +45,7 @@ use palisade_contract::{
     node::{Condition, FileSystem, HostFacts, Node, NodePhase, NodeSession},
     ports::{JoinRequest, Nodes},
     removal::Loss,
+    scope::owner_in,
 };
 use palisade_state::{Declared, Tx, View, past::Kept};
 
@@ -111,6 +112,14 @@ impl Module for Inventory {
 
     fn kept(&self) -> Vec<Kept> {
         vec![records::NODES.kept()]
+    }
+
+    fn owner(&self, cx: &Context, view: &View, kind: &str, id: &str) -> Result<Option<String>> {
+        match kind {
+            "node" => Ok(cx.ports.nodes.get()?.find(view, id)?.map(|node| node.tenant)),
+            "join-token" => owner_in(view, &records::JOIN_TOKENS, id, |row| row.tenant),
+            _ => Ok(None),
+        }
     }
 
     fn methods(&self) -> Vec<Method> {

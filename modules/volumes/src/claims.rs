@@ -245,7 +245,7 @@ pub(crate) fn names<'a>(volumes: impl IntoIterator<Item = &'a VolumeRow>) -> Str
     volumes.into_iter().map(|one| one.name.as_str()).collect::<Vec<_>>().join(" ")
 }
 
-/// What a command line needs to name a tenant.
+/// What a command line needs to name a tenant. The cluster is named too, or the reader's default tenant would apply.
 pub(crate) fn tenant_flag(tenant: &str) -> String {
-    if tenant.is_empty() { String::new() } else { format!(" --tenant {tenant}") }
+    format!(" --tenant {}", palisade_contract::scope::label(tenant))
 }

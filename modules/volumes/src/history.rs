@@ -1,8 +1,12 @@
 //! The backups that a store was last seen to have. They are known by the volume's name, and outlive the volume.
 
-use std::ops::ControlFlow::{Break, Continue};
+use std::{
+    collections::BTreeSet,
+    ops::ControlFlow::{Break, Continue},
+};
 
-use palisade_contract::{NodeId, Result, Sweep, tenants::SWEEP_MAX};
+use palisade_contract::{NodeId, Result, Sweep, scope::Lookup, tenants::SWEEP_MAX};
+use palisade_instances::volumes::{BY_NAME, VOLUMES};
 use palisade_jobs::{Outcome, Step};
 use palisade_plan::volumes::{Backup, LISTED_MAX, Work};
 use palisade_state::{Table, Tx, View};
@@ -40,6 +44,25 @@ pub(crate) fn key((tenant, name): (&str, &str)) -> String {
 
 pub(crate) fn of(view: &View, volume: (&str, &str)) -> Result<Option<History>> {
     Ok(HISTORIES.get(view, &key(volume))?.map(|row| row.value))
+}
+
+/// A name can mean the cluster's volume although only its backups are left.
+pub(crate) fn scopes_with(view: &View, lookup: Lookup<'_>) -> Result<Option<BTreeSet<String>>> {
+    let (verb, name) = (lookup.method.name.as_str(), lookup.name);
+    if lookup.kind != "volume" || !["restore", "import", "backups", "findBackups"].contains(&verb) {
+        return Ok(None);
+    }
+    let mut is_clusters = of(view, ("", name))?.is_some();
+    if verb == "restore" {
+        // A store that another cluster has filled can hold backups that this one knows nothing of.
+        for (_, row) in VOLUMES.by_index(view, BY_NAME, name)? {
+            is_clusters |= of(view, (&row.value.tenant, name))?.is_none_or(|known| {
+                lookup.input["store"].as_str().is_some_and(|store| store != known.store)
+                    || known.backups.iter().any(|one| one.is_foreign)
+            });
+        }
+    }
+    Ok(Some(is_clusters.then(String::new).into_iter().collect()))
 }
 
 /// The other volumes that are known to have been backed up together with the backup that a restore would choose.

@@ -5,17 +5,20 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Code, Context, Error, InstanceId, NodeId, ReconcileContext, Reconciler, Result, ShardBy, Sweep,
-    WorkloadId,
+    Context, InstanceId, NodeId, ReconcileContext, Reconciler, Result, ShardBy, Sweep, WorkloadId,
     module::{Periodic, Run},
     node::InstanceResources,
+    scope,
     tenants::rows_of,
 };
 use palisade_history_wire::logs::RETENTION_DAYS_MAX;
 use palisade_state::{Index, Table, Tx, View};
 use serde::{Deserialize, Serialize};
 
-use crate::records::{BY_NAME, BY_NODE, BY_WORKLOAD, INSTANCES, InstanceRow, WORKLOADS};
+use crate::{
+    lookup::missing,
+    records::{BY_NAME, BY_NODE, BY_WORKLOAD, INSTANCES, InstanceRow, WORKLOADS},
+};
 
 /// The removed instances that are remembered for one workload.
 const REMOVED_MAX: usize = 2000;
@@ -154,8 +157,8 @@ pub fn find(view: &View, selector: Selector<'_>, tenant: Option<&String>) -> Res
         if tenants.is_empty() {
             tenants.extend(found.iter().map(|one| one.tenant.clone()));
         }
-        check_one_tenant(what, name, tenants.len())?;
-        found.retain(|one| tenants.contains(&one.tenant));
+        let tenant = scope::only(what, name, &tenants)?.ok_or_else(|| missing(what, name))?;
+        found.retain(|one| one.tenant == tenant);
     }
     for same in rows.chunk_by(|a, b| a.workload == b.workload) {
         let app = app_of(view, &same[0])?;
@@ -165,16 +168,11 @@ pub fn find(view: &View, selector: Selector<'_>, tenant: Option<&String>) -> Res
     Ok(found)
 }
 
-fn check_one_tenant(what: &str, name: &str, tenants: usize) -> Result<()> {
-    match tenants {
-        0 => Err(Error::not_found(what, name)
-            .hint(format!("run `palisade {what} ls` to list the {what}s that you can see"))),
-        1 => Ok(()),
-        _ => {
-            Err(Error::new(Code::Conflict, format!("more than one tenant has the {what} {name:?}"))
-                .hint("specify the tenant"))
-        }
-    }
+/// Whether a workload of the cluster's own has had this name lately.
+pub(crate) fn cluster_had(view: &View, workload: &str) -> bool {
+    let prefix = format!("/{workload}/");
+    let mut rows = view.rows(REMOVED.name(), prefix.as_bytes(), None);
+    rows.next().is_some_and(|(key, _)| key.starts_with(prefix.as_bytes()))
 }
 
 fn app_of(view: &View, row: &InstanceRow) -> Result<String> {

@@ -1,6 +1,6 @@
 //! Finding workloads and instances by id or name.
 
-use palisade_contract::{Code, Error, InstanceId, Resource, Result, WorkloadId};
+use palisade_contract::{Code, Error, InstanceId, Resource, Result, WorkloadId, scope};
 use palisade_state::{Tx, Versioned, View};
 use serde_json::Value;
 
@@ -16,17 +16,25 @@ pub(crate) fn resource(
     }
 }
 
-pub(crate) fn one<V>(what: &str, name: &str, mut found: Vec<V>) -> Result<V> {
-    match (found.pop(), found.is_empty()) {
-        (Some(only), true) => Ok(only),
-        (None, _) => Err(Error::not_found(what, name)
-            .hint(format!("run `palisade {what} ls` to list the {what}s that you can see"))),
-        (Some(_), false) => Err(Error::new(
-            Code::Conflict,
-            format!("more than one tenant has a {what} named {name:?}"),
-        )
-        .hint("specify the tenant, or use the ID")),
+pub(crate) fn missing(what: &str, name: &str) -> Error {
+    Error::not_found(what, name)
+        .hint(format!("run `palisade {what} ls` to list the {what}s that you can see"))
+}
+
+/// The only record that was found. A read of the past or a list's filter comes here without a tenant.
+pub(crate) fn one<V>(
+    what: &str,
+    name: &str,
+    mut found: Vec<Versioned<V>>,
+    tenant: fn(&V) -> &String,
+) -> Result<Versioned<V>> {
+    scope::only(what, name, found.iter().map(|row| tenant(&row.value)))?;
+    if found.len() > 1 {
+        let detail = format!("more than one {what} is named {name:?}");
+        return Err(Error::new(Code::Conflict, detail)
+            .hint(format!("use the ID, which `palisade {what} ls -o wide` shows")));
     }
+    found.pop().ok_or_else(|| missing(what, name))
 }
 
 fn within(tenant: Option<&String>, of: &str) -> bool {
@@ -48,7 +56,7 @@ pub fn workload(
     };
     let found: Vec<Versioned<WorkloadRow>> = found;
     let found = found.into_iter().filter(|row| within(tenant, &row.value.spec.tenant)).collect();
-    one("workload", id_or_name, found)
+    one::<WorkloadRow>("workload", id_or_name, found, |row| &row.spec.tenant)
 }
 
 /// As [`workload`], as part of what a transaction has read.
@@ -78,7 +86,7 @@ pub fn instance(
         None => INSTANCES.by_index(view, BY_NAME, id_or_name)?.into_iter().map(|f| f.1).collect(),
     };
     let found = found.into_iter().filter(|row| within(tenant, &row.value.tenant)).collect();
-    one("instance", id_or_name, found)
+    one::<InstanceRow>("instance", id_or_name, found, |row| &row.tenant)
 }
 
 /// The instances of a workload by number. Not part of what a transaction has read: those that it

@@ -1,7 +1,7 @@
 //! The request pipeline: the steps that every call passes through, regardless of its transport.
 //!
-//! Authenticate → find the method → parse → authorize → validate → idempotency → handler → commit with the audit record
-//! → respond.
+//! Authenticate → find the method → parse → find the tenant → authorize → validate → idempotency → handler → commit
+//! with the audit record → respond.
 //!
 //! # Invariants
 //! - `ENV-1` A handler runs only for a principal that may perform the method's action on the resource in the input.
@@ -17,6 +17,7 @@
 //!   write with a permission that was revoked before the request.
 
 mod action;
+mod admit;
 mod approval;
 mod page;
 mod past;
@@ -33,7 +34,6 @@ use palisade_contract::{
     method::{ByteStream, PUBLIC},
     ports::Credential,
     secrets::without_credentials,
-    tenants::whose_leave,
 };
 use palisade_state::{
     StoreError, Tx, View,
@@ -56,7 +56,6 @@ use crate::{
 pub use page::{LIMIT_DEFAULT, LIMIT_MAX, Page};
 pub(crate) use route::routes as routes_of;
 pub use route::{FieldKind, Route};
-pub(crate) use tenant::within;
 
 /// The maximum length of an audit record's resource. A rejected name can be as long as the whole request.
 const RECORDED_CHARS_MAX: usize = 512;
@@ -296,6 +295,18 @@ impl Envelope {
         route: &Route,
         input: Value,
         who: Authenticated,
+        options: CallOptions,
+    ) -> Result<Answer> {
+        self.run_from(None, route, input, who, options).await
+    }
+
+    /// As [`Self::run`], for a caller whose address may be known.
+    pub(crate) async fn run_from(
+        &self,
+        address: Option<std::net::IpAddr>,
+        route: &Route,
+        input: Value,
+        who: Authenticated,
         mut options: CallOptions,
     ) -> Result<Answer> {
         if options.request_id.is_empty() {
@@ -306,7 +317,7 @@ impl Envelope {
         let ended = if route.method.action == PUBLIC {
             Box::pin(self.run_public(route, input, who, options)).await
         } else {
-            self.steps(route, input, who, options).await
+            self.steps(address, route, input, who, options).await
         };
         let code = match &ended {
             Ok(_) => "OK",
@@ -322,41 +333,20 @@ impl Envelope {
 
     async fn steps(
         &self,
+        address: Option<std::net::IpAddr>,
         route: &Route,
         input: Value,
         who: Authenticated,
         options: CallOptions,
     ) -> Result<Answer> {
         let method = &route.method;
-        let input = within(route, input, &who.principal);
-        let resource = (method.resource)(&input);
-        let Authenticated { principal, view, spent } = who;
-        let deadline = self.context.rt.now() + WRITE_BUDGET.saturating_sub(spent);
-        let access = &**self.context.ports.access.get()?;
-        let by_leave_of = whose_leave(access, &view, &principal, &method.action, &resource);
-        let authorized = access.authorize(&view, &principal, &method.action, &resource);
-        // Validation can be costly, so only a caller with permission gets that far.
-        if authorized.is_ok() {
-            (method.validate)(&input)?;
-            action::check_conditions(method, &options)?;
-        }
-        let allowed =
-            authorized.and_then(|()| tenant::lets(&self.context, method.kind, &by_leave_of, &view));
-        let call = Call { route, principal, resource, view, options, deadline };
-        if let Err(denied) = allowed {
-            // Free the input before waiting for the audit record.
-            drop(input);
-            if call.is_recorded() {
-                self.rates.deny(&call.principal.name)?;
-            }
-            // Box the rare paths, or their kilobytes would be part of every call's future.
-            Box::pin(self.audit_refusal(&call, &denied)).await;
-            return Err(denied);
-        }
+        let admit::Admitted { call, input, unsearched, by_leave_of } =
+            self.admit(route, input, who, options).await?;
         if method.audited && matches!(method.kind, MethodKind::Query | MethodKind::Stream) {
             Box::pin(self.record_before(&call, "ok")).await?;
         }
-        let cx = call.method_context(&self.context);
+        let mut cx = call.method_context(&self.context);
+        cx.context = cx.context.called_from(address);
         match &method.handler {
             Handler::Read(run) => {
                 let (view, page) = (&call.view, &call.options.page);
@@ -392,7 +382,7 @@ impl Envelope {
                 if call.options.dry_run {
                     return dry_run(&self.context, &call.view, build);
                 }
-                let ended = self.mutate(&call, &input, build).await;
+                let ended = self.mutate(&call, unsearched.as_ref().unwrap_or(&input), build).await;
                 if let Err(refused) = &ended {
                     Box::pin(self.audit_refusal(&call, refused)).await;
                 }

@@ -4,27 +4,42 @@
 //! - `TEN-9` A caller that acts through a permission held in a tenant cannot write while that tenant is not active,
 //!   regardless of the method's module.
 
-use palisade_contract::{Context, MethodKind, Principal, Result};
+use palisade_contract::{Context, MethodKind, Resource, Result, scope};
 use palisade_state::{Tx, View};
 use serde_json::Value;
 
-use super::Route;
+use super::{Authenticated, Envelope, Route};
 
-/// The input field that names the tenant.
-const TENANT: &str = "tenant";
+/// Whether a method's input has a tenant.
+pub(super) fn is_taken(route: &Route) -> bool {
+    route.fields.contains_key("tenant")
+}
 
-/// Fills in the caller's tenant if the caller is bound to one and the input names none.
-pub(crate) fn within(route: &Route, mut input: Value, principal: &Principal) -> Value {
-    if !principal.tenant.is_empty()
-        && route.fields.contains_key(TENANT)
-        && let Value::Object(fields) = &mut input
-    {
-        let named = fields.entry(TENANT).or_insert(Value::Null);
-        if named.is_null() {
-            *named = principal.tenant.clone().into();
+impl Envelope {
+    /// Fills in the tenant in which a call is authorized. See [`scope::resolve`].
+    pub(crate) fn within(
+        &self,
+        route: &Route,
+        mut input: Value,
+        who: &Authenticated,
+    ) -> Result<Value> {
+        let default = scope::take_default(&mut input)?;
+        if is_taken(route) {
+            let caller = (&who.principal, default);
+            scope::resolve(&self.context, &who.view, caller, &route.method, &mut input)?;
         }
+        Ok(input)
     }
-    input
+
+    /// What the caller needs a permission for.
+    pub(crate) fn resource(
+        &self,
+        route: &Route,
+        input: &Value,
+        who: &Authenticated,
+    ) -> Result<Resource> {
+        Ok((route.method.resource)(&self.within(route, input.clone(), who)?))
+    }
 }
 
 /// Checks that the tenant's state allows a method of this kind.

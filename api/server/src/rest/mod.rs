@@ -40,7 +40,7 @@ use tracing::Instrument as _;
 
 use crate::{
     Limits,
-    envelope::{Answer, CallOptions, Envelope, Reply, Route, within},
+    envelope::{Answer, CallOptions, Envelope, Reply, Route},
     gateway::Core,
     json,
     pki::Peer,
@@ -333,9 +333,10 @@ impl Rest {
         };
         let mut input = self.input(incoming, &route, parameters, query, body).await?;
         request::imply_backup_format(headers, below, &mut input);
-        let resource = || (route.method.resource)(&within(&route, input.clone(), &who.principal));
-        let streamed = is_stream.then(|| (resource(), who.principal.clone()));
-        let mut answer = self.envelope.run(&route, input, who, options).await?;
+        let resource = is_stream.then(|| self.envelope.resource(&route, &input, &who));
+        let streamed = resource.transpose()?.map(|resource| (resource, who.principal.clone()));
+        let from = incoming.parts.extensions.get().map(|from: &Origin| from.0.to_canonical());
+        let mut answer = self.envelope.run_from(from, &route, input, who, options).await?;
         answer.reply = match (answer.reply, streamed) {
             (Reply::Stream(bytes), Some((resource, principal))) => {
                 let action = route.method.action.clone();

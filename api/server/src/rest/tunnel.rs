@@ -16,7 +16,7 @@ use palisade_tunnel::{PROTOCOL, Role, Tunnel, derive_accept_key};
 
 use super::{Admitted, Body, Incoming, Refusal, Rest, full, health, insert, refusal, request};
 use crate::{
-    envelope::{CallOptions, Consistency, Reply, Route, within},
+    envelope::{CallOptions, Consistency, Reply, Route},
     gateway::tunnels::{Reach, Target, Wanted},
     pki::{Peer, PeerRole},
     refused,
@@ -99,7 +99,7 @@ impl Rest {
         check_request(incoming, &credential, &query)?;
         let held = (pass.stream()?, self.stream_permit()?);
         let input = self.input(incoming, &route, parameters, query, body).await?;
-        let resource = (route.method.resource)(&within(&route, input.clone(), &who.principal));
+        let resource = self.envelope.resource(&route, &input, &who)?;
         let (principal, action) = (who.principal.clone(), route.method.action.clone());
         let right = Right { credential, principal, action, resource };
         let options =

@@ -25,7 +25,7 @@ use palisade_state::{View, cursor::Cursor};
 use serde_json::{Map, Value};
 
 use crate::{
-    envelope::{self as steps, Authenticated, Consistency, Envelope, Route},
+    envelope::{Authenticated, Consistency, Envelope, Route},
     lists::Filter,
     stop::Stop,
     stream_access::Right,
@@ -96,7 +96,7 @@ pub(crate) async fn start(
         watching.input.insert("cursor".to_owned(), since.as_str().into());
     }
     let input = Value::Object(std::mem::take(&mut watching.input));
-    let input = steps::within(&watching.route, input, &watching.who.principal);
+    let input = envelope.within(&watching.route, input, &watching.who)?;
     (method.validate)(&input)?;
     let resource = (method.resource)(&input);
     let Watching {

@@ -31,7 +31,7 @@ use crate::{
 #[derive(Debug, clap::Args)]
 pub struct Logs {
     /// Services of the app or workloads; or one instance, app, schedule, sidecar or init task [default: all of the app's workloads]
-    #[arg(value_name = "NAME")]
+    #[arg(value_name = "NAME", value_parser = names::printed_or_task)]
     names: Vec<String>,
     #[command(flatten)]
     flags: LogFlags,
@@ -43,7 +43,7 @@ pub struct Logs {
 #[derive(Debug, clap::Args)]
 pub struct Exec {
     /// Service of the app, workload or instance
-    #[arg(value_name = "NAME")]
+    #[arg(value_name = "NAME", value_parser = names::printed)]
     name: String,
     /// The program and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND")]

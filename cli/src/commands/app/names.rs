@@ -1,6 +1,9 @@
 //! What a name means to `logs` and `why` when it is not that of a workload, an instance or a node.
 
+use std::convert::Infallible;
+
 use palisade_client::{BASE, Call, Client, segment};
+use palisade_contract::scope;
 use serde_json::Value;
 
 use super::{items, target::AppFlags};
@@ -16,6 +19,22 @@ pub(in crate::commands) enum Named {
     Job(Value),
     /// A workload, and the name of one of its sidecars or init tasks.
     Task(Value, String),
+}
+
+/// Parses a name that may be written as `-o name` prints it.
+pub(in crate::commands) fn printed(given: &str) -> Result<String, Infallible> {
+    Ok(match given.split_once('/') {
+        Some(("workload" | "instance", name)) => name,
+        // `app/proxy` is a task of the workload `app`.
+        Some(("app" | "schedule", name)) if name.contains('/') => name,
+        _ => given,
+    }
+    .to_owned())
+}
+
+/// As [`printed`], where `WORKLOAD/TASK` is allowed too. That gets a dot, or a replica would read it as `TENANT/NAME`.
+pub(in crate::commands) fn printed_or_task(given: &str) -> Result<String, Infallible> {
+    printed(given).map(|name| if name == given { name.replace('/', ".") } else { name })
 }
 
 /// Lists the records of a kind. Empty if the caller may not list them.
@@ -34,19 +53,18 @@ pub(in crate::commands) async fn read(
     name: &str,
     whose: &Whose,
 ) -> Outcome<Option<Named>> {
-    let mut found = list(client, kind, whose).await?;
-    found.retain(|one| one["name"] == name);
-    let whose = match &found[..] {
-        [] => return Ok(None),
-        [one] => Whose::of(one),
-        _ => {
-            return Err(Failure::new(
-                Exit::Conflict,
-                format!("more than one tenant has the {kind} {name:?}"),
-            )
-            .hint("choose one with --tenant"));
-        }
-    };
+    let (whose, name) = whose.split(name)?;
+    let found = list(client, kind, &whose).await?;
+    let named = found.iter().filter(|one| one["name"] == name);
+    let tenants = Vec::from_iter(named.map(|one| Whose::of(one).tenant.unwrap_or_default()));
+    let tenant = scope::only(kind, name, &tenants).map_err(|error| Failure {
+        hint: error.hint.map(Into::into),
+        ..Failure::new(Exit::of(error.code), error.detail)
+    })?;
+    if tenant.is_none() {
+        return Ok(None);
+    }
+    let whose = Whose { tenant };
     let record = client.call(whose.say(Call::get(format!("{BASE}/{kind}s/{name}")))).await?.body;
     Ok(Some(if kind == "app" { Named::App(record) } else { Named::Schedule(record) }))
 }
@@ -67,7 +85,7 @@ pub(in crate::commands) async fn find(
         }
     }
     let (owner, task) =
-        name.split_once(['/', '.']).map_or((None, name), |(owner, task)| (Some(owner), task));
+        name.split_once('.').map_or((None, name), |(owner, task)| (Some(owner), task));
     let mut found = list(client, "workload", whose).await?;
     found.retain(|one| {
         let mut tasks =

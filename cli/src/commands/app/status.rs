@@ -73,6 +73,7 @@ pub(super) fn summary(app: &Value) -> String {
     let message = text(app, "/message").map(|_| format!(" ({})", cell(app, "/message")));
     let (name, state) = (cell(app, "/name"), cell(app, "/state"));
     format!("app/{name} {state}, version {}{}", cell(app, "/version"), message.unwrap_or_default())
+        + &crate::output::tenant_note(app)
 }
 
 /// A line for each URL.

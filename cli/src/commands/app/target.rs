@@ -48,12 +48,18 @@ impl AppFlags {
             None if !files.compose.is_empty() => compose::name(&files.compose, options)?,
             None => directory_name(files)?,
         };
+        // Only an argument can be written TENANT/NAME.
+        let (whose, name) = match &self.app {
+            Some(given) => self.whose.split(given).map(|(whose, name)| (whose, name.to_owned()))?,
+            None => (self.whose.clone(), name),
+        };
         if !is_name(&name) {
             let name = palisade_contract::abridged(&name);
             let detail = format!("{name:?} is not a valid name for an app: it must be {NAME_RULE}");
             return Err(Failure::usage(detail).hint("pass --app NAME"));
         }
-        let tenant = self.whose.tenant.clone().or_else(|| header.tenant.clone());
+        let tenant = whose.tenant.as_ref().or(header.tenant.as_ref());
+        let tenant = tenant.map(|tenant| palisade_contract::scope::stored(tenant).to_owned());
         let is_named = self.app.is_some()
             || header.app.is_some()
             || (!files.compose.is_empty() && compose::is_named(&files.compose, options)?);

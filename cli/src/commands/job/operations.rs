@@ -63,7 +63,7 @@ impl Deploy {
                 .hint("a spec starts with `name: …`; see examples/hello.yaml")
         })?;
         let call = Call::post(format!("{BASE}/workloads/{}/deploy", segment(name)))
-            .query_some("tenant", text(&spec.value, "/tenant"))
+            .query_some("tenant", spec.value["tenant"].as_str())
             .json(json!({ "spec": spec.value, "approvals": self.approvals }));
         let client = session.client()?;
         let job = apply::send(&client, &spec.origin, call.dry_run(self.submit.dry_run)).await?.body;

@@ -44,7 +44,8 @@ pub struct Copy {
 
 /// The volume and the path in it, unless the argument is a local path.
 fn remote(argument: &str) -> Option<(&str, &str)> {
-    argument.split_once(':').filter(|(volume, _)| !volume.is_empty() && !volume.contains('/'))
+    let is_volume = |name: &str| name.starts_with("volume/") || !name.contains('/');
+    argument.split_once(':').filter(|(volume, _)| !volume.is_empty() && is_volume(volume))
 }
 
 impl Copy {
@@ -71,6 +72,9 @@ impl Copy {
 
     /// The cluster's name for a volume, which the user may call as Docker does.
     async fn resolve(&self, session: &Session, name: &str) -> Outcome<String> {
+        if name.contains('/') || name.strip_prefix("vol_").is_some_and(|id| id.len() == 26) {
+            return Ok(name.to_owned());
+        }
         let all = match session
             .client()?
             .list(self.whose.say(Call::get(format!("{BASE}/volumes"))))
@@ -96,11 +100,14 @@ impl Copy {
         let (client, path) = (session.client()?, path(volume, "import"));
         let call = Call::post(&path).json(json!({ "node": self.node, "switch": self.switch }));
         let job = client.call(self.whose.say(call)).await?.body;
+        if let Some(tenant) = text(&job, "/tenant") {
+            output::say(format!("copying to {} (tenant {tenant})", cell(&job, "/subject")));
+        }
         let mut source = Source::default();
         (source.base, source.is_still) = (PathBuf::from(&self.from), true);
         let call = Call::get(path)
             .query("job", cell(&job, "/id"))
-            .query_some("tenant", text(&job, "/tenant"));
+            .query_some("tenant", job["tenant"].as_str());
         let summary =
             transfer(&client, call, move |link, meter| send(link, &source, meter, || Ok(())))
                 .await?;

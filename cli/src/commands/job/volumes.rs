@@ -67,7 +67,7 @@ pub struct Backup {
 /// Flags of `volume backups`.
 #[derive(Debug, clap::Args)]
 pub struct Backups {
-    /// The volume's name; it need not exist
+    /// The volume's name or id; it need not exist
     volume: String,
     /// Read the list from the store first, as in a new cluster
     #[arg(long)]
@@ -82,7 +82,7 @@ pub struct Backups {
 /// Flags of `volume restore`.
 #[derive(Debug, clap::Args)]
 pub struct Restore {
-    /// Names of the volumes that were backed up; they need not exist
+    /// Names or ids of the volumes that were backed up; they need not exist
     #[arg(required = true, value_name = "VOLUME")]
     volumes: Vec<String>,
     /// The backup [default: the newest that is not doubtful]
@@ -146,7 +146,8 @@ async fn start(
 ) -> Outcome {
     let Some((first, others)) = volumes.split_first() else { return Ok(()) };
     if !others.is_empty() {
-        input["with"] = others.iter().map(|name| name.trim_start_matches("volume/")).collect();
+        input["with"] =
+            others.iter().map(|name| name.strip_prefix("volume/").unwrap_or(name)).collect();
     }
     let client = session.client()?;
     let call = submit.whose.say(Call::post(path(first, rest)).json(input)).dry_run(submit.dry_run);

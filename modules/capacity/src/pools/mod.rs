@@ -169,6 +169,18 @@ pub(crate) fn check_name(name: &str, at: String, problems: &mut Problems) {
     }
 }
 
+/// See [`palisade_contract::Module::owner`]. An offer has two parties, so its id does not say which one is acting.
+pub(crate) fn owner(view: &View, kind: &str, id: &str) -> Result<Option<String>> {
+    match kind {
+        "reservation" => {
+            palisade_contract::scope::owner_in(view, &reservations::RESERVATIONS, id, |row| {
+                row.tenant
+            })
+        }
+        _ => Ok(None),
+    }
+}
+
 /// Authorizes a call on the record that `field` names, of the input's tenant.
 pub(crate) fn of_tenant(
     kind: &'static str,

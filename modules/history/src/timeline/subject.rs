@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_contract::{Code, Error, NodeId, Result, node::NodePhase};
+use palisade_contract::{Code, Error, NodeId, Result, node::NodePhase, scope};
 use palisade_state::outbox::Event;
 use palisade_workloads::{
     known::{self, Known, Selector},
@@ -13,7 +13,6 @@ use serde_json::json;
 use super::{
     INSTANCES_READ, NODES_READ, Request, WORKLOADS_READ,
     events::{self, Decoded, mentions},
-    fold::listed,
     response::Kind,
 };
 
@@ -59,11 +58,8 @@ pub(super) async fn resolve(request: &Request, name: &str, kind: Option<Kind>) -
         let flags: Vec<String> = kinds.iter().map(|kind| format!("--kind {kind}")).collect();
         return Err(Error::new(Code::Conflict, detail).hint(format!("add {}", flags.join(" or "))));
     }
-    if found.len() > 1 {
-        let tenants =
-            found.iter().map(|one| if one.tenant.is_empty() { "''" } else { &one.tenant });
-        let detail = format!("the tenants {} each have {name:?}", listed(tenants));
-        return Err(Error::new(Code::Conflict, detail).hint("choose one with --tenant"));
+    if let Some(kind) = kinds.first() {
+        scope::only(kind, name, found.iter().map(|one| &one.tenant))?;
     }
     found.pop().ok_or_else(|| {
         Error::not_found(kind.map_or("workload, instance or node", Kind::word), name)

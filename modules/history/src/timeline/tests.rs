@@ -225,7 +225,7 @@ fn an_ambiguous_name_says_how_to_choose_and_a_removed_node_is_found() {
     let (bench, _) = world();
     let refusal =
         |name: &str| format!("{:?}", why(&bench, "", &[], json!({"name": name})).unwrap_err());
-    assert!(refusal("web").contains("acme and other"), "{}", refusal("web"));
+    assert!(refusal("web").contains("`--tenant acme`, or `--tenant other`"), "{}", refusal("web"));
     apply(&bench, "acme", "n1", "one");
     assert!(refusal("n1").contains("--kind node or --kind workload"), "{}", refusal("n1"));
     assert_eq!(

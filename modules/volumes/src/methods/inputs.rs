@@ -183,9 +183,8 @@ fn check_name(problems: &mut Problems, at: String, name: &str) {
         !part.is_empty()
             && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     };
-    let is_id = name.strip_prefix("vol_").is_some_and(|rest| rest.len() == 26);
-    if name.len() > 255 || !name.contains(['.', '_']) || !name.split('.').all(is_part) || is_id {
-        problems.add(at, "must be a volume's name, such as db-1.data or shop_uploads");
+    if name.len() > 255 || !name.contains(['.', '_']) || !name.split('.').all(is_part) {
+        problems.add(at, "must be a volume's name, such as db-1.data or shop_uploads, or its id");
     }
 }
 

@@ -114,12 +114,16 @@ fn named(
     [Ok(first.clone())].into_iter().chain(others).collect()
 }
 
-/// The tenant that was given, or else that of the only volume of this name, or else the cluster.
-fn tenant_of(view: &View, name: &str, given: Option<String>) -> Result<String> {
-    match given.map_or_else(|| find(view, name, None).map(|found| found.value.tenant), Ok) {
-        Err(error) if error.code == Code::NotFound => Ok(String::new()),
-        other => other,
+/// Backups and imports go by name, so an id stands for the name of its volume, which may be in the trash.
+fn name_of(cx: &MethodContext, view: &View, tenant: &String, given: String) -> Result<String> {
+    if given.strip_prefix("vol_").is_none_or(|rest| rest.len() != 26) {
+        return Ok(given);
     }
+    let volume = match find_deleted(&cx.context, view, &given, Some(tenant)) {
+        Err(error) if error.code == Code::NotFound => find(view, &given, Some(tenant))?.value,
+        deleted => deleted?,
+    };
+    Ok(volume.plain_name().to_owned())
 }
 
 fn move_volume(cx: &MethodContext, tx: &mut Tx, input: MoveVolume) -> Result<JobRecord> {
@@ -142,8 +146,9 @@ fn back_up(cx: &MethodContext, tx: &mut Tx, input: BackUpVolume) -> Result<JobRe
     prepared.submit(&cx.context, tx, &cx.principal.name)
 }
 
-fn backups(_: &MethodContext, view: &View, input: ListVolumeBackups) -> Result<VolumeBackups> {
-    let (name, tenant) = (&input.volume, tenant_of(view, &input.volume, input.tenant)?);
+fn backups(cx: &MethodContext, view: &View, input: ListVolumeBackups) -> Result<VolumeBackups> {
+    let tenant = input.tenant.unwrap_or_default();
+    let name = &name_of(cx, view, &tenant, input.volume)?;
     let known = history::of(view, (&tenant, name))?.ok_or_else(|| {
         Error::new(Code::NotFound, format!("no backup of volume {name} is known"))
             .hint("make one with `palisade volume backup`, or add --refresh to read the store")
@@ -161,9 +166,9 @@ fn backups(_: &MethodContext, view: &View, input: ListVolumeBackups) -> Result<V
 }
 
 fn find_backups(cx: &MethodContext, tx: &mut Tx, input: FindVolumeBackups) -> Result<JobRecord> {
-    let (view, name) = (tx.view().clone(), input.volume);
+    let (view, tenant) = (tx.view().clone(), input.tenant.unwrap_or_default());
     require_upgraded(&view, claims::FEATURE)?;
-    let tenant = tenant_of(&view, &name, input.tenant)?;
+    let name = name_of(cx, &view, &tenant, input.volume)?;
     let node = fill::site(&cx.context, &view, (&tenant, std::slice::from_ref(&name)), None)?;
     let wanted = input.store.or(history::of(&view, (&tenant, &name))?.map(|known| known.store));
     let store = stores::choose(&view, wanted.as_deref(), &node)?;
@@ -175,16 +180,23 @@ fn find_backups(cx: &MethodContext, tx: &mut Tx, input: FindVolumeBackups) -> Re
 }
 
 fn restore(cx: &MethodContext, tx: &mut Tx, input: RestoreVolume) -> Result<JobRecord> {
-    let tenant = &tenant_of(tx.view(), &input.volume, input.tenant)?;
+    let tenant = &input.tenant.unwrap_or_default();
     let backup = input.backup.map(|id| id.to_lowercase());
     let needs_group = !input.only && input.into.is_none();
-    let mut from = [vec![input.volume], input.with].concat();
+    let mut from = Vec::new();
+    for given in [vec![input.volume], input.with].concat() {
+        let name = name_of(cx, tx.view(), tenant, given)?;
+        if !from.contains(&name) {
+            from.push(name);
+        }
+    }
     for name in from.clone().iter().filter(|_| needs_group) {
         let mut others = history::taken_with(tx.view(), (tenant, name), backup.as_deref())?;
         others.retain(|other| !from.contains(other));
         from.extend(others);
     }
-    let names = input.into.map_or_else(|| from.clone(), |name| vec![name]);
+    let into = input.into.map(|given| name_of(cx, tx.view(), tenant, given)).transpose()?;
+    let names = into.map_or_else(|| from.clone(), |name| vec![name]);
     let origin = Some(fill::Origin { store: input.store, names: from, backup, needs_group });
     let request = fill::Request {
         tenant,
@@ -214,8 +226,9 @@ fn undelete_volume(cx: &MethodContext, tx: &mut Tx, input: UndeleteVolume) -> Re
 }
 
 fn import(cx: &MethodContext, tx: &mut Tx, input: ImportVolume) -> Result<JobRecord> {
-    let tenant = &tenant_of(tx.view(), &input.volume, input.tenant)?;
-    let (names, node) = (vec![input.volume], input.node.as_deref());
+    let tenant = &input.tenant.unwrap_or_default();
+    let (names, node) =
+        (vec![name_of(cx, tx.view(), tenant, input.volume)?], input.node.as_deref());
     let request = fill::Request { tenant, names, node, switches: input.switch, origin: None };
     fill::prepare(&cx.context, tx, request)?.submit(&cx.context, tx, &cx.principal.name)
 }
@@ -226,13 +239,13 @@ fn send(cx: &MethodContext, view: &View, input: SendVolume) -> Result<TransferTa
             && !job.is_finished()
             && input.tenant.as_ref().is_none_or(|own| *own == job.tenant)
     });
+    let unknown = || Error::not_found("import", &input.job);
+    let name = name_of(cx, view, &job.ok_or_else(unknown)?.tenant, input.volume.clone())?;
     let is_awaited = |one: &VolumeRow| {
         one.upkeep.is_incomplete
             && one.upkeep.job.as_ref() == Some(&input.job)
-            && one.plain_name() == input.volume
+            && one.plain_name() == name
     };
-    let unknown = || Error::not_found("import", &input.job);
-    job.ok_or_else(unknown)?;
     let copy = VOLUMES
         .all(view)?
         .into_iter()

@@ -89,8 +89,7 @@ impl ReconcilePlan<'_> {
                 newest.get_or_insert(backup);
             }
         }
-        let tenant =
-            if row.tenant.is_empty() { String::new() } else { format!(" --tenant {}", row.tenant) };
+        let tenant = format!(" --tenant {}", palisade_contract::scope::label(&row.tenant));
         let Some(backup) = newest else {
             let volume = names.first().map_or("", |name| name);
             return Ok(format!(

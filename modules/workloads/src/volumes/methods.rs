@@ -98,7 +98,7 @@ pub fn find(
     found.retain(|row| tenant.is_none_or(|tenant| *tenant == row.value.tenant));
     found.sort_by_key(|row| (row.value.tenant.clone(), row.value.deletion.is_some()));
     found.dedup_by_key(|row| row.value.tenant.clone());
-    lookup::one("volume", id_or_name, found)
+    lookup::one("volume", id_or_name, found, |row| &row.tenant)
 }
 
 fn list<'a>(

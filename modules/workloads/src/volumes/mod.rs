@@ -4,7 +4,7 @@ pub(crate) mod cli;
 pub(crate) mod delete;
 pub(crate) mod methods;
 pub(crate) mod status;
-mod trash;
+pub(crate) mod trash;
 pub mod users;
 
 use std::collections::BTreeSet;

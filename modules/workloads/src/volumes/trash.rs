@@ -11,7 +11,6 @@ use palisade_plan::disks::plain_name;
 use palisade_state::View;
 
 use super::status::{VolumePhase, VolumeState, VolumeStatus, record};
-use crate::lookup;
 
 /// The record that a directory had, if it is in the trash of a node that was not removed.
 fn former(
@@ -36,7 +35,7 @@ fn former(
 }
 
 /// The deleted volumes with this id or name, the last deleted first.
-pub(super) fn named(
+pub(crate) fn named(
     cx: &Context,
     view: &View,
     id_or_name: &str,
@@ -63,7 +62,7 @@ pub fn find_deleted(
         found if found.is_empty() => Err(Error::not_found("deleted volume", id_or_name)
             .hint("`palisade volume ls --deleted` lists the trash, and `palisade volume backups NAME` the backups")),
         found if found.len() > 1 => Err(ambiguous(id_or_name)),
-        found => lookup::one("volume", id_or_name, found),
+        mut found => Ok(found.remove(0)),
     }
 }
 
