@@ -126,6 +126,12 @@ pub(crate) fn prepare_bridge(subnet: Cidr, mtu: u16) -> io::Result<()> {
     filter(&name)
 }
 
+/// Lets NAT lead from 127.0.0.1 to a bridge, which is how Podman publishes a port there. Podman 5 sets this only on a
+/// bridge that it has created itself.
+pub(crate) fn route_loopback(bridge: &str) -> io::Result<()> {
+    std::fs::write(format!("/proc/sys/net/ipv4/conf/{bridge}/route_localnet"), "1")
+}
+
 pub(crate) fn filter(bridge: &str) -> io::Result<()> {
     let message = named(bridge).with_nested(IFLA_LINKINFO, |info| {
         info.with_text(IFLA_INFO_KIND, "bridge").with_nested(IFLA_INFO_DATA, |data| {

@@ -73,6 +73,13 @@ pub struct Plan {
     /// isolated instance may not connect to them. Empty unless the node has such a port or instance.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub nodes: BTreeSet<String>,
+    /// Where the ingress listens: IP addresses, or host names from `nodes`. `0.0.0.0` is every address of this node.
+    /// An isolated instance may connect to their `ingress_ports`. Empty unless the node has such an instance.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub ingress_hosts: BTreeSet<String>,
+    /// The ingress's ports for HTTP and HTTPS.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub ingress_ports: BTreeSet<u16>,
     /// Changes when `palisade network check` runs. The node then probes all its peers, and sets [`Report::checked`].
     pub check: u64,
 }
@@ -106,7 +113,8 @@ pub struct Profile {
     pub node_ports: BTreeSet<u16>,
     /// Names in lower case, each with its key in [`Plan::services`]. See [`Plan::resolve`].
     pub names: BTreeMap<String, String>,
-    /// It may not connect to a node's own addresses or to link-local ones, except to reach DNS and what it requires.
+    /// It may not connect to a node's own addresses or to link-local ones, except to reach DNS, the ingress and
+    /// what it requires.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub isolated: bool,
     /// It may not connect to anything outside the range, except to reach DNS and what it requires.
@@ -166,9 +174,13 @@ pub struct Report {
     /// The MTU of its tunnel, or 0.
     pub mtu: u16,
     /// Its IPv4 routes and the networks of its interfaces, without default routes and those of the cluster network.
+    /// Also the addresses of the replicas that it knows by name.
     pub routes: BTreeSet<Cidr>,
     /// What keeps instances off the network, or would. Each says what to do.
     pub problems: Vec<String>,
+    /// It has not taken up the plan's range, for a reason in `problems`, and has no rules of an earlier plan.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub declined: bool,
     /// The [`Plan::check`] whose probes have all ended.
     pub checked: u64,
     /// The result of the latest probe of each peer, by node name.

@@ -102,6 +102,8 @@ pub enum Fault {
     SmallMtu,
     /// A firewall drops WireGuard's packets, and then passes them again.
     BlockPort,
+    /// The network's range is widened while a node can open no connection to a replica.
+    BadRange,
     /// A node's address changes.
     MoveNode,
     /// A node is removed while its router and containers keep running.
@@ -235,7 +237,7 @@ const TABLE: [About; 24] = [
 
 /// Faults that only the scenarios use. Scenarios plan their own steps, so these have no lane, target or duration.
 #[rustfmt::skip]
-const SCENARIOS: [(Fault, &str, &str); 36] = [
+const SCENARIOS: [(Fault, &str, &str); 37] = [
     (Fault::Update, "update", "one environment variable changes"),
     (Fault::Resize, "resize", "the memory limit falls, which replaces the instance"),
     (Fault::Restart, "restart", "the instance is restarted"),
@@ -259,6 +261,7 @@ const SCENARIOS: [(Fault, &str, &str); 36] = [
     (Fault::FlushRules, "flush-rules", "every node's nftables rules are flushed, and its bridge filtering is turned off"),
     (Fault::SmallMtu, "small-mtu", "a link gets an MTU of 1,300, and drops ICMP and fragments"),
     (Fault::BlockPort, "block-port", "a firewall drops WireGuard's packets, and then passes them again"),
+    (Fault::BadRange, "bad-range", "the range is widened while a node can open no connection to a replica"),
     (Fault::MoveNode, "move-node", "a node's address changes"),
     (Fault::RemoveNode, "remove-node", "a node is removed while its router and containers keep running"),
     (Fault::FirstUp, "first-up", "`up` on an empty cluster ends with a working HTTPS URL"),

@@ -32,6 +32,7 @@ fn any_needs(pipeline: &str, steps: &[PipelineStep], what: Removable<'_>) -> boo
     steps.iter().filter_map(|step| step.spec("")).any(|spec| match what {
         Removable::Secret { name, .. } => OneOff::new(&spec).uses_secret(name),
         Removable::Pool(name) => spec.pool == name,
+        Removable::Network => spec.is_on_network(),
         Removable::Volume { name, .. } => {
             let own = name.strip_prefix(&format!("{pipeline}.{}.", spec.name));
             let volume = own.and_then(|own| own.rsplit('.').next());

@@ -18,7 +18,7 @@ struct Kind {
     fix: &'static str,
 }
 
-const KINDS: [Kind; 7] = [
+const KINDS: [Kind; 8] = [
     Kind {
         prefix: crate::file_systems::DISK_LOW,
         check: "nodes.disk-low",
@@ -33,6 +33,13 @@ const KINDS: [Kind; 7] = [
         severity: Severity::Error,
         what: "cannot run or check containers",
         fix: "start or restart Docker or Podman on the node; if you removed the engine, restart the agent",
+    },
+    Kind {
+        prefix: "FIREWALL_",
+        check: "nodes.firewall",
+        severity: Severity::Warning,
+        what: "has a firewall that can cut containers off",
+        fix: "follow the message, and make the firewall keep the rules of other programs when it is reloaded",
     },
     Kind {
         prefix: "IMAGE_VOLUMES_KEPT",

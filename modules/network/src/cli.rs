@@ -56,15 +56,16 @@ pub fn group() -> CliGroup {
     let enable = CliCommand::new("enable", "network.enable")
         .about("Turn the network on, or change the settings that you name")
         .args([
-            CliArg::flag(
-                "range",
-                "Its addresses [default: 10.208.0.0/12, unless a node routes that]",
-            )
-            .value_name("CIDR"),
+            CliArg::flag("range", "Its addresses [default: 10.208.0.0/12, unless that is in use]")
+                .value_name("CIDR"),
             CliArg::flag("port", "The UDP port of WireGuard [default: 51820]").value_name("PORT"),
             CliArg::flag("mtu", "The MTU of containers; 0 lets each node choose [default: 0]")
                 .value_name("BYTES"),
         ]);
+    let disable = CliCommand::new("disable", "network.disable")
+        .about("Turn the network off, and remove its rules and devices from the nodes")
+        .args([])
+        .columns([CliColumn::new("ENABLED", Cell::YesNo("/enabled"))]);
     let status =
         CliCommand::new("status", "network.get").about("List the nodes and their problems");
     let check = CliCommand::new("check", "network.check")
@@ -94,6 +95,7 @@ pub fn group() -> CliGroup {
     CliGroup::new("network")
         .about("Set up and test the private network between containers")
         .command(node_table(enable))
+        .command(disable)
         .command(node_table(status.args([])))
         .command(CliCommand::new("show", "network.get").about("Show the settings").args([]))
         .command(check)

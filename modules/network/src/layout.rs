@@ -58,6 +58,15 @@ impl Layout {
         wider
     }
 
+    /// The layout of an earlier range that was widened to this one. `None` if `range` cannot be one.
+    pub fn narrowed(&self, range: Cidr) -> Option<Self> {
+        let covers = |part: &Cidr| range.contains(part.first()) && range.contains(part.last());
+        let mut narrower = Self { range, ..self.clone() };
+        narrower.node_ranges.retain(covers);
+        (covers(&self.virtual_range) && self.node_ranges.first().is_some_and(covers))
+            .then_some(narrower)
+    }
+
     /// All subnets. `seed` chooses where they start, so that nodes which allocate at once seldom conflict.
     pub fn subnets(&self, seed: &str) -> impl Iterator<Item = Cidr> {
         let (first, count) = (self.range.first().to_bits(), size(self.range) >> 8);

@@ -17,6 +17,7 @@ mod layout;
 mod methods;
 mod node;
 mod plan;
+mod range;
 mod reclaim;
 mod records;
 mod reports;

@@ -1,10 +1,11 @@
 //! The REST methods.
 
-use std::{collections::BTreeSet, net::Ipv4Addr};
+use std::net::Ipv4Addr;
 
 use palisade_contract::{
-    Check, Code, Context, Error, Method, MethodContext, Nothing, Problems, Resource, Result, Verb,
-    node::NodePhase,
+    Check, Code, Error, Method, MethodContext, Nothing, Problems, Resource, Result, Verb,
+    removal::{Removable, refuse_if_needed},
+    upgrade::require_release,
 };
 use palisade_plan::network::{Cidr, DEFAULT_PORT};
 use palisade_state::{Tx, View};
@@ -14,10 +15,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
-    layout::{self, Layout, PREFIXES},
+    layout::{self, PREFIXES},
+    range,
     records::{
-        BY_TOPIC, MEMBERS, NODES, ONLY, REPORTS, SERVICE, SERVICES, SETTINGS, Settings, get,
-        split_key,
+        BY_TOPIC, MEMBERS, NODES, ONLY, SERVICE, SERVICES, SETTINGS, Settings, get, split_key,
     },
     status::NetworkRecord,
     topics::{self, EVERY_NODE},
@@ -32,7 +33,7 @@ pub const ADDRESSES_READ: &str = "compute:addresses:read";
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct EnableNetwork {
     /// The addresses of the network: a private IPv4 range from /8 to /22. While it is in use, it can only be widened.
-    /// Default: `10.208.0.0/12`, or another /12 if a node has a route there.
+    /// Default: `10.208.0.0/12`, or another /12 if a node's route, a replica or the caller is there.
     range: Option<String>,
     /// The UDP port of WireGuard on every node. Default: 51820.
     #[schemars(range(min = 1, max = 65535))]
@@ -105,6 +106,10 @@ pub fn all() -> Vec<Method> {
             .summary("Turns the cluster network on, or changes its settings.")
             .rest(Verb::Put, "/network")
             .on(on),
+        Method::mutation("network", "disable", WRITE, disable)
+            .summary("Turns the cluster network off, if nothing is on it.")
+            .rest(Verb::Post, "/network/disable")
+            .on(on),
         Method::mutation("network", "check", WRITE, check)
             .summary("Has each node probe its peers.")
             .rest(Verb::Post, "/network/check")
@@ -123,61 +128,6 @@ fn show(cx: &MethodContext, view: &View, _: Nothing) -> Result<NetworkRecord> {
     Ok(NetworkRecord { revision: found.map_or(0, |row| row.stamp.modified_rev), ..record })
 }
 
-/// The routes and addresses of all nodes, each with a node's name.
-fn routes(cx: &Context, view: &View) -> Result<BTreeSet<(Cidr, String)>> {
-    let mut all = BTreeSet::new();
-    for node in cx.ports.nodes.get()?.list(view)? {
-        if node.phase == NodePhase::Retired {
-            continue;
-        }
-        let mut routes = get(&REPORTS, view, node.id.as_str())?.unwrap_or_default().report.routes;
-        // A VPN covers the default route with a few wide ones, which hide nothing.
-        routes.retain(|route| route.prefix() >= *PREFIXES.start());
-        routes.extend(node.facts.address.parse::<Ipv4Addr>().map(|address| Cidr::new(address, 32)));
-        all.extend(routes.into_iter().map(|route| (route, node.name.clone())));
-    }
-    Ok(all)
-}
-
-/// The range that was asked for, or else the first default, unless a node has a route there.
-fn choose(cx: &Context, view: &View, asked: Option<Cidr>) -> Result<Cidr> {
-    let routes = routes(cx, view)?;
-    let candidates = asked.map_or_else(|| layout::default_ranges().to_vec(), |range| vec![range]);
-    let mut conflicts = Vec::new();
-    for range in candidates {
-        match routes.iter().find(|(route, _)| route.overlaps(range)) {
-            Some((route, node)) => {
-                conflicts.push(format!("{range} overlaps {route} on node {node}"))
-            }
-            None => return Ok(range),
-        }
-    }
-    Err(Error::new(Code::Conflict, conflicts.join("; "))
-        .hint("choose a range that no node has a route to, with --range"))
-}
-
-/// The layout after a change of the range.
-fn relayout(tx: &mut Tx, before: &Layout, range: Cidr) -> Result<Layout> {
-    tx.guard_table(&SERVICES);
-    tx.guard_table(&MEMBERS);
-    let mut is_used = tx.view().count(SERVICES.name()) > 0;
-    for row in MEMBERS.behind(tx.view(), "") {
-        is_used = is_used || row?.1.value.address.is_some();
-    }
-    if !is_used {
-        return Ok(Layout::new(range, before.serial + 1));
-    }
-    if range.prefix() < before.range.prefix() && range.overlaps(before.range) {
-        return Ok(before.widened(range));
-    }
-    let wider = Cidr::new(before.range.first(), before.range.prefix() - 1);
-    let detail = format!("the range {} is in use, so it can only be widened", before.range);
-    Err(Error::new(Code::InvalidState, detail).hint(format!(
-        "choose a range that contains it, such as {wider}; or remove all that `palisade network addresses` lists, \
-         and wait a minute"
-    )))
-}
-
 fn store(cx: &MethodContext, tx: &mut Tx, settings: &Settings) -> Result<NetworkRecord> {
     tx.put(&SETTINGS, &ONLY.to_owned(), settings)?;
     NetworkRecord::read(&cx.context, tx.view(), Some(settings))
@@ -192,12 +142,12 @@ fn enable(cx: &MethodContext, tx: &mut Tx, input: EnableNetwork) -> Result<Netwo
     let mut settings = match before.clone() {
         Some(settings) => settings,
         None => {
-            let layout = Layout::new(choose(&cx.context, &view, asked)?, 0);
+            let layout = range::first_layout(&cx.context, tx, asked)?;
             Settings { layout, port: DEFAULT_PORT, mtu: None, check: 0 }
         }
     };
     if let Some(range) = asked.filter(|range| *range != settings.layout.range) {
-        settings.layout = relayout(tx, &settings.layout, choose(&cx.context, &view, Some(range))?)?;
+        settings.layout = range::next_layout(&cx.context, tx, &settings.layout, range)?;
     }
     settings.port = input.port.unwrap_or(settings.port);
     settings.mtu = input.mtu.or(settings.mtu).filter(|mtu| *mtu > 0);
@@ -208,6 +158,35 @@ fn enable(cx: &MethodContext, tx: &mut Tx, input: EnableNetwork) -> Result<Netwo
     let data = json!({ "by": cx.principal.name, "range": settings.layout.range });
     tx.publish("network.enabled", "", "network".to_owned(), &data);
     store(cx, tx, &settings)
+}
+
+/// Addresses that are held stay so, until the nodes have applied their empty plans.
+fn disable(cx: &MethodContext, tx: &mut Tx, _: Nothing) -> Result<NetworkRecord> {
+    let found = tx.get_versioned(&SETTINGS, &ONLY.to_owned())?;
+    cx.check_if_match(found.as_ref().map_or(0, |row| row.stamp.modified_rev))?;
+    if let Some(row) = found {
+        require_release(tx.view(), 4, "`network disable`")?;
+        refuse_while_needed(cx, tx)?;
+        tx.delete(&SETTINGS, &ONLY.to_owned())?;
+        topics::wake_members(tx, EVERY_NODE)?;
+        let data = json!({ "by": cx.principal.name, "range": row.value.layout.range });
+        tx.publish("network.disabled", "", "network".to_owned(), &data);
+    }
+    NetworkRecord::read(&cx.context, tx.view(), None)
+}
+
+fn refuse_while_needed(cx: &MethodContext, tx: &mut Tx) -> Result<()> {
+    let what = Removable::Network;
+    refuse_if_needed(what, &cx.context.dependents(tx, what)?)
+        .map_err(|error| error.hint("remove them, or give them `network: node`; an app stays on the network until it is down"))?;
+    let members = tx.scan(&MEMBERS, &[])?;
+    let running = members.iter().find(|(_, one)| one.policy.on_network && one.ended_ms.is_none());
+    let Some((key, _)) = running else { return Ok(()) };
+    let (node, instance) = split_key(key);
+    let node = get(&NODES, tx.view(), node)?.unwrap_or_default().name;
+    let detail = format!("instance {instance} on node {node} is still on the cluster network");
+    Err(Error::new(Code::InvalidState, detail)
+        .hint("wait until it has stopped; if its node is lost, bring that back or remove it"))
 }
 
 fn check(cx: &MethodContext, tx: &mut Tx, _: Nothing) -> Result<NetworkRecord> {

@@ -59,13 +59,8 @@ fn policy(cx: &Context, view: &View, node: &NodeId, occupant: &Occupant) -> Resu
     }
     if policy.on_network {
         let ports = spec.network_ports(&occupant.ports);
-        for route in &spec.routes {
-            // A route to a port that this version lacks leads to the port's earlier name.
-            let named = ports.get(spec.port_of(route));
-            policy
-                .routed_ports
-                .extend(ports.values().filter(|port| named.is_none_or(|n| n == *port)));
-        }
+        let routed = spec.routes.iter().filter_map(|route| ports.get(spec.port_of(route)));
+        policy.routed_ports = routed.copied().collect();
         policy.ports = ports.into_values().collect();
         policy.internal = spec.is_internal();
         let networks = spec.memberships().into_keys();
@@ -90,7 +85,10 @@ fn wanted(cx: &Context, view: &View, node: &Node, is_on: bool) -> Result<BTreeMa
     if let Some(routing) = cx.optional_service::<dyn Routing>().filter(|_| is_on)
         && routing.is_ingress(view, node)?
     {
-        let policy = Policy { is_ingress: true, ..Policy::default() };
+        let mut policy = Policy { is_ingress: true, ..Policy::default() };
+        if let Some((address, ports)) = routing.listener(view, node)? {
+            (policy.listen, policy.ports) = (address, ports.into());
+        }
         all.insert(INGRESS.to_owned(), Member { policy, ..Member::default() });
     }
     Ok(all)
@@ -104,7 +102,10 @@ fn uses_network(tx: &mut Tx, members: &BTreeMap<String, Member>) -> Result<bool>
         keys.extend(policy.service());
         keys.extend(policy.requires.values().map(|name| scoped(&policy.tenant, name)));
         uses |= policy.on_network;
-        uses |= policy.is_ingress && !is_free(tx, &SERVICES, BY_TOPIC, ROUTED);
+        // An earlier version may have routes that the newest lacks.
+        uses |= policy.is_ingress
+            && !(is_free(tx, &SERVICES, BY_TOPIC, ROUTED)
+                && is_free(tx, &MEMBERS, BY_TOPIC, ROUTED));
     }
     for key in &keys {
         uses |= tx.get(&SERVICES, key)?.is_some();
@@ -208,6 +209,9 @@ impl Converge<'_> {
         }
         counterparts_of(&topics).iter().try_for_each(|topic| topics::wake_plans(tx, topic))?;
         let policy = &after.policy;
+        if policy.is_ingress {
+            topics::wake_plans(tx, NODE_LIST)?;
+        }
         match policy.service() {
             Some(key) if after.ended_ms.is_some() => {
                 let service = get(&SERVICES, tx.view(), &key)?;

@@ -51,6 +51,7 @@ pub fn of(cx: &Context, view: &View, node: &NodeId) -> Result<Option<(Plan, bool
     if let Some(settings) = settings.as_ref().filter(|one| is_attached(one, &row)) {
         builder.attach(settings, row, &own)?;
         builder.add_peers(settings, node, &own)?;
+        builder.add_ingress(node)?;
     }
     let mut plan = builder.plan;
     let waiting = own.iter().filter(|(_, member)| member.is_waiting());
@@ -207,6 +208,24 @@ impl Builder<'_> {
         Ok(true)
     }
 
+    /// Opens the ingress to isolated instances, as it is open to anyone outside.
+    fn add_ingress(&mut self, own_id: &NodeId) -> Result<()> {
+        if !self.plan.profiles.values().any(|profile| profile.isolated) {
+            return Ok(());
+        }
+        for (node, Member { policy, .. }) in self.members(INGRESS)?.iter() {
+            let (hosts, listen) = (&mut self.plan.ingress_hosts, &policy.listen);
+            if listen.is_empty() || listen.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
+                hosts.extend(get(&NODES, self.view, node)?.map(|row| row.host));
+                hosts.extend((node == own_id.as_str()).then(|| Ipv4Addr::UNSPECIFIED.to_string()));
+            } else {
+                hosts.insert(listen.clone());
+            }
+            self.plan.ingress_ports.extend(&policy.ports);
+        }
+        Ok(())
+    }
+
     fn add_peers(
         &mut self,
         settings: &Settings,
@@ -255,6 +274,9 @@ fn fit(plan: &mut Plan, node: &NodeId) -> Result<bool> {
         }
     }
     let is_cut = size(plan)? > BYTES_MAX;
+    if is_cut {
+        plan.ingress_hosts.clear();
+    }
     while size(plan)? > BYTES_MAX && shorten(plan) {}
     Ok(is_cut)
 }

@@ -106,7 +106,8 @@ impl<'a> Holders<'a> {
         let node = node.filter(|node| has_subnet && node.phase != NodePhase::Retired);
         let is_current = view.work(NODE_SPEC_KIND, id).is_none()
             && get(&APPLIED, view, id)? == node_spec::head(view, id)?.map(|head| head.generation)
-            && get(&REPORTS, view, id)?.is_none_or(|row| row.report.problems.is_empty());
+            && get(&REPORTS, view, id)?
+                .is_none_or(|row| row.report.problems.is_empty() || row.report.declined);
         let behind = node.filter(|_| !is_current).map(|node| {
             node.disconnected_at_ms.filter(|_| node.session.is_none()).unwrap_or(u64::MAX)
         });

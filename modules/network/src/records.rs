@@ -125,6 +125,9 @@ pub struct Policy {
     /// It needs an address.
     pub on_network: bool,
     pub is_ingress: bool,
+    /// The address on which an ingress has its `ports`. Empty: all of its node.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub listen: String,
     pub has_private_port: bool,
     pub internal: bool,
     /// The topics of its named networks.

@@ -49,7 +49,7 @@ fn audience(key: &str, row: &ServiceRow) -> BTreeSet<String> {
 /// Returns when to check again, if it waits for something.
 fn converge(cx: &Context, tx: &mut Tx, key: &String) -> Result<Option<u64>> {
     let (view, (tenant, name)) = (tx.view().clone(), split_key(key));
-    let Some(settings) = tx.get(&SETTINGS, &ONLY.to_owned())? else { return Ok(None) };
+    let settings = tx.get(&SETTINGS, &ONLY.to_owned())?;
     let spec = network::newest_spec(&view, tenant, name)?.filter(WorkloadSpec::is_on_network);
     let (before, now_ms) = (tx.get(&SERVICES, key)?, view.clock().now_ms);
     let mut row = before.clone().unwrap_or_default();
@@ -57,7 +57,7 @@ fn converge(cx: &Context, tx: &mut Tx, key: &String) -> Result<Option<u64>> {
         Some(spec) => {
             (row.definition, row.is_leaving, row.ended_ms) = (definition(&spec), false, None);
             row.address = row.address.or_else(|| {
-                let mut all = settings.layout.virtual_addresses(key);
+                let mut all = settings.as_ref()?.layout.virtual_addresses(key);
                 all.find(|address| is_free(tx, &SERVICES, BY_ADDRESS, &address.to_string()))
             });
         }

@@ -122,7 +122,7 @@ impl NodeNetworkState {
         if problems.is_empty() && !self.is_capable() {
             problems.push("its agent has no container engine that can use the network".to_owned());
         }
-        if !self.row.host.is_empty() && !self.row.subnets.is_empty() {
+        if settings.is_some() && !self.row.host.is_empty() && !self.row.subnets.is_empty() {
             if report.public_key != self.row.public_key && self.row.public_key.is_empty() {
                 problems.push(SHARED_KEY.to_owned());
             }
@@ -198,6 +198,7 @@ impl NetworkRecord {
             record.range = layout.range.to_string();
             record.virtual_range = layout.virtual_range.to_string();
             record.free_subnets = layout.subnets("").count();
+            record.problems.extend(crate::range::hidden_replicas(cx, layout.range));
         }
         let all = all_nodes(cx, view)?;
         for seen in all.values() {
@@ -212,7 +213,7 @@ impl NetworkRecord {
             }
         }
         for (key, row) in SERVICES.all(view)? {
-            if row.value.address.is_none() {
+            if row.value.address.is_none() && record.enabled {
                 let (name, range) = (key.trim_start_matches('/'), &record.virtual_range);
                 record.problems.push(format!(
                     "workload {name} has no name, because {range} has no free virtual address; remove a workload"

@@ -13,7 +13,7 @@ use hickory_proto::{
 };
 use palisade_plan::Service;
 
-use super::{Member, Plan, port_names, redirect::Subnet, resolv_conf::OWN_DOMAIN};
+use super::{Member, Plan, port_names, reach::Reach, redirect::Subnet, resolv_conf::OWN_DOMAIN};
 
 const ZONE: &str = "palisade";
 /// The label in DNS names that stands for the cluster's own workloads.
@@ -59,7 +59,13 @@ impl Found<'_> {
 }
 
 /// Decides about a query. `None`: it is not one, and gets no response.
-pub(super) fn answer(plan: &Plan, client: &Client, bytes: &[u8], turn: usize) -> Option<Outcome> {
+pub(super) fn answer(
+    plan: &Plan,
+    reach: &Reach,
+    client: &Client,
+    bytes: &[u8],
+    turn: usize,
+) -> Option<Outcome> {
     let Ok(request) = Message::from_vec(bytes) else {
         let [high, low, flags, ..] = *bytes.first_chunk::<12>()?;
         let id = u16::from_be_bytes([high, low]);
@@ -85,7 +91,8 @@ pub(super) fn answer(plan: &Plan, client: &Client, bytes: &[u8], turn: usize) ->
         _ if request.version() > 0 => ResponseCode::BADVERS,
         [query] if query.query_class != DNSClass::IN => ResponseCode::Refused,
         [query] => {
-            match resolve(plan, client, (&query.name, query.query_type), turn, &mut response) {
+            match resolve(plan, reach, client, (&query.name, query.query_type), turn, &mut response)
+            {
                 Some(code) => code,
                 None if may_forward => {
                     response.metadata.response_code = ResponseCode::ServFail;
@@ -111,6 +118,7 @@ pub(super) fn encode(response: &Message, is_udp: bool) -> Option<Vec<u8>> {
 /// Adds the records of a name. `None`: the name is not ours.
 fn resolve(
     plan: &Plan,
+    reach: &Reach,
     client: &Client,
     (name, kind): (&Name, RecordType),
     turn: usize,
@@ -138,7 +146,7 @@ fn resolve(
     match (found, port) {
         (Found::Foreign, _) => return None,
         (Found::Service(Some(service), _), _) if kind == RecordType::SRV => {
-            add_locations(service, name, port, response);
+            add_locations(&reach.usable(service), name, port, response);
         }
         (Found::Service(..), Some(_)) | (Found::Empty, None) => {}
         (Found::Missing, _) | (_, Some(_)) => return Some(ResponseCode::NXDomain),
@@ -146,6 +154,7 @@ fn resolve(
         (Found::Addresses(all), None) => addresses.extend(all.into_iter().map(IpAddr::V4)),
         (Found::Service(_, Some(local)), None) => addresses.extend([IpAddr::V4(local)]),
         (Found::Service(service, None), None) => {
+            let service = service.map(|service| reach.usable(service));
             let endpoints = service.iter().flat_map(|service| &service.endpoints);
             addresses.extend(endpoints.filter_map(|one| one.address.parse::<IpAddr>().ok()));
         }
@@ -317,7 +326,7 @@ mod tests {
     }
 
     fn ask(client: &Client, name: &str, kind: RecordType) -> String {
-        match answer(&plan(), client, &query(name, kind), 0).unwrap() {
+        match answer(&plan(), &Reach::default(), client, &query(name, kind), 0).unwrap() {
             Outcome::Forward(_) => "forward".to_owned(),
             Outcome::Respond(message) if message.answers.is_empty() => {
                 format!("{:?}", message.metadata.response_code)
@@ -405,7 +414,10 @@ mod tests {
     #[test]
     fn long_responses_are_truncated_over_udp_only() {
         let bytes = query("many.cluster.palisade.", RecordType::A);
-        let Some(Outcome::Respond(response)) = answer(&plan(), &NODE, &bytes, 0) else { panic!() };
+        let Some(Outcome::Respond(response)) = answer(&plan(), &Reach::default(), &NODE, &bytes, 0)
+        else {
+            panic!()
+        };
         let short = encode(&response, true).unwrap();
         let read = Message::from_vec(&short).unwrap();
         assert!(short.len() <= 512 && read.metadata.truncation && read.answers.len() > 20);
@@ -418,14 +430,17 @@ mod tests {
     fn malformed_queries_get_an_error_and_responses_get_nothing() {
         let (plan, mut bytes) = (plan(), query("web.cluster.palisade.", RecordType::A));
         for length in 0..bytes.len() {
-            let code = answer(&plan, &NODE, &bytes[..length], 0).map(|outcome| match outcome {
-                Outcome::Respond(message) | Outcome::Forward(message) => {
-                    message.metadata.response_code
-                }
-            });
+            let code =
+                answer(&plan, &Reach::default(), &NODE, &bytes[..length], 0).map(|outcome| {
+                    match outcome {
+                        Outcome::Respond(message) | Outcome::Forward(message) => {
+                            message.metadata.response_code
+                        }
+                    }
+                });
             assert_eq!(code, (length >= 12).then_some(ResponseCode::FormErr));
         }
         bytes[2] |= 0x80;
-        assert!(answer(&plan, &NODE, &bytes, 0).is_none());
+        assert!(answer(&plan, &Reach::default(), &NODE, &bytes, 0).is_none());
     }
 }

@@ -141,7 +141,8 @@ impl Inner {
             Port::Named(name) => name,
             Port::Usual(number) => service.ports.iter().find(|(_, usual)| *usual == number)?.0,
         };
-        let endpoints = service.endpoints.iter();
+        let usable = self.reach.usable(&service);
+        let endpoints = usable.endpoints.iter();
         Some(
             endpoints
                 .filter_map(|one| Some((one.address.clone(), *one.ports.get(name)?)))

@@ -90,7 +90,7 @@ impl Inner {
     /// The first record is a random one. With a counter, clients that send their queries in a fixed pattern, as
     /// `getaddrinfo` does, would always get the same one.
     fn decide(&self, client: &Client, query: &[u8]) -> Option<Outcome> {
-        answer(&self.plan(), client, query, rand::random::<u32>() as usize)
+        answer(&self.plan(), &self.reach, client, query, rand::random::<u32>() as usize)
     }
 
     async fn respond(

@@ -16,6 +16,7 @@ mod network;
 mod plan;
 mod published;
 mod queue;
+mod reach;
 mod redirect;
 mod resolv_conf;
 mod routes;
@@ -87,6 +88,7 @@ struct Inner {
     /// How many connections each instance has made to each of its links.
     turns: Mutex<BTreeMap<(String, String), usize>>,
     pending: Mutex<handshake::Pending>,
+    reach: reach::Reach,
     /// When endpoints on the loopback address were last found to listen.
     accepted: Mutex<BTreeMap<SocketAddrV4, Instant>>,
     status: watch::Sender<Status>,
@@ -114,6 +116,7 @@ impl Discovery {
             redirect: tokio::sync::Mutex::default(),
             turns: Mutex::default(),
             pending: Mutex::default(),
+            reach: reach::Reach::default(),
             accepted: Mutex::default(),
             status: watch::Sender::default(),
             plan_changed: Notify::new(),
@@ -124,6 +127,7 @@ impl Discovery {
         inner.status.send_replace(inner.listen().1);
         inner.resume_redirect();
         inner.spawn_until(Phase::Finishing, inner.clone().maintain());
+        inner.spawn_until(Phase::Finishing, inner.clone().probe_endpoints());
         Self { inner }
     }
 

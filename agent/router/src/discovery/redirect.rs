@@ -233,6 +233,7 @@ impl Redirect {
         let input = missing_link("-I", "filter", "INPUT", &chain).await;
         // The sockets listen on every address of the node, and are only for what was redirected to them.
         let direct = "-m conntrack --ctstate NEW -m conntrack ! --ctstate DNAT -j DROP";
+        let redirected = format!("-m conntrack --ctstate DNAT --ctorigdst {net}/24 -j ACCEPT");
         let rules = |refuse: &str| {
             format!(
                 "*nat\n:{chain} - [0:0]\n\
@@ -243,6 +244,8 @@ impl Redirect {
              *filter\n:{chain} - [0:0]\n\
              -A {chain} -p udp --dport {udp} {direct}\n\
              -A {chain} -p tcp --dport {tcp} {direct}\n\
+             -A {chain} -p udp --dport {udp} {redirected}\n\
+             -A {chain} -p tcp --dport {tcp} {redirected}\n\
              {input}COMMIT\n"
             )
         };

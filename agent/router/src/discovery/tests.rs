@@ -154,3 +154,35 @@ async fn an_isolated_tenant_enters_the_network_only_through_its_own_local_addres
         );
     }
 }
+
+#[tokio::test]
+async fn an_endpoint_that_is_silent_is_left_out_while_another_accepts() {
+    let live = TcpListener::bind("127.0.57.1:0").await.unwrap();
+    // A listener whose queue is full ignores new connections.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.57.2:0".parse().unwrap()).unwrap();
+    let silent = socket.listen(0).unwrap();
+    let _queued = TcpStream::connect(silent.local_addr().unwrap()).await.unwrap();
+    let endpoints = [&live, &silent].map(|listener| {
+        let address = listener.local_addr().unwrap();
+        json!({"address": address.ip(), "ports": {"http": address.port()}})
+    });
+    let (discovery, status) = open(json!({
+        "dns": "127.0.57.3:0", "services": {"web.": {"endpoints": endpoints}}, "names": {"": {"web": "web."}},
+    }));
+    let comes_to_have = async |kind, count| {
+        for _ in 0..50 {
+            let found = ask(status.dns.unwrap(), "web.cluster.palisade.", kind).await.answers;
+            if found.len() == count {
+                return found[0].data.to_string();
+            }
+            let inner = &discovery.inner;
+            inner.reach.probe_all(&inner.plan(), Duration::from_millis(50)).await;
+        }
+        panic!("the name never has {count} records");
+    };
+    assert_eq!(comes_to_have(RecordType::A, 1).await, "127.0.57.1");
+    assert!(comes_to_have(RecordType::SRV, 1).await.contains("127-0-57-1"));
+    drop(live);
+    comes_to_have(RecordType::A, 2).await;
+}

@@ -14,7 +14,7 @@ use super::{NAME, api, connection::Connection, settings::Settings};
 use crate::{
     config::{Config, Layout},
     driver::{DriverContext, Problem, prepare::io_problem, settings::Attachment},
-    system::links::{bridge_name, mac_address, prepare_bridge},
+    system::links::{bridge_name, mac_address, prepare_bridge, route_loopback},
 };
 
 /// The first Docker that has the gateway mode `nat-unprotected`. Version 27 refuses it.
@@ -58,6 +58,7 @@ impl Connection {
         let name = bridge_name(attachment.subnet);
         self.ensure_network(&name, attachment).await?;
         prepare_bridge(attachment.subnet, attachment.mtu)
+            .and_then(|()| if self.is_podman { route_loopback(&name) } else { Ok(()) })
             .map_err(|error| io_problem(&format!("cannot set up the bridge {name}"), &error))?;
         let ipv4_address = Some(attachment.address.to_string());
         let endpoint = EndpointSettings {

@@ -121,7 +121,7 @@ impl Services {
         let data_dir = absolute(dir);
         let inner = Arc::new(Inner {
             config: config.clone(),
-            network: Network::new(&data_dir, address, drivers.clone()),
+            network: Network::new(&data_dir, address, &config.servers, drivers.clone()),
             data_dir,
             address: address.to_owned(),
             drivers,
@@ -137,6 +137,7 @@ impl Services {
         });
         inner.spawn(inner.network.clone().run());
         inner.spawn(inner.clone().relay_network());
+        inner.spawn(inner.clone().report_firewall());
         Self { inner, _open: Arc::new(open) }
     }
 

@@ -20,6 +20,10 @@ impl Inner {
         self.report("network", problem);
     }
 
+    pub(super) async fn report_firewall(self: Arc<Self>) {
+        self.network.watch_firewall(|problem| self.report("firewall", problem)).await;
+    }
+
     /// Keeps the router's plan and the node's network report current.
     pub(super) async fn relay_network(self: Arc<Self>) {
         let (mut passes, mut states) = (self.network.changes(), self.router.state.subscribe());
@@ -29,6 +33,9 @@ impl Inner {
                 self.publish();
             }
             let State { status, problem, .. } = states.borrow().clone();
+            if let Some(status) = &status {
+                self.network.follow_tunnel(&status.tunnel);
+            }
             let router = status.as_deref().map(Ok).or(problem.as_deref().map(Err));
             if let Some(report) = self.network.report(router) {
                 self.router.network.send_if_modified(|old| old.replace(report) != *old);

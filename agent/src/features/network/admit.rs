@@ -45,6 +45,17 @@ impl Outcome {
             return Err(format!("it cannot join the cluster network: {why}"));
         }
         let (plan, id) = (&self.wanted.plan, instance_of(&spec.id));
+        let trial = &self.wanted.trial;
+        if let Some(given) = self.wanted.given.instances.get(id)
+            && !trial.is_settled()
+            && (plan.range.is_none()
+                || !trial.proven.is_some_and(|range| range.contains(given.address)))
+        {
+            let waiting = || {
+                "checking that the node reaches the control plane with its new network".to_owned()
+            };
+            return Err(trial.problem().unwrap_or_else(waiting));
+        }
         let planned = plan.instances.get(id).filter(|_| plan.range.is_some());
         let attachment =
             planned.filter(|one| plan.profiles.contains_key(&one.profile)).and_then(|one| {

@@ -22,13 +22,20 @@ struct Hook {
 }
 
 const FORWARD: (&str, &str, &str) = ("filter", "FORWARD", "PALISADE-FORWARD");
+/// It does the work of the engine's own rule, which a firewall reload removes. So it comes after all other rules.
+const OUTBOUND: (&str, &str, &str) = ("filter", "FORWARD", "PALISADE-OUTBOUND");
+/// The bridges of the engines' other networks, to which [`OUTBOUND`] opens no way.
+const OTHER_BRIDGES: [&str; 4] = ["docker+", "br-+", "podman+", "cni-podman+"];
 const INPUT: (&str, &str, &str) = ("filter", "INPUT", "PALISADE-INPUT");
 const RAW: (&str, &str, &str) = ("raw", "PREROUTING", "PALISADE-RAW");
 /// Docker keeps this chain first in `FORWARD`, and leaves its rules alone.
 const DOCKER_USER: &str = "DOCKER-USER";
 
-fn hooks(range: Cidr) -> [Hook; 3] {
-    let hook = |(table, from, chain), rules| Hook { table, from, chain, rules };
+fn hooks(range: Cidr) -> [Hook; 4] {
+    let hook = |(table, from, chain), accepted: Vec<String>| {
+        let rules = accepted.iter().map(|rule| format!("{rule} -j ACCEPT")).collect();
+        Hook { table, from, chain, rules }
+    };
     let bridges = format!("{BRIDGE_PREFIX}+");
     let forward = vec![
         format!("-o {bridges}"),
@@ -41,13 +48,26 @@ fn hooks(range: Cidr) -> [Hook; 3] {
     ];
     // Docker 28 drops packets for a container that do not come from its own bridge.
     let raw = vec![format!("-d {range} -i {DEVICE}"), format!("-d {range} -i {bridges}")];
-    [hook(FORWARD, forward), hook(INPUT, input), hook(RAW, raw)]
+    let mut outbound = hook(OUTBOUND, vec![format!("-i {bridges}")]);
+    outbound.rules.splice(..0, OTHER_BRIDGES.map(|name| format!("-o {name} -j RETURN")));
+    [hook(FORWARD, forward), outbound, hook(INPUT, input), hook(RAW, raw)]
 }
 
 /// The lines of one table in the output of `iptables-save`.
-fn lines_of<'a>(saved: &'a str, table: &str) -> Vec<&'a str> {
+pub(super) fn lines_of<'a>(saved: &'a str, table: &str) -> Vec<&'a str> {
     let lines = saved.lines().skip_while(|line| line.strip_prefix('*') != Some(table));
     lines.take_while(|line| *line != "COMMIT").collect()
+}
+
+/// Whether a rule has no condition, and so stands for a policy.
+fn refuses_all(rule: &str) -> bool {
+    let rest =
+        rule.strip_prefix("-m comment --comment ").and_then(|rest| match rest.strip_prefix('"') {
+            Some(quoted) => quoted.split_once("\" "),
+            None => rest.split_once(' '),
+        });
+    let mut words = rest.map_or(rule, |(_, rest)| rest).split(' ');
+    words.next() == Some("-j") && matches!(words.next(), Some("DROP" | "REJECT"))
 }
 
 impl Hook {
@@ -59,17 +79,21 @@ impl Hook {
             let prefix = format!("-A {chain} ");
             lines.iter().filter_map(|line| line.strip_prefix(&prefix)).collect::<Vec<_>>()
         };
-        let wanted: Vec<_> = self.rules.iter().map(|rule| format!("{rule} -j ACCEPT")).collect();
-        if rules_of(chain) != wanted {
+        if rules_of(chain) != self.rules {
             let _ = writeln!(script, ":{chain} - [0:0]");
-            wanted.iter().for_each(|rule| _ = writeln!(script, "-A {chain} {rule}"));
+            self.rules.iter().for_each(|rule| _ = writeln!(script, "-A {chain} {rule}"));
         }
-        let has_docker = rules_of(self.from).contains(&format!("-j {DOCKER_USER}").as_str());
+        let is_last = *chain == OUTBOUND.2;
+        let has_docker =
+            !is_last && rules_of(self.from).contains(&format!("-j {DOCKER_USER}").as_str());
         let from = if has_docker { DOCKER_USER } else { self.from };
         let (present, jump) = (rules_of(from), format!("-j {chain}"));
         if !present.contains(&jump.as_str()) {
             // The operator's own rules in Docker's chain still come first.
-            let earlier = present.iter().take_while(|rule| has_docker && **rule != "-j RETURN");
+            let earlier = present.iter().take_while(|rule| match is_last {
+                true => !refuses_all(rule),
+                false => has_docker && **rule != "-j RETURN",
+            });
             let _ = writeln!(script, "-I {from} {} {jump}", earlier.count() + 1);
         }
         if script.is_empty() { script } else { format!("*{table}\n{script}COMMIT\n") }
@@ -83,7 +107,7 @@ async fn restore(script: &str) -> io::Result<()> {
 /// Adds the rules that are missing, and returns whether any was.
 pub(super) async fn install(range: Cidr) -> io::Result<bool> {
     let saved = program::run("iptables-save", &[], "").await?;
-    let [forward, input, raw] = hooks(range).map(|hook| hook.repair(&saved));
+    let [forward, outbound, input, raw] = hooks(range).map(|hook| hook.repair(&saved));
     if !raw.is_empty()
         && let Err(error) = restore(&raw).await
     {
@@ -93,7 +117,8 @@ pub(super) async fn install(range: Cidr) -> io::Result<bool> {
         }
         tracing::debug!(%error, "cannot use the raw table of iptables");
     }
-    let script = forward + &input;
+    // The position of the outbound jump does not count the other one.
+    let script = outbound + &forward + &input;
     if !script.is_empty() {
         restore(&script).await?;
     }
@@ -102,7 +127,7 @@ pub(super) async fn install(range: Cidr) -> io::Result<bool> {
 
 pub(super) async fn remove() -> io::Result<()> {
     let (saved, mut script) = (program::run("iptables-save", &[], "").await?, String::new());
-    for (table, _, chain) in [FORWARD, INPUT, RAW] {
+    for (table, _, chain) in [FORWARD, OUTBOUND, INPUT, RAW] {
         let lines = lines_of(&saved, table);
         if lines.iter().any(|line| line.starts_with(&format!(":{chain} "))) {
             let jumps = lines.iter().filter(|line| line.ends_with(&format!(" -j {chain}")));
@@ -116,6 +141,19 @@ pub(super) async fn remove() -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn outbound_traffic_passes_after_the_operators_rules_and_before_a_final_refusal() {
+        let [_, outbound, ..] = hooks("10.208.0.0/12".parse().unwrap());
+        for last in
+            ["", "-A FORWARD -j REJECT\n", "-A FORWARD -m comment --comment \"the rest\" -j DROP\n"]
+        {
+            let script = outbound
+                .repair(&format!("*filter\n-A FORWARD -d 192.0.2.9/32 -j DROP\n{last}COMMIT\n"));
+            assert!(script.contains("-I FORWARD 2 -j PALISADE-OUTBOUND\n"), "{script}");
+            assert_eq!(outbound.repair(&script.replace("-I FORWARD 2", "-A FORWARD")), "");
+        }
+    }
 
     #[test]
     fn the_jump_follows_the_operators_rules_in_dockers_chain() {

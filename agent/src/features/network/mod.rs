@@ -7,9 +7,11 @@
 //! - `RULE-1` An instance accepts only the connections that its profile allows.
 //! - `RULE-2` A container sends only from its own address.
 //! - `RULE-3` An instance starts only while the rules for its address and its private ports are in force.
+//! - `RULE-4` A node keeps a new range only if it reaches a replica with it, and never undoes one that has passed.
 
 mod admit;
 mod conntrack;
+mod firewall;
 mod host;
 mod iptables;
 mod nft;
@@ -17,8 +19,11 @@ mod nodes;
 mod ports;
 mod private;
 mod program;
+mod reach;
+mod replicas;
 mod rules;
 mod table;
+mod trial;
 mod tunnel;
 mod worker;
 
@@ -26,14 +31,13 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::{Path, PathBuf},
-    pin::pin,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
-use futures::future::select;
+use futures::future::join4;
 use palisade_plan::{
     network::{Cidr, Plan, Report},
     section,
@@ -46,7 +50,7 @@ use tokio::{
 };
 
 pub(crate) use self::{host::capabilities, worker::remove};
-use self::{nodes::Nodes, tunnel::Tunnel, worker::Worker};
+use self::{nodes::Nodes, reach::Reach, trial::Trial, tunnel::Tunnel, worker::Worker};
 use super::{Agent, Hooks};
 use crate::{
     driver::{Drivers, SharedDriver, docker, settings},
@@ -62,6 +66,10 @@ const ROUTES_MAX: usize = 256;
 struct Wanted {
     /// False until the stored spec has been read.
     is_known: bool,
+    /// The plan of the spec.
+    given: Arc<Plan>,
+    trial: Trial,
+    /// What the trial leaves of it.
     plan: Arc<Plan>,
     /// The private ports, by instance id.
     private: BTreeMap<String, BTreeSet<private::Port>>,
@@ -108,6 +116,14 @@ pub(crate) struct Network {
     /// The node has passed the checks of [`Self::join`].
     has_joined: AtomicBool,
     nodes: Nodes,
+    /// The replicas in the agent's configuration.
+    servers: Vec<String>,
+    replicas: Nodes,
+    reach: Mutex<Reach>,
+    /// The ids of the instances on the node.
+    present: Mutex<BTreeSet<String>>,
+    /// How often the router's rules may have been removed.
+    reloads: AtomicU64,
     tunnel: Tunnel,
     plan_changed: Notify,
 }
@@ -117,7 +133,12 @@ pub(super) fn open(agent: &mut Agent) -> Hooks {
 }
 
 impl Network {
-    pub(crate) fn new(data_dir: &Path, address: &str, drivers: Drivers) -> Arc<Self> {
+    pub(crate) fn new(
+        data_dir: &Path,
+        address: &str,
+        servers: &[String],
+        drivers: Drivers,
+    ) -> Arc<Self> {
         Arc::new(Self {
             data_dir: data_dir.to_owned(),
             drivers,
@@ -129,6 +150,11 @@ impl Network {
             claim: Mutex::default(),
             has_joined: AtomicBool::new(false),
             nodes: Nodes::default(),
+            servers: servers.to_vec(),
+            replicas: Nodes::default(),
+            reach: Mutex::default(),
+            present: Mutex::default(),
+            reloads: AtomicU64::new(0),
             tunnel: Tunnel::new(data_dir),
             plan_changed: Notify::new(),
         })
@@ -136,13 +162,16 @@ impl Network {
 
     /// Keeps the rules in force. It never returns.
     pub(crate) async fn run(self: Arc<Self>) {
-        select(pin!(Worker::new(self.clone()).run()), pin!(self.resolve_names())).await;
+        let worker = Worker::new(self.clone());
+        join4(worker.run(), self.resolve_names(), self.run_trials(), self.probe_members()).await;
     }
 
     async fn resolve_names(&self) {
+        self.resolve_replicas().await;
         loop {
             if timeout(tunnel::RESOLVE_EVERY, self.plan_changed.notified()).await.is_err() {
                 self.nodes.refresh().await;
+                self.resolve_replicas().await;
             }
             if self.tunnel.resolve(&self.plan()).await {
                 self.outcome.send_modify(|_| {});
@@ -164,27 +193,50 @@ impl Network {
         if self.is_local && plan.instances.is_empty() && !self.has_joined.load(Ordering::SeqCst) {
             plan.range = None;
         }
-        let plan = Arc::new(plan);
+        lock(&self.present).clone_from(present);
+        self.change(|wanted| {
+            if !std::mem::replace(&mut wanted.is_known, true) {
+                wanted.trial.proven = self.proven_before(plan.range);
+            }
+            wanted.trial.follow(&plan);
+            wanted.given = Arc::new(plan);
+            // An instance that is stopping has left the spec, and still listens.
+            wanted.private.retain(|id, _| present.contains(id));
+            for instance in &spec.instances {
+                let ports = private::ports_of(instance, &settings::of(instance));
+                wanted.private.insert(instance.id.clone(), ports);
+            }
+            wanted.private.retain(|_, ports| !ports.is_empty());
+        });
+        Ok(())
+    }
+
+    /// Changes what is wanted, and asks for a pass if that makes a difference.
+    fn change(&self, change: impl FnOnce(&mut Wanted)) {
+        let mut wanted = lock(&self.wanted);
+        let mut new = wanted.clone();
+        change(&mut new);
+        new.plan = new.trial.limit(&new.given);
+        if !wanted.is_known || new.trial.is_settled() != wanted.trial.is_settled() {
+            self.save_trial(&new.trial);
+        }
+        if let Some(reason) = new.trial.problem().filter(|_| !wanted.trial.is_undone) {
+            tracing::warn!(reason, "undoing a change of the cluster network");
+        }
         // The router must hear of the tunnel at once: after a restart of the agent, a plan without it would end it.
-        if let Some(Err(reason)) = plan.range.map(|range| self.join(range)) {
+        if let Some(Err(reason)) = new.plan.range.map(|range| self.join(range)) {
             tracing::debug!(reason, "cannot join the cluster network");
         }
-        let mut wanted = lock(&self.wanted);
-        // An instance that is stopping has left the spec, and still listens.
-        let mut private = wanted.private.clone();
-        private.retain(|id, _| present.contains(id));
-        for instance in &spec.instances {
-            private
-                .insert(instance.id.clone(), private::ports_of(instance, &settings::of(instance)));
-        }
-        private.retain(|_, ports| !ports.is_empty());
-        let new = Wanted { is_known: true, plan, private };
         if *wanted != new {
             *wanted = new;
             self.ask();
             self.plan_changed.notify_one();
         }
-        Ok(())
+    }
+
+    /// It exists while the kernel may have the network's rules.
+    fn rules_file(&self) -> PathBuf {
+        self.data_dir.join("network/rules")
     }
 
     /// Asks for a pass of the worker, and returns the request's number.
@@ -238,6 +290,8 @@ impl Network {
 
     /// Adds the tunnel and the network's names to the router's plan.
     pub(crate) fn add_to(&self, router: &mut control::Plan) {
+        router.discovery.repairs =
+            self.outcome.borrow().repairs + self.reloads.load(Ordering::SeqCst);
         let plan = self.plan();
         if plan.range.is_none() || !self.has_joined.load(Ordering::SeqCst) {
             return;
@@ -247,7 +301,6 @@ impl Network {
         router.discovery.network.instances.clone_from(&plan.instances);
         router.discovery.network.profiles.clone_from(&plan.profiles);
         router.discovery.network.services.clone_from(&plan.services);
-        router.discovery.repairs = self.outcome.borrow().repairs;
     }
 
     /// The report for the control plane; `None` while it is unknown. `router` is its status, or why it is not running.
@@ -262,12 +315,24 @@ impl Network {
             is_new || route.prefix() < 32
         });
         report.routes = widest.take(ROUTES_MAX).copied().collect();
+        report.routes.extend(self.replicas.named().into_iter().filter_map(
+            |address| match address {
+                IpAddr::V4(address) if !address.is_loopback() => Some(Cidr::new(address, 32)),
+                _ => None,
+            },
+        ));
+        let trial = outcome.wanted.trial;
+        report.declined = match outcome.network {
+            Some(_) => !self.has_joined.load(Ordering::SeqCst) && !self.rules_file().exists(),
+            None => trial.is_undone,
+        };
         report.public_key = outcome.public_key;
         let engine = self.containers().and_then(|driver| driver.network_problem());
-        report.problems = [outcome.lacks, outcome.network, outcome.private, engine]
-            .into_iter()
-            .flatten()
-            .collect();
+        report.problems =
+            [trial.problem(), outcome.lacks, outcome.network, outcome.private, engine]
+                .into_iter()
+                .flatten()
+                .collect();
         report.problems.dedup();
         let plan = self.plan();
         if plan.range.is_some() && self.has_joined.load(Ordering::SeqCst) {

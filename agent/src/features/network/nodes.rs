@@ -30,8 +30,19 @@ impl Nodes {
             nodes.iter().filter(is_new).cloned().collect()
         };
         self.look_up(new).await;
-        let named: Vec<_> = lock(&self.0).values().flatten().copied().collect();
-        nodes.iter().filter_map(|node| node.parse().ok()).chain(named).collect()
+        self.known(nodes)
+    }
+
+    /// The addresses of these hosts, without a lookup.
+    pub(super) fn known(&self, hosts: &BTreeSet<String>) -> BTreeSet<IpAddr> {
+        let known = lock(&self.0);
+        let named = hosts.iter().filter_map(|host| known.get(host)).flatten().copied();
+        hosts.iter().filter_map(|host| host.parse().ok()).chain(named).collect()
+    }
+
+    /// The addresses of all host names.
+    pub(super) fn named(&self) -> Vec<IpAddr> {
+        lock(&self.0).values().flatten().copied().collect()
     }
 
     /// Looks up all names again.
@@ -48,7 +59,9 @@ impl Nodes {
             let addresses = known.entry(name.clone()).or_default();
             match found.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 Ok(found) => *addresses = found.map(|address| address.ip()).collect(),
-                Err(error) => tracing::warn!(name, %error, "cannot resolve the address of a node"),
+                Err(error) => {
+                    tracing::warn!(name, %error, "cannot resolve the address of a node or a replica")
+                }
             }
         };
         stream::iter(names).for_each_concurrent(LOOKUPS_AT_ONCE, one).await;

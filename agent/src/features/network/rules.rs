@@ -45,8 +45,14 @@ fn instances(plan: &Plan) -> impl Iterator<Item = (Ipv4Addr, Cidr, &str, &Profil
     })
 }
 
-/// Filtering, balancing and masquerading. `nodes` are the addresses of [`Plan::nodes`].
-pub(super) fn traffic(plan: &Plan, range: Cidr, nodes: &BTreeSet<IpAddr>) -> Table {
+/// Filtering, balancing and masquerading. `nodes` are the addresses of [`Plan::nodes`], and `ingress` those of
+/// [`Plan::ingress_hosts`].
+pub(super) fn traffic(
+    plan: &Plan,
+    range: Cidr,
+    nodes: &BTreeSet<IpAddr>,
+    ingress: &BTreeSet<IpAddr>,
+) -> Table {
     let mut table = Table::new(table_id(Family::Inet));
     let sources =
         instances(plan).map(|(it, subnet, ..)| format!("\"{}\" . {it}", bridge_name(subnet)));
@@ -59,7 +65,16 @@ pub(super) fn traffic(plan: &Plan, range: Cidr, nodes: &BTreeSet<IpAddr>) -> Tab
     table.set("isolated", ADDRESS, those(|profile| profile.isolated));
     table.set("internal", ADDRESS, those(|profile| profile.internal));
     let peers = plan.peers.values().filter_map(|peer| peer.address).map(IpAddr::V4);
+    table.set("peers", ADDRESS, peers.clone());
     table.set("nodes", ADDRESS, nodes.iter().copied().filter(IpAddr::is_ipv4).chain(peers));
+    table.set("ingress", ADDRESS, ingress.iter().filter(|address| address.is_ipv4()));
+    table.set("ingress_ports", "inet_service", &plan.ingress_ports);
+    let is_everywhere = ingress.contains(&IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+    table.set(
+        "own_ingress_ports",
+        "inet_service",
+        plan.ingress_ports.iter().filter(|_| is_everywhere),
+    );
     add_profiles(&mut table, plan);
     add_services(&mut table, plan);
     add_forwarding(&mut table, range, plan.virtual_range);
@@ -150,12 +165,15 @@ fn add_forwarding(table: &mut Table, range: Cidr, virtual_range: Option<Cidr>) {
         "# A port that this node publishes.
          ct status dnat ct original ip daddr != {range} drop
          ip daddr 169.254.0.0/16 drop
+         ip daddr @ingress tcp dport @ingress_ports return
          ip daddr @nodes drop"
     );
     table.chain("from_isolated", "", &isolated);
     let to_instance = format!(
         "ip daddr vmap @targets
          ip saddr . ip daddr @to_itself accept
+         # The probes of peers.
+         ip saddr @peers icmp type echo-request accept
          # A published port.
          ct status dnat ct original ip daddr != {range} accept
          drop"
@@ -176,7 +194,9 @@ fn add_forwarding(table: &mut Table, range: Cidr, virtual_range: Option<Cidr>) {
 fn add_boundary(table: &mut Table, range: Cidr) {
     let bridges = format!("\"{BRIDGE_PREFIX}*\"");
     let enter = format!(
-        "iifname {bridges} iifname . ip saddr @sources accept
+        "# Podman's bridges route loopback addresses.
+         iifname {bridges} ip daddr 127.0.0.0/8 drop
+         iifname {bridges} iifname . ip saddr @sources accept
          iifname {bridges} drop
          iifname {{ \"lo\", \"{DEVICE}\" }} accept
          ip saddr {range} drop
@@ -192,12 +212,15 @@ fn add_boundary(table: &mut Table, range: Cidr) {
          iifname \"{DEVICE}\" drop
          # The router's DNS server and local addresses.
          ct status dnat ct original ip daddr {LOCAL_ADDRESSES} accept
-         ip saddr @isolated drop
-         ip saddr @internal drop"
+         ip saddr @internal drop
+         tcp dport @own_ingress_ports accept
+         ip daddr @ingress tcp dport @ingress_ports accept
+         ip saddr @isolated drop"
     );
     table.chain("input", "filter hook input priority -10", &input);
     let output = format!(
-        "ip daddr {range} ct direction original meta skuid != 0 reject with icmp type admin-prohibited
+        "# A connection to a published port was opened to another address.
+         ip daddr {range} ct original ip daddr {range} ct direction original meta skuid != 0 reject with icmp type admin-prohibited
          ip daddr {range} oifname != {bridges} oifname != {{ \"lo\", \"{DEVICE}\" }} drop"
     );
     table.chain("output", "filter hook output priority -10", &output);

@@ -49,7 +49,7 @@ fn failed(what: &str) -> impl FnOnce(io::Error) -> String {
 /// Removes what the agent in this directory has installed. It must not be running, and neither must its instances.
 pub(crate) async fn remove(data_dir: &Path) -> Result<(), String> {
     let data_dir = std::path::absolute(data_dir).map_err(|error| error.to_string())?;
-    let mut worker = Worker::new(Network::new(&data_dir, "", Arc::default()));
+    let mut worker = Worker::new(Network::new(&data_dir, "", &[], Arc::default()));
     worker.apply_private(&Wanted::default(), &BTreeSet::new()).await?;
     if worker.tables.may_exist() && worker.network.claim().is_ok() {
         for bridge in links::bridges().map_err(failed("list the node's bridges"))? {
@@ -65,7 +65,7 @@ impl Worker {
     pub(super) fn new(network: Arc<Network>) -> Self {
         let dir = network.data_dir.join("network");
         Self {
-            tables: Tables::new(dir.join("rules")),
+            tables: Tables::new(network.rules_file()),
             private: Tables::new(dir.join("private-ports")),
             ports: Known::default(),
             targets: None,
@@ -175,6 +175,8 @@ impl Worker {
         nodes: &BTreeSet<IpAddr>,
     ) -> Result<(), String> {
         self.network.join(range)?;
+        let reachable = lock(&self.network.reach).limit(plan);
+        let plan = &*reachable;
         let bridges = links::bridges().map_err(failed("list the node's bridges"))?;
         let holders = ports::holders(plan, self.network.containers()).await;
         let known = self.ports.clone();
@@ -183,7 +185,7 @@ impl Worker {
             .map_err(failed("find the ports of containers"))?;
         let found = found.map(|known| self.ports = known);
         let tables = vec![
-            rules::traffic(plan, range, nodes),
+            rules::traffic(plan, range, nodes, &self.network.nodes.known(&plan.ingress_hosts)),
             rules::bridge(plan, range, &self.ports.ports()),
         ];
         let installed = self.tables.install(tables).await;

@@ -125,6 +125,15 @@ impl Host {
         timeout(PATIENCE, socket.connect(to.parse().unwrap())).await.ok()?.ok()
     }
 
+    /// Whether a user other than root gets a connection.
+    pub async fn lets_a_user_connect(&self, to: &str) -> bool {
+        let socket = self.inside(|| {
+            rustix::thread::set_thread_uid(rustix::thread::Uid::from_raw(65534)).unwrap();
+            TcpSocket::new_v4().unwrap()
+        });
+        matches!(timeout(PATIENCE, socket.connect(to.parse().unwrap())).await, Ok(Ok(_)))
+    }
+
     pub async fn call(&self, to: &str) -> Option<String> {
         exchange(&mut self.connect(to).await?).await
     }

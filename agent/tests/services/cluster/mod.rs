@@ -81,7 +81,7 @@ fn plan() -> Value {
             "db": {"address": "10.210.128.1", "members": [member(1, "10.210.1.2"), member(2, "10.210.2.2")]},
             "idle": {"address": "10.210.128.2"},
         },
-        "nodes": ["192.0.2.1", "192.0.2.3"],
+        "nodes": ["192.0.2.1", "192.0.2.3"], "ingressHosts": ["0.0.0.0", "192.0.2.3"], "ingressPorts": [443],
     })
 }
 
@@ -106,6 +106,8 @@ impl<'a> Lab<'a> {
         outside.serve("outside", 80);
         peer.serve("db-2", 5432);
         node.serve("node", 8000);
+        node.serve("ingress", 443);
+        outside.serve("ingress", 443);
         let driver = Arc::new(own.open().await);
         let agent = Agent::over(&rig, driver.clone(), |_| {}).await;
         Self {
@@ -210,6 +212,8 @@ impl<'a> Lab<'a> {
             (web, "192.0.2.1:8000", "node"),
             (web, "192.0.2.1:8080", "web"),
             (guest, "192.0.2.2:80", "outside from 192.0.2.1"),
+            (guest, "192.0.2.1:443", "ingress"),
+            (guest, "192.0.2.3:443", "ingress"),
             (peer, DB, "db-1 from 10.210.2.2"),
             (peer, "10.210.0.2>10.210.1.3:80", "web from 10.210.0.2"),
             (outside, "192.0.2.1:8080", "web from 192.0.2.2"),
@@ -230,6 +234,7 @@ impl<'a> Lab<'a> {
             ("isolated", guest, "169.254.7.7:80"),
             ("internal", db, "192.0.2.2:80"),
             ("internal", db, "192.0.2.1:8000"),
+            ("internal", db, "192.0.2.1:443"),
             ("another tenant", peer, "10.210.2.3>10.210.1.2:5432"),
             ("not the route's port", peer, "10.210.0.2>10.210.1.3:81"),
             ("the node, through the tunnel", peer, "10.210.0.1:8000"),
@@ -339,6 +344,11 @@ async fn an_app_works_and_is_closed(lab: &mut Lab<'_>) -> [Host; 3] {
     let _open = until("the peer's db", async || hosts[1].connect("10.210.2.2:5432").await).await;
     let sockets = hosts[1].run("ss --tcp --info dst 10.210.2.2");
     assert!(sockets.contains(" mss:1248 "), "the route's MTU, less the headers: {sockets}");
+    for published in ["192.0.2.1:8080", "127.0.0.1:8080"] {
+        until(published, async || lab.node.lets_a_user_connect(published).await.then_some(()))
+            .await;
+    }
+    assert!(!lab.node.lets_a_user_connect(DB).await);
     lab.a_borrowed_address_is_dropped(&hosts).await;
     lab.traffic_follows_the_plan(&hosts[1]).await;
 
@@ -362,6 +372,8 @@ async fn on_docker() {
     run("nft flush ruleset");
     until("the rules", async || run("nft list tables").contains("bridge palisade").then_some(()))
         .await;
+    run("iptables -P FORWARD DROP");
+    hosts[1].reaches("192.0.2.2:80", "outside").await;
     engine.stop();
     engine.start(true);
     run("iptables -P FORWARD DROP");

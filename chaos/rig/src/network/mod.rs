@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// In the order in which they run.
-const STEPS: [Fault; 11] = [
+const STEPS: [Fault; 12] = [
     Fault::RestartAgents,
     Fault::KillAll,
     Fault::UpgradeRouter,
@@ -38,6 +38,7 @@ const STEPS: [Fault; 11] = [
     Fault::FlushRules,
     Fault::SmallMtu,
     Fault::BlockPort,
+    Fault::BadRange,
     Fault::MoveNode,
     Fault::Reboot,
     Fault::RemoveNode,

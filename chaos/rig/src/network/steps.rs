@@ -46,6 +46,7 @@ impl Scenario<'_> {
             Fault::FlushRules => self.flush_rules().await,
             Fault::SmallMtu => self.narrow_link().await,
             Fault::BlockPort => self.block_port().await,
+            Fault::BadRange => self.widen_while_cut_off().await,
             Fault::MoveNode => self.move_node().await,
             Fault::Reboot => self.reboot().await,
             Fault::RemoveNode => self.remove_node().await,
@@ -191,6 +192,28 @@ impl Scenario<'_> {
         let names =
             ["firewall", "51820", &node_name(BEHIND_NAT)].iter().all(|word| text.contains(word));
         ensure!(!passes && names, "network check does not name the firewall: {text}");
+        self.until_check_passes().await
+    }
+
+    /// `RULE-4` The node's open session still brings it the change, and carries its report.
+    async fn widen_while_cut_off(&self) -> Result<()> {
+        let (node, hub) = (Place::machine(0), spaces::HUB);
+        let rule =
+            format!("type filter hook output priority 0; ip daddr {hub} tcp flags == syn drop;");
+        self.until_check_passes().await?;
+        node.run(&format!("nft 'table ip fault {{ chain c {{ {rule} }}; }}'")).await?;
+        let outcome = async {
+            self.lab.palisade(&["network", "enable", "--range", "10.192.0.0/11"]).await?;
+            until(async || {
+                let (_, text) = self.network_check().await?;
+                ensure!(text.contains("has undone"), "RULE-4: the node keeps the range: {text}");
+                Ok(())
+            })
+            .await?;
+            until(async || self.still_serves().await).await
+        };
+        let outcome = outcome.await;
+        node.run(END_FAULT).await.and(outcome)?;
         self.until_check_passes().await
     }
 

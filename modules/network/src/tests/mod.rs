@@ -28,7 +28,7 @@ use crate::{NetworkModule, reports::Reports};
 
 struct World {
     bench: Bench,
-    _registry: Registry,
+    registry: Registry,
     /// `n0`, `n1` and so on.
     nodes: Vec<NodeId>,
     /// The nodes whose agents report nothing.
@@ -60,7 +60,7 @@ impl World {
         let mut started: Vec<&dyn Module> = modules.iter().map(|module| &**module).collect();
         started.push(&controllers);
         let (bench, (silent, starting)) = (Bench::new(&started), Default::default());
-        let mut world = Self { bench, _registry: registry, nodes: Vec::new(), silent, starting };
+        let mut world = Self { bench, registry, nodes: Vec::new(), silent, starting };
         (0..nodes).for_each(|_| world.join());
         world.settle();
         world

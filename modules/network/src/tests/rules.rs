@@ -197,3 +197,31 @@ fn a_private_port_is_open_to_the_current_nodes_even_without_a_network() {
     assert_eq!(nodes(&world), "192.0.2.1 192.0.2.3");
     assert_eq!(world.plan(2), Default::default());
 }
+
+#[test]
+fn an_isolated_tenant_may_connect_where_the_ingress_listens() {
+    use palisade_tenancy::TenantUsers;
+    struct Isolated;
+    impl TenantUsers for Isolated {
+        fn user(&self, _: &palisade_state::View, _: &str) -> super::Result<Option<String>> {
+            Ok(Some("70000".to_owned()))
+        }
+    }
+    let world = World::new(2);
+    world.apply("web", 0, &json!({"tenant": "acme"}));
+    world.bench.context.provide::<dyn TenantUsers>(std::sync::Arc::new(Isolated)).unwrap();
+    for (method, input, expected) in [
+        ("enable", json!({"nodeNames": ["n1"]}), json!([["192.0.2.2"], [80, 443]])),
+        ("enable", json!({"nodeNames": ["n0"]}), json!([["0.0.0.0", "192.0.2.1"], [80, 443]])),
+        (
+            "enable",
+            json!({"listen": "192.0.2.9", "httpPort": 81}),
+            json!([["192.0.2.9"], [81, 443]]),
+        ),
+        ("disable", json!({}), json!([[], []])),
+    ] {
+        world.call(&format!("ingress.{method}"), input).unwrap();
+        let plan = world.plan(0);
+        assert_eq!(json!([plan.ingress_hosts, plan.ingress_ports]), expected);
+    }
+}

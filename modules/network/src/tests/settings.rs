@@ -73,3 +73,56 @@ fn a_check_waits_for_the_probes_and_names_the_pair_that_fails() {
     answer(1, json!({"state": "ok"}));
     assert_eq!(progress(), Progress::Done);
 }
+
+#[test]
+fn the_range_avoids_the_caller() {
+    let mut world = World::without_network(1);
+    world.bench.context = world.bench.context.clone().called_from(Some([10, 210, 0, 5].into()));
+    let refusal = world.call("network.enable", json!({"range": "10.210.0.0/16"})).unwrap_err();
+    has(refusal, "overlaps your own address 10.210.0.5");
+    assert_eq!(world.call("network.enable", json!({})).unwrap()["range"], "10.80.0.0/12");
+}
+
+#[test]
+fn a_range_that_a_node_declines_can_be_taken_back() {
+    let world = World::new(1);
+    let enable = |range: &str| world.call("network.enable", json!({"range": range}));
+    world.apply("db", 0, &json!({}));
+    let before = world.plan(0);
+    enable("10.192.0.0/11").unwrap();
+    world
+        .report(0, &json!({"publicKey": key(0), "problems": ["undone"], "declined": true}))
+        .unwrap();
+    has(enable("10.208.0.0/13").unwrap_err(), "is in use");
+    enable("10.208.0.0/12").unwrap();
+    assert_eq!(world.plan(0), before);
+    world.call("workloads.remove", json!({"workload": "db"})).unwrap();
+    world.advance(60_000);
+    enable("172.20.0.0/16").unwrap();
+}
+
+#[test]
+fn the_network_is_turned_off_only_when_nothing_is_on_it() {
+    let mut world = World::new(1);
+    world.bench.context = world.bench.context.clone().with_registry(&world.registry);
+    let disable = || world.call("network.disable", json!({}));
+    let enable = || world.call("network.enable", json!({"range": "172.20.0.0/16"}));
+    world.apply("db", 0, &json!({}));
+    has(disable().unwrap_err(), "is needed by workload/db");
+    world.silent.borrow_mut().insert(0);
+    world.call("workloads.remove", json!({"workload": "db"})).unwrap();
+    has(disable().unwrap_err(), "on node n0 is still on the cluster network");
+    world.silent.borrow_mut().clear();
+    world.settle();
+    for _ in 0..2 {
+        assert_eq!(disable().unwrap()["enabled"], false);
+    }
+    assert_eq!(world.plan(0), Default::default());
+    has(world.try_apply("db", 0, &json!({})).unwrap_err(), "the cluster has no network");
+    has(enable().unwrap_err(), "may still have rules");
+    world.advance(60_000);
+    enable().unwrap();
+    world.apply("db", 0, &json!({}));
+    assert_eq!(world.address("db-1").octets()[..2], [172, 20]);
+    assert_eq!(world.resolve("db-1", "db").unwrap()[0].octets()[..2], [172, 20]);
+}

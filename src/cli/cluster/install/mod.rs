@@ -60,7 +60,7 @@ pub(super) struct Install {
     /// Port for agents and users
     #[arg(long, value_name = "PORT", default_value_t = 7401, value_parser = clap::value_parser!(u16).range(1..))]
     api_port: u16,
-    /// Addresses of the cluster network [default: 10.208.0.0/12, unless a node routes that]
+    /// Addresses of the cluster network [default: 10.208.0.0/12, unless that is in use]
     #[arg(long, value_name = "CIDR")]
     network_range: Option<String>,
     /// Do not turn on the cluster network
