@@ -4,12 +4,20 @@
 //! follows a stream of [`Update`]s, and sends a [`Report`] at the start of the stream and whenever the report changes.
 //! Readers ignore fields that they do not know.
 
+mod passwords;
+mod rules;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
 };
 
 use serde::{Deserialize, Serialize};
+
+pub use self::{
+    passwords::Passwords,
+    rules::{BasicAuth, ForwardAuth, Redirect, Rules, header_problem},
+};
 
 /// The key of [`Settings`] in a node spec's `hostConfig`.
 pub const KEY: &str = "ingress";
@@ -35,6 +43,9 @@ pub struct Settings {
     /// The thumbprint of the cluster's ACME account; empty: there is none. The response to an HTTP-01 challenge is
     /// `<token>.<thumbprint>`, so every ingress node can answer every challenge.
     pub acme_thumbprint: String,
+    /// The host whose certificate a client gets if it sends no name. Empty: a self-signed one.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub default_certificate: String,
 }
 
 /// All routes and certificates.
@@ -68,12 +79,44 @@ pub struct Update {
 #[serde(rename_all = "camelCase", default)]
 #[non_exhaustive]
 pub struct Backend {
-    /// Its routes. No two routes of a table have the same host and path, or the same TCP port.
+    /// Its routes. Several have the same host and path, or TCP port, while versions with different settings serve it. Each
+    /// then has its own [`Route::port`]. A router of 0.3.0 uses the last.
+    #[serde(with = "rules::closed")]
     pub routes: Vec<Route>,
+    /// The users of its routes' basic auth, by the name of their secret. They are never in the cluster's state.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub passwords: BTreeMap<String, Passwords>,
     /// The instances that get new requests.
     pub targets: Vec<Target>,
     /// The ids of instances that are about to stop. See [`Report::drained`].
     pub draining: BTreeSet<String>,
+    /// What routers must try to connect to, by the name under which they report the result.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub candidates: BTreeMap<String, Candidate>,
+}
+
+/// Ports whose reachability the control plane wants to know.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct Candidate {
+    /// An IP address or a host name.
+    pub address: String,
+    /// All must accept a connection. 0 stands for one that is not published on that address.
+    pub ports: BTreeSet<u16>,
+    /// Keep trying after a success.
+    pub repeat: bool,
+}
+
+/// Why a router cannot connect to a target or a candidate.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct Unreachable {
+    /// The address and the error.
+    pub reason: String,
+    /// It has failed for at least so long. This grows in a few steps, up to an hour.
+    pub seconds: u64,
 }
 
 /// Which requests or connections go to a port of a workload.
@@ -95,6 +138,12 @@ pub struct Route {
     pub tcp: u16,
     /// The key in [`Target::ports`]. A target without it does not serve this route.
     pub port: String,
+    /// Connect to the instance with TLS.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub backend_tls: bool,
+    /// What it does besides passing requests on.
+    #[serde(skip_serializing_if = "Rules::is_empty")]
+    pub rules: Rules,
 }
 
 /// An instance that gets requests.
@@ -144,6 +193,15 @@ pub struct Report {
     pub drained: BTreeMap<String, BTreeSet<String>>,
     /// What is wrong, such as a port that is taken. Each says what to do.
     pub problems: Vec<String>,
+    /// Whether it fills in the next two fields.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub probes: bool,
+    /// For each backend, those of [`Backend::candidates`] that it has connected to.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub reached: BTreeMap<String, BTreeSet<String>>,
+    /// For each backend, what it cannot connect to: candidates by name, and targets as `<instance>/<port>`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub unreachable: BTreeMap<String, BTreeMap<String, Unreachable>>,
 }
 
 impl Table {

@@ -197,6 +197,13 @@ impl Watch {
             && present == wanted
             && number(workload, "/status/healthy") >= good
             && number(workload, "/status/upToDate") + stopped >= wanted;
+        if let Some(why) = ingress_remark(workload).filter(|_| settled) {
+            let line = format!("{}: {why}", self.name);
+            return match text(workload, "/status/phase") {
+                Some("degraded") => Verdict::Failed(Failure::new(Exit::Error, line)),
+                _ => Verdict::Going(line),
+            };
+        }
         if settled {
             let rest =
                 if ended > 0 { format!(", {ended} completed successfully") } else { String::new() };
@@ -464,6 +471,13 @@ pub(super) async fn wait(client: &Client, mut watches: Vec<Watch>, session: &Ses
     }
     progress.end();
     Ok(())
+}
+
+/// What a workload's status says if the ingress has not reached an instance.
+fn ingress_remark(workload: &Value) -> Option<&str> {
+    let message = text(workload, "/status/message")?;
+    let starts = ["waiting for the ingress", "the ingress on "];
+    message.get(starts.iter().find_map(|start| message.find(start))?..)
 }
 
 /// How often a wait polls again for routes. They follow their instances within milliseconds, unless they were refused.

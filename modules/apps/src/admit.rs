@@ -216,9 +216,12 @@ impl DeployPlan {
             }
         }
         for (planned, item) in self.workloads.iter_mut().zip(&resolved.workloads) {
-            for address in item.spec.spec.routes.iter().map(RouteEntry::address) {
-                let others = holders.get(&address).filter(|all| !all.contains(&item.member.name));
-                if let Some(holder) = others.and_then(BTreeSet::first) {
+            let wanted = item.spec.spec.routes.iter().filter(|route| route.move_to.is_empty());
+            for address in wanted.map(RouteEntry::address) {
+                // After a deploy that failed, the specs of both may have the route.
+                let mut all = holders.get(&address).into_iter().flatten();
+                let other = all.find(|name| **name != item.member.name);
+                if let Some(holder) = other {
                     planned.taken_routes.insert(address, holder.clone());
                 }
             }

@@ -9,11 +9,12 @@ use palisade_workloads::routing;
 
 use crate::{
     certificates::keys,
-    members,
+    members, reach,
     records::{BACKENDS, CERTIFICATES, REPORTS, SettingsRow, get},
+    rules,
 };
 
-/// A message ends once it has this many bytes. With one more row, it stays under 1 MiB.
+/// A message ends once it has this many bytes. With one more row and its passwords, it stays within a few MiB.
 const MESSAGE_BYTES: usize = 256 * 1024;
 const PROBLEMS_MAX: usize = 20;
 const PROBLEM_CHARS_MAX: usize = 500;
@@ -87,8 +88,9 @@ impl IngressFeed for Feed {
         view: &View,
         changes: Option<&[Arc<ChangeSet>]>,
     ) -> Result<Vec<SecretBytes>> {
-        let [backends, certificates] =
+        let [mut backends, certificates] =
             [BACKENDS.name(), CERTIFICATES.name()].map(|table| changed(view, table, changes));
+        backends.extend(rules::with_changed_secret(view, changes.unwrap_or_default())?);
         if changes.is_some() && backends.is_empty() && certificates.is_empty() {
             return Ok(Vec::new());
         }
@@ -96,8 +98,11 @@ impl IngressFeed for Feed {
         let mut messages = Messages::default();
         messages.next.reset = changes.is_none();
         for key in backends {
-            let backend = get(&BACKENDS, view, &key)?.map(|row| row.backend);
+            let mut backend = get(&BACKENDS, view, &key)?.map(|row| row.backend);
+            let added =
+                backend.as_mut().map_or(Ok(0), |it| rules::add_passwords(cx, view, &key, it))?;
             messages.for_row(view, BACKENDS.name(), &key)?.backends.insert(key, backend);
+            messages.bytes += added;
         }
         for name in certificates {
             let certificate = certificate(cx, view, &name)?;
@@ -115,6 +120,7 @@ impl IngressFeed for Feed {
         let mut report: Report = serde_json::from_slice(report).map_err(|error| {
             Error::new(Code::InvalidInput, format!("the ingress report is malformed: {error}"))
         })?;
+        reach::limit(&mut report);
         report.problems.truncate(PROBLEMS_MAX);
         for problem in &mut report.problems {
             *problem = problem.chars().take(PROBLEM_CHARS_MAX).collect();
@@ -123,12 +129,9 @@ impl IngressFeed for Feed {
         if before.as_ref() == Some(&report) {
             return Ok(());
         }
-        let before = before.unwrap_or_default().drained;
-        for (key, drained) in &report.drained {
-            if !before.get(key).is_some_and(|known| drained.is_subset(known)) {
-                let (tenant, name) = key.split_once('/').unwrap_or_default();
-                routing::wake(tx, tenant, name)?;
-            }
+        for key in reach::news(&before.unwrap_or_default(), &report) {
+            let (tenant, name) = key.split_once('/').unwrap_or_default();
+            routing::wake(tx, tenant, name)?;
         }
         Ok(tx.put(&REPORTS, &node.key(), &report)?)
     }

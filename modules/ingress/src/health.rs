@@ -52,7 +52,7 @@ pub fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
     let reader = Reader::new(cx, view)?;
     for (_, row) in ROUTES.all(view)? {
         let row = row.value;
-        let status = reader.route(&row.tenant, &row.workload, &row.route, &row.route.port)?;
+        let status = reader.route(&row.tenant, &row.workload, &row.route)?;
         if !status.problem.is_empty() {
             routes.push(format!("{}: {}", status.url, status.problem));
         }
@@ -111,7 +111,11 @@ fn collect(scrape: &Scrape, samples: &mut Samples) -> Result<()> {
         let backend = row.value.backend;
         let is_served =
             |port: &String| backend.targets.iter().any(|one| one.ports.contains_key(port));
-        unserved += backend.routes.iter().filter(|route| !is_served(&route.port)).count();
+        unserved += backend
+            .routes
+            .iter()
+            .filter(|route| route.rules.redirect.is_none() && !is_served(&route.port))
+            .count();
     }
     let reports = REPORTS.all(view)?;
     let troubled = reports.iter().filter(|(_, row)| !row.value.problems.is_empty()).count();

@@ -3,13 +3,13 @@
 use palisade_contract::{Context, InstanceId, NodeId, Result, node::Node};
 use palisade_state::{Tx, View};
 use palisade_workloads::{
-    routing::{RouteStatus, Routing},
+    routing::{Reachability, RouteStatus, Routing},
     spec::WorkloadSpec,
 };
 
 use crate::{
-    backends, members, owners,
-    records::{BACKENDS, BY_NODE, REPORTS, SettingsRow, scoped},
+    backends, members, owners, reach,
+    records::{BACKENDS, BY_NODE, REPORTS, RouteRow, SettingsRow, get, scoped},
     status::Reader,
 };
 
@@ -21,11 +21,43 @@ pub fn require_upgraded(view: &View) -> Result<()> {
 }
 
 impl Routing for Hooks {
-    fn admit(&self, _: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
+    fn admit(&self, cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
         require_upgraded(tx.view())?;
-        let (_, refusals) = owners::reserve(tx, (&spec.tenant, &spec.name), Some(spec))?;
+        crate::shares::admit_routes(cx, tx, spec)?;
+        crate::rules::admit(cx, tx.view(), spec)?;
+        if spec.routes.iter().any(|route| !route.move_to.is_empty()) {
+            palisade_contract::upgrade::require_release(tx.view(), 4, "`moveTo` for routes")?;
+        }
         tx.enqueue(backends::KIND, &scoped(&spec.tenant, &spec.name))?;
-        refusals.into_iter().next().map_or(Ok(()), Err)
+        owners::admit(tx, spec)
+    }
+
+    fn reachability(
+        &self,
+        cx: &Context,
+        view: &View,
+        spec: &WorkloadSpec,
+    ) -> Result<Option<Reachability>> {
+        reach::of_workload(cx, view, spec)
+    }
+
+    fn holds(&self, tx: &mut Tx, spec: &WorkloadSpec, address: &str) -> Result<bool> {
+        Ok(owners::held(tx, spec, address)?.is_some())
+    }
+
+    fn offer(&self, tx: &mut Tx, spec: &WorkloadSpec, address: &str, to: &str) -> Result<()> {
+        let Some(old) = owners::held(tx, spec, address)? else { return Ok(()) };
+        owners::write(tx, Some(&old), Some(&RouteRow { successor: to.to_owned(), ..old.clone() }))
+    }
+
+    fn is_draining(&self, cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<bool> {
+        let key = scoped(&spec.tenant, &spec.name);
+        let draining = get(&BACKENDS, view, &key)?.unwrap_or_default().backend.draining;
+        Ok(!draining.is_empty()
+            && members::active(cx, view)?.iter().any(|(_, report)| {
+                report.listening
+                    && !report.drained.get(&key).is_some_and(|all| draining.is_subset(all))
+            }))
     }
 
     fn workload_changed(
@@ -70,6 +102,11 @@ impl Routing for Hooks {
         Ok(members::selects(&SettingsRow::read(view)?, node))
     }
 
+    fn listener(&self, view: &View, node: &Node) -> Result<Option<(String, [u16; 2])>> {
+        let settings = members::settings_of(view, &SettingsRow::read(view)?, node)?;
+        Ok(settings.map(|one| (one.address, [one.http_port, one.https_port])))
+    }
+
     fn active_nodes(&self, cx: &Context, view: &View) -> Result<Vec<Node>> {
         Ok(members::active(cx, view)?.into_iter().map(|(node, _)| node).collect())
     }
@@ -90,10 +127,10 @@ impl Routing for Hooks {
     fn status(&self, cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<Vec<RouteStatus>> {
         let reader = Reader::new(cx, view)?;
         let status = |route| {
-            let mut status = reader.route(&spec.tenant, &spec.name, route, spec.port_of(route))?;
-            if let Some(refusal) = owners::explain(view, spec, route)? {
+            let mut status = reader.route(&spec.tenant, &spec.name, route)?;
+            if let Some(why) = owners::explain(view, spec, route)? {
                 status = RouteStatus::default();
-                (status.url, status.problem) = (reader.url(route), refusal.detail);
+                (status.url, status.problem) = (reader.url(route), why);
             }
             Ok(status)
         };

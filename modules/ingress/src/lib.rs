@@ -12,11 +12,16 @@ mod hooks;
 mod members;
 mod methods;
 mod owners;
+mod ports;
+mod reach;
 mod records;
+mod rules;
+mod shares;
 mod spread;
 mod status;
 #[cfg(test)]
 mod tests;
+mod versions;
 
 use std::sync::Arc;
 
@@ -30,6 +35,7 @@ use palisade_plan::section::{self, Section};
 use palisade_state::{Declared, Tx, View};
 use palisade_workloads::routing::Routing;
 
+pub use crate::certificates::dns::hook::DnsHooks;
 use crate::records::{CERTIFICATES, GRANTS, SettingsRow};
 
 /// The module.
@@ -79,7 +85,8 @@ impl Module for IngressModule {
 
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
         health::register_metrics(cx);
-        let provided = cx.provide::<dyn Routing>(Arc::new(hooks::Hooks));
+        let provided = palisade_capacity::reserved::provide(cx, Box::new(ports::Ports))
+            .and_then(|()| cx.provide::<dyn Routing>(Arc::new(hooks::Hooks)));
         Box::pin(ready(provided.and_then(|()| cx.provide::<dyn IngressFeed>(Arc::new(feed::Feed)))))
     }
 
@@ -107,6 +114,9 @@ impl Module for IngressModule {
     fn tenant_deleted(&self, cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
         let (names, left) = tenants::rows_of(tx.view(), &CERTIFICATES, |row| row.tenant == tenant)?;
         names.iter().try_for_each(|name| certificates::remove(cx, tx, name))?;
+        if GRANTS.all(tx.view())?.iter().any(|(_, row)| row.value.tenant == tenant) {
+            palisade_capacity::reserved::changed(tx)?;
+        }
         Ok(left.and(tenants::sweep(tx, &GRANTS, |row| row.tenant == tenant)?))
     }
 }

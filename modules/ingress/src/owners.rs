@@ -3,14 +3,17 @@
 //! # Invariants
 //! - `ING-2` A route is served only for the owner of its host or port, and no two workloads have the same route.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{Code, Error, Result};
 use palisade_state::{Tx, View};
-use palisade_workloads::spec::{RouteEntry, WorkloadSpec};
+use palisade_workloads::{
+    routing,
+    spec::{RouteEntry, WorkloadSpec},
+};
 
 use crate::{
-    certificates,
+    backends, certificates,
     records::{BY_WORKLOAD, GRANTS, GrantRow, ONLY, ROUTES, RouteRow, SETTINGS, scoped, subject},
 };
 
@@ -48,64 +51,168 @@ pub fn denial(tx: &mut Tx, tenant: &str, subject: &str) -> Result<Option<Error>>
     })
 }
 
-/// Why a workload may not have a route.
-fn refusal(tx: &mut Tx, spec: &WorkloadSpec, route: &RouteEntry) -> Result<Option<Error>> {
+/// How a workload stands to a route that it lists.
+enum Claim {
+    /// It has the route, or nobody does.
+    Own(Option<RouteRow>),
+    /// It may take it over.
+    Awaited(RouteRow),
+    /// It has passed it on.
+    Moved,
+    Refused(Error),
+}
+
+fn claim(tx: &mut Tx, spec: &WorkloadSpec, route: &RouteEntry) -> Result<Claim> {
     if let Some(denial) = denial(tx, &spec.tenant, &subject(route))? {
-        return Ok(Some(denial));
+        return Ok(Claim::Refused(denial));
     }
     if let Some(port) = route.tcp {
         let settings = tx.get(&SETTINGS, &ONLY.to_owned())?.unwrap_or_default();
         if [settings.http_port, settings.https_port].contains(&port) {
             let detail = format!("the ingress uses port {port} for HTTP or HTTPS");
-            return Ok(Some(Error::new(Code::Conflict, detail).hint("choose another `tcp` port")));
+            return Ok(Claim::Refused(
+                Error::new(Code::Conflict, detail).hint("choose another `tcp` port"),
+            ));
         }
     }
-    let address = route.address();
-    let holder = tx.get(&ROUTES, &address)?;
-    let other = holder.filter(|row| (&row.tenant, &row.workload) != (&spec.tenant, &spec.name));
-    Ok(other.map(|other| {
-        let holder = match other.tenant == spec.tenant {
-            true => format!("workload {}", other.workload),
-            false => "another tenant's workload".to_owned(),
-        };
-        Error::new(Code::Conflict, format!("{holder} already has the route {address}"))
-            .hint("remove the route from that workload first, or choose another host or path")
-    }))
+    let (address, name) = (route.address(), &spec.name);
+    let Some(row) = tx.get(&ROUTES, &address)? else { return Ok(Claim::Own(None)) };
+    let refused = |holder: &str, hint: &str| {
+        let detail = format!("{holder} already has the route {address}");
+        Claim::Refused(Error::new(Code::Conflict, detail).hint(hint))
+    };
+    let is_offered = [&row.route.move_to, &row.successor].contains(&name)
+        || (row.is_leaving && row.successor.is_empty());
+    Ok(if row.tenant != spec.tenant {
+        refused("another tenant's workload", "choose another host or path")
+    } else if row.workload == *name {
+        Claim::Own(Some(row))
+    } else if row.workload == route.move_to {
+        Claim::Moved
+    } else if is_offered && route.move_to.is_empty() {
+        Claim::Awaited(row)
+    } else {
+        let hint = format!(
+            "to move it, first add `moveTo: {name}` to the route of that workload; or choose another host or path"
+        );
+        refused(&format!("workload {}", row.workload), &hint)
+    })
 }
 
 /// Why a route of a spec is not reserved for it.
-pub fn explain(view: &View, spec: &WorkloadSpec, route: &RouteEntry) -> Result<Option<Error>> {
-    refusal(&mut Tx::new(view.clone()), spec, route)
+pub fn explain(view: &View, spec: &WorkloadSpec, route: &RouteEntry) -> Result<Option<String>> {
+    Ok(match claim(&mut Tx::new(view.clone()), spec, route)? {
+        Claim::Own(_) => None,
+        Claim::Awaited(row) => Some(format!(
+            "workload {} serves it until every ingress node has reached all instances of this one",
+            row.workload
+        )),
+        Claim::Moved => Some(format!("it has moved to workload {}", route.move_to)),
+        Claim::Refused(error) => Some(error.detail),
+    })
 }
 
-/// Gives a workload the routes of its spec that it may have, and releases its others. Returns the routes that it has,
-/// and why it lacks any.
-pub fn reserve(
+/// The row of a route, if this workload has it.
+pub fn held(tx: &mut Tx, spec: &WorkloadSpec, address: &str) -> Result<Option<RouteRow>> {
+    let row = tx.get(&ROUTES, &address.to_owned())?;
+    Ok(row.filter(|row| (&row.tenant, &row.workload) == (&spec.tenant, &spec.name)))
+}
+
+/// Changes a route's row, and wakes its certificate and the other workloads that have a part in it.
+pub fn write(tx: &mut Tx, old: Option<&RouteRow>, new: Option<&RouteRow>) -> Result<()> {
+    let Some(row) = new.or(old).filter(|_| old != new) else { return Ok(()) };
+    match new {
+        Some(new) => tx.put(&ROUTES, &row.route.address(), new)?,
+        None => tx.delete(&ROUTES, &row.route.address())?,
+    }
+    for one in old.into_iter().chain(new) {
+        let others = [&one.route.move_to, &one.successor, &one.predecessor];
+        for name in others.into_iter().filter(|name| !name.is_empty()) {
+            tx.enqueue(backends::KIND, &scoped(&row.tenant, name))?;
+        }
+    }
+    certificates::wake_for(tx, &row.route)
+}
+
+/// What a workload got of its routes.
+#[derive(Default)]
+pub struct Reserved {
+    /// The addresses of those that it has.
+    pub held: BTreeSet<String>,
+    pub refusals: Vec<Error>,
+    /// It is to take one over.
+    pub is_waiting: bool,
+}
+
+/// Reserves the routes of a spec that is being applied. Its instances may still need those that it had before.
+pub fn admit(tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
+    let before = tx.by_index(&ROUTES, BY_WORKLOAD, &scoped(&spec.tenant, &spec.name))?;
+    let reserved = reserve(tx, spec, before.iter().map(|(_, row)| &row.route), false)?;
+    reserved.refusals.into_iter().next().map_or(Ok(()), Err)
+}
+
+/// Gives a workload those routes of its spec and of its `earlier` versions that it may have, and releases its others. It
+/// takes a route over only if it `is_ready`.
+pub fn reserve<'a>(
     tx: &mut Tx,
-    (tenant, name): (&str, &str),
-    spec: Option<&WorkloadSpec>,
-) -> Result<(Vec<RouteEntry>, Vec<Error>)> {
-    let held = tx.by_index(&ROUTES, BY_WORKLOAD, &scoped(tenant, name))?;
-    let mut held: BTreeMap<String, RouteRow> = held.into_iter().collect();
-    let (mut routes, mut refusals) = (Vec::new(), Vec::new());
-    for (spec, entry) in spec.iter().flat_map(|spec| spec.routes.iter().map(move |one| (spec, one)))
-    {
-        if let Some(refusal) = refusal(tx, spec, entry)? {
-            refusals.push(refusal);
-            continue;
+    spec: &WorkloadSpec,
+    earlier: impl Iterator<Item = &'a RouteEntry>,
+    is_ready: bool,
+) -> Result<Reserved> {
+    let mut wanted: BTreeMap<String, (RouteEntry, bool)> = BTreeMap::new();
+    let newest = routing::with_ports(spec).into_iter().map(|route| (route, false));
+    for (mut route, is_leaving) in earlier.map(|route| (route.clone(), true)).chain(newest) {
+        // Its certificate is renewed while any version is served over HTTPS.
+        if wanted.get(&route.address()).is_some_and(|(known, _)| known.has_tls()) {
+            route.tls = route.tls.filter(|is_on| *is_on);
         }
-        let mut route = entry.clone();
-        spec.port_of(entry).clone_into(&mut route.port);
-        let row = RouteRow { tenant: tenant.to_owned(), workload: name.to_owned(), route };
-        if held.remove(&entry.address()).as_ref() != Some(&row) {
-            tx.put(&ROUTES, &entry.address(), &row)?;
-            certificates::wake_for(tx, entry)?;
-        }
-        routes.push(row.route);
+        wanted.insert(route.address(), (route, is_leaving));
     }
-    for (address, row) in held {
-        tx.delete(&ROUTES, &address)?;
-        certificates::wake_for(tx, &row.route)?;
+    let mut reserved = Reserved::default();
+    for (address, (route, is_leaving)) in wanted {
+        let (tenant, workload) = (spec.tenant.clone(), spec.name.clone());
+        let mut new = RouteRow { tenant, workload, route, is_leaving, ..RouteRow::default() };
+        let old = match claim(tx, spec, &new.route)? {
+            Claim::Own(None) => None,
+            Claim::Own(Some(old)) => {
+                new.predecessor.clone_from(&old.predecessor);
+                if old.is_leaving == is_leaving {
+                    new.successor.clone_from(&old.successor);
+                }
+                Some(old)
+            }
+            _ if is_leaving => continue,
+            Claim::Moved => continue,
+            Claim::Awaited(old) if is_ready => {
+                new.predecessor.clone_from(&old.workload);
+                Some(old)
+            }
+            Claim::Awaited(old) => {
+                if old.is_leaving && old.successor.is_empty() {
+                    write(
+                        tx,
+                        Some(&old),
+                        Some(&RouteRow { successor: new.workload, ..old.clone() }),
+                    )?;
+                }
+                reserved.is_waiting = true;
+                continue;
+            }
+            Claim::Refused(error) => {
+                reserved.refusals.push(error);
+                continue;
+            }
+        };
+        write(tx, old.as_ref(), Some(&new))?;
+        reserved.held.insert(address);
     }
-    Ok((routes, refusals))
+    release(tx, &scoped(&spec.tenant, &spec.name), &reserved.held)?;
+    Ok(reserved)
+}
+
+/// Releases the routes of a workload, except those at the addresses in `kept`.
+pub fn release(tx: &mut Tx, workload: &str, kept: &BTreeSet<String>) -> Result<()> {
+    let mut rows = tx.by_index(&ROUTES, BY_WORKLOAD, workload)?;
+    rows.retain(|(address, _)| !kept.contains(address));
+    rows.iter().try_for_each(|(_, row)| write(tx, Some(row), None))
 }

@@ -44,6 +44,9 @@ pub const BACKENDS: Table<String, BackendRow> = Table::new(
 /// By the name that they are served for.
 pub const CERTIFICATES: Table<String, CertificateRow> = Table::new("ingress_certificates", &[]);
 
+/// The TXT records that may exist for each name's orders. They outlive the name's certificate.
+pub const CHALLENGES: Table<String, ChallengeRow> = Table::new("ingress_challenges", &[]);
+
 /// The newest report of each ingress node, by its id.
 pub const REPORTS: Table<String, Report> = Table::new("ingress_reports", &[]);
 
@@ -55,6 +58,7 @@ pub fn all() -> Vec<Declared> {
         ROUTES.declared(),
         BACKENDS.declared(),
         CERTIFICATES.declared(),
+        CHALLENGES.declared(),
         REPORTS.declared(),
     ]
 }
@@ -82,6 +86,56 @@ pub struct SettingsRow {
     pub acme_email: String,
     /// PEM certificates to trust for the directory in place of the system's.
     pub acme_ca: String,
+    /// The key id of the external account at the directory. The key is a secret.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub eab_id: String,
+    /// The host whose certificate a client without SNI gets.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub default_certificate: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub dns: Vec<DnsDomain>,
+}
+
+/// How DNS challenges are answered for a domain.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct DnsDomain {
+    /// The domain, which includes all names below it.
+    pub domain: String,
+    /// The DNS server that takes dynamic updates. Empty if there is a hook.
+    pub server: String,
+    /// The name of the server's TSIG key.
+    pub tsig_name: String,
+    /// The algorithm of that key.
+    pub tsig_algorithm: String,
+    /// The program in each replica's `dns-hooks` directory. Empty if there is a server.
+    pub hook: String,
+    /// How long a record needs to reach all name servers.
+    pub wait_seconds: u32,
+    /// Whether hosts use it too, and not only wildcards.
+    pub all_hosts: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChallengeRow {
+    pub records: Vec<TxtRecord>,
+}
+
+/// Times are logical milliseconds.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct TxtRecord {
+    /// The [`DnsDomain`] that creates and deletes it.
+    pub domain: String,
+    /// The URL of the order that needs it.
+    pub order: String,
+    pub value: String,
+    /// Absent until it is known to exist.
+    pub created_at_ms: Option<u64>,
+    /// Failed attempts to delete it.
+    pub failures: u32,
+    /// The time of the next one.
+    pub due_ms: u64,
 }
 
 impl Default for SettingsRow {
@@ -98,11 +152,21 @@ impl Default for SettingsRow {
             issuer: String::new(),
             acme_email: String::new(),
             acme_ca: String::new(),
+            eab_id: String::new(),
+            default_certificate: String::new(),
+            dns: Vec::new(),
         }
     }
 }
 
 impl SettingsRow {
+    /// The settings for a name's DNS challenges, unless it uses HTTP. The longest domain decides.
+    pub fn dns_for(&self, name: &str) -> Option<&DnsDomain> {
+        let mut domains = crate::owners::domains_of(name);
+        let nearest = domains.find_map(|domain| self.dns.iter().find(|dns| dns.domain == domain));
+        nearest.filter(|dns| dns.all_hosts || name.starts_with("*."))
+    }
+
     pub fn read(view: &View) -> Result<Self> {
         Ok(get(&SETTINGS, view, ONLY)?.unwrap_or_default())
     }
@@ -119,6 +183,9 @@ pub struct IssuerRow {
     pub thumbprint: String,
     /// The contact that the account has.
     pub email: String,
+    /// The external account that it is bound to.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub eab_id: String,
     /// The local CA's certificate as PEM.
     pub certificate: String,
 }
@@ -128,12 +195,21 @@ pub struct GrantRow {
     pub tenant: String,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteRow {
     pub tenant: String,
     pub workload: String,
     /// With the name of its port filled in.
     pub route: RouteEntry,
+    /// Only an earlier version of the workload has it, so another of the tenant may ask for it.
+    #[serde(default, rename = "isLeaving", skip_serializing_if = "std::ops::Not::not")]
+    pub is_leaving: bool,
+    /// The workload that may take it over, besides the one in `moveTo`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub successor: String,
+    /// The workload that it was taken over from.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub predecessor: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -144,6 +220,12 @@ pub struct BackendRow {
     /// Whether a route of its spec could not be reserved.
     #[serde(default, rename = "isIncomplete")]
     pub is_incomplete: bool,
+    /// The names of the candidates that all routers have reached. Absent in a row of 0.3.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reached: Option<BTreeSet<String>>,
+    /// The ports of the newest spec's routes when it was written.
+    #[serde(default, rename = "routedPorts", skip_serializing_if = "BTreeSet::is_empty")]
+    pub routed_ports: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -157,9 +239,17 @@ pub struct CertificateRow {
     pub order: Option<OrderRow>,
     /// Why the last attempt failed.
     pub failure: Option<Failure>,
+    /// A user has removed this uploaded certificate. It is served until no route needs it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub retiring: bool,
 }
 
 impl CertificateRow {
+    /// Whether it was uploaded, and no automatic certificate may replace it.
+    pub fn is_pinned(&self) -> bool {
+        self.is_uploaded() && !self.retiring
+    }
+
     pub fn is_uploaded(&self) -> bool {
         self.issued.as_ref().is_some_and(|issued| issued.issuer == UPLOADED)
     }

@@ -5,8 +5,12 @@ use palisade_state::View;
 use palisade_workloads::{routing::RouteStatus, spec::RouteEntry};
 
 use crate::{
+    backends::to_route,
     certificates, members,
-    records::{BACKENDS, CERTIFICATES, CertificateRow, SettingsRow, get, scoped, wildcard_of},
+    reach::Routers,
+    records::{
+        BACKENDS, BackendRow, CERTIFICATES, CertificateRow, SettingsRow, get, scoped, wildcard_of,
+    },
 };
 
 /// Unix milliseconds in RFC 3339, to the second.
@@ -19,6 +23,8 @@ pub fn time(ms: u64) -> String {
 pub fn issuer_name(issuer: &str) -> &str {
     issuer.strip_prefix("https://").and_then(|rest| rest.split('/').next()).unwrap_or(issuer)
 }
+
+const RETIRING: &str = "the uploaded certificate is served until it has a successor";
 
 /// What is wrong with the certificate of a name, or what it waits for. Empty if nothing.
 pub fn certificate_problem(
@@ -34,17 +40,19 @@ pub fn certificate_problem(
             let what = match issued {
                 None => "it has no certificate",
                 Some(_) if has_expired => "its certificate has expired",
+                Some(_) if row.retiring => RETIRING,
                 Some(_) => "its certificate was not renewed",
             };
             format!("{what}: {}; next attempt at {}", failure.message, time(failure.retry_wall_ms))
         }
         (None, Some(_)) if has_expired => format!("its certificate has expired; {upload}"),
+        (None, Some(_)) if row.retiring => RETIRING.to_owned(),
         (None, Some(_)) => String::new(),
         (None, None) if certificates::issuer_for(settings, name).is_some() => {
             "its certificate is being ordered".to_owned()
         }
         (None, None) if name.starts_with("*.") => {
-            format!("a wildcard certificate cannot be ordered; {upload}")
+            format!("it has no wildcard certificate; {upload}, or see `palisade ingress set-dns`")
         }
         (None, None) => format!(
             "it has no certificate; {upload}, or run `palisade ingress enable --acme-email ADDRESS`"
@@ -54,14 +62,16 @@ pub fn certificate_problem(
 
 /// Describes routes in one view.
 pub struct Reader<'a> {
+    cx: &'a Context,
     view: &'a View,
     settings: SettingsRow,
+    routers: Routers,
     /// What keeps all routes from being served.
     blocker: &'static str,
 }
 
 impl<'a> Reader<'a> {
-    pub fn new(cx: &Context, view: &'a View) -> Result<Self> {
+    pub fn new(cx: &'a Context, view: &'a View) -> Result<Self> {
         let settings = SettingsRow::read(view)?;
         let blocker = if !settings.enabled {
             "the ingress is off; an admin turns it on with `palisade ingress enable`"
@@ -70,7 +80,7 @@ impl<'a> Reader<'a> {
         } else {
             ""
         };
-        Ok(Self { view, settings, blocker })
+        Ok(Self { cx, view, settings, routers: Routers::read(cx, view)?, blocker })
     }
 
     pub fn url(&self, route: &RouteEntry) -> String {
@@ -89,26 +99,60 @@ impl<'a> Reader<'a> {
         match wildcard_of(host).filter(|_| own.issued.is_none()) {
             Some(wildcard) => {
                 let shared = get(&CERTIFICATES, self.view, &wildcard)?;
-                Ok(shared
-                    .filter(|row| row.issued.is_some() && own.failure.is_none())
-                    .unwrap_or(own))
+                Ok(match shared.filter(|row| row.issued.is_some()) {
+                    Some(row) => CertificateRow { failure: own.failure.or(row.failure), ..row },
+                    None => own,
+                })
             }
             None => Ok(own),
         }
     }
 
-    pub fn route(
+    /// Counts the targets of all versions of a route, and returns what is wrong with them.
+    fn count_targets(
         &self,
-        tenant: &str,
-        workload: &str,
-        route: &RouteEntry,
-        port: &str,
-    ) -> Result<RouteStatus> {
+        (key, row): (&str, &BackendRow),
+        entry: &RouteEntry,
+        status: &mut RouteStatus,
+    ) -> Vec<String> {
+        let (mut wanted, mut outdated) = (to_route(entry), 0);
+        for route in &row.backend.routes {
+            if (&route.host, &route.path, route.tcp) == (&wanted.host, &wanted.path, wanted.tcp) {
+                wanted.port.clone_from(&route.port);
+                let count = row
+                    .backend
+                    .targets
+                    .iter()
+                    .filter(|one| one.ports.contains_key(&route.port))
+                    .count();
+                status.targets += count;
+                outdated += if *route == wanted { 0 } else { count };
+            }
+        }
+        let (failures, mut problems) = (self.routers.failures(key, row), Vec::new());
+        if let Some((node, failure)) = failures.values().flatten().next() {
+            let which = match failures.len() {
+                1 => "an instance".to_owned(),
+                count => format!("one of {count} unreachable instances"),
+            };
+            problems.push(format!(
+                "the ingress on {node} cannot connect to {which} at {}",
+                failure.reason
+            ));
+        }
+        if outdated > 0 {
+            let all = status.targets;
+            problems.push(format!("{outdated} of {all} targets keep an earlier version's settings until they are updated"));
+        }
+        problems
+    }
+
+    pub fn route(&self, tenant: &str, workload: &str, route: &RouteEntry) -> Result<RouteStatus> {
         let mut status = RouteStatus::default();
         status.url = self.url(route);
         let backend = get(&BACKENDS, self.view, &scoped(tenant, workload))?.unwrap_or_default();
-        let targets = backend.backend.targets.iter();
-        status.targets = targets.filter(|target| target.ports.contains_key(port)).count();
+        let troubles =
+            self.count_targets((&scoped(tenant, workload), &backend), route, &mut status);
         let mut problems = vec![self.blocker.to_owned()];
         if route.has_tls() {
             let (host, wall_ms) = (route.host(), self.view.clock().wall_ms);
@@ -121,9 +165,11 @@ impl<'a> Reader<'a> {
                 status.expires_at = Some(time(issued.not_after_ms));
             }
         }
-        if status.targets == 0 {
+        problems.extend(crate::rules::problems(self.cx, self.view, tenant, route)?);
+        if status.targets == 0 && route.redirect.is_none() {
             problems.push("it has no healthy instance".to_owned());
         }
+        problems.extend(troubles);
         problems.retain(|problem| !problem.is_empty());
         status.problem = problems.join("; ");
         Ok(status)

@@ -13,6 +13,7 @@ use crate::{
         moves::{Budget, Next, anchor},
         trial,
     },
+    reach::{self, Doubt},
     records::{INSTANCES, InstanceRow, RECONCILE_KIND, Rows, WORKLOADS, WorkloadRow},
     relocation::Group,
     snapshot::Snapshot,
@@ -48,6 +49,9 @@ fn trouble(
         let why = status::sentence(&cluster.misfits(new)?);
         let why = [why, new.seen.message.clone()].into_iter().find(|why| !why.is_empty());
         return Ok(why.map(Blocker::Capacity));
+    }
+    if let Some((Doubt::Absent | Doubt::Failed, why)) = reach::doubt(cluster, workload, new)? {
+        return Ok(Some(Blocker::Unhealthy(why)));
     }
     let is_starting = matches!(new.seen.phase, InstancePhase::Pending | InstancePhase::Starting);
     let is_late = trial::overdue_at(workload, new) <= cluster.view.clock().now_ms;

@@ -210,7 +210,8 @@ fn spec_of(view: &View, workload: &WorkloadRow, version: u64) -> Result<Workload
         return Ok(newest);
     }
     let Some(old) = versions::get(view, &workload.id, version)? else { return Ok(newest) };
-    let WorkloadSpec { networks, routes, contributes, .. } = newest;
+    let WorkloadSpec { networks, contributes, .. } = newest;
+    let routes = crate::routing::routes_source(view, workload, version)?.1.routes;
     Ok(WorkloadSpec { networks, routes, contributes, ..old.spec })
 }
 

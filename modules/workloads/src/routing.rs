@@ -11,11 +11,12 @@ use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+pub use crate::reach::Reachability;
 use crate::{
     cache::Cache,
     network::{self, Attached},
     records::{BY_NAME, InstanceRow, RECONCILE_KIND, WORKLOADS, WorkloadRow},
-    spec::WorkloadSpec,
+    spec::{RouteEntry, WorkloadSpec},
     versions,
 };
 
@@ -39,6 +40,11 @@ pub trait Routing: Send + Sync {
     /// Whether a node is an ingress node.
     fn is_ingress(&self, view: &View, node: &Node) -> Result<bool>;
 
+    /// The address on which an ingress node listens, and its ports for HTTP and HTTPS. An empty address means all.
+    fn listener(&self, _view: &View, _node: &Node) -> Result<Option<(String, [u16; 2])>> {
+        Ok(None)
+    }
+
     /// The ingress nodes that may be sending requests.
     fn active_nodes(&self, cx: &Context, view: &View) -> Result<Vec<Node>>;
 
@@ -53,6 +59,31 @@ pub trait Routing: Send + Sync {
 
     /// The state of each route of a spec.
     fn status(&self, cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<Vec<RouteStatus>>;
+
+    /// Which instances of a workload the ingress nodes can connect to. Nothing if none of them serves.
+    fn reachability(
+        &self,
+        _: &Context,
+        _: &View,
+        _: &WorkloadSpec,
+    ) -> Result<Option<Reachability>> {
+        Ok(None)
+    }
+
+    /// Whether a workload has the route with this [address](RouteEntry::address).
+    fn holds(&self, _: &mut Tx, _: &WorkloadSpec, _address: &str) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// Lets the workload named `_to` take over a route, if this workload has it.
+    fn offer(&self, _: &mut Tx, _: &WorkloadSpec, _address: &str, _to: &str) -> Result<()> {
+        Ok(())
+    }
+
+    /// Whether an instance of a workload that gets no new requests still has some.
+    fn is_draining(&self, _: &Context, _: &View, _: &WorkloadSpec) -> Result<bool> {
+        Ok(false)
+    }
 }
 
 /// The state of a route.
@@ -82,6 +113,10 @@ pub struct RoutedWorkload {
     pub targets: Vec<RoutedInstance>,
     /// The instances that wait for their requests to end before they stop.
     pub draining: Vec<InstanceId>,
+    /// The routes of the newest version, and of the earlier ones that run or may run again. Each names its port.
+    pub routes: BTreeMap<u64, Vec<RouteEntry>>,
+    /// Whether all instances that should run are healthy.
+    pub is_healthy: bool,
 }
 
 /// An instance that should get requests.
@@ -94,10 +129,16 @@ pub struct RoutedInstance {
     pub node: NodeId,
     /// Its address on the cluster network. Absent if it is reached at its node's address.
     pub address: Option<Ipv4Addr>,
-    /// Its ports at that address, under the names that the newest spec's routes use.
+    /// Its ports at that address, by name.
     pub ports: BTreeMap<String, u16>,
     /// It is a canary that has not been promoted.
     pub is_canary: bool,
+    /// Its key in [`RoutedWorkload::routes`].
+    pub version: u64,
+    /// Its key in a [`Reachability`], which changes when it is started again. It begins with its id and a slash.
+    pub run: String,
+    /// It is about to take the place of another instance.
+    pub is_successor: bool,
 }
 
 fn find(view: &View, tenant: &str, name: &str) -> Result<Option<WorkloadRow>> {
@@ -118,32 +159,30 @@ pub fn routed(
     let Some(workload) = find(view, tenant, name)? else { return Ok(None) };
     let rows = Cache::of(cx).of_workload(view, &workload.id)?;
     let rollout = versions::rollout(view, &workload)?;
-    let has_canaries = rollout.is_some_and(|rollout| !rollout.complete && !rollout.promoted);
+    let open = rollout.filter(|rollout| !rollout.complete);
+    let has_canaries = open.as_ref().is_some_and(|rollout| !rollout.promoted);
+    let running = rows.values().filter(|row| row.state.is_assigned()).map(|row| row.version);
+    let mut specs = BTreeMap::new();
+    for version in running.chain(open.and_then(|one| one.fallback)).chain([workload.version]) {
+        if let Entry::Vacant(new) = specs.entry(version) {
+            new.insert(routes_source(view, &workload, version)?);
+        }
+    }
     // An instance usually outlives its agent's connection, so it is better than none.
-    let has_reachable = rows.values().any(|row| row.is_serving());
+    let has_reachable = rows.values().any(|row| row.is_serving() && !row.is_successor());
     let is_target = |row: &&InstanceRow| {
         workload.is_up() && row.is_ready() && !(row.unreachable && has_reachable)
     };
-    let (mut targets, mut renamed, mut attached) =
-        (Vec::new(), BTreeMap::new(), Attached::default());
+    let (mut targets, mut attached) = (Vec::new(), Attached::default());
     for row in rows.values().filter(is_target) {
-        let Some(place) = &row.place else { continue };
-        let renamed = match renamed.entry(row.version) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(renamed_ports(view, &workload, row.version)?),
+        let Some((place, (version, spec))) = row.place.as_ref().zip(specs.get(&row.version)) else {
+            continue;
         };
-        let with_new_names = |mut ports: BTreeMap<String, u16>, own: &BTreeMap<String, u16>| {
-            for (new, old) in renamed.iter().filter(|(new, _)| !own.contains_key(new)) {
-                ports.extend(own.get(old).map(|number| (new.clone(), *number)));
-            }
-            ports
-        };
-        let on_node = with_new_names(workload.spec.advertised_ports(&place.ports), &place.ports);
-        let inside =
-            attached.ports(view, &workload, row)?.map(|own| with_new_names(own.clone(), &own));
+        let on_node = spec.advertised_ports(&place.ports);
+        let inside = attached.ports(view, &workload, row)?;
         // A port with `fromImage` is known only by its number on the node.
         let needs_node = |inside: &BTreeMap<String, u16>| {
-            let mut routed = workload.spec.routes.iter().map(|route| workload.spec.port_of(route));
+            let mut routed = spec.routes.iter().map(|route| spec.port_of(route));
             routed.any(|name| on_node.contains_key(name) && !inside.contains_key(name))
         };
         let (address, ports) = match inside.filter(|inside| !needs_node(inside)) {
@@ -153,42 +192,55 @@ pub fn routed(
             },
             None => (None, on_node),
         };
-        let is_canary = has_canaries && workload.is_current(row);
         targets.push(RoutedInstance {
             id: row.id.clone(),
             node: place.node.clone(),
             address,
             ports,
-            is_canary,
+            is_canary: has_canaries && workload.is_current(row),
+            version: *version,
+            run: row.run(),
+            is_successor: row.is_successor(),
         });
     }
     let is_draining = |row: &&InstanceRow| {
         row.state.delay_ends_ms().is_some() || row.state == State::Stopping(Stop::Unlisted)
     };
     let draining = rows.values().filter(is_draining).map(|row| row.id.clone()).collect();
-    Ok(Some(RoutedWorkload { spec: workload.spec, targets, draining }))
+    let routes = specs.values().map(|(version, spec)| (*version, with_ports(spec))).collect();
+    let wanted = rows.values().filter(|row| row.is_counted() && !row.ops.stopped).count();
+    let is_healthy = targets.len() >= wanted.max(1);
+    Ok(Some(RoutedWorkload { spec: workload.spec, targets, draining, routes, is_healthy }))
 }
 
-/// For the only port, or for each route that an older version had too: its port now, and its port then.
-fn renamed_ports(
+/// The routes of a spec, each with the name of its port.
+#[must_use]
+pub fn with_ports(spec: &WorkloadSpec) -> Vec<RouteEntry> {
+    let named = |route| RouteEntry { port: spec.port_of(route).to_owned(), ..route.clone() };
+    spec.routes.iter().map(named).collect()
+}
+
+/// The version whose routes lead to the instances of `version`: the last one that runs the same process.
+pub(crate) fn routes_source(
     view: &View,
     workload: &WorkloadRow,
     version: u64,
-) -> Result<Vec<(String, String)>> {
-    let Some(old) = versions::get(view, &workload.id, version)? else { return Ok(Vec::new()) };
-    let (new, old) = (&workload.spec, old.spec);
-    if let ([now], [then]) = (new.ports.as_slice(), old.ports.as_slice()) {
-        return Ok(vec![(now.name.clone(), then.name.clone())]);
+) -> Result<(u64, WorkloadSpec)> {
+    let newest = workload.template_version;
+    let own = if version < newest { versions::get(view, &workload.id, version)? } else { None };
+    let Some(own) = own.filter(|own| !own.spec.same_but_for_size(&workload.spec)) else {
+        return Ok((newest, workload.spec.clone()));
+    };
+    for later in (version + 1..newest).rev() {
+        let found = versions::get(view, &workload.id, later)?;
+        if let Some(found) = found.filter(|found| found.spec.same_but_for_size(&own.spec)) {
+            return Ok((later, found.spec));
+        }
     }
-    let before: BTreeMap<_, _> =
-        old.routes.iter().map(|route| (route.address(), old.port_of(route))).collect();
-    let pairs = new.routes.iter().filter_map(|route| {
-        Some((new.port_of(route).to_owned(), (*before.get(&route.address())?).to_owned()))
-    });
-    Ok(pairs.collect())
+    Ok((version, own.spec))
 }
 
-/// Wakes a workload, because the ingress has drained some of its instances.
+/// Wakes a workload, because the ingress has drained or reached some of its instances, or cannot reach them.
 ///
 /// # Errors
 /// A record cannot be read or written.

@@ -28,7 +28,7 @@ use crate::{
     plan::{Cluster, JobEnd, slots::Slots},
     records::{InstanceRow, Rows, WorkloadRow},
     relocation::Group,
-    routing,
+    routing::{self, Reachability, Routing},
     spec::WorkloadSpec,
     versions,
 };
@@ -54,6 +54,7 @@ pub(crate) struct Snapshot<'a> {
     nodes: Memo<String, Option<Rc<Node>>>,
     versions: Memo<(WorkloadId, u64), Option<Rc<WorkloadSpec>>>,
     jobs: Memo<String, Option<JobEnd>>,
+    reached: Memo<WorkloadId, Option<Rc<Reachability>>>,
     /// By pool and second of disconnection.
     outages: Memo<(String, Option<u64>), bool>,
 }
@@ -61,8 +62,8 @@ pub(crate) struct Snapshot<'a> {
 impl<'a> Snapshot<'a> {
     pub fn new(cx: &'a Context, view: &View) -> Self {
         let (cache, specs) = (Cache::of(cx), NodeSpecs::new(view));
-        let (nodes, versions, jobs, outages) = Default::default();
-        Self { cx, view: view.clone(), cache, specs, nodes, versions, jobs, outages }
+        let (nodes, versions, jobs, reached, outages) = Default::default();
+        Self { cx, view: view.clone(), cache, specs, nodes, versions, jobs, reached, outages }
     }
 
     /// The workload with its number of nodes filled in, if it has `mode: perNode`.
@@ -111,6 +112,13 @@ impl Cluster for Snapshot<'_> {
 
     fn is_drained(&self, workload: &WorkloadRow, id: &InstanceId) -> Result<bool> {
         routing::is_drained(self.cx, &self.view, &workload.spec, id)
+    }
+
+    fn reachability(&self, workload: &WorkloadRow) -> Result<Option<Rc<Reachability>>> {
+        remembered(&self.reached, workload.id.clone(), || {
+            let Some(routing) = self.cx.optional_service::<dyn Routing>() else { return Ok(None) };
+            Ok(routing.reachability(self.cx, &self.view, &workload.spec)?.map(Rc::new))
+        })
     }
 
     fn version(&self, workload: &WorkloadRow, version: u64) -> Result<Option<Rc<WorkloadSpec>>> {

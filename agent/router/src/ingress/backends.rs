@@ -11,11 +11,12 @@ use std::{
 use palisade_plan::ingress::Backend;
 
 use super::{
-    Entries,
+    Entries, Shared,
     balance::{Balancer, Instance, Workload},
     metrics::Stats,
     pool::Endpoint,
-    status::Status,
+    probe::Probe,
+    rules::Compiler,
     table::Route,
     with_removals,
 };
@@ -25,6 +26,7 @@ use super::{
 pub(super) struct Version {
     pub(super) routes: Vec<Arc<Route>>,
     pub(super) draining: Vec<Arc<Instance>>,
+    probes: BTreeMap<String, Arc<Probe>>,
 }
 
 /// A backend before and after an update. One that does not exist has an empty version.
@@ -56,7 +58,7 @@ impl Backends {
         &mut self,
         backends: Entries<'_, Backend>,
         reset: bool,
-        status: &Status,
+        shared: &Shared,
     ) -> Vec<Change> {
         let backends = with_removals(backends, self.current.keys().filter(|_| reset));
         if self.instances.len() >= self.prune_at {
@@ -70,10 +72,15 @@ impl Backends {
             };
             let workload = old.routes.first().map(|route| route.workload.clone());
             let workload = workload.unwrap_or_else(|| {
-                let (name, status) = (name.clone(), status.clone());
+                let (name, status) = (name.clone(), shared.status.clone());
                 Arc::new(Workload { name, open: AtomicUsize::new(0), status })
             });
-            let new = self.build(&workload, backend, &old);
+            let mut new = self.build(&workload, backend, &old);
+            for (name, candidate) in &backend.candidates {
+                let start = || Arc::new(Probe::start(&workload, name, candidate, &shared.limits));
+                new.probes
+                    .insert(name.clone(), old.probes.get(name).cloned().unwrap_or_else(start));
+            }
             self.current.insert(name.clone(), new.clone());
             Change { name, old, new }
         };
@@ -83,15 +90,16 @@ impl Backends {
     fn build(&mut self, workload: &Arc<Workload>, backend: &Backend, old: &Version) -> Version {
         let (mut endpoints, mut stats) = (BTreeMap::new(), BTreeMap::new());
         let mut ports = BTreeSet::new();
-        for route in &old.routes {
+        for route in old.routes.iter().flat_map(Route::versions) {
             stats.insert(route.stats.route.as_str(), &route.stats);
             if ports.insert(&route.spec.port) {
                 let each = route.balancer.endpoints();
-                endpoints.extend(each.map(|it| ((&it.instance.id, &it.address, it.port), it)));
+                endpoints
+                    .extend(each.map(|it| ((&it.instance.id, &it.address, it.port), it.clone())));
             }
         }
-        let mut balancers = BTreeMap::new();
-        let mut routes = Vec::with_capacity(backend.routes.len());
+        let (mut balancers, compiler) = (BTreeMap::new(), Compiler::new(backend));
+        let mut routes: Vec<Arc<Route>> = Vec::with_capacity(backend.routes.len());
         for spec in &backend.routes {
             let balancer = balancers.entry(&spec.port).or_insert_with(|| {
                 let weighted = backend.targets.iter().filter_map(|target| {
@@ -100,11 +108,10 @@ impl Backends {
                     if backend.draining.contains(id) {
                         return None;
                     }
-                    let endpoint = match endpoints.get(&(id, address, port)) {
-                        Some(kept) => Arc::clone(kept),
-                        None => Arc::new(Endpoint::new(self.instance(workload, id), address, port)),
-                    };
-                    Some((target.weight, endpoint))
+                    let endpoint = endpoints.entry((id, address, port)).or_insert_with(|| {
+                        Arc::new(Endpoint::new(self.instance(workload, id), address, port))
+                    });
+                    Some((target.weight, endpoint.clone()))
                 });
                 Arc::new(Balancer::new(weighted.collect()))
             });
@@ -112,20 +119,26 @@ impl Backends {
                 0 => format!("{}{}", spec.host, spec.path.trim_end_matches('/')),
                 port => format!("tcp:{port}"),
             };
-            let stats = match stats.get(label.as_str()) {
-                Some(kept) => Arc::clone(kept),
-                None => Arc::new(Stats::new(&workload.name, label)),
-            };
+            // The last version of a route stands for all in the table.
+            let earlier =
+                routes.iter().position(|it| it.stats.route == label).map(|at| routes.remove(at));
+            let stats =
+                match earlier.as_ref().map(|it| &it.stats).or(stats.get(label.as_str()).copied()) {
+                    Some(kept) => Arc::clone(kept),
+                    None => Arc::new(Stats::new(&workload.name, label)),
+                };
             routes.push(Arc::new(Route {
                 spec: spec.clone(),
+                rules: compiler.compile(&spec.rules),
                 workload: workload.clone(),
                 balancer: balancer.clone(),
                 stats,
+                others: earlier.iter().flat_map(Route::versions).cloned().collect(),
                 replaced: AtomicBool::new(false),
             }));
         }
         let draining = backend.draining.iter().map(|id| self.instance(workload, id)).collect();
-        Version { routes, draining }
+        Version { routes, draining, probes: BTreeMap::new() }
     }
 
     fn instance(&mut self, workload: &Arc<Workload>, id: &str) -> Arc<Instance> {

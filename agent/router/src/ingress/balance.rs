@@ -8,7 +8,7 @@ use std::sync::{
     },
 };
 
-use super::{pool::Endpoint, status::Status};
+use super::{pool::Endpoint, rules::sticky, status::Status};
 
 /// A backend. It lasts across updates.
 pub(super) struct Workload {
@@ -38,7 +38,7 @@ impl Instance {
 pub(super) struct Lease(pub(super) Arc<Endpoint>);
 
 impl Lease {
-    fn new(endpoint: &Arc<Endpoint>) -> Self {
+    pub(super) fn new(endpoint: &Arc<Endpoint>) -> Self {
         endpoint.instance.open.fetch_add(1, SeqCst);
         endpoint.instance.requests.fetch_add(1, Relaxed);
         endpoint.instance.workload.open.fetch_add(1, Relaxed);
@@ -63,6 +63,8 @@ impl Drop for Lease {
 pub(super) struct Balancer {
     /// Each target, with the end of its range.
     targets: Vec<(u64, Arc<Endpoint>)>,
+    /// The weight of one position.
+    unit: u64,
     stride: u64,
     turn: AtomicU64,
 }
@@ -79,11 +81,24 @@ impl Balancer {
         }
         // Near the golden ratio, successive positions are far apart.
         let stride = (total * 5 / 8..total).find(|stride| gcd(*stride, total) == 1).unwrap_or(1);
-        Self { targets, stride, turn: AtomicU64::new(0) }
+        Self { targets, unit, stride, turn: AtomicU64::new(0) }
     }
 
     pub(super) fn endpoints(&self) -> impl Iterator<Item = &Arc<Endpoint>> {
         self.targets.iter().map(|(_, endpoint)| endpoint)
+    }
+
+    /// The sum of the weights of the targets that are not avoided.
+    pub(super) fn usable_weight(&self) -> u64 {
+        let starts = std::iter::once(0).chain(self.targets.iter().map(|(end, _)| *end));
+        let usable = self.targets.iter().zip(starts).filter(|((_, it), _)| it.is_usable());
+        usable.map(|((end, _), start)| (end - start) * self.unit).sum()
+    }
+
+    /// The usable target that a client with this sticky cookie prefers.
+    pub(super) fn preferred(&self, pin: u64, failed: &[Arc<Endpoint>]) -> Option<&Arc<Endpoint>> {
+        let untried = self.endpoints().filter(|it| !failed.iter().any(|one| Arc::ptr_eq(one, it)));
+        untried.filter(|it| it.is_usable()).min_by_key(|it| sticky::rank(pin, it.pin))
     }
 
     /// Picks a target that is not in `failed`. An avoided one is picked only if there is no other.
@@ -102,7 +117,7 @@ impl Balancer {
         // Drawing again spreads an avoided target's share over all others, not just its neighbour.
         let draws = std::iter::once(first).chain(std::iter::repeat_with(draw).take(3));
         let mut all = first..first + self.targets.len();
-        let usable = draws.chain(all.clone()).filter_map(untried).find(|it| it.claim_turn());
+        let usable = draws.chain(all.clone()).filter_map(untried).find(|it| it.is_usable());
         usable.or_else(|| all.find_map(untried)).map(Lease::new)
     }
 }

@@ -12,9 +12,10 @@ use super::{
     balance::Lease,
     connection::Accepted,
     headers,
-    pool::{Connection, Failure},
+    pool::{Connection, Failure, TlsName},
     record::{Entry, Record},
     reply::{Content, Download, Refusal},
+    rules::NOT_ALLOWED,
     table::Route,
     upload::{Outgoing, Upload},
 };
@@ -24,6 +25,8 @@ const ATTEMPTS: usize = 5;
 
 const TIMED_OUT: Refusal =
     Refusal::new(StatusCode::GATEWAY_TIMEOUT, "the instance's node stopped responding");
+const NOT_TLS: Refusal =
+    Refusal::new(StatusCode::BAD_GATEWAY, "the TLS handshake with the instance failed");
 const NOT_HTTP2: Refusal =
     Refusal::new(StatusCode::BAD_GATEWAY, "the instance did not send a valid HTTP/2 response");
 
@@ -35,6 +38,9 @@ pub(super) struct Outbound {
     pub(super) headers: HeaderMap,
     pub(super) body: Upload,
     pub(super) http2: bool,
+    pub(super) tls: TlsName,
+    /// From its sticky cookie.
+    pub(super) pin: Option<u64>,
     /// The client's side, if it asks for another protocol.
     pub(super) upgrade: Option<OnUpgrade>,
 }
@@ -54,25 +60,42 @@ impl Outbound {
         let (mut failed, mut refusal) = (vec![], Refusal::UNREACHABLE);
         for attempt in 0..ATTEMPTS {
             let Some(body) = self.body.rewind() else { break };
-            let picked =
-                shared.table.read().pick(&self.route, &failed, limits.requests_per_workload);
+            let picked = shared.table.read().pick(
+                &self.route,
+                self.pin,
+                &failed,
+                limits.requests_per_workload,
+            );
             let lease = picked.map_err(|none| if attempt == 0 { none } else { refusal })?;
             let pooled = match self.http2 {
                 // Where one pooled connection was closed, the others may be too.
                 _ if refusal != Refusal::UNREACHABLE => None,
-                true => lease.0.reuse_http2(),
-                false => lease.0.reuse_http1(age),
+                true => lease.0.reuse_http2(&self.tls),
+                false => lease.0.reuse_http1(age, &self.tls),
             };
             let reused = pooled.is_some();
             let connection = match pooled {
                 Some(connection) => Ok(connection),
-                None => Box::pin(lease.0.connect(self.http2, limits)).await,
+                None => Box::pin(lease.0.connect(self.http2, &self.tls, limits)).await,
             };
+            if connection.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidData) {
+                refusal = NOT_TLS;
+            }
             let Ok(mut connection) = connection else {
                 failed.push(lease.0.clone());
                 continue;
             };
-            let Failure { error, unsent } = match connection.send(self.request(body)).await {
+            let may_leave =
+                || repeatable && self.method.is_safe() && self.route.balancer.usable_weight() > 0;
+            let sent = tokio::select! {
+                biased;
+                sent = connection.send(self.request(body)) => sent,
+                () = lease.0.vanished(limits, may_leave) => {
+                    failed.push(lease.0.clone());
+                    continue;
+                }
+            };
+            let Failure { error, unsent } = match sent {
                 Ok(response) => return Ok(Exchange { response, connection, lease }),
                 Err(failure) => failure,
             };
@@ -150,14 +173,18 @@ pub(super) async fn tcp(accepted: Accepted, port: u16) {
     let Accepted { shared, socket, peer, permit: _permit } = accepted;
     let (route, logged) = {
         let table = shared.table.read();
-        (table.tcp_route(port).cloned(), table.options.access_log)
+        (table.tcp_route(port).map(|it| it.choose(|_| ())), table.options.access_log)
     };
     let Some(route) = route else { return };
     let mut record = Record::new(route.stats.clone(), None);
     record.entry = logged.then(|| Entry::tcp(&shared, peer));
     let mut failed = vec![];
     let refusal = loop {
-        let picked = shared.table.read().pick(&route, &failed, shared.limits.requests_per_workload);
+        if route.rules.as_ref().is_some_and(|rules| !rules.allows(Some(peer))) {
+            break NOT_ALLOWED;
+        }
+        let picked =
+            shared.table.read().pick(&route, None, &failed, shared.limits.requests_per_workload);
         let lease = match picked {
             Ok(lease) => lease,
             Err(refusal) => break refusal,

@@ -45,13 +45,19 @@ pub(super) struct Limits {
     /// See [`Pace`].
     pub(super) slow: Duration,
     pub(super) connect: Duration,
-    /// How long a target gets no requests after a failed connection.
+    /// How often a target that is avoided is tested.
     pub(super) avoid: Duration,
+    /// How often a target is tested while a request waits for its response.
+    pub(super) suspect: Duration,
+    /// How long connections to a target must fail before that is reported.
+    pub(super) report_failure: Duration,
     /// How long an unused connection to an instance is kept.
     pub(super) pooled: Duration,
     /// A request that cannot be repeated uses no connection that was idle for longer: the instance may be closing it.
     pub(super) pooled_unrepeatable: Duration,
     pub(super) bind_retry: Duration,
+    /// For the response of an authentication service.
+    pub(super) forward_auth: Duration,
 }
 
 impl Default for Limits {
@@ -69,10 +75,13 @@ impl Default for Limits {
             park: Duration::from_millis(100),
             slow: Duration::from_secs(60),
             connect: Duration::from_secs(2),
-            avoid: Duration::from_secs(10),
+            avoid: Duration::from_secs(1),
+            suspect: Duration::from_secs(1),
+            report_failure: Duration::from_secs(2),
             pooled: Duration::from_secs(30),
             pooled_unrepeatable: Duration::from_secs(1),
             bind_retry: Duration::from_secs(1),
+            forward_auth: Duration::from_secs(30),
         }
     }
 }

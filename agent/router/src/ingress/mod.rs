@@ -3,26 +3,32 @@
 //! A connection goes from `listen` to `connection`, which hands each request to `request`. That finds the route in the
 //! `table`, and `forward` sends the request over a connection from the `pool` of an instance that `balance` picked.
 
+mod backend_tls;
 mod backends;
 mod balance;
 mod client;
 mod connection;
+mod escape;
 mod forward;
+mod frames;
 mod headers;
 mod limits;
 mod listen;
 mod metrics;
 mod path;
 mod pool;
+mod probe;
 mod record;
 mod reply;
 mod request;
+mod rules;
 mod status;
 mod table;
 #[cfg(test)]
 mod tests;
 mod tls;
 mod upload;
+mod versions;
 
 use std::{
     collections::BTreeMap,
@@ -60,6 +66,7 @@ struct Shared {
     status: Status,
     /// Counts the requests that match no route.
     unrouted: Arc<Stats>,
+    verifier: rules::Verifier,
     access_log: Arc<dyn Fn(&str) + Send + Sync>,
 }
 
@@ -92,6 +99,7 @@ impl Ingress {
             admission: Arc::new(Admission::new(&limits)),
             status: Status::default(),
             unrouted: Arc::default(),
+            verifier: rules::Verifier::default(),
             limits,
             table,
             access_log,
@@ -128,7 +136,7 @@ impl Ingress {
         let Shared { table, status, .. } = &*self.shared;
         let mut control = lock(&self.control);
         let certificates = control.certificates.load(certificates, reset);
-        let changes = control.backends.replace(backends, reset, status);
+        let changes = control.backends.replace(backends, reset, &self.shared);
         {
             let mut table = table.write();
             table.set_certificates(certificates);

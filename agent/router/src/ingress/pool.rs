@@ -17,15 +17,19 @@ use hyper::{
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::{
+    io::{AsyncRead, AsyncWrite},
     net::TcpStream,
     task::AbortHandle,
     time::{Instant, timeout},
 };
 
 use super::{
+    backend_tls,
     balance::Instance,
     limits::{self, BUFFER_BYTES, Limits},
     lock,
+    probe::{self, Probe},
+    rules::sticky,
     upload::Outgoing,
 };
 
@@ -43,6 +47,8 @@ pub(super) struct Endpoint {
     pub(super) instance: Arc<Instance>,
     pub(super) address: String,
     pub(super) port: u16,
+    /// What a sticky cookie calls its instance.
+    pub(super) pin: u64,
     /// Whether `Pool::avoided` is set. It spares the usual request the lock.
     failing: AtomicBool,
     pool: Mutex<Pool>,
@@ -53,10 +59,17 @@ struct Pool {
     /// With the time of their last use, oldest first.
     http1: Vec<(Instant, Http1)>,
     http2: Vec<(Instant, Arc<Http2>)>,
-    /// Until when it gets no requests, and for how long each time.
-    avoided: Option<(Instant, Duration)>,
+    /// It gets no requests until this test succeeds.
+    avoided: Option<Probe>,
+    /// The last connection got no reply at all. A server that shuts down refuses it, and still finishes its requests.
+    is_silent: bool,
+    /// When a slow request last had it tested.
+    suspected: Option<Instant>,
     sweeping: bool,
 }
+
+/// The server name of a connection with TLS. It carries only requests for that name.
+pub(super) type TlsName = Option<Arc<str>>;
 
 /// A connection that one request uses.
 pub(super) enum Connection {
@@ -68,6 +81,7 @@ pub(super) enum Connection {
 pub(super) struct Http1 {
     sender: http1::SendRequest<Outgoing>,
     task: AbortHandle,
+    tls: TlsName,
     keep: Duration,
 }
 
@@ -80,6 +94,7 @@ impl Drop for Http1 {
 
 pub(super) struct Http2 {
     sender: http2::SendRequest<Outgoing>,
+    tls: TlsName,
     /// The instance's limit of concurrent requests.
     streams: Arc<AtomicUsize>,
 }
@@ -117,31 +132,52 @@ impl Connection {
 impl Endpoint {
     pub(super) fn new(instance: Arc<Instance>, address: &str, port: u16) -> Self {
         let (failing, pool) = Default::default();
-        Self { instance, address: address.to_owned(), port, failing, pool }
+        Self {
+            pin: sticky::digest(&instance.id),
+            instance,
+            address: address.to_owned(),
+            port,
+            failing,
+            pool,
+        }
     }
 
-    /// Whether it may get a request. After each period of avoidance one request tests it.
-    pub(super) fn claim_turn(&self) -> bool {
-        if !self.failing.load(Relaxed) {
-            return true;
-        }
-        let now = Instant::now();
-        match &mut lock(&self.pool).avoided {
-            Some((until, _)) if now < *until => false,
-            Some((until, period)) => {
-                *until = now + *period;
-                true
+    /// Whether it accepts connections, as far as is known.
+    pub(super) fn is_usable(&self) -> bool {
+        !self.failing.load(Relaxed)
+    }
+
+    pub(super) fn recovered(&self) {
+        let mut pool = lock(&self.pool);
+        (pool.avoided, pool.is_silent) = (None, false);
+        self.failing.store(false, Relaxed);
+    }
+
+    /// Tests the endpoint while a request waits for it. Returns once its node seems gone and the request may leave.
+    pub(super) async fn vanished(self: &Arc<Self>, limits: &Limits, may_leave: impl Fn() -> bool) {
+        loop {
+            tokio::time::sleep(limits.suspect).await;
+            let mut pool = lock(&self.pool);
+            if pool.is_silent && may_leave() {
+                return;
             }
-            None => true,
+            if self.is_usable() && pool.suspected.is_none_or(|at| at.elapsed() >= limits.suspect) {
+                pool.suspected = Some(Instant::now());
+                let (endpoint, limits) = (self.clone(), limits.clone());
+                // It logs a failure, and goes on if the client gives up.
+                tokio::spawn(async move { endpoint.dial(&limits).await.is_ok() });
+            }
         }
     }
 
     /// Opens a TCP connection. The result decides whether the endpoint is avoided.
-    pub(super) async fn dial(&self, limits: &Limits) -> io::Result<TcpStream> {
-        let connect = TcpStream::connect((self.address.as_str(), self.port));
-        let result = timeout(limits.connect, connect).await.unwrap_or_else(|late| Err(late.into()));
+    pub(super) async fn dial(self: &Arc<Self>, limits: &Limits) -> io::Result<TcpStream> {
+        use io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
+        let result = probe::connect(&self.address, self.port, limits).await;
         let mut pool = lock(&self.pool);
-        pool.avoided = result.is_err().then(|| (Instant::now() + limits.avoid, limits.avoid));
+        let (test, failure) = (pool.avoided.take(), result.as_ref().err().map(io::Error::kind));
+        pool.avoided = failure.map(|_| test.unwrap_or_else(|| probe::recover(self, limits)));
+        pool.is_silent = matches!(failure, Some(TimedOut | HostUnreachable | NetworkUnreachable));
         let was_failing = self.failing.swap(result.is_err(), Relaxed);
         if let Err(error) = &result {
             // If its node is gone, a request on one of these would hang.
@@ -149,7 +185,7 @@ impl Endpoint {
             pool.http2.clear();
             drop(pool);
             if !was_failing {
-                let Self { instance, address, port, .. } = self;
+                let Self { instance, address, port, .. } = &**self;
                 let (workload, instance) = (&instance.workload.name, &instance.id);
                 tracing::warn!(workload, instance, address, port, %error, "the ingress cannot connect to an instance");
             }
@@ -165,10 +201,11 @@ impl Endpoint {
     }
 
     /// A pooled HTTP/1 connection that has been unused for less than `age`.
-    pub(super) fn reuse_http1(&self, age: Duration) -> Option<Connection> {
+    pub(super) fn reuse_http1(&self, age: Duration, tls: &TlsName) -> Option<Connection> {
         let mut pool = self.reusable()?;
         loop {
-            let (since, connection) = pool.http1.pop()?;
+            let newest = pool.http1.iter().rposition(|(_, it)| it.tls == *tls)?;
+            let (since, connection) = pool.http1.remove(newest);
             if connection.sender.is_ready() {
                 return (since.elapsed() < age).then_some(Connection::Http1(connection));
             }
@@ -176,30 +213,50 @@ impl Endpoint {
     }
 
     /// A pooled HTTP/2 connection that can take another request.
-    pub(super) fn reuse_http2(&self) -> Option<Connection> {
+    pub(super) fn reuse_http2(&self, tls: &TlsName) -> Option<Connection> {
         let mut pool = self.reusable()?;
         let (used, connection) = pool.http2.iter_mut().find(|(_, it)| {
-            !it.sender.is_closed() && Arc::strong_count(it) <= it.streams.load(Relaxed)
+            it.tls == *tls
+                && !it.sender.is_closed()
+                && Arc::strong_count(it) <= it.streams.load(Relaxed)
         })?;
         *used = Instant::now();
         Some(Connection::Http2(connection.clone()))
     }
 
-    /// Opens an HTTP connection.
+    /// Opens an HTTP connection. A failed TLS handshake is `InvalidData`.
     pub(super) async fn connect(
         self: &Arc<Self>,
         http2: bool,
+        tls: &TlsName,
         limits: &Limits,
     ) -> io::Result<Connection> {
         let socket = self.dial(limits).await?;
         rustix::net::sockopt::set_tcp_user_timeout(&socket, UNRESPONSIVE_MILLISECONDS)?;
-        let (io, keep) = (TokioIo::new(socket), limits.pooled);
+        let Some(name) = tls else { return self.start(socket, http2, None, limits.pooled).await };
+        let secured =
+            timeout(limits.head, Box::pin(backend_tls::connect(socket, name, http2))).await;
+        let stream = secured.unwrap_or_else(|late| Err(late.into())).map_err(|error| {
+            tracing::debug!(instance = self.instance.id, %error, "a TLS handshake failed");
+            io::Error::new(io::ErrorKind::InvalidData, error)
+        })?;
+        self.start(Box::new(stream), http2, tls.clone(), limits.pooled).await
+    }
+
+    async fn start(
+        self: &Arc<Self>,
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        http2: bool,
+        tls: TlsName,
+        keep: Duration,
+    ) -> io::Result<Connection> {
+        let io = TokioIo::new(stream);
         // A connection's error also reaches its requests, which report it.
         if !http2 {
             let handshake = http1::Builder::new().max_buf_size(BUFFER_BYTES).handshake(io);
             let (sender, connection) = handshake.await.map_err(io::Error::other)?;
             let task = tokio::spawn(connection.with_upgrades()).abort_handle();
-            return Ok(Connection::Http1(Http1 { sender, task, keep }));
+            return Ok(Connection::Http1(Http1 { sender, task, tls, keep }));
         }
         let handshake = http2::Builder::new(TokioExecutor::new())
             .initial_stream_window_size(STREAM_WINDOW)
@@ -209,7 +266,7 @@ impl Endpoint {
             .handshake(io);
         let (sender, mut connection) = handshake.await.map_err(io::Error::other)?;
         let streams = Arc::new(AtomicUsize::new(STREAMS));
-        let shared = Arc::new(Http2 { sender, streams: streams.clone() });
+        let shared = Arc::new(Http2 { sender, tls, streams: streams.clone() });
         tokio::spawn(std::future::poll_fn(move |cx| {
             streams.store(connection.current_max_send_streams().min(STREAMS), Relaxed);
             std::pin::Pin::new(&mut connection).poll(cx)
@@ -264,7 +321,7 @@ async fn sweep(endpoint: Weak<Endpoint>, keep: Duration) {
             (used.elapsed() < keep || Arc::strong_count(it) > 1) && !it.sender.is_closed()
         });
         if pool.http1.is_empty() && pool.http2.is_empty() {
-            *pool = Pool { avoided: pool.avoided, ..Pool::default() };
+            (pool.http1, pool.http2, pool.sweeping) = Default::default();
             return;
         }
     }

@@ -19,6 +19,7 @@ use super::{
     headers, path,
     record::{Entry, Record},
     reply::{self, Content, Refusal, Reply},
+    rules::{Visit, lookalike, sticky},
     table::{Options, Route},
     upload::Upload,
 };
@@ -58,18 +59,27 @@ pub(super) fn handle(
     if !request.body().is_end_stream() {
         client.activity.unread.fetch_add(1, Relaxed);
     }
-    let next = prepare(&client, request, &mut record);
+    let mut visit = None;
+    let mut next = prepare(&client, request, &mut record, &mut visit);
     async move {
+        if let (Some(visit), Ok(Next::Send(outbound))) = (&mut visit, &mut next) {
+            let verdict = Box::pin(visit.admit(&client.shared, outbound)).await;
+            if let Some(response) = verdict.transpose() {
+                next = response.map(Next::Respond);
+            }
+        }
         let result = match next {
             Ok(Next::Send(mut outbound)) => match outbound.send(&client.shared).await {
                 Ok(exchange) => {
                     record.served_by(&exchange.lease);
+                    visit.iter_mut().for_each(|visit| visit.served_by(&exchange.lease));
                     match (exchange.is_upgrade(), outbound.upgrade.take()) {
                         (false, _) => Ok(exchange.into_response()),
                         (true, None) => Err(Refusal::BAD_RESPONSE),
                         (true, Some(upgrade)) => {
                             record.respond(StatusCode::SWITCHING_PROTOCOLS);
-                            let response = exchange.into_tunnel(upgrade, record);
+                            let mut response = exchange.into_tunnel(upgrade, record);
+                            visit.iter_mut().for_each(|visit| visit.finish(&mut response));
                             return Ok(response.map(|content| Reply { content, record: None }));
                         }
                     }
@@ -83,6 +93,7 @@ pub(super) fn handle(
             record.error = Some(refusal.reason);
             refusal.response()
         });
+        visit.iter_mut().for_each(|visit| visit.finish(&mut response));
         let own = matches!(response.body(), Content::Text(_));
         if own && head_only {
             *response.body_mut() = Content::default();
@@ -99,14 +110,16 @@ fn prepare(
     client: &Arc<Client>,
     request: Request<Incoming>,
     record: &mut Record,
+    visit: &mut Option<Box<Visit>>,
 ) -> Result<Next, Refusal> {
-    let (head, body) = request.into_parts();
+    let (mut head, body) = request.into_parts();
     let options = client.shared.table.read().options.clone();
     record.entry = options.access_log.then(|| Entry::http(client, &head, &options));
     headers::check_framing(&head.headers, body.size_hint().exact())?;
-    match decide(client, &head, &options, record)? {
+    match decide(client, &mut head, &options, record)? {
         Decision::Respond(response) => Ok(Next::Respond(response)),
         Decision::Forward(route, authority) => {
+            *visit = Visit::new(&route, (&head, &authority), client, &options);
             rewrite(client, (head, body), route, authority, &options).map(Next::Send)
         }
     }
@@ -114,7 +127,7 @@ fn prepare(
 
 fn decide(
     client: &Client,
-    head: &Parts,
+    head: &mut Parts,
     options: &Options,
     record: &mut Record,
 ) -> Result<Decision, Refusal> {
@@ -126,7 +139,7 @@ fn decide(
     if host.bytes().any(|byte| byte.is_ascii_uppercase()) {
         host.to_mut().make_ascii_lowercase();
     }
-    if client.tls_name.as_ref().is_some_and(|name| *name != host) {
+    if client.tls_name.as_ref().is_some_and(|name| !name.is_empty() && *name != host) {
         return Err(WRONG_NAME);
     }
     let path = head.uri.path();
@@ -137,7 +150,18 @@ fn decide(
     if !path::is_safe(&normal) {
         return Err(UNSAFE_PATH);
     }
-    let route = client.shared.table.read().route(&host, &normal).cloned();
+    let suits = |it: &Route| {
+        (it.spec.plain == client.tls_name.is_none(), sticky::preference(it, &head.headers))
+    };
+    let table = client.shared.table.read();
+    let route = table.route(&host, &normal).map(|it| it.choose(suits));
+    if let Some(route) = &route
+        && let Some(guarded) = table.guarded.get(&route.spec.host)
+    {
+        record.stats = route.stats.clone();
+        lookalike::check(guarded, route, path, &mut head.headers)?;
+    }
+    drop(table);
     let (tls, plain) = (client.tls_name.is_some(), route.as_ref().is_some_and(|it| it.spec.plain));
     let token = if tls { None } else { challenge_token(head) };
     if let Some(token) = token.filter(|_| !plain && !options.thumbprint.is_empty()) {
@@ -147,9 +171,11 @@ fn decide(
     let route = route.ok_or(Refusal::NO_ROUTE)?;
     record.stats = route.stats.clone();
     path::after_prefix(path, &route.spec.path).ok_or(AMBIGUOUS_PATH)?;
+    // No password is asked for over plain HTTP.
+    let token = token.filter(|_| !route.spec.rules.is_guarded());
     match (tls, plain) {
         (true, true) => Err(PLAIN_ONLY),
-        (false, false) if token.is_none() => {
+        (false, false) if token.is_none() && !headers::is_https(&head.headers, client, options) => {
             redirect(&host, &head.uri, options).map(Decision::Respond)
         }
         _ => Ok(Decision::Forward(route, authority)),
@@ -204,9 +230,11 @@ fn rewrite(
         let prefix = HeaderValue::from_str(prefix).map_err(|_| BAD_TARGET)?;
         headers.insert(&headers::FORWARDED_PREFIX, prefix);
     }
+    let tls = route.spec.backend_tls.then(|| authority.host().to_ascii_lowercase().into());
     let uri = if http2 {
+        let scheme = if tls.is_some() { Scheme::HTTPS } else { Scheme::HTTP };
         headers.remove(header::HOST);
-        let uri = Uri::builder().scheme(Scheme::HTTP).authority(authority).path_and_query(target);
+        let uri = Uri::builder().scheme(scheme).authority(authority).path_and_query(target);
         uri.build().map_err(|_| BAD_TARGET)?
     } else {
         headers.insert(header::HOST, host);
@@ -214,5 +242,5 @@ fn rewrite(
     };
     // A gRPC stream can be silent for hours.
     let body = Upload::new(body, client, http2 && length.is_none());
-    Ok(Outbound { route, method: head.method, uri, headers, body, http2, upgrade })
+    Ok(Outbound { route, method: head.method, uri, headers, body, http2, tls, pin: None, upgrade })
 }

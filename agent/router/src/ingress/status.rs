@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex, atomic::Ordering::SeqCst},
 };
 
-use palisade_plan::ingress::{Report, Settings};
+use palisade_plan::ingress::{Report, Settings, Unreachable};
 use tokio::sync::watch;
 
 use super::{backends::Change, balance::Instance, lock};
@@ -35,6 +35,7 @@ impl Status {
     pub(super) fn set_settings(&self, settings: Settings, problems: Vec<String>) {
         let problems = self.problems(|all| all.settings = problems);
         self.report.send_if_modified(|report| {
+            report.probes = settings != Settings::default();
             set(&mut report.settings, settings) | set(&mut report.problems, problems)
         });
     }
@@ -49,6 +50,34 @@ impl Status {
     pub(super) fn set_certificate_problems(&self, problems: Vec<String>) {
         let problems = self.problems(|all| all.certificates = problems);
         self.report.send_if_modified(|report| set(&mut report.problems, problems));
+    }
+
+    /// Sets or removes the result of a test. A failure changes the report only when its age does.
+    pub(super) fn set_reach(
+        &self,
+        backend: &str,
+        name: &str,
+        result: Option<Result<(), Unreachable>>,
+    ) {
+        self.report.send_if_modified(|report| {
+            let mut reached = report.reached.remove(backend).unwrap_or_default();
+            let mut failed = report.unreachable.remove(backend).unwrap_or_default();
+            let modified = match result {
+                None => reached.remove(name) | failed.remove(name).is_some(),
+                Some(Ok(())) => reached.insert(name.to_owned()) | failed.remove(name).is_some(),
+                Some(Err(new)) if failed.get(name).is_some_and(|it| it.seconds == new.seconds) => {
+                    false
+                }
+                Some(Err(new)) => {
+                    reached.remove(name);
+                    failed.insert(name.to_owned(), new);
+                    true
+                }
+            };
+            report.reached.extend((!reached.is_empty()).then(|| (backend.to_owned(), reached)));
+            report.unreachable.extend((!failed.is_empty()).then(|| (backend.to_owned(), failed)));
+            modified
+        });
     }
 
     /// Changes one kind of problem, and returns the list for the report.

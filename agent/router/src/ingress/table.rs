@@ -19,14 +19,19 @@ use super::{
     path,
     pool::Endpoint,
     reply::Refusal,
+    rules::{Rules, lookalike::Guarded},
 };
 
 /// A route and its targets. An update replaces it whole.
 pub(super) struct Route {
     pub(super) spec: plan::Route,
+    /// `None` if it only passes requests on.
+    pub(super) rules: Option<Arc<Rules>>,
     pub(super) workload: Arc<Workload>,
     pub(super) balancer: Arc<Balancer>,
     pub(super) stats: Arc<Stats>,
+    /// Its other versions, during a rollout that changes its settings.
+    pub(super) others: Vec<Arc<Route>>,
     /// It has left the table, so its targets may be draining.
     pub(super) replaced: AtomicBool,
 }
@@ -37,6 +42,7 @@ pub(super) struct Options {
     pub(super) https_port: u16,
     pub(super) access_log: bool,
     pub(super) thumbprint: String,
+    pub(super) default_certificate: String,
     trusted: Vec<IpNet>,
 }
 
@@ -56,6 +62,7 @@ impl Options {
             https_port: settings.https_port,
             access_log: settings.access_log,
             thumbprint: settings.acme_thumbprint.clone(),
+            default_certificate: settings.default_certificate.clone(),
             trusted,
         };
         (options, problems)
@@ -76,6 +83,8 @@ type Paths = BTreeMap<Box<[u8]>, Claims>;
 pub(super) struct Table {
     pub(super) options: Arc<Options>,
     hosts: BTreeMap<String, Paths>,
+    /// The hosts that have protected routes.
+    pub(super) guarded: BTreeMap<String, Guarded>,
     tcp: BTreeMap<u16, Claims>,
     certificates: BTreeMap<String, Arc<CertifiedKey>>,
 }
@@ -123,6 +132,7 @@ impl Table {
     pub(super) fn pick(
         &self,
         route: &Route,
+        pin: Option<u64>,
         failed: &[Arc<Endpoint>],
         limit: usize,
     ) -> Result<Lease, Refusal> {
@@ -130,16 +140,19 @@ impl Table {
             _ if !route.replaced.load(Relaxed) => Some(route),
             0 => {
                 let paths = self.hosts.get(&route.spec.host);
-                paths.and_then(|paths| paths.get(&key(route))?.last()).map(|it| &**it)
+                paths
+                    .and_then(|paths| paths.get(&key(route))?.last())
+                    .map(|it| route.continued_in(it))
             }
-            port => self.tcp_route(port).map(|it| &**it),
+            port => self.tcp_route(port).map(|it| route.continued_in(it)),
         };
         let route = route.ok_or(Refusal::NO_INSTANCE)?;
         if route.workload.open.load(Relaxed) >= limit {
             return Err(Refusal::BUSY);
         }
         let none = if failed.is_empty() { Refusal::NO_INSTANCE } else { Refusal::UNREACHABLE };
-        route.balancer.pick(failed).ok_or(none)
+        let preferred = pin.and_then(|pin| route.balancer.preferred(pin, failed));
+        preferred.map(Lease::new).or_else(|| route.balancer.pick(failed)).ok_or(none)
     }
 
     pub(super) fn set_certificates(&mut self, changes: Vec<(String, Option<Arc<CertifiedKey>>)>) {
@@ -162,7 +175,7 @@ impl Table {
             });
         }
         for route in old {
-            route.replaced.store(true, Relaxed);
+            route.versions().for_each(|it| it.replaced.store(true, Relaxed));
             self.edit(route, |claims| claims.retain(|it| !Arc::ptr_eq(it, route)));
         }
     }
@@ -181,6 +194,16 @@ impl Table {
         }
         let paths = self.hosts.entry(route.spec.host.clone()).or_default();
         at(paths, key(route), change);
+        let mut versions = paths.get(&key(route)).into_iter().flatten().flat_map(Route::versions);
+        let guarded = self.guarded.entry(route.spec.host.clone()).or_default();
+        match versions.find(|it| it.spec.rules.is_guarded()) {
+            Some(found) => guarded.insert(route.spec.path.clone(), found.clone()),
+            None => guarded.remove(&route.spec.path),
+        };
+        drop(versions);
+        if guarded.is_empty() {
+            self.guarded.remove(&route.spec.host);
+        }
         if paths.is_empty() {
             self.hosts.remove(&route.spec.host);
         }

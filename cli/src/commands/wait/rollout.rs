@@ -123,6 +123,8 @@ impl Watch {
                 // A rollout looks blocked for a moment before it stops an old instance to free a port.
                 if state != "blocked" && text(workload, "/status/phase") == Some("degraded") {
                     line.push_str(&format!(" ({})", cell(workload, "/status/message")));
+                } else if let Some(why) = super::ingress_remark(workload) {
+                    line.push_str(&format!(" ({why})"));
                 }
                 Verdict::Going(line)
             }

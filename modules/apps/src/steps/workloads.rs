@@ -5,10 +5,7 @@ use std::collections::BTreeMap;
 use palisade_contract::{Error, Result};
 use palisade_jobs::{Outcome, Step};
 use palisade_state::Tx;
-use palisade_workloads::{
-    apps::{self, Current, Desired},
-    spec::RouteEntry,
-};
+use palisade_workloads::apps::{self, Current, Desired};
 use serde::{Deserialize, Serialize};
 
 use super::Running;
@@ -33,6 +30,9 @@ pub struct Applying {
     /// See [`crate::admit::Planned`], also for the next.
     pub displaced: Vec<String>,
     pub taken_routes: BTreeMap<String, String>,
+    /// The addresses of its routes that other members take over.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub given_routes: Vec<String>,
 }
 
 /// Applies a workload, without the routes that another member still serves.
@@ -60,7 +60,7 @@ pub fn apply(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         step.poll_within(GONE_POLL_MS);
         return Ok(Outcome::Waiting);
     }
-    item.spec.spec.routes.retain(|route| !input.taken_routes.contains_key(&route.address()));
+    super::routes::leave_in_place(step, tx, &input, current.as_ref(), &mut item.spec.spec)?;
     let change = store(step, tx, &running, &mut item, current.as_ref())?;
     if let Some(current) = &current
         && item.spec.revive(step.cx, tx, current)?
@@ -78,22 +78,7 @@ pub fn apply(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     }
 }
 
-/// Moves routes from other members to a workload that is healthy by now.
-pub fn take_routes(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
-    let (input, running): (Applying, _) = (step.input()?, Running::of(step, tx)?);
-    for name in input.taken_routes.values() {
-        if let Some(holder) = own_workload(tx, step.tenant, &running.app.name, name)? {
-            let is_taken = |route: &RouteEntry| input.taken_routes.contains_key(&route.address());
-            apps::release_routes(step.cx, tx, &holder, is_taken)?;
-        }
-    }
-    let document = running.document(tx)?;
-    let mut item = running.resolver(&document).one(Resolver::workload, input.position)?;
-    let current = claim_workload(tx, step.tenant, &running.app.name, &item.member.name)?;
-    store(step, tx, &running, &mut item, current.as_ref()).map(|_| Outcome::Done)
-}
-
-fn store(
+pub(super) fn store(
     step: &mut Step<'_>,
     tx: &mut Tx,
     running: &Running,

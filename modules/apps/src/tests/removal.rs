@@ -54,6 +54,31 @@ fn a_renamed_service_takes_over_its_route_once_it_is_healthy() {
 }
 
 #[test]
+fn a_service_that_stays_keeps_its_route_until_another_can_serve_it() {
+    let bare = json!({"ports": [{"name": "http"}]});
+    let route = json!({"ports": [{"name": "http"}], "routes": [{"host": "shop.example.com"}]});
+    for after in [json!({}), json!({"front": {"web": "healthy"}})] {
+        let world = World::new();
+        let holder = || lines(&world.call("routes.list", json!({})), &["/workload"]);
+        let up = |front: &str| {
+            let workloads = [spec("web", "v1", &bare), spec("front", front, &route)];
+            world.up(json!({"app": "shop", "workloads": workloads, "after": after}))["job"].clone()
+        };
+        world.up(json!({"app": "shop", "workloads": [spec("web", "v1", &route)]}));
+        let job = up("sick");
+        assert_eq!(holder(), ["shop-web"]);
+        world.run("jobs.cancel", json!({ "job": job }));
+        up("v2");
+        world.pass(3);
+        assert_eq!(
+            (holder(), world.state()),
+            (vec!["shop-front".to_owned()], "running".to_owned())
+        );
+        assert_eq!(lines(&world.app()["urls"], &["/service"]), ["front"]);
+    }
+}
+
+#[test]
 fn a_renamed_service_never_runs_beside_its_predecessor_on_a_volume_or_a_port() {
     let volume = json!({"task": {"mounts": [{"volume": "data", "shared": true, "path": "data"}]}});
     let port = json!({"ports": [{"name": "pg", "port": 5432}], "placement": {"includes": ["a"]}});

@@ -46,8 +46,8 @@ fn list<'a>(
     after: &str,
 ) -> Result<Records<'a, RouteRecord>> {
     let reader = Reader::new(&cx.context, view)?;
-    let record = move |id, RouteRow { tenant, workload, route }| {
-        let status = reader.route(&tenant, &workload, &route, &route.port)?;
+    let record = move |id, RouteRow { tenant, workload, route, .. }| {
+        let status = reader.route(&tenant, &workload, &route)?;
         Ok(RouteRecord { id, tenant, workload, port: route.port, status })
     };
     Ok(Box::new(ROUTES.behind(view, after).filter_map(move |found| match found {

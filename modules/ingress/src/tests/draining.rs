@@ -2,7 +2,7 @@ use palisade_contract::node::NodePhase;
 
 use super::*;
 
-fn version(number: u32, more: &Value) -> Value {
+pub(super) fn version(number: u32, more: &Value) -> Value {
     let mut spec = json!({"task": {"command": ["server", number.to_string()]}, "routes": [{"host": "a.test"}]});
     spec.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
     spec
@@ -64,12 +64,12 @@ fn canaries_get_their_share_until_they_are_promoted_also_if_the_port_is_renamed(
         json!({"count": 3, "update": {"minHealthy": "0s", "canary": 1, "canaryTraffic": 10}});
     world.apply("web", &version(1, &more)).unwrap();
     more["ports"] = json!([{"name": "web"}]);
-    more["routes"] = json!([{"host": "b.test"}]);
     world.apply("web", &version(2, &more)).unwrap();
     world.advance(1000);
     let weights = || {
-        let targets = world.table().backends.remove("/web").unwrap().targets;
-        assert!(targets.iter().all(|target| target.ports.contains_key("web")));
+        let backend = world.table().backends.remove("/web").unwrap();
+        let (targets, port) = (backend.targets, &backend.routes[0].port);
+        assert!(targets.iter().all(|target| target.ports.contains_key(port)));
         targets.iter().map(|target| target.weight).collect::<Vec<_>>()
     };
     assert_eq!(weights(), [1, 3, 3, 3]);

@@ -2,8 +2,14 @@
 
 mod acme;
 mod certificates;
+mod dns;
 mod draining;
+mod ports;
+mod rollouts;
 mod routes;
+mod rules;
+mod scripted_ca;
+mod shares;
 
 use std::{cell::RefCell, collections::BTreeSet, sync::Arc};
 
@@ -32,6 +38,8 @@ struct World {
     nodes: Vec<NodeId>,
     /// Ingress nodes whose requests do not end.
     busy: RefCell<BTreeSet<&'static str>>,
+    /// Ingress nodes that cannot connect to any candidate. With `listeners`, none can connect to a disconnected node.
+    blocked: RefCell<BTreeSet<&'static str>>,
 }
 
 impl World {
@@ -66,6 +74,7 @@ impl World {
             let id = SessionId::mint(&*bench.context.rt);
             bench.nodes.change(name, |node| {
                 node.facts.drivers.push(CAPABILITY.to_owned());
+                node.facts.drivers.push(palisade_plan::Capability::RouteRules.name().to_owned());
                 node.session =
                     Some(NodeSession { id, replica: 1, agent_incarnation: String::new() });
                 node.labels
@@ -73,7 +82,13 @@ impl World {
             })
         };
         let nodes = NODES.into_iter().map(node).collect();
-        Self { bench, _registry: registry, nodes, busy: RefCell::default() }
+        Self {
+            bench,
+            _registry: registry,
+            nodes,
+            busy: RefCell::default(),
+            blocked: RefCell::default(),
+        }
     }
 
     /// With two ingress nodes and these settings.
@@ -154,6 +169,7 @@ impl World {
             let settings: Settings = serde_json::from_value(settings.clone()).unwrap();
             let mut report = Report::default();
             (report.listening, report.settings) = (true, settings);
+            self.test_candidates(name, &table, &mut report);
             let drained = table.backends.into_iter().map(|(key, backend)| (key, backend.draining));
             report.drained = drained.filter(|_| !self.busy.borrow().contains(name)).collect();
             Feed.report(cx, &mut tx, id, &serde_json::to_vec(&report).unwrap()).unwrap();

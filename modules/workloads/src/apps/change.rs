@@ -158,7 +158,7 @@ pub fn forget(cx: &Context, trial: &mut Tx, current: &Current) -> Result<()> {
     cx.ports.charge(trial, tenant, &subject, Amounts::default(), Charging::Settled)
 }
 
-/// Frees some routes of a workload, for another to take in the same transaction. Its spec stays as it is.
+/// Frees some routes of a workload, for another to ask for in the same transaction. Its spec stays as it is.
 pub fn release_routes(
     cx: &Context,
     tx: &mut Tx,

@@ -5,8 +5,10 @@ use palisade_state::View;
 
 use crate::{
     lookup::instances_of,
+    reach,
     records::{BY_NAME, INSTANCES, InstanceRow, RolloutRow, WORKLOADS, WorkloadRow},
     routing::RouteStatus,
+    snapshot::Snapshot,
     spec::WorkloadSpec,
     status::{
         WorkloadStatus,
@@ -24,7 +26,7 @@ pub enum Trouble {
     Crashed,
     /// It cannot start, for example because its image is missing.
     CannotStart,
-    /// It has failed, and will not be restarted.
+    /// It has failed, and will not be restarted; or the ingress cannot connect to it.
     Final,
 }
 
@@ -93,6 +95,12 @@ pub fn observe(cx: &Context, view: &View, tenant: &str, name: &str) -> Result<Op
     };
     let is_settling = counted.iter().any(|row| row.ops.rerun)
         || versions::rollout(view, &workload)?.is_some_and(goes_back);
+    let (cluster, mut worst) = (Snapshot::new(cx, view), None);
+    for row in rows.iter().filter(is_new) {
+        // A rollout judges its own instances.
+        let is_cut_off = row.trial.is_none() && reach::failure(&cluster, &workload, row)?.is_some();
+        worst = worst.max(trouble(row)).max(is_cut_off.then_some(Trouble::Final));
+    }
     let started = rows.iter().filter(is_new).filter(|row| row.seen.has_run()).count();
     Ok(Some(Observed {
         is_short: workload.is_up() && record.status.healthy < record.status.desired,
@@ -104,7 +112,7 @@ pub fn observe(cx: &Context, view: &View, tenant: &str, name: &str) -> Result<Op
         status: record.status,
         routes: record.routes,
         started: u32::try_from(started).unwrap_or(u32::MAX),
-        trouble: rows.iter().filter(is_new).filter_map(trouble).max(),
+        trouble: worst,
     }))
 }
 

@@ -18,12 +18,16 @@ use serde::Deserialize;
 use super::power::{back_up, downtime};
 use crate::{
     plan::{can_run, fits, has_work, trial},
+    reach::{self, Doubt},
     records::{InstanceRow, Prepared, Trial, VERSIONS, VersionRow, WorkloadRow, version_key},
     snapshot::Snapshot,
     spec::{PREPARE_MS, PULL_SECRET, Span, WorkloadSpec},
     task::OneOff,
     versions,
 };
+
+/// How often a swap checks whether the ingress has reached the new version.
+const REACH_POLL_MS: u64 = 250;
 
 /// What this job has prepared for the instance.
 fn entry<'a>(step: &Step<'_>, row: &'a mut InstanceRow) -> &'a mut Prepared {
@@ -210,7 +214,15 @@ pub(super) fn swap(
     let has_exited = row.seen.phase == InstancePhase::Exited && row.is_reported();
     let has_passed =
         row.is_ready() && trial::passes_at(row, update).is_none_or(|at_ms| step.is_due(at_ms));
-    if has_passed || !workload.is_up() || (row.is_ready() && step.cancelling) {
+    let doubt = reach::doubt(&Snapshot::new(step.cx, tx.view()), workload, row)?;
+    // The old version has stopped, so a router that says nothing is no reason to go back to it.
+    let doubt = doubt.filter(|(doubt, _)| match doubt {
+        Doubt::Absent => false,
+        Doubt::Awaited => !step.is_due(deadline_ms),
+        _ => true,
+    });
+    if !workload.is_up() || (doubt.is_none() && (has_passed || (row.is_ready() && step.cancelling)))
+    {
         return Ok(Outcome::Done);
     }
     let fallback = versions::rollout(tx.view(), workload)?.and_then(|rollout| rollout.fallback);
@@ -218,7 +230,16 @@ pub(super) fn swap(
     let outcome = match trial::fails_at(row, update).filter(|(at_ms, _)| step.is_due(*at_ms)) {
         Some((_, fault)) => Outcome::Failed(fault.describe(row)),
         None if has_exited => Outcome::Failed(format!("{} exited", row.name)),
-        None if row.is_ready() => return Ok(Outcome::Waiting),
+        None if row.is_ready() => match doubt {
+            Some((Doubt::Failed, why)) => Outcome::Failed(why),
+            Some(_) if step.cancelling || is_superseded => Outcome::Cancelled,
+            Some((_, why)) => {
+                step.say(why);
+                step.poll_within(REACH_POLL_MS);
+                return Ok(Outcome::Waiting);
+            }
+            None => return Ok(Outcome::Waiting),
+        },
         None if step.cancelling || is_superseded => Outcome::Cancelled,
         None if row.seen.phase == InstancePhase::Stopped && step.is_due(deadline_ms) => {
             Outcome::Failed(format!("the agent of {} has not started it", row.name))

@@ -11,6 +11,7 @@ use palisade_contract::{
 use palisade_instances::{Place, volumes::VolumeRow};
 
 use crate::{
+    reach::Reachability,
     records::{InstanceRow, Rows, WorkloadRow},
     spec::WorkloadSpec,
 };
@@ -48,6 +49,9 @@ pub(crate) trait Cluster {
 
     /// Whether no ingress node uses an instance that is about to stop.
     fn is_drained(&self, workload: &WorkloadRow, id: &InstanceId) -> Result<bool>;
+
+    /// Which of a workload's instances the ingress can connect to. Nothing if no ingress serves it.
+    fn reachability(&self, workload: &WorkloadRow) -> Result<Option<Rc<Reachability>>>;
 
     /// A version of a workload's spec, if it is still kept.
     fn version(&self, workload: &WorkloadRow, version: u64) -> Result<Option<Rc<WorkloadSpec>>>;

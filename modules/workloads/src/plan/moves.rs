@@ -11,7 +11,10 @@ use palisade_contract::{InstanceId, Result, node::InstancePhase};
 use palisade_instances::volumes;
 
 use super::{Action, Cluster, ReconcilePlan, replace::Cause};
-use crate::records::{InstanceRow, Rows, WorkloadRow};
+use crate::{
+    reach,
+    records::{InstanceRow, Rows, WorkloadRow},
+};
 
 /// The next step of a move.
 pub(crate) enum Next<'a> {
@@ -19,7 +22,7 @@ pub(crate) enum Next<'a> {
     Replace,
     /// Stop the instance.
     Stop,
-    /// Wait for this replacement to get a place or to become healthy.
+    /// Wait for this replacement to get a place, to become healthy, or to be reached by the ingress.
     Await(&'a InstanceRow),
     /// Wait for what blocks the move.
     Blocked(Blocker),
@@ -94,6 +97,13 @@ impl Budget {
                     ))),
                 });
             };
+            // `ING-5`
+            if row.is_serving()
+                && reach::doubt(cluster, workload, new)?.is_some()
+                && !reach::is_useless(cluster, workload, row)?
+            {
+                return Ok(Next::Await(new));
+            }
             if new.is_serving() || new.seen.phase == InstancePhase::Exited {
                 return Ok(Next::Stop);
             }
@@ -129,6 +139,7 @@ impl ReconcilePlan<'_> {
         let rows = self.rows.clone();
         for (row, request) in moving.iter().filter_map(|row| Some((row, row.moving.as_ref()?))) {
             match budget.next(self.cluster, (&self.workload, &rows), row, request)? {
+                Next::Await(new) if new.is_serving() => self.timer_within(reach::POLL_MS),
                 Next::Await(_) | Next::Blocked(_) => {}
                 _ if !self.has_room() => break,
                 Next::Replace => {

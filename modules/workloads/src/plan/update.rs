@@ -16,6 +16,7 @@ use super::{
     stop_first, trial,
 };
 use crate::{
+    reach::{self, Doubt},
     records::{Halt, InstanceRow, RolloutRow, Trial, WorkloadRow},
     rollout::Step,
 };
@@ -47,7 +48,7 @@ impl ReconcilePlan<'_> {
             return Ok(());
         }
         if rollout.halt.is_none()
-            && let Some(halt) = self.fault().or(self.unplaced(&rollout)?)
+            && let Some(halt) = self.fault().or(self.unreached()?).or(self.unplaced(&rollout)?)
         {
             rollout.halt = Some(halt.clone());
             self.save(rollout.clone(), Some("workload.rollout.halted"));
@@ -147,10 +148,37 @@ impl ReconcilePlan<'_> {
                 self.timer_within(NODE_POLL_MS);
                 continue;
             }
+            if self.awaits_ingress(&id)? {
+                self.timer_within(reach::POLL_MS);
+                continue;
+            }
             let Some(row) = self.edit(&id) else { break };
             row.trial = row.trial.map(|trial| Trial { passed: true, ..trial });
         }
         Ok(())
+    }
+
+    /// `ING-5`
+    fn awaits_ingress(&self, id: &InstanceId) -> Result<bool> {
+        let Some(row) = self.rows.get(id) else { return Ok(false) };
+        let is_at_stake = |old: &InstanceRow| old.is_ready() && !self.workload.is_current(old);
+        Ok(match reach::doubt(self.cluster, &self.workload, row)? {
+            Some((Doubt::Absent, _)) => self.counted().any(is_at_stake),
+            Some(_) => true,
+            None => row.unreachable && !self.workload.spec.routes.is_empty(),
+        })
+    }
+
+    /// The first instance of the new version that the ingress has given up on. A job judges its own instance.
+    fn unreached(&self) -> Result<Option<Halt>> {
+        let is_free = |row: &&InstanceRow| row.lease.is_none() && row.ops.job.is_none();
+        let is_new = |row: &&InstanceRow| row.trial.is_some() && self.workload.is_current(row);
+        for row in self.counted().filter(is_new).filter(is_free) {
+            if let Some(reason) = reach::failure(self.cluster, &self.workload, row)? {
+                return Ok(Some(Halt { instance: row.id.clone(), reason }));
+            }
+        }
+        Ok(None)
     }
 
     fn end_trials(&mut self) {

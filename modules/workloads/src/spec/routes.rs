@@ -1,6 +1,6 @@
 //! Routes: the host names, paths and TCP ports under which the ingress serves a workload.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{Problems, id::is_name};
 use schemars::JsonSchema;
@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Span, WorkloadSpec,
     check::{at_most, span},
+    route_rules::{BasicAuthSpec, ForwardAuthSpec, RedirectSpec, not_null},
 };
 
 const ROUTES_MAX: usize = 100;
@@ -37,13 +38,46 @@ pub struct RouteEntry {
     /// Serve HTTPS, and redirect HTTP to it. With `false` the route is served over plain HTTP only. Default: true.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tls: Option<bool>,
-    /// Send all requests to the instance as HTTP/2 without TLS. Default: only gRPC requests.
+    /// Send all requests to the instance as HTTP/2. Default: only gRPC requests.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub http2: bool,
     /// Accept plain TCP connections on this port of the ingress nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 65535))]
     pub tcp: Option<u16>,
+    /// Connect to the instance with HTTPS. Its certificate is not verified. Default: false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub backend_tls: bool,
+    /// Keep each client with one instance, by a cookie. Default: false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub sticky: bool,
+    /// Respond with a redirect. Such a route has no `port`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub redirect: Option<RedirectSpec>,
+    /// Serve only clients with these addresses or in these networks, such as `10.0.0.0/8`. Default: all.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "not_null")]
+    pub allow: Option<Vec<String>>,
+    /// Require a user name and a password.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "not_null")]
+    pub basic_auth: Option<BasicAuthSpec>,
+    /// Ask another workload whether to serve each request.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "not_null")]
+    pub forward_auth: Option<ForwardAuthSpec>,
+    /// Headers to set on each response. An empty value removes the header.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub response_headers: BTreeMap<String, String>,
+    /// Compress text responses with gzip. Default: false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub compress: bool,
+    /// Respond with status 503 and the maintenance page. Default: false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub maintenance: bool,
+    /// The HTML of the maintenance page, at most 32 KiB. Default: a short notice.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub maintenance_page: String,
+    /// Another workload of the same tenant that may have this route. It takes over once the ingress reaches its instances.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub move_to: String,
 }
 
 /// Why a text is not a host name, with or without a leading `*.`. Nothing if it is one.
@@ -66,7 +100,7 @@ pub fn host_problem(host: &str) -> Option<&'static str> {
     })
 }
 
-fn is_path(path: &str) -> bool {
+pub(super) fn is_path(path: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~!$&'()+,=:@".contains(&byte);
     let is_segment = |one: &str| !matches!(one, "" | "." | "..") && one.bytes().all(is_plain);
     let below = path.strip_prefix('/').map(|rest| rest.split_terminator('/').all(is_segment));
@@ -103,8 +137,20 @@ impl RouteEntry {
 
     fn check(&self, at: &str, problems: &mut Problems) {
         if self.tcp.is_some() {
-            if *self != (Self { tcp: self.tcp, port: self.port.clone(), ..Self::default() }) {
-                problems.add(at, "a route with `tcp` can only have `port` besides");
+            let (allow, move_to) = (self.allow.clone(), self.move_to.clone());
+            if *self
+                != (Self {
+                    tcp: self.tcp,
+                    port: self.port.clone(),
+                    allow,
+                    move_to,
+                    ..Self::default()
+                })
+            {
+                problems.add(
+                    at,
+                    "a route with `tcp` can only have `port`, `allow` and `moveTo` besides",
+                );
             }
         } else if self.host.is_empty() {
             problems.add(at, "must have `host` or `tcp`");
@@ -122,17 +168,18 @@ impl RouteEntry {
 }
 
 impl WorkloadSpec {
-    /// The name of the port to which a route leads. Empty if that is not clear.
+    /// The name of the port to which a route leads. Empty for a redirect, and if that is not clear.
     #[must_use]
     pub fn port_of<'a>(&'a self, route: &'a RouteEntry) -> &'a str {
         match self.ports.as_slice() {
-            [only] if route.port.is_empty() => &only.name,
+            [only] if route.port.is_empty() && route.redirect.is_none() => &only.name,
             _ => &route.port,
         }
     }
 
     /// The longest time between an instance's removal from service and its stop signal.
-    pub(crate) fn stop_delay_ms(&self) -> u64 {
+    #[must_use]
+    pub fn stop_delay_ms(&self) -> u64 {
         let drain_ms = self.drain_timeout.as_ref().map_or(DRAIN_MS, Span::ms);
         self.shutdown_delay_ms().max(if self.routes.is_empty() { 0 } else { drain_ms })
     }
@@ -144,6 +191,11 @@ impl WorkloadSpec {
             path: route.path().to_owned(),
             port: self.port_of(route).to_owned(),
             tls: Some(route.has_tls()),
+            redirect: route.rules().redirect.map(|it| RedirectSpec {
+                to: it.to,
+                status: Some(it.status),
+                keep_path: Some(it.keep_path),
+            }),
             ..route.clone()
         };
         self.routes.iter().map(canonical).collect()
@@ -156,16 +208,24 @@ impl WorkloadSpec {
         for (position, route) in self.routes.iter().take(ROUTES_MAX).enumerate() {
             let here = format!("{at}/routes/{position}");
             route.check(&here, problems);
-            if ports.is_empty() {
+            if !route.move_to.is_empty() && (!is_name(&route.move_to) || route.move_to == self.name)
+            {
+                problems.add(format!("{here}/moveTo"), "must be the name of another workload");
+            }
+            let needs_port = route.redirect.is_none();
+            if needs_port && ports.is_empty() {
                 let message = "needs a port; add one such as `ports: [{name: http}]` to the spec";
                 problems.add(format!("{here}/port"), message);
-            } else if !ports.contains(&self.port_of(route)) {
+            } else if needs_port && !ports.contains(&self.port_of(route)) {
                 let message = format!("must name one of the ports: {}", ports.join(", "));
                 problems.add(format!("{here}/port"), message);
             }
             if !addresses.insert(route.address()) {
                 problems.add(here, "another route has the same host and path, or TCP port");
             }
+        }
+        if self.routes.len() <= ROUTES_MAX {
+            self.check_route_rules(at, problems);
         }
         if let Some(timeout) = &self.drain_timeout {
             span(problems, format!("{at}/drainTimeout"), timeout, 0);

@@ -140,11 +140,17 @@ pub fn of<'a>(
         .and_then(|one| progress::returns_to(workload, one, &live, now_ms));
     let rollout =
         rollout.map(|rollout| RolloutStatus::of(workload, rollout, rows, !waiting.is_empty()));
-    let (phase, mut message) = rollout
+    let (mut phase, mut message) = rollout
         .as_ref()
         .filter(|_| workload.is_up())
         .and_then(|rollout| rolling(workload, rollout, &live))
         .unwrap_or_else(|| judge(workload, rows, &live, &waiting, now_ms));
+    if matches!(phase, Phase::Running | Phase::Progressing)
+        && let Some((worse, why)) = crate::reach::phase(cluster, workload, &live)?
+    {
+        let separator = if message.is_empty() { "" } else { "; " };
+        (phase, message) = (worse, format!("{message}{separator}{why}"));
+    }
     if let Some(wait) = awaited(workload, rows, live.len()).filter(|_| phase == Phase::Progressing)
     {
         message = format!("{message}; {wait}");

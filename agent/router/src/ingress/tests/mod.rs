@@ -3,9 +3,12 @@
 mod bad_input;
 mod changes;
 mod instance;
+mod lenient;
 mod protocols;
 mod retries;
+mod rollouts;
 mod routing;
+mod rules;
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -71,7 +74,7 @@ impl Proxy {
         let own = (std::process::id() % 0x7fff + 0x100) << 8 | NEXT.fetch_add(1, Ordering::Relaxed);
         // Parking at nearly every pause makes all tests cover it. A busy machine must not fail a connection.
         let (park, connect) = (Duration::from_millis(1), Duration::from_secs(20));
-        let mut limits = Limits { park, connect, ..Limits::default() };
+        let mut limits = Limits { park, connect, suspect: connect, ..Limits::default() };
         change(&mut limits);
         let (lines, log) = mpsc::unbounded_channel();
         let write = move |line: &str| drop(lines.send(serde_json::from_str(line).unwrap()));

@@ -7,7 +7,7 @@ use super::*;
 const OK: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
 
 /// An instance whose port is reserved but refuses connections.
-fn refusing() -> (Instance, TcpSocket) {
+pub(super) fn refusing() -> (Instance, TcpSocket) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
     (Instance::at("broken", socket.local_addr().unwrap()), socket)
@@ -27,7 +27,7 @@ async fn receive(listener: &TcpListener, end: &str) -> TcpStream {
 }
 
 /// Answers one request, and returns the connection, which is now pooled.
-async fn pooled(proxy: &Proxy, listener: &TcpListener) -> TcpStream {
+pub(super) async fn pooled(proxy: &Proxy, listener: &TcpListener) -> TcpStream {
     let instance = async {
         let mut socket = receive(listener, "\r\n\r\n").await;
         socket.write_all(OK).await.unwrap();
@@ -93,6 +93,7 @@ async fn an_avoided_instance_gets_requests_again_once_it_accepts() {
     proxy.serve(&[&broken, &Instance::start("one").await]);
     proxy.get("plain.test", "/").await.seen();
     let listener = socket.listen(8).unwrap();
+    let _test = soon(listener.accept()).await.unwrap();
     let instance = async { receive(&listener, "\r\n\r\n").await.write_all(OK).await.unwrap() };
     let client = async { while proxy.get("plain.test", "/").await.body != "ok" {} };
     tokio::join!(instance, soon(client));

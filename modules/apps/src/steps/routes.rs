@@ -1,0 +1,162 @@
+//! Moves routes between the workloads of an app. The one that has a route serves it until the ingress reaches the other.
+
+use std::collections::BTreeSet;
+
+use palisade_contract::Result;
+use palisade_jobs::{Outcome, Step};
+use palisade_state::Tx;
+use palisade_workloads::{
+    Phase,
+    apps::{self, Current, Trouble},
+    routing::{Routing, with_ports},
+    spec::WorkloadSpec,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Running,
+    workloads::{Applying, store},
+};
+use crate::{
+    admit::{claim_workload, own_workload},
+    resolve::Resolver,
+};
+
+const POLL_MS: u64 = 250;
+/// The least time for routers to learn of a move. They confirm it only if the old workload has no other route.
+const SPREAD_MS: u64 = 1000;
+
+fn holds(step: &Step<'_>, tx: &mut Tx, spec: &WorkloadSpec, address: &str) -> Result<bool> {
+    let routing = step.cx.optional_service::<dyn Routing>();
+    routing.map_or(Ok(false), |routing| routing.holds(tx, spec, address))
+}
+
+/// Changes a spec so that applying it moves no route yet.
+pub(super) fn leave_in_place(
+    step: &Step<'_>,
+    tx: &mut Tx,
+    input: &Applying,
+    current: Option<&Current>,
+    spec: &mut WorkloadSpec,
+) -> Result<()> {
+    for address in input.taken_routes.keys() {
+        if !holds(step, tx, spec, address)? {
+            spec.routes.retain(|route| route.address() != *address);
+        }
+    }
+    keep_given(step, tx, input, current, spec)
+}
+
+/// Adds the routes that other members have yet to take over, if the spec still has their ports.
+fn keep_given(
+    step: &Step<'_>,
+    tx: &mut Tx,
+    input: &Applying,
+    current: Option<&Current>,
+    spec: &mut WorkloadSpec,
+) -> Result<()> {
+    for route in current.map(|one| with_ports(&one.spec)).unwrap_or_default() {
+        let has_port = route.port.is_empty() || spec.ports.iter().any(|one| one.name == route.port);
+        let address = route.address();
+        let is_listed = spec.routes.iter().any(|one| one.address() == address);
+        if input.given_routes.contains(&address)
+            && has_port
+            && !is_listed
+            && holds(step, tx, spec, &address)?
+        {
+            spec.routes.push(route);
+        }
+    }
+    Ok(())
+}
+
+/// Times are logical milliseconds.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Memo {
+    workload: String,
+    asked_at_ms: u64,
+    moved_at_ms: Option<u64>,
+}
+
+/// Gives a workload that is healthy by now its routes, and waits until it serves them.
+pub fn take(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+    if step.cancelling {
+        return Ok(Outcome::Cancelled);
+    }
+    let (input, running): (Applying, _) = (step.input()?, Running::of(step, tx)?);
+    let (routing, mut holders) = (step.cx.service::<dyn Routing>()?, Vec::new());
+    for name in BTreeSet::from_iter(input.taken_routes.values()) {
+        holders.extend(own_workload(tx, step.tenant, &running.app.name, name)?);
+    }
+    let Some(mut memo) = step.memo::<Memo>()? else {
+        let document = running.document(tx)?;
+        let mut item = running.resolver(&document).one(Resolver::workload, input.position)?;
+        for holder in &holders {
+            let mut addresses = input.taken_routes.keys();
+            addresses
+                .try_for_each(|one| routing.offer(tx, &holder.spec, one, &item.member.name))?;
+        }
+        let current = claim_workload(tx, step.tenant, &running.app.name, &item.member.name)?;
+        keep_given(step, tx, &input, current.as_ref(), &mut item.spec.spec)?;
+        store(step, tx, &running, &mut item, current.as_ref())?;
+        if holders.is_empty() {
+            return Ok(Outcome::Done);
+        }
+        let workload = item.member.name.clone();
+        step.remember(&Memo { workload, asked_at_ms: step.now_ms, moved_at_ms: None })?;
+        step.poll_within(POLL_MS);
+        return Ok(Outcome::Waiting);
+    };
+    step.poll_within(POLL_MS);
+    if let Some(outcome) = await_move(step, tx, &input, &memo)? {
+        return Ok(outcome);
+    }
+    let moved_at_ms = *memo.moved_at_ms.get_or_insert(step.now_ms);
+    step.remember(&memo)?;
+    for holder in &holders {
+        let is_served = !routing.active_nodes(step.cx, tx.view())?.is_empty();
+        let is_busy = routing.is_draining(step.cx, tx.view(), &holder.spec)?;
+        let wait_ms = if is_busy { holder.spec.stop_delay_ms() } else { SPREAD_MS };
+        if is_served && !step.is_due(moved_at_ms + wait_ms) {
+            step.say(format!("waiting for the requests of {} to end", holder.spec.name));
+            return Ok(Outcome::Waiting);
+        }
+    }
+    step.say("moved");
+    Ok(Outcome::Done)
+}
+
+/// The step's outcome while a route has not moved.
+fn await_move(
+    step: &mut Step<'_>,
+    tx: &mut Tx,
+    input: &Applying,
+    memo: &Memo,
+) -> Result<Option<Outcome>> {
+    let name = &memo.workload;
+    let Some(seen) = apps::observe(step.cx, tx.view(), step.tenant, name)? else {
+        return Ok(Some(Outcome::Failed(format!("workload {name} was removed during the deploy"))));
+    };
+    // A workload that is not meant to run gets its routes when the other lets go of them.
+    if seen.status.phase == Phase::Stopped {
+        return Ok(None);
+    }
+    for (address, holder) in &input.taken_routes {
+        if holds(step, tx, &seen.spec, address)? {
+            continue;
+        }
+        let why = match seen.status.message.as_str() {
+            "" => "not every ingress node has reached its successor; see `palisade ingress nodes`",
+            why => why,
+        };
+        let message = format!("{holder} still serves {address}: {why}");
+        let deadline_ms = memo.asked_at_ms.saturating_add(seen.spec.update.health_deadline.ms());
+        if seen.trouble == Some(Trouble::Final) || step.is_due(deadline_ms) {
+            return Ok(Some(Outcome::Failed(message)));
+        }
+        step.say(message);
+        return Ok(Some(Outcome::Waiting));
+    }
+    Ok(None)
+}

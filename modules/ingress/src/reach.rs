@@ -1,0 +1,183 @@
+//! What the routers can connect to.
+//!
+//! A healthy instance is a candidate in its backend until every router has reported that it has reached it. A router
+//! outlives its agent, so the others are also asked whether a disconnected ingress node still listens.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use palisade_contract::{
+    Context, Result,
+    node::{Node, NodePhase},
+};
+use palisade_plan::ingress::{Candidate, Report, Unreachable};
+use palisade_state::View;
+use palisade_workloads::{routing::Reachability, spec::WorkloadSpec};
+
+use crate::{
+    backends::INSTANCES_MAX,
+    members,
+    records::{BACKENDS, BackendRow, REPORTS, SettingsRow, get, scoped},
+};
+
+/// For how long after its disconnection a lost node counts as serving, if there is no router to ask.
+const UNKNOWN_MS_MAX: u64 = 10 * 60 * 1000;
+/// The entries of a report that are stored, which keeps its row within its size. The others follow as these leave.
+const REACHED_MAX: usize = 1500;
+const UNREACHABLE_MAX: usize = 300;
+const REASON_CHARS_MAX: usize = 300;
+
+/// The name under which routers report on an instance. Any change of what they test gives another.
+pub fn name(run: &str, candidate: &Candidate) -> String {
+    let ports = Vec::from_iter(candidate.ports.iter().map(u16::to_string)).join(",");
+    format!("{run}@{}:{ports}", candidate.address)
+}
+
+pub fn routed_ports(spec: &WorkloadSpec) -> BTreeSet<String> {
+    spec.routes.iter().map(|route| spec.port_of(route).to_owned()).collect()
+}
+
+/// Cuts a report down to what is stored.
+pub fn limit(report: &mut Report) {
+    let (mut reached, mut failed) = (0..REACHED_MAX, 0..UNREACHABLE_MAX);
+    report.reached.retain(|_, names| {
+        names.retain(|_| reached.next().is_some());
+        !names.is_empty()
+    });
+    report.unreachable.retain(|_, failures| {
+        failures.retain(|_, failure| {
+            failure.reason = failure.reason.chars().take(REASON_CHARS_MAX).collect();
+            failed.next().is_some()
+        });
+        !failures.is_empty()
+    });
+}
+
+/// The backends about which a report has news.
+pub fn news<'a>(before: &'a Report, after: &'a Report) -> BTreeSet<&'a String> {
+    let mut keys = BTreeSet::from_iter(before.unreachable.keys().chain(after.unreachable.keys()));
+    keys.retain(|key| before.unreachable.get(*key) != after.unreachable.get(*key));
+    for (old, new) in [(&before.drained, &after.drained), (&before.reached, &after.reached)] {
+        let grown = new
+            .iter()
+            .filter(|(key, all)| !old.get(*key).is_some_and(|known| all.is_subset(known)));
+        keys.extend(grown.map(|(key, _)| key));
+    }
+    keys
+}
+
+/// The ingress nodes that were listening at their last report.
+pub struct Routers {
+    /// Those that test candidates. A router of 0.3.0 does not.
+    testing: Vec<(Node, Report)>,
+    disconnected: Vec<(Node, Report)>,
+    now_ms: u64,
+}
+
+impl Routers {
+    pub fn read(cx: &Context, view: &View) -> Result<Self> {
+        let (settings, nodes) = (SettingsRow::read(view)?, cx.ports.nodes.get()?);
+        let (mut testing, mut disconnected) = (Vec::new(), Vec::new());
+        for (id, report) in REPORTS.all(view)? {
+            let (node, report) = (nodes.find(view, &id)?, report.value);
+            match node.filter(|node| report.listening && members::selects(&settings, node)) {
+                Some(node) if node.session.is_none() => disconnected.push((node, report)),
+                Some(node) if report.probes => testing.push((node, report)),
+                _ => {}
+            }
+        }
+        Ok(Self { testing, disconnected, now_ms: view.clock().now_ms })
+    }
+
+    /// A node that has not reached a candidate of a backend.
+    pub fn awaited(&self, key: &str, name: &str) -> Option<&Node> {
+        let has = |report: &Report| report.reached.get(key).is_some_and(|all| all.contains(name));
+        self.testing.iter().find(|(_, report)| !has(report)).map(|(node, _)| node)
+    }
+
+    /// The listeners of the disconnected nodes, by node id.
+    pub fn listeners(&self) -> impl Iterator<Item = (String, Candidate)> {
+        self.disconnected.iter().map(|(node, Report { settings, .. })| {
+            let is_all = matches!(settings.address.as_str(), "" | "0.0.0.0" | "::");
+            let mut candidate = Candidate::default();
+            candidate.address.clone_from(if is_all {
+                &node.facts.address
+            } else {
+                &settings.address
+            });
+            (candidate.ports, candidate.repeat) = ([settings.http_port].into(), true);
+            (node.id.key(), candidate)
+        })
+    }
+
+    /// A node that may be serving an old table.
+    pub fn absent(&self, key: &str) -> Option<&Node> {
+        let is_down = |node: &Node| match self.testing.as_slice() {
+            _ if node.phase != NodePhase::Lost => false,
+            [] => node.disconnected_at_ms.is_none_or(|at_ms| at_ms + UNKNOWN_MS_MAX <= self.now_ms),
+            all => all.iter().all(|(_, report)| {
+                report.unreachable.get(key).is_some_and(|all| all.contains_key(node.id.as_str()))
+            }),
+        };
+        self.disconnected.iter().map(|(node, _)| node).find(|node| !is_down(node))
+    }
+
+    /// For each run of a backend's instances, the nodes that cannot connect to it, by name.
+    pub fn failures<'a>(
+        &'a self,
+        key: &str,
+        row: &'a BackendRow,
+    ) -> BTreeMap<&'a str, BTreeMap<&'a str, &'a Unreachable>> {
+        let mut all: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+        for (node, report) in &self.testing {
+            for (name, failure) in report.unreachable.get(key).into_iter().flatten() {
+                let Some((id, _)) = name.split_once('/') else { continue };
+                let known = match name.contains('@') {
+                    true => row.backend.candidates.contains_key(name).then_some(name),
+                    false => row.reached.iter().flatten().find(|one| one.starts_with(id)),
+                };
+                if let Some(run) = known.and_then(|name| run_of(name)) {
+                    all.entry(run).or_default().insert(node.name.as_str(), failure);
+                }
+            }
+        }
+        all
+    }
+}
+
+fn run_of(name: &str) -> Option<&str> {
+    Some(name.split_once('@')?.0)
+}
+
+pub fn of_workload(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<Option<Reachability>> {
+    let (routers, key) = (Routers::read(cx, view)?, scoped(&spec.tenant, &spec.name));
+    if routers.testing.is_empty() && routers.disconnected.is_empty() {
+        return Ok(None);
+    }
+    let mut known = Reachability::default();
+    known.absent = routers.absent(&key).map(|node| node.name.clone());
+    known.is_tested = !routers.testing.is_empty();
+    let Some(row) = get(&BACKENDS, view, &key)? else {
+        return Ok((!spec.routes.is_empty()).then_some(known));
+    };
+    let Some(reached) = &row.reached else { return Ok(None) };
+    if row.routed_ports != routed_ports(spec) {
+        return Ok(Some(known));
+    }
+    known.is_partial = reached.len() + row.backend.candidates.len() >= INSTANCES_MAX;
+    known.reached = reached.iter().filter_map(|name| run_of(name)).map(str::to_owned).collect();
+    for name in row.backend.candidates.keys() {
+        let Some(run) = run_of(name).map(str::to_owned) else { continue };
+        match routers.awaited(&key, name) {
+            Some(node) => _ = known.awaited.insert(run, node.name.clone()),
+            None => _ = known.reached.insert(run),
+        }
+    }
+    for (run, nodes) in routers.failures(&key, &row) {
+        known.cut_off.extend((nodes.len() == routers.testing.len()).then(|| run.to_owned()));
+        let longest = nodes.into_iter().max_by_key(|(_, failure)| failure.seconds);
+        known
+            .failed
+            .extend(longest.map(|(node, why)| (run.to_owned(), (node.to_owned(), why.clone()))));
+    }
+    Ok(Some(known))
+}

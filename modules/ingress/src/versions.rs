@@ -1,0 +1,81 @@
+//! Merges the routes of the versions that serve into the one list that routers get.
+//!
+//! # Invariants
+//! - `ING-6` An instance gets requests only through the routes of its own version, and only while all of those that its
+//!   workload has are in the table.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use palisade_plan::ingress::Route;
+use palisade_workloads::{routing::RoutedWorkload, spec::RouteEntry};
+
+use crate::backends::to_route;
+
+/// The name of a port in each of some versions.
+type Names<'a> = BTreeMap<u64, &'a str>;
+
+#[derive(Default)]
+pub struct Merged<'a> {
+    pub routes: Vec<Route>,
+    /// By [`Route::port`].
+    ports: BTreeMap<String, Names<'a>>,
+}
+
+impl Merged<'_> {
+    /// The ports of an instance, under the keys of the routes that lead to it.
+    pub fn ports_of(&self, version: u64, own: &BTreeMap<String, u16>) -> BTreeMap<String, u16> {
+        let number = |names: &Names| own.get(*names.get(&version)?).copied();
+        self.ports.iter().filter_map(|(key, names)| Some((key.clone(), number(names)?))).collect()
+    }
+}
+
+/// A route without its port. A maintenance page needs no instance, so the newest spec decides about it.
+fn settings(workload: &RoutedWorkload, entry: &RouteEntry) -> Route {
+    let (mut entry, address) = (entry.clone(), entry.address());
+    if let Some(newest) = workload.spec.routes.iter().find(|one| one.address() == address) {
+        entry.maintenance = newest.maintenance;
+        entry.maintenance_page.clone_from(&newest.maintenance_page);
+    }
+    let mut route = to_route(&entry);
+    route.port.clear();
+    route
+}
+
+/// The routes at the `held` addresses. `serving` has the number of targets of each version that has any.
+pub fn merge<'a>(
+    workload: &'a RoutedWorkload,
+    serving: &BTreeMap<u64, usize>,
+    held: &BTreeSet<String>,
+) -> Merged<'a> {
+    let mut versions = Vec::from_iter(&workload.routes);
+    // Without targets all routes stay, so that their requests get 503 and do not go to a shorter path.
+    versions.retain(|(version, _)| serving.is_empty() || serving.contains_key(*version));
+    let mut distinct: Vec<(Route, Names)> = Vec::new();
+    for (version, entries) in &versions {
+        for entry in entries.iter().filter(|entry| held.contains(&entry.address())) {
+            let route = settings(workload, entry);
+            match distinct.iter_mut().find(|(known, _)| *known == route) {
+                Some((_, names)) => _ = names.insert(**version, &entry.port),
+                None => distinct.push((route, [(**version, entry.port.as_str())].into())),
+            }
+        }
+    }
+    // A router of 0.3.0 uses the last version of a route.
+    distinct
+        .sort_by_key(|(_, names)| names.keys().filter_map(|one| serving.get(one)).sum::<usize>());
+    let mut merged = Merged::default();
+    for (mut route, names) in distinct {
+        let last = names.values().next_back().copied().unwrap_or_default();
+        let is_everywhere = names.values().filter(|name| **name == last).count() == versions.len();
+        route.port = match is_everywhere || last.is_empty() {
+            true => last.to_owned(),
+            false => {
+                Vec::from_iter(names.iter().map(|(version, name)| format!("{name}@{version}")))
+                    .join("+")
+            }
+        };
+        merged.ports.insert(route.port.clone(), names);
+        merged.routes.push(route);
+    }
+    merged
+}

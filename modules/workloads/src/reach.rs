@@ -1,0 +1,146 @@
+//! Whether the ingress can connect to an instance that its own node finds healthy.
+//!
+//! # Invariants
+//! - `ING-5` A new instance takes the place of one that serves only after each serving router has connected to it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use palisade_contract::Result;
+use palisade_plan::ingress::Unreachable;
+use palisade_state::planted;
+
+use crate::{
+    plan::Cluster,
+    records::{InstanceRow, Phase, WorkloadRow},
+};
+
+/// How soon to ask again, since a change of an ingress node wakes no workload.
+pub(crate) const POLL_MS: u64 = 2000;
+/// How long an instance that passes a health check may be unreachable. Without one, it may still be starting.
+const CHECKED_SECONDS_MAX: u64 = 30;
+/// The longest failure that a router reports.
+const SECONDS_MAX: u64 = 3600;
+
+/// What the ingress nodes know of a workload's instances, by [`crate::routing::RoutedInstance::run`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Reachability {
+    /// Those that every connected router has reached.
+    pub reached: BTreeSet<String>,
+    /// Those that a router cannot connect to, with the name of its node.
+    pub failed: BTreeMap<String, (String, Unreachable)>,
+    /// Those that no router can connect to.
+    pub cut_off: BTreeSet<String>,
+    /// Those that a router has yet to report on, with the name of its node.
+    pub awaited: BTreeMap<String, String>,
+    /// The name of a node whose router may be serving, and cannot learn of new instances.
+    pub absent: Option<String>,
+    /// Routers have not been asked about all instances, and will be asked only about successors.
+    pub is_partial: bool,
+    /// Whether any connected router tests instances.
+    pub is_tested: bool,
+}
+
+/// Why an instance cannot be relied on to serve its routes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Doubt {
+    /// A router cannot be asked. That matters only to an instance that this one is to replace.
+    Absent,
+    /// A router has not reported on it yet.
+    Awaited,
+    /// A router has not been able to connect to it yet.
+    Failing,
+    /// A router can no longer connect to it.
+    Broken,
+    /// A router has been unable to connect to it for too long.
+    Failed,
+}
+
+impl InstanceRow {
+    pub(crate) fn run(&self) -> String {
+        format!("{}/{}", self.id, self.generation)
+    }
+
+    pub(crate) fn is_successor(&self) -> bool {
+        self.replaces.is_some() || self.trial.is_some_and(|trial| !trial.passed)
+    }
+}
+
+/// The doubt about a healthy instance, and a sentence for the user.
+pub(crate) fn doubt(
+    cluster: &dyn Cluster,
+    workload: &WorkloadRow,
+    row: &InstanceRow,
+) -> Result<Option<(Doubt, String)>> {
+    let spec = &workload.spec;
+    let has_no_routes = spec.routes.is_empty() && workload.is_current(row);
+    if has_no_routes
+        || !row.is_serving()
+        || !workload.is_up()
+        || planted::named("stop-before-reached")
+    {
+        return Ok(None);
+    }
+    let Some(known) = cluster.reachability(workload)? else { return Ok(None) };
+    let (run, name) = (row.run(), &row.name);
+    let was_reached = known.reached.contains(&run);
+    if let Some((node, Unreachable { reason, seconds, .. })) = known.failed.get(&run) {
+        let most = if spec.health.is_some() { CHECKED_SECONDS_MAX } else { SECONDS_MAX };
+        let doubt = match *seconds >= most.min(spec.update.health_deadline.ms() / 1000) {
+            true => Doubt::Failed,
+            false if was_reached => Doubt::Broken,
+            false => Doubt::Failing,
+        };
+        return Ok(Some((
+            doubt,
+            format!("the ingress on {node} cannot connect to {name} at {reason}"),
+        )));
+    }
+    if known.is_tested && !was_reached && (row.is_successor() || !known.is_partial) {
+        let on = known.awaited.get(&run).map(|node| format!(" on {node}")).unwrap_or_default();
+        return Ok(Some((
+            Doubt::Awaited,
+            format!("waiting for the ingress{on} to connect to {name}"),
+        )));
+    }
+    Ok(known.absent.as_ref().filter(|_| row.is_successor()).map(|node| {
+        let message = format!(
+            "waiting for the ingress on {node}, which cannot learn of {name} while its agent is not \
+             connected; start that agent, or choose other nodes with `palisade ingress enable`"
+        );
+        (Doubt::Absent, message)
+    }))
+}
+
+/// Why the ingress has given up on an instance.
+pub(crate) fn failure(
+    cluster: &dyn Cluster,
+    workload: &WorkloadRow,
+    row: &InstanceRow,
+) -> Result<Option<String>> {
+    let doubt = doubt(cluster, workload, row)?;
+    Ok(doubt.filter(|(doubt, _)| *doubt == Doubt::Failed).map(|(_, why)| why))
+}
+
+/// Whether no router can connect to an instance, so that nothing is lost when it stops.
+pub(crate) fn is_useless(
+    cluster: &dyn Cluster,
+    workload: &WorkloadRow,
+    row: &InstanceRow,
+) -> Result<bool> {
+    Ok(cluster.reachability(workload)?.is_some_and(|known| known.cut_off.contains(&row.run())))
+}
+
+/// The phase that the worst doubt about the up-to-date instances gives their workload.
+pub(crate) fn phase(
+    cluster: &dyn Cluster,
+    workload: &WorkloadRow,
+    rows: &[&InstanceRow],
+) -> Result<Option<(Phase, String)>> {
+    let mut worst = None;
+    for row in rows.iter().filter(|row| workload.is_current(row)) {
+        worst = worst.max(doubt(cluster, workload, row)?);
+    }
+    let phase = |doubt| if doubt >= Doubt::Broken { Phase::Degraded } else { Phase::Progressing };
+    Ok(worst.map(|(doubt, why)| (phase(doubt), why)))
+}
