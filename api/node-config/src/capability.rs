@@ -34,6 +34,10 @@ pub enum Capability {
     Directories,
     /// It gives an instance the data that its predecessor had at a `VOLUME` of its image.
     ImageVolumes,
+    /// Its ingress serves TLS clients that send no name.
+    DefaultCertificate,
+    /// Its router follows the [rules](crate::ingress::Rules) of routes, and connects to instances with TLS.
+    RouteRules,
 }
 
 impl Capability {
@@ -44,6 +48,7 @@ impl Capability {
             Self::Plan => "plan.v1",
             Self::Assignments => "assignments",
             Self::Ingress => "ingress.v1",
+            Self::RouteRules => "route-rules.v1",
             Self::Disks => "volumes.v2",
             Self::Network => "network.v1",
             Self::PrivatePorts => "private-ports.v1",
@@ -53,6 +58,7 @@ impl Capability {
             Self::Identity => "identity.v1",
             Self::ShippingHeaders => "shipping.v2",
             Self::ImageVolumes => "image-volumes.v1",
+            Self::DefaultCertificate => "default-certificate.v1",
             Self::Site => "role.site",
             Self::Access => "access.v2",
             Self::Directories => "directories.v1",

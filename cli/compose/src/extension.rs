@@ -8,7 +8,7 @@ pub(crate) const KEY: &str = "x-palisade";
 
 /// Fields in which a value is text even if it looks like a number or a boolean.
 const TEXT: &str = "aliases args audience command contributes cron env extraHosts files headers host hostname \
-    image labels name path secret sysctls tmpfs user volume";
+    image labels name path responseHeaders secret sysctls tmpfs user volume";
 
 /// Adds a service's routes and their ports. A route's `port` can be the number that the container listens on.
 pub(crate) fn add_routes(service: &mut Service) {
@@ -20,7 +20,7 @@ pub(crate) fn add_routes(service: &mut Service) {
         let (mut value, port) = (typed(route.value, false), route.child("port"));
         let is_name =
             port.text().is_some_and(|name| !name.starts_with(|c: char| c.is_ascii_digit()));
-        if !is_name && !service.node.child(KEY).has("ports") {
+        if !is_name && !route.has("redirect") && !service.node.child(KEY).has("ports") {
             let number = port.number(1..=65_535).and_then(|number| u16::try_from(number).ok());
             value["port"] = service.reach(number).into();
         }

@@ -103,6 +103,8 @@ pub(crate) struct Service<'a> {
     pub spec: Value,
     pub ports: Ports,
     pub routes: Vec<Value>,
+    /// Its labels for Traefik.
+    pub traefik: Vec<(String, String)>,
     /// The services that it depends on, and what it waits for.
     pub after: BTreeMap<&'a str, &'static str>,
     /// The volumes that it mounts and that other services can mount too.
@@ -128,7 +130,7 @@ impl<'a> Service<'a> {
         environment::convert(&node, context.variables, &mut spec["task"]);
         user_and_directory(&node, &mut spec["task"]);
         container::convert(&node, &mut spec["task"]);
-        labels(&node, context, &mut spec);
+        let traefik = labels(&node, context, &mut spec);
         stop(&node, &mut spec);
         deploy::convert(&node, context, kind, &mut spec);
         if context.target.is_app() {
@@ -148,6 +150,7 @@ impl<'a> Service<'a> {
             spec,
             ports: Ports::default(),
             routes: Vec::new(),
+            traefik,
             after: BTreeMap::new(),
             volumes: Vec::new(),
             builds: Vec::new(),
@@ -214,7 +217,8 @@ fn user_and_directory(service: &Node, task: &mut Value) {
     }
 }
 
-fn labels(service: &Node, context: &Context, spec: &mut Value) {
+/// Returns those for Traefik.
+fn labels(service: &Node, context: &Context, spec: &mut Value) -> Vec<(String, String)> {
     let (mut all, node) = (Values::new(), service.child("labels"));
     for file in service.child("label_file").one_or_more() {
         environment::read_file(&file, &context.variables.only(&all), &mut all);
@@ -227,6 +231,7 @@ fn labels(service: &Node, context: &Context, spec: &mut Value) {
         }
         all.insert(key.to_owned(), value.unwrap_or_default().to_owned());
     }
+    let traefik = all.clone().into_iter().filter(|(key, _)| key.starts_with(traefik::PREFIX));
     if context.target.is_app() {
         all.retain(|key, _| !key.starts_with(traefik::PREFIX));
     } else if all.keys().any(|key| key.starts_with(traefik::PREFIX)) {
@@ -234,13 +239,15 @@ fn labels(service: &Node, context: &Context, spec: &mut Value) {
     }
     for (position, (key, value)) in all.into_iter().enumerate() {
         if position == LABELS_MAX {
-            return node.warn(format!("only the first {LABELS_MAX} are kept"));
+            node.warn(format!("only the first {LABELS_MAX} are kept"));
+            break;
         } else if key.len().max(value.len()) > LABEL_BYTES_MAX {
             node.warn(format!("{key} is left out: it is longer than {LABEL_BYTES_MAX} bytes"));
         } else {
             spec["labels"][key] = json!(value);
         }
     }
+    traefik.collect()
 }
 
 fn stop(service: &Node, spec: &mut Value) {

@@ -286,7 +286,9 @@ fn spec_of(Document { mut value, mut written, .. }: Document) -> Value {
     let of_tasks =
         tasks.iter().flat_map(|at| TASK_TEXT_FIELDS.map(|field| format!("{at}/{field}")));
     let commands = prefixes.iter().map(|at| format!("{at}/credentials"));
-    for field in fields.chain(of_tasks).chain(commands) {
+    let routes = 0..value["routes"].as_array().map_or(0, Vec::len);
+    let headers = routes.map(|at| format!("/routes/{at}/responseHeaders"));
+    for field in fields.chain(of_tasks).chain(commands).chain(headers) {
         if let (Some(value), Some(written)) = (value.pointer_mut(&field), written.pointer(&field)) {
             value.clone_from(written);
         }

@@ -49,6 +49,12 @@ pub fn require(
             problems.add(format!("/task{at}"), why);
         }
     }
+    for (position, name) in spec.route_secrets() {
+        let secret = SecretRef { secret: name.to_owned() };
+        if let Some(why) = unusable(&**cx.ports.secrets.get()?, tx, &spec.tenant, &secret)? {
+            problems.add(format!("/routes/{position}/basicAuth/secret"), why);
+        }
+    }
     if held > SECRETS_MAX {
         let message =
             format!("the referenced secrets total {held} bytes, but the limit is {SECRETS_MAX}");

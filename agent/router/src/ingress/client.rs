@@ -21,6 +21,8 @@ use tokio::{
 
 use super::{
     Shared,
+    escape::Head,
+    frames::Frames,
     limits::{Pace, Permit},
 };
 
@@ -30,7 +32,7 @@ pub(super) struct Client {
     pub(super) peer: IpAddr,
     /// `peer` as text.
     pub(super) peer_header: HeaderValue,
-    /// The name in the TLS handshake; `None` for plain HTTP.
+    /// The name in the TLS handshake, which is empty if there was none; `None` for plain HTTP.
     pub(super) tls_name: Option<String>,
     /// Its sender is dropped when the listener closes.
     pub(super) closing: watch::Receiver<()>,
@@ -52,6 +54,8 @@ impl Client {
 pub(super) struct Activity {
     /// Requests so far.
     pub(super) started: AtomicUsize,
+    /// HTTP/2 requests that have arrived. hyper refuses some of them without starting them.
+    pub(super) arrived: AtomicUsize,
     /// Requests whose response has not ended.
     pub(super) open: AtomicUsize,
     /// Request bodies that have not been read to their end.
@@ -65,11 +69,19 @@ pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
+/// Where the next bytes from the client belong.
+enum Position {
+    /// In the request that follows this many others.
+    Http1(usize, Head),
+    Http2(Frames),
+}
+
 /// The client's socket. Writes fail if the client reads too slowly.
 pub(super) struct ClientIo {
     stream: Box<dyn Stream>,
     /// Bytes that were received, and that reads return first.
     pub(super) ahead: Bytes,
+    position: Position,
     pace: Pace,
     client: Arc<Client>,
     _permit: Permit,
@@ -78,7 +90,36 @@ pub(super) struct ClientIo {
 impl ClientIo {
     pub(super) fn new(stream: Box<dyn Stream>, client: Arc<Client>, permit: Permit) -> Self {
         let pace = Pace::new(client.shared.limits.slow);
-        Self { stream, ahead: Bytes::new(), pace, client, _permit: permit }
+        let position = Position::Http1(0, Head::default());
+        Self { stream, ahead: Bytes::new(), position, pace, client, _permit: permit }
+    }
+
+    /// Reads the connection as HTTP/2, from the first byte of `ahead` on.
+    pub(super) fn start_http2(&mut self) {
+        self.position = Position::Http2(Frames::new());
+        if let Some(escaped) = self.escape(&self.ahead.clone()) {
+            self.ahead = escaped.into();
+        }
+    }
+
+    /// What hyper should read in place of these received bytes, or `None` if they need no change.
+    fn escape(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
+        let Activity { started, arrived, open, unread, .. } = &self.client.activity;
+        match &mut self.position {
+            Position::Http2(frames) => {
+                let escaped = frames.escape(bytes);
+                arrived.store(frames.requests, Relaxed);
+                escaped
+            }
+            // These can be a body or a WebSocket's data. Otherwise hyper reads only to complete a head.
+            Position::Http1(..) if open.load(Relaxed) + unread.load(Relaxed) > 0 => None,
+            Position::Http1(before, head) => {
+                if *before != started.load(Relaxed) {
+                    (*before, *head) = (started.load(Relaxed), Head::default());
+                }
+                head.escape(bytes)
+            }
+        }
     }
 
     /// Waits until `ahead` has `least` bytes, without holding a buffer. Returns false if the connection ends first.
@@ -91,7 +132,9 @@ impl ClientIo {
                 if read.is_err() || buffer.filled().is_empty() {
                     return Poll::Ready(false);
                 }
-                self.ahead = [&self.ahead, buffer.filled()].concat().into();
+                let escaped = self.escape(buffer.filled());
+                let read = escaped.as_deref().unwrap_or(buffer.filled());
+                self.ahead = [&self.ahead, read].concat().into();
             }
             Poll::Ready(true)
         })
@@ -129,8 +172,15 @@ impl AsyncRead for ClientIo {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.ahead.is_empty() {
-            return Pin::new(&mut self.stream).poll_read(cx, buffer);
+        while self.ahead.is_empty() {
+            let start = buffer.filled().len();
+            ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+            let read = Some(&buffer.filled()[start..]).filter(|read| !read.is_empty());
+            let Some(escaped) = read.and_then(|read| self.escape(read)) else {
+                return Poll::Ready(Ok(()));
+            };
+            self.ahead = escaped.into();
+            buffer.set_filled(start);
         }
         let count = self.ahead.len().min(buffer.remaining());
         buffer.put_slice(&self.ahead[..count]);

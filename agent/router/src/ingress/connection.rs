@@ -5,6 +5,7 @@
 
 use std::{
     convert::Infallible,
+    io::ErrorKind::{ConnectionReset, TimedOut, UnexpectedEof},
     net::IpAddr,
     pin::{Pin, pin},
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -13,7 +14,7 @@ use std::{
 };
 
 use futures::future::BoxFuture;
-use http::{HeaderValue, Request, Response};
+use http::{HeaderValue, Request, Response, StatusCode};
 use hyper::{
     body::Incoming,
     server::conn::{http1, http2},
@@ -30,6 +31,7 @@ use super::{
     Shared,
     client::{Activity, Client, ClientIo, Stream},
     limits::{BUFFER_BYTES, HEAD_BYTES, Permit, STREAMS},
+    record::refused,
     reply::{self, Reply},
     request,
 };
@@ -59,6 +61,7 @@ pub(super) async fn serve(accepted: Accepted, tls: bool, closing: watch::Receive
     }
     // The start of the HTTP/2 preface, with or without TLS.
     if io.ahead.starts_with(b"PRI") {
+        io.start_http2();
         return Box::pin(serve_http2(&client, io)).await;
     }
     let mut head_started = Instant::now();
@@ -76,6 +79,8 @@ pub(super) async fn serve(accepted: Accepted, tls: bool, closing: watch::Receive
         } else if client.activity.started.load(Relaxed) != before {
             head_started = Instant::now();
         } else if head_started.elapsed() >= limits.head {
+            let reason = "the request's headers arrived too slowly";
+            refused(&client.shared, client.peer, StatusCode::REQUEST_TIMEOUT, reason);
             return Box::pin(close(io, HEAD_TIMEOUT, true)).await;
         }
     }
@@ -88,10 +93,15 @@ async fn open(
 ) -> Option<(Arc<Client>, ClientIo)> {
     let Accepted { shared, socket, peer, permit } = accepted;
     let (tls_name, stream): (_, Box<dyn Stream>) = if tls {
-        let stream = timeout(shared.limits.head, shared.tls.accept(socket)).await.ok()?;
-        let stream =
-            stream.inspect_err(|error| tracing::debug!(%peer, %error, "TLS failed")).ok()?;
-        (Some(stream.get_ref().1.server_name()?.to_owned()), Box::new(stream))
+        let stream = timeout(shared.limits.head, shared.tls.accept(socket)).await;
+        let log = |error: &std::io::Error| {
+            // The client left, as a load balancer's health check does.
+            if !matches!(error.kind(), UnexpectedEof | ConnectionReset) {
+                refused(&shared, peer, StatusCode::BAD_REQUEST, &format!("TLS failed: {error}"));
+            }
+        };
+        let stream = stream.unwrap_or_else(|_| Err(TimedOut.into())).inspect_err(log).ok()?;
+        (Some(stream.get_ref().1.server_name().unwrap_or_default().to_owned()), Box::new(stream))
     } else {
         (None, Box::new(socket))
     };
@@ -174,6 +184,13 @@ async fn serve_http1(client: &Arc<Client>, io: ClientIo) -> Option<ClientIo> {
     };
     if let Err(error) = &result {
         tracing::debug!(peer = %client.peer, %error, "an HTTP/1 connection failed");
+        if error.is_parse() {
+            let status = match error.is_parse_too_large() {
+                true => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+                false => StatusCode::BAD_REQUEST,
+            };
+            refused(&client.shared, client.peer, status, &error.to_string());
+        }
     }
     if result.map_or_else(|error| error.is_parse(), |()| activity.unread.load(Relaxed) > 0) {
         close(io, b"", true).await;
@@ -194,6 +211,14 @@ async fn serve_http2(client: &Arc<Client>, io: ClientIo) {
     let mut closed = pin!(closing.changed());
     let mut timer = pin!(sleep(limits.idle / IDLE_CHECKS));
     let (mut seen, mut quiet, mut ending) = (0, 0, false);
+    let mut logged = 0;
+    let mut log_refusals = || {
+        let all = activity.arrived.load(Relaxed).saturating_sub(activity.started.load(Relaxed));
+        for _ in (std::mem::replace(&mut logged, all)..all).take(STREAMS as usize) {
+            let reason = "the HTTP/2 request is malformed, or exceeds a limit";
+            refused(&client.shared, client.peer, StatusCode::BAD_REQUEST, reason);
+        }
+    };
     // A client that ignores the request to close is dropped after a second idle period.
     while quiet < 2 * IDLE_CHECKS {
         let end = tokio::select! {
@@ -202,11 +227,15 @@ async fn serve_http2(client: &Arc<Client>, io: ClientIo) {
                 if let Err(error) = result {
                     tracing::debug!(peer = %client.peer, %error, "an HTTP/2 connection failed");
                 }
-                return;
+                return log_refusals();
             }
             _ = &mut closed, if !ending => true,
             () = &mut timer => {
                 timer.as_mut().reset(Instant::now() + limits.idle / IDLE_CHECKS);
+                // While hyper cannot write, it starts no requests.
+                if !activity.blocked.load(Relaxed) {
+                    log_refusals();
+                }
                 let started = activity.started.load(Relaxed);
                 let unused = std::mem::replace(&mut seen, started) == started;
                 quiet = if unused && activity.open.load(Relaxed) == 0 { quiet + 1 } else { 0 };

@@ -1,6 +1,6 @@
 //! Checks and rewrites headers.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use http::{
     HeaderMap, HeaderName, HeaderValue, StatusCode, Uri,
@@ -10,14 +10,14 @@ use http::{
 
 use super::{client::Client, reply::Refusal, table::Options};
 
-static FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+pub(super) static FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 static FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 static FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(super) static FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 static REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 
 /// The items of a comma-separated header.
-fn items<'a>(
+pub(super) fn items<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
 ) -> impl DoubleEndedIterator<Item = &'a [u8]> + use<'a> {
@@ -164,12 +164,26 @@ fn is_forwarding(name: &HeaderName) -> bool {
     name == header::FORWARDED || starts("x-forwarded") || starts("x-real-ip")
 }
 
+/// Whether the visitor used HTTPS: to this node, or to a trusted proxy in front of it.
+pub(super) fn is_https(headers: &HeaderMap, client: &Client, options: &Options) -> bool {
+    let scheme = || items(headers, &FORWARDED_PROTO).next().unwrap_or_default();
+    client.scheme() == "https"
+        || options.trusts(client.peer) && scheme().eq_ignore_ascii_case(b"https")
+}
+
+/// An item of `X-Forwarded-For`. Some load balancers add the port.
+pub(super) fn address(item: &[u8]) -> Option<IpAddr> {
+    let text = str::from_utf8(item).ok()?;
+    let with_port = |_| text.parse().map(|both: SocketAddr| both.ip());
+    text.trim_matches(['[', ']']).parse().or_else(with_port).ok()
+}
+
 /// The client's address: the last one before the trusted proxies.
 pub(super) fn origin(headers: &HeaderMap, peer: IpAddr, options: &Options) -> IpAddr {
     let mut origin = peer;
     if options.trusts(peer) {
         let hops = items(headers, &FORWARDED_FOR).rev();
-        for hop in hops.map_while(|it| str::from_utf8(it).ok()?.parse::<IpAddr>().ok()) {
+        for hop in hops.map_while(address) {
             origin = hop.to_canonical();
             if !options.trusts(origin) {
                 break;

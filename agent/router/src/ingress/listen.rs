@@ -8,10 +8,11 @@ use std::{
     time::Duration,
 };
 
+use http::StatusCode;
 use palisade_plan::ingress::Settings;
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 
-use super::{Shared, connection, forward, limits};
+use super::{Shared, connection, forward, limits, record};
 use crate::sockets::Sockets;
 
 /// The pause after a failed `accept`, which usually means that there are no descriptors left.
@@ -175,7 +176,10 @@ async fn accept(
             }
         };
         let trusted = shared.table.read().options.trusts(peer);
-        let Some(permit) = shared.admission.admit(peer, trusted) else { continue };
+        let Some(permit) = shared.admission.admit(peer, trusted) else {
+            record::refused(&shared, peer, StatusCode::SERVICE_UNAVAILABLE, "too many connections");
+            continue;
+        };
         if let Err(error) = limits::tune(&socket) {
             tracing::debug!(%peer, %error, "cannot set the options of a client's socket");
         }

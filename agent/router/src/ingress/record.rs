@@ -3,7 +3,7 @@
 use std::{
     net::IpAddr,
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use http::{StatusCode, Version, header, request::Parts};
@@ -139,9 +139,26 @@ impl Drop for Record {
             duration_ms: self.started.elapsed().as_micros() as f64 / 1000.0,
             error: self.error,
         };
-        match serde_json::to_string(&line) {
-            Ok(line) => (entry.shared.access_log)(&line),
+        line.write();
+    }
+}
+
+impl Line<'_> {
+    fn write(&self) {
+        match serde_json::to_string(self) {
+            Ok(line) => (self.entry.shared.access_log)(&line),
             Err(error) => tracing::warn!(%error, "cannot encode a line of the access log"),
         }
+    }
+}
+
+/// Counts and logs a refusal that comes before a request could be read.
+pub(super) fn refused(shared: &Arc<Shared>, peer: IpAddr, status: StatusCode, reason: &str) {
+    let status = status.as_u16();
+    shared.unrouted.count(status, Duration::ZERO);
+    if shared.table.read().options.access_log {
+        let (entry, error) = (&*Entry::tcp(shared, peer), Some(reason));
+        let (tenant, workload, route, bytes, duration_ms) = Default::default();
+        Line { entry, tenant, workload, route, status, bytes, duration_ms, error }.write();
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{
     cell::Cell,
+    io,
     pin::Pin,
     task::{Context, Poll, ready},
     time::Duration,
@@ -11,7 +12,7 @@ use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 
-use super::{balance::Lease, limits::Pace, pool::Connection, record::Record};
+use super::{balance::Lease, limits::Pace, pool::Connection, record::Record, rules::Gzip};
 
 /// An error response of the proxy's own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +59,24 @@ pub(super) enum Content {
     /// What is left to send.
     Text(Bytes),
     Instance(Download),
+    Gzip(Box<Gzip>),
+}
+
+impl Content {
+    /// Reads a short body to its end in the background, so that its connection can be used again.
+    pub(super) fn discard(self) {
+        let Self::Instance(mut download) = self else { return };
+        if download.body.is_end_stream() {
+            return;
+        }
+        tokio::spawn(tokio::time::timeout(Duration::from_secs(1), async move {
+            for _ in 0..16 {
+                let Some(Ok(_)) = std::future::poll_fn(|cx| download.poll_frame(cx)).await else {
+                    break;
+                };
+            }
+        }));
+    }
 }
 
 impl Default for Content {
@@ -77,6 +96,19 @@ pub(super) struct Download {
 impl Download {
     pub(super) fn new(body: Incoming, connection: Connection, lease: Lease) -> Self {
         Self { body, ended: false, connection: Some(connection), lease }
+    }
+
+    pub(super) fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+
+    pub(super) fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        self.ended = frame.as_ref().is_none_or(|it| it.as_ref().is_ok_and(Frame::is_trailers));
+        Poll::Ready(frame.map(|frame| frame.map_err(io::Error::other)))
     }
 }
 
@@ -99,22 +131,18 @@ pub(super) struct Reply {
 
 impl Body for Reply {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = io::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         note_flow(false, 0);
         let frame = match &mut self.content {
             Content::Text(text) if text.is_empty() => None,
             Content::Text(text) => Some(Ok(Frame::data(std::mem::take(text)))),
-            Content::Instance(download) => {
-                let frame = ready!(Pin::new(&mut download.body).poll_frame(cx));
-                download.ended =
-                    frame.as_ref().is_none_or(|it| it.as_ref().is_ok_and(Frame::is_trailers));
-                frame
-            }
+            Content::Instance(download) => ready!(download.poll_frame(cx)),
+            Content::Gzip(gzip) => ready!(gzip.poll_frame(cx)),
         };
         let data = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
         if let Some(data) = data {
@@ -133,13 +161,15 @@ impl Body for Reply {
         match &self.content {
             Content::Text(text) => text.is_empty(),
             Content::Instance(download) => download.body.is_end_stream(),
+            Content::Gzip(_) => false,
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.content {
             Content::Text(text) => SizeHint::with_exact(text.len() as u64),
-            Content::Instance(download) => download.body.size_hint(),
+            Content::Instance(download) => download.size_hint(),
+            Content::Gzip(_) => SizeHint::default(),
         }
     }
 }

@@ -1,6 +1,10 @@
 //! Loads certificates, and accepts TLS connections.
 
-use std::{collections::BTreeMap, fmt, io, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    fmt, io,
+    sync::{Arc, LazyLock},
+};
 
 use palisade_plan::ingress::Certificate;
 use rustls::{
@@ -131,7 +135,28 @@ fn config(resolver: Resolver) -> Result<Arc<ServerConfig>, rustls::Error> {
 }
 
 fn certificate(table: &SharedTable, hello: &ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-    table.read().certificate(hello.server_name()?).cloned()
+    static PLACEHOLDER: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| {
+        let failed = |error: &_| tracing::warn!(%error, "cannot create a default certificate");
+        placeholder().inspect_err(failed).ok().map(Arc::new)
+    });
+    let table = table.read();
+    match hello.server_name() {
+        Some(name) => table.certificate(name).cloned(),
+        None => {
+            let chosen = table.certificate(&table.options.default_certificate);
+            chosen.or_else(|| PLACEHOLDER.as_ref()).cloned()
+        }
+    }
+}
+
+/// A self-signed certificate, which does not show an address scanner whose sites are here.
+fn placeholder() -> Result<CertifiedKey, Box<dyn std::error::Error>> {
+    let mut params = rcgen::CertificateParams::new(["ingress.invalid".to_owned()])?;
+    params.distinguished_name.push(rcgen::DnType::CommonName, "Palisade default certificate");
+    let key = rcgen::KeyPair::generate()?;
+    let chain = vec![params.self_signed(&key)?.der().clone()];
+    let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
+    Ok(CertifiedKey::from_der(chain, key, &ring::default_provider())?)
 }
 
 struct Resolver(SharedTable);

@@ -26,6 +26,7 @@ const TOO_SLOW: Refusal =
 const BROKEN: Refusal = Refusal::bad_request("the request's body is malformed or incomplete");
 
 /// The body of a request; `None` if it is empty.
+#[derive(Default)]
 pub(super) struct Upload(Option<Arc<Mutex<Source>>>);
 
 struct Source {

@@ -18,6 +18,9 @@ pub(crate) const REQUESTS: Check = ("requests", "no request fails");
 pub(super) const ONE_ORDER: Check =
     ("ING-3", "the CA gets one order and issues one certificate for each name and renewal");
 pub(super) const KEPT: Check = ("ING-4", "a failed renewal keeps the certificate that is served");
+pub(super) const UPLOAD_KEPT: Check =
+    ("ING-7", "an uploaded certificate is served until it has a successor");
+pub(super) const GUARDED: Check = ("ROUTER-3", "a protected path is never served");
 pub(super) const WEBSOCKETS: Check = ("websocket", "an open WebSocket stays open");
 pub(crate) const STEPS: Check = ("steps", "each step has its required result");
 

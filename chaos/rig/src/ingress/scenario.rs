@@ -10,7 +10,7 @@ use super::{
     NODES,
     ca::{self, Ca, Counts},
     certificates::Victim,
-    judge::{Findings, ONE_ORDER, STEPS, WEBSOCKETS},
+    judge::{Findings, GUARDED, ONE_ORDER, STEPS, WEBSOCKETS},
     relay::{ACCOUNT_CREATED, MOMENTS, ORDER_CREATED},
     site::{self, INSTANCES, LOADED, Site},
     websocket::Sockets,
@@ -229,6 +229,7 @@ impl<'a> Scenario<'a> {
 
     /// Records a step's result, and undoes its faults.
     async fn conclude(&mut self, name: &str, result: Result<()>) -> Result<()> {
+        self.findings.record(GUARDED, name, self.site.check_private().await);
         if let Err(error) = &result {
             eprintln!("         failed: {error:#}");
         }

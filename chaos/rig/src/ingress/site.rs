@@ -70,20 +70,46 @@ impl Site {
         Ok(Self { program, tls, root_file })
     }
 
+    /// The same site for a client that trusts only this certificate.
+    pub(super) fn trusting(&self, pem: &str) -> Result<Self> {
+        let (mut tls, root_file) = (http::tls(pem)?, self.root_file.with_file_name("own.pem"));
+        tls.resumption = rustls::client::Resumption::disabled();
+        fs::write(&root_file, pem)?;
+        Ok(Self { program: self.program.clone(), tls, root_file })
+    }
+
     /// A spec that leaves updates and draining at their defaults.
     pub(super) fn spec(&self, name: &str, count: u64, release: u64, hosts: &[String]) -> Value {
+        let mut routes = Vec::from_iter(hosts.iter().map(|host| json!({"host": host})));
+        let private = |host| json!({"host": host, "path": "/private", "allow": ["2001:db8::1"]});
+        routes.extend(hosts.iter().filter(|_| name == LOADED).map(private));
         json!({
             "name": name,
             "count": count,
             "task": {"command": [PYTHON, self.program], "env": {"RELEASE": release.to_string()}},
             "ports": [{"name": "http"}],
             "health": {"http": {"port": "http", "path": "/health"}},
-            "routes": Vec::from_iter(hosts.iter().map(|host| json!({"host": host}))),
+            "routes": routes,
         })
     }
 
     /// Requests a host from one node, on a new connection.
     pub(super) async fn get(&self, host: &str, node: usize) -> Result<Served> {
+        self.get_path(host, node, "/").await
+    }
+
+    /// Fails if a node serves the path that allows no client of the rig.
+    pub(super) async fn check_private(&self) -> Result<()> {
+        for node in 0..NODES {
+            for path in ["/private", "/PRIVATE/a"] {
+                let is_served = self.get_path(&host(node), node, path).await.is_ok();
+                anyhow::ensure!(!is_served, "{}{path} is served", host(node));
+            }
+        }
+        Ok(())
+    }
+
+    async fn get_path(&self, host: &str, node: usize, path: &str) -> Result<Served> {
         let client = reqwest::Client::builder()
             .tls_backend_preconfigured(self.tls.clone())
             .tls_info(true)
@@ -91,7 +117,8 @@ impl Site {
             .resolve(host, SocketAddr::new(address(node), 443))
             .timeout(REQUEST_LIMIT)
             .build()?;
-        let response = client.get(format!("https://{host}/")).send().await?.error_for_status()?;
+        let response =
+            client.get(format!("https://{host}{path}")).send().await?.error_for_status()?;
         let certificate = response.extensions().get().and_then(TlsInfo::peer_certificate);
         let certificate = certificate.context("there is no certificate")?.to_vec();
         let body = response.text().await?;

@@ -3,6 +3,7 @@
 mod app;
 mod load;
 mod reference;
+mod traefik;
 
 use palisade_contract::{Problems, input::decode};
 use palisade_scheduler::placement::cpumem;

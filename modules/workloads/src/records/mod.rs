@@ -251,8 +251,9 @@ pub const VERSIONS: Table<String, VersionRow> = Table::new(
 /// `<tenant>/<name>` of each secret that a spec names.
 fn secrets_of(spec: &WorkloadSpec) -> Vec<String> {
     let all = spec.all_secrets().into_iter();
-    let keys: BTreeSet<String> =
+    let mut keys: BTreeSet<String> =
         all.map(|(_, secret)| secret_key(&spec.tenant, &secret.secret)).collect();
+    keys.extend(spec.route_secrets().map(|(_, name)| secret_key(&spec.tenant, name)));
     keys.into_iter().collect()
 }
 

@@ -30,7 +30,6 @@ async fn trickle(mut socket: TcpStream) -> Answer {
 async fn unknown_and_mismatched_hosts_get_clear_errors() {
     let (proxy, _) = serving(|_| {}).await;
     proxy.curl("https://other.test/", &[]).await.is(0, "unrecognized name");
-    proxy.curl("https://192.0.2.1/", &[]).await.is(0, "unrecognized name");
     for protocol in ["--http1.1", "--http2"] {
         proxy.curl("https://www.shop.test/", &[protocol]).await.is(404, "no route");
         let args = [protocol, "-H", "host: shop.test"];

@@ -165,3 +165,16 @@ async fn a_tcp_route_opens_its_port_and_its_connections_outlive_it() {
     let line = proxy.logged().await;
     assert_eq!([&line["protocol"], &line["route"], &line["instance"]], ["TCP", "tcp:19432", "one"]);
 }
+
+#[tokio::test]
+async fn a_client_without_sni_gets_the_default_certificate_and_is_routed_by_its_host() {
+    let proxy = Proxy::start();
+    proxy.serve(&[]);
+    let url = format!("https://{}/", proxy.ip);
+    let args = ["--insecure", "-v", "-H", "host: shop.test"];
+    proxy.curl(&url, &args).await.is(503, "Palisade default certificate");
+    proxy.configure(|settings| settings.default_certificate = "www.shop.test".into());
+    proxy.curl(&url, &args).await.is(503, "rcgen self signed cert");
+    proxy.curl(&url, &["--insecure"]).await.is(404, "no route");
+    proxy.curl("https://other.test/", &["--insecure"]).await.is(0, "unrecognized name");
+}

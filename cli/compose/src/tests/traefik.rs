@@ -1,0 +1,113 @@
+//! Traefik's middlewares.
+
+use super::*;
+
+const RULE: &str = "routers.r.rule=Host(`a.test`)";
+const USES: &str = "routers.r.middlewares=m";
+const LAN: &str = "middlewares.lan.ipAllowList.sourceRange=10.0.0.0/8, ::1";
+
+fn service(labels: &[&str]) -> Value {
+    let labels = Vec::from_iter(labels.iter().map(|label| format!("traefik.http.{label}")));
+    json!({"image": "app", "labels": labels})
+}
+
+/// The routes of the service `a`.
+fn routes_among(services: &Value) -> (Value, crate::App) {
+    let file = json!({"name": "shop", "services": services}).to_string();
+    let app = app_of(&["compose.yaml"], &[("compose.yaml", &file)], &on_network()).unwrap();
+    (workload(&app, "a")["routes"].clone(), app)
+}
+
+fn routes(labels: &[&str]) -> Value {
+    routes_among(&json!({"a": service(labels)})).0
+}
+
+#[test]
+fn middlewares_become_settings() {
+    let a = service(&[
+        RULE,
+        "routers.r.middlewares=all@docker, zip",
+        "middlewares.all.chain.middlewares=lan,pw,sso,safe",
+        LAN,
+        "middlewares.pw.basicauth.users=ann:$$apr1$$lZL6V/ci$$eIMz/iKDkbtys/uU7LEK00",
+        "middlewares.zip.compress=true",
+        "middlewares.safe.headers.stsSeconds=60",
+        "middlewares.safe.headers.frameDeny=true",
+        "middlewares.safe.headers.customResponseHeaders.Server=",
+        "services.s.loadbalancer.sticky.cookie.name=x",
+        "services.s.loadbalancer.server.scheme=https",
+    ]);
+    let auth = service(&[
+        "routers.auth.rule=Host(`auth.test`)",
+        "services.auth.loadbalancer.server.port=9091",
+        "middlewares.sso.forwardauth.address=http://auth:9091/verify?x=1",
+        "middlewares.sso.forwardauth.authResponseHeaders=Remote-User",
+    ]);
+    let (all, app) = routes_among(&json!({"a": a, "auth": auth}));
+    let wanted = "
+      - {host: a.test, port: image, sticky: true, backendTls: true, compress: true, allow: [10.0.0.0/8, '::1'],
+         basicAuth: {secret: shop--traefik-pw},
+         forwardAuth: {route: auth.test, path: '/verify?x=1', copyHeaders: [Remote-User]},
+         responseHeaders: {strict-transport-security: max-age=60, x-frame-options: DENY, server: ''}}";
+    assert_eq!(all, yaml(wanted));
+    assert_eq!(app.secrets[0].value, b"ann:$apr1$lZL6V/ci$eIMz/iKDkbtys/uU7LEK00");
+    assert!(!format!("{} {:?}", app.document, app.notes).contains("lZL6V"));
+}
+
+#[test]
+fn redirects_become_routes() {
+    let all = routes(&[
+        "routers.r.rule=Host(`a.test`) || Host(`www.a.test`)",
+        "routers.r.middlewares=www,old",
+        r"middlewares.www.redirectregex.regex=^https?://(?:www\.)?(.+)",
+        "middlewares.www.redirectregex.replacement=https://$${1}",
+        "middlewares.www.redirectregex.permanent=true",
+        r"middlewares.old.redirectregex.regex=^https://a\.test/old/(.*)",
+        "middlewares.old.redirectregex.replacement=https://a.test/new/$$1",
+    ]);
+    let wanted = "
+        - {host: a.test, port: image}
+        - {host: a.test, path: /old, redirect: {to: 'https://a.test/new', status: 307}}
+        - {host: www.a.test, redirect: {to: 'https://a.test'}}";
+    assert_eq!(all, yaml(wanted));
+}
+
+#[test]
+fn a_protection_that_cannot_be_converted_leaves_no_route() {
+    let (admin, lan) =
+        ("routers.x.rule=Host(`a.test`) && PathPrefix(`/x`)", "routers.x.middlewares=lan");
+    for labels in [
+        &[USES, "middlewares.m.basicauth.usersfile=/users"][..],
+        &[USES, "middlewares.m.digestauth.users=a", "middlewares.m.compress=true"],
+        &[USES, "middlewares.m.chain.middlewares=m"],
+        &[USES, "middlewares.m.ipallowlist.sourcerange="],
+        &[USES, "middlewares.m.forwardauth.address=https://sso.test/verify"],
+        &[USES, "middlewares.m.forwardauth.address=http://a:81/verify"],
+        &["routers.r.middlewares=lan", "middlewares.lan.ipallowlist.ipstrategy.depth=2"],
+        &["routers.r.middlewares=lan,m", "middlewares.m.ipwhitelist.sourcerange=10.1.1.1"],
+        &["routers.r.middlewares[0]=auth@file"],
+        &["routers.x.rule=Host(`a.test`) && Path(`/x`)", lan],
+        &["routers.x.rule=PathPrefix(`/x`)", lan],
+        &[
+            admin,
+            "routers.x.middlewares=m@file",
+            "routers.x.entrypoints=web",
+            "routers.r.entrypoints=web",
+        ],
+    ] {
+        assert_eq!(routes(&[&[RULE, LAN], labels].concat()), Value::Null, "{labels:?}");
+    }
+    let traefik =
+        json!({"image": "traefik", "command": ["--entryPoints.websecure.http.middlewares=m@file"]});
+    assert_eq!(routes_among(&json!({"a": service(&[RULE]), "t": traefik})).0, Value::Null);
+}
+
+#[test]
+fn an_open_router_does_not_displace_a_protected_one() {
+    let guarded = [RULE, LAN, "routers.r.middlewares=lan"];
+    let with = |more: &[&str]| routes(&[&guarded, more].concat());
+    let below = "routers.z.rule=Host(`a.test`) && PathPrefix(`/x`)";
+    assert_eq!(with(&["routers.z.rule=Host(`a.test`)"]), with(&[]));
+    assert_eq!(with(&[below, "routers.r.priority=999"]), with(&[]));
+    assert_eq!(with(&[below])[1], yaml("{host: a.test, path: /x, port: image}"));
+}

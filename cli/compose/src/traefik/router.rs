@@ -1,0 +1,182 @@
+//! One router of Traefik, converted without regard to the others.
+
+use serde_json::{Value, json};
+
+use super::{
+    Labels, Project, bare, below, is_guarded, list, middlewares::Middlewares, redirect::Effect,
+    rule,
+};
+use crate::Secret;
+
+pub(super) struct Router<'a> {
+    pub name: &'a str,
+    /// The position of its service.
+    pub service: usize,
+    pub project: &'a Project,
+}
+
+#[derive(Default)]
+pub(super) struct Converted {
+    name: String,
+    pub service: usize,
+    /// In lower case.
+    pub rule: String,
+    pub priority: i64,
+    /// It serves only HTTP without TLS.
+    pub is_plain: bool,
+    /// It has a middleware that restricts access, or that cannot be converted.
+    pub may_restrict: bool,
+    pub has_failed: bool,
+    /// Their `port` is still a number, or null for the default. A redirect has none.
+    pub routes: Vec<Value>,
+    /// The host and port that its `forwardauth` asks.
+    pub auth: Option<(String, u16)>,
+    pub secret: Option<Secret>,
+    pub notes: Vec<String>,
+}
+
+impl Converted {
+    pub fn fail(&mut self, why: String) {
+        let name = &self.name;
+        let note =
+            format!("Traefik's router {name} gets no route: {why}; add one in `x-palisade.routes`");
+        (self.routes, self.notes, self.has_failed) = (vec![], vec![note], true);
+    }
+}
+
+impl<'a> Router<'a> {
+    fn labels(&self) -> &'a Labels {
+        &self.project.labels[self.service]
+    }
+
+    fn key(&self, key: &str) -> String {
+        format!("routers.{}.{key}", self.name)
+    }
+
+    fn get(&self, key: &str) -> &'a str {
+        self.labels().get(&self.key(key)).map_or("", String::as_str)
+    }
+
+    pub fn convert(&self) -> Converted {
+        let (rule, entry_points) =
+            (self.get("rule"), list(self.labels(), &self.key("entrypoints")));
+        let priority = self.get("priority").parse().ok().filter(|priority| *priority != 0);
+        let mut converted = Converted {
+            name: self.name.to_owned(),
+            service: self.service,
+            rule: rule.to_ascii_lowercase(),
+            priority: priority.unwrap_or(rule.len() as i64),
+            is_plain: below(self.labels(), &self.key("tls")).all(|(_, value)| value == "false")
+                && !entry_points.is_empty()
+                && entry_points.iter().all(|one| matches!(*one, "web" | "http")),
+            may_restrict: true,
+            ..Converted::default()
+        };
+        if let Err(why) = self.fill(&mut converted, &entry_points) {
+            converted.fail(why);
+        }
+        converted
+    }
+
+    fn fill(&self, converted: &mut Converted, entry_points: &[&str]) -> Result<(), String> {
+        let is_used = |name: &str| {
+            entry_points.is_empty() || entry_points.iter().any(|one| one.eq_ignore_ascii_case(name))
+        };
+        let inherited = self.project.entry_points.iter().filter(|(name, _)| is_used(name));
+        let mut names = Vec::from_iter(inherited.flat_map(|(_, names)| names.split(',')));
+        names.extend(list(self.labels(), &self.key("middlewares")));
+        let middlewares = Middlewares::of(self.project, &names)?;
+        converted.may_restrict = is_guarded(&middlewares.settings);
+        let matches = rule::parse(self.get("rule"));
+        let matches = matches.ok_or("its rule must be Host, with or without PathPrefix")?;
+        let is_public = |name: &&str| ["web", "http", "secure"].iter().any(|it| name.contains(it));
+        if !entry_points.is_empty() && !entry_points.iter().any(is_public) {
+            return Err("its entry point may not be public".to_owned());
+        }
+        // The ingress redirects to HTTPS by itself.
+        if middlewares.needs_https && converted.is_plain {
+            converted.has_failed = true;
+            return Ok(());
+        }
+        for (host, path) in matches {
+            let place = (&*host.to_ascii_lowercase(), path.trim_end_matches('/'));
+            self.add(converted, &middlewares, place)?;
+        }
+        let Middlewares { auth, secret, notes, .. } = middlewares;
+        (converted.auth, converted.secret, converted.notes) = (auth, secret, notes);
+        if !matches!(self.get("tls.options"), "" | "default") {
+            converted.notes.push(format!(
+                "the TLS options of Traefik's router {} have no effect: its route needs no client certificate",
+                self.name
+            ));
+        }
+        Ok(())
+    }
+
+    fn add(
+        &self,
+        converted: &mut Converted,
+        middlewares: &Middlewares,
+        (host, path): (&str, &str),
+    ) -> Result<(), String> {
+        let mut route = middlewares.settings.clone();
+        route["host"] = json!(host);
+        if !path.is_empty() {
+            route["path"] = json!(path);
+        }
+        if converted.is_plain {
+            route["tls"] = json!(false);
+        }
+        for redirect in &middlewares.redirects {
+            let mut moved = route.clone();
+            match redirect.effect(host, path, converted.is_plain) {
+                Effect::None => {}
+                Effect::ToHttps if converted.may_restrict => {
+                    return Err("it only redirects to HTTPS".to_owned());
+                }
+                Effect::ToHttps => return Ok(()),
+                Effect::All(redirect) => {
+                    moved["redirect"] = redirect;
+                    converted.routes.push(moved);
+                    return Ok(());
+                }
+                Effect::Below(path, redirect) => {
+                    (moved["path"], moved["redirect"]) = (json!(path), redirect);
+                    converted.routes.push(moved);
+                }
+            }
+        }
+        if middlewares.stripped.contains(path) {
+            route["stripPath"] = json!(true);
+        }
+        self.set_backend(&mut route)?;
+        converted.routes.push(route);
+        Ok(())
+    }
+
+    fn set_backend(&self, route: &mut Value) -> Result<(), String> {
+        let name = bare(self.get("service"));
+        if name.contains('@') {
+            return Err(format!("it leads to Traefik's service {name}"));
+        }
+        let prefix =
+            if name.is_empty() { "services.".to_owned() } else { format!("services.{name}.") };
+        let all = || below(self.labels(), &prefix);
+        let setting = |end: &str| all().find(|(key, _)| key.ends_with(end)).map(|(_, value)| value);
+        match setting("server.scheme") {
+            None | Some("http") => {}
+            Some("https") => route["backendTls"] = json!(true),
+            Some("h2c") => route["http2"] = json!(true),
+            Some(_) => return Err("its scheme must be http, https or h2c".to_owned()),
+        }
+        let is_off = [setting("sticky"), setting("sticky.cookie")].contains(&Some("false"));
+        if !is_off && all().any(|(key, _)| key.contains("loadbalancer.sticky")) {
+            route["sticky"] = json!(true);
+        }
+        let number = |port: &str| {
+            port.parse::<u16>().ok().filter(|port| *port > 0).ok_or("its port is not a number")
+        };
+        route["port"] = json!(setting("server.port").map(number).transpose()?);
+        Ok(())
+    }
+}

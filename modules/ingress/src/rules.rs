@@ -1,0 +1,155 @@
+//! What the settings of routes need from the cluster: routers that know them, passwords, and forward auth's route.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use palisade_contract::{
+    Code, Context, Error, Problems, Result, SecretRef,
+    node::{Capability, Node},
+    secrets::is_kept,
+    upgrade::require_release,
+};
+use palisade_plan::ingress::{Backend, Passwords};
+use palisade_state::{ChangeSet, View};
+use palisade_workloads::spec::{RouteEntry, WorkloadSpec};
+
+use crate::{
+    members,
+    records::{BACKENDS, ROUTES, get, scoped},
+};
+
+/// The secrets module's table. Its keys are `<tenant>/<name>`.
+const SECRETS: &str = "secrets";
+
+/// Refuses settings that a replica would drop, or with which a route would only return 503.
+pub fn admit(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<()> {
+    let mut is_new = false;
+    for route in spec.routes.iter().filter(|route| route.has_rules()) {
+        require_release(view, 4, "route settings such as `allow`, `redirect` and `sticky`")?;
+        is_new |= get(&ROUTES, view, &route.address())?.is_none_or(|row| !row.route.has_rules());
+    }
+    let nodes = if is_new { members::active(cx, view)? } else { Vec::new() };
+    if let Some((node, _)) = nodes.iter().find(|(node, _)| !node.supports(Capability::RouteRules)) {
+        let detail =
+            format!("ingress node {} is too old for the settings of these routes", node.name);
+        let hint = "an admin must upgrade the agents of all ingress nodes first";
+        return Err(Error::new(Code::InvalidState, detail).hint(hint));
+    }
+    let mut problems = Problems::default();
+    for (position, name) in spec.route_secrets() {
+        // `up` has a dry run before it stores an app's own secrets, so a bad one could never be replaced.
+        let is_of_app = spec.app.iter().any(|app| name.starts_with(&format!("{}--", app.name)));
+        let secret = SecretRef { secret: name.to_owned() };
+        if !is_of_app
+            && cx.ports.secrets.get()?.facts(view, &spec.tenant, &secret)?.is_some()
+            && let (passwords, Some(problem)) = passwords(cx, view, &spec.tenant, name)?
+            && passwords.users.is_empty()
+        {
+            problems.add(format!("/routes/{position}/basicAuth/secret"), problem);
+        }
+    }
+    problems.into_result()
+}
+
+/// The users in a secret, and what is wrong with it. Nothing else of its content leaves the replica.
+fn passwords(
+    cx: &Context,
+    view: &View,
+    tenant: &str,
+    name: &str,
+) -> Result<(Passwords, Option<String>)> {
+    let (secrets, secret) = (cx.ports.secrets.get()?, SecretRef { secret: name.to_owned() });
+    let none = |why: &str| (Passwords::default(), Some(why.to_owned()));
+    let (passwords, why) = match secrets.open(view, tenant, &secret) {
+        // This replica is still fetching the key.
+        Err(error) if error.code == Code::Unavailable => return Err(error),
+        Err(error) => none(&error.detail),
+        Ok(_) if secrets.is_control_plane_only(view, tenant, &secret)? => {
+            none("only the control plane can use it")
+        }
+        Ok(content) => match Passwords::parse(content.reveal()) {
+            (passwords, None) if passwords.users.is_empty() => none("it is empty"),
+            parsed => parsed,
+        },
+    };
+    let what = if passwords.users.is_empty() { "lets nobody in" } else { "has an unusable line" };
+    let flag = if tenant.is_empty() { String::new() } else { format!(" --tenant {tenant}") };
+    let problem = why.map(|why| {
+        format!(
+            "the secret {name} {what}: {why}; write the file with `htpasswd -B`, and run \
+             `palisade secret set {name}{flag} --from-file FILE`"
+        )
+    });
+    Ok((passwords, problem))
+}
+
+fn secrets_of(backend: &Backend) -> BTreeSet<String> {
+    let all = backend.routes.iter().filter_map(|route| route.rules.basic_auth.as_ref());
+    all.map(|auth| auth.secret.clone()).collect()
+}
+
+/// Gives a backend the passwords of its routes, and returns their size in bytes.
+pub fn add_passwords(cx: &Context, view: &View, key: &str, backend: &mut Backend) -> Result<usize> {
+    let (tenant, _) = key.split_once('/').unwrap_or_default();
+    for name in secrets_of(backend) {
+        let (passwords, _) = passwords(cx, view, tenant, &name)?;
+        backend.passwords.insert(name, passwords);
+    }
+    let users = backend.passwords.values().flat_map(|passwords| &passwords.users);
+    Ok(users.map(|(user, hash)| user.len() + hash.len()).sum())
+}
+
+/// The backends with a secret that was set or removed.
+pub fn with_changed_secret(view: &View, changes: &[Arc<ChangeSet>]) -> Result<Vec<String>> {
+    let keys = changes.iter().flat_map(|set| set.keys_of(SECRETS));
+    let changed = keys.filter_map(|key| str::from_utf8(key).ok()?.split_once('/'));
+    let changed = BTreeSet::from_iter(changed.filter(|(_, name)| !is_kept(name)));
+    let mut found = Vec::new();
+    for tenant in BTreeSet::from_iter(changed.iter().map(|(tenant, _)| *tenant)) {
+        for (key, _) in view.rows(BACKENDS.name(), scoped(tenant, "").as_bytes(), None) {
+            let key = String::from_utf8_lossy(key).into_owned();
+            let names = secrets_of(&get(&BACKENDS, view, &key)?.unwrap_or_default().backend);
+            let is_changed = names.iter().any(|name| changed.contains(&(tenant, name.as_str())));
+            found.extend(is_changed.then_some(key));
+        }
+    }
+    Ok(found)
+}
+
+/// What keeps a route's settings from letting requests through.
+pub fn problems(
+    cx: &Context,
+    view: &View,
+    tenant: &str,
+    route: &RouteEntry,
+) -> Result<Vec<String>> {
+    let mut problems = Vec::new();
+    problems.extend(route.maintenance.then(|| "it shows its maintenance page".to_owned()));
+    if let Some(auth) = &route.basic_auth {
+        let read = passwords(cx, view, tenant, &auth.secret);
+        problems.extend(read.map_or_else(|error| Some(error.detail), |(_, problem)| problem));
+    }
+    let Some(auth) = &route.forward_auth else { return Ok(problems) };
+    let row = get(&ROUTES, view, &auth.address())?;
+    let why = match row.filter(|row| row.tenant == tenant && row.route.redirect.is_none()) {
+        None => {
+            "leads to no workload of the same tenant; add that route, or correct `forwardAuth.route`"
+        }
+        Some(row) => match get(&BACKENDS, view, &scoped(tenant, &row.workload))? {
+            Some(row) if !row.backend.targets.is_empty() => return Ok(problems),
+            _ => "has no healthy instance",
+        },
+    };
+    problems.push(format!("it returns 503, because its forward auth {} {why}", auth.route));
+    Ok(problems)
+}
+
+/// The problem of an ingress node that is too old for some route.
+pub fn node_problem(view: &View, node: &Node) -> Result<Option<String>> {
+    if node.supports(Capability::RouteRules) {
+        return Ok(None);
+    }
+    let found = ROUTES.all(view)?.into_iter().find(|(_, row)| row.value.route.has_rules());
+    Ok(found.map(|(address, _)| {
+        format!("its agent is too old for the settings of routes such as {address}; upgrade it")
+    }))
+}

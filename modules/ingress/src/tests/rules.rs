@@ -1,0 +1,103 @@
+//! The settings of routes.
+
+use palisade_contract::{SecretRef, node::Capability, secrets::Secrets};
+
+use super::*;
+
+const HASH: &str = "{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=";
+
+fn world() -> (World, Arc<FakeSecrets>) {
+    let (world, secrets) = (World::without_secrets(), Arc::new(FakeSecrets::default()));
+    world.bench.context.ports.secrets.fill(secrets.clone()).unwrap();
+    world.call("ingress.enable", json!({"selector": {"role": "edge"}})).unwrap();
+    (world, secrets)
+}
+
+fn apply(world: &World, mut route: Value) -> Result<Value> {
+    (route["host"], route["tls"]) = (json!("a.test"), json!(false));
+    world.apply("web", &json!({"routes": [route]}))
+}
+
+fn refusal(world: &World, route: Value) -> String {
+    format!("{:?}", apply(world, route).unwrap_err())
+}
+
+#[test]
+fn bad_settings_are_refused() {
+    let (world, secrets) = world();
+    secrets.set("", "plain", b"ann:canary");
+    secrets.set("", "slow", format!("ann:$2y$31${}", "a".repeat(53)).as_bytes());
+    for (route, part) in [
+        (json!({"allow": []}), "must list an address"),
+        (json!({"allow": null}), "protection is empty"),
+        (json!({"allow": ["10.0.0.0/33"]}), "/allow/0"),
+        (json!({"basicAuth": {"secret": "none"}}), "has no secret"),
+        (json!({"basicAuth": {"secret": "ingress.key.a"}}), "/basicAuth/secret"),
+        (json!({"basicAuth": {"secret": "plain"}}), "line 1 has no bcrypt"),
+        (json!({"basicAuth": {"secret": "slow"}}), "cost above 14"),
+        (json!({"forwardAuth": {"route": "http://b.test:81", "path": "/"}}), "no scheme"),
+        (json!({"redirect": {"to": "b.test"}}), "must be a URL"),
+        (json!({"redirect": {"to": "http://A.test/"}}), "in a circle"),
+        (json!({"responseHeaders": {"A": "b\r\nC: d"}}), "one line"),
+        (json!({"responseHeaders": {"Content-Length": "1"}}), "manages itself"),
+    ] {
+        let refusal = refusal(&world, route);
+        assert!(refusal.contains(part) && !refusal.contains("canary"), "{part}: {refusal}");
+    }
+}
+
+#[test]
+fn only_ingress_nodes_get_passwords() {
+    let (world, secrets) = world();
+    secrets.set(
+        "",
+        "users",
+        format!("\u{feff}# staff\r\nann:{HASH}:Ann\r\nbob:!\r\nbob:{HASH}").as_bytes(),
+    );
+    apply(&world, json!({"basicAuth": {"secret": "users"}})).unwrap();
+    let users = || json!(world.table().backends["/web"].passwords["users"]);
+    assert_eq!(users(), json!({"ann": HASH}));
+    has(&world.route("web")["problem"], "line 3");
+    let stored = crate::records::get(&crate::records::BACKENDS, &world.bench.view(), "/web");
+    assert!(
+        !json!([stored.unwrap(), world.spec("worker").spec]).to_string().contains(HASH),
+        "SEC-1"
+    );
+    let (mut tx, secret) = (Tx::new(world.bench.view()), SecretRef { secret: "users".into() });
+    assert!(
+        WorkloadsModule.secret_users(&mut tx, "", &secret).unwrap().by.contains("workload/web")
+    );
+    secrets.discard(&mut tx, "", "users").unwrap();
+    assert_eq!(users(), json!({}));
+    has(&world.route("web")["problem"], "lets nobody in");
+}
+
+#[test]
+fn settings_change_without_a_restart() {
+    let (world, _) = world();
+    apply(&world, json!({})).unwrap();
+    let running = world.running();
+    for (route, problem) in [
+        (json!({"maintenance": true}), "maintenance page"),
+        (json!({"forwardAuth": {"route": "b.test", "path": "/"}}), "leads to no workload"),
+        (json!({"redirect": {"to": "https://b.test"}}), "\"\""),
+    ] {
+        apply(&world, route.clone()).unwrap();
+        has(&world.route("web")["problem"], problem);
+        let routes = json!(world.table().backends["/web"].routes);
+        assert!(
+            routes[0]["rules"].as_object().unwrap().keys().eq(route.as_object().unwrap().keys())
+        );
+        assert!(routes[1].is_null() && world.running() == running);
+    }
+}
+
+#[test]
+fn an_old_ingress_node_keeps_settings_from_being_added() {
+    let (world, _) = world();
+    world.bench.nodes.change("edge-2", |node| {
+        node.facts.drivers.retain(|name| name != Capability::RouteRules.name());
+    });
+    apply(&world, json!({})).unwrap();
+    has(refusal(&world, json!({"allow": ["10.0.0.1"]})), "edge-2 is too old");
+}
