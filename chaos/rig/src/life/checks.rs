@@ -1,4 +1,4 @@
-//! The six checks. Each records its result, and returns an error if it does not hold.
+//! The checks. Each records its result, and returns an error if it does not hold.
 
 use std::{collections::BTreeSet, fs, time::Duration};
 
@@ -17,6 +17,7 @@ pub(super) const KEPT: Check = ("kept", "every acknowledged write is in the serv
 pub(super) const TRUE: Check =
     ("true", "after exit code 0 the site has the new version, and after any other the old one");
 pub(super) const APART: Check = ("apart", "one tenant's command changes nothing of the other's");
+pub(super) const SERVED: Check = ("served", "no request fails during a change of the site");
 const NAMED: Check = ("named", "doctor names what is wrong, and is silent when nothing is");
 pub(super) const HEALS: Check =
     ("heals", "once the world is well, so is the cluster, by itself or by its own hint");

@@ -5,8 +5,10 @@
 
 mod checks;
 mod daily;
+mod neighbours;
 mod operations;
 mod shop;
+mod traffic;
 mod world;
 
 use std::path::PathBuf;

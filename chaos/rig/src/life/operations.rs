@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::{
     checks::{APART, HEALS, Recorded, eventually},
-    shop::{Release, Shop},
+    shop::{Fault, Release, Shop},
     world::{NODES, World, disk},
 };
 use crate::{ingress::judge::Findings, rig::node_name};
@@ -32,6 +32,8 @@ macro_rules! operations {
 pub(super) static OPERATIONS: &[Operation] = operations! {
     "deploy" deploy true "deploy new code",
     "broken" broken true "deploy a version that crashes, and then the last good one",
+    "listener" listener true "deploy a version that listens only on 127.0.0.1",
+    "route" route true "change a route with a version that crashes, and then with one that works",
     "port" port true "change the port of the web service",
     "rename" rename true "rename the web service",
     "rollback" rollback true "deploy new code, and roll it back",
@@ -46,10 +48,15 @@ pub(super) static OPERATIONS: &[Operation] = operations! {
     "volume-rm" volume_rm true "delete the database by mistake, and undelete it",
     "down-volumes" down_volumes true "run down --volumes by mistake, and undelete",
     "no-tenant" no_tenant true "run destructive commands without --tenant",
+    "namesake" namesake true "delete a volume of the cluster twice, while a tenant has its name",
+    "neighbour" neighbour true "name the other tenant's host, volume and app",
+    "stale-approval" stale_approval true "approve down --volumes after the app has got another volume",
     "store-away" store_away true "back up while the store is not mounted",
     "drain" drain false "drain a node with its volumes",
     "node-rm" node_rm false "remove a node by mistake, and join it again",
     "agent-stop" agent_stop false "stop an agent for a while",
+    "ingress-stop" ingress_stop false "deploy while the agent of an ingress node is stopped",
+    "firewall" firewall false "load a firewall on the nodes, and deploy",
     "reboot" reboot false "reboot a node",
     "node-off" node_off false "switch a node off for a day, a month or a year",
     "all-off" all_off false "switch everything off for a day, a month or a year",
@@ -73,7 +80,7 @@ pub(super) struct Team<'a> {
     performed: usize,
 }
 
-fn text<'a>(record: &'a Value, field: &str) -> &'a str {
+pub(super) fn text<'a>(record: &'a Value, field: &str) -> &'a str {
     record[field].as_str().unwrap_or_default()
 }
 
@@ -189,7 +196,10 @@ impl<'a> Team<'a> {
     }
 
     /// Tries to deploy a new release, and returns whether `up` says that it has.
-    async fn release(&mut self, change: impl FnOnce(&mut Release)) -> Result<(bool, String)> {
+    pub(super) async fn release(
+        &mut self,
+        change: impl FnOnce(&mut Release),
+    ) -> Result<(bool, String)> {
         self.releases += 1;
         let mut new = Release { number: self.releases, ..self.shop().release.clone() };
         change(&mut new);
@@ -201,7 +211,7 @@ impl<'a> Team<'a> {
         self.check_true().await.map(|()| (is_deployed, printed))
     }
 
-    async fn good_release(&mut self, change: impl FnOnce(&mut Release)) -> Result<()> {
+    pub(super) async fn good_release(&mut self, change: impl FnOnce(&mut Release)) -> Result<()> {
         let (is_deployed, printed) = self.release(change).await?;
         ensure!(is_deployed, "up failed:\n{printed}");
         Ok(())
@@ -212,17 +222,17 @@ impl<'a> Team<'a> {
     }
 
     async fn broken(&mut self) -> Result<()> {
-        self.release(|new| new.is_broken = true).await?;
+        self.release(|new| new.fault = Some(Fault::Crashes)).await?;
         self.up().await
     }
 
     async fn port(&mut self) -> Result<()> {
-        self.good_release(|new| new.port += 1).await
+        self.under_load(async |team| team.good_release(|new| new.port += 1).await).await
     }
 
     async fn rename(&mut self) -> Result<()> {
-        self.good_release(|new| new.service = if new.service == "web" { "front" } else { "web" })
-            .await
+        let name = if self.shop().release.service == "web" { "front" } else { "web" };
+        self.under_load(async |team| team.good_release(|new| new.service = name).await).await
     }
 
     async fn rollback(&mut self) -> Result<()> {

@@ -31,7 +31,15 @@ pub(super) struct Release {
     pub number: u32,
     pub port: u16,
     pub service: &'static str,
-    pub is_broken: bool,
+    /// Whether the route removes `/api`. The files are where only this setting finds them.
+    pub strips_path: bool,
+    pub fault: Option<Fault>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fault {
+    Crashes,
+    ListensOnLoopback,
 }
 
 #[derive(Clone)]
@@ -102,16 +110,24 @@ impl Shop {
         let visitor = Visitor { client: client.timeout(REQUEST_LIMIT).build()?, tenant };
         let acknowledged = Arc::<Mutex<_>>::default();
         let writer = clock::spawn(visitor.clone().write(acknowledged.clone()));
-        let release = Release { number: 0, port: 8000, service: "web", is_broken: false };
+        let release =
+            Release { number: 0, port: 8000, service: "web", strips_path: true, fault: None };
         Ok(Self { visitor, release, acknowledged, writer })
     }
 
     /// The shell command that writes a release to the project's files. Each release has 2 MiB of unique data.
-    pub fn edit(&self, Release { number, port, service, is_broken }: &Release) -> String {
-        let (tenant, program) = (self.visitor.tenant, if *is_broken { "false" } else { "httpd" });
+    pub fn edit(&self, Release { number, port, service, strips_path, fault }: &Release) -> String {
+        let (program, host, deadline) = match fault {
+            None => ("httpd", "", 60),
+            Some(Fault::Crashes) => ("false", "", 60),
+            Some(Fault::ListensOnLoopback) => ("httpd", "127.0.0.1:", 15),
+        };
+        let (tenant, api) = (self.visitor.tenant, if *strips_path { "www" } else { "www/api" });
         format!(
             "(cd {tenant} && echo {tenant} {number} >web/www/version && yes {number} | head -c 2M >web/www/assets && \
-             printf 'PORT={port}\\nPROGRAM={program}\\n' >.env && sed -i -E 's/\"(web|front)\":/\"{service}\":/' compose.yaml)"
+             rm -rf web/www/api web/www/items && mkdir -p web/{api} && echo none >web/{api}/items && \
+             printf 'PORT={port}\\nLISTEN={host}{port}\\nPROGRAM={program}\\nDEADLINE={deadline}s\\n' >.env && \
+             sed -i -E 's/\"(web|front)\":/\"{service}\":/; s/(stripPath\":)[a-z]+/\\1{strips_path}/' compose.yaml)"
         )
     }
 }
@@ -128,6 +144,12 @@ fn compose(tenant: &str) -> Value {
         (service("./db", "httpd", "5432"), service("./web", "${PROGRAM}", "${PORT}"));
     db["volumes"] = json!(["data:/data", "./pages:/pages"]);
     web["deploy"] = json!({"update_config": {"order": "start-first"}});
-    web["x-palisade"]["routes"] = json!([{"host": format!("www.{tenant}.test"), "tls": false}, {"host": format!("tls.{tenant}.test")}]);
+    web["command"][4] = json!("${LISTEN}");
+    web["x-palisade"]["update"]["healthDeadline"] = json!("${DEADLINE}");
+    web["x-palisade"]["routes"] = json!([
+        {"host": format!("www.{tenant}.test"), "tls": false},
+        {"host": format!("www.{tenant}.test"), "tls": false, "path": "/api", "stripPath": true},
+        {"host": format!("tls.{tenant}.test")},
+    ]);
     json!({"name": "shop", "services": {"db": db, "web": web}, "volumes": {"data": {}}})
 }
