@@ -185,6 +185,13 @@ impl Visit {
     /// The input without empty fields, and with the page's tenant if it names none.
     pub(crate) fn input(&self, method: &str, input: Value) -> Map<String, Value> {
         let Value::Object(mut fields) = input else { return Map::new() };
+        // The empty tenant of a record is the cluster. Left out, the name could also mean a tenant's.
+        let is_named = ["workload", "instance", "volume"].iter().any(|it| fields.contains_key(*it));
+        if let Some(tenant) = fields.get_mut("tenant").filter(|it| is_named && **it == "")
+            && self.tenant.is_empty()
+        {
+            *tenant = palisade_contract::scope::CLUSTER.into();
+        }
         fields.retain(|_, value| !value.is_null() && *value != "");
         let route = self.api.envelope().find(method);
         if !self.tenant.is_empty() && route.is_ok_and(|route| route.fields.contains_key("tenant")) {

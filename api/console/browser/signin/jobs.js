@@ -75,6 +75,7 @@ export async function jobs(target) {
     assert.match(await admin("event ls --tenant lab -o json"), /principal\.signed-in/);
     job.write("compose.yaml", "services: {db: {image: postgres}}\n");
     assert.match(await job.ok("diff -f compose.yaml --app new"), /db/);
+    await admin("signin-rule rm all.lab");
   });
 
   await step("a job does not gain the roles of another job with its subject, and cannot approve", async () => {

@@ -46,6 +46,7 @@ pub(super) struct Subject<'a> {
 impl<'a> Subject<'a> {
     pub(super) fn of(kind: &'static str, record: &'a Value) -> Self {
         let (name, tenant) = (record.text("/name"), record.text("/tenant"));
+        let tenant = if kind == "app" { palisade_contract::scope::label(tenant) } else { tenant };
         Self { kind, name, key: if kind == "app" { name } else { record.text("/id") }, tenant }
     }
 

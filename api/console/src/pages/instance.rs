@@ -151,7 +151,8 @@ pub(super) async fn terminal(visit: &Visit, name: &str) -> Fetched<Page> {
             Error::new(Code::AccessDenied, format!("you may not run commands in {name}")).into()
         );
     }
-    let source = url(&["read", "tunnels.exec"], &[("instance", name), ("tenant", tenant)]);
+    let scope = palisade_contract::scope::label(tenant);
+    let source = url(&["read", "tunnels.exec"], &[("instance", name), ("tenant", scope)]);
     let terminal = html! {
         div #shell data-keep data-terminal=(source) {
             form.actions {

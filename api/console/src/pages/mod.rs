@@ -154,10 +154,17 @@ fn find<'a>(visit: &'a Visit, path: &[&'a str]) -> Option<BoxFuture<'a, Fetched<
 
 pub(crate) async fn render(visit: &Visit) -> Page {
     let path = visit.at.segments();
-    let rendered = match find(visit, &path) {
+    let mut rendered = match find(visit, &path) {
         Some(page) => page.await,
         None => Err(Error::new(Code::NotFound, "the console has no such page").into()),
     };
+    // A link without a tenant is to the cluster's record, also if a tenant has one of that name.
+    if visit.tenant.is_empty() && rendered.as_ref().is_err_and(|it| it.0["code"] == "CONFLICT") {
+        let own = Visit { tenant: palisade_contract::scope::CLUSTER.to_owned(), ..visit.clone() };
+        if let Some(page) = find(&own, &path) {
+            rendered = page.await.or(rendered);
+        }
+    }
     let mut page = rendered.unwrap_or_else(|problem| Page {
         status: problem.status(),
         ..Page::new("Cannot show this page", String::new(), widgets::problem(&problem))

@@ -38,3 +38,14 @@ async fn an_app_without_services_is_not_reported_as_restarted() {
     let problem: serde_json::Value = refused.json().await.unwrap();
     assert_eq!(problem.text("/detail"), "the app has no deployed services");
 }
+
+#[tokio::test]
+async fn the_clusters_workload_has_a_page_although_a_tenant_has_its_name() {
+    let world = World::start().await;
+    world.call("tenants.create", json!({ "name": "acme" })).await;
+    for tenant in ["", "acme"] {
+        world.apply("web", tenant).await;
+    }
+    let page = world.user("cluster-admin", None).await.page("/workloads/web").await;
+    assert!(page.contains("&quot;tenant&quot;:&quot;_&quot;") && !page.contains("acme"), "{page}");
+}
