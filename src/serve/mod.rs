@@ -310,6 +310,8 @@ async fn with_replica(
     let plugins = dir.config.resource_plugins.load(&dir.path);
     let plugins = plugins.map_err(|error| failed("cannot load the resource plugins", &error))?;
     let filled = filled.and_then(|()| context.provide(Arc::new(plugins)));
+    let hooks = palisade_ingress::DnsHooks::new(dir.path.join("dns-hooks"));
+    let filled = filled.and_then(|()| context.provide(Arc::new(hooks)));
     let absence = dir.config.api.absence_limit().map_err(Failure::usage)?;
     let filled = filled.and_then(|()| context.provide(Arc::new(absence)));
     let filled = filled.and_then(|()| context.provide(Arc::new(Collectors::default())));

@@ -88,7 +88,9 @@ pub(crate) fn on_empty(cx: &Context, view: &View, demand: &Demand, node: &Node) 
     let node = Node { phase: NodePhase::Ready, schedulable: true, ..node.clone() };
     let (gate, mut index) = (Gate::read(view, &demand.pool)?, Index::new(&demand.pool));
     let (offered, topology) = NodeResources::default().capacity(&node, &gate.pool.policy);
+    let reserved = Engine::of(cx)?.reserved_on(view, &node)?;
     index.set_host(node.id.as_str(), request::machine(&node, offered), node.facts, topology);
+    index.set_reserved(node.id.as_str(), reserved);
     let request = request::of(demand, request::limits(demand).0.need())?;
     let mut admitted = gate.admit(&index, demand, &request);
     admitted.request.ask.class.strategy = Default::default();

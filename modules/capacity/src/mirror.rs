@@ -21,6 +21,7 @@ use crate::{
     ledger::{DEMANDS, DemandRow, DemandState, LEDGERS, NodeResources, RESOURCES},
     pools::{self, POOLS, gate::Gate},
     request,
+    reserved::ByNode,
 };
 
 /// Inventory's table. Only its keys are used: the nodes are read through the port.
@@ -121,6 +122,8 @@ pub(crate) struct Mirror {
     demands: BTreeMap<Id, (Arc<str>, Place)>,
     /// The pools that have a record.
     recorded: BTreeSet<String>,
+    /// The reserved ports, and the revisions that they are from.
+    reserved: Option<(ByNode, Vec<u64>)>,
     /// Rows that it has decoded.
     pub decoded: u64,
 }
@@ -211,6 +214,13 @@ impl Mirror {
         let announced = (self.at > 0).then(|| self.announced(engine, view)).flatten();
         let [pools, mut nodes, resources, ledgers, demands] =
             announced.unwrap_or_else(|| self.compared(view));
+        let revisions = engine.reserved.get().map(|source| (source, source.revisions(view)));
+        if let Some((source, now)) = &revisions
+            && self.reserved.as_ref().map_or(!now.is_empty(), |(_, before)| before != now)
+        {
+            self.reserved = Some((source.read(view)?, now.clone()));
+            nodes.extend(self.nodes.keys().cloned());
+        }
         for name in pools {
             nodes.extend(self.pool(&name).index.hosts().map(|(_, host)| host.id.clone()));
             match view.row(POOLS.name(), name.as_bytes()) {
@@ -282,11 +292,13 @@ impl Mirror {
             machine.ready = false;
             "it was lost, and takes new instances in a few seconds".clone_into(&mut machine.phase);
         }
+        let reserved = self.reserved.as_ref().map(|(of, _)| of(&node)).unwrap_or_default();
         let pool = self.pool(&node.pool);
         if pool.index.set_host(id, machine, node.facts, topology) {
             pool.version += 1;
             pool.unsynced.extend((!engine.manager.plugins().is_empty()).then(|| id.to_owned()));
         }
+        pool.version += u64::from(pool.index.set_reserved(id, reserved));
         pool.index
             .set_avoided(id, engine.nodes.file_systems(view, &node.id)?.iter().any(|one| one.low));
         self.nodes.insert(id.to_owned(), self.key_of(&node.pool));

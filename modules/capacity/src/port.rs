@@ -76,7 +76,7 @@ impl Capacity for Engine {
         id: &InstanceId,
         port: u16,
     ) -> Result<Option<BTreeMap<String, u16>>> {
-        crate::replace_port::replace(&*self.nodes, tx, id, port)
+        crate::replace_port::replace(self, tx, id, port)
     }
 
     fn allocation(&self, view: &View, id: &InstanceId) -> Result<Option<Allocation>> {

@@ -2,14 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_contract::{InstanceId, Result, ports::Nodes};
+use palisade_contract::{InstanceId, Result};
 use palisade_state::Tx;
 
-use crate::ledger::{DEMANDS, DemandState, Ledger, on_node};
+use crate::{
+    Engine,
+    ledger::{DEMANDS, DemandState, Ledger, on_node},
+};
 
 /// See [`palisade_contract::ports::Capacity::replace_port`].
 pub(crate) fn replace(
-    nodes: &dyn Nodes,
+    engine: &Engine,
     tx: &mut Tx,
     id: &InstanceId,
     taken: u16,
@@ -18,7 +21,8 @@ pub(crate) fn replace(
     let DemandState::Placed { node, ports, .. } = &mut row.state else { return Ok(None) };
     let mut automatic = row.demand.ports.iter().filter(|request| request.fixed.is_none());
     let request = automatic.find(|request| ports.get(&request.name) == Some(&taken));
-    let (Some(request), Some(found)) = (request, nodes.find(tx.view(), node.as_str())?) else {
+    let (Some(request), Some(found)) = (request, engine.nodes.find(tx.view(), node.as_str())?)
+    else {
         return Ok(None);
     };
     let mut ledger = Ledger::read(tx, node.as_str())?;
@@ -29,6 +33,7 @@ pub(crate) fn replace(
             given.extend(ports.into_values());
         }
     }
+    given.extend(engine.reserved_on(tx.view(), &found)?.ports.keys().copied());
     let (first, last) = (found.facts.port_first, found.facts.port_last);
     let from = if (first..=last).contains(&ledger.port_next) { ledger.port_next } else { first };
     let Some(free) =

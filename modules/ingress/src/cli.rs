@@ -2,7 +2,9 @@
 
 use std::{fs::File, io::Read};
 
-use palisade_contract::cli::{Cell, CliArg, CliColumn, CliCommand, CliGroup, CliWait, Progress};
+use palisade_contract::cli::{
+    Cell, CliArg, CliColumn, CliCommand, CliGroup, CliWait, Progress, text_file,
+};
 use serde_json::Value;
 
 use crate::members::STARTING;
@@ -101,6 +103,8 @@ fn enable() -> CliCommand {
             .value_name("URL"),
             CliArg::flag("acmeCa", "Trust these certificates for the directory").file(pem_file),
             CliArg::switch("localCa", "Issue certificates from the cluster's own CA"),
+            CliArg::flag("defaultCertificate", "The certificate for clients without SNI, or none")
+                .value_name("HOST"),
             CliArg::flag(
                 "listen",
                 "all (the default), node for each node's address, or an IP address",
@@ -122,6 +126,60 @@ fn enable() -> CliCommand {
         .wait(CliWait::new("show", started).help("Do not wait for the nodes to listen"))
 }
 
+fn key_file(path: &str) -> Result<Value, String> {
+    text_file(path, 4096)
+}
+
+fn set_eab() -> CliCommand {
+    CliCommand::new("set-eab", "ingress.setEab")
+        .about("Bind the ACME account to your account at the CA (external account binding)")
+        .args([
+            CliArg::flag("keyId", "The key's id").value_name("ID").required(),
+            CliArg::flag("key", "The HMAC key, in base64").file(key_file).required(),
+        ])
+}
+
+fn dns_table(command: CliCommand) -> CliCommand {
+    command.rows(|record| items(record, "dns")).columns([
+        CliColumn::text("DOMAIN", "/domain"),
+        CliColumn::text("SERVER", "/server"),
+        CliColumn::text("HOOK", "/hook"),
+        CliColumn::new("PROPAGATION", Cell::Computed(|dns| format!("{}s", dns["waitSeconds"]))),
+        CliColumn::new("ALL HOSTS", Cell::YesNo("/allHosts")),
+    ])
+}
+
+fn dns_commands() -> [CliCommand; 3] {
+    let domain = || CliArg::positional("domain", "A domain with all names below it");
+    let named = |field, help| CliArg::flag(field, help).value_name("NAME");
+    let set = CliCommand::new("set-dns", "ingress.setDns")
+        .about("Get wildcard certificates in a domain by DNS challenges")
+        .args([
+            domain(),
+            CliArg::flag("server", "Send dynamic updates (RFC 2136) here")
+                .value_name("HOST[:PORT]"),
+            named("tsigName", "The name of the server's TSIG key"),
+            CliArg::flag("tsigSecret", "Its secret, in base64").file(key_file),
+            named("tsigAlgorithm", "Its algorithm [default: hmac-sha256]"),
+            named(
+                "hook",
+                "In place of a server, run this file of the replicas' dns-hooks directory",
+            ),
+            CliArg::flag(
+                "waitSeconds",
+                "Time for a record to reach all name servers [default: 1m]",
+            )
+            .long("propagation")
+            .seconds(),
+            CliArg::switch("allHosts", "Also for hosts that are not wildcards"),
+        ]);
+    let remove = CliCommand::new("rm-dns", "ingress.removeDns")
+        .about("Stop using DNS challenges in a domain")
+        .args([domain(), CliArg::switch("force", "Also if certificates are renewed with them")]);
+    let list = CliCommand::new("dns", "ingress.get").about("List the domains with DNS challenges");
+    [set, remove, list.args([])].map(dns_table)
+}
+
 pub fn ingress() -> CliGroup {
     let domain = || CliArg::positional("domain", "A domain with all names below it, or tcp:PORT");
     let disable = CliCommand::new("disable", "ingress.disable")
@@ -140,6 +198,7 @@ pub fn ingress() -> CliGroup {
     let columns = || [CliColumn::text("DOMAIN", "/id"), CliColumn::text("TENANT", "/tenant")];
     let ca =
         CliCommand::new("ca", "ingress.ca").about("Print the certificate of the cluster's own CA");
+    let [set_dns, remove_dns, dns] = dns_commands();
     CliGroup::new("ingress")
         .about("Set up the ingress, which serves routes over HTTPS")
         .command(enable())
@@ -152,6 +211,10 @@ pub fn ingress() -> CliGroup {
         .command(revoke.columns(columns()))
         .command(domains.args([tenant()]).columns(columns()))
         .command(ca.args([tenant()]).text("/certificate"))
+        .command(set_eab())
+        .command(set_dns)
+        .command(remove_dns)
+        .command(dns)
 }
 
 pub fn route() -> CliGroup {
@@ -179,9 +242,10 @@ pub fn route() -> CliGroup {
         ])
         .rows(|record| items(record, "certificates"));
     let remove = CliCommand::new("rm-certificate", "routes.removeCertificate")
-        .about("Delete a certificate that you added");
+        .about("Delete a certificate that you added, once its routes have automatic ones")
+        .args([name(), tenant(), CliArg::switch("force", "Delete it now, even if HTTPS stops")]);
     let renew = CliCommand::new("renew", "routes.renewCertificate")
-        .about("Order a new certificate now, or try a failed order again");
+        .about("Order a new certificate now, in place of an order that has failed or is stuck");
     CliGroup::new("route")
         .about("List routes, and manage their certificates")
         .alias("routes")
@@ -197,7 +261,9 @@ pub fn route() -> CliGroup {
         .command(list.args([tenant()]))
         .command(table(certificates.args([tenant()])))
         .command(table(add))
-        .command(remove.args([name(), tenant()]).done("has no uploaded certificate now"))
+        .command(
+            remove.done("gives up its uploaded certificate; see `palisade route certificates`"),
+        )
         .command(
             renew.args([name(), tenant()]).done("gets a new certificate; see `palisade route ls`"),
         )

@@ -47,7 +47,11 @@ pub fn problems(view: &View, row: &SettingsRow, node: &Node) -> Result<Vec<Strin
     if !node.supports(Capability::Ingress) {
         return one("its agent cannot run an ingress; upgrade it to 0.3.0 or later");
     }
-    let report = get(&REPORTS, view, node.id.as_str())?.unwrap_or_default();
+    let mut report = get(&REPORTS, view, node.id.as_str())?.unwrap_or_default();
+    if !row.default_certificate.is_empty() && !node.supports(Capability::DefaultCertificate) {
+        report.problems.push("its agent serves no default certificate; upgrade it".to_owned());
+    }
+    report.problems.extend(crate::rules::node_problem(view, node)?);
     let is_current = settings_of(view, row, node)?.as_ref() == Some(&report.settings);
     let has_no_router = report.settings == Settings::default() && !report.problems.is_empty();
     if is_current || has_no_router { Ok(report.problems) } else { one(STARTING) }
@@ -75,6 +79,9 @@ pub fn settings_of(view: &View, row: &SettingsRow, node: &Node) -> Result<Option
     };
     (settings.http_port, settings.https_port) = (row.http_port, row.https_port);
     (settings.trusted_proxies, settings.access_log) = (row.trusted_proxies.clone(), row.access_log);
+    if node.supports(Capability::DefaultCertificate) {
+        settings.default_certificate.clone_from(&row.default_certificate);
+    }
     Ok(Some(settings))
 }
 

@@ -324,6 +324,7 @@ pub(crate) fn request(
     // Affinity names workloads that may not exist yet.
     let mut rules = spec.placement.rules();
     rules.affinity.clear();
+    rules.listens = spec.listens();
     rules.count = spec.placement.counts_nodes().into();
     rules.attach(&mut demand);
     demand

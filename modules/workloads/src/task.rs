@@ -127,6 +127,7 @@ impl<'a> OneOff<'a> {
     pub fn demand(self, id: &InstanceId) -> Demand {
         let (mut demand, mut rules) = (self.0.demand(id.clone()), self.0.placement.rules());
         rules.priority = self.0.priority;
+        rules.listens = self.0.listens();
         rules.count = self.0.placement.counts_nodes().into();
         rules.attach(&mut demand);
         demand

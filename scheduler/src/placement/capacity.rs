@@ -19,6 +19,16 @@ pub fn fit(
     need: Amount,
     ports: &[PortRequest],
 ) -> Result<BTreeMap<String, u16>, String> {
+    fit_around(machine, need, ports, &|_| false)
+}
+
+/// As [`fit`], and no automatic port is a reserved one.
+pub(super) fn fit_around(
+    machine: &Machine,
+    need: Amount,
+    ports: &[PortRequest],
+    is_reserved: &dyn Fn(&u16) -> bool,
+) -> Result<BTreeMap<String, u16>, String> {
     let free = match planted::is(Defect::CapacityUnchecked) {
         true => machine.offered,
         false => machine.offered.minus(machine.used),
@@ -42,7 +52,7 @@ pub fn fit(
             size::bytes(free.memory_bytes)
         ));
     }
-    let found = find_ports(machine, ports);
+    let found = find_ports(machine, ports, is_reserved);
     match found {
         Ok(ports) if reasons.is_empty() => Ok(ports),
         Ok(_) => Err(reasons.join("; ")),
@@ -54,7 +64,11 @@ pub fn fit(
 }
 
 /// Fixed ports first, so that a free choice never takes one of them.
-fn find_ports(machine: &Machine, asked: &[PortRequest]) -> Result<BTreeMap<String, u16>, String> {
+fn find_ports(
+    machine: &Machine,
+    asked: &[PortRequest],
+    is_reserved: &dyn Fn(&u16) -> bool,
+) -> Result<BTreeMap<String, u16>, String> {
     let mut found = BTreeMap::new();
     let mut taken: BTreeSet<u16> = BTreeSet::new();
     for (request, port) in asked.iter().filter_map(|r| r.fixed.map(|port| (r, port))) {
@@ -72,7 +86,9 @@ fn find_ports(machine: &Machine, asked: &[PortRequest]) -> Result<BTreeMap<Strin
         }
         let port = (from..=last)
             .chain(first..from)
-            .find(|port| !machine.ports.contains(port) && !taken.contains(port))
+            .find(|port| {
+                !machine.ports.contains(port) && !taken.contains(port) && !is_reserved(port)
+            })
             .ok_or_else(|| format!("no free port in {first}-{last}"))?;
         taken.insert(port);
         from = if port == last { first } else { port + 1 };

@@ -19,6 +19,7 @@ pub mod divide;
 mod failures;
 pub mod index;
 mod planner;
+pub mod reserved;
 pub mod rules;
 pub mod size;
 pub mod strategy;

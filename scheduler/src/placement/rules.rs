@@ -1,6 +1,6 @@
 //! Placement rules beyond the fields of a [`Demand`]: priority, limits, constraints, affinity and spread.
 
-use std::{collections::BTreeMap, sync::LazyLock};
+use std::{collections::BTreeMap, net::SocketAddr, sync::LazyLock};
 
 use palisade_contract::{
     Error, Problems, Result,
@@ -60,6 +60,9 @@ pub struct Rules {
     /// The name by which affinity rules mean this group. A plan sets it, because its workload may not be stored yet.
     #[serde(skip_serializing_if = "is_default")]
     pub own_name: String,
+    /// Where its fixed TCP ports are opened. A node that has [reserved](super::reserved) one of them does not take it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub listens: Vec<SocketAddr>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

@@ -5,7 +5,7 @@ use palisade_chaos_common::clock;
 use tokio::sync::oneshot;
 
 use super::{
-    judge::KEPT,
+    judge::{KEPT, UPLOAD_KEPT},
     relay::{Held, Moment},
     scenario::{LIMIT, Scenario, until},
     site,
@@ -116,11 +116,28 @@ impl Scenario<'_> {
         Ok((host, old))
     }
 
+    /// The CA must be down.
+    async fn upload_and_remove(&mut self, host: &str) -> Result<()> {
+        let own = rcgen::generate_simple_self_signed([host.to_owned()])?;
+        let site = self.site.trusting(&own.cert.pem())?;
+        let key = site.root_file.with_extension("key");
+        std::fs::write(&key, own.signing_key.serialize_pem())?;
+        let (cert, key) = (site.root_file.display().to_string(), key.display().to_string());
+        self.palisade(&["route", "add-certificate", "--cert", &cert, "--key", &key]).await?;
+        until(async || site.get(host, 0).await).await?;
+        self.palisade(&["route", "rm-certificate", host]).await?;
+        self.until_reported(host, "the CA is not available").await?;
+        let served = site.get(host, 0).await;
+        self.findings.record(UPLOAD_KEPT, host, served.map(drop));
+        Ok(())
+    }
+
     pub(super) async fn ca_down(&mut self) -> Result<()> {
         self.ca.relay.behaviour().is_down = true;
         let (renewed, old) = self.fail_to_renew("the CA is not available").await?;
         let new = self.add_host(false).await?;
         self.until_reported(&new, "the CA is not available").await?;
+        self.upload_and_remove(&new).await?;
         self.ca.relay.behaviour().is_down = false;
         self.until_served(&renewed, Some(&old)).await?;
         self.until_served(&new, None).await.map(drop)

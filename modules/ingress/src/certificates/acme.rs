@@ -11,8 +11,8 @@ use http::{HeaderMap, Request, Response, header};
 use http_body_util::{BodyExt, Full, Limited};
 use instant_acme::{
     Account, AccountCredentials, AuthorizationStatus, BodyWrapper, BytesResponse,
-    CertificateIdentifier, ChallengeStatus, ChallengeType, Error, HttpClient, Identifier,
-    NewAccount, NewOrder, Order, OrderStatus,
+    CertificateIdentifier, ChallengeStatus, ChallengeType, Error, ExternalAccountKey, HttpClient,
+    Identifier, NewAccount, NewOrder, Order, OrderStatus,
 };
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
@@ -34,6 +34,8 @@ pub struct Refusal {
 pub enum Kind {
     /// The CA did not respond, or failed itself. The order is still good.
     Unreachable,
+    /// The same, and it has said when to return.
+    Busy(Duration),
     /// The CA asks to wait, perhaps for a stated time. The order is still good.
     Limited(Option<Duration>),
     /// The order is over.
@@ -48,9 +50,19 @@ impl Refusal {
     }
 }
 
+/// How the cluster proves that it controls a name.
+#[derive(Clone, Copy)]
+pub enum Proof<'a> {
+    Http,
+    /// With the value of the TXT record that is in place.
+    Dns(Option<&'a str>),
+}
+
 /// Where an order stands.
 pub enum Progress {
     Waiting,
+    /// It needs a TXT record with this value.
+    NeedsRecord(String),
     /// With the chain as PEM.
     Issued(String),
 }
@@ -69,6 +81,7 @@ impl HttpClient for Client {
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
         let Self { http, last } = self.clone();
         Box::pin(async move {
+            *last.lock().unwrap_or_else(PoisonError::into_inner) = Default::default();
             let (head, body) = request.into_parts();
             let Ok(body) = body.collect().await;
             let request = http.request(head.method, head.uri.to_string()).headers(head.headers);
@@ -114,7 +127,7 @@ impl Client {
             let causes = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
             return Refusal {
                 message: format!("the CA is not available: {causes}"),
-                kind: Kind::Unreachable,
+                kind: self.retry_after().map_or(Kind::Unreachable, Kind::Busy),
             };
         };
         let kind = problem.r#type.as_deref().unwrap_or_default().rsplit(':').next();
@@ -127,6 +140,9 @@ impl Client {
                 (Kind::Unreachable, "the CA failed")
             }
             Some("accountDoesNotExist") => (Kind::NoAccount, "the CA does not know our account"),
+            Some("externalAccountRequired") => {
+                (Kind::Rejected, "the CA needs an external account; see `palisade ingress set-eab`")
+            }
             _ => (Kind::Rejected, "the CA refused"),
         };
         Refusal { message: format!("{what}: {detail}"), kind }
@@ -137,6 +153,7 @@ impl Client {
         &self,
         directory: &str,
         email: &str,
+        binding: Option<&ExternalAccountKey>,
     ) -> Result<(Account, String), Refusal> {
         let contact = format!("mailto:{email}");
         let contact = Vec::from_iter((!email.is_empty()).then_some(contact.as_str()));
@@ -146,7 +163,7 @@ impl Client {
             only_return_existing: false,
         };
         let builder = Account::builder_with_http(Box::new(self.clone()));
-        let created = builder.create(&new, directory.to_owned(), None).await;
+        let created = builder.create(&new, directory.to_owned(), binding).await;
         let (account, credentials) = created.map_err(|error| self.refusal(error))?;
         let credentials = serde_json::to_string(&credentials);
         Ok((account, credentials.map_err(|error| self.refusal(error.into()))?))
@@ -175,9 +192,29 @@ impl Session {
         updated.map_err(|error| self.client.refusal(error))
     }
 
-    /// Places an order, and returns its URL.
-    pub async fn order(&self, name: &str) -> Result<String, Refusal> {
+    /// Places an order, and returns its URL. `replaces` is the chain that it renews (RFC 9773).
+    pub async fn order(&self, name: &str, replaces: Option<&str>) -> Result<String, Refusal> {
         let names = [Identifier::Dns(name.to_owned())];
+        if let Some(id) = replaces.and_then(identifier) {
+            match self.account.new_order(&NewOrder::new(&names).replaces(id)).await {
+                Ok(order) => return Ok(order.url().to_owned()),
+                Err(Error::Unsupported(_)) => {}
+                Err(error) => {
+                    // The library refuses an order in which the CA has not repeated the field.
+                    let (headers, _) = self.client.last();
+                    let url = headers.get(header::LOCATION).and_then(|url| url.to_str().ok());
+                    if let (Error::Other(_), Some(url)) = (&error, url) {
+                        return Ok(url.to_owned());
+                    }
+                    let refusal = self.client.refusal(error);
+                    if refusal.kind != Kind::Rejected {
+                        return Err(refusal);
+                    }
+                    // An order that was dropped has claimed it, or it is another account's.
+                    tracing::info!(name, reason = refusal.message, "ordering without `replaces`");
+                }
+            }
+        }
         let order = self.account.new_order(&NewOrder::new(&names)).await;
         Ok(order.map_err(|error| self.client.refusal(error))?.url().to_owned())
     }
@@ -219,11 +256,19 @@ impl Session {
     }
 
     /// Takes an order one step further, from whatever state the CA has it in.
-    pub async fn advance(&self, url: &str, name: &str, key: &str) -> Result<Progress, Refusal> {
+    pub async fn advance(
+        &self,
+        url: &str,
+        name: &str,
+        key: &str,
+        proof: Proof<'_>,
+    ) -> Result<Progress, Refusal> {
         let refusal = |error| self.client.refusal(error);
         let mut order = self.account.order(url.to_owned()).await.map_err(refusal)?;
         match order.state().status {
-            OrderStatus::Pending | OrderStatus::Invalid => self.validate(&mut order, name).await?,
+            OrderStatus::Pending | OrderStatus::Invalid => {
+                return self.validate(&mut order, name, proof).await;
+            }
             OrderStatus::Ready => {
                 order.finalize_csr(&request(name, key)?).await.map_err(refusal)?
             }
@@ -237,7 +282,25 @@ impl Session {
     }
 
     /// Asks for the challenge unless that was done, or reports why it failed.
-    async fn validate(&self, order: &mut Order, name: &str) -> Result<(), Refusal> {
+    async fn validate(
+        &self,
+        order: &mut Order,
+        name: &str,
+        proof: Proof<'_>,
+    ) -> Result<Progress, Refusal> {
+        let (kind, word, advice) = match proof {
+            Proof::Http => (
+                ChallengeType::Http01,
+                "HTTP",
+                "its DNS records must point only to ingress nodes, and their port 80 must be open",
+            ),
+            Proof::Dns(_) => (
+                ChallengeType::Dns01,
+                "DNS",
+                "all name servers of its zone must have the TXT record; an admin can raise \
+                 --propagation of `palisade ingress set-dns`",
+            ),
+        };
         let refusal = |error| self.client.refusal(error);
         let is_invalid = order.state().status == OrderStatus::Invalid;
         let mut authorizations = order.authorizations();
@@ -248,22 +311,26 @@ impl Session {
                 && let Some(error) = errors.next()
             {
                 return Err(Refusal::rejected(format!(
-                    "the CA could not validate {name} ({}); its DNS records must point only to ingress \
-                     nodes, and their port 80 must be open",
+                    "the CA could not validate {name} ({}); {advice}",
                     error.detail.as_deref().unwrap_or("no reason given")
                 )));
             }
             if authorization.status == AuthorizationStatus::Pending && !is_invalid {
-                let challenge = authorization.challenge(ChallengeType::Http01);
-                let mut challenge = challenge
-                    .ok_or_else(|| Refusal::rejected("the CA offers no HTTP challenge"))?;
+                let challenge = authorization.challenge(kind.clone());
+                let mut challenge = challenge.ok_or_else(|| {
+                    Refusal::rejected(format!("the CA offers no {word} challenge"))
+                })?;
                 if challenge.status == ChallengeStatus::Pending {
+                    let value = challenge.key_authorization().dns_value();
+                    if matches!(proof, Proof::Dns(present) if present != Some(&value)) {
+                        return Ok(Progress::NeedsRecord(value));
+                    }
                     challenge.set_ready().await.map_err(refusal)?;
                 }
             }
         }
         if !is_invalid {
-            return Ok(());
+            return Ok(Progress::Waiting);
         }
         let detail = order.state().error.as_ref().and_then(|error| error.detail.as_deref());
         Err(Refusal::rejected(format!(
@@ -274,8 +341,7 @@ impl Session {
 
     /// The window in which the CA wants a certificate renewed, in Unix milliseconds. Nothing if it gives no advice.
     pub async fn advice(&self, chain: &str) -> Result<Option<(u64, u64)>, Refusal> {
-        let Ok(leaf) = CertificateDer::from_pem_slice(chain.as_bytes()) else { return Ok(None) };
-        let Ok(id) = CertificateIdentifier::try_from(&leaf) else { return Ok(None) };
+        let Some(id) = identifier(chain) else { return Ok(None) };
         let window = match self.account.renewal_info(&id).await {
             Ok((info, _)) => info.suggested_window,
             Err(Error::Unsupported(_)) => return Ok(None),
@@ -285,6 +351,11 @@ impl Session {
             .map(|time| u64::try_from(time.unix_timestamp()).unwrap_or(0) * 1000);
         Ok(Some((start, end)))
     }
+}
+
+fn identifier(chain: &str) -> Option<CertificateIdentifier<'static>> {
+    let leaf = CertificateDer::from_pem_slice(chain.as_bytes()).ok()?;
+    Some(CertificateIdentifier::try_from(&leaf).ok()?.into_owned())
 }
 
 fn next_page(headers: &HeaderMap) -> Option<String> {

@@ -32,6 +32,14 @@ pub fn next(name: &str) -> String {
     secret_name("next-key", name)
 }
 
+/// The secret with the key of the external account.
+pub const EAB: &str = "ingress.acme-eab";
+
+/// The secret with the TSIG key for a domain.
+pub fn tsig(domain: &str) -> String {
+    secret_name("tsig", domain)
+}
+
 pub fn keep(cx: &Context, tx: &mut Tx, name: &str, text: &str) -> Result<()> {
     let content = &SecretBytes::new(text.into());
     cx.ports.secrets.get()?.keep(tx, &KeptSecret { tenant: "", name, content, by: "(ingress)" })

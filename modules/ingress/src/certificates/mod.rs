@@ -4,8 +4,11 @@
 //! # Invariants
 //! - `ING-3` A name has one order at a time. The order and its key are stored before the CA is asked.
 //! - `ING-4` A failure never removes the certificate that is served.
+//! - `ING-7` An uploaded certificate that is removed without force is served until each of its routes has another.
 
+pub mod account;
 mod acme;
+pub mod dns;
 pub mod keys;
 pub mod local;
 mod order;
@@ -15,13 +18,14 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use palisade_contract::{Context, Error, ReconcileContext, Reconciler, Result, Run, ShardBy};
 use palisade_provider::http::SystemHttp;
-use palisade_state::{Tx, View};
+use palisade_state::{Tx, View, planted};
 use palisade_workloads::spec::RouteEntry;
 use serde_json::json;
 
 use crate::{
     records::{
-        BY_HOST, CERTIFICATES, CertificateRow, Issued, LOCAL, ROUTES, SettingsRow, get, wildcard_of,
+        BY_HOST, CERTIFICATES, CHALLENGES, CertificateRow, Issued, LOCAL, ROUTES, SettingsRow, get,
+        hosts_under, wildcard_of,
     },
     status,
 };
@@ -36,8 +40,47 @@ pub fn wake(tx: &mut Tx, name: &str) -> Result<()> {
     Ok(tx.enqueue(KIND, name)?)
 }
 
+/// Call it for a route that comes or goes.
 pub fn wake_for(tx: &mut Tx, route: &RouteEntry) -> Result<()> {
-    if route.tcp.is_some() { Ok(()) } else { wake(tx, &route.host()) }
+    if route.tcp.is_some() {
+        return palisade_capacity::reserved::changed(tx);
+    }
+    wake_retiring(tx, &route.host())?;
+    wake(tx, &route.host())
+}
+
+/// Wakes the uploaded wildcard that waits for a host's own certificate.
+fn wake_retiring(tx: &mut Tx, host: &str) -> Result<()> {
+    let Some(wildcard) = wildcard_of(host) else { return Ok(()) };
+    let waits = get(&CERTIFICATES, tx.view(), &wildcard)?.is_some_and(|row| row.retiring);
+    if waits { wake(tx, &wildcard) } else { Ok(()) }
+}
+
+/// Deletes the key of a name's order, and has its TXT records deleted.
+pub fn end_order(cx: &Context, tx: &mut Tx, name: &str) -> Result<()> {
+    if tx.view().row(CHALLENGES.name(), name.as_bytes()).is_some() {
+        wake(tx, name)?;
+    }
+    keys::discard(cx, tx, &keys::next(name))
+}
+
+/// The hosts that would lose HTTPS without the certificate of this name (`ING-7`).
+pub fn dependents(view: &View, name: &str, wall_ms: u64) -> Result<Vec<String>> {
+    let is_valid = |name: &str| -> Result<bool> {
+        let issued = get(&CERTIFICATES, view, name)?.and_then(|row| row.issued);
+        Ok(issued.is_some_and(|issued| issued.not_after_ms > wall_ms))
+    };
+    let mut hosts = Vec::new();
+    if !is_valid(name)? || planted::named("upload-dropped-early") {
+        return Ok(hosts);
+    }
+    for host in hosts_under(view, name)?.into_iter().chain([name.to_owned()]) {
+        let other = if host == name { pinned_wildcard(view, name)? } else { Some(host.clone()) };
+        if routed_by(view, &host)?.is_some() && !other.as_deref().map_or(Ok(false), is_valid)? {
+            hosts.push(host);
+        }
+    }
+    Ok(hosts)
 }
 
 /// Who issues the certificate for a name: [`LOCAL`], or an ACME directory.
@@ -46,7 +89,8 @@ pub fn issuer_for<'a>(settings: &'a SettingsRow, name: &str) -> Option<&'a str> 
         return Some(LOCAL);
     }
     // A wildcard needs a DNS challenge.
-    Some(settings.issuer.as_str()).filter(|url| !url.is_empty() && !name.starts_with("*."))
+    let can_prove = !name.starts_with("*.") || settings.dns_for(name).is_some();
+    Some(settings.issuer.as_str()).filter(|url| !url.is_empty() && can_prove)
 }
 
 /// What a name needs next.
@@ -66,11 +110,18 @@ enum Need {
 }
 
 /// The tenant whose route needs a certificate for this name.
-fn wanted_by(view: &View, name: &str) -> Result<Option<String>> {
-    let shared = wildcard_of(name).map(|name| get(&CERTIFICATES, view, &name)).transpose()?;
-    if shared.flatten().is_some_and(|row| row.is_uploaded()) {
-        return Ok(None);
-    }
+pub fn wanted_by(view: &View, name: &str) -> Result<Option<String>> {
+    if pinned_wildcard(view, name)?.is_some() { Ok(None) } else { routed_by(view, name) }
+}
+
+/// The uploaded wildcard that is served for a host in place of an automatic certificate.
+fn pinned_wildcard(view: &View, host: &str) -> Result<Option<String>> {
+    let Some(name) = wildcard_of(host) else { return Ok(None) };
+    Ok(get(&CERTIFICATES, view, &name)?.is_some_and(|row| row.is_pinned()).then_some(name))
+}
+
+/// The tenant that has a route with TLS for this name.
+fn routed_by(view: &View, name: &str) -> Result<Option<String>> {
     let mut routes = ROUTES.by_index(view, BY_HOST, name)?.into_iter().map(|(_, row)| row.value);
     Ok(routes.find(|row| row.route.has_tls()).map(|row| row.tenant))
 }
@@ -78,8 +129,11 @@ fn wanted_by(view: &View, name: &str) -> Result<Option<String>> {
 fn need(cx: &Context, view: &View, name: &str) -> Result<Need> {
     let (settings, stored) = (SettingsRow::read(view)?, get(&CERTIFICATES, view, name)?);
     let (wall_ms, exists, row) = (cx.rt.wall_ms(), stored.is_some(), stored.unwrap_or_default());
-    if row.is_uploaded() {
+    if row.is_pinned() {
         return Ok(Need::Nothing(None));
+    }
+    if row.retiring && dependents(view, name, wall_ms)?.is_empty() {
+        return Ok(Need::Removal);
     }
     let is_wanted = settings.enabled && wanted_by(view, name)?.is_some();
     let Some(issuer) = issuer_for(&settings, name).filter(|_| is_wanted) else {
@@ -129,7 +183,8 @@ pub fn install(
     });
     tx.publish("certificate.issued", tenant, format!("certificate/{name}"), &data);
     keys::keep(cx, tx, &keys::served(name), key)?;
-    keys::discard(cx, tx, &keys::next(name))?;
+    end_order(cx, tx, name)?;
+    wake_retiring(tx, name)?;
     let row =
         CertificateRow { tenant: tenant.to_owned(), issued: Some(issued), ..Default::default() };
     Ok(tx.put(&CERTIFICATES, &name.to_owned(), &row)?)
@@ -138,7 +193,7 @@ pub fn install(
 /// Deletes a certificate and its keys.
 pub fn remove(cx: &Context, tx: &mut Tx, name: &str) -> Result<()> {
     keys::discard(cx, tx, &keys::served(name))?;
-    keys::discard(cx, tx, &keys::next(name))?;
+    end_order(cx, tx, name)?;
     Ok(tx.delete(&CERTIFICATES, &name.to_owned())?)
 }
 
@@ -146,9 +201,11 @@ pub fn remove(cx: &Context, tx: &mut Tx, name: &str) -> Result<()> {
 fn converge(cx: &Context, tx: &mut Tx, name: &str) -> Result<()> {
     let row = tx.get(&CERTIFICATES, &name.to_owned())?.unwrap_or_default();
     match need(cx, tx.view(), name)? {
+        // If it has expired, its routes still need a successor.
+        Need::Removal if row.retiring => remove(cx, tx, name).and_then(|()| wake(tx, name)),
         Need::Removal => remove(cx, tx, name),
         Need::Rest => {
-            keys::discard(cx, tx, &keys::next(name))?;
+            end_order(cx, tx, name)?;
             let row = CertificateRow { order: None, failure: None, ..row };
             Ok(tx.put(&CERTIFICATES, &name.to_owned(), &row)?)
         }
@@ -165,6 +222,8 @@ fn converge(cx: &Context, tx: &mut Tx, name: &str) -> Result<()> {
 #[derive(Default)]
 pub struct Certificates {
     http: SystemHttp,
+    registration: futures::lock::Mutex<account::Registration>,
+    dns: dns::Writer,
 }
 
 impl Reconciler for Certificates {
@@ -178,25 +237,32 @@ impl Reconciler for Certificates {
 
     fn keys(&self, view: &View) -> Result<Vec<String>> {
         let rows = view.rows(CERTIFICATES.name(), &[], None);
+        let rows = rows.chain(view.rows(CHALLENGES.name(), &[], None));
         Ok(rows.map(|(key, _)| String::from_utf8_lossy(key).into_owned()).collect())
     }
 
     fn is_settled(&self, cx: &Context, view: &View, name: &str) -> Result<bool> {
-        Ok(matches!(need(cx, view, name)?, Need::Nothing(_)))
+        Ok(matches!(need(cx, view, name)?, Need::Nothing(_)) && dns::stale(view, name)?.is_none())
     }
 
     fn run<'a>(&'a self, cx: &'a ReconcileContext, name: &'a str) -> BoxFuture<'a, Result<Run>> {
         Box::pin(async move {
-            match need(&cx.context, &cx.view(), name)? {
-                Need::Nothing(Some(ms)) if ms <= TIMER_MS_MAX => {
-                    Ok(Run::After(Duration::from_millis(ms)))
+            let view = cx.view();
+            let stale = dns::stale(&view, name)?;
+            let clean_ms = stale.as_ref().map(|txt| txt.due_ms.saturating_sub(view.clock().now_ms));
+            if let (Some(txt), Some(0)) = (&stale, clean_ms) {
+                return self.dns.clean(cx, name, txt).await;
+            }
+            match need(&cx.context, &view, name)? {
+                Need::Nothing(ms) => {
+                    let ms = ms.into_iter().chain(clean_ms).min().filter(|ms| *ms <= TIMER_MS_MAX);
+                    Ok(ms.map_or(Run::Done, |ms| Run::After(Duration::from_millis(ms))))
                 }
-                Need::Nothing(_) => Ok(Run::Done),
                 Need::Order(directory) => {
-                    order::Step::new(cx, &self.http, name, directory)?.order().await
+                    order::Step::new(cx, self, name, directory)?.order().await
                 }
                 Need::Advice(directory) => {
-                    order::Step::new(cx, &self.http, name, directory)?.advise().await
+                    order::Step::new(cx, self, name, directory)?.advise().await
                 }
                 Need::Removal | Need::Rest | Need::LocalCertificate => {
                     cx.finish(|tx| converge(&cx.context, tx, name)).await?;

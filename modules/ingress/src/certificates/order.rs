@@ -4,26 +4,22 @@ use std::time::Duration;
 
 use palisade_contract::{Error, ReconcileContext, Result, Run};
 use palisade_plan::ingress::Report;
-use palisade_provider::http::SystemHttp;
 use palisade_state::{Tx, View, planted};
 use serde_json::json;
 
 use super::{
-    acme::{Client, Kind, Progress, Refusal, Session},
+    Certificates,
+    acme::{Client, Kind, Progress, Proof, Refusal, Session},
     install, keys, wanted_by,
 };
 use crate::{
     members,
-    records::{
-        CERTIFICATES, CertificateRow, Failure, ISSUERS, Issued, IssuerRow, OrderRow, SettingsRow,
-        get,
-    },
-    spread,
+    records::{CERTIFICATES, CertificateRow, Failure, ISSUERS, Issued, OrderRow, SettingsRow, get},
 };
 
 const MINUTE_MS: u64 = 60_000;
-/// How long to wait for ingress nodes before checking again.
-const NODES_POLL: Duration = Duration::from_secs(1);
+/// How long to wait for ingress nodes, or for another name's run, before checking again.
+pub(super) const POLL: Duration = Duration::from_secs(1);
 /// An order that has taken this long is given up.
 const ORDER_MS_MAX: u64 = 24 * 60 * MINUTE_MS;
 /// How often the CA is asked for its advice on renewal.
@@ -31,11 +27,13 @@ const ADVICE_MS: u64 = 6 * 60 * MINUTE_MS;
 const MESSAGE_CHARS_MAX: usize = 600;
 
 /// The wait after the failure with this number. Rejections stay under five an hour, which is Let's Encrypt's limit.
-fn backoff_ms(kind: Kind, count: u32) -> u64 {
+pub(super) fn backoff_ms(kind: Kind, count: u32) -> u64 {
     let doubled =
         |first, max| palisade_state::port::backoff_ms(first, count.saturating_sub(1), max);
     match kind {
         Kind::Unreachable | Kind::NoAccount => doubled(5000, 15 * MINUTE_MS),
+        Kind::Busy(wait) => backoff_ms(Kind::Limited(Some(wait)), count)
+            .clamp(backoff_ms(Kind::Unreachable, count), 24 * 60 * MINUTE_MS),
         Kind::Rejected => doubled(5 * MINUTE_MS, 6 * 60 * MINUTE_MS),
         Kind::Limited(None) => doubled(60 * MINUTE_MS, 24 * 60 * MINUTE_MS),
         Kind::Limited(Some(wait)) => {
@@ -45,7 +43,7 @@ fn backoff_ms(kind: Kind, count: u32) -> u64 {
 }
 
 /// Why a step ended early.
-enum Stop {
+pub(super) enum Stop {
     Cluster(Error),
     Ca(Refusal),
 }
@@ -63,27 +61,29 @@ impl From<Refusal> for Stop {
 }
 
 pub(super) struct Step<'a> {
-    cx: &'a ReconcileContext,
-    view: View,
-    name: &'a str,
-    directory: String,
-    settings: SettingsRow,
-    client: Client,
+    pub cx: &'a ReconcileContext,
+    pub shared: &'a Certificates,
+    pub view: View,
+    pub name: &'a str,
+    pub directory: String,
+    pub settings: SettingsRow,
+    pub client: Client,
     row: CertificateRow,
 }
 
 impl<'a> Step<'a> {
     pub fn new(
         cx: &'a ReconcileContext,
-        http: &SystemHttp,
+        shared: &'a Certificates,
         name: &'a str,
         directory: String,
     ) -> Result<Self> {
         let view = cx.view();
         let settings = SettingsRow::read(&view)?;
-        let client = Client::new(http.client(&settings.acme_ca, None).map_err(Error::internal)?);
+        let client =
+            Client::new(shared.http.client(&settings.acme_ca, None).map_err(Error::internal)?);
         let row = get(&CERTIFICATES, &view, name)?.unwrap_or_default();
-        Ok(Self { cx, view, name, directory, settings, client, row })
+        Ok(Self { cx, shared, view, name, directory, settings, client, row })
     }
 
     /// Changes the name's row, unless a user has uploaded a certificate meanwhile.
@@ -93,7 +93,7 @@ impl<'a> Step<'a> {
     ) -> Result<()> {
         let build = |tx: &mut Tx| {
             let mut row = tx.get(&CERTIFICATES, &self.name.to_owned())?.unwrap_or_default();
-            if row.is_uploaded() {
+            if row.is_pinned() {
                 return Ok(());
             }
             row.tenant = wanted_by(tx.view(), self.name)?.unwrap_or(row.tenant);
@@ -101,45 +101,6 @@ impl<'a> Step<'a> {
             Ok(tx.put(&CERTIFICATES, &self.name.to_owned(), &row)?)
         };
         self.cx.commit(build).await.map(drop)
-    }
-
-    /// The cluster's account at the directory. Nothing if it has only just been created.
-    async fn session(&self) -> Result<Option<Session>, Stop> {
-        let (cx, email) = (&self.cx.context, &self.settings.acme_email);
-        if let Some(row) = get(&ISSUERS, &self.view, &self.directory)?
-            && let Some(credentials) = keys::open_unless_lost(cx, &self.view, &row.secret)?
-        {
-            let session = self.client.clone().open(&credentials).await?;
-            if row.email != *email && !email.is_empty() {
-                session.set_email(email).await?;
-                let row = IssuerRow { email: email.clone(), ..row };
-                self.cx.commit(|tx| Ok(tx.put(&ISSUERS, &self.directory, &row)?)).await?;
-            }
-            return Ok(Some(session));
-        }
-        // An account whose key cannot be stored would be created again at each attempt.
-        if let Err(error) = keys::can_keep(cx, &self.view) {
-            let message = format!("the cluster cannot store a key: {}", error.detail);
-            return Err(Refusal { message, kind: Kind::Unreachable }.into());
-        }
-        let (account, credentials) = self.client.register(&self.directory, email).await?;
-        let row = IssuerRow {
-            secret: format!("{}acme-account.{:016x}", keys::PREFIX, cx.rt.random()),
-            account: account.id().to_owned(),
-            thumbprint: account.key_thumbprint().to_owned(),
-            email: email.clone(),
-            ..IssuerRow::default()
-        };
-        let store = |tx: &mut Tx| {
-            // Another name's run may have created an account meanwhile, and its orders need that one.
-            if tx.get(&ISSUERS, &self.directory)? == get(&ISSUERS, &self.view, &self.directory)? {
-                keys::keep(cx, tx, &row.secret, &credentials)?;
-                tx.put(&ISSUERS, &self.directory, &row)?;
-            }
-            spread::wake(tx)
-        };
-        self.cx.commit(store).await?;
-        Ok(None)
     }
 
     /// Whether some ingress node listens, and each that is connected and listens can answer a challenge.
@@ -154,8 +115,8 @@ impl<'a> Step<'a> {
     }
 
     pub async fn order(&self) -> Result<Run> {
-        if !self.can_answer()? {
-            return Ok(Run::After(NODES_POLL));
+        if self.settings.dns_for(self.name).is_none() && !self.can_answer()? {
+            return Ok(Run::After(POLL));
         }
         match self.advance().await {
             Ok(run) => Ok(run),
@@ -165,7 +126,7 @@ impl<'a> Step<'a> {
     }
 
     async fn advance(&self) -> Result<Run, Stop> {
-        let Some(session) = self.session().await? else { return Ok(Run::Again) };
+        let Some(session) = self.session().await? else { return Ok(Run::After(POLL)) };
         let cx = &self.cx.context;
         let open = self.row.order.as_ref().filter(|order| order.directory == self.directory);
         let open = open.filter(|_| !planted::named("order-not-resumed"));
@@ -179,7 +140,19 @@ impl<'a> Step<'a> {
             };
         }
         let age_ms = self.view.clock().now_ms.saturating_sub(order.began_at_ms);
-        let chain = match session.advance(&order.url, self.name, &key).await? {
+        let dns = self.settings.dns_for(self.name);
+        let record = dns.map(|dns| self.published(dns, &order.url)).transpose()?;
+        let proof = match &record {
+            Some(Some((_, ms @ 1..))) => return Ok(Run::After(Duration::from_millis(*ms))),
+            Some(record) => Proof::Dns(record.as_ref().map(|(value, _)| value.as_str())),
+            None => Proof::Http,
+        };
+        let age_ms = age_ms.saturating_sub(dns.map_or(0, |dns| u64::from(dns.wait_seconds) * 1000));
+        let chain = match session.advance(&order.url, self.name, &key, proof).await? {
+            Progress::NeedsRecord(value) => {
+                let dns = dns.ok_or_else(|| Error::internal("an HTTP challenge has no record"))?;
+                return self.publish(dns, &order.url, &value).await;
+            }
             Progress::Issued(chain) => chain,
             Progress::Waiting if age_ms > ORDER_MS_MAX => {
                 return Err(Refusal::rejected("the CA has not finished the order in a day").into());
@@ -215,7 +188,11 @@ impl<'a> Step<'a> {
             keys::keep(&self.cx.context, tx, &keys::next(self.name), &key)
         })
         .await?;
-        self.record(session.order(self.name).await?).await
+        // A CA that fails on `replaces` with a 5xx must not keep the certificate from being renewed.
+        let is_suspect = self.row.failure.as_ref().is_some_and(|failure| failure.count % 4 == 0);
+        let old =
+            self.row.issued.as_ref().filter(|old| old.issuer == self.directory && !is_suspect);
+        self.record(session.order(self.name, old.map(|old| old.chain.as_str())).await?).await
     }
 
     async fn record(&self, url: String) -> Result<Run, Stop> {
@@ -240,7 +217,9 @@ impl<'a> Step<'a> {
                 (tx.view().clock().now_ms + wait_ms, cx.rt.wall_ms() + wait_ms);
             row.failure =
                 Some(Failure { message: message.clone(), count, retry_at_ms, retry_wall_ms });
-            if matches!(refusal.kind, Kind::Rejected | Kind::NoAccount) {
+            let ends_ms = row.order.as_ref().map(|order| order.began_at_ms + ORDER_MS_MAX);
+            let is_stuck = ends_ms.is_some_and(|ms| ms < tx.view().clock().now_ms);
+            if is_stuck || matches!(refusal.kind, Kind::Rejected | Kind::NoAccount) {
                 row.order = None;
                 keys::discard(cx, tx, &keys::next(name))?;
             }

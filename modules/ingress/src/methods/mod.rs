@@ -1,5 +1,6 @@
 //! The REST methods.
 
+mod acme;
 mod certificates;
 mod grants;
 mod routes;
@@ -16,7 +17,7 @@ pub const ROUTES_READ: &str = "compute:routes:read";
 pub const ROUTES_WRITE: &str = "compute:routes:write";
 
 pub fn all() -> Vec<Method> {
-    [settings::all(), grants::all(), routes::all(), certificates::all()].concat()
+    [settings::all(), acme::all(), grants::all(), routes::all(), certificates::all()].concat()
 }
 
 /// The input of a list.

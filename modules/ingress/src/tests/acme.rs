@@ -12,11 +12,11 @@ use crate::records::{CERTIFICATES, CertificateRow, get};
 
 const HOST: &str = "shop.example.test";
 
-struct Pebble {
+pub struct Pebble {
     child: Child,
     log: BufReader<ChildStdout>,
-    settings: Value,
-    runtime: tokio::runtime::Runtime,
+    pub settings: Value,
+    pub runtime: tokio::runtime::Runtime,
     _dir: tempfile::TempDir,
 }
 
@@ -27,7 +27,7 @@ impl Drop for Pebble {
 }
 
 impl Pebble {
-    fn start() -> Option<Self> {
+    pub fn start() -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let tls = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();

@@ -54,6 +54,7 @@ pub(crate) fn rules(workload: &WorkloadRow) -> Rules {
     let spec = &workload.spec;
     let mut rules = spec.placement.rules();
     rules.priority = spec.priority;
+    rules.listens = spec.listens();
     if spec.placement.counts_nodes() {
         rules.count = workload.count();
     }

@@ -107,6 +107,13 @@ impl WorkloadSpec {
         published.filter(|port| !self.is_requested_twice(port)).map(request).collect()
     }
 
+    /// Where its fixed TCP ports are opened on a node.
+    pub(crate) fn listens(&self) -> Vec<std::net::SocketAddr> {
+        let all = std::net::IpAddr::from([0; 4]);
+        let tcp = self.ports.iter().filter(|port| port.protocol.is_tcp());
+        tcp.filter_map(|port| Some((port.address.unwrap_or(all), port.port?).into())).collect()
+    }
+
     /// The driver that its instances need.
     #[must_use]
     pub fn wanted_driver(&self) -> String {

@@ -122,6 +122,10 @@ impl<'a> Judge<'a> {
         if ask.class.excludes.contains(&host.machine.name) {
             return Some("listed in placement.excludes".to_owned());
         }
+        let mut listens = rules.listens.iter();
+        if let Some(socket) = listens.find(|it| host.reserved.refuses(&self.request.tenant, **it)) {
+            return Some(format!("port {} is reserved for the ingress", socket.port()));
+        }
         let limit = u64::from(rules.limit);
         if limit > 0 && !ask.class.strategy.counts_nodes() && self.copies(index, slot) >= limit {
             return Some(format!("has reached placement.limit, which is {limit}"));
@@ -162,7 +166,8 @@ impl<'a> Judge<'a> {
     /// The ports and cores that the node would give, or why it has no capacity.
     pub fn room(&self, slot: usize, host: &Host) -> Result<Room, String> {
         let ask = &self.request.ask;
-        let ports = capacity::fit(&host.machine, ask.need, &ask.ports)?;
+        let is_reserved = |port: &u16| host.reserved.ports.contains_key(port);
+        let ports = capacity::fit_around(&host.machine, ask.need, &ask.ports, &is_reserved)?;
         self.plugins(slot, host)?;
         if !self.request.pinned {
             return Ok((ports, None));

@@ -22,6 +22,7 @@ pub use preempt::Eviction;
 use super::{
     ALLOCATIONS_MAX, Amount, Ask, Machine,
     cores::{Pin, Pinned},
+    reserved::ReservedPorts,
     rules::{Candidate, PlacementExtension, Rules},
     topology::Topology,
 };
@@ -112,6 +113,7 @@ pub struct Host {
     version: u64,
     /// It gets only what no other node takes.
     is_avoided: bool,
+    reserved: ReservedPorts,
 }
 
 impl Host {
@@ -299,6 +301,13 @@ impl Index {
         if let Some(slot) = self.by_id.get(id) {
             self.hosts[*slot].is_avoided = is_avoided;
         }
+    }
+
+    /// Sets the ports that a node keeps, and returns whether they have changed.
+    pub fn set_reserved(&mut self, id: &str, reserved: ReservedPorts) -> bool {
+        let Some(slot) = self.by_id.get(id) else { return false };
+        let host = &mut self.hosts[*slot];
+        std::mem::replace(&mut host.reserved, reserved) != host.reserved
     }
 
     /// Sets where a node's next search for a free port begins.

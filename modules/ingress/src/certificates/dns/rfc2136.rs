@@ -1,0 +1,158 @@
+//! Changes a TXT record with a dynamic update (RFC 2136) over TCP. Requests and responses are signed (TSIG).
+#![allow(clippy::disallowed_methods, reason = "DNS servers are never simulated")]
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use hickory_proto::{
+    op::{Message, Query, ResponseCode, update_message},
+    rr::{
+        Name, RData, Record, RecordType, TSigner,
+        rdata::{
+            TXT,
+            tsig::{TsigAlgorithm, TsigError},
+        },
+    },
+};
+use palisade_contract::Context;
+use palisade_workloads::spec::host_problem;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+};
+
+use super::Change;
+use crate::{certificates::account::decode_key, records::DnsDomain};
+
+const LIMIT: Duration = Duration::from_secs(20);
+const TTL_SECONDS: u32 = 30;
+const CLOCK_SKEW_SECONDS: u16 = 300;
+const ALIASES_MAX: usize = 8;
+
+type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+/// The host and port in `HOST` or `HOST:PORT`.
+pub fn address(server: &str) -> Option<(String, u16)> {
+    let socket =
+        server.parse().or_else(|_| server.parse().map(|ip: IpAddr| SocketAddr::new(ip, 53)));
+    let (host, port) = server.split_once(':').unwrap_or((server, "53"));
+    let found = match socket {
+        Ok(socket) => (socket.ip().to_string(), socket.port()),
+        Err(_) if host.starts_with('*') || host_problem(host).is_some() => return None,
+        Err(_) => (host.to_owned(), port.parse().ok()?),
+    };
+    (found.1 > 0).then_some(found)
+}
+
+pub fn algorithm(name: &str) -> Option<TsigAlgorithm> {
+    Some(TsigAlgorithm::from_name(Name::from_ascii(name).ok()?)).filter(TsigAlgorithm::supported)
+}
+
+pub fn key_name(name: &str) -> Option<Name> {
+    Some(Name::from_ascii(name).ok()?.to_lowercase()).filter(|name| name.num_labels() > 0)
+}
+
+pub(super) async fn change(
+    cx: &Context,
+    dns: &DnsDomain,
+    secret: &str,
+    change: Change,
+    (name, value): (&str, &str),
+) -> Result<(), String> {
+    let update = async {
+        let server = Server::new(cx, dns, secret).ok_or("its settings are not valid")?;
+        let name = Name::from_ascii(name)?;
+        let name = server.target(name).await?;
+        let zone = server.zone_of(&name).await?;
+        let text = RData::TXT(TXT::try_from(value.to_owned())?);
+        // Other values of the name stay: they may belong to another order.
+        let set = Record::from_rdata(name, TTL_SECONDS, text).into();
+        let request = match change {
+            Change::Add => update_message::append(set, zone, false, false),
+            Change::Delete => update_message::delete_by_rdata(set, zone, false),
+        };
+        server.exchange(request).await
+    };
+    let outcome = tokio::time::timeout(LIMIT, update).await;
+    let outcome = outcome.unwrap_or_else(|_| Err("it did not respond in time".into()));
+    outcome.map(drop).map_err(|error| format!("DNS server {}: {error}", dns.server))
+}
+
+struct Server {
+    address: (String, u16),
+    signer: TSigner,
+    now_seconds: u64,
+}
+
+impl Server {
+    fn new(cx: &Context, dns: &DnsDomain, secret: &str) -> Option<Self> {
+        let (algorithm, name) = (algorithm(&dns.tsig_algorithm)?, key_name(&dns.tsig_name)?);
+        let signer = TSigner::new(decode_key(secret)?, algorithm, name, CLOCK_SKEW_SECONDS).ok()?;
+        Some(Self { address: address(&dns.server)?, signer, now_seconds: cx.rt.wall_ms() / 1000 })
+    }
+
+    /// The record of a type that a name has.
+    async fn ask(&self, name: &Name, kind: RecordType) -> Outcome<Option<RData>> {
+        let mut request = Message::query();
+        request.metadata.recursion_desired = false;
+        request.add_query(Query::query(name.clone(), kind));
+        let mut answers = self.exchange(request).await?.answers.into_iter();
+        Ok(answers.find(|it| it.name == *name && it.record_type() == kind).map(|it| it.data))
+    }
+
+    /// Follows aliases, because a server silently ignores an update of one.
+    async fn target(&self, mut name: Name) -> Outcome<Name> {
+        for _ in 0..ALIASES_MAX {
+            let alias = self.ask(&name, RecordType::CNAME).await?;
+            let Some(RData::CNAME(target)) = &alias else { return Ok(name) };
+            // A wildcard's alias also matches the name, but only until the name has a record.
+            let wildcard = name.clone().into_wildcard();
+            if self.ask(&wildcard, RecordType::CNAME).await? == alias {
+                return Ok(name);
+            }
+            name = target.0.clone();
+        }
+        Err("the name has too many CNAME records in a row".into())
+    }
+
+    async fn zone_of(&self, name: &Name) -> Outcome<Name> {
+        let mut zone = name.clone();
+        while !zone.is_root() {
+            if self.ask(&zone, RecordType::SOA).await?.is_some() {
+                return Ok(zone);
+            }
+            zone = zone.base_name();
+        }
+        Err(format!("it has no zone for {name}").into())
+    }
+
+    async fn exchange(&self, mut request: Message) -> Outcome<Message> {
+        let verifier = request.finalize(&self.signer, self.now_seconds)?;
+        let bytes = request.to_vec()?;
+        let mut socket = TcpStream::connect(self.address.clone()).await?;
+        let framed = [&u16::try_from(bytes.len())?.to_be_bytes()[..], &bytes].concat();
+        socket.write_all(&framed).await?;
+        let size = socket.read_u16().await?;
+        let mut bytes = vec![0; size.into()];
+        socket.read_exact(&mut bytes).await?;
+        let response = Message::from_vec(&bytes)?;
+        let code = response.metadata.response_code;
+        match response.signature().and_then(|record| record.data.error) {
+            Some(TsigError::BadTime) => Err("its clock and the replica's differ too much".into()),
+            Some(_) => Err("it refused the TSIG key; check the key's name, algorithm and secret, \
+                            and that the key may update this name"
+                .into()),
+            None if !matches!(code, ResponseCode::NoError | ResponseCode::NXDomain) => Err(format!(
+                "{code}; check that it is the zone's primary, and that the key may update this name"
+            )
+            .into()),
+            None => {
+                let verified = verifier.ok_or("the request was not signed")?.verify(&bytes);
+                verified.map_err(|error| format!("its response has no valid signature: {error}"))?;
+                Ok(response)
+            }
+        }
+    }
+}

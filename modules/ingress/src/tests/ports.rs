@@ -1,0 +1,55 @@
+//! Placement on ingress nodes.
+
+use super::*;
+
+impl World {
+    /// Applies a workload with one port on `edge-1`, and returns the port that it got.
+    fn on_edge(&self, tenant: &str, name: &str, mut port: Value) -> Option<u16> {
+        port["name"] = json!("p");
+        let spec =
+            json!({"tenant": tenant, "ports": [port], "placement": {"includes": ["edge-1"]}});
+        self.apply(name, &spec).unwrap();
+        self.port_on_edge(name)
+    }
+
+    fn port_on_edge(&self, name: &str) -> Option<u16> {
+        let instances = self.spec("edge-1").spec.instances;
+        instances.values().find(|one| one.workload == name).map(|one| one.ports["p"])
+    }
+}
+
+#[test]
+fn an_instance_gets_no_port_of_the_ingress_until_that_is_released() {
+    let world = World::with_ingress(json!({}));
+    let driver = palisade_plan::wire::Level::Settings.name("process");
+    world.bench.nodes.change("edge-1", |node| node.facts.drivers.push(driver));
+    assert_eq!(world.on_edge("", "https", json!({"port": 443})), None);
+    assert_eq!(world.on_edge("", "udp", json!({"port": 80, "protocol": "udp"})), Some(80));
+
+    let next = world.on_edge("", "first", json!({})).unwrap() + 1;
+    world.apply("db", &json!({"routes": [{"tcp": next}]})).unwrap();
+    assert_eq!(world.on_edge("", "second", json!({})), Some(next + 1));
+    assert_eq!(world.on_edge("", "fixed", json!({"port": next})), None);
+    world.call("workloads.remove", json!({"workload": "db"})).unwrap();
+    assert_eq!(world.port_on_edge("fixed"), Some(next));
+
+    world.call("domains.grant", json!({"domain": "tcp:5432", "to": "acme"})).unwrap();
+    assert_eq!(world.on_edge("rival", "other", json!({"port": 5432})), None);
+    assert_eq!(world.on_edge("acme", "own", json!({"port": 5432})), Some(5432));
+
+    world.call("ingress.enable", json!({"nodeNames": ["edge-2"]})).unwrap();
+    assert_eq!(world.port_on_edge("https"), Some(443));
+}
+
+#[test]
+fn an_update_does_not_stop_an_instance_whose_port_it_cannot_get_again() {
+    let world = World::new();
+    let mut spec = json!({"ports": [{"name": "p", "port": 80}]});
+    world.apply("old", &spec).unwrap();
+    let before = world.running();
+    world.call("ingress.enable", json!({})).unwrap();
+    spec["ports"].as_array_mut().unwrap().push(json!({"name": "more"}));
+    world.apply("old", &spec).unwrap();
+    world.advance(10_000);
+    assert_eq!((before.len(), world.running()), (1, before));
+}
