@@ -78,6 +78,6 @@ pub(super) fn owned<'a>(
             let detail = format!("{given} belongs to tenant {tenant}, but --tenant is {flag}");
             Err(Failure::usage(detail).hint("specify the tenant only once"))
         }
-        _ => Ok((Some(stored(tenant)), name)),
+        _ => Ok((Some(label(tenant)), name)),
     }
 }

@@ -58,7 +58,7 @@ pub(super) struct Whose {
 impl Whose {
     /// The tenant of a record. A caller with roles in several tenants must name it in each further request.
     pub fn of(record: &Value) -> Self {
-        Self { tenant: record["tenant"].as_str().map(str::to_owned) }
+        Self { tenant: record["tenant"].as_str().map(scope::label).map(str::to_owned) }
     }
 
     /// The tenant and the name for an argument that may be written `TENANT/NAME`.
@@ -69,7 +69,7 @@ impl Whose {
 
     /// Adds the tenant to the call.
     pub fn say(&self, call: Call) -> Call {
-        call.query_some("tenant", self.tenant.as_deref().map(scope::stored))
+        call.query_some("tenant", self.tenant.as_ref())
     }
 }
 

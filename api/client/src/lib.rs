@@ -167,7 +167,10 @@ impl Call {
         let mut url = format!("{address}{}", self.path);
         for (position, (name, value)) in self.query.iter().enumerate() {
             url.push(if position == 0 { '?' } else { '&' });
-            url.push_str(&format!("{}={}", segment(name), segment(value)));
+            // Every release reads an empty tenant as the cluster. An empty value, as from an unset variable, matches nothing.
+            let value =
+                if name == "tenant" && value == "_" { String::new() } else { segment(value) };
+            url.push_str(&format!("{}={value}", segment(name)));
         }
         url
     }

@@ -193,3 +193,10 @@ async fn the_wait_for_a_replica_that_is_ready_ends_with_the_budget() {
     let error = client.call(Call::post("/a")).await.unwrap_err();
     assert!(matches!(error, ClientError::Spent { .. }), "{error}");
 }
+
+#[test]
+fn the_clusters_scope_is_sent_as_an_empty_tenant_and_an_empty_flag_is_not() {
+    let address = crate::Address::parse("127.0.0.1:1").unwrap();
+    let url = |tenant| Call::get("/workloads").query("tenant", tenant).url(&address);
+    assert!(url("_").ends_with("?tenant=") && url("").ends_with("?tenant=%20"));
+}

@@ -30,7 +30,6 @@ use palisade_contract::{
     Catalog, CommandKind, Context, Finding, Method, Module, Nothing, Reconciler, Registry, Result,
     Sweep,
     command::{Commands, Deliveries},
-    scope::owner_in,
 };
 use palisade_state::{Declared, Tx, View};
 
@@ -104,7 +103,10 @@ impl Module for CommandsModule {
 
     fn owner(&self, _: &Context, view: &View, kind: &str, id: &str) -> Result<Option<String>> {
         match kind {
-            "command" => owner_in(view, &rows::COMMANDS, id, |row| row.tenant),
+            "command" => {
+                let mut found = rows::COMMANDS.by_index(view, rows::BY_ID, id)?;
+                Ok(found.pop().map(|(_, row)| row.value.tenant))
+            }
             _ => Ok(None),
         }
     }

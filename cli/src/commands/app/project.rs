@@ -85,7 +85,7 @@ impl ProjectFlags {
                 .hint("to remove an app, run `palisade down`"));
         }
         if let Some(tenant) = &target.whose.tenant {
-            document["tenant"] = json!(tenant);
+            document["tenant"] = json!(palisade_contract::scope::stored(tenant));
         }
         add_source(&mut document, &files, &current, &defaults);
         let mut deployed = Value::Null;

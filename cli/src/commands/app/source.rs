@@ -122,8 +122,7 @@ impl Source {
 
 impl Target {
     fn flags(&self, name: &str) -> String {
-        let tenant = self.whose.tenant.as_deref().map(palisade_contract::scope::label);
-        let tenant = tenant.map(|tenant| format!(" --tenant {tenant}"));
+        let tenant = self.whose.tenant.as_ref().map(|tenant| format!(" --tenant {tenant}"));
         format!("--app {name}{}", tenant.unwrap_or_default())
     }
 

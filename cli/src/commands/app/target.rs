@@ -58,8 +58,7 @@ impl AppFlags {
             let detail = format!("{name:?} is not a valid name for an app: it must be {NAME_RULE}");
             return Err(Failure::usage(detail).hint("pass --app NAME"));
         }
-        let tenant = whose.tenant.as_ref().or(header.tenant.as_ref());
-        let tenant = tenant.map(|tenant| palisade_contract::scope::stored(tenant).to_owned());
+        let tenant = whose.tenant.or_else(|| header.tenant.clone());
         let is_named = self.app.is_some()
             || header.app.is_some()
             || (!files.compose.is_empty() && compose::is_named(&files.compose, options)?);

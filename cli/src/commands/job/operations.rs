@@ -10,6 +10,7 @@ use crate::{
     Session,
     commands::apply,
     output::{Failure, Outcome, text},
+    session::Whose,
 };
 
 /// Flags of an operation on instances.
@@ -63,7 +64,7 @@ impl Deploy {
                 .hint("a spec starts with `name: …`; see examples/hello.yaml")
         })?;
         let call = Call::post(format!("{BASE}/workloads/{}/deploy", segment(name)))
-            .query_some("tenant", spec.value["tenant"].as_str())
+            .query_some("tenant", Whose::of(&spec.value).tenant)
             .json(json!({ "spec": spec.value, "approvals": self.approvals }));
         let client = session.client()?;
         let job = apply::send(&client, &spec.origin, call.dry_run(self.submit.dry_run)).await?.body;

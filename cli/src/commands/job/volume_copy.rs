@@ -107,7 +107,7 @@ impl Copy {
         (source.base, source.is_still) = (PathBuf::from(&self.from), true);
         let call = Call::get(path)
             .query("job", cell(&job, "/id"))
-            .query_some("tenant", job["tenant"].as_str());
+            .query_some("tenant", Whose::of(&job).tenant);
         let summary =
             transfer(&client, call, move |link, meter| send(link, &source, meter, || Ok(())))
                 .await?;

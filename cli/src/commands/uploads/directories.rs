@@ -290,8 +290,7 @@ impl Directories<'_> {
             say(format!("warning: {detail}; they stay as they are in the volume {volume}"));
             return Ok(());
         }
-        let tenant = self.tenant.map(palisade_contract::scope::label);
-        let tenant = tenant.map(|tenant| format!(" --tenant {tenant}")).unwrap_or_default();
+        let tenant = self.tenant.map(|tenant| format!(" --tenant {tenant}")).unwrap_or_default();
         Err(Failure::new(Exit::Conflict, detail).hint(format!(
             "if {path} is an old copy of data, such as a database, move it out of the project; if it is code, --keep-written \
              sends the other files, and `palisade cp` or `palisade exec` settles one; to replace the volume with your directory, run `palisade volume cp {path} {volume}: \
