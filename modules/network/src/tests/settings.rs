@@ -104,11 +104,14 @@ fn a_range_that_a_node_declines_can_be_taken_back() {
 #[test]
 fn the_network_is_turned_off_only_when_nothing_is_on_it() {
     let mut world = World::new(1);
-    world.bench.context = world.bench.context.clone().with_registry(&world.registry);
+    world.apply("db", 0, &json!({}));
+    // Only a context with the registry finds dependents, and the bench's reconcilers cannot use one.
+    let plain = world.bench.context.clone();
+    world.bench.context = plain.clone().with_registry(&world.registry);
+    has(world.bench.call("network.disable", json!({})).unwrap_err(), "is needed by workload/db");
+    world.bench.context = plain;
     let disable = || world.call("network.disable", json!({}));
     let enable = || world.call("network.enable", json!({"range": "172.20.0.0/16"}));
-    world.apply("db", 0, &json!({}));
-    has(disable().unwrap_err(), "is needed by workload/db");
     world.silent.borrow_mut().insert(0);
     world.call("workloads.remove", json!({"workload": "db"})).unwrap();
     has(disable().unwrap_err(), "on node n0 is still on the cluster network");
