@@ -37,7 +37,6 @@ pub mod placed;
 mod placement;
 mod plan;
 pub mod present;
-mod reach;
 mod reconcile;
 mod records;
 mod released;

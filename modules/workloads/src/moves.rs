@@ -8,12 +8,12 @@ use palisade_state::{Tx, View};
 
 use crate::{
     cache::Cache,
+    plan::reach::{self, Doubt},
     plan::{
         Cluster,
         moves::{Budget, Next, anchor},
         trial,
     },
-    reach::{self, Doubt},
     records::{INSTANCES, InstanceRow, RECONCILE_KIND, Rows, WORKLOADS, WorkloadRow},
     relocation::Group,
     snapshot::Snapshot,

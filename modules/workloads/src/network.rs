@@ -211,7 +211,7 @@ fn spec_of(view: &View, workload: &WorkloadRow, version: u64) -> Result<Workload
     }
     let Some(old) = versions::get(view, &workload.id, version)? else { return Ok(newest) };
     let WorkloadSpec { networks, contributes, .. } = newest;
-    let routes = crate::routing::routes_source(view, workload, version)?.1.routes;
+    let routes = versions::routes_source(view, workload, version)?.1.routes;
     Ok(WorkloadSpec { networks, routes, contributes, ..old.spec })
 }
 

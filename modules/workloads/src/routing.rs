@@ -11,7 +11,7 @@ use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-pub use crate::reach::Reachability;
+pub use crate::plan::reach::Reachability;
 use crate::{
     cache::Cache,
     network::{self, Attached},
@@ -165,7 +165,7 @@ pub fn routed(
     let mut specs = BTreeMap::new();
     for version in running.chain(open.and_then(|one| one.fallback)).chain([workload.version]) {
         if let Entry::Vacant(new) = specs.entry(version) {
-            new.insert(routes_source(view, &workload, version)?);
+            new.insert(versions::routes_source(view, &workload, version)?);
         }
     }
     // An instance usually outlives its agent's connection, so it is better than none.
@@ -218,26 +218,6 @@ pub fn routed(
 pub fn with_ports(spec: &WorkloadSpec) -> Vec<RouteEntry> {
     let named = |route| RouteEntry { port: spec.port_of(route).to_owned(), ..route.clone() };
     spec.routes.iter().map(named).collect()
-}
-
-/// The version whose routes lead to the instances of `version`: the last one that runs the same process.
-pub(crate) fn routes_source(
-    view: &View,
-    workload: &WorkloadRow,
-    version: u64,
-) -> Result<(u64, WorkloadSpec)> {
-    let newest = workload.template_version;
-    let own = if version < newest { versions::get(view, &workload.id, version)? } else { None };
-    let Some(own) = own.filter(|own| !own.spec.same_but_for_size(&workload.spec)) else {
-        return Ok((newest, workload.spec.clone()));
-    };
-    for later in (version + 1..newest).rev() {
-        let found = versions::get(view, &workload.id, later)?;
-        if let Some(found) = found.filter(|found| found.spec.same_but_for_size(&own.spec)) {
-            return Ok((later, found.spec));
-        }
-    }
-    Ok((version, own.spec))
 }
 
 /// Wakes a workload, because the ingress has drained or reached some of its instances, or cannot reach them.

@@ -68,6 +68,26 @@ pub fn get(view: &View, workload: &WorkloadId, version: u64) -> Result<Option<Ve
     Ok(VERSIONS.get(view, &version_key(workload, version))?.map(|row| row.value))
 }
 
+/// The version whose routes lead to the instances of `version`: the last one that runs the same process.
+pub(crate) fn routes_source(
+    view: &View,
+    workload: &WorkloadRow,
+    version: u64,
+) -> Result<(u64, WorkloadSpec)> {
+    let newest = workload.template_version;
+    let own = if version < newest { get(view, &workload.id, version)? } else { None };
+    let Some(own) = own.filter(|own| !own.spec.same_but_for_size(&workload.spec)) else {
+        return Ok((newest, workload.spec.clone()));
+    };
+    for later in (version + 1..newest).rev() {
+        let found = get(view, &workload.id, later)?;
+        if let Some(found) = found.filter(|found| found.spec.same_but_for_size(&own.spec)) {
+            return Ok((later, found.spec));
+        }
+    }
+    Ok((version, own.spec))
+}
+
 /// All versions that are kept, oldest first.
 ///
 /// # Errors

@@ -5,7 +5,7 @@ use palisade_state::View;
 
 use crate::{
     lookup::instances_of,
-    reach,
+    plan::reach,
     records::{BY_NAME, INSTANCES, InstanceRow, RolloutRow, WORKLOADS, WorkloadRow},
     routing::RouteStatus,
     snapshot::Snapshot,

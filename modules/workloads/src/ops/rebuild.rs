@@ -17,8 +17,8 @@ use serde::Deserialize;
 
 use super::power::{back_up, downtime};
 use crate::{
+    plan::reach::{self, Doubt},
     plan::{can_run, fits, has_work, trial},
-    reach::{self, Doubt},
     records::{InstanceRow, Prepared, Trial, VERSIONS, VersionRow, WorkloadRow, version_key},
     snapshot::Snapshot,
     spec::{PREPARE_MS, PULL_SECRET, Span, WorkloadSpec},

@@ -11,7 +11,7 @@ use palisade_contract::{
 use palisade_instances::{Place, volumes::VolumeRow};
 
 use crate::{
-    reach::Reachability,
+    plan::reach::Reachability,
     records::{InstanceRow, Rows, WorkloadRow},
     spec::WorkloadSpec,
 };

@@ -8,7 +8,7 @@ use palisade_state::planted;
 
 use super::{Action, ReconcilePlan, WAITS, demand::demand, replace::Cause, trial};
 use crate::{
-    reach,
+    plan::reach,
     records::{Halt, InstanceRow, Revert, RolloutRow, WorkloadRow},
     spec::WorkloadSpec,
 };

@@ -15,6 +15,7 @@ mod jobs;
 mod lost;
 pub(crate) mod moves;
 pub(crate) mod quota;
+pub(crate) mod reach;
 pub(crate) mod relocate;
 mod replace;
 pub(crate) mod slots;

@@ -12,7 +12,7 @@ use palisade_instances::volumes;
 
 use super::{Action, Cluster, ReconcilePlan, replace::Cause};
 use crate::{
-    reach,
+    plan::reach,
     records::{InstanceRow, Rows, WorkloadRow},
 };
 

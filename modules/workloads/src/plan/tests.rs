@@ -48,7 +48,7 @@ impl Cluster for Fake {
     fn is_stuck(&self, _: &Node) -> Result<bool> { Ok(false) }
     fn is_in_outage(&self, _: &Node) -> Result<bool> { Ok(false) }
     fn is_sent(&self, _: &InstanceRow) -> Result<bool> { Ok(self.unsent.is_none()) }
-    fn reachability(&self, _: &WorkloadRow) -> Result<Option<Rc<crate::reach::Reachability>>> { Ok(None) }
+    fn reachability(&self, _: &WorkloadRow) -> Result<Option<Rc<crate::plan::reach::Reachability>>> { Ok(None) }
     fn is_drained(&self, _: &WorkloadRow, _: &InstanceId) -> Result<bool> { Ok(true) }
     fn was_never_sent(&self, _: &InstanceRow) -> Result<Option<bool>> { Ok(self.unsent) }
     fn version(&self, _: &WorkloadRow, version: u64) -> Result<Option<Rc<WorkloadSpec>>> {

@@ -16,7 +16,7 @@ use super::{
     stop_first, trial,
 };
 use crate::{
-    reach::{self, Doubt},
+    plan::reach::{self, Doubt},
     records::{Halt, InstanceRow, RolloutRow, Trial, WorkloadRow},
     rollout::Step,
 };

@@ -146,7 +146,7 @@ pub fn of<'a>(
         .and_then(|rollout| rolling(workload, rollout, &live))
         .unwrap_or_else(|| judge(workload, rows, &live, &waiting, now_ms));
     if matches!(phase, Phase::Running | Phase::Progressing)
-        && let Some((worse, why)) = crate::reach::phase(cluster, workload, &live)?
+        && let Some((worse, why)) = crate::plan::reach::phase(cluster, workload, &live)?
     {
         let separator = if message.is_empty() { "" } else { "; " };
         (phase, message) = (worse, format!("{message}{separator}{why}"));
