@@ -68,6 +68,7 @@ fn every_destructive_transaction_is_held_whoever_calls_it() {
             "pki.advance",
             "pki.revoke",
             "ingress.disable",
+            "ingress.removeDns",
             "identity.disable",
             "domains.revoke",
             "volumeStores.remove",

@@ -74,8 +74,12 @@ fn kept(team: &Team, name: &str) -> Value {
 fn keeping_fewer_backups_waits_on_every_path() {
     let team = careful();
     let app = |last| json!({"app": "shop", "workloads": [db(last)]});
+    let request = |method, input| {
+        team.lab.0.done(&team.requester, method, &input);
+        team.lab.0.settle();
+    };
     team.lab.call("workloads.apply", db(1));
-    team.lab.call("apps.up", app(1));
+    request("apps.up", app(1));
     for (name, method, input) in [
         ("db", "workloads.apply", db(1)),
         ("db", "workloads.rollback", json!({"workload": "db", "to": 1})),
@@ -84,10 +88,9 @@ fn keeping_fewer_backups_waits_on_every_path() {
         ("shop-db", "apps.rollback", json!({"app": "shop", "version": 1})),
     ] {
         team.lab.call("workloads.apply", db(30));
-        team.lab.call("apps.up", app(30));
+        request("apps.up", app(30));
         assert!(plan(&team).is_empty(), "keeping more needs no approval");
-        team.lab.0.done(&team.requester, method, &input);
-        team.lab.0.settle();
+        request(method, input);
         assert_eq!(kept(&team, name), 30, "{method}");
         assert_shows(&team, &format!("delete backups of volume/{name}-1.data"));
         assert_shows(&team, "/keep/last 30 1");
@@ -119,7 +122,13 @@ fn a_held_apply_does_not_undo_a_later_change() {
 #[test]
 fn a_tenant_loses_only_what_was_listed() {
     let mut team = careful();
-    team.requester = team.lab.0.token("root", "cluster-admin", "").0;
+    team.lab.0.done(&admin(), "principals.create", &json!({"name": "boss"}));
+    team.lab.0.done(
+        &admin(),
+        "roleBindings.create",
+        &json!({"principal": "boss", "role": "cluster-admin"}),
+    );
+    team.requester = team.lab.0.principals_token("boss").0;
     detached_volume(&team.lab);
     team.submit("tenants.remove", &json!({"tenant": "lab", "force": true}));
     assert_shows(&team, "remove volume/db-1.data");

@@ -2,8 +2,8 @@
 //! that takes a secret cannot wait for approval.
 
 use palisade_contract::{
-    Check, Code, Error, Method, MethodContext, Problems, Resource, Result, Verb, removal::Loss,
-    upgrade::require_release,
+    Check, Code, Error, Method, MethodContext, Problems, Resource, Result, Verb, effects::Effect,
+    removal::Loss, upgrade::require_release,
 };
 use palisade_state::Tx;
 use palisade_workloads::spec::host_problem;
@@ -202,6 +202,9 @@ fn remove_dns(cx: &MethodContext, tx: &mut Tx, input: RemoveDnsDomain) -> Result
         if loses && !one.value.is_pinned() && certificates::wanted_by(tx.view(), &name)?.is_some() {
             users.push(name);
         }
+    }
+    for name in &users {
+        Effect::new("stop renewing", format!("certificate/{name}")).record(tx);
     }
     if let Some(users) = Loss::of("certificate", users).filter(|_| !input.force) {
         let detail = format!("the DNS settings of {domain} renew {users}");

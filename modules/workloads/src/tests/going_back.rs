@@ -126,6 +126,7 @@ impl VolumeJobs for AnyStore {
 #[test]
 fn auto_revert_does_not_keep_fewer_backups() {
     let cluster = Cluster::new(&["a"]);
+    super::volumes::upgrade(&cluster.world, "a");
     cluster.world.bench.context.provide::<dyn VolumeJobs>(std::sync::Arc::new(AnyStore)).unwrap();
     for (program, last) in [("v1", 1), ("missing", 30)] {
         let mut spec = spec(program, &json!({"count": 1, "update": {"autoRevert": true}}));
