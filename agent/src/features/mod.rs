@@ -51,9 +51,11 @@ pub(crate) const FEATURES: &[Definition] = &[
     ("network", network::open, |_, drivers| network::capabilities(drivers)),
     ("discovery", discovery::open, |_, _| vec![section::Discovery::CAPABILITY]),
     ("identity", identity::open, |_, _| vec![Capability::Identity]),
-    // The last start hook: it writes the files that the others add, and locks volumes when nothing is left to wait for.
+    // The last hook that prepares a start: it writes the files that the others add, and locks volumes when nothing is left to wait for.
     ("content", content::open, |_, _| vec![section::VolumeLabels::CAPABILITY]),
-    ("ingress", ingress::open, |_, _| vec![section::Ingress::CAPABILITY]),
+    ("ingress", ingress::open, |_, _| {
+        vec![section::Ingress::CAPABILITY, Capability::RouteRules, Capability::DefaultCertificate]
+    }),
     ("uploads", uploads::open, |_, _| vec![section::Uploads::CAPABILITY]),
     ("volumes", volumes::open, |_, _| vec![Capability::VolumeWork, Capability::Directories]),
     ("shipping", shipping::open, |_, _| vec![Capability::ShippingHeaders]),
