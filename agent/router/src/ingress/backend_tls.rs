@@ -1,6 +1,12 @@
 //! TLS to an instance. The control plane vouches for its address, and its certificate is not verified.
 
-use std::{io, net::Ipv4Addr, sync::Arc};
+use std::{
+    io,
+    net::Ipv4Addr,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
 
 use rustls::{
     ClientConfig, DigitallySignedStruct, Error, SignatureScheme,
@@ -10,15 +16,18 @@ use rustls::{
     },
     pki_types::{CertificateDer, ServerName, UnixTime},
 };
-use tokio::net::TcpStream;
-use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::TcpStream,
+};
+use tokio_rustls::TlsConnector;
 
 /// Shakes hands with `name` as the server name.
 pub(super) async fn connect(
     socket: TcpStream,
     name: &str,
     http2: bool,
-) -> io::Result<TlsStream<TcpStream>> {
+) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<>> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = AnyCertificate(provider.signature_verification_algorithms.supported_schemes());
     let mut config = ClientConfig::builder_with_provider(provider)
@@ -31,7 +40,25 @@ pub(super) async fn connect(
     config.resumption = Resumption::disabled();
     // For an address, no name is sent.
     let name = ServerName::try_from(name.to_owned()).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-    TlsConnector::from(Arc::new(config)).connect(name, socket).await
+    let stream = TlsConnector::from(Arc::new(config)).connect(name, socket).await?;
+    let (reader, writer) = tokio::io::split(stream);
+    Ok(tokio::io::join(AnyEnd(reader), writer))
+}
+
+/// Many servers close without TLS's `close_notify`. HTTP still notices if a body with a length or chunks is cut off.
+struct AnyEnd<R>(R);
+
+impl<R: AsyncRead + Unpin> AsyncRead for AnyEnd<R> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(cx, buffer).map(|read| match read {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
+            read => read,
+        })
+    }
 }
 
 /// It does not parse the certificate either, so the X.509 version 1 of many self-signed ones works.

@@ -240,7 +240,7 @@ impl Endpoint {
             tracing::debug!(instance = self.instance.id, %error, "a TLS handshake failed");
             io::Error::new(io::ErrorKind::InvalidData, error)
         })?;
-        self.start(Box::new(stream), http2, tls.clone(), limits.pooled).await
+        self.start(stream, http2, tls.clone(), limits.pooled).await
     }
 
     async fn start(

@@ -29,7 +29,9 @@ fn bad_settings_are_refused() {
     secrets.set("", "slow", format!("ann:$2y$31${}", "a".repeat(53)).as_bytes());
     for (route, part) in [
         (json!({"allow": []}), "must list an address"),
-        (json!({"allow": null}), "protection is empty"),
+        (json!({"allow": null}), "/routes/0/allow"),
+        (json!({"basicAuth": null}), "/routes/0/basicAuth"),
+        (json!({"forwardAuth": null}), "/routes/0/forwardAuth"),
         (json!({"allow": ["10.0.0.0/33"]}), "/allow/0"),
         (json!({"basicAuth": {"secret": "none"}}), "has no secret"),
         (json!({"basicAuth": {"secret": "ingress.key.a"}}), "/basicAuth/secret"),
@@ -69,6 +71,18 @@ fn only_ingress_nodes_get_passwords() {
     );
     secrets.discard(&mut tx, "", "users").unwrap();
     assert_eq!(users(), json!({}));
+    for (key, messages) in [("/users", 1), ("/other", 0), ("acme/users", 0)] {
+        let rows =
+            vec![("secrets".into(), palisade_state::key::KeyBytes::from_slice(key.as_bytes()))];
+        let changes = [Arc::new(palisade_state::ChangeSet { rows, ..Default::default() })];
+        let sent = Feed.updates(
+            &world.bench.context,
+            world.id("edge-1"),
+            &world.bench.view(),
+            Some(&changes),
+        );
+        assert_eq!(sent.unwrap().len(), messages, "{key}");
+    }
     has(&world.route("web")["problem"], "lets nobody in");
 }
 

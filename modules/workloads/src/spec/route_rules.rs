@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use palisade_contract::{Problems, id::is_name, input::pointer_segment};
 use palisade_plan::ingress::{Rules, header_problem};
 use schemars::JsonSchema;
-use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{RouteEntry, WorkloadSpec, check::at_most, host_problem};
 
@@ -59,12 +59,11 @@ pub struct ForwardAuthSpec {
     pub copy_headers: Vec<String>,
 }
 
-/// Refuses null, so that `allow:` with its lines commented out does not open a route.
-pub(super) fn not_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+/// Reads null as an empty setting, which is refused. So `allow:` with its lines commented out does not open a route.
+pub(super) fn not_null<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
-    let empty = || D::Error::custom("a route's protection is empty; fill it in, or remove its key");
-    Option::deserialize(deserializer)?.ok_or_else(empty).map(Some)
+    Ok(Some(Option::deserialize(deserializer)?.unwrap_or_default()))
 }
 
 fn is_network(text: &str) -> bool {

@@ -300,3 +300,31 @@ async fn a_route_whose_rules_were_dropped_on_the_way_is_closed() {
     assert_eq!(proxy.get("plain.test", "/admin").await.status, 503, "ROUTER-3");
     proxy.get("open.test", "/").await.seen();
 }
+
+#[tokio::test]
+async fn an_https_instance_may_end_its_response_by_closing() {
+    let (proxy, (listener, instance)) = (Proxy::start(), played().await);
+    proxy.set(
+        "shop",
+        &backend(json!([{"host": "plain.test", "plain": true, "backendTls": true}]), &[&instance]),
+    );
+    let chain = vec![CertificateDer::from_pem_slice(proxy.certificate.chain.as_bytes()).unwrap()];
+    let key = PemObject::from_pem_slice(proxy.certificate.key.as_bytes()).unwrap();
+    let config = rustls::ServerConfig::builder_with_provider(Arc::new(
+        rustls::crypto::ring::default_provider(),
+    ))
+    .with_safe_default_protocol_versions()
+    .unwrap()
+    .with_no_client_auth()
+    .with_single_cert(chain, key)
+    .unwrap();
+    let serve = async {
+        let (socket, _) = soon(listener.accept()).await.unwrap();
+        let mut stream =
+            tokio_rustls::TlsAcceptor::from(Arc::new(config)).accept(socket).await.unwrap();
+        through(&mut stream, "\r\n\r\n").await;
+        stream.write_all(b"HTTP/1.0 200 OK\r\n\r\nwhole").await.unwrap();
+        stream.flush().await.unwrap();
+    };
+    tokio::join!(proxy.get("plain.test", "/"), serve).0.is(200, "whole\r\n0\r\n\r\n");
+}
