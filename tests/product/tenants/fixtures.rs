@@ -189,7 +189,7 @@ fn services(all: &mut BTreeMap<&'static str, Vec<Case>>) {
 
 fn network(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     all.insert("addresses.list", list(Expect::Own, []));
-    for name in ["network.get", "network.enable", "network.check"] {
+    for name in ["network.get", "network.enable", "network.disable", "network.check"] {
         all.insert(name, refused([json!({})]));
     }
 }
@@ -208,6 +208,9 @@ fn ingress(all: &mut BTreeMap<&'static str, Vec<Case>>) {
         ("ingress.get", json!({})),
         ("ingress.enable", json!({})),
         ("ingress.disable", json!({})),
+        ("ingress.setEab", json!({"keyId": "id", "key": "a2V5"})),
+        ("ingress.setDns", json!({"domain": "ledger.test", "hook": "hook"})),
+        ("ingress.removeDns", json!({"domain": "ledger.test"})),
         ("domains.grant", json!({"domain": "ledger.test", "to": INTRUDER})),
         ("domains.revoke", json!({"domain": "ledger.test"})),
     ] {
