@@ -101,7 +101,8 @@ fn secrets(value: &Value) -> Vec<&str> {
 
 /// Why the cluster rejects a spec. That no node of this cluster could run it is no reason.
 fn rejection(dev: &Dev, language: &str, text: &str, spec: &Value) -> Option<String> {
-    let value = dev.home.write("secret-value", "example");
+    // It is also a valid file for `basicAuth`.
+    let value = dev.home.write("secret-value", "user:$apr1$example$2XX.uJ0zL1H2eEhnYB3Cy1");
     for name in secrets(spec) {
         dev.palisade(&["secret", "set", name, "--from-file", value.to_str().unwrap()]).ok();
     }

@@ -26,7 +26,7 @@ impl Team<'_> {
     /// The admin deletes a volume of the cluster twice. A tenant has one of the same name.
     pub(super) async fn namesake(&mut self) -> Result<()> {
         let (member, world) = (self.member().await?, self.world);
-        let name = format!("notes-{}", self.releases);
+        let name = format!("notes_{}", self.releases);
         for user in ["palisade", &member] {
             world.run(&format!("{user} volume cp ./red/pages {name}:")).await?;
         }
