@@ -131,6 +131,9 @@ async fn a_spec_becomes_healthy_instances_and_logs_quickly() {
             "access.v2",
             "directories.v1",
             "image-volumes.v1",
+            "default-certificate.v1",
+            "route-rules.v1",
+            "upload-limit.v1",
         ]
     );
     assert_eq!(inventory.address, "127.0.0.1");

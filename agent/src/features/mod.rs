@@ -56,7 +56,7 @@ pub(crate) const FEATURES: &[Definition] = &[
     ("ingress", ingress::open, |_, _| {
         vec![section::Ingress::CAPABILITY, Capability::RouteRules, Capability::DefaultCertificate]
     }),
-    ("uploads", uploads::open, |_, _| vec![section::Uploads::CAPABILITY]),
+    ("uploads", uploads::open, |_, _| vec![section::Uploads::CAPABILITY, Capability::UploadLimit]),
     ("volumes", volumes::open, |_, _| vec![Capability::VolumeWork, Capability::Directories]),
     ("shipping", shipping::open, |_, _| vec![Capability::ShippingHeaders]),
     ("site", site::open, |config, _| config.site.iter().map(|_| Capability::Site).collect()),

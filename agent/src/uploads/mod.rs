@@ -156,7 +156,7 @@ impl Uploads {
         let _turn = turn.lock().await;
         let opened = self.connect(&format!("upload/{upload}/{attempt}")).await;
         let mut tunnel = opened.map_err(|why| Failure::new("UNAVAILABLE", why))?;
-        let bytes = self.receive(upload, &mut tunnel).await?;
+        let bytes = self.receive(upload, None, &mut tunnel).await?;
         tunnel.close(Some(Control::Exit { code: 0 })).await;
         tracing::info!(%upload, bytes, "upload fetched");
         Ok(bytes)

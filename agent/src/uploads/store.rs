@@ -1,8 +1,8 @@
 //! The blobs on a node's disk. Everything here blocks.
 //!
 //! ```text
-//! uploads/<tenant>.blobs/<hash>   an image's configuration, one of its layers, or an archive of files
-//! uploads/partial/<number>        a blob that is arriving
+//! uploads/<tenant>.blobs/<hash>             an image's configuration, one of its layers, or an archive of files
+//! uploads/partial/<tenant>.blobs.<number>   a blob that is arriving
 //! ```
 //!
 //! # Invariants
@@ -29,6 +29,8 @@ const CONFIG_BYTES_MAX: u64 = 4 << 20;
 const LAYERS_MAX: usize = 256;
 /// Uploads leave this much of the file system free, or a twentieth of it if that is less.
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
+/// A transfer measures its tenant's files again after this much, because others may be writing too.
+const UNMEASURED_BYTES_MAX: u64 = 4 << 20;
 
 /// The configuration of an image.
 #[derive(Deserialize)]
@@ -92,8 +94,12 @@ pub(super) struct Partial {
     path: PathBuf,
     target: PathBuf,
     hasher: Sha256,
-    /// How many more bytes the tenant may store.
+    /// How many more bytes it may write before [`Partial::exceeds_share`] must measure again.
     allowance: u64,
+    /// The most bytes of the tenant on this node.
+    share: u64,
+    /// The share comes from the tenant's quota, not from the size of the disk.
+    is_quota: bool,
 }
 
 impl Partial {
@@ -102,7 +108,8 @@ impl Partial {
         if self.allowance < bytes
             && let Some(dir) = self.target.parent()
         {
-            self.allowance = allowance(dir)?.saturating_sub(self.file.metadata()?.len());
+            let left = self.share.saturating_sub(used(dir)?);
+            self.allowance = left.min(UNMEASURED_BYTES_MAX.max(bytes));
         }
         Ok(self.allowance < bytes)
     }
@@ -111,7 +118,10 @@ impl Partial {
         let length = chunk.len() as u64;
         require_space(&self.path, length)?;
         self.allowance = self.allowance.checked_sub(length).ok_or_else(|| {
-            let why = "one tenant's uploads may fill at most half of the disk";
+            let why = match self.is_quota {
+                true => "the tenant's uploads, including incomplete ones, exceed its quota",
+                false => "one tenant's uploads may fill at most half of the disk",
+            };
             io::Error::new(io::ErrorKind::StorageFull, why)
         })?;
         self.hasher.update(chunk);
@@ -156,10 +166,12 @@ fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
     if_found(fs::read_dir(dir))?.into_iter().flatten().map(|entry| Ok(entry?.path())).collect()
 }
 
-/// How many more bytes the tenant with this directory may store.
-fn allowance(dir: &Path) -> io::Result<u64> {
-    let used: u64 = entries(dir)?.iter().filter_map(|path| size(path)).sum();
-    Ok((crate::system::space::Space::of(dir)?.size_bytes / 2).saturating_sub(used))
+/// The size of the blobs of the tenant with this directory, including those that are arriving.
+fn used(dir: &Path) -> io::Result<u64> {
+    let mut paths = entries(&dir.with_file_name(PARTIAL))?;
+    paths.retain(|path| path.file_stem() == dir.file_name());
+    paths.extend(entries(dir)?);
+    Ok(paths.iter().filter_map(|path| size(path)).sum())
 }
 
 fn size(path: &Path) -> Option<u64> {
@@ -207,15 +219,29 @@ impl Store {
         Ok((missing, bytes))
     }
 
-    pub(super) fn begin(&self, upload: &UploadId, hash: &str) -> io::Result<Partial> {
+    pub(super) fn begin(
+        &self,
+        upload: &UploadId,
+        hash: &str,
+        limit: Option<u64>,
+    ) -> io::Result<Partial> {
         let (dir, partial) = (self.dir(upload), self.root.join(PARTIAL));
         for dir in [&dir, &partial] {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         }
-        let allowance = allowance(&dir)?;
-        let path = partial.join(rand::random::<u64>().to_string());
+        let half = crate::system::space::Space::of(&dir)?.size_bytes / 2;
+        let share = half.min(limit.unwrap_or(half));
+        let path = partial.join(format!("{}.blobs.{}", upload.tenant(), rand::random::<u64>()));
         let file = File::create_new(&path)?;
-        Ok(Partial { file, path, target: dir.join(hash), hasher: Sha256::new(), allowance })
+        Ok(Partial {
+            file,
+            path,
+            target: dir.join(hash),
+            hasher: Sha256::new(),
+            allowance: 0,
+            share,
+            is_quota: share < half,
+        })
     }
 
     /// Deletes what an earlier run of the agent was receiving.

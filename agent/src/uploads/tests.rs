@@ -44,6 +44,10 @@ async fn serve(uploads: &Uploads, transfer: Transfer, mut tunnel: Tunnel) {
 
 /// Sends as a client does, and breaks off at a blob that it lacks. Returns how many blobs were asked for.
 async fn send(to: &Uploads, (id, blobs): (UploadId, Blobs)) -> Result<usize, Failure> {
+    send_as(to, Transfer::Receive(id), blobs).await
+}
+
+async fn send_as(to: &Uploads, transfer: Transfer, blobs: Blobs) -> Result<usize, Failure> {
     let ((mut client, agent), asked) = (pair().await, Arc::new(Mutex::new(0)));
     let count = asked.clone();
     let send_all = move |wanted: &[String], sink: &blobs::Sink| {
@@ -54,7 +58,7 @@ async fn send(to: &Uploads, (id, blobs): (UploadId, Blobs)) -> Result<usize, Fai
         })
     };
     let sending = async move { blobs::serve(&mut client, send_all).await };
-    futures::join!(sending, serve(to, Transfer::Receive(id), agent)).0?;
+    futures::join!(sending, serve(to, transfer, agent)).0?;
     Ok(*lock(&asked))
 }
 
@@ -77,6 +81,24 @@ async fn only_a_tenants_missing_layers_travel_and_unused_ones_are_deleted() {
     uploads.remove_unused().unwrap();
     assert_eq!(uploads.store().all().unwrap().len(), 3);
     assert_eq!(send(&uploads, second).await, Ok(0));
+}
+
+#[tokio::test]
+async fn unconfirmed_and_arriving_data_counts_against_a_tenants_limit() {
+    let (_dir, uploads) = node();
+    let send = async |tenant, byte| {
+        let (id, blobs) = upload_of(tenant, vec![byte; 400], &[]);
+        send_as(&uploads, Transfer::ReceiveWithin(id, 1000), blobs).await
+    };
+    send("a", 1).await.unwrap();
+    let mut arriving = uploads.store().begin(&image("a", &[]).0, "x", None).unwrap();
+    assert!(!arriving.exceeds_share(400).unwrap());
+    arriving.write(&[0; 400]).unwrap();
+    assert!(send("a", 2).await.unwrap_err().detail.ends_with("exceed its quota"));
+    send("b", 2).await.unwrap();
+    drop(arriving);
+    send("a", 2).await.unwrap();
+    send("a", 3).await.unwrap_err();
 }
 
 #[tokio::test]
@@ -104,7 +126,7 @@ async fn a_node_passes_on_only_intact_parts_of_the_upload_that_it_was_asked_for(
     let copy = async |allowed: &UploadId, wanted: &UploadId| {
         let (mut near, far) = pair().await;
         let receiving = async {
-            let received = other.receive(wanted, &mut near).await;
+            let received = other.receive(wanted, None, &mut near).await;
             near.close(Some(Control::Exit { code: 0 })).await;
             received
         };

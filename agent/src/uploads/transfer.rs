@@ -46,7 +46,11 @@ impl Uploads {
     ) -> Result<Option<Control>, Failure> {
         match transfer {
             Transfer::Receive(upload) => {
-                self.receive(&upload, tunnel).await?;
+                self.receive(&upload, None, tunnel).await?;
+                Ok(Some(Control::Exit { code: 0 }))
+            }
+            Transfer::ReceiveWithin(upload, limit) => {
+                self.receive(&upload, Some(limit), tunnel).await?;
                 Ok(Some(Control::Exit { code: 0 }))
             }
             Transfer::Send(upload) => {
@@ -71,6 +75,7 @@ impl Uploads {
     pub(super) async fn receive(
         &self,
         upload: &UploadId,
+        limit: Option<u64>,
         Tunnel { sender, receiver }: &mut Tunnel,
     ) -> Result<u64, Failure> {
         loop {
@@ -81,7 +86,7 @@ impl Uploads {
             sender.send(blobs::want(&missing)).await?;
             let all = async {
                 for hash in missing {
-                    self.receive_blob(upload, hash, receiver).await?;
+                    self.receive_blob(upload, hash, limit, receiver).await?;
                 }
                 Ok::<(), Failure>(())
             };
@@ -93,10 +98,11 @@ impl Uploads {
         &self,
         upload: &UploadId,
         hash: String,
+        limit: Option<u64>,
         receiver: &mut Receiver,
     ) -> Result<(), Failure> {
         let (store, id) = (self.store().clone(), upload.clone());
-        let mut partial = on_disk(move || store.begin(&id, &hash)).await?;
+        let mut partial = on_disk(move || store.begin(&id, &hash, limit)).await?;
         while let Some(chunk) = blobs::next_chunk(receiver).await? {
             self.touch(upload, chunk.len() as u64);
             let (uploads, id, bytes) = (self.clone(), upload.clone(), chunk.len() as u64);

@@ -445,7 +445,7 @@ impl Client {
             request = request.bearer_auth(token);
         }
         if let Some(key) = &call.key {
-            request = request.header("Idempotency-Key", key);
+            request = request.header("Idempotency-Key", key).header("Prefer", "respond-async");
         }
         if let Some(revision) = &call.if_match {
             request = request.header(header::IF_MATCH, revision);

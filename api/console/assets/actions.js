@@ -48,6 +48,7 @@ export async function submit(form) {
     "content-type": "application/json",
     "idempotency-key": crypto.getRandomValues(new Uint32Array(4)).join("-"),
     "palisade-csrf": csrf,
+    prefer: "respond-async",
   });
   if (ifMatch) headers.set("if-match", `"${ifMatch}"`);
   sending.add(form);

@@ -83,7 +83,7 @@ pub(crate) async fn post(visit: &Visit, request: &Request<Bytes>) -> Result<Resp
                 refuse_restricted(visit, &input()?).await?;
             }
             let mut call = visit.request(method, input()?, "")?;
-            copy_headers(request, &mut call, &["idempotency-key", "if-match"]);
+            copy_headers(request, &mut call, &["idempotency-key", "if-match", "prefer"]);
             Ok(visit.send(call).await)
         }
         _ => Err(not_offered()),

@@ -38,6 +38,8 @@ pub enum Capability {
     DefaultCertificate,
     /// Its router follows the [rules](crate::ingress::Rules) of routes, and connects to instances with TLS.
     RouteRules,
+    /// It stops receiving a tenant's uploads at a limit.
+    UploadLimit,
 }
 
 impl Capability {
@@ -53,6 +55,7 @@ impl Capability {
             Self::Network => "network.v1",
             Self::PrivatePorts => "private-ports.v1",
             Self::Uploads => "uploads.v1",
+            Self::UploadLimit => "upload-limit.v1",
             Self::VolumeWork => "volumes.v1",
             Self::History => "history.v1",
             Self::Identity => "identity.v1",

@@ -145,6 +145,8 @@ pub enum Transfer {
     Receive(UploadId),
     /// It sends the parts that another agent asks for.
     Send(UploadId),
+    /// As `Receive`, while the node has at most so many bytes of the tenant. It needs [`crate::Capability::UploadLimit`].
+    ReceiveWithin(UploadId, u64),
 }
 
 impl Transfer {
@@ -153,6 +155,10 @@ impl Transfer {
     pub fn parse(text: &str) -> Option<Self> {
         match text.split_once('-')? {
             ("receive", id) => UploadId::parse(id).map(Self::Receive),
+            ("within", rest) => {
+                let (bytes, id) = rest.split_once('-')?;
+                Some(Self::ReceiveWithin(UploadId::parse(id)?, bytes.parse().ok()?))
+            }
             ("send", id) => UploadId::parse(id).map(Self::Send),
             _ => None,
         }
@@ -163,6 +169,7 @@ impl fmt::Display for Transfer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Receive(id) => write!(f, "receive-{id}"),
+            Self::ReceiveWithin(id, bytes) => write!(f, "within-{bytes}-{id}"),
             Self::Send(id) => write!(f, "send-{id}"),
         }
     }

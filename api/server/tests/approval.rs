@@ -67,3 +67,17 @@ async fn a_call_that_is_held_is_accepted_and_not_made() {
     let none = world.api("DELETE", "/widgets/none").send().await;
     assert_ne!(none.status, 202, "what would be refused is not held");
 }
+
+#[tokio::test]
+async fn a_call_that_is_held_for_its_effect_is_an_error_unless_the_client_expects_that() {
+    let world = world().await;
+    world.ports.approvals.fill(Arc::new(Holds)).unwrap();
+    let put = |size: u32| world.api("PUT", "/widgets/held").json(&json!({"sizeLimit": size}));
+    assert_eq!(put(3).send().await.status, 200);
+    for _ in 0..2 {
+        let refused = put(2).header("idempotency-key", "once").send().await;
+        assert_eq!(refused.status, 409);
+        assert!(refused.json()["detail"].as_str().unwrap().ends_with("approval ap_1"));
+    }
+    assert_eq!(put(2).header("prefer", "wait=1, respond-async").send().await.status, 202);
+}

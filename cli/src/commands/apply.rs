@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     Session,
-    output::{self, Failure, Format, Outcome, cell, number, text},
+    output::{self, Exit, Failure, Format, Outcome, cell, number, text},
     session::Whose,
 };
 
@@ -42,7 +42,7 @@ pub struct Apply {
 
 impl Apply {
     pub(super) async fn run(self, session: &Session) -> Outcome {
-        let calls = calls(&self.file, self.tenant.as_deref(), &self.variables)?;
+        let calls = calls(session, &self.file, self.tenant.as_deref(), &self.variables)?;
         let client = session.client()?;
         for (_, origin, call, compose) in &calls {
             if let Some(member) = compose {
@@ -59,8 +59,13 @@ impl Apply {
         let mut answers: Vec<(String, Value)> = Vec::new();
         let is_alone = calls.len() == 1;
         let mut names: Vec<String> = calls.iter().map(|(name, ..)| name.clone()).collect();
+        let mut pending = Pending::default();
         for (name, origin, call, compose) in calls {
             let after = compose.map(|member| member.after).unwrap_or_default();
+            if pending.skips(&name, &after) {
+                names.remove(answers.len());
+                continue;
+            }
             let answer = async {
                 if !after.is_empty() && !self.dry_run && !self.no_wait {
                     let needed = answers.iter().filter(|(name, _)| after.contains(name));
@@ -81,29 +86,60 @@ impl Apply {
             if is_alone && approval::is_held(session, &answer)? {
                 return Ok(());
             } else if answer.held {
-                output::say(format!(
-                    "workload/{name} is not applied yet: {}",
-                    approval::render::progress(&answer.body)
-                ));
+                pending.hold(name, answer.body);
                 names.remove(answers.len());
                 continue;
             }
             announce(session, &name, &answer.body, self.dry_run)?;
             answers.push((name, answer.body));
         }
-        if self.dry_run {
-            return print(session, answers.into_iter().map(|(_, body)| body).collect());
-        }
-        if !self.no_wait {
-            let watches = answers.iter().map(watch).collect();
-            wait(&client, watches, session).await?;
-        }
-        let records = if self.no_wait {
+        let records = if self.dry_run || self.no_wait {
             answers.into_iter().map(|(_, body)| body).collect()
         } else {
+            wait(&client, answers.iter().map(watch).collect(), session).await?;
             reread(&client, session, answers).await?
         };
-        print(session, records)
+        print(session, records, &pending.approvals)?;
+        pending.outcome()
+    }
+}
+
+/// The specs that are not applied because of an approval policy.
+#[derive(Default)]
+struct Pending {
+    held: Vec<String>,
+    approvals: Vec<Value>,
+    /// Those that depend on a held one, directly or not.
+    skipped: Vec<String>,
+}
+
+impl Pending {
+    fn hold(&mut self, name: String, approval: Value) {
+        let progress = approval::render::progress(&approval);
+        output::say(format!("workload/{name} is not applied yet: {progress}"));
+        self.held.push(name);
+        self.approvals.push(approval);
+    }
+
+    /// Skips a spec if it comes after one that is not applied. Returns whether it did.
+    fn skips(&mut self, name: &str, after: &[String]) -> bool {
+        let needed = self.held.iter().chain(&self.skipped).find(|one| after.contains(one));
+        let Some(needed) = needed else { return false };
+        output::say(format!("workload/{name} is skipped: it depends on {needed}"));
+        self.skipped.push(name.to_owned());
+        true
+    }
+
+    fn outcome(&self) -> Outcome {
+        if self.held.is_empty() {
+            return Ok(());
+        }
+        let held = self.held.iter().zip(&self.approvals);
+        let held =
+            held.map(|(name, one)| format!("{name} (waits for approval {})", cell(one, "/id")));
+        let all = Vec::from_iter(held.chain(self.skipped.iter().cloned())).join(", ");
+        Err(Failure::new(Exit::Conflict, format!("not applied: {all}"))
+            .hint("run the command again after the approval"))
     }
 }
 
@@ -116,6 +152,7 @@ type Prepared = (String, String, Call, Option<Member>);
 
 /// Builds the apply call for each spec. All files are read first, so a typo in one means that nothing is sent.
 pub(super) fn calls(
+    session: &Session,
     files: &[PathBuf],
     tenant: Option<&str>,
     variables: &VariableFlags,
@@ -133,7 +170,7 @@ pub(super) fn calls(
                 palisade_contract::abridged(&name)
             )));
         }
-        own(tenant, &spec.origin, &mut spec.value)?;
+        own(session, tenant, &mut spec)?;
         if let Some(first) =
             origins.insert((cell(&spec.value, "/tenant"), name.clone()), spec.origin.clone())
         {
@@ -146,8 +183,10 @@ pub(super) fn calls(
     Ok(calls)
 }
 
-/// Fills in the tenant that the command line names.
-pub(super) fn own(tenant: Option<&str>, origin: &str, spec: &mut Value) -> Outcome {
+/// Fills in the tenant that the command line names. The context's default does not apply to a record of the cluster's.
+pub(super) fn own(session: &Session, tenant: Option<&str>, spec: &mut spec_file::Spec) -> Outcome {
+    let stays = spec.is_clusters && session.default_tenant(&session.resolve()?)?.is_some();
+    let (origin, spec) = (&spec.origin, &mut spec.value);
     let written = text(spec, "/tenant");
     if let Some((other, tenant)) = written.zip(tenant)
         && scope::stored(other) != scope::stored(tenant)
@@ -155,7 +194,9 @@ pub(super) fn own(tenant: Option<&str>, origin: &str, spec: &mut Value) -> Outco
         let detail = format!("{origin}: the spec belongs to tenant {other}, not {tenant}");
         return Err(Failure::usage(detail).hint("omit --tenant, or apply that file separately"));
     }
-    if let Some(tenant) = tenant.or(written).map(|tenant| json!(scope::stored(tenant))) {
+    let tenant = tenant.or(written).or(stays.then_some(scope::CLUSTER));
+    crate::hints::note(tenant.unwrap_or_default());
+    if let Some(tenant) = tenant.map(|tenant| json!(scope::stored(tenant))) {
         spec["tenant"] = tenant;
     }
     Ok(())
@@ -212,10 +253,32 @@ async fn reread(
     Ok(records)
 }
 
-fn print(session: &Session, records: Vec<Value>) -> Outcome {
+fn print(session: &Session, records: Vec<Value>, approvals: &[Value]) -> Outcome {
     match (session.format(), records.as_slice()) {
         (Format::Table | Format::Wide, _) => Ok(()),
-        (format, [one]) => output::print_one::<Workloads>(format, one),
-        (format, many) => output::print_list::<Workloads>(format, many),
+        (format, [one]) if approvals.is_empty() => output::print_one::<Workloads>(format, one),
+        (Format::Name, many) => {
+            output::print_list::<Workloads>(Format::Name, many)?;
+            output::print_list::<approval::render::Approvals>(Format::Name, approvals)
+        }
+        (format, many) => output::print_list::<Workloads>(format, &[many, approvals].concat()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_held_spec_keeps_back_all_that_depend_on_it_and_fails_the_command() {
+        let mut pending = Pending::default();
+        pending.outcome().unwrap();
+        pending.hold("db".to_owned(), json!({"id": "ap_1"}));
+        let specs = [("api", "db"), ("web", "api"), ("docs", "cache")];
+        let skipped = specs.map(|(name, after)| pending.skips(name, &[after.to_owned()]));
+        assert_eq!(skipped, [true, true, false]);
+        let failure = pending.outcome().unwrap_err();
+        assert_eq!(failure.exit, Exit::Conflict);
+        assert_eq!(failure.detail, "not applied: db (waits for approval ap_1), api, web");
     }
 }

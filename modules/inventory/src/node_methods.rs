@@ -254,7 +254,7 @@ fn set_schedulable(
 fn set_labels(cx: &MethodContext, tx: &mut Tx, input: labels::SetLabels) -> Result<NodeResponse> {
     let found =
         changeable(cx, tx, &OneNode { node: input.node.clone(), tenant: input.tenant.clone() })?;
-    let after = labels::set(tx, &found.value, input)?;
+    let after = labels::set(&cx.context, tx, &found.value, input)?;
     let revision = if after == found.value { found.stamp.modified_rev } else { 0 };
     record(cx, tx.view(), &after, revision)
 }
@@ -284,7 +284,8 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveNode) -> Result<NodeResp
     let left = volumes.map(|volumes| volumes.names(tx.view(), &after.node)).transpose()?;
     if let Some(names) = left.as_ref().filter(|names| !names.is_empty()) {
         let stranded = serde_json::json!({ "volumes": names });
-        Effect::new("lose the volumes of", format!("node/{name}"))
+        // This deletes nothing: the volumes return when the machine joins again.
+        Effect::new("strand the volumes of", format!("node/{name}"))
             .changing(&stranded, &serde_json::Value::Null)
             .record(tx);
     }

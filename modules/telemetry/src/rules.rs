@@ -75,14 +75,17 @@ pub(crate) struct Rule {
 
 impl Rule {
     pub fn selects(&self, node: &Node) -> bool {
-        node.phase != NodePhase::Retired
-            && self.node.as_ref().is_none_or(|name| *name == node.name)
-            && self.labels.iter().all(|(key, value)| node.labels.get(key) == Some(value))
+        node.phase != NodePhase::Retired && self.matches(&node.name, &node.labels)
+    }
+
+    pub fn matches(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
+        self.node.as_ref().is_none_or(|own| own == name)
+            && self.labels.iter().all(|(key, value)| labels.get(key) == Some(value))
     }
 }
 
 /// All rules, the most specific first.
-pub(crate) struct Rules(Vec<Rule>);
+pub(crate) struct Rules(pub Vec<Rule>);
 
 impl Rules {
     pub fn read(view: &View) -> Result<Self> {

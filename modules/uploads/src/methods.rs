@@ -6,7 +6,7 @@ use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, Problems, Resource, Result, Verb, Watched,
     access::TUNNEL,
     method::Records,
-    node::{Node, NodePhase},
+    node::{Capability, Node, NodePhase},
     time::rfc3339,
     uploads::TransferTarget,
 };
@@ -19,7 +19,7 @@ use serde_json::Value;
 use crate::{
     collect::{self, SpecTables},
     copies::{self, is_open_to, is_reachable, stores_uploads},
-    quota::Quota,
+    quota::{Quota, node_limit},
     records::{BY_TENANT, UPLOADS, UploadRow, save},
 };
 
@@ -368,7 +368,7 @@ fn no_receiver(cx: &Context, view: &View, row: &UploadRow) -> Result<Error> {
     })
 }
 
-fn send(_: &MethodContext, view: &View, input: OneUpload) -> Result<TransferTarget> {
+fn send(cx: &MethodContext, view: &View, input: OneUpload) -> Result<TransferTarget> {
     let id = id_of(input.tenant.as_ref(), &input.digest)?;
     let row = UPLOADS.get(view, &id.to_string())?.ok_or_else(|| not_found(&id))?;
     let node = row.value.receiver.ok_or_else(|| {
@@ -376,7 +376,13 @@ fn send(_: &MethodContext, view: &View, input: OneUpload) -> Result<TransferTarg
             "call uploads.begin, and send data only if its state is incomplete or unavailable",
         )
     })?;
-    Ok(TransferTarget::new(node, Transfer::Receive(id).to_string()))
+    let receiver = cx.context.ports.nodes.get()?.find(view, node.as_str())?;
+    let can_limit = receiver.is_some_and(|node| node.supports(Capability::UploadLimit));
+    let transfer = match node_limit(view, id.tenant())?.filter(|_| can_limit) {
+        Some(bytes) => Transfer::ReceiveWithin(id, bytes),
+        None => Transfer::Receive(id),
+    };
+    Ok(TransferTarget::new(node, transfer.to_string()))
 }
 
 fn complete(cx: &MethodContext, tx: &mut Tx, input: OneUpload) -> Result<UploadRecord> {

@@ -1,7 +1,7 @@
 //! A tenant's quota for uploads. It is checked with the size that an agent has measured, when the first copy is confirmed.
 
 use palisade_contract::{Code, Error, Result};
-use palisade_state::Tx;
+use palisade_state::{Tx, View};
 use palisade_tenancy::Limits;
 use palisade_units::size::rounded;
 
@@ -22,6 +22,16 @@ pub(crate) struct Quota {
 
 fn total(rows: &[(String, UploadRow)]) -> u64 {
     rows.iter().fold(0, |sum, (_, row)| sum.saturating_add(row.bytes))
+}
+
+/// The most bytes of a tenant that a receiving node may have, including data that is never confirmed: the quota, and as
+/// much again for uploads that are arriving or have just been deleted.
+pub(crate) fn node_limit(view: &View, tenant: &str) -> Result<Option<u64>> {
+    let Some(quota) = Limits::of(view, tenant)?.upload_bytes else { return Ok(None) };
+    let rows = UPLOADS.by_index(view, BY_TENANT, &format!("{tenant}/"))?;
+    // This exceeds a quota that was lowered.
+    let stored = rows.iter().map(|(_, row)| row.value.bytes).fold(0, u64::saturating_add);
+    Ok(Some(quota.max(stored).saturating_add(quota)))
 }
 
 impl Quota {

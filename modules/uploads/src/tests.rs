@@ -8,12 +8,12 @@ use palisade_contract::{
     SessionId,
     command::Answer,
     instance_options::{Container, Task},
-    node::{Node, NodePhase, NodeSession},
+    node::{Capability, Node, NodePhase, NodeSession},
     node_spec::{NODE_SPECS, NodeSpecRecord},
     uploads::UploadSources,
     waking::Waker,
 };
-use palisade_plan::uploads::{CAPABILITY, KEY, UploadId};
+use palisade_plan::uploads::{CAPABILITY, KEY, Transfer, UploadId};
 use palisade_state::{Declared, Fence, Table};
 use palisade_testing::Bench;
 use serde_json::{Value, json};
@@ -303,6 +303,11 @@ fn a_quota_refuses_by_the_measured_size_and_deletes_only_spare_uploads() {
 
     // A rollback returns to a spare upload while the next one is on its way.
     assert_eq!(world.call("begin", '4').unwrap()["quotaLeft"], 13);
+    let id = UploadId::new("a", &digest('4')).unwrap();
+    let transfer = || Transfer::parse(world.call("send", '4').unwrap()["transfer"].as_str()?);
+    assert_eq!(transfer(), Some(Transfer::Receive(id.clone())), "an old agent");
+    world.change("n1", |node| node.facts.drivers.push(Capability::UploadLimit.name().to_owned()));
+    assert_eq!(transfer(), Some(Transfer::ReceiveWithin(id, 40)));
     world.bench.commit(|tx| Ok(tx.put(&SPECS, &"web".to_owned(), &digest('2'))?));
     world.call("complete", '4').unwrap();
     world.answer(&stored()).unwrap();

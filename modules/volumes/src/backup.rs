@@ -12,7 +12,7 @@ use palisade_instances::{
 };
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
 use palisade_plan::volumes::{Consistency, Work};
-use palisade_state::Tx;
+use palisade_state::{Tx, View};
 use palisade_workloads::{
     spec::{BackupConsistency, BackupSpec, Span},
     volume_users::{Users, policy},
@@ -312,21 +312,21 @@ fn delete_expired(
     claims::tell(step, volumes, "deleting expired backups", 0);
     for volume in volumes.iter().skip(memo.errand.round as usize) {
         let (store, name) = (data.store.clone(), volume.name.clone());
-        // Each volume has its own rules, also if it is backed up together with another workload's.
-        let keep = policy(tx.view(), volume)?.map(|own| own.spec.rules()).unwrap_or_default();
         // VOL-9: an agent of 0.3.0 records no lineage, and would apply the rules to all backups of the name.
-        let work = match volume.upkeep.last_backup.clone().filter(|one| !one.lineage.is_empty()) {
-            Some(like) => Work::PruneLineage { store, name, keep, like },
-            None if step.spec.kind == TIDY => Work::Prune { store, name, keep: Vec::new() },
-            None => {
-                step.output(
-                    "warning",
-                    "no expired backup was deleted: upgrade the node's agent to 0.4.0",
-                );
-                Work::Prune { store, name, keep: Vec::new() }
-            }
+        let like = volume.upkeep.last_backup.clone().filter(|one| !one.lineage.is_empty());
+        if like.is_none() && step.spec.kind != TIDY {
+            step.output(
+                "warning",
+                "no expired backup was deleted: upgrade the node's agent to 0.4.0",
+            );
+        }
+        let work = |view: &View| {
+            let Some(like) = like else { return Ok(Work::Prune { store, name, keep: Vec::new() }) };
+            // Each volume has its own rules, also if it is backed up together with another workload's.
+            let keep = policy(view, volume)?.map(|own| own.spec.rules()).unwrap_or_default();
+            Ok(Work::PruneLineage { store, name, keep, like })
         };
-        match memo.errand.poll(step, tx, (&data.node, PATIENT), work)? {
+        match memo.errand.poll_with(step, tx, (&data.node, PATIENT), work)? {
             Break(outcome) => return Ok(outcome),
             Continue(report) => {
                 history::set(tx, (&volume.tenant, &volume.name), &data.store, report.backups)?

@@ -7,7 +7,7 @@ use palisade_contract::{
 };
 use palisade_jobs::{Outcome, Step};
 use palisade_plan::volumes::{Order, Report, WORK_COMMAND, Work};
-use palisade_state::Tx;
+use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -109,8 +109,19 @@ impl Errand {
         &mut self,
         step: &mut Step<'_>,
         tx: &mut Tx,
-        (id, retries): (&NodeId, u32),
+        node: (&NodeId, u32),
         work: Work,
+    ) -> Result<Polled> {
+        self.poll_with(step, tx, node, |_| Ok(work))
+    }
+
+    /// As [`Errand::poll`], for work that is costly to describe. `work` is called only when a command is sent.
+    pub(crate) fn poll_with(
+        &mut self,
+        step: &mut Step<'_>,
+        tx: &mut Tx,
+        (id, retries): (&NodeId, u32),
+        work: impl FnOnce(&View) -> Result<Work>,
     ) -> Result<Polled> {
         let found = step.cx.ports.nodes.get()?.find(tx.view(), id.as_str())?;
         let Some(node) = found.filter(|node| node.phase != NodePhase::Retired) else {
@@ -159,6 +170,7 @@ impl Errand {
             }
         }
         if step.is_due(self.retry_at_ms) {
+            let work = work(tx.view())?;
             self.send(step, tx, id, work)?;
         }
         Ok(Polled::Break(Outcome::Waiting))

@@ -1,6 +1,6 @@
 //! What a change of workloads does, for the plan that approvers see.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use palisade_contract::{
     Context, Result,
@@ -90,9 +90,14 @@ pub fn lost_backups(cx: &Context, view: &View, changes: &[Transition<'_>]) -> Re
         }
     }
     let mut lost = Vec::new();
+    // By the workload that owns the volume. All shared volumes have the same candidates.
+    let mut read = BTreeMap::new();
     for name in names {
+        let rows = match read.entry(owner(&name).map(|(workload, _)| workload.to_owned())) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => unknown.insert(candidates(view, tenant, &name)?),
+        };
         // The first workload by name decides, as in `volume_users::policy`.
-        let rows = candidates(view, tenant, &name)?;
         let mut all = BTreeMap::from_iter(rows.iter().map(|row| (&row.spec.name, &row.spec)));
         let old = all.values().find_map(|spec| rules(spec, &name));
         all.retain(|workload, _| specs().all(|spec| spec.name != **workload));

@@ -81,7 +81,7 @@ pub use methods::{Plan, Start};
 pub use records::{Halt, NODES_KIND, Phase, RECONCILE_KIND, Revert, TIMER_KIND};
 #[expect(deprecated, reason = "released names")]
 pub use released::{Applied, VolumeRecord, WorkloadRecord, tasks};
-pub use removal::volumes_lost_with;
+pub use removal::{refuse_protected_volumes, volumes_lost_with};
 pub use status::{
     WorkloadStatus,
     progress::{RolloutState, RolloutStatus},

@@ -31,10 +31,20 @@ pub(crate) fn owner(volume: &str) -> Option<(&str, u32)> {
     Some((workload, number.parse().ok()?))
 }
 
-/// The workloads that could mount the volume of this name, by name.
+#[cfg(test)]
+thread_local! {
+    /// How often [`candidates`] has read all workloads.
+    pub(crate) static SCANS: std::cell::Cell<u32> = const { std::cell::Cell::new(0) };
+}
+
+/// The workloads that could mount the volume of this name, by name. For a shared volume it reads all workloads.
 pub(crate) fn candidates(view: &View, tenant: &str, volume: &str) -> Result<Vec<WorkloadRow>> {
     let found = match shared_scope(volume) {
-        Some(_) => WORKLOADS.all(view)?,
+        Some(_) => {
+            #[cfg(test)]
+            SCANS.set(SCANS.get() + 1);
+            WORKLOADS.all(view)?
+        }
         None => WORKLOADS.by_index(view, BY_NAME, owner(volume).map_or("", |(name, _)| name))?,
     };
     let mut rows: Vec<WorkloadRow> = found.into_iter().map(|(_, row)| row.value).collect();

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{
-    NodeId, Result,
+    Code, Error, MethodContext, NodeId, Result,
+    approvals::Asked,
+    effects::REMOVES_VOLUMES,
     removal::{Loss, Removable},
 };
 use palisade_instances::volumes::{self, VOLUMES, VolumeRow};
@@ -43,6 +45,47 @@ pub fn volumes_lost_with(view: &View, node: &NodeId, viewer: &str) -> Result<Opt
             _ => ("another tenant's".to_owned(), String::new()),
         })
     })
+}
+
+/// Refuses to destroy a disk of `owner` while it has a volume whose deletion another tenant, or the cluster, must approve.
+/// A request has the approvers of one tenant only.
+///
+/// # Errors
+/// `INVALID_STATE` for such a volume, or a record cannot be read.
+pub fn refuse_protected_volumes(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    node: &NodeId,
+    owner: &str,
+) -> Result<()> {
+    let Some(approvals) = cx.context.ports.approvals.filled() else { return Ok(()) };
+    let methods = crate::volumes::methods::all();
+    let method = methods.iter().find(|one| one.full_name() == REMOVES_VOLUMES);
+    let method = method.ok_or_else(|| Error::internal("volumes cannot be removed"))?;
+    let view = tx.view().clone();
+    for found in VOLUMES.page(&view, &[], None) {
+        let row = found?.1.value;
+        if row.node.as_ref() != Some(node) || row.deletion.is_some() || row.tenant == owner {
+            continue;
+        }
+        let (name, tenant) = (&row.name, &row.tenant);
+        let input = &serde_json::json!({ "volume": row.id, "tenant": tenant });
+        if approvals.asks(cx, tx, Asked { method, input, tenant })? {
+            let (volume, hint) = match owner {
+                "" => (
+                    format!("volume {name} of tenant {tenant}"),
+                    format!(
+                        "first move it, or request its deletion with `palisade volume rm {name} --tenant {tenant}`"
+                    ),
+                ),
+                _ => ("another tenant's volume".to_owned(), "ask an admin to move it".to_owned()),
+            };
+            let detail =
+                format!("the machine holds {volume}, whose owner must approve its deletion");
+            return Err(Error::new(Code::InvalidState, detail).hint(hint));
+        }
+    }
+    Ok(())
 }
 
 /// The loss of the volumes for which `identify` returns a name and an id, unless they are being deleted.

@@ -24,6 +24,7 @@ use palisade_state::{Tx, View};
 
 use crate::{
     cache::Cache,
+    effects::lost_backups,
     outage,
     plan::{Cluster, JobEnd, slots::Slots},
     records::{InstanceRow, Rows, WorkloadRow},
@@ -55,6 +56,8 @@ pub(crate) struct Snapshot<'a> {
     versions: Memo<(WorkloadId, u64), Option<Rc<WorkloadSpec>>>,
     jobs: Memo<String, Option<JobEnd>>,
     reached: Memo<WorkloadId, Option<Rc<Reachability>>>,
+    /// By the newest version and that of the instance.
+    delays: Memo<(WorkloadId, u64, u64), u64>,
     /// By pool and second of disconnection.
     outages: Memo<(String, Option<u64>), bool>,
 }
@@ -62,8 +65,19 @@ pub(crate) struct Snapshot<'a> {
 impl<'a> Snapshot<'a> {
     pub fn new(cx: &'a Context, view: &View) -> Self {
         let (cache, specs) = (Cache::of(cx), NodeSpecs::new(view));
-        let (nodes, versions, jobs, reached, outages) = Default::default();
-        Self { cx, view: view.clone(), cache, specs, nodes, versions, jobs, reached, outages }
+        let (nodes, versions, jobs, reached, delays, outages) = Default::default();
+        Self {
+            cx,
+            view: view.clone(),
+            cache,
+            specs,
+            nodes,
+            versions,
+            jobs,
+            reached,
+            delays,
+            outages,
+        }
     }
 
     /// The workload with its number of nodes filled in, if it has `mode: perNode`.
@@ -91,6 +105,10 @@ impl Cluster for Snapshot<'_> {
         self.cache.nodes(self.cx, &self.view)
     }
 
+    fn loses_backups(&self, before: &WorkloadSpec, after: &WorkloadSpec) -> Result<bool> {
+        Ok(!lost_backups(self.cx, &self.view, &[(Some(before), Some(after))])?.is_empty())
+    }
+
     fn is_stuck(&self, node: &Node) -> Result<bool> {
         Ok(node.phase == NodePhase::Unhealthy
             && self.cx.ports.nodes.get()?.problem(&self.view, &node.id)?.is_some())
@@ -108,6 +126,11 @@ impl Cluster for Snapshot<'_> {
 
     fn was_never_sent(&self, row: &InstanceRow) -> Result<Option<bool>> {
         self.specs.was_never_sent(row)
+    }
+
+    fn stop_delay_ms(&self, workload: &WorkloadRow, version: u64) -> Result<u64> {
+        let read = || versions::stop_delay_ms(&self.view, workload, version);
+        remembered(&self.delays, (workload.id.clone(), workload.version, version), read)
     }
 
     fn is_drained(&self, workload: &WorkloadRow, id: &InstanceId) -> Result<bool> {

@@ -219,3 +219,52 @@ fn a_joint_backup_prunes_each_volume_by_its_own_rules() {
     }
     assert_eq!(rules, [1, 30]);
 }
+
+#[test]
+fn a_rule_for_logs_waits_before_it_matches_and_its_plan_binds_the_nodes() {
+    let mut team = Team::new();
+    let [ada, bob] = ["boss", "chief"].map(|name| {
+        let world = &mut team.lab.0;
+        world.done(&admin(), "principals.create", &json!({"name": name}));
+        world.done(
+            &admin(),
+            "roleBindings.create",
+            &json!({"principal": name, "role": "cluster-admin"}),
+        );
+        world.principals_token(name).0
+    });
+    let world = &mut team.lab.0;
+    world.done(&admin(), "approvalPolicies.set", &json!({"tenant": "_", "mode": "on"}));
+    let mut rule = json!({"name": "short", "logRetentionSeconds": 3600});
+    let held = world.done(&ada, "telemetry.set", &rule);
+    world.node("late", "");
+    let vote = json!({"approval": held["id"], "digest": held["digest"]});
+    let ended = world.done(&bob, "approvals.approve", &vote);
+    assert!(ended["ended"]["why"].to_string().contains("the plan is stale"), "QUO-7: {ended}");
+    rule["selector"] = json!(["disk=small"]);
+    world.done(&ada, "telemetry.set", &rule);
+    assert_shows(&team, "delete logs of nodes that match later");
+}
+
+#[test]
+fn a_machine_of_the_cluster_does_not_take_a_volume_that_its_tenant_protects() {
+    for (team, is_protected) in [(careful(), true), (Team::new(), false)] {
+        let (world, node) = (&team.lab.0, team.lab.0.nodes().remove(0));
+        let volume = json!({"id": "v", "tenant": "lab", "name": "db-1.data", "node": node, "nodeName": "n1", "createdAtMs": 1});
+        put(&team, "workload_volumes", "v", &volume);
+        let flavor = json!({"image": "i", "name": "s", "offer": "s"});
+        let offer = json!({"available": true, "currency": "EUR", "diskBytes": 1, "id": "s", "kind": "vps", "memoryBytes": 1, "pricePerHour": 0.01, "region": "r", "vcpu": 2});
+        let machine = json!({"account": "a", "flavor": flavor, "key": "k", "name": "m", "offer": offer, "pool": "p", "node": node});
+        put(&team, "machines", "/m", &machine);
+        let removal =
+            world.call(&admin(), "machines.remove", &json!({"machine": "m", "force": true}), false);
+        let refusal = "the machine holds volume db-1.data of tenant lab, whose owner must approve its deletion";
+        assert_eq!(
+            removal.err().map(|error| error.detail).as_deref(),
+            is_protected.then_some(refusal)
+        );
+        // Removing only the node deletes nothing.
+        let removed = world.done(&admin(), "nodes.remove", &json!({"node": "n1", "force": true}));
+        assert_eq!(removed["volumesLeft"], json!(["db-1.data of tenant lab"]));
+    }
+}

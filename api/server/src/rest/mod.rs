@@ -7,6 +7,7 @@
 mod admit;
 mod body;
 mod health;
+mod held;
 mod request;
 mod routes;
 pub mod site;
@@ -337,6 +338,7 @@ impl Rest {
         let streamed = resource.transpose()?.map(|resource| (resource, who.principal.clone()));
         let from = incoming.parts.extensions.get().map(|from: &Origin| from.0.to_canonical());
         let mut answer = self.envelope.run_from(from, &route, input, who, options).await?;
+        held::check_expected(headers, route.method.kind, &answer)?;
         answer.reply = match (answer.reply, streamed) {
             (Reply::Stream(bytes), Some((resource, principal))) => {
                 let action = route.method.action.clone();

@@ -74,6 +74,9 @@ fn put(cx: &MethodContext, tx: &mut Tx, input: Put) -> Result<WidgetRecord> {
         cx.check_if_match(before.stamp.modified_rev)?;
     }
     let _ = input.name;
+    if before.is_some_and(|before| input.size_limit < before.value.size_limit) {
+        palisade_contract::effects::Effect::new("shrink", input.widget.clone()).record(tx);
+    }
     let widget = Widget { name: input.widget, size_limit: input.size_limit };
     tx.put(&WIDGETS, &widget.name, &widget)?;
     tx.publish("widget.put", "", format!("widget/{}", widget.name), &serde_json::json!({}));

@@ -9,7 +9,7 @@ use crate::output::{self, Cell, Column, Table, View, cell, computed, number, tex
 const SCOPE_MAX: usize = 100;
 
 /// How approval requests are listed.
-pub(super) struct Approvals;
+pub(crate) struct Approvals;
 
 impl Approvals {
     fn what(record: &Value) -> String {

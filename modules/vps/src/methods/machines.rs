@@ -292,6 +292,9 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: EndMachine) -> Result<MachineR
     if let Some(node) = &row.node
         && let Some(volumes) = palisade_workloads::volumes_lost_with(tx.view(), node, &row.tenant)?
     {
+        if !row.lost && row.removal != Some(Removal::Delete) {
+            palisade_workloads::refuse_protected_volumes(cx, tx, node, &row.tenant)?;
+        }
         volumes.record(tx);
     }
     let may_drain = !input.force && row.removal != Some(Removal::Delete);

@@ -47,6 +47,9 @@ pub(crate) trait Cluster {
     /// Whether no node's spec has ever held an instance. Nothing while that is still open.
     fn was_never_sent(&self, row: &InstanceRow) -> Result<Option<bool>>;
 
+    /// The longest that an instance of a version waits for its stop signal.
+    fn stop_delay_ms(&self, workload: &WorkloadRow, version: u64) -> Result<u64>;
+
     /// Whether no ingress node uses an instance that is about to stop.
     fn is_drained(&self, workload: &WorkloadRow, id: &InstanceId) -> Result<bool>;
 
@@ -55,6 +58,9 @@ pub(crate) trait Cluster {
 
     /// A version of a workload's spec, if it is still kept.
     fn version(&self, workload: &WorkloadRow, version: u64) -> Result<Option<Rc<WorkloadSpec>>>;
+
+    /// Whether a volume would keep fewer backups after this change of a spec.
+    fn loses_backups(&self, before: &WorkloadSpec, after: &WorkloadSpec) -> Result<bool>;
 
     /// The place that the placer has found for a pending instance.
     fn place(&self, rows: &Rows, id: &InstanceId) -> Result<Option<Place>>;

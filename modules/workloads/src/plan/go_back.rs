@@ -115,6 +115,20 @@ impl ReconcilePlan<'_> {
         if let (Some(restored), Some(newest)) = (&mut spec.backup, &now.backup) {
             restored.keep_at_least(newest);
         }
+        if self.cluster.loses_backups(now, &spec)? {
+            if !spec.task.volume_mounts().eq(now.task.volume_mounts()) {
+                let reason = format!(
+                    "{}; it is not reverted, because version {to} would delete backups",
+                    halt.reason
+                );
+                self.save(
+                    RolloutRow { halt: Some(Halt { reason, ..halt }), ..rollout.clone() },
+                    None,
+                );
+                return Ok(());
+            }
+            spec.backup.clone_from(&now.backup);
+        }
         let revert = Revert { from: self.workload.version, to, halt };
         self.actions.push(Action::Revert(Box::new(spec), revert));
         // Nothing more is decided for the version that failed.

@@ -45,10 +45,12 @@ impl Cluster for Fake {
         Ok(self.nodes.iter().find(|one| one.name == key || one.id.as_str() == key).cloned().map(Rc::new))
     }
     fn nodes(&self) -> Result<Arc<Vec<Node>>> { Ok(Arc::new(self.nodes.clone())) }
+    fn loses_backups(&self, _: &WorkloadSpec, _: &WorkloadSpec) -> Result<bool> { Ok(false) }
     fn is_stuck(&self, _: &Node) -> Result<bool> { Ok(false) }
     fn is_in_outage(&self, _: &Node) -> Result<bool> { Ok(false) }
     fn is_sent(&self, _: &InstanceRow) -> Result<bool> { Ok(self.unsent.is_none()) }
     fn reachability(&self, _: &WorkloadRow) -> Result<Option<Rc<crate::plan::reach::Reachability>>> { Ok(None) }
+    fn stop_delay_ms(&self, workload: &WorkloadRow, _: u64) -> Result<u64> { Ok(workload.spec.stop_delay_ms()) }
     fn is_drained(&self, _: &WorkloadRow, _: &InstanceId) -> Result<bool> { Ok(true) }
     fn was_never_sent(&self, _: &InstanceRow) -> Result<Option<bool>> { Ok(self.unsent) }
     fn version(&self, _: &WorkloadRow, version: u64) -> Result<Option<Rc<WorkloadSpec>>> {

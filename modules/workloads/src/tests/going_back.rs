@@ -118,24 +118,81 @@ impl VolumeJobs for AnyStore {
         Ok(())
     }
 
+    fn backed_up(&self, _: &View, _: &str) -> Result<Vec<String>> {
+        Ok(vec!["web-1.data".to_owned()])
+    }
+
     fn check_store(&self, _: &View, _: Option<&str>) -> Result<()> {
         Ok(())
     }
 }
 
-#[test]
-fn auto_revert_does_not_keep_fewer_backups() {
+fn with_store() -> Cluster {
     let cluster = Cluster::new(&["a"]);
     super::volumes::upgrade(&cluster.world, "a");
     cluster.world.bench.context.provide::<dyn VolumeJobs>(std::sync::Arc::new(AnyStore)).unwrap();
-    for (program, last) in [("v1", 1), ("missing", 30)] {
-        let mut spec = spec(program, &json!({"count": 1, "update": {"autoRevert": true}}));
-        spec["task"]["mounts"] = json!([{"volume": "data", "path": "data"}]);
-        spec["backup"] = json!({"keep": {"last": last}});
-        cluster.apply(spec);
+    cluster
+}
+
+/// A spec that reverts by itself, and keeps the `last` backups of its volumes.
+fn keeping(program: &str, volumes: &[&str], last: Option<u32>) -> Value {
+    let mut spec = spec(program, &json!({"count": 1, "update": {"autoRevert": true}}));
+    let mount = |name: &&str| json!({"volume": name, "path": name, "shared": name.contains('_')});
+    spec["task"]["mounts"] = volumes.iter().map(mount).collect();
+    spec["backup"] = json!(last.map(|last| json!({"keep": {"last": last}})));
+    spec
+}
+
+/// The workload `web` after these specs were applied in turn.
+fn after(specs: &[Value]) -> Value {
+    let cluster = with_store();
+    for spec in specs {
+        cluster.apply(spec.clone());
         cluster.pass(60);
     }
-    let spec = &cluster.call("get", &json!({})).unwrap()["spec"];
+    cluster.act("get")
+}
+
+#[test]
+fn auto_revert_does_not_resume_pruning() {
+    let web = after(&[keeping("v1", &["data"], Some(1)), keeping("missing", &["data"], None)]);
+    assert_eq!(web["spec"]["task"]["command"][0], "v1");
+    assert_eq!(web["spec"]["backup"], Value::Null);
+}
+
+#[test]
+fn auto_revert_does_not_leave_a_shared_volume_to_lower_rules() {
+    let (mut other, shared) = (keeping("v1", &["web_files"], Some(1)), ["web_files"]);
+    (other["name"], other["count"]) = (json!("worker"), json!(0));
+    for (before, program) in [(&shared[..], "v1"), (&[], "missing")] {
+        let web = after(&[
+            other.clone(),
+            keeping("v1", before, None),
+            keeping("missing", &shared, Some(30)),
+        ]);
+        assert_eq!(web["spec"]["backup"]["keep"]["last"], 30);
+        assert_eq!(web["spec"]["task"]["command"][0], program);
+        assert_eq!(web.to_string().contains("would delete backups"), before.is_empty(), "{web}");
+    }
+}
+
+#[test]
+fn the_plan_for_many_shared_volumes_reads_the_workloads_once() {
+    use crate::{effects::lost_backups, relocation::SCANS};
+    let cluster = with_store();
+    let [before, after] = [30, 1].map(|last| {
+        serde_json::from_value(keeping("v1", &["a_a", "a_b", "a_c"], Some(last))).unwrap()
+    });
+    let bench = &cluster.world.bench;
+    SCANS.set(0);
+    let lost = lost_backups(&bench.context, &bench.view(), &[(Some(&before), Some(&after))]);
+    assert_eq!((lost.unwrap().len(), SCANS.get()), (3, 1));
+}
+
+#[test]
+fn auto_revert_does_not_keep_fewer_backups() {
+    let web = after(&[keeping("v1", &["data"], Some(1)), keeping("missing", &["data"], Some(30))]);
+    let spec = &web["spec"];
     assert_eq!(spec["task"]["command"][0], "v1");
     assert_eq!(spec["backup"]["keep"]["last"], 30);
 }

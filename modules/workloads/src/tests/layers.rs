@@ -20,6 +20,7 @@ const LAYERS: &[&str] = &[
     "outage",
     "shared",
     "relocation",
+    "effects",
     "snapshot",
     "secrets",
     "tenancy",
