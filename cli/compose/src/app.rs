@@ -33,6 +33,9 @@ pub struct Options {
     pub listed_in: Option<String>,
     /// Reads variables, commands, `platform` and the limits of sidecars as Palisade 0.3.0 did, which followed Compose 1.
     pub is_version1: bool,
+    /// The URLs of the app's present routes, each with its service. A project is refused if it would lose one because
+    /// Traefik's labels cannot be converted.
+    pub served: BTreeMap<String, String>,
 }
 
 /// A converted project.

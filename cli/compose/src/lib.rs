@@ -257,7 +257,7 @@ fn run<T>(
     check_names(&services);
     storage::check_sharing(&context, &services);
     if target.is_app() {
-        traefik::add_routes(&context, &mut services);
+        traefik::add_routes(&context, options, &mut services);
         build::share_images(&mut services);
     }
     order::add_dependencies(&context, &mut services);

@@ -110,6 +110,10 @@ pub struct Planned {
     pub displaced: Vec<String>,
     /// By the address of each route that it takes over, the member that has it now.
     pub taken_routes: BTreeMap<String, String>,
+    /// The addresses of the app's present routes that have one of its own below them, if it changes.
+    pub routes_above: BTreeSet<String>,
+    /// The addresses of its present routes whose protection changes.
+    pub reguarded_routes: BTreeSet<String>,
     /// An earlier workload of its name that is being removed.
     predecessor: Option<Current>,
 }
@@ -182,6 +186,8 @@ impl DeployPlan {
                 current,
                 displaced,
                 taken_routes: BTreeMap::new(),
+                routes_above: BTreeSet::new(),
+                reguarded_routes: BTreeSet::new(),
                 predecessor,
             });
         }
@@ -217,7 +223,24 @@ impl DeployPlan {
         }
         for (planned, item) in self.workloads.iter_mut().zip(&resolved.workloads) {
             let wanted = item.spec.spec.routes.iter().filter(|route| route.move_to.is_empty());
+            let present = planned.current.iter().flat_map(|one| &one.spec.routes);
+            for old in present.filter(|route| route.is_guarded()) {
+                let is_same = |new: &RouteEntry| {
+                    (new.address(), &new.allow, &new.basic_auth, &new.forward_auth)
+                        == (old.address(), &old.allow, &old.basic_auth, &old.forward_auth)
+                };
+                if !item.spec.spec.routes.iter().any(is_same) {
+                    planned.reguarded_routes.insert(old.address());
+                }
+            }
             for address in wanted.map(RouteEntry::address) {
+                if planned.change.change != Change::Unchanged {
+                    let cuts = address
+                        .match_indices('/')
+                        .flat_map(|(at, _)| [&address[..at], &address[..=at]]);
+                    let above = cuts.filter(|one| *one != address && holders.contains_key(*one));
+                    planned.routes_above.extend(above.map(str::to_owned));
+                }
                 // After a deploy that failed, the specs of both may have the route.
                 let mut all = holders.get(&address).into_iter().flatten();
                 let other = all.find(|name| **name != item.member.name);

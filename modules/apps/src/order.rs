@@ -124,15 +124,11 @@ impl Steps {
         mut after: BTreeSet<String>,
     ) {
         let MemberChange { service, name, .. } = &planned.change;
-        let (mut given_routes, mut takers) = (Vec::new(), BTreeSet::new());
-        for other in &plan.workloads {
-            for (address, _) in other.taken_routes.iter().filter(|(_, holder)| *holder == name) {
-                given_routes.push(address.clone());
-                takers.insert(format!("routes:{}", other.change.service));
-            }
-        }
+        let (mut given_routes, mut takers) = handovers(plan, planned);
         // It is updated after its routes have moved, unless the move may depend on that update.
         if planned.taken_routes.is_empty()
+            && planned.routes_above.is_empty()
+            && planned.reguarded_routes.is_empty()
             && !document.after.values().any(|one| one.contains_key(service))
         {
             after.append(&mut takers);
@@ -155,11 +151,13 @@ impl Steps {
             self.add(format!("{verb}:{service}"), steps::WAIT, json!(watching), [applied.clone()]);
         }
         if !planned.taken_routes.is_empty() {
+            // A route would take along the paths below it that are not served yet.
+            let below = planned.taken_routes.keys().flat_map(|address| waits_below(plan, address));
             self.add(
                 format!("routes:{service}"),
                 steps::ROUTES,
                 json!(applying),
-                [format!("wait:{service}")],
+                BTreeSet::from_iter(below.chain([format!("wait:{service}")])),
             );
         }
         if !takers.is_empty() {
@@ -192,6 +190,31 @@ impl Steps {
         self.end_phase("app:finish", steps::FINISH, Value::Null);
         self
     }
+}
+
+/// The ids of the steps after which the paths below a route are served as the document says.
+fn waits_below(plan: &DeployPlan, address: &str) -> Vec<String> {
+    let below = plan.workloads.iter().filter(|one| one.routes_above.contains(address));
+    below.map(|one| format!("wait:{}", one.change.service)).collect()
+}
+
+/// The routes that a workload keeps as they are for the sake of other members, and the steps that end this.
+fn handovers(plan: &DeployPlan, planned: &Planned) -> (Vec<String>, BTreeSet<String>) {
+    let MemberChange { service, name, .. } = &planned.change;
+    let (mut routes, mut steps) = (Vec::new(), BTreeSet::new());
+    for other in &plan.workloads {
+        for (address, _) in other.taken_routes.iter().filter(|(_, holder)| *holder == name) {
+            routes.push(address.clone());
+            steps.insert(format!("routes:{}", other.change.service));
+        }
+    }
+    for address in &planned.reguarded_routes {
+        let mut waits = waits_below(plan, address);
+        waits.retain(|id| *id != format!("wait:{service}"));
+        routes.extend((!waits.is_empty()).then(|| address.clone()));
+        steps.extend(waits);
+    }
+    (routes, steps)
 }
 
 /// The ids of the job's steps that a member waits for. A step that does not run passes on what it would wait for.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::BoxFuture;
 use palisade_contract::{Context, ReconcileContext, Reconciler, Result, Run, ShardBy};
-use palisade_plan::ingress::{Candidate, Route, Target};
+use palisade_plan::ingress::{Candidate, Handshake, Route, Target};
 use palisade_state::{Tx, View};
 use palisade_workloads::{
     routing::{RoutedInstance, RoutedWorkload, routed},
@@ -14,7 +14,7 @@ use palisade_workloads::{
 use crate::{
     owners,
     reach::{self, Routers},
-    records::{BACKENDS, BackendRow},
+    records::{BACKENDS, BY_WORKLOAD, BackendRow, ROUTES, RouteRow, scoped},
     versions,
 };
 
@@ -23,6 +23,8 @@ pub const KIND: &str = "ingress.backends";
 
 /// The most targets of one workload, and the most draining instances. This keeps a row within its size.
 pub const INSTANCES_MAX: usize = 1000;
+/// The handshakes that routers are asked for at once, for the same reason. Each may have a host name.
+const HANDSHAKES_MAX: usize = 300;
 /// How soon a workload that is to take over a route checks again whether an ingress node is still absent.
 const ABSENT_POLL_MS: u64 = 2000;
 
@@ -66,7 +68,29 @@ pub fn wake_incomplete(tx: &mut Tx) -> Result<()> {
     Ok(())
 }
 
+/// Updates a workload, and those that get the routes which it releases. If they followed in another transaction, a shorter
+/// path would serve a protected one in between.
 fn converge(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
+    let rows = tx.by_index(&ROUTES, BY_WORKLOAD, key)?;
+    update(cx, tx, key)?;
+    let mut heirs: BTreeMap<&String, Vec<&RouteRow>> = BTreeMap::new();
+    for (_, row) in &rows {
+        row.partners().for_each(|name| heirs.entry(name).or_default().push(row));
+    }
+    for (name, rows) in heirs {
+        let mut heir = None;
+        for row in rows {
+            if owners::pass_on(tx, row, name)? {
+                heir = Some(scoped(&row.tenant, name));
+            }
+        }
+        // This releases those that it does not want.
+        heir.map_or(Ok(()), |heir| update(cx, tx, &heir))?;
+    }
+    Ok(())
+}
+
+fn update(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     let (names, key) = (key.split_once('/').unwrap_or_default(), key.to_owned());
     let workload = routed(cx, tx.view(), names.0, names.1)?;
     let before = tx.get(&BACKENDS, &key)?;
@@ -77,27 +101,103 @@ fn converge(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     };
     let mut row =
         BackendRow { routed_ports: reach::routed_ports(&workload.spec), ..BackendRow::default() };
-    let routers = Routers::read(cx, tx.view())?;
     let mut listed = list(cx, tx.view(), &workload, &mut row)?;
-    add_candidates((&routers, &key), &workload, before.as_ref(), &mut listed, &mut row);
-    let has_absent = routers.absent(&key).is_some();
+    let routers = match &before {
+        Some(before) if is_quiet(&workload, &listed, before) => Routers::default(),
+        _ => Routers::read(cx, tx.view())?,
+    };
+    add_candidates((&routers, &key), before.as_ref(), &mut listed, &mut row);
+    if listed.iter().any(|one| !one.is_reached) {
+        let asked = |row: &BackendRow| {
+            Vec::from_iter(row.backend.candidates.keys().filter(|name| name.contains('@')).cloned())
+        };
+        let same = before.as_ref().filter(|before| asked(before) == asked(&row));
+        row.awaited_since_ms =
+            same.and_then(|one| one.awaited_since_ms).or(Some(tx.view().clock().now_ms));
+    }
+    let is_unproven = listed.iter().all(|one| !one.is_reached);
+    let has_absent = routers.absent().is_some();
     let is_ready = workload.is_healthy && listed.iter().all(|one| one.is_reached);
     let earlier = workload.routes.values().flatten();
-    let reserved = owners::reserve(tx, &workload.spec, earlier, is_ready && !has_absent)?;
+    let can_take =
+        |address: &str| is_ready && !has_absent && versions::all_have(&workload, address);
+    let mut reserved = owners::reserve(tx, &workload.spec, earlier, can_take)?;
     row.is_incomplete = !reserved.refusals.is_empty();
-    if reserved.is_waiting || listed.iter().any(|one| one.instance.is_successor) {
+    if reserved.is_waiting || workload.is_changing {
         row.backend.candidates.extend(routers.listeners());
     }
-    if reserved.is_waiting && is_ready {
+    if reserved.is_waiting && is_ready && has_absent {
         tx.enqueue_after(KIND, &key, ABSENT_POLL_MS)?;
     }
     // A workload that has passed on all its routes can be removed once its requests have ended.
     let idle = listed.iter().filter(|_| reserved.held.is_empty() && !reserved.is_waiting);
     let draining = workload.draining.iter().chain(idle.map(|one| &one.instance.id));
     row.backend.draining = draining.take(INSTANCES_MAX).map(ToString::to_string).collect();
-    add_targets(&workload, listed, &reserved.held, &mut row);
+    if is_unproven {
+        hold_back(tx, &workload, before.as_ref(), &mut reserved)?;
+    }
+    add_targets(&workload, listed, &reserved, &mut row);
+    if let Some(before) = before.as_ref().filter(|_| is_unproven) {
+        keep_protocols(before, &mut row);
+    }
+    if let Some(before) = &before {
+        crate::plain::keep(tx, &before.backend.routes, &mut row.backend.routes)?;
+    }
     if before.as_ref() != Some(&row) {
         tx.put(&BACKENDS, &key, &row)?;
+    }
+    Ok(())
+}
+
+/// Whether nothing depends on the routers: they have reached all instances, and no instance or route is to move.
+fn is_quiet(workload: &RoutedWorkload, listed: &[Listed], before: &BackendRow) -> bool {
+    let is_held = |route: Route| before.backend.routes.iter().any(|one| same_address(one, &route));
+    !workload.is_changing
+        && before
+            .reached
+            .as_ref()
+            .is_some_and(|all| listed.iter().all(|one| all.contains(&one.name)))
+        && workload.spec.routes.iter().map(to_route).all(is_held)
+}
+
+pub fn same_address(one: &Route, other: &Route) -> bool {
+    (&one.host, &one.path, one.tcp) == (&other.host, &other.path, other.tcp)
+}
+
+/// A handshake that is added to the route of running instances waits until one of them has completed it.
+fn keep_protocols(before: &BackendRow, row: &mut BackendRow) {
+    if row.backend.targets.is_empty() || row.backend.targets != before.backend.targets {
+        return;
+    }
+    for route in &mut row.backend.routes {
+        let is_same = |old: &&Route| same_address(old, route) && old.port == route.port;
+        if let Some(old) = before.backend.routes.iter().find(is_same)
+            && ((route.backend_tls && !old.backend_tls) || (route.http2 && !old.http2))
+        {
+            (route.backend_tls, route.http2) = (old.backend_tls, old.http2);
+        }
+    }
+}
+
+/// Leaves a new path to the workload that serves it through a shorter one. A protection applies at once.
+fn hold_back(
+    tx: &mut Tx,
+    workload: &RoutedWorkload,
+    before: Option<&BackendRow>,
+    reserved: &mut owners::Reserved,
+) -> Result<()> {
+    let known = before.iter().flat_map(|row| &row.backend.routes);
+    let mut kept = BTreeSet::from_iter(known.map(|route| format!("{}{}", route.host, route.path)));
+    let all = || workload.routes.values().flatten();
+    let urgent = all().filter(|one| one.is_guarded() || one.redirect.is_some() || one.maintenance);
+    kept.extend(urgent.map(RouteEntry::address).chain(reserved.inherited.iter().cloned()));
+    for entry in all().filter(|one| one.path() != "/" && !kept.contains(&one.address())) {
+        for (at, _) in entry.path().match_indices('/') {
+            let shorter = format!("{}{}", entry.host(), &entry.path()[..at.max(1)]);
+            if tx.get(&ROUTES, &shorter)?.is_some_and(|row| row.workload != workload.spec.name) {
+                reserved.held.remove(&entry.address());
+            }
+        }
     }
     Ok(())
 }
@@ -124,6 +224,9 @@ pub fn to_route(entry: &RouteEntry) -> Route {
 struct Listed<'a> {
     instance: &'a RoutedInstance,
     address: String,
+    /// What routers test, and its name.
+    candidate: Candidate,
+    name: String,
     /// Every connected router has reached it.
     is_reached: bool,
 }
@@ -147,40 +250,50 @@ fn list<'a>(
             Some(address) => address.to_string(),
             None => row.addresses.get(&instance.node).cloned().unwrap_or_default(),
         };
-        listed.push(Listed { instance, address, is_reached: false });
+        let candidate = candidate(workload, instance, &address);
+        let name = reach::name(&instance.run, &candidate);
+        listed.push(Listed { instance, address, candidate, name, is_reached: false });
     }
     Ok(listed)
+}
+
+fn candidate(workload: &RoutedWorkload, instance: &RoutedInstance, address: &str) -> Candidate {
+    let (mut candidate, mut handshakes) = (Candidate::default(), BTreeMap::new());
+    address.clone_into(&mut candidate.address);
+    let routes = workload.routes.get(&instance.version).into_iter().flatten();
+    for route in routes.filter(|route| !route.port.is_empty()) {
+        let port = instance.ports.get(&route.port).copied().unwrap_or(0);
+        candidate.ports.insert(port);
+        handshakes
+            .entry((port, route.backend_tls, route.http2))
+            .or_insert_with(|| Handshake::of(&to_route(route), port));
+    }
+    candidate.handshakes = handshakes.into_values().flatten().collect();
+    candidate
 }
 
 /// Notes which instances the routers have reached, and asks them about the others.
 fn add_candidates(
     (routers, key): (&Routers, &str),
-    workload: &RoutedWorkload,
     before: Option<&BackendRow>,
     listed: &mut [Listed],
     row: &mut BackendRow,
 ) {
-    let (reached, has_absent) =
-        (row.reached.insert(BTreeSet::new()), routers.absent(key).is_some());
-    for Listed { instance, address, is_reached } in listed {
-        let routes = workload.routes.get(&instance.version).into_iter().flatten();
-        let ports = routes.map(|route| &route.port).filter(|name| !name.is_empty());
-        let mut candidate = Candidate::default();
-        candidate.address.clone_from(address);
-        candidate.ports =
-            ports.map(|name| instance.ports.get(name).copied().unwrap_or(0)).collect();
-        let name = reach::name(&instance.run, &candidate);
+    let (reached, has_absent) = (row.reached.insert(BTreeSet::new()), routers.absent().is_some());
+    let mut handshakes = 0;
+    for Listed { instance, candidate, name, is_reached, .. } in listed {
         let was_reached = before.is_some_and(|before| match &before.reached {
-            Some(all) => all.contains(&name),
+            Some(all) => all.contains(name),
             None => !instance.is_successor,
         });
         *is_reached =
-            was_reached || candidate.ports.is_empty() || routers.awaited(key, &name).is_none();
+            was_reached || candidate.ports.is_empty() || routers.awaited(key, name).is_none();
         // An absent router tests a successor when it returns.
         if was_reached || (*is_reached && !(instance.is_successor && has_absent)) {
-            reached.insert(name);
-        } else {
-            row.backend.candidates.insert(name, candidate);
+            reached.insert(name.clone());
+        } else if handshakes < HANDSHAKES_MAX {
+            handshakes += candidate.handshakes.len();
+            row.backend.candidates.insert(name.clone(), candidate.clone());
         }
     }
 }
@@ -188,7 +301,7 @@ fn add_candidates(
 fn add_targets(
     workload: &RoutedWorkload,
     mut listed: Vec<Listed>,
-    held: &BTreeSet<String>,
+    reserved: &owners::Reserved,
     row: &mut BackendRow,
 ) {
     // A version gets no requests, and its routes do not apply, until it has been reached, unless no other has been.
@@ -204,7 +317,7 @@ fn add_targets(
     listed.retain(|one| weight(one) > 0);
     let mut serving = BTreeMap::new();
     listed.iter().for_each(|one| *serving.entry(one.instance.version).or_default() += 1);
-    let merged = versions::merge(workload, &serving, held);
+    let merged = versions::merge(workload, &serving, reserved);
     for one in listed {
         let mut target = Target::default();
         (target.instance, target.weight) = (one.instance.id.to_string(), weight(&one));

@@ -20,6 +20,13 @@ pub fn require_upgraded(view: &View) -> Result<()> {
     palisade_contract::upgrade::require_upgraded(view, "ingress")
 }
 
+/// Whether an address or network is IPv6 or loopback, from which no container on the cluster network connects.
+fn excludes_containers(proxy: &str) -> bool {
+    let (address, prefix) = proxy.split_once('/').unwrap_or((proxy, "32"));
+    address.contains(':')
+        || address.starts_with("127.") && prefix.parse().is_ok_and(|bits: u8| bits >= 8)
+}
+
 impl Routing for Hooks {
     fn admit(&self, cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
         require_upgraded(tx.view())?;
@@ -104,11 +111,15 @@ impl Routing for Hooks {
 
     fn listener(&self, view: &View, node: &Node) -> Result<Option<(String, [u16; 2])>> {
         let settings = members::settings_of(view, &SettingsRow::read(view)?, node)?;
+        // This opens the ingress to isolated containers. NAT decides which address they arrive from, so it stays closed
+        // while that could be a trusted proxy's.
+        let settings =
+            settings.filter(|one| one.trusted_proxies.iter().all(|it| excludes_containers(it)));
         Ok(settings.map(|one| (one.address, [one.http_port, one.https_port])))
     }
 
     fn active_nodes(&self, cx: &Context, view: &View) -> Result<Vec<Node>> {
-        Ok(members::active(cx, view)?.into_iter().map(|(node, _)| node).collect())
+        Ok(members::active(cx, view)?.into_iter().map(|(node, _)| Node::clone(&node)).collect())
     }
 
     fn is_drained(

@@ -126,12 +126,21 @@ pub fn write(tx: &mut Tx, old: Option<&RouteRow>, new: Option<&RouteRow>) -> Res
         None => tx.delete(&ROUTES, &row.route.address())?,
     }
     for one in old.into_iter().chain(new) {
-        let others = [&one.route.move_to, &one.successor, &one.predecessor];
-        for name in others.into_iter().filter(|name| !name.is_empty()) {
+        for name in one.partners() {
             tx.enqueue(backends::KIND, &scoped(&row.tenant, name))?;
         }
     }
     certificates::wake_for(tx, &row.route)
+}
+
+/// Gives a route to another workload of its tenant if it has been released, and returns whether it has.
+pub fn pass_on(tx: &mut Tx, old: &RouteRow, to: &str) -> Result<bool> {
+    if tx.get(&ROUTES, &old.route.address())?.is_some() {
+        return Ok(false);
+    }
+    let (workload, predecessor) = (to.to_owned(), old.workload.clone());
+    let new = RouteRow { workload, predecessor, successor: String::new(), ..old.clone() };
+    write(tx, None, Some(&new)).map(|()| true)
 }
 
 /// What a workload got of its routes.
@@ -139,6 +148,8 @@ pub fn write(tx: &mut Tx, old: Option<&RouteRow>, new: Option<&RouteRow>) -> Res
 pub struct Reserved {
     /// The addresses of those that it has.
     pub held: BTreeSet<String>,
+    /// Those of them that it has taken over.
+    pub inherited: BTreeSet<String>,
     pub refusals: Vec<Error>,
     /// It is to take one over.
     pub is_waiting: bool,
@@ -147,17 +158,17 @@ pub struct Reserved {
 /// Reserves the routes of a spec that is being applied. Its instances may still need those that it had before.
 pub fn admit(tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
     let before = tx.by_index(&ROUTES, BY_WORKLOAD, &scoped(&spec.tenant, &spec.name))?;
-    let reserved = reserve(tx, spec, before.iter().map(|(_, row)| &row.route), false)?;
+    let reserved = reserve(tx, spec, before.iter().map(|(_, row)| &row.route), |_| false)?;
     reserved.refusals.into_iter().next().map_or(Ok(()), Err)
 }
 
 /// Gives a workload those routes of its spec and of its `earlier` versions that it may have, and releases its others. It
-/// takes a route over only if it `is_ready`.
+/// takes a route over only if it `can_take` its address.
 pub fn reserve<'a>(
     tx: &mut Tx,
     spec: &WorkloadSpec,
     earlier: impl Iterator<Item = &'a RouteEntry>,
-    is_ready: bool,
+    can_take: impl Fn(&str) -> bool,
 ) -> Result<Reserved> {
     let mut wanted: BTreeMap<String, (RouteEntry, bool)> = BTreeMap::new();
     let newest = routing::with_ports(spec).into_iter().map(|route| (route, false));
@@ -183,7 +194,7 @@ pub fn reserve<'a>(
             }
             _ if is_leaving => continue,
             Claim::Moved => continue,
-            Claim::Awaited(old) if is_ready => {
+            Claim::Awaited(old) if can_take(&address) => {
                 new.predecessor.clone_from(&old.workload);
                 Some(old)
             }
@@ -204,6 +215,7 @@ pub fn reserve<'a>(
             }
         };
         write(tx, old.as_ref(), Some(&new))?;
+        reserved.inherited.extend((!new.predecessor.is_empty()).then(|| address.clone()));
         reserved.held.insert(address);
     }
     release(tx, &scoped(&spec.tenant, &spec.name), &reserved.held)?;

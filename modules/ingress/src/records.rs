@@ -12,6 +12,10 @@ pub const BY_WORKLOAD: &str = "workload";
 pub const BY_HOST: &str = "host";
 pub const BY_PARENT: &str = "parent";
 pub const BY_NODE: &str = "node";
+/// By the names of the secrets of basic auth, without their tenant.
+pub const BY_SECRET: &str = "secret";
+/// The routes that [have rules](RouteEntry::has_rules), under [`ONLY`].
+pub const WITH_RULES: &str = "rules";
 
 /// The key of a table that has one row.
 pub const ONLY: &str = "cluster";
@@ -32,14 +36,26 @@ pub const ROUTES: Table<String, RouteRow> = Table::new(
         Index { name: BY_WORKLOAD, keys: |row| vec![scoped(&row.tenant, &row.workload)] },
         Index { name: BY_HOST, keys: |row| vec![subject(&row.route)] },
         Index { name: BY_PARENT, keys: |row| Vec::from_iter(wildcard_of(&row.route.host())) },
+        Index {
+            name: WITH_RULES,
+            keys: |row| Vec::from_iter(row.route.has_rules().then(|| ONLY.to_owned())),
+        },
     ],
 );
 
 /// What ingress nodes get of each workload, by [`scoped`] name.
 pub const BACKENDS: Table<String, BackendRow> = Table::new(
     "ingress_backends",
-    &[Index { name: BY_NODE, keys: |row| row.addresses.keys().map(NodeId::key).collect() }],
+    &[
+        Index { name: BY_NODE, keys: |row| row.addresses.keys().map(NodeId::key).collect() },
+        Index { name: BY_SECRET, keys: |row| Vec::from_iter(secrets_of(&row.backend)) },
+    ],
 );
+
+pub fn secrets_of(backend: &Backend) -> BTreeSet<String> {
+    let all = backend.routes.iter().filter_map(|route| route.rules.basic_auth.as_ref());
+    all.map(|auth| auth.secret.clone()).collect()
+}
 
 /// By the name that they are served for.
 pub const CERTIFICATES: Table<String, CertificateRow> = Table::new("ingress_certificates", &[]);
@@ -212,6 +228,14 @@ pub struct RouteRow {
     pub predecessor: String,
 }
 
+impl RouteRow {
+    /// The other workloads that may want it.
+    pub fn partners(&self) -> impl Iterator<Item = &String> {
+        let all = [&self.route.move_to, &self.successor, &self.predecessor];
+        all.into_iter().filter(|name| !name.is_empty())
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendRow {
     pub backend: Backend,
@@ -223,9 +247,12 @@ pub struct BackendRow {
     /// The names of the candidates that all routers have reached. Absent in a row of 0.3.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reached: Option<BTreeSet<String>>,
-    /// The ports of the newest spec's routes when it was written.
+    /// The ports and protocols of the newest spec's routes when it was written.
     #[serde(default, rename = "routedPorts", skip_serializing_if = "BTreeSet::is_empty")]
     pub routed_ports: BTreeSet<String>,
+    /// Logical milliseconds since which connected routers have been asked about the same candidates.
+    #[serde(default, rename = "awaitedSinceMs", skip_serializing_if = "Option::is_none")]
+    pub awaited_since_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,7 +14,7 @@ use palisade_workloads::spec::{RouteEntry, WorkloadSpec};
 
 use crate::{
     members,
-    records::{BACKENDS, ROUTES, get, scoped},
+    records::{BACKENDS, BY_SECRET, ONLY, ROUTES, WITH_RULES, get, scoped, secrets_of},
 };
 
 /// The secrets module's table. Its keys are `<tenant>/<name>`.
@@ -82,11 +82,6 @@ fn passwords(
     Ok((passwords, problem))
 }
 
-fn secrets_of(backend: &Backend) -> BTreeSet<String> {
-    let all = backend.routes.iter().filter_map(|route| route.rules.basic_auth.as_ref());
-    all.map(|auth| auth.secret.clone()).collect()
-}
-
 /// Gives a backend the passwords of its routes, and returns their size in bytes.
 pub fn add_passwords(cx: &Context, view: &View, key: &str, backend: &mut Backend) -> Result<usize> {
     let (tenant, _) = key.split_once('/').unwrap_or_default();
@@ -104,12 +99,13 @@ pub fn with_changed_secret(view: &View, changes: &[Arc<ChangeSet>]) -> Result<Ve
     let changed = keys.filter_map(|key| str::from_utf8(key).ok()?.split_once('/'));
     let changed = BTreeSet::from_iter(changed.filter(|(_, name)| !is_kept(name)));
     let mut found = Vec::new();
-    for tenant in BTreeSet::from_iter(changed.iter().map(|(tenant, _)| *tenant)) {
-        for (key, _) in view.rows(BACKENDS.name(), scoped(tenant, "").as_bytes(), None) {
-            let key = String::from_utf8_lossy(key).into_owned();
-            let names = secrets_of(&get(&BACKENDS, view, &key)?.unwrap_or_default().backend);
-            let is_changed = names.iter().any(|name| changed.contains(&(tenant, name.as_str())));
-            found.extend(is_changed.then_some(key));
+    for (tenant, name) in changed {
+        let prefix = scoped(tenant, "");
+        for row in BACKENDS.by_index_behind(view, BY_SECRET, name, &prefix) {
+            match row?.0 {
+                key if key.starts_with(&prefix) => found.push(key),
+                _ => break,
+            }
         }
     }
     Ok(found)
@@ -148,7 +144,7 @@ pub fn node_problem(view: &View, node: &Node) -> Result<Option<String>> {
     if node.supports(Capability::RouteRules) {
         return Ok(None);
     }
-    let found = ROUTES.all(view)?.into_iter().find(|(_, row)| row.value.route.has_rules());
+    let found = ROUTES.by_index_behind(view, WITH_RULES, ONLY, "").next().transpose()?;
     Ok(found.map(|(address, _)| {
         format!("its agent is too old for the settings of routes such as {address}; upgrade it")
     }))

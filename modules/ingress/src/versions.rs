@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_plan::ingress::Route;
 use palisade_workloads::{routing::RoutedWorkload, spec::RouteEntry};
 
-use crate::backends::to_route;
+use crate::{backends::to_route, owners::Reserved};
 
 /// The name of a port in each of some versions.
 type Names<'a> = BTreeMap<u64, &'a str>;
@@ -41,11 +41,21 @@ fn settings(workload: &RoutedWorkload, entry: &RouteEntry) -> Route {
     route
 }
 
+/// Whether the version of every target has a route at this address.
+pub fn all_have(workload: &RoutedWorkload, address: &str) -> bool {
+    let versions = BTreeSet::from_iter(workload.targets.iter().map(|one| one.version));
+    versions.iter().all(|one| workload.routes.get(one).is_some_and(|all| has(all, address)))
+}
+
+fn has(routes: &[RouteEntry], address: &str) -> bool {
+    routes.iter().any(|route| route.address() == address)
+}
+
 /// The routes at the `held` addresses. `serving` has the number of targets of each version that has any.
 pub fn merge<'a>(
     workload: &'a RoutedWorkload,
     serving: &BTreeMap<u64, usize>,
-    held: &BTreeSet<String>,
+    Reserved { held, inherited, .. }: &Reserved,
 ) -> Merged<'a> {
     let mut versions = Vec::from_iter(&workload.routes);
     // Without targets all routes stay, so that their requests get 503 and do not go to a shorter path.
@@ -76,6 +86,15 @@ pub fn merge<'a>(
         };
         merged.ports.insert(route.port.clone(), names);
         merged.routes.push(route);
+    }
+    // A protected route that was taken over stays even if no version that serves has it. No target has its port.
+    for entry in workload.spec.routes.iter().filter(|entry| entry.is_guarded()) {
+        let address = entry.address();
+        if inherited.contains(&address) && !versions.iter().any(|(_, all)| has(all, &address)) {
+            let mut route = to_route(entry);
+            route.port = "@none".to_owned();
+            merged.routes.push(route);
+        }
     }
     merged
 }

@@ -214,6 +214,10 @@ impl Builder<'_> {
             return Ok(());
         }
         for (node, Member { policy, .. }) in self.members(INGRESS)?.iter() {
+            // It could take them for a trusted proxy.
+            if policy.ports.is_empty() {
+                continue;
+            }
             let (hosts, listen) = (&mut self.plan.ingress_hosts, &policy.listen);
             if listen.is_empty() || listen.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
                 hosts.extend(get(&NODES, self.view, node)?.map(|row| row.host));

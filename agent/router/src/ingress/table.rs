@@ -37,7 +37,7 @@ pub(super) struct Route {
 }
 
 /// The settings that requests use.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Options {
     pub(super) https_port: u16,
     pub(super) access_log: bool,
@@ -70,6 +70,15 @@ impl Options {
 
     pub(super) fn trusts(&self, address: IpAddr) -> bool {
         self.trusted.iter().any(|network| network.contains(&address))
+    }
+
+    /// Whether an address is private and not listed by itself, so that a trusted range may cover it by accident.
+    pub(super) fn may_be_workload(&self, address: IpAddr) -> bool {
+        let is_private = match address {
+            IpAddr::V4(it) => it.is_private() || matches!(it.octets(), [100, 64..128, ..]),
+            IpAddr::V6(it) => it.is_unique_local(),
+        };
+        is_private && !self.trusted.contains(&address.into())
     }
 }
 

@@ -111,3 +111,52 @@ fn an_open_router_does_not_displace_a_protected_one() {
     assert_eq!(with(&[below, "routers.r.priority=999"]), with(&[]));
     assert_eq!(with(&[below])[1], yaml("{host: a.test, path: /x, port: image}"));
 }
+
+#[test]
+fn a_router_that_cannot_be_converted_neither_opens_nor_removes_a_route() {
+    let up = |services: &Value, url: &str, owner: &str| {
+        let (file, mut options) = (json!({"services": services}).to_string(), on_network());
+        options.served.insert(url.to_owned(), owner.to_owned());
+        app_of(&["compose.yaml"], &[("compose.yaml", &file)], &options)
+    };
+    let behind = |setting: &str| {
+        let command = [format!("--entrypoints.websecure.http.{setting}")];
+        json!({"a": service(&[RULE]), "t": {"image": "traefik", "command": command}})
+    };
+    for mut services in [
+        behind("middlewares=secure-headers@file"),
+        behind("tls.options=mtls@file"),
+        json!({"a": service(&[RULE, "routers.r.tls.options=mtls@file"])}),
+        json!({"a": service(&[RULE, "routers.x.rule=PathPrefix(`/x`)", "routers.x.middlewares=m"])}),
+    ] {
+        assert_eq!(routes_among(&services).0, Value::Null, "{services}");
+        for (url, owner) in [("https://a.test/", "a"), ("https://a.test:8443/", "renamed")] {
+            let refusal = up(&services, url, owner).unwrap_err();
+            assert!(refusal.contains(url) && refusal.contains("x-palisade.routes"), "{refusal}");
+        }
+        up(&services, "https://b.test/", "removed").unwrap();
+        for own in [json!([]), json!([{"host": "a.test", "port": 80}])] {
+            services["a"]["x-palisade"] = json!({"routes": own});
+            up(&services, "https://a.test/", "a").unwrap();
+        }
+    }
+    up(&json!({"a": service(&[])}), "https://a.test/", "a").unwrap();
+}
+
+#[test]
+fn a_note_says_that_a_protected_prefix_covers_only_whole_segments() {
+    let rule = "routers.x.rule=Host(`a.test`) && PathPrefix(`/admin`)";
+    let a = service(&[rule, "routers.x.middlewares=lan", LAN]);
+    let (_, app) = routes_among(&json!({"a": a, "b": service(&[RULE])}));
+    assert!(lines(&app.notes).contains("a.test/admin-x is not"));
+}
+
+#[test]
+fn what_traefik_hides_gets_no_route_and_a_prefix_that_stays_gets_a_note() {
+    let below = "routers.x.rule=Host(`a.test`) && PathPrefix(`/api/v1`)";
+    assert_eq!(routes(&[RULE, below, "routers.x.service=noop@internal"]), Value::Null);
+    let labels = [format!("traefik.http.{RULE}"), "traefik.enable=False".to_owned()];
+    assert_eq!(routes_among(&json!({"a": {"image": "app", "labels": labels}})).0, Value::Null);
+    let a = service(&[below, "routers.x.middlewares=m", "middlewares.m.stripprefix.prefixes=/api"]);
+    assert!(lines(&routes_among(&json!({"a": a})).1.notes).contains("keep their prefix /api"));
+}

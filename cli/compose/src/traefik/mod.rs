@@ -7,6 +7,7 @@ mod middlewares;
 mod redirect;
 mod router;
 mod rule;
+mod served;
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use serde_json::{Value, json};
 
 use self::router::{Converted, Router};
 use crate::{
-    ports,
+    Options, ports,
     service::{Context, Service},
 };
 
@@ -33,14 +34,20 @@ struct Project {
     labels: Vec<Labels>,
     /// Entry points with their middlewares, from Traefik's own arguments and variables.
     entry_points: Vec<(String, String)>,
+    /// Entry points with their TLS options.
+    tls_options: Vec<(String, String)>,
 }
 
-pub(crate) fn add_routes(context: &Context, services: &mut [Service]) {
+pub(crate) fn add_routes(context: &Context, options: &Options, services: &mut [Service]) {
     let is_traefik = |service: &&Service| ports::program(service.image()) == "traefik";
+    let setting = |key: &str| {
+        Vec::from_iter(services.iter().filter(is_traefik).flat_map(|it| entry_points(it, key)))
+    };
     let project = Project {
         app: context.app_name(),
         labels: services.iter().map(labels).collect(),
-        entry_points: services.iter().filter(is_traefik).flat_map(entry_points).collect(),
+        entry_points: setting(".http.middlewares"),
+        tls_options: setting(".http.tls.options"),
     };
     let mut all = Vec::new();
     for (at, service) in services.iter().enumerate() {
@@ -63,15 +70,16 @@ pub(crate) fn add_routes(context: &Context, services: &mut [Service]) {
     for (at, service) in services.iter_mut().enumerate() {
         add_to(service, at, &all);
     }
+    served::check(&options.served, &all, services);
     let has_routes = all.iter().any(|router| !router.routes.is_empty());
     for service in services.iter().filter(|service| has_routes && is_traefik(service)) {
-        service.node.warn(match project.entry_points.is_empty() {
+        service.node.warn(match project.entry_points.is_empty() && project.tls_options.is_empty() {
             true => {
                 "is not needed, because the ingress serves the routes of its labels; remove it to free \
                  ports 80 and 443"
             }
             false => {
-                "is not needed once the middlewares of its entry points are in each router's labels; \
+                "is not needed once the settings of its entry points are in each router's labels; \
                  add them there, and then remove it to free ports 80 and 443"
             }
         });
@@ -85,9 +93,14 @@ fn routers(project: &Project, at: usize, service: &Service) -> Vec<Converted> {
     let mut all = Vec::from_iter(names.take(ROUTES_MAX + 1).map(convert));
     // The routes of `x-palisade` are the way to correct these.
     let has_own = service.node.child(crate::extension::KEY).has("routes");
-    if has_own || labels.get("traefik.enable").is_some_and(|value| value == "false") {
+    if has_own
+        || labels
+            .get("traefik.enable")
+            .is_some_and(|value| ["false", "f", "0"].contains(&&*value.to_ascii_lowercase()))
+    {
         for router in &mut all {
             (router.routes, router.notes, router.has_failed) = (vec![], vec![], true);
+            router.why = None;
         }
     } else if all.len() > ROUTES_MAX {
         node.refuse(format!("has more than {ROUTES_MAX} routers of Traefik; remove some"));
@@ -148,9 +161,9 @@ fn exposed(router: &Converted, all: &[Converted]) -> Option<String> {
     let lost = all.iter().filter(|other| other.has_failed && other.may_restrict);
     let lost = Vec::from_iter(lost.filter(|other| router.is_plain || !other.is_plain));
     let covers = |other: &Converted, host: &str| {
-        other.rule.split(['`', '"']).any(|word| word == host)
+        other.names(host)
             // The ingress cannot tell which hosts such a rule matches.
-            || other.service == router.service && rule_is_open_ended(&other.rule)
+            || other.service == router.service && rule_is_open_ended(&other.rule.to_ascii_lowercase())
     };
     let mut hosts = router.routes.iter().map(|route| text(route, "host"));
     hosts.find(|host| lost.iter().any(|other| covers(other, host))).map(str::to_owned)
@@ -197,8 +210,7 @@ fn add_to(service: &mut Service, at: usize, all: &[Converted]) {
         }
     }
     for (address, route) in &routes {
-        let is_above = |other: &String| address.starts_with(&format!("{other}/"));
-        if is_guarded(route) && routes.iter().any(|(key, it)| is_above(key) && !is_guarded(it)) {
+        if is_guarded(route) && route.get("path").is_some() {
             node.warn(format!(
                 "{address} and the paths below it are protected, but unlike in Traefik, {address}-x is not"
             ));
@@ -220,7 +232,8 @@ fn labels(service: &Service) -> Labels {
     service.traefik.iter().map(label).collect()
 }
 
-fn entry_points(traefik: &Service) -> Vec<(String, String)> {
+/// The entry points that have a setting, with its value.
+fn entry_points(traefik: &Service, wanted: &str) -> Vec<(String, String)> {
     let task = &traefik.spec["task"];
     let words = ["command", "args"].into_iter().filter_map(|key| task[key].as_array()).flatten();
     let words = words.filter_map(Value::as_str).flat_map(|word| word.splitn(2, '='));
@@ -231,7 +244,7 @@ fn entry_points(traefik: &Service) -> Vec<(String, String)> {
     });
     let setting = |(key, value): (String, &str)| {
         let key = key.trim_start_matches('-').to_ascii_lowercase();
-        let (name, _) = key.strip_prefix("entrypoints.")?.split_once(".http.middlewares")?;
+        let (name, _) = key.strip_prefix("entrypoints.")?.split_once(wanted)?;
         Some((name.to_owned(), value.to_owned()))
     };
     flags.chain(variables).filter_map(setting).collect()

@@ -17,9 +17,8 @@ pub(super) struct Router<'a> {
 
 #[derive(Default)]
 pub(super) struct Converted {
-    name: String,
+    pub name: String,
     pub service: usize,
-    /// In lower case.
     pub rule: String,
     pub priority: i64,
     /// It serves only HTTP without TLS.
@@ -27,6 +26,8 @@ pub(super) struct Converted {
     /// It has a middleware that restricts access, or that cannot be converted.
     pub may_restrict: bool,
     pub has_failed: bool,
+    /// Why it has failed, unless it needs no route.
+    pub why: Option<String>,
     /// Their `port` is still a number, or null for the default. A redirect has none.
     pub routes: Vec<Value>,
     /// The host and port that its `forwardauth` asks.
@@ -41,6 +42,12 @@ impl Converted {
         let note =
             format!("Traefik's router {name} gets no route: {why}; add one in `x-palisade.routes`");
         (self.routes, self.notes, self.has_failed) = (vec![], vec![note], true);
+        self.why = Some(why);
+    }
+
+    /// Whether its rule mentions a host.
+    pub fn names(&self, host: &str) -> bool {
+        self.rule.split(['`', '"']).any(|word| word.eq_ignore_ascii_case(host))
     }
 }
 
@@ -64,7 +71,7 @@ impl<'a> Router<'a> {
         let mut converted = Converted {
             name: self.name.to_owned(),
             service: self.service,
-            rule: rule.to_ascii_lowercase(),
+            rule: rule.to_owned(),
             priority: priority.unwrap_or(rule.len() as i64),
             is_plain: below(self.labels(), &self.key("tls")).all(|(_, value)| value == "false")
                 && !entry_points.is_empty()
@@ -82,11 +89,20 @@ impl<'a> Router<'a> {
         let is_used = |name: &str| {
             entry_points.is_empty() || entry_points.iter().any(|one| one.eq_ignore_ascii_case(name))
         };
+        let options = self.project.tls_options.iter().filter(|(name, _)| is_used(name));
+        let mut options = options.map(|(_, it)| it.as_str()).chain([self.get("tls.options")]);
+        if let Some(name) = options.find(|it| !matches!(*it, "" | "default" | "default@file")) {
+            return Err(format!("its TLS options {name} may require a client certificate"));
+        }
         let inherited = self.project.entry_points.iter().filter(|(name, _)| is_used(name));
         let mut names = Vec::from_iter(inherited.flat_map(|(_, names)| names.split(',')));
         names.extend(list(self.labels(), &self.key("middlewares")));
         let middlewares = Middlewares::of(self.project, &names)?;
         converted.may_restrict = is_guarded(&middlewares.settings);
+        // Without a redirect, this service blocks what the router matches.
+        converted.may_restrict |= bare(self.get("service")) == "noop@internal"
+            && middlewares.redirects.is_empty()
+            && !(middlewares.needs_https && converted.is_plain);
         let matches = rule::parse(self.get("rule"));
         let matches = matches.ok_or("its rule must be Host, with or without PathPrefix")?;
         let is_public = |name: &&str| ["web", "http", "secure"].iter().any(|it| name.contains(it));
@@ -103,13 +119,8 @@ impl<'a> Router<'a> {
             self.add(converted, &middlewares, place)?;
         }
         let Middlewares { auth, secret, notes, .. } = middlewares;
-        (converted.auth, converted.secret, converted.notes) = (auth, secret, notes);
-        if !matches!(self.get("tls.options"), "" | "default") {
-            converted.notes.push(format!(
-                "the TLS options of Traefik's router {} have no effect: its route needs no client certificate",
-                self.name
-            ));
-        }
+        (converted.auth, converted.secret) = (auth, secret);
+        converted.notes.extend(notes);
         Ok(())
     }
 
@@ -148,6 +159,14 @@ impl<'a> Router<'a> {
         }
         if middlewares.stripped.contains(path) {
             route["stripPath"] = json!(true);
+        } else if let Some(prefix) = middlewares
+            .stripped
+            .iter()
+            .find(|it| it.starts_with(path) || path.starts_with(it.as_str()))
+        {
+            converted.notes.push(format!(
+                "requests to {host}{path} keep their prefix {prefix}: a route can strip only its whole path"
+            ));
         }
         self.set_backend(&mut route)?;
         converted.routes.push(route);

@@ -67,6 +67,10 @@ impl ProjectFlags {
         if !files.compose.is_empty() {
             options.name = Some(target.name.clone());
             options.has_network = has_network(&defaults, &current);
+            let served = |one: &Value| {
+                Some((text(one, "/url")?.to_owned(), text(one, "/service")?.to_owned()))
+            };
+            options.served = super::items(&current, "urls").iter().filter_map(served).collect();
             let mut app = compose::project(&files.compose, &options)?;
             super::upgrade::check(
                 client,

@@ -1,6 +1,6 @@
 //! Moves routes between the workloads of an app. The one that has a route serves it until the ingress reaches the other.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::Result;
 use palisade_jobs::{Outcome, Step};
@@ -9,7 +9,7 @@ use palisade_workloads::{
     Phase,
     apps::{self, Current, Trouble},
     routing::{Routing, with_ports},
-    spec::WorkloadSpec,
+    spec::{RouteEntry, WorkloadSpec},
 };
 use serde::{Deserialize, Serialize};
 
@@ -31,23 +31,42 @@ fn holds(step: &Step<'_>, tx: &mut Tx, spec: &WorkloadSpec, address: &str) -> Re
     routing.map_or(Ok(false), |routing| routing.holds(tx, spec, address))
 }
 
-/// Changes a spec so that applying it moves no route yet.
+/// Changes a spec so that applying it moves no route yet. A protected route stays in it if another of its routes could
+/// serve that path: the ingress moves it once the workload is reached, or its holder is gone.
 pub(super) fn leave_in_place(
     step: &Step<'_>,
     tx: &mut Tx,
-    input: &Applying,
+    (app, input): (&str, &Applying),
     current: Option<&Current>,
     spec: &mut WorkloadSpec,
 ) -> Result<()> {
-    for address in input.taken_routes.keys() {
+    let mut awaited = BTreeMap::new();
+    for (address, holder) in &input.taken_routes {
         if !holds(step, tx, spec, address)? {
-            spec.routes.retain(|route| route.address() != *address);
+            awaited.insert(address.clone(), holder);
         }
     }
-    keep_given(step, tx, input, current, spec)
+    keep_given(step, tx, input, current, spec)?;
+    let own =
+        spec.routes.iter().filter(|one| one.tcp.is_none() && !awaited.contains_key(&one.address()));
+    let hosts = BTreeSet::from_iter(own.map(RouteEntry::host));
+    for route in spec.routes.iter().filter(|route| route.is_guarded()) {
+        if hosts.iter().any(|host| *host == route.host() || host.starts_with('*'))
+            && let Some(name) = awaited.remove(&route.address())
+        {
+            // A holder that has just been removed may still have the route.
+            claim_workload(tx, step.tenant, app, name)?;
+            let mut holder = spec.clone();
+            holder.name.clone_from(name);
+            step.cx.service::<dyn Routing>()?.offer(tx, &holder, &route.address(), &spec.name)?;
+        }
+    }
+    spec.routes.retain(|route| !awaited.contains_key(&route.address()));
+    Ok(())
 }
 
-/// Adds the routes that other members have yet to take over, if the spec still has their ports.
+/// Adds the routes that other members have yet to take over, if the spec still has their ports. One that it lists
+/// keeps its present protection.
 fn keep_given(
     step: &Step<'_>,
     tx: &mut Tx,
@@ -58,13 +77,17 @@ fn keep_given(
     for route in current.map(|one| with_ports(&one.spec)).unwrap_or_default() {
         let has_port = route.port.is_empty() || spec.ports.iter().any(|one| one.name == route.port);
         let address = route.address();
-        let is_listed = spec.routes.iter().any(|one| one.address() == address);
-        if input.given_routes.contains(&address)
-            && has_port
-            && !is_listed
-            && holds(step, tx, spec, &address)?
-        {
-            spec.routes.push(route);
+        if !input.given_routes.contains(&address) || !holds(step, tx, spec, &address)? {
+            continue;
+        }
+        match spec.routes.iter_mut().find(|one| one.address() == address) {
+            Some(new) => {
+                new.allow = route.allow.or(new.allow.take());
+                new.basic_auth = route.basic_auth.or(new.basic_auth.take());
+                new.forward_auth = route.forward_auth.or(new.forward_auth.take());
+            }
+            None if has_port => spec.routes.push(route),
+            None => {}
         }
     }
     Ok(())

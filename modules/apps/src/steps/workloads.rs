@@ -30,7 +30,7 @@ pub struct Applying {
     /// See [`crate::admit::Planned`], also for the next.
     pub displaced: Vec<String>,
     pub taken_routes: BTreeMap<String, String>,
-    /// The addresses of its routes that other members take over.
+    /// The addresses of its routes that other members take over, whole or in part.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub given_routes: Vec<String>,
 }
@@ -60,7 +60,13 @@ pub fn apply(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         step.poll_within(GONE_POLL_MS);
         return Ok(Outcome::Waiting);
     }
-    super::routes::leave_in_place(step, tx, &input, current.as_ref(), &mut item.spec.spec)?;
+    super::routes::leave_in_place(
+        step,
+        tx,
+        (&running.app.name, &input),
+        current.as_ref(),
+        &mut item.spec.spec,
+    )?;
     let change = store(step, tx, &running, &mut item, current.as_ref())?;
     if let Some(current) = &current
         && item.spec.revive(step.cx, tx, current)?

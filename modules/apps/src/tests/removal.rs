@@ -54,6 +54,64 @@ fn a_renamed_service_takes_over_its_route_once_it_is_healthy() {
 }
 
 #[test]
+fn a_replacement_never_has_its_open_route_without_its_protected_one() {
+    let admin = json!({"host": "a.test", "path": "/admin", "allow": ["192.0.2.1"]});
+    let volume = json!([{"volume": "data", "shared": true, "path": "data"}]);
+    for (mounts, holder) in [(volume, "shop-new"), (json!([]), "shop-old")] {
+        let world = World::new();
+        let up = |name: &str, program: &str, routes: &Value| {
+            let more =
+                json!({"ports": [{"name": "http"}], "task": {"mounts": mounts}, "routes": routes});
+            world.up(json!({"app": "shop", "workloads": [spec(name, program, &more)]}))["job"]
+                .clone()
+        };
+        let holders = || lines(&world.call("routes.list", json!({})), &["/workload"]);
+        let both = json!([{"host": "a.test"}, admin]);
+        up("old", "v1", &json!([admin]));
+        let job = up("new", "sick", &both);
+        world.pass(3);
+        let stored = world.call("workloads.get", json!({"workload": "shop-new"}));
+        assert_eq!(stored["spec"]["routes"][1]["allow"], admin["allow"]);
+        assert_eq!(holders(), ["shop-new", holder]);
+        world.run("jobs.cancel", json!({ "job": job }));
+        up("new", "v2", &both);
+        world.pass(3);
+        assert_eq!(holders(), ["shop-new", "shop-new"]);
+        assert_eq!(world.state(), "running");
+    }
+}
+
+#[test]
+fn a_route_neither_opens_nor_moves_before_the_paths_below_it_are_served() {
+    let routed = |name: &str, program: &str, path: &str, is_guarded: bool| {
+        let mut route = json!({"host": "a.test", "path": path});
+        if is_guarded {
+            route["allow"] = json!(["192.0.2.1"]);
+        }
+        spec(name, program, &json!({"ports": [{"name": "http"}], "routes": [route]}))
+    };
+    for (root, below) in [("web", "admin"), ("front", "web")] {
+        let world = World::new();
+        world.up(json!({"app": "shop", "workloads": [routed("web", "v1", "/", true)]}));
+        let up = |program: &str| {
+            let workloads =
+                [routed(root, "v1", "/", false), routed(below, program, "/admin", true)];
+            let after = json!({below: {root: "healthy"}});
+            let job = world.up(json!({"app": "shop", "workloads": workloads, "after": after}));
+            world.pass(3);
+            let stored = world.call("workloads.get", json!({"workload": format!("shop-{root}")}));
+            let route = &stored["spec"]["routes"][0];
+            (job["job"].clone(), route.is_object() && route["allow"].is_null())
+        };
+        let (job, is_open) = up("sick");
+        assert!(!is_open, "{root}");
+        world.run("jobs.cancel", json!({ "job": job }));
+        assert!(up("v2").1, "{root}");
+        assert_eq!(world.state(), "running");
+    }
+}
+
+#[test]
 fn a_service_that_stays_keeps_its_route_until_another_can_serve_it() {
     let bare = json!({"ports": [{"name": "http"}]});
     let route = json!({"ports": [{"name": "http"}], "routes": [{"host": "shop.example.com"}]});

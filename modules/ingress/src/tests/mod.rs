@@ -4,12 +4,14 @@ mod acme;
 mod certificates;
 mod dns;
 mod draining;
+mod handover;
 mod ports;
 mod rollouts;
 mod routes;
 mod rules;
 mod scripted_ca;
 mod shares;
+mod staying_up;
 
 use std::{cell::RefCell, collections::BTreeSet, sync::Arc};
 
@@ -39,6 +41,7 @@ struct World {
     /// Ingress nodes whose requests do not end.
     busy: RefCell<BTreeSet<&'static str>>,
     /// Ingress nodes that cannot connect to any candidate. With `listeners`, none can connect to a disconnected node.
+    /// With `handshakes`, those fail. With `silent`, none reports on candidates.
     blocked: RefCell<BTreeSet<&'static str>>,
 }
 

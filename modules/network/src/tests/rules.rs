@@ -218,6 +218,13 @@ fn an_isolated_tenant_may_connect_where_the_ingress_listens() {
             json!({"listen": "192.0.2.9", "httpPort": 81}),
             json!([["192.0.2.9"], [81, 443]]),
         ),
+        ("enable", json!({"trustedProxies": ["10.0.0.0/8"]}), json!([[], []])),
+        ("enable", json!({"trustedProxies": ["127.0.0.1", "192.0.2.0/24"]}), json!([[], []])),
+        (
+            "enable",
+            json!({"trustedProxies": ["127.0.0.1", "::1"]}),
+            json!([["192.0.2.9"], [81, 443]]),
+        ),
         ("disable", json!({}), json!([[], []])),
     ] {
         world.call(&format!("ingress.{method}"), input).unwrap();

@@ -120,6 +120,15 @@ fn remove_aliases(headers: &mut HeaderMap, matches: impl Fn(&str) -> bool) {
 fn address(headers: &HeaderMap, client: &Client, options: &Options) -> Option<IpAddr> {
     let origin = headers::origin(headers, client.peer, options);
     let mut hops = headers::items(headers, &headers::FORWARDED_FOR);
+    // A workload that calls through the load balancer appears as a hop, and must not name a client.
+    let nearest =
+        headers::items(headers, &headers::FORWARDED_FOR).rev().map_while(headers::address);
+    let mut between = nearest.map(|hop| hop.to_canonical()).take_while(|hop| options.trusts(*hop));
+    if options.trusts(client.peer)
+        && between.any(|hop| hop != origin && options.may_be_workload(hop))
+    {
+        return None;
+    }
     (!options.trusts(origin) || hops.all(|hop| headers::address(hop).is_some())).then_some(origin)
 }
 

@@ -117,8 +117,14 @@ async fn an_allow_list_believes_only_trusted_proxies() {
     assert_eq!(get(&proxy, "/", "x-forwarded-for: 192.0.2.1").await.status, 403);
     assert_eq!(proxy.get("plain.test", "/local").await.status, 200);
     assert_eq!(rest(&mut proxy.open(TCP, "GET / HTTP/1.0\r\n\r\n").await).await, "");
-    proxy.configure(|settings| settings.trusted_proxies = vec!["127.0.0.0/8".into()]);
+    proxy.configure(|settings| {
+        settings.trusted_proxies =
+            ["127.0.0.0/8", "10.0.0.0/8", "10.0.0.9"].map(String::from).into()
+    });
     for (path, hops, status) in [
+        ("/", "192.0.2.1, 10.0.0.5", 403),
+        ("/", "192.0.2.1, 10.0.0.9", 200),
+        ("/", "10.0.0.5, 192.0.2.1", 200),
         ("/", "192.0.2.1", 200),
         ("/", "2001:db8::1", 200),
         ("/", "192.0.2.1, 198.51.100.1", 403),

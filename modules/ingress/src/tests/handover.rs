@@ -1,0 +1,78 @@
+//! A protected route that moves to a workload which already serves the rest of its host.
+
+use palisade_testing::worker;
+
+use super::{draining::version, *};
+use crate::backends::{Backends, KIND};
+
+/// `shop` offers `/admin` to `store`, whose version 1 serves `/`. Its version 2 has both, and is a canary.
+fn moving(is_reachable: bool) -> World {
+    let world = World::with_ingress(json!({"localCa": true}));
+    let (root, admin) = (
+        json!({"host": "a.test"}),
+        json!({"host": "a.test", "path": "/admin", "allow": ["192.0.2.1"]}),
+    );
+    let mut offered = admin.clone();
+    offered["moveTo"] = json!("store");
+    world.apply("shop", &json!({"routes": [offered]})).unwrap();
+    world.apply("store", &version(1, &json!({}))).unwrap();
+    world.blocked.borrow_mut().extend((!is_reachable).then_some("edge-2"));
+    let more = json!({"routes": [root, admin], "update": {"canary": 1, "minHealthy": "0s"}});
+    world.apply("store", &version(2, &more)).unwrap();
+    world.advance(3000);
+    world
+}
+
+/// The backends that protect `/admin`, with the number of its targets.
+fn guards(world: &World) -> Vec<String> {
+    let mut all = Vec::new();
+    for (key, backend) in world.table().backends {
+        for route in backend.routes.iter().filter(|route| route.rules.allow.is_some()) {
+            let targets = backend.targets.iter().filter(|one| one.ports.contains_key(&route.port));
+            all.push(format!("{key} {}", targets.count()));
+        }
+    }
+    all
+}
+
+#[test]
+fn a_route_moves_only_once_all_instances_have_it_in_their_version() {
+    assert_eq!(guards(&moving(false)), ["/shop 1"]);
+    let world = moving(true);
+    assert_eq!(guards(&world), ["/shop 1"]);
+    world.call("workloads.promote", json!({"workload": "store"})).unwrap();
+    world.advance(3000);
+    assert_eq!(guards(&world), ["/store 1"]);
+}
+
+#[test]
+fn a_protected_route_stays_in_the_table_if_its_workload_is_removed_before_the_move() {
+    for (is_reachable, wanted) in [(false, "/store 0"), (true, "/store 1")] {
+        let world = moving(is_reachable);
+        world.bench.call("workloads.remove", json!({"workload": "shop"})).unwrap();
+        let mut tx = Tx::new(world.bench.view());
+        tx.enqueue(KIND, "/shop").unwrap();
+        world.bench.store.apply(tx.build().unwrap().into()).unwrap();
+        worker::run(&Backends, &world.bench.begin(KIND, "/shop"), 50).unwrap();
+        assert_eq!(guards(&world), [wanted], "in the same transaction");
+        world.advance(3000);
+        assert_eq!(guards(&world), [wanted]);
+    }
+}
+
+#[test]
+fn a_new_path_stays_with_the_shorter_one_until_it_is_reached_unless_it_is_protected() {
+    let world = World::with_ingress(json!({"localCa": true}));
+    world.apply("web", &version(1, &json!({}))).unwrap();
+    world.blocked.borrow_mut().insert("edge-2");
+    let routes = json!([{"host": "a.test", "path": "/api"}, {"host": "a.test", "path": "/admin", "allow": ["192.0.2.1"]}]);
+    world.apply("api", &json!({"routes": routes})).unwrap();
+    let paths =
+        || Vec::from_iter(world.table().backends["/api"].routes.iter().map(|it| it.path.clone()));
+    assert_eq!(paths(), ["/admin"]);
+    world.blocked.borrow_mut().clear();
+    world.advance(3000);
+    assert_eq!(paths(), ["/api", "/admin"]);
+    world.apply("api", &json!({"routes": routes, "count": 0})).unwrap();
+    assert_eq!(paths(), ["/api", "/admin"]);
+}
