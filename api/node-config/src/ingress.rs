@@ -106,6 +106,35 @@ pub struct Candidate {
     pub ports: BTreeSet<u16>,
     /// Keep trying after a success.
     pub repeat: bool,
+    /// What its ports must complete once they have accepted a connection.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub handshakes: Vec<Handshake>,
+}
+
+/// What precedes the first request on a connection to an instance.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct Handshake {
+    /// The instance's port.
+    pub port: u16,
+    /// TLS, for this [`Route::host`].
+    pub tls: Option<String>,
+    /// The start of HTTP/2.
+    pub http2: bool,
+}
+
+impl Handshake {
+    /// The one that a route needs on this port. Plain HTTP/1 and TCP have none.
+    #[must_use]
+    pub fn of(route: &Route, port: u16) -> Option<Self> {
+        let tls = route.backend_tls.then(|| route.host.clone());
+        (route.tcp == 0 && (route.http2 || tls.is_some())).then_some(Self {
+            port,
+            tls,
+            http2: route.http2,
+        })
+    }
 }
 
 /// Why a router cannot connect to a target or a candidate.

@@ -50,7 +50,9 @@ fn trouble(
         let why = [why, new.seen.message.clone()].into_iter().find(|why| !why.is_empty());
         return Ok(why.map(Blocker::Capacity));
     }
-    if let Some((Doubt::Absent | Doubt::Failed, why)) = reach::doubt(cluster, workload, new)? {
+    if let Some((Doubt::Absent | Doubt::Overdue | Doubt::Failed, why)) =
+        reach::doubt(cluster, workload, new)?
+    {
         return Ok(Some(Blocker::Unhealthy(why)));
     }
     let is_starting = matches!(new.seen.phase, InstancePhase::Pending | InstancePhase::Starting);

@@ -117,6 +117,8 @@ pub struct RoutedWorkload {
     pub routes: BTreeMap<u64, Vec<RouteEntry>>,
     /// Whether all instances that should run are healthy.
     pub is_healthy: bool,
+    /// Whether an instance is to be replaced, or is about to take the place of another.
+    pub is_changing: bool,
 }
 
 /// An instance that should get requests.
@@ -210,7 +212,18 @@ pub fn routed(
     let routes = specs.values().map(|(version, spec)| (*version, with_ports(spec))).collect();
     let wanted = rows.values().filter(|row| row.is_counted() && !row.ops.stopped).count();
     let is_healthy = targets.len() >= wanted.max(1);
-    Ok(Some(RoutedWorkload { spec: workload.spec, targets, draining, routes, is_healthy }))
+    let is_changing = rows
+        .values()
+        .filter(|row| row.is_live())
+        .any(|row| row.is_successor() || row.moving.is_some() || !workload.is_current(row));
+    Ok(Some(RoutedWorkload {
+        spec: workload.spec,
+        targets,
+        draining,
+        routes,
+        is_healthy,
+        is_changing,
+    }))
 }
 
 /// The routes of a spec, each with the name of its port.

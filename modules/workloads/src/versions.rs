@@ -88,6 +88,16 @@ pub(crate) fn routes_source(
     Ok((version, own.spec))
 }
 
+/// The longest that an instance of `version` waits for its stop signal. It drains also if only its own version has routes.
+pub(crate) fn stop_delay_ms(view: &View, workload: &WorkloadRow, version: u64) -> Result<u64> {
+    let newest_ms = workload.spec.stop_delay_ms();
+    if version >= workload.template_version || !workload.spec.routes.is_empty() {
+        return Ok(newest_ms);
+    }
+    let (_, own) = routes_source(view, workload, version)?;
+    Ok(if own.routes.is_empty() { newest_ms } else { newest_ms.max(own.stop_delay_ms()) })
+}
+
 /// All versions that are kept, oldest first.
 ///
 /// # Errors

@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use palisade_plan::ingress::Backend;
+use palisade_plan::ingress::{Backend, Candidate};
 
 use super::{
     Entries, Shared,
@@ -26,7 +26,7 @@ use super::{
 pub(super) struct Version {
     pub(super) routes: Vec<Arc<Route>>,
     pub(super) draining: Vec<Arc<Instance>>,
-    probes: BTreeMap<String, Arc<Probe>>,
+    probes: BTreeMap<String, Arc<(Candidate, Probe)>>,
 }
 
 /// A backend before and after an update. One that does not exist has an empty version.
@@ -77,9 +77,10 @@ impl Backends {
             });
             let mut new = self.build(&workload, backend, &old);
             for (name, candidate) in &backend.candidates {
-                let start = || Arc::new(Probe::start(&workload, name, candidate, &shared.limits));
-                new.probes
-                    .insert(name.clone(), old.probes.get(name).cloned().unwrap_or_else(start));
+                let start = || Probe::start(&workload, name, candidate, &shared.limits);
+                let same = old.probes.get(name).filter(|it| it.0 == *candidate).cloned();
+                let probe = same.unwrap_or_else(|| Arc::new((candidate.clone(), start())));
+                new.probes.insert(name.clone(), probe);
             }
             self.current.insert(name.clone(), new.clone());
             Change { name, old, new }

@@ -80,6 +80,7 @@ impl Outbound {
             };
             if connection.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidData) {
                 refusal = NOT_TLS;
+                lease.0.recheck(&self.route, limits);
             }
             let Ok(mut connection) = connection else {
                 failed.push(lease.0.clone());
@@ -104,6 +105,7 @@ impl Outbound {
             }
             tracing::debug!(instance = lease.0.instance.id, ?error, "a request failed");
             refusal = self.explain(&error);
+            lease.0.recheck(&self.route, limits);
             if !(unsent || reused && self.method.is_idempotent() && !error.is_parse()) {
                 break;
             }

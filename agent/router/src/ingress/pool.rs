@@ -30,6 +30,7 @@ use super::{
     lock,
     probe::{self, Probe},
     rules::sticky,
+    table::Route,
     upload::Outgoing,
 };
 
@@ -61,6 +62,8 @@ struct Pool {
     http2: Vec<(Instant, Arc<Http2>)>,
     /// It gets no requests until this test succeeds.
     avoided: Option<Probe>,
+    /// The test that follows a failed request.
+    handshake: Option<Probe>,
     /// The last connection got no reply at all. A server that shuts down refuses it, and still finishes its requests.
     is_silent: bool,
     /// When a slow request last had it tested.
@@ -151,6 +154,14 @@ impl Endpoint {
         let mut pool = lock(&self.pool);
         (pool.avoided, pool.is_silent) = (None, false);
         self.failing.store(false, Relaxed);
+    }
+
+    /// Finds out whether a request failed because the endpoint does not speak its route's protocol.
+    pub(super) fn recheck(&self, route: &Arc<Route>, limits: &Limits) {
+        let mut pool = lock(&self.pool);
+        if pool.handshake.as_ref().is_none_or(Probe::has_ended) {
+            pool.handshake = probe::recheck(self, route, limits);
+        }
     }
 
     /// Tests the endpoint while a request waits for it. Returns once its node seems gone and the request may leave.

@@ -4,18 +4,20 @@
 
 use std::{
     io,
-    sync::{Arc, Weak},
+    sync::{Arc, Weak, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
-use palisade_plan::ingress::{Candidate, Unreachable};
+use futures::future::try_join_all;
+use palisade_plan::ingress::{Candidate, Handshake, Unreachable};
 use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
     task::AbortHandle,
     time::{Instant, sleep, timeout},
 };
 
-use super::{balance::Workload, limits::Limits, pool::Endpoint};
+use super::{backend_tls, balance::Workload, limits::Limits, pool::Endpoint, table::Route};
 
 /// How long a connection must stay open. An engine's proxy accepts one, and closes it if the container does not.
 const STAYS_OPEN: Duration = Duration::from_millis(100);
@@ -47,6 +49,56 @@ async fn test(address: &str, port: u16, limits: &Limits) -> Result<(), String> {
         Err(error) => format!("{error}; {NETWORK}"),
     };
     Err(format!("{address} port {port}: {why}"))
+}
+
+/// Sends the client's preface with empty settings. A server's first frame is its settings (RFC 9113, section 3.4).
+async fn start_http2(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
+    stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await?;
+    stream.flush().await?;
+    let mut head = [0; 9];
+    stream.read_exact(&mut head).await?;
+    match head {
+        [_, _, _, 4, _, 0, 0, 0, 0] => Ok(()),
+        _ => Err(io::Error::other("the reply is not HTTP/2")),
+    }
+}
+
+async fn shake_hands(address: &str, handshake: &Handshake, limits: &Limits) -> Result<(), String> {
+    let Handshake { port, tls, http2, .. } = handshake;
+    let is_alert = |error: &io::Error| {
+        matches!(
+            error.get_ref().and_then(|it| it.downcast_ref()),
+            Some(rustls::Error::AlertReceived(_))
+        )
+    };
+    let attempt = async {
+        let socket = connect(address, *port, limits).await?;
+        let Some(host) = tls else { return start_http2(socket).await };
+        match backend_tls::connect(socket, host, *http2).await {
+            Ok(stream) if *http2 => start_http2(stream).await,
+            // It speaks TLS, and may need a server name, which a wildcard does not give.
+            Err(error) if host.starts_with('*') && is_alert(&error) => Ok(()),
+            other => other.map(drop),
+        }
+    };
+    let (protocol, fields) = match (tls, http2) {
+        (None, _) => ("HTTP/2", "`http2`"),
+        (Some(_), false) => ("TLS", "`backendTls`"),
+        (Some(_), true) => ("HTTP/2 over TLS", "`backendTls` or `http2`"),
+    };
+    let result = timeout(limits.connect * 2, attempt).await.unwrap_or_else(|late| Err(late.into()));
+    result.map_err(|error| {
+        format!(
+            "{address} port {port}: the handshake failed: {error}; make the program speak \
+         {protocol} there, or remove {fields} from the route"
+        )
+    })
+}
+
+async fn test_all(candidate: &Candidate, limits: &Limits) -> Result<(), String> {
+    let Candidate { address, ports, handshakes, .. } = candidate;
+    try_join_all(ports.iter().map(|port| test(address, *port, limits))).await?;
+    try_join_all(handshakes.iter().map(|it| shake_hands(address, it, limits))).await.map(drop)
 }
 
 /// One entry of the report, which it leaves when this is dropped.
@@ -82,6 +134,10 @@ impl Drop for Finding {
 pub(super) struct Probe(AbortHandle);
 
 impl Probe {
+    pub(super) fn has_ended(&self) -> bool {
+        self.0.is_finished()
+    }
+
     pub(super) fn start(
         workload: &Arc<Workload>,
         name: &str,
@@ -95,15 +151,10 @@ impl Probe {
             let mut is_final = false;
             loop {
                 // A final success is only stated again: the end of an earlier test of this name may have removed it.
-                let ports = if is_final {
-                    Vec::new()
-                } else {
-                    Vec::from_iter(candidate.ports.iter().copied())
-                };
-                let tests = ports.into_iter().map(|port| test(&candidate.address, port, &limits));
-                match futures::future::try_join_all(tests).await {
+                let result = if is_final { Ok(()) } else { test_all(&candidate, &limits).await };
+                match result {
                     Err(reason) => finding.fail(reason, &limits),
-                    Ok(_) => {
+                    Ok(()) => {
                         (finding.failing_since, is_final) = (None, !candidate.repeat);
                         finding.set(Some(Ok(())));
                     }
@@ -141,4 +192,26 @@ pub(super) fn recover(endpoint: &Arc<Endpoint>, limits: &Limits) -> Probe {
         }
     });
     Probe(task.abort_handle())
+}
+
+/// Reports an endpoint for as long as it fails a route's handshake. Nothing if the route has none.
+///
+/// A failed request alone proves nothing, because its client may have chosen the server name or the protocol.
+pub(super) fn recheck(endpoint: &Endpoint, route: &Arc<Route>, limits: &Limits) -> Option<Probe> {
+    let handshake = Handshake::of(&route.spec, endpoint.port)?;
+    let mut finding = Finding {
+        workload: endpoint.instance.workload.clone(),
+        name: format!("{}/{}/handshake", endpoint.instance.id, endpoint.port),
+        failing_since: Some(Instant::now()),
+    };
+    let (address, route, limits) =
+        (endpoint.address.clone(), Arc::downgrade(route), limits.clone());
+    let task = tokio::spawn(async move {
+        while route.upgrade().is_some_and(|it| !it.replaced.load(Relaxed)) {
+            sleep(limits.avoid).await;
+            let Err(reason) = shake_hands(&address, &handshake, &limits).await else { return };
+            finding.fail(reason, &limits);
+        }
+    });
+    Some(Probe(task.abort_handle()))
 }

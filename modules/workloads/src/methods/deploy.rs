@@ -209,9 +209,9 @@ fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployWorkload) -> Result<JobR
     });
     let mut steps = Vec::new();
     if let Some(before) = before.as_ref().filter(|before| !before.spec.same_process(&spec)) {
-        steps.extend(
-            rows.iter().flat_map(|row| Chain::new(row, before, None).prepare("prepare", 0).steps),
-        );
+        for row in &rows {
+            steps.extend(Chain::new(tx.view(), row, before, None)?.prepare("prepare", 0).steps);
+        }
     }
     let scope = Scoped { subject: format!("workload/{name}"), kind: "workloads.deploy".to_owned() };
     let reason = reason(before.as_ref().map(|before| &before.spec), &spec);

@@ -184,8 +184,12 @@ fn power(
             return Err(refused(format!("workload {} is stopped", row.workload_name), &hint));
         }
         let before = parallel.and_then(|parallel| position.checked_sub(parallel));
-        let chain =
-            Chain::new(row, workload, before.map(|at| format!("{}.reconcile", rows[at].name)));
+        let chain = Chain::new(
+            view,
+            row,
+            workload,
+            before.map(|at| format!("{}.reconcile", rows[at].name)),
+        )?;
         steps.extend(
             match template {
                 "stop" => chain.stop(),
@@ -233,7 +237,7 @@ fn rebuild(cx: &Context, view: &View, row: &InstanceRow) -> Result<JobRequest> {
             "it needs a node, and the same resources, ports, volumes and placement as that version",
         ));
     }
-    Chain::new(row, &workload, None).rebuild(workload.version).job("rebuild")
+    Chain::new(view, row, &workload, None)?.rebuild(workload.version).job("rebuild")
 }
 
 #[derive(Default, Serialize, Deserialize)]

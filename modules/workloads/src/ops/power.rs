@@ -11,6 +11,7 @@ use crate::{
     records::{InstanceRow, WorkloadRow},
     routing,
     snapshot::Snapshot,
+    versions,
 };
 
 /// The longest that a job waits for an instance's `shutdownDelay`.
@@ -105,8 +106,8 @@ pub(super) fn drain(
         return Ok(Outcome::Cancelled);
     }
     let spec = &workload.spec;
-    let [least_ms, most_ms] =
-        [spec.shutdown_delay_ms(), spec.stop_delay_ms()].map(|ms| ms.min(DRAIN_MS_MAX));
+    let most_ms = versions::stop_delay_ms(tx.view(), workload, row.version)?;
+    let [least_ms, most_ms] = [spec.shutdown_delay_ms(), most_ms].map(|ms| ms.min(DRAIN_MS_MAX));
     let at_ms = deadline(step, most_ms)?;
     if !row.is_unlisted() || row.seen.pid == 0 || step.is_due(at_ms) {
         return Ok(Outcome::Done);

@@ -217,7 +217,7 @@ pub(super) fn swap(
     let doubt = reach::doubt(&Snapshot::new(step.cx, tx.view()), workload, row)?;
     // The old version has stopped, so a router that says nothing is no reason to go back to it.
     let doubt = doubt.filter(|(doubt, _)| match doubt {
-        Doubt::Absent => false,
+        Doubt::Absent | Doubt::Overdue => false,
         Doubt::Awaited => !step.is_due(deadline_ms),
         _ => true,
     });

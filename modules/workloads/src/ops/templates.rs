@@ -13,9 +13,13 @@ use std::collections::BTreeSet;
 
 use palisade_contract::Result;
 use palisade_jobs::{Edge, JobRequest, StepSpec};
+use palisade_state::View;
 use serde_json::Value;
 
-use crate::records::{InstanceRow, RECONCILE_KIND, WorkloadRow};
+use crate::{
+    records::{InstanceRow, RECONCILE_KIND, WorkloadRow},
+    versions,
+};
 
 pub const SET_WANTED: &str = "instance.setWanted";
 pub const SIGNAL: &str = "instance.signal";
@@ -39,9 +43,16 @@ pub struct Chain<'a> {
 
 impl<'a> Chain<'a> {
     /// A chain that starts once the step `after` has succeeded.
-    pub fn new(row: &'a InstanceRow, workload: &WorkloadRow, after: Option<String>) -> Self {
-        let is_graceful = workload.spec.stop_delay_ms() > 0 && !row.is_off && workload.is_up();
-        Self { row, is_graceful, last: after, steps: Vec::new() }
+    pub fn new(
+        view: &View,
+        row: &'a InstanceRow,
+        workload: &WorkloadRow,
+        after: Option<String>,
+    ) -> Result<Self> {
+        let is_graceful = versions::stop_delay_ms(view, workload, row.version)? > 0
+            && !row.is_off
+            && workload.is_up();
+        Ok(Self { row, is_graceful, last: after, steps: Vec::new() })
     }
 
     fn push(mut self, step: StepSpec, edge: Edge) -> Self {

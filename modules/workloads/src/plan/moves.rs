@@ -112,6 +112,9 @@ impl Budget {
             if !has_place || overlaps {
                 return Ok(Next::Await(new));
             }
+            if let Some(why) = reach::pinned(cluster, workload, row)?.filter(|_| row.is_serving()) {
+                return Ok(Next::Blocked(Blocker::Unhealthy(why)));
+            }
         }
         Ok(self.refusal(workload, row).map_or(Next::Stop, Next::Blocked))
     }
@@ -140,6 +143,7 @@ impl ReconcilePlan<'_> {
         for (row, request) in moving.iter().filter_map(|row| Some((row, row.moving.as_ref()?))) {
             match budget.next(self.cluster, (&self.workload, &rows), row, request)? {
                 Next::Await(new) if new.is_serving() => self.timer_within(reach::POLL_MS),
+                Next::Blocked(Blocker::Unhealthy(_)) => self.timer_within(reach::POLL_MS),
                 Next::Await(_) | Next::Blocked(_) => {}
                 _ if !self.has_room() => break,
                 Next::Replace => {

@@ -18,6 +18,8 @@ use crate::{
 pub(crate) const POLL_MS: u64 = 2000;
 /// How long an instance that passes a health check may be unreachable. Without one, it may still be starting.
 const CHECKED_SECONDS_MAX: u64 = 30;
+/// The least time that routers have to report on an instance.
+const AWAITED_MS_MIN: u64 = 60_000;
 /// The longest failure that a router reports.
 const SECONDS_MAX: u64 = 3600;
 
@@ -33,6 +35,8 @@ pub struct Reachability {
     pub cut_off: BTreeSet<String>,
     /// Those that a router has yet to report on, with the name of its node.
     pub awaited: BTreeMap<String, String>,
+    /// For how long the same instances have been awaited.
+    pub awaited_ms: u64,
     /// The name of a node whose router may be serving, and cannot learn of new instances.
     pub absent: Option<String>,
     /// Routers have not been asked about all instances, and will be asked only about successors.
@@ -52,6 +56,8 @@ pub(crate) enum Doubt {
     Failing,
     /// A router can no longer connect to it.
     Broken,
+    /// A router has not reported on it for too long.
+    Overdue,
     /// A router has been unable to connect to it for too long.
     Failed,
 }
@@ -98,18 +104,47 @@ pub(crate) fn doubt(
     }
     if known.is_tested && !was_reached && (row.is_successor() || !known.is_partial) {
         let on = known.awaited.get(&run).map(|node| format!(" on {node}")).unwrap_or_default();
+        if !on.is_empty()
+            && known.awaited_ms >= AWAITED_MS_MIN.max(spec.update.health_deadline.ms())
+        {
+            let why = format!(
+                "the ingress{on} has not connected to {name} within update.healthDeadline; \
+                 see `palisade ingress nodes`"
+            );
+            return Ok(Some((Doubt::Overdue, why)));
+        }
         return Ok(Some((
             Doubt::Awaited,
             format!("waiting for the ingress{on} to connect to {name}"),
         )));
     }
-    Ok(known.absent.as_ref().filter(|_| row.is_successor()).map(|node| {
-        let message = format!(
-            "waiting for the ingress on {node}, which cannot learn of {name} while its agent is not \
-             connected; start that agent, or choose other nodes with `palisade ingress enable`"
-        );
-        (Doubt::Absent, message)
-    }))
+    let absent = known.absent.as_ref().filter(|_| row.is_successor());
+    Ok(absent.map(|node| (Doubt::Absent, waiting_for(node, name))))
+}
+
+fn waiting_for(node: &str, new: &str) -> String {
+    format!(
+        "waiting for the ingress on {node}, which cannot learn of {new} while its agent is not \
+         connected; start that agent, or choose other nodes with `palisade ingress enable`"
+    )
+}
+
+/// Why an instance must keep its address, also if it would stop before its successor starts (`ING-5`).
+pub(crate) fn pinned(
+    cluster: &dyn Cluster,
+    workload: &WorkloadRow,
+    row: &InstanceRow,
+) -> Result<Option<String>> {
+    let is_wanted = workload.is_up() && workload.count() > 0 && !workload.spec.routes.is_empty();
+    if !is_wanted
+        || !row.is_good()
+        || planted::named("stop-before-reached")
+        || is_useless(cluster, workload, row)?
+    {
+        return Ok(None);
+    }
+    let absent = cluster.reachability(workload)?.and_then(|known| known.absent.clone());
+    Ok(absent.map(|node| waiting_for(&node, &format!("a successor of {}", row.name))))
 }
 
 /// Why the ingress has given up on an instance.
@@ -119,7 +154,7 @@ pub(crate) fn failure(
     row: &InstanceRow,
 ) -> Result<Option<String>> {
     let doubt = doubt(cluster, workload, row)?;
-    Ok(doubt.filter(|(doubt, _)| *doubt == Doubt::Failed).map(|(_, why)| why))
+    Ok(doubt.filter(|(doubt, _)| *doubt >= Doubt::Overdue).map(|(_, why)| why))
 }
 
 /// Whether no router can connect to an instance, so that nothing is lost when it stops.
@@ -131,7 +166,7 @@ pub(crate) fn is_useless(
     Ok(cluster.reachability(workload)?.is_some_and(|known| known.cut_off.contains(&row.run())))
 }
 
-/// The phase that the worst doubt about the up-to-date instances gives their workload.
+/// The phase that the worst doubt about the instances gives their workload.
 pub(crate) fn phase(
     cluster: &dyn Cluster,
     workload: &WorkloadRow,
@@ -140,6 +175,13 @@ pub(crate) fn phase(
     let mut worst = None;
     for row in rows.iter().filter(|row| workload.is_current(row)) {
         worst = worst.max(doubt(cluster, workload, row)?);
+    }
+    // An update in place keeps the addresses.
+    let is_in_place = rows.iter().any(|row| row.ops.job.is_some());
+    for row in rows.iter().filter(|row| !workload.is_current(row) && !is_in_place) {
+        if worst.is_none() {
+            worst = pinned(cluster, workload, row)?.map(|why| (Doubt::Absent, why));
+        }
     }
     let phase = |doubt| if doubt >= Doubt::Broken { Phase::Degraded } else { Phase::Progressing };
     Ok(worst.map(|(doubt, why)| (phase(doubt), why)))

@@ -56,6 +56,7 @@ impl ReconcilePlan<'_> {
         if empty > 0
             || !self.counted().all(is_settled)
             || waiting.iter().any(|one| one.1.upkeep.job.is_some())
+            || self.stays_for_ingress(&row.id)?
         {
             return Ok(None);
         }

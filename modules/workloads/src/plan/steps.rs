@@ -9,7 +9,7 @@ use palisade_contract::{InstanceId, Result};
 use palisade_instances::Event;
 use palisade_state::planted;
 
-use super::{ReconcilePlan, replace::Cause};
+use super::{ReconcilePlan, reach, replace::Cause};
 use crate::{
     records::{InstanceRow, Trial},
     rollout::Step,
@@ -34,7 +34,7 @@ impl ReconcilePlan<'_> {
         }
         // Nothing reports the end of an instance that has no agent.
         self.again |= row.is_cut_off() || row.has_finished();
-        let at_ms = self.delay(&row);
+        let at_ms = self.delay(&row)?;
         self.apply(id, Event::Remove { at_ms, sent });
         Ok(())
     }
@@ -52,13 +52,14 @@ impl ReconcilePlan<'_> {
     }
 
     /// When an instance that is to stop gets its stop signal. Nothing means now.
-    fn delay(&mut self, row: &InstanceRow) -> Option<u64> {
-        let from_now = row.is_ready().then(|| self.now_ms + self.workload.spec.stop_delay_ms());
+    fn delay(&mut self, row: &InstanceRow) -> Result<Option<u64>> {
+        let most_ms = self.cluster.stop_delay_ms(&self.workload, row.version)?;
+        let from_now = row.is_ready().then(|| self.now_ms + most_ms);
         let at_ms = row.state.delay_ends_ms().or(from_now);
         let at_ms = at_ms.filter(|at_ms| self.workload.is_up() && !self.is_due(*at_ms));
         // The next plan finds out whether there is an ingress to wait for.
-        self.again |= at_ms.is_some() && !self.workload.spec.routes.is_empty();
-        at_ms
+        self.again |= at_ms.is_some() && most_ms > self.workload.spec.shutdown_delay_ms();
+        Ok(at_ms)
     }
 
     /// Stops or restarts the instances whose delay has ended, or that the ingress no longer uses.
@@ -74,8 +75,9 @@ impl ReconcilePlan<'_> {
 
     /// Whether an instance whose delay ends at `at_ms` may stop now: its `shutdownDelay` is over, and so are its requests.
     fn has_drained(&mut self, id: &InstanceId, at_ms: u64) -> Result<bool> {
-        let spec = &self.workload.spec;
-        if !self.is_due(at_ms.saturating_sub(spec.stop_delay_ms() - spec.shutdown_delay_ms())) {
+        let version = self.rows.get(id).map_or(self.workload.version, |row| row.version);
+        let most_ms = self.cluster.stop_delay_ms(&self.workload, version)?;
+        if !self.is_due(at_ms.saturating_sub(most_ms - self.workload.spec.shutdown_delay_ms())) {
             return Ok(false);
         }
         if planted::named("stop-before-drained") || self.cluster.is_drained(&self.workload, id)? {
@@ -126,6 +128,16 @@ impl ReconcilePlan<'_> {
         Ok(old.len())
     }
 
+    /// Whether an instance cannot be replaced yet, because a router would not learn of its successor.
+    pub(super) fn stays_for_ingress(&mut self, id: &InstanceId) -> Result<bool> {
+        let Some(row) = self.rows.get(id) else { return Ok(false) };
+        let stays = reach::pinned(self.cluster, &self.workload, row)?.is_some();
+        if stays {
+            self.timer_within(reach::POLL_MS);
+        }
+        Ok(stays)
+    }
+
     /// Carries out a step. New instances get `trial`.
     pub(super) fn take(&mut self, step: &Step, trial: Option<Trial>) -> Result<()> {
         let rows = |ids: &[String]| -> Vec<InstanceRow> {
@@ -136,7 +148,11 @@ impl ReconcilePlan<'_> {
         // A finished instance has no allocation to run with, so a new one takes its place.
         let (mut leaving, in_place): (Vec<_>, Vec<_>) =
             rows(&step.restart).into_iter().partition(|row| up && row.has_finished());
-        leaving.extend(rows(&step.remove));
+        for row in rows(&step.remove) {
+            if self.workload.is_current(&row) || !self.stays_for_ingress(&row.id)? {
+                leaving.push(row);
+            }
+        }
         self.retire(&leaving)?;
         if step.create > 0 {
             let empty = (self.workload.count() as usize).saturating_sub(self.filled());
@@ -147,7 +163,7 @@ impl ReconcilePlan<'_> {
             self.fill(&self.workload.clone(), step.create - paired, trial)?;
         }
         for row in in_place {
-            let at_ms = self.delay(&row);
+            let at_ms = self.delay(&row)?;
             let Some(edited) = self.edit(&row.id) else { break };
             edited.restarts = restarts;
             if up {

@@ -69,6 +69,7 @@ impl ReconcilePlan<'_> {
         }
         if step == Step::default()
             && let Some(id) = stop_first::choose(self.cluster, &self.workload, &self.rows)?
+            && !self.stays_for_ingress(&id)?
         {
             step.remove.push(id.key());
             self.save(RolloutRow { surges: false, ..rollout }, None);

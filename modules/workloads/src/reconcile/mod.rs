@@ -239,7 +239,8 @@ fn submit(
     job: Job,
 ) -> Result<()> {
     let Some(row) = plan.rows.get(id) else { return Ok(()) };
-    let (chain, version) = (Chain::new(row, &plan.workload, None), plan.workload.version);
+    let (chain, version) =
+        (Chain::new(tx.view(), row, &plan.workload, None)?, plan.workload.version);
     let mut request = match job {
         Job::Reconcile => chain.reconcile().job("reconcile"),
         Job::Spawn => chain.spawn().job("spawn"),

@@ -110,13 +110,13 @@ impl Users {
             let workload = WORKLOADS.get(view, &row.workload.key())?;
             let workload =
                 workload.ok_or_else(|| Error::not_found("workload", &row.workload_name))?.value;
-            let stop = templates::Chain::new(row, &workload, None).pause().steps;
+            let stop = templates::Chain::new(view, row, &workload, None)?.pause().steps;
             step = stop
                 .last()
                 .into_iter()
                 .fold(step, |step, last| step.after(last.id(), Edge::AfterOk));
             steps.extend(stop);
-            let start = templates::Chain::new(row, &workload, None).reconcile().steps;
+            let start = templates::Chain::new(view, row, &workload, None)?.reconcile().steps;
             later.extend(start.into_iter().map(|start| start.after(&middle, Edge::AfterAny)));
         }
         steps.push(step);

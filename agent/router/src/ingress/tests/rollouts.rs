@@ -69,3 +69,50 @@ async fn each_instance_gets_requests_with_the_settings_of_its_own_version() {
     }
     assert_eq!(Vec::from_iter(all), ["new /api/orders", "old /orders"]);
 }
+
+/// A server that knows only plain HTTP/1.
+async fn only_http1() -> std::net::SocketAddr {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((mut socket, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                socket.read_buf(&mut Vec::with_capacity(4096)).await?;
+                socket.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await
+            });
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn a_candidate_must_speak_the_protocol_of_its_routes() {
+    let (proxy, inner, h2) = (Proxy::with(impatient), Proxy::start(), Instance::start("h2").await);
+    inner.serve(&[&h2]);
+    let (plain, secure) = (json!(only_http1().await.port()), json!(inner.address(HTTPS).port()));
+    let at = |port: &serde_json::Value, tls: Option<&str>, http2: bool| json!({"address": "127.0.0.1", "ports": [port], "handshakes": [{"port": port, "tls": tls, "http2": http2}]});
+    let (host, any) = (Some("a.shop.test"), Some("*.shop.test"));
+    let candidates = json!({
+        "h2": at(&h2.target()["ports"]["http"], None, true), "no-h2": at(&plain, None, true),
+        "tls": at(&secure, host, false), "no-tls": at(&plain, host, false),
+        "any": at(&secure, any, false), "no-any": at(&plain, any, false), "both": at(&secure, host, true),
+    });
+    proxy.update(json!({"backends": {"acme/shop": {"candidates": candidates}}}));
+    proxy.until(|report| report.unreachable.values().flatten().count() == 3).await;
+    proxy
+        .until(|report| json!(report.reached)["acme/shop"] == json!(["any", "both", "h2", "tls"]))
+        .await;
+}
+
+#[tokio::test]
+async fn a_target_that_fails_handshakes_is_reported_until_its_route_is_corrected() {
+    let (proxy, plain) = (Proxy::with(impatient), Instance::at("plain", only_http1().await));
+    for field in ["backendTls", "http2"] {
+        let routes = |on: bool| json!([{"host": "plain.test", "plain": true, field: on}]);
+        proxy.set("shop", &backend(routes(true), &[&plain]));
+        assert_eq!(proxy.get("plain.test", "/").await.status, 502);
+        proxy.until(|report| fails(report, field)).await;
+        proxy.set("shop", &backend(routes(false), &[&plain]));
+        proxy.until(|report| report.unreachable.is_empty()).await;
+    }
+}
