@@ -120,6 +120,7 @@ impl Module for Iam {
             records::ROLE_BINDINGS.declared(),
             sessions::GRANTS.declared(),
             sessions::SIGNINS.declared(),
+            signin_scope::HOMES.declared(),
         ]
     }
 

@@ -145,8 +145,8 @@ pub(crate) struct BindingRow {
     pub created_by: String,
     /// Wall-clock milliseconds.
     pub created_at_ms: u64,
-    /// For a principal that signs in: the grants that together keep the binding in force, although none is for its
-    /// tenant or the cluster. If absent, those of the latest sign-in. `IAM-12`
+    /// For a principal that signs in: its grants for the binding's tenant or the cluster, or all if it had no such.
+    /// Together they keep the binding in force. If absent, those of the latest sign-in. `IAM-12`
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grants: Option<Vec<String>>,
 }

@@ -61,7 +61,7 @@ pub(crate) struct SigninRow {
     /// The tenant of calls that name none, if it has roles in several.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub tenant: String,
-    /// The principals that this job was before further tenants' rules matched it. Their bindings apply to it.
+    /// The principals that this job was before other tenants' rules changed. Their bindings apply to it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub continues: Vec<String>,
 }
@@ -84,6 +84,8 @@ pub struct Identity {
     pub issuer: String,
     /// The `sub` claim.
     pub subject: String,
+    /// What identifies a CI job's repository or project. Empty if that is unknown.
+    pub project: String,
     /// Whether it is a CI job.
     pub is_job: bool,
     /// A readable name, from which a new principal's name is made. It identifies nobody.
@@ -106,6 +108,15 @@ impl Identity {
     fn key_with(&self, grants: &impl Serialize) -> String {
         let grants = self.is_job.then_some(grants);
         hex::encode(Sha256::digest(json!([self.issuer, self.subject, grants]).to_string()))
+    }
+
+    /// What its default tenant is remembered by. A job's subject changes with each branch, tag or step.
+    fn owner(&self) -> Option<String> {
+        if !self.is_job {
+            return Some(self.key());
+        }
+        let project = json!([self.issuer, self.project]).to_string();
+        (!self.project.is_empty()).then(|| hex::encode(Sha256::digest(project)))
     }
 
     /// The principals of jobs with its subject that share some of its rules, but not all.
@@ -274,14 +285,16 @@ fn replace_grants(
 ) -> Result<()> {
     let grants = Vec::from_iter(identity.grants.iter().cloned());
     let live = signin_scope::live(tx.view(), &grants)?;
-    let mut related = identity.related(tx.view())?;
-    for (other, _) in &related {
+    let mut continues = vec![];
+    for (other, signin) in identity.related(tx.view())? {
         // Otherwise a new rule would readmit a disabled job as a new principal.
-        if tx.get(&PRINCIPALS, other)?.is_some_and(|row| row.disabled) {
-            return Err(disabled(other));
+        if tx.get(&PRINCIPALS, &other)?.is_some_and(|row| row.disabled) {
+            return Err(disabled(&other));
+        }
+        if signin_scope::continues(tx.view(), &live, &signin)? {
+            continues.push(other);
         }
     }
-    related.retain(|(_, other)| signin_scope::continues(&live, other));
     if let Some(before) = &before {
         signin_scope::pin_bindings(tx, name, before)?;
         let mut had_rule = false;
@@ -293,11 +306,10 @@ fn replace_grants(
             end_all(tx, name, &format!("user/{name}"))?;
         }
     }
-    let earlier = before.iter().chain(related.iter().map(|(_, row)| row));
-    let tenant = signin_scope::home(tx.view(), &live, earlier)?;
-    let continues = related.into_iter().map(|(name, _)| name).collect();
-    let signin =
+    let tenant = String::new();
+    let mut signin =
         SigninRow { identity: identity.key(), is_job: identity.is_job, grants, tenant, continues };
+    signin.tenant = signin_scope::home(tx, name, &signin, identity.owner().as_deref())?;
     if before.as_ref() != Some(&signin) {
         tx.put(&SIGNINS, name, &signin)?;
     }

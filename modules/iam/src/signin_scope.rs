@@ -1,20 +1,29 @@
 //! Keeps a tenant's sign-in rule from changing what a principal can do elsewhere.
 //!
 //! # Invariants
-//! - `IAM-12` A new rule of a tenant activates no binding outside that tenant, and takes away no binding or default
-//!   tenant in which the principal can make changes.
+//! - `IAM-12` A new rule of a tenant activates no binding outside that tenant, takes away no binding, and never
+//!   moves a default tenant away from a tenant in which the principal still has a role.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{Principal, Result};
-use palisade_state::{Tx, View};
+use palisade_state::{Table, Tx, View};
+use serde::{Deserialize, Serialize};
 
 use crate::{
     records::{BindingRow, ROLE_BINDINGS},
     rights::{Rights, prefix},
-    roles::Role,
     sessions::{GRANTS, GrantRow, SIGNINS, SigninRow},
 };
+
+/// A tenant that has been the default of a person or a CI project. It outlives rules and the principals of jobs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HomeRow {
+    pub tenant: String,
+}
+
+/// By `<hash of the person or project>/<tenant>`.
+pub(crate) static HOMES: Table<String, HomeRow> = Table::new("signin_tenants", &[]);
 
 /// The grants among `ids` whose rules still exist.
 pub(crate) fn live(view: &View, ids: &[String]) -> Result<BTreeMap<String, GrantRow>> {
@@ -31,7 +40,9 @@ fn covers(grants: &BTreeMap<String, GrantRow>, tenant: &str) -> bool {
 
 /// [`BindingRow::grants`] for a binding in `tenant` that is created after this sign-in.
 pub(crate) fn needed(view: &View, signin: &SigninRow, tenant: &str) -> Result<Vec<String>> {
-    Ok(if covers(&live(view, &signin.grants)?, tenant) { vec![] } else { signin.grants.clone() })
+    let mut own = live(view, &signin.grants)?;
+    own.retain(|_, grant| grant.tenant.is_empty() || grant.tenant == tenant);
+    Ok(if own.is_empty() { signin.grants.clone() } else { own.into_keys().collect() })
 }
 
 /// Fills in [`BindingRow::grants`] where an older release left it out, before a sign-in replaces `before`.
@@ -45,60 +56,102 @@ pub(crate) fn pin_bindings(tx: &mut Tx, name: &str, before: &SigninRow) -> Resul
     Ok(())
 }
 
+fn bound_to(view: &View, name: &str) -> Result<Vec<BindingRow>> {
+    let all = ROLE_BINDINGS.with_prefix(view, prefix(name).as_bytes())?;
+    Ok(all.into_iter().map(|(_, row)| row.value).collect())
+}
+
 /// The bindings that apply to a principal now.
 pub(crate) fn bindings(view: &View, name: &str) -> Result<Vec<BindingRow>> {
-    let of = |name: &str| -> Result<Vec<BindingRow>> {
-        let all = ROLE_BINDINGS.with_prefix(view, prefix(name).as_bytes())?;
-        Ok(all.into_iter().map(|(_, row)| row.value).collect())
-    };
-    let mut all = of(name)?;
-    let Some(signin) = SIGNINS.get(view, &name.to_owned())? else { return Ok(all) };
-    for earlier in &signin.value.continues {
-        all.extend(of(earlier)?);
+    match SIGNINS.get(view, &name.to_owned())? {
+        Some(signin) => bindings_after(view, name, &signin.value),
+        None => bound_to(view, name),
     }
-    let grants = live(view, &signin.value.grants)?;
-    all.retain(|binding| {
-        let needed = binding.grants.as_ref().unwrap_or(&signin.value.grants);
-        covers(&grants, &binding.tenant)
-            || !needed.is_empty() && needed.iter().all(|id| grants.contains_key(id))
+}
+
+fn bindings_after(view: &View, name: &str, signin: &SigninRow) -> Result<Vec<BindingRow>> {
+    let grants = live(view, &signin.grants)?;
+    let has_all =
+        |ids: &Vec<String>| !ids.is_empty() && ids.iter().all(|id| grants.contains_key(id));
+    let mut all = bound_to(view, name)?;
+    for earlier in &signin.continues {
+        let Some(other) = SIGNINS.get(view, earlier)? else { continue };
+        // A removed rule of the binding's own tenant may have been what limited it to some jobs.
+        let is_kept = |one: &BindingRow| {
+            has_all(&other.value.grants) || one.grants.as_ref().is_some_and(has_all)
+        };
+        all.extend(bound_to(view, earlier)?.into_iter().filter(is_kept));
+    }
+    all.retain(|one| {
+        covers(&grants, &one.tenant) || has_all(one.grants.as_ref().unwrap_or(&signin.grants))
     });
     Ok(all)
 }
 
-/// Whether a job with `grants` differs from an earlier one with its subject only by the rules of further tenants.
-pub(crate) fn continues(grants: &BTreeMap<String, GrantRow>, earlier: &SigninRow) -> bool {
-    let scopes: Option<BTreeSet<&String>> =
-        earlier.grants.iter().map(|id| Some(&grants.get(id)?.tenant)).collect();
-    let mut added = grants.iter().filter(|(id, _)| !earlier.grants.contains(id));
-    scopes.is_some_and(|scopes| {
-        added.all(|(_, grant)| !grant.tenant.is_empty() && !scopes.contains(&grant.tenant))
-    })
-}
-
-fn only<'a>(mut tenants: impl Iterator<Item = &'a String>) -> Option<&'a String> {
-    tenants.next().filter(|first| tenants.all(|other| other == *first))
-}
-
-/// [`SigninRow::tenant`] for a sign-in with `grants`. Tenants in which it is only a viewer count if there is no other.
-/// Among several, it stays in that of the `earlier` sign-ins.
-pub(crate) fn home<'a>(
+/// Whether a job with `grants` differs from an earlier one with its subject only by the rules of further tenants, or by
+/// rules that were removed.
+pub(crate) fn continues(
     view: &View,
     grants: &BTreeMap<String, GrantRow>,
-    earlier: impl Iterator<Item = &'a SigninRow>,
+    earlier: &SigninRow,
+) -> Result<bool> {
+    let had = live(view, &earlier.grants)?;
+    let is_further =
+        |tenant: &str| !tenant.is_empty() && had.values().all(|one| one.tenant != tenant);
+    Ok(had.keys().all(|id| grants.contains_key(id))
+        && grants.iter().all(|(id, grant)| had.contains_key(id) || is_further(&grant.tenant)))
+}
+
+fn only(mut tenants: BTreeSet<String>) -> Option<String> {
+    tenants.pop_first().filter(|first| !first.is_empty() && tenants.is_empty())
+}
+
+/// The tenants in which a sign-in has a role, through a rule or a binding.
+fn tenants_of(view: &View, name: &str, signin: &SigninRow) -> Result<BTreeSet<String>> {
+    let bound = bindings_after(view, name, signin)?.into_iter().map(|one| one.tenant);
+    Ok(live(view, &signin.grants)?.into_values().map(|one| one.tenant).chain(bound).collect())
+}
+
+/// The default tenant of a principal's last sign-in. An older release did not store it.
+fn last_home(view: &View, name: &String) -> Result<Option<String>> {
+    let Some(last) = SIGNINS.get(view, name)?.map(|row| row.value) else { return Ok(None) };
+    if !last.tenant.is_empty() {
+        return Ok(Some(last.tenant));
+    }
+    let is_complete = live(view, &last.grants)?.len() == last.grants.len();
+    Ok(only(tenants_of(view, name, &last)?).filter(|_| is_complete))
+}
+
+/// Decides [`SigninRow::tenant`] for a new sign-in, and remembers it for `owner`, the person or project.
+///
+/// Among several tenants it is the only one that was the default before. The age and the role of a rule decide nothing,
+/// because another tenant chooses those of its own.
+pub(crate) fn home(
+    tx: &mut Tx,
+    name: &String,
+    signin: &SigninRow,
+    owner: Option<&str>,
 ) -> Result<String> {
-    let writes = |grant: &&GrantRow| grant.role != Role::Viewer.word();
-    let mut tenants = BTreeSet::from_iter(grants.values().filter(writes).map(|one| &one.tenant));
-    if tenants.is_empty() {
-        tenants.extend(grants.values().map(|grant| &grant.tenant));
+    let last = last_home(tx.view(), name)?;
+    let mut known = BTreeSet::from_iter(last.clone());
+    for earlier in &signin.continues {
+        known.extend(last_home(tx.view(), earlier)?);
     }
-    let mut before = vec![];
-    for signin in earlier {
-        let had = live(view, &signin.grants)?;
-        let stored = Some(&signin.tenant).filter(|tenant| !tenant.is_empty());
-        before.extend(stored.or(only(had.values().map(|grant| &grant.tenant))).cloned());
+    if let Some(owner) = owner {
+        let rows = tx.scan(&HOMES, format!("{owner}/").as_bytes())?;
+        known.extend(rows.into_iter().map(|(_, row)| row.tenant));
     }
-    let kept = only(before.iter().filter(|tenant| tenants.contains(tenant)));
-    Ok(kept.or(only(tenants.iter().copied())).cloned().unwrap_or_default())
+    let tenants = tenants_of(tx.view(), name, signin)?;
+    // A job's principal always has the same rules, so the project's other jobs need not unsettle it.
+    let kept = last.filter(|last| signin.is_job && tenants.contains(last));
+    let home = kept.or(only(&known & &tenants)).or(only(tenants));
+    if let (Some(owner), Some(tenant)) = (owner, &home) {
+        let key = format!("{owner}/{tenant}");
+        if tx.get(&HOMES, &key)?.is_none() {
+            tx.put(&HOMES, &key, &HomeRow { tenant: tenant.clone() })?;
+        }
+    }
+    Ok(home.unwrap_or_default())
 }
 
 /// See [`palisade_contract::ports::Access::default_tenant`].

@@ -14,8 +14,9 @@ type Step = fn(&mut Tx, &str) -> Result<Sweep>;
 
 /// One step for each table with tenant records. Add a step for each new table; a test in the root package checks that a
 /// deleted tenant leaves nothing behind.
-const STEPS: [Step; 4] = [
+const STEPS: [Step; 5] = [
     tokens,
+    |tx, tenant| sweep(tx, &crate::signin_scope::HOMES, |row| row.tenant == tenant),
     |tx, tenant| sweep(tx, &crate::sessions::GRANTS, |row| row.tenant == tenant),
     |tx, tenant| sweep(tx, &ROLE_BINDINGS, |row| row.tenant == tenant),
     |tx, tenant| sweep(tx, &PRINCIPALS, |row| row.tenant == tenant),

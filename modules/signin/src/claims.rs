@@ -154,6 +154,19 @@ impl<'a> Conditions<'a> {
     }
 }
 
+/// The claims that identify a CI job's repository or project. Empty if it has none.
+pub(crate) fn project(claims: &Value) -> String {
+    let is_id = |name: &str| {
+        let name = name.rsplit('/').next().unwrap_or(name).replace(['_', '-'], "").to_lowercase();
+        ["repositoryid", "repositoryuuid", "projectid", "projectuuid"].contains(&name.as_str())
+    };
+    let ids = claims.as_object().into_iter().flatten().filter(|(name, _)| is_id(name));
+    let mut ids = Vec::from_iter(ids.map(|(name, value)| format!("{name}={value}")));
+    ids.sort();
+    let name = claims["repository"].as_str().or(claims["project_path"].as_str());
+    if ids.is_empty() { name.unwrap_or_default().to_owned() } else { ids.join(" ") }
+}
+
 /// Whether a claim is the ID of something [`OWNED`], as in `project_id`, `projectUuid` or `ci.example.com/project-id`.
 fn is_owner_id(claim: &str) -> bool {
     let name = claim.rsplit('/').next().unwrap_or_default();
@@ -294,5 +307,15 @@ mod tests {
         }
         assert!(is_wide(GOOGLE, "email=*") && is_wide(GOOGLE, "email=*acme.test"));
         assert!(!is_wide(GOOGLE, "hd=acme.test") && !is_wide(GOOGLE, "email=*@acme.test"));
+    }
+
+    #[test]
+    fn a_project_is_known_whatever_the_branch_or_step() {
+        for id in ["repository_id", "project_id", "repositoryUuid", "oidc.circleci.com/project-id"]
+        {
+            let claims = serde_json::json!({id: 7, "sub": "a", "stepUuid": "b", "pipeline_id": 1});
+            assert_eq!(project(&claims), format!("{id}=7"));
+        }
+        assert_eq!(project(&serde_json::json!({"repository_owner_id": 7})), "");
     }
 }

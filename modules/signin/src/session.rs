@@ -65,6 +65,7 @@ fn identity(tx: &mut Tx, verified_by: &Provider, claims: &Value) -> Result<Ident
     identity.label = label.unwrap_or(subject).to_owned();
     identity.description = format!("{} ({}, subject {subject})", identity.label, provider.name);
     identity.subject = subject.to_owned();
+    identity.project = crate::claims::project(claims);
     identity.issuer = provider.issuer;
     identity.creators = provider.configured_by;
     for (_, rule) in tx.by_index(&RULES, "provider", &provider.name)? {

@@ -46,23 +46,38 @@ pub(crate) fn of(view: &View, volume: (&str, &str)) -> Result<Option<History>> {
     Ok(HISTORIES.get(view, &key(volume))?.map(|row| row.value))
 }
 
-/// A name can mean the cluster's volume although only its backups are left.
+/// A name can mean a volume although only its backups are left.
 pub(crate) fn scopes_with(view: &View, lookup: Lookup<'_>) -> Result<Option<BTreeSet<String>>> {
-    let (verb, name) = (lookup.method.name.as_str(), lookup.name);
-    if lookup.kind != "volume" || !["restore", "import", "backups", "findBackups"].contains(&verb) {
+    let (verb, input) = (lookup.method.name.as_str(), lookup.input);
+    if lookup.kind != "volume"
+        || !["restore", "import", "backups", "findBackups"].contains(&verb)
+        || crate::methods::is_id(lookup.name)
+    {
         return Ok(None);
     }
-    let mut is_clusters = of(view, ("", name))?.is_some();
-    if verb == "restore" {
+    let others = input["with"].as_array().into_iter().flatten().filter_map(|name| name.as_str());
+    let sources = Vec::from_iter(others.chain([lookup.name]));
+    let (mut scopes, mut is_clusters) = (BTreeSet::new(), false);
+    for (key, _) in HISTORIES.all(view)? {
+        if let Some((tenant, name)) = key.split_once('/')
+            && (sources.contains(&name) || input["into"] == name)
+        {
+            scopes.insert(tenant.to_owned());
+        }
+    }
+    // Only a live volume leads into a tenant.
+    is_clusters |= !scopes.is_empty() && VOLUMES.by_index(view, BY_NAME, lookup.name)?.is_empty();
+    for name in sources.into_iter().filter(|_| verb == "restore") {
         // A store that another cluster has filled can hold backups that this one knows nothing of.
         for (_, row) in VOLUMES.by_index(view, BY_NAME, name)? {
             is_clusters |= of(view, (&row.value.tenant, name))?.is_none_or(|known| {
-                lookup.input["store"].as_str().is_some_and(|store| store != known.store)
+                input["store"].as_str().is_some_and(|store| store != known.store)
                     || known.backups.iter().any(|one| one.is_foreign)
             });
         }
     }
-    Ok(Some(is_clusters.then(String::new).into_iter().collect()))
+    scopes.extend(is_clusters.then(String::new));
+    Ok(Some(scopes))
 }
 
 /// The other volumes that are known to have been backed up together with the backup that a restore would choose.

@@ -21,8 +21,11 @@ fn with_rules() -> World {
 
 /// Returns the principal's name and the session's token.
 fn sign_in(world: &World, is_job: bool, grants: &str) -> Result<(String, String)> {
-    let grants = grants.split(' ').map(str::to_owned).collect();
-    let identity = Identity { is_job, grants, ..Identity::default() };
+    sign_in_as(world, Identity { is_job, ..Identity::default() }, grants)
+}
+
+fn sign_in_as(world: &World, mut identity: Identity, grants: &str) -> Result<(String, String)> {
+    identity.grants = grants.split(' ').map(str::to_owned).collect();
     let once = world.view().revision().to_string();
     world.commit(|tx| {
         let name = sessions::record(tx, &identity)?.unwrap();
@@ -71,9 +74,10 @@ fn a_job_keeps_its_bindings_and_stays_disabled_when_another_tenant_admits_it() {
 
 #[test]
 fn another_tenants_rule_does_not_move_the_default_tenant() {
-    let cases: [(&[&str], &str); 5] = [
-        (&["operator@shop viewer@lab"], "shop"),
-        (&["viewer@lab", "operator@shop viewer@lab"], "shop"),
+    let cases: [(&[&str], &str); 6] = [
+        (&["operator@shop viewer@lab"], ""),
+        (&["operator@shop", "operator@lab", "operator@shop operator@lab"], ""),
+        (&["viewer@lab", "operator@shop viewer@lab"], "lab"),
         (&["operator@shop", "operator@shop operator@lab", "operator@shop operator@lab"], "shop"),
         (&["operator@shop operator@lab"], ""),
         (&["operator@shop viewer@"], ""),
@@ -87,6 +91,65 @@ fn another_tenants_rule_does_not_move_the_default_tenant() {
             let who = world.present(&token).unwrap();
             assert_eq!(default_tenant(&world.view(), &who).unwrap(), expected, "{history:?}");
         }
+    }
+}
+
+#[test]
+fn a_person_with_a_binding_stays_in_its_tenant() {
+    for is_old in [false, true] {
+        let world = with_rules();
+        let (name, _) = sign_in(&world, false, "viewer@shop").unwrap();
+        let binding = json!({"principal": name, "role": "operator", "tenant": "shop"});
+        world.call("roleBindings.create", binding).unwrap();
+        if is_old {
+            let mut row = sessions::SIGNINS.get(&world.view(), &name).unwrap().unwrap().value;
+            let key = format!("{}/{}", row.identity, std::mem::take(&mut row.tenant));
+            world.commit(|tx| Ok(tx.put(&sessions::SIGNINS, &name, &row)?)).unwrap();
+            world.commit(|tx| Ok(tx.delete(&crate::signin_scope::HOMES, &key)?)).unwrap();
+        }
+        let (_, token) = sign_in(&world, false, "viewer@shop operator@lab").unwrap();
+        assert_eq!(default_tenant(&world.view(), &world.present(&token).unwrap()).unwrap(), "shop");
+    }
+}
+
+#[test]
+fn a_job_with_a_new_subject_stays_in_its_projects_tenant_or_has_none() {
+    let (world, both) = (with_rules(), "operator@shop operator@lab");
+    for (project, subject, grants, expected) in [
+        ("theirs", "a", "operator@lab", "lab"),
+        ("ours", "b", both, ""),
+        ("ours", "c", "operator@shop", "shop"),
+        ("ours", "d", both, "shop"),
+        // The tenant has replaced its rule.
+        ("ours", "e", "viewer@shop operator@lab", "shop"),
+        ("ours", "f", "operator@lab", "lab"),
+        ("ours", "g", both, ""),
+        ("ours", "d", both, "shop"),
+        ("", "h", "operator@lab", "lab"),
+        ("", "i", both, ""),
+    ] {
+        let job = Identity {
+            is_job: true,
+            project: project.into(),
+            subject: subject.into(),
+            ..Identity::default()
+        };
+        let who = world.present(&sign_in_as(&world, job, grants).unwrap().1).unwrap();
+        assert_eq!(default_tenant(&world.view(), &who).unwrap(), expected, "{subject}");
+    }
+}
+
+#[test]
+fn a_job_keeps_a_binding_when_another_tenant_removes_its_rule() {
+    for (removed, is_kept) in [("viewer@lab", true), ("operator@shop", false), ("viewer@", false)] {
+        let world = with_rules();
+        let (name, _) = sign_in(&world, true, &format!("viewer@shop {removed}")).unwrap();
+        let binding = json!({"principal": name, "role": "operator", "tenant": "shop"});
+        world.call("roleBindings.create", binding).unwrap();
+        assert!(!may_deploy(&world, true, "viewer@shop", "shop"));
+        world.commit(|tx| Ok(tx.delete(&GRANTS, &removed.to_owned())?)).unwrap();
+        assert_eq!(may_deploy(&world, true, "viewer@shop", "shop"), is_kept, "{removed}");
+        assert_eq!(may_deploy(&world, true, "viewer@shop operator@lab", "shop"), is_kept);
     }
 }
 

@@ -114,9 +114,13 @@ fn named(
     [Ok(first.clone())].into_iter().chain(others).collect()
 }
 
+pub(crate) fn is_id(given: &str) -> bool {
+    given.strip_prefix("vol_").is_some_and(|rest| rest.len() == 26)
+}
+
 /// Backups and imports go by name, so an id stands for the name of its volume, which may be in the trash.
 fn name_of(cx: &MethodContext, view: &View, tenant: &String, given: String) -> Result<String> {
-    if given.strip_prefix("vol_").is_none_or(|rest| rest.len() != 26) {
+    if !is_id(&given) {
         return Ok(given);
     }
     let volume = match find_deleted(&cx.context, view, &given, Some(tenant)) {
