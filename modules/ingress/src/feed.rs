@@ -11,7 +11,7 @@ use crate::{
     certificates::keys,
     members, reach,
     records::{BACKENDS, CERTIFICATES, REPORTS, SettingsRow, get},
-    rules,
+    reports, rules,
 };
 
 /// A message ends once it has this many bytes. With one more row and its passwords, it stays within a few MiB.
@@ -120,7 +120,7 @@ impl IngressFeed for Feed {
         let mut report: Report = serde_json::from_slice(report).map_err(|error| {
             Error::new(Code::InvalidInput, format!("the ingress report is malformed: {error}"))
         })?;
-        reach::limit(&mut report);
+        reports::limit(&mut report);
         report.problems.truncate(PROBLEMS_MAX);
         for problem in &mut report.problems {
             *problem = problem.chars().take(PROBLEM_CHARS_MAX).collect();

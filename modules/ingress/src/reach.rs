@@ -16,46 +16,41 @@ use palisade_workloads::{routing::Reachability, spec::WorkloadSpec};
 use crate::{
     backends::INSTANCES_MAX,
     members,
-    records::{BACKENDS, BackendRow, REPORTS, SettingsRow, get, scoped},
+    records::{BACKENDS, BackendRow, SettingsRow, get, scoped},
+    reports::{self, LISTENERS, Reported},
 };
 
-/// For how long after its disconnection a lost node counts as serving, if there is no router to ask.
+/// For how long after its disconnection a lost node counts as serving, if no router can test it.
 const UNKNOWN_MS_MAX: u64 = 10 * 60 * 1000;
-/// The entries of a report that are stored, which keeps its row within its size. The others follow as these leave.
-const REACHED_MAX: usize = 1500;
-const UNREACHABLE_MAX: usize = 300;
-const REASON_CHARS_MAX: usize = 300;
 
-/// The name under which routers report on an instance. Any change of what they test gives another.
+/// The name under which routers report on an instance. Another address, port or protocol gives another.
 pub fn name(run: &str, candidate: &Candidate) -> String {
-    let ports = Vec::from_iter(candidate.ports.iter().map(u16::to_string)).join(",");
+    let handshakes = candidate
+        .handshakes
+        .iter()
+        .map(|one| with_protocol(&one.port.to_string(), one.tls.is_some(), one.http2));
+    let ports =
+        Vec::from_iter(candidate.ports.iter().map(u16::to_string).chain(handshakes)).join(",");
     format!("{run}@{}:{ports}", candidate.address)
 }
 
-pub fn routed_ports(spec: &WorkloadSpec) -> BTreeSet<String> {
-    spec.routes.iter().map(|route| spec.port_of(route).to_owned()).collect()
+fn with_protocol(port: &str, tls: bool, http2: bool) -> String {
+    [port, if tls { "+tls" } else { "" }, if http2 { "+h2" } else { "" }].concat()
 }
 
-/// Cuts a report down to what is stored.
-pub fn limit(report: &mut Report) {
-    let (mut reached, mut failed) = (0..REACHED_MAX, 0..UNREACHABLE_MAX);
-    report.reached.retain(|_, names| {
-        names.retain(|_| reached.next().is_some());
-        !names.is_empty()
-    });
-    report.unreachable.retain(|_, failures| {
-        failures.retain(|_, failure| {
-            failure.reason = failure.reason.chars().take(REASON_CHARS_MAX).collect();
-            failed.next().is_some()
-        });
-        !failures.is_empty()
-    });
+pub fn routed_ports(spec: &WorkloadSpec) -> BTreeSet<String> {
+    spec.routes
+        .iter()
+        .map(|route| with_protocol(spec.port_of(route), route.backend_tls, route.http2))
+        .collect()
 }
 
 /// The backends about which a report has news.
 pub fn news<'a>(before: &'a Report, after: &'a Report) -> BTreeSet<&'a String> {
     let mut keys = BTreeSet::from_iter(before.unreachable.keys().chain(after.unreachable.keys()));
-    keys.retain(|key| before.unreachable.get(*key) != after.unreachable.get(*key));
+    keys.retain(|key| {
+        *key != LISTENERS && before.unreachable.get(*key) != after.unreachable.get(*key)
+    });
     for (old, new) in [(&before.drained, &after.drained), (&before.reached, &after.reached)] {
         let grown = new
             .iter()
@@ -66,20 +61,20 @@ pub fn news<'a>(before: &'a Report, after: &'a Report) -> BTreeSet<&'a String> {
 }
 
 /// The ingress nodes that were listening at their last report.
+#[derive(Default)]
 pub struct Routers {
     /// Those that test candidates. A router of 0.3.0 does not.
-    testing: Vec<(Node, Report)>,
-    disconnected: Vec<(Node, Report)>,
+    testing: Vec<Reported>,
+    disconnected: Vec<Reported>,
     now_ms: u64,
 }
 
 impl Routers {
     pub fn read(cx: &Context, view: &View) -> Result<Self> {
-        let (settings, nodes) = (SettingsRow::read(view)?, cx.ports.nodes.get()?);
+        let settings = SettingsRow::read(view)?;
         let (mut testing, mut disconnected) = (Vec::new(), Vec::new());
-        for (id, report) in REPORTS.all(view)? {
-            let (node, report) = (nodes.find(view, &id)?, report.value);
-            match node.filter(|node| report.listening && members::selects(&settings, node)) {
+        for (node, report) in reports::all(cx, view)? {
+            match Some(node).filter(|node| report.listening && members::selects(&settings, node)) {
                 Some(node) if node.session.is_none() => disconnected.push((node, report)),
                 Some(node) if report.probes => testing.push((node, report)),
                 _ => {}
@@ -91,34 +86,44 @@ impl Routers {
     /// A node that has not reached a candidate of a backend.
     pub fn awaited(&self, key: &str, name: &str) -> Option<&Node> {
         let has = |report: &Report| report.reached.get(key).is_some_and(|all| all.contains(name));
-        self.testing.iter().find(|(_, report)| !has(report)).map(|(node, _)| node)
+        self.testing.iter().find(|(_, report)| !has(report)).map(|(node, _)| &**node)
+    }
+
+    /// Whether the routers can test a node's listener. Any address but the node's own may lead them to themselves.
+    fn can_test(&self, (node, report): &Reported) -> bool {
+        let address = &report.settings.address;
+        let is_own = || {
+            *address == node.facts.address
+                && self.testing.iter().all(|(_, other)| other.settings.address != *address)
+        };
+        !self.testing.is_empty() && (matches!(address.as_str(), "" | "0.0.0.0" | "::") || is_own())
     }
 
     /// The listeners of the disconnected nodes, by node id.
     pub fn listeners(&self) -> impl Iterator<Item = (String, Candidate)> {
-        self.disconnected.iter().map(|(node, Report { settings, .. })| {
-            let is_all = matches!(settings.address.as_str(), "" | "0.0.0.0" | "::");
+        self.disconnected.iter().filter(|one| self.can_test(one)).map(|(node, report)| {
             let mut candidate = Candidate::default();
-            candidate.address.clone_from(if is_all {
-                &node.facts.address
-            } else {
-                &settings.address
-            });
-            (candidate.ports, candidate.repeat) = ([settings.http_port].into(), true);
+            candidate.address.clone_from(&node.facts.address);
+            (candidate.ports, candidate.repeat) = ([report.settings.http_port].into(), true);
             (node.id.key(), candidate)
         })
     }
 
     /// A node that may be serving an old table.
-    pub fn absent(&self, key: &str) -> Option<&Node> {
-        let is_down = |node: &Node| match self.testing.as_slice() {
+    pub fn absent(&self) -> Option<&Node> {
+        let is_down = |one @ (node, _): &Reported| match self.can_test(one) {
             _ if node.phase != NodePhase::Lost => false,
-            [] => node.disconnected_at_ms.is_none_or(|at_ms| at_ms + UNKNOWN_MS_MAX <= self.now_ms),
-            all => all.iter().all(|(_, report)| {
-                report.unreachable.get(key).is_some_and(|all| all.contains_key(node.id.as_str()))
+            false => {
+                node.disconnected_at_ms.is_none_or(|at_ms| at_ms + UNKNOWN_MS_MAX <= self.now_ms)
+            }
+            true => self.testing.iter().all(|(_, report)| {
+                report
+                    .unreachable
+                    .get(LISTENERS)
+                    .is_some_and(|all| all.contains_key(node.id.as_str()))
             }),
         };
-        self.disconnected.iter().map(|(node, _)| node).find(|node| !is_down(node))
+        self.disconnected.iter().find(|one| !is_down(one)).map(|(node, _)| &**node)
     }
 
     /// For each run of a backend's instances, the nodes that cannot connect to it, by name.
@@ -149,20 +154,25 @@ fn run_of(name: &str) -> Option<&str> {
 }
 
 pub fn of_workload(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<Option<Reachability>> {
-    let (routers, key) = (Routers::read(cx, view)?, scoped(&spec.tenant, &spec.name));
+    let key = scoped(&spec.tenant, &spec.name);
+    if spec.routes.is_empty() && view.row(BACKENDS.name(), key.as_bytes()).is_none() {
+        return Ok(None);
+    }
+    let routers = Routers::read(cx, view)?;
     if routers.testing.is_empty() && routers.disconnected.is_empty() {
         return Ok(None);
     }
     let mut known = Reachability::default();
-    known.absent = routers.absent(&key).map(|node| node.name.clone());
+    known.absent = routers.absent().map(|node| node.name.clone());
     known.is_tested = !routers.testing.is_empty();
     let Some(row) = get(&BACKENDS, view, &key)? else {
-        return Ok((!spec.routes.is_empty()).then_some(known));
+        return Ok(Some(known));
     };
     let Some(reached) = &row.reached else { return Ok(None) };
     if row.routed_ports != routed_ports(spec) {
         return Ok(Some(known));
     }
+    known.awaited_ms = row.awaited_since_ms.map_or(0, |since| routers.now_ms.saturating_sub(since));
     known.is_partial = reached.len() + row.backend.candidates.len() >= INSTANCES_MAX;
     known.reached = reached.iter().filter_map(|name| run_of(name)).map(str::to_owned).collect();
     for name in row.backend.candidates.keys() {

@@ -77,3 +77,17 @@ fn canaries_get_their_share_until_they_are_promoted_also_if_the_port_is_renamed(
     world.advance(1000);
     assert_eq!(weights(), [1, 1, 1]);
 }
+
+#[test]
+fn an_instance_is_drained_although_the_next_version_has_no_routes() {
+    let world = World::with_ingress(json!({"localCa": true}));
+    world.apply("web", &version(1, &json!({}))).unwrap();
+    let old = world.running().pop_first().unwrap();
+    world.busy.borrow_mut().insert("edge-2");
+    world.apply("web", &version(2, &json!({"routes": []}))).unwrap();
+    world.advance(5000);
+    assert!(world.running().contains(&old), "ING-1");
+    world.busy.borrow_mut().clear();
+    world.settle();
+    assert!(!world.running().contains(&old));
+}

@@ -8,10 +8,14 @@ use super::{draining::version, *};
 impl World {
     pub(super) fn test_candidates(&self, node: &str, table: &Table, report: &mut Report) {
         report.probes = true;
+        let is = |what: &str| self.blocked.borrow().contains(what);
+        if is("silent") {
+            return;
+        }
         for (key, backend) in &table.backends {
             for (name, candidate) in &backend.candidates {
-                let is_down = candidate.repeat && self.blocked.borrow().contains("listeners");
-                if is_down || self.blocked.borrow().contains(node) {
+                let is_mute = !candidate.handshakes.is_empty() && is("handshakes");
+                if (candidate.repeat && is("listeners")) || is_mute || is(node) {
                     let why = serde_json::from_value(json!({"reason": "refused", "seconds": 300}));
                     report
                         .unreachable
@@ -48,6 +52,13 @@ fn serving(more: &Value) -> (World, String) {
     world.apply("web", &version(1, more)).unwrap();
     let old = world.running().pop_first().unwrap();
     (world, old)
+}
+
+fn request_move(world: &World, id: &str) {
+    let (mover, mut tx) =
+        (world.bench.context.service::<dyn Mover>().unwrap(), Tx::new(world.bench.view()));
+    mover.request(&mut tx, &InstanceId::parse(id).unwrap(), &Move::default()).unwrap();
+    assert!(world.bench.store.apply(tx.build().unwrap().into()).unwrap().is_applied());
 }
 
 fn disconnect(world: &World, name: &str) {
@@ -110,7 +121,7 @@ fn a_router_without_its_agent_is_waited_for_while_it_listens() {
     assert!(world.running().contains(&old), "ING-5");
     has(&world.status()["message"], "waiting for the ingress on edge-2");
     world.blocked.borrow_mut().insert("listeners");
-    world.advance(3000);
+    (0..2).for_each(|_| world.advance(3000));
     assert!(!world.running().contains(&old));
 }
 
@@ -130,10 +141,7 @@ fn a_moving_instance_stays_until_its_replacement_is_reached() {
     let (world, old) = serving(&json!({}));
     world.apply("web", &version(1, &json!({"placement": {}}))).unwrap();
     world.blocked.borrow_mut().insert("edge-2");
-    let (mover, mut tx) =
-        (world.bench.context.service::<dyn Mover>().unwrap(), Tx::new(world.bench.view()));
-    mover.request(&mut tx, &InstanceId::parse(&old).unwrap(), &Move::default()).unwrap();
-    assert!(world.bench.store.apply(tx.build().unwrap().into()).unwrap().is_applied());
+    request_move(&world, &old);
     world.advance(3000);
     assert!(world.running().contains(&old), "ING-5");
     world.blocked.borrow_mut().clear();
@@ -157,4 +165,108 @@ fn a_host_moves_with_its_certificate_once_its_next_workload_is_reached() {
     world.call("workloads.remove", json!({"workload": "next"})).unwrap();
     assert_eq!(world.routes_to(&old), ["a.test/ false"]);
     assert_eq!(world.table().certificates, certificates);
+}
+
+#[test]
+fn a_protocol_that_the_instances_do_not_speak_gets_no_requests() {
+    for (number, field) in [(2, "backendTls"), (2, "http2"), (1, "backendTls"), (1, "http2")] {
+        let (world, _) = serving(&json!({}));
+        let served = || world.table().backends.remove("/web").map(|one| (one.routes, one.targets));
+        let before = served();
+        world.blocked.borrow_mut().insert("handshakes");
+        let more = json!({"routes": [{"host": "a.test", field: true}]});
+        world.apply("web", &version(number, &more)).unwrap();
+        world.advance(3000);
+        assert_eq!(served(), before, "ING-5");
+        has(&world.status()["message"], "cannot connect");
+        world.blocked.borrow_mut().clear();
+        world.advance(3000);
+        assert_ne!(served(), before);
+    }
+}
+
+fn stops_first() -> Value {
+    json!({"update": {"minHealthy": "0s", "maxSurge": 0, "maxUnavailable": 1}})
+}
+
+#[test]
+fn a_rollout_that_stops_first_waits_for_a_router_without_its_agent() {
+    let (world, old) = serving(&stops_first());
+    disconnect(&world, "edge-2");
+    world.apply("web", &version(2, &stops_first())).unwrap();
+    world.advance(3_600_000);
+    assert!(!world.routes_to(&old).is_empty(), "ING-5");
+    has(&world.status()["message"], "waiting for the ingress on edge-2");
+    world.blocked.borrow_mut().insert("listeners");
+    (0..2).for_each(|_| world.advance(3000));
+    assert!(!world.running().contains(&old));
+}
+
+#[test]
+fn a_move_that_stops_first_waits_for_a_router_without_its_agent() {
+    let mut more = stops_first();
+    let (world, old) = serving(&more);
+    more["placement"] = json!({});
+    world.apply("web", &version(1, &more)).unwrap();
+    disconnect(&world, "edge-2");
+    request_move(&world, &old);
+    // The replacement gets a place, and is not healthy yet.
+    world.bench.settle();
+    assert!(!world.routes_to(&old).is_empty(), "ING-5");
+    world.blocked.borrow_mut().insert("listeners");
+    (0..2).for_each(|_| world.advance(3000));
+    assert!(!world.running().contains(&old));
+}
+
+#[test]
+fn one_tenant_or_workload_cannot_fill_a_report() {
+    let mut report = Report::default();
+    let many = (0..2000).flat_map(|n| [(format!("a/w{n}"), 0), ("b/big".to_owned(), n)]);
+    for (key, n) in many.chain([("b/web".to_owned(), 0), ("c/web".to_owned(), 0)]) {
+        report.reached.entry(key.clone()).or_default().insert(format!("in_{n}/1@"));
+        let failures = report.unreachable.entry(key).or_default();
+        failures.entry(format!("in_{n}/80")).or_default();
+        failures.entry("nd_1".to_owned()).or_default();
+    }
+    crate::reports::limit(&mut report);
+    for key in ["b/web", "c/web"] {
+        assert!(report.reached.contains_key(key) && report.unreachable.contains_key(key));
+    }
+    assert!(report.unreachable[crate::reports::LISTENERS].contains_key("nd_1"));
+    assert_eq!(report.unreachable.values().flatten().count(), 301);
+}
+
+#[test]
+fn a_rollout_halts_if_a_router_never_reports_on_it() {
+    let (world, old) = serving(&json!({}));
+    world.blocked.borrow_mut().insert("silent");
+    let more = json!({"update": {"minHealthy": "0s", "healthDeadline": "2m"}});
+    world.apply("web", &version(2, &more)).unwrap();
+    world.advance(110_000);
+    has(&world.status()["message"], "waiting for the ingress");
+    world.advance(20_000);
+    has(&world.status()["rollout"]["halt"]["reason"], "has not connected to web-");
+    assert!(world.running().contains(&old), "ING-5");
+}
+
+#[test]
+fn an_address_that_all_nodes_share_does_not_show_that_a_lost_one_serves() {
+    let (world, old) = serving(&json!({}));
+    world.call("ingress.enable", json!({"listen": "127.0.0.9"})).unwrap();
+    disconnect(&world, "edge-2");
+    world.apply("web", &version(2, &json!({}))).unwrap();
+    world.advance(590_000);
+    assert!(world.running().contains(&old), "ING-5");
+    world.advance(20_000);
+    assert!(!world.running().contains(&old));
+}
+
+#[test]
+fn reports_are_decoded_only_when_they_change() {
+    let (world, _) = serving(&json!({}));
+    let read = || crate::reach::Routers::read(&world.bench.context, &world.bench.view()).unwrap();
+    read();
+    let before = palisade_state::table::decoded_rows();
+    read();
+    assert_eq!(palisade_state::table::decoded_rows() - before, 1, "only the settings");
 }

@@ -90,7 +90,10 @@ async fn a_candidate_must_speak_the_protocol_of_its_routes() {
     let (proxy, inner, h2) = (Proxy::with(impatient), Proxy::start(), Instance::start("h2").await);
     inner.serve(&[&h2]);
     let (plain, secure) = (json!(only_http1().await.port()), json!(inner.address(HTTPS).port()));
-    let at = |port: &serde_json::Value, tls: Option<&str>, http2: bool| json!({"address": "127.0.0.1", "ports": [port], "handshakes": [{"port": port, "tls": tls, "http2": http2}]});
+    let at = |port: &serde_json::Value, tls: Option<&str>, http2: bool| {
+        let address = if *port == secure { inner.ip } else { Ipv4Addr::LOCALHOST };
+        json!({"address": address, "ports": [port], "handshakes": [{"port": port, "tls": tls, "http2": http2}]})
+    };
     let (host, any) = (Some("a.shop.test"), Some("*.shop.test"));
     let candidates = json!({
         "h2": at(&h2.target()["ports"]["http"], None, true), "no-h2": at(&plain, None, true),
