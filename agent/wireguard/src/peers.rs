@@ -21,6 +21,8 @@ use crate::{
 const PROBE_EVERY: Duration = Duration::from_secs(10);
 /// Where peers were last reached. A new process cannot learn that of a peer behind NAT until the peer starts a handshake.
 const ENDPOINTS: &str = "endpoints.json";
+/// The entry of that file with the port that this node had.
+const OWN: &str = "self";
 
 struct Running {
     probe: Probe,
@@ -62,9 +64,18 @@ fn read_endpoints(dir: &Path) -> BTreeMap<String, SocketAddr> {
     })
 }
 
+/// All nodes change their port together. A port that a NAT chose for the old one leads nowhere then.
+fn at_port(mut reached: BTreeMap<String, SocketAddr>, port: u16) -> BTreeMap<String, SocketAddr> {
+    if let Some(old) = reached.remove(OWN).map(|own| own.port()).filter(|old| *old != port) {
+        reached.retain(|_, endpoint| endpoint.port() == old);
+        reached.values_mut().for_each(|endpoint| endpoint.set_port(port));
+    }
+    reached
+}
+
 impl Peers {
-    pub(crate) fn new(own_key: Key, dir: &Path) -> Self {
-        let (all, reached) = (BTreeMap::new(), read_endpoints(dir));
+    pub(crate) fn new(own_key: Key, dir: &Path, port: u16) -> Self {
+        let (all, reached) = (BTreeMap::new(), at_port(read_endpoints(dir), port));
         Self { own_key, dir: dir.to_owned(), all, reached, ignored: Vec::new() }
     }
 
@@ -164,17 +175,18 @@ impl Peers {
             }
         }
         if has_ended {
-            self.remember();
+            self.remember(config.port);
         }
         Ok(has_ended)
     }
 
-    fn remember(&mut self) {
+    fn remember(&mut self, port: u16) {
         let reached = self.all.values().filter_map(|one| {
             let key = &one.peer.public_key;
             Some((key.clone(), one.status.endpoint.or(self.reached.get(key).copied())?))
         });
-        let reached: BTreeMap<_, _> = reached.collect();
+        let own = (OWN.to_owned(), SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)));
+        let reached: BTreeMap<_, _> = reached.chain([own]).collect();
         if reached != self.reached {
             let bytes = serde_json::to_vec(&reached).map_err(io::Error::from);
             if let Err(error) = bytes.and_then(|bytes| key::replace(&self.dir, ENDPOINTS, &bytes)) {
@@ -281,5 +293,27 @@ impl Tracked {
                  {DEVICE}, or lets UDP port {port} through in one direction only; allow both on both nodes"
             ),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remembered_endpoints_follow_a_change_of_the_port() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = |port| Peers::new(Key::default(), dir.path(), port);
+        let mut peers = open(7);
+        for (number, name, port) in [(1, "direct", 7), (2, "translated", 4000)] {
+            let address = Ipv4Addr::new(192, 0, 2, number);
+            let peer = Peer::new(name.to_owned(), address, vec![], vec![]);
+            let mut tracked = Tracked::new(name, Key::default(), &peer);
+            tracked.status.endpoint = Some((address, port).into());
+            peers.all.insert(address, tracked);
+        }
+        peers.remember(7);
+        let ports = |own| Vec::from_iter(open(own).reached.values().map(SocketAddr::port));
+        assert_eq!((ports(7), ports(8)), (vec![7, 4000], vec![8]));
     }
 }

@@ -162,7 +162,7 @@ async fn maintain(
     status: &watch::Sender<Status>,
 ) -> io::Result<()> {
     let pinger = Pinger::open(device.routes.source).map_err(context("cannot probe its peers"))?;
-    let mut peers = Peers::new(key::public_of(private), &config.dir);
+    let mut peers = Peers::new(key::public_of(private), &config.dir, config.port);
     let (mut ticks, mut repairs) = (interval(TICK), interval(REPAIR_EVERY));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     repairs.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -12,9 +12,11 @@ mod hooks;
 mod members;
 mod methods;
 mod owners;
+mod plain;
 mod ports;
 mod reach;
 mod records;
+mod reports;
 mod rules;
 mod shares;
 mod spread;
@@ -31,6 +33,7 @@ use palisade_contract::{
     cli::CliGroup, feed::IngressFeed, node::Node, node_spec::NodeSpecPart, removal::Loss,
     secrets::SecretUsers, tenants,
 };
+use palisade_inventory::LabelGuard;
 use palisade_plan::section::{self, Section};
 use palisade_state::{Declared, Tx, View};
 use palisade_workloads::routing::Routing;
@@ -86,6 +89,8 @@ impl Module for IngressModule {
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
         health::register_metrics(cx);
         let provided = palisade_capacity::reserved::provide(cx, Box::new(ports::Ports))
+            .and_then(|()| cx.provide(Arc::new(reports::Cache::default())))
+            .and_then(|()| cx.provide::<dyn LabelGuard>(Arc::new(members::LastNode)))
             .and_then(|()| cx.provide::<dyn Routing>(Arc::new(hooks::Hooks)));
         Box::pin(ready(provided.and_then(|()| cx.provide::<dyn IngressFeed>(Arc::new(feed::Feed)))))
     }

@@ -1,14 +1,18 @@
 //! Which nodes are ingress nodes, how they listen, and what they have reported.
 
 use palisade_contract::{
-    Context, NodeId, Result,
+    Code, Context, Error, NodeId, Result,
     node::{Capability, Node, NodePhase},
     node_spec::invalidate,
 };
-use palisade_plan::ingress::{Report, Settings};
+use palisade_inventory::LabelGuard;
+use palisade_plan::ingress::Settings;
 use palisade_state::{Tx, View};
 
-use crate::records::{ISSUERS, REPORTS, SettingsRow, get};
+use crate::{
+    records::{ISSUERS, REPORTS, ROUTES, SettingsRow, get},
+    reports::{self, Reported},
+};
 
 /// Ingress nodes get every tenant's keys, so a tenant's own node is never one.
 pub fn selects(settings: &SettingsRow, node: &Node) -> bool {
@@ -27,14 +31,9 @@ pub fn selected(cx: &Context, view: &View, settings: &SettingsRow) -> Result<Vec
 }
 
 /// The ingress nodes that have reported and are not lost, which are those that may be sending requests.
-pub fn active(cx: &Context, view: &View) -> Result<Vec<(Node, Report)>> {
-    let (settings, nodes) = (SettingsRow::read(view)?, cx.ports.nodes.get()?);
-    let mut active = Vec::new();
-    for (id, report) in REPORTS.all(view)? {
-        let node = nodes.find(view, &id)?;
-        let node = node.filter(|node| selects(&settings, node) && node.phase != NodePhase::Lost);
-        active.extend(node.map(|node| (node, report.value)));
-    }
+pub fn active(cx: &Context, view: &View) -> Result<Vec<Reported>> {
+    let (settings, mut active) = (SettingsRow::read(view)?, reports::all(cx, view)?);
+    active.retain(|(node, _)| selects(&settings, node) && node.phase != NodePhase::Lost);
     Ok(active)
 }
 
@@ -96,4 +95,31 @@ pub fn refresh(
         tx.delete(&REPORTS, &id.key())?;
     }
     invalidate(tx, id)
+}
+
+/// Keeps the labels of the last ingress node while there are routes.
+pub struct LastNode;
+
+impl LabelGuard for LastNode {
+    fn admit(&self, cx: &Context, view: &View, before: &Node, after: &Node) -> Result<()> {
+        let settings = SettingsRow::read(view)?;
+        let leaves = selects(&settings, before) && !selects(&settings, after);
+        let stays = |node: &Node| {
+            node.id != before.id && !matches!(node.phase, NodePhase::Joining | NodePhase::Lost)
+        };
+        if !leaves
+            || view.count(ROUTES.name()) == 0
+            || selected(cx, view, &settings)?.iter().any(stays)
+        {
+            return Ok(());
+        }
+        let detail = format!(
+            "node {} is the last ingress node; with these labels no route would be served",
+            before.name
+        );
+        Err(Error::new(Code::InvalidState, detail).hint(
+            "first label another node, choose nodes with `palisade ingress enable --node NAME`, or run \
+             `palisade ingress disable`",
+        ))
+    }
 }

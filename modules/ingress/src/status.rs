@@ -24,6 +24,9 @@ pub fn issuer_name(issuer: &str) -> &str {
     issuer.strip_prefix("https://").and_then(|rest| rest.split('/').next()).unwrap_or(issuer)
 }
 
+/// `up` waits while this is all that is wrong with a route.
+const ORDERING: &str = "its certificate is being ordered";
+const STILL_PLAIN: &str = "it is still served over plain HTTP";
 const RETIRING: &str = "the uploaded certificate is served until it has a successor";
 
 /// What is wrong with the certificate of a name, or what it waits for. Empty if nothing.
@@ -48,9 +51,7 @@ pub fn certificate_problem(
         (None, Some(_)) if has_expired => format!("its certificate has expired; {upload}"),
         (None, Some(_)) if row.retiring => RETIRING.to_owned(),
         (None, Some(_)) => String::new(),
-        (None, None) if certificates::issuer_for(settings, name).is_some() => {
-            "its certificate is being ordered".to_owned()
-        }
+        (None, None) if certificates::issuer_for(settings, name).is_some() => ORDERING.to_owned(),
         (None, None) if name.starts_with("*.") => {
             format!("it has no wildcard certificate; {upload}, or see `palisade ingress set-dns`")
         }
@@ -115,10 +116,14 @@ impl<'a> Reader<'a> {
         entry: &RouteEntry,
         status: &mut RouteStatus,
     ) -> Vec<String> {
-        let (mut wanted, mut outdated) = (to_route(entry), 0);
+        let (mut wanted, mut outdated, mut is_plain) = (to_route(entry), 0, false);
         for route in &row.backend.routes {
             if (&route.host, &route.path, route.tcp) == (&wanted.host, &wanted.path, wanted.tcp) {
                 wanted.port.clone_from(&route.port);
+                if entry.has_tls() {
+                    wanted.plain = route.plain;
+                    is_plain |= route.plain;
+                }
                 let count = row
                     .backend
                     .targets
@@ -140,6 +145,7 @@ impl<'a> Reader<'a> {
                 failure.reason
             ));
         }
+        problems.extend(is_plain.then(|| STILL_PLAIN.to_owned()));
         if outdated > 0 {
             let all = status.targets;
             problems.push(format!("{outdated} of {all} targets keep an earlier version's settings until they are updated"));
@@ -171,6 +177,9 @@ impl<'a> Reader<'a> {
         }
         problems.extend(troubles);
         problems.retain(|problem| !problem.is_empty());
+        if problems == [ORDERING, STILL_PLAIN] {
+            problems.pop();
+        }
         status.problem = problems.join("; ");
         Ok(status)
     }

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{Check, Code, Error, Problems, Result, input::pointer_segment, node_spec};
-use palisade_state::Tx;
+use palisade_contract::{
+    Check, Code, Context, Error, Problems, Result, input::pointer_segment, node::Node, node_spec,
+};
+use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -14,6 +16,15 @@ use crate::{
 
 const LABELS_MAX: usize = 64;
 const BYTES_MAX: usize = 253;
+
+/// The service of a module that depends on the labels of nodes.
+pub trait LabelGuard: Send + Sync {
+    /// Checks an operator's change of a node's labels.
+    ///
+    /// # Errors
+    /// If the change must not be made.
+    fn admit(&self, cx: &Context, view: &View, before: &Node, after: &Node) -> Result<()>;
+}
 
 /// Input of `nodes.setLabels`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
@@ -62,7 +73,12 @@ impl NodeRow {
     }
 }
 
-pub(crate) fn set(tx: &mut Tx, before: &NodeRow, input: SetLabels) -> Result<NodeRow> {
+pub(crate) fn set(
+    cx: &Context,
+    tx: &mut Tx,
+    before: &NodeRow,
+    input: SetLabels,
+) -> Result<NodeRow> {
     let mut after = before.clone();
     for key in input.remove {
         match after.node.facts.labels.contains_key(&key) {
@@ -77,6 +93,9 @@ pub(crate) fn set(tx: &mut Tx, before: &NodeRow, input: SetLabels) -> Result<Nod
     }
     after.relabel();
     if *before != after {
+        if let Some(guard) = cx.optional_service::<dyn LabelGuard>() {
+            guard.admit(cx, tx.view(), &before.node, &after.node)?;
+        }
         store(tx, before, &after)?;
         wake_capacity(tx, &after.node)?;
         wake_workloads(tx, &after.node)?;

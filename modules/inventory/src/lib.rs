@@ -54,6 +54,7 @@ pub use attest::{ATTESTOR_EXTENSION, Attestor};
 pub use cordon::{Cordon, DrainJobs, NodeDrain, Uncordon};
 pub use identity::ProductUuid;
 pub use join_token_methods::{CreateToken, ListTokens, RevokeToken, TokenRecord};
+pub use labels::LabelGuard;
 pub use node_methods::{ListNodes, NodeCondition, NodeRecord, OneNode, RemoveNode};
 pub use provisioning::{Grant, Provisioning};
 pub use records::Expect;

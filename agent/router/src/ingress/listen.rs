@@ -2,9 +2,11 @@
 
 use std::{
     collections::BTreeMap,
+    future::poll_fn,
     io::{self, ErrorKind},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    sync::Arc,
+    sync::{Arc, Mutex},
+    task::Poll,
     time::Duration,
 };
 
@@ -13,7 +15,7 @@ use palisade_plan::ingress::Settings;
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 
 use super::{Shared, connection, forward, limits, record};
-use crate::sockets::Sockets;
+use crate::{lock, sockets::Sockets};
 
 /// The pause after a failed `accept`, which usually means that there are no descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(250);
@@ -25,6 +27,26 @@ enum Kind {
     Tcp,
 }
 
+/// Where the ingress listens.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Place {
+    /// `None` for all addresses.
+    ip: Option<IpAddr>,
+    http: u16,
+    https: u16,
+}
+
+type SharedSocket = Arc<Mutex<Option<TcpListener>>>;
+
+/// Dropping it closes the socket at once, and not when its task next runs, so that the port can be bound again.
+struct Closer(SharedSocket);
+
+impl Drop for Closer {
+    fn drop(&mut self) {
+        *lock(&self.0) = None;
+    }
+}
+
 struct Listener {
     kind: Kind,
     /// The configured address; `None` for all.
@@ -33,24 +55,43 @@ struct Listener {
     task: JoinHandle<()>,
     /// Dropping it stops the task, and asks the connections to end.
     _open: watch::Sender<()>,
+    _socket: Closer,
 }
 
 /// The listeners by port.
 pub(super) struct Listeners {
     sockets: Sockets,
     open: BTreeMap<u16, Listener>,
+    /// It differs from the settings while their ports cannot be opened.
+    place: Option<Place>,
 }
 
 impl Listeners {
     pub(super) fn new(sockets: Sockets) -> Self {
-        Self { sockets, open: BTreeMap::new() }
+        Self { sockets, open: BTreeMap::new(), place: None }
     }
 
-    /// Listens on exactly the ports of the settings and the TCP routes. Returns false if a port could not be opened.
+    /// The port that redirects to HTTPS must name.
+    pub(super) fn https_port(&self) -> Option<u16> {
+        self.place.map(|place| place.https)
+    }
+
+    /// Listens on exactly the ports of the settings and the TCP routes, or stays where it is if the move would lose a
+    /// listener. Returns false if a port could not be opened.
     pub(super) fn update(&mut self, shared: &Arc<Shared>, settings: Option<&Settings>) -> bool {
         let mut problems = vec![];
         let wanted = settings.and_then(|settings| wanted(shared, settings, &mut problems));
-        let (ip, ports) = wanted.unwrap_or_default();
+        let mut complete = true;
+        match wanted.filter(|_| wanted != self.place).map(|new| self.reserve(shared, new)) {
+            Some(Ok(())) => self.place = wanted,
+            Some(Err(problem)) => {
+                complete = false;
+                problems.push(format!("{problem}. It keeps its previous address and ports until then, or until its router restarts"));
+            }
+            None => self.place = settings.and(self.place),
+        }
+        let place = self.place.map(|place| (place.ip, ports_at(shared, place, &mut problems)));
+        let (ip, ports) = place.unwrap_or_default();
         self.open.retain(|port, listener| {
             let kind = ports.get(port).filter(|_| listener.ip == ip);
             if kind.is_none() {
@@ -58,7 +99,6 @@ impl Listeners {
             }
             kind == Some(&listener.kind)
         });
-        let mut complete = true;
         for (port, kind) in ports {
             if self.open.contains_key(&port) {
                 continue;
@@ -66,8 +106,10 @@ impl Listeners {
             match self.bind(ip, port) {
                 Ok((bound, socket)) => {
                     let (_open, closing) = watch::channel(());
+                    let socket = Arc::new(Mutex::new(Some(socket)));
+                    let _socket = Closer(socket.clone());
                     let task = tokio::spawn(accept(shared.clone(), socket, kind, port, closing));
-                    self.open.insert(port, Listener { kind, ip, bound, task, _open });
+                    self.open.insert(port, Listener { kind, ip, bound, task, _open, _socket });
                 }
                 Err(error) => {
                     complete = false;
@@ -75,9 +117,44 @@ impl Listeners {
                 }
             }
         }
+        if let Some(port) = self.https_port() {
+            Arc::make_mut(&mut shared.table.write().options).https_port = port;
+        }
         let has = |kind| self.open.values().any(|listener| listener.kind == kind);
         shared.status.set_listeners(has(Kind::Http) && has(Kind::Https), problems);
         complete
+    }
+
+    /// Binds a successor for each open listener, or for none. [`Sockets`] holds them until they are asked for again. A
+    /// listener that is in its successor's way is closed, and the caller reopens it after a failure.
+    fn reserve(&mut self, shared: &Shared, new: Place) -> Result<(), String> {
+        let mut ports = Vec::from_iter(ports_at(shared, new, &mut vec![]));
+        ports.retain(|(port, kind)| {
+            self.open.iter().any(|(at, it)| it.kind == *kind && (at == port || *kind != Kind::Tcp))
+        });
+        // First those whose failure disturbs no listener.
+        ports.sort_by_key(|(port, _)| self.open.contains_key(port));
+        let is_all = |ip: Option<IpAddr>| ip.is_none_or(|ip| ip.is_unspecified());
+        let mut reserved = vec![];
+        for (port, kind) in ports {
+            let mut result = self.bind(new.ip, port);
+            if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+                && let Some(old) = self.open.get(&port).filter(|it| is_all(it.ip) || is_all(new.ip))
+            {
+                self.sockets.release(old.bound);
+                self.open.remove(&port);
+                result = self.bind(new.ip, port);
+            }
+            match result {
+                Ok((bound, _)) if self.open.get(&port).is_some_and(|it| it.bound == bound) => {}
+                Ok((bound, _)) => reserved.push(bound),
+                Err(error) => {
+                    reserved.into_iter().for_each(|bound| self.sockets.release(bound));
+                    return Err(explain(kind, new.ip, port, &error));
+                }
+            }
+        }
+        Ok(())
     }
 
     fn bind(&self, ip: Option<IpAddr>, port: u16) -> io::Result<(SocketAddr, TcpListener)> {
@@ -103,11 +180,7 @@ impl Listeners {
 }
 
 /// The address and the ports to listen on.
-fn wanted(
-    shared: &Shared,
-    settings: &Settings,
-    problems: &mut Vec<String>,
-) -> Option<(Option<IpAddr>, BTreeMap<u16, Kind>)> {
+fn wanted(shared: &Shared, settings: &Settings, problems: &mut Vec<String>) -> Option<Place> {
     let Settings { address, http_port, https_port, .. } = settings;
     let ip = address.parse().ok();
     let wrong = if ip.is_none() && !address.is_empty() {
@@ -124,7 +197,12 @@ fn wanted(
         problems.push(wrong);
         return None;
     }
-    let mut ports = BTreeMap::from([(*http_port, Kind::Http), (*https_port, Kind::Https)]);
+    Some(Place { ip, http: *http_port, https: *https_port })
+}
+
+/// The ports of HTTP, HTTPS and the TCP routes.
+fn ports_at(shared: &Shared, place: Place, problems: &mut Vec<String>) -> BTreeMap<u16, Kind> {
+    let mut ports = BTreeMap::from([(place.http, Kind::Http), (place.https, Kind::Https)]);
     for port in shared.table.read().tcp_ports() {
         if *ports.entry(port).or_insert(Kind::Tcp) != Kind::Tcp {
             problems.push(format!(
@@ -132,7 +210,7 @@ fn wanted(
             ));
         }
     }
-    Some((ip, ports))
+    ports
 }
 
 fn explain(kind: Kind, ip: Option<IpAddr>, port: u16, error: &io::Error) -> String {
@@ -155,16 +233,18 @@ fn explain(kind: Kind, ip: Option<IpAddr>, port: u16, error: &io::Error) -> Stri
 
 async fn accept(
     shared: Arc<Shared>,
-    listener: TcpListener,
+    listener: SharedSocket,
     kind: Kind,
     port: u16,
     mut closing: watch::Receiver<()>,
 ) {
     loop {
+        let next =
+            poll_fn(|cx| lock(&listener).as_ref().map_or(Poll::Pending, |it| it.poll_accept(cx)));
         let accepted = tokio::select! {
             biased;
             _ = closing.changed() => return,
-            accepted = listener.accept() => accepted,
+            accepted = next => accepted,
         };
         let (socket, peer) = match accepted {
             Ok((socket, peer)) => (socket, peer.ip().to_canonical()),

@@ -119,7 +119,8 @@ impl Ingress {
     /// Opens and closes listeners; `None` closes all. A port that is taken is a problem in the report, and is retried.
     pub fn configure(&self, settings: Option<Settings>) {
         let mut control = lock(&self.control);
-        let (options, problems) = settings.as_ref().map(Options::new).unwrap_or_default();
+        let (mut options, problems) = settings.as_ref().map(Options::new).unwrap_or_default();
+        options.https_port = control.listeners.https_port().unwrap_or(options.https_port);
         self.shared.table.write().options = Arc::new(options);
         control.settings.clone_from(&settings);
         self.listen(&mut control);

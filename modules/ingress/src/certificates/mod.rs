@@ -185,6 +185,7 @@ pub fn install(
     keys::keep(cx, tx, &keys::served(name), key)?;
     end_order(cx, tx, name)?;
     wake_retiring(tx, name)?;
+    crate::plain::wake(tx, name)?;
     let row =
         CertificateRow { tenant: tenant.to_owned(), issued: Some(issued), ..Default::default() };
     Ok(tx.put(&CERTIFICATES, &name.to_owned(), &row)?)
@@ -194,6 +195,7 @@ pub fn install(
 pub fn remove(cx: &Context, tx: &mut Tx, name: &str) -> Result<()> {
     keys::discard(cx, tx, &keys::served(name))?;
     end_order(cx, tx, name)?;
+    crate::plain::wake(tx, name)?;
     Ok(tx.delete(&CERTIFICATES, &name.to_owned())?)
 }
 

@@ -240,16 +240,13 @@ impl WorkloadSpec {
         routes.filter_map(|(at, route)| Some((at, route.basic_auth.as_ref()?.secret.as_str())))
     }
 
-    /// The route of this spec whose own host and path a redirect names. Below those, another workload may have a route.
+    /// The route of this spec that a redirect leads to. Those of other workloads do not count: they can go at any time.
     fn redirected_to(&self, route: &RouteEntry) -> Option<&RouteEntry> {
         let redirect = route.redirect.as_ref()?;
         let (host, path) = redirect.target()?;
         let host = if host.is_empty() { &route.host } else { host };
-        self.routes.iter().find(|other| {
-            other.host.eq_ignore_ascii_case(host)
-                && is_below(path, other.path())
-                && is_below(other.path(), path)
-        })
+        let all = self.routes.iter().filter(|other| other.host.eq_ignore_ascii_case(host));
+        all.filter(|other| is_below(path, other.path())).max_by_key(|other| other.path().len())
     }
 
     /// Call it only for a spec that has no more routes than the limit.
@@ -259,7 +256,9 @@ impl WorkloadSpec {
             route.check_rules(&here, problems);
             let mut hops = std::iter::successors(Some(route), |route| self.redirected_to(route));
             if hops.nth(self.routes.len()).is_some() {
-                let rule = "redirects in a circle; HTTP is redirected to HTTPS without a setting";
+                let rule = "redirects in a circle, as a route matches all paths below its own; add a route \
+                            for the target, or move the redirect to the workload that has one. HTTP is \
+                            redirected to HTTPS without a setting";
                 problems.add(format!("{here}/redirect/to"), rule);
             }
         }

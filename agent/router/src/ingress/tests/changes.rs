@@ -138,6 +138,34 @@ async fn a_taken_port_is_reported_and_retried_and_none_closes_the_ports() {
 }
 
 #[tokio::test]
+async fn the_old_listeners_serve_until_the_new_ones_are_open() {
+    let proxy = Proxy::with(|limits| limits.bind_retry = Duration::from_millis(10));
+    proxy.serve(&[&Instance::start("one").await]);
+    let taken = tokio::net::TcpListener::bind(proxy.address(TCP)).await.unwrap();
+    let changes: [fn(&mut Settings); 2] =
+        [|it| it.address = "edge".into(), |it| it.https_port = TCP];
+    for change in changes {
+        proxy.configure(change);
+        let Report { listening, problems, .. } = proxy.report();
+        assert!(listening && problems[0].contains("cannot listen"), "{problems:?}");
+        proxy.tls("h2").await.unwrap();
+        assert!(proxy.get("shop.test", "/").await.head.contains(&format!("shop.test:{HTTPS}/")));
+    }
+    drop(taken);
+    proxy.until(|report| report.problems.is_empty()).await;
+    assert!(proxy.get("shop.test", "/").await.head.contains(&format!("shop.test:{TCP}/")));
+}
+
+/// A move between one address and all of them depends on this.
+#[tokio::test]
+async fn a_closed_listener_frees_its_port_at_once() {
+    let proxy = Proxy::start();
+    proxy.ingress.configure(None);
+    proxy.configure(|_| {});
+    assert!(proxy.report().listening, "{:?}", proxy.report());
+}
+
+#[tokio::test]
 async fn finishing_fails_no_request_and_waits_for_all_connections() {
     let proxy = Proxy::with(|limits| limits.closing_idle = Duration::from_secs(3600));
     let one = Instance::start("one").await;
