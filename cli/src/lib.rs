@@ -14,7 +14,8 @@
 //! message, the hint and the exit code.
 //!
 //! Three modules support parsing: [`args`] parses flag values, [`kinds`] lets arguments accept `kind/name`, and
-//! [`usage`] reports an invalid command line. [`tenant`] gives `--tenant` its default.
+//! [`usage`] reports an invalid command line. [`tenant`] gives `--tenant` its default, and [`qualified`] reads
+//! `NAME@TENANT`. [`hints`] adds the tenant to suggested commands.
 //!
 //! **Architecture invariant:** this crate links no Raft, storage or server. Commands that work on a replica's or an
 //! agent's files are in the root package, which also puts the whole command line together.
@@ -24,8 +25,10 @@ pub mod commands;
 pub mod declared;
 mod document;
 mod global;
+pub mod hints;
 pub mod kinds;
 pub mod output;
+pub mod qualified;
 mod session;
 pub mod tenant;
 pub mod usage;

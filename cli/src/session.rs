@@ -23,7 +23,7 @@ const WAIT_DEFAULT: Duration = Duration::from_mins(5);
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(super) struct Read {
     #[arg(long, help = Read::LOCAL_HELP)]
-    local: bool,
+    pub local: bool,
     /// Read the state at a past revision, or at a time such as 2026-11-30T02:10:00Z
     #[arg(long, value_name = "MOMENT")]
     at: Option<String>,
@@ -146,7 +146,7 @@ impl Session {
 
     /// Adds which of several names or files failed, and that the command did not go on.
     fn locate(&self, failure: Failure) -> Failure {
-        let failure = crate::tenant::remind(failure);
+        let failure = crate::hints::scoped_failure(failure);
         let count = self.count.load(Ordering::Relaxed);
         let position = self.position.load(Ordering::Relaxed);
         if count < 2 || position == 0 {
@@ -300,6 +300,7 @@ impl Session {
     /// See [`Self::resolve`].
     pub fn client_within(&self, budget: Duration) -> Outcome<Client> {
         let resolved = self.resolve()?;
+        crate::tenant::note_connection(&resolved);
         let tenant = self.default_tenant(&resolved)?;
         Ok(client(resolved, budget)?.with_default_tenant(tenant))
     }

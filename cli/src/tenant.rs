@@ -1,40 +1,93 @@
-//! The tenant of a command without `--tenant`: the default of its context.
+//! The tenant of a command without `--tenant`: the default of its context, or else the caller's own.
 
 use std::{
     collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
-    sync::OnceLock,
+    sync::{OnceLock, mpsc},
+    time::Duration,
 };
 
-use clap::{ArgMatches, Command};
-use palisade_client::context_file::write_private;
-use palisade_contract::scope::{CLUSTER, label};
+use clap::{Arg, ArgMatches, Command, parser::ValueSource};
+use palisade_client::{
+    BASE, Call,
+    context_file::{Resolved, write_private},
+    edge,
+};
+use palisade_contract::scope::stored;
+use serde_json::Value;
 
-use crate::output::{Failure, Outcome};
+use crate::output::{self, Failure, Outcome, text};
+
+const WHOAMI_BUDGET: Duration = Duration::from_secs(10);
 
 /// The commands for what all tenants share. Their `--tenant` only narrows them, so it has no default.
-const SHARED: [&str; 3] = ["node", "pool", "tenant"];
+pub(crate) const SHARED: [&str; 3] = ["node", "pool", "tenant"];
 
 /// The value of `--tenant`. Unset if this process's command has no such flag.
 static FLAG: OnceLock<Option<String>> = OnceLock::new();
-/// Set once this process has used a context with a default tenant.
-static HAS_DEFAULT: OnceLock<()> = OnceLock::new();
+/// The default tenant of the context that this process has used.
+static DEFAULT: OnceLock<String> = OnceLock::new();
+/// Set if the command line has a `NAME@TENANT`.
+static IS_QUALIFIED: OnceLock<()> = OnceLock::new();
+/// How this process reaches the cluster.
+static CONNECTION: OnceLock<Resolved> = OnceLock::new();
 
-/// Notes the `--tenant` of this process's command line. Call it before the command runs.
-pub fn note(mut command: &Command, mut line: &ArgMatches) {
-    if line.subcommand_name().is_some_and(|noun| SHARED.contains(&noun)) {
-        return;
-    }
+/// The subcommand that runs, and its arguments.
+pub(crate) fn leaf<'a>(
+    mut command: &'a Command,
+    mut line: &'a ArgMatches,
+) -> (&'a Command, &'a ArgMatches) {
     while let Some((name, rest)) = line.subcommand()
         && let Some(below) = command.find_subcommand(name)
     {
         (command, line) = (below, rest);
     }
-    if let Some(flag) = command.get_arguments().find(|arg| arg.get_long() == Some("tenant")) {
-        let given = line.get_raw(flag.get_id().as_str()).and_then(|mut all| all.next());
-        FLAG.get_or_init(|| given.map(|text| text.to_string_lossy().into_owned()));
+    (command, line)
+}
+
+pub(crate) fn flag_of(command: &Command) -> Option<&Arg> {
+    command.get_arguments().find(|arg| arg.get_long() == Some("tenant"))
+}
+
+/// An argument's values as they were written.
+pub(crate) fn values<'a>(
+    line: &'a ArgMatches,
+    arg: &Arg,
+) -> impl Iterator<Item = &'a str> + use<'a> {
+    line.get_raw(arg.get_id().as_str()).into_iter().flatten().filter_map(|one| one.to_str())
+}
+
+/// Whether a command line is for something that no tenant can own, or has a flag that excludes `--tenant`.
+fn has_no_tenant(root: &Command, line: &ArgMatches) -> bool {
+    let is_shared = line.subcommand_name().is_some_and(|noun| SHARED.contains(&noun));
+    let (command, line) = leaf(root, line);
+    let Some(flag) = flag_of(command) else { return true };
+    let is_given =
+        |arg: &&Arg| line.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
+    is_shared
+        || command.get_arguments().filter(is_given).any(|arg| {
+            let is_role = ["role", "roles", "/role"].contains(&arg.get_id().as_str());
+            (is_role && values(line, arg).any(|role| role == "cluster-admin"))
+                || (!arg.is_global_set() && command.get_arg_conflicts_with(arg).contains(&flag))
+        })
+}
+
+/// Notes the `--tenant` of this process's command line. Call it before the command runs.
+pub fn note(root: &Command, line: &ArgMatches) {
+    if !has_no_tenant(root, line) {
+        crate::qualified::tenants(root, line).into_iter().for_each(crate::hints::note);
+        let (command, line) = leaf(root, line);
+        FLAG.get_or_init(|| values(line, flag_of(command)?).next().map(str::to_owned));
     }
+}
+
+pub(crate) fn note_qualified() {
+    IS_QUALIFIED.get_or_init(|| ());
+}
+
+pub(crate) fn note_connection(resolved: &Resolved) {
+    CONNECTION.get_or_init(|| resolved.clone());
 }
 
 /// The value of `--tenant`, if it was given.
@@ -42,27 +95,91 @@ pub(crate) fn flag() -> Option<&'static str> {
     FLAG.get()?.as_deref()
 }
 
-/// Whether `-o name` must mark the cluster's resources, because the next command may read a bare name differently.
-pub(crate) fn marks_cluster() -> bool {
-    flag() == Some(CLUSTER) || HAS_DEFAULT.get().is_some()
+/// Whether output must name this owner, because a bare name would not mean it to the caller.
+pub(crate) fn is_foreign(owner: &str) -> bool {
+    static CALLER: OnceLock<Option<Value>> = OnceLock::new();
+    let (Some(flag), Some(connection)) = (FLAG.get(), CONNECTION.get()) else { return false };
+    if let Some(meant) = DEFAULT.get().or(flag.as_ref()) {
+        return stored(meant) != owner;
+    }
+    let is_qualified = IS_QUALIFIED.get().is_some();
+    if owner.is_empty() {
+        return is_qualified;
+    }
+    let warn = |error: &String| {
+        output::say(format!(
+            "warning: cannot find your own tenant, so names include theirs: {error}"
+        ))
+    };
+    let caller = CALLER.get_or_init(|| whoami(connection.clone()).inspect_err(warn).ok());
+    caller.as_ref().is_none_or(|caller| reaches_into(caller, owner, is_qualified))
 }
 
-/// Keeps a suggested command from going to the context's tenant, after a command that named another.
-pub(crate) fn remind(failure: Failure) -> Failure {
-    let lacks_flag = |hint: &str| hint.contains("`palisade ") && !hint.contains("--tenant");
-    match HAS_DEFAULT.get().and(flag()).map(label) {
-        Some(tenant) if failure.hint.as_deref().is_some_and(lacks_flag) => failure
-            .note(format!("this context has a default tenant, so keep passing --tenant {tenant}")),
-        _ => failure,
+fn reaches_into(caller: &Value, owner: &str, is_qualified: bool) -> bool {
+    let mut holds = caller["holds"].as_array().into_iter().flatten();
+    match text(caller, "/tenant") {
+        Some(own) => own != owner,
+        // Without a cluster-wide role, a bare name reaches only the caller's default tenant.
+        None => is_qualified || holds.any(|held| held["tenant"] == ""),
     }
+}
+
+/// Asks on another thread, because output is rendered synchronously. Most commands never need it.
+fn whoami(connection: Resolved) -> Result<Value, String> {
+    let ask = || -> Outcome<Value> {
+        crate::small_runtime()?.block_on(async {
+            let client = crate::session::client(connection, WHOAMI_BUDGET)?;
+            Ok(client.call(Call::get(format!("{BASE}/auth/whoami")).local()).await?.body)
+        })
+    };
+    let (sender, receiver) = mpsc::sync_channel(1);
+    edge::try_thread(move || drop(sender.send(ask().map_err(|error| error.to_string()))))
+        .map_err(|error| error.to_string())?;
+    receiver.recv().map_err(|error| error.to_string())?
+}
+
+/// Whether this process's command takes a tenant.
+pub(crate) fn is_taken() -> bool {
+    FLAG.get().is_some()
+}
+
+/// The default tenant of the context that this process has used.
+pub(crate) fn default() -> Option<&'static str> {
+    DEFAULT.get().map(String::as_str)
+}
+
+/// Says so if a new credential got its tenant from the context.
+pub(crate) fn say_if_default(record: &Value) {
+    if let Some(tenant) = default().filter(|one| flag().is_none() && record["tenant"] == *one) {
+        output::say(format!(
+            "using tenant {tenant}, the context's default; for the cluster, pass --tenant _"
+        ));
+    }
+}
+
+/// Gives a context the default tenant of another, if that has one. Returns the default that it then has. The caller
+/// holds the context file's lock.
+///
+/// # Errors
+/// The defaults cannot be read or written.
+pub fn inherit_default(context_file: &Path, from: &str, to: &str) -> Outcome<Option<String>> {
+    let mut all = defaults(context_file)?;
+    let tenant = all.remove(from).or_else(|| all.remove(to));
+    set_default(context_file, to, tenant.as_deref())?;
+    Ok(tenant)
 }
 
 /// The default tenant of a context, if this process's command takes one.
 pub(crate) fn default_of(context_file: &Path, context: &str) -> Outcome<Option<String>> {
     let Some(given) = FLAG.get() else { return Ok(None) };
     let default = defaults(context_file)?.remove(context);
-    if default.is_some() {
-        HAS_DEFAULT.get_or_init(|| ());
+    if let Some(default) = &default {
+        if given.as_deref() == Some("") {
+            return Err(Failure::usage("--tenant is empty").hint(format!(
+                "omit it for the context's default, {default}, or pass --tenant _ for the cluster"
+            )));
+        }
+        DEFAULT.get_or_init(|| default.clone());
     }
     Ok(default.filter(|_| given.is_none()))
 }
@@ -99,8 +216,48 @@ pub(crate) fn set_default(context_file: &Path, context: &str, tenant: Option<&st
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
+    use std::ffi::OsString;
+
+    use clap::{Args, Subcommand};
+    use serde_json::json;
+
     use super::*;
+    use crate::commands;
+
+    pub(crate) fn parse(text: &str) -> (Command, ArgMatches, Vec<OsString>) {
+        let root = crate::Global::augment_args(Command::new("palisade"));
+        let root = commands::Command::augment_subcommands(root);
+        let mut root = commands::AppCommand::augment_subcommands(root);
+        let args = Vec::from_iter(format!("palisade {text}").split(' ').map(OsString::from));
+        let line = root.try_get_matches_from_mut(&args).unwrap();
+        (root, line, args)
+    }
+
+    #[test]
+    fn the_default_does_not_apply_where_the_flag_would_be_refused() {
+        for (text, expected) in [
+            ("api-token create x --principal bob", true),
+            ("api-token create x --role cluster-admin", true),
+            ("subscription create x --url https://x.test/ --of-tenant lab", true),
+            ("node ls", true),
+            ("api-token create x --role viewer -o json", false),
+            ("workload ls", false),
+        ] {
+            let (root, line, _) = parse(text);
+            assert_eq!(has_no_tenant(&root, &line), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn only_a_caller_from_outside_reaches_into_a_tenant() {
+        let caller =
+            |own, other| json!({"tenant": own, "holds": [{"tenant": "lab"}, {"tenant": other}]});
+        assert!(!reaches_into(&caller("lab", "lab"), "lab", true));
+        assert!(!reaches_into(&caller("", "shop"), "lab", false));
+        assert!(reaches_into(&caller("", "shop"), "lab", true));
+        assert!(reaches_into(&caller("", ""), "lab", false));
+    }
 
     #[test]
     fn each_context_has_its_own_default_and_a_damaged_file_is_an_error() {
@@ -114,5 +271,20 @@ mod tests {
         assert_eq!(defaults(&file).unwrap(), [("prod".to_owned(), "b".to_owned())].into());
         fs::write(path(&file), "{").unwrap();
         assert!(defaults(&file).is_err());
+    }
+
+    #[test]
+    fn the_context_of_a_sign_in_gets_the_default_that_was_in_use() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("contexts.toml");
+        for (default, expected) in
+            [(None, None), (Some("a"), Some("a")), (Some("b"), Some("b")), (None, Some("b"))]
+        {
+            set_default(&file, "dev", default).unwrap();
+            inherit_default(&file, "dev", "dev-login").unwrap();
+            let mut all = defaults(&file).unwrap();
+            assert_eq!(all.remove("dev-login").as_deref(), expected);
+            assert_eq!(all.remove("dev").as_deref(), default);
+        }
     }
 }

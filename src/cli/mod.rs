@@ -144,10 +144,17 @@ fn check(args: &[OsString], builder: &Builder) -> Outcome {
 }
 
 fn parse(mut root: clap::Command, args: &[OsString]) -> Result<clap::ArgMatches, clap::Error> {
-    root.try_get_matches_from_mut(args)
+    let line = root
+        .try_get_matches_from_mut(args)
         .inspect(|line| palisade_cli::tenant::note(&root, line))
+        .and_then(|line| match palisade_cli::qualified::expand(&root, &line, args) {
+            Some(args) => root.try_get_matches_from_mut(args),
+            None => Ok(line),
+        })
         .map_err(|error| tips::for_unknown_command(usage::near(error), &root))
-        .map_err(tips::for_run)
+        .map_err(tips::for_run)?;
+    palisade_cli::hints::keep(root);
+    Ok(line)
 }
 
 /// Runs the command, and returns the format in which to report its failure.

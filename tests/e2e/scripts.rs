@@ -86,6 +86,35 @@ fn the_name_of_a_tenants_thing_does_not_remove_the_clusters() {
         );
         assert_eq!(run(&dev, &format!("{noun} ls -o name")).stdout, format!("{noun}/x\n"));
     }
+    dev.home.write("db.yaml", "{name: db, count: 0, task: {command: [sleep, '9']}}");
+    run(&dev, "workload apply -f db.yaml --tenant acme").ok();
+    run(&dev, "api-token create own --role viewer --tenant acme --out own").ok();
+    for (flags, suffix) in
+        [("ls", "@acme"), ("ls --tenant acme", ""), ("ls --api-token-file own", "")]
+    {
+        let listed = |format| run(&dev, &format!("workload {flags} -o {format}")).ok().stdout;
+        assert_eq!(listed("name"), format!("workload/db{suffix}\n"));
+        assert_eq!(listed("table").contains("TENANT"), !suffix.is_empty());
+    }
+    assert_eq!(run(&dev, "workload rm db@acme -o name").ok().stdout, "workload/db@acme\n");
+    check_a_default_tenant(&dev);
+}
+
+fn check_a_default_tenant(dev: &Dev) {
+    let policy = |flags| run(dev, &format!("approval policy show {flags}")).ok().stdout;
+    assert_eq!(policy("-o name"), "approval-policy/_\n");
+    assert_eq!(policy("-o name --api-token-file own"), "approval-policy/acme\n");
+    run(dev, "workload apply -f db.yaml --tenant=").ok();
+    run(dev, "context set-tenant acme").ok();
+    assert_eq!(policy("-o name"), "approval-policy/acme\n");
+    run(dev, "workload apply -f db.yaml --tenant=").ends(2).says(&["--tenant is empty"]);
+    dev.home.write("shown.yaml", run(dev, "workload show db --tenant _ -o yaml").ok().stdout);
+    assert_eq!(run(dev, "workload apply -f shown.yaml -o name").ok().stdout, "workload/db@_\n");
+    run(dev, "why _/db").ok();
+    run(dev, "workload stop _/none").ends(3).says(&["`palisade workload ls --tenant _`"]);
+    for line in ["join-token create --out join", "api-token create new --role viewer"] {
+        run(dev, line).ok().says(&["using tenant acme"]);
+    }
 }
 
 #[test]

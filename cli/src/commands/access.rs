@@ -115,6 +115,7 @@ impl Create {
         }
         let call = Call::post(format!("{BASE}/api-tokens")).json(input);
         let mut record = client.call(call.dry_run(self.dry_run)).await?.body;
+        crate::tenant::say_if_default(&record);
         if self.dry_run {
             return print_change::<ApiTokens>(session, &record, &self.name, "created", true);
         }

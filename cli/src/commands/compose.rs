@@ -302,6 +302,7 @@ fn specs_of(origin: &str, project: Project) -> Vec<Spec> {
         value: workload.spec,
         origin: format!("{origin} (service {})", workload.service),
         compose: Some(Member { project: project.name.clone(), after: workload.after }),
+        is_clusters: false,
     };
     project.workloads.into_iter().map(spec).collect()
 }

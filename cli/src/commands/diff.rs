@@ -36,7 +36,7 @@ pub struct Diff {
 
 impl Diff {
     pub(super) async fn run(self, session: &Session) -> Outcome {
-        let calls = calls(&self.file, self.tenant.as_deref(), &self.variables)?;
+        let calls = calls(session, &self.file, self.tenant.as_deref(), &self.variables)?;
         let client = session.client()?;
         let mut found = vec![];
         for (name, origin, call, compose) in calls {

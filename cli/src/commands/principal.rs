@@ -148,6 +148,7 @@ impl Create {
         }
         let call = Call::post(format!("{BASE}/principals")).json(input).dry_run(self.dry_run);
         let answer = session.client()?.call(call).await?;
+        crate::tenant::say_if_default(&answer.body);
         print_change::<Principals>(session, &answer.body, &self.name, "created", self.dry_run)
     }
 }

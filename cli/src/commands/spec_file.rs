@@ -51,6 +51,8 @@ pub(super) struct Spec {
     pub origin: String,
     /// Set if it is a service of a Compose file.
     pub compose: Option<compose::Member>,
+    /// It is from a record of the cluster's own, whose spec has no `tenant` to say so.
+    pub is_clusters: bool,
 }
 
 /// Reads all specs that `path` means; `-` is standard input. Variables have their defaults.
@@ -216,7 +218,8 @@ impl Source {
             if self.file.is_some() {
                 warn_of_ignored_fields(&origin, &document.value);
             }
-            specs.push(Spec { value: spec_of(document), origin, compose: None });
+            let is_clusters = is_record(&document.value) && document.value["tenant"] == "";
+            specs.push(Spec { value: spec_of(document), origin, compose: None, is_clusters });
         }
         Ok(specs)
     }

@@ -181,10 +181,12 @@ impl Create {
         }
         if self.dry_run {
             let made = ask(client, self.input(), true).await?;
+            crate::tenant::say_if_default(&made.record);
             return print_change::<Tokens>(session, &made.record, "token", "created", true);
         }
         let (pins, servers) = (pins(client).await?, servers(session, client).await?);
         let made = create(client, self.input()).await?;
+        crate::tenant::say_if_default(&made.record);
         let id = cell(&made.record, "/id");
         let path = self.out.unwrap_or_else(|| PathBuf::from(format!("{id}.join-token")));
         if let Err(error) = write_private(&path, format!("{}\n", made.text).as_bytes()) {

@@ -18,7 +18,6 @@ use crate::{
 #[derive(Debug, clap::Args)]
 pub struct Why {
     /// Name or ID of a workload, an instance or a node, even a removed one; or an app, a service, a schedule, a sidecar or an init task
-    #[arg(value_parser = names::printed_or_task)]
     name: String,
     /// What the name refers to, if several things have it
     #[arg(long, value_parser = ["workload", "instance", "node", "app", "schedule"])]
@@ -64,7 +63,8 @@ impl Why {
     }
 
     async fn timeline(&self, client: &Client) -> Outcome<Value> {
-        let (name, whose) = (self.name.as_str(), &self.whose);
+        let name = names::printed_or_task(client, &self.name, &self.whose).await?;
+        let (name, whose) = (name.as_str(), &self.whose);
         if let Some(kind) = &self.kind {
             return self.of_kind(client, (kind, name), whose).await;
         }
@@ -153,7 +153,7 @@ impl Why {
             format @ (Format::Json | Format::Yaml) => output::render_value(format, &timeline)?,
             Format::Name => {
                 let (kind, name) = (cell(&timeline, "/kind"), cell(&timeline, "/name"));
-                format!("{kind}/{}{name}\n", output::scope_prefix(&kind, &timeline, &name, false))
+                format!("{kind}/{name}{}\n", output::scope_suffix(&kind, &timeline, &name, false))
             }
             Format::Table | Format::Wide => render(&timeline, &TimeZone::system()),
         };

@@ -213,9 +213,9 @@ impl Change {
         }
         let mut record = answer.body;
         if done == "restarted" && Goal::of(&record) == Goal::Stopped {
-            output::say(format!(
+            output::say(crate::hints::scoped(&format!(
                 "the workload is stopped; start it with `palisade workload start {name}`"
-            ));
+            )));
             return print_change::<Workloads>(
                 session,
                 &record,
@@ -240,7 +240,9 @@ impl Change {
             };
             check_not_all_stopped(name, &now)?;
             if done == "started" && has_not_run(&before, &now) {
-                output::say(format!("to run it again: `palisade workload restart {name}`"));
+                output::say(crate::hints::scoped(&format!(
+                    "to run it again: `palisade workload restart {name}`"
+                )));
                 done = "has already finished";
             }
             let as_record = matches!(session.format(), Format::Json | Format::Yaml);
@@ -328,7 +330,7 @@ fn page(record: &Value, instances: &[Value], wide: bool) -> Outcome<String> {
     ] {
         page.push_str(&format!("{label:<9} {value}\n"));
     }
-    if text(record, "/tenant").is_some() {
+    if text(record, "/tenant").is_some_and(crate::tenant::is_foreign) {
         page.push_str(&format!("Tenant    {}\n", cell(record, "/tenant")));
     }
     for route in record["routes"].as_array().into_iter().flatten() {

@@ -33,7 +33,7 @@ pub use exit::Exit;
 pub use failure::{Failure, Outcome};
 pub use progress::Progress;
 pub use table::Table;
-pub(crate) use tenants::{TenantColumn, scope_prefix, tenant_note};
+pub(crate) use tenants::{TenantColumn, scope_suffix, tenant_note};
 pub(crate) use untrusted::Untrusted;
 
 /// How data is printed.
@@ -117,7 +117,7 @@ impl Layout {
         Self { kind, table: Box::new(table), reference: name.clone(), label: name, empty: None }
     }
 
-    /// `kind/name`, or `kind/tenant/name`.
+    /// `kind/name`, or `kind/name@tenant`.
     pub(crate) fn name(&self, record: &Value) -> String {
         self.name_among(record, &BTreeSet::new())
     }
@@ -125,8 +125,8 @@ impl Layout {
     /// `taken` has the names that would be ambiguous without a scope.
     fn name_among(&self, record: &Value, taken: &BTreeSet<&str>) -> String {
         let name = (self.reference)(record);
-        let scope = scope_prefix(self.kind, record, name, taken.contains(name));
-        on_one_line(format!("{}/{scope}{name}", self.kind))
+        let scope = scope_suffix(self.kind, record, name, taken.contains(name));
+        on_one_line(format!("{}/{name}{scope}", self.kind))
     }
 
     pub(crate) fn list(&self, format: Format, records: &[Value]) -> Outcome<String> {

@@ -2,34 +2,37 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::scope::{CLUSTER, is_per_tenant};
+use palisade_contract::scope::{is_per_tenant, label};
 use serde_json::Value;
 
 use super::{Table, cell, name_or_id, text};
 use crate::tenant;
 
-/// The end of a line about a tenant's record. Empty for the cluster's.
+/// The end of a line about a tenant's record. Empty for the cluster's and the caller's own.
 pub(crate) fn tenant_note(record: &Value) -> String {
     let note = |_| format!(" (tenant {})", cell(record, "/tenant"));
-    text(record, "/tenant").map(note).unwrap_or_default()
+    text(record, "/tenant").filter(|owner| tenant::is_foreign(owner)).map(note).unwrap_or_default()
 }
 
-/// The tenants' names in a list, for the kinds whose bare names are searched for in all tenants.
+/// The names in a list that both the cluster and a tenant have, for the kinds whose bare names are searched for.
 pub(super) fn taken<'a>(kind: &str, records: &'a [Value]) -> BTreeSet<&'a str> {
     let is_searched = ["instance", "volume", "workload"].contains(&kind);
-    let owned = records.iter().filter(|record| is_searched && text(record, "/tenant").is_some());
-    owned.map(name_or_id).collect()
+    let names = |is_owned: bool| {
+        let is_wanted =
+            |record: &&Value| is_searched && text(record, "/tenant").is_some() == is_owned;
+        BTreeSet::from_iter(records.iter().filter(is_wanted).map(name_or_id))
+    };
+    &names(true) & &names(false)
 }
 
-/// What `-o name` prints between the kind and the name.
-pub(crate) fn scope_prefix(kind: &str, record: &Value, name: &str, is_taken: bool) -> String {
+/// What `-o name` prints after the name.
+pub(crate) fn scope_suffix(kind: &str, record: &Value, name: &str, is_taken: bool) -> String {
     let owner = record["tenant"].as_str().or(record["spec"]["tenant"].as_str());
     // The id of a tenant's sign-in rule contains the tenant, but the cluster's is a bare name.
     let is_scoped = is_per_tenant(kind) || (kind == "signin-rule" && owner == Some(""));
     match owner.filter(|_| is_scoped && !name.contains('/')) {
-        Some("") if is_taken || tenant::marks_cluster() => format!("{CLUSTER}/"),
-        Some("") | None => String::new(),
-        Some(tenant) => format!("{tenant}/"),
+        Some(owner) if is_taken || tenant::is_foreign(owner) => format!("@{}", label(owner)),
+        _ => String::new(),
     }
 }
 
@@ -47,7 +50,8 @@ impl TenantColumn {
         if kind == "tenant" || table.has_column("TENANT") {
             return false;
         }
-        if is_per_tenant(kind) && tenant::flag().is_none() {
+        let mut owners = records.iter().filter_map(|record| text(record, "/tenant"));
+        if is_per_tenant(kind) && owners.any(tenant::is_foreign) {
             // Without the column, a tenant's rows would pass for the cluster's.
             self.first.get_or_insert_with(|| "-".to_owned());
         }
@@ -96,7 +100,7 @@ mod tests {
         web   -       up
         ");
         assert_eq!(list("job", &["NAME"], &["live", "live"]), "NAME\nweb\nweb\n");
-        assert_eq!(list("workload", &["NAME"], &["live"]), "NAME  TENANT\nweb   live\n");
+        assert_eq!(list("workload", &["NAME"], &["live"]), "NAME\nweb\n");
         assert_eq!(list("workload", &["NAME"], &[""]), "NAME\nweb\n");
         assert_eq!(list("secret", &["TENANT"], &["a", "b"]), "TENANT\na\nb\n");
         assert_eq!(list("tenant", &["NAME"], &["a", "b"]), "NAME\nweb\nweb\n");
@@ -109,8 +113,8 @@ mod tests {
             layout.list(Format::Name, &records(tenants)).unwrap()
         };
         assert_eq!(names("workload", &[""]), "workload/web\n");
-        assert_eq!(names("workload", &["", "lab"]), "workload/_/web\nworkload/lab/web\n");
-        assert_eq!(names("schedule", &["", "lab"]), "schedule/web\nschedule/lab/web\n");
+        assert_eq!(names("workload", &["", "lab"]), "workload/web@_\nworkload/web@lab\n");
+        assert_eq!(names("workload", &["lab"]), "workload/web\n");
         assert_eq!(names("node", &["lab"]), "node/web\n");
     }
 

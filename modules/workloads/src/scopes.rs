@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{
-    Context, Result,
+    Context, Method, MethodKind, Result,
     scope::{Lookup, owner_in},
 };
 use palisade_instances::volumes::VOLUMES;
@@ -27,6 +27,12 @@ pub(crate) fn owner(cx: &Context, view: &View, kind: &str, id: &str) -> Result<O
     }
 }
 
+/// Whether a method can change what it names. It must not go on to a tenant's resource once the cluster's is removed.
+fn changes(method: &Method) -> bool {
+    matches!(method.kind, MethodKind::Mutation | MethodKind::Destructive)
+        || method.group == "tunnels"
+}
+
 pub(crate) fn with(
     cx: &Context,
     view: &View,
@@ -45,34 +51,62 @@ pub(crate) fn with(
         "workload" => {
             let rows = WORKLOADS.by_index(view, BY_NAME, name)?;
             scopes.extend(rows.iter().map(|(_, row)| row.value.spec.tenant.clone()));
-            // Otherwise a repeated `rm` would go on to a tenant's workload.
-            if method.name == "remove" && known::cluster_had(view, name) {
+            if changes(method) && known::cluster_had(view, name) {
                 scopes.insert(String::new());
             }
         }
         "instance" => {
             let rows = INSTANCES.by_index(view, BY_NAME, name)?;
+            let mut workloads = rows.iter().map(|(_, row)| &row.value.workload_name);
+            if changes(method) && workloads.any(|name| known::cluster_had(view, name)) {
+                scopes.insert(String::new());
+            }
             scopes.extend(rows.into_iter().map(|(_, row)| row.value.tenant));
         }
-        "volume" => scopes = with_volume(cx, view, lookup)?,
+        "volume" => scopes = with_volumes(cx, view, lookup)?,
         _ => return Ok(None),
     }
     Ok(Some(scopes))
 }
 
-fn with_volume(cx: &Context, view: &View, lookup: Lookup<'_>) -> Result<BTreeSet<String>> {
+/// The scopes of all the volumes that a call names. One tenant must be the only meaning of each.
+fn with_volumes(cx: &Context, view: &View, lookup: Lookup<'_>) -> Result<BTreeSet<String>> {
+    let mut scopes = with_volume(cx, view, lookup, lookup.name)?;
+    // A name that nobody has is the cluster's. So may be that of an import, which creates its volume.
+    let may_be_clusters = scopes.is_empty() || lookup.method.name == "import";
+    let others = lookup.input["with"].as_array().into_iter().flatten();
+    for name in others.chain([&lookup.input["into"]]).filter_map(|name| name.as_str()) {
+        scopes.extend(owner(cx, view, "volume", name)?);
+        scopes.extend(with_volume(cx, view, lookup, name)?);
+    }
+    if may_be_clusters && !scopes.is_empty() {
+        scopes.insert(String::new());
+    }
+    Ok(scopes)
+}
+
+fn with_volume(
+    cx: &Context,
+    view: &View,
+    lookup: Lookup<'_>,
+    name: &str,
+) -> Result<BTreeSet<String>> {
     let (verb, mut scopes) = (lookup.method.name.as_str(), BTreeSet::new());
-    for (_, row) in VOLUMES.by_index(view, BY_NAME, lookup.name)? {
+    for (_, row) in VOLUMES.by_index(view, BY_NAME, name)? {
         if verb != "undelete" || row.value.deletion.is_some() || row.value.tenant.is_empty() {
             scopes.insert(row.value.tenant);
         }
     }
-    let acts_on_trash = verb == "undelete" || lookup.input["purge"] == true;
-    let may_mean_deleted = ["remove", "restore", "import"].contains(&verb);
-    for row in trash::named(cx, view, lookup.name, None)? {
-        if acts_on_trash || (may_mean_deleted && row.tenant.is_empty()) {
-            scopes.insert(row.tenant);
+    if ["undelete", "remove", "restore", "import"].contains(&verb) {
+        for row in trash::named(cx, view, name, None)? {
+            // Only a live volume leads a restore into a tenant.
+            if scopes.insert(row.tenant) && verb == "restore" {
+                scopes.insert(String::new());
+            }
         }
+    } else if changes(lookup.method) {
+        let deleted = trash::named(cx, view, name, None)?;
+        scopes.extend(deleted.into_iter().map(|row| row.tenant).filter(String::is_empty));
     }
     Ok(scopes)
 }

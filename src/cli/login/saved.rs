@@ -42,9 +42,14 @@ pub(super) fn save(
     } else {
         contexts.current.replace(name.clone())
     };
+    let origin = overrides.context.as_ref().or(cluster.name.as_ref()).unwrap_or(&name);
+    let tenant = palisade_cli::tenant::inherit_default(&path, origin, &name)?;
     contexts.save(&path)?;
     if let Some(before) = before.filter(|before| *before != name) {
         output::say(format!("the current context is now {name}; {before} is unchanged"));
+    }
+    if let Some(tenant) = tenant {
+        output::say(format!("context {name} uses tenant {tenant}"));
     }
     let others = [
         ("PALISADE_TOKEN", overrides.token.is_some()),

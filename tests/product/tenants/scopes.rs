@@ -96,7 +96,8 @@ fn every_method_finds_its_tenant_by_the_rule() {
                 Bare::Unique => continue,
                 Bare::Cluster => check(json!({field: name}), Ok("")),
                 Bare::Searched(_) => {
-                    let expected = if has_namesakes { Err(Code::Conflict) } else { Ok(VICTIM) };
+                    let is_unclear = has_namesakes || method.full_name() == "volumes.import";
+                    let expected = if is_unclear { Err(Code::Conflict) } else { Ok(VICTIM) };
                     check(json!({field: name}), expected);
                     check(json!({field: ids[field], "defaultTenant": INTRUDER}), Ok(VICTIM));
                 }
@@ -169,7 +170,48 @@ fn a_restore_asks_for_the_tenant_if_the_cluster_may_have_backups_of_that_name() 
 }
 
 #[test]
-fn a_repeated_removal_does_not_go_on_to_a_tenants_workload() {
+fn every_tenants_trash_and_backups_count_for_every_name_in_a_call() {
+    let Place { world, intruder, .. } = &place();
+    let put = |table, key: String, row: Value| {
+        let table = Table::new(table, &[]);
+        block_on(world.cx.commit(|tx| Ok(tx.put(&table, &key, &row)?))).unwrap();
+    };
+    let delete = |name: &str| {
+        let label = json!({"name": name, "tenant": INTRUDER, "lineage": "a", "isOrphan": false});
+        let disk = json!({"label": label, "app": "", "generations": [], "trashMs": [2, 3]});
+        let row = json!({"node": intruder.node, "id": "vol_1", "tenant": INTRUDER, "name": name,
+            "bytes": 1, "createdAtMs": 1, "isOrphan": false, "disk": disk});
+        let (key, row) = (format!("{}/vol_1", intruder.node), serde_json::from_value(row).unwrap());
+        let table = palisade_instances::disks::DISKS;
+        block_on(world.cx.commit(|tx| Ok(tx.put(&table, &key, &row)?))).unwrap();
+    };
+    let (methods, own) = (methods(world), "ledger-1.data");
+    let found = |verb: &str, input: Value| {
+        let method = methods.iter().find(|one| one.group == "volumes" && one.name == verb);
+        tenant_of(world, method.unwrap(), input)
+    };
+    let asks = |verb, input| found(verb, input) == Err(Code::Conflict);
+    add_backups(world, VICTIM);
+    put("volume_backups", format!("{INTRUDER}/saved.data"), json!({"store": "default"}));
+    delete("deleted.data");
+    assert_eq!(found("restore", json!({"volume": own, "into": "new.data"})).unwrap(), VICTIM);
+    assert_eq!(found("import", json!({"volume": "new.data"})).unwrap(), "");
+    assert!(asks("restore", json!({"volume": "new.data", "into": own})));
+    for other in ["saved.data", "deleted.data"] {
+        assert!(asks("restore", json!({"volume": other})), "{other}");
+        assert!(asks("restore", json!({"volume": own, "into": other})), "{other}");
+        assert!(asks("restore", json!({"volume": own, "with": [other]})), "{other}");
+    }
+    delete(own);
+    assert!(asks("restore", json!({"volume": own})) && asks("remove", json!({"volume": own})));
+    delete("deleted.data");
+    assert!(!asks("restore", json!({"volume": own})));
+    add_backups(world, INTRUDER);
+    assert!(asks("restore", json!({"volume": own})));
+}
+
+#[test]
+fn no_change_goes_on_to_a_tenants_workload_once_the_clusters_is_removed() {
     let world = &place().world;
     let removed = json!({});
     let (table, key) = (Table::new("workload_removed_instances", &[]), "/ledger/1/in_1".to_owned());
@@ -177,7 +219,17 @@ fn a_repeated_removal_does_not_go_on_to_a_tenants_workload() {
     let input = json!({"workload": "ledger"});
     let refused = world.call(&admin(), "workloads.remove", &input, false).unwrap_err();
     assert_eq!(refused.code, Code::Conflict);
-    assert_eq!(world.done(&admin(), "workloads.stop", &input)["tenant"], VICTIM);
+    for method in methods(world).iter().filter(|method| method.group != "volumes") {
+        let (field, Bare::Searched(name)) = subject(method) else { continue };
+        let asks = matches!(method.handler, Handler::Mutation(_)) || method.group == "tunnels";
+        let expected = if asks { Err(Code::Conflict) } else { Ok(VICTIM.to_owned()) };
+        assert_eq!(
+            tenant_of(world, method, json!({field: name})),
+            expected,
+            "{}",
+            method.full_name()
+        );
+    }
 }
 
 #[test]

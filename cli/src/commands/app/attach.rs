@@ -31,7 +31,7 @@ use crate::{
 #[derive(Debug, clap::Args)]
 pub struct Logs {
     /// Services of the app or workloads; or one instance, app, schedule, sidecar or init task [default: all of the app's workloads]
-    #[arg(value_name = "NAME", value_parser = names::printed_or_task)]
+    #[arg(value_name = "NAME")]
     names: Vec<String>,
     #[command(flatten)]
     flags: LogFlags,
@@ -115,9 +115,23 @@ impl Scope {
         self.app.app.is_some() || !self.files.is_empty()
     }
 
+    /// The instances to open a tunnel to. If a bare name has led into a tenant, they get bare names in place of their
+    /// ids, so that the replica applies its stricter rule for changes.
+    async fn targets(&self, client: &Client, name: &str) -> Outcome<Vec<Value>> {
+        let app = self.app(client).await?;
+        let mut all = self.running(client, &app, name).await?;
+        let is_bare = self.app.whose.tenant.is_none() && !name.contains(['/', '_']);
+        for one in all.iter_mut().filter(|one| is_bare && one["tenant"] != app["tenant"]) {
+            if text(one, "/tenant").is_some_and(crate::tenant::is_foreign) {
+                (one["id"], one["tenant"]) = (one["name"].clone(), Value::Null);
+            }
+        }
+        Ok(all)
+    }
+
     /// The running instances that a name means, healthy ones first. There is at least one.
-    async fn running(&self, client: &Client, name: &str) -> Outcome<Vec<Value>> {
-        let all = match self.find(client, &self.app(client).await?, name).await? {
+    async fn running(&self, client: &Client, app: &Value, name: &str) -> Outcome<Vec<Value>> {
+        let all = match self.find(client, app, name).await? {
             Found::Instance(instance) => return Ok(vec![instance]),
             Found::Workload(_, instances) => instances,
             Found::Task(member) => {
@@ -186,6 +200,9 @@ fn unknown(app: &Value, name: &str) -> Failure {
 impl Logs {
     pub(super) async fn run(mut self, session: &Session) -> Outcome {
         let client = session.client()?;
+        for name in &mut self.names {
+            *name = names::printed_or_task(&client, name, &self.scope.app.whose).await?;
+        }
         let app = if self.names.is_empty() {
             let wanted = self.scope.app.require(&self.scope.files)?;
             let app = wanted.read(&client).await;
@@ -319,7 +336,7 @@ impl Logs {
 impl Exec {
     pub(super) async fn run(self, session: &Session) -> Outcome {
         let client = session.client()?;
-        let instance = &self.scope.running(&client, &self.name).await?[0];
+        let instance = &self.scope.targets(&client, &self.name).await?[0];
         let is_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
         let tty = self.tty || (is_terminal && !self.no_tty);
         tunnel::Exec::with_input(instance, self.task, self.argv, tty, self.overrides)
@@ -345,7 +362,7 @@ impl Cp {
             }
         };
         let client = session.client()?;
-        let instances = self.scope.running(&client, name).await?;
+        let instances = self.scope.targets(&client, name).await?;
         let mut remotes = Vec::from_iter(
             instances.iter().map(|one| copy::Remote::new(&client, one, self.task.as_ref())),
         );

@@ -33,8 +33,32 @@ pub(in crate::commands) fn printed(given: &str) -> Result<String, Infallible> {
 }
 
 /// As [`printed`], where `WORKLOAD/TASK` is allowed too. That gets a dot, or a replica would read it as `TENANT/NAME`.
-pub(in crate::commands) fn printed_or_task(given: &str) -> Result<String, Infallible> {
-    printed(given).map(|name| if name == given { name.replace('/', ".") } else { name })
+pub(in crate::commands) async fn printed_or_task(
+    client: &Client,
+    given: &str,
+    whose: &Whose,
+) -> Outcome<String> {
+    let Ok(name) = printed(given);
+    let Some((first, second)) = given.split_once('/').filter(|_| name == given) else {
+        return Ok(name);
+    };
+    if means_task(&list(client, "workload", whose).await?, first, second) {
+        return Ok(name.replace('/', "."));
+    }
+    crate::hints::note(first);
+    Ok(name)
+}
+
+/// Whether `first/second` is a workload's task, perhaps misspelled, and not a tenant's resource.
+fn means_task(workloads: &[Value], first: &str, second: &str) -> bool {
+    let is_tenant = workloads.iter().any(|one| one["tenant"] == first);
+    workloads.iter().any(|one| one["name"] == first && (!is_tenant || has_task(one, second)))
+}
+
+fn has_task(workload: &Value, task: &str) -> bool {
+    let mut tasks =
+        ["init", "sidecars"].into_iter().flat_map(|field| items(&workload["spec"], field));
+    tasks.any(|one| one["name"] == task)
 }
 
 /// Lists the records of a kind. Empty if the caller may not list them.
@@ -87,11 +111,7 @@ pub(in crate::commands) async fn find(
     let (owner, task) =
         name.split_once('.').map_or((None, name), |(owner, task)| (Some(owner), task));
     let mut found = list(client, "workload", whose).await?;
-    found.retain(|one| {
-        let mut tasks =
-            ["init", "sidecars"].into_iter().flat_map(|field| items(&one["spec"], field));
-        owner.is_none_or(|owner| one["name"] == owner) && tasks.any(|one| one["name"] == task)
-    });
+    found.retain(|one| owner.is_none_or(|owner| one["name"] == owner) && has_task(one, task));
     if let [first, _, ..] = &found[..] {
         let hint = format!(
             "name one, such as {}/{task}, and its --tenant if it has one",
@@ -119,4 +139,19 @@ pub(in crate::commands) async fn service(
     let member = items(&app, "members").iter().find(|one| one["service"] == name);
     let found = member.or(items(&app, "instances").iter().find(|one| one["name"] == full));
     Ok(found.cloned().map(|member| (app, member)))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_name_with_a_slash_is_a_task_or_else_a_tenants() {
+        let spec = json!({"sidecars": [{"name": "proxy"}]});
+        let all = ["web", "shop"].map(|name| json!({"name": name, "tenant": "shop", "spec": spec}));
+        assert!(means_task(&all, "shop", "proxy") && means_task(&all, "web", "porxy"));
+        assert!(!means_task(&all, "shop", "web") && !means_task(&all, "_", "web"));
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_client::{BASE, Call, Client, segment};
+use palisade_client::{Answer, BASE, Call, Client, segment};
 use serde_json::{Value, json};
 
 use super::{
@@ -47,6 +47,34 @@ impl Operation {
             Self::Restart => ("restart", "restarted"),
         }
     }
+
+    async fn send(
+        self,
+        client: &Client,
+        workload: &str,
+        whose: &Whose,
+        dry_run: bool,
+    ) -> Outcome<Answer> {
+        let call = |operation: Self| {
+            let path = format!("{BASE}/workloads/{}/{}", segment(workload), operation.words().0);
+            whose.say(Call::post(path)).dry_run(dry_run)
+        };
+        if self != Self::Stop {
+            let answer = client.call(call(self).json(json!({ "revive": true }))).await;
+            match answer.map_err(Failure::from) {
+                Err(failure) if failure.problems.iter().any(|(at, _)| at == "/revive") => {}
+                answer => return answer,
+            }
+            output::say(format!(
+                "warning: the replica is older than 0.4.0, so instances of {workload} that have exited or were stopped one by one may stay down"
+            ));
+        }
+        let answer = client.call(call(self)).await?;
+        if self == Self::Restart && !answer.held && Goal::of(&answer.body) == Goal::Stopped {
+            return Ok(client.call(call(Self::Start)).await?);
+        }
+        Ok(answer)
+    }
 }
 
 /// A workload of the app.
@@ -88,12 +116,8 @@ impl Power {
             let due = open.extract_if(.., |one| one.precedes(service, operation));
             wait(&client, due.map(|one| one.watch).collect(), session).await?;
             let watch = watch(&client, &service.workload, &whose, operation).await?;
-            let path = format!("{BASE}/workloads/{}/{method}", segment(&service.workload));
-            let call = match operation {
-                Operation::Stop => Call::post(path),
-                _ => Call::post(path).json(json!({ "revive": true })),
-            };
-            let answer = client.call(whose.say(call).dry_run(self.wait.dry_run)).await?;
+            let answer =
+                operation.send(&client, &service.workload, &whose, self.wait.dry_run).await?;
             if is_held(session, &answer)? {
                 return Ok(());
             }
@@ -199,4 +223,26 @@ async fn watch(client: &Client, name: &str, whose: &Whose, operation: Operation)
             )
     });
     Ok(Watch::restarted(name, &replaced))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use palisade_client::stub::{Stub, client};
+
+    use super::*;
+
+    #[test]
+    fn a_replica_that_cannot_revive_still_restarts() {
+        let errors = json!([{"pointer": "/revive", "message": "unknown field"}]);
+        let refusal = json!({"code": "INVALID_INPUT", "detail": "unknown field", "errors": errors});
+        let stub = Stub::new(vec![(400, refusal), (200, json!({"wanted": "up", "count": 1}))]);
+        let (client, whose) =
+            (client(vec![stub.address()], Duration::from_secs(30)), Whose::default());
+        let sent = Operation::Restart.send(&client, "web", &whose, false);
+        crate::small_runtime().unwrap().block_on(sent).unwrap();
+        let revives = stub.seen().into_iter().map(|one| one.body.contains("revive"));
+        assert_eq!(Vec::from_iter(revives), [true, false]);
+    }
 }

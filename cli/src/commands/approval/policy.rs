@@ -37,9 +37,8 @@ enum Verb {
     /// Show a tenant's approval policy
     #[command(visible_alias = "get")]
     Show {
-        /// Tenant [default: the cluster's own policy]
-        #[arg(default_value = CLUSTER, hide_default_value = true)]
-        tenant: String,
+        /// Tenant, or _ for the cluster itself [default: the context's, or your own]
+        tenant: Option<String>,
         #[command(flatten)]
         read: Read,
     },
@@ -49,9 +48,8 @@ enum Verb {
 
 #[derive(Debug, clap::Args)]
 struct Set {
-    /// Tenant [default: the cluster's own policy]
-    #[arg(default_value = CLUSTER, hide_default_value = true)]
-    tenant: String,
+    /// Tenant, or _ for the cluster itself [default: the context's, or your own]
+    tenant: Option<String>,
     /// Require no approvals
     #[arg(long, conflicts_with_all = ["require", "kinds", "life"])]
     off: bool,
@@ -82,6 +80,21 @@ fn path(tenant: &str) -> String {
     format!("{BASE}/approval-policies/{}", segment(tenant))
 }
 
+/// The tenant whose policy is meant. It is part of the path, so a replica cannot fill it in.
+async fn meant(session: &Session, given: Option<String>, is_local: bool) -> Outcome<String> {
+    if let Some(tenant) = given {
+        return Ok(tenant);
+    }
+    if let Some(context) = session.resolve()?.name
+        && let Some(tenant) = crate::tenant::defaults(&session.context_path()?)?.remove(&context)
+    {
+        return Ok(tenant);
+    }
+    let call = Call::get(format!("{BASE}/auth/whoami"));
+    let caller = session.client()?.call(if is_local { call.local() } else { call }).await?.body;
+    Ok(text(&caller, "/tenant").unwrap_or(CLUSTER).to_owned())
+}
+
 impl Policy {
     pub(super) async fn run(self, session: &Session) -> Outcome {
         match self.verb {
@@ -91,6 +104,7 @@ impl Policy {
                 output::print_list::<Policies>(session.format(), &all)
             }
             Verb::Show { tenant, read } => {
+                let tenant = meant(session, tenant, read.local).await?;
                 let answer = session.client()?.call(read.get(path(&tenant))).await?;
                 read.tell(&answer);
                 output::print_one::<Policies>(session.format(), &answer.body)
@@ -110,7 +124,8 @@ impl Set {
         if let Some(life) = self.life {
             input["lifeSeconds"] = json!(life.as_secs());
         }
-        let mut call = Call::put(path(&self.tenant)).json(input).dry_run(self.dry_run);
+        let tenant = meant(session, self.tenant, false).await?;
+        let mut call = Call::put(path(&tenant)).json(input).dry_run(self.dry_run);
         if let Some(revision) = self.if_match {
             call = call.if_match(revision);
         }
@@ -118,7 +133,7 @@ impl Set {
         if is_held(session, &answer)? {
             return Ok(());
         }
-        print_change::<Policies>(session, &answer.body, &self.tenant, "set", self.dry_run)
+        print_change::<Policies>(session, &answer.body, &tenant, "set", self.dry_run)
     }
 }
 

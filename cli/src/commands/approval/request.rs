@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use palisade_client::{BASE, Call};
+use palisade_contract::scope;
 use serde_json::{Map, Value, json};
 
 use super::{Approvals, progress};
@@ -53,6 +54,17 @@ fn call(text: &str) -> Result<Value, String> {
     Ok(json!({"method": method, "input": input}))
 }
 
+/// The tenant that every call states, if they all state the same.
+fn shared_tenant(calls: &[Value]) -> Option<&str> {
+    let mut tenants = calls.iter().map(|call| {
+        let mut fields = call["input"].as_object()?.iter();
+        let name = fields.find(|(field, _)| scope::is_per_tenant(field));
+        text(call, "/input/tenant").or_else(|| Some(name?.1.as_str()?.split_once('/')?.0))
+    });
+    let first = tenants.next()??;
+    tenants.all(|one| one == Some(first)).then_some(first)
+}
+
 impl Request {
     fn all(&self) -> Vec<Value> {
         let each = |method: &'static str, field: &'static str, names: &[String]| {
@@ -79,7 +91,7 @@ impl Request {
                 .hint("palisade approval request --remove-workload web --remove-workload db"));
         }
         let mut input = json!({ "calls": calls, "reason": self.reason });
-        if let Some(tenant) = &self.tenant {
+        if let Some(tenant) = self.tenant.as_deref().or_else(|| shared_tenant(&calls)) {
             input["tenant"] = json!(tenant);
         }
         if let Some(life) = self.life {
@@ -109,5 +121,14 @@ mod tests {
         let read = call(r#"workloads.remove {"workload": "web"}"#).unwrap();
         assert_eq!(read, json!({"method": "workloads.remove", "input": {"workload": "web"}}));
         assert!(call("workloads.remove web").unwrap_err().contains("not a JSON object"));
+    }
+
+    #[test]
+    fn a_request_is_in_the_tenant_that_all_its_names_state() {
+        for (secret, expected) in [("acme/pw", Some("acme")), ("beta/pw", None), ("pw", None)] {
+            let calls =
+                [json!({"input": {"workload": "acme/web"}}), json!({"input": {"secret": secret}})];
+            assert_eq!(shared_tenant(&calls), expected);
+        }
     }
 }

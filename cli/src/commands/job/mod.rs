@@ -131,7 +131,7 @@ impl Job {
     pub(super) async fn run(self, session: &Session) -> Outcome {
         match self.verb {
             Verb::Run { file, now, submit } => {
-                for spec in session.each(&documents(&file, &submit)?) {
+                for spec in session.each(&documents(session, &file, &submit)?) {
                     run_file(session, spec, now, &submit).await?;
                 }
                 Ok(())
@@ -172,18 +172,26 @@ impl Job {
 }
 
 /// The document of each file. All are read before any is sent, so that a typing error starts nothing.
-fn documents(files: &[PathBuf], submit: &Submit) -> Outcome<Vec<spec_file::Spec>> {
-    files.iter().map(|file| only_document(file, submit.whose.tenant.as_deref())).collect()
+fn documents(
+    session: &Session,
+    files: &[PathBuf],
+    submit: &Submit,
+) -> Outcome<Vec<spec_file::Spec>> {
+    files.iter().map(|file| only_document(session, file, submit.whose.tenant.as_deref())).collect()
 }
 
 /// The only document of a file, in the tenant of the command line.
-fn only_document(file: &std::path::Path, tenant: Option<&str>) -> Outcome<spec_file::Spec> {
+fn only_document(
+    session: &Session,
+    file: &std::path::Path,
+    tenant: Option<&str>,
+) -> Outcome<spec_file::Spec> {
     let mut documents = spec_file::read(file)?;
     let (Some(mut document), true) = (documents.pop(), documents.is_empty()) else {
         return Err(Failure::usage(format!("{} contains more than one document", file.display()))
             .hint("a job takes one; put each in its own file"));
     };
-    super::apply::own(tenant, &document.origin, &mut document.value)?;
+    super::apply::own(session, tenant, &mut document)?;
     Ok(document)
 }
 

@@ -52,7 +52,7 @@ pub struct Deploy {
 
 impl Deploy {
     pub async fn run(self, session: &Session) -> Outcome {
-        for spec in session.each(&documents(&self.file, &self.submit)?) {
+        for spec in session.each(&documents(session, &self.file, &self.submit)?) {
             self.deploy(session, spec).await?;
         }
         Ok(())

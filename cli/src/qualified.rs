@@ -1,0 +1,184 @@
+//! Reads `NAME@TENANT`, which `-o name` prints for a resource outside the caller's own tenant. It becomes `--tenant`
+//! before the command runs, so that replicas of every release understand it.
+
+use std::ffi::OsString;
+
+use clap::{Arg, ArgMatches, Command};
+use palisade_contract::{
+    id::is_name,
+    scope::{CLUSTER, is_per_tenant},
+};
+
+/// The commands that take such names, besides those that are named after a kind.
+const NOUNS: [&str; 8] =
+    ["auth", "cp", "disk-image", "exec", "history", "logs", "signin-rule", "why"];
+
+/// A name on the command line.
+struct Qualified<'a> {
+    arg: &'a Arg,
+    given: &'a str,
+    /// As given, without the tenant.
+    bare: String,
+    tenant: &'a str,
+}
+
+/// The name of a tenant's resource in an argument, and the path after it.
+fn name_in<'a>(noun: &str, arg: &Arg, given: &'a str) -> Option<(&'a str, &'a str)> {
+    Some(match arg.get_id().as_str().trim_start_matches('/').trim_end_matches('s') {
+        "app" | "instance" | "workload" | "into" if !arg.is_positional() => (given, ""),
+        _ if !arg.is_positional() || !(is_per_tenant(noun) || NOUNS.contains(&noun)) => {
+            return None;
+        }
+        // The other argument of a copy is a local path.
+        "from" | "to" => Some(given.split_at(given.find(':')?))
+            .filter(|(name, _)| name.starts_with("volume/") || !name.contains('/'))?,
+        "name" | "digest" | "resource" | "rule" => (given, ""),
+        id if is_per_tenant(id) => (given, ""),
+        _ => return None,
+    })
+}
+
+/// Whether a word has the form of a resource's id.
+pub(crate) fn is_id(word: &str) -> bool {
+    let is_ulid = |text: &str| text.len() == 26 && text.chars().all(|c| c.is_ascii_alphanumeric());
+    word.split_once('_').is_some_and(|(_, rest)| is_ulid(rest))
+}
+
+/// The tenant that a name states. Empty for a bare name.
+fn tenant_in<'a>(noun: &str, name: &'a str) -> &'a str {
+    if let Some((_, tenant)) = name.rsplit_once('@') {
+        return tenant;
+    }
+    match Vec::from_iter(name.split('/'))[..] {
+        [kind, tenant, _] if is_per_tenant(kind) => tenant,
+        [.., last] if is_id(last) => crate::hints::UNKNOWN,
+        // To these commands, the first part can also be a kind, a workload or a registry.
+        _ if ["auth", "logs", "upload", "why"].contains(&noun) => "",
+        [tenant, _] if tenant != noun && !is_per_tenant(tenant) => tenant,
+        _ => "",
+    }
+}
+
+/// The tenants that the names on a command line state. A bare name in a list with such names counts as an empty one.
+pub(crate) fn tenants<'a>(root: &'a Command, line: &'a ArgMatches) -> Vec<&'a str> {
+    let noun = line.subcommand_name().unwrap_or_default();
+    let (command, line) = crate::tenant::leaf(root, line);
+    let lists = command.get_arguments().map(|arg| {
+        let names = crate::tenant::values(line, arg).filter_map(|one| name_in(noun, arg, one));
+        Vec::from_iter(names.map(|(name, _)| tenant_in(noun, name)))
+    });
+    lists.filter(|list| list.iter().any(|tenant| !tenant.is_empty())).flatten().collect()
+}
+
+impl<'a> Qualified<'a> {
+    fn parse(noun: &str, arg: &'a Arg, given: &'a str) -> Option<Self> {
+        let (name, path) = name_in(noun, arg, given)?;
+        let (name, tenant) = name.rsplit_once('@')?;
+        let is_valid = !name.is_empty() && (tenant == CLUSTER || is_name(tenant));
+        is_valid.then(|| Self { arg, given, bare: format!("{name}{path}"), tenant })
+    }
+
+    /// The name for a command that gets `--tenant`.
+    fn beside_flag(&self, noun: &str) -> String {
+        match (noun, self.bare.split_once('/')) {
+            // To these, `app/shop` is a task of the workload `app`.
+            ("logs" | "why", Some(("app" | "schedule", name))) => name.to_owned(),
+            _ => self.bare.clone(),
+        }
+    }
+
+    /// The name for a command whose names are in different tenants.
+    fn with_tenant(&self, noun: &str) -> String {
+        let Self { bare, tenant, .. } = self;
+        match bare.split_once('/').filter(|(kind, _)| !kind.contains(':')) {
+            Some((kind, name)) => format!("{kind}/{tenant}/{name}"),
+            None if !self.arg.is_positional() => format!("{tenant}/{bare}"),
+            None if ["logs", "why"].contains(&noun) => format!("workload/{tenant}/{bare}"),
+            None if is_per_tenant(noun) => format!("{noun}/{tenant}/{bare}"),
+            None => format!("{tenant}/{bare}"),
+        }
+    }
+
+    /// Replaces it in `args`, and returns where it or its flag is.
+    fn replace(&self, args: &mut [OsString], name: &str) -> Option<usize> {
+        let flag = self.arg.get_long().map(|long| format!("--{long}=")).unwrap_or_default();
+        if let Some(at) = args.iter().position(|one| *one == *format!("{flag}{}", self.given)) {
+            args[at] = format!("{flag}{name}").into();
+            return Some(at);
+        }
+        let at = args.iter().position(|one| one == self.given)?;
+        args[at] = name.into();
+        at.checked_sub(1)
+    }
+}
+
+/// The arguments to parse instead of `args`, if `line` has such names.
+#[must_use]
+pub fn expand(root: &Command, line: &ArgMatches, args: &[OsString]) -> Option<Vec<OsString>> {
+    let noun = line.subcommand_name()?;
+    let (command, line) = crate::tenant::leaf(root, line);
+    let flag = crate::tenant::values(line, crate::tenant::flag_of(command)?).next();
+    let (mut names, mut has_bare) = (Vec::new(), false);
+    for arg in command.get_arguments() {
+        let all = Vec::from_iter(
+            crate::tenant::values(line, arg).map(|one| Qualified::parse(noun, arg, one)),
+        );
+        has_bare |= all.iter().any(Option::is_some) && all.iter().any(Option::is_none);
+        names.extend(all.into_iter().flatten());
+    }
+    let tenant = flag.unwrap_or(names.first()?.tenant);
+    let is_shared = (flag.is_some() || !has_bare) && names.iter().all(|one| one.tenant == tenant);
+    let mut args = args.to_vec();
+    let mut first = args.iter().position(|one| one == "--").unwrap_or(args.len());
+    for one in &names {
+        let name = if is_shared { one.beside_flag(noun) } else { one.with_tenant(noun) };
+        first = first.min(one.replace(&mut args, &name)?);
+    }
+    if is_shared && flag.is_none() {
+        args.insert(first, format!("--tenant={tenant}").into());
+    }
+    crate::tenant::note_qualified();
+    Some(args)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tenant_of_a_name_becomes_the_flag_and_other_text_stays() {
+        for (given, expected) in [
+            ("workload stop workload/db@lab web@lab", "workload stop --tenant=lab workload/db web"),
+            ("workload stop db@lab web@_", "workload stop workload/lab/db workload/_/web"),
+            ("workload stop db@lab web", "workload stop workload/lab/db web"),
+            ("workload stop db@lab --tenant x", "workload stop workload/lab/db --tenant x"),
+            ("workload show -- db@_", "workload show --tenant=_ -- db"),
+            ("instance ls --workload db@lab", "instance ls --tenant=lab --workload db"),
+            ("down --app=shop@lab", "down --tenant=lab --app=shop"),
+            ("why app/shop@lab", "why --tenant=lab shop"),
+            ("exec db@lab -- ssh db@lab", "exec --tenant=lab db -- ssh db@lab"),
+            ("cp me@home db@lab:/a@b", "cp me@home --tenant=lab db:/a@b"),
+            ("exec db -- ssh me@host", ""),
+            ("principal create me@host", ""),
+        ] {
+            let (root, line, args) = crate::tenant::tests::parse(given);
+            let args = expand(&root, &line, &args).unwrap_or_default();
+            let words = Vec::from_iter(args.iter().skip(1).map(|one| one.to_str().unwrap()));
+            assert_eq!(words.join(" "), expected);
+        }
+    }
+
+    #[test]
+    fn every_form_of_a_name_tells_its_tenant() {
+        for (given, expected) in [
+            ("workload stop a/db workload/b/db db@_ db", "a,b,_,"),
+            ("workload stop wl_01mb38h1k740av1x88bwht0c2k", "TENANT"),
+            ("workload stop workload/db", ""),
+            ("logs web/proxy", ""),
+            ("exec db -- cat etc/hosts", ""),
+        ] {
+            let (root, line, _) = crate::tenant::tests::parse(given);
+            assert_eq!(tenants(&root, &line).join(","), expected, "{given}");
+        }
+    }
+}
