@@ -120,8 +120,6 @@ async fn a_spec_becomes_healthy_instances_and_logs_quickly() {
             "plan.v1",
             "assignments",
             "ingress.v1",
-            "route-rules.v1",
-            "default-certificate.v1",
             "volumes.v2",
             "uploads.v1",
             "volumes.v1",

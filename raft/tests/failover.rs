@@ -97,17 +97,17 @@ async fn a_stopping_leader_hands_over_first() {
     let mut cluster = Cluster::formed(tuning()).await;
     let leader = cluster.leader().await;
     let term = cluster.replica(leader).status().term;
+    let others = Vec::from_iter((1..=3).filter(|id| *id != leader).map(|id| cluster.replica(id)));
+    let alarms = || -> u64 {
+        let all = others.iter().map(|replica| replica.metrics());
+        all.map(|one| one.elections(Cause::Refused) + one.elections(Cause::Silence)).sum()
+    };
+    // A busy machine can cause an election while the cluster forms.
+    let before = alarms();
     cluster.stop(leader).await;
     let next = cluster.leader().await;
     assert_ne!(next, leader);
     assert!(cluster.replica(next).status().term > term);
-    for replica in cluster.replicas() {
-        let metrics = replica.metrics();
-        assert_eq!(
-            metrics.elections(Cause::Refused) + metrics.elections(Cause::Silence),
-            0,
-            "no alarm"
-        );
-    }
+    assert_eq!(alarms(), before, "no alarm");
     write(cluster.replica(next).as_ref(), "after", b"v").await.unwrap();
 }

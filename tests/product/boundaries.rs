@@ -87,6 +87,7 @@ fn only_the_documented_files_hold_the_name_of_another_crates_table() {
         "api/server/src/gateway/mod.rs nodes",
         "api/server/src/gateway/mod.rs pki_revocations",
         "modules/capacity/src/mirror.rs nodes",
+        // This constant is a key in a report, not a table.
         "modules/ingress/src/reports.rs nodes",
         "modules/ingress/src/rules.rs secrets",
         // This constant is a topic, not a table.
