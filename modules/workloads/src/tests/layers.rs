@@ -43,6 +43,7 @@ const LAYERS: &[&str] = &[
     "teardown",
     "removal",
     "apps",
+    "scopes",
 ];
 
 /// The names that follow `crate::`, and those at the top level of `crate::{…}`.
