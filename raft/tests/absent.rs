@@ -6,7 +6,7 @@ use palisade_raft::Replica;
 use palisade_state::Store;
 
 use crate::{
-    support::{Cluster, eventually, tuning, write},
+    support::{Cluster, eventually, steady, tuning, write},
     wires::{Simulated, formed, leads},
 };
 
@@ -30,7 +30,7 @@ async fn caught_up(replica: &Replica, index: u64) -> Duration {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_follower_is_asked_a_few_times_a_second_and_catches_up_when_it_is_back() {
-    let mut cluster = Cluster::formed(tuning()).await;
+    let mut cluster = Cluster::formed(steady(tuning())).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let leader = cluster.replica(leader);
     cluster.kill(follower);

@@ -3,7 +3,7 @@ use palisade_state::{
     command::{FenceCheck, Kind, Role, WorkerBeat, Write},
 };
 
-use crate::support::{Cluster, holds, tuning};
+use crate::support::{Cluster, holds, steady, tuning};
 
 const LEASE: &str = "singleton:test";
 
@@ -38,7 +38,7 @@ async fn fence(cluster: &Cluster, id: u64) -> Fence {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_election_fences_what_its_predecessors_holders_still_write() {
-    let mut cluster = Cluster::formed(tuning()).await;
+    let mut cluster = Cluster::formed(steady(tuning())).await;
     let leader = cluster.leader().await;
     let survivor = cluster.follower().await;
     let replica = cluster.replica(survivor);
@@ -61,9 +61,10 @@ async fn an_election_fences_what_its_predecessors_holders_still_write() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn time_passes_only_while_something_waits_for_it() {
-    let mut tuning = tuning();
+    let mut tuning = steady(tuning());
     tuning.tick = std::time::Duration::from_millis(50);
     let cluster = Cluster::formed(tuning).await;
+    cluster.drain_reports().await;
     let replica = cluster.replica(1);
     let idle = replica.linearizable().await.unwrap().applied().index;
     let begun = std::time::Instant::now();
@@ -71,9 +72,10 @@ async fn time_passes_only_while_something_waits_for_it() {
     crate::support::eventually("a while", || (begun.elapsed() > limit).then_some(())).await;
     let still = replica.linearizable().await.unwrap().applied().index;
     assert_eq!(idle, still, "an idle cluster writes nothing");
-    replica.propose(beat()).await.unwrap();
-    let from = replica.view().clock().now_ms;
+    // Start before the entry gets its timestamp, so that the real interval contains the logical one.
     let begun = std::time::Instant::now();
+    replica.propose(beat()).await.unwrap();
+    let from = replica.linearizable().await.unwrap().clock().now_ms;
     let passed = crate::support::eventually("time passes", || {
         let passed = replica.view().clock().now_ms - from;
         (passed > 300).then_some(passed)

@@ -7,7 +7,7 @@ use palisade_state::Store;
 
 use crate::{
     membership::{joined, joining, member, quick},
-    support::{Cluster, eventually, holds, write},
+    support::{Cluster, eventually, holds, tuning, write},
 };
 
 /// A learner never campaigns, so it is never rejected and has to ask.
@@ -32,7 +32,8 @@ async fn a_learner_that_was_given_up_while_it_was_away_hears_of_it_when_it_is_ba
 async fn nobody_is_refused_for_good_by_a_leader_that_cannot_know_all() {
     const STRANGER: u64 = 99;
     const A_WHILE: Duration = Duration::from_millis(1500);
-    let mut cluster = Cluster::formed(quick()).await;
+    // The default timers let the leader's lease expire during the test.
+    let mut cluster = Cluster::formed(Tuning { membership: quick().membership, ..tuning() }).await;
     cluster.place(STRANGER);
     let leader = cluster.leader().await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();

@@ -1,11 +1,11 @@
 use palisade_raft::FormError;
 use palisade_state::{ReplicaId, Store};
 
-use crate::support::{CLUSTER, Cluster, holds, tuning, write};
+use crate::support::{CLUSTER, Cluster, holds, steady, tuning, write};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_replicas_form_a_cluster_and_each_takes_writes() {
-    let cluster = Cluster::formed(tuning()).await;
+    let cluster = Cluster::formed(steady(tuning())).await;
     for id in 1..=3 {
         let key = format!("from-{id}");
         let outcome = write(cluster.replica(id).as_ref(), &key, b"v").await.unwrap();
@@ -22,7 +22,7 @@ async fn three_replicas_form_a_cluster_and_each_takes_writes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn forming_twice_changes_nothing() {
-    let cluster = Cluster::formed(tuning()).await;
+    let cluster = Cluster::formed(steady(tuning())).await;
     write(cluster.replica(1).as_ref(), "k", b"v").await.unwrap();
     cluster.form().await;
     let view = cluster.replica(1).linearizable().await.unwrap();
@@ -40,7 +40,7 @@ async fn a_replica_forms_no_cluster_without_itself() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_knows_how_far_each_member_is() {
-    let cluster = Cluster::formed(tuning()).await;
+    let cluster = Cluster::formed(steady(tuning())).await;
     let leader = cluster.leader().await;
     write(cluster.replica(leader).as_ref(), "k", b"v").await.unwrap();
     let status = crate::support::eventually("no lag", || {

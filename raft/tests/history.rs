@@ -12,7 +12,7 @@ use palisade_state::{
     limits::AUDIT_MAX,
 };
 
-use crate::support::{Cluster, eventually, files, snapshot_up_to, tuning};
+use crate::support::{Cluster, eventually, files, snapshot_up_to, steady, tuning};
 
 pub fn quick() -> Tuning {
     let history = HistorySizes { linger: Duration::from_millis(5), ..HistorySizes::default() };
@@ -87,7 +87,7 @@ async fn each_replica_keeps_what_records_were_across_kills_and_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_to_history_stops_nobody_and_is_found() {
-    let mut cluster = Cluster::formed(quick()).await;
+    let mut cluster = Cluster::formed(steady(quick())).await;
     for n in 0..20 {
         tell(cluster.replica(1).as_ref(), "k", &n.to_string()).await;
     }
@@ -112,7 +112,7 @@ async fn damage_to_history_stops_nobody_and_is_found() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_snapshot_leaps_over_is_a_gap_that_is_named() {
-    let mut cluster = Cluster::formed(Tuning { keep_entries: 1, ..quick() }).await;
+    let mut cluster = Cluster::formed(Tuning { keep_entries: 1, ..steady(quick()) }).await;
     let early = tell(cluster.replica(1).as_ref(), "k", "early").await;
     durable(&cluster.replica(3), 1).await;
     cluster.stop(3).await;
@@ -144,7 +144,7 @@ async fn what_a_snapshot_leaps_over_is_a_gap_that_is_named() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_history_that_is_gone_is_refilled_from_a_peer_with_what_has_left_memory() {
     let mut cluster =
-        Cluster::formed(Tuning { report: Duration::from_millis(50), ..quick() }).await;
+        Cluster::formed(Tuning { report: Duration::from_millis(50), ..steady(quick()) }).await;
     crate::upgrade::audit(cluster.replica(1).as_ref(), AUDIT_MAX + 1500).await;
     let replica = cluster.replica(3);
     eventually("they have left memory", || replica.view().first_audit().filter(|at| *at > 1500))

@@ -12,7 +12,7 @@ use palisade_state::{
     roster,
 };
 
-use crate::support::{Cluster, eventually, holds, tuning, write};
+use crate::support::{Cluster, LIMIT, eventually, holds, steady, tuning, write};
 
 pub fn quick() -> Tuning {
     let membership = MembershipTuning {
@@ -22,7 +22,15 @@ pub fn quick() -> Tuning {
         learner_timeout: Duration::from_secs(3),
         ..MembershipTuning::default()
     };
-    Tuning { membership, ..tuning() }
+    Tuning { membership, ..steady(tuning()) }
+}
+
+/// For tests that never wait for a replica to time out. A stall does not make a member unhealthy or drop a learner.
+fn tolerant() -> Tuning {
+    let mut tuning = quick();
+    tuning.membership.answer_within = Duration::from_secs(5);
+    tuning.membership.learner_timeout = LIMIT;
+    tuning
 }
 
 fn free_addr() -> SocketAddr {
@@ -44,6 +52,21 @@ fn remove(id: u64, force: bool) -> Change {
 
 async fn change(replica: &Replica, change: Change) -> Result<Managed, ManageError> {
     replica.manage(change, false).await
+}
+
+/// Removes a dead voter without force. The leader refuses while another voter is stalled, so this waits for that voter.
+async fn remove_dead(leader: &Replica, id: u64) {
+    let begun = std::time::Instant::now();
+    while let Err(refused) = change(leader, remove(id, false)).await {
+        let is_stalled = refused.why == Why::AtRisk && refused.detail.contains("is not responding");
+        assert!(is_stalled && begun.elapsed() < LIMIT, "{refused}");
+        eventually("the other voters respond", || {
+            let members = leader.status().members.into_iter();
+            let mut others = members.filter(|m| m.id.0 != id && m.id != leader.replica());
+            others.all(|m| m.last_ack_ms.is_some_and(|ms| ms < 500)).then_some(())
+        })
+        .await;
+    }
 }
 
 async fn why(replica: &Replica, asked: Change) -> Why {
@@ -113,7 +136,7 @@ fn events(replica: &Replica, id: u64) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_joins_as_a_learner_and_votes_once_it_has_caught_up() {
-    let mut cluster = Cluster::formed(quick()).await;
+    let mut cluster = Cluster::formed(tolerant()).await;
     write(cluster.replica(1).as_ref(), "before", b"v").await.unwrap();
     let id = joined(&mut cluster, "k4", None).await;
     assert!(id > 3, "its id is a log index: {id}");
@@ -258,7 +281,7 @@ async fn votes_among(cluster: &Cluster, on: &[u64], id: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_replica_says_so_and_never_starts_again() {
-    let mut cluster = Cluster::formed(quick()).await;
+    let mut cluster = Cluster::formed(tolerant()).await;
     let (leader, gone) = (cluster.leader().await, cluster.follower().await);
     let done = change(&cluster.replica(gone), remove(gone, false)).await.unwrap();
     assert!(done.note.contains("2 voters remain, 0 of which may fail"), "{}", done.note);
@@ -289,7 +312,7 @@ async fn a_replica_that_was_away_when_it_was_removed_hears_of_it_when_it_is_back
     let (leader, gone) = (cluster.leader().await, cluster.follower().await);
     cluster.kill(gone);
     let leader = cluster.replica(leader);
-    change(&leader, remove(gone, false)).await.unwrap();
+    remove_dead(&leader, gone).await;
     eventually("the farewell is given up or waits", || Some(())).await;
     cluster.start(gone).await;
     let told = eventually("it hears of it", || cluster.replica(gone).fault()).await;
@@ -299,7 +322,9 @@ async fn a_replica_that_was_away_when_it_was_removed_hears_of_it_when_it_is_back
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_replica_is_replaced_in_one_step() {
-    let mut cluster = Cluster::formed(quick()).await;
+    let mut tuning = quick();
+    tuning.membership.learner_timeout = LIMIT;
+    let mut cluster = Cluster::formed(tuning).await;
     let (leader, dead) = (cluster.leader().await, cluster.follower().await);
     cluster.kill(dead);
     let id = joined(&mut cluster, "k4", Some(dead)).await;
@@ -316,7 +341,7 @@ async fn a_dead_replica_is_replaced_in_one_step() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_is_replaced_by_handing_over_first() {
-    let mut cluster = Cluster::formed(quick()).await;
+    let mut cluster = Cluster::formed(tolerant()).await;
     let old = cluster.leader().await;
     let id = joined(&mut cluster, "k4", Some(old)).await;
     let other = if old == 1 { 2 } else { 1 };
@@ -345,7 +370,7 @@ async fn what_puts_the_quorum_at_risk_is_refused_without_force() {
     assert_eq!(voters(&replica).len(), 3, "nothing was changed");
     assert_eq!(why(&replica, remove(99, false)).await, Why::UnknownReplica);
 
-    change(&replica, remove(dead, false)).await.unwrap();
+    remove_dead(&replica, dead).await;
     let refused = change(&replica, remove(living, false)).await.unwrap_err();
     assert!(refused.detail.contains("one voter would remain"), "{refused}");
     change(&replica, remove(living, true)).await.unwrap();
@@ -355,7 +380,7 @@ async fn what_puts_the_quorum_at_risk_is_refused_without_force() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_removes_itself_by_handing_over_first() {
-    let cluster = Cluster::formed(quick()).await;
+    let cluster = Cluster::formed(tolerant()).await;
     let old = cluster.leader().await;
     let dry = cluster.replica(old).manage(remove(old, false), true).await.unwrap();
     assert!(dry.note.contains("would be removed"), "{}", dry.note);
@@ -402,7 +427,7 @@ async fn leadership_goes_where_it_is_sent_and_nowhere_else() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drained_replica_does_not_lead() {
-    let cluster = Cluster::formed(quick()).await;
+    let cluster = Cluster::formed(tolerant()).await;
     let old = cluster.leader().await;
     let drain = |id, undo| Change::Drain { replica: ReplicaId(id), undo };
     change(&cluster.replica(old), drain(old, false)).await.unwrap();
@@ -514,7 +539,7 @@ async fn an_address_is_set_for_a_replica_and_never_twice() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secrets_are_for_members_and_a_stranger_is_not_heard() {
-    let mut cluster = Cluster::formed(quick()).await;
+    let mut cluster = Cluster::formed(tolerant()).await;
     write(cluster.replica(1).as_ref(), "k", b"v").await.unwrap();
     let id = enrol(&mut cluster, "k4", None).await;
     let secrets = knock(&cluster, id).await;

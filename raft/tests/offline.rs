@@ -3,7 +3,7 @@
 use std::{net::TcpListener, time::Duration};
 
 use palisade_raft::{
-    Member, StartError, Tuning,
+    Member, StartError,
     offline::{OfflineError, Reborn, Survivor, seed},
 };
 use palisade_state::{
@@ -12,7 +12,7 @@ use palisade_state::{
     roster::{self, REPLICAS, Replica, Standing},
 };
 
-use crate::support::{Cluster, LINEAGE, eventually, holds, tuning, write};
+use crate::support::{Cluster, LINEAGE, eventually, holds, put, steady, tuning, write};
 
 const NEXT: &str = "cluster-2";
 
@@ -70,7 +70,7 @@ async fn goes_on(next: &mut Cluster, old_term: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_goes_on_in_a_new_life_of_as_many_replicas_as_were_asked_for() {
     for replicas in [1, 3] {
-        let mut cluster = Cluster::formed(tuning()).await;
+        let mut cluster = Cluster::formed(steady(tuning())).await;
         for number in 0..50 {
             write(cluster.replica(1).as_ref(), &format!("k{number}"), &[1; 64]).await.unwrap();
         }
@@ -145,12 +145,12 @@ async fn try_read(cluster: &Cluster, id: u64) -> Result<Survivor, OfflineError> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_not_committed_is_kept_by_its_survivor_and_counted() {
-    let short = Tuning { patience: Duration::from_millis(300), ..tuning() };
-    let mut cluster = Cluster::formed(short).await;
+    let mut cluster = Cluster::formed(steady(tuning())).await;
     write(cluster.replica(1).as_ref(), "committed", b"v").await.unwrap();
     let leader = cluster.leader().await;
     (1..=3).filter(|id| *id != leader).for_each(|id| cluster.kill(id));
-    write(cluster.replica(leader).as_ref(), "alone", b"v").await.unwrap_err();
+    let limit = Duration::from_millis(300);
+    cluster.replica(leader).propose_within(put("alone", b"v"), limit).await.unwrap_err();
     cluster.kill(leader);
     let survivor = read(&cluster, leader).await;
     assert!(survivor.committed.unwrap() < survivor.last, "{:?}", survivor.committed);
@@ -170,7 +170,7 @@ async fn data_in_use_unused_or_unformed_is_no_survivor() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_is_made_once_and_the_old_identity_is_not_served_from_it() {
-    let mut cluster = Cluster::formed(tuning()).await;
+    let mut cluster = Cluster::formed(steady(tuning())).await;
     for number in 0..50 {
         write(cluster.replica(1).as_ref(), &format!("k{number}"), b"v").await.unwrap();
     }

@@ -8,7 +8,7 @@ use palisade_state::{
 };
 use tokio::time::timeout;
 
-use crate::support::{Cluster, eventually, holds, put, tuning, write};
+use crate::support::{Cluster, eventually, holds, put, steady, tuning, write};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_quorum_callers_are_told_in_time() {
@@ -43,7 +43,7 @@ async fn a_leader_without_followers_does_not_serve_reads() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_share_rounds_and_see_what_was_written_before() {
-    let cluster = Cluster::formed(tuning()).await;
+    let cluster = Cluster::formed(steady(tuning())).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     for round in 0..20 {
         let key = format!("k{round}");

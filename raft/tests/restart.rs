@@ -6,7 +6,7 @@ use palisade_raft::{
 };
 use palisade_state::{Store, View};
 
-use crate::support::{CLUSTER, Cluster, eventually, holds, tuning, write};
+use crate::support::{CLUSTER, Cluster, eventually, holds, steady, tuning, write};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restarting_everything_keeps_the_state_and_raises_the_term() {
@@ -44,7 +44,7 @@ async fn restarting_everything_keeps_the_state_and_raises_the_term() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_that_was_away_catches_up() {
-    let mut cluster = Cluster::formed(tuning()).await;
+    let mut cluster = Cluster::formed(steady(tuning())).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     cluster.kill(follower);
     for number in 0..100 {
@@ -61,7 +61,7 @@ async fn a_follower_gets_what_has_left_the_leaders_memory() {
     let tuning = Tuning {
         snapshot_log_bytes: u64::MAX,
         snapshot_check: Duration::from_millis(10),
-        ..tuning()
+        ..steady(tuning())
     };
     let mut cluster = Cluster::formed(tuning).await;
     let away = cluster.follower().await;

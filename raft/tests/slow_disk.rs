@@ -11,7 +11,7 @@ use std::{
 };
 
 use palisade_raft::{
-    Change, Disk, Why,
+    Change, Disk, Tuning, Why,
     disk::{File, Files, StdFiles},
 };
 use palisade_state::{ReplicaId, Store};
@@ -103,16 +103,22 @@ impl Files for Slow {
     }
 }
 
-async fn cluster() -> (Cluster, Vec<Slow>) {
+/// A stall causes no election. `election_min` keeps its default, because it also defines a slow sync.
+fn long_lease() -> Tuning {
+    let lease = Duration::from_secs(10);
+    Tuning { election_max: lease, silence: Some(lease), ..tuning() }
+}
+
+async fn cluster(tuning: Tuning) -> (Cluster, Vec<Slow>) {
     let disks: Vec<Slow> = (0..3).map(|_| Slow::default()).collect();
     let over = disks.iter().map(|disk| Disk::over(Arc::new(disk.clone())));
-    let cluster = Cluster::formed_on(tuning(), (1..).zip(over).collect()).await;
+    let cluster = Cluster::formed_on(tuning, (1..).zip(over).collect()).await;
     (cluster, disks)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
-    let (cluster, disks) = cluster().await;
+    let (cluster, disks) = cluster(tuning()).await;
     let first = cluster.leader().await;
     write(cluster.replica(first).as_ref(), "before", b"v").await.unwrap();
     let disk = &disks[usize::try_from(first).unwrap() - 1];
@@ -139,7 +145,7 @@ async fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn where_all_disks_stall_nobody_hands_over() {
-    let (cluster, disks) = cluster().await;
+    let (cluster, disks) = cluster(tuning()).await;
     let leader = cluster.leader().await;
     let replica = cluster.replica(leader);
     write(replica.as_ref(), "before", b"v").await.unwrap();
@@ -160,7 +166,7 @@ async fn where_all_disks_stall_nobody_hands_over() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_cannot_take_entries_is_not_given_leadership() {
-    let (cluster, disks) = cluster().await;
+    let (cluster, disks) = cluster(long_lease()).await;
     let (leader, to) = (cluster.leader().await, cluster.follower().await);
     let replica = cluster.replica(leader);
     let term = replica.status().term;
@@ -176,7 +182,7 @@ async fn who_cannot_take_entries_is_not_given_leadership() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_syncs_are_a_warning_and_no_reason_to_step_down() {
-    let (cluster, disks) = cluster().await;
+    let (cluster, disks) = cluster(long_lease()).await;
     let leader = cluster.leader().await;
     let term = cluster.replica(leader).status().term;
     let disk = &disks[usize::try_from(leader).unwrap() - 1];

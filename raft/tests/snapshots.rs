@@ -1,10 +1,10 @@
 use palisade_raft::{StartError, Tuning};
 use palisade_state::Store;
 
-use crate::support::{Cluster, eventually, files, snapshot_up_to, tuning, write};
+use crate::support::{Cluster, eventually, files, snapshot_up_to, steady, tuning, write};
 
 fn small() -> Tuning {
-    Tuning { keep_entries: 5, ..tuning() }
+    Tuning { keep_entries: 5, ..steady(tuning()) }
 }
 
 /// Writes, then takes a snapshot of all that was written.

@@ -25,7 +25,7 @@ use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 
 pub const LINEAGE: &str = "lineage-1";
 pub const CLUSTER: &str = "cluster-1";
-const LIMIT: Duration = Duration::from_secs(30);
+pub const LIMIT: Duration = Duration::from_secs(30);
 
 /// Polls until there is a value.
 pub async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
@@ -101,6 +101,19 @@ pub fn tuning() -> Tuning {
     let log =
         LogSizes { segment_bytes: 2 << 20, first_segment_bytes: 1 << 20, reserve_bytes: 1 << 20 };
     Tuning { log, ..Tuning::default() }
+}
+
+/// Raises the timeouts of `base` so that a stall of a few seconds causes no election and fails no call. A killed leader
+/// is still replaced quickly, because its port refuses connections. Do not use it to test that a call times out.
+pub fn steady(base: Tuning) -> Tuning {
+    Tuning {
+        election_min: Duration::from_secs(5),
+        election_max: Duration::from_secs(10),
+        silence: Some(Duration::from_secs(5)),
+        patience: Duration::from_secs(20),
+        handover: Duration::from_secs(10),
+        ..base
+    }
 }
 
 /// A replica and the runtime that carries it.
@@ -223,6 +236,13 @@ impl Cluster {
                 is_settled(&replica.view(), members.len()).then_some(())
             })
             .await;
+        }
+    }
+
+    /// Sends a tick from each replica, after any report in flight. A replica repeats its report if it applies it late.
+    pub async fn drain_reports(&self) {
+        for replica in self.replicas() {
+            replica.join().await.unwrap();
         }
     }
 

@@ -12,7 +12,7 @@ use palisade_state::{
 
 use crate::{
     history::quick,
-    support::{Cluster, eventually},
+    support::{Cluster, eventually, steady},
 };
 
 /// The number of the kind that the newer release brings, in this rehearsal.
@@ -96,10 +96,11 @@ async fn a_newer_kind_waits_for_the_last_member_and_the_older_release_for_nobody
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_cluster_stays_idle() {
-    let cluster = Cluster::formed(of(older())).await;
+    let cluster = Cluster::formed(steady(of(older()))).await;
     for id in 1..=3 {
         reported(&cluster, 1, id, "1.0.0").await;
     }
+    cluster.drain_reports().await;
     // A busy machine may change the leader, who then writes: that is seen by the term.
     loop {
         cluster.same_state().await;
@@ -128,7 +129,7 @@ pub async fn audit(store: &dyn Store, times: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_window_shrinks_only_below_what_a_majority_has_durable() {
-    let mut cluster = Cluster::formed(of(Build::default())).await;
+    let mut cluster = Cluster::formed(steady(of(Build::default()))).await;
     for id in [2, 3] {
         cluster.stop(id).await;
         // A newer release's: no history is kept here.

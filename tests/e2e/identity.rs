@@ -60,16 +60,19 @@ fn pyjwt_verifies_tokens_across_renewals_a_rotation_and_an_agent_restart() {
     };
     let claims = |token: &str| verify(&dev, &issuer, "sts.test", token).json();
     let pids = || dev.instances().into_iter().map(|one| one.pid).collect::<Vec<_>>();
-    let (running, first) = (pids(), read("process-1").unwrap());
     let exported = dev.palisade(&["identity", "jwks"]).json();
+    // A token may have only 6 s left, so each check reads its own as late as possible.
+    let (running, first) = (pids(), read("process-1").unwrap());
     assert_eq!(text(&claims(&first), "/sub"), "cluster:workload:process");
-    verify(&dev, &issuer, "other.test", &first).ends(1).says(&["InvalidAudienceError"]);
+    let current = read("process-1").unwrap();
+    verify(&dev, &issuer, "other.test", &current).ends(1).says(&["InvalidAudienceError"]);
 
     let before = read("container-1").unwrap();
     dev.palisade(&["identity", "rotate"]).ok();
-    assert_eq!(claims(&before)["kid"], exported["keys"][0]["kid"], "WID-2");
+    let before = claims(&before);
+    assert_eq!(before["kid"], exported["keys"][0]["kid"], "WID-2");
     // The new agent must continue the renewals.
-    let agent = text(&claims(&before), "/node").replace("node", "agent");
+    let agent = text(&before, "/node").replace("node", "agent");
     let old = dev.pid(&agent).unwrap();
     procs::kill(old);
     dev.replaced(&agent, old);
