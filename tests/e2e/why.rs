@@ -18,7 +18,7 @@ fn the_cause_of_a_crash_outlives_its_instance_and_its_agent() {
     };
     let crash = || {
         let timeline = dev.json(&["why", "web"]);
-        let has_lines = |entry: &&serde_json::Value| entry.get("lines").is_some();
+        let has_lines = |entry: &&serde_json::Value| !list(entry, "/lines").is_empty();
         list(&timeline, "/entries").iter().find(has_lines).cloned()
     };
     apply(

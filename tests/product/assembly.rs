@@ -12,6 +12,7 @@ use palisade_contract::{
     Code, Context, Extension, Module, Result,
     audit::{AuditBatch, AuditSink},
 };
+use schemars::generate::SchemaSettings;
 
 fn assembled(builder: &Builder) -> Result<Assembled> {
     builder.assemble(Settings {
@@ -35,6 +36,28 @@ fn the_openapi_document_is_the_committed_one() {
         committed == text,
         "api/server/openapi.json has drifted: look at the difference, then run this test with UPDATE_GOLDEN=1"
     );
+}
+
+/// The document describes how types are read. A generated client fails on a response that lacks a required field.
+#[test]
+fn no_response_omits_a_field_that_the_document_requires() {
+    let methods = assembled(&Builder::new()).unwrap().registry.methods();
+    let required = |settings: SchemaSettings| {
+        let mut generator = settings.into_generator();
+        for (method, _) in &methods {
+            (method.output)(&mut generator);
+        }
+        let mut fields = std::collections::BTreeSet::new();
+        for (name, schema) in generator.definitions() {
+            let own = schema["required"].as_array().into_iter().flatten();
+            fields.extend(own.map(|field| format!("{name}: {field}")));
+        }
+        fields
+    };
+    let promised = required(SchemaSettings::draft2020_12());
+    let sent = required(SchemaSettings::draft2020_12().for_serialize());
+    assert!(!promised.is_empty());
+    assert_eq!(Vec::from_iter(promised.difference(&sent)), Vec::<&String>::new());
 }
 
 #[test]

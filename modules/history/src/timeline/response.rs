@@ -32,7 +32,6 @@ pub(crate) struct Timeline {
     /// Its name.
     pub name: String,
     /// Its tenant.
-    #[serde(skip_serializing_if = "String::is_empty")]
     pub tenant: String,
     /// Its present state, in a sentence.
     pub summary: String,
@@ -83,6 +82,5 @@ pub(crate) struct Entry {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     /// The last log lines before an exit. Needs `compute:instances:logs`.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lines: Vec<String>,
 }
