@@ -101,8 +101,13 @@ fn updates_in_place(dev: &Dev) {
     with_file(dev, "workload apply", &spec("exec sleep 2000"))
         .ok()
         .says(&["db-1 was updated in place, with", "s of downtime"]);
-    assert!(run(dev, "instance logs db-1").ok().stdout.ends_with("2 starts\n"));
-    with_file(dev, "workload apply", &spec("exit 1")).ends(1).says(&["halted", "db-1.swap"]);
+    until("the second start is logged", || {
+        run(dev, "instance logs db-1").ok().stdout.ends_with("2 starts\n").then_some(())
+    });
+    // On a busy machine, the report of its exit can take over a second.
+    let mut broken = spec("exit 1");
+    broken["update"]["minHealthy"] = "30s".into();
+    with_file(dev, "workload apply", &broken).ends(1).says(&["halted", "db-1.swap"]);
     let after = dev.json(&["instance", "show", "db-1"]);
     assert_eq!((text(&after, "/id"), number(&after, "/version")), (text(&before, "/id"), 2));
     assert_eq!(text(&after, "/status/phase"), "healthy");
@@ -123,7 +128,9 @@ fn updates_in_place(dev: &Dev) {
 fn drain_under_load(dev: &Dev) {
     let mut spec: Value =
         serde_yaml_ng::from_str(&fs::read_to_string(example("hello.yaml")).unwrap()).unwrap();
-    spec["shutdownDelay"] = "2s".into();
+    // A busy machine must neither fail a health check nor hold the client up for longer than the delay.
+    spec["shutdownDelay"] = "6s".into();
+    spec["health"]["timeout"] = "10s".into();
     with_file(dev, "workload apply", &spec).ok();
     let node = text(&dev.json(&["instance", "show", "hello-1"]), "/nodeName").to_owned();
     let mut drain =

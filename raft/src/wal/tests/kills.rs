@@ -99,6 +99,9 @@ fn child() {
 }
 
 /// Starts a child, kills it after a delay, and returns what it had acknowledged.
+///
+/// With an odd seed, the delay starts after the first records, so that the log also grows on a busy machine. With an even
+/// seed, the kill can hit the recovery.
 fn round(dir: &Path, seed: u64, after: Duration) -> u64 {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["wal::tests::kills::child", "--exact", "--nocapture", "--test-threads=1"])
@@ -110,12 +113,11 @@ fn round(dir: &Path, seed: u64, after: Duration) -> u64 {
         .spawn()
         .unwrap();
     let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    let reading = std::thread::spawn(move || {
-        let acked = lines
-            .map_while(Result::ok)
-            .filter_map(|line| line.strip_prefix("acked ")?.parse().ok());
-        acked.last().unwrap_or(0)
-    });
+    let mut acked = lines
+        .map_while(Result::ok)
+        .filter_map(|line| line.strip_prefix("acked ")?.parse::<u64>().ok());
+    let first = if seed % 2 == 1 { acked.find(|nth| *nth >= IN_FLIGHT) } else { None };
+    let reading = std::thread::spawn(move || acked.last().or(first).unwrap_or(0));
     std::thread::sleep(after);
     child.kill().unwrap();
     let said = child.wait_with_output().unwrap().stderr;
