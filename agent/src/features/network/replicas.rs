@@ -61,7 +61,9 @@ impl Network {
                     probes.is_empty() || timeout_at(end, probes.any(ready)).await == Ok(true);
                 self.change(|wanted| {
                     // Rules that are not in force have proved nothing.
-                    if wanted.trial == trial && (is_in_force || trial.is_undone || !is_reached) {
+                    if wanted.trial.has_rules_of(&trial)
+                        && (is_in_force || trial.is_undone || !is_reached)
+                    {
                         wanted.trial.observe(is_reached);
                     }
                 });

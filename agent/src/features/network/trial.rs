@@ -47,6 +47,11 @@ impl Trial {
         !self.is_settled() && self.strikes < STRIKES_MAX
     }
 
+    /// Whether a probe that began in the state `earlier` still counts. A `network check` meanwhile makes no difference.
+    pub(super) fn has_rules_of(&self, earlier: &Self) -> bool {
+        (self.range, self.is_undone) == (earlier.range, earlier.is_undone)
+    }
+
     /// Takes the result of a probe of the replicas.
     pub(super) fn observe(&mut self, is_reached: bool) {
         if !is_reached {
@@ -136,6 +141,17 @@ mod tests {
         }
         run(trial, &plan("10.8.0.0/15", 2), |_| true);
         assert!(trial.is_settled() && trial.problem().is_none());
+    }
+
+    #[test]
+    fn a_probe_outlasts_a_check_but_not_a_new_range() {
+        let mut trial = Trial::default();
+        trial.follow(&plan("10.8.0.0/16", 0));
+        let earlier = trial;
+        trial.follow(&plan("10.8.0.0/16", 1));
+        assert!(trial.has_rules_of(&earlier));
+        trial.follow(&plan("10.8.0.0/15", 1));
+        assert!(!trial.has_rules_of(&earlier));
     }
 
     #[test]
