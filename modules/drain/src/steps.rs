@@ -169,6 +169,10 @@ fn describe(
         match mover.progress(step.cx, view, &one.id)? {
             Progress::Blocked(why) => blockers.push(format!("{}: {why}", one.name)),
             Progress::Moving => leaving.push(&one.name),
+            // A short deadline can pass before the move is requested.
+            Progress::Staying if one.has_volume && blockers.len() < NAMED_MAX => blockers.extend(
+                mover.preview(step.cx, view, &one.id)?.map(|why| format!("{}: {why}", one.name)),
+            ),
             Progress::Staying | Progress::Done => {}
         }
     }

@@ -29,6 +29,10 @@ fn with_nowhere_to_go_it_names_the_blockers_and_fails_at_its_deadline() {
         json!({"name": "p", "steps": [{"name": "long", "task": {"command": ["slow"]}}]}),
     );
     world.pass(1);
+    let late = world.submit("nodes.drain", json!({"node": "a", "deadlineSeconds": 0}));
+    world.pass(1);
+    let error = world.job(&late)["error"].to_string();
+    assert!(error.contains("db-1: it holds volume"), "{error}");
     let drain = world.submit("nodes.drain", json!({"node": "a", "deadlineSeconds": 3}));
     world.pass(4);
     let error = world.job(&drain)["error"].to_string();
