@@ -167,7 +167,7 @@ impl Visit {
         if let (true, Some(first)) = (visit.tenant.is_empty(), visit.tenants.first()) {
             let access = visit.context().ports.access.get()?;
             let own = access.default_tenant(&visit.view, &visit.principal)?;
-            visit.tenant = if own.is_empty() { first.clone() } else { own };
+            visit.tenant = if visit.tenants.contains(&own) { own } else { first.clone() };
         }
         Ok(visit)
     }

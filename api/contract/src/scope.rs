@@ -255,11 +255,11 @@ pub fn resolve(
         let access = cx.ports.access.filled();
         access.is_none_or(|access| access.authorize(view, principal, &method.action, &on).is_ok())
     };
+    let own = cx.ports.access.filled().map(|access| access.default_tenant(view, principal));
+    let default = default.or(own.transpose()?.filter(|own| !own.is_empty()));
     let tenant = if is_bound {
         default.or_else(|| Some(principal.tenant.clone()))
     } else {
-        let own = cx.ports.access.filled().map(|access| access.default_tenant(view, principal));
-        let default = default.or(own.transpose()?.filter(|own| !own.is_empty()));
         // An id that the caller may not use is treated like one that does not exist.
         match owner(cx, view, method, input)?.filter(|owner| may(owner)) {
             // A scope would only hide things from such a caller, like the other tenants' instances on a node.

@@ -95,7 +95,19 @@ pub(crate) fn authorize(
     action: &str,
     resource: &Resource,
 ) -> Result<()> {
-    decide(principal, &Rights::of(view, principal)?, action, resource)?;
+    let rights = Rights::of(view, principal)?;
+    if let Err(denied) = decide(principal, &rights, action, resource) {
+        let tenant = resource.tenant.as_str();
+        let is_lost = tenant != principal.tenant
+            && !rights.tenants().contains(&tenant)
+            && tenant == crate::signin_scope::default_tenant(view, principal)?;
+        return Err(match is_lost {
+            true => denied.hint(format!(
+                "your role in tenant {tenant} has been removed; run `palisade login` again, or choose a tenant with --tenant"
+            )),
+            false => denied,
+        });
+    }
     sessions::check_job(view, principal, action)
 }
 

@@ -155,14 +155,13 @@ pub(crate) fn home(
 }
 
 /// See [`palisade_contract::ports::Access::default_tenant`].
+///
+/// It stays until the next sign-in even if the role there is gone. A call is then denied, not sent to another tenant.
 pub(crate) fn default_tenant(view: &View, principal: &Principal) -> Result<String> {
-    if principal.tenant.is_empty()
-        && let Some(name) = principal.name.strip_prefix("user/")
+    if let Some(name) = principal.name.strip_prefix("user/")
         && let Some(signin) = SIGNINS.get(view, &name.to_owned())?
-        && let rights = Rights::of(view, principal)?
-        && let tenants = rights.tenants()
-        && !tenants.contains(&"")
-        && tenants.contains(&signin.value.tenant.as_str())
+        && !signin.value.tenant.is_empty()
+        && !Rights::of(view, principal)?.tenants().contains(&"")
     {
         return Ok(signin.value.tenant);
     }

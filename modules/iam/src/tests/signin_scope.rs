@@ -95,6 +95,17 @@ fn another_tenants_rule_does_not_move_the_default_tenant() {
 }
 
 #[test]
+fn a_removed_rule_does_not_move_an_open_session_to_another_tenant() {
+    let world = with_rules();
+    sign_in(&world, false, "operator@shop").unwrap();
+    let (_, token) = sign_in(&world, false, "operator@shop operator@lab").unwrap();
+    world.commit(|tx| Ok(tx.delete(&GRANTS, &"operator@shop".to_owned())?)).unwrap();
+    let who = world.present(&token).unwrap();
+    assert_eq!(default_tenant(&world.view(), &who).unwrap(), "shop");
+    assert!(!world.may(&who, "compute:workloads:write", "shop"));
+}
+
+#[test]
 fn a_person_with_a_binding_stays_in_its_tenant() {
     for is_old in [false, true] {
         let world = with_rules();
