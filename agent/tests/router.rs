@@ -314,6 +314,30 @@ async fn an_ingress_serves_from_disk_and_deletes_its_table_when_it_is_disabled()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_ingress_keeps_its_ports_through_a_reboot_while_the_new_ones_are_taken() {
+    let (host, edge) = (own_host(60), Edge::new(&own_host(60)).await);
+    let _taken = TcpListener::bind((&*host, 18444)).await.unwrap();
+    for (number, port) in [(1, 18443), (2, 18444), (3, 18444)] {
+        let mark = number.to_string();
+        let settings =
+            json!({"address": host, "httpPort": 18080, "httpsPort": port, "acmeThumbprint": mark});
+        let sections = json!({"hostConfig": {"ingress": settings}}).to_string().into();
+        let spec = NodeSpec { sections, ..node(number, number, vec![]) };
+        edge.gateway.script(|script| script.spec = Some(spec));
+        let daemon = Daemon::start(&edge.node, shim());
+        until("the settings", async || {
+            edge.gateway
+                .seen(|seen| seen.report["settings"]["acmeThumbprint"] == mark)
+                .then_some(())
+        })
+        .await;
+        TcpStream::connect((&*host, 18443)).await.unwrap();
+        daemon.stop().await;
+        stop_router(&edge.node.data()).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_router_that_cannot_start_is_reported() {
     let edge = Edge::new(&own_host(58)).await;
     let daemon = Daemon::start(&edge.node, other_binary(true));

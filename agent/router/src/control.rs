@@ -24,6 +24,7 @@ use tokio::{
 
 use crate::{
     discovery::{self, Holder},
+    ingress::Place,
     tunnel,
 };
 
@@ -45,6 +46,9 @@ pub struct Plan {
     pub ingress: Option<Settings>,
     /// `None`: the node is not on a cluster network.
     pub tunnel: Option<tunnel::Config>,
+    /// Where the ingress last listened. The router adds it to the plan that it stores.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) listened: Option<Place>,
 }
 
 impl Plan {

@@ -12,6 +12,7 @@ use std::{
 
 use http::StatusCode;
 use palisade_plan::ingress::Settings;
+use serde::{Deserialize, Serialize};
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 
 use super::{Shared, connection, forward, limits, record};
@@ -28,8 +29,8 @@ enum Kind {
 }
 
 /// Where the ingress listens.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Place {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Place {
     /// `None` for all addresses.
     ip: Option<IpAddr>,
     http: u16,
@@ -64,11 +65,13 @@ pub(super) struct Listeners {
     open: BTreeMap<u16, Listener>,
     /// It differs from the settings while their ports cannot be opened.
     place: Option<Place>,
+    /// Where this router or an earlier one last listened for both HTTP and HTTPS.
+    pub(super) proven: Option<Place>,
 }
 
 impl Listeners {
     pub(super) fn new(sockets: Sockets) -> Self {
-        Self { sockets, open: BTreeMap::new(), place: None }
+        Self { sockets, open: BTreeMap::new(), place: None, proven: None }
     }
 
     /// The port that redirects to HTTPS must name.
@@ -81,16 +84,45 @@ impl Listeners {
     pub(super) fn update(&mut self, shared: &Arc<Shared>, settings: Option<&Settings>) -> bool {
         let mut problems = vec![];
         let wanted = settings.and_then(|settings| wanted(shared, settings, &mut problems));
+        // After a restart, an unfinished move starts again from where the sites were served.
+        self.proven = settings.and(self.proven);
+        if let Some(proven) = self.proven.filter(|it| Some(*it) != wanted && !self.is_listening())
+            && self.reserve(shared, proven, &[Kind::Http, Kind::Https]).is_ok()
+        {
+            self.place = Some(proven);
+            // The second call below reports what is still wrong.
+            self.open_ports(shared, &mut vec![]);
+        }
         let mut complete = true;
-        match wanted.filter(|_| wanted != self.place).map(|new| self.reserve(shared, new)) {
+        match wanted.filter(|_| wanted != self.place).map(|new| self.reserve(shared, new, &[])) {
             Some(Ok(())) => self.place = wanted,
             Some(Err(problem)) => {
                 complete = false;
-                problems.push(format!("{problem}. It keeps its previous address and ports until then, or until its router restarts"));
+                problems
+                    .push(format!("{problem}. It keeps its previous address and ports until then"));
             }
             None => self.place = settings.and(self.place),
         }
-        let place = self.place.map(|place| (place.ip, ports_at(shared, place, &mut problems)));
+        complete &= self.open_ports(shared, &mut problems);
+        if let Some(port) = self.https_port() {
+            Arc::make_mut(&mut shared.table.write().options).https_port = port;
+        }
+        if self.is_listening() {
+            self.proven = self.place;
+        }
+        shared.status.set_listeners(self.is_listening(), problems);
+        complete
+    }
+
+    fn is_listening(&self) -> bool {
+        let has = |kind| self.open.values().any(|listener| listener.kind == kind);
+        has(Kind::Http) && has(Kind::Https)
+    }
+
+    /// Listens on exactly the ports of the current place. Returns false if one could not be opened.
+    fn open_ports(&mut self, shared: &Arc<Shared>, problems: &mut Vec<String>) -> bool {
+        let mut complete = true;
+        let place = self.place.map(|place| (place.ip, ports_at(shared, place, problems)));
         let (ip, ports) = place.unwrap_or_default();
         self.open.retain(|port, listener| {
             let kind = ports.get(port).filter(|_| listener.ip == ip);
@@ -117,20 +149,19 @@ impl Listeners {
                 }
             }
         }
-        if let Some(port) = self.https_port() {
-            Arc::make_mut(&mut shared.table.write().options).https_port = port;
-        }
-        let has = |kind| self.open.values().any(|listener| listener.kind == kind);
-        shared.status.set_listeners(has(Kind::Http) && has(Kind::Https), problems);
         complete
     }
 
-    /// Binds a successor for each open listener, or for none. [`Sockets`] holds them until they are asked for again. A
-    /// listener that is in its successor's way is closed, and the caller reopens it after a failure.
-    fn reserve(&mut self, shared: &Shared, new: Place) -> Result<(), String> {
+    /// Binds the `needed` ports and a successor for each open listener, or nothing. [`Sockets`] holds them until they are
+    /// asked for again. A listener that is in its successor's way is closed, and the caller reopens it after a failure.
+    fn reserve(&mut self, shared: &Shared, new: Place, needed: &[Kind]) -> Result<(), String> {
         let mut ports = Vec::from_iter(ports_at(shared, new, &mut vec![]));
         ports.retain(|(port, kind)| {
-            self.open.iter().any(|(at, it)| it.kind == *kind && (at == port || *kind != Kind::Tcp))
+            needed.contains(kind)
+                || self
+                    .open
+                    .iter()
+                    .any(|(at, it)| it.kind == *kind && (at == port || *kind != Kind::Tcp))
         });
         // First those whose failure disturbs no listener.
         ports.sort_by_key(|(port, _)| self.open.contains_key(port));

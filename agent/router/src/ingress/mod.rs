@@ -39,6 +39,7 @@ use std::{
 use palisade_plan::ingress::{Report, Settings, Update};
 use tokio::sync::watch;
 
+pub(crate) use self::listen::Place;
 use self::{
     backends::Backends,
     limits::{Admission, Limits},
@@ -126,6 +127,17 @@ impl Ingress {
         self.listen(&mut control);
         // Last, so that a report with these settings also has the outcome of opening their ports.
         self.shared.status.set_settings(settings.unwrap_or_default(), problems);
+    }
+
+    /// Where it last listened for both HTTP and HTTPS.
+    pub(crate) fn proven_place(&self) -> Option<Place> {
+        lock(&self.control).listeners.proven
+    }
+
+    /// As [`Self::configure`]. While the ports of the settings cannot be opened, it listens where an earlier router did.
+    pub(crate) fn resume(&self, settings: Option<Settings>, proven: Option<Place>) {
+        lock(&self.control).listeners.proven = proven;
+        self.configure(settings);
     }
 
     /// Applies the updates as one change. No connection is closed.

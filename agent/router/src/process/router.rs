@@ -7,7 +7,7 @@ use futures::{
     future::join,
     stream::{self, BoxStream, SelectAll},
 };
-use palisade_plan::ingress::{Report, Settings, Update};
+use palisade_plan::ingress::{Report, Update};
 use tokio::{
     net::{UnixListener, UnixStream},
     signal::unix::{SignalKind, signal},
@@ -53,7 +53,8 @@ pub(super) struct Router {
     agent: Arc<Agent>,
     discovery: Arc<Discovery>,
     ingress: Ingress,
-    settings: Option<Settings>,
+    /// As it is stored.
+    plan: Plan,
     tunnel: tunnel::Runner,
     access_log: Arc<AccessLog>,
     predecessors: Predecessors,
@@ -88,11 +89,12 @@ impl Router {
         let (agent, access_log) = (Arc::new(Agent::default()), AccessLog::start(dir.path()));
         let (asked, log) = (agent.clone(), access_log.clone());
         let identify: discovery::Identify = Arc::new(move |ip| asked.clone().identify(ip).boxed());
-        let discovery = Discovery::resume(plan.discovery, identify, sockets.clone(), chosen);
+        let discovery =
+            Discovery::resume(plan.discovery.clone(), identify, sockets.clone(), chosen);
         let ingress = Ingress::new(sockets.clone(), Arc::new(move |line: &str| log.add(line)));
         predecessors.change_table(std::slice::from_ref(&table));
         ingress.apply(&[table]);
-        ingress.configure(plan.ingress.clone());
+        ingress.resume(plan.ingress.clone(), plan.listened);
 
         let tunnel = tunnel::Runner::default();
         let (inputs, mut queue) = mpsc::channel(INPUTS_MAX);
@@ -116,7 +118,7 @@ impl Router {
             agent: agent.clone(),
             discovery: Arc::new(discovery),
             ingress,
-            settings: plan.ingress,
+            plan,
             tunnel,
             access_log,
             predecessors,
@@ -128,7 +130,7 @@ impl Router {
         router.become_current()?;
         tracing::info!(pid = std::process::id(), took_over = giver.is_some(), "router started");
         giver.into_iter().for_each(handover::confirm);
-        router.tunnel.follow(plan.tunnel);
+        router.tunnel.follow(router.plan.tunnel.clone());
         Ok(router)
     }
 
@@ -137,7 +139,12 @@ impl Router {
             match wake {
                 Wake::Input(Input::Request(request, events)) => self.obey(request, events).await,
                 Wake::Input(Input::Handover(stream)) => self.hand_over(stream).await,
-                Wake::Changed => self.publish(),
+                Wake::Changed => {
+                    if self.plan.listened != self.ingress.proven_place() {
+                        self.store_plan();
+                    }
+                    self.publish();
+                }
                 // Nobody could reach it or end it any more.
                 Wake::Check
                     if matches!(fs::exists(self.dir.path().join(&self.name)), Ok(false)) =>
@@ -173,7 +180,7 @@ impl Router {
         match request {
             Request::Table(updates) if self.is_finishing() => self.ingress.apply(&updates),
             Request::Metrics(number) => {
-                let text = self.settings.as_ref().map(|_| self.ingress.metrics());
+                let text = self.plan.ingress.as_ref().map(|_| self.ingress.metrics());
                 if events.try_send(Event::Metrics(number, text.unwrap_or_default())).is_err() {
                     tracing::warn!("the agent does not take its metrics");
                 }
@@ -184,7 +191,7 @@ impl Router {
                 }
             }
             _ if self.is_finishing() => {}
-            Request::Table(updates) if self.settings.is_some() => {
+            Request::Table(updates) if self.plan.ingress.is_some() => {
                 self.predecessors.change_table(&updates);
                 self.ingress.apply(&updates);
                 self.store.change_table(updates);
@@ -207,16 +214,21 @@ impl Router {
     }
 
     fn follow(&mut self, plan: Plan) {
-        self.store.set_plan(plan.clone());
-        self.discovery.follow(plan.discovery);
-        self.tunnel.follow(plan.tunnel);
-        if self.settings != plan.ingress {
-            self.settings = plan.ingress;
-            self.ingress.configure(self.settings.clone());
-            if self.settings.is_none() {
+        self.discovery.follow(plan.discovery.clone());
+        self.tunnel.follow(plan.tunnel.clone());
+        if self.plan.ingress != plan.ingress {
+            self.ingress.configure(plan.ingress.clone());
+            if plan.ingress.is_none() {
                 self.ingress.apply(&[reset()]);
             }
         }
+        self.plan = plan;
+        self.store_plan();
+    }
+
+    fn store_plan(&mut self) {
+        self.plan.listened = self.ingress.proven_place();
+        self.store.set_plan(self.plan.clone());
     }
 
     /// `ROUTER-1`

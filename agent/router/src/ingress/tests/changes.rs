@@ -156,6 +156,27 @@ async fn the_old_listeners_serve_until_the_new_ones_are_open() {
     assert!(proxy.get("shop.test", "/").await.head.contains(&format!("shop.test:{TCP}/")));
 }
 
+#[tokio::test]
+async fn a_restarted_router_returns_to_the_last_ports_that_worked_once_it_can() {
+    let proxy = Proxy::with(|limits| limits.bind_retry = Duration::from_millis(10));
+    let (mut settings, proven) = (proxy.report().settings, proxy.ingress.proven_place());
+    proxy.ingress.configure(None);
+    assert_eq!(proxy.ingress.proven_place(), None);
+    // A child process of another test may hold the closed socket for a moment.
+    soon(async { while TcpStream::connect(proxy.address(HTTPS)).await.is_ok() {} }).await;
+    let [old, new] =
+        [HTTPS, TCP].map(|port| std::net::TcpListener::bind(proxy.address(port)).unwrap());
+    settings.https_port = TCP;
+    proxy.ingress.resume(Some(settings), proven);
+    assert!(!proxy.report().listening);
+    drop(old);
+    proxy.until(|report| report.listening && report.problems[0].contains("previous address")).await;
+    proxy.tls("h2").await.unwrap();
+    drop(new);
+    proxy.until(|report| report.problems.is_empty()).await;
+    assert_ne!(proxy.ingress.proven_place(), proven);
+}
+
 /// A move between one address and all of them depends on this.
 #[tokio::test]
 async fn a_closed_listener_frees_its_port_at_once() {
