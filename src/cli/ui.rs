@@ -75,6 +75,7 @@ pub(crate) fn parse_app(
     text: &str,
     name: &str,
     has_network: bool,
+    current: &Value,
 ) -> Result<(Value, Vec<String>), String> {
-    commands::parse_app(text, name, has_network).map_err(|failure| failure.detail)
+    commands::parse_app_update(text, name, has_network, current).map_err(|failure| failure.detail)
 }

@@ -51,11 +51,15 @@ pub type SpecParser = fn(&str) -> Result<Vec<Value>, String>;
 /// the app's name, and whether the app is on the cluster network.
 pub type AppParser = fn(&str, &str, bool) -> Result<(Value, Vec<String>), String>;
 
+/// An [`AppParser`] that also gets the record of the deployed app, or null for a new one.
+pub type AppUpdateParser =
+    Box<dyn Fn(&str, &str, bool, &Value) -> Result<(Value, Vec<String>), String> + Send + Sync>;
+
 /// The console of one replica.
 pub struct Console {
     lists: Vec<List>,
     parse_specs: SpecParser,
-    parse_app: AppParser,
+    parse_app: AppUpdateParser,
     cache: cache::Cache,
 }
 
@@ -75,6 +79,18 @@ impl Console {
         registry: &Registry,
         parse_specs: SpecParser,
         parse_app: AppParser,
+    ) -> Arc<Self> {
+        let parse_app: AppUpdateParser =
+            Box::new(move |text, name, has_network, _| parse_app(text, name, has_network));
+        Self::with_app_update_parser(registry, parse_specs, parse_app)
+    }
+
+    /// As [`Self::with_app_parser`], with a parser that can refuse a text which would harm the deployed app.
+    #[must_use]
+    pub fn with_app_update_parser(
+        registry: &Registry,
+        parse_specs: SpecParser,
+        parse_app: AppUpdateParser,
     ) -> Arc<Self> {
         let (lists, cache) = (List::declared(registry), Default::default());
         Arc::new(Self { lists, parse_specs, parse_app, cache })

@@ -115,7 +115,7 @@ async fn plan(visit: &Visit, name: &str, text: &str, base: &str) -> Fetched<Mark
         "" | "down" => visit.get("apps.defaults", json!({})).await?["network"] == "cluster",
         _ => current["network"] == "cluster",
     };
-    let parsed = (visit.console.parse_app)(text, name, has_network);
+    let parsed = (visit.console.parse_app)(text, name, has_network, &current);
     let (mut input, notes) = parsed.map_err(|why| Error::new(Code::InvalidInput, why))?;
     input["app"] = name.into();
     let planned = visit.call("apps.up", input.clone(), "dryRun=true").await?;

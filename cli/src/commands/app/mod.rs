@@ -28,7 +28,7 @@ use jiff::Timestamp;
 use palisade_client::{BASE, Call, Client};
 use serde_json::{Value, json};
 
-pub use self::pasted::parse_app;
+pub use self::pasted::{parse_app, parse_app_update};
 use self::{
     plan::Detail,
     power::{Operation, Power},
@@ -239,7 +239,7 @@ impl Down {
                 &format!("is being removed by job {}", cell(&plan, "/job")),
             );
         }
-        follow::to_end(session, &client, &target, &plan).await?;
+        follow::to_end(session, &client, &target, &plan, Some(session.wait_limit())).await?;
         if items(&plan, "members").iter().any(|member| member["change"] == "kept") {
             let command = if self.volumes { "volume rm NAME" } else { "down --volumes" };
             output::say(format!(
@@ -271,7 +271,7 @@ impl Wait {
             };
             return print_result(session, plan, &done);
         }
-        let has_changed = follow::to_end(session, client, target, plan).await?;
+        let has_changed = follow::to_end(session, client, target, plan, None).await?;
         let mut app = match has_changed {
             true => follow::with_certificates(client, target).await?,
             false => target.read(client).await?,

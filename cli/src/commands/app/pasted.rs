@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::specs::Specs;
+use super::{project::served, specs::Specs};
 use crate::{
     commands::{compose, variables::Settings},
     output::{Failure, Outcome},
@@ -14,7 +14,21 @@ use crate::{
 /// # Errors
 /// The text is invalid, or needs a build, files or secrets that only `palisade up` can provide.
 pub fn parse_app(text: &str, name: &str, has_network: bool) -> Outcome<(Value, Vec<String>)> {
+    parse_app_update(text, name, has_network, &Value::Null)
+}
+
+/// As [`parse_app`], for an app that may be deployed. `current` is its record, or null.
+///
+/// # Errors
+/// As [`parse_app`], or the app would lose a route because a label cannot be converted.
+pub fn parse_app_update(
+    text: &str,
+    name: &str,
+    has_network: bool,
+    current: &Value,
+) -> Outcome<(Value, Vec<String>)> {
     let mut options = palisade_compose::Options::default();
+    options.served = served(current).collect();
     (options.name, options.has_network) = (Some(name.to_owned()), has_network);
     let Some(app) = compose::pasted_app(text, &options)? else {
         let mut document = json!({});
@@ -32,7 +46,18 @@ pub fn parse_app(text: &str, name: &str, has_network: bool) -> Outcome<(Value, V
 
 #[cfg(test)]
 mod tests {
-    use super::parse_app;
+    use super::*;
+
+    #[test]
+    fn a_pasted_label_that_cannot_be_converted_drops_no_live_route() {
+        let labels = ["rule=Host(`a.test`)", "middlewares=auth@file"]
+            .map(|one| format!("traefik.http.routers.r.{one}"));
+        let text = json!({"services": {"web": {"image": "a", "labels": labels}}}).to_string();
+        parse_app(&text, "shop", true).unwrap();
+        let current = json!({"urls": [{"url": "https://a.test/", "service": "web"}]});
+        let detail = parse_app_update(&text, "shop", true, &current).unwrap_err().detail;
+        assert!(detail.contains("https://a.test/ would lose its route"), "{detail}");
+    }
 
     #[test]
     fn a_pasted_text_is_a_compose_file_or_specs_and_reads_nothing_else() {

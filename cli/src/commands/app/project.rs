@@ -67,10 +67,7 @@ impl ProjectFlags {
         if !files.compose.is_empty() {
             options.name = Some(target.name.clone());
             options.has_network = has_network(&defaults, &current);
-            let served = |one: &Value| {
-                Some((text(one, "/url")?.to_owned(), text(one, "/service")?.to_owned()))
-            };
-            options.served = super::items(&current, "urls").iter().filter_map(served).collect();
+            options.served = served(&current).collect();
             let mut app = compose::project(&files.compose, &options)?;
             super::upgrade::check(
                 client,
@@ -121,6 +118,13 @@ impl ProjectFlags {
         options.listed_in.clone_from(&files.listed_in);
         Ok((files, options))
     }
+}
+
+/// The URLs of a deployed app, each with its service.
+pub(super) fn served(current: &Value) -> impl Iterator<Item = (String, String)> {
+    super::items(current, "urls")
+        .iter()
+        .filter_map(|one| Some((text(one, "/url")?.to_owned(), text(one, "/service")?.to_owned())))
 }
 
 /// An app keeps its kind of network until it is down.
