@@ -255,15 +255,20 @@ pub(crate) fn record_use(tx: &mut Tx, before: &Instance, after: &Instance) -> Re
     let Some(place) = after.place.as_ref().filter(|_| is_news) else { return Ok(false) };
     let mut is_changed = false;
     for stored in of(tx.view(), after)? {
-        let is_known =
-            stored.node.as_ref() == Some(&place.node) && (stored.used || !after.seen.has_run());
+        // `VOL-13` Its machine may have joined again as another node since this instance got the volume.
+        let was_held = before.place.as_ref().is_some_and(|old| old.node == place.node)
+            && before.volumes.values().any(|id| *id == stored.id);
+        let keeps_node = stored.node.as_ref().is_some_and(|node| was_held || *node == place.node);
+        let is_known = keeps_node && (stored.used || !after.seen.has_run());
         if is_known || stored.upkeep.displaced.contains(&after.id) {
             continue;
         }
         let Some(mut volume) = tx.get(&VOLUMES, &stored.id)? else { continue };
         // A removed node of the same name may have written data without ever reporting it.
         volume.used |= after.seen.has_run() || volume.node.is_some();
-        (volume.node, volume.node_name) = (Some(place.node.clone()), place.node_name.clone());
+        if !keeps_node {
+            (volume.node, volume.node_name) = (Some(place.node.clone()), place.node_name.clone());
+        }
         tx.put(&VOLUMES, &stored.id, &volume)?;
         is_changed = true;
     }

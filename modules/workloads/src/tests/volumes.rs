@@ -201,6 +201,27 @@ fn a_removed_node_leaves_the_instance_waiting() {
 }
 
 #[test]
+fn an_instance_on_a_removed_node_does_not_take_its_volume_back_there() {
+    use palisade_instances::volumes::VOLUMES;
+    let world = world();
+    world.apply(db(1, "v1"));
+    world.settle(&BOTH);
+    let (home, mount) = mounted(&world, &BOTH)["db-1"].clone();
+    set_phase(&world, home, NodePhase::Retired);
+    // The machine joins again and reports the volume, before the instance is replaced.
+    let again = world.bench.node("again", 1000, 1 << 30);
+    world.bench.commit(|tx| {
+        let mut volume = tx.get(&VOLUMES, &mount.volume)?.unwrap();
+        volume.node = Some(again.clone());
+        Ok(tx.put(&VOLUMES, &mount.volume, &volume)?)
+    });
+    world.apply(db(0, "v1"));
+    world.bench.settle();
+    let volume = VOLUMES.get(&world.bench.view(), &mount.volume).unwrap().unwrap();
+    assert_eq!(volume.value.node, Some(again), "VOL-13");
+}
+
+#[test]
 fn a_volume_is_deleted_on_its_node_once_nothing_uses_it() {
     let world = world();
     world.apply(db(1, "v1"));
