@@ -6,8 +6,8 @@ use std::{
 };
 
 use palisade_contract::{
-    Code, Error, Handler, Method, MethodKind, Registry, Result, effects::REMOVES_LOGS,
-    input::nearest,
+    Code, Error, Handler, Method, MethodKind, Registry, Result, approvals::Asked,
+    effects::REMOVES_LOGS, input::nearest,
 };
 
 #[derive(Default)]
@@ -59,17 +59,18 @@ impl Known {
         })
     }
 
-    /// Looks up a method that can be held.
+    /// Looks up the method of a held call.
     ///
     /// # Errors
-    /// `NOT_FOUND`, with the closest name as a hint, or `UNSUPPORTED`.
+    /// `NOT_FOUND`, with the closest name as a hint.
     pub fn method(&self, name: &str) -> Result<&Method> {
         self.find(name, |_| true)
     }
 
-    /// As [`Known::method`], for one that is destructive with every input.
+    /// As [`Known::method`], for one that is destructive and can be held with every input.
     pub fn destructive(&self, name: &str) -> Result<&Method> {
-        self.find(name, |method| method.kind == MethodKind::Destructive)
+        let method = self.find(name, |method| method.kind == MethodKind::Destructive)?;
+        can_be_held(method).map(|()| method)
     }
 
     fn find(&self, name: &str, is_wanted: fn(&Method) -> bool) -> Result<&Method> {
@@ -84,7 +85,6 @@ impl Known {
                     .hint("docs/guides/approvals.md lists the methods that can require approval"),
             });
         };
-        can_be_held(method)?;
         Ok(method)
     }
 }
@@ -92,9 +92,18 @@ impl Known {
 /// Checks that a method can be held: it runs as a transaction, and its input has no secret that would be stored in
 /// plain text.
 pub(crate) fn can_be_held(method: &Method) -> Result<()> {
+    check_holdable(method, !method.secret.is_empty())
+}
+
+/// As [`can_be_held`], for one call, which may omit its method's secrets.
+pub(crate) fn call_can_be_held(call: Asked<'_>) -> Result<()> {
+    check_holdable(call.method, call.method.secret.iter().any(|name| !call.input[name].is_null()))
+}
+
+fn check_holdable(method: &Method, has_secret: bool) -> Result<()> {
     let why = if !matches!(method.handler, Handler::Mutation(_)) {
         "it does not run as a transaction"
-    } else if !method.secret.is_empty() {
+    } else if has_secret {
         "its input contains a secret"
     } else {
         return Ok(());

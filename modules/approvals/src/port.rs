@@ -16,7 +16,7 @@ use crate::{
     approvers::{self, Hand},
     batch::{self, CALLS_MAX, New},
     digest, lifecycle,
-    operations::{Known, can_be_held},
+    operations::{Known, call_can_be_held, can_be_held},
     plan,
     policy::{SET, SetPolicy},
     records::{BATCHES, BatchRow, HeldCall, HeldCommand, POLICIES, PolicyRow, State, policy_key},
@@ -98,10 +98,10 @@ impl Approvals for Port {
         }
         let (policy, effects) = (PolicyRow::of(tx, call.tenant)?, effects::recorded(tx)?);
         let destroys = plan::required(&policy, &effects) > 0;
-        match (can_be_held(call.method), effects.first().filter(|_| destroys)) {
-            (Ok(()), _) => {
-                Ok(destroys || (call.method.kind == MethodKind::Destructive && policy.covers(name)))
-            }
+        let is_destructive =
+            call.method.kind == MethodKind::Destructive && can_be_held(call.method).is_ok();
+        match (call_can_be_held(call), effects.first().filter(|_| destroys)) {
+            (Ok(()), _) => Ok(destroys || (is_destructive && policy.covers(name))),
             (Err(_), None) => Ok(false),
             (Err(why), Some(Effect { action, subject, note, .. })) => {
                 let detail = format!("you need approval to {action} {subject}, but {}", why.detail);
@@ -111,7 +111,7 @@ impl Approvals for Port {
     }
 
     fn hold(&self, cx: &MethodContext, tx: &mut Tx, call: Asked<'_>) -> Result<Value> {
-        can_be_held(call.method)?;
+        call_can_be_held(call)?;
         let row = self.held(cx, tx, call)?;
         let record = responses::record(&cx.context, tx.view(), &row, 0)?;
         serde_json::to_value(record).map_err(Error::internal)

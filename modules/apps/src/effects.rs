@@ -1,7 +1,7 @@
 //! The plans of an app's jobs, as approvers see them (`QUO-7`).
 
 use palisade_contract::{Context, Error, Result, effects::Effect};
-use palisade_jobs::HeldJob;
+use palisade_jobs::{HeldJob, images_note};
 use palisade_state::{Tx, View};
 use palisade_workloads::{
     apps::Current,
@@ -77,7 +77,8 @@ fn deploy(cx: &Context, tx: &mut Tx, running: &Running, job: &HeldJob) -> Result
         if now.as_ref() != Some(&item.spec) {
             let action = if now.is_some() { "update" } else { "create" };
             let effect = Effect::new(action, format!("schedule/{}", item.member.name));
-            plan.push(effect.changing(&json!(now), &json!(item.spec)));
+            let spec = json!(item.spec);
+            plan.push(effect.changing(&json!(now), &spec).noting(images_note(&spec, "")));
         }
     }
     Ok(plan)
@@ -86,7 +87,8 @@ fn deploy(cx: &Context, tx: &mut Tx, running: &Running, job: &HeldJob) -> Result
 fn run(name: &str, spec: &WorkloadSpec, digest: Option<&String>) -> Effect {
     let mut values = json!(spec);
     values["imageDigest"] = json!(digest.filter(|digest| !digest.is_empty()));
-    Effect::new("run", format!("task/{name}")).setting(&values)
+    let note = images_note(&values, digest.map_or("", String::as_str));
+    Effect::new("run", format!("task/{name}")).setting(&values).noting(note)
 }
 
 fn removal((member, workload): &Removal) -> Option<Effect> {

@@ -34,7 +34,7 @@ use palisade_contract::{
 use palisade_quorum::gates::GatePlans;
 pub use palisade_scheduler::dag::{Dag, EDGES_MAX, Edge, Outcome, PlanError, STEPS_MAX, StepSpec};
 use palisade_state::{Declared, Tx, View};
-pub use plans::{HeldJob, Planner};
+pub use plans::{HeldJob, Planner, images_note};
 pub use records::StepRef;
 pub use responses::{JobRecord, JobState, StepCounts, StepRecord};
 pub use runner::RUN_KIND;

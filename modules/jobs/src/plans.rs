@@ -1,6 +1,6 @@
 //! The plans of jobs that wait for approval (`QUO-7`), and the identity of their creators.
 
-use std::sync::PoisonError;
+use std::{collections::BTreeSet, sync::PoisonError};
 
 use palisade_contract::{
     Code, Context, Error, Principal, Result, approvals::Scoped, effects::Effect,
@@ -67,9 +67,39 @@ impl GatePlans for Jobs {
             .copied();
         match planner {
             Some(planner) => planner(cx, tx, &HeldJob { id, tenant, template, data, steps }),
-            None => Ok(vec![Effect::new("run", scope.subject.clone()).setting(&data)]),
+            None => Ok(vec![
+                Effect::new("run", scope.subject.clone())
+                    .setting(&data)
+                    .noting(images_note(&data, "")),
+            ]),
         }
     }
+}
+
+/// Names the images of a spec or a pipeline for approvers, and says which of them the approval does not fix. `digest` is
+/// the one that was chosen for `task.image`, or empty.
+#[must_use]
+pub fn images_note(spec: &Value, digest: &str) -> String {
+    let (mut notes, mut left) = (BTreeSet::new(), vec![("", spec)]);
+    let chosen = spec.pointer("/task/image").filter(|_| !digest.is_empty());
+    while let Some((field, value)) = left.pop() {
+        match (field, value) {
+            // The user chooses their keys.
+            ("env" | "labels", _) => {}
+            ("image", Value::String(image)) => {
+                let is_fixed =
+                    image.contains('@') || chosen.is_some_and(|one| std::ptr::eq(one, value));
+                let warning = if is_fixed { "" } else { " (not fixed: its tag can move)" };
+                notes.insert(format!("image {image}{warning}"));
+            }
+            (_, Value::Object(all)) => {
+                left.extend(all.iter().map(|(key, one)| (key.as_str(), one)))
+            }
+            (_, Value::Array(all)) => left.extend(all.iter().map(|one| ("", one))),
+            _ => {}
+        }
+    }
+    Vec::from_iter(notes).join(", ")
 }
 
 /// A job, unless another principal has taken its creator's name.

@@ -2,12 +2,12 @@
 
 use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, NodeId, Resource, Result, Verb, Watched,
-    method::Records, node::NodePhase, time::rfc3339,
+    effects::Effect, method::Records, node::NodePhase, time::rfc3339,
 };
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{
     Action, Machine, MachineSpec, State,
@@ -191,6 +191,11 @@ fn retire(cx: &MethodContext, tx: &mut Tx, input: OneMetalMachine) -> Result<Met
     if !matches!(row.state, State::Retiring | State::Retired) {
         row.require_no_job()?;
         row.require_no_node(&cx.context, tx)?;
+        // QUO-7: `metal.apply` can point the same record at another machine.
+        Effect::new("retire", format!("metal/{}", input.name))
+            .with_id(&row.uuid)
+            .changing(&json!({ "bmc": row.spec.bmc.url, "uuid": row.spec.uuid }), &Value::Null)
+            .record(tx);
         row.retire(tx)?;
     }
     show(&cx.context, tx.view(), row, 0)

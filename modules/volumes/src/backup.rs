@@ -22,6 +22,7 @@ use serde_json::json;
 
 use crate::{
     claims::{self, Prepared},
+    effects,
     errand::{Errand, PATIENT},
     history,
     stop::{self, Stop},
@@ -166,6 +167,12 @@ pub(crate) fn prepare(
         *next_ms = cron.map_or(Ok(*next_ms), |cron| cron.next_after(wall_ms))?;
     }
     Prepared::new(("backup", &claims::names(&all)), steps, &data, all)
+}
+
+/// Records what a job from [`prepare`] would delete, so that an approval policy can hold it.
+pub(crate) fn record_effects(tx: &mut Tx, job: &Prepared) -> Result<()> {
+    let Data { store, .. } = Data::deserialize(&job.request.data).map_err(Error::internal)?;
+    job.volumes.iter().try_for_each(|volume| effects::record_pushed_out(tx, volume, &store))
 }
 
 /// Polls one pass. Its snapshots can become backups if it has a `word` for its consistency.

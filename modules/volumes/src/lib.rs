@@ -11,6 +11,7 @@
 mod backup;
 mod claims;
 mod disks;
+mod effects;
 mod errand;
 mod evacuate;
 mod fill;

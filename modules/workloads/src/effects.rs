@@ -7,13 +7,14 @@ use palisade_contract::{
     effects::{Effect, REMOVES_VOLUMES, REMOVES_WORKLOADS},
 };
 use palisade_instances::{upkeep::VolumeJobs, volumes};
+use palisade_jobs::images_note;
 use palisade_state::{Tx, View};
 use serde_json::json;
 
 use crate::{
     records::WorkloadRow,
     relocation::{candidates, owner},
-    spec::WorkloadSpec,
+    spec::{BackupSpec, WorkloadSpec},
 };
 
 /// A workload's spec before and after a change. It has none before it is created, and after it is removed.
@@ -30,7 +31,10 @@ pub fn of_workload(id: &str, (before, after): Transition<'_>) -> Effect {
         _ => Effect::new("update", subject).changing(&json!(before), &json!(after)),
     };
     let image = spec.and_then(|spec| spec.task.image.as_ref());
-    effect.with_id(id).noting(image.map(|image| format!("image {image}")).unwrap_or_default())
+    effect.with_id(id).noting(match after {
+        Some(spec) => images_note(&json!(spec), spec.app.as_ref().map_or("", |app| &app.digest)),
+        None => image.map(|image| format!("image {image}")).unwrap_or_default(),
+    })
 }
 
 /// The effect of a volume's deletion.
@@ -56,25 +60,57 @@ pub(crate) fn record(
     Ok(())
 }
 
-/// The rules by which a spec keeps a volume's backups. Its count is ignored, because scaling needs no approval.
-fn rules(spec: &WorkloadSpec, volume: &str) -> Option<BTreeMap<String, u32>> {
+/// How a spec backs a volume up. Its count is ignored, because scaling needs no approval.
+fn rules<'a>(spec: &'a WorkloadSpec, volume: &str) -> Option<&'a BackupSpec> {
     let instance = format!("{}-{}", spec.name, owner(volume).map_or(1, |(_, number)| number));
     let is_covered = spec.backed_up().any(|one| volumes::name(&instance, &one) == volume);
-    Some(spec.backup.as_ref().filter(|_| is_covered)?.rules().into_iter().collect())
+    spec.backup.as_ref().filter(|_| is_covered)
+}
+
+fn keep(backup: &BackupSpec) -> BTreeMap<String, u32> {
+    backup.rules().into_iter().collect()
+}
+
+fn keeps_fewer(old: &BackupSpec, new: &BackupSpec) -> bool {
+    let new = keep(new);
+    old.rules().iter().any(|(unit, count)| new.get(unit) < Some(count))
+}
+
+/// The schedule, if it decides how far back the backups reach.
+fn pace(backup: &BackupSpec) -> Option<&String> {
+    backup.kept_only_by_count().and(backup.schedule.as_ref())
 }
 
 fn alters_retention((before, after): &Transition<'_>) -> bool {
     let retention = |spec: &WorkloadSpec| {
-        Some((spec.backup.as_ref()?.rules(), BTreeSet::from_iter(spec.backed_up())))
+        let backup = spec.backup.as_ref()?;
+        Some((backup.rules(), pace(backup).cloned(), BTreeSet::from_iter(spec.backed_up())))
     };
     before.and_then(retention) != after.and_then(retention)
 }
 
-/// The volumes that would keep fewer backups after these changes of one tenant's workloads.
+/// The volumes that would keep fewer backups after these changes of one tenant's workloads, or whose new schedule could
+/// push them out of `keep.last`.
 ///
 /// # Errors
 /// A record cannot be read.
 pub fn lost_backups(cx: &Context, view: &View, changes: &[Transition<'_>]) -> Result<Vec<Effect>> {
+    losses(cx, view, changes, |old, new| {
+        keeps_fewer(old, new) || (pace(new).is_some() && old.schedule != new.schedule)
+    })
+}
+
+/// Whether a change lowers a rule by which a volume keeps its backups.
+pub(crate) fn lowers_retention(cx: &Context, view: &View, change: Transition<'_>) -> Result<bool> {
+    Ok(!losses(cx, view, &[change], keeps_fewer)?.is_empty())
+}
+
+fn losses(
+    cx: &Context,
+    view: &View,
+    changes: &[Transition<'_>],
+    is_loss: fn(&BackupSpec, &BackupSpec) -> bool,
+) -> Result<Vec<Effect>> {
     let changes = Vec::from_iter(changes.iter().copied().filter(alters_retention));
     let specs = || changes.iter().flat_map(|(before, after)| [*before, *after]).flatten();
     let Some(tenant) = specs().next().map(|spec| &spec.tenant) else { return Ok(Vec::new()) };
@@ -104,14 +140,12 @@ pub fn lost_backups(cx: &Context, view: &View, changes: &[Transition<'_>]) -> Re
         all.extend(changes.iter().filter_map(|(_, after)| *after).map(|spec| (&spec.name, spec)));
         // Without rules, all backups are kept.
         let Some(new) = all.values().find_map(|spec| rules(spec, &name)) else { continue };
-        if old
-            .as_ref()
-            .is_none_or(|old| old.iter().any(|(unit, count)| new.get(unit) < Some(count)))
-        {
-            let old = old.map_or(json!("all"), |old| json!(old));
+        if old.is_none_or(|old| is_loss(old, new)) {
+            let values = |one: &BackupSpec| json!({ "keep": keep(one), "schedule": one.schedule });
+            let old = old.map_or(json!({ "keep": "all" }), values);
             let effect = Effect::new("delete backups of", format!("volume/{name}"))
                 .counting_as(REMOVES_VOLUMES);
-            lost.push(effect.changing(&json!({ "keep": old }), &json!({ "keep": new })));
+            lost.push(effect.changing(&old, &values(new)));
         }
     }
     Ok(lost)

@@ -24,7 +24,7 @@ use palisade_state::{Tx, View};
 
 use crate::{
     cache::Cache,
-    effects::lost_backups,
+    effects::lowers_retention,
     outage,
     plan::{Cluster, JobEnd, slots::Slots},
     records::{InstanceRow, Rows, WorkloadRow},
@@ -106,7 +106,7 @@ impl Cluster for Snapshot<'_> {
     }
 
     fn loses_backups(&self, before: &WorkloadSpec, after: &WorkloadSpec) -> Result<bool> {
-        Ok(!lost_backups(self.cx, &self.view, &[(Some(before), Some(after))])?.is_empty())
+        lowers_retention(self.cx, &self.view, (Some(before), Some(after)))
     }
 
     fn is_stuck(&self, node: &Node) -> Result<bool> {

@@ -2,7 +2,7 @@
 
 use futures::executor::block_on;
 use palisade_contract::{
-    SessionId,
+    Code, NodeId, SessionId,
     command::{Answer, CommandResult},
 };
 use palisade_state::{Fence, Table};
@@ -22,7 +22,7 @@ fn careful() -> Team {
     team
 }
 
-/// The plan of the only pending request, a line for each effect and field. Empty if there is none.
+/// The plan of the only pending request, a line for each effect, note and field. Empty if there is none.
 fn plan(team: &Team) -> Vec<String> {
     let call = |method, input| team.lab.0.done(&admin(), method, &input);
     let held = call("approvals.list", json!({"state": "held"}));
@@ -34,6 +34,7 @@ fn plan(team: &Team) -> Vec<String> {
     for effect in call("approvals.get", json!({"approval": held["id"]}))["plan"].as_array().unwrap()
     {
         lines.push(words(effect, &["action", "subject"]));
+        lines.push(words(effect, &["note"]));
         let fields = effect["fields"].as_array().into_iter().flatten();
         lines.extend(fields.map(|one| words(one, &["path", "before", "after"])));
     }
@@ -63,6 +64,28 @@ fn put(team: &Team, table: &'static str, key: &str, row: &Value) {
 fn db(last: u32) -> Value {
     let task = json!({"command": ["db"], "mounts": [{"volume": "data", "path": "data"}]});
     json!({"name": "db", "count": 0, "task": task, "backup": {"keep": {"last": last}}})
+}
+
+fn node_for_backups(team: &Team) -> NodeId {
+    let (world, node) = (&team.lab.0, team.lab.0.nodes().remove(0));
+    let mut facts =
+        world.cx.ports.nodes.get().unwrap().find(&world.view(), "n1").unwrap().unwrap().facts;
+    facts.drivers.extend(["volumes.v1".to_owned()]);
+    world.open(&node, &facts);
+    node
+}
+
+fn cluster_admins(team: &mut Team) -> [palisade_api::envelope::Caller; 2] {
+    ["boss", "chief"].map(|name| {
+        let world = &mut team.lab.0;
+        world.done(&admin(), "principals.create", &json!({"name": name}));
+        world.done(
+            &admin(),
+            "roleBindings.create",
+            &json!({"principal": name, "role": "cluster-admin"}),
+        );
+        world.principals_token(name).0
+    })
 }
 
 fn kept(team: &Team, name: &str) -> Value {
@@ -179,11 +202,7 @@ fn a_password_that_backups_need_is_not_discarded() {
 #[test]
 fn a_joint_backup_prunes_each_volume_by_its_own_rules() {
     let team = careful();
-    let (world, node) = (&team.lab.0, team.lab.0.nodes().remove(0));
-    let mut facts =
-        world.cx.ports.nodes.get().unwrap().find(&world.view(), "n1").unwrap().unwrap().facts;
-    facts.drivers.extend(["volumes.v1".to_owned()]);
-    world.open(&node, &facts);
+    let (world, node) = (&team.lab.0, node_for_backups(&team));
     for (name, last) in [("a", 1), ("b", 30)] {
         let mut spec = db(last);
         spec["name"] = json!(name);
@@ -223,16 +242,7 @@ fn a_joint_backup_prunes_each_volume_by_its_own_rules() {
 #[test]
 fn a_rule_for_logs_waits_before_it_matches_and_its_plan_binds_the_nodes() {
     let mut team = Team::new();
-    let [ada, bob] = ["boss", "chief"].map(|name| {
-        let world = &mut team.lab.0;
-        world.done(&admin(), "principals.create", &json!({"name": name}));
-        world.done(
-            &admin(),
-            "roleBindings.create",
-            &json!({"principal": name, "role": "cluster-admin"}),
-        );
-        world.principals_token(name).0
-    });
+    let [ada, bob] = cluster_admins(&mut team);
     let world = &mut team.lab.0;
     world.done(&admin(), "approvalPolicies.set", &json!({"tenant": "_", "mode": "on"}));
     let mut rule = json!({"name": "short", "logRetentionSeconds": 3600});
@@ -266,5 +276,99 @@ fn a_machine_of_the_cluster_does_not_take_a_volume_that_its_tenant_protects() {
         // Removing only the node deletes nothing.
         let removed = world.done(&admin(), "nodes.remove", &json!({"node": "n1", "force": true}));
         assert_eq!(removed["volumesLeft"], json!(["db-1.data of tenant lab"]));
+    }
+}
+
+#[test]
+fn a_backup_waits_if_it_would_push_out_what_only_the_count_keeps() {
+    let unlisted = r#"/backups/default ["older ones that the cluster has not listed"]"#;
+    for (keep, store, lost) in [
+        (json!({"last": 2}), "default", Some(r#"/backups/default ["old"]"#)),
+        (json!({"last": 3}), "other", Some(unlisted)),
+        (json!({"last": 3}), "default", None),
+        (json!({"last": 2, "daily": 2}), "default", None),
+    ] {
+        let (team, mut spec) = (careful(), db(1));
+        spec["backup"]["keep"] = keep;
+        spec["task"]["mounts"][0]["shared"] = json!(true);
+        team.lab.call("workloads.apply", spec);
+        let row = json!({"id": "vol_a", "tenant": "lab", "name": "db_data", "node": node_for_backups(&team), "used": true, "createdAtMs": 1});
+        put(&team, "workload_volumes", "vol_a", &row);
+        let backups = [("new", "vol_a"), ("old", "vol_a"), ("namesake", "vol_b")]
+            .map(|(id, lineage)| json!({"id": id, "lineage": lineage}));
+        put(&team, "volume_backups", "lab/db_data", &json!({"store": store, "backups": backups}));
+        team.submit("volumes.backup", &json!({"volume": "vol_a"}));
+        let jobs = || team.lab.call("jobs.list", json!({}))["items"].as_array().unwrap().len();
+        if let Some(lost) = lost {
+            assert_shows(&team, lost);
+            assert_eq!(jobs(), 0);
+            assert_eq!(team.approve()["state"], "released");
+        }
+        assert_eq!(jobs(), 1);
+    }
+}
+
+#[test]
+fn a_new_schedule_waits_if_only_the_count_keeps_backups() {
+    let (team, mut spec) = (careful(), db(30));
+    team.lab.call("workloads.apply", spec.clone());
+    spec["backup"]["schedule"] = json!("* * * * *");
+    team.submit("workloads.apply", &spec);
+    assert_shows(&team, r#"/schedule "* * * * *""#);
+    assert_eq!(team.approve()["state"], "released");
+    spec["backup"] = json!({"schedule": "@hourly", "keep": {"last": 30, "daily": 30}});
+    team.lab.0.done(&team.requester, "workloads.apply", &spec);
+    assert!(plan(&team).is_empty());
+}
+
+#[test]
+fn a_store_with_backups_moves_only_with_approval() {
+    let mut team = careful();
+    let [ada, bob] = cluster_admins(&mut team);
+    let world = &team.lab.0;
+    world.done(&admin(), "approvalPolicies.set", &json!({"tenant": "_", "mode": "on"}));
+    let set = |mut input: Value| {
+        input["store"] = json!("default");
+        world.call(&ada, "volumeStores.set", &input, false)
+    };
+    let url = || world.done(&ada, "volumeStores.get", &json!({"store": "default"}))["url"].clone();
+    set(json!({"url": "/first"})).unwrap();
+    put(&team, "volume_backups", "lab/db-1.data", &json!({"store": "default"}));
+    set(json!({"url": "/first", "accessKeyId": "id", "secretAccessKey": "rotated"})).unwrap();
+    let secret = |name, value| {
+        world.call(&ada, "secrets.set", &json!({"secret": name, "value": value}), false)
+    };
+    secret("key", "old").unwrap();
+    assert_eq!(secret("key", "new").unwrap()["version"], 2);
+    assert_eq!(secret("volume-store.default.password", "x").unwrap_err().code, Code::InvalidInput);
+    let refusal = set(json!({"url": "/second", "secretAccessKey": "another"})).unwrap_err();
+    assert!(refusal.detail.starts_with("you need approval to strand"), "{refusal}");
+    assert!(plan(&team).is_empty());
+
+    let held = set(json!({"url": "/second"})).unwrap();
+    assert_shows(&team, r#"/url "/first" "/second""#);
+    assert_eq!(url(), "/first");
+    world.done(
+        &bob,
+        "approvals.approve",
+        &json!({"approval": held["id"], "digest": held["digest"]}),
+    );
+    assert_eq!(url(), "/second");
+}
+
+#[test]
+fn a_plan_says_which_images_it_does_not_fix() {
+    let (team, exact) = (Team::new(), format!("web@sha256:{}", "a".repeat(64)));
+    for (name, image, warning) in
+        [("a", "web:1", " (not fixed: its tag can move)"), ("b", &exact, "")]
+    {
+        let task = json!({"image": image, "env": {"image": "none"}});
+        team.deploy(&json!({"name": name, "count": 0, "task": task}));
+        assert_shows(&team, &format!("image {image}{warning}"));
+        team.approve();
+        let steps = json!([{"name": "gate", "approvals": 1}, {"name": "task", "after": ["gate"], "task": task}]);
+        team.submit("jobs.run", &json!({"name": name, "steps": steps}));
+        assert_shows(&team, &format!("image {image}{warning}"));
+        team.approve();
     }
 }

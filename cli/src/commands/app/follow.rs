@@ -27,25 +27,30 @@ const CERTIFICATE_LIMIT: Duration = Duration::from_secs(60);
 const ORDERING: &str = "its certificate is being ordered";
 
 /// Waits for the job in the response of `up`, `rollback` or `down`, and fails unless it succeeds. Returns whether it
-/// changed anything: a deploy with `--pull` finds that out only as it runs.
+/// changed anything: a deploy with `--pull` finds that out only as it runs. `approval_limit` ends only a wait for approval.
 pub(super) async fn to_end(
     session: &Session,
     client: &Client,
     target: &Target,
     response: &Value,
+    approval_limit: Option<Duration>,
 ) -> Outcome<bool> {
     let Some(id) = text(response, "/job") else {
         return Ok(false);
     };
     let job = serde_json::json!({ "id": id, "tenant": response["tenant"] });
-    let (job, steps) = interruptible(session, &job, watch(client, &job)).await?;
+    let (job, steps) = interruptible(session, &job, watch(client, &job, approval_limit)).await?;
     if text(&job, "/state") == Some("done") {
         return Ok(!steps.iter().any(|step| step["output"]["unchanged"] == true));
     }
     Err(failure(client, target, &job, &steps).await)
 }
 
-async fn watch(client: &Client, job: &Value) -> Outcome<(Value, Vec<Value>)> {
+async fn watch(
+    client: &Client,
+    job: &Value,
+    approval_limit: Option<Duration>,
+) -> Outcome<(Value, Vec<Value>)> {
     let (mut progress, mut reported) = (Progress::new(), BTreeSet::new());
     let mut since = edge::now();
     loop {
@@ -62,6 +67,15 @@ async fn watch(client: &Client, job: &Value) -> Outcome<(Value, Vec<Value>)> {
             return Ok((now, steps));
         }
         let running = steps.iter().filter(|step| step["state"] == "running");
+        if let Some(limit) = approval_limit.filter(|limit| since.elapsed() >= *limit)
+            && let Some(approval) = running.clone().find_map(|step| text(step, "/output/approval"))
+        {
+            let (id, limit) = (cell(job, "/id"), output::human::limit(limit));
+            let detail = format!("job {id} still waits for approval {approval} after {limit}");
+            return Err(Failure::new(Exit::TimedOut, detail).hint(format!(
+                "it runs once it is approved; follow it with `palisade job watch {id}`, or stop it with `palisade job cancel {id}`"
+            )));
+        }
         let lines = Vec::from_iter(running.filter_map(activity));
         // Without a terminal each change is a line, so the passing states of a quick step are left out.
         if !lines.is_empty() && (output::is_live() || since.elapsed() > Duration::from_secs(2)) {
@@ -175,4 +189,30 @@ pub(super) fn check_nothing_is_down(app: &Value) -> Outcome {
     let (name, service) = (cell(app, "/name"), cell(member, "/service"));
     Err(Failure::new(Exit::Error, format!("app {name}: {service}: {}", cell(member, "/message")))
         .hint(format!("`palisade logs --app {name} {service}` shows its output")))
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_client::stub::{Stub, client};
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_approval_limit_ends_only_a_wait_for_approval() {
+        for (state, exit) in [("running", Some(Exit::TimedOut)), ("done", None)] {
+            let gate =
+                json!({"name": "app:approve", "state": state, "output": {"approval": "ap_1"}});
+            let (job, steps) = (json!({"id": "j"}), json!({"items": [gate]}));
+            let bodies = [job.clone(), steps.clone(), json!({"finishedAt": "now"}), steps];
+            let stub = Stub::new(bodies.map(|body| (200, body)).to_vec());
+            let client = client(vec![stub.address()], Duration::from_secs(30));
+            let ended = crate::small_runtime().unwrap().block_on(watch(
+                &client,
+                &job,
+                Some(Duration::ZERO),
+            ));
+            assert_eq!(ended.err().map(|failure| failure.exit), exit);
+        }
+    }
 }

@@ -5,13 +5,13 @@ use std::{collections::BTreeMap, pin::pin, time::Duration};
 use futures::future::{Either, select};
 use indicatif::MultiProgress;
 use jiff::Timestamp;
-use palisade_client::{BASE, Call, Client, edge};
+use palisade_client::{Answer, BASE, Call, Client, edge};
 use serde_json::Value;
 
 use super::{Jobs, duration, steps_done};
 use crate::{
     Session,
-    commands::node::print_change,
+    commands::{approval::is_held, node::print_change},
     output::{self, Exit, Failure, Format, Outcome, Progress, cell, human, text},
     session::Whose,
 };
@@ -37,7 +37,8 @@ pub(super) struct Submit {
 impl Submit {
     pub async fn send(&self, session: &Session, call: Call) -> Outcome {
         let client = session.client()?;
-        let job = client.call(self.whose.say(call).dry_run(self.dry_run)).await?.body;
+        let job =
+            submitted(session, client.call(self.whose.say(call).dry_run(self.dry_run)).await?)?;
         self.announce_and_wait(session, &client, &job).await
     }
 
@@ -65,6 +66,19 @@ impl Submit {
             if text(&ended[0], "/state") == Some("cancelled") { "cancelled" } else { "has ended" };
         print_change::<Jobs>(session, &ended[0], "-", state, false)
     }
+}
+
+/// The job that a call has started. A held call fails, so that a script does not continue without its backup.
+pub(super) fn submitted(session: &Session, answer: Answer) -> Outcome<Value> {
+    if is_held(session, &answer)? {
+        let id = cell(&answer.body, "/id");
+        return Err(Failure::new(
+            Exit::Conflict,
+            format!("the job has not started: it waits for approval {id}"),
+        )
+        .hint(format!("`palisade approval show {id}` shows why")));
+    }
+    Ok(answer.body)
 }
 
 /// Pauses between polls: briefly at first, so that a short job is not kept waiting.

@@ -151,7 +151,7 @@ async fn start(
     }
     let client = session.client()?;
     let call = submit.whose.say(Call::post(path(first, rest)).json(input)).dry_run(submit.dry_run);
-    let job = client.call(call).await?.body;
+    let job = super::follow::submitted(session, client.call(call).await?)?;
     if submit.dry_run {
         output::say(format!(
             "would {} {}",

@@ -70,6 +70,7 @@ fn approvers_see_the_image_that_a_pull_found_and_the_values_of_a_command() {
     world.tag.set(2);
     world.up(json!({"app": "shop", "workloads": [web], "pull": true}));
     assert_eq!(lines(&held(&world)["plan"][0]["fields"], &["/path"]), ["/app/digest"]);
+    assert_eq!(held(&world)["plan"][0]["note"], "image web:latest");
     world.tag.set(3);
     world.effects();
     assert_eq!(approve(&world), "");

@@ -144,6 +144,7 @@ fn back_up(cx: &MethodContext, tx: &mut Tx, input: BackUpVolume) -> Result<JobRe
     let volumes = named(tx.view(), (&input.volume, &input.with), input.tenant.as_ref())?;
     let choices = (input.store.as_deref(), input.consistency);
     let prepared = backup::prepare(&cx.context, tx, &volumes, choices)?;
+    backup::record_effects(tx, &prepared)?;
     for one in prepared.volumes.iter().filter(|_| input.new_repository) {
         history::allow_new(tx, &history::key((&one.tenant, &one.name)))?;
     }

@@ -17,7 +17,7 @@ use palisade_jobs::{JobRecord, Jobs};
 use palisade_state::{Tx, Versioned, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{CANDIDATE, PASSWORD, SECRET_KEY, STORES, StoreRow, jobs, secret_name};
 use crate::{claims, history::HISTORIES};
@@ -258,6 +258,30 @@ fn record_lost_password(cx: &MethodContext, tx: &mut Tx, store: &str, new: &str)
     }
 }
 
+/// The volumes that a store is known to have backups of.
+fn backed_up(view: &View, store: &str) -> Result<Vec<String>> {
+    let own = HISTORIES.all(view)?.into_iter().filter(|(_, one)| one.value.store == store);
+    Ok(own.map(|(key, _)| key.trim_start_matches('/').to_owned()).collect())
+}
+
+/// Backups stay at the old URL, as they do when their store is removed.
+fn record_move(tx: &mut Tx, new: &StoreRow) -> Result<()> {
+    let Some(old) = tx.get(&STORES, &new.name)?.filter(|old| old.url != new.url) else {
+        return Ok(());
+    };
+    let volumes = backed_up(tx.view(), &new.name)?;
+    if !volumes.is_empty() {
+        let settings = |row| json!(record(StoreRow { password_job: None, ..row }, 0));
+        Effect::new("strand the backups in", format!("volume-store/{}", new.name))
+            .counting_as("volumeStores.remove")
+            .changing(&settings(old), &settings(new.clone()))
+            .changing(&json!({ "hasBackupsOf": volumes }), &Value::Null)
+            .noting("backups stay at the old URL; change the URL and the credentials in separate commands".to_owned())
+            .record(tx);
+    }
+    Ok(())
+}
+
 fn list<'a>(
     cx: &'a MethodContext,
     view: &'a View,
@@ -303,6 +327,7 @@ fn set(cx: &MethodContext, tx: &mut Tx, input: SetVolumeStore) -> Result<VolumeS
     ];
     lacking.into_iter().filter(|one| one.1).for_each(|(at, _, why)| problems.add(at, why));
     problems.into_result()?;
+    record_move(tx, &row)?;
     if let Some(new) = input.password.as_ref().filter(|_| !is_new && !input.force)
         && needs_trial(cx, tx.view(), &row.name, new)?
     {
@@ -351,13 +376,8 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolumeStore) -> Result<V
         }
         refuse_if_needed(format!("store {name}"), &users)?;
     }
-    let mut histories = HISTORIES.all(tx.view())?;
-    histories.retain(|(_, one)| one.value.store == *name);
-    let volumes = Vec::from_iter(histories.iter().map(|(key, _)| key.trim_start_matches('/')));
-    let lost = serde_json::json!({ "url": row.value.url, "hasBackupsOf": volumes });
-    Effect::new("remove", format!("volume-store/{name}"))
-        .changing(&lost, &serde_json::Value::Null)
-        .record(tx);
+    let lost = json!({ "url": row.value.url, "hasBackupsOf": backed_up(tx.view(), name)? });
+    Effect::new("remove", format!("volume-store/{name}")).changing(&lost, &Value::Null).record(tx);
     for which in [PASSWORD, CANDIDATE, SECRET_KEY] {
         cx.context.ports.secrets.get()?.discard(tx, "", &secret_name(name, which))?;
     }

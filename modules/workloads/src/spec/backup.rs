@@ -91,6 +91,13 @@ impl BackupSpec {
         self.keep.unwrap_or(Retention { last: 3, daily: 7, weekly: 4, ..Retention::default() })
     }
 
+    /// `keep.last`, if it can reach further back than `keep.daily`. Many backups in a row then delete those of earlier days.
+    #[must_use]
+    pub fn kept_only_by_count(&self) -> Option<u32> {
+        let Retention { last, daily, .. } = self.retention();
+        (last > daily).then_some(last)
+    }
+
     /// Also keeps whatever `other` keeps.
     pub(crate) fn keep_at_least(&mut self, other: &Self) {
         let (own, other) = (self.retention(), other.retention());
