@@ -150,14 +150,14 @@ fn add_forwarding(table: &mut Table, range: Cidr, virtual_range: Option<Cidr>) {
          iifname {bridges} oifname {bridges} meta mark set meta mark | {FILTERED}
          tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu
          ct state invalid drop
+         {unserved}
+         # Without the tunnel, the default route would carry it in plain text. That is true of replies too.
+         ip daddr {range} oifname != {bridges} oifname != \"{DEVICE}\" drop
          ct direction reply accept
          ct state related meta l4proto icmp accept
          ip saddr @internal ct original ip daddr != {range} drop
          ip saddr @isolated jump from_isolated
-         {unserved}
          oifname {bridges} goto to_instance
-         # Without the tunnel, the default route would carry it in plain text.
-         ip daddr {range} oifname != \"{DEVICE}\" drop
          oifname {ENGINE_BRIDGES} ct status & dnat == 0 drop"
     );
     table.chain("instance_traffic", "", &traffic);

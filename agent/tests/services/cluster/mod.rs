@@ -283,6 +283,23 @@ impl<'a> Lab<'a> {
         assert_eq!(first, b"web");
     }
 
+    /// The tunnel's route is missing while its device is replaced. The outside then gets what the node lets out.
+    async fn nothing_for_a_peer_leaves_in_plain_text(&self, web: &Host) {
+        let (server, wire) = (web.udp("0.0.0.0:7"), self.outside.udp("0.0.0.0:7"));
+        self.peer.udp("10.210.2.2:7").send_to(b"?", "10.210.1.3:7").await.unwrap();
+        until("the request", async || server.try_recv(&mut [0; 8]).ok()).await;
+        self.outside.run("ip address add 10.210.2.2/32 dev lo");
+        run("ip route add 10.210.2.2/32 via 192.0.2.2");
+        server.send_to(b"reply", "10.210.2.2:7").await.unwrap();
+        web.udp("0.0.0.0:0").send_to(b"request", "10.210.2.2:7").await.unwrap();
+        server.send_to(b"public", "192.0.2.2:7").await.unwrap();
+        let mut first = Vec::with_capacity(8);
+        until("a datagram", async || wire.try_recv_buf(&mut first).ok()).await;
+        assert_eq!(String::from_utf8_lossy(&first), "public");
+        run("ip route delete 10.210.2.2/32");
+        self.outside.run("ip address delete 10.210.2.2/32 dev lo");
+    }
+
     async fn traffic_follows_the_plan(&mut self, web: &Host) {
         let (udp, mut open) =
             (web.udp("0.0.0.0:0"), until("db", async || web.connect(VIRTUAL_DB).await).await);
@@ -349,6 +366,7 @@ async fn an_app_works_and_is_closed(lab: &mut Lab<'_>) -> [Host; 3] {
             .await;
     }
     assert!(!lab.node.lets_a_user_connect(DB).await);
+    lab.nothing_for_a_peer_leaves_in_plain_text(&hosts[1]).await;
     lab.a_borrowed_address_is_dropped(&hosts).await;
     lab.traffic_follows_the_plan(&hosts[1]).await;
 
