@@ -99,7 +99,11 @@ fn the_test_command_fails_unless_tests_ran_and_passed() {
     write_old(dir.path(), "tests/run", include_str!("../run"));
     for (args, code, words) in [
         ("passes", 0, "s  small passes\n"),
-        ("--lib", 1, "tests/run -p small fails\n1 passed, 1 failed\n"),
+        (
+            "--lib",
+            1,
+            "tests/run -p small fails\n        src/lib.rs:1:45:\n        explicit panic\n1 passed, 1 failed\n",
+        ),
         ("-- passes dies", 1, "small/other exited with status 3"),
         ("-- passes leaves", 1, "before all tests had run"),
         ("mistyped", 1, "no test ran"),
