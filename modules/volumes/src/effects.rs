@@ -7,14 +7,14 @@ use palisade_contract::{
 use palisade_instances::volumes::VolumeRow;
 use palisade_plan::volumes::LISTED_MAX;
 use palisade_state::Tx;
-use palisade_workloads::volume_users::policy;
+use palisade_workloads::volume_users::retention;
 use serde_json::{Value, json};
 
 use crate::history;
 
 /// Records the backups that one more in this store would push out of `keep.last`.
 pub(crate) fn record_pushed_out(tx: &mut Tx, volume: &VolumeRow, store: &str) -> Result<()> {
-    let last = policy(tx.view(), volume)?.and_then(|own| own.spec.kept_only_by_count());
+    let last = retention(tx.view(), volume)?.and_then(|own| own.kept_only_by_count());
     let Some(last) = last else { return Ok(()) };
     let known = history::of(tx.view(), (&volume.tenant, &volume.name))?;
     if known.is_none() && volume.upkeep.last_backup.is_none() {

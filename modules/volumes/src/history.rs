@@ -33,6 +33,22 @@ pub(crate) struct History {
     /// The user has asked for a new repository.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub may_be_gone: bool,
+    /// The other stores that have had backups of the volume.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    earlier_stores: BTreeSet<String>,
+}
+
+impl History {
+    /// Whether a store may have backups of the volume.
+    pub(crate) fn has_used(&self, store: &str) -> bool {
+        self.store == store || self.earlier_stores.contains(store)
+    }
+
+    fn continued_in(mut self, store: &str, backups: Vec<Backup>) -> Self {
+        self.earlier_stores.insert(std::mem::replace(&mut self.store, store.to_owned()));
+        self.earlier_stores.retain(|one| !one.is_empty() && one != store);
+        Self { backups, may_be_gone: false, ..self }
+    }
 }
 
 /// By `<tenant>/<volume's name>`.
@@ -108,13 +124,8 @@ pub(crate) fn set(
     backups: Vec<Backup>,
 ) -> Result<()> {
     let before = tx.get(&HISTORIES, &key(volume))?;
-    let is_suspect = before.as_ref().is_some_and(|before| before.is_suspect);
     if !backups.is_empty() {
-        tx.put(
-            &HISTORIES,
-            &key(volume),
-            &History { store: store.to_owned(), backups, is_suspect, may_be_gone: false },
-        )?;
+        tx.put(&HISTORIES, &key(volume), &before.unwrap_or_default().continued_in(store, backups))?;
     } else if before.is_some_and(|before| before.store == store) {
         tx.delete(&HISTORIES, &key(volume))?;
     }
@@ -178,5 +189,17 @@ pub(crate) fn refresh(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         Continue(report) => {
             set(tx, (step.tenant, &name), &store, report.backups).map(|()| Outcome::Done)
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_is_remembered_after_a_backup_to_another() {
+        let history =
+            History::default().continued_in("offsite", vec![]).continued_in("local", vec![]);
+        assert_eq!(["offsite", "local", ""].map(|one| history.has_used(one)), [true, true, false]);
     }
 }

@@ -61,7 +61,7 @@ pub(crate) fn record(
 }
 
 /// How a spec backs a volume up. Its count is ignored, because scaling needs no approval.
-fn rules<'a>(spec: &'a WorkloadSpec, volume: &str) -> Option<&'a BackupSpec> {
+pub(crate) fn rules<'a>(spec: &'a WorkloadSpec, volume: &str) -> Option<&'a BackupSpec> {
     let instance = format!("{}-{}", spec.name, owner(volume).map_or(1, |(_, number)| number));
     let is_covered = spec.backed_up().any(|one| volumes::name(&instance, &one) == volume);
     spec.backup.as_ref().filter(|_| is_covered)

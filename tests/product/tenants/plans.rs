@@ -289,14 +289,14 @@ fn a_backup_waits_if_it_would_push_out_what_only_the_count_keeps() {
         (json!({"last": 2, "daily": 2}), "default", None),
     ] {
         let (team, mut spec) = (careful(), db(1));
+        // The workload is scaled to 0, which must make no difference.
         spec["backup"]["keep"] = keep;
-        spec["task"]["mounts"][0]["shared"] = json!(true);
         team.lab.call("workloads.apply", spec);
-        let row = json!({"id": "vol_a", "tenant": "lab", "name": "db_data", "node": node_for_backups(&team), "used": true, "createdAtMs": 1});
+        let row = json!({"id": "vol_a", "tenant": "lab", "name": "db-1.data", "node": node_for_backups(&team), "used": true, "createdAtMs": 1});
         put(&team, "workload_volumes", "vol_a", &row);
         let backups = [("new", "vol_a"), ("old", "vol_a"), ("namesake", "vol_b")]
             .map(|(id, lineage)| json!({"id": id, "lineage": lineage}));
-        put(&team, "volume_backups", "lab/db_data", &json!({"store": store, "backups": backups}));
+        put(&team, "volume_backups", "lab/db-1.data", &json!({"store": store, "backups": backups}));
         team.submit("volumes.backup", &json!({"volume": "vol_a"}));
         let jobs = || team.lab.call("jobs.list", json!({}))["items"].as_array().unwrap().len();
         if let Some(lost) = lost {
@@ -345,6 +345,8 @@ fn a_store_with_backups_moves_only_with_approval() {
     assert!(refusal.detail.starts_with("you need approval to strand"), "{refusal}");
     assert!(plan(&team).is_empty());
 
+    let elsewhere = json!({"store": "offsite", "earlierStores": ["default"]});
+    put(&team, "volume_backups", "lab/db-1.data", &elsewhere);
     let held = set(json!({"url": "/second"})).unwrap();
     assert_shows(&team, r#"/url "/first" "/second""#);
     assert_eq!(url(), "/first");

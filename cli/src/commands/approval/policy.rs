@@ -90,7 +90,8 @@ async fn meant(session: &Session, given: Option<String>, is_local: bool) -> Outc
     {
         return Ok(tenant);
     }
-    let call = Call::get(format!("{BASE}/auth/whoami"));
+    // An access check names the tenant that the caller's other commands go to.
+    let call = Call::post(format!("{BASE}/auth/can-i")).json(json!({"action": "workloads.list"}));
     let caller = session.client()?.call(if is_local { call.local() } else { call }).await?.body;
     Ok(text(&caller, "/tenant").unwrap_or(CLUSTER).to_owned())
 }

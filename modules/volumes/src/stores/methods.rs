@@ -243,7 +243,7 @@ fn survey(cx: &MethodContext, tx: &mut Tx, input: SurveyVolumeStore) -> Result<J
 /// Whether a password would replace one that backups are known to need.
 fn needs_trial(cx: &MethodContext, view: &View, store: &str, new: &str) -> Result<bool> {
     let secret = SecretRef { secret: secret_name(store, PASSWORD) };
-    Ok(HISTORIES.all(view)?.iter().any(|(_, one)| one.value.store == store)
+    Ok(!backed_up(view, store)?.is_empty()
         && cx.context.ports.secrets.get()?.open(view, "", &secret)?.reveal() != new.as_bytes())
 }
 
@@ -260,7 +260,7 @@ fn record_lost_password(cx: &MethodContext, tx: &mut Tx, store: &str, new: &str)
 
 /// The volumes that a store is known to have backups of.
 fn backed_up(view: &View, store: &str) -> Result<Vec<String>> {
-    let own = HISTORIES.all(view)?.into_iter().filter(|(_, one)| one.value.store == store);
+    let own = HISTORIES.all(view)?.into_iter().filter(|(_, one)| one.value.has_used(store));
     Ok(own.map(|(key, _)| key.trim_start_matches('/').to_owned()).collect())
 }
 

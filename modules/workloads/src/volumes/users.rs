@@ -222,6 +222,12 @@ pub fn policy(view: &View, volume: &VolumeRow) -> Result<Option<Policy>> {
     }))
 }
 
+/// The `backup` that prunes a volume's backups, or will once its workload is scaled up again.
+pub fn retention(view: &View, volume: &VolumeRow) -> Result<Option<BackupSpec>> {
+    let all = candidates(view, &volume.tenant, &volume.name)?;
+    Ok(all.iter().find_map(|row| crate::effects::rules(&row.spec, &volume.name)).cloned())
+}
+
 /// Whether one of the instances that share a volume belongs to a workload with `backup`. It is cheaper than [`policy`].
 pub fn has_user_with_backup(view: &View, volume: &VolumeRow) -> Result<bool> {
     let mut workloads = BTreeSet::new();
