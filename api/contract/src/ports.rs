@@ -442,6 +442,14 @@ pub trait Capacity: Send + Sync {
     /// A record cannot be read.
     fn node(&self, view: &View, node: &NodeId) -> Result<NodeCapacity>;
 
+    /// As [`Self::node`], for a caller that has the node's record, so that it need not be decoded again.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn of_node(&self, view: &View, node: &Node) -> Result<NodeCapacity> {
+        self.node(view, &node.id)
+    }
+
     /// Finds problems of a resource map, each with its pointer below `at`.
     fn check(
         &self,

@@ -219,7 +219,7 @@ fn list<'a>(
     };
     Ok(Box::new(NODES.behind(view, after).filter_map(move |row| match row {
         Ok((_, found)) if wanted(&found.value.node) => {
-            Some(record(cx, view, &found.value, found.stamp.modified_rev))
+            Some(record(cx, view, found.value, found.stamp.modified_rev))
         }
         Ok(_) => None,
         Err(corrupt) => Some(Err(corrupt.into())),
@@ -228,7 +228,7 @@ fn list<'a>(
 
 fn get(cx: &MethodContext, view: &View, input: OneNode) -> Result<NodeResponse> {
     let found = owned(records::find(view, &input.node)?, &input)?;
-    record(cx, view, &found.value, found.stamp.modified_rev)
+    record(cx, view, found.value, found.stamp.modified_rev)
 }
 
 fn set_schedulable(
@@ -248,7 +248,7 @@ fn set_schedulable(
         lifecycle::cordon(tx, row, row.drains.clone(), true)?
     };
     let revision = if after == found.value { found.stamp.modified_rev } else { 0 };
-    record(cx, tx.view(), &after, revision)
+    record(cx, tx.view(), after, revision)
 }
 
 fn set_labels(cx: &MethodContext, tx: &mut Tx, input: labels::SetLabels) -> Result<NodeResponse> {
@@ -256,13 +256,13 @@ fn set_labels(cx: &MethodContext, tx: &mut Tx, input: labels::SetLabels) -> Resu
         changeable(cx, tx, &OneNode { node: input.node.clone(), tenant: input.tenant.clone() })?;
     let after = labels::set(&cx.context, tx, &found.value, input)?;
     let revision = if after == found.value { found.stamp.modified_rev } else { 0 };
-    record(cx, tx.view(), &after, revision)
+    record(cx, tx.view(), after, revision)
 }
 
 fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveNode) -> Result<NodeResponse> {
     let RemoveNode { node, tenant, force } = input;
     let found = changeable(cx, tx, &OneNode { node, tenant })?;
-    let instances = held(cx, tx.view(), &found.value.node.id)?.allocations;
+    let instances = held(cx, tx.view(), &found.value.node)?.allocations;
     let name = &found.value.node.name;
     let is_there = matches!(
         found.value.node.phase,
@@ -290,20 +290,20 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveNode) -> Result<NodeResp
             .record(tx);
     }
     let volumes_left = left.filter(|names| !names.is_empty());
-    Ok(NodeResponse { volumes_left, ..record(cx, tx.view(), &after, 0)? })
+    Ok(NodeResponse { volumes_left, ..record(cx, tx.view(), after, 0)? })
 }
 
 fn readmit(cx: &MethodContext, tx: &mut Tx, input: OneNode) -> Result<NodeResponse> {
     let found = changeable(cx, tx, &input)?;
     let after = absence::permit(tx, &found.value)?;
     let revision = if after == found.value { found.stamp.modified_rev } else { 0 };
-    record(cx, tx.view(), &after, revision)
+    record(cx, tx.view(), after, revision)
 }
 
 /// A node's allocations. Empty if no module provides the allocation ledger.
-fn held(cx: &MethodContext, view: &View, node: &NodeId) -> Result<NodeCapacity> {
+fn held(cx: &MethodContext, view: &View, node: &Node) -> Result<NodeCapacity> {
     match cx.context.ports.capacity.get() {
-        Ok(capacity) => capacity.node(view, node),
+        Ok(capacity) => capacity.of_node(view, node),
         Err(_) => Ok(NodeCapacity::default()),
     }
 }
@@ -327,15 +327,18 @@ fn changeable(cx: &MethodContext, tx: &mut Tx, input: &OneNode) -> Result<Versio
     Ok(found)
 }
 
-fn record(cx: &MethodContext, view: &View, row: &NodeRow, revision: u64) -> Result<NodeResponse> {
-    let node = row.node.clone();
-    let held = held(cx, view, &node.id)?;
+fn record(cx: &MethodContext, view: &View, row: NodeRow, revision: u64) -> Result<NodeResponse> {
+    let message = message(view, &row);
+    let file_systems =
+        Some(crate::file_systems::current(&row).to_vec()).filter(|all| !all.is_empty());
+    let node = row.node;
+    let held = held(cx, view, &node)?;
     let is_cordoned = !node.schedulable && node.phase != NodePhase::Retired;
-    let drain = match cx.context.optional_service::<dyn DrainJobs>().filter(|_| is_cordoned) {
+    let drain = match is_cordoned.then(|| cx.context.optional_service::<dyn DrainJobs>()).flatten()
+    {
         Some(drains) => drains.current(&cx.context, view, &node.id, &row.drains)?,
         None => None,
     };
-    let message = message(view, row);
     let node = NodeRecord {
         status: NodeCondition {
             phase: node.phase,
@@ -357,8 +360,6 @@ fn record(cx: &MethodContext, view: &View, row: &NodeRow, revision: u64) -> Resu
         allocations: held.allocations,
         revision,
     };
-    let file_systems =
-        Some(crate::file_systems::current(row).to_vec()).filter(|all| !all.is_empty());
     Ok(NodeResponse { node, drain, volumes_left: None, file_systems })
 }
 

@@ -288,7 +288,13 @@ pub(super) fn list(
 }
 
 fn framed(items: Vec<Value>, next: Value, source: &Source<'_>) -> Value {
-    json!({ "items": items, "nextCursor": next, "revision": source.revision })
+    // `json!` would copy every record.
+    let fields = [
+        ("items", Value::Array(items)),
+        ("nextCursor", next),
+        ("revision", source.revision.into()),
+    ];
+    Value::from_iter(fields)
 }
 
 /// A handler returns its records as an array, or as an object with `items`. If the object also has `nextCursor`, the
@@ -368,6 +374,18 @@ mod tests {
         assert!(framed_by(&made_up, list(&[]), &HERE).is_err());
         let zero = Page { limit: Some(0), ..Page::default() };
         assert!(framed_by(&zero, list(&[]), &HERE).is_err());
+    }
+
+    #[test]
+    fn a_lazy_list_has_the_same_json_as_a_complete_one() {
+        let all = list(&["a", "b", "c"]);
+        for limit in [2, 3] {
+            let page = Page { limit: Some(limit), ..Page::default() };
+            let wanted = page.wanted("pets.list", None, None).unwrap();
+            let records = Box::new(all.as_array().unwrap().iter().cloned().map(Ok));
+            let (items, next) = wanted.taken(records, &HERE).unwrap();
+            assert_eq!(framed(items, next, &HERE), frame(all.clone(), &HERE, &wanted).unwrap());
+        }
     }
 
     fn next_from(there: &Source<'_>, cursor: Option<&str>) -> Result<Value> {
