@@ -95,6 +95,9 @@ pub struct Query {
     pub tail: Option<u64>,
     /// The caller will ask again, so a line that is still being written can wait.
     pub is_followed: bool,
+    /// The caller reads [`Item::Lines`]. An older agent ignores this.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_batched: bool,
 }
 
 /// One line of a response. `source` is an index into [`Query::sources`].
@@ -138,6 +141,60 @@ pub enum Item {
     },
     /// Last: where to continue each source.
     End(Vec<Cursor>),
+    /// In place of consecutive [`Item::Line`] that are UTF-8 and not partial, if [`Query::is_batched`].
+    Lines(Vec<Span>),
+}
+
+/// Consecutive lines of one source, time and stream: the source, Unix milliseconds, whether the stream is standard
+/// error, and the lines, each with its line end.
+pub type Span = (usize, u64, bool, String);
+
+/// Collects lines until there are enough to send.
+#[derive(Debug, Default)]
+pub struct Batch {
+    spans: Vec<Span>,
+    bytes: usize,
+}
+
+impl Batch {
+    /// JSON takes up to six bytes for a byte of text. Even then, this and one more line fit into a tunnel's message.
+    const FULL_BYTES: usize = 64 * 1024;
+    /// What a span takes in JSON beside its text.
+    const SPAN_BYTES: usize = 32;
+
+    /// Adds a line, which has no line end.
+    pub fn add_line(&mut self, source: usize, at_ms: u64, stderr: bool, mut line: String) {
+        match self.spans.last_mut() {
+            Some((of, at, is_stderr, text))
+                if (*of, *at, *is_stderr) == (source, at_ms, stderr) =>
+            {
+                text.push_str(&line);
+                text.push('\n');
+                self.bytes += line.len() + 1;
+            }
+            _ => {
+                line.push('\n');
+                self.add((source, at_ms, stderr, line));
+            }
+        }
+    }
+
+    /// Adds a span.
+    pub fn add(&mut self, span: Span) {
+        self.bytes += span.3.len() + Self::SPAN_BYTES;
+        self.spans.push(span);
+    }
+
+    /// Whether it must be sent before more is added.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.bytes >= Self::FULL_BYTES
+    }
+
+    /// Empties it. Returns `None` if it was empty.
+    pub fn take(&mut self) -> Option<Vec<Span>> {
+        Some(std::mem::take(self).spans).filter(|spans| !spans.is_empty())
+    }
 }
 
 /// Bytes in JSON.

@@ -2,6 +2,7 @@
 //! Replicas read it through tunnels; `palisade_history_wire` describes the exchange.
 
 pub(crate) mod archive;
+mod batches;
 mod budget;
 pub(crate) mod lines;
 mod runs;
@@ -229,8 +230,8 @@ impl Response {
 }
 
 impl search::Sink for Response {
-    fn send(&mut self, item: &Item) -> io::Result<()> {
-        self.write(item)
+    fn send(&mut self, item: Item) -> io::Result<()> {
+        self.write(&item)
     }
 
     fn check(&self) -> io::Result<()> {

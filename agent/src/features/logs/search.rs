@@ -12,6 +12,7 @@ use regex::bytes::Regex;
 
 use super::{
     archive::Archive,
+    batches::Batches,
     lines::{Line, Lines},
 };
 use crate::driver::segments;
@@ -23,7 +24,7 @@ const OPEN_MAX: usize = 64;
 
 /// Receives the items of a response. It fails once the requester is gone.
 pub(super) trait Sink {
-    fn send(&mut self, item: &Item) -> io::Result<()>;
+    fn send(&mut self, item: Item) -> io::Result<()>;
     fn check(&self) -> io::Result<()>;
 }
 
@@ -53,6 +54,13 @@ pub(super) fn run(
     now_ms: u64,
     sink: &mut impl Sink,
 ) -> io::Result<()> {
+    match query.is_batched {
+        true => respond(archive, query, now_ms, &mut Batches::new(sink)),
+        false => respond(archive, query, now_ms, sink),
+    }
+}
+
+fn respond(archive: &Archive, query: &Query, now_ms: u64, sink: &mut impl Sink) -> io::Result<()> {
     let search = Search {
         query,
         pattern: query.grep.as_deref().map(pattern).transpose().map_err(io::Error::other)?,
@@ -70,16 +78,16 @@ pub(super) fn run(
         }
     }
     if query.tail.is_some() {
-        sink.send(&Item::Count(total))?;
+        sink.send(Item::Count(total))?;
     }
-    unknown.iter().try_for_each(|item| sink.send(item))?;
+    unknown.into_iter().try_for_each(|item| sink.send(item))?;
     search.merge(&mut logs, sink)?;
     let mut cursors = vec![Cursor::default(); query.sources.len()];
     for log in &mut logs {
         log.cursor.position = log.lines.position();
         cursors[log.source] = log.cursor;
     }
-    sink.send(&Item::End(cursors))
+    sink.send(Item::End(cursors))
 }
 
 impl Search<'_> {
@@ -198,12 +206,12 @@ impl Search<'_> {
             let source = log.source;
             if log.is_at_marker() {
                 if let Some((.., run)) = log.markers.pop_front() {
-                    sink.send(&Item::Marker { source, run })?;
+                    sink.send(Item::Marker { source, run })?;
                 }
             } else if let Some(at_ms) = log.gap_at_ms.take() {
-                sink.send(&Item::Gap { source, at_ms })?;
+                sink.send(Item::Gap { source, at_ms })?;
             } else if let Some(Line { at_ms, stderr, partial, text, .. }) = log.ahead.take() {
-                sink.send(&Item::Line { source, at_ms, stderr, partial, data: text.into() })?;
+                sink.send(Item::Line { source, at_ms, stderr, partial, data: text.into() })?;
                 self.advance(log, sink)?;
             }
             let next = log.next_time().map(|time| Reverse((time, index)));

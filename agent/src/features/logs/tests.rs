@@ -28,8 +28,8 @@ struct Node {
 }
 
 impl search::Sink for Vec<Item> {
-    fn send(&mut self, item: &Item) -> io::Result<()> {
-        self.push(item.clone());
+    fn send(&mut self, item: Item) -> io::Result<()> {
+        self.push(item);
         Ok(())
     }
 
@@ -268,4 +268,49 @@ fn a_sidecars_log_belongs_to_the_tenant_and_the_app_of_its_instance() {
     main.labels.extend([(TENANT_LABEL.into(), "shop".into()), (APP_LABEL.into(), "till".into())]);
     let owner = &Owner::of_all(&[sidecar, main])["in_a.proxy"];
     assert_eq!((owner.tenant.as_str(), owner.app.as_str()), ("shop", "till"));
+}
+
+fn unbatched(item: Item) -> Vec<Item> {
+    let Item::Lines(spans) = item else { return vec![item] };
+    let mut items = Vec::new();
+    for (source, at_ms, stderr, text) in spans {
+        for line in text.split_terminator('\n') {
+            let data = line.as_bytes().to_vec().into();
+            items.push(Item::Line { source, at_ms, stderr, partial: false, data });
+        }
+    }
+    items
+}
+
+#[test]
+fn batches_have_the_same_lines_in_few_items() {
+    let node = Node::new();
+    let (mut odd, mut even) = (node.start("odd", "", 1 << 20), node.start("even", "", 1 << 20));
+    write(&mut odd, (1..4000).step_by(2));
+    write(&mut even, (0..4000).step_by(2));
+    odd.write(4_000_000, false, b"one\n\ntwo\r\n\xff\nthree\n");
+    odd.write(4_000_000, true, b"error\n");
+    even.write(4_000_001, false, &[&[b'x'; 2 * LINE_BYTES_MAX][..], b"\nunfinished"].concat());
+    for grep in [None, Some("[5e]")] {
+        let items = |is_batched| {
+            node.items(&["odd", "even", "other"], |query| {
+                (query.is_batched, query.grep) = (is_batched, grep.map(str::to_owned));
+            })
+        };
+        let (single, batched) = (items(false), items(true));
+        assert!(single.len() > 1000 && batched.len() < 15, "{} items", batched.len());
+        assert_eq!(Vec::from_iter(batched.into_iter().flat_map(unbatched)), single);
+    }
+}
+
+#[test]
+fn a_batch_of_control_characters_fits_into_a_message() {
+    let node = Node::new();
+    let mut writer = node.start("a", "", 1 << 20);
+    for length in [LINE_BYTES_MAX - 100, LINE_BYTES_MAX - 1, 10] {
+        writer.write(1, false, &[&vec![1; length][..], b"\n"].concat());
+    }
+    let items = node.items(&["a"], |query| query.is_batched = true);
+    let largest = items.iter().map(|item| serde_json::to_vec(item).unwrap().len()).max().unwrap();
+    assert!((700_000..(1 << 20) - super::MESSAGE_BYTES).contains(&largest), "{largest}");
 }

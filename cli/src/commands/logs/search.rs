@@ -3,9 +3,10 @@
 use std::{collections::BTreeMap, pin::pin, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use futures::StreamExt;
+use futures::{StreamExt, stream::BoxStream};
 use jiff::{SignedDuration, Timestamp, civil, tz::TimeZone};
-use palisade_client::{BASE, Call, Client, edge};
+use palisade_client::{BASE, Call, Client, ClientError, edge};
+use palisade_contract::time::rfc3339;
 use serde::Deserialize;
 
 use super::LogFlags;
@@ -52,7 +53,11 @@ struct Entry {
     text: String,
     base64: Option<String>,
     partial: bool,
+    lines: Vec<Span>,
 }
+
+/// Whole lines in a batch: the instance's number, Unix milliseconds, whether they are standard error, and their text.
+type Span = (usize, u64, bool, String);
 
 /// Prints the logs. It fails after printing the rest if a node's part is missing.
 pub(in crate::commands) async fn print(
@@ -81,7 +86,9 @@ pub(in crate::commands) async fn print(
             .query("previous", flags.previous)
             .query("present", flags.is_search() && !flags.includes_removed())
             .query("follow", flags.follow);
-        let body = client.chunks(client.stream(target.whose.say(call)).await?);
+        // JSON output has an entry for each line, and a resumed stream is compared line by line.
+        let batches = !printer.is_json && !flags.follow;
+        let body = open(client, target.whose.say(call), batches).await?;
         let broken = copy(body, &mut printer).await?;
         if broken.is_none() || !flags.follow {
             printer.finish()?;
@@ -103,6 +110,23 @@ pub(in crate::commands) async fn print(
     }
     let detail = format!("the log stream was interrupted {RECONNECTS_MAX} times");
     Err(Failure::new(Exit::Unavailable, detail).hint("run `palisade doctor` to check for problems"))
+}
+
+/// Starts a search. With `batches`, it asks for them, and asks again without if the replica is too old.
+async fn open(
+    client: &Client,
+    call: Call,
+    batches: bool,
+) -> Result<BoxStream<'static, std::io::Result<bytes::Bytes>>, ClientError> {
+    let is_too_old = |error: &ClientError| {
+        error.refusal().is_some_and(|why| why.problems.iter().any(|(at, _)| at == "/batches"))
+    };
+    let response =
+        match client.stream(call.clone().query_some("batches", batches.then_some(true))).await {
+            Err(error) if is_too_old(&error) => client.stream(call).await,
+            other => other,
+        };
+    Ok(client.chunks(response?))
 }
 
 /// Prints what is kept of something that a lookup did not find. Fails with `unknown` if there is nothing.
@@ -146,11 +170,13 @@ async fn copy(
 ) -> Outcome<Option<std::io::Error>> {
     let (mut body, mut pending) = (pin!(body), Vec::new());
     while let Some(chunk) = body.next().await {
-        match chunk {
-            Ok(chunk) => pending.extend_from_slice(&chunk),
+        let chunk = match chunk {
+            Ok(chunk) => chunk,
             Err(error) => return Ok(Some(error)),
-        }
-        let whole = pending.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+        };
+        let last = chunk.iter().rposition(|byte| *byte == b'\n');
+        let whole = last.map_or(0, |at| pending.len() + at + 1);
+        pending.extend_from_slice(&chunk);
         for line in pending[..whole].split_inclusive(|byte| *byte == b'\n') {
             match serde_json::from_slice::<Entry>(line) {
                 Ok(entry) if entry.kind == "done" => return printer.flush().map(|()| None),
@@ -171,6 +197,14 @@ struct Last {
     count: usize,
 }
 
+/// Who wrote a line, and when.
+struct Origin<'a> {
+    instance_id: &'a str,
+    instance: &'a str,
+    time: &'a str,
+    is_stderr: bool,
+}
+
 struct Printer {
     is_json: bool,
     has_times: bool,
@@ -179,8 +213,10 @@ struct Printer {
     name: Option<String>,
     width: usize,
     has_names: bool,
-    /// The instance and stream whose line has been begun and not ended.
-    open: Option<(String, String)>,
+    /// The id and name of each announced instance, by its number in a [`Span`].
+    instances: Vec<(String, String)>,
+    /// The instance whose line has been begun and not ended, and whether that is on standard error.
+    open: Option<(String, bool)>,
     out: Vec<u8>,
     filter: Untrusted,
     is_incomplete: bool,
@@ -198,6 +234,7 @@ impl Printer {
             name: None,
             width: 0,
             has_names: false,
+            instances: Vec::new(),
             open: None,
             out: Vec::new(),
             filter: Untrusted::for_stdout(),
@@ -242,20 +279,25 @@ impl Printer {
             self.out.extend_from_slice(json);
             return Ok(());
         }
-        let Entry { instance, time, text, version, node, .. } = &entry;
+        let Entry { instance, instance_id, time, text, version, node, .. } = &entry;
         let note = match entry.kind.as_str() {
             "instance" => {
                 self.has_names |= self.name.get_or_insert_with(|| instance.clone()) != instance;
                 self.width = self.width.max(instance.len());
+                self.instances.push((instance_id.clone(), instance.clone()));
                 return Ok(());
-            }
-            "stderr" if text.starts_with(super::marks::START) => {
-                return self.flush().map(|()| super::marks::say(instance, text));
             }
             "stdout" | "stderr" => {
-                self.line(entry);
-                return Ok(());
+                let origin =
+                    Origin { instance_id, instance, time, is_stderr: entry.kind == "stderr" };
+                let exact = entry.base64.as_ref().and_then(|encoded| STANDARD.decode(encoded).ok());
+                return self.line(
+                    &origin,
+                    exact.as_deref().unwrap_or(text.as_bytes()),
+                    entry.partial,
+                );
             }
+            "lines" => return entry.lines.iter().try_for_each(|span| self.span(span)),
             "started" if self.has_markers => {
                 format!("{time} {instance} {text}: version {version} on node {node}")
             }
@@ -270,23 +312,43 @@ impl Printer {
         Ok(())
     }
 
-    fn line(&mut self, entry: Entry) {
-        let source = (entry.instance_id, entry.kind);
-        if self.has_prefix() && self.open.as_ref() != Some(&source) {
+    fn span(&mut self, (number, at_ms, is_stderr, text): &Span) -> Outcome {
+        if !self.has_prefix() && !is_stderr {
+            self.out.extend_from_slice(text.as_bytes());
+            self.open = None;
+            return Ok(());
+        }
+        let (instance_id, instance) = &self.instances.get(*number).cloned().ok_or_else(|| {
+            Failure::new(Exit::Unavailable, "the log stream has lines of an unknown instance")
+        })?;
+        let time = &if self.has_times { rfc3339(*at_ms) } else { String::new() };
+        let origin = Origin { instance_id, instance, time, is_stderr: *is_stderr };
+        text.split_terminator('\n').try_for_each(|line| self.line(&origin, line.as_bytes(), false))
+    }
+
+    fn line(&mut self, origin: &Origin<'_>, text: &[u8], is_partial: bool) -> Outcome {
+        let Origin { instance_id, instance, time, is_stderr } = *origin;
+        if is_stderr && text.starts_with(super::marks::START.as_bytes()) {
+            return self
+                .flush()
+                .map(|()| super::marks::say(instance, &String::from_utf8_lossy(text)));
+        }
+        let open = self.open.as_ref().map(|(id, is_stderr)| (id.as_str(), *is_stderr));
+        if self.has_prefix() && open != Some((instance_id, is_stderr)) {
             if self.open.is_some() {
                 self.out.push(b'\n');
             }
             if self.has_names {
-                self.out.extend(format!("{:<1$} | ", entry.instance, self.width).bytes());
+                self.out.extend(format!("{instance:<0$} | ", self.width).bytes());
             }
             if self.has_times {
-                self.out.extend(entry.time.bytes().chain(*b" "));
+                self.out.extend(time.bytes().chain(*b" "));
             }
         }
-        let exact = entry.base64.and_then(|encoded| STANDARD.decode(encoded).ok());
-        self.out.extend(exact.unwrap_or(entry.text.into_bytes()));
-        self.out.extend((!entry.partial).then_some(b'\n'));
-        self.open = entry.partial.then_some(source);
+        self.out.extend_from_slice(text);
+        self.out.extend((!is_partial).then_some(b'\n'));
+        self.open = is_partial.then(|| (instance_id.to_owned(), is_stderr));
+        Ok(())
     }
 
     fn has_prefix(&self) -> bool {
@@ -309,6 +371,9 @@ impl Printer {
 
 #[cfg(test)]
 mod tests {
+    use palisade_client::stub::{Stub, client};
+    use serde_json::json;
+
     use super::*;
 
     fn feed(printer: &mut Printer, entries: &[(&str, &str, u8, &str)]) -> String {
@@ -339,6 +404,43 @@ mod tests {
             ("stderr", "web-1", 3, "d"),
         ];
         assert_eq!(feed(&mut printer, &two), "db-1  | bc\nweb-1 | d\n");
+    }
+
+    #[test]
+    fn a_batch_prints_what_its_lines_would() {
+        const START_MS: u64 = 1_772_323_200_000;
+        for (timestamps, other, number) in [(false, "a", 0), (true, "a", 0), (false, "bb", 1)] {
+            let flags = LogFlags { timestamps, ..LogFlags::default() };
+            let first =
+                [("instance", "a", 0, ""), ("instance", other, 0, ""), ("stdout", "a", 1, "x…")];
+            let rest =
+                [("stdout", "a", 1, "y"), ("stdout", "a", 1, ""), ("stderr", other, 2, "z\r")];
+            let single = feed(&mut Printer::new(&flags, false), &[first, rest].concat());
+            let mut printer = Printer::new(&flags, false);
+            let begun = feed(&mut printer, &first);
+            let lines = json!([
+                [0, START_MS + 1000, false, "y\n\n"],
+                [number, START_MS + 2000, true, "z\r\n"]
+            ]);
+            let batch = serde_json::from_value(json!({"kind": "lines", "lines": lines})).unwrap();
+            printer.take(batch, b"").unwrap();
+            assert_eq!(begun + &feed(&mut printer, &[]), single);
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_replica_that_does_not_know_batches_is_asked_again() {
+        for (pointer, requests) in [("/batches", 2), ("/grep", 1)] {
+            let problem = json!({"code": "INVALID_INPUT", "errors": [{"pointer": pointer}]});
+            let stub = Stub::new(vec![(400, problem), (200, json!({"kind": "done"}))]);
+            let client = client(vec![stub.address()], Duration::from_secs(5));
+            assert_eq!(open(&client, Call::get("/logs"), true).await.is_ok(), requests == 2);
+            let lines = Vec::from_iter(stub.seen().into_iter().map(|seen| seen.line));
+            assert_eq!(
+                lines,
+                ["GET /logs?batches=true HTTP/1.1", "GET /logs HTTP/1.1"][..requests]
+            );
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, BTreeSet, BinaryHeap},
+    collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque},
     time::Duration,
 };
 
@@ -15,11 +15,12 @@ use futures::{
 use palisade_contract::{Code, Context, Error, InstanceId, NodeId, Result, time::rfc3339};
 use palisade_history_wire::{
     Question,
-    logs::{Cursor, Item, Query, Runs, Source},
+    logs::{Batch, Cursor, Item, Query, Runs, Source, Span},
 };
 use palisade_workloads::known::Known;
+use serde::Serialize;
 
-use super::{Entry, Kind, Origin, SearchLogs, select};
+use super::{Entry, Kind, Lines, Origin, SearchLogs, select};
 use crate::nodes;
 
 /// How often a followed search asks again.
@@ -46,7 +47,11 @@ struct Progress {
 /// One node's response.
 struct Part {
     instances: Vec<Known>,
+    /// Each instance's number in [`Lines`].
+    numbers: Vec<usize>,
     items: BoxStream<'static, Result<Item>>,
+    /// What comes next: the rest of a batch, or else one item.
+    spans: VecDeque<Span>,
     head: Option<Item>,
 }
 
@@ -56,6 +61,10 @@ pub(super) struct Reader {
     query: Query,
     sender: mpsc::Sender<Result<Vec<u8>>>,
     buffer: Vec<u8>,
+    /// The lines that come after `buffer`.
+    batch: Batch,
+    /// The instances that have been announced, each with its number in [`Lines`].
+    announced: BTreeMap<Key, usize>,
     progress: BTreeMap<Key, Progress>,
     /// The nodes that have been reported as missing, and have not responded since.
     missing: BTreeSet<NodeId>,
@@ -70,8 +79,8 @@ impl Reader {
         query: Query,
         sender: mpsc::Sender<Result<Vec<u8>>>,
     ) -> Self {
-        let (buffer, progress, missing, expired) = Default::default();
-        Self { cx, input, query, sender, buffer, progress, missing, expired }
+        let (buffer, batch, announced, progress, missing, expired) = Default::default();
+        Self { cx, input, query, sender, buffer, batch, announced, progress, missing, expired }
     }
 
     pub(super) async fn run(mut self, found: Vec<Known>) {
@@ -161,27 +170,29 @@ impl Reader {
 
     /// Sends what the nodes have now.
     async fn round(&mut self, wanted: Vec<(Known, Option<u32>)>) -> Result<()> {
-        let mut by_node: BTreeMap<NodeId, (Vec<Known>, Query)> = BTreeMap::new();
+        // A tail is short, and is cut line by line.
+        self.query.is_batched = self.input.batches && self.query.tail.is_none();
+        let mut by_node: BTreeMap<NodeId, (Vec<Known>, Vec<usize>, Query)> = BTreeMap::new();
         for (one, run) in wanted {
-            if !self.progress.contains_key(&key(&one)) {
-                self.add(Kind::Instance, one.created_at_ms, Some(&one), String::new())?;
-            }
+            let number = self.announce(&one)?;
             let mut source = Source::default();
             (source.id, source.run) = (self.id_on_node(&one), run);
             let progress = self.progress.entry(key(&one)).or_default();
             (source.after, progress.repeats_until_ms) = (progress.cursor, progress.sent_ms);
-            let (instances, query) =
-                by_node.entry(one.node.clone()).or_insert_with(|| (vec![], self.query.clone()));
+            let (instances, numbers, query) = by_node
+                .entry(one.node.clone())
+                .or_insert_with(|| (vec![], vec![], self.query.clone()));
+            numbers.push(number);
             query.sources.push(source);
             instances.push(one);
         }
         self.flush().await?;
-        let asked = by_node.into_iter().map(|(node, (instances, query))| {
+        let asked = by_node.into_iter().map(|(node, (instances, numbers, query))| {
             let cx = self.cx.clone();
             async move {
                 let items = nodes::ask(&cx, &node, &Question::Logs(query)).await;
                 let items = items.unwrap_or_else(|error| stream::once(ready(Err(error))).boxed());
-                Part { instances, items, head: None }
+                Part { instances, numbers, items, spans: VecDeque::new(), head: None }
             }
         });
         let asked: Vec<_> = asked.collect();
@@ -196,9 +207,10 @@ impl Reader {
             match part.head.take() {
                 Some(Item::Line { .. }) if surplus > 0 => surplus -= 1,
                 Some(item) if surplus == 0 => self.add_item(&part.instances, item)?,
-                _ => {}
+                Some(_) => {}
+                None => self.add_span(part),
             }
-            if self.buffer.len() >= CHUNK_BYTES {
+            if self.buffer.len() >= CHUNK_BYTES || self.batch.is_full() {
                 self.flush().await?;
             }
             order.extend(self.advance(part, &mut total).await?.map(|time| Reverse((time, index))));
@@ -206,16 +218,33 @@ impl Reader {
         Ok(())
     }
 
-    /// Reads up to the next item that has a time, and returns that time.
+    /// Announces an instance once, and returns its number.
+    fn announce(&mut self, one: &Known) -> Result<usize> {
+        let next = self.announced.len();
+        let number = *self.announced.entry(key(one)).or_insert(next);
+        // A predecessor that `present` leaves out has progress already. Only batches need it to be announced.
+        if number == next && (self.input.batches || !self.progress.contains_key(&key(one))) {
+            self.add(Kind::Instance, one.created_at_ms, Some(one), String::new())?;
+        }
+        Ok(number)
+    }
+
+    /// Reads up to the next item or span that has a time, and returns that time.
     async fn advance(&mut self, part: &mut Part, total: &mut u64) -> Result<Option<u64>> {
-        while let Some(item) = part.items.next().await {
-            let time = match &item {
+        while part.spans.is_empty()
+            && let Some(mut item) = part.items.next().await
+        {
+            let time = match &mut item {
+                Ok(Item::Lines(spans)) => {
+                    part.spans = std::mem::take(spans).into();
+                    continue;
+                }
                 Ok(Item::Line { at_ms, .. } | Item::Gap { at_ms, .. }) => *at_ms,
                 Ok(Item::Marker { run, .. }) => {
                     run.end.as_ref().map_or(run.started_at_ms, |end| end.at_ms)
                 }
                 Ok(Item::Count(count)) => {
-                    *total += count;
+                    *total += *count;
                     continue;
                 }
                 Ok(Item::Unknown { source }) => {
@@ -237,7 +266,7 @@ impl Reader {
             part.head = item.ok();
             return Ok(Some(time));
         }
-        Ok(None)
+        Ok(part.spans.front().map(|(_, at_ms, ..)| *at_ms))
     }
 
     fn report_expired(&mut self) -> Result<()> {
@@ -314,12 +343,8 @@ impl Reader {
             _ => return Ok(()),
         };
         let Some(one) = instances.get(source) else { return Ok(()) };
-        if self.input.follow {
-            let progress = self.progress.entry(key(one)).or_default();
-            if progress.repeats_until_ms.is_some_and(|until| at_ms <= until) {
-                return Ok(());
-            }
-            (progress.sent_ms, progress.repeats_until_ms) = (Some(at_ms), None);
+        if !self.note_sent(one, at_ms) {
+            return Ok(());
         }
         self.write(&Entry {
             kind,
@@ -331,12 +356,42 @@ impl Reader {
         })
     }
 
+    fn add_span(&mut self, part: &mut Part) {
+        if let Some((source, at_ms, stderr, text)) = part.spans.pop_front()
+            && let Some((one, number)) = part.instances.get(source).zip(part.numbers.get(source))
+            && self.note_sent(one, at_ms)
+        {
+            self.batch.add((*number, at_ms, stderr, text));
+        }
+    }
+
+    /// Records the progress of a followed log. Returns `false` for output that has been sent already.
+    fn note_sent(&mut self, one: &Known, at_ms: u64) -> bool {
+        if self.input.follow {
+            let progress = self.progress.entry(key(one)).or_default();
+            if progress.repeats_until_ms.is_some_and(|until| at_ms <= until) {
+                return false;
+            }
+            (progress.sent_ms, progress.repeats_until_ms) = (Some(at_ms), None);
+        }
+        true
+    }
+
     fn add(&mut self, kind: Kind, at_ms: u64, of: Option<&Known>, text: String) -> Result<()> {
         let (time, of) = (rfc3339(at_ms), of.map(origin));
         self.write(&Entry { kind, time, of, text, base64: None, partial: false })
     }
 
     fn write(&mut self, entry: &Entry<'_>) -> Result<()> {
+        self.end_batch()?;
+        self.encode(entry)
+    }
+
+    fn end_batch(&mut self) -> Result<()> {
+        self.batch.take().map_or(Ok(()), |lines| self.encode(&Lines { lines }))
+    }
+
+    fn encode(&mut self, entry: &impl Serialize) -> Result<()> {
         serde_json::to_writer(&mut self.buffer, entry).map_err(Error::internal)?;
         self.buffer.push(b'\n');
         Ok(())
@@ -344,6 +399,7 @@ impl Reader {
 
     /// Waits while the caller does not read, and fails once it has gone.
     async fn flush(&mut self) -> Result<()> {
+        self.end_batch()?;
         let is_gone = match std::mem::take(&mut self.buffer) {
             bytes if bytes.is_empty() => self.sender.is_closed(),
             bytes => self.sender.send(Ok(bytes)).await.is_err(),

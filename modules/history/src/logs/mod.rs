@@ -1,5 +1,7 @@
 //! `logs.search`: the output of present and removed instances, merged by time.
 
+#[cfg(test)]
+mod batch_tests;
 mod merge;
 mod select;
 #[cfg(test)]
@@ -9,7 +11,7 @@ use futures::{StreamExt, channel::mpsc, future::BoxFuture};
 use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Resource, Result, Verb, method::ByteStream,
 };
-use palisade_history_wire::logs::{Query, pattern};
+use palisade_history_wire::logs::{Query, Span, pattern};
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -46,6 +48,8 @@ struct SearchLogs {
     present: bool,
     /// Keep streaming new output.
     follow: bool,
+    /// Allow entries of the kind `lines`, each of which has many lines. That is faster for large logs.
+    batches: bool,
 }
 
 impl Check for SearchLogs {}
@@ -83,6 +87,14 @@ struct Entry<'a> {
     /// The line continues in the next entry of this instance and kind.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     partial: bool,
+}
+
+/// A line of the response that has many lines of output. A span's source is the number of [`Kind::Instance`] entries
+/// before that of its instance.
+#[derive(Debug, Serialize)]
+#[serde(tag = "kind", rename = "lines")]
+struct Lines {
+    lines: Vec<Span>,
 }
 
 #[derive(Debug, Serialize)]
