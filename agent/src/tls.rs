@@ -10,7 +10,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use palisade_tunnel::Tunnel;
+use palisade_tunnel::{ReadAhead, Tunnel};
 use rustls::{
     ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
     client::{
@@ -216,10 +216,9 @@ pub(crate) async fn tunnel(server: &str, own: &Identity, path: &str) -> Result<T
     Tunnel::connect(stream, server, &path).await.map_err(|error| error.to_string())
 }
 
-async fn handshake(
-    server: &str,
-    config: Arc<ClientConfig>,
-) -> Result<TlsStream<TcpStream>, ConnectError> {
+type Stream = TlsStream<ReadAhead<TcpStream>>;
+
+async fn handshake(server: &str, config: Arc<ClientConfig>) -> Result<Stream, ConnectError> {
     let (host, port) =
         split_server(server).ok_or_else(|| ConnectError::Address(server.to_owned()))?;
     let name = ServerName::try_from(host.to_owned())
@@ -229,12 +228,12 @@ async fn handshake(
         .map_err(|source| ConnectError::Tcp { server: server.to_owned(), source })?;
     let _ = tcp.set_nodelay(true);
     TlsConnector::from(config)
-        .connect(name, tcp)
+        .connect(name, ReadAhead::new(tcp))
         .await
         .map_err(|source| ConnectError::Tls { server: server.to_owned(), source })
 }
 
-async fn channel(server: &str, stream: TlsStream<TcpStream>) -> Result<Channel, ConnectError> {
+async fn channel(server: &str, stream: Stream) -> Result<Channel, ConnectError> {
     let http2 = |source| ConnectError::Http2 { server: server.to_owned(), source };
     let mut unused = Some(stream);
     let connector = tower::service_fn(move |_: tonic::transport::Uri| {

@@ -23,6 +23,7 @@ use palisade_proto::agent::{
     workload_identity_server::WorkloadIdentityServer,
 };
 use palisade_state::{Rt, port::timeout};
+use palisade_tunnel::ReadAhead;
 use prometheus_client::registry::Registry as MetricsRegistry;
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -387,7 +388,7 @@ async fn connection(shared: Arc<Shared>, tcp: TcpStream, from: Origin, open: Ope
     let _open = open;
     let _ = tcp.set_nodelay(true);
     // PKI-4
-    let handshake = TlsAcceptor::from(shared.live.server()).accept(tcp);
+    let handshake = TlsAcceptor::from(shared.live.server()).accept(ReadAhead::new(tcp));
     let stream = match timeout(&*shared.rt, shared.limits.handshake_timeout, handshake).await {
         Some(Ok(stream)) => stream,
         Some(Err(error)) => {
@@ -407,7 +408,10 @@ async fn connection(shared: Arc<Shared>, tcp: TcpStream, from: Origin, open: Ope
 }
 
 /// The identity in the client's certificate, whose chain rustls has verified.
-fn peer(shared: &Shared, stream: &TlsStream<TcpStream>) -> Result<Option<Peer>, PkiError> {
+fn peer(
+    shared: &Shared,
+    stream: &TlsStream<ReadAhead<TcpStream>>,
+) -> Result<Option<Peer>, PkiError> {
     let Some(leaf) = stream.get_ref().1.peer_certificates().and_then(<[_]>::first) else {
         return Ok(None);
     };
@@ -447,7 +451,7 @@ fn builder(shared: &Shared, http2: bool) -> Builder<Executor> {
 
 async fn serve(
     shared: Arc<Shared>,
-    stream: TlsStream<TcpStream>,
+    stream: TlsStream<ReadAhead<TcpStream>>,
     from: Origin,
     peer: Option<Peer>,
 ) {

@@ -7,12 +7,14 @@
 
 pub mod blobs;
 mod message;
+mod read_ahead;
 mod socket;
 mod tcp;
 #[cfg(test)]
 mod tests;
 
 pub use message::{Channel, Chunks, Control, Data, Failure, Message, Size, Start};
+pub use read_ahead::ReadAhead;
 pub use socket::{Error, Receiver, Sender, Tunnel};
 pub use tcp::carry;
 pub use tokio_tungstenite::tungstenite::{handshake::derive_accept_key, protocol::Role};

@@ -14,6 +14,7 @@ use palisade_contract::{
     Code, Error, InstanceId, NodeId, Result, method::ByteStream, ports::Agents,
 };
 use palisade_state::{View, port::timeout};
+use palisade_tunnel::ReadAhead;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -130,13 +131,13 @@ pub(super) async fn connect(
     core: &Core,
     replica: u64,
     address: &str,
-) -> std::io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
+) -> std::io::Result<tokio_rustls::client::TlsStream<ReadAhead<TcpStream>>> {
     let tcp = TcpStream::connect(address).await?;
     tcp.set_nodelay(true)?;
     let name = ServerName::try_from(pki::replica_name(replica)).map_err(std::io::Error::other)?;
     let mut config = (*core.live.client()).clone();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    TlsConnector::from(Arc::new(config)).connect(name, tcp).await
+    TlsConnector::from(Arc::new(config)).connect(name, ReadAhead::new(tcp)).await
 }
 
 /// The other replica's own error.
