@@ -8,6 +8,7 @@
 #![allow(clippy::disallowed_methods, reason = "these are real files and sockets, never simulated")]
 
 mod attributes;
+mod blocks;
 mod link;
 pub mod listing;
 pub mod merge;

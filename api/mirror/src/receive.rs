@@ -17,7 +17,8 @@ use rustix::{
 use crate::{
     Link, Meter, Summary,
     attributes::{self, Rights},
-    walk::{DEPTH_MAX, Piece, at, identity, read_blocks, type_of, walk},
+    blocks::{self, Piece, read_blocks},
+    walk::{DEPTH_MAX, at, identity, type_of, walk},
     wire::{
         BLOCK, BUFFER_BYTES, Block, Entry, Get, Kind, NO_STAMP, PATH_BYTES_MAX, Put, VERSION, hash,
         invalid,
@@ -256,7 +257,7 @@ fn punch(file: &File, offset: u64, count: u64, length: u64) -> io::Result<()> {
 /// Writes the inventory of a copy whose last pass did not end.
 fn scan(root: &Path, inventory: &Path, meter: &Meter) -> io::Result<()> {
     let (mut record, mut buffer) = (BufWriter::new(File::create(inventory)?), Vec::new());
-    let mut linked = BTreeSet::new();
+    let (mut linked, threads) = (BTreeSet::new(), blocks::threads());
     if found(root)?.is_some_and(|root| !root.is_symlink()) {
         walk(root, Path::new(""), &mut |found| {
             let status = &found.status;
@@ -268,10 +269,10 @@ fn scan(root: &Path, inventory: &Path, meter: &Meter) -> io::Result<()> {
             }
             let Some((file, status)) = found.open()? else { return Ok(()) };
             record.put_known(found.path, NO_STAMP)?;
-            read_blocks(&file, &status, &mut buffer, |piece| match piece {
+            read_blocks(&file, &status, &mut buffer, threads, |piece| match piece {
                 Piece::Holes(count) => Block::Holes(count).write(&mut record),
-                Piece::Data(_, bytes) => {
-                    meter.add(0).and_then(|()| Block::Known(hash(bytes)).write(&mut record))
+                Piece::Data(_, _, hash) => {
+                    meter.add(0).and_then(|()| Block::Known(hash).write(&mut record))
                 }
             })?;
             Block::End.write(&mut record)

@@ -17,10 +17,9 @@ use rustix::{
 
 use crate::{
     Link, Meter, Summary, attributes,
-    walk::{Found, Piece, identity, read_blocks, status_of, type_of, walk},
-    wire::{
-        BUFFER_BYTES, Block, Entry, Get, Hash, Kind, NO_STAMP, Put, Stamp, VERSION, hash, invalid,
-    },
+    blocks::{self, Piece, read_blocks},
+    walk::{Found, identity, status_of, type_of, walk},
+    wire::{BUFFER_BYTES, Block, Entry, Get, Hash, Kind, NO_STAMP, Put, Stamp, VERSION, invalid},
 };
 
 /// What to send.
@@ -97,9 +96,12 @@ struct Sender<'a, R, W> {
     meter: &'a Meter,
     /// Only a file that last changed before this second gets a stamp.
     settled_before: i64,
+    /// The source, until its file system has been synced.
+    unsynced: Option<File>,
     /// The first name of each file that has several.
     linked: BTreeMap<(u32, u32, u64), PathBuf>,
     buffer: Vec<u8>,
+    threads: usize,
     is_still: bool,
     changed: u64,
 }
@@ -169,6 +171,11 @@ impl<R: Read, W: Write> Sender<'_, R, W> {
             }
         } else if let Some((file, status)) = found.open()? {
             let is_settled = status.stx_ctime.tv_sec < self.settled_before;
+            // A write through a mapping sets the change time only if its page was clean. So a stamp holds only for
+            // what was read after a sync.
+            if let Some(source) = self.unsynced.take_if(|_| is_settled) {
+                rustix::fs::syncfs(source)?;
+            }
             let entry = Entry {
                 kind: if known.is_some() { Kind::ChangedFile } else { Kind::NewFile },
                 stamp: if is_settled { stamp_of(&status) } else { NO_STAMP },
@@ -187,12 +194,13 @@ impl<R: Read, W: Write> Sender<'_, R, W> {
     }
 
     fn content(&mut self, file: &File, status: &Statx, is_known: bool) -> io::Result<()> {
+        // A new file goes at the pace of the receiver, which hashes it on one thread.
+        let threads = if is_known { self.threads } else { 1 };
         let Self { inventory, output, meter, buffer, .. } = self;
-        read_blocks(file, status, buffer, |piece| match piece {
+        read_blocks(file, status, buffer, threads, |piece| match piece {
             Piece::Holes(count) => Block::Holes(count).write(output),
-            Piece::Data(number, bytes) => {
+            Piece::Data(number, bytes, hash) => {
                 meter.add(bytes.len() as u64)?;
-                let hash = hash(bytes);
                 if is_known && inventory.hash_at(number)? == Some(hash) {
                     return Block::Known(hash).write(output);
                 }
@@ -222,12 +230,11 @@ pub fn send(
     output.write_all(&[VERSION])?;
     output.put_blob(&source.note)?;
     output.flush()?;
-    let mut settled_before = i64::MIN;
+    let (mut settled_before, mut unsynced) = (i64::MIN, None);
     if source.is_repeated {
         // Some file systems count whole seconds.
         settled_before = clock_gettime(ClockId::Realtime).tv_sec - 1;
-        // A write through a mapping sets the change time only if its page was clean.
-        rustix::fs::syncfs(File::open(&source.base)?)?;
+        unsynced = Some(File::open(&source.base)?);
     }
     let input = BufReader::with_capacity(BUFFER_BYTES, link.input);
     let mut sender = Sender {
@@ -235,8 +242,10 @@ pub fn send(
         output,
         meter,
         settled_before,
+        unsynced,
         linked: BTreeMap::new(),
         buffer: Vec::new(),
+        threads: blocks::threads(),
         is_still: source.is_still,
         changed: 0,
     };

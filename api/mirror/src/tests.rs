@@ -188,6 +188,18 @@ fn a_later_pass_sends_only_the_blocks_that_differ() {
 }
 
 #[test]
+fn a_large_file_is_compared_block_by_block() {
+    let pair = Pair::new();
+    pair.write("large", noise(300));
+    assert_eq!(pair.pass(), 300 * BLOCK);
+    let file = File::options().write(true).open(pair.path("large")).unwrap();
+    for number in [0, 63, 64, 128, 299, 300] {
+        file.write_all_at(b"new", number * BLOCK).unwrap();
+    }
+    assert_eq!(pair.pass(), 5 * BLOCK + 3);
+}
+
+#[test]
 fn a_pass_after_a_failed_one_trusts_only_what_is_on_disk() {
     let pair = Pair::new();
     pair.write("large", noise(32));

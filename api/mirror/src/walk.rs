@@ -7,20 +7,20 @@ use std::{
     io,
     os::{
         fd::{AsFd, BorrowedFd, OwnedFd},
-        unix::{ffi::OsStrExt, fs::FileExt},
+        unix::ffi::OsStrExt,
     },
     path::{Component, Path, PathBuf},
 };
 
 use rustix::{
     fs::{
-        AtFlags, CWD, Dir, FileType, Mode, OFlags, SeekFrom, Statx, StatxFlags, Timespec,
-        Timestamps, UTIME_OMIT, openat, seek, statx, utimensat,
+        AtFlags, CWD, Dir, FileType, Mode, OFlags, Statx, StatxFlags, Timespec, Timestamps,
+        UTIME_OMIT, openat, statx, utimensat,
     },
     io::Errno,
 };
 
-use crate::wire::{BLOCK, invalid};
+use crate::wire::invalid;
 
 /// Deeper trees would exhaust the stack or the open files.
 pub(crate) const DEPTH_MAX: usize = 256;
@@ -142,46 +142,6 @@ fn descend(
         path.pop();
     }
     Ok(vanished)
-}
-
-/// A part of a file.
-pub(crate) enum Piece<'a> {
-    /// A block, by its number.
-    Data(u64, &'a [u8]),
-    /// So many blocks are holes.
-    Holes(u64),
-}
-
-/// Reads as many bytes as `status` gives. If the file has shrunk since, the rest reads as zeros.
-pub(crate) fn read_blocks(
-    file: &File,
-    status: &Statx,
-    buffer: &mut Vec<u8>,
-    mut take: impl FnMut(Piece<'_>) -> io::Result<()>,
-) -> io::Result<()> {
-    let (size, mut number) = (status.stx_size, 0);
-    let (count, is_sparse) = (size.div_ceil(BLOCK), status.stx_blocks.saturating_mul(512) < size);
-    while number < count {
-        let offset = number * BLOCK;
-        let next = match is_sparse.then(|| seek(file, SeekFrom::Data(offset))) {
-            None => number,
-            Some(Err(Errno::NXIO)) => count,
-            Some(found) => count.min(found? / BLOCK),
-        };
-        if next > number {
-            take(Piece::Holes(next - number))?;
-            number = next;
-            continue;
-        }
-        buffer.resize(BLOCK.min(size - offset) as usize, 0);
-        match file.read_exact_at(buffer, offset) {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => buffer.fill(0),
-            other => other?,
-        }
-        take(Piece::Data(number, buffer))?;
-        number += 1;
-    }
-    Ok(())
 }
 
 /// The bytes that a tree takes on its disk.
