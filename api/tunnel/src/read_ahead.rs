@@ -10,8 +10,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 const BUFFER_BYTES: usize = 64 * 1024;
 
-/// A socket to put below TLS, which reads only 4 KiB at a time. Once a read comes back full, the next system call reads
-/// up to 64 KiB. The buffer is freed whenever the socket runs dry, so an idle connection has none.
+/// A socket to put below TLS, which reads only 4 to 18 KiB at a time. Once a read comes back full, the next system call
+/// reads up to 64 KiB. The buffer is freed whenever the socket runs dry, so an idle connection has none.
 #[derive(Debug)]
 pub struct ReadAhead<T> {
     io: T,
