@@ -85,6 +85,30 @@ enum Noun {
     Shim(agent::Shim),
 }
 
+/// The commands that run for as long as the machine does. The whole command tree would cost each several megabytes.
+#[derive(Debug, Parser)]
+struct ServerCli {
+    #[command(flatten)]
+    global: Global,
+    #[command(subcommand)]
+    server: Server,
+}
+
+#[derive(Debug, Subcommand)]
+enum Server {
+    Serve(serve::Serve),
+    Agent(agent::Agent),
+}
+
+impl ServerCli {
+    /// `None` for any other command line, and for help or a mistake, which the whole tree then reports.
+    fn of(args: &[OsString]) -> Option<Self> {
+        let is = |at: usize, word: &str| args.get(at).is_some_and(|arg| arg == word);
+        (is(1, "serve") || (is(1, "agent") && is(2, "run")))
+            .then(|| Self::try_parse_from(args).ok())?
+    }
+}
+
 impl Builder {
     /// Runs the command line of this process with these modules.
     #[must_use]
@@ -159,6 +183,13 @@ fn parse(mut root: clap::Command, args: &[OsString]) -> Result<clap::ArgMatches,
 
 /// Runs the command, and returns the format in which to report its failure.
 fn parse_and_run(args: &[OsString], builder: Builder) -> Result<(Format, Outcome), clap::Error> {
+    if let Some(ServerCli { global, server }) = ServerCli::of(args) {
+        let outcome = match server {
+            Server::Serve(serve) => serve.run(builder),
+            Server::Agent(agent) => agent.run(&global, &builder),
+        };
+        return Ok((global.output, outcome));
+    }
     let declared = Declared::of(&builder.unchecked());
     let line = parse(help::shortened(command(&declared)), args)?;
     if let Some(invocation) = declared.find(&line) {

@@ -215,3 +215,15 @@ fn an_argument_or_variable_that_is_not_utf8_is_refused_by_name() {
     let refused = usage::check_utf8(&["palisade".into(), "--dir".into(), bad()], []).unwrap_err();
     assert_eq!((refused.exit, &*refused.detail), (Exit::Usage, "argument 2 is not valid UTF-8"));
 }
+
+#[test]
+fn only_a_valid_start_of_a_server_skips_the_command_tree() {
+    let skips = |line: &str| {
+        let args: Vec<std::ffi::OsString> = line.split(' ').map(Into::into).collect();
+        super::ServerCli::of(&args).is_some()
+    };
+    assert!(skips("palisade serve --dir d -o json") && skips("palisade agent run --data-dir d"));
+    for other in ["serve --help", "serve --dri d", "agent upgrade", "agent run x", "node ls"] {
+        assert!(!skips(&format!("palisade {other}")), "{other}");
+    }
+}
