@@ -25,7 +25,7 @@ pub struct Tuning {
     /// How often the leader advances the cluster's clock while something waits on it.
     pub tick: Duration,
     /// The log bytes written since the last snapshot that trigger a new one. If the last snapshot is larger, its size
-    /// is the threshold instead, up to four times this value.
+    /// is the threshold instead, up to 16 times this value.
     pub snapshot_log_bytes: u64,
     /// How often the snapshot threshold is checked.
     pub snapshot_check: Duration,

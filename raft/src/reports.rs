@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //! - `REPORT-1` Nothing is proposed while nothing has changed: an idle cluster reports nothing.
-//! - `REPORT-2` What leaves memory is durable in the history of a majority of the voters. A replica that has lost what
-//!   it had reported says so at once.
+//! - `REPORT-2` What leaves memory is durable in the history of a majority of the voters, unless it is an event beyond
+//!   [`EVENT_BACKLOG_MAX`]. A replica that has lost what it had reported says so at once.
 //! - `REPORT-3` An audit record that a replica reports as durable is behind an entry that is durable in its own log, too:
 //!   others take the report for what its log had (`LOST-3`). A leader whose disk is slow has applied more than that, by
 //!   the word of the others, and its history may be durable first.
@@ -34,6 +34,9 @@ use crate::{
 const LOOK: Duration = Duration::from_millis(500);
 /// Trims in one look; each takes a bounded step.
 const TRIMS_MAX: usize = 64;
+/// Events that may wait in memory for history. Older ones become a gap in it, so that a history that is stalled or too
+/// slow cannot make all replicas run out of memory.
+const EVENT_BACKLOG_MAX: u64 = 500_000;
 
 /// One replica's reports, and its duties as leader.
 pub(crate) struct Reporter<R: AsyncRuntime> {
@@ -64,11 +67,12 @@ fn excess(first: Option<u64>, last: u64, window: usize) -> u64 {
 }
 
 /// What may leave memory, if something should.
-fn trim(view: &View, voters: &[u64]) -> Option<Trim> {
+fn trim(view: &View, voters: &[u64], backlog_max: u64) -> Option<Trim> {
     let of = |durable: fn(&ReplicaRow) -> u64| {
         majority(voters.iter().map(|id| view.replica(*id).map_or(0, durable)).collect())
     };
     let (events, audit) = (of(|row| row.events_durable), of(|row| row.audit_durable));
+    let events = events.max(view.last_event().saturating_sub(backlog_max));
     let over = |first: Option<u64>, last, window, durable| {
         excess(first, last, window) > 0 && first.is_some_and(|first| first <= durable)
     };
@@ -212,7 +216,9 @@ impl<R: AsyncRuntime> Reporter<R> {
             self.raise_format(raise).await;
         }
         for _ in 0..TRIMS_MAX {
-            let Some(trim) = trim(&self.published.view(), voters) else { return };
+            let Some(trim) = trim(&self.published.view(), voters, EVENT_BACKLOG_MAX) else {
+                return;
+            };
             if !self.propose(Kind::Trim(trim)).await {
                 return;
             }
@@ -295,6 +301,26 @@ mod tests {
             "history is ahead of what is applied here again"
         );
         assert_eq!(covered([].into_iter(), 4, 2, 0), 2);
+    }
+
+    #[test]
+    fn events_wait_for_a_stalled_history_only_up_to_a_limit() {
+        use palisade_state::{
+            Machine, Position, Txn,
+            command::{Entry, EventDraft},
+        };
+        let mut machine = Machine::default();
+        let event = EventDraft { kind: "test.happened".into(), ..EventDraft::default() };
+        for index in 1..=11 {
+            let txn = Txn { events: vec![event.clone(); EVENTS_MAX / 10], ..Txn::default() };
+            let entry = Entry { commands: vec![txn.into()], ..Entry::default() };
+            machine.apply(Position { term: 1, index }, entry).unwrap();
+        }
+        machine.publish();
+        let view = machine.published().view();
+        assert_eq!(trim(&view, &[1, 2, 3], view.last_event()), None);
+        let over = trim(&view, &[1, 2, 3], view.last_event() - 7);
+        assert_eq!(over, Some(Trim { events_below: 8, audit_below: 1 }));
     }
 
     #[test]

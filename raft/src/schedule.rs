@@ -5,7 +5,7 @@ use std::time::Duration;
 /// The initial backoff, in check intervals.
 const PAUSE: u32 = 8;
 /// A restart reads at most this multiple of the minimum log size, however large snapshots are.
-const LOG_MAX: u64 = 4;
+const LOG_MAX: u64 = 16;
 /// How often the pause doubles at most.
 const DOUBLINGS: u32 = 5;
 
@@ -111,7 +111,7 @@ mod tests {
     #[test]
     fn a_large_snapshot_is_taken_less_often_and_not_for_ever() {
         let mut schedule = Schedule::new(LIMIT, at(1));
-        for (bytes, limit) in [(99, 100), (250, 250), (10_000, 400)] {
+        for (bytes, limit) in [(99, 100), (250, 250), (1000, 1000), (10_000, 1600)] {
             assert!(!schedule.is_due(at(1), limit - 1, (0, 0), bytes));
             assert!(schedule.is_due(at(1), limit, (0, 0), bytes));
         }

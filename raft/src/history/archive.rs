@@ -3,16 +3,18 @@
 //! # Invariants
 //! - `HIST-3` Numbers are dense: a record that is not there is in a known gap, or the store is damaged.
 //! - `HIST-4` An audit record follows, by its hash, the one before it; what is written was checked against that.
-//! - `HIST-5` What a batch writes, and how far it reaches, is written together and synced before it is reported.
+//! - `HIST-5` What a batch writes, and how far it reaches, is written together and synced before it is reported. A batch
+//!   of entries that changed nothing is not written: the next one covers it, or the log does after a crash.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use palisade_state::{Clock, audit::AuditRecord, change::Replaced, outbox::Event};
+use prost::Message;
 
 use super::{
-    gaps,
+    blocks, gaps,
     keys::{self, Numbered},
-    kv::{Changes, Shelf, ShelfError, Shelved},
+    kv::{self, Changes, Shelf, ShelfError, Shelved},
     rows::{Part, Progress, Sheet, StoredEvent, StoredVersion, open, seal},
 };
 
@@ -57,6 +59,27 @@ pub(super) struct Ended {
 impl Ended {
     pub(super) fn bytes(&self) -> usize {
         self.row.key.len() + self.row.record.value().len() + 96
+    }
+
+    fn stored(&self) -> StoredVersion {
+        let Replaced { key, record, .. } = &self.row;
+        let stamp = record.stamp();
+        StoredVersion {
+            value: record.value().to_vec(),
+            created_rev: stamp.created_rev,
+            version: stamp.version,
+            ended_rev: self.ended_rev,
+            ended_ms: self.ended_ms,
+            key: key.to_vec(),
+            modified_rev: stamp.modified_rev,
+        }
+    }
+
+    /// Its row in a history without blocks.
+    fn single(&self) -> kv::Pair {
+        let stored = self.stored();
+        let key = keys::version(&self.row.table, &stored.key, stored.modified_rev);
+        (key, seal(&StoredVersion { key: vec![], modified_rev: 0, ..stored }))
     }
 }
 
@@ -129,6 +152,10 @@ pub(super) struct Book {
     pub(super) corrected_ms: Option<u64>,
     /// By [`Part`].
     pub(super) bytes_max: [u64; 3],
+    /// Whether new events and versions are written in blocks.
+    pub(super) has_blocks: bool,
+    /// Whether `progress` covers more log entries than the stored one.
+    pub(super) is_ahead: bool,
 }
 
 fn broken(what: String) -> ShelfError {
@@ -181,7 +208,30 @@ fn add_audit(progress: &mut Progress, record: &AuditRecord, changes: &mut Change
     Ok(())
 }
 
-fn add_range(progress: &mut Progress, range: &Range, changes: &mut Changes) {
+fn add_events(events: &[(u64, Event)], has_blocks: bool, changes: &mut Changes) {
+    for run in events.chunk_by(|before, next| before.0 + 1 == next.0) {
+        let rows = run.iter().map(|(seq, event)| (*seq, seal(&StoredEvent::from(event))));
+        let values = if has_blocks { blocks::pack(rows) } else { rows.collect() };
+        changes
+            .extend(values.into_iter().map(|(seq, value)| (Numbered::Event.key(seq), Some(value))));
+    }
+}
+
+/// The versions of one sheet in blocks, table by table.
+fn blocks_of(versions: &[&Ended], sheet: u64) -> Vec<kv::Pair> {
+    let mut versions = versions.to_vec();
+    versions.sort_by_key(|ended| &ended.row.table);
+    let mut pairs = vec![];
+    for of_table in versions.chunk_by(|a, b| a.row.table == b.row.table) {
+        let rows = of_table.iter().map(|ended| (ended.ended_rev, ended.stored().encode_to_vec()));
+        for (number, (ended_rev, block)) in (0..).zip(blocks::pack(rows)) {
+            pairs.push((keys::block(&of_table[0].row.table, ended_rev, sheet, number), block));
+        }
+    }
+    pairs
+}
+
+fn add_range(progress: &mut Progress, range: &Range, has_blocks: bool, changes: &mut Changes) {
     if range.last <= progress.through {
         return;
     }
@@ -197,21 +247,13 @@ fn add_range(progress: &mut Progress, range: &Range, changes: &mut Changes) {
     let fresh: Vec<&Ended> =
         range.versions.iter().filter(|version| version.ended_rev > known).collect();
     for sheet in fresh.chunks(SHEET_MAX) {
-        let mut keys = Vec::with_capacity(sheet.len());
-        for ended in sheet {
-            let (Replaced { table, key, record }, stamp) = (&ended.row, ended.row.record.stamp());
-            let key = keys::version(table, key, stamp.modified_rev);
-            let stored = StoredVersion {
-                value: record.value().to_vec(),
-                created_rev: stamp.created_rev,
-                version: stamp.version,
-                ended_rev: ended.ended_rev,
-                ended_ms: ended.ended_ms,
-            };
-            changes.push((key.clone(), Some(seal(&stored))));
-            keys.push(key);
-        }
         progress.sheet_last += 1;
+        let pairs = match has_blocks {
+            true => blocks_of(sheet, progress.sheet_last),
+            false => sheet.iter().map(|ended| ended.single()).collect(),
+        };
+        let keys = pairs.iter().map(|(key, _)| key.clone()).collect();
+        changes.extend(pairs.into_iter().map(|(key, value)| (key, Some(value))));
         let sheet = Sheet {
             through: sheet.last().map_or(range.last, |last| last.ended_rev),
             ended_ms: sheet.last().map_or(0, |last| last.ended_ms),
@@ -235,7 +277,14 @@ impl Book {
                 Progress::default()
             }
         };
-        let mut book = Self { shelf, progress, corrected_ms: None, bytes_max: [u64::MAX; 3] };
+        let mut book = Self {
+            shelf,
+            progress,
+            corrected_ms: None,
+            bytes_max: [u64::MAX; 3],
+            has_blocks: false,
+            is_ahead: false,
+        };
         book.check_edges()?;
         if book.progress.bytes.is_empty() {
             book.progress.bytes = super::sizes::count(&*book.shelf)?;
@@ -266,10 +315,8 @@ impl Book {
     /// The first and the last one must be there, and nothing outside of them.
     fn check_ends(&self, kind: Numbered, first: u64, last: u64) -> Shelved<()> {
         let (from, to) = kind.all();
-        let number =
-            |pair: Option<&super::kv::Pair>| pair.and_then(|(key, _)| keys::number_of(key));
-        let found_first = number(self.shelf.scan(&from, &to, 1)?.first());
-        let found_last = number(self.shelf.last(&from, &to)?.as_ref());
+        let found_first = blocks::around(&*self.shelf, kind, 0)?.first().map(|(number, _)| *number);
+        let found_last = self.shelf.last(&from, &to)?.and_then(|(key, _)| keys::number_of(&key));
         let is_empty = last == 0 || first > last;
         let expected = if is_empty { (None, None) } else { (Some(first), Some(last)) };
         if (found_first, found_last) == expected {
@@ -288,14 +335,20 @@ impl Book {
         for record in &more.audit {
             add_audit(&mut progress, record, &mut changes)?;
         }
-        for (seq, event) in &more.events {
+        for (seq, _) in &more.events {
             follow(&mut progress, Part::Events, *seq)?;
-            changes.push((Numbered::Event.key(*seq), Some(seal(&StoredEvent::from(event)))));
         }
+        add_events(&more.events, self.has_blocks, &mut changes);
         for range in &more.ranges {
-            add_range(&mut progress, range, &mut changes);
+            add_range(&mut progress, range, self.has_blocks, &mut changes);
         }
         self.add_moments(&more.ranges, &mut changes)?;
+        let through = self.progress.through;
+        if changes.is_empty() && self.progress == (Progress { through, ..progress.clone() }) {
+            self.is_ahead |= progress.through > through;
+            self.progress = progress;
+            return Ok(());
+        }
         self.commit(progress, changes)
     }
 
@@ -316,15 +369,24 @@ impl Book {
         Ok(())
     }
 
-    pub(super) fn commit(&mut self, mut progress: Progress, mut changes: Changes) -> Shelved<()> {
+    pub(super) fn commit(&mut self, progress: Progress, changes: Changes) -> Shelved<()> {
         if changes.is_empty() && progress == self.progress {
             return Ok(());
         }
+        self.store(progress, changes)
+    }
+
+    /// Stores how far history reaches, if only memory has that.
+    pub(super) fn catch_up(&mut self) -> Shelved<()> {
+        if self.is_ahead { self.store(self.progress.clone(), Changes::new()) } else { Ok(()) }
+    }
+
+    fn store(&mut self, mut progress: Progress, mut changes: Changes) -> Shelved<()> {
         self.account(&mut progress, &changes)?;
         changes.push((keys::PROGRESS.to_vec(), Some(seal(&progress))));
         self.shelf.write(changes)?;
         self.shelf.sync()?;
-        self.progress = progress;
+        (self.progress, self.is_ahead) = (progress, false);
         Ok(())
     }
 
@@ -353,7 +415,8 @@ impl Book {
         Ok(is_more)
     }
 
-    /// Removes what is old from `first` on; the last one stays, for what comes next to follow.
+    /// Removes what is old from `first` on; the last one stays, for what comes next to follow. A block is as old as its
+    /// last row.
     fn trim_numbered(
         &self,
         kind: Numbered,
@@ -362,26 +425,17 @@ impl Book {
         changes: &mut Changes,
         is_old: impl Fn(u64, &[u8]) -> Shelved<bool>,
     ) -> Shelved<()> {
-        let mut limit = 1;
-        loop {
-            let (from, to) = kind.from(*first);
-            let found = self.shelf.scan(&from, &to, limit)?;
-            let mut removed = 0;
-            for (key, sealed) in &found {
-                let seq = keys::number_of(key).unwrap_or_default();
-                if seq >= last || !is_old(seq, sealed)? {
-                    break;
-                }
-                *first = seq + 1;
-                changes.push((key.clone(), None));
-                removed += 1;
+        let until = first.saturating_add(TRIM_MAX as u64);
+        for pair in kv::span(&*self.shelf, kind.from(*first)) {
+            let (key, value) = pair?;
+            let Some((seq, sealed)) = blocks::expand(kind, &key, value)?.pop() else { break };
+            if *first >= until || seq >= last || !is_old(seq, &sealed)? {
+                break;
             }
-            // Nearly always the first one is young, and that is all there is to do.
-            if limit > 1 || removed == 0 {
-                return Ok(());
-            }
-            limit = TRIM_MAX;
+            *first = seq + 1;
+            changes.push((key, None));
         }
+        Ok(())
     }
 
     fn trim_versions(

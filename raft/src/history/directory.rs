@@ -24,8 +24,10 @@ use super::{
     sled_kv::SledShelf,
 };
 
-/// The format version of the directory and its contents.
-const FORMAT: u32 = 1;
+/// The format of a new history, in which each row has its own key.
+const FIRST_FORMAT: u32 = 1;
+/// The newest format, which also has blocks.
+const FORMAT: u32 = 2;
 const ASIDE: &str = "history.aside-";
 /// How many set-aside histories are kept for inspection.
 const ASIDE_MAX: usize = 2;
@@ -83,9 +85,10 @@ impl Place {
 
     /// Opens the existing history, or creates one.
     pub(super) fn open(&self) -> Shelved<Opened> {
-        match fs::read(self.about()) {
+        let format = match fs::read(self.about()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                self.begin().map_err(|error| self.error("create", &error))?;
+                self.describe(FIRST_FORMAT).map_err(|error| self.error("create", &error))?;
+                FIRST_FORMAT
             }
             Err(error) => return Err(self.error("read", &error)),
             Ok(text) => {
@@ -106,12 +109,18 @@ impl Place {
                     let what = format!("it belongs to another lineage, {}", about.lineage);
                     return Err(ShelfError::Broken(what));
                 }
+                about.format
             }
-        }
+        };
         let shelf = SledShelf::open(&self.dir().join("store"))?;
         let book = Book::open(Arc::new(shelf))?;
         self.check_reached(&book.progress)?;
-        Ok(Opened::Book(book))
+        Ok(Opened::Book(Book { has_blocks: format == FORMAT, ..book }))
+    }
+
+    /// Raises the format before the first block is written, so that an older release does not take one for corruption.
+    pub(super) fn allow_blocks(&self) -> Shelved<()> {
+        self.describe(FORMAT).map_err(|error| self.error("raise the format of", &error))
     }
 
     /// Detects lost data: a damaged store can open cleanly with old contents, or empty.
@@ -152,11 +161,11 @@ impl Place {
         written.map_err(|error| self.error("write the watermark in", &error))
     }
 
-    fn begin(&self) -> io::Result<()> {
+    fn describe(&self, format: u32) -> io::Result<()> {
         let dir = self.dir();
         fs::create_dir_all(&dir)?;
         let Identity { cluster, lineage, .. } = self.identity.as_ref().clone();
-        let text = serde_json::to_vec_pretty(&About { format: FORMAT, cluster, lineage })?;
+        let text = serde_json::to_vec_pretty(&About { format, cluster, lineage })?;
         let temporary = dir.join("about.json.tmp");
         let mut out = fs::File::create(&temporary)?;
         out.write_all(&text)?;

@@ -20,6 +20,13 @@ use super::archive::{Ended, Moment, Range};
 /// While no row changes, the clock is recorded only this often.
 const IDLE_STEP_MS: u64 = 60_000;
 
+/// Whether the versions of a table are kept. Index rows and node specs are derived from other records.
+fn is_kept(table: &str) -> bool {
+    const SPECS: [&str; 4] =
+        ["node_specs", "node_spec_heads", "node_spec_pages", "node_spec_templates"];
+    !table.contains('#') && !SPECS.contains(&table)
+}
+
 /// The approximate memory that a batch retains.
 fn weight(batch: &Range) -> usize {
     batch.bytes() + 128
@@ -198,8 +205,7 @@ impl Feeder {
         }
         let (revision, clock) = (machine.applied().index, machine.clock());
         self.batch.moments.push(Moment { revision, clock });
-        // Skip index rows, which can be derived from the records.
-        let kept = machine.replaced().filter(|row| !row.table.contains('#'));
+        let kept = machine.replaced().filter(|row| is_kept(&row.table));
         let ended = |row| Ended { row, ended_rev: revision, ended_ms: clock.wall_ms };
         self.batch.versions.extend(kept.map(ended));
     }

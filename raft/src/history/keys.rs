@@ -4,10 +4,11 @@
 //! |---|---|
 //! | `p` | [`Progress`](super::rows::Progress): how far it reaches, and what is known to be missing |
 //! | `a` seq | an audit record |
-//! | `e` seq | an event |
+//! | `b` table revision sheet number | a [block](super::blocks) of a table's versions, the last of which ended at that revision |
+//! | `e` seq | an event, or a block of events that ends with it |
 //! | `s` number | a [`Sheet`](super::rows::Sheet): which versions ended in a range of the log, and when |
 //! | `t` wall-clock ms | the log index that was applied then |
-//! | `v` table key revision | a version that a record had, under the revision that made it |
+//! | `v` table key revision | one version, under the revision that created it; written until blocks are |
 //!
 //! Numbers are eight bytes, big-endian. Tables and keys are escaped so that they sort as they are: a zero byte becomes
 //! `00 ff`, and `00 01` ends the text. Every value ends in the CRC-32 of what is before it.
@@ -105,17 +106,28 @@ pub(super) fn version(table: &str, key: &[u8], revision: u64) -> Vec<u8> {
     out
 }
 
+fn blocks_of(table: &str) -> Vec<u8> {
+    let mut out = vec![b'b'];
+    escape(table.as_bytes(), &mut out);
+    out.extend_from_slice(&[0, 1]);
+    out
+}
+
+/// The key of a block of versions. `sheet` and `number` make it unique.
+pub(super) fn block(table: &str, ended_rev: u64, sheet: u64, number: u64) -> Vec<u8> {
+    let mut out = blocks_of(table);
+    out.extend([ended_rev, sheet, number].into_iter().flat_map(u64::to_be_bytes));
+    out
+}
+
+/// The blocks of a table that have a version which ended after `revision`.
+pub(super) fn blocks_after(table: &str, revision: u64) -> Span {
+    (block(table, revision.saturating_add(1), 0, 0), end_of(&blocks_of(table)))
+}
+
 fn end_of(start: &[u8]) -> Vec<u8> {
     // Every key starts with a letter, so an upper bound exists.
     after_prefix(start).map_or_else(|| vec![0xff], |end| end.to_vec())
-}
-
-/// The versions of one row.
-pub(super) fn versions_of(table: &str, key: &[u8]) -> Span {
-    let mut start = row(table, key);
-    start.extend_from_slice(&[0, 1]);
-    let end = end_of(&start);
-    (start, end)
 }
 
 /// The versions of the rows of a table from `start` to before `end`.
@@ -152,7 +164,7 @@ mod tests {
         ];
         assert!(keys.is_sorted());
         assert_eq!(split_version(&keys[4]), Some((b"a\0b".to_vec(), 1)));
-        let (start, end) = versions_of("nodes", b"a");
+        let (start, end) = versions_in("nodes", b"a", Some(b"a\0"));
         let within: Vec<_> = keys.iter().filter(|key| (&start..&end).contains(key)).collect();
         assert_eq!(within, [&keys[1], &keys[2]]);
         let (start, end) = versions_in("nodes", b"a", None);

@@ -5,6 +5,11 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
+use super::keys::Span;
+
+/// The most pairs that [`span`] reads at once.
+const STEP_MAX: usize = 64;
+
 /// A key and its value.
 pub(crate) type Pair = (Vec<u8>, Vec<u8>);
 
@@ -50,6 +55,24 @@ pub(crate) trait Shelf: Send + Sync {
 
     /// Returns once everything written survives a power cut.
     fn sync(&self) -> Shelved<()>;
+}
+
+/// The pairs of a range, in order. It reads them in growing steps, because most callers need only the first.
+pub(super) fn span(shelf: &dyn Shelf, (mut from, to): Span) -> impl Iterator<Item = Shelved<Pair>> {
+    let (mut waiting, mut step) = (vec![].into_iter(), Some(1));
+    std::iter::from_fn(move || {
+        if waiting.len() == 0 {
+            let limit = step.take()?;
+            let found = match shelf.scan(&from, &to, limit) {
+                Ok(found) => found,
+                Err(error) => return Some(Err(error)),
+            };
+            step = (found.len() == limit).then_some(STEP_MAX.min(limit * 4));
+            from = [found.last()?.0.as_slice(), &[0]].concat();
+            waiting = found.into_iter();
+        }
+        waiting.next().map(Ok)
+    })
 }
 
 /// An in-memory store, used with simulated disks.

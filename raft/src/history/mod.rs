@@ -12,6 +12,7 @@
 //! and `HIST-9` in `run.rs`.
 
 mod archive;
+mod blocks;
 mod directory;
 mod feed;
 mod gaps;

@@ -6,16 +6,15 @@ use palisade_state::{Record, Stamp, View, audit::AuditRecord, outbox::Event};
 
 use super::{
     archive::{Moment, read_audit},
+    blocks::{self, NumberedRow},
     gaps,
-    keys::{self, Numbered, Span},
-    kv::{Pair, Shelf, ShelfError, Shelved},
-    rows::{Gap, Part, Progress, StoredEvent, StoredVersion, open},
+    keys::{self, Numbered},
+    kv::{self, Shelf, ShelfError, Shelved},
+    rows::{Gap, Part, Progress, StoredEvent, StoredVersion, decode, open},
 };
 
 /// The maximum number of rows that one read returns.
 const PAGE_MAX: usize = 1000;
-/// The number of versions that a table scan reads in one step.
-const STEP: usize = 1000;
 
 /// A page of items that have sequence numbers.
 #[derive(Clone, Debug, PartialEq)]
@@ -107,9 +106,14 @@ impl Dense<'_> {
 }
 
 impl Reader {
-    fn page(&self, kind: Numbered, from: u64, last: u64, limit: usize) -> Shelved<Vec<Pair>> {
-        let (start, _) = kind.from(from);
-        self.shelf.scan(&start, &kind.key(last.saturating_add(1)), limit.clamp(1, PAGE_MAX))
+    fn page(
+        &self,
+        kind: Numbered,
+        from: u64,
+        last: u64,
+        limit: usize,
+    ) -> Shelved<Vec<NumberedRow>> {
+        blocks::range(&*self.shelf, kind, (from, last), limit.clamp(1, PAGE_MAX))
     }
 
     fn next_page(from: u64, last: u64) -> Option<u64> {
@@ -135,8 +139,7 @@ impl Reader {
         let begin = self.begin(Part::Audit, from, *audit_first);
         let mut dense = Dense { gaps, part: Part::Audit, next: begin };
         let mut items: Vec<AuditRecord> = vec![];
-        for (key, sealed) in self.page(Numbered::Audit, begin, *audit_last, limit)? {
-            let seq = keys::number_of(&key).unwrap_or_default();
+        for (seq, sealed) in self.page(Numbered::Audit, begin, *audit_last, limit)? {
             let record = read_audit(seq, &sealed)?;
             let adjoins = dense.take(seq)?;
             if let Some(before) = items.last().filter(|_| adjoins)
@@ -159,8 +162,7 @@ impl Reader {
         let begin = self.begin(Part::Events, from, *event_first);
         let mut dense = Dense { gaps, part: Part::Events, next: begin };
         let mut items = vec![];
-        for (key, sealed) in self.page(Numbered::Event, begin, *event_last, limit)? {
-            let seq = keys::number_of(&key).unwrap_or_default();
+        for (seq, sealed) in self.page(Numbered::Event, begin, *event_last, limit)? {
             let event: StoredEvent = open(&sealed, &format!("event {seq}"))?;
             dense.take(seq)?;
             items.push((seq, event.into()));
@@ -180,51 +182,49 @@ impl Reader {
         Err(ShelfError::Broken(format!("entry {next} of the {part} is missing")))
     }
 
-    fn span(&self, (mut from, to): Span) -> impl Iterator<Item = Shelved<Pair>> + '_ {
-        let mut waiting = vec![].into_iter();
-        let mut is_over = false;
-        std::iter::from_fn(move || {
-            loop {
-                if let Some(pair) = waiting.next() {
-                    return Some(Ok(pair));
-                }
-                if is_over {
-                    return None;
-                }
-                match self.shelf.scan(&from, &to, STEP) {
-                    Err(error) => {
-                        is_over = true;
-                        return Some(Err(error));
-                    }
-                    Ok(found) => {
-                        is_over = found.len() < STEP;
-                        if let Some((last, _)) = found.last() {
-                            from.clone_from(last);
-                            from.push(0);
-                        }
-                        waiting = found.into_iter();
-                    }
-                }
+    /// Visits the versions in a range of a table that ended after `revision`. Those of one row come oldest first.
+    fn visit(
+        &self,
+        &RangeOf { table, start, end, .. }: &RangeOf<'_>,
+        revision: u64,
+        mut visit: impl FnMut(Vec<u8>, Past),
+    ) -> Shelved<()> {
+        const WHAT: &str = "a version of a record";
+        let mut take = |stored: StoredVersion| {
+            let StoredVersion {
+                value,
+                created_rev,
+                version,
+                ended_rev,
+                ended_ms,
+                key,
+                modified_rev,
+            } = stored;
+            let is_within = key.as_slice() >= start && end.is_none_or(|end| key.as_slice() < end);
+            if is_within && ended_rev > revision {
+                let stamp = Stamp { created_rev, modified_rev, version };
+                visit(key, Past { stamp, value, ended_rev, ended_ms });
             }
-        })
-    }
-
-    fn past(key: &[u8], sealed: &[u8]) -> Shelved<(Vec<u8>, Past)> {
-        let (row, modified_rev) = keys::split_version(key)
-            .ok_or_else(|| ShelfError::Broken("the key of a version is corrupt".to_owned()))?;
-        let stored: StoredVersion = open(sealed, "a version of a record")?;
-        let StoredVersion { value, created_rev, version, ended_rev, ended_ms } = stored;
-        let stamp = Stamp { created_rev, modified_rev, version };
-        Ok((row, Past { stamp, value, ended_rev, ended_ms }))
+        };
+        for pair in kv::span(&*self.shelf, keys::versions_in(table, start, end)) {
+            let (key, sealed) = pair?;
+            let (key, modified_rev) = keys::split_version(&key)
+                .ok_or_else(|| ShelfError::Broken("the key of a version is corrupt".to_owned()))?;
+            take(StoredVersion { key, modified_rev, ..open(&sealed, WHAT)? });
+        }
+        for pair in kv::span(&*self.shelf, keys::blocks_after(table, revision)) {
+            for row in blocks::unpack(&pair?.1, "a block of versions")? {
+                take(decode(&row, WHAT)?);
+            }
+        }
+        Ok(())
     }
 
     /// The versions that one record had.
     pub(super) fn versions(&self, table: &str, key: &[u8]) -> Shelved<Versions> {
-        let mut versions = vec![];
-        for pair in self.span(keys::versions_of(table, key)) {
-            let (key, sealed) = pair?;
-            versions.push(Self::past(&key, &sealed)?.1);
-        }
+        let (mut versions, end) = (vec![], [key, &[0]].concat());
+        let range = RangeOf { table, start: key, end: Some(&end), limit: 0 };
+        self.visit(&range, 0, |_, past| versions.push(past))?;
         let from_revision = self.progress.versions_from;
         let gaps = self.gaps(Part::Versions, from_revision, u64::MAX);
         Ok(Versions { versions, from_revision, gaps })
@@ -244,13 +244,8 @@ impl Reader {
                 rows.insert(key.to_vec(), old_row(key, record));
             }
         }
-        for pair in self.span(keys::versions_in(table, start, end)) {
-            let (key, sealed) = pair?;
-            let (key, past) = Self::past(&key, &sealed)?;
-            if past.stamp.modified_rev <= revision && revision < past.ended_rev {
-                let Past { stamp, value, .. } = past;
-                rows.insert(key.clone(), OldRow { key, stamp, value });
-            }
+        for row in self.ended_in(range, revision)? {
+            rows.insert(row.key.clone(), row);
         }
         Ok(rows.into_values().take(limit.max(1)).collect())
     }
@@ -271,14 +266,17 @@ impl Reader {
 
     /// The versions of a table's rows that were current at `revision` and have since been replaced or deleted.
     pub(super) fn ended(&self, table: &str, revision: u64) -> Shelved<Vec<OldRow>> {
+        self.ended_in(&RangeOf { table, ..RangeOf::default() }, revision)
+    }
+
+    fn ended_in(&self, range: &RangeOf<'_>, revision: u64) -> Shelved<Vec<OldRow>> {
         let mut rows = vec![];
-        for pair in self.span(keys::versions_in(table, &[], None)) {
-            let (key, sealed) = pair?;
-            let (key, past) = Self::past(&key, &sealed)?;
-            if past.stamp.modified_rev <= revision && revision < past.ended_rev {
-                rows.push(OldRow { key, stamp: past.stamp, value: past.value });
+        self.visit(range, revision, |key, Past { stamp, value, .. }| {
+            if stamp.modified_rev <= revision {
+                rows.push(OldRow { key, stamp, value });
             }
-        }
+        })?;
+        rows.sort_by(|a, b| a.key.cmp(&b.key));
         Ok(rows)
     }
 
@@ -289,13 +287,12 @@ impl Reader {
         is_wanted: impl Fn(&[u8], &[u8]) -> bool,
     ) -> Shelved<Vec<(Vec<u8>, Past)>> {
         let mut found = vec![];
-        for pair in self.span(keys::versions_in(table, &[], None)) {
-            let (key, sealed) = pair?;
-            let (key, past) = Self::past(&key, &sealed)?;
+        self.visit(&RangeOf { table, ..RangeOf::default() }, 0, |key, past| {
             if is_wanted(&key, &past.value) {
                 found.push((key, past));
             }
-        }
+        })?;
+        found.sort_by(|a, b| a.0.cmp(&b.0));
         Ok(found)
     }
 

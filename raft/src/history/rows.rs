@@ -165,6 +165,12 @@ pub(crate) struct StoredVersion {
     /// The leader's wall clock then, Unix milliseconds.
     #[prost(uint64, tag = "5")]
     pub(crate) ended_ms: u64,
+    /// The record's key. Only in a block: a single version has it in its own key.
+    #[prost(bytes = "vec", tag = "6")]
+    pub(crate) key: Vec<u8>,
+    /// The revision that created this version. Only in a block, too.
+    #[prost(uint64, tag = "7")]
+    pub(crate) modified_rev: u64,
 }
 
 /// The versions that ended in one range of the log. Sheets are numbered consecutively, so a lost one is detected.
@@ -176,25 +182,39 @@ pub(crate) struct Sheet {
     /// When the last of them ended.
     #[prost(uint64, tag = "2")]
     pub(crate) ended_ms: u64,
-    /// Their keys.
+    /// Their keys, or those of their blocks.
     #[prost(bytes = "vec", repeated, tag = "3")]
     pub(crate) versions: Vec<Vec<u8>>,
 }
 
 /// Encodes a row and appends its checksum.
 pub(super) fn seal(row: &impl Message) -> Vec<u8> {
-    let mut bytes = row.encode_to_vec();
+    with_checksum(row.encode_to_vec())
+}
+
+pub(super) fn with_checksum(mut bytes: Vec<u8>) -> Vec<u8> {
     let crc = crc32fast::hash(&bytes);
     bytes.extend_from_slice(&crc.to_le_bytes());
     bytes
 }
 
-/// Verifies and decodes a row. `what` names the row in errors.
+fn corrupt(what: &str) -> ShelfError {
+    ShelfError::Broken(format!("{what} is corrupt"))
+}
+
+/// Verifies a value, and returns it without its checksum. `what` names it in errors.
+pub(super) fn checked<'a>(sealed: &'a [u8], what: &str) -> Shelved<&'a [u8]> {
+    let parts = sealed.split_last_chunk::<4>();
+    let sound = parts.filter(|(body, crc)| crc32fast::hash(body) == u32::from_le_bytes(**crc));
+    sound.map(|(body, _)| body).ok_or_else(|| corrupt(what))
+}
+
+/// Decodes a row that has been verified.
+pub(super) fn decode<T: Message + Default>(body: &[u8], what: &str) -> Shelved<T> {
+    T::decode(body).map_err(|_| corrupt(what))
+}
+
+/// Verifies and decodes a row.
 pub(super) fn open<T: Message + Default>(sealed: &[u8], what: &str) -> Shelved<T> {
-    let damaged = || ShelfError::Broken(format!("{what} is corrupt"));
-    let (body, crc) = sealed.split_last_chunk::<4>().ok_or_else(damaged)?;
-    if crc32fast::hash(body) != u32::from_le_bytes(*crc) {
-        return Err(damaged());
-    }
-    T::decode(body).map_err(|_| damaged())
+    decode(checked(sealed, what)?, what)
 }

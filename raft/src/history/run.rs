@@ -9,7 +9,7 @@ use palisade_state::{audit::AuditRecord, outbox::Event};
 
 use super::{
     archive::{Book, read_audit},
-    gaps,
+    blocks, gaps,
     keys::Numbered,
     kv::{ShelfError, Shelved},
     reading::Reader,
@@ -80,10 +80,10 @@ impl Sequence {
         }
     }
 
-    fn key(self, number: u64) -> Vec<u8> {
+    fn kind(self) -> Numbered {
         match self {
-            Self::Audit => Numbered::Audit.key(number),
-            Self::Events => Numbered::Event.key(number),
+            Self::Audit => Numbered::Audit,
+            Self::Events => Numbered::Event,
         }
     }
 
@@ -119,7 +119,7 @@ impl Reader {
         let (first, last) = of.ends(&self.progress);
         let gap_at = |at| gaps::within(&self.progress.gaps, of.part(), at, at).next();
         let mut at = to.min(last);
-        let (mut rows, mut bytes) = (vec![], 0);
+        let (mut rows, mut bytes, mut block) = (vec![], 0, vec![]);
         while at >= from.max(first).max(1) && rows.len() < ROWS_MAX && bytes < BYTES_MAX {
             match gap_at(at) {
                 Some(gap) if rows.is_empty() => {
@@ -130,7 +130,11 @@ impl Reader {
                 None => {}
             }
             let gone = || ShelfError::Broken(format!("entry {at} of the {} is missing", of.part()));
-            let sealed = self.shelf.get(&of.key(at))?.ok_or_else(gone)?;
+            if block.is_empty() {
+                block = blocks::around(&*self.shelf, of.kind(), at)?;
+                block.retain(|(number, _)| *number <= at);
+            }
+            let (_, sealed) = block.pop().filter(|(number, _)| *number == at).ok_or_else(gone)?;
             if of.read(at, &sealed)?.at_ms() < since_ms {
                 break;
             }
@@ -167,13 +171,15 @@ impl Book {
             *first = from;
         }
         gaps::close(&mut progress.gaps, of.part(), from, to);
-        let changes = (from..).zip(run.rows).map(|(at, sealed)| (of.key(at), Some(sealed)));
+        let changes = (from..).zip(run.rows).map(|(at, sealed)| (of.kind().key(at), Some(sealed)));
         self.commit(progress, changes.collect())?;
         Ok(Filled::Taken)
     }
 
     fn row(&self, of: Sequence, number: u64) -> Shelved<Option<Row>> {
-        self.shelf.get(&of.key(number))?.map(|sealed| of.read(number, &sealed)).transpose()
+        let block = blocks::around(&*self.shelf, of.kind(), number)?;
+        let found = block.iter().find(|(at, _)| *at == number);
+        found.map(|(_, sealed)| of.read(number, sealed)).transpose()
     }
 }
 

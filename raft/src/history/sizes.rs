@@ -2,11 +2,10 @@
 
 use super::{
     archive::Book,
-    kv::{Changes, Shelf, Shelved},
+    kv::{self, Changes, Shelf, Shelved},
     rows::{Part, Progress},
 };
 
-const PAGE: usize = 1000;
 /// By [`Part`]. sled's files are about three times as large as what they hold.
 const PERCENT: [u64; 3] = [5, 1, 1];
 const BYTES_MIN: u64 = 16 << 20;
@@ -21,22 +20,19 @@ fn part_of(key: &[u8]) -> Option<Part> {
     match key.first()? {
         b'a' => Some(Part::Audit),
         b'e' => Some(Part::Events),
-        b's' | b'v' => Some(Part::Versions),
+        b'b' | b's' | b'v' => Some(Part::Versions),
         _ => None,
     }
 }
 
 /// Reads the whole store.
 pub(super) fn count(shelf: &dyn Shelf) -> Shelved<Vec<u64>> {
-    let (mut bytes, mut from) = (vec![0; PERCENT.len()], vec![0]);
-    loop {
-        let page = shelf.scan(&from, &[0xff], PAGE)?;
-        let Some((last, _)) = page.last() else { return Ok(bytes) };
-        from = [last.as_slice(), &[0]].concat();
-        for (key, value) in &page {
-            part_of(key).inspect(|part| bytes[*part as usize] += (key.len() + value.len()) as u64);
-        }
+    let mut bytes = vec![0; PERCENT.len()];
+    for pair in kv::span(shelf, (vec![0], vec![0xff])) {
+        let (key, value) = pair?;
+        part_of(&key).inspect(|part| bytes[*part as usize] += (key.len() + value.len()) as u64);
     }
+    Ok(bytes)
 }
 
 impl Book {

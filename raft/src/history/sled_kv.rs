@@ -23,7 +23,7 @@ use std::{
 
 use super::kv::{Changes, Pair, Shelf, ShelfError, Shelved};
 
-const CACHE_BYTES: u64 = 32 << 20;
+const CACHE_BYTES: u64 = 8 << 20;
 /// The number of changes per garbage collection step. A step frees up to 512 objects, and a change replaces several.
 const FREED_TOGETHER: usize = 50;
 

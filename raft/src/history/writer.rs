@@ -7,6 +7,7 @@ use palisade_state::{Published, Rt, View, wall_clock};
 use super::{
     HistorySizes, Shared,
     archive::{Book, More, Range},
+    blocks,
     directory::{Opened, Place},
     feed::Feed,
     kv::{MemShelf, ShelfError, Shelved},
@@ -28,6 +29,8 @@ const RANGE_BYTES: usize = 1 << 20;
 const LOOKS: u32 = 20;
 /// Pause before something that may pass is tried again.
 const RETRY: Duration = Duration::from_millis(500);
+/// How often retention is checked while nothing is written.
+const IDLE_TRIM: Duration = Duration::from_secs(2);
 /// Steps of retention and of reading everything in one turn.
 const STEPS_MAX: usize = 8;
 /// How often a store is begun anew while a process runs; more often, and the disk is what is wrong.
@@ -58,6 +61,8 @@ pub(super) struct Keeper {
     /// Since when something waits to be written.
     since: Option<Duration>,
     not_before: Duration,
+    /// When retention is next checked.
+    trim_at: Duration,
     set_aside: u32,
     /// The chain on the shelf was held against the one in state.
     is_checked: bool,
@@ -81,6 +86,7 @@ impl Keeper {
             last_bytes: 0,
             since: None,
             not_before: Duration::ZERO,
+            trim_at: Duration::ZERO,
             set_aside: 0,
             is_checked: false,
             is_off: false,
@@ -261,8 +267,12 @@ impl Keeper {
             self.write(&view)?;
             self.since = None;
         }
-        if !closed {
-            self.fill()?;
+        if closed {
+            return self.book.as_mut().map_or(Ok(()), Book::catch_up);
+        }
+        self.fill()?;
+        if now >= self.trim_at || self.scrub != Scrub::Done {
+            self.trim_at = now + IDLE_TRIM;
             self.look_after(&view)?;
         }
         Ok(())
@@ -312,6 +322,12 @@ impl Keeper {
 
     /// Writes everything that waits.
     fn write(&mut self, view: &View) -> Shelved<()> {
+        if let Some(book) = self.book.as_mut().filter(|book| !book.has_blocks)
+            && view.format() >= blocks::FORMAT
+        {
+            self.parts.place.as_ref().map_or(Ok(()), Place::allow_blocks)?;
+            book.has_blocks = true;
+        }
         loop {
             let Some(book) = &self.book else { return Ok(()) };
             let (audit, event) = (book.progress.audit_last + 1, book.progress.event_last + 1);
@@ -331,8 +347,9 @@ impl Keeper {
                 more.ranges.into_iter().rev().for_each(|range| self.staged.push_front(range));
                 return Err(error);
             }
-            if let Some(place) = &self.parts.place {
-                place.note(&book.progress)?;
+            if !book.is_ahead {
+                self.parts.place.as_ref().map_or(Ok(()), |place| place.note(&book.progress))?;
+                self.trim_at = Duration::ZERO;
             }
             self.parts.shared.lost("full");
             self.publish();
@@ -352,6 +369,7 @@ impl Keeper {
             if !book.trim(now_ms, &self.parts.sizes.retention)? {
                 break;
             }
+            self.trim_at = Duration::ZERO;
             self.publish();
         }
         for _ in 0..STEPS_MAX {

@@ -309,8 +309,10 @@ fn the_golden_files_are_those_that_were_kept() {
         assert_eq!(found.get(name).map(String::as_str), Some(digest), "{name} was changed");
     }
     assert_eq!(pinned.lines().count(), found.len(), "a new file has a new line");
-    let tested =
-        SEGMENTS.len() + ["tail", SNAPSHOT, "identity.json", BACKUP, "backup-2.bin"].len() + 3;
+    let tested = SEGMENTS.len()
+        + ["tail", SNAPSHOT, "identity.json", BACKUP, "backup-2.bin"].len()
+        + 3
+        + ["history-1.txt", "history-2.txt"].len();
     assert_eq!(found.len(), tested, "every file is read by a test");
 }
 

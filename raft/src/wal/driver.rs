@@ -33,8 +33,13 @@ use crate::fault::chain;
 /// Called once with the outcome of an append, from the log's thread; it must not block.
 pub type Done = Box<dyn FnOnce(Result<(), WalError>) + Send>;
 
-/// How long the log must be idle before it settles.
-const IDLE: Duration = Duration::from_millis(20);
+/// How long a record that needs no sync waits for one that does.
+const LINGER: Duration = Duration::from_millis(20);
+/// How long the log must be idle before it settles. An idle cluster appends more often than that, so a commit mark is
+/// synced with the next entry.
+const IDLE: Duration = Duration::from_secs(1);
+/// After so many syncs, a pause of [`LINGER`] is enough. That limits how far the witness lags on the disk.
+const UNSETTLED_SYNCS_MAX: u64 = 32;
 
 struct Item {
     records: Vec<Record>,
@@ -62,7 +67,7 @@ struct Queue {
     failure: Option<WalError>,
     waiting: Vec<Waker>,
     driver: Option<Waker>,
-    /// Whether the driver's thread is in a timed wait, and so wakes by itself.
+    /// Whether the driver's thread wakes by itself within [`LINGER`].
     timed: bool,
 }
 
@@ -237,6 +242,8 @@ fn size_of(record: &Record) -> usize {
 pub struct Driver {
     wal: Wal,
     shared: Arc<Shared>,
+    /// The number of syncs when the log last settled.
+    settled_at: u64,
 }
 
 enum Wake {
@@ -260,7 +267,7 @@ impl Driver {
             items: AtomicU64::new(0),
         });
         let guard = Arc::new(Guard(shared.clone()));
-        (Handle { shared: shared.clone(), _guard: guard }, Self { wal, shared })
+        (Handle { shared: shared.clone(), _guard: guard }, Self { wal, shared, settled_at: 0 })
     }
 
     /// Writes one batch from the queue, makes it durable and runs its callbacks. Returns false if the queue was empty.
@@ -349,7 +356,13 @@ impl Driver {
         if !self.wal.is_failed() {
             let settled = self.wal.settle();
             self.publish(settled.as_ref().err());
+            self.settled_at = self.wal.counters().1;
         }
+    }
+
+    /// How long the log must be idle before it settles.
+    fn idle(&self) -> Duration {
+        if self.wal.counters().1 - self.settled_at >= UNSETTLED_SYNCS_MAX { LINGER } else { IDLE }
     }
 
     /// Serves the queue until it is closed, on any executor. Disk calls block. `rt` can delay a sync at the point
@@ -366,7 +379,7 @@ impl Driver {
             let shared = self.shared.clone();
             let mut waiting = pin!(poll_fn(move |cx| shared.poll_work(cx)));
             let settled = self.wal.is_settled() || self.wal.is_failed();
-            let idle = if settled { Box::pin(pending()) } else { rt.sleep(IDLE) };
+            let idle = if settled { Box::pin(pending()) } else { rt.sleep(self.idle()) };
             let closed = match select(&mut waiting, idle).await {
                 Either::Left((closed, _)) => closed,
                 Either::Right(_) => {
@@ -395,9 +408,13 @@ impl Driver {
                 queue = self.shared.ready.wait(queue).unwrap_or_else(PoisonError::into_inner);
                 continue;
             }
-            queue.timed = true;
-            let (guard, timeout) =
-                self.shared.ready.wait_timeout(queue, IDLE).unwrap_or_else(PoisonError::into_inner);
+            let pause = if queue.items.is_empty() { self.idle() } else { LINGER };
+            queue.timed = pause == LINGER;
+            let (guard, timeout) = self
+                .shared
+                .ready
+                .wait_timeout(queue, pause)
+                .unwrap_or_else(PoisonError::into_inner);
             queue = guard;
             queue.timed = false;
             if timeout.timed_out() && queue.urgent == 0 && !queue.closed {

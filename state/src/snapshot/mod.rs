@@ -5,6 +5,7 @@
 //! - `S1` Two states are equal if and only if their chunks are, so the hash of the chunks compares
 //!   replicas at one applied index.
 
+mod payloads;
 mod rows;
 
 use bytes::Bytes;
@@ -24,7 +25,10 @@ use crate::{
     planted::{self, Defect},
     queue::{WorkKey, WorkRow},
     replicas::ReplicaRow,
-    snapshot::rows::RowsOf,
+    snapshot::{
+        payloads::{EventItem, IdempotencyItem},
+        rows::RowsOf,
+    },
     state::{Formation, Name, Position, State},
     view::View,
 };
@@ -35,7 +39,7 @@ const CHUNK_BYTES: usize = 256 * 1024;
 /// One chunk.
 #[derive(Clone, PartialEq, Message)]
 struct Chunk {
-    #[prost(oneof = "Section", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "Section", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     section: Option<Section>,
 }
 
@@ -62,9 +66,15 @@ enum Section {
     Idempotency(Items),
     #[prost(message, tag = "10")]
     Replicas(Items),
+    /// Replaces `Events` from [`payloads::FORMAT`] on.
+    #[prost(message, tag = "11")]
+    BinaryEvents(Items),
+    /// Replaces `Idempotency` from [`payloads::FORMAT`] on.
+    #[prost(message, tag = "12")]
+    BinaryIdempotency(Items),
 }
 
-/// Items of one primitive: JSON, or protobuf for audit records.
+/// Items of one primitive: protobuf for audit records and the binary sections, and otherwise JSON.
 #[derive(Clone, PartialEq, Message)]
 struct Items {
     #[prost(bytes = "bytes", repeated, tag = "1")]
@@ -166,10 +176,23 @@ pub fn encode<E: From<serde_json::Error>>(
     }
     encode_items(state.sessions.iter(), Section::Sessions, &mut sink)?;
     encode_items(state.queue.rows(), Section::Work, &mut sink)?;
-    encode_items(state.outbox.events.iter(), Section::Events, &mut sink)?;
+    let is_binary = state.format() >= payloads::FORMAT;
+    let events = state.outbox.events.iter();
+    if is_binary {
+        let items = events.map(|(seq, event)| Ok(EventItem::of(*seq, event).encode_to_vec()));
+        encode_bytes(items, Section::BinaryEvents, &mut sink)?;
+    } else {
+        encode_items(events, Section::Events, &mut sink)?;
+    }
     let records = state.audit.records.values().map(|record| Ok(record.encode_to_vec()));
     encode_bytes(records, Section::Audit, &mut sink)?;
-    encode_items(state.idempotency.rows.iter(), Section::Idempotency, &mut sink)?;
+    let responses = state.idempotency.rows.iter();
+    if is_binary {
+        let items = responses.map(|(id, row)| Ok(IdempotencyItem::of(id, row).encode_to_vec()));
+        encode_bytes(items, Section::BinaryIdempotency, &mut sink)?;
+    } else {
+        encode_items(responses, Section::Idempotency, &mut sink)?;
+    }
     encode_items(state.replicas.iter(), Section::Replicas, &mut sink)
 }
 
@@ -276,6 +299,18 @@ impl Loader {
                 each(items, |(id, row): (IdempotencyId, IdempotencyRow)| {
                     self.state.idempotency.put(id, row);
                 })?
+            }
+            Section::BinaryEvents(items) => {
+                for item in items.items {
+                    let (seq, event) = EventItem::decode(item)?.into_parts();
+                    self.state.outbox.events.insert(seq, event.into());
+                }
+            }
+            Section::BinaryIdempotency(items) => {
+                for item in items.items {
+                    let (id, row) = IdempotencyItem::decode(item)?.into_parts();
+                    self.state.idempotency.put(id, row);
+                }
             }
             Section::Replicas(items) => each(items, |(id, row): (u64, ReplicaRow)| {
                 self.state.replicas.insert(id, row);

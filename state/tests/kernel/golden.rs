@@ -19,11 +19,12 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden");
-const SOURCES: [&str; 5] = [
+const SOURCES: [&str; 6] = [
     "src/command/mod.rs",
     "src/command/outcome.rs",
     "src/audit.rs",
     "src/snapshot/mod.rs",
+    "src/snapshot/payloads.rs",
     "src/snapshot/rows.rs",
 ];
 
@@ -335,15 +336,14 @@ fn outcomes_are_read_and_written_as_they_always_were() {
     }
 }
 
-#[test]
-fn a_snapshot_is_read_and_written_as_it_always_was() {
-    let here = machine().published().view();
+/// Compares a view's snapshot with a golden file. Returns what that file loads as, and its sections.
+fn through_golden(name: &str, here: &View) -> (View, Vec<u8>) {
     let mut framed = Vec::new();
-    for chunk in chunks(&here) {
+    for chunk in chunks(here) {
         framed.extend_from_slice(&u32::try_from(chunk.len()).unwrap().to_le_bytes());
         framed.extend_from_slice(&chunk);
     }
-    let bytes = golden("snapshot", &framed);
+    let bytes = golden(name, &framed);
     let (mut loader, mut rest) = (Loader::default(), bytes.as_slice());
     let mut sections = Vec::new();
     while let Some((length, behind)) = rest.split_first_chunk::<4>() {
@@ -353,8 +353,37 @@ fn a_snapshot_is_read_and_written_as_it_always_was() {
         rest = behind;
     }
     let there = Machine::new(loader.finish().unwrap()).published().view();
-    assert_eq!(hash(&here), hash(&there));
+    assert_eq!(hash(here), hash(&there));
     sections.dedup();
+    (there, sections)
+}
+
+#[test]
+fn from_format_5_a_snapshot_has_payloads_as_bytes() {
+    let mut machine = machine();
+    let before = machine.published().view();
+    let report = ReplicaReport { replica: 3, format_max: 5, ..ReplicaReport::default() };
+    for kind in
+        [Kind::Report(report), Kind::RaiseFormat(RaiseFormat { format: 5, members: vec![3] })]
+    {
+        let at = Position { term: 7, index: machine.applied().index + 1 };
+        let entry =
+            Entry { format: 1, proposer_term: 7, commands: vec![kind.into()], ..Entry::default() };
+        assert!(machine.apply(at, entry).unwrap()[0].is_applied());
+    }
+    machine.publish();
+    let (there, sections) = through_golden("snapshot-5", &machine.published().view());
+    assert_eq!(sections, [1, 2, 3, 4, 5, 6, 11, 8, 12, 10]);
+    assert!(there.events(0).eq(before.events(0)));
+    let again = Txn { idempotency: full_txn().idempotency, ..Txn::default() };
+    let entry = Entry { format: 5, commands: vec![again.into()], ..Entry::default() };
+    let outcomes = Machine::beside(&there).apply(Position { term: 7, index: 99 }, entry).unwrap();
+    assert_eq!(outcomes, [Outcome::new(5, Verdict::Replayed(full_txn().response))]);
+}
+
+#[test]
+fn a_snapshot_is_read_and_written_as_it_always_was() {
+    let (there, sections) = through_golden("snapshot", &machine().published().view());
     assert_eq!(sections, (1..=10).collect::<Vec<u8>>(), "something is in every section");
     assert_eq!(there.row("nodes", b"nd_1").unwrap().stamp().version, 2);
     assert_eq!(there.lease("shard:0").unwrap().fence.epoch, 2);
@@ -438,7 +467,7 @@ fn a_golden_file_stays_as_it_was_made() {
         assert!(today.contains(line), "{line}: a golden file was changed or is gone");
     }
     assert_eq!(known.lines().count(), files.len(), "a new file has a new line: sha256sum *.hex");
-    // The others are the snapshot and the packed row.
-    let tested = entries().len() + outcomes().len() + 2;
+    // The others are the two snapshots and the packed row.
+    let tested = entries().len() + outcomes().len() + 3;
     assert_eq!(files.len(), tested, "every file is read by a test");
 }

@@ -15,7 +15,7 @@ use crate::history::{
     scrub::Scrub,
 };
 
-fn reader(book: &Book) -> Reader {
+pub(super) fn reader(book: &Book) -> Reader {
     Reader { shelf: book.shelf.clone(), progress: book.progress.clone() }
 }
 
@@ -28,7 +28,7 @@ fn full() -> (World, Book) {
     (world, book)
 }
 
-fn scrub(book: &Book) -> Result<(), ShelfError> {
+pub(super) fn scrub(book: &Book) -> Result<(), ShelfError> {
     let mut at = Scrub::begin();
     for _ in 0..1000 {
         if at == Scrub::Done {

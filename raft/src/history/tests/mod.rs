@@ -1,6 +1,7 @@
 //! Tests of history in isolation: a state machine, a feed and a store.
 
 mod archive;
+mod blocks;
 mod pasts;
 mod runs;
 mod writer;
@@ -9,7 +10,7 @@ use std::sync::Arc;
 
 use palisade_state::{
     Command, Machine, Position, Published, Txn, View,
-    command::{AuditDraft, Entry, EventDraft, FORMAT, Write},
+    command::{AuditDraft, Entry, EventDraft, FORMAT, Kind, RaiseFormat, ReplicaReport, Write},
 };
 
 use super::{
@@ -86,6 +87,18 @@ impl World {
         }
     }
 
+    /// Raises the active format to the one with blocks, in two entries.
+    pub(super) fn raise_format(&mut self) {
+        let format = super::blocks::FORMAT;
+        let report = ReplicaReport { replica: 1, format_max: format, ..ReplicaReport::default() };
+        let raise = RaiseFormat { format, members: vec![1] };
+        self.apply(
+            vec![vec![Kind::Report(report).into()], vec![Kind::RaiseFormat(raise).into()]],
+            true,
+        );
+        assert_eq!(self.view().format(), format);
+    }
+
     /// Everything that is in the in-memory window and not yet in history.
     pub(super) fn more(&self, book: &Book, ranges: Vec<Range>) -> More {
         let view = self.view();
@@ -104,4 +117,8 @@ pub(super) fn write(writes: Vec<Write>) -> Vec<Command> {
 
 pub(super) fn empty() -> Book {
     Book::open(Arc::new(MemShelf::default())).unwrap()
+}
+
+pub(super) fn with_blocks() -> Book {
+    Book { has_blocks: true, ..empty() }
 }

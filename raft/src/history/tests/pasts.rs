@@ -49,12 +49,14 @@ proptest! {
             1..20,
         ),
         lost in prop::option::of(0..20_usize),
+        blocks_from in 0..20_usize,
     ) {
         let mut world = World::new();
         let mut book = empty();
         let mut was: BTreeMap<u64, Rows> = BTreeMap::new();
         let mut lost_through = 0;
         for (at, batch) in batches.iter().enumerate() {
+            book.has_blocks = at >= blocks_from;
             // Apply entries one by one to get their views, but feed them to history as one batch.
             let mut told: Option<Range> = None;
             for entry in batch {
@@ -152,9 +154,16 @@ proptest! {
 }
 
 #[test]
-fn index_rows_and_refused_transactions_leave_no_versions() {
+fn derived_rows_and_refused_transactions_leave_no_versions() {
     let mut world = World::new();
-    world.apply(vec![write(vec![put("t#name", "k\0k", "1"), put("t", "k", "1")])], true);
+    world.apply(
+        vec![write(vec![
+            put("t#name", "k\0k", "1"),
+            put("t", "k", "1"),
+            put("node_specs", "k", "1"),
+        ])],
+        true,
+    );
     let mut refused = write(vec![put("t", "k", "2")]);
     if let Some(palisade_state::command::Kind::Txn(txn)) = &mut refused[0].kind {
         let (table, key) = ("t".into(), b"k".to_vec());
@@ -163,7 +172,8 @@ fn index_rows_and_refused_transactions_leave_no_versions() {
     }
     let range = world.apply(vec![refused], true).unwrap();
     assert!(range.versions.is_empty());
-    let both = write(vec![put("t#name", "k\0k", "2"), put("t", "k", "3")]);
+    let both =
+        write(vec![put("t#name", "k\0k", "2"), put("t", "k", "3"), put("node_specs", "k", "2")]);
     let range = world.apply(vec![both], true).unwrap();
     assert_eq!(range.versions.len(), 1);
 }

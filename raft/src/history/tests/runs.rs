@@ -2,9 +2,11 @@
 
 use std::ops::RangeInclusive;
 
-use super::{World, empty, write};
+use super::{World, with_blocks, write};
 use crate::history::{
     archive::Book,
+    blocks,
+    keys::Numbered,
     reading::Reader,
     run::{Filled, Run, Sequence},
     scrub::Scrub,
@@ -18,7 +20,7 @@ fn world(records: u64) -> World {
 
 /// A history that has only these audit records and events.
 fn book(world: &World, has: &[RangeInclusive<u64>]) -> Book {
-    let mut book = empty();
+    let mut book = with_blocks();
     let mut more = world.more(&book, vec![]);
     let is_had = |seq: &u64| has.iter().any(|range| range.contains(seq));
     more.audit.retain(|record| is_had(&record.seq));
@@ -64,7 +66,10 @@ fn peers_that_each_have_a_part_make_a_whole() {
         assert_eq!(lacking(&ours, of), [(1, 4), (21, 49), (61, 69), (81, 99), (1251, 1289)]);
         refill(&mut ours, &book(&world, &[1..=99, 1200..=1300]), of, 0);
     }
-    let all = |book: &Book| book.shelf.scan(&[0], &[0xff], usize::MAX).unwrap();
+    let all = |book: &Book| {
+        let rows = |kind| blocks::range(&*book.shelf, kind, (1, 1300), usize::MAX).unwrap();
+        [Numbered::Audit, Numbered::Event].map(rows)
+    };
     assert!(all(&ours) == all(&book(&world, &[1..=1300])), "byte for byte");
 }
 

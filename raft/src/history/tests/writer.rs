@@ -106,6 +106,51 @@ async fn what_is_durable_is_there_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn blocks_begin_with_the_active_format_and_older_rows_stay() {
+    let dir = tempfile::tempdir().unwrap();
+    let about = || std::fs::read_to_string(dir.path().join("history/about.json")).unwrap();
+    let mut world = written(dir.path()).await;
+    assert!(about().contains(r#""format": 1"#), "{}", about());
+    for round in 1..=2 {
+        let (history, running) = begin(dir.path(), &world, identity());
+        if round == 1 {
+            world.raise_format();
+        }
+        world.apply(vec![write(vec![put("t", "k", "later")])], true);
+        world.tell(10);
+        durable(&history, 300 + round * 10).await;
+        assert!(about().contains(r#""format": 2"#), "{}", about());
+        let rows = history.at(320, RangeOf { table: "t", ..RangeOf::default() }).await.unwrap();
+        assert_eq!(rows[0].value, b"19");
+        assert_eq!(history.versions("t", b"k").await.unwrap().versions.len() as u64, 49 + round);
+        assert_eq!(history.events(0, 1000).await.unwrap().items.len() as u64, 300 + round * 10);
+        end(&history, running).await;
+        world = restart(world);
+    }
+    assert_eq!(aside(dir.path()), 0);
+}
+
+#[test]
+fn entries_that_change_nothing_are_stored_only_at_the_end() {
+    let (mut world, shelf) = (World::new(), Arc::new(Moody::default()));
+    let (mut keeper, shared, _) = keeper(&world, shelf.clone());
+    let stored = || crate::history::archive::Book::open(shelf.clone()).unwrap().progress.through;
+    world.tell(1);
+    keeper.turn();
+    for index in 2..=20 {
+        world.feeder.published(index, index, world.machine.clock());
+        keeper.turn();
+    }
+    assert_eq!(
+        (stored(), shared.reader.lock().unwrap().as_ref().unwrap().progress.through),
+        (1, 20)
+    );
+    world.feed.close();
+    keeper.turn();
+    assert_eq!(stored(), 20);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn entries_that_nobody_told_of_are_a_gap_that_is_named() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = written(dir.path()).await;
@@ -241,7 +286,7 @@ async fn a_newer_history_is_left_alone() {
     eventually("it says so", || !history.status().findings.is_empty()).await;
     let found = history.status().findings.remove(0);
     assert!(
-        found.contains("has format 7") && found.contains("supports formats up to 1"),
+        found.contains("has format 7") && found.contains("supports formats up to 2"),
         "{found}"
     );
     assert!(matches!(history.audit(0, 1).await, Err(HistoryError::Unavailable(_))));
