@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::driver::Target;
 use crate::{
-    driver::{InstanceDir, Problem, RunState, ShimCommand, read_json, tree},
+    driver::{InstanceDir, Problem, ShimCommand, read_json, tree},
     system::{absolute, durable, if_found, ignoring},
 };
 
@@ -135,12 +135,10 @@ pub(crate) fn run(dir: &Path) -> io::Result<()> {
 
 fn kill(target: &Target) -> io::Result<()> {
     match target {
-        Target::Process(dir) => {
-            match read_json::<RunState>(&InstanceDir::new(dir.clone()).state())? {
-                Some(state) => tree::signal(&state, Signal::KILL),
-                None => Ok(()),
-            }
-        }
+        Target::Process(dir) => match InstanceDir::new(dir.clone()).read_state()? {
+            Some(state) => tree::signal(&state, Signal::KILL),
+            None => Ok(()),
+        },
         Target::Container { sockets, name } => {
             let ends: Vec<_> = sockets.iter().map(|socket| kill_container(socket, name)).collect();
             ends.into_iter().reduce(Result::or).unwrap_or(Ok(()))

@@ -14,9 +14,9 @@ use palisade_agent::{
     fence::Fence,
     health::NetProber,
     port::{Rt, Runtime},
-    spec::FileSpecStore,
+    spec::{FileSpecStore, SpecError, SpecStore},
 };
-use palisade_proto::agent::{InstancePhase, Up, up};
+use palisade_proto::agent::{InstancePhase, NodeSpec, Up, up};
 use tokio::sync::mpsc;
 
 use crate::support::{node, script, spawn, until};
@@ -189,4 +189,38 @@ async fn a_driver_that_cannot_list_at_first_is_asked_again() {
     *driver.failing_lists.lock().unwrap() = 2;
     let (_, handle) = engine(&driver, &dir).await;
     until("its adoption", async || handle.snapshot().await.status.instances.pop()).await;
+}
+
+/// The generations that were saved.
+#[derive(Default)]
+struct Saved(Mutex<Vec<u64>>);
+
+impl SpecStore for Saved {
+    fn load(&self) -> BoxFuture<'static, Result<Option<NodeSpec>, SpecError>> {
+        std::future::ready(Ok(None)).boxed()
+    }
+
+    fn save(&self, spec: &NodeSpec) -> BoxFuture<'static, Result<(), SpecError>> {
+        self.0.lock().unwrap().push(spec.generation);
+        std::future::ready(Ok(())).boxed()
+    }
+}
+
+#[tokio::test]
+async fn specs_that_wait_together_share_one_write() {
+    let (saved, drivers) = (Arc::new(Saved::default()), Arc::new(BTreeMap::new()));
+    let parts = Parts {
+        rt: TokioRuntime::shared(),
+        drivers: drivers.clone(),
+        store: saved.clone(),
+        prober: Arc::new(NetProber::new("127.0.0.1", drivers)),
+        node: "node-1".into(),
+    };
+    let (engine, handle) = Engine::open(parts).await.unwrap();
+    for generation in [1, 2, 5, 3] {
+        handle.offer(node(generation, 1, vec![])).await;
+    }
+    spawn(engine.run());
+    assert_eq!(handle.snapshot().await.generation, 5);
+    assert_eq!(*saved.0.lock().unwrap(), [5]);
 }

@@ -345,6 +345,35 @@ async fn a_run_of_another_boot_is_found_interrupted() {
 }
 
 #[tokio::test]
+async fn files_that_lost_their_content_in_a_power_cut_do_not_block_the_next_run() {
+    let rig = Rig::new();
+    rig.start(script("cut", "exit 3"), 1).await;
+    for (run, content) in [(2, &[][..]), (3, &[0; 200][..])] {
+        assert_eq!(rig.end("cut").await.code, 3);
+        let shim = rig.file("cut", "state.json")["shim"]["pid"].as_u64().unwrap();
+        until("the shim's end", async || (!alive(shim as u32)).then_some(())).await;
+        for name in ["state.json", "stop.json", "exit.json"] {
+            std::fs::write(rig.instance_dir("cut").join(name), content).unwrap();
+        }
+        assert_eq!(rig.driver.inspect("cut").await.unwrap().unwrap().process, Process::Prepared);
+        assert_eq!(rig.start(script("cut", "exit 3"), run).await.run, run);
+    }
+    assert_eq!(rig.end("cut").await.code, 3);
+}
+
+#[tokio::test]
+async fn an_end_stays_a_requested_stop_if_a_power_cut_loses_the_stop() {
+    let rig = Rig::new();
+    rig.start(script("lost", "exec sleep 100"), 1).await;
+    let grace = std::time::Duration::from_secs(7);
+    rig.driver.stop("lost", SignalName::Term, grace).await.unwrap();
+    rig.end("lost").await;
+    std::fs::write(rig.instance_dir("lost").join("stop.json"), "").unwrap();
+    let asked = rig.driver.inspect("lost").await.unwrap().unwrap().stop_asked;
+    assert_eq!(asked.map(|stop| stop.grace), Some(grace));
+}
+
+#[tokio::test]
 async fn limits_are_set_or_named_as_not_enforced() {
     let rig = Rig::new();
     let mut spec = script("limits", "sleep 100");

@@ -12,7 +12,7 @@ use palisade_proto::agent::{InstanceSpec, NodeSpec, Wanted};
 use palisade_state::planted::{self, Defect};
 
 use crate::{
-    driver::{Instance, Problem, Process, SignalName},
+    driver::{Instance, Problem, Process, SignalName, settings::runs_once},
     fence::Fence,
     health::UNCONFIRMED_GRACE,
 };
@@ -264,11 +264,6 @@ fn wanted_one(spec: &InstanceSpec, seen: &Seen, now: Duration) -> Option<Action>
             again.then(|| start(spec, seen, instance.run + 1, now))
         }
     }
-}
-
-/// Whether an instance stays down after the agent has stopped it for lack of contact, as an exclusive task does.
-fn runs_once(spec: &InstanceSpec) -> bool {
-    spec.labels.contains_key("palisade.once")
 }
 
 fn start(spec: &InstanceSpec, seen: &Seen, run: u32, now: Duration) -> Action {

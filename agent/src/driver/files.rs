@@ -11,6 +11,10 @@
 //! work/ tmp/  the workload's directory and its TMPDIR, created private to its user
 //! ```
 //! Each file carries the number of its run. Files of other runs are ignored.
+//!
+//! A run that a reboot interrupts starts again if it is still wanted, and so does one that was stopped. Only another
+//! kind of end must therefore survive a power cut. Its `exit.json` is synced with the directory, which makes the names of
+//! the other files durable too.
 
 use std::{
     collections::BTreeMap,
@@ -86,6 +90,10 @@ pub(crate) struct RunConfig {
     /// The streams that belong to a client, which the shim reaches through its own standard input.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) attach: Option<palisade_plan::instance::Attach>,
+    /// After a requested stop it starts again if it is wanted, as after a reboot, so the stop need not be synced. False
+    /// in files of earlier agents, whose shims do not copy the stop into `exit.json`.
+    #[serde(default)]
+    pub(crate) restarts_after_stop: bool,
 }
 
 /// `state.json`.
@@ -136,6 +144,16 @@ impl Ended {
     }
 }
 
+/// `exit.json` with a copy of the run's stop. A power cut can keep this file and lose `stop.json`, and the end must not
+/// then look like the program's own.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct ExitFile {
+    #[serde(flatten)]
+    ended: Ended,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    stop: Option<StopMark>,
+}
+
 /// `stop.json`.
 #[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 pub(crate) struct StopMark {
@@ -160,15 +178,15 @@ impl InstanceDir {
         self.0.join("run.json")
     }
 
-    pub(crate) fn state(&self) -> PathBuf {
+    fn state(&self) -> PathBuf {
         self.0.join("state.json")
     }
 
-    pub(crate) fn exit(&self) -> PathBuf {
+    fn exit(&self) -> PathBuf {
         self.0.join("exit.json")
     }
 
-    pub(crate) fn stop(&self) -> PathBuf {
+    fn stop(&self) -> PathBuf {
         self.0.join("stop.json")
     }
 
@@ -204,22 +222,109 @@ impl InstanceDir {
     pub(crate) fn tmp(&self) -> PathBuf {
         self.0.join("tmp")
     }
+
+    /// Writes `run.json`. Its content is synced, so a power cut never leaves it unreadable.
+    pub(crate) fn write_run(&self, config: &RunConfig) -> io::Result<()> {
+        durable::write_content(&self.run(), &serde_json::to_vec_pretty(config)?, 0o600)
+    }
+
+    /// Writes `state.json`. No process outlives a power cut, so it is not synced.
+    pub(crate) fn write_state(&self, state: &RunState) -> io::Result<()> {
+        durable::replace(&self.state(), &serde_json::to_vec_pretty(state)?, 0o600)
+    }
+
+    /// Writes `stop.json`. It matters after a power cut only if the end that follows it does.
+    pub(crate) fn write_stop(&self, config: &RunConfig, mark: &StopMark) -> io::Result<()> {
+        let write =
+            if config.restarts_after_stop { durable::replace } else { durable::write_content };
+        write(&self.stop(), &serde_json::to_vec_pretty(mark)?, 0o600)
+    }
+
+    /// Writes `exit.json`, durably if this run may be the last.
+    pub(crate) fn write_exit(&self, config: &RunConfig, ended: &Ended) -> io::Result<()> {
+        // An unreadable stop must not lose the end. An inspection reports it.
+        let stop = self.read_stop().ok().flatten().filter(|mark| mark.run == ended.run);
+        let is_last = stop.is_none() || !config.restarts_after_stop;
+        let write = if is_last { durable::write } else { durable::replace };
+        let file = ExitFile { ended: ended.clone(), stop };
+        write(&self.exit(), &serde_json::to_vec_pretty(&file)?, 0o600)
+    }
+
+    pub(crate) fn read_state(&self) -> io::Result<Option<RunState>> {
+        read_unsynced(&self.state())
+    }
+
+    pub(crate) fn read_stop(&self) -> io::Result<Option<StopMark>> {
+        read_unsynced(&self.stop())
+    }
+
+    pub(crate) fn read_exit(&self) -> io::Result<Option<Ended>> {
+        read_unsynced(&self.exit())
+    }
+
+    /// The stop that was requested before the recorded end.
+    pub(crate) fn read_stop_of_exit(&self) -> io::Result<Option<StopMark>> {
+        Ok(read_unsynced::<ExitFile>(&self.exit())?.and_then(|file| file.stop))
+    }
+}
+
+/// Reads a file that may not have been synced. A power cut can keep its name and lose its content, which leaves it
+/// empty or with zeros. That counts as no file.
+fn read_unsynced<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+    let bytes = durable::read(path)?.filter(|bytes| !bytes.is_empty() && !bytes.contains(&0));
+    bytes.map(|bytes| parse(path, &bytes)).transpose()
+}
+
+fn parse<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> io::Result<T> {
+    serde_json::from_slice(bytes).map_err(|error| {
+        let message = format!("{} is corrupt: {error}", path.display());
+        io::Error::new(io::ErrorKind::InvalidData, message)
+    })
 }
 
 /// A file's content, or `None` when it is not there.
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    match durable::read(path)? {
-        None => Ok(None),
-        Some(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| {
-            io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!("{} is corrupt: {error}", path.display()),
-            )
-        }),
-    }
+    durable::read(path)?.map(|bytes| parse(path, &bytes)).transpose()
 }
 
 /// Writes a file durably.
 pub(crate) fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     durable::write(path, &serde_json::to_vec_pretty(value)?, 0o600)
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_proto::agent::InstanceSpec;
+
+    use super::*;
+    use crate::driver::{Start, prepare::LogLimits};
+
+    /// The syncs of a run, from its start to its end.
+    fn syncs(label: &str, is_stopped: bool) -> u32 {
+        let root = tempfile::tempdir().unwrap();
+        let dir = InstanceDir::new(root.path().join("a"));
+        let labels = [(label.to_owned(), String::new())].into();
+        let spec = InstanceSpec { id: "a".into(), labels, ..InstanceSpec::default() };
+        let start = Start { spec, run: 2, restarts: 0, node: "n".into(), secrets: [].into() };
+        let limits = LogLimits { bytes_max: 1, files_max: 1 };
+        let config = limits.prepare(&dir, &start, &Bases::default()).unwrap();
+        dir.write_stop(&config, &StopMark { run: 1, grace_ms: 1 }).unwrap();
+        durable::SYNCS.set(0);
+        dir.write_run(&config).unwrap();
+        if is_stopped {
+            dir.write_stop(&config, &StopMark { run: 2, grace_ms: 1 }).unwrap();
+        }
+        let (cause, out_of_memory) = (Cause::Exited, false);
+        let ended = Ended { run: 2, cause, code: 0, signal: 0, at_ms: 0, out_of_memory, ran_ms: 0 };
+        dir.write_exit(&config, &ended).unwrap();
+        assert_eq!(dir.read_stop_of_exit().unwrap().is_some(), is_stopped);
+        durable::SYNCS.get()
+    }
+
+    #[test]
+    fn only_an_end_that_may_be_the_last_is_synced() {
+        assert_eq!(syncs("any", true), 1);
+        assert_eq!(syncs("any", false), 3);
+        assert_eq!(syncs("palisade.once", true), 4);
+    }
 }

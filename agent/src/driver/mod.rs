@@ -33,7 +33,7 @@ mod work;
 
 pub(crate) use factory::create_all;
 pub use factory::{DriverContext, DriverFactory};
-pub(crate) use files::{Ended, InstanceDir, RunConfig, RunState, StopMark, read_json, write_json};
+pub(crate) use files::{Ended, InstanceDir, RunConfig, RunState, read_json, write_json};
 pub(crate) use launch::{LaunchError, exec_problem, not_enterable, resolve_command};
 pub use meter::Meter;
 pub(crate) use prepare::{PATH_DEFAULT, id_is_sound, passable};

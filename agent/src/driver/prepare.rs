@@ -14,7 +14,7 @@ use palisade_units::template::port_variable;
 
 use super::{
     Problem, SignalName, Start, content,
-    files::{Ended, InstanceDir, RunConfig, read_json},
+    files::{InstanceDir, RunConfig},
     secret, user, work,
 };
 use crate::system::cgroup::Bases;
@@ -101,12 +101,13 @@ impl LogLimits {
             ),
             cgroup_bases: bases.clone(),
             open_files: environment::open_files_before(),
-            previous: read_json::<Ended>(&dir.exit()).map_err(fail)?,
+            previous: dir.read_exit().map_err(fail)?,
             stop_signal,
             stop_grace_ms: grace_ms,
             log_bytes_max: self.bytes_max,
             log_files_max: self.files_max,
             attach: None,
+            restarts_after_stop: !super::settings::runs_once(spec),
         })
     }
 }

@@ -22,6 +22,11 @@ pub(crate) fn driver_name(spec: &InstanceSpec) -> String {
     wire::driver(&spec.driver).to_owned()
 }
 
+/// Whether an instance stays down after the agent has stopped it for lack of contact, as an exclusive task does.
+pub(crate) fn runs_once(spec: &InstanceSpec) -> bool {
+    spec.labels.contains_key("palisade.once")
+}
+
 /// A container's place on the network.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Attachment {

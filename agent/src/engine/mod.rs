@@ -96,6 +96,20 @@ enum Input {
     Probed(String, u32, Result<(), String>),
 }
 
+impl Input {
+    /// Whether it may be handled before a spec that arrived earlier is saved and applied.
+    fn may_precede_spec(&self) -> bool {
+        matches!(
+            self,
+            Self::Spec(_)
+                | Self::Done(..)
+                | Self::Resized(..)
+                | Self::Changed(..)
+                | Self::Probed(..)
+        )
+    }
+}
+
 /// The state that a session reports in its first message.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
@@ -157,7 +171,8 @@ pub struct Engine {
     spec: Option<NodeSpec>,
     /// The position of each instance in `spec`.
     positions: BTreeMap<String, usize>,
-    /// An accepted spec that could not be saved yet, and when to retry.
+    /// An accepted spec that is not saved yet, and when to save it. A later one replaces it, so specs that arrive
+    /// while the disk is busy share one write.
     unstored: Option<(NodeSpec, Duration)>,
     /// The stored spec, while `spec` is an empty one in its place.
     suspended: Option<NodeSpec>,
@@ -234,8 +249,8 @@ impl Engine {
     /// Runs for ever.
     pub async fn run(mut self) {
         loop {
+            self.store_due().await;
             let now = self.parts.rt.now();
-            self.store_again(now).await;
             self.ask_for_secrets(now);
             self.attend(now);
             self.report(now);
@@ -262,6 +277,9 @@ impl Engine {
     }
 
     async fn take(&mut self, input: Input) {
+        if !input.may_precede_spec() {
+            self.store_due().await;
+        }
         let now = self.parts.rt.now();
         match input {
             Input::Spec(spec) => self.resume_with(spec).await,
@@ -302,11 +320,11 @@ impl Engine {
         }
     }
 
-    async fn judge(&mut self, new: NodeSpec) {
+    fn judge(&mut self, new: NodeSpec) {
         let held = self.unstored.as_ref().map(|(spec, _)| spec).or(self.spec.as_ref());
         match spec::judge(held, &new) {
             Ok(Verdict::Same) => self.reporter.changed(),
-            Ok(Verdict::New) => self.accept(new).await,
+            Ok(Verdict::New) => self.unstored = Some((new, self.parts.rt.now())),
             Err(problem) => {
                 let held = held.cloned().unwrap_or_default();
                 tracing::warn!(
@@ -367,7 +385,8 @@ impl Engine {
         self.reporter.changed();
     }
 
-    async fn store_again(&mut self, now: Duration) {
+    async fn store_due(&mut self) {
+        let now = self.parts.rt.now();
         if self.unstored.as_ref().is_some_and(|(_, at)| *at <= now)
             && let Some((spec, _)) = self.unstored.take()
         {

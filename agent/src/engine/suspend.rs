@@ -26,9 +26,10 @@ impl Engine {
 
     /// Judges an offered spec against the stored one, and ends a suspension.
     pub(super) async fn resume_with(&mut self, new: NodeSpec) {
-        let Some(stored) = self.suspended.take() else { return self.judge(new).await };
+        let Some(stored) = self.suspended.take() else { return self.judge(new) };
         self.spec = Some(stored);
-        self.judge(new).await;
+        self.judge(new);
+        self.store_due().await;
         self.follow_spec();
     }
 }

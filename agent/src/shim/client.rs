@@ -17,9 +17,8 @@ use rustix::{
 
 use super::children::Children;
 use crate::driver::{
-    InstanceDir, RunState, StopMark,
+    InstanceDir, RunState,
     attach::{END, STDERR, STDOUT},
-    read_json,
 };
 
 const READ_BYTES_MAX: usize = 64 * 1024;
@@ -146,8 +145,7 @@ impl Client {
             }
             let mut fds = [PollFd::new(&self.socket, PollFlags::OUT)];
             if rustix::io::retry_on_intr(|| poll(&mut fds, Some(&STALL_LIMIT)))? == 0
-                && read_json::<StopMark>(&self.dir.stop())?
-                    .is_some_and(|mark| mark.run == self.state.run)
+                && self.dir.read_stop()?.is_some_and(|mark| mark.run == self.state.run)
             {
                 return Err(io::ErrorKind::TimedOut.into());
             }

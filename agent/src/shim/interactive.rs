@@ -19,9 +19,8 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGUSR1, SI
 
 use super::{children::Children, exec, launch};
 use crate::driver::{
-    InstanceDir, Problem, RunState,
+    InstanceDir, Problem,
     access::{Overrides, not_running},
-    read_json,
 };
 
 /// `args` is the value for `TERM`, then the command.
@@ -46,7 +45,7 @@ fn start(
     let failed = |error: io::Error| Problem::new("EXEC_FAILED", format!("cannot run it: {error}"));
     let (streams, overrides) = receive(control).map_err(failed)?;
     let config = launch::config(dir)?;
-    let state = read_json::<RunState>(&dir.state()).map_err(failed)?;
+    let state = dir.read_state().map_err(failed)?;
     let state = state.filter(|state| state.run == config.run).ok_or_else(not_running)?;
     let instance = state.process.open().ok_or_else(not_running)?;
     let has_terminal = begin_session(&streams[0]).map_err(failed)?;

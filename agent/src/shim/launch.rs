@@ -25,7 +25,6 @@ use crate::{
     },
     system::{
         cgroup::{Cgroup, Limits, oom_kills},
-        durable,
         pid::ProcessId,
     },
 };
@@ -81,7 +80,7 @@ pub(super) fn spawn_command(dir: &InstanceDir, argv: &[OsString]) -> Result<u32,
     let argv = argv.iter().map(|arg| arg.to_str().map(str::to_owned)).collect::<Option<_>>();
     config.command =
         argv.ok_or_else(|| Problem::new("INVALID_SPEC", "the command is not valid UTF-8"))?;
-    let state = read_json::<RunState>(&dir.state()).ok().flatten();
+    let state = dir.read_state().ok().flatten();
     for group in state.iter().flat_map(|state| &state.cgroups) {
         // A group that the workload could not enter either is reported on the instance.
         let _ = Cgroup::enter(group);
@@ -225,10 +224,7 @@ fn prepare(dir: &InstanceDir, args: &[OsString]) -> Result<(RunConfig, PathBuf, 
         cgroups: cgroup.dirs,
         not_enforced: cgroup.not_enforced,
     };
-    let text = serde_json::to_vec_pretty(&state)
-        .map_err(|error| failed("cannot encode the state", error.into()))?;
-    durable::replace(&dir.state(), &text, 0o600)
-        .map_err(|error| failed("cannot record the process", error))?;
+    dir.write_state(&state).map_err(|error| failed("cannot record the process", error))?;
     // The workload is recorded and outlives its shim.
     set_parent_process_death_signal(None)
         .map_err(|error| failed("cannot clear the parent-death signal", error.into()))?;

@@ -50,10 +50,7 @@ use rustix::{
 };
 
 use crate::{
-    driver::{
-        Cause, Ended, InstanceDir, Problem, RunConfig, RunState, StopMark, log, read_json, tree,
-        write_json,
-    },
+    driver::{Cause, Ended, InstanceDir, Problem, RunConfig, RunState, log, read_json, tree},
     system::{cgroup::Cgroup, ignoring, now_ms, pid::ProcessId},
 };
 
@@ -235,8 +232,8 @@ fn detached(args: &Args) -> io::Result<()> {
     let config: RunConfig = read_json(&dir.run())?
         .ok_or_else(|| io::Error::other("run.json is missing; there is nothing to start"))?;
     let known = |run: Option<u32>| run == Some(config.run);
-    if known(read_json::<RunState>(&dir.state())?.map(|state| state.run))
-        || known(read_json::<Ended>(&dir.exit())?.map(|ended| ended.run))
+    if known(dir.read_state()?.map(|state| state.run))
+        || known(dir.read_exit()?.map(|ended| ended.run))
     {
         return Ok(());
     }
@@ -247,7 +244,7 @@ fn detached(args: &Args) -> io::Result<()> {
     };
     let ran_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
     Cgroup::remove(&cgroups);
-    write_json(&dir.exit(), &Ended { ran_ms, ..ended })
+    dir.write_exit(&config, &Ended { ran_ms, ..ended })
 }
 
 fn end_of(run: u32, cause: Cause) -> Ended {
@@ -294,7 +291,7 @@ fn run(
     children.set_main(child.id());
     let process = pidfd_open(Pid::from_child(&child), PidfdFlags::empty())
         .map_err(|error| failed("cannot wait for the workload", &error.into()))?;
-    let state = read_json::<RunState>(&dir.state()).ok().flatten();
+    let state = dir.read_state().ok().flatten();
     let state = state.filter(|state| state.run == config.run);
     let cgroups = state.as_ref().map(|state| state.cgroups.clone()).unwrap_or_default();
     if !answer.is_empty() {
@@ -340,7 +337,7 @@ fn grant_grace(
     pump: &mut Pump,
     children: &mut Children,
 ) -> io::Result<()> {
-    let mark = read_json::<StopMark>(&dir.stop())?.filter(|mark| mark.run == state.run);
+    let mark = dir.read_stop()?.filter(|mark| mark.run == state.run);
     let Some(mark) = mark else { return Ok(()) };
     let deadline = Instant::now().checked_add(Duration::from_millis(mark.grace_ms));
     while deadline.is_none_or(|at| Instant::now() < at) {
@@ -359,8 +356,7 @@ fn attach(args: &Args) -> io::Result<()> {
     let mut children = detach()?;
     let dir = &args.dir;
     let Some(_lock) = lock(dir)? else { return Ok(()) };
-    let (Some(config), Some(mut state)) =
-        (read_json::<RunConfig>(&dir.run())?, read_json::<RunState>(&dir.state())?)
+    let (Some(config), Some(mut state)) = (read_json::<RunConfig>(&dir.run())?, dir.read_state()?)
     else {
         return Ok(());
     };
@@ -368,7 +364,7 @@ fn attach(args: &Args) -> io::Result<()> {
     let (out, err) =
         (open_pipe(&dir.out(), OFlags::RDONLY)?, open_pipe(&dir.err(), OFlags::RDONLY)?);
     state.shim = ProcessId::of(std::process::id())?;
-    write_json(&dir.state(), &state)?;
+    dir.write_state(&state)?;
     notify_agent();
     let began = Instant::now();
     let log = log::Writer::new(dir.log(), config.log_bytes_max, config.log_files_max);
@@ -378,7 +374,7 @@ fn attach(args: &Args) -> io::Result<()> {
     let out_of_memory = state.oom_kills() > 0;
     let ran_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
     Cgroup::remove(&state.cgroups);
-    write_json(&dir.exit(), &Ended { ran_ms, out_of_memory, ..end_of(state.run, Cause::Unknown) })
+    dir.write_exit(&config, &Ended { ran_ms, out_of_memory, ..end_of(state.run, Cause::Unknown) })
 }
 
 /// Closes standard output. The agent reads it to EOF, which signals that the start has succeeded or failed.

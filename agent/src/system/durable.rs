@@ -11,8 +11,13 @@ use crate::system::{if_found, space::reserve};
 
 /// Replaces `path` with `bytes` so that a crash leaves the old content or the new, never a mix.
 pub(crate) fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    swap(path, bytes, mode, File::sync_all)?;
+    write_content(path, bytes, mode)?;
     sync_parent(path)
+}
+
+/// As [`write`], but a crash can bring the old content back until the directory is next synced.
+pub(crate) fn write_content(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    swap(path, bytes, mode, sync)
 }
 
 /// Replaces `path` atomically but leaves its durability to the kernel.
@@ -46,9 +51,21 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
 
 fn sync_parent(path: &Path) -> io::Result<()> {
     match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => File::open(parent)?.sync_all(),
+        Some(parent) if !parent.as_os_str().is_empty() => sync(&File::open(parent)?),
         _ => Ok(()),
     }
+}
+
+fn sync(file: &File) -> io::Result<()> {
+    #[cfg(test)]
+    SYNCS.set(SYNCS.get() + 1);
+    file.sync_all()
+}
+
+#[cfg(test)]
+thread_local! {
+    /// The syncs of this thread.
+    pub(crate) static SYNCS: std::cell::Cell<u32> = const { std::cell::Cell::new(0) };
 }
 
 fn aside(path: &Path) -> PathBuf {

@@ -24,7 +24,7 @@ use super::Inner;
 use crate::{
     driver::{
         Cause, Details, Instance, Problem, Process, SecretValue, SignalName, Start, StopAsked,
-        files::{Ended, InstanceDir, RunConfig, RunState, StopMark, read_json, write_json},
+        files::{Ended, InstanceDir, RunConfig, RunState, StopMark, read_json},
         prepare::{id_is_sound, io_problem, ports_are_free},
         secret, tree,
     },
@@ -60,8 +60,12 @@ impl Inner {
         let Some(config) = read_json::<RunConfig>(&dir.run()).map_err(fail)? else {
             return Ok(None);
         };
-        let stop = read_json::<StopMark>(&dir.stop()).map_err(fail)?;
+        let is_current = |mark: &StopMark| mark.run == config.run;
+        let mut stop = dir.read_stop().map_err(fail)?.filter(is_current);
         let process = self.process(&dir, &config, repair).map_err(fail)?;
+        if stop.is_none() && matches!(process, Process::Ended(_)) {
+            stop = dir.read_stop_of_exit().map_err(fail)?.filter(is_current);
+        }
         let ran_for = match &process {
             Process::Running { .. } => self.state(id)?.map(|state| state.process.age()),
             _ => None,
@@ -76,21 +80,19 @@ impl Inner {
             stop_grace: Duration::from_millis(config.stop_grace_ms),
             process,
             restarts: config.restarts,
-            stop_asked: stop
-                .filter(|mark| mark.run == config.run)
-                .map(|mark| StopAsked { grace: Duration::from_millis(mark.grace_ms) }),
+            stop_asked: stop.map(|mark| StopAsked { grace: Duration::from_millis(mark.grace_ms) }),
         }))
     }
 
     fn process(&self, dir: &InstanceDir, config: &RunConfig, repair: bool) -> io::Result<Process> {
         let exit = || -> io::Result<Option<Process>> {
-            let ended = read_json::<Ended>(&dir.exit())?.filter(|ended| ended.run == config.run);
+            let ended = dir.read_exit()?.filter(|ended| ended.run == config.run);
             Ok(ended.map(|ended| Process::Ended(ended.end())))
         };
         if let Some(ended) = exit()? {
             return Ok(ended);
         }
-        let state = read_json::<RunState>(&dir.state())?.filter(|state| state.run == config.run);
+        let state = dir.read_state()?.filter(|state| state.run == config.run);
         let Some(state) = state else { return Ok(Process::Prepared) };
         let running =
             Process::Running { pid: state.process.pid, started_at_ms: state.started_at_ms };
@@ -120,7 +122,7 @@ impl Inner {
         };
         if repair {
             Cgroup::end(&state.cgroups);
-            write_json(&dir.exit(), &ended)?;
+            dir.write_exit(config, &ended)?;
         }
         Ok(Process::Ended(ended.end()))
     }
@@ -210,7 +212,7 @@ impl Inner {
                     "a shim is already running in the instance's directory",
                 ));
             }
-            write_json(&dir.run(), &config).map_err(fail)?;
+            dir.write_run(&config).map_err(fail)?;
         }
         self.spawn_shim(&dir, &[], &start.secrets, theirs)
             .map_err(|error| io_problem("cannot start the shim", &error))?;
@@ -246,13 +248,17 @@ impl Inner {
         Err(Problem::new("BUSY", format!("{} is still starting; try again", instance.id)))
     }
 
-    /// The recorded run and its state, if it has one.
+    /// The state of the recorded run, if it has one.
     pub(super) fn state(&self, id: &str) -> Result<Option<RunState>, Problem> {
+        Ok(self.started(id)?.map(|(_, state)| state))
+    }
+
+    fn started(&self, id: &str) -> Result<Option<(RunConfig, RunState)>, Problem> {
         let dir = self.dir(id)?;
         let fail = |error: io::Error| io_problem("cannot read the instance's state", &error);
-        let run = read_json::<RunConfig>(&dir.run()).map_err(fail)?.map(|config| config.run);
-        let state = read_json::<RunState>(&dir.state()).map_err(fail)?;
-        Ok(state.filter(|state| Some(state.run) == run))
+        let config = read_json::<RunConfig>(&dir.run()).map_err(fail)?;
+        let state = dir.read_state().map_err(fail)?;
+        Ok(config.zip(state).filter(|(config, state)| config.run == state.run))
     }
 
     pub(super) fn stop(
@@ -261,11 +267,12 @@ impl Inner {
         signal: SignalName,
         grace: Duration,
     ) -> Result<(), Problem> {
-        let Some(state) = self.state(id)? else { return Ok(()) };
+        let Some((config, state)) = self.started(id)? else { return Ok(()) };
         let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
         let mark = StopMark { run: state.run, grace_ms };
         // Record the stop before the signal, so that the exit is not taken for a crash.
-        write_json(&self.dir(id)?.stop(), &mark)
+        self.dir(id)?
+            .write_stop(&config, &mark)
             .map_err(|error| io_problem("cannot record the stop", &error))?;
         signal_all(&state, signal.signal())
     }

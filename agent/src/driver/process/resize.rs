@@ -6,7 +6,7 @@ use super::Inner;
 use crate::{
     driver::{
         Problem, Size,
-        files::{RunConfig, read_json, write_json},
+        files::{RunConfig, read_json},
         prepare::io_problem,
         tree,
     },
@@ -32,9 +32,9 @@ impl Inner {
             let added: Vec<_> = added.collect();
             state.cgroups.extend(added);
             state.not_enforced = group.not_enforced;
-            write_json(&dir.state(), &state).map_err(fail)?;
+            dir.write_state(&state).map_err(fail)?;
         }
         config.limits = limits;
-        write_json(&dir.run(), &config).map_err(fail)
+        dir.write_run(&config).map_err(fail)
     }
 }
