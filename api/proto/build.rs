@@ -9,6 +9,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "palisade.agent.v1.IngressUpdate",
             "palisade.agent.v1.IdentityToken",
         ])
+        .message_attribute(".palisade.agent.v1.SpecDelta", "#[non_exhaustive]")
+        .message_attribute(".palisade.agent.v1.SpecEdit", "#[non_exhaustive]")
         .compile_fds(descriptors)?;
     Ok(())
 }

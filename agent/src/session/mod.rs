@@ -8,6 +8,7 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use futures::future::{Either, select};
+use palisade_plan::Capability;
 use palisade_proto::agent::{
     Contact, Down, Goodbye, Heartbeat, Hello, Inventory, ReadmitRequest, Up, Welcome, down, up,
 };
@@ -24,12 +25,14 @@ use crate::{
 };
 
 mod access;
+mod deltas;
 mod grpc;
 mod logs;
 mod renew;
 mod retry;
 
 use access::Access;
+pub use deltas::Specs;
 pub use grpc::GrpcTransport;
 use logs::LogServer;
 use renew::Renewal;
@@ -256,7 +259,7 @@ impl Session {
         // `SEC-16`
         let [control, bulk] = [control, bulk].map(|out| self.engine.mask.guard(&self.rt, out));
         let mut link = Link { control, bulk, down };
-        let inventory = (self.inventory)();
+        let inventory = self.facts();
         let hello = self.hello(inventory.clone()).await;
         let epoch = Fence::of(hello.fence.as_ref()).epoch;
         let greeted = self.rt.now();
@@ -299,6 +302,13 @@ impl Session {
 
     fn open_tunnel(&self, server: &str, id: u64) -> access::Opening {
         self.transport.tunnel(server.to_owned(), self.identity.clone(), id)
+    }
+
+    /// The inventory, with the capability of the session itself.
+    fn facts(&self) -> Inventory {
+        let mut facts = (self.inventory)();
+        facts.drivers.push(Capability::SpecDeltas.name().to_owned());
+        facts
     }
 
     async fn hello(&self, inventory: Inventory) -> Hello {
@@ -346,6 +356,7 @@ impl Session {
         let rt = self.rt.clone();
         let mut logs = LogServer::new(rt.clone(), self.drivers.clone(), link.bulk.clone());
         let mut access = Access::new(rt.clone(), self.drivers.clone(), link.bulk.clone());
+        let mut specs = Specs::default();
         let (silence, mut heard) = ((beats.every * 3).max(SILENCE_MIN), rt.now());
         let mut next_beat = rt.now() + beats.every;
         let mut next_inventory = rt.now() + INVENTORY_EVERY;
@@ -366,7 +377,7 @@ impl Session {
             });
             if now >= next_inventory || is_stale {
                 next_inventory = now + INVENTORY_EVERY;
-                let facts = (self.inventory)();
+                let facts = self.facts();
                 if facts != told
                     && link.control.try_send(message(up::Msg::Inventory(facts.clone()))).is_ok()
                 {
@@ -389,7 +400,10 @@ impl Session {
                 Some(Ok(down)) => {
                     heard = rt.now();
                     match down.msg {
-                        Some(down::Msg::NodeSpec(spec)) => self.engine.offer(spec).await,
+                        Some(down::Msg::NodeSpec(spec)) => match specs.rebuild(spec) {
+                            Ok(spec) => self.engine.offer(spec).await,
+                            Err(reason) => return End::Lost(reason),
+                        },
                         Some(down::Msg::Secret(secret)) => self.engine.secret(secret).await,
                         Some(down::Msg::Contact(contact)) => self.contact(&beats, contact).await,
                         Some(down::Msg::LogRequest(request)) => logs.request(request),

@@ -40,6 +40,8 @@ pub enum Capability {
     RouteRules,
     /// It stops receiving a tenant's uploads at a limit.
     UploadLimit,
+    /// It rebuilds a spec from its differences to the previous spec of the session.
+    SpecDeltas,
 }
 
 impl Capability {
@@ -65,6 +67,7 @@ impl Capability {
             Self::Site => "role.site",
             Self::Access => "access.v2",
             Self::Directories => "directories.v1",
+            Self::SpecDeltas => "spec-deltas.v1",
         }
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! The messages are documented in `proto/agent.proto`; numbers are never reused.
 
+mod delta;
+
 /// Version 1 of the agent protocol.
 pub mod agent {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use futures::FutureExt as _;
 use http::{Request, Response, header};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
@@ -127,6 +128,7 @@ pub struct ApiServer {
 struct Shared {
     rt: Rt,
     rest: Arc<Rest>,
+    sessions: gateway::Service,
     gateway: GatewayServer<gateway::Service>,
     readmission: ReadmissionServer<gateway::Service>,
     ingress: IngressServer<gateway::Service>,
@@ -185,6 +187,7 @@ impl ApiServer {
         let shared = Arc::new(Shared {
             rt: rt.clone(),
             rest: rest.clone(),
+            sessions: gateway::Service(core.clone()),
             gateway: GatewayServer::new(gateway::Service(core.clone())),
             readmission: ReadmissionServer::new(gateway::Service(core.clone()))
                 .max_decoding_message_size(READMIT_BYTES_MAX),
@@ -380,7 +383,7 @@ where
     F::Output: Send + 'static,
 {
     fn execute(&self, future: F) {
-        self.0.spawn("api-stream", Box::pin(async move { drop(future.await) }));
+        self.0.spawn("api-stream", Box::pin(future.map(drop)));
     }
 }
 
@@ -388,7 +391,9 @@ async fn connection(shared: Arc<Shared>, tcp: TcpStream, from: Origin, open: Ope
     let _open = open;
     let _ = tcp.set_nodelay(true);
     // PKI-4
-    let handshake = TlsAcceptor::from(shared.live.server()).accept(ReadAhead::new(tcp));
+    // The task would otherwise have space for several copies of the stream.
+    let handshake = Box::pin(TlsAcceptor::from(shared.live.server()).accept(ReadAhead::new(tcp)));
+    let handshake = handshake.map(|accepted| accepted.map(Box::new));
     let stream = match timeout(&*shared.rt, shared.limits.handshake_timeout, handshake).await {
         Some(Ok(stream)) => stream,
         Some(Err(error)) => {
@@ -451,7 +456,7 @@ fn builder(shared: &Shared, http2: bool) -> Builder<Executor> {
 
 async fn serve(
     shared: Arc<Shared>,
-    stream: TlsStream<ReadAhead<TcpStream>>,
+    stream: Box<TlsStream<ReadAhead<TcpStream>>>,
     from: Origin,
     peer: Option<Peer>,
 ) {
@@ -464,10 +469,11 @@ async fn serve(
             request.extensions_mut().insert(from);
             let (shared, peer) = (shared.clone(), peer.clone());
             let serving = activity.begin();
-            async move {
+            // Boxed, so that a long response, such as a session, does not hold the handler's memory.
+            Box::pin(async move {
                 let response = answer(&shared, request, peer).await;
                 Ok::<_, std::convert::Infallible>(response.map(|body| holding(body, serving)))
-            }
+            })
         })
     };
     let builder = builder(&shared, http2);
@@ -528,6 +534,9 @@ async fn answer(
         if let Some(peer) = peer {
             request.extensions_mut().insert(peer);
         }
+        if request.uri().path() == gateway::framing::SESSION_PATH {
+            return gateway::framing::session(&shared.sessions, request).await;
+        }
         let response = match request.uri().path().split('/').nth(1) {
             Some("palisade.agent.v1.Ingress") => shared.ingress.clone().call(request),
             Some("palisade.agent.v1.Readmission") => shared.readmission.clone().call(request),
@@ -550,6 +559,15 @@ async fn answer(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_connection_has_a_small_task() {
+        fn size<F>(_: impl Fn(Arc<Shared>, TcpStream, Origin, Open) -> F) -> usize {
+            size_of::<F>()
+        }
+        let bytes = size(connection);
+        assert!(bytes <= 5 << 10, "{bytes} bytes for each agent");
+    }
 
     #[tokio::test]
     async fn a_burst_of_connections_waits_to_be_accepted() {

@@ -4,16 +4,18 @@ use std::collections::BTreeMap;
 
 use palisade_contract::{
     InstanceId,
+    instance_options::InstanceOptions,
     node::{
         Condition, Disk, Exit, Gpu, HealthCheck, HostFacts, InstancePhase, InstanceResources,
         InstanceSpec, InstanceStatus, Interface, NodeStatus, NumaNode, Probe, RestartMode,
         RestartPolicy, Wanted,
     },
-    node_spec::NodeSpecRecord,
+    node_spec::{NodeSpecPart, NodeSpecRecord},
     secrets::SecretUse,
 };
 use palisade_proto::agent as wire;
 use palisade_state::Fence;
+use serde_json::Value;
 
 /// A fence for the wire.
 #[must_use]
@@ -131,26 +133,43 @@ fn phase_from_wire(phase: wire::InstancePhase) -> InstancePhase {
 /// A stored spec for the wire.
 #[must_use]
 pub fn spec_to_wire(record: &NodeSpecRecord) -> wire::NodeSpec {
-    let instance = |(id, spec)| {
-        let mut instance = instance_to_wire(spec);
-        let options = record.spec.instance_options.get(id);
-        if let Some(options) = options {
-            super::instance_options::apply(options, &mut instance);
-        }
-        if let Some(assigned) = record.spec.devices.get(spec.id.as_str()) {
-            super::assignments::apply(assigned, &mut instance);
-        }
-        super::companions::tasks(instance, options.unwrap_or(&Default::default()))
-    };
+    let instances = sources(&record.spec).flat_map(tasks_to_wire).collect();
+    wire::NodeSpec { instances, ..without_instances(record) }
+}
+
+/// All of a stored spec but its instances.
+pub(super) fn without_instances(record: &NodeSpecRecord) -> wire::NodeSpec {
     let plan = record.spec.host_config.get(palisade_plan::KEY);
     wire::NodeSpec {
         generation: record.generation,
         hash: hex::decode(&record.hash).unwrap_or_default(),
         fence: Some(fence_to_wire(record.fence)),
-        instances: record.spec.instances.iter().flat_map(instance).collect(),
+        instances: Vec::new(),
         plan: plan.map(|plan| plan.to_string().into_bytes()).unwrap_or_default(),
         sections: super::sections::to_wire(&record.spec),
     }
+}
+
+/// All that [`tasks_to_wire`] depends on.
+pub(super) type Source<'a> = (&'a InstanceSpec, Option<&'a InstanceOptions>, Option<&'a Value>);
+
+/// The instances of a spec, in order, each with its options and assignments.
+pub(super) fn sources(node: &NodeSpecPart) -> impl Iterator<Item = Source<'_>> {
+    node.instances
+        .iter()
+        .map(|(id, spec)| (spec, node.instance_options.get(id), node.devices.get(spec.id.as_str())))
+}
+
+/// An instance and its companions for the wire.
+pub(super) fn tasks_to_wire((spec, options, assigned): Source<'_>) -> Vec<wire::InstanceSpec> {
+    let mut instance = instance_to_wire(spec);
+    if let Some(options) = options {
+        super::instance_options::apply(options, &mut instance);
+    }
+    if let Some(assigned) = assigned {
+        super::assignments::apply(assigned, &mut instance);
+    }
+    super::companions::tasks(instance, options.unwrap_or(&Default::default()))
 }
 
 /// One instance for the wire.
@@ -319,14 +338,18 @@ fn restart_from_wire(policy: &wire::RestartPolicy) -> RestartPolicy {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
     fn text_map(name: &str) -> BTreeMap<String, String> {
         BTreeMap::from([(name.to_owned(), "1".to_owned())])
     }
 
-    fn spec(probe: Option<Probe>, wanted: Wanted, mode: RestartMode) -> InstanceSpec {
+    pub(in crate::gateway) fn spec(
+        probe: Option<Probe>,
+        wanted: Wanted,
+        mode: RestartMode,
+    ) -> InstanceSpec {
         InstanceSpec {
             id: InstanceId::parse("in_01arz3ndektsv4rrffq69g5fav").unwrap(),
             name: "web-1".into(),

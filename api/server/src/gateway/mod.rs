@@ -6,7 +6,9 @@ mod companions;
 mod contact;
 pub mod convert;
 mod cut_off;
+mod deltas;
 mod drained;
+pub(crate) mod framing;
 mod history;
 mod identity;
 mod ingress;
@@ -514,7 +516,7 @@ impl Service {
 
 /// The stream of messages to an agent. It ends once the session is over and the queue is empty.
 fn outgoing(
-    receiver: mpsc::Receiver<Down>,
+    receiver: mpsc::Receiver<Box<Down>>,
     over: Stop,
 ) -> impl Stream<Item = Result<Down, Status>> + Send {
     futures::stream::unfold((receiver, over), |(mut receiver, over)| async move {
@@ -526,6 +528,6 @@ fn outgoing(
                 Either::Right(_) => None,
             }
         };
-        next.map(|down| (Ok(down), (receiver, over)))
+        next.map(|down| (Ok(*down), (receiver, over)))
     })
 }

@@ -32,6 +32,7 @@ use super::{
     commands::Handover,
     contact::Contacts,
     convert,
+    deltas::Deltas,
     refusals::Refusals,
     secrets::{self, Wanted},
     sessions::{Ending, SessionHandle},
@@ -125,11 +126,19 @@ impl Has {
     }
 }
 
+/// The state of an open session.
+struct Opened {
+    has: Has,
+    deltas: Deltas,
+    reports: Reports,
+}
+
 impl Session {
+    /// Opening and closing are boxed, so that an open session does not hold their memory.
     pub(super) async fn run(mut self) {
         let _alive = self.core.sessions.alive(&self.handle.id);
         let mut stalls = Stalls::default();
-        let end = match self.open().await {
+        let end = match Box::pin(self.open()).await {
             Ok(opened) => self.serve(opened, &mut stalls).await,
             Err(end) => end,
         };
@@ -138,12 +147,12 @@ impl Session {
             && !stalls.is_recent(self.core.context.rt.now());
         tracing::info!(node = %self.node, session = %self.handle.id, ?end, "agent session ended");
         self.core.sessions.remove(&self.handle);
-        self.say_goodbye(end).await;
+        Box::pin(self.say_goodbye(end)).await;
         self.handle.finish();
         if matches!(end, End::Draining | End::CutOff) {
             self.core.context.rt.sleep(DRAIN_WAIT).await;
         }
-        self.close(agent_left).await;
+        Box::pin(self.close(agent_left)).await;
     }
 
     async fn say_goodbye(&self, end: End) {
@@ -169,7 +178,7 @@ impl Session {
     }
 
     /// Reads the hello, records the session in the state, and welcomes the agent.
-    async fn open(&mut self) -> Result<(Hello, Has, Contacts), End> {
+    async fn open(&mut self) -> Result<Box<Opened>, End> {
         let rt = self.core.context.rt.clone();
         let first = timeout(&*rt, HELLO_TIMEOUT, self.inbound.next()).await;
         let mut hello = match first {
@@ -204,7 +213,13 @@ impl Session {
             hash: std::mem::take(&mut hello.hash),
             lacks_sections: hello.lacks_sections,
         };
-        Ok((hello, has, contacts))
+        let refusals = Refusals::new(self.fence.epoch, has.fence);
+        let mut reports =
+            Reports::new(Handover::new(hello.takes_commands, self.fence), contacts, refusals);
+        if let Some(status) = hello.status {
+            reports.take_status(convert::status_from_wire(status));
+        }
+        Ok(Box::new(Opened { has, deltas: Deltas::new(&facts), reports }))
     }
 
     /// Welcomes the agent, and sends a new welcome whenever the replicas change.
@@ -264,16 +279,10 @@ impl Session {
         Ok(Some(Fence { epoch, term: 0, index: committed.revision }))
     }
 
-    async fn serve(&mut self, opened: (Hello, Has, Contacts), stalls: &mut Stalls) -> End {
-        let (hello, mut has, contacts) = opened;
+    async fn serve(&mut self, mut opened: Box<Opened>, stalls: &mut Stalls) -> End {
+        let Opened { has, deltas, reports } = &mut *opened;
         let rt = self.core.context.rt.clone();
         let silence_max = self.core.options.heartbeat.saturating_mul(3);
-        let refusals = Refusals::new(self.fence.epoch, has.fence);
-        let mut reports =
-            Reports::new(Handover::new(hello.takes_commands, self.fence), contacts, refusals);
-        if let Some(status) = hello.status {
-            reports.take_status(convert::status_from_wire(status));
-        }
         let mut spec: Option<Box<NodeSpecRecord>> = None;
         let (mut heard, mut checked, mut asked) = (rt.now(), rt.now(), rt.now());
         // Trigger the first check of the node and its spec.
@@ -290,33 +299,33 @@ impl Session {
                 asked = rt.now();
                 self.welcome();
             }
-            self.start_writing(&mut reports);
+            self.start_writing(reports);
             let wake = silence_max.saturating_sub(rt.now().saturating_sub(heard)).min(RECHECK);
             stalls.tick(rt.now(), wake);
             tokio::select! {
                 biased;
                 () = self.handle.end.raised() => return self.asked(),
-                () = self.handle.changed.notified() => match self.look(&mut has, &mut reports) {
+                () = self.handle.changed.notified() => match self.look(has, reports) {
                     Err(end) => return end,
                     Ok(lacking) => spec = lacking.map(Box::new),
                 },
                 Ok(permit) = self.handle.down().reserve(), if spec.is_some() || !reports.secrets.is_empty() => {
                     if let Some(secret) = self.secret(&mut reports.secrets) {
-                        permit.send(secret);
+                        permit.send(Box::new(secret));
                     } else if let Some(record) = spec.take() {
-                        permit.send(Down { msg: Some(Msg::NodeSpec(convert::spec_to_wire(&record))) });
+                        permit.send(Box::new(Down { msg: Some(Msg::NodeSpec(deltas.message(&record))) }));
                         self.core.metrics.specs_sent.inc();
                         tracing::debug!(node = %self.node, generation = record.generation, fence = %record.fence, "node spec sent");
                         reports.refusals.sent(record.generation, record.fence);
-                        has = Has::of(&record);
+                        *has = Has::of(&record);
                     }
                 },
                 written = reports.commands.written() => reports.commands.after(&self.handle, written),
-                written = maybe(&mut reports.writing) => self.written(&mut reports, written),
+                written = maybe(&mut reports.writing) => self.written(reports, written),
                 up = self.inbound.next() => match up {
                     Some(Ok(up)) => {
                         heard = rt.now();
-                        self.received(up, &mut reports);
+                        self.received(up, reports);
                     }
                     None | Some(Err(_)) => return End::Gone,
                 },
@@ -437,5 +446,19 @@ async fn maybe<T>(future: &mut Option<BoxFuture<'static, T>>) -> T {
     match future {
         Some(future) => future.await,
         None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_open_session_has_a_small_task() {
+        fn size<F>(_: impl Fn(Session) -> F) -> usize {
+            size_of::<F>()
+        }
+        let bytes = size(Session::run) + size_of::<Opened>();
+        assert!(bytes <= 3 << 10, "{bytes} bytes for each agent");
     }
 }

@@ -15,7 +15,7 @@ use futures::{Stream, StreamExt, stream};
 use palisade_contract::{Code, Error, InstanceId, NodeId, Result, SessionId, method::ByteStream};
 use palisade_proto::agent::{Down, LogCancel, LogChunk, LogRequest, down::Msg};
 use palisade_state::{Rt, port::timeout};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, mpsc::error::SendError};
 
 use crate::{metrics::Metrics, stop::Stop};
 
@@ -45,7 +45,7 @@ pub(crate) enum Ending {
 pub(crate) struct SessionHandle {
     pub(crate) id: SessionId,
     pub(crate) node: NodeId,
-    down: mpsc::Sender<Down>,
+    down: Queue,
     /// The node or its spec may have changed.
     pub(crate) changed: Notify,
     ending: Mutex<Option<Ending>>,
@@ -61,17 +61,32 @@ pub(crate) struct SessionHandle {
     pub(super) usage: super::usage::Awaited,
 }
 
+/// The messages that wait for an agent. They are boxed, because even an idle channel keeps space for 64 of them.
+pub(crate) struct Queue(mpsc::Sender<Box<Down>>);
+
+impl Queue {
+    /// Waits for space, and queues a message.
+    pub(crate) async fn send(&self, down: Down) -> Result<(), SendError<Box<Down>>> {
+        self.0.send(Box::new(down)).await
+    }
+
+    /// Waits for space.
+    pub(crate) async fn reserve(&self) -> Result<mpsc::Permit<'_, Box<Down>>, SendError<()>> {
+        self.0.reserve().await
+    }
+}
+
 struct LogSink {
     sender: mpsc::UnboundedSender<Result<Vec<u8>>>,
     waiting: Arc<AtomicUsize>,
 }
 
 impl SessionHandle {
-    pub(crate) fn new(id: SessionId, node: NodeId, down: mpsc::Sender<Down>) -> Self {
+    pub(crate) fn new(id: SessionId, node: NodeId, down: mpsc::Sender<Box<Down>>) -> Self {
         Self {
             id,
             node,
-            down,
+            down: Queue(down),
             changed: Notify::new(),
             ending: Mutex::new(None),
             end: Stop::default(),
@@ -96,11 +111,11 @@ impl SessionHandle {
 
     /// Sends a message if the queue has space now.
     pub(crate) fn try_send(&self, msg: Msg) -> bool {
-        self.down.try_send(Down { msg: Some(msg) }).is_ok()
+        self.down.0.try_send(Box::new(Down { msg: Some(msg) })).is_ok()
     }
 
     /// The channel to the agent, for senders that can wait for space.
-    pub(crate) fn down(&self) -> &mpsc::Sender<Down> {
+    pub(crate) fn down(&self) -> &Queue {
         &self.down
     }
 
