@@ -13,47 +13,36 @@ use std::{
 use palisade_contract::{
     Context, InstanceId, NodeId, Result, WorkloadId, node::Node, ports::Allocation,
 };
-use palisade_state::{View, key::after_prefix};
+use palisade_state::{
+    Record, View,
+    key::{KeyBytes, after_prefix},
+};
 
 use crate::records::{BY_NODE, BY_WORKLOAD, Entry, INSTANCES, Rows};
 
 /// Fewer nodes than this are decoded each time.
 const NODES_MIN: usize = 32;
-/// Rows that are kept at most. The groups that were used longest ago go first.
-const ROWS_MAX: usize = 30_000;
+/// So many instances can change at the same time without being decoded twice. The cache holds up to twice as many.
+const ROWS_MAX: usize = 24_000;
 
+/// Decoded instances by id, so that a workload and a node share them.
 #[derive(Default)]
-struct Groups {
-    /// By index key, with the number of their last use.
-    by_key: BTreeMap<String, (u64, Rows)>,
-    /// The same keys by that number.
-    by_use: BTreeMap<u64, String>,
-    uses: u64,
-    rows: usize,
+struct Instances {
+    recent: BTreeMap<KeyBytes, Arc<Entry>>,
+    /// What `recent` had when it was last full, and has not been used since.
+    older: BTreeMap<KeyBytes, Arc<Entry>>,
 }
 
-impl Groups {
-    fn forget(&mut self, key: &str) {
-        if let Some((used, rows)) = self.by_key.remove(key) {
-            self.by_use.remove(&used);
-            self.rows -= rows.0.len();
-        }
-    }
-
-    fn keep(&mut self, key: &str, rows: &Rows) {
-        self.forget(key);
-        if rows.is_empty() {
-            return;
-        }
-        while self.rows + rows.0.len() > ROWS_MAX
-            && let Some((_, oldest)) = self.by_use.pop_first()
-        {
-            self.forget(&oldest);
-        }
-        self.uses += 1;
-        self.rows += rows.0.len();
-        self.by_use.insert(self.uses, key.to_owned());
-        self.by_key.insert(key.to_owned(), (self.uses, rows.clone()));
+impl Instances {
+    fn get(&mut self, id: &[u8], record: &Record) -> Option<Arc<Entry>> {
+        let entry = match self.recent.get(id) {
+            Some(entry) => entry,
+            None => {
+                let (id, entry) = self.older.remove_entry(id)?;
+                self.recent.entry(id).or_insert(entry)
+            }
+        };
+        (entry.record.as_ref() == Some(record)).then(|| entry.clone())
     }
 }
 
@@ -63,7 +52,7 @@ type Listed<K> = Mutex<Option<(K, Arc<Vec<Node>>)>>;
 /// The cache of one replica.
 #[derive(Default)]
 pub(crate) struct Cache {
-    groups: Mutex<Groups>,
+    instances: Mutex<Instances>,
     nodes: Listed<(u64, usize)>,
     disconnected: Listed<u64>,
     /// Instances and allocations that it has decoded.
@@ -103,25 +92,29 @@ impl Cache {
     }
 
     fn group(&self, view: &View, index: &str, key: &str) -> Result<Rows> {
-        let before = lock(&self.groups).by_key.get(key).map(|(_, rows)| rows.clone());
-        let mut before = before.unwrap_or_default().0.into_iter().peekable();
         let prefix = [key.as_bytes(), &[0]].concat();
         let (table, end) = (format!("{}#{index}", INSTANCES.name()), after_prefix(&prefix));
+        let ids = view.rows(&table, &prefix, end.as_deref()).map(|(row, _)| &row[prefix.len()..]);
         let mut rows = Rows::default();
-        for (index_row, _) in view.rows(&table, &prefix, end.as_deref()) {
-            let id = &index_row[prefix.len()..];
+        for id in ids {
             let Some(record) = view.row(INSTANCES.name(), id) else { continue };
-            while before.next_if(|entry| entry.row.id.as_str().as_bytes() < id).is_some() {}
-            rows.0.push(match before.next_if(|entry| entry.record.as_ref() == Some(record)) {
-                Some(entry) => entry,
-                None => {
-                    self.decoded.fetch_add(1, Relaxed);
-                    Entry::new(Some(record.clone()), INSTANCES.read_value(id, record.value())?)
-                }
-            });
+            let known = lock(&self.instances).get(id, record);
+            rows.0.push(known.map_or_else(|| self.decode(id, record), Ok)?);
         }
-        lock(&self.groups).keep(key, &rows);
+        // The second limit drops deleted instances from the cache of a small cluster.
+        let most = ROWS_MAX.min(2 * view.count(INSTANCES.name()));
+        let mut instances = lock(&self.instances);
+        if instances.recent.len() > most {
+            instances.older = std::mem::take(&mut instances.recent);
+        }
         Ok(rows)
+    }
+
+    fn decode(&self, id: &[u8], record: &Record) -> Result<Arc<Entry>> {
+        self.decoded.fetch_add(1, Relaxed);
+        let entry = Entry::new(Some(record.clone()), INSTANCES.read_value(id, record.value())?);
+        lock(&self.instances).recent.insert(KeyBytes::from_slice(id), entry.clone());
+        Ok(entry)
     }
 
     /// The allocation of one of these instances. Nothing if it was pending at the last call and has not changed.

@@ -23,6 +23,8 @@ use crate::{
 
 /// How soon to check again whether the node of an instance on trial is back.
 const NODE_POLL_MS: u64 = 1000;
+/// How long the next wave waits for another instance of the last one to pass its trial.
+const WAVE_MS: u64 = 1000;
 
 impl ReconcilePlan<'_> {
     /// Moves the instances one step towards the newest spec.
@@ -59,6 +61,9 @@ impl ReconcilePlan<'_> {
             return self.hold(&rollout);
         }
         let mut step = self.next_step()?;
+        if self.awaits_wave(&step) {
+            return Ok(());
+        }
         let halt = self.relocate(&mut step)?;
         if let Some(halt) =
             halt.map_or_else(|| self.spare_irreplaceable(&mut step), |halt| Ok(Some(halt)))?
@@ -75,6 +80,27 @@ impl ReconcilePlan<'_> {
             self.save(RolloutRow { surges: false, ..rollout }, None);
         }
         self.take(&step, Some(Trial::default()))
+    }
+
+    /// Whether a step that only removes serving instances waits for the rest of the last wave. It does so while new
+    /// instances keep passing their trials, because each step costs every node that it concerns a spec and a report.
+    fn awaits_wave(&mut self, step: &Step) -> bool {
+        let is_serving = |id: &String| {
+            InstanceId::parse(id)
+                .and_then(|id| self.rows.get(&id))
+                .is_some_and(|row| row.is_good() && !self.workload.is_current(row))
+        };
+        if step.create > 0 || step.remove.is_empty() || !step.remove.iter().all(is_serving) {
+            return false;
+        }
+        let trials =
+            self.counted().filter(|row| self.workload.is_current(row)).filter_map(|row| row.trial);
+        let last_ms =
+            trials.clone().filter(|trial| trial.passed).map(|trial| trial.changed_at_ms).max();
+        let wait_ms = self.workload.spec.update.min_healthy.ms() + WAVE_MS;
+        let until_ms = last_ms.filter(|_| trials.clone().any(|trial| !trial.passed));
+        drop(trials);
+        until_ms.is_some_and(|at_ms| !self.is_due(at_ms + wait_ms))
     }
 
     pub(super) fn save(&mut self, rollout: RolloutRow, event: Option<&'static str>) {

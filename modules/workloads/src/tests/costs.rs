@@ -156,3 +156,70 @@ fn a_report_with_nothing_new_decodes_no_instance() {
     world.settle(&["a"]);
     assert_eq!(cost(&world, || assert!(!world.report("a"))), (0, vec![]));
 }
+
+/// A rolling update of 40 instances by 10, in which one more of the new instances becomes healthy with each report.
+fn update_in_waves() -> (World, impl Fn(&World)) {
+    let world = World::new(&["a"]);
+    let update = json!({"maxSurge": 0, "maxUnavailable": 10, "minHealthy": "0s"});
+    let spec = |program| {
+        let health = json!({"exec": {"command": ["true"]}});
+        json!({"name": "web", "count": 40, "task": {"command": [program]}, "health": health, "update": update})
+    };
+    world.apply(spec("v1"));
+    world.settle(&["a"]);
+    world.apply(spec("v2"));
+    let one_more = |world: &World| {
+        let mut has_started = false;
+        for _ in 0..5 {
+            world.bench.settle();
+            let (rows, mut status) =
+                (INSTANCES.all(&world.bench.view()).unwrap(), world.status_of("a"));
+            for one in &mut status.instances {
+                let is_ready =
+                    rows.iter().any(|(_, row)| row.value.id == one.id && row.value.is_ready());
+                if !is_ready && std::mem::replace(&mut has_started, true) {
+                    one.phase = InstancePhase::Starting;
+                }
+            }
+            world.report_as("a", &status);
+        }
+    };
+    (world, one_more)
+}
+
+#[test]
+fn an_update_writes_a_node_spec_for_each_wave_and_not_for_each_instance() {
+    let (world, one_more) = update_in_waves();
+    let before = world.told("a").generation;
+    (0..40).for_each(|_| one_more(&world));
+    assert_eq!((world.ready(), world.phase("web").as_str()), (40, "running"));
+    let specs = world.told("a").generation - before;
+    assert!(specs <= 8, "{specs}");
+}
+
+#[test]
+fn a_slow_instance_holds_up_the_next_wave_only_briefly() {
+    let (world, one_more) = update_in_waves();
+    let old =
+        || world.told("a").spec.instances.values().filter(|one| one.command == ["v1"]).count();
+    (0..9).for_each(|_| one_more(&world));
+    assert_eq!(old(), 30);
+    world.bench.advance(1000);
+    world.bench.settle();
+    assert_eq!(old(), 21);
+}
+
+#[test]
+fn workloads_that_start_together_decode_each_version_of_an_instance_once() {
+    let names: Vec<String> = (0..4).map(|number| format!("n{number}")).collect();
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    let world = World::new(&names);
+    let (decoded, _) = cost(&world, || {
+        for name in ["a", "b"] {
+            world.apply(json!({"name": name, "count": 50, "task": {"command": ["server"]}}));
+        }
+        world.settle(&names);
+    });
+    assert_eq!(world.ready(), 100);
+    assert!(decoded <= 5 * 100, "three versions of each, and its allocation twice: {decoded}");
+}
