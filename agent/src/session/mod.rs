@@ -311,6 +311,13 @@ impl Session {
         facts
     }
 
+    /// Whether a driver has become available or unavailable since this inventory.
+    fn is_stale(&self, told: &Inventory) -> bool {
+        self.drivers.values().any(|driver| {
+            driver.is_available() != told.drivers.iter().any(|name| name == driver.name())
+        })
+    }
+
     async fn hello(&self, inventory: Inventory) -> Hello {
         let snapshot = self.engine.snapshot().await;
         Hello {
@@ -372,10 +379,7 @@ impl Session {
                     return End::Lost("the stream no longer accepts messages".to_owned());
                 }
             }
-            let is_stale = self.drivers.values().any(|driver| {
-                driver.is_available() != told.drivers.iter().any(|name| name == driver.name())
-            });
-            if now >= next_inventory || is_stale {
+            if now >= next_inventory || self.is_stale(&told) {
                 next_inventory = now + INVENTORY_EVERY;
                 let facts = self.facts();
                 if facts != told

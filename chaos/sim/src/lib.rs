@@ -122,7 +122,7 @@ pub const CHECKS: [(&str, &str); 26] = [
 ];
 
 /// The checks of workloads, jobs and services, by id.
-const LIFECYCLE_CHECKS: [(&str, &str); 27] = [
+const LIFECYCLE_CHECKS: [(&str, &str); 28] = [
     ("SAFE-1", "a writer or a stop-first instance starts only after its predecessor is gone"),
     ("SAFE-2", "an instance stays on the node of its volume or host path"),
     ("SAFE-3", "no volume or machine is deleted with data, unless it was named or forced"),
@@ -146,6 +146,7 @@ const LIFECYCLE_CHECKS: [(&str, &str); 27] = [
     ("CRON-1", "each due time of a schedule fires once"),
     ("APP-2", "a deploy runs its one-off step once, before what depends on it"),
     ("SPEC-4", "a node spec names only templates that exist"),
+    ("SPEC-5", "a spec that an agent rebuilds from a delta equals the control plane's"),
     ("WL-4", "finished work does not run again"),
     ("ROLL-3", "a halted or paused rollout creates no instance of its version"),
     ("ROLL-4", "a version that crashes within minHealthy costs no healthy instance"),

@@ -28,7 +28,7 @@ pub(crate) enum Load {
     Data,
 }
 
-static NAMED: [Named; 30] = [
+static NAMED: [Named; 32] = [
     ("clock-stays-ahead", &["CLOCK"], Load::Clients),
     ("second-writer", &["SAFE-1"], Load::Operator(Some(Kind::HostPath))),
     ("forget-node", &["SAFE-2"], Load::Operator(Some(Kind::HostPath))),
@@ -56,6 +56,8 @@ static NAMED: [Named; 30] = [
     ("removed-node-stays-peer", &["MESH-3"], Load::Operator(Some(Kind::Networked))),
     ("rerun-finished", &["WL-4"], Load::Users),
     ("used-template-deleted", &["SPEC-4"], Load::Users),
+    ("delta-misses-change", &["SPEC-5"], Load::Users),
+    ("delta-base-unchecked", &["SPEC-5"], Load::Users),
     ("skip-min-healthy", &["ROLL-4"], Load::Users),
     ("second-provider-wins", &["SVC-1"], Load::Users),
     ("credential-not-awaited", &["SVC-5"], Load::Users),

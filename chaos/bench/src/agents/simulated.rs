@@ -14,11 +14,11 @@ use futures::{StreamExt, TryStreamExt, stream};
 use hyper_util::rt::TokioIo;
 use palisade_agent::{
     Grant, Identity, TokioRuntime,
-    session::{GrpcTransport, Link, Servers, Transport},
+    session::{GrpcTransport, Link, Servers, Specs, Transport},
 };
 use palisade_chaos_common::clock::{self, Clock};
 use palisade_chaos_rig::http::{self, BASE, Http, Request};
-use palisade_plan::wire::Level;
+use palisade_plan::{Capability, wire::Level};
 use palisade_proto::agent::{
     CommandOutcome, CommandUpdate, Heartbeat, Hello, InstancePhase, InstanceSpec, InstanceStatus,
     Inventory, JoinRequest, NodeSpec, Status, Up, Wanted, down, gateway_client::GatewayClient, up,
@@ -184,13 +184,14 @@ fn raise_open_files(needed: usize) -> Result<()> {
 
 fn inventory(name: &str) -> Inventory {
     let number: usize = name.trim_start_matches("sim-").parse().unwrap_or(0);
+    let drivers = Level::ALL[..4].iter().map(|level| level.name("process"));
     Inventory {
         labels: [("rack".to_owned(), (number / RACK_NODES).to_string())].into_iter().collect(),
         hostname: name.to_owned(),
         os: "simulated".to_owned(),
         threads: 64,
         memory_bytes: 256 << 30,
-        drivers: Level::ALL[..4].iter().map(|level| level.name("process")).collect(),
+        drivers: drivers.chain([Capability::SpecDeltas.name().to_owned()]).collect(),
         port_first: 20_000,
         port_last: 30_000,
         address: "127.0.0.1".to_owned(),
@@ -290,6 +291,7 @@ impl Agent {
         self.counters.is_connected.store(1, Relaxed);
         let every = Duration::from_millis(welcome.heartbeat_interval_ms.into());
         let (mut beaten, mut heard, mut seq) = (Clock::start(), Clock::start(), 0);
+        let mut specs = Specs::default();
         while heard.elapsed() < every * 3 {
             let wait = every.saturating_sub(beaten.elapsed());
             let reply = match clock::within(wait, link.down.recv()).await {
@@ -297,6 +299,9 @@ impl Agent {
                     heard = Clock::start();
                     match received?.ok()?.msg {
                         Some(down::Msg::Goodbye(_)) => return None,
+                        Some(down::Msg::NodeSpec(spec)) => {
+                            self.reply(down::Msg::NodeSpec(specs.rebuild(spec).ok()?))
+                        }
                         message => message.and_then(|message| self.reply(message)),
                     }
                 }

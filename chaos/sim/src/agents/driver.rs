@@ -346,6 +346,7 @@ impl SpecStore for Rig {
     }
 
     fn save(&self, spec: &NodeSpec) -> BoxFuture<'static, Result<(), SpecError>> {
+        self.check_rebuilt(spec);
         let (rig, spec) = (self.clone(), spec.clone());
         async move {
             world_sleep(rig.takes(8)).await;

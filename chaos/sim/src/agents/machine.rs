@@ -147,8 +147,10 @@ pub(crate) struct State {
     pub(crate) errands: BTreeMap<String, Done>,
     /// How often each instance received each signal.
     pub(crate) signals: BTreeMap<(String, String), u64>,
-    /// The specs received in earlier sessions.
+    /// The specs and deltas that it has received.
     pub(crate) heard: Vec<NodeSpec>,
+    /// The whole specs that those stood for.
+    pub(crate) whole: Vec<NodeSpec>,
     pub(crate) commands: Vec<Command>,
     pub(crate) is_full: bool,
     pub(crate) ppm: i64,
@@ -188,6 +190,7 @@ impl Machine {
             errands: BTreeMap::new(),
             signals: BTreeMap::new(),
             heard: vec![],
+            whole: vec![],
             commands: vec![],
             is_full: false,
             ppm: 0,
@@ -241,6 +244,7 @@ impl Machine {
         let state = &mut *self.state();
         (state.identity, state.spec, state.journal, state.heard, state.commands) =
             Default::default();
+        state.whole.clear();
         (state.earlier_nodes, state.may_join) = (state.earlier_nodes + 1, false);
     }
 

@@ -8,6 +8,7 @@
 mod checks;
 mod client;
 mod cloud;
+mod deltas;
 mod disks;
 mod driver;
 mod exclusive;
@@ -225,6 +226,11 @@ impl Fleet {
             let message = format!("{name}: {id} of a workload that nobody touches is stopped");
             self.eyes.breach("A2", message);
         }
+    }
+
+    /// A replica's view, if it runs.
+    fn view_of(&self, replica: u64) -> Option<palisade_state::View> {
+        lock(&self.held).get(&replica).map(|held| held.view())
     }
 
     /// A3: a replica answers the heartbeat of an agent only while it follows the cluster.

@@ -24,6 +24,7 @@ use super::{
         nodes::Incarnation,
         runtime::world_sleep,
     },
+    deltas,
     driver::Rig,
 };
 
@@ -167,7 +168,7 @@ impl Rig {
         let (opened, opening) = oneshot::channel::<Result<Downward, String>>();
         let (fleet, machine, replica) = (self.fleet.clone(), self.machine.clone(), link.to);
         let serving = async move {
-            let answer = match api.session(node, key, up).await {
+            let answer = match api.session(node.clone(), key, up).await {
                 Ok(downs) => {
                     let downs = downs.inspect(move |item| {
                         if let Ok(Down {
@@ -175,6 +176,12 @@ impl Rig {
                         }) = item
                         {
                             fleet.check_current(replica, &machine);
+                        }
+                        if let Ok(Down { msg: Some(down::Msg::NodeSpec(message)) }) = item
+                            && let Some(view) = fleet.view_of(replica)
+                            && let Some(whole) = deltas::whole(&view, &node, message)
+                        {
+                            keep(&mut machine.state().whole, &whole);
                         }
                     });
                     let downs = downs.map(|item| item.map_err(|status| told(&status))).boxed();
@@ -211,13 +218,13 @@ impl Rig {
         if state.heard.is_empty() || !link.is_doubled() {
             return None;
         }
-        let (specs, commands) = (state.heard.len(), state.commands.len());
+        let (specs, commands) = (state.heard.len() + state.whole.len(), state.commands.len());
         let msg = if commands > 0 && state.random.coin() {
             let at = state.random.index(commands);
             down::Msg::Command(state.commands.get(at).cloned()?)
         } else {
             let at = state.random.index(specs);
-            down::Msg::NodeSpec(state.heard.get(at).cloned()?)
+            down::Msg::NodeSpec(state.heard.iter().chain(&state.whole).nth(at).cloned()?)
         };
         Some(Down { msg: Some(msg) })
     }
