@@ -153,10 +153,13 @@ pub struct PluginState {
     pub error: String,
 }
 
-/// The index of pending demands by pool.
+/// The index of pending demands by pool. Not all are in it: see [`crate::pending`].
 pub const PENDING: &str = "pending";
 /// The index of placed demands by node.
 pub const NODE: &str = "node";
+
+pub(crate) const BY_NODE: Index<DemandRow> =
+    Index { name: NODE, keys: |row| row.node().map(NodeId::key).into_iter().collect() };
 
 /// Demands by id.
 pub const DEMANDS: Table<String, DemandRow> = Table::new(
@@ -169,13 +172,7 @@ pub const DEMANDS: Table<String, DemandRow> = Table::new(
                 DemandState::Placed { .. } => vec![],
             },
         },
-        Index {
-            name: NODE,
-            keys: |row: &DemandRow| match &row.state {
-                DemandState::Placed { node, .. } => vec![node.key()],
-                DemandState::Pending { .. } => vec![],
-            },
-        },
+        BY_NODE,
     ],
 )
 .packed();

@@ -15,6 +15,7 @@ mod mirror;
 pub mod moves;
 mod node_methods;
 mod nodes;
+mod pending;
 mod placer;
 pub mod plugins;
 pub mod pools;

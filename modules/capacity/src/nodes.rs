@@ -8,7 +8,8 @@ use palisade_state::{Tx, View};
 
 use crate::{
     Engine, NODES_KIND, PLACER_KIND, PLUGINS_KIND,
-    ledger::{DEMANDS, LEDGERS, Ledger, PENDING, RESOURCES},
+    ledger::{LEDGERS, Ledger, RESOURCES},
+    pending,
 };
 
 /// Wakes the placer when a node changed and a request is pending, and deletes the records of a node that is gone.
@@ -68,7 +69,7 @@ fn follow(engine: &Engine, tx: &mut Tx, id: &String) -> Result<()> {
         node_spec::invalidate(tx, &node.id)?;
     }
     // A request that is made after this view wakes the placer itself, which sees the node then.
-    if DEMANDS.by_index_behind(&view, PENDING, &node.pool, "").next().is_some() {
+    if pending::is_possible(&view, &node.pool) {
         tx.enqueue(PLACER_KIND, &node.pool)?;
     }
     Ok(())

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use palisade_contract::{
     Code, Context, Error, InstanceId, NodeId, Problems, Result,
-    node::NodePhase,
+    node::{Node, NodePhase},
     node_spec,
     ports::{Allocation, Capacity, Demand, Misfit, NodeCapacity},
 };
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::{
     Engine, PLACER_KIND, fit,
     ledger::{DEMANDS, DemandRow, DemandState, LEDGERS, Ledger, NodeResources},
-    pools, request, waits,
+    pending, pools, request, waits,
 };
 
 impl Capacity for Engine {
@@ -40,8 +40,7 @@ impl Capacity for Engine {
             grants: BTreeMap::new(),
             preempted: false,
         };
-        tx.put(&DEMANDS, &demand.id.key(), &row)?;
-        Ok(tx.enqueue(PLACER_KIND, &demand.pool)?)
+        pending::add(tx, &row)
     }
 
     fn release(&self, tx: &mut Tx, id: &InstanceId) -> Result<()> {
@@ -93,25 +92,11 @@ impl Capacity for Engine {
     }
 
     fn node(&self, view: &View, id: &NodeId) -> Result<NodeCapacity> {
-        let ledger = Ledger::of(view, id.as_str())?;
-        let (mut resources, mut offered) = Default::default();
-        if let Some(node) = self.nodes.find(view, id.as_str())? {
-            resources = NodeResources::of(view, &node)?;
-            let percent = pools::policy(view, &node.pool)?.memory_percent;
-            offered = resources.cpumem.offered(&node.facts, percent);
-        }
-        let mut used = cpumem::shown(ledger.used);
-        if !ledger.pinned.is_empty() {
-            used["pinned"] = json!(ledger.pinned);
-        }
-        let by_plugin = |value| BTreeMap::from([(cpumem::NAME.to_owned(), value)]);
-        let (mut capacity, mut used) = (by_plugin(cpumem::shown(offered)), by_plugin(used));
-        for (name, state) in resources.plugins.into_iter().filter(|one| one.1.capacity.is_object())
-        {
-            capacity.insert(name.clone(), state.capacity);
-            used.insert(name, state.usage);
-        }
-        Ok(NodeCapacity { capacity, used, allocations: ledger.count() })
+        capacity(view, id, self.nodes.find(view, id.as_str())?.as_ref())
+    }
+
+    fn of_node(&self, view: &View, node: &Node) -> Result<NodeCapacity> {
+        capacity(view, &node.id, Some(node))
     }
 
     fn check(&self, resources: &BTreeMap<String, Value>, at: &str, problems: &mut Problems) {
@@ -128,4 +113,26 @@ impl Capacity for Engine {
         let (nodes, misfits) = fit::dry_run(self, cx, view, demand, count)?;
         Ok((nodes, summarised(misfits)))
     }
+}
+
+/// What a node offers, if it still exists, and what its ledger has.
+fn capacity(view: &View, id: &NodeId, node: Option<&Node>) -> Result<NodeCapacity> {
+    let ledger = Ledger::of(view, id.as_str())?;
+    let (mut resources, mut offered) = Default::default();
+    if let Some(node) = node {
+        resources = NodeResources::of(view, node)?;
+        let percent = pools::policy(view, &node.pool)?.memory_percent;
+        offered = resources.cpumem.offered(&node.facts, percent);
+    }
+    let mut used = cpumem::shown(ledger.used);
+    if !ledger.pinned.is_empty() {
+        used["pinned"] = json!(ledger.pinned);
+    }
+    let by_plugin = |value| BTreeMap::from([(cpumem::NAME.to_owned(), value)]);
+    let (mut capacity, mut used) = (by_plugin(cpumem::shown(offered)), by_plugin(used));
+    for (name, state) in resources.plugins.into_iter().filter(|one| one.1.capacity.is_object()) {
+        capacity.insert(name.clone(), state.capacity);
+        used.insert(name, state.usage);
+    }
+    Ok(NodeCapacity { capacity, used, allocations: ledger.count() })
 }

@@ -117,7 +117,7 @@ impl Batch {
         ledger.enter(&row);
         ledger.port_next = placed.port_next;
         tx.enqueue(&row.demand.wake.0, &row.demand.wake.1)?;
-        tx.put(&DEMANDS, &id, &row)?;
+        crate::pending::placed(tx, &row)?;
         Ok(true)
     }
 

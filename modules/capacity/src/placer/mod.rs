@@ -15,9 +15,7 @@ use palisade_state::{Role, Tx, View, key::after_prefix};
 
 use self::{batch::Batch, preempt::Status};
 use crate::{
-    Engine, PLACER_KIND, PLUGINS_KIND, TIMER_KIND,
-    ledger::DEMANDS,
-    lock,
+    Engine, PLACER_KIND, PLUGINS_KIND, TIMER_KIND, lock,
     mirror::{Blocked, PoolState, Queue},
     pools, request,
     waits::{WAITS, Wait},
@@ -50,7 +48,7 @@ impl Reconciler for Placer {
 
     fn keys(&self, view: &View) -> Result<Vec<String>> {
         // The keys of both begin with a pool.
-        let pending = format!("{}#{}", DEMANDS.name(), crate::ledger::PENDING);
+        let pending = crate::pending::index();
         let keys = view.rows(&pending, &[], None).chain(view.rows(WAITS.name(), &[], None));
         let pools: BTreeSet<&[u8]> =
             keys.filter_map(|(key, _)| key.split(|byte| matches!(byte, 0 | b'/')).next()).collect();

@@ -1,6 +1,7 @@
 //! The ledger and the placer.
 
 mod binary;
+mod pending;
 mod plugins;
 mod pools;
 mod scale;

@@ -115,7 +115,7 @@ fn cost_of_a_start(nodes: usize) -> [f64; 3] {
     let names: Vec<String> = (0..nodes).map(|number| format!("n{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let (world, count) = (World::new(&names), nodes * 20);
-    world.bench.store.raise_format(packed::FORMAT).unwrap();
+    world.bench.store.raise_format(palisade_state::command::FORMAT_MAX).unwrap();
     let totals =
         || [world.bench.view().applied().index, world.bench.store.logged_bytes(), decoded_rows()];
     let before = totals();
@@ -132,7 +132,7 @@ fn cost_of_a_start(nodes: usize) -> [f64; 3] {
 fn the_cost_of_starting_an_instance_is_bounded_at_any_size() {
     for nodes in [10, 100] {
         let costs @ [transactions, bytes, decodes] = cost_of_a_start(nodes);
-        assert!(transactions <= 0.5 && bytes <= 2800.0 && decodes <= 16.0, "{nodes}: {costs:?}");
+        assert!(transactions <= 0.5 && bytes <= 2450.0 && decodes <= 13.0, "{nodes}: {costs:?}");
     }
 }
 
