@@ -422,9 +422,7 @@ impl Session {
                         Some(down::Msg::CommandTaken(taken)) => self.commands.taken(taken).await,
                         Some(down::Msg::Goodbye(goodbye)) => return End::Goodbye(goodbye),
                         // The set of replicas has changed.
-                        Some(down::Msg::Welcome(welcome)) => {
-                            self.welcome(&welcome, servers, renewal)
-                        }
+                        Some(down::Msg::Welcome(new)) => self.welcome(&new, servers, renewal),
                         // Ignore unknown messages, which come from a later version.
                         Some(down::Msg::HeartbeatAck(_)) | None => {}
                     }
