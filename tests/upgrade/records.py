@@ -46,7 +46,7 @@ LISTS: dict[str, set[str]] = {
     "/tenants": set(),
     "/workloads": set(),
 }
-LISTS_SINCE_0_2_0: dict[str, set[str]] = {"/volumes": set()}
+LISTS_SINCE_0_2_0: dict[str, set[str]] = {"/volumes": {"bytes"}}
 
 
 def is_running(pid: int) -> bool:
