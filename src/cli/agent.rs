@@ -53,6 +53,19 @@ struct Place {
     data_dir: PathBuf,
 }
 
+impl Place {
+    /// Refuses a replica's directory, whose `identity.json` an agent would take for a corrupt one of its own.
+    fn checked(self) -> Outcome<PathBuf> {
+        if !self.data_dir.join("replica.toml").exists() {
+            return Ok(self.data_dir);
+        }
+        Err(Failure::usage(format!(
+            "{} is a replica's directory; give the agent its own with --data-dir, such as {DATA_DIR}",
+            self.data_dir.display()
+        )))
+    }
+}
+
 #[derive(Debug, clap::Args)]
 struct Join {
     #[command(flatten)]
@@ -245,7 +258,7 @@ impl Agent {
             }
             Verb::Manifests(manifests) => manifests.run(global.output),
             Verb::Plan(place) => {
-                let text = palisade_agent::plan::describe(&place.data_dir)
+                let text = palisade_agent::plan::describe(&place.checked()?)
                     .map_err(|error| Failure::new(Exit::Error, chain(&error)))?;
                 output::data(text.as_bytes())
             }
@@ -258,7 +271,7 @@ impl Join {
         crate::serve::log::start();
         let failed =
             |error: &(dyn std::error::Error + 'static)| Failure::new(Exit::Error, chain(error));
-        let data_dir = self.place.data_dir;
+        let data_dir = self.place.checked()?;
         let mut config = Config::load(&data_dir).map_err(|error| failed(&error))?;
         config.servers = self.servers;
         self.settings.apply(&mut config);
@@ -308,7 +321,7 @@ fn exit_of(error: &JoinError) -> Exit {
 impl Run {
     fn run(self, builder: &Builder) -> Outcome {
         crate::serve::log::start_for_agent();
-        let data_dir = self.place.data_dir;
+        let data_dir = self.place.checked()?;
         let mut config = Config::load(&data_dir).map_err(|error| Failure::usage(chain(&error)))?;
         config.servers.splice(..0, self.servers);
         self.settings.apply(&mut config);

@@ -49,3 +49,17 @@ fn a_hangup_stops_the_agent_in_order_and_no_instance() {
     assert!(status.success() && log.contains("agent stopping"), "{status}: {log}");
     assert!(survived);
 }
+
+#[test]
+fn an_agent_refuses_the_directory_of_a_replica_and_leaves_it_alone() {
+    let all = Replicas::start(1);
+    let dir = all.dir(0);
+    let (path, files) = (dir.to_str().unwrap(), || std::fs::read_dir(&dir).unwrap().count());
+    let before = files();
+    let join = ["join", "--server", "127.0.0.1:1", "--pin", "x", "--token-file", "x"];
+    for command in [&["run"][..], &["plan"], &join] {
+        let args = [&["agent"], command, &["--data-dir", path]].concat();
+        all.home.palisade(&args).ends(2).says(&[path, "is a replica's directory"]);
+    }
+    assert_eq!(files(), before);
+}
