@@ -97,7 +97,7 @@ struct ServerCli {
 #[derive(Debug, Subcommand)]
 enum Server {
     Serve(serve::Serve),
-    Agent(agent::Agent),
+    Agent(Box<agent::Agent>),
 }
 
 impl ServerCli {
