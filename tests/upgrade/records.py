@@ -34,7 +34,7 @@ LISTS: dict[str, set[str]] = {
     "/commands": set(),
     "/instances": set(),
     "/join-tokens": set(),
-    "/nodes": {"agentVersion", "replica"},
+    "/nodes": {"fileSystems", "agentVersion", "replica"},
     "/pki/certificates": set(),
     "/pki/revocations": set(),
     "/principals": {"description"},
