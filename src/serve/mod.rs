@@ -248,6 +248,8 @@ async fn start_replica(
         ReplicaOptions::new(dir.data(), dir.identity.clone(), dir.config.peer_listen, tls, rt);
     options.neighbours = neighbours;
     options.tuning = dir.config.consensus.tuning();
+    #[cfg(debug_assertions)]
+    rehearsal::allow_for_load(&mut options.tuning);
     options.tuning.history.retention = dir.config.history.into();
     #[cfg(debug_assertions)]
     rehearsal::rehearse(&mut options.tuning)?;

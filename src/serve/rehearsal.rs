@@ -1,10 +1,24 @@
-//! Lets a debug build pose as another release, to test upgrades. Release builds do not include this.
+//! Settings for tests: posing as another release, and timers for a busy machine. Release builds do not include this.
+
+use std::time::Duration;
 
 use palisade_cli::output::{Failure, Outcome};
 use palisade_raft::{Build, Tuning};
 
 /// `VERSION/FORMAT`: the release, and the newest format of the log that it reads.
 const VARIABLE: &str = "PALISADE_REHEARSED_BUILD";
+
+/// Selects timers for a machine on which other tests keep a replica from running for longer than a heartbeat.
+const BUSY_VARIABLE: &str = "PALISADE_TEST_BUSY_MACHINE";
+
+/// Lengthens the default timers, if the environment asks for it.
+pub(super) fn allow_for_load(tuning: &mut Tuning) {
+    if std::env::var_os(BUSY_VARIABLE).is_some() && *tuning == Tuning::default() {
+        let ms = Duration::from_millis;
+        (tuning.heartbeat, tuning.silence) = (ms(400), Some(ms(1_600)));
+        (tuning.election_min, tuning.election_max) = (ms(1_300), ms(2_000));
+    }
+}
 
 fn parse(text: &str) -> Option<Build> {
     let (version, format) = text.split_once('/')?;

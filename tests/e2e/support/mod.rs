@@ -130,10 +130,14 @@ impl Home {
         for name in ["PALISADE_TOKEN", "PALISADE_ADDR", "PALISADE_CACERT", "PALISADE_CONTEXT"] {
             command.env_remove(name);
         }
+        for name in ["HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy", "PALISADE_PROXY"] {
+            command.env_remove(name);
+        }
         command
             .args(args)
             .current_dir(self.path())
             .env("HOME", self.path())
+            .env("PALISADE_TEST_BUSY_MACHINE", "1")
             .env("PALISADE_DOCKER_SOCKET", &self.engine)
             .env("PALISADE_CONTEXT_FILE", self.context_file())
             .envs(self.environment.iter().cloned())
