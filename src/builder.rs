@@ -5,6 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+#[cfg(server)]
 use palisade_agent::{
     commands::{Executor, Executors},
     driver::{DriverFactory, docker::DockerFactory},
@@ -20,7 +21,9 @@ use crate::recovery::{Backups, Source};
 pub struct Builder {
     modules: Vec<Arc<dyn Module>>,
     plugins: Vec<Arc<dyn Module>>,
+    #[cfg(server)]
     executors: Executors,
+    #[cfg(server)]
     drivers: Vec<Arc<dyn DriverFactory>>,
 }
 
@@ -72,6 +75,7 @@ impl Builder {
     }
 
     /// Adds an executor to this binary's `palisade agent run`. It runs a kind of node command that a module declares.
+    #[cfg(server)]
     #[must_use]
     pub fn on_agent(mut self, executor: impl Executor) -> Self {
         self.executors.add(Arc::new(executor));
@@ -79,6 +83,7 @@ impl Builder {
     }
 
     /// Adds a driver to this binary's `palisade agent run`. Workloads select it with `driver: NAME`.
+    #[cfg(server)]
     #[must_use]
     pub fn driver(mut self, factory: impl DriverFactory) -> Self {
         self.drivers.push(Arc::new(factory));
@@ -86,6 +91,7 @@ impl Builder {
     }
 
     /// The agent's drivers in addition to `process`.
+    #[cfg(server)]
     pub(crate) fn drivers(&self) -> Vec<Arc<dyn DriverFactory>> {
         let docker: Arc<dyn DriverFactory> = Arc::new(DockerFactory);
         let extensions = self.added().flat_map(|module| module.extensions());
@@ -99,6 +105,7 @@ impl Builder {
         self.modules.iter().chain(&self.plugins)
     }
 
+    #[cfg(server)]
     pub(crate) fn executors(&self) -> Executors {
         self.executors.clone()
     }

@@ -14,12 +14,17 @@
 //! All three build on the private `replica` module, which defines a replica's directory: its identity, configuration,
 //! keys and journals. [`init`] creates such directories and [`replica_dir`] reads them. A lock and the journals keep
 //! [`serve`] from starting in a directory that [`recovery`] is changing.
+//!
+//! The client build has no `serve`, no `dev` and no agent. `build.rs` says when it is chosen.
+#![cfg_attr(not(server), allow(dead_code, reason = "the replica's code uses the rest"))]
 
 pub mod builder;
 pub mod cli;
+#[cfg(server)]
 pub mod dev;
 pub mod recovery;
 mod replica;
+#[cfg(server)]
 pub mod serve;
 
 pub use builder::Builder;
@@ -32,4 +37,5 @@ pub use replica::{
     },
     dir as replica_dir, init,
 };
+#[cfg(server)]
 pub use serve::log;

@@ -20,6 +20,7 @@
 //! **Architecture invariant:** this crate links no Raft, storage or server. Commands that work on a replica's or an
 //! agent's files are in the root package, which also puts the whole command line together.
 
+mod abbreviated;
 pub mod args;
 pub mod commands;
 pub mod declared;

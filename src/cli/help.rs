@@ -6,8 +6,8 @@ use clap::{Arg, Command, error::ErrorKind};
 
 /// The commands that `palisade --help` describes. It only names the groups of the rest.
 const COMMON: &[&str] = &[
-    "dev", "login", "logout", "up", "diff", "ps", "logs", "exec", "down", "run", "secret", "node",
-    "why", "ui",
+    "dev", "login", "logout", "up", "diff", "ps", "logs", "exec", "down", "run", "workload",
+    "secret", "node", "cluster", "why", "doctor", "ui",
 ];
 
 /// The global options that `palisade --help` describes.
@@ -202,7 +202,7 @@ pub(super) fn shortened(root: Command) -> Command {
     let mut text = format!("{header}Common commands:{header:#}");
     for command in COMMON.iter().filter_map(|name| root.find_subcommand(name)) {
         let (name, about) = (command.get_name(), command.get_about().cloned().unwrap_or_default());
-        let _ = write!(text, "\n  {literal}{name:6}{literal:#}  {about}");
+        let _ = write!(text, "\n  {literal}{name:8}{literal:#}  {about}");
     }
     let _ = write!(text, "\n\n{header}More commands, in `palisade help --all`:{header:#}");
     let groups = GROUPS.iter().filter(|(_, names)| !names.is_empty());
@@ -217,9 +217,14 @@ pub(super) fn shortened(root: Command) -> Command {
             let _ = write!(text, "\n  {literal}--{long:7}{literal:#}  {about}");
         }
     }
-    let footer = "Start a cluster on this machine with `palisade dev`, then deploy an app with `palisade up`.\n\
-        Run `palisade help <COMMAND>` for a command's options and examples.";
-    lay_out(root).before_help(text).help_template(format!("{TEMPLATE}{footer}"))
+    let first = match cfg!(server) {
+        true => "Start a cluster on this machine with `palisade dev`",
+        false => "Sign in to a cluster with `palisade login`",
+    };
+    lay_out(root).before_help(text).help_template(format!(
+        "{TEMPLATE}{first}, then deploy an app with `palisade up`.\n\
+         Run `palisade help <COMMAND>` for a command's options and examples."
+    ))
 }
 
 /// Lays out the help of the whole command tree. The tree accepts the same command lines as before.

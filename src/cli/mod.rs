@@ -3,13 +3,19 @@
 
 mod agent;
 mod agent_manifests;
+#[cfg(server)]
+mod agent_node;
 mod cluster;
+#[cfg(server)]
 mod dev;
 mod hello;
 mod help;
 mod init;
+#[cfg(not(server))]
+mod linux_only;
 mod login;
 mod man;
+#[cfg(server)]
 mod serve;
 mod tips;
 pub(crate) mod ui;
@@ -26,9 +32,11 @@ use palisade_cli::{
     usage,
 };
 
+#[cfg(not(server))]
+use self::linux_only::{agent_node, dev, serve};
 use crate::builder::Builder;
 
-/// A compute control plane in one binary.
+/// Run your apps on your own Linux machines, with HTTPS, rolling updates and backups.
 #[derive(Debug, Parser)]
 #[command(
     name = "palisade",
@@ -38,8 +46,7 @@ use crate::builder::Builder;
     arg_required_else_help = true,
     subcommand_required = true,
     max_term_width = 100,
-    after_help = "Start a cluster on this machine with `palisade dev`, then run `palisade node ls`.\n\
-        Run `palisade <COMMAND> --help` for a command's options and examples.\n\n\
+    after_help = "Run `palisade <COMMAND> --help` for a command's options and examples.\n\n\
         Exit codes: 0 ok, 1 error, 2 usage or invalid input, 3 not found, 4 conflict, 5 denied,\n\
         6 unavailable, 7 timed out, 8 out of capacity or quota."
 )]
@@ -137,6 +144,7 @@ impl Builder {
 pub fn main(args: impl IntoIterator<Item = OsString>, builder: Builder) -> ExitCode {
     let args: Vec<OsString> = args.into_iter().collect();
     // There is one long-lived shim per instance, so it starts without argument parsing or an async runtime.
+    #[cfg(server)]
     if args.get(1).is_some_and(|arg| arg == "shim") {
         return palisade_agent::shim::main(args.into_iter().skip(2));
     }
@@ -181,6 +189,13 @@ fn parse(mut root: clap::Command, args: &[OsString]) -> Result<clap::ArgMatches,
     Ok(line)
 }
 
+/// A server has its own proxy setting, and ignores the variables of other programs.
+fn is_server(line: &clap::ArgMatches) -> bool {
+    line.subcommand().is_some_and(|(name, rest)| {
+        name == "serve" || (name == "agent" && rest.subcommand_name() == Some("run"))
+    })
+}
+
 /// Runs the command, and returns the format in which to report its failure.
 fn parse_and_run(args: &[OsString], builder: Builder) -> Result<(Format, Outcome), clap::Error> {
     if let Some(ServerCli { global, server }) = ServerCli::of(args) {
@@ -192,6 +207,9 @@ fn parse_and_run(args: &[OsString], builder: Builder) -> Result<(Format, Outcome
     }
     let declared = Declared::of(&builder.unchecked());
     let line = parse(help::shortened(command(&declared)), args)?;
+    if !is_server(&line) {
+        palisade_https::proxy::use_environment();
+    }
     if let Some(invocation) = declared.find(&line) {
         let session = Session::new(Global::from_arg_matches(&line)?);
         return Ok((session.format(), invocation.run(&session)));

@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use palisade_cli::output::Outcome;
+use palisade_cli::output::{Failure, Outcome};
+use palisade_https::proxy::{self, Proxy};
 
 /// Flags of `serve`.
 #[derive(Debug, clap::Args)]
@@ -13,14 +14,39 @@ pub struct Serve {
     /// This replica's new address, for the cluster to record
     #[arg(long, value_name = "HOST:PEERPORT,APIPORT", value_parser = crate::replica::join::advertised)]
     advertise: Option<crate::replica::init::NewReplica>,
+    #[command(flatten)]
+    proxy: ProxyFlags,
     /// Exit when standard input closes; for running as a child process
     #[arg(long, hide = true)]
     stop_with_stdin: bool,
 }
 
+/// The proxy of a replica or an agent.
+#[derive(Debug, clap::Args)]
+pub(super) struct ProxyFlags {
+    /// Proxy for HTTPS to services outside the cluster, such as http://proxy.example.com:3128
+    #[arg(long, value_name = "URL", env = "PALISADE_PROXY", hide_env_values = true)]
+    proxy: Option<String>,
+    /// Hosts, domains and address ranges to reach without the proxy, separated by commas
+    #[arg(long, value_name = "LIST", env = "PALISADE_NO_PROXY", hide_env_values = true)]
+    no_proxy: Option<String>,
+}
+
+impl ProxyFlags {
+    pub(super) fn install(self) -> Outcome {
+        let Some(url) = self.proxy.filter(|url| !url.trim().is_empty()) else { return Ok(()) };
+        let proxy = Proxy::new(&url, &self.no_proxy.unwrap_or_default())
+            .map_err(|why| Failure::usage(format!("--proxy or PALISADE_PROXY {why}")))?;
+        tracing::info!(%proxy, "outgoing HTTPS uses a proxy");
+        proxy::use_for_outgoing(proxy);
+        Ok(())
+    }
+}
+
 impl Serve {
     pub(super) fn run(self, builder: crate::builder::Builder) -> Outcome {
         crate::serve::log::start();
+        self.proxy.install()?;
         let runtime = super::large_runtime()?;
         let stop = palisade_client::edge::stop(self.stop_with_stdin);
         let options =

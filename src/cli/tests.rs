@@ -42,7 +42,7 @@ fn help_for(line: &str) -> clap::Error {
 #[test]
 fn the_top_level_help_fits_on_a_screen() {
     let short = help_for("palisade --help").to_string();
-    assert!(short.lines().count() <= 34, "{short}");
+    assert!(short.lines().count() <= 37, "{short}");
     for line in ["palisade", "palisade -h", "palisade help"] {
         assert_eq!(help_for(line).to_string(), short, "{line}");
     }

@@ -9,7 +9,7 @@ const FREE_BYTES_MIN: u64 = 256 << 20;
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
 
 pub(crate) fn client() -> io::Result<reqwest::Client> {
-    palisade_https::client(
+    palisade_https::outgoing(
         palisade_https::tls(palisade_https::system_roots()).map_err(io::Error::other)?,
     )
     .redirect(reqwest::redirect::Policy::default())

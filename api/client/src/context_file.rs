@@ -267,15 +267,26 @@ impl Contexts {
         self.contexts.sort_by(|one, other| one.name.cmp(&other.name));
     }
 
-    /// Adds or replaces the context of a newly created cluster. It becomes current only if no context is, so the user
-    /// stays on the cluster in use. Returns a message for the user if it did not become current.
+    /// Adds or replaces the context of a newly created cluster. It becomes current only if no context is, or that of
+    /// `palisade dev`, so the user stays on a real cluster that is in use. Returns a message if another was current.
     pub fn put_new(&mut self, context: Context) -> Option<String> {
         let name = context.name.clone();
         self.put(context);
+        let is_local = |addr: &String| addr.starts_with("https://127.0.0.1:");
+        let has_dev = self.get("dev").is_some_and(|dev| dev.addrs.iter().all(is_local));
         let current = self.current.get_or_insert_with(|| name.clone());
-        (*current != name).then(|| {
-            format!("the current context is still {current:?}; to switch, run: palisade context use {name}")
-        })
+        if *current == name {
+            return None;
+        }
+        if has_dev && current == "dev" {
+            current.clone_from(&name);
+            return Some(format!(
+                "the current context is now {name:?}; to go back, run: palisade context use dev"
+            ));
+        }
+        Some(format!(
+            "the current context is still {current:?}; to switch, run: palisade context use {name}"
+        ))
     }
 
     /// Removes a context. Returns whether it existed.
@@ -427,6 +438,16 @@ mod tests {
             identity_pem: None,
         };
         Contexts { current: Some("dev".into()), contexts: vec![context("dev"), context("prod")] }
+    }
+
+    #[test]
+    fn a_new_cluster_takes_over_only_from_the_development_cluster() {
+        let new = || Context { name: "new".into(), ..sample().contexts.remove(1) };
+        let mut contexts = sample();
+        assert!(contexts.put_new(new()).unwrap().contains("is still \"dev\""));
+        contexts.contexts[0].addrs = vec!["https://127.0.0.1:7401".into()];
+        assert!(contexts.put_new(new()).unwrap().contains("is now \"new\""));
+        assert_eq!(contexts.current.as_deref(), Some("new"));
     }
 
     #[test]

@@ -182,8 +182,21 @@ pub enum ClientError {
     Build(#[source] reqwest::Error),
 }
 
-/// Classifies an error from sending a request.
-pub(super) fn sending(address: &Address, error: reqwest::Error) -> ClientError {
+/// Sends a request, and classifies its error.
+pub(super) async fn send(
+    address: &Address,
+    request: reqwest::RequestBuilder,
+) -> Result<reqwest::Response, ClientError> {
+    palisade_https::proxy::send_to_cluster(request).await.map_err(|unsent| {
+        let mut error = sending(address, unsent.error);
+        if let (ClientError::Unreachable { reason, .. }, Some(proxy)) = (&mut error, unsent.proxy) {
+            *reason = format!("{reason}; {proxy}");
+        }
+        error
+    })
+}
+
+fn sending(address: &Address, error: reqwest::Error) -> ClientError {
     let address = address.to_string();
     match of_tls(&error) {
         Some(rustls::Error::InvalidCertificate(reason)) => {

@@ -236,7 +236,7 @@ impl Client {
             return Err(ClientError::NoAddress);
         }
         let tls = tls::config(&options.ca_pem, options.identity_pem.as_ref().map(Secret::reveal))?;
-        let http = palisade_https::client(tls)
+        let http = palisade_https::to_cluster(tls)
             .connect_timeout(CONNECT_LIMIT)
             .tcp_nodelay(true)
             .build()
@@ -344,7 +344,7 @@ impl Client {
             if let Some(token) = &self.token {
                 request = request.bearer_auth(token);
             }
-            let response = request.send().await.map_err(|error| error::sending(address, error))?;
+            let response = error::send(address, request).await?;
             let status = response.status().as_u16();
             Ok((status, response.text().await.map_err(ClientError::Broken)?))
         };
@@ -387,7 +387,7 @@ impl Client {
     /// See [`ClientError`].
     pub async fn ask(&self, address: &Address, path: &str) -> Result<(u16, String), ClientError> {
         let request = self.http.get(format!("{address}{path}")).timeout(CONNECT_LIMIT);
-        let response = request.send().await.map_err(|error| error::sending(address, error))?;
+        let response = error::send(address, request).await?;
         let status = response.status().as_u16();
         let body = response.text().await.map_err(ClientError::Broken)?;
         Ok((status, body))
@@ -456,11 +456,8 @@ impl Client {
         if let Some(body) = &call.body {
             request = request.json(body);
         }
-        let response = match request.send().await {
-            Err(error) => {
-                let error = error::sending(address, error);
-                return Ok(Tried::Again { error, after: None });
-            }
+        let response = match error::send(address, request).await {
+            Err(error) => return Ok(Tried::Again { error, after: None }),
             Ok(response) => response,
         };
         let status = response.status();

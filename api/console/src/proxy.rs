@@ -125,7 +125,7 @@ pub fn https_client(ca_pem: &str) -> io::Result<reqwest::Client> {
         .map_err(io::Error::other)?
         .with_root_certificates(roots)
         .with_no_client_auth();
-    palisade_https::client(tls).connect_timeout(CONNECT_LIMIT).build().map_err(io::Error::other)
+    palisade_https::to_cluster(tls).connect_timeout(CONNECT_LIMIT).build().map_err(io::Error::other)
 }
 
 fn refuse(status: StatusCode, message: impl Into<String>) -> Response {

@@ -1,4 +1,6 @@
-//! What all outgoing HTTPS connections share: the system's CAs, the TLS settings and the client's defaults.
+//! What all outgoing HTTPS connections share: the system's CAs, the TLS settings, the client's defaults and the proxy.
+
+pub mod proxy;
 
 use std::{path::Path, sync::Arc};
 
@@ -51,4 +53,14 @@ pub fn client(tls: ClientConfig) -> reqwest::ClientBuilder {
         .no_proxy()
         .redirect(reqwest::redirect::Policy::none())
         .user_agent(concat!("palisade/", env!("CARGO_PKG_VERSION")))
+}
+
+/// As [`client`], for services outside the cluster. HTTPS goes through the process's proxy, if it has one.
+pub fn outgoing(tls: ClientConfig) -> reqwest::ClientBuilder {
+    proxy::add_outgoing(client(tls))
+}
+
+/// As [`client`], for a user's connections to a cluster. See [`proxy::send_to_cluster`].
+pub fn to_cluster(tls: ClientConfig) -> reqwest::ClientBuilder {
+    proxy::add_cluster(client(tls))
 }

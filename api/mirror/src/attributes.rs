@@ -21,6 +21,8 @@ use crate::wire::{ATTRIBUTE_BYTES_MAX, Entry, Kind};
 
 /// Each machine's policy sets this one.
 const LABEL: &[u8] = b"security.selinux";
+/// macOS sets these, such as the mark of a download.
+const OF_MACOS: &[u8] = b"com.apple.";
 const SET_ID_BITS: u32 = 0o6000;
 
 fn names(list: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> io::Result<Vec<Vec<u8>>> {
@@ -31,7 +33,8 @@ fn names(list: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> io::Result<Ve
     let mut buffer = vec![0; ATTRIBUTE_BYTES_MAX];
     let length = list(&mut buffer)?;
     let names = buffer[..length].split(|byte| *byte == 0);
-    Ok(names.filter(|name| !name.is_empty() && *name != LABEL).map(Vec::from).collect())
+    let is_own = |name: &&[u8]| !name.is_empty() && *name != LABEL && !name.starts_with(OF_MACOS);
+    Ok(names.filter(is_own).map(Vec::from).collect())
 }
 
 /// The extended attributes of an open file, which include its access control lists.

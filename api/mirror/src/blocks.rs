@@ -3,11 +3,14 @@
 use std::{fs::File, io, num::NonZero, os::unix::fs::FileExt, thread};
 
 use rustix::{
-    fs::{SeekFrom, Statx, seek},
+    fs::{SeekFrom, seek},
     io::Errno,
 };
 
-use crate::wire::{BLOCK, Hash, hash};
+use crate::{
+    system::Status,
+    wire::{BLOCK, Hash, hash},
+};
 
 /// How many blocks a thread hashes at a time: 2 MiB.
 const SHARE: usize = 64;
@@ -31,13 +34,13 @@ pub(crate) fn threads() -> usize {
 /// reads as zeros.
 pub(crate) fn read_blocks(
     file: &File,
-    status: &Statx,
+    status: &Status,
     buffer: &mut Vec<u8>,
     threads: usize,
     mut take: impl FnMut(Piece<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let (size, mut number) = (status.stx_size, 0);
-    let (count, is_sparse) = (size.div_ceil(BLOCK), status.stx_blocks.saturating_mul(512) < size);
+    let (size, mut number) = (status.size, 0);
+    let (count, is_sparse) = (size.div_ceil(BLOCK), status.disk_bytes < size);
     let next_data = |from: u64| match is_sparse.then(|| seek(file, SeekFrom::Data(from * BLOCK))) {
         None => Ok(from),
         Some(Err(Errno::NXIO)) => Ok(count),
@@ -100,7 +103,7 @@ mod tests {
     use super::*;
     use crate::{walk::status_of, wire::Block};
 
-    fn blocks(file: &File, status: &Statx, threads: usize) -> Vec<Block> {
+    fn blocks(file: &File, status: &Status, threads: usize) -> Vec<Block> {
         let (mut all, mut next) = (Vec::new(), 0);
         read_blocks(file, status, &mut Vec::new(), threads, |piece| {
             let (block, count) = match piece {
@@ -115,7 +118,7 @@ mod tests {
             Ok(())
         })
         .unwrap();
-        assert_eq!(next, status.stx_size.div_ceil(BLOCK));
+        assert_eq!(next, status.size.div_ceil(BLOCK));
         all
     }
 

@@ -14,6 +14,7 @@ pub mod listing;
 pub mod merge;
 mod receive;
 mod send;
+mod system;
 #[cfg(test)]
 mod tests;
 mod walk;
@@ -25,8 +26,9 @@ use std::{
 };
 
 pub use link::{Link, over};
-pub use receive::{Target, receive};
+pub use receive::{SAME_NAME, Target, receive};
 pub use send::{Source, send};
+pub use system::is_system_file;
 pub use walk::{disk_usage, touch_changed_since};
 
 /// The progress of some work, and the means to stop it.

@@ -12,7 +12,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     Link,
-    walk::{Found, type_of, walk},
+    walk::{Found, walk},
     wire::{BLOCK, invalid},
 };
 
@@ -66,7 +66,7 @@ pub(crate) fn visit(
 
 pub(crate) fn describe(found: &Found<'_>) -> io::Result<Option<String>> {
     let mut hash = Context::new(&SHA256);
-    match type_of(&found.status) {
+    match found.status.kind {
         FileType::Directory => Ok(Some(DIRECTORY.to_owned())),
         FileType::Symlink => {
             hash.update(readlinkat(found.parent, found.name, Vec::new())?.as_bytes());
@@ -79,7 +79,7 @@ pub(crate) fn describe(found: &Found<'_>) -> io::Result<Option<String>> {
                 hash.update(&buffer[..length]);
             }
             let mut text = finish(hash);
-            text.extend((status.stx_mode & 0o100 != 0).then_some(EXECUTABLE));
+            text.extend((status.mode & 0o100 != 0).then_some(EXECUTABLE));
             Ok(Some(text))
         }
         _ => Ok(None),

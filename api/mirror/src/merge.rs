@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, fs::File, io, os::fd::OwnedFd, path::Path};
 use rustix::{
     fs::{
         AtFlags, CWD, FileType, Gid, Mode, Uid, chownat, fchmod, fchown, fstat, mkdirat, renameat,
-        statat, syncfs, unlinkat,
+        statat, unlinkat,
     },
     io::Errno,
 };
@@ -20,7 +20,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     listing::{DIRECTORY, EXECUTABLE, Listing, describe, visit},
-    walk::{at, open_directory, type_of, unless_gone},
+    system::sync_file_system,
+    walk::{at, open_directory, unless_gone},
 };
 
 /// In [`Sent::others`], a file that a merge under way may have deleted.
@@ -73,7 +74,7 @@ impl Merge {
             if known.contains(&path) {
                 present.extend(describe(found)?.map(|content| (path, content)));
             // An engine leaves empty files and directories where it has mounted something.
-            } else if type_of(&found.status) == FileType::RegularFile && found.status.stx_size > 0 {
+            } else if found.status.kind == FileType::RegularFile && found.status.size > 0 {
                 merge.written.get_or_insert(path);
             }
             Ok(())
@@ -136,7 +137,7 @@ impl Merge {
             };
             done.map_err(|error| at(path, &error))?;
         }
-        Ok(syncfs(File::open(copy)?)?)
+        sync_file_system(&File::open(copy)?)
     }
 }
 

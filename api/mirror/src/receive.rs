@@ -10,7 +10,7 @@ use std::{
 };
 
 use rustix::{
-    fs::{CWD, FallocateFlags, FileType, Mode, fallocate, fstatvfs, mknodat},
+    fs::{FileType, fstatvfs},
     io::Errno,
 };
 
@@ -18,7 +18,8 @@ use crate::{
     Link, Meter, Summary,
     attributes::{self, Rights},
     blocks::{self, Piece, read_blocks},
-    walk::{DEPTH_MAX, at, identity, type_of, walk},
+    system::{create_special, punch_hole, sync_file_system},
+    walk::{DEPTH_MAX, at, walk},
     wire::{
         BLOCK, BUFFER_BYTES, Block, Entry, Get, Kind, NO_STAMP, PATH_BYTES_MAX, Put, VERSION, hash,
         invalid,
@@ -28,6 +29,10 @@ use crate::{
 /// A pass fails before it leaves less than this for the other users of the disk.
 const RESERVE_BYTES: u64 = 32 << 20;
 const CHECK_SPACE_EVERY: u64 = 8 << 20;
+
+/// The error for two names, such as `Makefile` and `makefile`, that are one on the target's file system.
+pub const SAME_NAME: &str = "this file system ignores case, and so takes it for another name in the same directory; \
+    copy to a case-sensitive file system, or copy the files one by one";
 
 /// Where to receive. Whatever is there and is not sent is deleted.
 #[derive(Clone, Debug, Default)]
@@ -122,7 +127,11 @@ impl<R: Read> Receiver<'_, R> {
         if old.is_some() && !is_kept {
             remove(&path)?;
         }
-        self.create(&path, entry, old.filter(|_| is_kept))
+        // Nothing was at the path, and each name is sent once.
+        self.create(&path, entry, old.filter(|_| is_kept)).map_err(|error| match error.kind() {
+            io::ErrorKind::AlreadyExists => io::Error::new(error.kind(), SAME_NAME),
+            _ => error,
+        })
     }
 
     /// `old` is what is at the path, if anything.
@@ -161,12 +170,13 @@ impl<R: Read> Receiver<'_, R> {
                 return fs::hard_link(original, path);
             }
             (Kind::Special, _) => {
-                let kind = FileType::from_raw_mode(entry.mode);
-                if !attributes::may_create(kind, self.rights) {
+                let kind = FileType::from_raw_mode(entry.mode as rustix::fs::RawMode);
+                if !attributes::may_create(kind, self.rights)
+                    || !create_special(path, kind, entry.size)?
+                {
                     self.summary.dropped += 1;
                     return Ok(());
                 }
-                mknodat(CWD, path, kind, Mode::RUSR, entry.size)?;
             }
         }
         self.summary.dropped += attributes::set(path, &entry, self.rights)?;
@@ -245,8 +255,7 @@ impl<R: Read> Receiver<'_, R> {
 
 /// Makes `count` blocks a hole. The file needs `length` bytes of them.
 fn punch(file: &File, offset: u64, count: u64, length: u64) -> io::Result<()> {
-    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    match fallocate(file, flags, offset, length) {
+    match punch_hole(file, offset, length) {
         Err(Errno::NOTSUP) => (0..count.min(length.div_ceil(BLOCK))).try_for_each(|number| {
             file.write_all_at(&[0; BLOCK as usize], offset + number * BLOCK)
         }),
@@ -262,8 +271,8 @@ fn scan(root: &Path, inventory: &Path, meter: &Meter) -> io::Result<()> {
         walk(root, Path::new(""), &mut |found| {
             let status = &found.status;
             // Only a file's first name is changed in place.
-            if type_of(status) != FileType::RegularFile
-                || (status.stx_nlink > 1 && !linked.insert(identity(status)))
+            if status.kind != FileType::RegularFile
+                || (status.is_linked && !linked.insert(status.identity))
             {
                 return Ok(());
             }
@@ -347,7 +356,7 @@ pub fn receive(link: Link, target: &Target, meter: &Meter) -> io::Result<Summary
     receiver.last.as_ref().ok_or_else(|| invalid("nothing was sent"))?;
     let summary = Summary { changed: receiver.input.number()?, ..receiver.summary };
     receiver.record.flush()?;
-    rustix::fs::syncfs(File::open(parent)?)?;
+    sync_file_system(&File::open(parent)?)?;
     new.map(|(new, path)| fs::rename(new, path)).transpose()?;
     let mut output = listing.join().map_err(|_| io::Error::other("a thread has failed"))??;
     output.put_numbers(&[summary.bytes, summary.sent, summary.dropped])?;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use rustix::{
-    fs::{FileType, Statx, makedev, readlinkat},
+    fs::{FileType, readlinkat},
     io::Errno,
     time::{ClockId, clock_gettime},
 };
@@ -18,7 +18,8 @@ use rustix::{
 use crate::{
     Link, Meter, Summary, attributes,
     blocks::{self, Piece, read_blocks},
-    walk::{Found, identity, status_of, type_of, walk},
+    system::{Status, sync_file_system},
+    walk::{Found, status_of, walk},
     wire::{BUFFER_BYTES, Block, Entry, Get, Hash, Kind, NO_STAMP, Put, Stamp, VERSION, invalid},
 };
 
@@ -99,24 +100,24 @@ struct Sender<'a, R, W> {
     /// The source, until its file system has been synced.
     unsynced: Option<File>,
     /// The first name of each file that has several.
-    linked: BTreeMap<(u32, u32, u64), PathBuf>,
+    linked: BTreeMap<(u64, u64), PathBuf>,
     buffer: Vec<u8>,
     threads: usize,
     is_still: bool,
     changed: u64,
 }
 
-fn stamp_of(status: &Statx) -> Stamp {
-    [status.stx_ino, status.stx_ctime.tv_sec.cast_unsigned(), status.stx_ctime.tv_nsec.into()]
+fn stamp_of(status: &Status) -> Stamp {
+    [status.identity.1, status.changed.0.cast_unsigned(), status.changed.1.into()]
 }
 
-fn entry_of(found: &Found<'_>, status: &Statx) -> Entry {
+fn entry_of(found: &Found<'_>, status: &Status) -> Entry {
     Entry {
         path: found.path.to_owned(),
-        mode: status.stx_mode.into(),
-        owner: (status.stx_uid, status.stx_gid),
-        modified: (status.stx_mtime.tv_sec, status.stx_mtime.tv_nsec),
-        size: status.stx_size,
+        mode: status.mode,
+        owner: status.owner,
+        modified: status.modified,
+        size: status.size,
         ..Entry::default()
     }
 }
@@ -134,7 +135,7 @@ impl<R: Read, W: Write> Sender<'_, R, W> {
     fn visit(&mut self, found: &Found<'_>) -> io::Result<()> {
         self.meter.add(0)?;
         let (status, mut entry) = (&found.status, entry_of(found, &found.status));
-        match (type_of(status), found.directory) {
+        match (status.kind, found.directory) {
             (_, Some(directory)) => entry.attributes = attributes::read(directory)?,
             (FileType::RegularFile, _) => return self.file(found, entry),
             (FileType::Symlink, _) => match readlinkat(found.parent, found.name, Vec::new()) {
@@ -146,15 +147,15 @@ impl<R: Read, W: Write> Sender<'_, R, W> {
             },
             _ => {
                 entry.kind = Kind::Special;
-                entry.size = makedev(status.stx_rdev_major, status.stx_rdev_minor);
+                entry.size = status.device;
             }
         }
         entry.write(&mut self.output)
     }
 
     fn file(&mut self, found: &Found<'_>, entry: Entry) -> io::Result<()> {
-        let is_linked = found.status.stx_nlink > 1;
-        if let Some(first) = self.linked.get(&identity(&found.status)).filter(|_| is_linked) {
+        let is_linked = found.status.is_linked;
+        if let Some(first) = self.linked.get(&found.status.identity).filter(|_| is_linked) {
             let link = first.clone();
             return Entry { kind: Kind::HardLink, link, ..entry }.write(&mut self.output);
         }
@@ -170,11 +171,11 @@ impl<R: Read, W: Write> Sender<'_, R, W> {
                 }
             }
         } else if let Some((file, status)) = found.open()? {
-            let is_settled = status.stx_ctime.tv_sec < self.settled_before;
+            let is_settled = status.changed.0 < self.settled_before;
             // A write through a mapping sets the change time only if its page was clean. So a stamp holds only for
             // what was read after a sync.
             if let Some(source) = self.unsynced.take_if(|_| is_settled) {
-                rustix::fs::syncfs(source)?;
+                sync_file_system(&source)?;
             }
             let entry = Entry {
                 kind: if known.is_some() { Kind::ChangedFile } else { Kind::NewFile },
@@ -188,12 +189,12 @@ impl<R: Read, W: Write> Sender<'_, R, W> {
             return self.note_change();
         }
         if is_linked {
-            self.linked.insert(identity(&found.status), found.path.to_owned());
+            self.linked.insert(found.status.identity, found.path.to_owned());
         }
         Ok(())
     }
 
-    fn content(&mut self, file: &File, status: &Statx, is_known: bool) -> io::Result<()> {
+    fn content(&mut self, file: &File, status: &Status, is_known: bool) -> io::Result<()> {
         // A new file goes at the pace of the receiver, which hashes it on one thread.
         let threads = if is_known { self.threads } else { 1 };
         let Self { inventory, output, meter, buffer, .. } = self;

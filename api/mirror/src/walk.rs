@@ -14,13 +14,16 @@ use std::{
 
 use rustix::{
     fs::{
-        AtFlags, CWD, Dir, FileType, Mode, OFlags, Statx, StatxFlags, Timespec, Timestamps,
-        UTIME_OMIT, openat, statx, utimensat,
+        AtFlags, CWD, Dir, FileType, Mode, OFlags, Timespec, Timestamps, UTIME_OMIT, fstat, openat,
+        statat, utimensat,
     },
     io::Errno,
 };
 
-use crate::wire::invalid;
+use crate::{
+    system::{SEARCH, Status, is_system_file},
+    wire::invalid,
+};
 
 /// Deeper trees would exhaust the stack or the open files.
 pub(crate) const DEPTH_MAX: usize = 256;
@@ -31,22 +34,13 @@ pub(crate) struct Found<'a> {
     pub name: &'a OsStr,
     /// Relative to the root.
     pub path: &'a Path,
-    pub status: Statx,
+    pub status: Status,
     /// The open directory, if it is one.
     pub directory: Option<BorrowedFd<'a>>,
 }
 
-pub(crate) fn type_of(status: &Statx) -> FileType {
-    FileType::from_raw_mode(status.stx_mode.into())
-}
-
-pub(crate) fn status_of(file: impl AsFd) -> io::Result<Statx> {
-    Ok(statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::BASIC_STATS)?)
-}
-
-/// What tells the names of one file apart from those of another.
-pub(crate) fn identity(status: &Statx) -> (u32, u32, u64) {
-    (status.stx_dev_major, status.stx_dev_minor, status.stx_ino)
+pub(crate) fn status_of(file: impl AsFd) -> io::Result<Status> {
+    Ok(fstat(file)?.into())
 }
 
 /// `None` if the entry was removed or replaced.
@@ -70,12 +64,12 @@ pub(crate) fn open_directory(parent: impl AsFd, name: &OsStr) -> rustix::io::Res
 
 impl Found<'_> {
     /// Opens a regular file. `None` if it is no longer one.
-    pub(crate) fn open(&self) -> io::Result<Option<(File, Statx)>> {
+    pub(crate) fn open(&self) -> io::Result<Option<(File, Status)>> {
         let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
         let opened = openat(self.parent, self.name, OFlags::RDONLY | flags, Mode::empty());
         let Some(file) = unless_gone(opened)? else { return Ok(None) };
         let status = status_of(&file)?;
-        Ok((type_of(&status) == FileType::RegularFile).then(|| (file.into(), status)))
+        Ok((status.kind == FileType::RegularFile).then(|| (file.into(), status)))
     }
 }
 
@@ -86,7 +80,7 @@ type Visit<'a> = dyn FnMut(&Found<'_>) -> io::Result<()> + 'a;
 pub(crate) fn walk(base: &Path, below: &Path, visit: &mut Visit<'_>) -> io::Result<u64> {
     let base = base.canonicalize()?;
     let mut name = base.file_name().unwrap_or(OsStr::new("."));
-    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let flags = SEARCH | OFlags::CLOEXEC;
     let mut parent = openat(CWD, base.parent().unwrap_or(&base), flags, Mode::empty())?;
     for part in
         below.components().filter(|part| ![Component::CurDir, Component::RootDir].contains(part))
@@ -95,8 +89,7 @@ pub(crate) fn walk(base: &Path, below: &Path, visit: &mut Visit<'_>) -> io::Resu
         parent = open_directory(&parent, name).map_err(|error| at(below, &error.into()))?;
         name = next;
     }
-    statx(&parent, name, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::TYPE)
-        .map_err(|error| at(below, &error.into()))?;
+    statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW).map_err(|error| at(below, &error.into()))?;
     descend(parent.as_fd(), name, (&mut PathBuf::new(), 0), visit)
 }
 
@@ -107,9 +100,9 @@ fn descend(
     visit: &mut Visit<'_>,
 ) -> io::Result<u64> {
     let mut enter = || {
-        let status = statx(parent, name, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::BASIC_STATS);
+        let status = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).map(Status::from);
         let Some(status) = unless_gone(status)? else { return Ok(None) };
-        if type_of(&status) != FileType::Directory {
+        if status.kind != FileType::Directory {
             return visit(&Found { parent, name, path, status, directory: None })
                 .map(|()| Some(None));
         }
@@ -131,6 +124,7 @@ fn descend(
         Some(Some(listed)) => listed,
     };
     names.retain(|name| ![c".", c".."].contains(&name.as_c_str()));
+    names.retain(|name| !is_system_file(OsStr::from_bytes(name.to_bytes())));
     names.sort_unstable();
     // A directory that changes can list a name twice.
     names.dedup();
@@ -151,8 +145,8 @@ fn descend(
 pub fn disk_usage(root: &Path) -> io::Result<u64> {
     let (mut bytes, mut linked) = (0, BTreeSet::new());
     walk(root, Path::new(""), &mut |Found { status, directory, .. }| {
-        if directory.is_some() || status.stx_nlink < 2 || linked.insert(identity(status)) {
-            bytes += status.stx_blocks * 512;
+        if directory.is_some() || !status.is_linked || linked.insert(status.identity) {
+            bytes += status.disk_bytes;
         }
         Ok(())
     })?;
@@ -166,11 +160,11 @@ pub fn disk_usage(root: &Path) -> io::Result<u64> {
 /// The tree cannot be read, or a time cannot be set.
 pub fn touch_changed_since(root: &Path, since: (i64, i64)) -> io::Result<()> {
     let visit = &mut |Found { parent, name, status, .. }: &Found<'_>| {
-        let changed = (status.stx_ctime.tv_sec, status.stx_ctime.tv_nsec.into());
-        if type_of(status) != FileType::RegularFile || changed < since {
+        let changed = (status.changed.0, status.changed.1.into());
+        if status.kind != FileType::RegularFile || changed < since {
             return Ok(());
         }
-        let (tv_sec, tv_nsec) = (status.stx_atime.tv_sec, status.stx_atime.tv_nsec.into());
+        let (tv_sec, tv_nsec) = (status.accessed.0, status.accessed.1.into());
         let times = Timestamps {
             last_access: Timespec { tv_sec, tv_nsec },
             last_modification: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },

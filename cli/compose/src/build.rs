@@ -103,7 +103,9 @@ fn choose_platform(own: &Node, list: &Node, context: &Context) -> Option<String>
         (None, listed) => {
             let default = context.variables.get("DOCKER_DEFAULT_PLATFORM").filter(counts);
             if default.is_none() && !listed.is_empty() {
-                list.warn("has no effect: the image is built for this machine; choose one with `platform`");
+                list.warn(
+                    "has no effect: the image is built for the nodes; choose one with `platform`",
+                );
             }
             default
         }

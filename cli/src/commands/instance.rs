@@ -169,6 +169,13 @@ impl Instances {
         if ports.is_empty() { address.to_owned() } else { format!("{address}:{}", ports.join(",")) }
     }
 
+    /// Leaves out that the node cannot enforce limits. That holds for all its instances, and `doctor` reports it.
+    fn own_message(instance: &Value) -> String {
+        let message = cell(instance, "/status/message");
+        let own = message.split("; ").filter(|part| !part.starts_with("this node cannot enforce"));
+        Some(Vec::from_iter(own).join("; ")).filter(|own| !own.is_empty()).unwrap_or("-".into())
+    }
+
     fn table_at(instances: &[Value], wide: bool, now: Timestamp) -> Table {
         let columns = [
             Column::text("NAME", "/name"),
@@ -180,7 +187,10 @@ impl Instances {
             Column::text("RESTARTS", "/status/restarts"),
             Column::text("VERSION", "/version"),
             Column::new("AGE", Cell::Age("/createdAt")),
-            Column::text("MESSAGE", "/status/message"),
+            match wide {
+                true => Column::text("MESSAGE", "/status/message"),
+                false => computed("MESSAGE", Self::own_message),
+            },
             Column::text("PID", "/status/pid").wide(),
             Column::text("ID", "/id").wide(),
         ];
@@ -199,6 +209,14 @@ impl View for Instances {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_wide_table_repeats_that_a_node_cannot_enforce_limits() {
+        let message = "this node cannot enforce a limit (cpu: Permission denied); restarted";
+        let all = [json!({"name": "a-1", "status": {"message": message}})];
+        let (narrow, wide) = (Instances::table(&all, false), Instances::table(&all, true));
+        assert!(narrow.render().ends_with("  restarted\n") && wide.render().contains(message));
+    }
 
     #[test]
     fn instances_are_a_table() {

@@ -86,7 +86,7 @@ enum Verb {
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 struct Whose {
-    /// SHA-256 of a public key (SPKI, DER), 64 hexadecimal digits
+    /// SHA-256 of a public key (SPKI, DER) in hexadecimal, or its start as `pki ls` shows it
     #[arg(long, value_name = "HEX")]
     key: Option<String>,
     /// Certificate (PEM) that contains the key
@@ -151,12 +151,22 @@ impl Pki {
                 flag.list_by_name::<Revocations>(session, &narrow, call).await
             }
             Verb::Show { key, read } => {
+                let key = whole_key(session, key).await?;
                 let call = read.get(format!("{BASE}/pki/revocations/{}", segment(&key)));
                 let answer = session.client()?.call(call).await?;
                 output::print_one::<Revocations>(session.format(), &answer.body)
             }
         }
     }
+}
+
+/// Accepts a key as `pki ls` shows it.
+async fn whole_key(session: &Session, given: String) -> Outcome<String> {
+    if !crate::abbreviated::is_part_of_hash(&given) {
+        return Ok(given);
+    }
+    let all = session.client()?.list(Call::get(format!("{BASE}/pki/certificates"))).await?;
+    crate::abbreviated::expand("key", &given, all.iter().filter_map(|one| text(one, "/key")))
 }
 
 async fn change(session: &Session, call: Call, dry_run: bool) -> Outcome {
@@ -223,7 +233,7 @@ impl Revoke {
             (key, None) => key.clone(),
         };
         if let Some(key) = key {
-            input["key"] = json!(key);
+            input["key"] = json!(whole_key(session, key).await?);
         }
         if let Some(node) = &self.whose.node {
             input["node"] = json!(node);

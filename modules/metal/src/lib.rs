@@ -48,7 +48,7 @@ impl MetalModule {
 
 impl Default for MetalModule {
     fn default() -> Self {
-        Self::new(Arc::new(SystemHttp::default()))
+        Self::new(Arc::new(SystemHttp::direct()))
     }
 }
 

@@ -1,6 +1,6 @@
 //! The methods of the group `uploads`.
 
-use std::collections::BTreeSet;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, Problems, Resource, Result, Verb, Watched,
@@ -90,6 +90,22 @@ struct ListUploads {
     tenant: Option<String>,
 }
 
+/// Input of `uploads.platforms`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct GetPlatforms {
+    /// The tenant.
+    #[serde(default)]
+    tenant: Option<String>,
+}
+
+/// What images can be built for.
+#[derive(Serialize, JsonSchema)]
+struct Platforms {
+    /// The architectures of the nodes, such as `amd64`. The most common is first.
+    architectures: Vec<String>,
+}
+
 /// Input of the methods that act on one upload.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -139,6 +155,8 @@ fn check_digest(digest: &str, at: &str, problems: &mut Problems) {
 
 impl Check for ListUploads {}
 
+impl Check for GetPlatforms {}
+
 impl Check for OneUpload {
     fn check(&self, at: &str, problems: &mut Problems) {
         check_digest(&self.digest, at, problems);
@@ -180,6 +198,9 @@ pub(crate) fn all(spec_tables: &SpecTables) -> Vec<Method> {
             .summary("Lists uploaded images and files.")
             .rest(Verb::Get, "/uploads")
             .watched(Watched::Records),
+        Method::query("uploads", "platforms", READ, platforms)
+            .summary("Shows the architectures of the nodes that a tenant can use.")
+            .rest(Verb::Get, "/uploads/platforms"),
         Method::query("uploads", "get", READ, get)
             .summary("Shows an upload.")
             .rest(Verb::Get, "/uploads/{digest}"),
@@ -326,6 +347,22 @@ fn nodes_of(cx: &Context, view: &View, tenant: &str) -> Result<Vec<Node>> {
     Ok(nodes)
 }
 
+/// The architectures of those nodes, the most common first.
+fn architectures(cx: &Context, view: &View, tenant: &str) -> Result<Vec<String>> {
+    let mut counts = BTreeMap::<String, usize>::new();
+    for node in nodes_of(cx, view, tenant)? {
+        *counts.entry(image_architecture(&node.facts.arch).to_owned()).or_default() += 1;
+    }
+    let mut all = Vec::from_iter(counts);
+    all.sort_by_key(|(_, count)| Reverse(*count));
+    Ok(all.into_iter().map(|(architecture, _)| architecture).collect())
+}
+
+fn platforms(cx: &MethodContext, view: &View, input: GetPlatforms) -> Result<Platforms> {
+    let tenant = input.tenant.unwrap_or_default();
+    Ok(Platforms { architectures: architectures(&cx.context, view, &tenant)? })
+}
+
 fn new_row(cx: &Context, view: &View, id: &UploadId, input: BeginUpload) -> Result<UploadRow> {
     let BeginUpload { digest, name, architecture, .. } = input;
     if UPLOADS.by_index(view, BY_TENANT, &format!("{}/", id.tenant()))?.len() >= UPLOADS_MAX {
@@ -333,14 +370,12 @@ fn new_row(cx: &Context, view: &View, id: &UploadId, input: BeginUpload) -> Resu
         return Err(Error::new(Code::QuotaExceeded, detail)
             .hint("delete unused ones; see `palisade upload ls`"));
     }
-    let nodes = nodes_of(cx, view, id.tenant())?;
-    let known: BTreeSet<&str> =
-        nodes.iter().map(|node| image_architecture(&node.facts.arch)).collect();
+    let known = architectures(cx, view, id.tenant())?;
     if let Some(first) = known.first()
         && !architecture.is_empty()
-        && !known.contains(architecture.as_str())
+        && !known.contains(&architecture)
     {
-        let all = Vec::from_iter(known.iter().copied()).join(" and ");
+        let all = known.join(" and ");
         let detail = format!("the image {name} is for {architecture}, but the nodes are {all}");
         let hint = format!(
             "build it for linux/{first}: set `platform: linux/{first}` on the service, or DOCKER_DEFAULT_PLATFORM"

@@ -1,4 +1,4 @@
-//! HTTP for adapters. The real transport follows no redirect and uses no proxy.
+//! HTTP for adapters. The real transport follows no redirect, and uses the process's proxy.
 
 use std::{
     collections::BTreeMap,
@@ -147,6 +147,7 @@ pub fn is_allowed_url(url: &str) -> bool {
 #[derive(Default)]
 pub struct SystemHttp {
     by_trust: Mutex<BTreeMap<(String, Option<String>), reqwest::Client>>,
+    is_direct: bool,
 }
 
 fn failed(error: &dyn std::error::Error) -> Error {
@@ -166,6 +167,12 @@ fn roots(ca_pem: &str) -> Result<rustls::RootCertStore> {
 }
 
 impl SystemHttp {
+    /// A transport that uses no proxy, for the cluster's own machines.
+    #[must_use]
+    pub fn direct() -> Self {
+        Self { is_direct: true, ..Self::default() }
+    }
+
     /// The client for this trust, for a caller that needs more than JSON. See [`Request::ca_pem`] and [`Request::pin`].
     ///
     /// # Errors
@@ -181,10 +188,8 @@ impl SystemHttp {
         if let Some(pin) = pin {
             tls.dangerous().set_certificate_verifier(Pinned::to(pin));
         }
-        let client = palisade_https::client(tls)
-            .timeout(REQUEST_LIMIT)
-            .build()
-            .map_err(|error| failed(&error))?;
+        let build = if self.is_direct { palisade_https::client } else { palisade_https::outgoing };
+        let client = build(tls).timeout(REQUEST_LIMIT).build().map_err(|error| failed(&error))?;
         Ok(clients.entry(trust).or_insert(client).clone())
     }
 }

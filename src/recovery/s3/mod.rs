@@ -230,7 +230,7 @@ impl Store {
         let (name, region) = (config.bucket.clone(), config.region.clone());
         let bucket = Bucket::new(endpoint, UrlStyle::Path, name, region);
         let bucket = bucket.map_err(|_: BucketError| S3Error::Endpoint)?;
-        let http = palisade_https::client(tls(config)?)
+        let http = palisade_https::outgoing(tls(config)?)
             .connect_timeout(CONNECT_LIMIT)
             .build()
             .map_err(|error| S3Error::Client(error.without_url().to_string()))?;

@@ -160,6 +160,7 @@ fn uploads(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     for method in ["uploads.get", "uploads.send", "uploads.complete", "uploads.remove"] {
         all.insert(method, of("digest", &[&digest], &json!({})));
     }
+    all.insert("uploads.platforms", refused([json!({"tenant": VICTIM})]));
     let begin = |tenant| json!({"digest": digest, "name": "web", "tenant": tenant});
     all.insert("uploads.begin", refused([begin(VICTIM), begin("")]));
 }

@@ -159,7 +159,7 @@ impl Otlp {
             let name = to.auth_header.as_deref().map_or(Ok(AUTHORIZATION), shipping::header_name);
             headers.insert(name.map_err(|why| format!("the secret's header {why}"))?, value);
         }
-        let client = palisade_https::client(tls)
+        let client = palisade_https::outgoing(tls)
             .default_headers(headers)
             .build()
             .map_err(|error| format!("cannot create an HTTP client: {error}"))?;

@@ -135,10 +135,10 @@ impl Syslog {
             socket.connect(to).await?;
             return Ok(Connection::Datagrams(socket));
         }
-        let stream = TcpStream::connect(address).await?;
         if !self.endpoint.is_tls {
-            return Ok(Connection::Stream(Box::new(stream)));
+            return Ok(Connection::Stream(Box::new(TcpStream::connect(address).await?)));
         }
+        let stream = palisade_https::proxy::connect(address.0, address.0, address.1).await?;
         let name = ServerName::try_from(self.endpoint.host.clone()).map_err(io::Error::other)?;
         Ok(Connection::Stream(Box::new(self.tls.connect(name, stream).await?)))
     }

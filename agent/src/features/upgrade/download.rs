@@ -27,7 +27,7 @@ pub(super) fn not_stored(error: io::Error) -> Problem {
 }
 
 fn client() -> Result<reqwest::Client, Problem> {
-    palisade_https::client(palisade_https::tls(palisade_https::system_roots()).map_err(failed)?)
+    palisade_https::outgoing(palisade_https::tls(palisade_https::system_roots()).map_err(failed)?)
         .redirect(reqwest::redirect::Policy::default())
         .connect_timeout(SILENCE_LIMIT)
         .read_timeout(SILENCE_LIMIT)

@@ -178,6 +178,9 @@ impl Restic {
         }
         command.args(args).env_clear().envs(self.access.env.iter().cloned());
         command.envs(INHERITED.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
+        if let Some(proxy) = palisade_https::proxy::outgoing() {
+            command.env("HTTPS_PROXY", proxy.url()).env("NO_PROXY", proxy.no_proxy());
+        }
         command.env("RESTIC_REPOSITORY", self.repository()).env("RESTIC_CACHE_DIR", &self.cache);
         command.env("RESTIC_PROGRESS_FPS", "1");
         command

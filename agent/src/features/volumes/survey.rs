@@ -37,7 +37,7 @@ async fn list_bucket(access: &StoreAccess, url: &str) -> Listed {
         Some(file) => palisade_https::roots(&fs::read(file)?),
         None => palisade_https::system_roots(),
     };
-    let client = palisade_https::client(palisade_https::tls(roots)?);
+    let client = palisade_https::outgoing(palisade_https::tls(roots)?);
     let client = client.timeout(Duration::from_secs(access.timeout_seconds)).build()?;
     let (mut names, mut action) = (Vec::new(), bucket.list_objects_v2(key.as_ref()));
     action.with_prefix(prefix);

@@ -18,7 +18,7 @@ export async function step(name, run) {
 
 export class User {
   constructor(target, name) {
-    this.binary = target.cluster.binary;
+    this.binary = process.env.PALISADE_CLIENT ?? target.cluster.binary;
     this.home = path.join(target.cluster.directory, "users", name);
     this.env = { ...target.cluster.env, HOME: this.home };
     this.where = `--addr ${target.addr} --cacert ${this.write("ca.pem", target.ca)}`;

@@ -9,7 +9,7 @@ mod send;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use palisade_client::{BASE, Call, segment};
+use palisade_client::{BASE, Call, Client, segment};
 use palisade_plan::uploads::IMAGE_PREFIX;
 use serde_json::{Value, json};
 
@@ -22,7 +22,7 @@ use self::{
 };
 use super::{access::words, approval::is_held, node::print_change};
 use crate::{
-    Session,
+    Session, abbreviated,
     output::{self, Format, Outcome, Table, View, cell, human, number, text},
     session::Read,
 };
@@ -67,7 +67,7 @@ enum Verb {
     /// Delete uploads that no spec names; otherwise they are deleted after a day
     #[command(visible_alias = "remove")]
     Rm {
-        /// Digests, as `palisade upload ls -o wide` shows them
+        /// Digests, as `palisade upload ls` shows them
         #[arg(required = true, value_name = "DIGEST")]
         digests: Vec<String>,
         /// Tenant that owns the uploads
@@ -110,6 +110,7 @@ impl Upload {
             }
             Verb::Rm { digests, tenant, force, dry_run } => {
                 for digest in session.each(&digests) {
+                    let digest = &whole_digest(&client, digest, tenant.as_deref()).await?;
                     let call = Call::delete(format!("{BASE}/uploads/{}", segment(digest)))
                         .query_some("tenant", tenant.as_ref())
                         .query_some("force", force.then_some("true"));
@@ -122,6 +123,17 @@ impl Upload {
             }
         }
     }
+}
+
+/// Accepts a digest as a table shows it, and in the name of an image.
+async fn whole_digest(client: &Client, given: &str, tenant: Option<&str>) -> Outcome<String> {
+    let given = given.rsplit('@').next().unwrap_or(given);
+    if !abbreviated::is_part_of_hash(given) {
+        return Ok(given.to_owned());
+    }
+    let all =
+        client.list(Call::get(format!("{BASE}/uploads")).query_some("tenant", tenant)).await?;
+    abbreviated::expand("digest", given, all.iter().filter_map(|one| text(one, "/digest")))
 }
 
 /// Prints the value for a spec's field.

@@ -106,6 +106,7 @@ impl Packer<'_> {
             header.set_entry_type(EntryType::Directory);
             self.archive.append_data(&mut header, name, io::empty())?;
             let mut children = fs::read_dir(path)?.collect::<io::Result<Vec<_>>>()?;
+            children.retain(|child| !palisade_mirror::is_system_file(&child.file_name()));
             children.sort_by_cached_key(fs::DirEntry::file_name);
             return Ok(children);
         } else if found.is_symlink() {

@@ -2,14 +2,14 @@
 
 use std::{io::Write, path::Path};
 
-use palisade_client::{BASE, Call, Client, segment};
+use palisade_client::{BASE, Call, Client, ClientError, segment};
 use palisade_compose::{App, Build};
-use palisade_plan::uploads::IMAGE_PREFIX;
+use palisade_plan::uploads::{IMAGE_PREFIX, image_architecture};
 use serde_json::Value;
 
 use super::{
     directories::{Directories, DirectoryFlags, each_volume_mount},
-    engine::{Engine, no_temporary_file},
+    engine::{Engine, Image, no_temporary_file},
     last_part, name_of,
     pack::pack,
     send::{Content, get, send},
@@ -63,6 +63,10 @@ pub(in crate::commands) async fn prepare(
     }
     let directories = Directories { client, tenant, mode, flags };
     let mut uploads = directories.prepare(app, &mut deployed).await?;
+    let mut architectures = Vec::new();
+    if mode != Mode::Skip && !app.builds.is_empty() {
+        architectures = node_architectures(client, tenant).await?;
+    }
     for build in &app.builds {
         let services = build.services.join(", ");
         let name =
@@ -74,7 +78,7 @@ pub(in crate::commands) async fn prepare(
         } else {
             let engine = Engine::find()?;
             say(format!("building {services}"));
-            let image = engine.image(&run_build(&engine, &services, build)?, &name)?;
+            let image = build_for_nodes(&engine, (&services, &name), build, &architectures)?;
             let reference = format!("{prefix}{}", image.digest);
             uploads.push((name, Content::Image(image)));
             reference
@@ -105,9 +109,50 @@ fn deployed_image(deployed: &mut Value, prefix: &str) -> Option<String> {
     found
 }
 
+/// The most common is first. There are none if the replicas are too old to say, or the caller may not ask.
+async fn node_architectures(client: &Client, tenant: Option<&str>) -> Outcome<Vec<String>> {
+    let call = Call::get(format!("{BASE}/uploads/platforms")).query_some("tenant", tenant);
+    match client.call(call).await {
+        Ok(answer) => {
+            let all = answer.body["architectures"].as_array().into_iter().flatten();
+            Ok(all.filter_map(Value::as_str).map(str::to_owned).collect())
+        }
+        Err(ClientError::Refused(refusal)) if !refusal.retryable => Ok(Vec::new()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Names a platform only where the engine's own does not fit: Podman pulls the base image again whenever one is named.
+fn build_for_nodes(
+    engine: &Engine,
+    (services, name): (&str, &str),
+    build: &Build,
+    architectures: &[String],
+) -> Outcome<Image> {
+    let run = |platform| engine.image(&run_build(engine, services, build, platform)?, name);
+    let is_chosen = build.flags.iter().any(|flag| flag.starts_with("--platform="));
+    let Some(common) = architectures.first().filter(|_| !is_chosen) else { return run(None) };
+    let fits = |architecture: &str| architectures.iter().any(|one| one == architecture);
+    if fits(image_architecture(std::env::consts::ARCH)) {
+        // The engine may be on another machine.
+        let image = run(None)?;
+        if fits(&image.architecture) {
+            return Ok(image);
+        }
+    }
+    say(format!("note: building for linux/{common}, the nodes' platform"));
+    run(Some(common))
+}
+
 /// Returns the id of the image.
-fn run_build(engine: &Engine, services: &str, build: &Build) -> Outcome<String> {
+fn run_build(
+    engine: &Engine,
+    services: &str,
+    build: &Build,
+    architecture: Option<&String>,
+) -> Outcome<String> {
     let mut flags = vec![format!("--tag={}", build.image)];
+    flags.extend(architecture.map(|one| format!("--platform=linux/{one}")));
     let inline = build.dockerfile_inline.as_ref().map(|text| {
         let mut file = tempfile::NamedTempFile::new()?;
         file.write_all(text.as_bytes()).map(|()| file)

@@ -1,6 +1,6 @@
 //! The production implementation of the `webhooks` port: one HTTPS request per connection, to a validated address.
 //!
-//! It follows no redirects, uses no proxy, and reads only the start of a response.
+//! It follows no redirects, and reads only the start of a response. A proxy is given the validated address, not the name.
 #![allow(
     clippy::disallowed_methods,
     reason = "this is the edge: names and sockets are the system's"
@@ -224,7 +224,7 @@ impl Https {
             found.map_err(|error| format!("cannot resolve {host}: {error}"))?.collect();
         let mut problem = refused(&host);
         for address in self.allowed(found, is_plain) {
-            match TcpStream::connect(address).await {
+            match palisade_https::proxy::connect(&host, &address.ip().to_string(), port).await {
                 Ok(stream) => return Ok(stream),
                 Err(error) => problem = format!("cannot connect to {host} at {address}: {error}"),
             }

@@ -6,7 +6,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, DirBuilder, Permissions},
     io::{self, Read},
-    os::unix::fs::{DirBuilderExt, PermissionsExt, symlink},
+    os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink},
     path::{Component, Path, PathBuf},
     time::{Duration, UNIX_EPOCH},
 };
@@ -26,11 +26,15 @@ struct Unpacker<'a> {
     created: BTreeMap<PathBuf, u32>,
     /// The files that it has written. A hard link can only name one of these.
     files: BTreeSet<PathBuf>,
+    /// The path and the inode of each entry so far.
+    paths: BTreeSet<PathBuf>,
+    inodes: BTreeSet<(u64, u64)>,
 }
 
 /// Makes `target` a copy of `from`. A directory that exists keeps its other files.
 pub(super) fn unpack(archive: impl Read, from: &End, target: &Path) -> io::Result<()> {
-    let mut unpacker = Unpacker { from, target, created: BTreeMap::new(), files: BTreeSet::new() };
+    let (created, files, paths, inodes) = Default::default();
+    let mut unpacker = Unpacker { from, target, created, files, paths, inodes };
     if from.kind == Kind::Directory {
         unpacker.directory(target)?;
     }
@@ -81,7 +85,24 @@ impl Unpacker<'_> {
     }
 
     fn add(&mut self, name: &Path, entry: &mut Entry<impl Read>) -> io::Result<()> {
-        let (path, mode) = (self.place(name)?, entry.header().mode()? & 0o777);
+        let path = self.place(name)?;
+        let inode = || fs::symlink_metadata(&path).ok().map(|found| (found.dev(), found.ino()));
+        let is_new = self.paths.insert(path.clone());
+        if is_new && inode().is_some_and(|inode| self.inodes.contains(&inode)) {
+            return Err(io::Error::other(palisade_mirror::SAME_NAME));
+        }
+        self.write(name, path.clone(), entry)?;
+        self.inodes.extend(inode());
+        Ok(())
+    }
+
+    fn write(
+        &mut self,
+        name: &Path,
+        path: PathBuf,
+        entry: &mut Entry<impl Read>,
+    ) -> io::Result<()> {
+        let mode = entry.header().mode()? & 0o777;
         let link = entry.link_name()?.unwrap_or_default().into_owned();
         // A rename replaces a link instead of following it, and fails on a directory.
         let (staging, parent) = (tempfile::Builder::new(), split(&path).0);
@@ -143,6 +164,28 @@ mod tests {
             builder.append(&header, io::empty()).unwrap();
         }
         builder.into_inner().unwrap()
+    }
+
+    /// Runs a function when it is read, and is empty.
+    struct Then<F>(Option<F>);
+
+    impl<F: FnOnce()> Read for Then<F> {
+        fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+            self.0.take().into_iter().for_each(|then| then());
+            Ok(0)
+        }
+    }
+
+    #[test]
+    fn names_that_are_one_on_this_file_system_do_not_overwrite_each_other() {
+        let dir = tempfile::tempdir().unwrap();
+        let bytes = archive(&[(Regular, "d/Makefile", ""), (Regular, "d/makefile", "")]);
+        // Where case is ignored, a file has both names as soon as it is written.
+        let alias = || fs::hard_link(dir.path().join("Makefile"), dir.path().join("makefile"));
+        let stream = bytes[..512].chain(Then(Some(|| alias().unwrap()))).chain(&bytes[512..]);
+        let error = unpack(stream, &end("/d", Kind::Directory), dir.path()).unwrap_err();
+        assert!(error.to_string().contains("ignores case"), "{error}");
+        unpack(&*bytes, &end("/d", Kind::Directory), dir.path()).unwrap();
     }
 
     #[test]
