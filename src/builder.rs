@@ -27,6 +27,24 @@ pub struct Builder {
     drivers: Vec<Arc<dyn DriverFactory>>,
 }
 
+/// The module that ships the container driver.
+#[cfg(server)]
+struct Containers;
+
+#[cfg(server)]
+impl Module for Containers {
+    fn name(&self) -> &'static str {
+        "container-driver"
+    }
+
+    fn extensions(&self) -> Vec<palisade_contract::Extension> {
+        let code = Arc::new(DockerFactory);
+        vec![palisade_contract::Extension::new::<dyn DriverFactory>(
+            "driver", "docker", "builtin", code,
+        )]
+    }
+}
+
 /// Settings for the built-in modules.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -93,11 +111,11 @@ impl Builder {
     /// The agent's drivers in addition to `process`.
     #[cfg(server)]
     pub(crate) fn drivers(&self) -> Vec<Arc<dyn DriverFactory>> {
-        let docker: Arc<dyn DriverFactory> = Arc::new(DockerFactory);
         let extensions = self.added().flat_map(|module| module.extensions());
+        let extensions = Containers.extensions().into_iter().chain(extensions);
         let of_modules = extensions.filter(|one| one.kind == "driver");
         let of_modules = of_modules.filter_map(|one| one.registered()).map(|one| one.code);
-        [docker].into_iter().chain(self.drivers.iter().cloned()).chain(of_modules).collect()
+        of_modules.chain(self.drivers.iter().cloned()).collect()
     }
 
     /// What was added: modules, then plugins.
@@ -134,8 +152,11 @@ impl Builder {
         }
         let built_in = settings.built_in();
         let backup: Arc<dyn Module> = Arc::new(Backups::new(settings.backups));
-        let more = [backup].into_iter().chain(self.added().cloned());
-        palisade_modules::assemble(built_in, more.collect())
+        let mut more = vec![backup];
+        #[cfg(server)]
+        more.push(Arc::new(Containers));
+        more.extend(self.added().cloned());
+        palisade_modules::assemble(built_in, more)
     }
 }
 

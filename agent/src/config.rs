@@ -80,6 +80,9 @@ pub struct Config {
     pub allow_upgrade: bool,
 }
 
+/// The entry of [`Config::drivers`] that lists the allowed kinds of host configuration. `Config` cannot get new fields.
+pub(crate) const HOST_CONFIG: &str = "@host-config";
+
 const RELOAD_TIMEOUT_SECONDS: u64 = 30;
 
 fn is_default_reload_timeout(seconds: &u64) -> bool {
@@ -182,6 +185,18 @@ impl Config {
         std::fs::create_dir_all(&self.data_dir).map_err(io_error)?;
         let bytes = serde_json::to_vec_pretty(self).map_err(|error| io_error(error.into()))?;
         durable::write(&path, &bytes, 0o644).map_err(io_error)
+    }
+
+    /// Lets the node's pool configure this [kind](palisade_plan::host::KINDS) of setting on the host.
+    pub fn allow_host_config(&mut self, kind: &str) {
+        self.drivers
+            .entry(HOST_CONFIG.to_owned())
+            .or_default()
+            .insert(kind.to_owned(), true.into());
+    }
+
+    pub(crate) fn allows_host_config(&self, kind: &str) -> bool {
+        self.drivers.get(HOST_CONFIG).and_then(|all| all.get(kind)).is_some_and(|on| *on == true)
     }
 
     pub(crate) fn metrics(&self) -> Result<Address, ConfigError> {

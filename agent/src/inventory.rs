@@ -59,6 +59,18 @@ pub fn collect(config: &Config) -> Inventory {
     }
 }
 
+/// The inventory for a join, with what an attestor can look up in a list. Only root can read the serial numbers.
+pub(crate) fn with_claims(config: &Config) -> Inventory {
+    let serials =
+        ["product", "board", "chassis"].map(|of| format!("/sys/class/dmi/id/{of}_serial"));
+    let others = ["/sys/firmware/devicetree/base/serial-number", "/etc/machine-id"];
+    let claims = serials.iter().map(String::as_str).chain(others).map(text);
+    let claims =
+        claims.map(|one| one.trim_end_matches('\0').to_owned()).filter(|one| !one.is_empty());
+    let drivers = claims.map(|one| palisade_plan::Capabilities::claim(&one)).collect();
+    Inventory { drivers, ..collect(config) }
+}
+
 /// The inventory with driver capabilities.
 #[must_use]
 pub fn with_drivers(config: &Config, drivers: &[SharedDriver]) -> Inventory {

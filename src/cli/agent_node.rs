@@ -125,6 +125,9 @@ struct Settings {
     /// Let `palisade agent upgrade` replace this agent's binary
     #[arg(long)]
     allow_upgrade: bool,
+    /// Let the pool's host configuration set these, separated by commas; files and units run as root
+    #[arg(long, value_name = "KINDS", value_delimiter = ',', value_parser = palisade_plan::host::KINDS)]
+    allow_host_config: Vec<String>,
     /// Make this node a site that serves network boot on this address, such as 10.0.0.5:7480
     #[arg(long, value_name = "IP:PORT")]
     site: Option<std::net::SocketAddrV4>,
@@ -189,6 +192,7 @@ impl Settings {
         if !self.allow_file_root.is_empty() {
             config.file_roots = self.allow_file_root;
         }
+        self.allow_host_config.iter().for_each(|kind| config.allow_host_config(kind));
         config.allow_run |= self.allow_run;
         config.allow_reboot |= self.allow_reboot;
         config.allow_upgrade |= self.allow_upgrade;

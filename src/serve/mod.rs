@@ -43,6 +43,7 @@ mod audit_sinks;
 mod ballast;
 mod batched;
 mod certificate;
+mod event_file;
 mod history_port;
 pub mod log;
 mod members;
@@ -186,7 +187,7 @@ fn assemble(builder: &Builder, dir: &ReplicaDir, source: &Source) -> Outcome<Ass
     };
     let sinks = audit_sinks::ConfiguredSinks::new(&dir.config.audit, &dir.path);
     let sinks = sinks.map_err(|why| Failure::usage(format!("[audit] in replica.toml: {why}")))?;
-    let builder = builder.clone().module(sinks);
+    let builder = builder.clone().module(sinks).module(event_file::EventFile::new(&dir.path));
     builder.assemble(settings).map_err(|error| refused("cannot assemble the modules", &error))
 }
 

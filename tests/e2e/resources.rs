@@ -69,3 +69,57 @@ fn an_instance_gets_its_device_and_its_cores_and_is_resized_as_it_runs() {
     // A replica that is killed cannot end the calls that it has begun.
     cluster.stop(0);
 }
+
+#[test]
+fn a_change_of_gpus_is_made_in_place_and_a_failure_gives_them_back() {
+    let mut cluster = Replicas::prepare(1, Some(Slot::take()));
+    let plugins = cluster.dir(0).join("resource-plugins");
+    fs::create_dir(&plugins).unwrap();
+    symlink(example("resource-plugins/gpu"), plugins.join("gpu")).unwrap();
+    fs::write(plugins.join("whitelist.txt"), "gup\n").unwrap();
+    cluster.refuses(0).says(&["whitelist.txt", "\"gup\""]);
+    fs::write(plugins.join("whitelist.txt"), "\u{feff}# asked by node show\r\ngpu\r\n").unwrap();
+    cluster.start_all();
+    let _agent = Agent::start(&cluster);
+    Agent::comes_back(&cluster);
+    let run = |line: &str| cluster.home.palisade(&line.split(' ').collect::<Vec<_>>());
+    run(r#"node set node --resource gpu={"prod_count_map":{"a100":3}}"#).ok();
+    let apply = |gpus: u32, flags: &str| {
+        // It crashes with three.
+        let script =
+            "echo on $CUDA_VISIBLE_DEVICES.; [ ${#CUDA_VISIBLE_DEVICES} -lt 5 ] && exec sleep 600";
+        let spec = serde_json::json!({
+            "name": "train", "task": {"command": ["sh", "-c", script]}, "update": {"minHealthy": "3s"},
+            "resources": {"gpu": {"prod_count_map": {"a100": gpus}}},
+        });
+        cluster.home.write("train.json", spec.to_string());
+        run(&format!("workload apply -f train.json{flags}"))
+    };
+    let id = || text(&run("-o json instance ls").json(), "/0/id").to_owned();
+    let holds = |gpus: u32, devices: &str| {
+        until(&format!("{gpus} GPUs"), || {
+            let used = run("-o json node fix node --dry-run").json()["used"]["gpu"].clone();
+            let has_them =
+                run("instance logs train-1").stdout.ends_with(&format!("on {devices}.\n"));
+            (used["prod_count_map"]["a100"] == gpus && has_them).then_some(())
+        });
+    };
+    apply(1, "").ok();
+    let first = id();
+    apply(2, "").ok().says(&["updated in place"]);
+    holds(2, "0,1");
+    apply(3, "").ends(1).says(&["halted"]);
+    holds(2, "0,1");
+    apply(1, "").ok();
+    holds(1, "0");
+    assert_eq!(id(), first);
+
+    // The plugin refuses, so the instance waits for a replacement as it would without a reallocation.
+    apply(4, " --no-wait").ok();
+    until("the refusal", || {
+        run("event ls --last 50").stdout.contains("reallocation.refused").then_some(())
+    });
+    until("a replacement", || run("pool pending default").stdout.contains("gpu").then_some(()));
+    run("workload rm train").ok();
+    cluster.stop(0);
+}

@@ -78,7 +78,9 @@ pub(crate) async fn create_all(
         field: "drivers",
         reason: format!("{name}: {reason}"),
     };
-    let is_known = |name: &&String| factories.iter().any(|factory| factory.name() == *name);
+    let is_known = |name: &&String| {
+        *name == crate::config::HOST_CONFIG || factories.iter().any(|one| one.name() == *name)
+    };
     if let Some(name) = config.drivers.keys().find(|name| !is_known(name)) {
         return Err(invalid(name, "this agent has no driver of that name that takes settings"));
     }

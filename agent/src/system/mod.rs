@@ -5,6 +5,7 @@ pub(crate) mod dir_lock;
 pub(crate) mod durable;
 pub(crate) mod links;
 pub(crate) mod pid;
+pub(crate) mod program;
 mod runtime;
 pub(crate) mod space;
 
@@ -19,7 +20,7 @@ pub(crate) use runtime::{blocking, now_ms};
 use rustix::io::Errno;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Where the firewall's programs are looked for.
+/// Where the system's programs are looked for.
 pub(crate) const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// How much of a program's output [`keep_tail`] keeps.
 pub(crate) const TAIL_BYTES: usize = 4096;

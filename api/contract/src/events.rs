@@ -74,6 +74,11 @@ pub trait EventSink: Send + Sync {
     /// one subject arrive in order, each only after the previous one succeeded. After an error, the event is retried
     /// and later events of its subject wait.
     fn deliver<'a>(&'a self, cx: &'a Context, event: &'a CloudEvent) -> BoxFuture<'a, Result<()>>;
+
+    /// Whether a tenant may subscribe to it.
+    fn serves_tenants(&self) -> bool {
+        true
+    }
 }
 
 /// A request to a webhook receiver.

@@ -42,6 +42,8 @@ pub enum Capability {
     UploadLimit,
     /// It rebuilds a spec from its differences to the previous spec of the session.
     SpecDeltas,
+    /// It applies the host configuration of its pool.
+    Host,
 }
 
 impl Capability {
@@ -68,6 +70,7 @@ impl Capability {
             Self::Access => "access.v2",
             Self::Directories => "directories.v1",
             Self::SpecDeltas => "spec-deltas.v1",
+            Self::Host => "host.v1",
         }
     }
 }
@@ -78,6 +81,8 @@ pub struct Capabilities<'a>(&'a [String]);
 
 impl<'a> Capabilities<'a> {
     pub(crate) const FILE_ROOT: &'static str = "plan.root=";
+
+    const CLAIM: &'static str = "machine.claim=";
 
     /// Reads them.
     #[must_use]
@@ -95,6 +100,17 @@ impl<'a> Capabilities<'a> {
     #[must_use]
     pub fn has_driver(self, name: &str) -> bool {
         self.0.iter().any(|one| one == name)
+    }
+
+    /// The entry with which a machine that joins states a serial number or a machine id.
+    #[must_use]
+    pub fn claim(value: &str) -> String {
+        format!("{}{value}", Self::CLAIM)
+    }
+
+    /// What a machine that joins has stated. Its first session replaces these entries.
+    pub fn claims(self) -> impl Iterator<Item = &'a str> {
+        self.0.iter().filter_map(|one| one.strip_prefix(Self::CLAIM))
     }
 
     /// The directories below which it writes the files of bundles.

@@ -9,7 +9,9 @@
 pub mod access;
 mod capability;
 pub mod disks;
+pub mod host;
 pub mod identity;
+pub mod images;
 pub mod ingress;
 pub mod instance;
 pub mod network;

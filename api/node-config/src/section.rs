@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use crate::{Capability, disks, ingress, network, uploads};
+use crate::{Capability, disks, host, ingress, network, uploads};
 
 /// One entry of `hostConfig`.
 pub trait Section {
@@ -95,4 +95,14 @@ impl Section for VolumeLabels {
     const KEY: &'static str = disks::LABELS_KEY;
     const CAPABILITY: Capability = Capability::Disks;
     type Config = BTreeMap<String, disks::Label>;
+}
+
+/// The host configuration of the node's pool.
+#[non_exhaustive]
+pub struct Host;
+
+impl Section for Host {
+    const KEY: &'static str = host::KEY;
+    const CAPABILITY: Capability = Capability::Host;
+    type Config = host::Assigned;
 }

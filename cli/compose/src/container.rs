@@ -179,10 +179,31 @@ pub(crate) fn extra_hosts<'a>(hosts: &Node<'a>) -> BTreeMap<&'a str, String> {
 
 fn sysctls(node: &Node) -> Value {
     let sysctl = |(name, value, item): (&str, Option<&str>, Node)| match value {
+        Some(value) if !is_namespaced(name) => {
+            item.warn(format!(
+                "is a setting of the host, and is not applied; put `{name}: {value}` under `sysctls` in the pool's \
+                 host configuration: see `palisade host-config apply --help`"
+            ));
+            None
+        }
         Some(value) => Some((name.to_owned(), json!(value))),
         None => item.refuse_with("must be NAME=VALUE"),
     };
     Value::Object(node.pairs().into_iter().filter_map(sysctl).collect())
+}
+
+/// Whether a container has its own value of a sysctl. An engine refuses all others.
+fn is_namespaced(name: &str) -> bool {
+    let starts = [
+        "net.",
+        "fs.mqueue.",
+        "kernel.msg",
+        "kernel.sem",
+        "kernel.shm",
+        "kernel.domainname",
+        "user.",
+    ];
+    starts.iter().any(|start| name.replace('/', ".").starts_with(start))
 }
 
 fn tmpfs(node: &Node) -> Value {

@@ -35,6 +35,9 @@ pub(super) struct Set {
     /// The capacity for a resource plugin, such as 'gpu={"prod_count_map":{"a100":2}}'
     #[arg(long, value_name = "PLUGIN=JSON", value_parser = document, group = "what")]
     resource: Vec<(String, Value)>,
+    /// How many builds and pulls for updates to run at a time; a new node has 1
+    #[arg(long, value_name = "NUMBER", group = "what", conflicts_with_all = ["add", "subtract"])]
+    build_slots: Option<u32>,
     /// Return CPU and memory to what the agent reports
     #[arg(long, group = "what")]
     reset: bool,
@@ -76,13 +79,16 @@ impl Set {
             }
         }
         let mut calls = Vec::new();
-        if self.reset || !resources.is_empty() {
+        if self.reset || self.build_slots.is_some() || !resources.is_empty() {
             let change = match (self.add, self.subtract) {
                 (true, _) => "add",
                 (_, true) => "subtract",
                 _ => "set",
             };
-            let body = json!({ "resources": resources, "change": change, "reset": self.reset });
+            let mut body = json!({ "resources": resources, "change": change, "reset": self.reset });
+            if let Some(slots) = self.build_slots {
+                body["buildSlots"] = slots.into();
+            }
             calls.push(Call::post(path(&self.node, "capacity")).json(body));
         }
         if !self.label.is_empty() || !self.remove_label.is_empty() {
@@ -127,6 +133,9 @@ pub(super) async fn warn(session: &Session, node: &str, whose: &Whose) -> Outcom
     // The node was shown. The caller may lack this permission, or the replica this method.
     let call = whose.say(Call::get(path(node, "resources")));
     let Ok(answer) = session.client()?.call(call).await else { return Ok(()) };
+    if let Some(slots @ 2..) = answer.body["buildSlots"].as_u64() {
+        output::say(format!("note: it runs up to {slots} builds at a time"));
+    }
     let lines = differences(&answer.body);
     lines.iter().for_each(|line| output::say(format!("warning: {line}")));
     if !lines.is_empty() {

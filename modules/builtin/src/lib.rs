@@ -92,6 +92,11 @@ fn built_in(settings: Settings, server: Arc<ServerModule>) -> Vec<Arc<dyn Module
         Arc::new(palisade_metal::MetalModule::default()),
         Arc::new(palisade_provision::ProvisionModule::default()),
         Arc::new(palisade_signin::SigninModule::default()),
+        Arc::new(palisade_hosts::HostsModule::default()),
+        Arc::new(palisade_usage::UsageModule::default()),
+        Arc::new(palisade_capacity::ImageLocality::default()),
+        Arc::new(palisade_inventory::JoinAllowlist::default()),
+        Arc::new(palisade_provision::DefaultProfile::default()),
     ]
 }
 

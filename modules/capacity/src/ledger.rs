@@ -135,6 +135,9 @@ pub struct NodeResources {
     pub cpumem: Settings,
     /// The other plugins.
     pub plugins: BTreeMap<String, PluginState>,
+    /// See [`crate::service::build_slots`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub build_slots: Option<u32>,
 }
 
 /// One plugin's view of one node.

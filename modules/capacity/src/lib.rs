@@ -9,6 +9,7 @@ mod assignments;
 mod check;
 mod cli;
 mod fit;
+mod images;
 mod ledger;
 mod metrics;
 mod mirror;
@@ -20,6 +21,7 @@ mod placer;
 pub mod plugins;
 pub mod pools;
 mod port;
+pub mod realloc;
 mod rebalance;
 mod relocate;
 mod replace_port;
@@ -41,6 +43,7 @@ use palisade_contract::{
 use palisade_scheduler::{placement::rules, resources::Manager};
 use palisade_state::{Declared, SharedStore, Tx, View, past::Kept};
 
+pub use images::ImageLocality;
 pub use nodes::NodeWatch;
 pub use placer::Placer;
 
@@ -102,6 +105,7 @@ impl Module for CapacityModule {
             ledger::DEMANDS.declared(),
             ledger::LEDGERS.declared(),
             ledger::RESOURCES.declared(),
+            realloc::REALLOCATIONS.declared(),
             waits::WAITS.declared(),
             plugins::INSTALLED.declared(),
         ];
@@ -114,6 +118,7 @@ impl Module for CapacityModule {
             DEMANDS.kept(),
             LEDGERS.kept(),
             RESOURCES.kept(),
+            realloc::REALLOCATIONS.kept(),
             waits::WAITS.kept(),
             pools::POOLS.kept(),
         ]

@@ -51,10 +51,22 @@ struct SetCapacity {
     /// First return `cpumem` to what the agent reports.
     #[serde(default)]
     reset: bool,
+    /// How many builds and pulls for updates the node runs at a time, from 1 to 64. A new node has 1.
+    #[serde(default)]
+    build_slots: Option<u32>,
 }
 
+const BUILD_SLOTS_MAX: u32 = 64;
+
 impl Check for OneNode {}
-impl Check for SetCapacity {}
+
+impl Check for SetCapacity {
+    fn check(&self, at: &str, problems: &mut Problems) {
+        if self.build_slots.is_some_and(|slots| !(1..=BUILD_SLOTS_MAX).contains(&slots)) {
+            problems.add(format!("{at}/buildSlots"), format!("must be 1 to {BUILD_SLOTS_MAX}"));
+        }
+    }
+}
 
 /// The resources of a node.
 #[derive(Serialize, JsonSchema)]
@@ -68,6 +80,8 @@ struct NodeResourcesRecord {
     capacity: BTreeMap<String, Value>,
     /// Allocated resources, by resource plugin.
     used: BTreeMap<String, Value>,
+    /// How many builds and pulls for updates it runs at a time.
+    build_slots: u32,
     /// How the ledgers differ from the node's instances. After a fix, what was repaired.
     differences: Vec<String>,
 }
@@ -105,7 +119,15 @@ fn record(
     differences: Vec<String>,
 ) -> Result<NodeResourcesRecord> {
     let NodeCapacity { capacity, used, .. } = engine.node(view, &node.id)?;
-    Ok(NodeResourcesRecord { id: node.id, name: node.name, capacity, used, differences })
+    let build_slots = crate::service::build_slots(view, &node.id)?;
+    Ok(NodeResourcesRecord {
+        id: node.id,
+        name: node.name,
+        capacity,
+        used,
+        build_slots,
+        differences,
+    })
 }
 
 fn wake(tx: &mut Tx, node: &Node) -> Result<()> {
@@ -131,7 +153,7 @@ async fn inspect(
     let mut differences: Vec<String> =
         own.iter().map(|line| format!("{}: {line}", cpumem::NAME)).collect();
     for (name, ledger) in plugins::ledgers(&view, id, &NodeResources::of(&view, &node)?)? {
-        let Some(plugin) = engine.manager.plugins().get(&name) else { continue };
+        let Some(plugin) = engine.manager.whitelisted(&name) else { continue };
         match compare(&engine, plugin, &node.name, &ledger, repairs).await {
             Ok(lines) => {
                 differences.extend(lines.iter().take(100).map(|line| format!("{name}: {line}")))
@@ -211,6 +233,7 @@ async fn set(cx: MethodContext, input: SetCapacity) -> Result<NodeResourcesRecor
     if input.reset {
         after.cpumem = Default::default();
     }
+    after.build_slots = input.build_slots.or(after.build_slots);
     for (name, request) in &input.resources {
         let at = format!("/resources/{}", pointer_segment(name));
         if name == cpumem::NAME {
@@ -234,6 +257,7 @@ async fn set(cx: MethodContext, input: SetCapacity) -> Result<NodeResourcesRecor
     }
     let offered = cpumem::shown(after.capacity(&node, &policy).0);
     let mut shown = record(&engine, &view, node, Vec::new())?;
+    shown.build_slots = after.build_slots.unwrap_or(shown.build_slots);
     shown.capacity.extend(after.plugins.into_iter().map(|(name, state)| (name, state.capacity)));
     shown.capacity.insert(cpumem::NAME.to_owned(), offered);
     Ok(shown)
@@ -247,6 +271,9 @@ fn store(tx: &mut Tx, node: &Node, before: &NodeResources, after: &NodeResources
     };
     let mut is_overtaken = row.cpumem != before.cpumem;
     row.cpumem.clone_from(&after.cpumem);
+    if after.build_slots != before.build_slots {
+        row.build_slots = after.build_slots;
+    }
     for (name, state) in
         after.plugins.iter().filter(|one| capacity(before, one.0) != capacity(after, one.0))
     {

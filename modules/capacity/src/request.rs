@@ -33,8 +33,12 @@ pub(crate) fn limits(demand: &Demand) -> (cpumem::Request, Problems) {
 
 /// The requests to plugins other than `cpumem`.
 pub(crate) fn for_plugins(demand: &Demand) -> Documents {
-    let others =
-        demand.resources.iter().filter(|(name, _)| *name != cpumem::NAME && *name != rules::KEY);
+    others(&demand.resources)
+}
+
+/// The requests to plugins other than `cpumem`.
+pub(crate) fn others(resources: &Documents) -> Documents {
+    let others = resources.iter().filter(|(name, _)| *name != cpumem::NAME && *name != rules::KEY);
     others.map(|(name, request)| (name.clone(), request.clone())).collect()
 }
 
@@ -115,6 +119,11 @@ pub(crate) fn queue_key(demand: &Demand) -> Result<String> {
 pub(crate) fn outside(cx: &Context, view: &View, request: &Request) -> Result<Outside> {
     let mut outside =
         Outside { extensions: cx.extensions(rules::EXTENSION)?, ..Outside::default() };
+    for extension in &mut outside.extensions {
+        if let Some(own) = extension.code.for_request(view, &request.rules)? {
+            extension.code = own;
+        }
+    }
     for name in request.rules.affinity.iter().filter_map(rules::Affinity::workload) {
         if *name == request.rules.own_name {
             outside.groups.insert(name.clone(), request.ask.group.clone());

@@ -121,6 +121,15 @@ pub trait Pools: Send + Sync {
     fn resize(&self, tx: &mut Tx, demand: &Demand) -> Result<Option<InstanceResources>>;
 }
 
+/// How many builds and pulls for updates a node runs at a time.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn build_slots(view: &View, node: &NodeId) -> Result<u32> {
+    let row = crate::ledger::RESOURCES.get(view, &node.key())?;
+    Ok(row.and_then(|row| row.value.build_slots).unwrap_or(1))
+}
+
 /// Explains the size of pools that grow and shrink by themselves. The vps module provides it.
 pub trait Scaling: Send + Sync {
     /// The last scaling decision, if the pool autoscales.

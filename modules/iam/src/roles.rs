@@ -47,6 +47,8 @@ const GUARDED_AREAS: &[&str] = &[
     "signers",
     "volume-stores",
     "log-shipping",
+    "join-allowlist",
+    "host-config",
 ];
 
 /// The guarded areas that a tenant-admin may change within its tenant.

@@ -6,6 +6,7 @@
 //! - `INV-3` Unchanged data is not written, so a node in steady state adds no log entries.
 
 mod absence;
+mod allowlist;
 mod attest;
 mod certificate;
 mod check;
@@ -50,6 +51,7 @@ use palisade_contract::{
 use palisade_state::{Declared, Tx, View, past::Kept};
 
 pub use absence::AbsenceLimit;
+pub use allowlist::JoinAllowlist;
 pub use attest::{ATTESTOR_EXTENSION, Attestor};
 pub use cordon::{Cordon, DrainJobs, NodeDrain, Uncordon};
 pub use identity::ProductUuid;

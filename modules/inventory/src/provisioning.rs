@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// The creator of these tokens.
-const ATTESTOR: &str = "attestor/provisioned";
+pub(crate) const ATTESTOR: &str = "attestor/provisioned";
 
 /// What a provisioned machine may join as.
 #[derive(Clone, Debug)]

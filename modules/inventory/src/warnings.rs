@@ -18,7 +18,7 @@ struct Kind {
     fix: &'static str,
 }
 
-const KINDS: [Kind; 8] = [
+const KINDS: [Kind; 10] = [
     Kind {
         prefix: crate::file_systems::DISK_LOW,
         check: "nodes.disk-low",
@@ -69,6 +69,20 @@ const KINDS: [Kind; 8] = [
         severity: Severity::Warning,
         what: "did not ship some log lines",
         fix: "for rejected lines, read the receiver's log; for deleted output, raise --log-budget or speed up the receiver",
+    },
+    Kind {
+        prefix: "HOST_CONFIG_FAILED",
+        check: "nodes.host-config-failed",
+        severity: Severity::Error,
+        what: "cannot apply its host configuration",
+        fix: "remove the cause or change the configuration, then run `palisade host-config retry POOL`",
+    },
+    Kind {
+        prefix: "HOST_CONFIG_DRIFT",
+        check: "nodes.host-config-drift",
+        severity: Severity::Warning,
+        what: "differs from its host configuration",
+        fix: "find what changed it, then run `palisade host-config retry POOL` to apply it again",
     },
     Kind {
         prefix: "PLAN_",

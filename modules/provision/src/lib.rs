@@ -6,6 +6,7 @@
 //! - `PROV-3` However a workflow ends, its site stops listing the machine, and its join token is used or revoked.
 
 mod cli;
+mod default_profile;
 mod images;
 mod owned;
 mod profiles;
@@ -27,6 +28,7 @@ use palisade_contract::{
 use palisade_state::{Declared, Tx, View};
 pub use sites::SiteBoot;
 
+pub use crate::default_profile::DefaultProfile;
 use crate::{
     images::IMAGES,
     profiles::{PROFILES, Shipped},

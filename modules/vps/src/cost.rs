@@ -43,6 +43,34 @@ pub fn record_usage(tx: &mut Tx, row: &MachineRow, is_rented: bool) -> Result<()
     Ok(tx.put(&USAGE, &row.key, &window)?)
 }
 
+/// The time for which one machine was rented.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Rental {
+    /// Its tenant; empty for the cluster.
+    pub tenant: String,
+    /// Wall-clock milliseconds.
+    pub from_ms: u64,
+    /// The same; now, if it is still rented.
+    pub to_ms: u64,
+    /// The price of an hour and its currency, if they are known.
+    pub price: Option<(f64, String)>,
+}
+
+/// The rentals of the last 400 days.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn rentals(view: &View) -> Result<Vec<Rental>> {
+    let rental = |Window { tenant, offer, start_wall_ms, end_wall_ms, .. }| Rental {
+        tenant,
+        from_ms: start_wall_ms,
+        to_ms: end_wall_ms.unwrap_or(view.clock().wall_ms),
+        price: offer.price_per_hour.map(|price| (price, offer.currency)),
+    };
+    Ok(USAGE.all(view)?.into_iter().map(|(_, row)| rental(row.value)).collect())
+}
+
 /// The first and last moment of the calendar month, in UTC.
 fn month(wall_ms: u64) -> Result<(u64, u64), jiff::Error> {
     let now = jiff::Timestamp::from_millisecond(i64::try_from(wall_ms).unwrap_or(0))?;

@@ -38,6 +38,7 @@ use palisade_contract::{
 use palisade_provider::{Provider, Transport};
 use palisade_state::{Declared, Tx, View};
 
+pub use crate::cost::{Rental, rentals};
 use crate::{
     clients::Clients,
     records::{ACCOUNTS, MACHINES, POOLS, Removal, USAGE},

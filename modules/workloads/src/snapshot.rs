@@ -26,7 +26,7 @@ use crate::{
     cache::Cache,
     effects::lowers_retention,
     outage,
-    plan::{Cluster, JobEnd, slots::Slots},
+    plan::{Cluster, JobEnd, realloc::Reallocations, slots::Slots},
     records::{InstanceRow, Rows, WorkloadRow},
     relocation::Group,
     routing::{self, Reachability, Routing},
@@ -192,6 +192,18 @@ impl Cluster for Snapshot<'_> {
 
     fn resizable(&self, demands: &[Demand]) -> Result<BTreeSet<InstanceId>> {
         self.cx.service::<dyn Pools>()?.resizable(&self.view, demands)
+    }
+
+    fn can_reallocate(&self) -> bool {
+        self.has_jobs() && palisade_capacity::realloc::is_available(&self.view)
+    }
+
+    fn reallocations(&self, workload: &WorkloadRow) -> Result<Reallocations> {
+        palisade_capacity::realloc::of_group(
+            &self.view,
+            workload.id.as_str(),
+            &workload.spec.resources,
+        )
     }
 
     fn volume(&self, tenant: &str, name: &str) -> Result<Option<VolumeRow>> {

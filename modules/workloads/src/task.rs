@@ -128,6 +128,7 @@ impl<'a> OneOff<'a> {
         let (mut demand, mut rules) = (self.0.demand(id.clone()), self.0.placement.rules());
         rules.priority = self.0.priority;
         rules.listens = self.0.listens();
+        rules.image = self.0.task.image.as_deref().map_or(0, palisade_plan::images::key);
         rules.count = self.0.placement.counts_nodes().into();
         rules.attach(&mut demand);
         demand

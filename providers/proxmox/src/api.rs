@@ -21,6 +21,7 @@ pub struct Pve {
     pub cx: ProviderContext,
     pub vmids: RangeInclusive<u64>,
     pub sizes: Vec<Offer>,
+    pub mount: Option<crate::snippets::SharedMount>,
     pub snippets: Option<Arc<dyn Snippets>>,
 }
 

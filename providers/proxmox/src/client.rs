@@ -53,6 +53,9 @@ impl Client for Pve {
         if self.read(&vm.path("/status/current"), call).await?["status"] != "stopped" {
             self.task("POST", &vm.path("/status/stop"), &[], call).await?;
         }
+        if let Some(mount) = &self.mount {
+            mount.remove(text(&vm.config, "/cicustom")).await?;
+        }
         let form = [("purge", "1"), ("destroy-unreferenced-disks", "1")];
         self.task("DELETE", &vm.path(""), &form, call).await?;
         match self.get(id, call).await? {

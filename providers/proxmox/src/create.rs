@@ -164,13 +164,13 @@ impl Pve {
         request: &CreateRequest,
         call: &Call,
     ) -> Result<()> {
-        let snippet = match (&request.user_data, &self.snippets) {
-            (Some(data), Some(snippets)) => {
-                format!(
-                    "user={}",
-                    snippets.write(&format!("palisade-{}.yaml", call.key), data).await?
-                )
+        let name = format!("palisade-{}.yaml", call.key);
+        let snippet = match (&request.user_data, &self.mount, &self.snippets) {
+            // As `user`, it would replace what Proxmox generates: the host name and the SSH keys.
+            (Some(data), Some(mount), _) => {
+                format!("vendor={}", crate::Snippets::write(mount, &name, data).await?)
             }
+            (Some(data), None, Some(own)) => format!("user={}", own.write(&name, data).await?),
             _ => String::new(),
         };
         let (cores, memory) = (size.vcpu.to_string(), (size.memory_bytes >> 20).to_string());
@@ -204,9 +204,9 @@ impl Pve {
     }
 
     pub async fn create_vm(&self, request: &CreateRequest, call: &Call) -> Result<Machine> {
-        if request.user_data.is_some() && self.snippets.is_none() {
+        if request.user_data.is_some() && self.mount.is_none() && self.snippets.is_none() {
             return Err(Error::unsupported(
-                "deliver user data; put it in the template, or use sshKeys",
+                "deliver user data; set snippetStorage and snippetDirectory on the account",
             ));
         }
         let size = self.sizes.iter().find(|size| size.id == request.offer).ok_or_else(|| {

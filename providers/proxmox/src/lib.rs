@@ -6,6 +6,7 @@ mod api;
 mod client;
 mod create;
 mod placement;
+mod snippets;
 
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ pub trait Snippets: Send + Sync {
 /// The adapter `proxmox`.
 #[derive(Default)]
 pub struct Proxmox {
-    /// Without it, a request with user data is refused.
+    /// For accounts without `snippetStorage`. Without either, a request with user data is refused.
     pub snippets: Option<Arc<dyn Snippets>>,
 }
 
@@ -53,6 +54,9 @@ impl Provider for Proxmox {
                 Field::new("disk", Text, "the disk that is grown").or("scsi0"),
                 Field::new("ipConfig", Text, "the first network interface's settings")
                     .or("ip=dhcp"),
+                Field::new("snippetStorage", Text, "the storage for user data").or(""),
+                Field::new("snippetDirectory", Text, "its snippets directory on the replicas")
+                    .or(""),
                 Field::new("vmidMin", Number, "the lowest VMID to use").or(100_000),
                 Field::new("vmidMax", Number, "the highest VMID to use").or(199_999),
                 Field::new("sizes", List, "the offers").or(sizes),
@@ -78,7 +82,8 @@ impl Provider for Proxmox {
                  have a pricePerHour",
             )
         })?;
-        Ok(Arc::new(api::Pve { config, cx, vmids, sizes, snippets: self.snippets.clone() }))
+        let (mount, snippets) = (snippets::SharedMount::of(&config)?, self.snippets.clone());
+        Ok(Arc::new(api::Pve { config, cx, vmids, sizes, mount, snippets }))
     }
 }
 

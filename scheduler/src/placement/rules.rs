@@ -63,6 +63,9 @@ pub struct Rules {
     /// Where its fixed TCP ports are opened. A node that has [reserved](super::reserved) one of them does not take it.
     #[serde(skip_serializing_if = "is_default")]
     pub listens: Vec<SocketAddr>,
+    /// The [key](palisade_plan::images::key) of its container image; 0 without one.
+    #[serde(skip_serializing_if = "is_default")]
+    pub image: u32,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -155,6 +158,24 @@ pub trait PlacementExtension: Send + Sync {
     /// Nodes with a lower penalty are preferred. A broken preference of the spec costs 100.
     fn penalty(&self, _request: &super::Ask, _node: Candidate<'_>) -> u32 {
         0
+    }
+
+    /// So many millionths are added to a node's load. Unlike a penalty, this counts only among nodes that have equally
+    /// many copies, and not for the strategies that pack or divide.
+    fn extra_load(&self, _node: Candidate<'_>) -> u32 {
+        0
+    }
+
+    /// An extension to ask in place of this one about a request. It can hold what it has read from the view.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn for_request(
+        &self,
+        _view: &palisade_state::View,
+        _rules: &Rules,
+    ) -> Result<Option<std::sync::Arc<dyn PlacementExtension>>> {
+        Ok(None)
     }
 }
 

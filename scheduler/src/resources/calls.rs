@@ -299,7 +299,13 @@ impl Calls {
         request: &Value,
     ) -> Result<Reallocated, String> {
         let input = json!({ "nodename": node, "workload_resource": held, "workload_resource_request": request });
-        self.call("calculate-realloc", input).await
+        let verb = "calculate-realloc";
+        let found: Reallocated = self.call(verb, input).await?;
+        if !found.workload_resource.is_object() {
+            return Err(self.failed(verb, "returned no object as `workload_resource`"));
+        }
+        let grant = [&found.engine_params, &found.workload_resource];
+        self.within(verb, grant, GRANT_BYTES_MAX).map(|()| found)
     }
 
     /// `calculate-remap`: new engine parameters for some of the allocations.

@@ -4,12 +4,17 @@
 //! several plugins. The built-in `cpumem` is in [`crate::placement`], where it needs no I/O.
 
 mod calls;
+mod difference;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 pub use calls::{Calls, Deployed, Description, NodeInfo, Reallocated, Sample, Transition};
+pub use difference::difference;
 use futures::future::{BoxFuture, join_all};
 use serde_json::Value;
 
@@ -93,6 +98,7 @@ pub struct Allocated {
 #[derive(Clone, Default)]
 pub struct Manager {
     plugins: BTreeMap<String, Calls>,
+    whitelist: Option<BTreeSet<String>>,
 }
 
 impl Manager {
@@ -103,7 +109,21 @@ impl Manager {
         for plugin in all.into_iter().filter(|one| one.name() != crate::placement::cpumem::NAME) {
             plugins.entry(plugin.name().to_owned()).or_insert(Calls(plugin));
         }
-        Self { plugins }
+        Self { plugins, whitelist: None }
+    }
+
+    /// Has only these plugins asked about the ledger of a node.
+    #[must_use]
+    pub fn with_whitelist(self, names: BTreeSet<String>) -> Self {
+        Self { whitelist: Some(names), ..self }
+    }
+
+    /// The plugin of this name, if it may be asked about the ledger of a node.
+    #[must_use]
+    pub fn whitelisted(&self, name: &str) -> Option<&Calls> {
+        self.plugins
+            .get(name)
+            .filter(|_| self.whitelist.as_ref().is_none_or(|all| all.contains(name)))
     }
 
     /// The plugins by name.

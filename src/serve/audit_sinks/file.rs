@@ -47,7 +47,7 @@ impl AuditSink for FileSink {
     }
 }
 
-fn append(path: &Path, mut text: String) -> io::Result<()> {
+pub(in crate::serve) fn append(path: &Path, mut text: String) -> io::Result<()> {
     let dir = path.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(dir)?;
     let mut file = File::options().read(true).append(true).create(true).mode(0o600).open(path)?;

@@ -1,6 +1,6 @@
 //! The audit sinks that `[audit]` in `replica.toml` turns on: a file and syslog.
 
-mod file;
+pub(super) mod file;
 mod syslog;
 #[cfg(test)]
 mod tests;

@@ -72,6 +72,8 @@ fn every_destructive_transaction_is_held_whoever_calls_it() {
             "identity.disable",
             "domains.revoke",
             "volumeStores.remove",
+            "hostConfigs.apply",
+            "hostConfigs.remove",
         ];
         // These need a BMC. The tests of the provision module have one.
         if ["metal.retire", "workflows.start"].contains(&name.as_str()) {

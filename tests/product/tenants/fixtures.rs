@@ -223,6 +223,9 @@ fn pools(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     for name in ["pools.list", "pools.usage", "reservations.list", "offers.list"] {
         all.insert(name, list(Expect::Own, []));
     }
+    for name in ["usage.list", "usage.export"] {
+        all.insert(name, list(Expect::Own, []));
+    }
     all.insert("pools.get", of("name", &["default"], &json!({})));
     let mut pending = refused([json!({"name": "default", "tenant": VICTIM})]);
     pending.extend(one(Expect::Own, json!({"name": "default"})));
@@ -413,6 +416,14 @@ fn cluster(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     for (name, input) in [
         ("telemetry.set", json!({"name": "all", "logLevel": "debug"})),
         ("telemetry.remove", json!({"name": "all"})),
+        ("hostConfigs.apply", json!({"pool": "default", "modules": ["nbd"]})),
+        ("hostConfigs.retry", json!({"pool": "default"})),
+        ("hostConfigs.remove", json!({"pool": "default"})),
+        ("hostConfigs.get", json!({"pool": "default"})),
+        ("hostConfigs.list", json!({})),
+        ("joinAllowlist.add", json!({"id": "a"})),
+        ("joinAllowlist.remove", json!({"id": "a"})),
+        ("joinAllowlist.list", json!({})),
         ("telemetry.list", json!({})),
         ("telemetry.nodes", json!({})),
         ("telemetry.targets", json!({})),

@@ -7,7 +7,10 @@ use std::{
 };
 
 use bollard::query_parameters::RemoveImageOptions;
-use palisade_plan::uploads::{IMAGE_PREFIX, UploadId};
+use palisade_plan::{
+    images,
+    uploads::{IMAGE_PREFIX, UploadId},
+};
 use palisade_proto::agent::{Container, PullPolicy};
 use serde::{Deserialize, Serialize};
 
@@ -45,6 +48,9 @@ struct Pulled {
     /// The uploads from which it was loaded.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     uploads: BTreeSet<UploadId>,
+    /// The [keys](images::key) of the names under which it has run.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    keys: BTreeSet<u32>,
 }
 
 /// The images that this node pulled, by id. Others belong to the operator: any workload may use them, and they are kept.
@@ -52,16 +58,37 @@ pub(super) struct Ledger {
     path: PathBuf,
     images: BTreeMap<String, Pulled>,
     saved_at_ms: u64,
+    /// The condition that lists the images. It can be read while the ledger is locked.
+    pub(super) listed: Arc<std::sync::Mutex<Option<Problem>>>,
 }
 
 impl Ledger {
     pub(super) fn load(root: &Path) -> Result<Self, Problem> {
         let path = root.join("images.json");
         let images = read_json(&path).map_err(|error| io_problem("cannot read images", &error))?;
-        Ok(Self { path, images: images.unwrap_or_default(), saved_at_ms: 0 })
+        let images = images.unwrap_or_default();
+        let ledger = Self { path, images, saved_at_ms: 0, listed: Arc::default() };
+        ledger.list();
+        Ok(ledger)
+    }
+
+    fn list(&self) {
+        let mut by_use = Vec::from_iter(self.images.values());
+        by_use.sort_by_key(|image| std::cmp::Reverse(image.used_at_ms));
+        let keys = by_use.into_iter().flat_map(|image| &image.keys).take(images::REPORTED_MAX);
+        let keys = BTreeSet::from_iter(keys);
+        *lock(&self.listed) = (!keys.is_empty())
+            .then(|| Problem::new(images::CONDITION, serde_json::json!(keys).to_string()));
+    }
+
+    /// Notes the name under which an image runs, so that placement can prefer this node for it.
+    pub(super) async fn runs_as(&mut self, id: &str, reference: &str) -> Result<(), Problem> {
+        let is_new = |image: &mut Pulled| image.keys.insert(images::key(reference));
+        if self.images.get_mut(id).is_some_and(is_new) { self.save().await } else { Ok(()) }
     }
 
     async fn save(&mut self) -> Result<(), Problem> {
+        self.list();
         let (path, images) = (self.path.clone(), self.images.clone());
         self.saved_at_ms = now_ms();
         let write = move || {

@@ -131,6 +131,7 @@ struct Inner {
     sweeping: tokio::sync::Mutex<()>,
     pulls: Mutex<Pulls>,
     ledger: tokio::sync::Mutex<Ledger>,
+    listed_images: Arc<std::sync::Mutex<Option<Problem>>>,
     starts: Semaphore,
     clients: Clients,
     closed: Shared<oneshot::Receiver<()>>,
@@ -156,6 +157,7 @@ impl DockerDriver {
             true => "the docker driver is turned off",
             false => "it has not responded yet",
         };
+        let ledger = Ledger::load(&context.dir)?;
         let inner = Arc::new(Inner {
             connection: Mutex::new(Err(api::unavailable(why))),
             connection_changed: Notify::new(),
@@ -166,7 +168,8 @@ impl DockerDriver {
             volumes: Volumes::load(&context.dir)?,
             sweeping: tokio::sync::Mutex::new(()),
             pulls: Mutex::default(),
-            ledger: tokio::sync::Mutex::new(Ledger::load(&context.dir)?),
+            listed_images: ledger.listed.clone(),
+            ledger: tokio::sync::Mutex::new(ledger),
             starts: Semaphore::new(STARTS_PER_CPU * cpus.clamp(2, 32)),
             clients: Clients::default(),
             closed: closed.shared(),
@@ -398,7 +401,8 @@ impl Driver for DockerDriver {
             self.inner.outage().filter(|_| self.inner.expects_engine.load(Ordering::Relaxed));
         // An engine can also be out of reach because it refuses the first request.
         let outage = outage.map(|problem| Problem::new(ENGINE_UNAVAILABLE, problem.message));
-        outage.into_iter().chain(self.inner.volumes.condition()).collect()
+        let images = lock(&self.inner.listed_images).clone();
+        outage.into_iter().chain(self.inner.volumes.condition()).chain(images).collect()
     }
 
     fn storage(&self) -> Vec<std::path::PathBuf> {

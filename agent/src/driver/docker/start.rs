@@ -62,6 +62,9 @@ impl Inner {
         self.settings.admit(spec)?;
         let engine = self.engine()?;
         let (image, digest) = self.resolve(&engine, start, container).await?;
+        if let Err(problem) = self.ledger.lock().await.runs_as(&image.id, &container.image).await {
+            tracing::warn!(%problem, "cannot note the name of an image");
+        }
         let settings = &crate::driver::settings::of(spec);
         let joined = self.network_to_join(&engine, settings).await?;
         let container = &super::ports::with_exposed(container, settings, &image, joined.as_ref())?;

@@ -18,7 +18,6 @@ mod nft;
 mod nodes;
 mod ports;
 mod private;
-mod program;
 mod reach;
 mod replicas;
 mod rules;
@@ -52,6 +51,7 @@ use tokio::{
 pub(crate) use self::{host::capabilities, worker::remove};
 use self::{nodes::Nodes, reach::Reach, trial::Trial, tunnel::Tunnel, worker::Worker};
 use super::{Agent, Hooks};
+use crate::system::program;
 use crate::{
     driver::{Drivers, SharedDriver, docker, settings},
     sections,

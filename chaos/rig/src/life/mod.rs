@@ -5,6 +5,7 @@
 
 mod checks;
 mod daily;
+mod hosts;
 mod neighbours;
 mod operations;
 mod shop;

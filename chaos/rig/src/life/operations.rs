@@ -57,6 +57,7 @@ pub(super) static OPERATIONS: &[Operation] = operations! {
     "agent-stop" agent_stop false "stop an agent for a while",
     "ingress-stop" ingress_stop false "deploy while the agent of an ingress node is stopped",
     "firewall" firewall false "load a firewall on the nodes, and deploy",
+    "hosts" hosts false "configure the hosts, first wrongly, then reboot one, and remove the configuration",
     "reboot" reboot false "reboot a node",
     "node-off" node_off false "switch a node off for a day, a month or a year",
     "all-off" all_off false "switch everything off for a day, a month or a year",

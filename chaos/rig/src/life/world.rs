@@ -140,7 +140,7 @@ impl World {
             .context("no join command was printed")?;
         let (net, disk, name) = (spaces::file(Host::Agent(node)), disk(node), node_name(node));
         self.run(&format!(
-            "nsenter --net={net} {} --data-dir {disk}/agent --name {name}",
+            "nsenter --net={net} {} --data-dir {disk}/agent --name {name} --allow-host-config sysctls",
             command.trim()
         ))
         .await?;

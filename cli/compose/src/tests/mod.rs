@@ -401,6 +401,14 @@ fn ports_are_published_as_written() {
 }
 
 #[test]
+fn a_sysctl_of_the_host_gets_a_hint() {
+    let project = checked(service("sysctls: {vm.max_map_count: 262144}"), &[]).unwrap();
+    let hint = lines(&project.warnings);
+    assert!(hint.contains("`vm.max_map_count: 262144`") && hint.contains("host-config"), "{hint}");
+    assert!(!spec("sysctls: {vm.max_map_count: 262144}", &[]).to_string().contains("sysctls"));
+}
+
+#[test]
 fn container_settings_are_converted() {
     let keys = "read_only: true, tty: true, cap_drop: [all], shm_size: 128mb, tmpfs: ['/run:size=1m', /tmp/], \
         ulimits: {nproc: 9, memlock: {soft: -1, hard: -1}}, sysctls: [net.core.somaxconn=4096], dns: 192.0.2.1, \

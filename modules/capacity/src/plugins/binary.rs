@@ -25,6 +25,8 @@ use crate::lock;
 
 /// Bytes of each of a call's two output streams.
 const OUTPUT_BYTES_MAX: u64 = 8 << 20;
+/// In the directory of the plugins.
+const WHITELIST: &str = "whitelist.txt";
 /// Processes of one plugin at a time.
 const CALLS_MAX: usize = 8;
 /// After a call has timed out, others fail at once for this long.
@@ -80,7 +82,7 @@ pub fn load(dir: &Path, timeout: Duration) -> io::Result<Manager> {
         let name =
             path.file_name().and_then(|name| name.to_str()).filter(|name| !name.starts_with('@'));
         match (mode.map_or(0, |file| file.permissions().mode() & 0o111), name) {
-            (0, _) => {}
+            (0, _) | (_, Some(WHITELIST)) => {}
             (0o111, Some(name)) => plugins.push(Arc::new(Binary {
                 name: name.to_owned(),
                 path: path.clone(),
@@ -95,7 +97,25 @@ pub fn load(dir: &Path, timeout: Duration) -> io::Result<Manager> {
             }
         }
     }
-    Ok(Manager::new(plugins))
+    whitelisted(Manager::new(plugins), &dir.join(WHITELIST))
+}
+
+/// Applies the file, if it exists. It has a name on each line, and comments that start with `#`.
+fn whitelisted(manager: Manager, file: &Path) -> io::Result<Manager> {
+    let named = |why: String| io::Error::other(format!("{}: {why}", file.display()));
+    let text = match fs::read_to_string(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(manager),
+        text => text.map_err(|error| named(error.to_string()))?,
+    };
+    let lines = text.trim_start_matches('\u{feff}').split(['\n', '\r']);
+    let names = lines.filter_map(|line| line.split('#').next()).map(str::trim);
+    let names: BTreeSet<String> = names.filter(|name| !name.is_empty()).map(Into::into).collect();
+    match names.iter().find(|name| *name != "cpumem" && !manager.plugins().contains_key(*name)) {
+        Some(name) => {
+            Err(named(format!("there is no plugin {name:?}; write one name on each line")))
+        }
+        None => Ok(manager.with_whitelist(names)),
+    }
 }
 
 /// Kills what a call has started when it is dropped.

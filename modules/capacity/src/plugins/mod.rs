@@ -6,6 +6,7 @@
 mod binary;
 mod metrics;
 mod place;
+mod reallocate;
 pub(crate) mod upkeep;
 
 use std::{
@@ -24,7 +25,7 @@ use serde_json::{Value, json};
 use crate::{
     Engine, PLACER_KIND, PLUGINS_KIND,
     ledger::{NodeResources, RESOURCES, on_node},
-    lock,
+    lock, realloc,
 };
 
 /// How soon a plugin that failed is asked again.
@@ -59,6 +60,13 @@ pub(crate) fn ledgers(
         {
             if let Some(ledger) = ledgers.get_mut(&name) {
                 ledger.held.insert(allocation.demand.id.key(), grant.resource);
+            }
+        }
+    }
+    for (_, row) in realloc::REALLOCATIONS.by_index(view, realloc::NODE, node)? {
+        for (name, grant) in row.value.grants.into_iter().flatten() {
+            if let Some(ledger) = ledgers.get_mut(&name).filter(|_| grant.resource.is_object()) {
+                realloc::hold_both(&mut ledger.held, row.value.id.as_str(), grant.resource);
             }
         }
     }
@@ -142,6 +150,7 @@ impl Reconciler for Caller {
     fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
         Box::pin(async move {
             let engine = Engine::of(&cx.context)?;
+            reallocate::run(cx, &engine, key).await?;
             if upkeep::run(cx, &engine, key).await? {
                 place::run(cx, &engine, key).await?;
             }

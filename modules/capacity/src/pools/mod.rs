@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub(crate) use self::reservations::expire;
+pub use self::usage::allocated_by_day;
 use crate::PLACER_KIND;
 
 /// The kind of a [`PolicyValidator`].

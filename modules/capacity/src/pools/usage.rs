@@ -171,21 +171,40 @@ fn list<'a>(
     input: ListByPool,
     after: &str,
 ) -> Result<Records<'a, UsageWindow>> {
-    let prefix = input.tenant.as_ref().map_or_else(String::new, |tenant| format!("{tenant}/"));
+    let mut all = windows(view, input.tenant.as_deref())?;
+    all.retain(|id, window| {
+        id.as_str() > after && input.pool.as_ref().is_none_or(|pool| *pool == window.pool)
+    });
+    Ok(Box::new(all.into_values().map(Ok)))
+}
+
+/// The windows of one tenant or of all, until now.
+fn windows(view: &View, tenant: Option<&str>) -> Result<BTreeMap<String, UsageWindow>> {
+    let prefix = tenant.map_or_else(String::new, |tenant| format!("{tenant}/"));
     let stored = WINDOWS.with_prefix(view, prefix.as_bytes())?.into_iter();
     let mut all: BTreeMap<String, UsageWindow> = stored.map(|(id, row)| (id, row.value)).collect();
-    for (_, meter) in METERS.all(view)? {
-        for window in meter.value.windows(view.clock().wall_ms) {
+    let meters = METERS.all(view)?.into_iter().map(|(_, meter)| meter.value);
+    for meter in meters.filter(|meter| tenant.is_none_or(|tenant| tenant == meter.tenant)) {
+        for window in meter.windows(view.clock().wall_ms) {
             let earlier = all.remove(&window.id);
             all.insert(window.id.clone(), window.plus(earlier));
         }
     }
-    all.retain(|id, window| {
-        id.as_str() > after
-            && input.tenant.as_ref().is_none_or(|tenant| *tenant == window.tenant)
-            && input.pool.as_ref().is_none_or(|pool| *pool == window.pool)
-    });
-    Ok(Box::new(all.into_values().map(Ok)))
+    Ok(all)
+}
+
+/// Calls `take` with a tenant, a UTC date, and the CPU-hours and GiB-hours that the tenant had allocated in one pool then.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn allocated_by_day(
+    view: &View,
+    tenant: Option<&str>,
+    mut take: impl FnMut(String, String, f64, f64),
+) -> Result<()> {
+    let all = windows(view, tenant)?.into_values();
+    all.for_each(|one| take(one.tenant, one.day, one.cpu_hours, one.memory_gib_hours));
+    Ok(())
 }
 
 #[cfg(test)]

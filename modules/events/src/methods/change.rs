@@ -109,8 +109,12 @@ pub(super) fn create(
     if let Some(url) = &input.url {
         may_be_sent(cx, url)?;
     }
-    if let Some(sink) = &input.sink {
-        sinks.find(sink)?;
+    if let Some(sink) = &input.sink
+        && !sinks.find(sink)?.serves_tenants()
+        && !input.tenant.is_empty()
+    {
+        let detail = format!("the sink {sink} takes only the cluster's own subscriptions");
+        return Err(Error::new(Code::InvalidInput, detail).hint("subscribe a URL with --url"));
     }
     let mut row = SubscriptionRow {
         id: mint(&*cx.context.rt, "sub"),

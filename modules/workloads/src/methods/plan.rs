@@ -348,13 +348,15 @@ fn updated_in_place(
     let Some(open) = rollout.filter(|open| !open.paused && open.halt.is_none()) else {
         return Ok(ids);
     };
-    if rows.iter().all(|row| after.is_current(row))
-        || !is_in_place(cluster, (after, rows.iter()), open.in_place)?
-    {
+    if rows.iter().all(|row| after.is_current(row)) {
         return Ok(ids);
     }
+    let in_place = is_in_place(cluster, (after, rows.iter()), open.in_place)?;
     for row in rows.iter_mut().filter(|row| row.is_live() && !after.is_current(row)) {
-        if fits(cluster, (after, row), &after.spec)? {
+        // A plan asks no resource plugin, and assumes that they agree.
+        if (in_place && fits(cluster, (after, row), &after.spec)?)
+            || crate::plan::realloc::is_tried(cluster, (after, row), in_place)?
+        {
             row.version = after.version;
             ids.extend((!row.ops.stopped).then(|| row.id.clone()));
         }

@@ -1,5 +1,6 @@
 //! The steps that prepare a version on an instance's node and switch the instance to it.
 
+use palisade_capacity::realloc;
 use palisade_contract::{
     Error, Result, id,
     instance_options::Task,
@@ -18,6 +19,7 @@ use serde::Deserialize;
 use super::power::{back_up, downtime};
 use crate::{
     plan::reach::{self, Doubt},
+    plan::realloc::needs_plugins,
     plan::{can_run, fits, has_work, trial},
     records::{InstanceRow, Prepared, Trial, VERSIONS, VersionRow, WorkloadRow, version_key},
     snapshot::Snapshot,
@@ -248,12 +250,16 @@ pub(super) fn swap(
     };
     row.instance.apply(Event::SwitchOff, step.now_ms);
     exchange(step, row);
+    if let Some(old) = versions::get(tx.view(), &row.workload, row.version)? {
+        // `REALLOC-1`: the allocation still holds them.
+        realloc::switch(tx, &old.spec.demand(row.id.clone()))?;
+    }
     Ok(outcome)
 }
 
 fn begin_swap(
     step: &mut Step<'_>,
-    tx: &Tx,
+    tx: &mut Tx,
     row: &mut InstanceRow,
     workload: &WorkloadRow,
 ) -> Result<Outcome> {
@@ -263,9 +269,12 @@ fn begin_swap(
         return Ok(Outcome::Done);
     }
     let spec = version(tx, row, number)?.spec;
-    if !fits(&Snapshot::new(step.cx, tx.view()), (workload, row), &spec)?
-        || (spec.task.build.is_some() && build.is_empty())
-    {
+    let cluster = Snapshot::new(step.cx, tx.view());
+    let can_run = (spec.task.build.is_none() || !build.is_empty())
+        && (fits(&cluster, (workload, row), &spec)?
+            || (needs_plugins(&cluster, (workload, row), &spec)?
+                && realloc::switch(tx, &spec.demand(row.id.clone()))?));
+    if !can_run {
         return Ok(Outcome::Failed(format!(
             "version {number} cannot run in the place of {}",
             row.name

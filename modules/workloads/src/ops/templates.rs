@@ -11,6 +11,7 @@
 
 use std::collections::BTreeSet;
 
+use palisade_capacity::service::build_slots;
 use palisade_contract::Result;
 use palisade_jobs::{Edge, JobRequest, StepSpec};
 use palisade_state::View;
@@ -37,6 +38,7 @@ pub struct Chain<'a> {
     row: &'a InstanceRow,
     /// Whether the instance leaves service discovery some time before it stops.
     is_graceful: bool,
+    build_slots: u32,
     last: Option<String>,
     pub steps: Vec<StepSpec>,
 }
@@ -52,7 +54,8 @@ impl<'a> Chain<'a> {
         let is_graceful = versions::stop_delay_ms(view, workload, row.version)? > 0
             && !row.is_off
             && workload.is_up();
-        Ok(Self { row, is_graceful, last: after, steps: Vec::new() })
+        let build_slots = row.node().map_or(Ok(1), |node| build_slots(view, node))?;
+        Ok(Self { row, is_graceful, build_slots, last: after, steps: Vec::new() })
     }
 
     fn push(mut self, step: StepSpec, edge: Edge) -> Self {
@@ -70,11 +73,11 @@ impl<'a> Chain<'a> {
         self.push(step, Edge::AfterOk)
     }
 
-    /// It takes no lease, and one at a time runs on a node.
+    /// It takes no lease, but one of the node's build slots.
     pub fn prepare(self, name: &str, version: u64) -> Self {
         let slot =
             format!("build/{}", self.row.node().map(|node| node.as_str()).unwrap_or_default());
-        let step = self.step(name, PREPARE).slot(slot, 1).input(version.into());
+        let step = self.step(name, PREPARE).slot(slot, self.build_slots).input(version.into());
         self.push(step, Edge::AfterOk)
     }
 

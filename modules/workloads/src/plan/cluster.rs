@@ -74,6 +74,16 @@ pub(crate) trait Cluster {
     /// Those of these allocations that can be resized where they are.
     fn resizable(&self, demands: &[Demand]) -> Result<BTreeSet<InstanceId>>;
 
+    /// Whether resource plugins can be asked to change an allocation.
+    fn can_reallocate(&self) -> bool {
+        false
+    }
+
+    /// The changes of plugin resources that a workload's instances hold.
+    fn reallocations(&self, _workload: &WorkloadRow) -> Result<super::realloc::Reallocations> {
+        Ok(Default::default())
+    }
+
     /// The volume of this name, unless it is being deleted.
     fn volume(&self, tenant: &str, name: &str) -> Result<Option<VolumeRow>>;
 

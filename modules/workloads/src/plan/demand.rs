@@ -55,6 +55,7 @@ pub(crate) fn rules(workload: &WorkloadRow) -> Rules {
     let mut rules = spec.placement.rules();
     rules.priority = spec.priority;
     rules.listens = spec.listens();
+    rules.image = spec.task.image.as_deref().map_or(0, palisade_plan::images::key);
     if spec.placement.counts_nodes() {
         rules.count = workload.count();
     }

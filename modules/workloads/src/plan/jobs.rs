@@ -1,8 +1,9 @@
 //! The planner's part in jobs: it releases leases, repairs drift (`OPS-3`), has new instances built, and paces updates
 //! in place.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, btree_map::Entry};
 
+use palisade_capacity::realloc::State;
 use palisade_contract::{
     Result,
     node::{InstancePhase, Node, NodePhase},
@@ -12,6 +13,7 @@ use palisade_plan::wire::PULL_ONLY;
 use super::{
     Action, Cluster, Job, JobEnd, ReconcilePlan,
     demand::{copies, demand},
+    realloc,
 };
 use crate::{
     records::{Halt, InstanceRow, OwnJob, RolloutRow, WorkloadRow},
@@ -185,9 +187,10 @@ impl ReconcilePlan<'_> {
 
     /// Submits the updates in place that may run now, and returns the step for all other instances.
     pub(super) fn next_step(&mut self) -> Result<Step> {
-        let (in_place, to_pull) = self.stale()?;
-        let kept: BTreeSet<&str> =
-            in_place.iter().chain(&to_pull).map(|row| row.id.as_str()).collect();
+        let [in_place, to_pull, asking] = self.stale()?;
+        let kept = || in_place.iter().chain(&to_pull).chain(&asking);
+        let has_running = kept().any(|row| !row.ops.stopped);
+        let kept: BTreeSet<&str> = kept().map(|row| row.id.as_str()).collect();
         // Nothing is lost when a stopped instance goes before its successor exists.
         let is_old =
             |row: &InstanceRow| !self.workload.is_current(row) && !kept.contains(row.id.as_str());
@@ -209,7 +212,7 @@ impl ReconcilePlan<'_> {
             }
         }
         let mut step = rollout::next(&goal, &copies);
-        if in_place.iter().chain(&to_pull).any(|row| !row.ops.stopped) {
+        if has_running {
             step.restart.clear();
         }
         let is_available = |copy: &&rollout::Copy| copy.ready && !step.remove.contains(&copy.id);
@@ -244,18 +247,42 @@ impl ReconcilePlan<'_> {
         Ok(is_ready)
     }
 
-    /// The instances of older versions that are not to be replaced now: those that are updated in place, and those with
-    /// data on their node, which has yet to pull the image of their replacement.
-    fn stale(&self) -> Result<(Vec<InstanceRow>, Vec<InstanceRow>)> {
-        let (mut in_place, mut to_pull) = (Vec::new(), Vec::new());
+    /// The instances of older versions that are not to be replaced now: those that are updated in place, those with data
+    /// on their node, which has yet to pull the image of their replacement, and those that wait for resource plugins.
+    fn stale(&mut self) -> Result<[Vec<InstanceRow>; 3]> {
+        let [mut in_place, mut to_pull, mut asking]: [Vec<InstanceRow>; 3] = Default::default();
         if !self.cluster.has_jobs() {
-            return Ok((in_place, to_pull));
+            return Ok([in_place, to_pull, asking]);
         }
-        let (spec, template) = (&self.workload.spec, self.workload.template_version);
+        let template = self.workload.template_version;
         let decided = self.rollout.as_ref().and_then(|rollout| rollout.in_place);
-        let is_in_place = decided.or(spec.updates_in_place()) == Some(true);
+        let is_in_place = decided.or(self.workload.spec.updates_in_place()) == Some(true);
+        let is_stale =
+            |row: &InstanceRow| row.is_counted() && row.version < template && !row.has_finished();
+        let mut others = Vec::new();
+        let mut tried = std::collections::BTreeMap::new();
+        for row in self.rows.values().filter(|row| is_stale(row)) {
+            let is_tried = match tried.entry((row.version, row.node(), row.ops.stopped)) {
+                Entry::Occupied(known) => *known.get(),
+                Entry::Vacant(new) => *new.insert(realloc::is_tried(
+                    self.cluster,
+                    (&self.workload, row),
+                    is_in_place,
+                )?),
+            };
+            others.extend(is_tried.then(|| row.clone()));
+        }
+        for row in others {
+            match self.reallocate(&row.id) {
+                State::Granted => in_place.push(row),
+                State::Asked => asking.push(row),
+                _ => {}
+            }
+        }
+        let taken: BTreeSet<_> = in_place.iter().chain(&asking).map(|row| row.id.clone()).collect();
+        let spec = &self.workload.spec;
         let mut fitting = std::collections::BTreeMap::new();
-        for row in self.counted().filter(|row| row.version < template && !row.has_finished()) {
+        for row in self.rows.values().filter(|row| is_stale(row) && !taken.contains(&row.id)) {
             let Some(node) = row.node() else { continue };
             let may_stay = is_in_place || row.ops.stopped;
             if may_stay && !fitting.contains_key(&(row.version, node)) {
@@ -275,6 +302,6 @@ impl ReconcilePlan<'_> {
             }
         }
         in_place.sort_by_key(|row| row.number);
-        Ok((in_place, to_pull))
+        Ok([in_place, to_pull, asking])
     }
 }

@@ -16,6 +16,7 @@ mod lost;
 pub(crate) mod moves;
 pub(crate) mod quota;
 pub(crate) mod reach;
+pub(crate) mod realloc;
 pub(crate) mod relocate;
 mod replace;
 pub(crate) mod slots;
@@ -73,6 +74,10 @@ pub(crate) enum Action {
     Adopt(InstanceId),
     /// Give an allocation the CPU and memory of the newest version.
     Resize(InstanceId),
+    /// Ask the resource plugins to give an allocation what the newest version requests.
+    Reallocate(InstanceId),
+    /// Give back what an allocation holds of plugins and does not use.
+    ReleaseReallocation(InstanceId),
     /// Give an allocation the priority of the newest version.
     Prioritise(InstanceId),
     /// Submit the job that the instance's `ops.job` stands for.
@@ -108,6 +113,7 @@ pub(crate) enum Job {
 pub(crate) struct ReconcilePlan<'a> {
     cluster: &'a dyn Cluster,
     slots: Option<Slots>,
+    reallocations: realloc::Reallocations,
     /// The instances that may have a successor, which spares a search for the others.
     followed: BTreeSet<InstanceId>,
     now_ms: u64,
@@ -138,6 +144,7 @@ pub(crate) fn plan(cluster: &dyn Cluster, input: Input) -> Result<ReconcilePlan<
     let followed = rows.values().flat_map(|row| row.replaces.iter().chain(&row.succeeds));
     let mut plan = ReconcilePlan {
         followed: followed.cloned().collect(),
+        reallocations: cluster.reallocations(&workload)?,
         cluster,
         slots,
         now_ms,
@@ -177,6 +184,7 @@ impl ReconcilePlan<'_> {
     /// - `tend_slots` precedes `roll`, which sees only a surplus and could take it from a node that still matches.
     /// - `tend_jobs` releases the leases of jobs that have ended, which would block the next three passes. It also
     ///   halts the rollout after a failed job, which `roll` would otherwise continue.
+    /// - `tend_reallocations` follows `tend_jobs`, since it waits for the end of a job and must see the halt after it.
     /// - `release_finished` precedes `tend_moves`, which would otherwise run finished work again elsewhere (`WL-4`).
     /// - `tend_moves` precedes `roll`. A move's replacement counts only once it has taken over, so `roll` would fill
     ///   the place of an old instance that has left a second time.
@@ -192,6 +200,7 @@ impl ReconcilePlan<'_> {
         self.resolve_spared()?;
         self.end_delays()?;
         if self.workload.removing {
+            self.tend_reallocations();
             let live = self.rows.values().filter(|row| row.is_live()).take(self.batch_max);
             let live: Vec<InstanceId> = live.map(|row| row.id.clone()).collect();
             // Some may be on a node that will never report again.
@@ -201,6 +210,7 @@ impl ReconcilePlan<'_> {
         self.tend_volumes()?;
         self.tend_slots()?;
         self.tend_jobs()?;
+        self.tend_reallocations();
         self.release_finished()?;
         self.tend_moves()?;
         self.roll()?;

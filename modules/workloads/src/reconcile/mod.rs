@@ -6,6 +6,7 @@ mod placed;
 pub(crate) mod report;
 
 use futures::future::BoxFuture;
+use palisade_capacity::realloc;
 use palisade_capacity::service::Pools;
 use palisade_contract::{
     Code, Context, Error, InstanceId, NodeId, ReconcileContext, Reconciler, Result, ShardBy,
@@ -177,6 +178,8 @@ fn act(cx: &Context, tx: &mut Tx, plan: &mut ReconcilePlan, action: Action) -> R
                 limits.ok_or_else(|| Error::internal(format!("{id} cannot be resized")))?;
             plan.rows.get_mut(&id).into_iter().for_each(|row| row.instance.resize(limits.clone()));
         }
+        Action::Reallocate(id) => realloc::request(tx, &demand(&plan.workload, id, false))?,
+        Action::ReleaseReallocation(id) => realloc::release(tx, plan.workload.id.as_str(), &id)?,
         Action::Prioritise(id) => {
             pools()?.amend(tx, &id, &|rules| rules.priority = plan.workload.spec.priority)?;
         }

@@ -52,6 +52,25 @@ impl WorkloadSpec {
             && self.same_placement(other)
     }
 
+    /// Whether only its requests to resource plugins keep an instance of this spec from running the other where it is.
+    pub(crate) fn reallocates_to(&self, other: &Self) -> bool {
+        let differs = |name: &String| self.resources.get(name) != other.resources.get(name);
+        let mut names = self.resources.keys().chain(other.resources.keys());
+        names.any(|name| name != cpumem::NAME && differs(name))
+            && self.without_plugins().same_allocation(&other.without_plugins())
+    }
+
+    /// As [`WorkloadSpec::same_process`], but the requests to resource plugins may differ too.
+    pub(crate) fn same_but_for_plugins(&self, other: &Self) -> bool {
+        self.without_plugins().same_process(&other.without_plugins())
+    }
+
+    fn without_plugins(&self) -> Self {
+        let mut spec = self.clone();
+        spec.resources.retain(|name, _| name == cpumem::NAME);
+        spec
+    }
+
     fn process(&self) -> Self {
         Self {
             labels: Default::default(),

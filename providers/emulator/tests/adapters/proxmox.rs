@@ -211,3 +211,24 @@ fn user_data_needs_snippets_and_a_reinstall_keeps_the_vmid() {
     rig.api.api().guest_file = "key".into();
     identify().unwrap();
 }
+
+#[test]
+fn user_data_is_written_to_the_accounts_mount_and_deleted_with_the_vm() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mount, file) = (dir.path().join("snippets"), dir.path().join("snippets/palisade-k1.yaml"));
+    let config = json!({
+        "endpoint": "https://pve.test", "tokenId": TOKEN_ID, "token": {"secret": "token"},
+        "snippetStorage": "nfs", "snippetDirectory": mount,
+    });
+    let mut rig = Rig::new(Pve::new(4000), Proxmox::default(), config, "small", "debian");
+    rig.request.user_data = Some("#cloud-config\n".into());
+    assert!(rig.create().unwrap_err().message.contains("snippetDirectory"), "it is not mounted");
+    std::fs::create_dir(&mount).unwrap();
+    let machine = rig.create().unwrap();
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), "#cloud-config\n");
+    change(&rig, &machine.id, |vm| {
+        assert_eq!(vm.config["cicustom"], "vendor=nfs:snippets/palisade-k1.yaml")
+    });
+    rig.delete(&machine.id).unwrap();
+    assert!(!file.exists());
+}

@@ -187,6 +187,11 @@ impl<'a> Judge<'a> {
             + u64::from(host.is_avoided) * AVOIDED
     }
 
+    pub fn extra_load(&self, host: &Host) -> u64 {
+        let extensions = self.outside.extensions.iter();
+        extensions.map(|one| u64::from(one.code.extra_load(host.candidate()))).sum()
+    }
+
     /// A node's values of the labels to spread over.
     pub fn domain(&self, host: &Host) -> Vec<String> {
         let labels = self.request.rules.spread.iter();

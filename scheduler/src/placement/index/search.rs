@@ -53,15 +53,17 @@ impl Index {
     pub fn merit(&self, request: &Request, outside: &Outside, slot: usize) -> Option<Merit> {
         let (judge, host) = (Judge::new(self, request, outside), &self.hosts[slot]);
         let entry = ranking::entry(slot, host, request).filter(|_| judge.unsuited(host).is_none());
-        let (penalty, copies, (score, ..)) = self.rank(&judge, entry?)?;
+        let score = entry.as_ref()?.0;
+        let (penalty, copies, _) = self.rank(&judge, entry?)?;
         Some(((penalty, judge.crowding(&judge.domain(host)), copies), score))
     }
 
-    fn rank(&self, judge: &Judge<'_>, entry: Entry) -> Option<Rank> {
+    fn rank(&self, judge: &Judge<'_>, mut entry: Entry) -> Option<Rank> {
         let slot = entry.2;
         let packs = judge.class.strategy == Strategy::Binpack;
         judge.forbidden(self, slot).is_none().then(|| {
             let copies = if packs { 0 } else { judge.copies(self, slot) };
+            entry.0 += if packs { 0 } else { judge.extra_load(&self.hosts[slot]) };
             (judge.penalty(&self.hosts[slot]), copies, entry)
         })
     }
@@ -97,10 +99,11 @@ impl Index {
             let Some(Reverse(rank)) = best.and_then(|(_, heap)| heap.pop()) else { break };
             let slot = rank.2.2;
             // A copy that was placed elsewhere can make this node worse, through anti-affinity.
+            let now = || ranking::entry(slot, &self.hosts[slot], request);
             if !request.rules.affinity.is_empty()
-                && self.rank(judge, rank.2.clone()).as_ref() != Some(&rank)
+                && now().and_then(|entry| self.rank(judge, entry)).as_ref() != Some(&rank)
             {
-                self.offer(judge, &mut heaps, rank.2);
+                now().into_iter().for_each(|entry| self.offer(judge, &mut heaps, entry));
             } else if let Some(one) = self.take(judge, slot, id) {
                 placed.push(one);
                 if let Some(entry) = ranking::entry(slot, &self.hosts[slot], request) {

@@ -1,4 +1,4 @@
-//! Runs the firewall's programs.
+//! Runs the system's programs, such as `nft` and `systemctl`.
 
 use std::{io, path::PathBuf, process::Stdio, time::Duration};
 
@@ -12,12 +12,12 @@ const LIMIT: Duration = Duration::from_secs(60);
 const MESSAGE_CHARS_MAX: usize = 300;
 
 /// Where a system program is installed.
-pub(super) fn find(program: &str) -> Option<PathBuf> {
+pub(crate) fn find(program: &str) -> Option<PathBuf> {
     std::env::split_paths(SYSTEM_PATH).map(|dir| dir.join(program)).find(|path| path.is_file())
 }
 
 /// Returns its output if it succeeds.
-pub(super) async fn run(program: &str, args: &[&str], input: &str) -> io::Result<String> {
+pub(crate) async fn run(program: &str, args: &[&str], input: &str) -> io::Result<String> {
     let mut child = Command::new(program)
         .args(args)
         .env("PATH", SYSTEM_PATH)

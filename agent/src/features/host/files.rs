@@ -1,0 +1,83 @@
+//! Reads and replaces one file of the host. Everything here blocks.
+
+use std::{
+    fs::{self, File, Permissions},
+    io::{self, Write},
+    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown, symlink},
+    path::{Path, PathBuf},
+};
+
+use serde::{Deserialize, Serialize};
+
+use crate::system::if_found;
+
+/// The largest file that is replaced. Its content is kept in the journal.
+const BYTES_MAX: u64 = 1 << 20;
+
+/// What is at a path.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Content {
+    Absent,
+    Link(PathBuf),
+    File { hex: String, mode: u32, owner: (u32, u32) },
+}
+
+impl Content {
+    /// A file of the agent's user.
+    pub fn of_text(text: &str, mode: u32) -> Self {
+        let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+        Self::File { hex: hex::encode(text), mode, owner }
+    }
+
+    pub fn read(path: &Path) -> io::Result<Self> {
+        Ok(match if_found(fs::symlink_metadata(path))? {
+            None => Self::Absent,
+            Some(found) if found.is_symlink() => Self::Link(fs::read_link(path)?),
+            Some(found) if found.is_file() && found.len() <= BYTES_MAX => Self::File {
+                hex: hex::encode(fs::read(path)?),
+                mode: found.mode() & 0o7777,
+                owner: (found.uid(), found.gid()),
+            },
+            Some(_) => {
+                return Err(io::Error::other(
+                    "it is not a file of at most 1 MiB, so it is not replaced",
+                ));
+            }
+        })
+    }
+
+    /// Replaces what is at the path in one step. A link there is replaced, and not followed.
+    pub fn write(&self, path: &Path) -> io::Result<()> {
+        let (dir, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+        // Programs that read a whole directory skip a name with a leading dot.
+        let aside = dir.join(format!(".{}.palisade", name.display()));
+        if_found(fs::remove_file(&aside))?;
+        let created = match self {
+            Self::Absent => return if_found(fs::remove_file(path)).map(drop),
+            Self::Link(target) => create_directories(dir).and_then(|()| symlink(target, &aside)),
+            Self::File { hex, mode, owner } => create_directories(dir).and_then(|()| {
+                let mut file =
+                    File::options().write(true).create_new(true).mode(0o600).open(&aside)?;
+                file.write_all(&hex::decode(hex).map_err(io::Error::other)?)?;
+                fchown(&file, Some(owner.0), Some(owner.1))?;
+                file.set_permissions(Permissions::from_mode(*mode))?;
+                file.sync_all()
+            }),
+        };
+        if let Err(error) = created.and_then(|()| fs::rename(&aside, path)) {
+            return if_found(fs::remove_file(&aside)).and(Err(error));
+        }
+        File::open(dir)?.sync_all()
+    }
+}
+
+/// Their mode does not depend on the agent's umask.
+fn create_directories(dir: &Path) -> io::Result<()> {
+    if dir.is_dir() {
+        return Ok(());
+    }
+    dir.parent().map(create_directories).transpose()?;
+    fs::DirBuilder::new().mode(0o755).create(dir)?;
+    fs::set_permissions(dir, Permissions::from_mode(0o755))
+}

@@ -1,0 +1,238 @@
+//! One attempt to bring the host to some settings.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::Path,
+};
+
+use palisade_plan::host::{Settings, sysctl_path, unit_path};
+
+use super::{
+    files::Content,
+    journal::Journal,
+    machine::{Machine, words},
+};
+
+/// What the kernel showed after a pass.
+#[derive(Default)]
+pub(super) struct Seen {
+    /// A value can read differently from how it was written.
+    pub sysctls: BTreeMap<String, String>,
+    pub modules: BTreeSet<String>,
+}
+
+pub(super) struct Pass<'a> {
+    pub machine: &'a Machine,
+    pub dir: &'a Path,
+    pub journal: &'a mut Journal,
+    /// Nothing of this revision has been tried since the agent started.
+    pub is_first: bool,
+    pub failures: Vec<String>,
+    pub seen: Seen,
+}
+
+/// The files of a configuration, with those of its units.
+pub(super) fn files_of(settings: &Settings) -> BTreeMap<String, Content> {
+    let files = settings.files.iter().map(|(path, file)| {
+        (path.clone(), Content::of_text(&file.content, file.permissions().unwrap_or(0o600)))
+    });
+    let units = settings.units.iter().filter_map(|(name, unit)| {
+        Some((unit_path(name), Content::of_text(unit.content.as_ref()?, 0o644)))
+    });
+    files.chain(units).collect()
+}
+
+/// The result of one setting. The outer error is the journal's, and ends the pass.
+type Step = io::Result<io::Result<()>>;
+
+/// Returns the error of a setting from a function that returns a [`Step`].
+macro_rules! attempt {
+    ($result:expr) => {
+        match $result {
+            Ok(value) => value,
+            Err(error) => return Ok(Err(error)),
+        }
+    };
+}
+
+impl Pass<'_> {
+    async fn save(&self) -> io::Result<()> {
+        self.journal.save(self.dir).await
+    }
+
+    fn note(&mut self, name: &str, result: io::Result<()>) {
+        if let Err(error) = result {
+            tracing::warn!(setting = name, %error, "cannot apply a setting of the host");
+            self.failures.push(format!("{name}: {error}"));
+        }
+    }
+
+    /// A unit is stopped before its files go, and started after they have come.
+    pub async fn run(&mut self, settings: &Settings) -> io::Result<()> {
+        let (before, files) = (self.journal.clone(), files_of(settings));
+        for name in before.units.keys().filter(|name| !settings.units.contains_key(*name)) {
+            let result = self.stop_unit(name).await;
+            self.note(name, result);
+        }
+        for name in &settings.modules {
+            let result = self.load(name).await?;
+            self.note(name, result);
+        }
+        let sysctls = BTreeSet::from_iter(settings.sysctls.keys().map(|name| sysctl_path(name)));
+        for (path, earlier) in before.sysctls.iter().filter(|(path, _)| !sysctls.contains(*path)) {
+            // A parameter goes with its module or its network interface.
+            let exists = self.machine.sysctl(path).is_ok_and(|now| now != *earlier)
+                && !palisade_state::planted::named("host-value-not-restored");
+            let result = if exists { self.machine.set_sysctl(path, earlier).await } else { Ok(()) };
+            if result.is_ok() {
+                self.journal.sysctls.remove(path);
+            }
+            self.note(path, result);
+        }
+        for (name, value) in &settings.sysctls {
+            let result = self.set_sysctl(name, value).await?;
+            self.note(name, result);
+        }
+        // The state of a unit must be read before its file is written.
+        for (name, unit) in &settings.units {
+            let result = self.remember_unit(name, &unit.restart_on).await?;
+            self.note(name, result);
+        }
+        for (path, earlier) in before.files.iter().filter(|(path, _)| !files.contains_key(*path)) {
+            let result = self.set_file(path, earlier).await?;
+            if result.is_ok() {
+                self.journal.files.remove(path);
+            }
+            self.note(path, result);
+        }
+        for (path, content) in &files {
+            let result = self.set_file(path, content).await?;
+            self.note(path, result);
+        }
+        self.follow_files(settings).await;
+        for name in before.modules.difference(&settings.modules) {
+            self.journal.modules.remove(name);
+            if let Err(error) = self.machine.run("modprobe", &["-r", "--", name]).await {
+                tracing::warn!(module = name, %error, "a kernel module stays loaded until the next boot");
+            }
+        }
+        if *self.journal == before { Ok(()) } else { self.save().await }
+    }
+
+    async fn load(&mut self, name: &str) -> Step {
+        if !self.machine.has_module(name) {
+            if self.journal.modules.insert(name.to_owned()) {
+                self.save().await?;
+            }
+            attempt!(self.machine.run("modprobe", &["--", name]).await);
+        }
+        // Only a module that can be seen can be missed later.
+        self.seen.modules.extend(self.machine.has_module(name).then(|| name.to_owned()));
+        Ok(Ok(()))
+    }
+
+    async fn set_sysctl(&mut self, name: &str, value: &str) -> Step {
+        let (path, value) = (sysctl_path(name), words(value));
+        let now = attempt!(self.machine.sysctl(&path));
+        if now != value {
+            if !self.journal.sysctls.contains_key(&path) {
+                self.journal.sysctls.insert(path.clone(), now);
+                self.save().await?;
+            }
+            attempt!(self.machine.set_sysctl(&path, &value).await);
+        }
+        self.seen.sysctls.insert(name.to_owned(), attempt!(self.machine.sysctl(&path)));
+        Ok(Ok(()))
+    }
+
+    async fn set_file(&mut self, path: &str, content: &Content) -> Step {
+        let now = attempt!(self.machine.file(path).await);
+        let is_new = !self.journal.files.contains_key(path);
+        let differs = now != *content;
+        self.journal.files.entry(path.to_owned()).or_insert(now);
+        if (differs && self.journal.changed.insert(path.to_owned())) || is_new {
+            self.save().await?;
+        }
+        Ok(if differs { self.machine.set_file(path, content.clone()).await } else { Ok(()) })
+    }
+
+    async fn remember_unit(&mut self, name: &str, watched: &BTreeSet<String>) -> Step {
+        let before = self.journal.clone();
+        if !self.journal.units.contains_key(name) {
+            let (state, _) = attempt!(self.machine.unit(name).await);
+            self.journal.units.insert(name.to_owned(), state);
+        }
+        self.journal.watched.entry(name.to_owned()).or_default().extend(watched.iter().cloned());
+        if *self.journal != before {
+            self.save().await?;
+        }
+        Ok(Ok(()))
+    }
+
+    /// Stops and disables a unit that is no longer declared, if it was so before.
+    async fn stop_unit(&self, name: &str) -> io::Result<()> {
+        let earlier = self.journal.units.get(name).copied().unwrap_or_default();
+        let (now, _) = self.machine.unit(name).await?;
+        if !earlier.is_active && (now.is_active || now.is_enabled) {
+            self.machine.systemctl("stop", name).await?;
+        }
+        if !earlier.is_enabled && now.is_enabled {
+            self.machine.systemctl("disable", name).await?;
+        }
+        Ok(())
+    }
+
+    /// Has systemd read the changed files, and starts or restarts the units.
+    async fn follow_files(&mut self, settings: &Settings) {
+        let (failed, changed) = (self.failures.len(), self.journal.changed.clone());
+        if changed.iter().any(|path| path.starts_with(&unit_path(""))) {
+            let result = self.machine.run("systemctl", &["daemon-reload"]).await.map(drop);
+            self.note("systemd", result);
+        }
+        for (name, earlier) in self.journal.units.clone() {
+            let watched = self.journal.watched.get(&name).into_iter().flatten();
+            let is_stale = watched.chain([&unit_path(&name)]).any(|path| changed.contains(path));
+            let result = match settings.units.get(&name) {
+                Some(_) => self.start_unit(&name, is_stale).await,
+                None if earlier.is_active && is_stale => {
+                    self.machine.systemctl("restart", &name).await
+                }
+                None => Ok(()),
+            };
+            let prefix = format!("{name}: ");
+            if result.is_ok() && !self.failures.iter().any(|one| one.starts_with(&prefix)) {
+                match settings.units.get(&name) {
+                    Some(unit) => {
+                        _ = self.journal.watched.insert(name.clone(), unit.restart_on.clone())
+                    }
+                    None => {
+                        _ = (self.journal.units.remove(&name), self.journal.watched.remove(&name))
+                    }
+                }
+            }
+            self.note(&name, result);
+        }
+        // A unit that has failed is not running, so the next pass starts it. The others must not restart again.
+        if !self.failures[failed..].iter().any(|one| one.starts_with("systemd: ")) {
+            self.journal.changed.clear();
+        }
+    }
+
+    async fn start_unit(&self, name: &str, is_stale: bool) -> io::Result<()> {
+        let (state, is_fine) = self.machine.unit(name).await?;
+        if !state.is_enabled {
+            self.machine.systemctl("enable", name).await?;
+        }
+        // A one-shot unit looks the same before and after its run.
+        if is_stale || (!state.is_active && (self.is_first || !is_fine)) {
+            self.machine.systemctl(if is_stale { "restart" } else { "start" }, name).await?;
+        }
+        match self.machine.unit(name).await? {
+            (_, true) => Ok(()),
+            _ => Err(io::Error::other(format!(
+                "it does not stay running; see `journalctl -u {name}`"
+            ))),
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Passes on a directory that stands for the host, with scripts in place of `modprobe` and `systemctl`.
+
+use std::{
+    fs,
+    os::unix::fs::{PermissionsExt, symlink},
+    path::PathBuf,
+    time::Duration,
+};
+
+use palisade_plan::host::{Assigned, DRIFT, FAILED, KINDS};
+use serde_json::{Value, json};
+
+use super::{
+    keeper::{CONFIRM_WITHIN, Host},
+    machine::Machine,
+};
+
+const PROGRAM: &str = r#"#!/bin/sh
+cd "$(dirname "$0")/.."
+for name; do :; done
+[ "$1" = show ] || echo "$*" >>calls
+case "$(basename "$0") $1" in
+"modprobe -r") rmdir "sys/module/$name" ;;
+modprobe*) mkdir -p "sys/module/$name" ;;
+*show) [ -e "enabled-$name" ] && echo UnitFileState=enabled; [ -e "active-$name" ] && echo ActiveState=active; : ;;
+*enable) : >"enabled-$name" ;;
+*disable) rm "enabled-$name" ;;
+*start) [ "$name" != broken.service ] && : >"active-$name" ;;
+*stop) rm -f "active-$name" ;;
+esac
+"#;
+
+struct World {
+    dir: tempfile::TempDir,
+    host: Host,
+    revision: u64,
+}
+
+impl World {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        for sub in ["bin", "etc", "proc/sys/vm"] {
+            fs::create_dir_all(dir.path().join(sub)).unwrap();
+        }
+        // A shell writes them, since a file that this process has open for writing cannot be executed.
+        let script = "printf %s \"$0\" >bin/modprobe && chmod +x bin/modprobe && cp bin/modprobe bin/systemctl";
+        let mut shell = std::process::Command::new("sh");
+        assert!(shell.args(["-c", script, PROGRAM]).current_dir(&dir).status().unwrap().success());
+        fs::write(dir.path().join("proc/sys/vm/swappiness"), "60\n").unwrap();
+        let host = Self::agent(dir.path().to_owned(), &KINDS, "first");
+        Self { dir, host, revision: 0 }
+    }
+
+    fn agent(root: PathBuf, allowed: &[&'static str], boot: &str) -> Host {
+        let (programs, own) = (root.join("bin"), root.join("agent"));
+        Host::new(Machine { root, programs }, own, allowed.to_vec(), boot.to_owned())
+    }
+
+    fn restart(&mut self, allowed: &[&'static str], boot: &str) {
+        self.host = Self::agent(self.dir.path().to_owned(), allowed, boot);
+    }
+
+    fn read(&self, path: &str) -> String {
+        fs::read_to_string(self.dir.path().join(path)).unwrap_or_default()
+    }
+
+    fn write(&self, path: &str, text: &str) {
+        fs::write(self.dir.path().join(path), text).unwrap();
+    }
+
+    fn calls(&self) -> String {
+        let calls = self.read("calls").replace("-- ", "").replace('\n', ", ");
+        self.write("calls", "");
+        calls
+    }
+
+    /// The message of a condition after a turn with the current revision.
+    async fn tend(
+        &mut self,
+        settings: &Value,
+        is_confirmed: bool,
+        now: Duration,
+        code: &str,
+    ) -> String {
+        let wanted =
+            json!({"revision": self.revision, "settings": settings, "isConfirmed": is_confirmed});
+        let wanted: Assigned = serde_json::from_value(wanted).unwrap();
+        let all = self.host.tend(&wanted, now).await;
+        all.into_iter().find(|one| one.code == code).map(|one| one.message).unwrap_or_default()
+    }
+
+    async fn apply(&mut self, settings: &Value) -> String {
+        self.revision += 1;
+        self.tend(settings, true, Duration::ZERO, FAILED).await
+    }
+}
+
+#[tokio::test]
+async fn everything_is_put_back_when_it_is_removed() {
+    let mut world = World::new();
+    let (conf, link) = (world.dir.path().join("etc/ntp.conf"), world.dir.path().join("etc/link"));
+    for name in ["etc/ntp.conf", "enabled-ntp.service", "active-ntp.service"] {
+        world.write(name, "theirs");
+    }
+    fs::set_permissions(&conf, fs::Permissions::from_mode(0o640)).unwrap();
+    symlink("ntp.conf", &link).unwrap();
+    let ours = json!({"content": "ours"});
+    let settings = json!({
+        "modules": ["nbd"], "sysctls": {"vm.swappiness": "1"},
+        "files": {"/etc/ntp.conf": ours, "/etc/link": ours, "/etc/new/file": ours},
+        "units": {"ntp.service": {"restartOn": ["/etc/ntp.conf"]}, "new.service": {"content": "[Unit]"}},
+    });
+    assert_eq!(world.apply(&settings).await, "");
+    let started =
+        "nbd, daemon-reload, enable new.service, restart new.service, restart ntp.service, ";
+    assert_eq!(world.calls(), started);
+    assert_eq!([world.read("proc/sys/vm/swappiness"), world.read("etc/link")], ["1\n", "ours"]);
+
+    world.restart(&KINDS, "first");
+    assert_eq!((world.apply(&settings).await, world.calls()), Default::default());
+    assert_eq!(world.apply(&json!({})).await, "");
+    let stopped =
+        "stop new.service, disable new.service, daemon-reload, restart ntp.service, -r nbd, ";
+    assert_eq!(world.calls(), stopped);
+    assert_eq!([world.read("proc/sys/vm/swappiness"), world.read("etc/link")], ["60\n", "theirs"]);
+    assert_eq!(conf.metadata().unwrap().permissions().mode() & 0o777, 0o640, "HOST-2");
+    assert!(link.is_symlink() && !world.dir.path().join("etc/new/file").exists());
+    assert_eq!(world.read("etc/systemd/system/new.service"), "");
+}
+
+#[tokio::test]
+async fn a_reboot_applies_it_again_and_other_changes_are_drift() {
+    let (mut world, settings) =
+        (World::new(), json!({"sysctls": {"vm.swappiness": "1"}, "units": {"a.service": {}}}));
+    world.apply(&settings).await;
+    world.write("proc/sys/vm/swappiness", "30\n");
+    fs::remove_file(world.dir.path().join("active-a.service")).unwrap();
+    let drift = world.tend(&settings, true, Duration::ZERO, DRIFT).await;
+    assert_eq!(drift, "vm.swappiness is 30, not 1; a.service is not running");
+    world.restart(&KINDS, "second");
+    assert_eq!(world.tend(&settings, true, Duration::ZERO, DRIFT).await, "");
+    assert_eq!(world.read("proc/sys/vm/swappiness"), "1\n");
+    world.apply(&json!({})).await;
+    assert_eq!(world.read("proc/sys/vm/swappiness"), "30\n", "the value of this boot");
+}
+
+#[tokio::test]
+async fn what_is_not_allowed_or_fails_is_reported_and_the_rest_is_applied() {
+    let mut world = World::new();
+    world.restart(&["sysctls", "units"], "first");
+    let settings = json!({
+        "sysctls": {"vm.nothing": "1", "vm.swappiness": "1"}, "files": {"/etc/a": {"content": "x"}},
+        "units": {"broken.service": {}},
+    });
+    let failed = world.apply(&settings).await;
+    for part in ["--allow-host-config files", "vm.nothing: this kernel has no", "broken.service: "]
+    {
+        assert!(failed.contains(part), "{failed}");
+    }
+    assert_eq!([world.read("proc/sys/vm/swappiness"), world.read("etc/a")], ["1\n", ""], "HOST-1");
+}
+
+#[tokio::test]
+async fn a_change_that_is_not_confirmed_is_undone_and_stays_so() {
+    let mut world = World::new();
+    let of = |value: &str| json!({"sysctls": {"vm.swappiness": value}});
+    world.apply(&of("1")).await;
+    world.revision += 1;
+    assert_eq!(world.tend(&of("2"), false, Duration::ZERO, FAILED).await, "");
+    assert_eq!(world.read("proc/sys/vm/swappiness"), "2\n");
+    assert!(world.tend(&of("2"), false, CONFIRM_WITHIN, FAILED).await.contains("undone"));
+    world.restart(&KINDS, "first");
+    assert!(world.tend(&of("2"), true, Duration::ZERO, FAILED).await.contains("undone"));
+    assert_eq!(world.read("proc/sys/vm/swappiness"), "1\n", "HOST-4");
+}
+
+#[tokio::test]
+async fn nothing_is_changed_while_the_earlier_state_cannot_be_recorded() {
+    let mut world = World::new();
+    world.write("agent", "not a directory");
+    assert!(world.apply(&json!({"sysctls": {"vm.swappiness": "1"}})).await.contains("cannot use"));
+    assert_eq!(world.read("proc/sys/vm/swappiness"), "60\n", "HOST-2");
+}

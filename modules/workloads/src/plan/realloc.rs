@@ -1,0 +1,82 @@
+//! Updates an instance in place although its requests to resource plugins change, if the plugins allow that on its node.
+
+use std::collections::BTreeMap;
+
+use palisade_capacity::realloc::State;
+use palisade_contract::{InstanceId, Result};
+
+use super::{Action, Cluster, ReconcilePlan, can_run, hold};
+use crate::{
+    records::{InstanceRow, WorkloadRow},
+    spec::WorkloadSpec,
+};
+
+/// The changes that a workload's instances hold. One for another than the newest spec has no state.
+pub(crate) type Reallocations = BTreeMap<InstanceId, Option<State>>;
+
+/// Whether an instance could switch to a spec once the plugins have changed its allocation.
+pub(crate) fn needs_plugins(
+    cluster: &dyn Cluster,
+    (workload, row): (&WorkloadRow, &InstanceRow),
+    spec: &WorkloadSpec,
+) -> Result<bool> {
+    Ok(cluster.version(workload, row.version)?.is_some_and(|old| old.reallocates_to(spec))
+        && !row.has_finished()
+        && cluster.node_of(row)?.is_some_and(|node| can_run(&node, spec)))
+}
+
+/// Whether a rollout asks the plugins before it replaces an instance. Unless it is in place anyway, only their requests
+/// may differ, and the spec must not choose another way.
+pub(crate) fn is_tried(
+    cluster: &dyn Cluster,
+    (workload, row): (&WorkloadRow, &InstanceRow),
+    is_in_place: bool,
+) -> Result<bool> {
+    let spec = &workload.spec;
+    let is_free = spec.update.strategy.is_none() && spec.canaries() == 0;
+    Ok((is_in_place || is_free)
+        && !row.ops.stopped
+        && cluster.can_reallocate()
+        && needs_plugins(cluster, (workload, row), spec)?
+        && (is_in_place
+            || cluster
+                .version(workload, row.version)?
+                .is_some_and(|old| old.same_but_for_plugins(spec))))
+}
+
+impl ReconcilePlan<'_> {
+    /// Releases the changes that are over: made, undone, overtaken or on hold. A job may still switch between the sides.
+    pub(super) fn tend_reallocations(&mut self) {
+        let workload = &self.workload;
+        let is_held =
+            self.rollout.as_ref().is_some_and(|one| !one.complete && hold::is_held(workload, one));
+        let is_over = |(id, state): &(&InstanceId, &Option<State>)| {
+            let row = self.rows.get(id).filter(|row| row.is_live() && !workload.removing);
+            row.is_none_or(|row| {
+                let is_moot =
+                    state.is_none() || is_held || row.ops.stopped || workload.is_current(row);
+                is_moot && row.ops.job.is_none() && row.lease.is_none()
+            })
+        };
+        let over = self.reallocations.iter().filter(is_over);
+        let over: Vec<InstanceId> = over.map(|(id, _)| id.clone()).take(self.batch_max).collect();
+        for id in over {
+            self.actions.push(Action::ReleaseReallocation(id));
+            // The next plan may request another.
+            self.again = true;
+        }
+    }
+
+    /// How far the plugins are with an instance for which [`is_tried`] holds. It asks them if nobody has.
+    pub(super) fn reallocate(&mut self, id: &InstanceId) -> State {
+        let is_request = |action: &&Action| matches!(action, Action::Reallocate(_));
+        match self.reallocations.get(id) {
+            Some(state) => return state.unwrap_or(State::Asked),
+            None if self.actions.iter().filter(is_request).count() < self.batch_max => {
+                self.actions.push(Action::Reallocate(id.clone()));
+            }
+            None => self.again = true,
+        }
+        State::Asked
+    }
+}
