@@ -1,4 +1,5 @@
 //! Runs the system's programs, such as `nft` and `systemctl`.
+#![expect(clippy::disallowed_methods, reason = "real programs are never simulated")]
 
 use std::{io, path::PathBuf, process::Stdio, time::Duration};
 
