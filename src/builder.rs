@@ -154,7 +154,7 @@ impl Builder {
         let backup: Arc<dyn Module> = Arc::new(Backups::new(settings.backups));
         let mut more = vec![backup];
         #[cfg(server)]
-        more.push(Arc::new(Containers));
+        more.insert(0, Arc::new(Containers));
         more.extend(self.added().cloned());
         palisade_modules::assemble(built_in, more)
     }

@@ -155,5 +155,10 @@ pub(crate) fn write(dir: &Path, (name, bytes, mode): &NewFile) -> io::Result<()>
 /// Makes all of it durable at once: one call instead of one for each file.
 pub(crate) fn flush(dir: &Path) -> Result<(), InitError> {
     let handle = fs::File::open(dir).map_err(io_error(dir))?;
-    rustix::fs::syncfs(&handle).map_err(|error| io_error(dir)(error.into()))
+    #[cfg(target_os = "linux")]
+    let synced = rustix::fs::syncfs(&handle).map_err(io::Error::from);
+    // The client compiles this file, but never creates a replica.
+    #[cfg(not(target_os = "linux"))]
+    let synced = handle.sync_all();
+    synced.map_err(io_error(dir))
 }

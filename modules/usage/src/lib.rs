@@ -44,7 +44,7 @@ impl Module for UsageModule {
     }
 
     fn catalog(&self) -> Catalog {
-        Catalog { actions: vec![report::READ], resource_types: vec!["usage"] }
+        Catalog { actions: vec![report::READ], resource_types: vec!["daily-usage"] }
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {
@@ -77,8 +77,13 @@ impl Module for UsageModule {
                 hours("MACHINE-HOURS", |one| decimal(&one["machineHours"])),
                 hours("MACHINE-COST", cost),
             ])
-            .command(CliCommand::new("ls", "usage.list").alias("list").args(range()).server_order())
-            .command(CliCommand::new("csv", "usage.export").args(range()).text("/csv"));
+            .command(
+                CliCommand::new("ls", "dailyUsage.list")
+                    .alias("list")
+                    .args(range())
+                    .server_order(),
+            )
+            .command(CliCommand::new("csv", "dailyUsage.export").args(range()).text("/csv"));
         vec![group]
     }
 }

@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub(crate) const READ: &str = "compute:usage:read";
+pub(crate) const READ: &str = "compute:daily-usage:read";
 pub(crate) const DAY_MS: u64 = 86_400_000;
 pub(crate) const DAYS_KEPT: u64 = 400;
 const HOUR_MS: u64 = 3_600_000;
@@ -178,16 +178,17 @@ fn export(cx: &MethodContext, view: &View, range: UsageRange) -> Result<UsageExp
 }
 
 pub(crate) fn methods() -> Vec<Method> {
-    let on =
-        |input: &Value| Resource::of_tenant("usage", "", input["tenant"].as_str().unwrap_or(""));
+    let on = |input: &Value| {
+        Resource::of_tenant("daily-usage", "", input["tenant"].as_str().unwrap_or(""))
+    };
     vec![
-        Method::listing("usage", "list", READ, list)
+        Method::listing("dailyUsage", "list", READ, list)
             .summary(
                 "List each tenant's reserved CPU and memory, volumes and rented machines, by day.",
             )
             .rest(Verb::Get, "/daily-usage")
             .on(on),
-        Method::query("usage", "export", READ, export)
+        Method::query("dailyUsage", "export", READ, export)
             .summary("Show each tenant's usage by day as CSV, for a spreadsheet.")
             .rest(Verb::Get, "/daily-usage/csv")
             .on(on),

@@ -223,7 +223,7 @@ fn pools(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     for name in ["pools.list", "pools.usage", "reservations.list", "offers.list"] {
         all.insert(name, list(Expect::Own, []));
     }
-    for name in ["usage.list", "usage.export"] {
+    for name in ["dailyUsage.list", "dailyUsage.export"] {
         all.insert(name, list(Expect::Own, []));
     }
     all.insert("pools.get", of("name", &["default"], &json!({})));

@@ -7,7 +7,7 @@ use std::{
     io::{self, BufRead, BufReader},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    time::{Duration, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use serde::Deserialize;
@@ -81,9 +81,12 @@ impl LogFiles {
         Some(Self { path: path.to_owned(), file, record: Vec::new() })
     }
 
-    /// Whether the engine may have deleted the start of the log.
-    pub fn begins_late(&self) -> bool {
+    /// Whether the engine may have deleted the start of the log. Podman keeps only one file, so that shows in its age:
+    /// the first file exists before the container starts.
+    pub fn begins_late(&self, podman_started: Option<SystemTime>) -> bool {
+        let created = self.file.get_ref().metadata().and_then(|file| file.created()).ok();
         open_files(&self.path).is_ok_and(|files| files.len() >= FILES_MAX)
+            || podman_started.is_some_and(|started| created > Some(started))
     }
 
     pub fn read(&mut self, bytes_max: usize) -> io::Result<Batch> {
@@ -136,6 +139,14 @@ mod tests {
     use std::{fs, io::Write};
 
     use super::*;
+
+    #[test]
+    fn a_single_file_that_is_younger_than_its_container_is_not_the_first() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let (files, minute) = (LogFiles::open(file.path()).unwrap(), Duration::from_secs(60));
+        assert!(files.begins_late(Some(SystemTime::now() - minute)));
+        assert!(!files.begins_late(Some(SystemTime::now() + minute)) && !files.begins_late(None));
+    }
 
     #[test]
     fn each_record_is_read_once_across_rotations_and_damage_is_a_gap() {

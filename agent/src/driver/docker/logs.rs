@@ -80,12 +80,14 @@ impl Copier {
     }
 
     /// Reads the engine's files from now on, if the agent can.
-    pub(super) async fn locate(&self, found: &Inspected) {
+    pub(super) async fn locate(&self, engine: &Connection, found: &Inspected) {
         let mut state = self.state.lock().await;
         if state.files.is_none() && found.log_path.contains(&self.container) {
             (state.files, state.replay) = (LogFiles::open(found.log_path.as_ref()), Replay::new());
+            let started = found.state.started_at.parse::<jiff::Timestamp>().ok();
+            let started = started.filter(|_| engine.is_podman && !found.state.was_never_started());
             if state.cursor.copied == [(0, 0); 2]
-                && state.files.as_ref().is_some_and(LogFiles::begins_late)
+                && state.files.as_ref().is_some_and(|log| log.begins_late(started.map(Into::into)))
             {
                 state.mark_gap();
             }

@@ -69,7 +69,7 @@ impl Inner {
             record.boot_id != boot_id_or_empty() || (record.saw_outage && !engine.keeps_containers);
         let unless_interrupted = |cause| if was_interrupted { Cause::Rebooted } else { cause };
         if let Ok(Some(found)) = &found {
-            log.locate(found).await;
+            log.locate(engine, found).await;
         }
         match found.ok()? {
             Some(found) if found.state.is_running() => {
