@@ -125,7 +125,12 @@ fn servers_use_their_own_setting_for_outside_services_only() {
     let credentials = cluster.home.path().join("s3.toml");
     fs::set_permissions(&credentials, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     let s3 = "endpoint = 'https://0.0.0.0:2'\nbucket = 'b'";
-    configure(&cluster, &format!("[backup.s3]\n{s3}\ncredentialsFile = {credentials:?}\n"));
+    configure(
+        &cluster,
+        &format!(
+            "[backup]\neveryHours = 24\n[backup.s3]\n{s3}\ncredentialsFile = {credentials:?}\n"
+        ),
+    );
     configure(&cluster, "[webhooks]\nallow = ['0.0.0.0/32']\n");
     cluster.home.palisade(&["serve", "--proxy", "socks5://a"]).ends(2).says(&["http://[USER"]);
     cluster.home.environment.push(("PALISADE_PROXY", proxy.url.clone()));

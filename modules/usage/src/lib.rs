@@ -78,10 +78,7 @@ impl Module for UsageModule {
                 hours("MACHINE-COST", cost),
             ])
             .command(
-                CliCommand::new("ls", "dailyUsage.list")
-                    .alias("list")
-                    .args(range())
-                    .server_order(),
+                CliCommand::new("ls", "dailyUsage.list").alias("list").args(range()).server_order(),
             )
             .command(CliCommand::new("csv", "dailyUsage.export").args(range()).text("/csv"));
         vec![group]
