@@ -80,6 +80,24 @@ async fn the_refusal_of_an_instance_ends_with_the_spec_that_corrects_it() {
 }
 
 #[tokio::test]
+async fn a_restored_cluster_replaces_a_run_whose_placement_it_has_forgotten() {
+    let rig = Rig::new();
+    let (agent, mut pid) = (Agent::start(&rig).await, 0);
+    for (epoch, index) in [(0, 5), (1, 4)] {
+        let mut spec = node(1, 9, vec![script("a", "sleep 100")]);
+        spec.fence.as_mut().unwrap().epoch = epoch;
+        spec.instances[0].fence = Some(fence::Fence { epoch: 0, term: 1, index }.to_wire());
+        agent.handle.offer(spec).await;
+        let new = until("a new run", async || {
+            Some(agent.reaches("a", InstancePhase::Healthy).await.pid).filter(|new| *new != pid)
+        })
+        .await;
+        assert!(pid == 0 || !alive(pid));
+        pid = new;
+    }
+}
+
+#[tokio::test]
 async fn a_suspended_agent_runs_nothing_and_keeps_its_fence_until_it_is_offered_a_spec() {
     let rig = Rig::new();
     let agent = Agent::start(&rig).await;

@@ -132,6 +132,7 @@ async fn a_spec_becomes_healthy_instances_and_logs_quickly() {
             "default-certificate.v1",
             "route-rules.v1",
             "upload-limit.v1",
+            "host.v1",
             "spec-deltas.v1",
         ]
     );

@@ -139,6 +139,7 @@ fn servers_use_their_own_setting_for_outside_services_only() {
     let run = |line: &str| cluster.home.palisade(&Vec::from_iter(line.split(' ')));
     Agent::sleeper(&cluster);
     run("run -- echo hello").ok();
+    run("workload rm sleep").ok();
 
     run("subscription create private --url https://127.0.0.1:1/").ends(2);
     until("a subscription", || {

@@ -1,7 +1,7 @@
 //! Convergence decisions: compares desired and observed state, and returns actions. No clock, I/O or tasks.
 //!
 //! # Invariants
-//! - `I4` Nothing is planned for an instance whose fence is below the one that it runs under.
+//! - `I4` Within an epoch, nothing is planned for an instance whose fence is below the one that it runs under.
 //! - `CONV-1` A run is started only when the run before it has ended.
 //! - `CONV-2` Without a NodeSpec nothing is planned, and running instances continue.
 //! - `CONV-3` An instance that may run is neither reported as stopped nor left out of the status.
@@ -193,10 +193,21 @@ pub fn plan(spec: Option<&NodeSpec>, observed: &Observed, now: Duration) -> Vec<
     }
     let nothing = Seen::default();
     for (id, instance) in wanted {
-        actions.extend(plan_one(id, Some(instance), observed.get(id).unwrap_or(&nothing), now));
+        let seen = observed.get(id).unwrap_or(&nothing);
+        let instance = Some(instance).filter(|instance| !is_forgotten(spec, instance, seen));
+        actions.extend(plan_one(id, instance, seen, now));
     }
     actions.sort_by_key(Action::rank);
     actions
+}
+
+/// Whether the run belongs to a placement that the cluster forgot when it was restored from an older backup. Such a run
+/// is removed, so that the instance can start under the fence that the backup has.
+pub(crate) fn is_forgotten(node: &NodeSpec, spec: &InstanceSpec, seen: &Seen) -> bool {
+    seen.instance.as_ref().is_some_and(|run| {
+        Fence::of(spec.fence.as_ref()) < run.fence
+            && run.fence.epoch < Fence::of(node.fence.as_ref()).epoch
+    })
 }
 
 /// What to do now for one instance. `spec` is `None` when the NodeSpec does not name it.

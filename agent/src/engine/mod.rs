@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, oneshot};
 
 pub use crate::driver::Drivers;
 use crate::{
-    converge::{Action, Observed, plan_one},
+    converge::{Action, Observed, is_forgotten, plan_one},
     driver::{Problem, Process, SecretValue, SharedDriver, settings::driver_name},
     fence::Fence,
     health::{self, Health, Monitor, Probe, Prober},
@@ -456,7 +456,12 @@ impl Engine {
         due.iter().for_each(|id| self.check_restart_after(id, now));
         let plan = |id: &String| {
             // `CONV-2`
-            let _ = self.spec.as_ref()?;
+            let node = self.spec.as_ref()?;
+            if let Some((spec, seen)) = self.instance_spec(id).zip(self.observed.get(id))
+                && is_forgotten(node, spec, seen)
+            {
+                return plan_one(id, None, seen, now);
+            }
             if let Some(group) = self.group(id, now) {
                 return group.plan(id, now);
             }
