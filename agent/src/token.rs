@@ -75,7 +75,7 @@ impl Token {
     /// # Errors
     /// What is wrong with the text, without repeating it.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
-        let text = text.trim();
+        let text = text.trim_start_matches('\u{feff}').trim();
         let mut parts = text.split('.');
         let (Some(kind), Some(id), Some(secret), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())
@@ -185,6 +185,7 @@ mod tests {
         let (_dir, path) = file(0o600, "palj1.id.shortsecret");
         let error = Token::read(&path).unwrap_err();
         assert!(!format!("{error} {error:?}").contains("shortsecret"));
+        assert!(Token::parse(&format!("\u{feff}{GOOD}\r\n")).is_ok());
         assert!(!format!("{:?}", Token::parse(GOOD).unwrap()).contains("AAAA"));
     }
 }

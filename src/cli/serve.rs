@@ -35,7 +35,14 @@ pub(super) struct ProxyFlags {
 impl ProxyFlags {
     pub(super) fn install(self) -> Outcome {
         let Some(url) = self.proxy.filter(|url| !url.trim().is_empty()) else { return Ok(()) };
-        let proxy = Proxy::new(&url, &self.no_proxy.unwrap_or_default())
+        let no_proxy = self.no_proxy.unwrap_or_default();
+        if let Some(entry) = proxy::invalid_exception(&no_proxy) {
+            return Err(Failure::usage(format!(
+                "--no-proxy or PALISADE_NO_PROXY has {entry:?}; list host names, IP addresses and ranges such as \
+                 10.0.0.0/8, separated by commas"
+            )));
+        }
+        let proxy = Proxy::new(&url, &no_proxy)
             .map_err(|why| Failure::usage(format!("--proxy or PALISADE_PROXY {why}")))?;
         tracing::info!(%proxy, "outgoing HTTPS uses a proxy");
         proxy::use_for_outgoing(proxy);

@@ -45,6 +45,9 @@ fn events_go_to_a_file_usage_is_reported_and_a_node_builds_twice_at_once() {
         .ok()
         .stdout;
     assert!(csv.starts_with("day,owner,cpu_hours,") && csv.contains(",tenant/mar-1,0."), "{csv}");
+    run(&dev, "tenant rm mar-1 --force").ok();
+    let kept = dev.json(&["usage", "ls", "--tenant", "mar-1"]);
+    assert!(kept[0]["cpuHours"].as_f64() >= day["cpuHours"].as_f64(), "{kept}");
     run(&dev, "usage csv --from November").ends(2);
     run(&dev, "usage ls --tenant nobody").ends(3);
 

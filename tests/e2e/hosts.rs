@@ -138,6 +138,7 @@ fn a_pool_configures_its_hosts_in_waves_and_puts_everything_back() {
     until("the drift", || {
         run(&cluster, "doctor").stdout.contains("kernel.msgmax is 999, not 12345").then_some(())
     });
+    run(&cluster, "host-config rm default --dry-run").ok().says(&["remove sysctl kernel.msgmax"]);
     run(&cluster, "host-config rm default").ok();
     assert_eq!((first.sysctl(), second.sysctl()), (before.clone(), before), "HOST-2");
     assert_eq!((read("n1-etc/motd"), read("n2-etc/motd").as_deref()), (None, Some("theirs")));
@@ -179,6 +180,9 @@ fn only_a_listed_machine_joins() {
         ]);
         finish(command.current_dir(cluster.home.path()))
     };
+    for id in ["AB1,AB2", "Default string"] {
+        cluster.home.palisade(&["join-allowlist", "add", id]).ends(2);
+    }
     run(&cluster, "join-allowlist add OTHER-SERIAL --note rack-7").ok();
     join().ends(5).says(&["allowlist", "0123abcd", "join-allowlist add"]);
     run(&cluster, "join-allowlist add 0123ABCD").ok();

@@ -51,6 +51,7 @@ fn tunnel(mut client: TcpStream, seen: &Mutex<Vec<String>>) -> io::Result<()> {
     let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
     let target = head.first().and_then(|line| line.split(' ').nth(1)).unwrap_or_default();
     if !head.iter().any(|line| line.ends_with("Basic bWU6c0BjcmV0")) {
+        seen.lock().unwrap().push("407".to_owned());
         return client.write_all(b"HTTP/1.1 407 No\r\n\r\n");
     }
     seen.lock().unwrap().push(target.to_owned());
@@ -96,7 +97,7 @@ fn the_cli_uses_the_proxy_and_reaches_its_cluster_without_it() {
             "node",
             "ls",
             "--timeout",
-            "20s",
+            "10s",
         ]);
         command.args(["--addr", host]).current_dir(home.path()).env_clear();
         command.env("PATH", "/usr/bin:/bin").env("PALISADE_CONTEXT_FILE", home.context_file());
@@ -114,8 +115,12 @@ fn the_cli_uses_the_proxy_and_reaches_its_cluster_without_it() {
     for broken in ["127.0.0.1:1", "socks5://127.0.0.1:1", &proxy.url.replace("s%40", "")] {
         run(&outside, broken, "").ok();
     }
-    let out = run("refused.test:1", &proxy.url, "").ends(6).says(&["through the proxy http://127"]);
+    let out =
+        run("refused.test:1", &proxy.url, "").ends(6).says(&["proxy http://127", "allow CONNECT"]);
     assert!(!out.stderr.contains("cret"), "{out:?}");
+    proxy.take();
+    run("refused.test:1", &proxy.url.replace("s%40", ""), "").ends(6).says(&["valid user name"]);
+    assert_eq!(proxy.take(), ["407"], "a wrong password is sent once");
 }
 
 #[test]
@@ -133,6 +138,7 @@ fn servers_use_their_own_setting_for_outside_services_only() {
     );
     configure(&cluster, "[webhooks]\nallow = ['0.0.0.0/32']\n");
     cluster.home.palisade(&["serve", "--proxy", "socks5://a"]).ends(2).says(&["http://[USER"]);
+    cluster.home.palisade(&["serve", "--proxy=a", "--no-proxy=10.*"]).ends(2).says(&["\"10.*\""]);
     cluster.home.environment.push(("PALISADE_PROXY", proxy.url.clone()));
     cluster.start_all();
     let agent = Agent::start(&cluster);

@@ -76,10 +76,10 @@ fn a_change_of_gpus_is_made_in_place_and_a_failure_gives_them_back() {
     let plugins = cluster.dir(0).join("resource-plugins");
     fs::create_dir(&plugins).unwrap();
     symlink(example("resource-plugins/gpu"), plugins.join("gpu")).unwrap();
-    fs::write(plugins.join("whitelist.txt"), "gup\n").unwrap();
-    cluster.refuses(0).says(&["whitelist.txt", "\"gup\""]);
-    fs::write(plugins.join("whitelist.txt"), "\u{feff}# asked by node show\r\ngpu\r\n").unwrap();
+    fs::write(plugins.join("whitelist.txt"), "\u{feff}# asked by node show\r\ngpu\r\ngup\r\n")
+        .unwrap();
     cluster.start_all();
+    assert_eq!(cluster.log(0).matches("a plugin that does not exist").count(), 1);
     let _agent = Agent::start(&cluster);
     Agent::comes_back(&cluster);
     let run = |line: &str| cluster.home.palisade(&line.split(' ').collect::<Vec<_>>());

@@ -6,7 +6,9 @@
 
 use std::{
     collections::BTreeMap,
-    env, fmt, io,
+    env,
+    error::Error,
+    fmt, io,
     net::IpAddr,
     sync::{Mutex, MutexGuard, OnceLock, PoisonError},
 };
@@ -25,6 +27,11 @@ static OUTGOING: OnceLock<Proxy> = OnceLock::new();
 static CLUSTER: OnceLock<Result<Proxy, String>> = OnceLock::new();
 /// Whether a replica's host is reached through the proxy, once the first choice has failed.
 static ROUTES: Mutex<BTreeMap<String, bool>> = Mutex::new(BTreeMap::new());
+/// Why the proxy is no longer tried for clusters: it refused the password, and more attempts could lock the account.
+static LOCKED_OUT: OnceLock<String> = OnceLock::new();
+/// How the library, which does not export its error type, words a failed `CONNECT`.
+const TUNNEL_ERROR: &str = "tunnel error: ";
+const WRONG_PASSWORD: &str = "requires a valid user name and password";
 
 /// A proxy, and the hosts that are reached without it. It is displayed without its password.
 pub struct Proxy {
@@ -53,6 +60,30 @@ fn uri_of(host: &str, port: u16) -> Option<Uri> {
     .ok()
 }
 
+/// An entry of `NO_PROXY` without `*.`, `.` or a port, so that restic reads it as the matcher does.
+fn exception(entry: &str) -> &str {
+    let entry = entry.strip_prefix("*.").unwrap_or(entry).trim_start_matches('.');
+    match entry.rsplit_once(':') {
+        Some((host, _)) if !host.contains(':') || host.ends_with(']') => host,
+        _ => entry,
+    }
+    .trim_matches(['[', ']'])
+}
+
+fn exceptions(no_proxy: &str) -> impl Iterator<Item = &str> {
+    no_proxy.split([',', ' ']).map(str::trim).filter(|entry| !entry.is_empty()).map(exception)
+}
+
+/// The first entry of a `NO_PROXY` that can match no host.
+#[must_use]
+pub fn invalid_exception(no_proxy: &str) -> Option<&str> {
+    let is_name = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+    exceptions(no_proxy).find(|entry| {
+        let is_address = address_of(entry).is_some() || entry.parse::<ipnet::IpNet>().is_ok();
+        *entry != "*" && !is_address && (entry.contains("..") || !entry.chars().all(is_name))
+    })
+}
+
 impl Proxy {
     /// `no_proxy` has the form of `NO_PROXY`.
     ///
@@ -65,8 +96,9 @@ impl Proxy {
         let url = url.ok_or(
             "must be http://[USER:PASSWORD@]HOST:PORT, with special characters percent-encoded",
         )?;
-        let matcher = Matcher::builder().https(url.as_str()).no(no_proxy).build();
-        Ok(Self { url, no_proxy: no_proxy.to_owned(), matcher })
+        let no_proxy = Vec::from_iter(exceptions(no_proxy)).join(",");
+        let matcher = Matcher::builder().https(url.as_str()).no(&no_proxy).build();
+        Ok(Self { url, no_proxy, matcher })
     }
 
     /// Its URL, with the password.
@@ -86,14 +118,27 @@ impl Proxy {
             || host.ends_with(".localhost")
             || address_of(host).is_some_and(|address| address.is_loopback());
         // The matcher applies `*` only to names.
-        if is_local || self.no_proxy.split(',').any(|entry| entry.trim() == "*") {
+        if is_local || self.no_proxy.split(',').any(|entry| entry == "*") {
             return None;
         }
         self.matcher.intercept(&uri_of(host, 443)?)
     }
 
-    fn covers(&self, url: &Url) -> bool {
+    /// Whether requests for this URL go through it.
+    #[must_use]
+    pub fn covers(&self, url: &Url) -> bool {
         url.scheme() == "https" && url.host_str().and_then(|host| self.intercept(host)).is_some()
+    }
+
+    /// Why a request through it has failed.
+    fn explain(&self, error: &(dyn Error + 'static)) -> String {
+        match innermost(error).strip_prefix(TUNNEL_ERROR) {
+            Some("unsuccessful") => format!(
+                "the proxy {self} refused or failed to connect; it must allow CONNECT to this host and port"
+            ),
+            Some("proxy authorization required") => format!("the proxy {self} {WRONG_PASSWORD}"),
+            _ => format!("through the proxy {self}: {}", innermost(error)),
+        }
     }
 }
 
@@ -140,12 +185,22 @@ pub async fn connect(host: &str, target: &str, port: u16) -> io::Result<TcpStrea
     let uri = uri_of(target, port).ok_or_else(|| io::Error::other("the host is invalid"))?;
     match tunnel.oneshot(uri).await {
         Ok(stream) => Ok(stream.into_inner()),
-        Err(error) => Err(io::Error::other(format!("the proxy {proxy}: {}", innermost(&error)))),
+        Err(error) => Err(io::Error::other(proxy.explain(&error))),
     }
 }
 
-fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
-    std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error).to_string()
+fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |error| (*error).source())
+}
+
+fn innermost(error: &(dyn Error + 'static)) -> String {
+    causes(error).last().unwrap_or(error).to_string()
+}
+
+/// The innermost cause of an outgoing request's error. It names the proxy if that gave no connection.
+pub fn cause(error: &(dyn Error + 'static)) -> String {
+    let is_tunnel = causes(error).any(|one| one.to_string().starts_with(TUNNEL_ERROR));
+    outgoing().filter(|_| is_tunnel).map_or_else(|| innermost(error), |proxy| proxy.explain(error))
 }
 
 fn routes() -> MutexGuard<'static, BTreeMap<String, bool>> {
@@ -161,7 +216,7 @@ fn is_private(host: &str) -> bool {
 }
 
 fn goes_through_proxy(host: &str) -> bool {
-    routes().get(host).copied().unwrap_or_else(|| !is_private(host))
+    LOCKED_OUT.get().is_none() && routes().get(host).copied().unwrap_or_else(|| !is_private(host))
 }
 
 pub(crate) fn add_cluster(builder: ClientBuilder) -> ClientBuilder {
@@ -196,6 +251,9 @@ pub async fn send_to_cluster(request: RequestBuilder) -> Result<Response, Unsent
         }
         Some(Ok(proxy)) => proxy,
     };
+    if let Some(why) = LOCKED_OUT.get() {
+        return request.send().await.map_err(|error| Unsent { error, proxy: Some(why.clone()) });
+    }
     let (client, request) = request.build_split();
     let request = request.map_err(alone)?;
     let host = request.url().host_str().unwrap_or_default().to_owned();
@@ -212,7 +270,11 @@ pub async fn send_to_cluster(request: RequestBuilder) -> Result<Response, Unsent
     routes().insert(host, !was_proxied);
     client.execute(again).await.map_err(|second| {
         let (proxied, error) = if was_proxied { (first, second) } else { (second, first) };
-        Unsent { error, proxy: Some(format!("through the proxy {proxy}: {}", innermost(&proxied))) }
+        let why = proxy.explain(&proxied);
+        if why.ends_with(WRONG_PASSWORD) {
+            LOCKED_OUT.get_or_init(|| why.clone());
+        }
+        Unsent { error, proxy: Some(why) }
     })
 }
 
@@ -227,6 +289,17 @@ mod tests {
         }
         for url in ["socks5://a:1", "https://a", "http://", "http://me:cret/x@a:1", "a:port"] {
             assert!(Proxy::new(url, "").err().is_some_and(|why| !why.contains("cret")), "{url}");
+        }
+    }
+
+    #[test]
+    fn exceptions_are_read_as_other_tools_write_them_and_checked() {
+        let list = "*.a.test b.test:443, .c.test,,[fd00::1]:2,fd00::2,10.0.0.1:7401,10.0.0.0/8,*";
+        let plain = "a.test,b.test,c.test,fd00::1,fd00::2,10.0.0.1,10.0.0.0/8,*";
+        assert_eq!(Proxy::new("proxy.test", list).unwrap().no_proxy(), plain);
+        assert_eq!(invalid_exception(list), None);
+        for entry in ["10.0.0.0/88", "10.*", "a.test;b.test"] {
+            assert_eq!(invalid_exception(&format!("a.test,{entry}")), Some(entry));
         }
     }
 

@@ -154,10 +154,14 @@ impl Settings {
             let is_line =
                 !value.trim().is_empty() && value.len() <= 1024 && !value.trim().contains('\n');
             require(is_line, "sysctls", name, "must have a value of one line");
+            let is_flag = ["true", "false"].contains(&value.trim());
+            require(!is_flag, "sysctls", name, "must be 1 or 0, not true or false");
         }
         for (path, file) in &self.files {
             let is_path = path.strip_prefix('/').is_some_and(is_relative_path);
             require(is_path, "files", path, "must be an absolute path without . and ..");
+            let is_parent = self.files.keys().any(|other| other.starts_with(&format!("{path}/")));
+            require(!is_parent, "files", path, "is also the directory of another file");
             let is_kernels = ["/proc/", "/sys/", "/dev/"].iter().any(|one| path.starts_with(one));
             require(
                 !is_kernels,
@@ -211,6 +215,8 @@ mod tests {
             json!({"sysctls": {"vm/../../../etc/passwd": "1"}}),
             json!({"sysctls": {"vm.//.x": "1"}}),
             json!({"sysctls": {"vm.swappiness": "1", "vm/swappiness": "2"}}),
+            json!({"sysctls": {"net.ipv4.ip_forward": "true"}}),
+            json!({"files": {"/etc/a": file, "/etc/a/b": file}}),
             json!({"files": {"etc/a": file}}),
             json!({"files": {"/etc/../a": file}}),
             json!({"files": {"/etc/a": {"content": "", "mode": "4755"}}}),

@@ -38,6 +38,8 @@ impl Invocation<'_> {
                 continue;
             }
             let (mut record, mut done) = (answer.body, self.command.spec.done);
+            let planned = record["plannedChanges"].as_array().into_iter().flatten();
+            planned.filter_map(Value::as_str).for_each(output::say);
             match &self.command.spec.wait {
                 Some(wait) if self.is_set("no-wait") => done = done.and(Some(wait.started)),
                 Some(wait) if !self.is_set("dry-run") => {

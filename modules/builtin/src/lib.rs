@@ -62,6 +62,8 @@ fn built_in(settings: Settings, server: Arc<ServerModule>) -> Vec<Arc<dyn Module
         Arc::new(palisade_scheduler::NodeControllers::default()),
         Arc::new(palisade_provision::SiteBoot),
         Arc::new(palisade_inventory::Inventory::new(settings.node_lost)),
+        // Before capacity and vps, so that it copies a deleted tenant's usage before they remove it.
+        Arc::new(palisade_usage::UsageModule::default()),
         Arc::new(palisade_capacity::CapacityModule),
         Arc::new(palisade_iam::Iam::new(settings.bootstrap)),
         Arc::new(palisade_tenancy::Tenancy::default()),
@@ -93,7 +95,6 @@ fn built_in(settings: Settings, server: Arc<ServerModule>) -> Vec<Arc<dyn Module
         Arc::new(palisade_provision::ProvisionModule::default()),
         Arc::new(palisade_signin::SigninModule::default()),
         Arc::new(palisade_hosts::HostsModule::default()),
-        Arc::new(palisade_usage::UsageModule::default()),
         Arc::new(palisade_capacity::ImageLocality::default()),
         Arc::new(palisade_inventory::JoinAllowlist::default()),
         Arc::new(palisade_provision::DefaultProfile::default()),

@@ -81,6 +81,9 @@ struct HostConfigRecord {
     applied: usize,
     /// What has failed or drifted, for up to 20 nodes.
     problems: Vec<String>,
+    /// In the response to a change: the settings that it adds, changes and removes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    planned_changes: Vec<String>,
 }
 
 impl ApplyHostConfig {
@@ -172,8 +175,12 @@ fn record(
         }
     }
     problems.truncate(PROBLEMS_MAX);
-    let PoolRow { state, message, parallel, pause_seconds, .. } = row;
+    let PoolRow { state, mut message, parallel, pause_seconds, .. } = row;
     let (name, nodes) = (pool.to_owned(), nodes.len());
+    // It was about nodes that have returned since.
+    if state == State::Done && applied == nodes {
+        message.clear();
+    }
     Ok(HostConfigRecord {
         name,
         settings,
@@ -184,6 +191,7 @@ fn record(
         nodes,
         applied,
         problems,
+        planned_changes: Vec::new(),
     })
 }
 
@@ -206,10 +214,26 @@ fn begin(
     record(cx, &view, pool, row, settings)
 }
 
-fn note_change(tx: &mut Tx, pool: &str, before: &Settings, after: &Settings) {
+/// Records the change for approvers, and returns a line for each setting that differs.
+fn note_change(tx: &mut Tx, pool: &str, before: &Settings, after: &Settings) -> Vec<String> {
     Effect::new("configure the hosts of", format!("pool/{pool}"))
         .changing(&json!(before), &json!(after))
         .record(tx);
+    let entries = |all: &Settings| -> BTreeMap<String, Value> {
+        let modules = all.modules.iter().map(|name| (format!("module {name}"), Value::Null));
+        modules
+            .chain(all.sysctls.iter().map(|(name, one)| (format!("sysctl {name}"), json!(one))))
+            .chain(all.files.iter().map(|(name, one)| (format!("file {name}"), json!(one))))
+            .chain(all.units.iter().map(|(name, one)| (format!("unit {name}"), json!(one))))
+            .collect()
+    };
+    let (before, after) = (entries(before), entries(after));
+    let changed = after.iter().filter_map(|(name, value)| match before.get(name) {
+        None => Some(format!("add {name}")),
+        Some(earlier) => (earlier != value).then(|| format!("change {name}")),
+    });
+    let removed = before.keys().filter(|name| !after.contains_key(*name));
+    changed.chain(removed.map(|name| format!("remove {name}"))).collect()
 }
 
 /// A misspelled pool has no nodes, so its change would succeed at once.
@@ -237,8 +261,8 @@ fn apply(cx: &MethodContext, tx: &mut Tx, input: ApplyHostConfig) -> Result<Host
         || row.state == State::Halted
         || (row.state == State::Done && !shown.problems.is_empty())
     {
-        note_change(tx, pool, &before, &settings);
-        return begin(cx, tx, pool, row, settings);
+        let planned_changes = note_change(tx, pool, &before, &settings);
+        return Ok(HostConfigRecord { planned_changes, ..begin(cx, tx, pool, row, settings)? });
     }
     if row != stored {
         tx.put(&POOLS, &input.pool, &row)?;
@@ -255,8 +279,12 @@ fn retry(cx: &MethodContext, tx: &mut Tx, input: OneHostConfig) -> Result<HostCo
 fn remove(cx: &MethodContext, tx: &mut Tx, input: OneHostConfig) -> Result<HostConfigRecord> {
     let row = tx.get(&POOLS, &input.pool)?.ok_or_else(|| missing(&input.pool))?;
     let before = settings_of(tx.view(), &input.pool, &row)?;
-    note_change(tx, &input.pool, &before, &Settings::default());
-    begin(cx, tx, &input.pool, PoolRow { is_removed: true, ..row }, Settings::default())
+    let planned_changes = note_change(tx, &input.pool, &before, &Settings::default());
+    let row = PoolRow { is_removed: true, ..row };
+    Ok(HostConfigRecord {
+        planned_changes,
+        ..begin(cx, tx, &input.pool, row, Settings::default())?
+    })
 }
 
 fn get(cx: &MethodContext, view: &View, input: OneHostConfig) -> Result<HostConfigRecord> {

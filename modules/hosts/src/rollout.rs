@@ -159,7 +159,7 @@ fn next_wave(cx: &Context, tx: &mut Tx, pool: &str, row: &mut PoolRow) -> Result
     if row.wave.is_empty() {
         (row.state, row.proven) = (State::Done, row.revision);
         if away > 0 {
-            row.message = format!("{away} disconnected nodes get it when they return");
+            row.message = format!("nodes that were disconnected get it when they return: {away}");
         }
     }
     Ok(())

@@ -20,6 +20,16 @@ use crate::{ATTESTOR_EXTENSION, Attestor, provisioning, records::JOIN_TOKENS};
 const READ: &str = "compute:join-allowlist:read";
 const WRITE: &str = "compute:join-allowlist:write";
 const TEXT_BYTES_MAX: usize = 128;
+/// What firmware reports in place of a serial number.
+const PLACEHOLDERS: [&str; 7] = [
+    "default string",
+    "to be filled by o.e.m.",
+    "not specified",
+    "not applicable",
+    "system serial number",
+    "none",
+    "0123456789",
+];
 const CLAIMS_MAX: usize = 8;
 
 /// A machine that may join.
@@ -69,6 +79,11 @@ impl Check for AllowMachine {
         }
         if self.id.trim().is_empty() {
             problems.add(format!("{at}/id"), "must not be empty");
+        } else if self.id.contains(',') {
+            problems.add(format!("{at}/id"), "must be one machine's; add each of them separately");
+        } else if PLACEHOLDERS.contains(&normal(&self.id).as_str()) {
+            let rule = "is a placeholder that many machines share; add the /etc/machine-id instead";
+            problems.add(format!("{at}/id"), rule);
         }
     }
 }

@@ -36,7 +36,7 @@ impl Module for UsageModule {
     }
 
     fn tables(&self) -> Vec<Declared> {
-        vec![volumes::METERS.declared(), volumes::DAYS.declared()]
+        vec![volumes::METERS.declared(), volumes::DAYS.declared(), report::CLOSED.declared()]
     }
 
     fn methods(&self) -> Vec<Method> {
@@ -52,6 +52,7 @@ impl Module for UsageModule {
     }
 
     fn tenant_deleted(&self, _: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
+        report::close(tx, tenant)?;
         let meters = sweep(tx, &volumes::METERS, |meter| meter.tenant == tenant)?;
         Ok(meters.and(sweep(tx, &volumes::DAYS, |day| day.tenant == tenant)?))
     }

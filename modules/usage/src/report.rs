@@ -6,7 +6,7 @@ use palisade_contract::{
     Check, Error, Method, MethodContext, Problems, Resource, Result, Verb, method::Records,
     time::rfc3339,
 };
-use palisade_state::View;
+use palisade_state::{Table, Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -17,7 +17,7 @@ pub(crate) const DAYS_KEPT: u64 = 400;
 const HOUR_MS: u64 = 3_600_000;
 
 /// What a tenant used on one day.
-#[derive(Clone, Debug, Default, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct UsageDay {
     /// `<date>/<tenant>`.
@@ -37,6 +37,15 @@ pub(crate) struct UsageDay {
     /// What those hours cost at the offers' prices, by currency.
     pub machine_cost: BTreeMap<String, f64>,
 }
+
+/// The usage of a deleted tenant, which may still have to be billed.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Closed {
+    pub days: Vec<UsageDay>,
+}
+
+/// By tenant.
+pub(crate) const CLOSED: Table<String, Closed> = Table::new("usage_closed", &[]);
 
 /// Usage as text.
 #[derive(Serialize, JsonSchema)]
@@ -114,19 +123,42 @@ fn begun_by_day(from_ms: u64, to_ms: u64) -> impl Iterator<Item = (String, f64)>
     })
 }
 
+/// Copies the usage of a tenant that is being deleted, once.
+pub(crate) fn close(tx: &mut Tx, tenant: &str) -> Result<()> {
+    let key = tenant.to_owned();
+    if tx.get(&CLOSED, &key)?.is_none() {
+        let range = UsageRange { tenant: Some(key.clone()), from: None, to: None };
+        let days = Vec::from_iter(metered(tx.view(), &range)?.into_values());
+        if !days.is_empty() {
+            tx.put(&CLOSED, &key, &Closed { days })?;
+        }
+    }
+    Ok(())
+}
+
 fn collect(
     cx: &MethodContext,
     view: &View,
     range: &UsageRange,
 ) -> Result<BTreeMap<String, UsageDay>> {
-    let (mut all, only) = (BTreeMap::<String, UsageDay>::new(), range.tenant.as_deref());
-    if let Some(tenant) = only.filter(|tenant| !tenant.is_empty()) {
-        let found =
-            cx.context.ports.tenant_open(&mut palisade_state::Tx::new(view.clone()), tenant);
+    let only = range.tenant.as_deref();
+    let mut closed = BTreeMap::from_iter(CLOSED.all(view)?);
+    closed.retain(|tenant, _| only.is_none_or(|only| only == tenant));
+    if let Some(tenant) = only.filter(|tenant| !tenant.is_empty() && closed.is_empty()) {
+        let found = cx.context.ports.tenant_open(&mut Tx::new(view.clone()), tenant);
         if found.is_err_and(|error| error.code == palisade_contract::Code::NotFound) {
             return Err(Error::not_found("tenant", tenant).hint("run `palisade tenant ls`"));
         }
     }
+    let mut all = metered(view, range)?;
+    all.retain(|_, one| !closed.contains_key(&one.tenant));
+    let days = closed.into_values().flat_map(|row| row.value.days);
+    all.extend(days.filter(|one| range.has(&one.day)).map(|one| (one.id.clone(), one)));
+    Ok(all)
+}
+
+fn metered(view: &View, range: &UsageRange) -> Result<BTreeMap<String, UsageDay>> {
+    let (mut all, only) = (BTreeMap::<String, UsageDay>::new(), range.tenant.as_deref());
     let mut add = |tenant: String, day: String, change: &dyn Fn(&mut UsageDay)| {
         if range.has(&day) && only.is_none_or(|only| only == tenant) {
             let id = format!("{day}/{tenant}");

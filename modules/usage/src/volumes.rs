@@ -10,7 +10,7 @@ use palisade_instances::volumes::VOLUMES;
 use palisade_state::{Table, Tx, View};
 use serde::{Deserialize, Serialize};
 
-use crate::report::{DAY_MS, DAYS_KEPT, by_day, date};
+use crate::report::{CLOSED, DAY_MS, DAYS_KEPT, by_day, date};
 
 const EVERY: Duration = Duration::from_mins(5);
 /// Days that one transaction writes, after which the remaining meters wait for the next.
@@ -92,6 +92,7 @@ fn settle(tx: &mut Tx) -> Result<Run> {
         }
     }
     let first = date((now_ms / DAY_MS).saturating_sub(DAYS_KEPT));
+    sweep(tx, &CLOSED, |closed| closed.days.iter().all(|one| one.day < first))?;
     sweep(tx, &DAYS, |one| one.day < first).map(|_| Run::Done)
 }
 

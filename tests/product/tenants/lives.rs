@@ -257,7 +257,9 @@ fn after_a_teardown_nothing_names_the_tenant_but_its_tombstone() {
     }
     let shown = world.done(&admin(), "tenants.get", &json!({"tenant": VICTIM}));
     assert_eq!(shown["state"], "deleted", "{shown}");
-    let left = named(&place, VICTIM);
+    let mut left = named(&place, VICTIM);
+    // The cluster's bill.
+    left.retain(|row| !row.starts_with("usage_closed "));
     assert_eq!(left.len(), 1, "{left:#?}");
     assert!(left[0].starts_with("tenants "), "{left:#?}");
     assert_eq!(named(&place, INTRUDER).len(), others, "the others' things are all there");

@@ -39,6 +39,7 @@ impl Content {
                 mode: found.mode() & 0o7777,
                 owner: (found.uid(), found.gid()),
             },
+            Some(found) if found.is_dir() => return Err(io::Error::other("it is a directory")),
             Some(_) => {
                 return Err(io::Error::other(
                     "it is not a file of at most 1 MiB, so it is not replaced",

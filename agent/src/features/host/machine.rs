@@ -41,7 +41,13 @@ impl Machine {
 
     pub async fn set_sysctl(&self, path: &str, value: &str) -> io::Result<()> {
         let (path, line) = (self.path(&format!("proc/sys/{path}")), format!("{value}\n"));
-        blocking(move || fs::write(path, line)).await.flatten()
+        let written = blocking(move || fs::write(path, line)).await.flatten();
+        written.map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidInput => {
+                io::Error::other(format!("the kernel refuses {value:?}"))
+            }
+            _ => error,
+        })
     }
 
     pub async fn file(&self, path: &str) -> io::Result<Content> {

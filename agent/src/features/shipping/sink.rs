@@ -33,9 +33,8 @@ impl From<String> for Failure {
 
 impl Failure {
     /// Keeps only the innermost cause, since the outer ones repeat the address.
-    pub fn of(error: impl Error) -> Self {
-        let cause = std::iter::successors(error.source(), |cause| (*cause).source()).last();
-        cause.map_or_else(|| error.to_string(), ToString::to_string).into()
+    pub fn of(error: impl Error + 'static) -> Self {
+        palisade_https::proxy::cause(&error).into()
     }
 }
 

@@ -10,6 +10,7 @@ use std::{
 };
 
 use futures::{StreamExt, stream};
+use palisade_https::proxy;
 use palisade_mirror::Meter;
 use palisade_plan::volumes::StoreAccess;
 use serde_json::Value;
@@ -178,7 +179,7 @@ impl Restic {
         }
         command.args(args).env_clear().envs(self.access.env.iter().cloned());
         command.envs(INHERITED.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
-        if let Some(proxy) = palisade_https::proxy::outgoing() {
+        if let Some(proxy) = proxy::outgoing() {
             command.env("HTTPS_PROXY", proxy.url()).env("NO_PROXY", proxy.no_proxy());
         }
         command.env("RESTIC_REPOSITORY", self.repository()).env("RESTIC_CACHE_DIR", &self.cache);
@@ -300,10 +301,14 @@ impl Restic {
                      damaged, rename it in the store, and run `palisade volume backup --new-repository`"
                 ),
             ),
-            _ => Problem::new(
-                "STORE_FAILED",
-                format!("restic {subcommand} failed on {repository}: {reason}"),
-            ),
+            _ => {
+                let url = repository.split_once(':').and_then(|(_, url)| url.parse().ok());
+                let proxy = url.and_then(|url| proxy::outgoing().filter(|one| one.covers(&url)));
+                let route =
+                    proxy.map(|one| format!(" through the proxy {one}")).unwrap_or_default();
+                let why = format!("restic {subcommand} failed on {repository}{route}: {reason}");
+                Problem::new("STORE_FAILED", why)
+            }
         }
     }
 }

@@ -23,7 +23,7 @@ use self::{
 use super::{access::words, approval::is_held, node::print_change};
 use crate::{
     Session, abbreviated,
-    output::{self, Format, Outcome, Table, View, cell, human, number, text},
+    output::{self, Failure, Format, Outcome, Table, View, cell, human, number, text},
     session::Read,
 };
 
@@ -128,6 +128,10 @@ impl Upload {
 /// Accepts a digest as a table shows it, and in the name of an image.
 async fn whole_digest(client: &Client, given: &str, tenant: Option<&str>) -> Outcome<String> {
     let given = given.rsplit('@').next().unwrap_or(given);
+    if !given.trim_start_matches("sha256:").bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Err(Failure::usage(format!("{given:?} is not a digest"))
+            .hint("give the DIGEST that `palisade upload ls` shows; a name can have several"));
+    }
     if !abbreviated::is_part_of_hash(given) {
         return Ok(given.to_owned());
     }

@@ -110,12 +110,13 @@ fn whitelisted(manager: Manager, file: &Path) -> io::Result<Manager> {
     let lines = text.trim_start_matches('\u{feff}').split(['\n', '\r']);
     let names = lines.filter_map(|line| line.split('#').next()).map(str::trim);
     let names: BTreeSet<String> = names.filter(|name| !name.is_empty()).map(Into::into).collect();
-    match names.iter().find(|name| *name != "cpumem" && !manager.plugins().contains_key(*name)) {
-        Some(name) => {
-            Err(named(format!("there is no plugin {name:?}; write one name on each line")))
+    for name in names.iter().filter(|name| *name != "cpumem") {
+        // A plugin that was removed, or a typo, must not keep the replica from starting.
+        if !manager.plugins().contains_key(name) {
+            tracing::warn!(file = %file.display(), name, "the whitelist names a plugin that does not exist");
         }
-        None => Ok(manager.with_whitelist(names)),
     }
+    Ok(manager.with_whitelist(names))
 }
 
 /// Kills what a call has started when it is dropped.

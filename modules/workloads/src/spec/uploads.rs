@@ -23,7 +23,7 @@ impl TaskSpec {
         for (position, mount) in self.mounts.iter().enumerate() {
             let message = match &mount.seed {
                 Some(digest) if hex_of(digest).is_none() => {
-                    "must be sha256: and 64 hexadecimal digits, as `palisade upload files` prints it"
+                    "must be sha256: and 64 hexadecimal digits, as `palisade upload files` and `upload ls -o wide` print it"
                 }
                 Some(_) if self.image.is_none() => "is only for containers (task.image)",
                 Some(_) if mount.host_path.is_some() => "cannot be used with hostPath",
