@@ -116,6 +116,9 @@ fn is_relative_path(path: &str) -> bool {
     path.len() <= 1024 && path.split('/').all(is_name) && !path.contains(char::is_control)
 }
 
+const UNIT_TYPES: [&str; 8] =
+    [".service", ".timer", ".socket", ".mount", ".automount", ".path", ".swap", ".target"];
+
 impl Settings {
     /// Whether it sets nothing.
     #[must_use]
@@ -177,17 +180,8 @@ impl Settings {
             );
         }
         for (name, unit) in &self.units {
-            let kinds = [
-                ".service",
-                ".timer",
-                ".socket",
-                ".mount",
-                ".automount",
-                ".path",
-                ".swap",
-                ".target",
-            ];
-            let is_name = is_word(name, "._-@:\\") && kinds.iter().any(|one| name.ends_with(one));
+            let is_name =
+                is_word(name, "._-@:\\") && UNIT_TYPES.iter().any(|one| name.ends_with(one));
             require(is_name, "units", name, "must be a name with its type, such as chrony.service");
             let is_ours = ["palisade.service", "palisade-agent.service"].contains(&name.as_str());
             require(!is_ours, "units", name, "is Palisade's own unit");
