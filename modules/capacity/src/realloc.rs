@@ -100,7 +100,7 @@ fn key_of(group: &str, id: &InstanceId) -> String {
     format!("{group}/{id}")
 }
 
-/// Asks the plugins to give the allocation `demand.id` the resources of `demand`. Its `wake` is told of the result.
+/// Asks the plugins to give the allocation `demand.id` the resources of `demand`. The result enqueues its `wake`.
 ///
 /// # Errors
 /// A record cannot be read.
