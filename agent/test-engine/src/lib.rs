@@ -25,7 +25,7 @@ use std::{
     fs::{self, File},
     io::{BufRead, BufReader, Write},
     ops::Deref,
-    os::{fd::AsFd, unix::process::CommandExt},
+    os::fd::AsFd,
     path::PathBuf,
     process::{Child, Command, Stdio},
     sync::{Mutex, OnceLock, PoisonError, RwLock},
@@ -148,13 +148,15 @@ impl Engine {
         // Short, because the engines create sockets below it.
         let dir = tempfile::Builder::new().prefix("palisade-engine-").tempdir_in("/tmp").unwrap();
         let dir = dir.keep();
-        let mut script = Command::new("unshare")
+        // Linux divides CPU time between sessions first, and each shim has its own. In the test's session, the engine
+        // would share one part with every other test.
+        let mut script = Command::new("setsid")
+            .arg("unshare")
             .args(namespaces)
             .args(["bash", "-c", include_str!("engine.sh"), "engine", name])
             .env("PATH", path())
             .env("DOCKER_CONFIG", dir.join("client"))
             .current_dir(&dir)
-            .process_group(0)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(File::create(dir.join("script.log")).unwrap())

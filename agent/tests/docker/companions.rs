@@ -15,7 +15,7 @@ use serde_json::json;
 use super::{Node, in_container};
 use crate::{
     companions::{order, serving, set, task},
-    support::{Agent, Rig, node, until},
+    support::{Agent, Rig, kill, node, until},
 };
 
 /// The sidecar answers on the published port with what it gets from the main task over loopback.
@@ -60,6 +60,15 @@ async fn process(driver: &DockerDriver, id: &str) -> Process {
     driver.inspect(id).await.unwrap().unwrap().process
 }
 
+/// Not through the engine: Podman's request waits for an exit that the agent's restart hides from it.
+async fn crash(driver: &DockerDriver, id: &str) {
+    let pid = until("the process", async || match process(driver, id).await {
+        Process::Running { pid, .. } if pid > 0 => Some(pid),
+        _ => None,
+    });
+    kill(pid.await);
+}
+
 async fn tasks_share_a_network(
     engine: &Engine,
     port: u16,
@@ -80,7 +89,7 @@ async fn tasks_share_a_network(
 
     let driver = Arc::new(host.open().await);
     let agent = Agent::with_driver(&rig, TokioRuntime::shared(), driver.clone()).await;
-    driver.kill("a.side").await.unwrap();
+    crash(&driver, "a.side").await;
     order(dir, &[&round[..], &["side starts"]].concat()).await;
     answers(port).await;
     assert_eq!(process(&driver, "a").await, main, "a sidecar restarts alone");
@@ -111,6 +120,6 @@ async fn tasks_share_a_network_and_start_again_in_order_after_the_engine() {
 #[tokio::test]
 async fn podman_tasks_share_a_network_and_start_again_without_it() {
     let Some(engine) = palisade_test_engine::podman() else { return };
-    let kill = async |driver: &DockerDriver| driver.kill("a._network").await.unwrap();
+    let kill = async |driver: &DockerDriver| crash(driver, "a._network").await;
     tasks_share_a_network(&engine, 20_872, kill).await;
 }

@@ -31,7 +31,7 @@ use palisade_proto::agent::{
 
 pub mod gateway;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const LIMIT: Duration = Duration::from_secs(60);
 const STEP: Duration = Duration::from_millis(10);
 
 pub fn shim() -> ShimCommand {

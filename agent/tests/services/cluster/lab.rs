@@ -52,6 +52,11 @@ impl Host {
         Self { namespace: File::open(format!("/proc/{pid}/ns/net")).unwrap(), _holder: None }
     }
 
+    pub fn is(&self, other: &Self) -> bool {
+        let inode = |host: &Self| rustix::fs::fstat(&host.namespace).unwrap().st_ino;
+        inode(self) == inode(other)
+    }
+
     pub fn this() -> Self {
         Self { namespace: File::open("/proc/thread-self/ns/net").unwrap(), _holder: None }
     }

@@ -19,7 +19,7 @@ use self::lab::{Host, are_closed, ask, exchange, run};
 use super::Agent;
 use crate::{
     docker::{Node, in_container},
-    support::{Rig, node, script, until},
+    support::{Rig, kill, node, script, until},
 };
 
 const DB: &str = "10.210.1.2:5432";
@@ -372,10 +372,13 @@ async fn an_app_works_and_is_closed(lab: &mut Lab<'_>) -> [Host; 3] {
 
     // The next run has another port, and the same address.
     let pid = lab.pid("db").await;
-    lab.driver.kill("db").await.unwrap();
-    let [_, web, guest] = hosts;
+    kill(pid);
+    let [before, web, guest] = hosts;
     let db = lab.host("db", pid).await;
-    db.serve("db-1", 5432);
+    // Podman keeps the namespace, and so the test's server, if the start comes before its own clean-up.
+    if !db.is(&before) {
+        db.serve("db-1", 5432);
+    }
     web.reaches(VIRTUAL_DB, "db-1").await;
     [db, web, guest]
 }
