@@ -1,4 +1,4 @@
-"""Three replicas and three agents on loopback, each with its own copy of the binary."""
+"""Three replicas and their agents, each with its own copy of the binary."""
 
 import http.client
 import json
@@ -40,13 +40,12 @@ def until(what: str, poll: Callable[[], T | None], seconds: float = 120) -> T:
     raise Failed(f"timed out waiting for {what}{last}")
 
 
-def address(replica: int) -> str:
-    return f"127.0.0.1:{7410 + replica},{7400 + replica}"
-
-
 class Cluster:
-    def __init__(self, home: Path, old: Path, new: Path) -> None:
+    def __init__(self, home: Path, old: Path, new: Path, host: str = "127.0.0.1") -> None:
         self.home = home
+        self.host = host
+        # For each node that has its own namespaces, the command that enters them.
+        self.enter: dict[str, list[str]] = {}
         self.running: dict[str, subprocess.Popen[bytes]] = {}
         self.environment = {
             "PATH": os.environ["PATH"],
@@ -59,21 +58,24 @@ class Cluster:
             (home / directory).mkdir()
         shutil.copy(old, home / "bin/old")
         shutil.copy(new, home / "bin/new")
-        self.from_first_release = self.cli("old", "--version").split()[1] == "0.1.0"
+        self.old_version = self.cli("old", "--version").split()[1]
+        self.from_first_release = self.old_version == "0.1.0"
         # The instances of an isolated tenant run as its own user, and also append to `starts`.
         home.chmod(0o711)
         (home / "starts").touch()
         (home / "starts").chmod(0o666)
-        self.cli("old", "init", "--dir", ".init", "--replica", f"1={address(1)}")
+        self.cli("old", "init", "--dir", ".init", "--replica", f"1={self.address(1)}")
         (home / ".init/replica-1").rename(home / "replica-1")
         context = tomllib.loads((home / "contexts.toml").read_text())["context"][0]
         self.token: str = context["token"]
         self.tls = ssl.create_default_context(cadata=context["ca_pem"])
 
-    def cli(self, release: str, *arguments: str) -> str:
-        """Runs a command of the `old` or `new` binary, and returns its output."""
+    def address(self, replica: int) -> str:
+        return f"{self.host}:{7410 + replica},{7400 + replica}"
+
+    def run(self, *command: str) -> str:
         done = subprocess.run(
-            [self.home / "bin" / release, *arguments],
+            command,
             cwd=self.home,
             env=self.environment,
             stdin=subprocess.DEVNULL,
@@ -82,9 +84,12 @@ class Cluster:
             timeout=180,
             check=False,
         )
-        command = f"{release} palisade {' '.join(arguments)}"
-        check(done.returncode == 0, f"{command}: exit code {done.returncode}\n{done.stdout}{done.stderr}")
+        check(done.returncode == 0, f"{' '.join(command)}: exit code {done.returncode}\n{done.stdout}{done.stderr}")
         return done.stdout
+
+    def cli(self, release: str, *arguments: str) -> str:
+        """Runs a command of the `old` or `new` binary, and returns its output."""
+        return self.run(str(self.home / "bin" / release), *arguments)
 
     def json(self, release: str, *arguments: str) -> Any:
         return json.loads(self.cli(release, "-o", "json", *arguments))
@@ -95,12 +100,12 @@ class Cluster:
         binary.unlink(missing_ok=True)
         binary.hardlink_to(self.home / "bin" / release)
         command = ["agent", "run", "--data-dir"] if name in NODES else ["serve", "--dir"]
-        if name in NODES[1:] and (release == "new" or not self.from_first_release):
+        if name in NODES[1:] and name not in self.enter and (release == "new" or not self.from_first_release):
             # Only one agent on a machine can have the default address.
             command[2:2] = ["--dns", "off"]
         with (self.home / "logs" / f"{name}.{release}.log").open("ab") as log:
             self.running[name] = subprocess.Popen(
-                [binary, *command, self.home / name],
+                [*self.enter.get(name, []), binary, *command, self.home / name],
                 env=self.environment,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -114,7 +119,7 @@ class Cluster:
 
     def call(self, method: str, path: str, body: object = None, replica: int = 1) -> Any:
         """Sends one request to one replica."""
-        connection = http.client.HTTPSConnection("127.0.0.1", 7400 + replica, context=self.tls, timeout=30)
+        connection = http.client.HTTPSConnection(self.host, 7400 + replica, context=self.tls, timeout=30)
         headers = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/json"}
         if method != "GET":
             headers["Idempotency-Key"] = str(uuid.uuid4())

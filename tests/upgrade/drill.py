@@ -1,4 +1,4 @@
-"""Upgrades a running cluster from an earlier release under load, as docs/guides/members.md describes.
+"""Upgrades a running cluster from an earlier release under load, as docs/guides/upgrade.md describes.
 
 It checks that no record or acknowledged write is lost, and that no instance restarts. Start it with tests/upgrade/run.
 """
@@ -11,9 +11,12 @@ import sys
 import tempfile
 import threading
 import time
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
+import machines
 import records
+from app import App
 from cluster import NODES, REPLICAS, Cluster, Failed, check, until
 from lifecycle import Lifecycle
 
@@ -143,6 +146,45 @@ class Drill:
             check(f"started {name}" in log, f"the log of {name} is {log!r}")
         say(f"{step}: {len(self.pids)} processes kept, {len(self.load.acknowledged)} writes")
 
+    def finish(self) -> None:
+        cluster = self.cluster
+        self.load.stopping.set()
+        self.load.join()
+        self.unchanged()
+        if self.lifecycle:
+            self.lifecycle.finish()
+            say("the stopped instance, the volumes, the tasks and the schedule work with the new release")
+        Receiver.opened.set()
+        cluster.call("POST", "/subscriptions/hook/resume", {})
+        check(Receiver.received.wait(120), "the event that was queued before the upgrade was not delivered")
+        cluster.cli("new", "audit", "verify")
+        until("a doctor without errors", lambda: cluster.cli("new", "doctor"), 30)
+        key = ["--key", "replica-1/pki/backup.key"]
+        cluster.cli("new", "cluster", "backup", "after.backup")
+        cluster.cli("old", "cluster", "backup", "by-old.backup")
+        for name in ("before", "after", "by-old"):
+            target = ["--dir", name, "--as", name, "--replica", "1=127.0.0.1:7511,7501"]
+            cluster.cli("new", "cluster", "restore", f"{name}.backup", "--fork", *key, *target)
+        # The new agents must be able to stop what the old ones started.
+        for spec in self.before["/workloads"].values():
+            cluster.call("POST", f"/workloads/{spec['name']}/stop", {"tenant": spec["tenant"]})
+        until("the instances to stop", lambda: not any(Path(f"/proc/{pid}").exists() for pid in self.pids))
+        for name in [*NODES, *(f"replica-{replica}" for replica in REPLICAS)]:
+            cluster.stop(name)
+
+
+class Upgrade:
+    """Replaces one binary at a time, and calls `verify` after each step."""
+
+    def __init__(self, cluster: Cluster, verify: Callable[[str], None]) -> None:
+        self.cluster = cluster
+        self.verify = verify
+
+    def run(self, nodes: Iterable[str]) -> None:
+        self.verify("before the upgrade")
+        self.upgrade_replicas()
+        self.upgrade_agents(nodes)
+
     def replace_replica(self, member: int, release: str) -> None:
         cluster = self.cluster
         # The cluster chooses the id of a replica that joins. The drill numbers them by their ports.
@@ -177,38 +219,33 @@ class Drill:
             done.append(replica)
         check(is_same_version or cluster.json("new", *command)["done"], "`cluster upgrade` is not done")
 
-    def upgrade_agents(self) -> None:
-        for node in NODES:
+    def upgrade_agents(self, nodes: Iterable[str]) -> None:
+        for node in nodes:
             self.cluster.stop(node)
             self.cluster.start(node, "new")
             until(f"{node} to respond", lambda node=node: self.cluster.cli("new", "node", "ping", node))  # type: ignore[misc]
             self.verify(f"{node} runs the new binary")
 
-    def finish(self) -> None:
-        cluster = self.cluster
-        self.load.stopping.set()
-        self.load.join()
-        self.unchanged()
-        if self.lifecycle:
-            self.lifecycle.finish()
-            say("the stopped instance, the volumes, the tasks and the schedule work with the new release")
-        Receiver.opened.set()
-        cluster.call("POST", "/subscriptions/hook/resume", {})
-        check(Receiver.received.wait(120), "the event that was queued before the upgrade was not delivered")
-        cluster.cli("new", "audit", "verify")
-        until("a doctor without errors", lambda: cluster.cli("new", "doctor"), 30)
-        key = ["--key", "replica-1/pki/backup.key"]
-        cluster.cli("new", "cluster", "backup", "after.backup")
-        cluster.cli("old", "cluster", "backup", "by-old.backup")
-        for name in ("before", "after", "by-old"):
-            target = ["--dir", name, "--as", name, "--replica", "1=127.0.0.1:7511,7501"]
-            cluster.cli("new", "cluster", "restore", f"{name}.backup", "--fork", *key, *target)
-        # The new agents must be able to stop what the old ones started.
-        for spec in self.before["/workloads"].values():
-            cluster.call("POST", f"/workloads/{spec['name']}/stop", {"tenant": spec["tenant"]})
-        until("the instances to stop", lambda: not any(Path(f"/proc/{pid}").exists() for pid in self.pids))
-        for name in [*NODES, *(f"replica-{replica}" for replica in REPLICAS)]:
-            cluster.stop(name)
+
+def upgrade_app(home: Path, old: Path, new: Path) -> None:
+    """The second phase, in a cluster of its own."""
+    home.mkdir()
+    cluster = Cluster(home, old, new, machines.HOST)
+    machines.form(cluster)
+    app = App(cluster)
+    Upgrade(cluster, lambda step: say(f"app: {step}: {app.verify()}")).run(machines.ADDRESSES)
+    # The agents replace their routers, and the load must cover that.
+    find = "find -L /proc/[0-9]*/exe -samefile bin/old || true"
+    until("the old binary's last process to exit", lambda: not cluster.run("sh", "-c", find))
+    app.deploy_again()
+    say("app: an unchanged `up` restarted nothing, and an update and a rollback failed no request")
+    app.use_volume()
+    say("app: the volume moved, and the backups of both releases were restored")
+    until("a doctor without errors", lambda: cluster.cli("new", "doctor"), 60)
+    cluster.cli("new", "down")
+    until("the containers to stop", lambda: not machines.containers(cluster))
+    for name in sorted(cluster.running):
+        cluster.stop(name)
 
 
 def resume_dev(cluster: Cluster) -> None:
@@ -229,7 +266,7 @@ def resume_dev(cluster: Cluster) -> None:
 def logged_errors(home: Path) -> list[str]:
     """Errors, and lines that no logger wrote, such as panics."""
     found = []
-    for log in sorted((home / "logs").iterdir()):
+    for log in sorted([*home.glob("logs/*"), *home.glob("app/logs/*")]):
         is_stopping = False
         for line in log.read_text().splitlines():
             if '"level":"INFO"' in line and '"target":"palisade::serve"' in line:
@@ -238,7 +275,7 @@ def logged_errors(home: Path) -> list[str]:
             if is_stopping and '"target":"openraft::' in line:
                 continue
             if not line.startswith("{") or json.loads(line)["level"] == "ERROR":
-                found.append(f"{log.name}: {line}")
+                found.append(f"{log.relative_to(home)}: {line}")
     return found
 
 
@@ -252,11 +289,13 @@ def run(home: Path, old: Path, new: Path) -> None:
         say(f"not covered: rows of {table} {reason}")
     drill = Drill(cluster)
     drill.load.start()
-    drill.verify("before the upgrade")
-    drill.upgrade_replicas()
-    drill.upgrade_agents()
+    Upgrade(cluster, drill.verify).run(NODES)
     drill.finish()
     resume_dev(cluster)
+    if cluster.old_version in ("0.1.0", "0.2.0"):
+        say(f"not covered: release {cluster.old_version} has no apps, routes, cluster network or volume backups")
+    else:
+        upgrade_app(home / "app", old, new)
     check(not drill.failed_steps, f"records changed at these steps: {drill.failed_steps}")
     errors = logged_errors(home)
     check(not errors, "errors were logged:\n" + "\n".join(errors[:20]))

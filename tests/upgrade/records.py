@@ -6,7 +6,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-from cluster import NODES, REPLICAS, Cluster, address, check, until
+from cluster import NODES, REPLICAS, Cluster, check, until
 
 RECEIVER_PORT = 7500
 SECRET = "the password"
@@ -78,12 +78,12 @@ def settled(cluster: Cluster, name: str, count: int, replaced: Collection[str] =
     return list(found)
 
 
-def form(cluster: Cluster) -> None:
-    """Starts one replica, and lets two replicas and the nodes join."""
+def form_replicas(cluster: Cluster) -> None:
+    """Starts one replica, and lets two more join."""
     for replica in REPLICAS:
         name = f"replica-{replica}"
         if replica > 1:
-            cluster.cli("old", "cluster", "join", name, "--advertise", address(replica))
+            cluster.cli("old", "cluster", "join", name, "--advertise", cluster.address(replica))
         with (cluster.home / name / "replica.toml").open("a") as settings:
             settings.write(SETTINGS.format(home=cluster.home))
         cluster.start(name, "old")
@@ -94,6 +94,10 @@ def form(cluster: Cluster) -> None:
 
         until(f"{name} to vote", votes)
     cluster.cli("old", "context", "refresh")
+
+
+def form(cluster: Cluster) -> None:
+    form_replicas(cluster)
     pin = cluster.json("old", "token", "create", "--uses", "5", "--out", "join-token")["pins"][0]
     for number, node in enumerate(NODES, 1):
         flags = ["--server", "127.0.0.1:7401", "--pin", pin, "--token-file", "join-token", "--data-dir", node]

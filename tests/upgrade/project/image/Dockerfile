@@ -1,0 +1,3 @@
+FROM scratch
+COPY . /
+RUN ["/bin/busybox", "--install", "-s", "/bin"]
