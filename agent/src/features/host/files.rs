@@ -48,6 +48,12 @@ impl Content {
         })
     }
 
+    /// Writes it at the same path below `dir`, which only the agent can read.
+    pub fn save_below(&self, dir: &Path, path: &str) -> io::Result<()> {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        self.write(&dir.join(path.trim_start_matches('/')))
+    }
+
     /// Replaces what is at the path in one step. A link there is replaced, and not followed.
     pub fn write(&self, path: &Path) -> io::Result<()> {
         let (dir, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;

@@ -32,12 +32,14 @@ pub(super) struct Journal {
     /// By path below `/proc/sys`.
     pub sysctls: BTreeMap<String, String>,
     pub files: BTreeMap<String, Content>,
+    /// What the agent last wrote to each of `files`. Anything else there is a manual edit.
+    pub written: BTreeMap<String, Content>,
     pub units: BTreeMap<String, UnitState>,
     /// The files for whose change each unit is restarted. It is known here, so that it also applies to their removal.
     pub watched: BTreeMap<String, BTreeSet<String>>,
     /// Files that have changed, while systemd and the units may not have followed yet.
     pub changed: BTreeSet<String>,
-    /// The last settings after which the replicas have heard from the node.
+    /// The last settings after which the node could connect, and the replicas heard from it.
     pub proven: Settings,
     /// The revision that was undone (`HOST-4`).
     pub undone: Option<u64>,

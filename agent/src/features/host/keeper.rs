@@ -12,7 +12,7 @@ use palisade_plan::host::{self, Assigned, Settings, sysctl_path};
 use super::{
     journal::Journal,
     machine::Machine,
-    pass::{Pass, Seen, files_of},
+    pass::{EDITED, Pass, Seen, files_of},
 };
 use crate::driver::Problem;
 
@@ -20,7 +20,12 @@ use crate::driver::Problem;
 pub(super) const CONFIRM_WITHIN: Duration = Duration::from_mins(2);
 /// How often a pass that has failed is repeated. It can restart units.
 const RETRY_EVERY: Duration = Duration::from_mins(1);
-const UNDONE: &str = "the change was undone, because the replicas did not hear from this node for 2 minutes after it";
+/// A unit can act, such as by loading a firewall, some time after it has started.
+const UNITS_ACT_WITHIN: Duration = Duration::from_secs(10);
+const RESTART_SHOWN_FOR: Duration = Duration::from_mins(10);
+const CUT_OFF: &str = "this node cannot open a new connection to a replica, and undoes the change if that lasts 2 minutes";
+const UNDONE: &str =
+    "the change was undone, because this node could not reach the replicas for 2 minutes after it";
 
 pub(super) struct Host {
     machine: Machine,
@@ -36,11 +41,14 @@ pub(super) struct Host {
 struct Last {
     revision: u64,
     is_undone: bool,
-    /// When this revision's first pass ended, and when the last did.
+    is_proven: bool,
+    /// When the wait for proof began, and when the last pass did.
     first_at: Duration,
     at: Duration,
     failures: Vec<String>,
     seen: Seen,
+    /// When a unit was last found restarted.
+    restarted: BTreeMap<String, Duration>,
 }
 
 impl Host {
@@ -67,64 +75,85 @@ impl Host {
         now: Duration,
     ) -> io::Result<(Vec<String>, Vec<String>)> {
         let mut journal = self.journal.take().map_or_else(|| Journal::load(&self.dir), Ok)?;
-        let (stored, last) =
-            (journal.clone(), self.last.take().filter(|last| last.revision == wanted.revision));
-        if wanted.is_confirmed || wanted.settings.is_empty() {
-            if journal.undone != Some(wanted.revision) {
-                journal.proven.clone_from(&wanted.settings);
-            }
-        } else if journal.proven != wanted.settings
-            && last.as_ref().is_some_and(|last| now >= last.first_at + CONFIRM_WITHIN)
-        {
-            journal.undone = Some(wanted.revision);
-        }
-        if journal != stored {
-            journal.save(&self.dir).await?;
-        }
-        let is_undone = journal.undone == Some(wanted.revision);
+        let earlier = self.last.take().filter(|last| last.revision == wanted.revision);
+        let mut last = self.apply(&mut journal, wanted, earlier, now).await?;
+        let is_cut_off = self.prove(&mut journal, wanted, &mut last, now).await?;
+        // Undoes it, if that has just become due.
+        let mut last = self.apply(&mut journal, wanted, Some(last), now).await?;
         let (settings, mut failures) =
-            self.permitted(if is_undone { &journal.proven } else { &wanted.settings });
-        let is_current = |last: &Last| {
-            last.is_undone == is_undone && (last.failures.is_empty() || now < last.at + RETRY_EVERY)
+            self.permitted(if last.is_undone { &journal.proven } else { &wanted.settings });
+        let drift = if last.failures.is_empty() {
+            self.drift(&settings, &mut last, now).await
+        } else {
+            Vec::new()
         };
-        let (last, drift) = match last {
-            Some(last) if is_current(&last) => {
-                let drift = if last.failures.is_empty() {
-                    self.drift(&settings, &last).await
-                } else {
-                    Vec::new()
-                };
-                (last, drift)
-            }
-            earlier => {
-                if journal.boot != self.boot {
-                    (journal.boot, journal.modules, journal.sysctls) =
-                        (self.boot.clone(), BTreeSet::new(), BTreeMap::new());
-                }
-                let (machine, dir, is_first) = (&self.machine, &self.dir, earlier.is_none());
-                let (failures, seen) = Default::default();
-                let mut pass =
-                    Pass { machine, dir, journal: &mut journal, is_first, failures, seen };
-                pass.run(&settings).await?;
-                let Pass { failures, seen, .. } = pass;
-                let first_at = earlier.map_or(now, |earlier| earlier.first_at);
-                (
-                    Last {
-                        revision: wanted.revision,
-                        is_undone,
-                        first_at,
-                        at: now,
-                        failures,
-                        seen,
-                    },
-                    Vec::new(),
-                )
-            }
-        };
-        failures.extend(is_undone.then(|| UNDONE.to_owned()));
+        if last.is_undone || is_cut_off {
+            failures.push(if last.is_undone { UNDONE } else { CUT_OFF }.to_owned());
+        }
         failures.extend(last.failures.iter().cloned());
         (self.journal, self.last) = (Some(journal), Some(last));
         Ok((failures, drift))
+    }
+
+    /// Runs a pass if one is due.
+    async fn apply(
+        &self,
+        journal: &mut Journal,
+        wanted: &Assigned,
+        mut earlier: Option<Last>,
+        now: Duration,
+    ) -> io::Result<Last> {
+        let (revision, is_undone) = (wanted.revision, journal.undone == Some(wanted.revision));
+        if let Some(current) = earlier.take_if(|last| {
+            last.is_undone == is_undone && (last.failures.is_empty() || now < last.at + RETRY_EVERY)
+        }) {
+            return Ok(current);
+        }
+        let (settings, _) =
+            self.permitted(if is_undone { &journal.proven } else { &wanted.settings });
+        if journal.boot != self.boot {
+            (journal.boot, journal.modules, journal.sysctls) =
+                (self.boot.clone(), BTreeSet::new(), BTreeMap::new());
+        }
+        let (machine, dir, is_first) = (&self.machine, &self.dir, earlier.is_none());
+        let (failures, seen, restarted) = Default::default();
+        let mut pass = Pass { machine, dir, journal, is_first, is_undone, failures, seen };
+        pass.run(&settings).await?;
+        let Pass { failures, seen, .. } = pass;
+        // A setting that works at last must be proven too.
+        let same = earlier.filter(|last| !last.is_proven || last.failures.len() <= failures.len());
+        let (first_at, is_proven) =
+            same.map_or((now, false), |last| (last.first_at, last.is_proven));
+        Ok(Last { revision, is_undone, is_proven, first_at, at: now, failures, seen, restarted })
+    }
+
+    /// `HOST-4`: records a change as proven, or as to be undone. Returns whether it has cut the node off.
+    async fn prove(
+        &self,
+        journal: &mut Journal,
+        wanted: &Assigned,
+        last: &mut Last,
+        now: Duration,
+    ) -> io::Result<bool> {
+        let settings = &wanted.settings;
+        if last.is_undone || last.is_proven || journal.proven == *settings {
+            return Ok(false);
+        }
+        let is_cut_off = !settings.is_empty() && !(self.machine.can_connect)().await;
+        let has_acted = settings.units.is_empty() || now >= last.first_at + UNITS_ACT_WITHIN;
+        if settings.is_empty() || (wanted.is_confirmed && has_acted && !is_cut_off) {
+            last.is_proven = true;
+            journal.proven.clone_from(settings);
+            // What a unit does is unknown until it has run.
+            journal.proven.units.retain(|name, _| {
+                !last.failures.iter().any(|one| one.starts_with(&format!("{name}: ")))
+            });
+            journal.save(&self.dir).await?;
+        } else if now >= last.first_at + CONFIRM_WITHIN {
+            journal.undone = Some(wanted.revision);
+            journal.save(&self.dir).await?;
+        }
+        Ok(is_cut_off)
     }
 
     /// `HOST-1`: what may be applied, and why the rest is not.
@@ -148,7 +177,7 @@ impl Host {
         (own, Vec::from_iter((!refused.is_empty()).then(|| why(refused.join(",")))))
     }
 
-    async fn drift(&self, settings: &Settings, last: &Last) -> Vec<String> {
+    async fn drift(&self, settings: &Settings, last: &mut Last, now: Duration) -> Vec<String> {
         let (machine, mut found) = (&self.machine, Vec::new());
         let gone = last.seen.modules.iter().filter(|name| !machine.has_module(name));
         found.extend(gone.map(|name| format!("module {name} is not loaded")));
@@ -161,10 +190,23 @@ impl Host {
         }
         for (path, content) in files_of(settings) {
             if machine.file(&path).await.ok() != Some(content) {
-                found.push(format!("{path} was changed or removed"));
+                let dir = self.dir.join(EDITED);
+                found.push(format!(
+                    "{path} was changed or removed (the next change moves an edit to {})",
+                    dir.display()
+                ));
             }
         }
         for name in settings.units.keys() {
+            if let Some(count) = machine.restarts(name).await
+                && last.seen.restarts.insert(name.clone(), count).is_some_and(|seen| count > seen)
+            {
+                last.restarted.insert(name.clone(), now);
+            }
+            if last.restarted.get(name).is_some_and(|at| now < *at + RESTART_SHOWN_FOR) {
+                found.push(format!("{name} exited and was restarted; see `journalctl -u {name}`"));
+                continue;
+            }
             match machine.unit(name).await {
                 Ok((_, true)) => {}
                 Ok((state, _)) if state.is_enabled => found.push(format!("{name} is not running")),

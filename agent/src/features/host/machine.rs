@@ -1,20 +1,56 @@
 //! The host's kernel, files and systemd.
 
-use std::{fs, io, path::PathBuf};
+use std::{collections::BTreeSet, fs, io, path::PathBuf, time::Duration};
+
+use futures::future::{BoxFuture, select_ok};
 
 use super::{files::Content, journal::UnitState};
-use crate::system::{blocking, program};
+use crate::{
+    features::Agent,
+    identity::Identity,
+    port::Rt,
+    system::{blocking, program},
+    tls,
+};
+
+const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 
 pub(super) struct Machine {
     /// `/`, except in tests.
     pub root: PathBuf,
     /// What precedes the name of a program.
     pub programs: PathBuf,
+    /// Whether a container engine runs.
+    pub has_engine: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Whether a new connection to a replica succeeds. A stateful firewall lets the session's old one pass.
+    pub can_connect: Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>,
+}
+
+async fn can_connect(rt: Rt, data_dir: PathBuf, at_start: Identity) -> bool {
+    // The session stores the current replicas and CAs.
+    let stored = blocking(move || Identity::load(&data_dir).ok().flatten()).await.ok().flatten();
+    let identity = stored.as_ref().unwrap_or(&at_start);
+    let Ok(config) = tls::session_config(identity) else { return false };
+    let mut attempts = Vec::new();
+    for server in BTreeSet::from_iter(identity.servers.iter().chain(&at_start.servers)) {
+        attempts.push(Box::pin(tls::connect(rt.as_ref(), server, config.clone(), CONNECT_LIMIT)));
+    }
+    !attempts.is_empty() && select_ok(attempts).await.is_ok()
 }
 
 impl Machine {
-    pub fn real() -> Self {
-        Self { root: "/".into(), programs: PathBuf::new() }
+    pub fn real(agent: &Agent) -> Self {
+        let engine = agent.drivers.get(crate::driver::docker::NAME).cloned();
+        let (rt, dir, identity) =
+            (agent.rt.clone(), agent.config.data_dir.clone(), agent.identity.clone());
+        Self {
+            root: "/".into(),
+            programs: PathBuf::new(),
+            has_engine: Box::new(move || engine.as_ref().is_some_and(|one| one.is_available())),
+            can_connect: Box::new(move || {
+                Box::pin(can_connect(rt.clone(), dir.clone(), identity.clone()))
+            }),
+        }
     }
 
     fn path(&self, path: &str) -> PathBuf {
@@ -23,6 +59,20 @@ impl Machine {
 
     pub async fn run(&self, name: &str, args: &[&str]) -> io::Result<String> {
         program::run(&self.programs.join(name).to_string_lossy(), args, "").await
+    }
+
+    /// The agent's own unit lacks `CAP_SYS_MODULE`, which instances would inherit. systemd then runs it.
+    pub async fn modprobe(&self, args: &[&str]) -> io::Result<()> {
+        match self.run("modprobe", args).await {
+            Err(direct) if self.path("run/systemd/system").exists() => {
+                let unit = ["--quiet", "--collect", "--service-type=oneshot", "--", "modprobe"];
+                let result = self.run("systemd-run", &[&unit[..], args].concat()).await;
+                result
+                    .map(drop)
+                    .map_err(|error| io::Error::other(format!("{direct}; then {error}")))
+            }
+            result => result.map(drop),
+        }
     }
 
     /// A module that is built into the kernel may have no entry here. Loading it then does nothing.
@@ -77,6 +127,13 @@ impl Machine {
             && is("Result", &["success"])
             && !is("ActiveState", &["failed"]);
         Ok((state, state.is_enabled && (state.is_active || has_run)))
+    }
+
+    /// How often systemd has restarted a service by itself.
+    pub async fn restarts(&self, name: &str) -> Option<u64> {
+        let shown =
+            self.run("systemctl", &["show", "--property=NRestarts", "--", name]).await.ok()?;
+        shown.lines().find_map(|line| line.strip_prefix("NRestarts=")?.parse().ok())
     }
 
     pub async fn systemctl(&self, verb: &str, name: &str) -> io::Result<()> {

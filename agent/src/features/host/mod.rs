@@ -5,7 +5,7 @@
 //! - `HOST-2` The earlier state of a setting is on disk before the setting is changed, and is put back when the setting
 //!   is removed.
 //! - `HOST-3` No instance starts before the node has tried its current configuration, also after a reboot.
-//! - `HOST-4` A change after which the replicas do not hear from the node is undone.
+//! - `HOST-4` A change after which the node cannot open a new connection to a replica, or is not heard, is undone.
 
 mod files;
 mod journal;
@@ -62,7 +62,7 @@ struct Follower {
 pub(super) fn open(agent: &mut Agent) -> Hooks {
     let allowed = host::KINDS.into_iter().filter(|kind| agent.config.allows_host_config(kind));
     let dir = agent.config.data_dir.join("host-config");
-    let host = Host::new(Machine::real(), dir, allowed.collect(), boot_id_or_empty());
+    let host = Host::new(Machine::real(agent), dir, allowed.collect(), boot_id_or_empty());
     let follower = Arc::new(Follower::default());
     agent.tasks.push(Box::pin(follower.clone().run(agent.rt.clone(), host, agent.engine.clone())));
     Some(follower)

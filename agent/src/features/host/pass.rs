@@ -13,13 +13,27 @@ use super::{
     journal::Journal,
     machine::{Machine, words},
 };
+use crate::system::blocking;
 
-/// What the kernel showed after a pass.
+/// The directory, beside the journal, with the last manual edit of each file that was replaced.
+pub(super) const EDITED: &str = "edited";
+/// The sysctls and modules that an engine turns on only when it starts, and that containers need from then on.
+const ENGINE_NEEDS: [&str; 6] = [
+    "net/ipv4/ip_forward",
+    "net/ipv4/conf/all/forwarding",
+    "net/ipv6/conf/all/forwarding",
+    "net/bridge/bridge-nf-call-iptables",
+    "net/bridge/bridge-nf-call-ip6tables",
+    "br_netfilter",
+];
+
+/// What the kernel and systemd showed after a pass.
 #[derive(Default)]
 pub(super) struct Seen {
     /// A value can read differently from how it was written.
     pub sysctls: BTreeMap<String, String>,
     pub modules: BTreeSet<String>,
+    pub restarts: BTreeMap<String, u64>,
 }
 
 pub(super) struct Pass<'a> {
@@ -28,6 +42,8 @@ pub(super) struct Pass<'a> {
     pub journal: &'a mut Journal,
     /// Nothing of this revision has been tried since the agent started.
     pub is_first: bool,
+    /// It undoes a change that has cut the node off.
+    pub is_undone: bool,
     pub failures: Vec<String>,
     pub seen: Seen,
 }
@@ -79,21 +95,8 @@ impl Pass<'_> {
             let result = self.load(name).await?;
             self.note(name, result);
         }
-        let sysctls = BTreeSet::from_iter(settings.sysctls.keys().map(|name| sysctl_path(name)));
-        for (path, earlier) in before.sysctls.iter().filter(|(path, _)| !sysctls.contains(*path)) {
-            // A parameter goes with its module or its network interface.
-            let exists = self.machine.sysctl(path).is_ok_and(|now| now != *earlier)
-                && !palisade_state::planted::named("host-value-not-restored");
-            let result = if exists { self.machine.set_sysctl(path, earlier).await } else { Ok(()) };
-            if result.is_ok() {
-                self.journal.sysctls.remove(path);
-            }
-            self.note(path, result);
-        }
-        for (name, value) in &settings.sysctls {
-            let result = self.set_sysctl(name, value).await?;
-            self.note(name, result);
-        }
+        self.restore_sysctls(settings).await;
+        self.set_sysctls(settings).await?;
         // The state of a unit must be read before its file is written.
         for (name, unit) in &settings.units {
             let result = self.remember_unit(name, &unit.restart_on).await?;
@@ -103,6 +106,7 @@ impl Pass<'_> {
             let result = self.set_file(path, earlier).await?;
             if result.is_ok() {
                 self.journal.files.remove(path);
+                self.journal.written.remove(path);
             }
             self.note(path, result);
         }
@@ -111,9 +115,15 @@ impl Pass<'_> {
             self.note(path, result);
         }
         self.follow_files(settings).await;
+        for name in settings.units.keys() {
+            let count = self.machine.restarts(name).await;
+            self.seen.restarts.extend(count.map(|count| (name.clone(), count)));
+        }
         for name in before.modules.difference(&settings.modules) {
             self.journal.modules.remove(name);
-            if let Err(error) = self.machine.run("modprobe", &["-r", "--", name]).await {
+            if !self.is_needed(name)
+                && let Err(error) = self.machine.modprobe(&["-r", "--", name]).await
+            {
                 tracing::warn!(module = name, %error, "a kernel module stays loaded until the next boot");
             }
         }
@@ -125,19 +135,74 @@ impl Pass<'_> {
             if self.journal.modules.insert(name.to_owned()) {
                 self.save().await?;
             }
-            attempt!(self.machine.run("modprobe", &["--", name]).await);
+            attempt!(self.machine.modprobe(&["--", name]).await);
         }
         // Only a module that can be seen can be missed later.
         self.seen.modules.extend(self.machine.has_module(name).then(|| name.to_owned()));
         Ok(Ok(()))
     }
 
-    async fn set_sysctl(&mut self, name: &str, value: &str) -> Step {
+    fn is_needed(&self, name: &str) -> bool {
+        !self.is_undone && ENGINE_NEEDS.contains(&name) && (self.machine.has_engine)()
+    }
+
+    async fn restore_sysctls(&mut self, settings: &Settings) {
+        let mut removed = self.journal.sysctls.clone();
+        for name in settings.sysctls.keys() {
+            removed.remove(&sysctl_path(name));
+        }
+        // Twice, since one can overwrite another.
+        for is_last in [false, true] {
+            for (path, earlier) in &removed {
+                let stays = (earlier == "0" && self.is_needed(path))
+                    || palisade_state::planted::named("host-value-not-restored");
+                // A parameter goes with its module or its network interface.
+                let is_due = !stays && self.machine.sysctl(path).is_ok_and(|now| now != *earlier);
+                let result =
+                    if is_due { self.machine.set_sysctl(path, earlier).await } else { Ok(()) };
+                if is_last {
+                    if result.is_ok() {
+                        self.journal.sysctls.remove(path);
+                    }
+                    self.note(path, result);
+                }
+            }
+        }
+    }
+
+    /// One can overwrite others, as `ip_forward` does those of each interface. These are set again.
+    async fn set_sysctls(&mut self, settings: &Settings) -> io::Result<()> {
+        let machine = self.machine;
+        let read = |name: &str| machine.sysctl(&sysctl_path(name)).ok();
+        let mut due =
+            Vec::from_iter(settings.sysctls.iter().map(|(name, value)| (name, value, read(name))));
+        for _ in 0..2 {
+            for (name, value, earlier) in &due {
+                let result = self.set_sysctl(name, value, earlier.clone()).await?;
+                self.note(name, result);
+            }
+            let seen = &self.seen.sysctls;
+            due.retain(|(name, ..)| {
+                seen.get(*name).is_some_and(|set| read(name).as_ref() != Some(set))
+            });
+        }
+        Ok(())
+    }
+
+    async fn set_sysctl(&mut self, name: &str, value: &str, earlier: Option<String>) -> Step {
         let (path, value) = (sysctl_path(name), words(value));
         let now = attempt!(self.machine.sysctl(&path));
+        // The kernel would take the first numbers, and ignore the rest.
+        let count = now.split(' ').count();
+        let is_numeric =
+            |text: &str| text.split(' ').take(count).all(|word| word.parse::<i128>().is_ok());
+        if is_numeric(&now) && is_numeric(&value) && value.split(' ').count() > count {
+            let why = format!("{value:?} has too many values; the kernel takes {count}");
+            return Ok(Err(io::Error::other(why)));
+        }
         if now != value {
             if !self.journal.sysctls.contains_key(&path) {
-                self.journal.sysctls.insert(path.clone(), now);
+                self.journal.sysctls.insert(path.clone(), earlier.unwrap_or(now));
                 self.save().await?;
             }
             attempt!(self.machine.set_sysctl(&path, &value).await);
@@ -150,11 +215,24 @@ impl Pass<'_> {
         let now = attempt!(self.machine.file(path).await);
         let is_new = !self.journal.files.contains_key(path);
         let differs = now != *content;
+        let is_edited = self.journal.written.get(path).is_some_and(|written| *written != now);
+        if differs && is_edited && now != Content::Absent {
+            let (edit, dir, file) = (now.clone(), self.dir.join(EDITED), path.to_owned());
+            tracing::warn!(path, below = %dir.display(), "saving a manual edit before it is replaced");
+            let saved = blocking(move || edit.save_below(&dir, &file)).await.flatten();
+            attempt!(saved.map_err(|error| io::Error::other(format!(
+                "cannot save its manual edit: {error}"
+            ))));
+        }
         self.journal.files.entry(path.to_owned()).or_insert(now);
         if (differs && self.journal.changed.insert(path.to_owned())) || is_new {
             self.save().await?;
         }
-        Ok(if differs { self.machine.set_file(path, content.clone()).await } else { Ok(()) })
+        if differs {
+            attempt!(self.machine.set_file(path, content.clone()).await);
+        }
+        self.journal.written.insert(path.to_owned(), content.clone());
+        Ok(Ok(()))
     }
 
     async fn remember_unit(&mut self, name: &str, watched: &BTreeSet<String>) -> Step {

@@ -19,13 +19,16 @@ const PROGRAM: &str = r#"#!/bin/sh
 cd "$(dirname "$0")/.."
 for name; do :; done
 [ "$1" = show ] || echo "$*" >>calls
+[ "$1" != show ] || cat restarts
+[ "$(basename "$0")" != modprobe ] || [ ! -e confined ] || [ -n "$BY_SYSTEMD" ] || exit 1
 case "$(basename "$0") $1" in
+systemd-run*) while [ "$1" != modprobe ]; do shift; done; shift; BY_SYSTEMD=1 bin/modprobe "$@" ;;
 "modprobe -r") rmdir "sys/module/$name" ;;
 modprobe*) mkdir -p "sys/module/$name" ;;
 *show) [ -e "enabled-$name" ] && echo UnitFileState=enabled; [ -e "active-$name" ] && echo ActiveState=active; : ;;
 *enable) : >"enabled-$name" ;;
 *disable) rm "enabled-$name" ;;
-*start) [ "$name" != broken.service ] && : >"active-$name" ;;
+*start) [ "$name" != broken.service ] && [ ! -e broken ] && : >"active-$name" ;;
 *stop) rm -f "active-$name" ;;
 esac
 "#;
@@ -39,11 +42,11 @@ struct World {
 impl World {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        for sub in ["bin", "etc", "proc/sys/vm"] {
+        for sub in ["bin", "etc", "proc/sys/vm", "proc/sys/net/ipv4", "run/systemd/system"] {
             fs::create_dir_all(dir.path().join(sub)).unwrap();
         }
         // A shell writes them, since a file that this process has open for writing cannot be executed.
-        let script = "printf %s \"$0\" >bin/modprobe && chmod +x bin/modprobe && cp bin/modprobe bin/systemctl";
+        let script = "printf %s \"$0\" >bin/modprobe && chmod +x bin/modprobe && cp bin/modprobe bin/systemctl && cp bin/modprobe bin/systemd-run";
         let mut shell = std::process::Command::new("sh");
         assert!(shell.args(["-c", script, PROGRAM]).current_dir(&dir).status().unwrap().success());
         fs::write(dir.path().join("proc/sys/vm/swappiness"), "60\n").unwrap();
@@ -53,7 +56,14 @@ impl World {
 
     fn agent(root: PathBuf, allowed: &[&'static str], boot: &str) -> Host {
         let (programs, own) = (root.join("bin"), root.join("agent"));
-        Host::new(Machine { root, programs }, own, allowed.to_vec(), boot.to_owned())
+        let (engine, firewall) = (root.join("engine"), root.join("active-firewall.service"));
+        let machine = Machine {
+            root,
+            programs,
+            has_engine: Box::new(move || engine.exists()),
+            can_connect: Box::new(move || Box::pin(std::future::ready(!firewall.exists()))),
+        };
+        Host::new(machine, own, allowed.to_vec(), boot.to_owned())
     }
 
     fn restart(&mut self, allowed: &[&'static str], boot: &str) {
@@ -180,4 +190,110 @@ async fn nothing_is_changed_while_the_earlier_state_cannot_be_recorded() {
     world.write("agent", "not a directory");
     assert!(world.apply(&json!({"sysctls": {"vm.swappiness": "1"}})).await.contains("cannot use"));
     assert_eq!(world.read("proc/sys/vm/swappiness"), "60\n", "HOST-2");
+}
+
+#[tokio::test]
+async fn a_change_that_blocks_only_new_connections_fails_and_is_undone() {
+    let settings = json!({"units": {"firewall.service": {}}});
+    for is_broken_at_first in [false, true] {
+        let mut world = World::new();
+        if is_broken_at_first {
+            world.write("broken", "");
+            world.tend(&settings, true, Duration::ZERO, FAILED).await;
+            world.tend(&settings, true, CONFIRM_WITHIN, FAILED).await;
+            fs::remove_file(world.dir.path().join("broken")).unwrap();
+        }
+        let failed = world.tend(&settings, true, CONFIRM_WITHIN * 2, FAILED).await;
+        assert!(failed.contains("new connection"), "{failed}");
+        assert!(
+            world.tend(&settings, true, CONFIRM_WITHIN * 3, FAILED).await.contains("was undone")
+        );
+        assert!(world.calls().contains("stop firewall.service"), "HOST-4");
+    }
+}
+
+#[tokio::test]
+async fn a_unit_is_proven_only_when_it_has_had_time_to_act() {
+    let settings = json!({"units": {"a.service": {}}});
+    for (connects_for, is_undone) in [(1, true), (15, false)] {
+        let mut world = World::new();
+        world.apply(&settings).await;
+        world.tend(&settings, true, Duration::from_secs(connects_for), FAILED).await;
+        world.write("active-firewall.service", "");
+        let failed = world.tend(&settings, true, CONFIRM_WITHIN, FAILED).await;
+        assert_eq!(failed.contains("undone"), is_undone, "{failed}");
+    }
+}
+
+#[tokio::test]
+async fn a_unit_that_systemd_restarts_is_drift_for_a_while() {
+    let (mut world, settings) = (World::new(), json!({"units": {"a.service": {}}}));
+    world.write("restarts", "NRestarts=2\n");
+    world.apply(&settings).await;
+    for (minute, count, is_drift) in [(1, 2, false), (2, 3, true), (3, 3, true), (20, 3, false)] {
+        world.write("restarts", &format!("NRestarts={count}\n"));
+        let drift = world.tend(&settings, true, Duration::from_mins(minute), DRIFT).await;
+        assert_eq!(drift.contains("restarted"), is_drift, "minute {minute}");
+    }
+}
+
+#[tokio::test]
+async fn systemd_loads_the_modules_of_an_agent_that_may_not() {
+    let mut world = World::new();
+    world.write("confined", "");
+    assert_eq!(world.apply(&json!({"modules": ["nbd"]})).await, "");
+    assert!(world.dir.path().join("sys/module/nbd").exists());
+    world.apply(&json!({})).await;
+    assert!(!world.dir.path().join("sys/module/nbd").exists());
+}
+
+#[tokio::test]
+async fn a_removal_leaves_what_an_engine_needs() {
+    let mut world = World::new();
+    world.write("proc/sys/net/ipv4/ip_forward", "0\n");
+    let settings = json!({"modules": ["br_netfilter"], "sysctls": {"net.ipv4.ip_forward": "1"}});
+    for has_engine in [false, true] {
+        world.apply(&settings).await;
+        assert_eq!(world.apply(&json!({})).await, "");
+        assert_eq!(world.read("proc/sys/net/ipv4/ip_forward") == "1\n", has_engine);
+        assert_eq!(world.dir.path().join("sys/module/br_netfilter").exists(), has_engine);
+        world.write("engine", "");
+    }
+}
+
+#[tokio::test]
+async fn a_sysctl_gets_no_more_numbers_than_it_has() {
+    for (before, value, after) in
+        [("60", "6 5", "60"), ("1\t2", "3 4", "3 4\n"), ("core", "|a b", "|a b\n")]
+    {
+        let mut world = World::new();
+        world.write("proc/sys/vm/a", before);
+        let failed = world.apply(&json!({"sysctls": {"vm.a": value}})).await;
+        assert_eq!((&*world.read("proc/sys/vm/a"), failed.is_empty()), (after, before != after));
+    }
+}
+
+#[tokio::test]
+async fn a_sysctl_that_another_overwrites_is_set_again_and_put_back() {
+    let mut world = World::new();
+    symlink("swappiness", world.dir.path().join("proc/sys/vm/z")).unwrap();
+    world.apply(&json!({"sysctls": {"vm.swappiness": "1", "vm.z": "2"}})).await;
+    assert_eq!(world.read("proc/sys/vm/swappiness"), "1\n");
+    world.apply(&json!({})).await;
+    assert_eq!(world.read("proc/sys/vm/swappiness"), "60\n", "HOST-2");
+}
+
+#[tokio::test]
+async fn a_manual_edit_is_saved_before_its_file_is_replaced_or_removed() {
+    let mut world = World::new();
+    let of = |text: &str| json!({"files": {"/etc/a": {"content": text}}});
+    world.apply(&of("one")).await;
+    world.write("etc/a", "first edit");
+    world.apply(&of("two")).await;
+    world.restart(&KINDS, "first");
+    world.apply(&of("three")).await;
+    assert_eq!([world.read("etc/a"), world.read("agent/edited/etc/a")], ["three", "first edit"]);
+    world.write("etc/a", "second edit");
+    assert_eq!(world.apply(&json!({})).await, "");
+    assert_eq!([world.read("etc/a"), world.read("agent/edited/etc/a")], ["", "second edit"]);
 }

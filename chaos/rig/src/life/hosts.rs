@@ -44,6 +44,9 @@ impl Team<'_> {
         let on_one = |all: &[String]| all.iter().filter(|one| *one == "5000").count() == 1;
         self.check_backlogs("a change that fails must halt at one node (HOST-5)", on_one).await?;
         self.check_named(&["host-config"]).await?;
+        self.world.attempt(&apply("net.core.somaxconn: 65 535")).await?;
+        let on_none = |all: &[String]| all.iter().all(|one| one != "65");
+        self.check_backlogs("a part of a value must not be set", on_none).await?;
         self.world.run(&apply("net.core.somaxconn: 6000")).await?;
         self.world.switch_off(self.node).await?;
         self.world.switch_on(self.node).await?;
