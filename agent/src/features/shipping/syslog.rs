@@ -2,6 +2,7 @@
 //!
 //! Syslog has no acknowledgements, and a write succeeds long before the receiver reads it. So the agent regularly ends its
 //! side of the connection. A receiver closes its own side once it has read everything; one that dies resets it.
+//! A proxy hides that difference: see `Syslog::settle`.
 
 use std::{
     io,
@@ -16,7 +17,7 @@ use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::{TcpStream, UdpSocket, lookup_host},
 };
-use tokio_rustls::TlsConnector;
+use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{queue::Batch, source::stream};
 use crate::{
@@ -104,6 +105,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for T {}
 
 enum Connection {
     Stream(Box<dyn Stream>),
+    Proxied(Box<TlsStream<TcpStream>>),
     Datagrams(UdpSocket),
 }
 
@@ -112,6 +114,7 @@ pub(super) struct Syslog {
     endpoint: Endpoint,
     tls: TlsConnector,
     node: String,
+    pub is_proxied: bool,
     /// Open while something that was sent is unconfirmed.
     connection: Option<Connection>,
 }
@@ -119,7 +122,15 @@ pub(super) struct Syslog {
 impl Syslog {
     pub fn new(rt: &Rt, endpoint: &Endpoint, tls: rustls::ClientConfig, node: &str) -> Self {
         let (rt, endpoint, node) = (rt.clone(), endpoint.clone(), node.to_owned());
-        Self { rt, endpoint, tls: Arc::new(tls).into(), node, connection: None }
+        let host = &endpoint.host;
+        let url = if host.contains(':') {
+            format!("https://[{host}]")
+        } else {
+            format!("https://{host}")
+        };
+        let is_proxied = palisade_https::proxy::outgoing()
+            .is_some_and(|proxy| reqwest::Url::parse(&url).is_ok_and(|url| proxy.covers(&url)));
+        Self { rt, endpoint, tls: Arc::new(tls).into(), node, is_proxied, connection: None }
     }
 
     async fn connect(&self) -> io::Result<Connection> {
@@ -138,9 +149,15 @@ impl Syslog {
         if !self.endpoint.is_tls {
             return Ok(Connection::Stream(Box::new(TcpStream::connect(address).await?)));
         }
-        let stream = palisade_https::proxy::connect(address.0, address.0, address.1).await?;
+        let stream = Box::new(self.connect_tls().await?);
+        Ok(if self.is_proxied { Connection::Proxied(stream) } else { Connection::Stream(stream) })
+    }
+
+    async fn connect_tls(&self) -> io::Result<TlsStream<TcpStream>> {
+        let host = &self.endpoint.host;
+        let stream = palisade_https::proxy::connect(host, host, self.endpoint.port).await?;
         let name = ServerName::try_from(self.endpoint.host.clone()).map_err(io::Error::other)?;
-        Ok(Connection::Stream(Box::new(self.tls.connect(name, stream).await?)))
+        self.tls.connect(name, stream).await
     }
 
     pub async fn send(&mut self, batch: &Batch) -> io::Result<()> {
@@ -154,15 +171,8 @@ impl Syslog {
             of_logs.flatten().collect()
         };
         match self.connection.insert(connection) {
-            Connection::Stream(stream) => {
-                let mut frames = Vec::new();
-                for message in all(STREAM_BYTES_MAX) {
-                    frames.extend_from_slice(format!("{} ", message.len()).as_bytes());
-                    frames.extend_from_slice(&message);
-                }
-                stream.write_all(&frames).await?;
-                stream.flush().await
-            }
+            Connection::Stream(stream) => write(stream, all(STREAM_BYTES_MAX)).await,
+            Connection::Proxied(stream) => write(stream, all(STREAM_BYTES_MAX)).await,
             Connection::Datagrams(socket) => {
                 for message in all(DATAGRAM_BYTES_MAX) {
                     socket.send(&message).await?;
@@ -184,13 +194,22 @@ impl Syslog {
                 socket.take_error()?.map_or(Ok(()), Err)
             }
             Some(Connection::Stream(mut stream)) => {
-                if let Some(early) = timeout(&*self.rt, REFUSAL_WAIT, closed(&mut stream)).await {
-                    return early.and(Err(io::Error::other("it closed the connection")));
-                }
+                self.check_open(&mut stream).await?;
                 stream.shutdown().await?;
                 closed(&mut stream).await
             }
+            Some(Connection::Proxied(mut stream)) => {
+                self.check_open(&mut stream).await?;
+                end_tls(&mut stream).await?;
+                // A proxy closes in the same way when the receiver dies, so check that it still reads.
+                end_tls(&mut self.connect_tls().await?).await
+            }
         }
+    }
+
+    async fn check_open(&self, stream: &mut impl Stream) -> io::Result<()> {
+        let early = timeout(&*self.rt, REFUSAL_WAIT, closed(stream)).await;
+        early.map_or(Ok(()), |early| early.and(Err(io::Error::other("it closed the connection"))))
     }
 
     pub fn reset(&mut self) {
@@ -198,8 +217,25 @@ impl Syslog {
     }
 }
 
+async fn write(stream: &mut impl Stream, messages: Vec<Vec<u8>>) -> io::Result<()> {
+    let mut frames = Vec::new();
+    for message in messages {
+        frames.extend_from_slice(format!("{} ", message.len()).as_bytes());
+        frames.extend_from_slice(&message);
+    }
+    stream.write_all(&frames).await?;
+    stream.flush().await
+}
+
+/// Leaves TCP open, because a proxy responds to its end without waiting for the receiver.
+async fn end_tls(stream: &mut TlsStream<TcpStream>) -> io::Result<()> {
+    stream.get_mut().1.send_close_notify();
+    stream.flush().await?;
+    closed(stream).await
+}
+
 /// Waits until the receiver has closed its side.
-async fn closed(stream: &mut Box<dyn Stream>) -> io::Result<()> {
+async fn closed(stream: &mut impl Stream) -> io::Result<()> {
     match stream.read(&mut [0]).await {
         Ok(0) => Ok(()),
         Ok(_) => Err(io::Error::other(

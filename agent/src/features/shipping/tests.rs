@@ -400,3 +400,40 @@ async fn a_datagram_holds_one_message() {
     let length = socket.recv(&mut datagram).await.unwrap();
     assert_eq!(datagram[..length], *format!("{HEAD}] one").as_bytes());
 }
+
+#[tokio::test]
+async fn the_close_of_a_proxy_does_not_confirm_syslog_lines() {
+    let world = World::new();
+    let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let key = rustls_pki_types::PrivateKeyDer::Pkcs8(own.signing_key.serialize_der().into());
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let server = rustls::ServerConfig::builder_with_provider(provider);
+    let server = server.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let server = server.with_single_cert(vec![own.cert.der().clone()], key).unwrap();
+    let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(server));
+    world.logs.write("web", [line(b"one")]);
+    // The first receiver is gone after its connection has ended. Neither sends the closing message of TLS.
+    for (connections, shipped) in [(1, 0), (2, 1)] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("syslog+tls://{}", listener.local_addr().unwrap());
+        let tls = palisade_https::tls(palisade_https::roots(own.cert.pem().as_bytes())).unwrap();
+        let rt: Rt = world.clock.clone();
+        let mut syslog = super::syslog::Syslog::new(&rt, &url.parse().unwrap(), tls, "node-a");
+        syslog.is_proxied = true;
+        let sink = Sink::Syslog(Box::new(syslog));
+        let mut shipper = Shipper::new(rt, world.queue(), sink, url, world.stats.clone());
+        let receives = async {
+            for _ in 0..connections {
+                let mut stream = acceptor.accept(listener.accept().await.unwrap().0).await.unwrap();
+                stream.read_to_end(&mut Vec::new()).await.unwrap();
+                assert!(
+                    stream.get_ref().0.try_read(&mut [0]).is_err(),
+                    "a proxy would close at once"
+                );
+            }
+            drop(listener);
+        };
+        join(world.step(&mut shipper), receives).await;
+        assert_eq!(world.counts(), [shipped, 0, 0], "SHIP-1");
+    }
+}
