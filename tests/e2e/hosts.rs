@@ -180,7 +180,7 @@ fn only_a_listed_machine_joins() {
         ]);
         finish(command.current_dir(cluster.home.path()))
     };
-    for id in ["AB1,AB2", "Default string"] {
+    for id in ["AB1,AB2", "Default string", "03000200-0400-0500-0006-000700080009"] {
         cluster.home.palisade(&["join-allowlist", "add", id]).ends(2);
     }
     run(&cluster, "join-allowlist add OTHER-SERIAL --note rack-7").ok();

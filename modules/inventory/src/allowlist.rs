@@ -15,7 +15,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::{ATTESTOR_EXTENSION, Attestor, provisioning, records::JOIN_TOKENS};
+use crate::{ATTESTOR_EXTENSION, Attestor, ProductUuid, provisioning, records::JOIN_TOKENS};
 
 const READ: &str = "compute:join-allowlist:read";
 const WRITE: &str = "compute:join-allowlist:write";
@@ -81,7 +81,9 @@ impl Check for AllowMachine {
             problems.add(format!("{at}/id"), "must not be empty");
         } else if self.id.contains(',') {
             problems.add(format!("{at}/id"), "must be one machine's; add each of them separately");
-        } else if PLACEHOLDERS.contains(&normal(&self.id).as_str()) {
+        } else if PLACEHOLDERS.contains(&normal(&self.id).as_str())
+            || ProductUuid::parse(&normal(&self.id)).is_some_and(|uuid| !uuid.identifies())
+        {
             let rule = "is a placeholder that many machines share; add the /etc/machine-id instead";
             problems.add(format!("{at}/id"), rule);
         }
