@@ -300,6 +300,7 @@ impl Session {
     /// See [`Self::resolve`].
     pub fn client_within(&self, budget: Duration) -> Outcome<Client> {
         let resolved = self.resolve()?;
+        crate::tenant::refuse_empty_grant()?;
         crate::tenant::note_connection(&resolved);
         let tenant = self.default_tenant(&resolved)?;
         Ok(client(resolved, budget)?.with_default_tenant(tenant))

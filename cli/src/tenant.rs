@@ -30,6 +30,8 @@ static FLAG: OnceLock<Option<String>> = OnceLock::new();
 static DEFAULT: OnceLock<String> = OnceLock::new();
 /// Set if the command line has a `NAME@TENANT`.
 static IS_QUALIFIED: OnceLock<()> = OnceLock::new();
+/// Set if the command grants a role.
+static IS_GRANT: OnceLock<()> = OnceLock::new();
 /// How this process reaches the cluster.
 static CONNECTION: OnceLock<Resolved> = OnceLock::new();
 
@@ -75,11 +77,25 @@ fn has_no_tenant(root: &Command, line: &ArgMatches) -> bool {
 
 /// Notes the `--tenant` of this process's command line. Call it before the command runs.
 pub fn note(root: &Command, line: &ArgMatches) {
+    if let Some(("api-token" | "binding" | "signin-rule", rest)) = line.subcommand()
+        && rest.subcommand_name() == Some("create")
+    {
+        IS_GRANT.get_or_init(|| ());
+    }
     if !has_no_tenant(root, line) {
         crate::qualified::tenants(root, line).into_iter().for_each(crate::hints::note);
         let (command, line) = leaf(root, line);
         FLAG.get_or_init(|| values(line, flag_of(command)?).next().map(str::to_owned));
     }
+}
+
+/// Keeps an unset shell variable from granting a role in all tenants.
+pub(crate) fn refuse_empty_grant() -> Outcome {
+    if IS_GRANT.get().is_some() && flag() == Some("") {
+        return Err(Failure::usage("--tenant is empty")
+            .hint("name the tenant; a role without one applies in all tenants"));
+    }
+    Ok(())
 }
 
 pub(crate) fn note_qualified() {
@@ -151,9 +167,8 @@ pub(crate) fn default() -> Option<&'static str> {
 /// Says so if a new credential got its tenant from the context.
 pub(crate) fn say_if_default(record: &Value) {
     if let Some(tenant) = default().filter(|one| flag().is_none() && record["tenant"] == *one) {
-        output::say(format!(
-            "using tenant {tenant}, the context's default; for the cluster, pass --tenant _"
-        ));
+        let other = IS_GRANT.get().map_or("; for the cluster, pass --tenant _", |()| "");
+        output::say(format!("using tenant {tenant}, the context's default{other}"));
     }
 }
 

@@ -105,6 +105,11 @@ fn check_a_default_tenant(dev: &Dev) {
     assert_eq!(policy("-o name"), "approval-policy/_\n");
     assert_eq!(policy("-o name --api-token-file own"), "approval-policy/acme\n");
     run(dev, "workload apply -f db.yaml --tenant=").ok();
+    for line in
+        ["binding create x operator", "signin-rule create x --provider p --claim a=b --role viewer"]
+    {
+        run(dev, &format!("{line} --tenant=")).ends(2).says(&["--tenant is empty"]);
+    }
     run(dev, "context set-tenant acme").ok();
     assert_eq!(policy("-o name"), "approval-policy/acme\n");
     run(dev, "workload apply -f db.yaml --tenant=").ends(2).says(&["--tenant is empty"]);

@@ -10,6 +10,7 @@ mod lives;
 mod past;
 mod plans;
 mod scopes;
+mod surprises;
 mod world;
 
 use palisade_api::envelope::Caller;

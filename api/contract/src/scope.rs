@@ -224,10 +224,18 @@ pub fn take_default(input: &mut Value) -> Result<Option<String>> {
     }
 }
 
+/// Whether a call grants a role that, without a tenant, applies in all of them. Of `cluster-admin` that is expected.
+fn grants_role(method: &Method, input: &Value) -> bool {
+    let roles = || names(input, "role").chain(names(input, "roles"));
+    ["apiTokens", "roleBindings", "signinRules"].contains(&method.group.as_str())
+        && method.name == "create"
+        && roles().any(|role| role != "cluster-admin")
+}
+
 /// Steps 1 to 3, for a method with a `tenant` field. They come before authorization.
 ///
 /// # Errors
-/// As [`normalize`], or a record cannot be read.
+/// As [`normalize`], or the call grants a role in [`CLUSTER`], or a record cannot be read.
 pub fn resolve(
     cx: &Context,
     view: &View,
@@ -240,6 +248,15 @@ pub fn resolve(
     }
     let is_bound = !principal.tenant.is_empty();
     let is_cluster = input[TENANT].as_str().or(default.as_deref()) == Some(CLUSTER);
+    if is_cluster && !is_bound && grants_role(method, input) {
+        let detail = format!(
+            "a role cannot be limited to the cluster itself ({CLUSTER}): it would apply in all tenants"
+        );
+        return Err(Error::new(Code::InvalidInput, detail).hint(
+            "name a tenant; for all tenants, omit --tenant and unset any default with \
+             `palisade context set-tenant --unset`",
+        ));
+    }
     // These refuse an empty tenant, so that an unset shell variable cannot create a cluster-wide credential.
     let is_credential = ["apiTokens", "joinTokens", "principals"].contains(&method.group.as_str());
     if is_cluster && is_credential && method.name == "create" && !is_bound {

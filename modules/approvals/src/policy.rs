@@ -370,8 +370,20 @@ fn set(known: &Known, cx: &MethodContext, tx: &mut Tx, input: SetPolicy) -> Resu
             problems.add(format!("/kinds/{position}"), rule);
         }
     }
-    problems.into_result()?;
     let tenant = tenant_of(&input.tenant).to_owned();
+    let old = PolicyRow::of(tx, &tenant)?;
+    if input.mode == PolicyMode::On
+        && input.thresholds.is_none()
+        && old.is_weakened_by(&PolicyRow { thresholds: DEFAULT.to_vec(), ..old.clone() })
+    {
+        let now = old.thresholds.iter().map(|one| format!("{}={}", one.size, one.required));
+        let now = Vec::from_iter(now).join(",");
+        let rule = format!(
+            "must be given, because the default needs fewer approvals; to keep them, add --require {now}"
+        );
+        problems.add("/thresholds", rule);
+    }
+    problems.into_result()?;
     cx.context.ports.tenant_open(tx, &tenant)?;
     let key = policy_key(&tenant);
     let before = tx.get_versioned(&POLICIES, &key)?;
@@ -386,7 +398,7 @@ fn set(known: &Known, cx: &MethodContext, tx: &mut Tx, input: SetPolicy) -> Resu
     }
     let rules = |one: &PolicyRow| json!({ "mode": one.mode, "thresholds": one.thresholds, "kinds": one.kinds, "lifeSeconds": one.life_seconds });
     Effect::new("update", format!("approval-policy/{key}"))
-        .changing(&rules(&PolicyRow::of(tx, &tenant)?), &rules(&row))
+        .changing(&rules(&old), &rules(&row))
         .record(tx);
     tx.put(&POLICIES, &key, &row)?;
     let data = json!({

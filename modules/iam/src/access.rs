@@ -145,6 +145,8 @@ fn hint(principal: &Principal, rights: &Rights, owner: &str) -> String {
             "you have roles in the tenants {}; specify one of them with --tenant",
             tenants.join(", ")
         )
+    } else if bound.is_empty() && owner.is_empty() && tenants.len() > 1 {
+        "this call is for the cluster; to use your role in a tenant, add --tenant".to_owned()
     } else if bound.is_empty() || bound == owner {
         "ask a cluster-admin for a token with a role that allows this".to_owned()
     } else if owner.is_empty() {

@@ -160,6 +160,17 @@ fn place(own: &Rights, asked: &str, principal: Option<PrincipalRow>) -> Option<R
     })
 }
 
+/// Whether a principal signs in and has a role in a tenant, which can therefore see it. `IAM-5`
+fn signs_in_to(view: &View, principal: &PrincipalRow, tenant: &str) -> Result<bool> {
+    let grants = crate::sessions::grants(view, &principal.name)?;
+    if grants.is_empty() || !principal.tenant.is_empty() {
+        return Ok(false);
+    }
+    let bindings = crate::signin_scope::bindings(view, &principal.name)?;
+    Ok(grants.iter().any(|one| one.tenant == tenant)
+        || bindings.iter().any(|one| one.tenant == tenant))
+}
+
 /// Looks up a role and checks that it can be granted in `tenant`. A custom role's row joins the read set, so that it
 /// cannot be removed concurrently.
 pub(crate) fn role(tx: &mut Tx, name: &str, tenant: &str) -> Result<Allows> {
@@ -181,7 +192,11 @@ pub(crate) fn role(tx: &mut Tx, name: &str, tenant: &str) -> Result<Allows> {
 fn create(cx: &MethodContext, tx: &mut Tx, input: CreateBinding) -> Result<BindingRecord> {
     let own = Rights::of(tx.view(), &cx.principal)?;
     let principal = tx.get(&PRINCIPALS, &input.principal)?;
-    let tenant = place(&own, input.tenant.as_deref().unwrap_or_default(), principal);
+    let asked = input.tenant.as_deref().unwrap_or_default();
+    let tenant = match principal {
+        Some(row) if signs_in_to(tx.view(), &row, asked)? => Some(Ok(asked.to_owned())),
+        principal => place(&own, asked, principal),
+    };
     let tenant = tenant.ok_or_else(|| not_found(&input.principal))??;
     let role = role(tx, &input.role, &tenant)?;
     own.give(&cx.principal, &role, &tenant)?;

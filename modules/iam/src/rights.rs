@@ -6,7 +6,7 @@
 //! - `IAM-7` A caller cannot revoke permissions that it could not grant, whether by removing a binding, principal or
 //!   role, disabling a principal, narrowing a role, or revoking a token. A caller may always give up its own.
 //! - `IAM-5` A principal that belongs to a tenant holds roles only in that tenant. A caller bound to a tenant can bind
-//!   only that tenant's principals.
+//!   only that tenant's principals, and those that sign in to it.
 
 use palisade_contract::{Code, Error, Principal, Result};
 use palisade_state::View;

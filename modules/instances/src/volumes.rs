@@ -296,6 +296,8 @@ pub fn explain(volumes: &[VolumeRow], misfits: Vec<Misfit>) -> Vec<Misfit> {
     let placed: Vec<&VolumeRow> = volumes.iter().filter(|volume| volume.node.is_some()).collect();
     let Some(last) = placed.last().filter(|_| !misfits.is_empty()) else { return misfits };
     let own = misfits.iter().find(|misfit| misfit.node == last.node_name);
+    // A pool that refuses the request gives one reason for all its nodes.
+    let own = own.or(misfits.first().filter(|only| misfits.len() == 1 && only.node == "*"));
     let why = match (placed.iter().find(|volume| volume.node_name != last.node_name), own) {
         (Some(other), _) => format!("volume {} is on {}", other.name, other.node_name),
         (_, Some(own)) if own.reason.contains("placement.") => "placement rules it out".to_owned(),

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //! - `TEN-10` A user id belongs to one tenant for good: ids come from a counter that is read and raised in the transaction
-//!   that assigns one.
+//!   that assigns one. A restore sets the counter back, so each epoch first skips a block of ids.
 //! - `TEN-11` No instance of a tenant is started with the user or group id of another tenant in its spec.
 
 use futures::future::BoxFuture;
@@ -52,6 +52,9 @@ pub(crate) struct Settings {
     /// Whether new tenants are isolated. Absent in an older cluster until an admin chooses.
     isolate_new: Option<bool>,
     uids_assigned: u32,
+    /// The epoch in which the last id was assigned, unless that was the first.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    epoch: Option<u64>,
 }
 
 /// By tenant. A tenant without a row is not isolated, and nobody has chosen that. These are not fields of the tenant's row,
@@ -102,6 +105,13 @@ fn store(tx: &mut Tx, tenant: &str, enabled: bool) -> Result<Isolation> {
 /// `TEN-10`
 fn next_uid(tx: &mut Tx) -> Result<u32> {
     let mut settings = settings(tx)?;
+    let epoch = tx.view().formation().map(|formation| formation.epoch).filter(|epoch| *epoch > 0);
+    if std::mem::replace(&mut settings.epoch, epoch) != epoch {
+        // Nodes may have files of tenants that were created after the backup. The block's size depends on the epoch,
+        // because one backup can be restored twice.
+        let spread = u32::try_from(epoch.unwrap_or(0) % 997).unwrap_or(0);
+        settings.uids_assigned += 10_000 + spread * 200;
+    }
     let uid = UIDS.start.saturating_add(settings.uids_assigned);
     if !UIDS.contains(&uid) {
         return Err(Error::new(Code::InvalidState, "all user IDs for tenants have been assigned"));

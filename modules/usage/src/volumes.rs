@@ -1,16 +1,17 @@
 //! Meters the size of each tenant's volumes. A meter is added to its days when the size changes.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use futures::future::BoxFuture;
+use palisade_capacity::pools::{KeptDays, drop_future_usage};
 use palisade_contract::{
-    ReconcileContext, Reconciler, Result, Run, ShardBy, module::Periodic, tenants::sweep,
+    ReconcileContext, Reconciler, Result, Run, ShardBy, Sweep, module::Periodic, tenants::sweep,
 };
 use palisade_instances::volumes::VOLUMES;
 use palisade_state::{Table, Tx, View};
 use serde::{Deserialize, Serialize};
 
-use crate::report::{CLOSED, DAY_MS, DAYS_KEPT, by_day, date};
+use crate::report::{CLOSED, DAY_MS, by_day, date};
 
 const EVERY: Duration = Duration::from_mins(5);
 /// Days that one transaction writes, after which the remaining meters wait for the next.
@@ -60,7 +61,8 @@ pub(crate) fn days(view: &View) -> Result<Vec<Day>> {
 
 fn settle(tx: &mut Tx) -> Result<Run> {
     let (view, mut sizes, mut writes) = (tx.view().clone(), BTreeMap::<String, u64>::new(), 0);
-    let now_ms = view.clock().wall_ms;
+    let (now_ms, kept) = (view.clock().wall_ms, KeptDays::of(&view)?);
+    let end_ms = kept.end * DAY_MS;
     sizes.extend(METERS.all(&view)?.into_iter().map(|(_, meter)| (meter.value.tenant, 0)));
     for row in VOLUMES.behind(&view, "") {
         let volume = row?.1.value;
@@ -72,28 +74,44 @@ fn settle(tx: &mut Tx) -> Result<Run> {
     for (tenant, bytes) in sizes {
         let key = format!("{tenant}/");
         let before = tx.get(&METERS, &key)?;
-        if before.as_ref().map_or(0, |meter| meter.bytes) == bytes {
+        let since_ms = before.as_ref().map_or(0, |meter| meter.since_ms);
+        if before.as_ref().map_or(0, |meter| meter.bytes) == bytes && since_ms <= end_ms {
             continue;
         }
         if writes >= WRITES_MAX {
             return Ok(Run::Again);
         }
-        for mut day in before.iter().flat_map(|meter| meter.days(now_ms)) {
+        let periods = before.iter().flat_map(|meter| kept.book_until_ms.map(|ms| meter.days(ms)));
+        for mut day in periods.flatten() {
             let key = format!("{key}{}", day.day);
             day.gib_hours += tx.get(&DAYS, &key)?.map_or(0.0, |earlier| earlier.gib_hours);
             tx.put(&DAYS, &key, &day)?;
             writes += 1;
         }
         // A wall clock that steps back must not count a time twice.
-        let since_ms = now_ms.max(before.map_or(0, |meter| meter.since_ms));
+        let since_ms = now_ms.max(since_ms.min(end_ms));
         match bytes {
             0 => tx.delete(&METERS, &key)?,
             _ => tx.put(&METERS, &key, &Meter { tenant, bytes, since_ms })?,
         }
     }
-    let first = date((now_ms / DAY_MS).saturating_sub(DAYS_KEPT));
-    sweep(tx, &CLOSED, |closed| closed.days.iter().all(|one| one.day < first))?;
-    sweep(tx, &DAYS, |one| one.day < first).map(|_| Run::Done)
+    prune(tx, &(date(kept.first)..date(kept.end)))
+}
+
+/// Deletes the days that have expired, and those that were booked while the clock was ahead.
+fn prune(tx: &mut Tx, kept: &Range<String>) -> Result<Run> {
+    for (tenant, row) in CLOSED.all(tx.view())? {
+        let mut closed = row.value;
+        if closed.days.iter().all(|one| one.day < kept.start) {
+            tx.delete(&CLOSED, &tenant)?;
+        } else if closed.days.iter().any(|one| one.day >= kept.end) {
+            closed.days.retain(|one| one.day < kept.end);
+            tx.put(&CLOSED, &tenant, &closed)?;
+            return Ok(Run::Again);
+        }
+    }
+    let left = drop_future_usage(tx)?.and(sweep(tx, &DAYS, |one| !kept.contains(&one.day))?);
+    Ok(if left == Sweep::Done { Run::Done } else { Run::Again })
 }
 
 pub(crate) struct Sampler;

@@ -153,7 +153,11 @@ fn check(cx: &Context, view: &View, copies: &[VolumeRow]) -> Result<()> {
             .hint("name it as well, or delete it with `palisade volume rm`"));
     }
     let leaves = group.volumes.iter().any(|one| one.node != first.node);
-    match group.exclusion(&node).or(group.anchor().filter(|_| leaves)) {
+    match group
+        .exclusion(&node)
+        .or(group.anchor().filter(|_| leaves))
+        .or(group.pool_refusal(cx, view)?)
+    {
         Some(why) => Err(Error::new(
             Code::InvalidState,
             format!("the instances cannot run on {}: {why}", node.name),

@@ -171,6 +171,22 @@ impl Group {
         Some(format!("the pool or placement of {} rules it out", spec.name))
     }
 
+    /// Why a pool would not admit the successor of an instance that has a place now.
+    pub fn pool_refusal(&self, cx: &Context, view: &View) -> Result<Option<String>> {
+        for User { workload, numbers } in self.users.values() {
+            let mut rows = crate::lookup::instances_of(view, &workload.id)?;
+            rows.retain(|row| {
+                row.is_live() && row.place.is_some() && numbers.contains(&row.number)
+            });
+            let Some(row) = rows.first() else { continue };
+            let demand = demand(workload, row.id.clone(), false);
+            if let Some(why) = palisade_capacity::pools::refuses_successor(cx, view, &demand)? {
+                return Ok(Some(why));
+            }
+        }
+        Ok(None)
+    }
+
     /// The requests that a node must be able to take.
     fn demands(&self, cx: &Context) -> Vec<Demand> {
         let wanted = Vec::from_iter(self.users.values().filter(|user| !user.numbers.is_empty()));

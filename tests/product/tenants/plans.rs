@@ -374,3 +374,55 @@ fn a_plan_says_which_images_it_does_not_fix() {
         team.approve();
     }
 }
+
+#[test]
+fn a_held_purge_does_not_erase_a_volume_that_was_undeleted_or_written() {
+    for (trash, generation) in [(Value::Null, "a"), (json!([2, 3]), "b")] {
+        let team = careful();
+        let (world, node) = (&team.lab.0, team.lab.0.nodes().remove(0));
+        let report = |trash: &Value, generation: &str| {
+            let disk =
+                json!({"label": {}, "app": "", "generations": [generation], "trashMs": trash});
+            let row = json!({"node": node, "id": "v", "tenant": "lab", "name": "db-1.data", "disk": disk});
+            let (table, row) =
+                (palisade_instances::disks::DISKS, serde_json::from_value(row).unwrap());
+            block_on(world.cx.commit(|tx| Ok(tx.put(&table, &format!("{node}/v"), &row)?)))
+                .unwrap();
+        };
+        report(&json!([2, 3]), "a");
+        team.submit("volumes.remove", &json!({"volume": "db-1.data", "purge": true}));
+        report(&trash, generation);
+        if trash.is_null() {
+            add_volume(&team, "db-1.data", &node);
+        }
+        assert_stale(&team, "volume/db-1.data was changed");
+    }
+}
+
+fn add_volume(team: &Team, name: &str, node: &NodeId) {
+    let row = json!({"id": "v", "tenant": "lab", "name": name, "node": node, "nodeName": "n1", "createdAtMs": 1, "used": true});
+    let (table, row) = (palisade_instances::volumes::VOLUMES, serde_json::from_value(row).unwrap());
+    block_on(team.lab.0.cx.commit(|tx| Ok(tx.put(&table, &"v".to_owned(), &row)?))).unwrap();
+}
+
+#[test]
+fn a_switch_stops_no_instance_that_its_pool_would_not_admit_again() {
+    let team = Team::new();
+    let (world, node) = (&team.lab.0, node_for_backups(&team));
+    let resources = json!({"cpumem": {"cpu-request": 1, "memory-request": "64Mi"}});
+    team.lab.call(
+        "workloads.apply",
+        json!({"name": "db", "task": db(1)["task"], "resources": resources}),
+    );
+    add_volume(&team, "db-1.data~copy", &node);
+    let input = json!({"volume": "db-1.data~copy", "tenant": "lab"});
+    let switch = || world.call(&admin(), "volumes.switch", &input, true);
+    switch().unwrap();
+    world.done(&admin(), "pools.apply", &json!({"name": "default", "sharing": "dedicated"}));
+    let refusal = switch().unwrap_err();
+    assert!(refusal.detail.contains("others need a reservation"), "{refusal}");
+    let exact =
+        json!({"pool": "default", "holder": "lab", "cpu": "1", "memory": "64Mi", "ttlSeconds": 60});
+    world.done(&admin(), "reservations.create", &exact);
+    switch().unwrap();
+}

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use palisade_contract::{
-    Result,
+    Context, Result,
     ports::{Demand, Misfit},
 };
 use palisade_scheduler::placement::{
@@ -14,6 +14,7 @@ use palisade_scheduler::placement::{
 use palisade_state::View;
 
 use super::{Pool, Sharing, find, reservations};
+use crate::{Engine, request};
 
 /// A pool's record, and what each tenant has reserved in it.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -120,6 +121,22 @@ impl Gate {
             limits.into_iter().min_by_key(|limit| limit.0).unwrap_or_default();
         Admitted { request, most, reason, lacks_capacity }
     }
+}
+
+/// Why a pool would not admit a request in the place of an equal allocation that it has now.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn refuses_successor(cx: &Context, view: &View, demand: &Demand) -> Result<Option<String>> {
+    let (mut gate, need) = (Gate::read(view, &demand.pool)?, request::limits(demand).0.need());
+    if let Some(reserved) = gate.reserved.get_mut(&demand.tenant) {
+        *reserved = reserved.plus(need);
+    }
+    let engine = Engine::of(cx)?;
+    let mirror = engine.mirror(view)?;
+    let Some(pool) = mirror.pools.get(demand.pool.as_str()) else { return Ok(None) };
+    let admitted = gate.admit(&pool.index, demand, &request::of(demand, need)?);
+    Ok((admitted.most == 0 && !admitted.lacks_capacity).then_some(admitted.reason))
 }
 
 impl Admitted {

@@ -1,8 +1,10 @@
 //! Pools and their policies. A pool without a record is shared, and has the default policy.
 
 pub(crate) mod gate;
+mod kept_days;
 mod offers;
 mod records;
+mod replacement;
 mod reservations;
 pub(crate) mod usage;
 
@@ -22,7 +24,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub(crate) use self::reservations::expire;
-pub use self::usage::allocated_by_day;
+pub use self::{
+    gate::refuses_successor,
+    kept_days::KeptDays,
+    usage::{allocated_by_day, drop_future_usage},
+};
 use crate::PLACER_KIND;
 
 /// The kind of a [`PolicyValidator`].
@@ -268,6 +274,7 @@ pub(crate) fn tables() -> Vec<Declared> {
         POOLS.declared(),
         reservations::RESERVATIONS.declared(),
         offers::OFFERS.declared(),
+        kept_days::CLOCK.declared(),
         meters,
         windows,
     ]

@@ -15,7 +15,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{POOLS, Policy, Pool, Sharing, of_cluster, of_tenant, offers, reservations};
+use super::{
+    POOLS, Policy, Pool, Sharing, of_cluster, of_tenant, offers, replacement::Replacement,
+    reservations,
+};
 use crate::{
     Engine, PLACER_KIND,
     service::{Groups, Pools},
@@ -251,9 +254,11 @@ fn pending<'a>(
     })))
 }
 
-fn apply(cx: &MethodContext, tx: &mut Tx, pool: Pool) -> Result<PoolRecord> {
-    let before = tx.get_versioned(&POOLS, &pool.name)?;
+fn apply(cx: &MethodContext, tx: &mut Tx, input: Replacement) -> Result<PoolRecord> {
+    let before = tx.get_versioned(&POOLS, &input.pool.name)?;
     cx.check_if_match(before.as_ref().map_or(0, |row| row.stamp.modified_rev))?;
+    before.iter().try_for_each(|row| input.check_omissions(&row.value))?;
+    let pool = input.pool;
     if before
         .as_ref()
         .is_some_and(|row| (&row.value.owner, row.value.sharing) != (&pool.owner, pool.sharing))

@@ -12,16 +12,20 @@ use palisade_contract::{
     time::rfc3339,
 };
 use palisade_scheduler::placement::Amount;
-use palisade_state::{Table, Tx, View};
+use palisade_state::{Table, Tx, View, wall_clock};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{of_tenant, reservations::ListByPool};
+use super::{
+    kept_days::{self, KeptDays},
+    of_tenant,
+    reservations::ListByPool,
+};
 use crate::PLACER_KIND;
 
-const DAY_MS: u64 = 86_400_000;
+pub(super) const DAY_MS: u64 = 86_400_000;
 /// Windows are kept for so many days.
-const DAYS_KEPT: u64 = 400;
+pub(super) const DAYS_KEPT: u64 = 400;
 /// Windows that one transaction writes, after which the remaining meters wait for the next.
 const WRITES_MAX: usize = 100;
 
@@ -119,15 +123,15 @@ pub(crate) fn settle(
         if writes >= WRITES_MAX {
             return Ok(tx.enqueue(PLACER_KIND, pool)?);
         }
-        for window in before.iter().flat_map(|meter| meter.windows(now_ms)) {
+        let days = KeptDays::of(&view)?;
+        let periods =
+            before.iter().flat_map(|meter| days.book_until_ms.map(|ms| meter.windows(ms)));
+        for window in periods.flatten() {
             let window = window.clone().plus(tx.get(&WINDOWS, &window.id)?);
             tx.put(&WINDOWS, &window.id, &window)?;
             writes += 1;
         }
-        let (first, kept) = (
-            format!("{tenant}/"),
-            format!("{tenant}/{}", date((now_ms / DAY_MS).saturating_sub(DAYS_KEPT))),
-        );
+        let (first, kept) = (format!("{tenant}/"), format!("{tenant}/{}", date(days.first)));
         for row in WINDOWS.page(&view, first.as_bytes(), Some(kept.as_bytes())).take(WRITES_MAX) {
             tx.delete(&WINDOWS, &row?.0)?;
             writes += 1;
@@ -148,6 +152,27 @@ pub(crate) fn settle(
         writes += 1;
     }
     Ok(())
+}
+
+/// Watches the wall clock, and takes back the days that were booked while it was ahead. Call it every few minutes.
+///
+/// # Errors
+/// A record cannot be read or written.
+pub fn drop_future_usage(tx: &mut Tx) -> Result<Sweep> {
+    kept_days::observe(tx)?;
+    let view = tx.view().clone();
+    let end = KeptDays::of(&view)?.end;
+    let (since_ms, end) = (end * DAY_MS, date(end));
+    if wall_clock::last_correction(&view)?.is_none_or(|last| last.from_ms <= since_ms) {
+        return Ok(Sweep::Done);
+    }
+    let (keys, meters) = rows_of(&view, &METERS, |meter| meter.since_ms > since_ms)?;
+    for key in keys {
+        if let Some(meter) = tx.get(&METERS, &key)? {
+            tx.put(&METERS, &key, &Meter { since_ms, ..meter })?;
+        }
+    }
+    Ok(meters.and(sweep(tx, &WINDOWS, |window| window.day >= end)?))
 }
 
 /// The windows go last, because the placer adds to them until the tenant's last allocation is released.

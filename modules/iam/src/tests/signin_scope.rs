@@ -197,3 +197,18 @@ fn a_tenant_sees_who_signs_in_to_it_and_only_their_roles_there() {
     let listed = world.call_as(&lab, "principals.list", json!({})).unwrap().to_string();
     assert!(listed.contains(&name) && !listed.contains("shop"), "{listed}");
 }
+
+#[test]
+fn a_tenant_binds_only_those_who_sign_in_to_it() {
+    let world = with_rules();
+    let lab = world.present(&world.principal(2, "boss", "lab", &[("tenant-admin", "")])).unwrap();
+    let (name, _) = sign_in(&world, false, "viewer@ viewer@shop").unwrap();
+    let input = json!({"principal": name, "role": "operator"});
+    let bind = || world.call_as(&lab, "roleBindings.create", input.clone());
+    assert_eq!(bind().unwrap_err().code, palisade_contract::Code::NotFound);
+    sign_in(&world, false, "viewer@shop viewer@lab").unwrap();
+    bind().unwrap();
+    assert!(may_deploy(&world, false, "viewer@shop viewer@lab", "lab"));
+    assert!(!may_deploy(&world, false, "viewer@shop viewer@lab", "shop"));
+    assert!(!may_deploy(&world, false, "viewer@shop", "lab"));
+}
