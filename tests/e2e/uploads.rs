@@ -78,6 +78,9 @@ fn up_sends_only_what_has_changed_and_keeps_what_the_service_wrote() {
     run(&["up"]).ends(4).says(&["both you and the service have changed orders"]);
     dev.palisade(&["down", "--volumes"]).ok().says(&["shop_dir-data is kept"]);
     finish(Command::new("git").arg("init").arg(home.path())).ok();
+    home.write(".gitignore", "/data/link\n");
+    fs::remove_file(home.path().join("data/link")).unwrap();
+    run(&["up"]).ends(4).says(&["lacks link, which Git ignores"]);
     home.write(".gitignore", "/data\n");
     up().says(&["counts as your local data"]);
     fs::remove_dir_all(home.path().join("data")).unwrap();

@@ -53,6 +53,18 @@ pub struct Merge {
     pub kept: Vec<String>,
     /// One of the files that the service has written.
     pub written: Option<String>,
+    /// The directories of either version below which the service has written files.
+    pub written_in: BTreeSet<String>,
+}
+
+/// The database that a file belongs to, if it is named like one that `SQLite` keeps beside it. Otherwise the file itself.
+fn database(path: &str) -> &str {
+    ["-wal", "-shm", "-journal"].iter().find_map(|end| path.strip_suffix(end)).unwrap_or(path)
+}
+
+/// The directories above a path, outermost first.
+fn parents(path: &str) -> impl Iterator<Item = &str> {
+    path.match_indices('/').map(|(end, _)| &path[..end])
 }
 
 /// Entrypoints often change modes, which is no change of the data.
@@ -66,8 +78,16 @@ impl Merge {
     /// # Errors
     /// The copy cannot be read.
     pub fn plan(copy: &Path, sent: &Sent, new: &Listing) -> io::Result<Self> {
-        let known =
-            BTreeSet::from_iter(sent.files.keys().chain(sent.others.keys()).chain(new.keys()));
+        let paths = sent.files.keys().chain(sent.others.keys()).chain(new.keys());
+        let known = BTreeSet::from_iter(paths);
+        let names = BTreeSet::from_iter(known.iter().map(|path| database(path)));
+        let (mut databases, mut written_in) = (BTreeSet::<&str>::new(), BTreeSet::<&str>::new());
+        let mut note_written = |path: &str| {
+            written_in.extend(parents(path).filter_map(|one| names.get(one).copied()));
+            // A reader writes this file too.
+            databases
+                .extend(names.get(database(path)).copied().filter(|_| !path.ends_with("-shm")));
+        };
         let (mut merge, mut present) = (Self::default(), Listing::new());
         visit(copy, |found| {
             let path = found.path.to_string_lossy().into_owned();
@@ -75,14 +95,19 @@ impl Merge {
                 present.extend(describe(found)?.map(|content| (path, content)));
             // An engine leaves empty files and directories where it has mounted something.
             } else if found.status.kind == FileType::RegularFile && found.status.size > 0 {
+                note_written(&path);
                 merge.written.get_or_insert(path);
             }
             Ok(())
         })?;
-        for path in known {
+        for &path in &known {
             let (before, wanted, now) = (sent.files.get(path), new.get(path), present.get(path));
             let is_other = content(sent.others.get(path)) == Some(content(now).unwrap_or(ABSENT));
-            if !is_other && content(now) != content(before) && content(now) != content(wanted) {
+            let is_file = |one: &str| present.get(one).is_some_and(|kind| kind != DIRECTORY);
+            let is_free = now.is_none() && !parents(path).any(is_file);
+            let is_changed = content(now) != content(before) && content(now) != content(wanted);
+            if is_changed && !is_other && !is_free {
+                note_written(path);
                 merge.written = merge.written.or(now.map(|_| path.clone()));
                 merge.conflicts.extend((wanted != before).then(|| path.clone()));
             } else if now != wanted && (is_other || wanted != before) {
@@ -94,6 +119,11 @@ impl Merge {
                 merge.puts.extend(wanted.map(|wanted| (path.clone(), wanted.clone())));
             }
         }
+        // A database and its log are valid only together.
+        let is_mixed = |path: &String| databases.contains(database(path));
+        merge.conflicts.extend(merge.puts.keys().filter(|path| is_mixed(path)).cloned());
+        merge.puts.retain(|path, _| !is_mixed(path));
+        merge.written_in = written_in.into_iter().map(str::to_owned).collect();
         if merge.written.is_some() {
             merge.kept = std::mem::take(&mut merge.deletions);
             merge.kept.retain(|path| present.get(path).is_some_and(|one| one != DIRECTORY));

@@ -38,6 +38,9 @@ pub(crate) struct Following {
     seed: String,
     /// The one before it. A scheduled task can still name it, and must not undo the update.
     previous: String,
+    /// The deployed seed, if the volume was restored with another. A comparison alone must not make a restart undo that.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    overridden: String,
     /// No service has started with `seed` yet.
     is_of_task: bool,
     /// The id and the seed with which each instance last started, by name. After a deploy that failed for another service, a
@@ -101,10 +104,11 @@ pub(super) async fn follow(
     let fetch = async move { fetcher.fetch(&id).await.map(drop) };
     let fetched = uploads.wait_for(&upload, "the changed files of a volume", fetch);
     if before.seed != seed {
-        if is_outdated {
+        if is_outdated || before.overridden == seed {
             return Ok(());
         }
         fetched.await?;
+        after.overridden.clear();
         let after =
             Following { seed, previous: before.seed, is_of_task: !is_service(spec), ..after };
         return with_files(uploads, (dir, upload.clone()), move |dir, files| {
@@ -220,7 +224,8 @@ impl Volumes {
             let first = first.map(|digest| String::from_utf8_lossy(&digest).into_owned());
             let seed = first.unwrap_or_else(|| deployed.to_owned());
             let last = read_json(&dir.join(FOLLOWING))?;
-            let mut now = last.unwrap_or(Following { seed, ..Following::default() });
+            let overridden = if seed == deployed { String::new() } else { deployed.to_owned() };
+            let mut now = last.unwrap_or(Following { seed, overridden, ..Following::default() });
             now.previous.clear();
             write_json(&dir.join(FOLLOWING), &now).map(|()| now.seed)
         };

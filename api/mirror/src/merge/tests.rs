@@ -62,3 +62,24 @@ fn a_link_that_appears_meanwhile_is_not_followed() {
     assert!(merge.apply(tree("d/b=2").path(), copy.path()).is_err());
     assert_eq!(list(outside.path()).unwrap(), listed("b=1"));
 }
+
+fn plan(before: &str, now: &str, new: &str) -> Merge {
+    let sent = Sent { files: listed(before), ..Sent::default() };
+    Merge::plan(tree(now).path(), &sent, &listed(new)).unwrap()
+}
+
+#[test]
+fn a_database_never_gets_the_log_of_another_copy() {
+    for [now, new, conflicts] in
+        [["db=9", "db=1 db-shm=2 db-wal=2", "db-shm db-wal"], ["db=1 db-wal=9", "db=2", "db"]]
+    {
+        let merge = plan("db=1", now, new);
+        assert_eq!((merge.puts.len(), merge.conflicts.join(" ").as_str()), (0, conflicts));
+    }
+}
+
+#[test]
+fn a_file_that_the_copy_has_lost_returns_when_it_changes() {
+    let merge = plan("a=1 b=1 c=1 d/e=1", "c=1 d=9", "a=2 b=1 c=1 d/e=2");
+    assert_eq!((merge.puts, merge.conflicts), (listed("a=2"), vec!["d/e".to_owned()]));
+}

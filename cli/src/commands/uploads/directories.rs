@@ -14,6 +14,7 @@ use palisade_tunnel::{PROTOCOL, Role, Tunnel};
 use serde_json::{Value, json};
 
 use super::{
+    ignored::{Ignored, PLACEHOLDERS, is_ignored},
     name_of,
     pack::{Archive, pack},
     prepare::{Mode, each_object},
@@ -21,8 +22,6 @@ use super::{
 };
 use crate::output::{Exit, Failure, Outcome, cell, say, text};
 
-/// A checkout has these in place of a directory's data.
-const PLACEHOLDERS: [&str; 3] = [".gitkeep", ".gitignore", ".keep"];
 const FILES_SHOWN: usize = 5;
 
 pub(super) struct Directories<'a> {
@@ -43,19 +42,36 @@ pub(in crate::commands) struct DirectoryFlags {
     pub send_ignored: bool,
 }
 
-/// Such a directory is not the project's: each checkout has its own.
-fn is_ignored(path: &str) -> bool {
-    let mut git = std::process::Command::new("git");
-    git.args(["check-ignore", "--quiet", "any-file"]).current_dir(path);
-    git.output().is_ok_and(|done| done.status.success())
+fn some(all: &[String]) -> String {
+    match all.split_at_checked(FILES_SHOWN) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => all.join(", "),
+    }
 }
 
 /// What a document says about a directory's volume.
 #[derive(Clone, Default)]
 struct Contents {
     seed: Option<String>,
-    /// The directory's fingerprint.
+    /// The directory's fingerprint. After a comparison, `@` and the volume's id follow it.
     files: Option<String>,
+}
+
+impl Contents {
+    fn fingerprint(&self) -> Option<&str> {
+        self.files.as_ref()?.split('@').next()
+    }
+
+    /// Whether another volume has taken the name, as after a restore. It may have the files of an earlier deploy.
+    fn is_of_other_than(&self, id: &str) -> bool {
+        self.files.as_ref().and_then(|one| one.split_once('@')).is_some_and(|one| one.1 != id)
+    }
+}
+
+fn volume_id(app: &Value, name: &str) -> String {
+    let mut all = app["volumes"].as_array().into_iter().flatten();
+    let found = all.find(|one| one["name"] == name && one["state"] != "deleting");
+    found.map(|one| cell(one, "/id")).unwrap_or_default()
 }
 
 /// Calls `visit` with the name of each shared volume, and each mount of it.
@@ -196,24 +212,25 @@ impl Directories<'_> {
             // A database's directory often belongs to another user.
             Err(error) => return unsent(&format!("it cannot be read ({error})")),
         };
-        let files = Some(fingerprint(&listing));
-        let is_same = match contents.files {
-            Some(_) => contents.files == files,
+        let (hash, id) = (fingerprint(&listing), volume_id(app, volume));
+        let is_same = match contents.fingerprint() {
+            Some(before) => before == hash,
             None => contents.seed == Some(pack(Path::new(path), true)?.digest),
         };
         let is_unknown = contents.files.is_none() && !is_same;
         // A deploy that failed may not have left its files in the volume.
-        let compared = match is_same && !has_failed(app) {
-            true => None,
-            false => Some(self.compare(app, volume, contents, listing).await),
-        };
-        match compared {
-            Some(Err(failure)) if is_same || is_unknown => unsent(&failure.detail),
-            Some(Err(mut failure)) => {
+        if is_same && !has_failed(app) && !contents.is_of_other_than(&id) {
+            contents.files.get_or_insert(hash);
+            return Ok(None);
+        }
+        let files = Some(format!("{hash}@{id}"));
+        match self.compare(app, volume, contents, listing.clone()).await {
+            Err(failure) if is_same || is_unknown => unsent(&failure.detail),
+            Err(mut failure) => {
                 failure.detail = format!("cannot send the changes in {path}: {}", failure.detail);
                 Err(failure)
             }
-            Some(Ok((None, merge))) if !self.flags.send_ignored && is_ignored(path) => {
+            Ok((None, merge)) if !self.flags.send_ignored && is_ignored(path) => {
                 let hint = "if it is build output, pass --send-ignored";
                 if merge.written.is_some() || self.mode == Mode::Build {
                     return unsent(&format!(
@@ -226,7 +243,8 @@ impl Directories<'_> {
                 Err(Failure::new(Exit::Conflict, detail)
                     .hint(format!("if it is your local data, move it out of the project; {hint}")))
             }
-            Some(Ok((None, merge))) => {
+            Ok((None, merge)) => {
+                self.check_ignored(&merge, &listing, (volume, path))?;
                 self.check(&merge, volume, path)?;
                 let (changed, deleted, verb) =
                     (merge.puts.len(), merge.deletions.len(), self.verb());
@@ -234,14 +252,11 @@ impl Directories<'_> {
                     "note: {path} {verb} sent to the volume {volume}: {changed} changed, {deleted} deleted"
                 ));
                 contents.files = files;
-                pack(Path::new(path), true).map(Some)
+                // Only a new seed restarts the services.
+                pack(Path::new(path), true)?.unlike(contents.seed.as_deref()).map(Some)
             }
-            Some(Ok((seed, _))) => {
+            Ok((seed, _)) => {
                 *contents = Contents { seed, files };
-                Ok(None)
-            }
-            None => {
-                contents.files = files;
                 Ok(None)
             }
         }
@@ -267,14 +282,56 @@ impl Directories<'_> {
         Ok(outcome?)
     }
 
+    /// Refuses to delete what no checkout has, and to mix local data with the service's.
+    fn check_ignored(
+        &self,
+        merge: &Merge,
+        listing: &Listing,
+        (volume, path): (&str, &str),
+    ) -> Outcome {
+        if self.flags.send_ignored {
+            return Ok(());
+        }
+        let Ignored { missing, written, others } = Ignored::of(Path::new(path), listing, merge);
+        let keeps_missing = self.flags.keep_written && merge.deletions.is_empty();
+        let (detail, hint) = if !written.is_empty() {
+            (
+                format!(
+                    "both you and the service have written to {} in {path}, which Git ignores",
+                    some(&written)
+                ),
+                "if it is your local data, move it out of the project and pass --keep-written; if it is build output, pass --send-ignored",
+            )
+        } else if !missing.is_empty() && !keeps_missing {
+            (
+                format!(
+                    "{path} lacks {}, which Git ignores and the volume {volume} has",
+                    some(&missing)
+                ),
+                if merge.deletions.is_empty() {
+                    "build what is missing, or pass --keep-written to leave it in the volume"
+                } else {
+                    "build what is missing, or fetch it with `palisade cp`; to delete it from the volume, pass --send-ignored"
+                },
+            )
+        } else {
+            if !others.is_empty() {
+                say(format!(
+                    "note: the changes in {path} include {}, which Git ignores",
+                    some(&others)
+                ));
+            }
+            return Ok(());
+        };
+        if self.mode == Mode::Build {
+            say(format!("warning: {detail}"));
+            return Ok(());
+        }
+        Err(Failure::new(Exit::Conflict, detail).hint(hint))
+    }
+
     /// Refuses a directory that both sides have changed.
     fn check(&self, merge: &Merge, volume: &str, path: &str) -> Outcome {
-        let some = |all: &[String]| match all.split_at_checked(FILES_SHOWN) {
-            Some((first, rest @ [_, ..])) => {
-                format!("{} and {} more", first.join(", "), rest.len())
-            }
-            _ => all.join(", "),
-        };
         let detail = match (&merge.written, merge.conflicts.as_slice()) {
             (_, [_, ..]) => format!(
                 "both you and the service have changed {} in {path}",
@@ -296,5 +353,21 @@ impl Directories<'_> {
              sends the other files, and `palisade cp` or `palisade exec` settles one; to replace the volume with your directory, run `palisade volume cp {path} {volume}: \
              --switch{tenant}`"
         )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restored_volume_is_compared_and_gets_a_new_seed() {
+        let contents = Contents { seed: None, files: Some("hash@first".to_owned()) };
+        assert_eq!(contents.fingerprint(), Some("hash"));
+        assert!(contents.is_of_other_than("restored") && !contents.is_of_other_than("first"));
+        let dir = tempfile::tempdir().unwrap();
+        let packed = || pack(dir.path(), true).unwrap();
+        let deployed = packed().digest;
+        assert_ne!(packed().unlike(Some(&deployed)).unwrap().digest, deployed);
     }
 }

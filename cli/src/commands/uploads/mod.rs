@@ -2,6 +2,7 @@
 
 mod directories;
 mod engine;
+mod ignored;
 pub(super) mod pack;
 mod prepare;
 mod send;

@@ -32,7 +32,7 @@ struct Packer<'a> {
 
 /// Without times, the digest stays the same in a new checkout of the same files.
 pub(super) fn pack(path: &Path, keeps_times: bool) -> Outcome<Archive> {
-    let mut file = tempfile::tempfile().map_err(|error| no_temporary_file(&error))?;
+    let file = tempfile::tempfile().map_err(|error| no_temporary_file(&error))?;
     let found = fs::metadata(path).map_err(|error| unreadable(path, &error))?;
     if !found.is_dir() && !found.is_file() {
         return Err(Failure::usage(format!(
@@ -46,11 +46,25 @@ pub(super) fn pack(path: &Path, keeps_times: bool) -> Outcome<Archive> {
         packer.add(path, Path::new(ROOT), &found)?;
         packer.archive.into_inner().and_then(|out| Ok(out.into_inner().map(drop)?))
     };
-    let mut hasher = Sha256::new();
-    let hashed =
-        written.and_then(|()| file.rewind()).and_then(|()| io::copy(&mut file, &mut hasher));
-    hashed.map_err(|error| no_temporary_file(&error))?;
-    Ok(Archive { digest: format!("sha256:{}", hex::encode(hasher.finalize())), file })
+    written.and_then(|()| Archive::of(file)).map_err(|error| no_temporary_file(&error))
+}
+
+impl Archive {
+    fn of(mut file: File) -> io::Result<Self> {
+        let mut hasher = Sha256::new();
+        file.rewind()?;
+        io::copy(&mut file, &mut hasher)?;
+        Ok(Self { digest: format!("sha256:{}", hex::encode(hasher.finalize())), file })
+    }
+
+    /// The same files under another digest than this one. A tar archive may end with any number of empty blocks.
+    pub(super) fn unlike(self, digest: Option<&str>) -> Outcome<Self> {
+        if digest != Some(self.digest.as_str()) {
+            return Ok(self);
+        }
+        let padded = self.file.metadata().and_then(|found| self.file.set_len(found.len() + 512));
+        padded.and_then(|()| Self::of(self.file)).map_err(|error| no_temporary_file(&error))
+    }
 }
 
 /// Packs each path under a name, into a temporary file.
