@@ -159,6 +159,9 @@ impl Project<'_> {
                 return String::new();
             }
             (Step::Up, Side::Compose) => "up --detach --remove-orphans",
+            (Step::Up, Side::Palisade) if self.history.contains(&Step::Rename) => {
+                "up --switch-volumes"
+            }
             (Step::Up, Side::Palisade) => "up",
             (Step::Down, Side::Compose) => "down --remove-orphans",
             (Step::Down, Side::Palisade) => "down",

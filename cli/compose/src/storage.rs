@@ -308,7 +308,7 @@ impl<'a> Storage<'a, '_> {
         target: &str,
     ) -> Result<Value, String> {
         if self.context.target.is_app() {
-            item.warn("keeps its files after `down`, unlike under Compose, until `down --volumes`");
+            item.warn("keeps its files after `down`, unlike under Compose, until `volume rm`");
         }
         // Only a workload's instances have volumes of their own.
         let is_shared =

@@ -2,6 +2,7 @@
 
 use palisade_client::{BASE, Call, Client};
 use palisade_compose::PROJECT_LABEL;
+use palisade_plan::{instance::IMAGE_VOLUME_TEXT, uploads::IMAGE_PREFIX};
 use serde_json::Value;
 
 use super::{items, project::Project};
@@ -36,6 +37,15 @@ pub(super) fn check_directories(app: &Value, deployed: &Value, document: &Value)
         all.any(|one| one["name"] == format!("{name}_{volume}") && one["state"] != "deleting")
     };
     for (service, path, old) in mounts(deployed) {
+        // This is what a read-only directory without files is converted to.
+        if task(document, service)["container"]["tmpfs"][path] == "ro" {
+            let detail = format!(
+                "{service} would lose its files at {path}, because their directory here is missing or empty"
+            );
+            return Err(Failure::new(Exit::Conflict, detail).hint(
+                "build or restore the directory; to deploy it empty, pass --switch-volumes",
+            ));
+        }
         let is_left = old.starts_with(DIRECTORY_PREFIX) && wanted.iter().all(|one| one.2 != old);
         let new = wanted.iter().find(|one| (one.0, one.1) == (service, path));
         if let Some((.., new)) = new.filter(|one| is_left && exists(old) && !exists(one.2)) {
@@ -48,6 +58,41 @@ pub(super) fn check_directories(app: &Value, deployed: &Value, document: &Value)
             return Err(Failure::new(Exit::Conflict, detail).hint(format!(
                 "to keep the data, undo the change, or declare the volume {old} and mount it as {old}:{path}; to \
                  start from the new one, pass --switch-volumes"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Null if the document has no such workload.
+fn task<'a>(document: &'a Value, service: &str) -> &'a Value {
+    let found = items(document, "workloads").iter().find(|one| one["name"] == service);
+    found.map_or(&Value::Null, |one| &one["task"])
+}
+
+/// A renamed service is a new workload, which does not get the data in the old one's `VOLUME`.
+pub(super) fn check_renames(plan: &Value, deployed: &Value, document: &Value) -> Outcome {
+    let members = |change: &'static str| {
+        let all = items(plan, "members").iter();
+        all.filter(move |one| one["kind"] == "workload" && one["change"] == change)
+    };
+    let repository = |document: &Value, service: &str| {
+        let image = text(task(document, service), "/image").unwrap_or_default();
+        image.rsplit('/').next().and_then(|last| last.split([':', '@']).next()).map(str::to_owned)
+    };
+    let has_data = |one: &&Value| one["plan"]["warnings"].to_string().contains(IMAGE_VOLUME_TEXT);
+    for old in members("removed").filter(has_data).filter_map(|one| text(one, "/service")) {
+        // A built image is named after its service.
+        let is_built =
+            text(task(deployed, old), "/image").is_some_and(|one| one.starts_with(IMAGE_PREFIX));
+        let mut created = members("created").filter_map(|one| text(one, "/service"));
+        if let Some(new) =
+            created.find(|new| is_built || repository(document, new) == repository(deployed, old))
+        {
+            let detail =
+                format!("{new} would replace {old}, and start without {IMAGE_VOLUME_TEXT}");
+            return Err(Failure::new(Exit::Conflict, detail).hint(format!(
+                "keep the name {old} until its data is in a named volume; to start without the data, pass --switch-volumes"
             )));
         }
     }
@@ -106,6 +151,35 @@ mod tests {
             ("dir-gone", "dir-new"),
         ] {
             assert!(check(old, new).is_ok(), "{old} to {new}");
+        }
+    }
+
+    #[test]
+    fn a_missing_directory_does_not_empty_its_copy() {
+        let with = |task| json!({"workloads": [{"name": "web", "task": task}]});
+        let copy = with(json!({"mounts": [{"seed": "s", "path": "/www"}]}));
+        let empty = with(json!({"container": {"tmpfs": {"/www": "ro"}}}));
+        assert!(check_directories(&Value::Null, &copy, &empty).is_err());
+        assert!(check_directories(&Value::Null, &empty, &empty).is_ok());
+        assert!(check_directories(&Value::Null, &copy, &with(json!({}))).is_ok());
+    }
+
+    #[test]
+    fn a_renamed_service_does_not_leave_its_images_data_behind() {
+        let with = |name: &str, image: &str| json!({"workloads": [{"name": name, "task": {"image": image}}]});
+        for (warning, image, is_refused) in [
+            (IMAGE_VOLUME_TEXT, "postgres:17", true),
+            (IMAGE_VOLUME_TEXT, "nginx", false),
+            ("", "postgres", false),
+        ] {
+            let plan = json!({"members": [
+                {"kind": "workload", "service": "db", "change": "removed", "plan": {"warnings": [warning]}},
+                {"kind": "workload", "service": "pg", "change": "created"},
+            ]});
+            assert_eq!(
+                check_renames(&plan, &with("db", "postgres"), &with("pg", image)).is_err(),
+                is_refused
+            );
         }
     }
 }

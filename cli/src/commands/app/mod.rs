@@ -241,10 +241,7 @@ impl Down {
         }
         follow::to_end(session, &client, &target, &plan, Some(session.wait_limit())).await?;
         if items(&plan, "members").iter().any(|member| member["change"] == "kept") {
-            let command = if self.volumes { "volume rm NAME" } else { "down --volumes" };
-            output::say(format!(
-                "the kept volumes have their data; `palisade {command}` deletes them"
-            ));
+            output::say("the kept volumes have their data; `palisade volume rm NAME` deletes one");
         }
         print_result(session, &plan, "is down")
     }

@@ -27,7 +27,7 @@ pub struct Up {
     /// Deploy even if the files keep none of the app's services
     #[arg(long)]
     replace_all: bool,
-    /// Deploy even if a service's directory has another path, and so gets a new volume
+    /// Deploy even if a service would start without its files, as after you rename it or its directory
     #[arg(long)]
     switch_volumes: bool,
     #[command(flatten)]
@@ -65,10 +65,15 @@ impl Up {
         if self.wait.dry_run {
             project.print_notes();
             project.prepare(&client, Mode::Skip, self.directories).await?;
-            return super::print_preview(session, &preview(&client, &project, &missing).await?);
         }
         // Before the build, so that a mistake in the files costs no time and changes nothing.
         let mut plan = preview(&client, &project, &missing).await?;
+        if !self.switch_volumes {
+            data::check_renames(&plan, &project.deployed, &project.document)?;
+        }
+        if self.wait.dry_run {
+            return super::print_preview(session, &plan);
+        }
         if is_for_people(session) {
             output::data(plan::render(&plan, Detail::Removals).as_bytes())?;
         }

@@ -98,7 +98,9 @@ pub fn of(
     let rows = rows.as_slice();
     let live: Vec<&InstanceRow> = rows.iter().filter(|row| row.is_counted()).collect();
     if after.removing {
-        return Ok(Plan { stop: names(live.into_iter()), ..Plan::default() });
+        let warnings = live.iter().filter_map(|row| image_data::removal_warning(row, &after.spec));
+        let warnings = warnings.take(EXPLAINED_MAX).collect();
+        return Ok(Plan { stop: names(live.into_iter()), warnings, ..Plan::default() });
     }
     let goal = target(after);
     // A paused or halted rollout replaces nothing. For one with canaries, the plan includes what follows promotion.

@@ -2,6 +2,8 @@
 //!
 //! No spec says whether there is such data. An agent reports it while the instance runs.
 
+use std::path::Path;
+
 use palisade_contract::{
     Code, Error, Result,
     node::{InstancePhase, Node, NodePhase},
@@ -23,7 +25,7 @@ use super::{
 use crate::{
     records::{ImageData, InstanceRow, RolloutRow, Vacancy, WorkloadRow},
     rollout::Target,
-    spec::WorkloadSpec,
+    spec::{MountEntry, WorkloadSpec},
 };
 
 /// What messages call the place of the data.
@@ -131,6 +133,7 @@ pub(crate) fn admit<'a>(
         let node =
             cluster.node(data.node.as_str())?.filter(|node| node.phase != NodePhase::Retired);
         let Some(node) = node.filter(|node| has_successor(node)) else { continue };
+        refuse_empty_cover(cluster, row, spec, &node.name)?;
         let why = match rollout.is_some_and(|rollout| hold::canaries(workload, rollout) > 0) {
             true => Some("a canary cannot share it".to_owned()),
             false => obstacle(cluster, workload, row, &node)?,
@@ -149,6 +152,48 @@ pub(crate) fn admit<'a>(
     Ok(())
 }
 
+/// The mounts of a spec at whose paths the main task of an instance has data.
+fn covering<'a>(row: &InstanceRow, spec: &'a WorkloadSpec) -> Vec<&'a MountEntry> {
+    // A sidecar's part of the message ends like this.
+    let mut parts = row.seen.message.split(';').filter(|one| !one.ends_with(" is on this node"));
+    let paths = parts.find_map(|one| one.split_once(IMAGE_VOLUME_TEXT)).unwrap_or_default().1;
+    let covers = |mount: &&MountEntry| {
+        paths.split([' ', ',', ':']).any(|path| Path::new(path) == Path::new(&mount.path))
+    };
+    spec.task.mounts.iter().filter(covers).collect()
+}
+
+/// A volume that exists, a seed or a host path may have a copy of the data, and so gets only a [`warning`].
+fn refuse_empty_cover(
+    cluster: &dyn Cluster,
+    row: &InstanceRow,
+    spec: &WorkloadSpec,
+    node: &str,
+) -> Result<()> {
+    for mount in covering(row, spec).into_iter().filter(|mount| mount.seed.is_none()) {
+        let Some(volume) = spec.volume_of(mount) else { continue };
+        let (name, path, volume) = (&row.name, &mount.path, volumes::name(&row.name, &volume));
+        if cluster.volume(&spec.tenant, &volume)?.is_none() {
+            let detail = format!(
+                "the new volume {volume} would hide the data that {name} has at {path}, in {PLACE}"
+            );
+            return Err(Error::new(Code::InvalidState, detail).hint(format!(
+                "while nothing writes there, run `palisade cp {name}:{path} ./saved` and `palisade volume cp ./saved {volume}: \
+                 --node {node}`; or, to start without the data, {OPT_OUT} (in a Compose file, under x-palisade)"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// What to say if the workload of an instance is removed. `palisade up` looks for [`IMAGE_VOLUME_TEXT`] in it.
+pub(crate) fn removal_warning(row: &InstanceRow, spec: &WorkloadSpec) -> Option<String> {
+    row.keeps_image_data(spec).then(|| format!(
+        "no later instance gets {IMAGE_VOLUME_TEXT} of {}; it stays in a volume of its node's engine, which `palisade doctor` will list",
+        row.name
+    ))
+}
+
 /// What to say if the successor of an instance does not use its data, because the spec asks for that.
 pub(crate) fn warning(row: &InstanceRow, spec: &WorkloadSpec) -> Option<String> {
     let name = &row.name;
@@ -157,9 +202,7 @@ pub(crate) fn warning(row: &InstanceRow, spec: &WorkloadSpec) -> Option<String> 
             "{name} is replaced, and its successor starts without {IMAGE_VOLUME_TEXT}; mount a volume there to keep it"
         ));
     }
-    let paths = row.seen.message.split_once(IMAGE_VOLUME_TEXT)?.1.split(';').next()?;
-    let is_covered = |path: &&str| spec.task.mounts.iter().any(|mount| mount.path == *path);
-    let path = paths.split([' ', ',', ':']).find(is_covered)?;
+    let path = &covering(row, spec).first().copied()?.path;
     Some(format!(
         "the new mount at {path} hides the data that {name} has there; that stays in a volume of its node's engine"
     ))

@@ -133,3 +133,28 @@ fn an_instance_with_data_is_not_moved_and_waits_for_its_lost_node() {
     world.settle(&["a"]);
     assert_eq!(world.lines(), ["site-1 a healthy"]);
 }
+
+#[test]
+fn an_empty_volume_does_not_hide_the_data() {
+    let world = running(site(1));
+    let mut status = world.status_of("b");
+    status.instances[0].message = "the data in the image's VOLUME /a, /b stays on this node; \
+                                   side: the data in the image's VOLUME /c is on this node"
+        .into();
+    world.report_as("b", &status);
+    let mounting = |path: &str, shared: bool| {
+        let mut spec = site(1);
+        spec["task"]["mounts"] = json!([{"volume": "data", "path": path, "shared": shared}]);
+        spec
+    };
+    for shared in [false, true] {
+        assert!(world.refusal(&mounting("/b", shared)).contains("would hide"));
+    }
+    world.apply(mounting("/c", false));
+}
+
+#[test]
+fn a_removal_warns_of_the_data() {
+    let removed = running(site(1)).call("workloads.remove", json!({"workload": "site"})).unwrap();
+    assert!(removed["plan"]["warnings"].to_string().contains("VOLUME"), "{removed}");
+}
