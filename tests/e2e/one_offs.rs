@@ -19,6 +19,7 @@ services:
     command: [sh, -c, 'trap exit TERM; echo served >/tmp/index.html; httpd -f -p 80 -h /tmp & wait']
     environment: {COLOR: red, SIZE: small}
     expose: [80]
+    tmpfs: [/memory]
     volumes: ['data:/data', /scratch]
     x-palisade: {update: {minHealthy: 0s}}
 volumes: {data: {}}
@@ -72,6 +73,8 @@ fn shop(engine: &Engine) -> Dev {
     palisade(&dev, "up").ok();
     let line = "exec -u nobody -e SIZE=big -w /tmp web sh -c 'echo $(id -u) $COLOR $SIZE $PWD'";
     prints(&dev, line, "65534 red big /tmp");
+    palisade(&dev, "cp compose.yaml web:/memory/").ok();
+    prints(&dev, "exec web ls /memory", "compose.yaml");
     palisade(&dev, "exec web rm /bin/tar").ok();
     files_are_copied(&dev, "web:/data");
     dev
@@ -139,4 +142,15 @@ fn an_isolated_tenant_gets_everything_but_another_user() {
     prints(&dev, "exec -u 4321 -w / open-web id -u", "4321");
     palisade(&dev, &format!("exec -u {} open-web id", own + 1)).ends(5).says(&["another tenant"]);
     palisade(&dev, "exec -u a/b open-web id").ends(2);
+}
+
+#[test]
+fn logs_prints_the_last_run_of_an_apps_schedule() {
+    let dev = Dev::small();
+    let spec = "{name: tick, schedule: {cron: '* * * * * *'}, steps: [{name: a, task: {command: [echo, tock]}}]}";
+    dev.home.write("palisade.yaml", spec);
+    palisade(&dev, "up --app shop").ok();
+    until("its output", || {
+        palisade(&dev, "logs --follow --app shop tick").stdout.contains("tock").then_some(())
+    });
 }

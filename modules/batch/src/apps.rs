@@ -40,6 +40,12 @@ impl Pipeline {
         self.steps.iter().filter_map(|step| step.spec(&self.tenant)).collect()
     }
 
+    /// Its task, if it has no other step.
+    #[must_use]
+    pub fn only_task(&self) -> Option<WorkloadSpec> {
+        self.tasks().pop().filter(|_| self.steps.len() == 1)
+    }
+
     /// `APP-1`: only an app's deploy gives a task the app's volumes and network.
     pub(crate) fn refuse_app(&self) -> Result<()> {
         match self.app() {

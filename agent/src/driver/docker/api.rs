@@ -34,6 +34,7 @@ pub(super) struct Inspected {
     pub(super) state: State,
     pub(super) config: Config,
     pub(super) network_settings: Value,
+    pub(super) host_config: Value,
     /// The id of its image.
     pub(super) image: String,
     pub(super) log_path: String,

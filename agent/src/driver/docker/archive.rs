@@ -42,6 +42,7 @@ impl Inner {
         match action {
             FileAction::Stat => {
                 let (kind, path) = stat(&engine, &container, path).await?;
+                refuse_tmpfs(&engine, &container, &path).await?;
                 execution.output = access::raw(io::Cursor::new(format!("{kind}\n{path}\n")));
             }
             FileAction::Read => {
@@ -62,6 +63,30 @@ impl Inner {
         }
         Ok(execution)
     }
+}
+
+/// Docker would use the directory that a tmpfs hides. After this refusal, `palisade cp` runs `tar` in the container.
+async fn refuse_tmpfs(engine: &Connection, container: &str, path: &str) -> Result<(), Problem> {
+    if engine.is_podman {
+        return Ok(());
+    }
+    let found = engine.inspect(container).await?.unwrap_or_default();
+    let mut roots = vec!["/dev".to_owned()];
+    for (root, _) in found.host_config["Tmpfs"].as_object().into_iter().flatten() {
+        // `/var/run` is often a link.
+        roots.extend([root.clone(), stat(engine, container, root.clone()).await?.1]);
+    }
+    for above in Path::new(path).ancestors() {
+        if roots.iter().any(|root| Path::new(root) == above) {
+            return Err(Problem::new(
+                "UNSUPPORTED",
+                format!("Docker cannot copy {path}, which is in a tmpfs"),
+            ));
+        } else if found.mounts().any(|mount| Path::new(&mount.destination) == above) {
+            break;
+        }
+    }
+    Ok(())
 }
 
 async fn stat(

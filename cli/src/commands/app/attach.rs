@@ -323,7 +323,12 @@ impl Logs {
 
     async fn of_task(&self, client: &Client, app: &Value, member: &Value) -> Outcome {
         let service = cell(member, "/service");
-        let Some(id) = text(member, "/job") else {
+        let mut last = member["job"].clone();
+        if member["kind"] == "schedule" {
+            let call = Call::get(format!("{BASE}/schedules/{}", segment(&cell(member, "/name"))));
+            last = client.call(Whose::of(app).say(call)).await?.body["lastJob"].take();
+        }
+        let Some(id) = last.as_str() else {
             return Err(Failure::new(Exit::NotFound, format!("{service} has no log"))
                 .hint("`palisade job ls` lists its runs, and `palisade job logs JOB` prints one"));
         };

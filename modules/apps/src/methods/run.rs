@@ -37,7 +37,7 @@ pub struct RunInApp {
     /// The owning tenant. Default: the caller's tenant, or the cluster.
     #[serde(default)]
     tenant: String,
-    /// The short name of a workload or a one-off step.
+    /// The short name of a workload, a one-off step or a schedule.
     service: String,
     /// In a container, the arguments of the entrypoint. For a process, the program and its arguments. Default: the service's.
     #[serde(default)]
@@ -138,6 +138,19 @@ pub fn run(cx: &MethodContext, tx: &mut Tx, input: RunInApp) -> Result<JobRecord
             deployed_step(cx, tx.view(), &row, &member)?.ok_or_else(not_deployed)?;
         input.apply(&mut spec)?;
         (spec, digest)
+    } else if member.kind == Kind::Schedule {
+        let found = palisade_batch::apps::schedule(tx, tenant, &member.name)?;
+        let found = found.filter(|one| one.app() == Some(app.as_str())).ok_or_else(not_deployed)?;
+        let shares_volumes = |spec: &WorkloadSpec| {
+            spec.task.mounts.iter().all(|one| one.shared || one.volume.is_none())
+        };
+        let mut spec = found.only_task().filter(shares_volumes).ok_or_else(|| {
+            let detail =
+                "a schedule runs on demand only if it is one task whose volumes are shared";
+            Error::new(Code::InvalidState, detail).hint("run the command in another service")
+        })?;
+        input.apply(&mut spec)?;
+        (spec, String::new())
     } else {
         let found = own_workload(tx, tenant, app, &member.name)?.filter(|one| !one.is_removing);
         let mut service = found.ok_or_else(not_deployed)?;
@@ -158,14 +171,14 @@ pub fn run(cx: &MethodContext, tx: &mut Tx, input: RunInApp) -> Result<JobRecord
 }
 
 fn member<'a>(row: &'a AppRow, service: &str) -> Result<&'a Member> {
-    let all = || row.members.iter().filter(|one| matches!(one.kind, Kind::Workload | Kind::Step));
+    let all = || row.members.iter().filter(|one| one.kind != Kind::Volume);
     all().find(|one| one.service == service).ok_or_else(|| {
         let names = Vec::from_iter(all().map(|one| one.service.as_str())).join(", ");
         Error::new(
             Code::NotFound,
             format!("app {} has no service {:?}", row.name, abridged(service)),
         )
-        .hint(format!("its services are: {names}"))
+        .hint(format!("its services are: {names}; a service with a profile needs `palisade up --profile NAME` first"))
     })
 }
 

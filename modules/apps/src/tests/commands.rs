@@ -51,3 +51,16 @@ fn an_older_agent_gets_no_task_with_a_terminal() {
     let job = world.call("jobs.get", json!({ "job": job["id"] }));
     assert!(job["error"].as_str().unwrap().contains("pass -T"), "{job}");
 }
+
+#[test]
+fn a_scheduled_service_runs_on_demand_unless_it_has_more_steps() {
+    let world = World::new();
+    let dump = json!({"name": "dump", "task": {"command": ["true"]}});
+    let schedule =
+        |name, steps| json!({"name": name, "schedule": {"cron": "@daily"}, "steps": steps});
+    let gated = schedule("gated", json!([{"name": "ask", "approvals": 1}, dump]));
+    world.up(json!({"app": "shop", "schedules": [schedule("nightly", json!([dump])), gated]}));
+    world.run("apps.run", run("nightly", &[]));
+    assert!(world.effects().iter().any(|one| one.starts_with("start shop-nightly.jb-")));
+    assert!(world.refusal("apps.run", run("gated", &[])).contains("one task"));
+}
