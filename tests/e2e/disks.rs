@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::{
     support::{Out, Replicas, agents::Agent, list, procs, text, until},
     tokens::{create, join},
+    volume_data::has_restic,
 };
 
 pub struct Site(pub Replicas);
@@ -263,4 +264,55 @@ fn a_process_without_a_record_keeps_its_volume() {
 fn a_container_without_a_record_keeps_its_volume() {
     let Some(engine) = palisade_test_engine::docker() else { return };
     waits_for_a_writer_without_a_record(Some(engine.socket()));
+}
+
+/// Gives `db` a store and this `backup`. Returns the files of its volume.
+fn with_backup(site: &Site, backup: Value) -> PathBuf {
+    let (home, store) = (&site.0.home, site.0.home.path().join("store"));
+    fs::create_dir(&store).unwrap();
+    home.write("password", "open sesame");
+    let url = store.display();
+    site.run(&format!("volume-store set default --password-file password --url {url}")).ok();
+    let mut spec: Value =
+        serde_json::from_slice(&fs::read(home.path().join("spec.json")).unwrap()).unwrap();
+    spec["backup"] = backup;
+    home.write("spec.json", spec.to_string());
+    site.run("workload apply -f spec.json").ok();
+    site.dir(&site.volumes("")[0]).join("data")
+}
+
+#[test]
+fn backups_outlast_the_rules_of_a_restored_cluster_and_an_untried_password() {
+    let Some((mut site, _a)) = has_restic().then(site) else { return };
+    with_backup(&site, json!({"consistency": "live", "keep": {"last": 1}}));
+    site.run("cluster backup backup").ok();
+    site.run("volume backup db-1.data").ok();
+    site.restore();
+    until("a backup", || {
+        site.run("volume backup db-1.data").stderr.contains("made backup").then_some(())
+    });
+    let known = site.run("-o json volume backups db-1.data").json();
+    assert_eq!(list(&known, "/backups").len(), 2, "VOL-9");
+
+    let home = &site.0.home;
+    fs::rename(home.path().join("store/_cluster"), home.path().join("away")).unwrap();
+    home.write("password", "wrong");
+    site.run("volume-store set default --password-file password").ends(1).says(&["mount"]);
+    site.run("workload rm db").ok();
+}
+
+#[test]
+fn an_agent_that_ended_between_the_commands_of_a_backup_runs_the_second() {
+    let Some((site, a)) = has_restic().then(site) else { return };
+    let before = ["sh", "-c", "touch data/lock; while test -e data/lock; do sleep 1; done"];
+    let backup = json!({"consistency": "commands", "before": before, "after": ["rm", "data/lock"]});
+    let lock = with_backup(&site, backup).join("lock");
+    let job = site.run("-o json volume backup db-1.data --no-wait").json();
+    until("the lock", || lock.exists().then_some(()));
+    site.run(&format!("job cancel {}", text(&job, "/id"))).ok();
+    site.shows("volume ls", "cancelled");
+    drop(a);
+    let _a = Agent::run(&site.0, "a", &[]);
+    until("the end of the lock", || (!lock.exists()).then_some(()));
+    site.run("workload rm db").ok();
 }

@@ -180,3 +180,24 @@ fn deleting_the_ballast_lets_a_full_disk_take_writes() {
     replicas.write(0, "after");
     replicas.stop(0);
 }
+
+#[test]
+fn a_volume_on_a_full_disk_is_backed_up() {
+    if !crate::volume_data::has_restic() {
+        return;
+    }
+    let site = crate::disks::Site(Replicas::start(1));
+    let (disk, store) = (site.0.home.path().join("a"), site.0.home.path().join("store"));
+    let Some(_mounts) = Mounts::make(vec![disk.clone()], "size=20m,mode=711") else {
+        return skipped("cannot mount a tmpfs");
+    };
+    let _agent = site.node("a");
+    site.deploy("db", "");
+    fs::create_dir(&store).unwrap();
+    site.0.home.write("password", "open sesame");
+    let url = store.display();
+    site.run(&format!("volume-store set default --password-file password --url {url}")).ok();
+    fs::write(disk.join("filler"), vec![1; 20 << 20]).unwrap_err();
+    site.run("volume backup db-1.data --consistency live").ok();
+    site.run("workload rm db").ok();
+}

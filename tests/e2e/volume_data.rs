@@ -82,7 +82,7 @@ fn damage(repository: &Path) {
     }
 }
 
-fn has_restic() -> bool {
+pub fn has_restic() -> bool {
     let is_there = Command::new("restic").arg("version").output().is_ok();
     if !is_there {
         lacks_tool("restic");
@@ -351,16 +351,38 @@ fn neither_a_doubtful_backup_nor_that_of_a_new_volume_pushes_out_a_good_one() {
 }
 
 #[test]
+fn the_backup_of_an_emptied_volume_pushes_out_none_of_a_group_which_is_switched_whole() {
+    let Some(site) = site_with_store() else { return };
+    let spec = SPEC.replace("path: data}", "path: data}, {volume: wal, path: wal}");
+    site.0.home.write("db.yaml", spec + "backup: {consistency: live, keep: {last: 1}}");
+    site.run("workload apply -f db.yaml").ok();
+    fs::write(site.path("db-1.wal", "log"), "kept").unwrap();
+    site.run("volume backup db-1.data").ok();
+    let good = site.field("db-1.wal", "/lastBackup");
+    fs::remove_file(site.path("db-1.wal", "log")).unwrap();
+    site.run("volume backup db-1.data").ok();
+    site.run(&format!("volume restore db-1.wal --backup {good}")).ok();
+
+    let switch = |flags| site.run(&format!("volume switch {} {flags}", site.copies()[0]));
+    switch("--no-wait").ends(4).says(&["db-1.data~restored", "db-1.wal~restored", "--only"]);
+    switch("--only --dry-run").ok();
+    site.run(&format!("volume switch {}", site.copies().join(" "))).ok();
+    assert!(site.path("db-1.wal", "log").exists());
+    switch("--no-wait").ends(4).says(&["db-1.data~old", "db-1.wal~old"]);
+    site.run("volume restore db-1.wal --into db-1.wal --switch").ends(1).says(&["--only"]);
+}
+
+#[test]
 fn volumes_that_were_backed_up_together_are_restored_together() {
     let Some(site) = site_with_store() else { return };
     let spec = SPEC.replace("path: data}", "path: data}, {volume: wal, path: wal}");
-    site.0.home.write("db.yaml", spec + "backup: {consistency: live}");
+    site.0.home.write("db.yaml", spec);
     site.run("workload apply -f db.yaml").ok();
     let files = || ["db-1.data", "db-1.wal"].map(|volume| site.path(volume, "position"));
     let write = |text| files().iter().for_each(|file| fs::write(file, text).unwrap());
     let read = || files().map(|file| fs::read_to_string(file).unwrap());
     write("old");
-    site.run("volume backup db-1.data").ok();
+    site.run("volume backup db-1.data --consistency live").ok();
     write("new");
     site.run("volume restore db-1.wal --switch --only").ok();
     assert_eq!(read(), ["new", "old"]);

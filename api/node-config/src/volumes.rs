@@ -60,16 +60,16 @@ pub enum Work {
     /// Lists the backups.
     List { store: String, name: String },
     /// Fills a new volume from the backup that [`Backup::choose`] returns for `backup`. The report ends with that one.
-    /// Before it are the newest of each other lineage, and a newer doubtful one.
+    /// Before it are the newest of each other lineage, and a newer doubtful or empty one.
     Restore { store: String, name: String, backup: Option<String>, volume: String },
-    /// As `Prune`, but only among the backups that have the lineage of `like` and are as doubtful as it is. Only an agent
+    /// As `Prune`, but only among the backups that `like` can push out (`VOL-9`). Only an agent
     /// whose `Verify` returns a lineage knows this work.
     PruneLineage { store: String, name: String, keep: Vec<(String, u32)>, like: Backup },
     /// Takes a volume out of the trash. This and the following need [`crate::disks::CAPABILITY`].
     Undelete { volume: String },
     /// Lists some of the store's repositories, of all tenants: those whose paths come after `after`.
     Survey { store: String, after: String },
-    /// Fails if the store has repositories, and its candidate password opens none of them.
+    /// Fails if the store has or should have repositories, and its candidate password opens none of them.
     TryPassword { store: String },
 }
 
@@ -119,6 +119,12 @@ pub struct Backup {
     /// The volume had no files.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_empty: bool,
+    /// How many of the volumes that were taken together had no files, if any had none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub empty_count: Option<usize>,
+    /// The cluster's epoch, if the cluster had been restored or recovered.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub epoch: Option<u64>,
 }
 
 const GROUP_PREFIX: &str = "group=";
@@ -133,7 +139,8 @@ impl Backup {
     /// The backup to restore, of a list with the newest first. `wanted` is an id, or a group to prefer.
     ///
     /// By default it takes the newest lineage, preferring those that have files and then this cluster's. Of that lineage
-    /// it takes the newest backup that is not doubtful, if there is one.
+    /// it takes the newest backup that is neither empty nor doubtful, if there is one. An empty one of a group is not
+    /// skipped, because the other volumes would go back in time with it.
     #[must_use]
     pub fn choose<'a>(all: &'a [Self], wanted: Option<&str>) -> Option<&'a Self> {
         if let Some(id) = wanted.filter(|wanted| !wanted.starts_with(GROUP_PREFIX)) {
@@ -147,7 +154,7 @@ impl Backup {
         let alike = all
             .iter()
             .filter(|one| (&one.lineage, one.is_foreign) == (&newest.lineage, newest.is_foreign));
-        of_group.or(alike.min_by_key(|one| one.is_doubtful))
+        of_group.or(alike.min_by_key(|one| (one.is_empty && one.group.is_none(), one.is_doubtful)))
     }
 }
 
@@ -275,12 +282,12 @@ mod tests {
         .unwrap();
         let chosen =
             |count, wanted| Backup::choose(&all[..count], wanted).map(|one| one.id.as_str());
-        for (count, id) in (1..).zip(["namesake", "foreign", "doubtful", "emptied", "emptied"]) {
+        for (count, id) in (1..).zip(["namesake", "foreign", "doubtful", "doubtful", "old"]) {
             assert_eq!(chosen(count, None), Some(id));
         }
         assert_eq!(chosen(5, Some("namesake")), Some("namesake"));
         assert_eq!(chosen(5, Some("group=g")), Some("old"));
-        assert_eq!(chosen(5, Some("group=other")), Some("emptied"));
+        assert_eq!(chosen(5, Some("group=other")), Some("old"));
         assert_eq!(chosen(5, Some("unknown")), None);
     }
 }

@@ -53,6 +53,9 @@ pub struct Upkeep {
     /// The lineage of the volume or backup that it was filled from. See [`VolumeRow::lineage`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub lineage: String,
+    /// What a copy shares with those that were backed up or replaced at the same moment.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub moment: Option<String>,
     /// A node reported it, the records lacked it or its data, and nothing has used it since.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_found: bool,

@@ -1,7 +1,8 @@
 //! Backs volumes up: a first pass while they are in use, a consistent last pass, a check, and retention.
 //!
 //! # Invariants
-//! - `VOL-9` A backup pushes out only backups of its own lineage, and a doubtful one only other doubtful ones.
+//! - `VOL-9` A backup pushes out only backups of its own lineage and cluster epoch that have as many empty volumes, and a
+//!   doubtful one only other doubtful ones.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -15,7 +16,7 @@ use palisade_plan::volumes::{Consistency, Work};
 use palisade_state::{Tx, View};
 use palisade_workloads::{
     spec::{BackupConsistency, BackupSpec, Span},
-    volume_users::{Users, policy},
+    volume_users::{Policy, Users, policy, written_with},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -98,7 +99,26 @@ pub(crate) fn register(jobs: &Jobs) {
     }
 }
 
-/// The job that backs up these volumes, and those that the first one's `backup` covers.
+/// The volumes that are backed up with this one. Without a `backup`, those are its instance's own: a shared one would
+/// stop other instances, and go back in time with it.
+fn companions(view: &View, volume: &VolumeRow, policy: Option<&Policy>) -> Result<Vec<VolumeRow>> {
+    let mut all = Vec::new();
+    if policy.is_none() && !volume.is_shared() {
+        all = written_with(view, volume)?;
+        all.retain(|one| !one.is_shared() && one.node == volume.node && !one.upkeep.is_missing);
+    }
+    for name in policy.iter().flat_map(|policy| &policy.volumes) {
+        all.extend(volumes::find(view, &volume.tenant, name)?);
+    }
+    Ok(all)
+}
+
+/// A restored spec may keep fewer backups than the last one did, so the rules apply within an epoch.
+fn epoch(view: &View) -> Option<u64> {
+    view.formation().map(|formation| formation.epoch).filter(|epoch| *epoch > 0)
+}
+
+/// The job that backs up these volumes, and the first one's [`companions`].
 pub(crate) fn prepare(
     cx: &Context,
     tx: &mut Tx,
@@ -108,10 +128,7 @@ pub(crate) fn prepare(
     let (view, first) =
         (tx.view().clone(), named.first().ok_or_else(|| Error::internal("no volume"))?);
     let (node, policy) = (claims::home(cx, &view, first)?, policy(&view, first)?);
-    let mut all = named.to_vec();
-    for name in policy.iter().flat_map(|policy| &policy.volumes) {
-        all.extend(volumes::find(&view, &first.tenant, name)?);
-    }
+    let mut all = [named, &companions(&view, first, policy.as_ref())?].concat();
     all.sort_by(|a, b| a.name.cmp(&b.name));
     all.dedup_by(|a, b| a.id == b.id);
     let (workload, mut spec) =
@@ -195,7 +212,10 @@ fn pass(
     };
     let first = report.backups.first().filter(|_| volumes.len() > 1);
     let group = first.map(|first| (first.id.chars().take(8).collect::<String>(), volumes.len()));
+    let empties = report.backups.iter().filter(|one| one.is_empty).count();
     for (volume, mut snapshot) in volumes.iter_mut().zip(report.backups) {
+        (snapshot.empty_count, snapshot.epoch) =
+            ((empties > 0).then_some(empties), epoch(tx.view()));
         volume.lineage().clone_into(&mut snapshot.lineage);
         (snapshot.group, snapshot.is_doubtful) = (group.clone(), is_doubtful);
         snapshot.consistency = word.unwrap_or_default().to_owned();
@@ -328,6 +348,7 @@ fn delete_expired(
             );
         }
         let work = |view: &View| {
+            let like = like.filter(|one| one.epoch == epoch(view));
             let Some(like) = like else { return Ok(Work::Prune { store, name, keep: Vec::new() }) };
             // Each volume has its own rules, also if it is backed up together with another workload's.
             let keep = policy(view, volume)?.map(|own| own.spec.rules()).unwrap_or_default();
@@ -362,6 +383,17 @@ fn prune(
         let warning = "the backup is doubtful, because it lacks the consistency that the workload's spec asks for; \
                        it replaces no good backup";
         step.output("warning", warning);
+    }
+    if let Some(first) = volumes.first().filter(|_| data.workload.is_none()) {
+        let mut omitted = written_with(tx.view(), first)?;
+        omitted.retain(|one| !data.volumes.contains(&one.id));
+        if !omitted.is_empty() {
+            let advice = "name them too if their data must be from the same moment";
+            step.output(
+                "volumes of the instance that were not backed up",
+                format!("{}; {advice}", claims::names(&omitted)),
+            );
+        }
     }
     let made = volumes
         .iter()

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow::{Break, Continue};
 
 use palisade_contract::{Code, Context, Error, NodeId, Result, node::Node, time::rfc3339};
-use palisade_instances::volumes::{self, VolumeRow};
+use palisade_instances::volumes::{self, VOLUMES, VolumeRow};
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
 use palisade_plan::volumes::{Backup, Work};
 use palisade_state::{Tx, View};
@@ -182,6 +182,7 @@ fn advance(
                 step.output(&format!("other backups of {name}, for --backup"), others);
             }
             copy.upkeep.lineage.clone_from(&backup.lineage);
+            copy.upkeep.moment = backup.group_selector();
             copy.upkeep.snapshot = Some(backup);
         }
     }
@@ -197,8 +198,9 @@ fn advance(
 fn describe(backup: &Backup) -> String {
     let created = rfc3339(backup.at_ms / 1000 * 1000).replace(".000", "");
     let (id, size) = (&backup.id, palisade_units::size::rounded(backup.bytes));
+    let empty = if backup.is_empty { ", no files" } else { "" };
     let doubt = if backup.is_doubtful { ", doubtful" } else { "" };
-    format!("{id} ({created}, {size}{doubt}, consistency: {})", backup.consistency)
+    format!("{id} ({created}, {size}{empty}{doubt}, consistency: {})", backup.consistency)
 }
 
 /// Explains that a volume was restored without others that were backed up with it, if one was. That happens if the
@@ -211,11 +213,41 @@ fn incomplete_group(copies: &[VolumeRow]) -> Option<String> {
         (restored < size).then(|| {
             format!(
                 "{} is one of {size} volumes that were backed up together, but this restore has only {restored} from \
-                 that moment; name all of them, or add --only",
+                 that moment; name all of them, or restore each and switch to all at once, or add --only",
                 copy.plain_name()
             )
         })
     })
+}
+
+/// Refuses copies without those of the same moment that their instances need too, as a database needs its log.
+pub(crate) fn require_whole(view: &View, named: &[VolumeRow]) -> Result<()> {
+    let has_moment = |one: &&VolumeRow| {
+        one.is_aside() && !one.upkeep.is_contested && one.upkeep.moment.is_some()
+    };
+    let Some(first) = named.iter().find(has_moment) else { return Ok(()) };
+    let group = Group::of(view, &first.tenant, [first.plain_name().to_owned()])?;
+    let mut whole = named.to_vec();
+    for other in VOLUMES.all(view)?.into_iter().map(|(_, row)| row.value) {
+        if other.is_aside()
+            && other.deletion.is_none()
+            && (&other.tenant, &other.upkeep.moment) == (&first.tenant, &first.upkeep.moment)
+            && group.volumes.iter().any(|one| one.name == other.plain_name())
+            && whole.iter().all(|one| one.plain_name() != other.plain_name())
+        {
+            whole.push(other);
+        }
+    }
+    if whole.len() == named.len() {
+        return Ok(());
+    }
+    let (all, flag) = (claims::names(&whole), claims::tenant_flag(&first.tenant));
+    let detail = format!(
+        "{} has other copies from the same moment, which its instances need too",
+        first.name
+    );
+    Err(Error::new(Code::InvalidState, detail)
+        .hint(format!("run `palisade volume switch {all}{flag}`, or add --only")))
 }
 
 /// Unless a switch follows, a copy gets its plain name if no volume has that.

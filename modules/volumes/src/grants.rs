@@ -57,6 +57,9 @@ impl VolumeGrants for Grants {
                 history::expects(view, (&order.tenant, name), &store)?.then(|| name.clone()),
             );
         }
+        if matches!(order.work, Work::TryPassword { .. }) {
+            access.known.extend(history::any_expected(view, &store)?);
+        }
         serde_json::to_vec(&access).map(SecretBytes::new).map(Grant::Store).map_err(Error::internal)
     }
 }

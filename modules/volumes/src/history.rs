@@ -155,6 +155,14 @@ pub(crate) fn expects(view: &View, volume: (&str, &str), store: &StoreRow) -> Re
     Ok(known.is_some_and(|row| row.value.store == store.name && !row.value.may_be_gone))
 }
 
+/// One volume that a store should have backups of at its present URL.
+pub(crate) fn any_expected(view: &View, store: &StoreRow) -> Result<Option<String>> {
+    let found = HISTORIES.all(view)?.into_iter().find(|(_, row)| {
+        row.stamp.modified_rev > store.url_revision.unwrap_or(0) && row.value.has_used(&store.name)
+    });
+    Ok(found.map(|(key, _)| key.trim_start_matches('/').to_owned()))
+}
+
 pub(crate) fn add(tx: &mut Tx, volume: (&str, &str), store: &str, new: &Backup) -> Result<()> {
     let known =
         tx.get(&HISTORIES, &key(volume))?.filter(|known| known.store == store).unwrap_or_default();

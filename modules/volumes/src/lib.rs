@@ -42,6 +42,7 @@ use palisade_contract::{
     volumes::{NodeVolumes, VolumeGrants, VolumeReports},
 };
 use palisade_instances::{
+    disks::DISKS,
     upkeep::VolumeJobs,
     volumes::{VOLUMES, VolumeRow},
 };
@@ -77,15 +78,25 @@ impl VolumeJobs for VolumesModule {
 impl NodeVolumes for VolumesModule {
     fn names(&self, view: &View, node: &Node) -> Result<Vec<String>> {
         let mut names = Vec::new();
+        let mut add = |tenant: &str, name: &str, note: &str| {
+            if node.tenant.is_empty() || node.tenant == tenant {
+                let of = if tenant.is_empty() { "" } else { " of tenant " };
+                names.push(format!("{name}{of}{tenant}{note}"));
+            }
+        };
         for found in VOLUMES.page(view, &[], None) {
             let VolumeRow { name, tenant, node_name, .. } = found?.1.value;
-            if node_name == node.name && (node.tenant.is_empty() || node.tenant == tenant) {
-                names.push(if tenant.is_empty() {
-                    name
-                } else {
-                    format!("{name} of tenant {tenant}")
-                });
+            if node_name == node.name {
+                add(&tenant, &name, "");
             }
+        }
+        for (_, row) in DISKS.with_prefix(view, format!("{}/", node.id).as_bytes())? {
+            if row.value.is_deleted() && !row.value.name.contains('~') {
+                add(&row.value.tenant, &row.value.name, " (in the trash)");
+            }
+        }
+        for (tenant, name) in palisade_workloads::volume_users::with_image_data(view, &node.id)? {
+            add(&tenant, &name, " (its image's VOLUME, which it gives up if it starts elsewhere)");
         }
         names.sort();
         Ok(names)

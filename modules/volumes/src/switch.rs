@@ -215,6 +215,7 @@ pub(crate) fn replace(
         }
         users.release(cx, tx, replaced)?;
         replaced.set_aside("old");
+        replaced.upkeep.moment = None;
         replaced.upkeep.end_conflict();
         let (from, to) = (&mut replaced.upkeep, &mut copy.upkeep);
         (to.schedule, to.store) = (std::mem::take(&mut from.schedule), from.store.take());
@@ -237,6 +238,8 @@ fn swap_step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let (mut old, mut new) =
         (claims::claimed(tx, &job, &input.old)?, claims::claimed(tx, &job, &input.new)?);
     swap(step.cx, tx, &mut old, &mut new)?;
+    let moment = (old.len() > 1).then_some(job);
+    old.iter_mut().for_each(|one| one.upkeep.moment.clone_from(&moment));
     claims::save(tx, &[old, new].concat())?;
     step.await_commit(tx)
 }
@@ -275,7 +278,9 @@ fn start_step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let node = new.first().map_or("", |one| &one.node_name);
     let rest = match input.keep_ms.map(palisade_units::duration::exact) {
         _ if old.is_empty() => String::new(),
-        _ if input.keep_ms == Some(0) => format!("; {kept} is deleted"),
+        _ if input.keep_ms == Some(0) => format!(
+            "; {kept} goes to the trash, and `palisade volume rm {kept} --purge{flag}` frees its space"
+        ),
         Some(time) => format!("; {kept} is kept for {time}"),
         None => format!("; the earlier data stays as {kept}, until `palisade volume rm`"),
     };

@@ -96,22 +96,30 @@ impl Disks {
         Ok(Space::of(&self.root)?.is_below(if is_recent { Level::Full } else { Level::Trash }))
     }
 
-    /// Purges what has expired, and then the oldest while space is short. `steady_ms` is how long the agent has run since
-    /// its start or the last jump of the clock.
+    /// Purges what has expired, and while space is short, replaced copies and then the oldest. `steady_ms` is how long
+    /// the agent has run since its start or the last jump of the clock.
     pub(crate) fn empty_trash(
         &self,
         (wall_ms, steady_ms): (u64, u64),
         mut is_space_short: impl FnMut(bool) -> io::Result<bool>,
     ) -> io::Result<()> {
         let (mut names, mut ended) = (self.names()?, Ok(()));
-        names.sort_by_key(|name| parse(name).map(|(at_ms, _)| at_ms));
+        let has_expired = |at_ms: u64| {
+            at_ms.saturating_add(self.keep_ms) <= wall_ms
+                && steady_ms >= self.keep_ms.min(STEADY_MS)
+        };
+        names.sort_by_cached_key(|name| {
+            let (at_ms, id) = parse(name)?;
+            let is_replaced =
+                describe(&self.root.join(name), id).is_ok_and(|disk| disk.is_replaced());
+            Some((!has_expired(at_ms), !is_replaced, at_ms))
+        });
         for name in &names {
             let mut changes = self.lock();
             if let Some((at_ms, id)) = parse(name) {
-                let has_expired = at_ms.saturating_add(self.keep_ms) <= wall_ms
-                    && steady_ms >= self.keep_ms.min(STEADY_MS);
+                let has_expired = has_expired(at_ms);
                 if !has_expired && !is_space_short(wall_ms.abs_diff(at_ms) < RECENT_MS)? {
-                    break;
+                    continue;
                 }
                 let reason = if has_expired { "expired" } else { "space" };
                 tracing::info!(volume = id, reason, "purging a deleted volume");
@@ -185,6 +193,18 @@ mod tests {
         assert_eq!(json!(report.gone), json!({"vol_b": "space", "vol_c": "expired"}));
         disks.empty_trash((0, 0), |_| Ok(true)).unwrap();
         assert_eq!(disks.names().unwrap(), ["vol_live"]);
+    }
+
+    #[test]
+    fn a_replaced_copy_makes_space_before_a_volume_that_was_deleted_earlier() {
+        let (_dir, disks) = disks(&["vol_a", "vol_b"]);
+        disks.change("vol_b", |disk| disk.label.name.push_str("~old-b")).unwrap();
+        for (id, at_ms) in [("vol_a", 1), ("vol_b", 2)] {
+            remove(&disks, json!({"volume": id}), at_ms).unwrap();
+        }
+        let mut is_short = true;
+        disks.empty_trash((3, 0), |_| Ok(std::mem::take(&mut is_short))).unwrap();
+        assert_eq!(disks.names().unwrap(), ["deleted-1-vol_a"]);
     }
 
     #[test]

@@ -25,7 +25,7 @@ use crate::{
         content::{IMPORTED, OWNER, SEEDED, directory::SENT},
         prepare::io_problem,
     },
-    system::{blocking, if_found},
+    system::{blocking, durable, if_found},
 };
 
 /// Each check reads this part of the data, so that damage is found over time.
@@ -107,7 +107,7 @@ fn prepare(dir: &Path, is_live: bool) -> io::Result<Option<i64>> {
         return Ok(None);
     }
     std::thread::sleep(CLOCK_TICK);
-    fs::write(&marker, "\n")?;
+    durable::replace(&marker, b"", 0o600)?;
     // A write through a mapping sets the change time only if its page was clean.
     rustix::fs::syncfs(fs::File::open(&marker)?)?;
     Ok(Some(fs::metadata(marker)?.ctime()))
@@ -171,12 +171,14 @@ impl Store<'_> {
                 let (drivers, limit) = (&self.work.drivers, Duration::from_millis(*timeout_ms));
                 let starts =
                     || volumes.iter().map(|(id, _)| self.work.volumes.starts(id)).sum::<u64>();
+                let owed = self.work.owed.record(instance, after, limit).await?;
                 let at_first = starts();
                 let made = match hooks::run(drivers, instance, ("before", before), limit).await {
                     Ok(()) => passes.await,
                     Err(problem) => Err(problem),
                 };
                 let resumed = hooks::run(drivers, instance, ("after", after), limit).await;
+                hooks::forget(&owed);
                 let all = made.and_then(|all| resumed.map(|()| all))?;
                 let restarted =
                     || Problem::new("VOLUME_CHANGED", "an instance started between the commands");

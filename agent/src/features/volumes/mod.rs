@@ -64,6 +64,7 @@ pub struct VolumeWork {
     cache: PathBuf,
     /// Names this cluster in backups.
     cluster: String,
+    owed: Arc<hooks::Owed>,
     running: Arc<Mutex<BTreeMap<String, Running>>>,
 }
 
@@ -74,8 +75,10 @@ pub(super) fn open(agent: &mut Agent) -> Hooks {
         uploads: agent.uploads.clone(),
         cache: absolute(&agent.config.data_dir).join("restic-cache"),
         cluster: agent.identity.lineage.clone(),
+        owed: hooks::Owed::open(agent.config.data_dir.join("backup-after"), agent.drivers.clone()),
         running: Arc::default(),
     });
+    agent.rt.spawn("finish interrupted backups", Box::pin(work.owed.clone().catch_up()));
     upkeep::start(&agent.rt, &work.volumes.disks, agent.engine.sections());
     let running = work.running.clone();
     let is_idle = move || lock(&running).is_empty();

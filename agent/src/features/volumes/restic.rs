@@ -22,7 +22,10 @@ use tokio::{
 
 use crate::{
     driver::{Problem, prepare::io_problem},
-    system::pid::Stat,
+    system::{
+        pid::Stat,
+        space::{Level, Space},
+    },
 };
 
 /// The agent's own variables that restic gets.
@@ -45,6 +48,10 @@ const TICK: Duration = Duration::from_millis(500);
 /// Less input and output than this is no progress.
 const PROGRESS_BYTES: u64 = 16 * 1024;
 const COMPLAINTS_MAX: usize = 3;
+/// Where restic assembles its packs if the directory for temporary files is full.
+const IN_MEMORY: &str = "/dev/shm";
+/// A store with less free space may have refused a pack.
+const PACKS_BYTES: u64 = 64 << 20;
 
 pub(super) struct Restic {
     pub access: StoreAccess,
@@ -184,6 +191,11 @@ impl Restic {
         }
         command.env("RESTIC_REPOSITORY", self.repository()).env("RESTIC_CACHE_DIR", &self.cache);
         command.env("RESTIC_PROGRESS_FPS", "1");
+        let is_full = |dir: &Path| Space::of(dir).is_ok_and(|space| space.is_below(Level::Full));
+        command.args(self.cache.parent().is_some_and(is_full).then_some("--no-cache"));
+        if is_full(&std::env::temp_dir()) && Path::new(IN_MEMORY).is_dir() {
+            command.env("TMPDIR", IN_MEMORY);
+        }
         command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -306,7 +318,14 @@ impl Restic {
                 let proxy = url.and_then(|url| proxy::outgoing().filter(|one| one.covers(&url)));
                 let route =
                     proxy.map(|one| format!(" through the proxy {one}")).unwrap_or_default();
-                let why = format!("restic {subcommand} failed on {repository}{route}: {reason}");
+                let space = Space::of(Path::new(&repository)).ok().map(|space| space.free_bytes);
+                let free =
+                    space.filter(|free| *free < PACKS_BYTES).map(palisade_units::size::rounded);
+                let full = free
+                    .map(|free| format!(", whose disk has only {free} free"))
+                    .unwrap_or_default();
+                let why =
+                    format!("restic {subcommand} failed on {repository}{route}{full}: {reason}");
                 Problem::new("STORE_FAILED", why)
             }
         }

@@ -8,7 +8,9 @@ pub(super) const UNFINISHED: &str = "unfinished";
 
 /// The tags that a backup shares with those that it can push out (`VOL-9`).
 pub(super) fn retention_tags(backup: &Backup) -> String {
-    format!("{COMPLETE},lineage={},doubtful={}", backup.lineage, backup.is_doubtful)
+    let Backup { lineage, is_doubtful, .. } = backup;
+    let (empties, epoch) = (backup.empty_count.unwrap_or(0), backup.epoch.unwrap_or(0));
+    format!("{COMPLETE},lineage={lineage},doubtful={is_doubtful},empties={empties},epoch={epoch}")
 }
 
 /// All tags of a verified backup.
@@ -56,6 +58,8 @@ impl Snapshot {
             group.and_then(|(id, size)| Some((id.chars().take(8).collect(), size.parse().ok()?)));
         backup.is_doubtful = tag("doubtful=") == "true";
         backup.is_empty = tag("empty=") == "true";
+        backup.empty_count = tag("empties=").parse().ok().filter(|count| *count > 0);
+        backup.epoch = tag("epoch=").parse().ok().filter(|epoch| *epoch > 0);
         backup
     }
 }

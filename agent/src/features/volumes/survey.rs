@@ -119,7 +119,13 @@ impl Store<'_> {
     }
 
     pub(super) async fn try_password(&self) -> Result<(), Problem> {
-        let mut ended = Ok(());
+        let mut ended = self.access.known.first().map_or(Ok(()), |name| {
+            let why = format!(
+                "{} lacks the backups of {name}; check the store's mount and URL",
+                self.access.url
+            );
+            Err(Problem::new("STORE_FAILED", why))
+        });
         for path in self.paths().await?.iter().take(PAGE_MAX) {
             match self.backups_at(path).await {
                 Ok(all) if all.is_empty() => {}

@@ -51,8 +51,9 @@ async fn empty_trash(rt: Rt, disks: Arc<Disks>) {
         let emptied = blocking(move || {
             let mut is_short = false;
             let outcome = disks.empty_trash((wall_ms, steady_ms), |is_recent| {
-                is_short = disks.is_space_short(is_recent)?;
-                Ok(is_short && short_checks >= SHORT_CHECKS)
+                let is_short_now = disks.is_space_short(is_recent)?;
+                is_short |= is_short_now;
+                Ok(is_short_now && short_checks >= SHORT_CHECKS)
             });
             (is_short, outcome)
         });

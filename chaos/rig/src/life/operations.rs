@@ -45,6 +45,7 @@ pub(super) static OPERATIONS: &[Operation] = operations! {
     "directory" directory true "change a directory that the service writes to",
     "move" move_volume true "move the database to the other node",
     "restore" restore true "back up the database, go back to the backup, and return to the newer data",
+    "emptied" emptied true "wipe the database's files, back it up, and restore the good backup",
     "volume-rm" volume_rm true "delete the database by mistake, and undelete it",
     "down-volumes" down_volumes true "run down --volumes by mistake, and undelete",
     "no-tenant" no_tenant true "run destructive commands without --tenant",
@@ -271,6 +272,20 @@ impl<'a> Team<'a> {
         self.cli(&format!("volume switch {}", text(&volume, "id"))).await.map(drop)
     }
 
+    async fn emptied(&mut self) -> Result<()> {
+        let backup = "volume backup shop_data --consistency live";
+        let rows = self.shop().acknowledged.lock().await;
+        for command in [
+            backup,
+            "exec db -- /busybox rm -f /data/rows",
+            backup,
+            "volume restore shop_data --switch",
+        ] {
+            self.cli(command).await?;
+        }
+        self.check_kept(self.shop(), &rows).await
+    }
+
     async fn delete_and_undelete(&self, commands: &[&str]) -> Result<()> {
         let volume = self.database().await?;
         for command in commands.iter().chain(&["volume undelete VOLUME"]) {
@@ -305,6 +320,8 @@ impl<'a> Team<'a> {
             "a backup to a store that is away succeeded"
         );
         self.check_named(&["backup", text(&volume, "name")]).await?;
+        let set = "echo a wrong password >wrong && palisade volume-store set default --password-file wrong";
+        ensure!(!self.world.attempt(set).await?.0, "a store that is away accepted a new password");
         self.world.run("rm -r store && mv away store").await?;
         self.cli(&backup).await.map(drop)
     }

@@ -85,7 +85,7 @@ pub struct Restore {
     /// Names or ids of the volumes that were backed up; they need not exist
     #[arg(required = true, value_name = "VOLUME")]
     volumes: Vec<String>,
-    /// The backup [default: the newest that is not doubtful]
+    /// The backup [default: the newest that is not doubtful or empty]
     #[arg(long, value_name = "ID")]
     backup: Option<String>,
     /// The store [default: the one that was used last]
@@ -113,6 +113,9 @@ pub struct Switch {
     /// Names or ids of copies, such as db-1.data~restored-3x9f2k, or of volumes in conflict that should stay as they are
     #[arg(required = true, value_name = "COPY")]
     volumes: Vec<String>,
+    /// Switch without the other copies from the same moment
+    #[arg(long)]
+    only: bool,
     #[command(flatten)]
     submit: Submit,
 }
@@ -206,7 +209,10 @@ impl VolumeCommand {
                     }
                     start(session, &submit, (&volumes, "restore"), input).await
                 }
-                Self::Switch(Switch { volumes, submit }) => start(session, &submit, (&volumes, "switch"), json!({})).await,
+                Self::Switch(Switch { volumes, only, submit }) => {
+                    let input = if only { json!({ "only": true }) } else { json!({}) };
+                    start(session, &submit, (&volumes, "switch"), input).await
+                }
                 Self::Move(Move { volume, to, keep, submit }) => {
                     start(session, &submit, (&[volume], "move"), json!({ "to": to, "keepSeconds": keep.as_secs() })).await
                 }

@@ -100,7 +100,7 @@ pub(super) struct RestoreVolume {
     /// The node's id or name. Default: the volume's if that is connected, or else one that can take its instances.
     #[serde(default)]
     pub node: Option<String>,
-    /// Restore only the named volumes, without those that were backed up together with them. `into` implies it.
+    /// Restore only the named volumes, without those that were backed up together with them.
     #[serde(default)]
     pub only: bool,
     /// Give the restored volume to the instances. The earlier one is kept.
@@ -120,6 +120,9 @@ pub(super) struct SwitchVolume {
     /// More copies, to switch to at the same moment.
     #[serde(default)]
     pub with: Vec<String>,
+    /// Switch although copies of the instances' other volumes from the same moment are not named.
+    #[serde(default)]
+    pub only: bool,
 }
 
 /// Input of `volumes.undelete`.

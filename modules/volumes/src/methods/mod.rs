@@ -10,7 +10,7 @@ use palisade_instances::volumes::{VOLUMES, VolumeRow};
 use palisade_jobs::{JobRecord, JobRequest, Jobs, StepSpec};
 use palisade_plan::volumes::Transfer;
 use palisade_state::{Tx, View};
-use palisade_workloads::volume_users::{find, find_deleted};
+use palisade_workloads::volume_users::{Group, find, find_deleted};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -202,6 +202,11 @@ fn restore(cx: &MethodContext, tx: &mut Tx, input: RestoreVolume) -> Result<JobR
     }
     let into = input.into.map(|given| name_of(cx, tx.view(), tenant, given)).transpose()?;
     let names = into.map_or_else(|| from.clone(), |name| vec![name]);
+    // With `into`, a switch would leave the instance's other volumes at another moment.
+    let needs_group = needs_group
+        || (input.switch
+            && !input.only
+            && Group::of(tx.view(), tenant, names.clone())?.volumes.len() > 1);
     let origin = Some(fill::Origin { store: input.store, names: from, backup, needs_group });
     let request = fill::Request {
         tenant,
@@ -215,6 +220,9 @@ fn restore(cx: &MethodContext, tx: &mut Tx, input: RestoreVolume) -> Result<JobR
 
 fn switch_to(cx: &MethodContext, tx: &mut Tx, input: SwitchVolume) -> Result<JobRecord> {
     let copies = named(tx.view(), (&input.volume, &input.with), input.tenant.as_ref())?;
+    if !input.only {
+        fill::require_whole(tx.view(), &copies)?;
+    }
     switch::prepare(&cx.context, tx, &copies)?.submit(&cx.context, tx, &cx.principal.name)
 }
 

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_contract::{Context, Error, Result, node::InstancePhase};
+use palisade_contract::{Context, Error, NodeId, Result, node::InstancePhase};
 use palisade_instances::volumes::{self, VolumeRow};
 use palisade_jobs::{
     Edge, JobRequest, Outcome, Step, StepSpec,
@@ -25,7 +25,7 @@ use crate::{
     lookup::instances_of,
     ops::{self, templates},
     plan::can_run,
-    records::{InstanceRow, RECONCILE_KIND, WORKLOADS},
+    records::{BY_NODE, INSTANCES, InstanceRow, RECONCILE_KIND, WORKLOADS},
     relocation::{candidates, next_version, owner},
     spec::{BackupSpec, PREPARE_MS},
     store,
@@ -222,6 +222,38 @@ pub fn policy(view: &View, volume: &VolumeRow) -> Result<Option<Policy>> {
     }))
 }
 
+/// The other volumes that an instance without `backup` writes to together with this one.
+pub fn written_with(view: &View, volume: &VolumeRow) -> Result<Vec<VolumeRow>> {
+    let (number, mut names) =
+        (owner(&volume.name).map_or(1, |(_, number)| number), BTreeSet::new());
+    for row in candidates(view, &volume.tenant, &volume.name)? {
+        let (spec, instance) = (&row.spec, format!("{}-{number}", row.spec.name));
+        let written = spec.task.volume_mounts().filter(|mount| !mount.read_only);
+        let own = written.filter_map(|mount| spec.volume_of(mount));
+        let mut own: BTreeSet<String> = own.map(|one| volumes::name(&instance, &one)).collect();
+        if spec.backup.is_none() && own.remove(&volume.name) {
+            names.extend(own);
+        }
+    }
+    let mut all = Vec::new();
+    for name in names {
+        all.extend(volumes::find(view, &volume.tenant, &name)?.filter(|one| one.used));
+    }
+    Ok(all)
+}
+
+/// The tenant and the name of each instance on a node that keeps data in a `VOLUME` of its image.
+pub fn with_image_data(view: &View, node: &NodeId) -> Result<Vec<(String, String)>> {
+    let mut all = Vec::new();
+    for (_, row) in INSTANCES.by_index(view, BY_NODE, node.as_str())? {
+        let workload = WORKLOADS.get(view, &row.value.workload.key())?;
+        if workload.is_some_and(|own| row.value.keeps_image_data(&own.value.spec)) {
+            all.push((row.value.tenant, row.value.name));
+        }
+    }
+    Ok(all)
+}
+
 /// The `backup` that prunes a volume's backups, or will once its workload is scaled up again.
 pub fn retention(view: &View, volume: &VolumeRow) -> Result<Option<BackupSpec>> {
     let all = candidates(view, &volume.tenant, &volume.name)?;
@@ -232,9 +264,7 @@ pub fn retention(view: &View, volume: &VolumeRow) -> Result<Option<BackupSpec>> 
 pub fn has_user_with_backup(view: &View, volume: &VolumeRow) -> Result<bool> {
     let mut workloads = BTreeSet::new();
     for id in &volume.users {
-        workloads.extend(
-            crate::records::INSTANCES.get(view, &id.key())?.map(|row| row.value.workload.key()),
-        );
+        workloads.extend(INSTANCES.get(view, &id.key())?.map(|row| row.value.workload.key()));
     }
     for id in workloads {
         if WORKLOADS.get(view, &id)?.is_some_and(|row| row.value.spec.backup.is_some()) {
