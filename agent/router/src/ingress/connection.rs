@@ -37,7 +37,7 @@ use super::{
 };
 
 /// How long data from the client is discarded before an early close.
-const LINGER: Duration = Duration::from_secs(2);
+pub(super) const LINGER: Duration = Duration::from_secs(2);
 /// How often an HTTP/2 connection is checked within the idle limit.
 const IDLE_CHECKS: u32 = 5;
 const HEAD_TIMEOUT: &[u8] =

@@ -59,8 +59,13 @@ pub(super) fn handle(
     if !request.body().is_end_stream() {
         client.activity.unread.fetch_add(1, Relaxed);
     }
+    let length = request.body().size_hint().exact();
+    let request = request.map(|body| Upload::new(body, &client));
+    // A gRPC client may wait for the response before it ends its stream.
+    let lingers = !http1 && !request.body().is_empty() && !headers::is_grpc(request.headers());
+    let mut unread = lingers.then(|| request.body().clone());
     let mut visit = None;
-    let mut next = prepare(&client, request, &mut record, &mut visit);
+    let mut next = prepare(&client, (request, length), &mut record, &mut visit);
     async move {
         if let (Some(visit), Ok(Next::Send(outbound))) = (&mut visit, &mut next) {
             let verdict = Box::pin(visit.admit(&client.shared, outbound)).await;
@@ -71,6 +76,7 @@ pub(super) fn handle(
         let result = match next {
             Ok(Next::Send(mut outbound)) => match outbound.send(&client.shared).await {
                 Ok(exchange) => {
+                    unread = None;
                     record.served_by(&exchange.lease);
                     visit.iter_mut().for_each(|visit| visit.served_by(&exchange.lease));
                     match (exchange.is_upgrade(), outbound.upgrade.take()) {
@@ -102,20 +108,23 @@ pub(super) fn handle(
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         record.respond(response.status());
+        if let Some(body) = unread {
+            Box::pin(body.discard()).await;
+        }
         Ok(response.map(|content| Reply { content, record: Some(record) }))
     }
 }
 
 fn prepare(
     client: &Arc<Client>,
-    request: Request<Incoming>,
+    (request, length): (Request<Upload>, Option<u64>),
     record: &mut Record,
     visit: &mut Option<Box<Visit>>,
 ) -> Result<Next, Refusal> {
     let (mut head, body) = request.into_parts();
     let options = client.shared.table.read().options.clone();
     record.entry = options.access_log.then(|| Entry::http(client, &head, &options));
-    headers::check_framing(&head.headers, body.size_hint().exact())?;
+    headers::check_framing(&head.headers, length)?;
     match decide(client, &mut head, &options, record)? {
         Decision::Respond(response) => Ok(Next::Respond(response)),
         Decision::Forward(route, authority) => {
@@ -202,20 +211,20 @@ fn redirect(host: &str, uri: &Uri, options: &Options) -> Result<Response<Content
 
 fn rewrite(
     client: &Arc<Client>,
-    (mut head, body): (Parts, Incoming),
+    (mut head, body): (Parts, Upload),
     route: Arc<Route>,
     authority: Authority,
     options: &Options,
 ) -> Result<Outbound, Refusal> {
     let mut headers = head.headers;
-    let protocol = headers::upgrade(&headers).filter(|_| body.is_end_stream());
+    let protocol = headers::upgrade(&headers).filter(|_| body.is_empty());
     let upgrade = protocol.as_ref().and_then(|_| head.extensions.remove());
     let http2 = upgrade.is_none() && (route.spec.http2 || headers::is_grpc(&headers));
     let host = match headers.get(header::HOST) {
         Some(host) => host.clone(),
         None => HeaderValue::from_str(authority.as_str()).map_err(|_| BAD_TARGET)?,
     };
-    let length = if body.is_end_stream() { Some(0) } else { body.size_hint().exact() };
+    let length = body.length();
     headers::reframe(&mut headers, length, http2);
     headers::set_forwarding(&mut headers, client, &host, options);
     if let Some(protocol) = protocol.filter(|_| upgrade.is_some()) {
@@ -241,6 +250,8 @@ fn rewrite(
         target.into()
     };
     // A gRPC stream can be silent for hours.
-    let body = Upload::new(body, client, http2 && length.is_none());
+    if http2 && length.is_none() {
+        body.allow_pauses();
+    }
     Ok(Outbound { route, method: head.method, uri, headers, body, http2, tls, pin: None, upgrade })
 }

@@ -13,6 +13,7 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 
 use super::{
     client::Client,
+    connection::LINGER,
     limits::{BUFFER_BYTES, Pace},
     lock,
     reply::Refusal,
@@ -26,7 +27,7 @@ const TOO_SLOW: Refusal =
 const BROKEN: Refusal = Refusal::bad_request("the request's body is malformed or incomplete");
 
 /// The body of a request; `None` if it is empty.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Upload(Option<Arc<Mutex<Source>>>);
 
 struct Source {
@@ -43,8 +44,7 @@ struct Source {
 }
 
 impl Upload {
-    /// With `may_pause`, the client can stay silent for any time.
-    pub(super) fn new(body: Incoming, client: &Arc<Client>, may_pause: bool) -> Self {
+    pub(super) fn new(body: Incoming, client: &Arc<Client>) -> Self {
         Self((!body.is_end_stream()).then(|| {
             Arc::new(Mutex::new(Source {
                 length: body.size_hint().exact(),
@@ -53,10 +53,40 @@ impl Upload {
                 attempt: 0,
                 ended: false,
                 failure: None,
-                pace: (!may_pause).then(|| Pace::new(client.shared.limits.slow)),
+                pace: Some(Pace::new(client.shared.limits.slow)),
                 client: client.clone(),
             }))
         }))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
+    pub(super) fn length(&self) -> Option<u64> {
+        self.0.as_ref().map_or(Some(0), |source| lock(source).length)
+    }
+
+    /// Lets the client stay silent for any time.
+    pub(super) fn allow_pauses(&self) {
+        if let Some(source) = &self.0 {
+            lock(source).pace = None;
+        }
+    }
+
+    /// Discards what the client still sends, for a short time. An HTTP/2 stream with an unread body is reset, and some
+    /// clients then drop its response.
+    pub(super) async fn discard(self) {
+        let Some(shared) = self.0 else { return };
+        lock(&shared).attempt += 1;
+        let rest = std::future::poll_fn(|cx| {
+            let mut source = lock(&shared);
+            while !source.ended && source.failure.is_none() {
+                source.failure = ready!(source.poll_client(cx)).err();
+            }
+            Poll::Ready(())
+        });
+        tokio::time::timeout(LINGER, rest).await.unwrap_or_default();
     }
 
     /// Whether the whole body will still be there after a failed attempt.

@@ -14,6 +14,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use crate::ingress::reply::{Content, Download};
 
 const BYTES_MIN: u64 = 512;
+/// Ends the strong `ETag` of a compressed response. A weak one could not be used in `If-Match`.
+const TAG_END: &str = "-ingress-gzip\"";
 const LEVEL: u32 = 3;
 /// An encoder takes about 350 KiB. Further responses are sent as they are.
 static ENCODERS: Semaphore = Semaphore::const_new(256);
@@ -45,6 +47,36 @@ fn is_text(headers: &HeaderMap) -> bool {
         && !kind.starts_with("application/grpc")
 }
 
+/// Turns a strong `ETag` into that of the compressed response.
+pub(super) fn mark_tag(headers: &mut HeaderMap) {
+    let Some(tag) = headers.get_mut(header::ETAG) else { return };
+    let marked = match tag.as_bytes() {
+        [b'W', b'/', ..] => return,
+        [start @ .., b'"'] => [start, TAG_END.as_bytes()].concat(),
+        unquoted => [b"W/".as_slice(), unquoted].concat(),
+    };
+    if let Ok(marked) = HeaderValue::from_bytes(&marked) {
+        *tag = marked;
+    }
+}
+
+/// Puts the instance's own tags into a request's conditions. Returns whether the client has a compressed copy.
+pub(super) fn unmark_tags(headers: &mut HeaderMap) -> bool {
+    // A range is not compressed, so it must not continue a compressed download.
+    let (is_whole, mut has_copy) = (!headers.contains_key(header::RANGE), false);
+    for (name, value) in headers {
+        let is_copy = *name == header::IF_NONE_MATCH;
+        if (is_copy || is_whole && *name == header::IF_MATCH)
+            && let Some(text) = value.to_str().ok().filter(|text| text.contains(TAG_END))
+            && let Ok(own) = HeaderValue::try_from(text.replace(TAG_END, "\""))
+        {
+            *value = own;
+            has_copy |= is_copy;
+        }
+    }
+    has_copy
+}
+
 /// Compresses an instance's response, if that is allowed and worthwhile.
 pub(super) fn apply(response: &mut Response<Content>, is_accepted: bool) {
     let Content::Instance(download) = response.body() else { return };
@@ -70,11 +102,7 @@ pub(super) fn apply(response: &mut Response<Content>, is_accepted: bool) {
     {
         headers.remove(name);
     }
-    if let Some(tag) = headers.get_mut(header::ETAG).filter(|it| !it.as_bytes().starts_with(b"W/"))
-        && let Ok(weak) = HeaderValue::from_bytes(&[b"W/", tag.as_bytes()].concat())
-    {
-        *tag = weak;
-    }
+    mark_tag(headers);
     if let Content::Instance(download) = std::mem::take(response.body_mut()) {
         let encoder = Some((GzEncoder::new(vec![], Compression::new(LEVEL)), permit));
         *response.body_mut() = Content::Gzip(Box::new(Gzip { download, encoder, trailers: None }));

@@ -141,6 +141,8 @@ pub(super) struct Visit {
     authority: Authority,
     target: PathAndQuery,
     accepts_gzip: bool,
+    /// It asks whether its compressed copy is current.
+    has_gzip: bool,
     /// The value of its sticky cookie.
     pin: Option<u64>,
     /// Headers to add to the response.
@@ -163,6 +165,7 @@ impl Visit {
             authority: authority.clone(),
             target: head.uri.path_and_query().cloned().unwrap_or(PathAndQuery::from_static("/")),
             accepts_gzip: head.method != Method::HEAD && compress::is_accepted(&head.headers),
+            has_gzip: false,
             pin: sticky::pin(route, &head.headers),
             added: vec![],
         }))
@@ -200,6 +203,7 @@ impl Visit {
         {
             return Ok(Some(denial));
         }
+        self.has_gzip = spec.compress && compress::unmark_tags(&mut request.headers);
         request.pin = self.pin;
         spec.redirect.as_ref().map(|redirect| self.redirect(redirect)).transpose()
     }
@@ -245,6 +249,9 @@ impl Visit {
         // The route's own `Cache-Control` must not make a refusal or the maintenance page last.
         if is_own_error {
             headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        }
+        if self.has_gzip && self.accepts_gzip && response.status() == StatusCode::NOT_MODIFIED {
+            compress::mark_tag(response.headers_mut());
         }
         if self.route.spec.rules.compress {
             compress::apply(response, self.accepts_gzip);

@@ -262,7 +262,7 @@ async fn a_compressed_stream_arrives_piece_by_piece() {
     let (mut response, mut socket) =
         exchange("br, gzip", "200 OK\r\ncontent-type: application/x-ndjson").await;
     let values = ["content-encoding", "etag", "vary"].map(|name| &response.headers()[name]);
-    assert_eq!(values, ["gzip", "W/\"1\"", "Accept-Encoding"]);
+    assert_eq!(values, ["gzip", "\"1-ingress-gzip\"", "Accept-Encoding"]);
     let mut decoder = flate2::write::GzDecoder::new(vec![]);
     for piece in [b"one", b"two"] {
         socket.write_all(piece).await.unwrap();
@@ -333,4 +333,34 @@ async fn an_https_instance_may_end_its_response_by_closing() {
         stream.flush().await.unwrap();
     };
     tokio::join!(proxy.get("plain.test", "/"), serve).0.is(200, "whole\r\n0\r\n\r\n");
+}
+
+#[tokio::test]
+async fn the_tag_of_a_compressed_response_works_in_conditions() {
+    const TAG: &str = "\"1-ingress-gzip\"";
+    let (proxy, (listener, instance)) = (Proxy::start(), played().await);
+    proxy.set("shop", &backend(json!([route("/", json!({"compress": true}))]), &[&instance]));
+    for (name, more, passed, returned) in [
+        ("if-match", "a: b", "\"1\"", "\"1\""),
+        ("if-match", "range: bytes=9-", TAG, "\"1\""),
+        ("if-none-match", "accept-encoding: gzip", "\"1\"", TAG),
+    ] {
+        let more = format!("{name}: {TAG}\r\n{more}\r\n\r\n");
+        let same = "HTTP/1.1 304 Same\r\netag: \"1\"\r\nconnection: close\r\n\r\n";
+        let (answer, (question, _)) =
+            tokio::join!(proxy.request("GET /", "plain.test", &more), respond(&listener, same));
+        assert_eq!(header(&question, name), passed);
+        assert_eq!(header(&answer.head, "etag"), returned);
+    }
+}
+
+#[tokio::test]
+async fn a_refused_http2_upload_gets_its_response() {
+    let (proxy, _) = serving(json!([{"host": "shop.test", "rules": {"maintenance": ""}}])).await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    file.as_file().set_len(200_000).unwrap();
+    for (url, status) in [("https://shop.test/a", 503), ("https://no.shop.test/a", 404)].repeat(3) {
+        let answer = proxy.curl(url, &["--http2", "-T", file.path().to_str().unwrap()]).await;
+        assert!(answer.status == status && !answer.body.contains("curl:"), "{answer:?}");
+    }
 }
