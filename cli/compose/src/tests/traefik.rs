@@ -160,3 +160,23 @@ fn what_traefik_hides_gets_no_route_and_a_prefix_that_stays_gets_a_note() {
     let a = service(&[below, "routers.x.middlewares=m", "middlewares.m.stripprefix.prefixes=/api"]);
     assert!(lines(&routes_among(&json!({"a": a})).1.notes).contains("keep their prefix /api"));
 }
+
+#[test]
+fn a_redirect_that_joins_within_a_segment_is_not_converted() {
+    for (from, to, is_converted) in [
+        ("/", "/p-", false),
+        ("/", "", false),
+        ("/p-", "/", false),
+        ("/p-", "/q-", false),
+        ("/old/", "/new", false),
+        ("/old", "/new", true),
+        ("", "/new", true),
+        ("/", "/new/", true),
+    ] {
+        let regex = format!("middlewares.m.redirectregex.regex=^https://a.test{from}(.*)");
+        let replacement = format!("middlewares.m.redirectregex.replacement=https://b.test{to}$$1");
+        let (all, app) = routes_among(&json!({"a": service(&[RULE, USES, &regex, &replacement])}));
+        assert_eq!(all.to_string().contains("redirect"), is_converted, "{from} {to}");
+        assert_eq!(format!("{:?}", app.notes).contains("path segment"), !is_converted);
+    }
+}

@@ -24,6 +24,8 @@ pub(super) enum Effect {
     All(Value),
     /// A longer path, and the `redirect` of a route for it.
     Below(String, Value),
+    /// It cuts or joins the URL within a path segment, which a route cannot.
+    WithinSegment,
 }
 
 impl Redirect {
@@ -59,8 +61,12 @@ impl Redirect {
         if ![scheme, "https?"].contains(&self.scheme.as_str()) {
             return Effect::None;
         }
+        let is_glued = self.keeps_rest && !self.replacement.ends_with('/');
         for start in &self.starts {
             if let Some(rest) = own.strip_prefix(start) {
+                if rest.is_empty() && is_glued {
+                    return Effect::WithinSegment;
+                }
                 let redirect = self.to(rest);
                 let is_own = |scheme| redirect["to"] == format!("{scheme}://{host}{path}");
                 return match (is_own(scheme), is_own("https")) {
@@ -69,6 +75,9 @@ impl Redirect {
                     _ => Effect::All(redirect),
                 };
             } else if start.starts_with(&own) {
+                if start.ends_with(['-', '_', '.', '~', ':']) || is_glued && start.ends_with('/') {
+                    return Effect::WithinSegment;
+                }
                 let path = start[host.len()..].trim_end_matches('/');
                 return Effect::Below(path.to_owned(), self.to(""));
             }

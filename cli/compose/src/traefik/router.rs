@@ -142,6 +142,11 @@ impl<'a> Router<'a> {
             let mut moved = route.clone();
             match redirect.effect(host, path, converted.is_plain) {
                 Effect::None => {}
+                Effect::WithinSegment => {
+                    return Err(
+                        "its redirect cuts or joins the URL within a path segment".to_owned()
+                    );
+                }
                 Effect::ToHttps if converted.may_restrict => {
                     return Err("it only redirects to HTTPS".to_owned());
                 }
