@@ -9,8 +9,8 @@ use palisade_workloads::routing;
 
 use crate::{
     certificates::keys,
-    members, reach,
-    records::{BACKENDS, CERTIFICATES, REPORTS, SettingsRow, get},
+    members, moving, reach,
+    records::{BACKENDS, CERTIFICATES, ONLY, REPORTS, SETTINGS, SettingsRow, get},
     reports, rules,
 };
 
@@ -40,7 +40,8 @@ fn changed(view: &View, table: &str, changes: Option<&[Arc<ChangeSet>]>) -> BTre
 }
 
 fn certificate(cx: &Context, view: &View, name: &str) -> Result<Option<Certificate>> {
-    let Some(issued) = get(&CERTIFICATES, view, name)?.and_then(|row| row.issued) else {
+    let row = get(&CERTIFICATES, view, name)?.filter(|row| !row.withheld);
+    let Some(issued) = row.and_then(|row| row.issued) else {
         return Ok(None);
     };
     let Some(key) = keys::open_unless_lost(cx, view, &keys::served(name))? else {
@@ -91,14 +92,23 @@ impl IngressFeed for Feed {
         let [mut backends, certificates] =
             [BACKENDS.name(), CERTIFICATES.name()].map(|table| changed(view, table, changes));
         backends.extend(rules::with_changed_secret(view, changes.unwrap_or_default())?);
+        // A move of the ingress may have begun or ended.
+        if !changed(view, SETTINGS.name(), changes).is_empty() {
+            backends.extend(changed(view, BACKENDS.name(), None));
+        }
         if changes.is_some() && backends.is_empty() && certificates.is_empty() {
             return Ok(Vec::new());
         }
         require_member(cx, view, node)?;
         let mut messages = Messages::default();
         messages.next.reset = changes.is_none();
+        let sample = SettingsRow::read(view)?.sample;
         for key in backends {
             let mut backend = get(&BACKENDS, view, &key)?.map(|row| row.backend);
+            if let Some(backend) = backend.as_mut().filter(|_| sample.contains(&key)) {
+                let tests = moving::tests(backend);
+                backend.candidates.extend(tests);
+            }
             let added =
                 backend.as_mut().map_or(Ok(0), |it| rules::add_passwords(cx, view, &key, it))?;
             messages.for_row(view, BACKENDS.name(), &key)?.backends.insert(key, backend);
@@ -132,6 +142,9 @@ impl IngressFeed for Feed {
         for key in reach::news(&before.unwrap_or_default(), &report) {
             let (tenant, name) = key.split_once('/').unwrap_or_default();
             routing::wake(tx, tenant, name)?;
+        }
+        if !SettingsRow::read(tx.view())?.leaving.is_empty() {
+            tx.enqueue(moving::KIND, ONLY)?;
         }
         Ok(tx.put(&REPORTS, &node.key(), &report)?)
     }

@@ -41,6 +41,8 @@ pub fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
     if settings.enabled && view.count(ROUTES.name()) > 0 {
         let selected = members::selected(cx, view, &settings)?;
         nodes.extend(selected.is_empty().then(|| "no node is selected".to_owned()));
+        let obstacle = crate::moving::obstacle(cx, view, &settings)?;
+        nodes.extend(obstacle.map(|why| format!("a former node: {why}")));
         for node in selected {
             nodes.extend(
                 members::problems(view, &settings, &node)?

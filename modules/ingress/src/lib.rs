@@ -11,6 +11,7 @@ mod health;
 mod hooks;
 mod members;
 mod methods;
+mod moving;
 mod owners;
 mod plain;
 mod ports;
@@ -71,6 +72,7 @@ impl Module for IngressModule {
             Arc::new(backends::Backends),
             Arc::new(certificates::Certificates::default()),
             Arc::new(spread::Spread),
+            Arc::new(moving::Move),
         ]
     }
 

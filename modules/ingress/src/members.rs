@@ -19,7 +19,11 @@ pub fn selects(settings: &SettingsRow, node: &Node) -> bool {
     settings.enabled
         && node.phase != NodePhase::Retired
         && node.tenant.is_empty()
-        && (settings.node_names.is_empty() || settings.node_names.contains(&node.name))
+        && (is_chosen(settings, node) || settings.leaving.contains(node.id.as_str()))
+}
+
+fn is_chosen(settings: &SettingsRow, node: &Node) -> bool {
+    (settings.node_names.is_empty() || settings.node_names.contains(&node.name))
         && settings.selector.iter().all(|(key, value)| node.labels.get(key) == Some(value))
 }
 
@@ -97,20 +101,37 @@ pub fn refresh(
     invalidate(tx, id)
 }
 
-/// Keeps the labels of the last ingress node while there are routes.
+/// Keeps the last ingress node and its labels while there are routes.
 pub struct LastNode;
 
+fn is_up(node: &Node) -> bool {
+    !matches!(node.phase, NodePhase::Joining | NodePhase::Lost)
+}
+
+fn is_last(cx: &Context, view: &View, node: &Node, going: &[NodeId]) -> Result<bool> {
+    let settings = SettingsRow::read(view)?;
+    let stays = |other: &Node| other.id != node.id && is_up(other) && !going.contains(&other.id);
+    Ok(selects(&settings, node)
+        && view.count(ROUTES.name()) > 0
+        && !selected(cx, view, &settings)?.iter().any(stays))
+}
+
 impl LabelGuard for LastNode {
+    fn needs(
+        &self,
+        cx: &Context,
+        view: &View,
+        id: &NodeId,
+        going: &[NodeId],
+    ) -> Result<Option<String>> {
+        let node = cx.ports.nodes.get()?.find(view, id.as_str())?;
+        let Some(node) = node.filter(is_up) else { return Ok(None) };
+        let why = "is the last ingress node; without it no route would be served";
+        Ok(is_last(cx, view, &node, going)?.then(|| why.to_owned()))
+    }
+
     fn admit(&self, cx: &Context, view: &View, before: &Node, after: &Node) -> Result<()> {
-        let settings = SettingsRow::read(view)?;
-        let leaves = selects(&settings, before) && !selects(&settings, after);
-        let stays = |node: &Node| {
-            node.id != before.id && !matches!(node.phase, NodePhase::Joining | NodePhase::Lost)
-        };
-        if !leaves
-            || view.count(ROUTES.name()) == 0
-            || selected(cx, view, &settings)?.iter().any(stays)
-        {
+        if selects(&SettingsRow::read(view)?, after) || !is_last(cx, view, before, &[])? {
             return Ok(());
         }
         let detail = format!(

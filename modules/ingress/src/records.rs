@@ -110,6 +110,12 @@ pub struct SettingsRow {
     pub default_certificate: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dns: Vec<DnsDomain>,
+    /// The ids of nodes that are no longer chosen, and serve until a chosen one can. See [`crate::moving`].
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub leaving: BTreeSet<String>,
+    /// The backends that the routers test meanwhile.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub sample: BTreeSet<String>,
 }
 
 /// How DNS challenges are answered for a domain.
@@ -171,6 +177,8 @@ impl Default for SettingsRow {
             eab_id: String::new(),
             default_certificate: String::new(),
             dns: Vec::new(),
+            leaving: BTreeSet::new(),
+            sample: BTreeSet::new(),
         }
     }
 }
@@ -269,6 +277,9 @@ pub struct CertificateRow {
     /// A user has removed this uploaded certificate. It is served until no route needs it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub retiring: bool,
+    /// It has expired or is about to, so its wildcard is served in its place.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub withheld: bool,
 }
 
 impl CertificateRow {

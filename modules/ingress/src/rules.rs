@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use palisade_contract::{
-    Code, Context, Error, Problems, Result, SecretRef,
+    Check, Code, Context, Error, Problems, Result, SecretRef,
     node::{Capability, Node},
     secrets::is_kept,
     upgrade::require_release,
@@ -14,11 +14,37 @@ use palisade_workloads::spec::{RouteEntry, WorkloadSpec};
 
 use crate::{
     members,
-    records::{BACKENDS, BY_SECRET, ONLY, ROUTES, WITH_RULES, get, scoped, secrets_of},
+    records::{
+        BACKENDS, BY_SECRET, ONLY, ROUTES, SettingsRow, WITH_RULES, get, scoped, secrets_of,
+    },
 };
 
 /// The secrets module's table. Its keys are `<tenant>/<name>`.
 const SECRETS: &str = "secrets";
+
+/// Checks a spec again without the ingress's own ports in its redirects, where they can hide a circle.
+fn check_own_ports(settings: &SettingsRow, spec: &WorkloadSpec, problems: &mut Problems) {
+    let without_port = |to: &str| {
+        let (scheme, rest) = to.split_once("://")?;
+        let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+        let (host, port) = authority.rsplit_once(':')?;
+        let own = match scheme {
+            "https" => [443, settings.https_port],
+            "http" => [80, settings.http_port],
+            _ => return None,
+        };
+        own.contains(&port.parse().ok()?).then(|| format!("{scheme}://{host}{path}"))
+    };
+    let mut plain = spec.clone();
+    for redirect in plain.routes.iter_mut().filter_map(|route| route.redirect.as_mut()) {
+        if let Some(to) = without_port(&redirect.to) {
+            redirect.to = to;
+        }
+    }
+    if plain.routes != spec.routes {
+        Check::check(&plain, "", problems);
+    }
+}
 
 /// Refuses settings that a replica would drop, or with which a route would only return 503.
 pub fn admit(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<()> {
@@ -35,6 +61,7 @@ pub fn admit(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<()> {
         return Err(Error::new(Code::InvalidState, detail).hint(hint));
     }
     let mut problems = Problems::default();
+    check_own_ports(&SettingsRow::read(view)?, spec, &mut problems);
     for (position, name) in spec.route_secrets() {
         // `up` has a dry run before it stores an app's own secrets, so a bad one could never be replaced.
         let is_of_app = spec.app.iter().any(|app| name.starts_with(&format!("{}--", app.name)));

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use palisade_contract::{
-    Check, Code, Context, Error, Problems, Result, input::pointer_segment, node::Node, node_spec,
+    Check, Code, Context, Error, NodeId, Problems, Result, input::pointer_segment, node::Node,
+    node_spec,
 };
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
@@ -17,13 +18,28 @@ use crate::{
 const LABELS_MAX: usize = 64;
 const BYTES_MAX: usize = 253;
 
-/// The service of a module that depends on the labels of nodes.
+/// The service of a module that depends on certain nodes and their labels.
 pub trait LabelGuard: Send + Sync {
     /// Checks an operator's change of a node's labels.
     ///
     /// # Errors
     /// If the change must not be made.
     fn admit(&self, cx: &Context, view: &View, before: &Node, after: &Node) -> Result<()>;
+
+    /// Why a node must not be removed without force, such as `is the last ingress node`. The nodes in `going` are
+    /// being removed already.
+    ///
+    /// # Errors
+    /// A row cannot be read.
+    fn needs(
+        &self,
+        _: &Context,
+        _: &View,
+        _: &NodeId,
+        _going: &[NodeId],
+    ) -> Result<Option<String>> {
+        Ok(None)
+    }
 }
 
 /// Input of `nodes.setLabels`.

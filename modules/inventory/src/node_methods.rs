@@ -64,7 +64,7 @@ pub struct RemoveNode {
     #[serde(default)]
     pub tenant: Option<String>,
     /// Remove the node even if its agent is connected and it has instances. They keep running,
-    /// unmanaged.
+    /// unmanaged. The last ingress node needs it too.
     #[serde(default)]
     pub force: bool,
 }
@@ -278,6 +278,12 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveNode) -> Result<NodeResp
             "cordon it and scale or remove its workloads first, or remove it with --force, which \
              leaves its instances running unmanaged",
         ));
+    }
+    if let Some(guard) = cx.context.optional_service::<dyn labels::LabelGuard>().filter(|_| !force)
+        && let Some(why) = guard.needs(&cx.context, tx.view(), &found.value.node.id, &[])?
+    {
+        return Err(Error::new(Code::InvalidState, format!("node {name} {why}"))
+            .hint("first let another node take over, or add --force"));
     }
     let after = lifecycle::retire(tx, &found.value, force, instances)?;
     let volumes = cx.context.optional_service::<dyn NodeVolumes>();

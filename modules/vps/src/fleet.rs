@@ -3,10 +3,26 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use palisade_contract::{Context, NodeId, Result};
+use palisade_inventory::LabelGuard;
 use palisade_provider::Offer;
 use palisade_state::{Tx, View};
 
-use crate::spec::{Flavor, PoolSpec};
+use crate::{
+    records::MachineRow,
+    spec::{Flavor, PoolSpec},
+};
+
+/// Why the cluster needs a node, given that some of these machines are being removed.
+pub fn needed(
+    cx: &Context,
+    view: &View,
+    node: &NodeId,
+    machines: &[MachineRow],
+) -> Result<Option<String>> {
+    let Some(guard) = cx.optional_service::<dyn LabelGuard>() else { return Ok(None) };
+    let going = machines.iter().filter(|row| row.removal.is_some());
+    guard.needs(cx, view, node, &Vec::from_iter(going.filter_map(|row| row.node.clone())))
+}
 
 /// An amount of CPU and memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -36,6 +36,11 @@ pub const KIND: &str = "ingress.certificates";
 /// What is due within this time gets a timer. The resync finds the rest, so that no work waits in the queue for weeks.
 const TIMER_MS_MAX: u64 = 3600 * 1000;
 
+/// How long before its expiry a certificate gives way to its wildcard. The resync comes more often.
+const WITHHOLD_MS: u64 = 600 * 1000;
+/// The most certificates that a new wildcard wakes. The resync finds the rest.
+const COVERED_MAX: usize = 200;
+
 pub fn wake(tx: &mut Tx, name: &str) -> Result<()> {
     Ok(tx.enqueue(KIND, name)?)
 }
@@ -102,6 +107,8 @@ enum Need {
     Removal,
     /// No route has it, and its row should keep only the certificate, in case the route returns.
     Rest,
+    /// This value for [`CertificateRow::withheld`].
+    Withheld(bool),
     LocalCertificate,
     /// A step of an order at this directory.
     Order(String),
@@ -126,9 +133,45 @@ fn routed_by(view: &View, name: &str) -> Result<Option<String>> {
     Ok(routes.find(|row| row.route.has_tls()).map(|row| row.tenant))
 }
 
+/// What keeps a host's certificate from hiding a better wildcard, since routers prefer the exact name.
+fn give_way(view: &View, name: &str, row: &CertificateRow, wall_ms: u64) -> Result<Option<Need>> {
+    let (Some(own), Some(wildcard)) = (&row.issued, wildcard_of(name)) else { return Ok(None) };
+    let other = get(&CERTIFICATES, view, &wildcard)?.unwrap_or_default();
+    let until_ms = other.issued.map_or(0, |issued| issued.not_after_ms);
+    if until_ms > wall_ms
+        && !other.retiring
+        && !row.is_uploaded()
+        && routed_by(view, name)?.is_none()
+        && routed_by(view, &wildcard)?.is_some()
+    {
+        return Ok(Some(Need::Removal));
+    }
+    // It is not deleted, because the clock may be wrong.
+    let margin_ms = WITHHOLD_MS.min(own.not_after_ms.saturating_sub(own.not_before_ms) / 6);
+    let withheld =
+        own.not_after_ms <= wall_ms + margin_ms && until_ms > wall_ms.max(own.not_after_ms);
+    Ok((withheld != row.withheld).then_some(Need::Withheld(withheld)))
+}
+
+/// Wakes the certificates that may hide a wildcard.
+fn wake_covered(tx: &mut Tx, wildcard: &str) -> Result<()> {
+    if !wildcard.starts_with("*.") {
+        return Ok(());
+    }
+    let view = tx.view().clone();
+    let names = view
+        .rows(CERTIFICATES.name(), &[], None)
+        .map(|(key, _)| String::from_utf8_lossy(key).into_owned());
+    let covered = names.filter(|name| wildcard_of(name).as_deref() == Some(wildcard));
+    covered.take(COVERED_MAX).try_for_each(|name| wake(tx, &name))
+}
+
 fn need(cx: &Context, view: &View, name: &str) -> Result<Need> {
     let (settings, stored) = (SettingsRow::read(view)?, get(&CERTIFICATES, view, name)?);
     let (wall_ms, exists, row) = (cx.rt.wall_ms(), stored.is_some(), stored.unwrap_or_default());
+    if let Some(need) = give_way(view, name, &row, wall_ms)? {
+        return Ok(need);
+    }
     if row.is_pinned() {
         return Ok(Need::Nothing(None));
     }
@@ -185,6 +228,7 @@ pub fn install(
     keys::keep(cx, tx, &keys::served(name), key)?;
     end_order(cx, tx, name)?;
     wake_retiring(tx, name)?;
+    wake_covered(tx, name)?;
     crate::plain::wake(tx, name)?;
     let row =
         CertificateRow { tenant: tenant.to_owned(), issued: Some(issued), ..Default::default() };
@@ -206,6 +250,10 @@ fn converge(cx: &Context, tx: &mut Tx, name: &str) -> Result<()> {
         // If it has expired, its routes still need a successor.
         Need::Removal if row.retiring => remove(cx, tx, name).and_then(|()| wake(tx, name)),
         Need::Removal => remove(cx, tx, name),
+        Need::Withheld(withheld) => {
+            tx.put(&CERTIFICATES, &name.to_owned(), &CertificateRow { withheld, ..row })?;
+            wake(tx, name)
+        }
         Need::Rest => {
             end_order(cx, tx, name)?;
             let row = CertificateRow { order: None, failure: None, ..row };
@@ -266,7 +314,7 @@ impl Reconciler for Certificates {
                 Need::Advice(directory) => {
                     order::Step::new(cx, self, name, directory)?.advise().await
                 }
-                Need::Removal | Need::Rest | Need::LocalCertificate => {
+                Need::Removal | Need::Rest | Need::Withheld(_) | Need::LocalCertificate => {
                     cx.finish(|tx| converge(&cx.context, tx, name)).await?;
                     Ok(Run::Done)
                 }

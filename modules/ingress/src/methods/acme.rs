@@ -19,7 +19,7 @@ use crate::{
     certificates::{
         self,
         account::decode_key,
-        dns::{hook, rfc2136},
+        dns::{bare, hook, rfc2136},
         keys,
     },
     records::{CERTIFICATES, DnsDomain, LOCAL, SettingsRow},
@@ -96,7 +96,9 @@ impl Check for SetDnsDomain {
         };
         let starred = self.domain.starts_with("*.");
         require("domain", !starred, "needs no `*.`: it includes all names below it");
-        host_problem(&self.domain).into_iter().for_each(|rule| require("domain", false, rule));
+        host_problem(bare(&self.domain))
+            .into_iter()
+            .for_each(|rule| require("domain", false, rule));
         let Some(server) = &self.server else {
             let rule =
                 "must be the name of a file in the replicas' dns-hooks directory, not a path";
@@ -158,7 +160,7 @@ fn set_eab(cx: &MethodContext, tx: &mut Tx, input: SetExternalAccount) -> Result
 
 fn set_dns(cx: &MethodContext, tx: &mut Tx, input: SetDnsDomain) -> Result<IngressRecord> {
     let (mut row, domain) =
-        (with_acme(cx, tx, "DNS challenges")?, input.domain.to_ascii_lowercase());
+        (with_acme(cx, tx, "DNS challenges")?, bare(&input.domain).to_ascii_lowercase());
     row.dns.retain(|dns| dns.domain != domain);
     if row.dns.len() >= DOMAINS_MAX {
         let detail = format!("{DOMAINS_MAX} domains have DNS settings, which is the limit");
@@ -190,7 +192,7 @@ fn set_dns(cx: &MethodContext, tx: &mut Tx, input: SetDnsDomain) -> Result<Ingre
 }
 
 fn remove_dns(cx: &MethodContext, tx: &mut Tx, input: RemoveDnsDomain) -> Result<IngressRecord> {
-    let (before, domain) = (stored(cx, tx)?, input.domain.to_ascii_lowercase());
+    let (before, domain) = (stored(cx, tx)?, bare(&input.domain).to_ascii_lowercase());
     let mut row = before.clone();
     row.dns.retain(|dns| dns.domain != domain);
     if row == before {

@@ -20,7 +20,7 @@ use super::{INGRESS_READ, INGRESS_WRITE, ROUTES_READ, of_tenant};
 use crate::{
     backends,
     certificates::{self, keys},
-    hooks, members,
+    hooks, members, moving,
     records::{
         CERTIFICATES, CertificateRow, DnsDomain, ISSUERS, LOCAL, ONLY, ROUTES, SETTINGS,
         SettingsRow, get, wildcard_of,
@@ -158,6 +158,12 @@ fn directory_url(text: &str) -> &str {
     DIRECTORIES.iter().find(|(name, _)| *name == text).map_or(text, |(_, url)| url)
 }
 
+/// The host of a directory. `acmeCa` replaces the system's trust, so it must not pass on to another.
+fn host_of(issuer: &str) -> &str {
+    let name = crate::status::issuer_name(issuer);
+    name.rsplit_once(':').filter(|_| !name.ends_with(']')).map_or(name, |(host, _)| host)
+}
+
 impl Check for EnableIngress {
     fn check(&self, at: &str, problems: &mut Problems) {
         let mut require = |field: &str, holds: bool, rule: &str| {
@@ -250,9 +256,13 @@ pub fn all() -> Vec<Method> {
 }
 
 fn record(cx: &Context, view: &View, row: SettingsRow, revision: u64) -> Result<IngressRecord> {
-    let mut nodes = Vec::new();
+    let (mut nodes, obstacle) = (Vec::new(), moving::obstacle(cx, view, &row)?);
     for node in members::selected(cx, view, &row)? {
-        let (problems, connected) = (members::problems(view, &row, &node)?, node.session.is_some());
+        let problems = match row.leaving.contains(node.id.as_str()) {
+            true => vec![obstacle.as_deref().unwrap_or(members::STARTING).to_owned()],
+            false => members::problems(view, &row, &node)?,
+        };
+        let connected = node.session.is_some();
         nodes.push(IngressNode {
             name: node.name,
             address: node.facts.address,
@@ -339,9 +349,11 @@ fn enable(cx: &MethodContext, tx: &mut Tx, input: EnableIngress) -> Result<Ingre
         access_log: input.access_log.unwrap_or(before.access_log),
         acme_email: input.acme_email.unwrap_or_else(|| before.acme_email.clone()),
         acme_ca: acme_ca
-            .or((issuer == before.issuer).then(|| before.acme_ca.clone()))
+            .or((host_of(&issuer) == host_of(&before.issuer)).then(|| before.acme_ca.clone()))
             .unwrap_or_default(),
         issuer,
+        leaving: BTreeSet::new(),
+        sample: BTreeSet::new(),
         ..before.clone()
     };
     if let Some(host) = input.default_certificate {
@@ -352,6 +364,7 @@ fn enable(cx: &MethodContext, tx: &mut Tx, input: EnableIngress) -> Result<Ingre
     }
     row.trusted_proxies.retain(|one| one != "none");
     check(&cx.context, tx, &before, &row)?;
+    moving::begin(&cx.context, tx, &mut row)?;
     if (&row.issuer, &row.acme_ca, &row.acme_email)
         != (&before.issuer, &before.acme_ca, &before.acme_email)
     {

@@ -79,3 +79,45 @@ fn a_certificate_needs_its_key_and_its_domain() {
     assert!(world.table().certificates.is_empty());
     assert_eq!(world.bench.view().count("ingress_grants"), 0);
 }
+
+#[test]
+fn a_leftover_certificate_does_not_hide_a_wildcard() {
+    let (exact, wildcard) = (json!({"host": "b.a.test"}), json!({"host": "*.a.test"}));
+    for first in [json!([exact, wildcard]), json!([exact])] {
+        let world = World::with_ingress(json!({"localCa": true}));
+        world.apply("web", &json!({"routes": first})).unwrap();
+        world.apply("web", &json!({"routes": [wildcard]})).unwrap();
+        assert_eq!(Vec::from_iter(world.table().certificates.keys()), ["*.a.test"]);
+    }
+}
+
+#[test]
+fn an_expired_upload_is_kept_but_does_not_hide_a_wildcard() {
+    use crate::records::CERTIFICATES;
+    let (world, name) = (World::with_ingress(json!({"localCa": true})), "b.a.test".to_owned());
+    world.apply("web", &json!({"routes": [{"host": "*.a.test"}]})).unwrap();
+    let (chain, key) = own(&["b.a.test"]);
+    world.call("routes.addCertificate", json!({"chain": chain, "key": key})).unwrap();
+    for (not_after_ms, is_served) in [(0, false), (1 << 45, true)] {
+        world.bench.commit(|tx| {
+            let mut row = tx.get(&CERTIFICATES, &name)?.unwrap();
+            row.issued.as_mut().unwrap().not_after_ms = not_after_ms;
+            tx.put(&CERTIFICATES, &name, &row)?;
+            crate::certificates::wake(tx, &name)
+        });
+        world.settle();
+        assert_eq!(world.table().certificates.contains_key(&name), is_served);
+    }
+}
+
+#[test]
+fn the_trusted_ca_stays_with_the_host_of_the_directory() {
+    let (world, ca) = (World::new(), own(&["ca.test"]).0);
+    let is_kept = |input: Value| {
+        world.call("ingress.enable", input).unwrap();
+        !crate::records::SettingsRow::read(&world.bench.view()).unwrap().acme_ca.is_empty()
+    };
+    assert!(is_kept(json!({"acmeDirectory": "https://ca.test/dirr", "acmeCa": ca})));
+    assert!(is_kept(json!({"acmeDirectory": "https://ca.test:9000/dir"})));
+    assert!(!is_kept(json!({"acmeDirectory": "https://public.test/dir"})));
+}

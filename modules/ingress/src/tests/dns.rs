@@ -147,3 +147,11 @@ fn a_signed_update_follows_an_alias_and_deletes_only_its_own_value() {
         ["b.test. x.b.test. IN", "b.test. x.b.test. NONE"]
     );
 }
+
+#[test]
+fn names_may_end_in_a_dot_and_a_key_may_be_wrapped() {
+    let world = World::with_ingress(json!({"acmeDirectory": "https://ca.test/dir"}));
+    let input = json!({"domain": "A.test.", "server": "ns.a.test.", "tsigName": "key.", "tsigSecret": "c2Vj\r\ncmV0\n"});
+    assert_eq!(world.call("ingress.setDns", input).unwrap()["dns"][0]["domain"], "a.test");
+    world.call("ingress.removeDns", json!({"domain": "a.test."})).unwrap();
+}

@@ -80,3 +80,57 @@ fn a_redirect_below_its_own_path_needs_a_route_there() {
         apply("/app").unwrap();
     }
 }
+
+#[test]
+fn the_last_ingress_node_is_a_needed_node_unless_it_is_lost() {
+    let world = World::with_ingress(json!({}));
+    world.apply("web", &json!({"routes": [{"host": "a.test"}]})).unwrap();
+    let (cx, other) = (&world.bench.context, [world.id("edge-2").clone()]);
+    let is_needed = |going: &[NodeId]| {
+        let guard = cx.service::<dyn LabelGuard>().unwrap();
+        guard.needs(cx, &world.bench.view(), world.id("edge-1"), going).unwrap().is_some()
+    };
+    assert!(!is_needed(&[]) && is_needed(&other));
+    world.bench.nodes.change("edge-1", |node| node.phase = NodePhase::Lost);
+    assert!(!is_needed(&other));
+}
+
+#[test]
+fn the_ingress_leaves_a_node_only_once_another_reaches_the_instances() {
+    let world = World::new();
+    world.bench.nodes.change("edge-2", |node| node.facts.address = "192.0.2.99".to_owned());
+    let choose = |node: &str| world.call("ingress.enable", json!({"nodeNames": [node]})).unwrap();
+    let serving =
+        || ["edge-1", "edge-2"].map(|it| world.spec(it).spec.host_config.contains_key(KEY));
+    choose("edge-1");
+    world.apply("web", &json!({"routes": [{"host": "a.test"}]})).unwrap();
+    world.blocked.borrow_mut().insert("edge-2");
+    for _ in 0..2 {
+        choose("edge-2");
+        assert_eq!(serving(), [true, true]);
+        has(world.call("ingress.get", json!({})).unwrap(), "edge-2 cannot connect");
+    }
+    choose("edge-1");
+    assert_eq!(serving(), [true, false]);
+    choose("edge-2");
+    world.blocked.borrow_mut().clear();
+    world.settle();
+    assert_eq!(serving(), [false, true]);
+    // An instance that no node reaches holds nothing up.
+    world.blocked.borrow_mut().extend(["edge-1", "edge-2"]);
+    choose("edge-1");
+    assert_eq!(serving(), [true, false]);
+}
+
+#[test]
+fn a_redirect_to_the_own_port_is_a_circle() {
+    let world = World::with_ingress(json!({"httpsPort": 8443}));
+    let apply = |to: &str| {
+        world.apply("web", &json!({"routes": [{"host": "a.test", "redirect": {"to": to}}]}))
+    };
+    for to in ["https://a.test:443", "https://a.test:8443/x", "http://a.test:80"] {
+        has(format!("{:?}", apply(to).unwrap_err()), "in a circle");
+    }
+    apply("https://a.test:4430").unwrap();
+    apply("https://b.test:443").unwrap();
+}

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use palisade_contract::{
     Code, Context, InstanceId, NodeId, Result,
     input::Problems,
-    node::NodePhase,
+    node::{Node, NodePhase},
     ports::{Allocation, Capacity, Demand, Misfit, NodeCapacity},
 };
 use palisade_state::{Tx, View};
@@ -97,4 +97,26 @@ fn a_lost_node_is_removed_without_force() {
     world.run("inventory.nodes", id.as_str());
     assert_eq!(world.node(&id).phase, NodePhase::Lost);
     world.call("nodes.remove", json!({"node": "a"})).unwrap();
+}
+
+/// Needs whichever of so many nodes is the last.
+struct LastOf(usize);
+
+impl crate::LabelGuard for LastOf {
+    fn admit(&self, _: &Context, _: &View, _: &Node, _: &Node) -> Result<()> {
+        Ok(())
+    }
+
+    fn needs(&self, _: &Context, _: &View, _: &NodeId, going: &[NodeId]) -> Result<Option<String>> {
+        Ok((going.len() + 1 == self.0).then(|| "is the last".to_owned()))
+    }
+}
+
+#[test]
+fn a_needed_node_is_removed_only_by_force() {
+    let (world, _) = holding(0);
+    world.cx.provide::<dyn crate::LabelGuard>(Arc::new(LastOf(1))).unwrap();
+    let remove = |force: bool| world.call("nodes.remove", json!({"node": "a", "force": force}));
+    assert_eq!(remove(false).unwrap_err().detail, "node a is the last");
+    remove(true).unwrap();
 }

@@ -6,7 +6,7 @@ use palisade_state::Tx;
 
 use super::Scene;
 use crate::{
-    fleet::{Fleet, NodeLoad},
+    fleet::{Fleet, NodeLoad, needed},
     records::{MachineRow, Removal},
 };
 
@@ -91,7 +91,9 @@ pub fn shrink(cx: &Context, tx: &mut Tx, scene: &mut Scene, is_short: bool) -> R
             }
             () => continue,
         };
-        scene.remove(tx, index, how, why)?;
+        if is_away || needed(cx, tx.view(), id, &scene.machines)?.is_none() {
+            scene.remove(tx, index, how, why)?;
+        }
     }
     Ok(())
 }

@@ -297,6 +297,15 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: EndMachine) -> Result<MachineR
         }
         volumes.record(tx);
     }
+    if let Some(node) =
+        row.node.as_ref().filter(|_| !input.force && !row.lost && row.removal.is_none())
+    {
+        let all = Vec::from_iter(MACHINES.all(tx.view())?.into_iter().map(|(_, one)| one.value));
+        if let Some(why) = crate::fleet::needed(&cx.context, tx.view(), node, &all)? {
+            return Err(Error::new(Code::InvalidState, format!("machine {} {why}", row.name))
+                .hint("first let another node take over, or add --force"));
+        }
+    }
     let may_drain = !input.force && row.removal != Some(Removal::Delete);
     row.removal = Some(if may_drain { Removal::Drain } else { Removal::Delete });
     row.save_and_wake(tx)?;

@@ -203,3 +203,42 @@ fn work_that_new_nodes_do_not_help_stops_the_renting() {
     assert_eq!((world.rented(), world.api.count("POST /v1/servers")), (0, 1));
     assert!(world.explained("blocked").contains("would not help"));
 }
+
+#[test]
+fn a_needed_node_keeps_its_machine() {
+    use palisade_contract::{Context, NodeId, Result, node::Node};
+    use palisade_state::View;
+
+    /// Needs whichever of so many nodes is the last.
+    struct LastOf(usize);
+
+    impl palisade_inventory::LabelGuard for LastOf {
+        fn admit(&self, _: &Context, _: &View, _: &Node, _: &Node) -> Result<()> {
+            Ok(())
+        }
+
+        fn needs(
+            &self,
+            _: &Context,
+            _: &View,
+            _: &NodeId,
+            going: &[NodeId],
+        ) -> Result<Option<String>> {
+            Ok((going.len() + 1 == self.0).then(|| "is the last".to_owned()))
+        }
+    }
+
+    let mut world = scaled(&json!({}));
+    let guard = std::sync::Arc::new(LastOf(1));
+    world.bench.context.provide::<dyn palisade_inventory::LabelGuard>(guard).unwrap();
+    world.need(1000, 1);
+    world.join(&[0]);
+    world.need(0, 0);
+    world.run(300);
+    assert_eq!(world.rented(), 1);
+    let name = world.call("machines.list", json!({})).unwrap()[0]["name"].clone();
+    let remove =
+        |force: bool| world.call("machines.remove", json!({"machine": name, "force": force}));
+    assert!(remove(false).unwrap_err().detail.ends_with("is the last"));
+    remove(true).unwrap();
+}

@@ -155,3 +155,8 @@ impl Step<'_> {
         Ok(Run::Again)
     }
 }
+
+/// A name without the final dot that it has in a zone file.
+pub fn bare(name: &str) -> &str {
+    name.strip_suffix('.').unwrap_or(name)
+}

@@ -23,7 +23,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::Change;
+use super::{Change, bare};
 use crate::{certificates::account::decode_key, records::DnsDomain};
 
 const LIMIT: Duration = Duration::from_secs(20);
@@ -40,7 +40,7 @@ pub fn address(server: &str) -> Option<(String, u16)> {
     let (host, port) = server.split_once(':').unwrap_or((server, "53"));
     let found = match socket {
         Ok(socket) => (socket.ip().to_string(), socket.port()),
-        Err(_) if host.starts_with('*') || host_problem(host).is_some() => return None,
+        Err(_) if host.starts_with('*') || host_problem(bare(host)).is_some() => return None,
         Err(_) => (host.to_owned(), port.parse().ok()?),
     };
     (found.1 > 0).then_some(found)

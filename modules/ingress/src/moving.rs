@@ -1,0 +1,180 @@
+//! Keeps the nodes that the ingress is moved away from, until a chosen node listens and reaches the instances.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use futures::future::BoxFuture;
+use palisade_contract::{
+    Context, ReconcileContext, Reconciler, Result, Run, ShardBy, node::Node,
+    upgrade::require_release,
+};
+use palisade_plan::ingress::{Backend, Candidate, Report, Target};
+use palisade_state::{Tx, View};
+
+use crate::{
+    members::{self, STARTING},
+    records::{BACKENDS, ONLY, REPORTS, SETTINGS, SettingsRow, get},
+};
+
+pub const KIND: &str = "ingress.move";
+/// These keep the settings and the routers' reports within their sizes.
+const LEAVING_MAX: usize = 256;
+const BACKENDS_MAX: usize = 50;
+const TARGETS_MAX: usize = 5;
+/// How long a new node's tunnel may take before a failed test is reported.
+const PATIENCE_SECONDS: u64 = 20;
+
+/// Notes in new settings which nodes keep serving. Call it before they are stored.
+pub fn begin(cx: &Context, tx: &mut Tx, row: &mut SettingsRow) -> Result<()> {
+    let view = tx.view();
+    // Nodes on one machine cannot listen at the same time.
+    let is_local = row.listen.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    if is_local || require_release(view, 4, "move of the ingress").is_err() {
+        return Ok(());
+    }
+    let chosen = members::selected(cx, view, row)?;
+    let addresses = BTreeSet::from_iter(chosen.iter().map(|node| &node.facts.address));
+    let mut leaving = members::active(cx, view)?;
+    leaving.retain(|(node, report)| {
+        report.listening && node.session.is_some() && !addresses.contains(&node.facts.address)
+    });
+    if leaving.is_empty() {
+        return Ok(());
+    }
+    let mut seen = BTreeSet::new();
+    for (key, one) in BACKENDS.all(view)? {
+        let known = seen.len();
+        seen.extend(tests(&one.value.backend).into_iter().map(|(_, test)| test.address));
+        if seen.len() > known && row.sample.len() < BACKENDS_MAX {
+            row.sample.insert(key);
+        }
+    }
+    if !row.sample.is_empty() {
+        row.leaving = leaving.iter().take(LEAVING_MAX).map(|(node, _)| node.id.key()).collect();
+        tx.enqueue(KIND, ONLY)?;
+    }
+    Ok(())
+}
+
+/// The candidates that a backend of the sample gets, by name.
+pub fn tests(backend: &Backend) -> Vec<(String, Candidate)> {
+    let test = |target: &Target| {
+        let mut candidate = Candidate::default();
+        candidate.address.clone_from(&target.address);
+        candidate.ports = backend
+            .routes
+            .iter()
+            .filter_map(|route| target.ports.get(&route.port).copied())
+            .collect();
+        (format!("{}/move", target.instance), candidate)
+    };
+    backend.targets.iter().take(TARGETS_MAX).map(test).collect()
+}
+
+/// The backend and the name of each test, except those that fail on all leaving nodes too.
+fn required(view: &View, row: &SettingsRow) -> Result<Vec<(String, String)>> {
+    let (mut old, mut all) = (Vec::new(), Vec::new());
+    for id in &row.leaving {
+        old.extend(get(&REPORTS, view, id)?);
+    }
+    for key in &row.sample {
+        for (name, _) in tests(&get(&BACKENDS, view, key)?.unwrap_or_default().backend) {
+            let fails = |report: &Report| {
+                report.unreachable.get(key).is_some_and(|all| all.contains_key(&name))
+            };
+            if !old.iter().all(fails) {
+                all.push((key.clone(), name));
+            }
+        }
+    }
+    Ok(all)
+}
+
+enum Verdict {
+    Serves,
+    Starting,
+    Fails(String),
+}
+
+fn judge(
+    view: &View,
+    row: &SettingsRow,
+    node: &Node,
+    tests: &[(String, String)],
+) -> Result<Verdict> {
+    let report = get(&REPORTS, view, node.id.as_str())?.unwrap_or_default();
+    if !report.listening || node.session.is_none() {
+        let problem = members::problems(view, row, node)?.into_iter().find(|one| one != STARTING);
+        return Ok(problem
+            .map_or(Verdict::Starting, |why| Verdict::Fails(format!("{}: {why}", node.name))));
+    }
+    let mut verdict = Verdict::Serves;
+    for (key, name) in tests.iter().filter(|_| report.probes) {
+        let failure = report.unreachable.get(key).and_then(|all| all.get(name));
+        if let Some(failure) = failure.filter(|one| one.seconds >= PATIENCE_SECONDS) {
+            return Ok(Verdict::Fails(format!(
+                "{} cannot connect to {}",
+                node.name, failure.reason
+            )));
+        }
+        if !report.reached.get(key).is_some_and(|all| all.contains(name)) {
+            verdict = Verdict::Starting;
+        }
+    }
+    Ok(verdict)
+}
+
+/// Why the leaving nodes must keep serving, as their problem.
+pub fn obstacle(cx: &Context, view: &View, row: &SettingsRow) -> Result<Option<String>> {
+    if row.leaving.is_empty() || !row.enabled {
+        return Ok(None);
+    }
+    let chosen = SettingsRow { leaving: BTreeSet::new(), ..row.clone() };
+    let (tests, mut is_starting, mut why) =
+        (required(view, row)?, false, "there is none".to_owned());
+    for node in members::selected(cx, view, &chosen)? {
+        match judge(view, row, &node, &tests)? {
+            Verdict::Serves => return Ok(None),
+            Verdict::Starting => is_starting = true,
+            Verdict::Fails(reason) => why = reason,
+        }
+    }
+    Ok(Some(match is_starting {
+        true => STARTING.to_owned(),
+        false => format!("it keeps serving until a chosen node can ({why})"),
+    }))
+}
+
+fn converge(cx: &Context, tx: &mut Tx) -> Result<()> {
+    let mut row = tx.get(&SETTINGS, &ONLY.to_owned())?.unwrap_or_default();
+    if row.leaving.is_empty() || obstacle(cx, tx.view(), &row)?.is_some() {
+        return Ok(());
+    }
+    (row.leaving, row.sample) = Default::default();
+    tx.put(&SETTINGS, &ONLY.to_owned(), &row)?;
+    crate::spread::wake(tx)?;
+    palisade_capacity::reserved::changed(tx)
+}
+
+/// Ends a move. Each report of a router wakes it.
+pub struct Move;
+
+impl Reconciler for Move {
+    fn name(&self) -> &'static str {
+        KIND
+    }
+
+    fn shard_by(&self) -> ShardBy {
+        ShardBy::Key
+    }
+
+    fn keys(&self, view: &View) -> Result<Vec<String>> {
+        Ok(Vec::from_iter(SettingsRow::read(view)?.leaving.first().map(|_| ONLY.to_owned())))
+    }
+
+    fn run<'a>(&'a self, cx: &'a ReconcileContext, _: &'a str) -> BoxFuture<'a, Result<Run>> {
+        Box::pin(async move {
+            cx.finish(|tx| converge(&cx.context, tx)).await?;
+            Ok(Run::Done)
+        })
+    }
+}
