@@ -6,8 +6,8 @@ use palisade_raft::offline::Reborn;
 
 /// See [`palisade_modules::restored::prepare`].
 pub(super) fn prepare(reborn: &mut Reborn, awaits_agents: bool) -> Result<()> {
-    let (view, as_of_ms) = (reborn.view(), reborn.as_of_ms());
-    palisade_modules::restored::prepare(view, as_of_ms, awaits_agents, &mut |tx| {
+    let (view, times) = (reborn.view(), (reborn.as_of_ms(), edge::wall_ms()));
+    palisade_modules::restored::prepare(view, times, awaits_agents, &mut |tx| {
         reborn.commit(edge::wall_ms(), tx).map_err(Error::internal)?;
         Ok(reborn.view())
     })

@@ -12,6 +12,7 @@ mod manual;
 mod matrix;
 mod order;
 mod packaging;
+mod restored;
 mod surface;
 mod tables;
 mod tenants;

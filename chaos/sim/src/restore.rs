@@ -31,7 +31,8 @@ pub(crate) fn disks(backup: &View, epoch: u64, members: &[Member]) -> Result<Vec
         loader.finish().map_err(Error::internal)?,
         Formation { cluster, lineage, epoch },
     );
-    palisade_modules::restored::prepare(reborn.view(), reborn.as_of_ms(), true, &mut |tx| {
+    let times = (reborn.as_of_ms(), true_wall_ms());
+    palisade_modules::restored::prepare(reborn.view(), times, true, &mut |tx| {
         reborn.commit(true_wall_ms(), tx).map_err(Error::internal)?;
         Ok(reborn.view())
     })?;

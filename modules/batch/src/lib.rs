@@ -32,6 +32,7 @@ use palisade_state::{Declared, Tx, View};
 use palisade_workloads::task::OneOff;
 pub use pipeline::Pipeline;
 use schedule::SCHEDULES;
+pub use schedule::{schedule_keys, skip_runs_before_restore};
 
 /// The module.
 #[derive(Debug, Default)]

@@ -9,8 +9,13 @@ use palisade_state::{Tx, View};
 
 /// Records of one transaction, few enough that large ones fit.
 const BATCH: usize = 10;
-/// The templates of the jobs that move or delete data or machines. What they still had to do may be harmful now.
-const CANCELLED: [&str; 10] = [
+/// The templates of the jobs that move or delete data or machines, or run a user's commands. What they still had to do
+/// may have been done since, and be harmful now.
+const CANCELLED: [&str; 14] = [
+    "pipeline",
+    "schedule",
+    "app-run",
+    "fleet-run",
     "move",
     "last-pass",
     "switch",
@@ -41,14 +46,14 @@ fn each<T>(
     Ok(())
 }
 
-/// Runs before the first replica of a new epoch starts. `as_of_ms` is the wall-clock time of the records. With
-/// `awaits_agents`, each agent gets time to find the cluster before its node is lost.
+/// Runs before the first replica of a new epoch starts. `as_of_ms` is the wall-clock time of the records, and `now_ms` the
+/// present one. With `awaits_agents`, each agent gets time to find the cluster before its node is lost.
 ///
 /// # Errors
 /// A record cannot be read, or a commit fails.
 pub fn prepare(
     mut view: View,
-    as_of_ms: u64,
+    (as_of_ms, now_ms): (u64, u64),
     awaits_agents: bool,
     commit: Commit<'_>,
 ) -> Result<()> {
@@ -71,6 +76,9 @@ pub fn prepare(
     let mut jobs = UnfinishedJob::all(&mut Tx::new(view.clone()), None)?;
     jobs.retain(|job| CANCELLED.contains(&job.template.as_str()));
     each(&jobs, (&mut view, commit), |tx, job| job.abort(tx, "the cluster restore"))?;
+    each(&palisade_batch::schedule_keys(&view)?, (&mut view, commit), |tx, key| {
+        palisade_batch::skip_runs_before_restore(tx, key, now_ms)
+    })?;
     // `SPEC-2`: an agent ignores its spec until that has a fence of the new epoch.
     each(&node_spec::nodes(&view), (&mut view, commit), |tx, node| {
         Ok(tx.enqueue(NODE_SPEC_KIND, node)?)

@@ -136,6 +136,10 @@ fn print(
              addresses, restart each agent with `palisade agent run --server HOST:PORT`",
             palisade_inventory::RESTORE_GRACE.as_secs() / 60
         ));
+        output::say(
+            "unfinished pipelines are cancelled, and scheduled runs since the backup are skipped, because they \
+             may have run already; see `palisade job ls` and `palisade schedule ls`",
+        );
     }
     output::say(
         "copy each directory to its machine, preserving file modes; there, start the palisade service or run:",

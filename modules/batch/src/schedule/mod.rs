@@ -126,6 +126,35 @@ pub(crate) fn remove(tx: &mut Tx, tenant: &str, name: &str) -> Result<()> {
     Ok(tx.delete(&SCHEDULES, &format!("{tenant}/{name}"))?)
 }
 
+/// The keys of all schedules.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn schedule_keys(view: &View) -> Result<Vec<String>> {
+    Ok(SCHEDULES.all(view)?.into_iter().map(|(key, _)| key).collect())
+}
+
+/// `CRON-1`: skips a restored schedule's due times up to `now_ms`, since the old cluster may have run them.
+///
+/// # Errors
+/// A record cannot be read or written.
+pub fn skip_runs_before_restore(tx: &mut Tx, key: &str, now_ms: u64) -> Result<()> {
+    let key = key.to_owned();
+    let Some(mut row) = tx.get(&SCHEDULES, &key)? else { return Ok(()) };
+    let due = row.next_ms.filter(|due_ms| *due_ms <= now_ms).zip(row.pipeline.schedule.as_ref());
+    let Some((due_ms, spec)) = due else { return Ok(()) };
+    // The machine that restores may not know the time zone. That must not fail the restore.
+    let Ok(next_ms) = spec.next_after(now_ms) else { return Ok(()) };
+    row.next_ms = next_ms;
+    row.message = format!(
+        "the runs from {} to {} were skipped: the cluster was restored, and may have run them before",
+        rfc3339(due_ms),
+        rfc3339(now_ms)
+    );
+    tx.put(&SCHEDULES, &key, &row)?;
+    Ok(tx.enqueue(KIND, &key)?)
+}
+
 /// Submits the jobs that are due.
 pub struct Clock;
 
@@ -139,7 +168,7 @@ impl Reconciler for Clock {
     }
 
     fn keys(&self, view: &View) -> Result<Vec<String>> {
-        Ok(SCHEDULES.all(view)?.into_iter().map(|(key, _)| key).collect())
+        schedule_keys(view)
     }
 
     fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {

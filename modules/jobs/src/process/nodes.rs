@@ -15,7 +15,7 @@ use palisade_instances::{Absence, NodeSpecs, Report, Seen, disks, volumes};
 use palisade_state::{Tx, View};
 
 use super::{ACTIVE, BY_SECRET, KEPT, LOGS_KEPT, PLACING, PROCESSES, Phase, Process};
-use crate::step::shortened;
+use crate::{records::CANCELS, step::shortened};
 
 /// Takes in the places that the placer has found. Its keys are job ids.
 pub const PLACE_KIND: &str = "jobs.place";
@@ -69,7 +69,14 @@ pub fn contribution(cx: &Context, view: &View, node: &NodeId) -> Result<NodeSpec
     let mut part = NodeSpecPart::default();
     for index in [ACTIVE, KEPT] {
         for (_, row) in PROCESSES.by_index(view, index, node.as_str())? {
-            let Process { mut spec, mut options, needs, .. } = row.value;
+            let Process { mut spec, mut options, needs, step, is_allocated, .. } = row.value;
+            // After a cluster restore, a node must not start a task again before its aborted job has stopped it.
+            if is_allocated
+                && spec.wanted == Wanted::Up
+                && CANCELS.get(view, &step.job)?.is_some_and(|cancel| cancel.value.skips_cleanup)
+            {
+                spec.wanted = Wanted::Offline;
+            }
             if spec.wanted == Wanted::Up {
                 options.mounts.extend(needs.volumes.into_values());
                 volumes::mark_used(view, &mut options.mounts)?;
