@@ -34,6 +34,9 @@ pub(crate) struct Row {
     pub grants: Option<BTreeMap<String, Grant>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refusal: Option<String>,
+    /// After a refusal: why a new allocation would not fit in its place either.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub misfit: Option<String>,
 }
 
 /// The index of the rows that the plugins have yet to be asked about, by pool.
@@ -96,6 +99,14 @@ pub fn of_group(
     Ok(rows.into_iter().map(|(_, row)| entry(row.value)).collect())
 }
 
+/// Why the node could not take a refused change even if the allocation were released first.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn misfit(view: &View, group: &str, id: &InstanceId) -> Result<Option<String>> {
+    Ok(REALLOCATIONS.get(view, &key_of(group, id))?.and_then(|row| row.value.misfit))
+}
+
 fn key_of(group: &str, id: &InstanceId) -> String {
     format!("{group}/{id}")
 }
@@ -117,7 +128,7 @@ pub fn request(tx: &mut Tx, demand: &Demand) -> Result<()> {
     Ok(tx.put(
         &REALLOCATIONS,
         &key,
-        &Row { id, node, pool, requests, grants: None, refusal: None },
+        &Row { id, node, pool, requests, grants: None, refusal: None, misfit: None },
     )?)
 }
 

@@ -206,6 +206,10 @@ impl Cluster for Snapshot<'_> {
         )
     }
 
+    fn plugin_misfit(&self, row: &InstanceRow) -> Result<Option<String>> {
+        palisade_capacity::realloc::misfit(&self.view, row.workload.as_str(), &row.id)
+    }
+
     fn volume(&self, tenant: &str, name: &str) -> Result<Option<VolumeRow>> {
         volumes::find(&self.view, tenant, name)
     }

@@ -113,15 +113,22 @@ impl Watch {
                 self.standing = standing;
                 if is_stuck {
                     let waiting = instances.iter().filter(|one| phase(one) == "pending").count();
-                    let failure =
+                    let mut failure =
                         self.no_room(misfits(workload, instances), waiting as u64, healthy, wanted);
+                    if healthy == 0 {
+                        failure = failure.hint(format!(
+                            "they stay pending and start when a node can run them; request fewer resources, or roll back with `palisade workload rollback {name}`"
+                        ));
+                    }
                     return Verdict::Failed(failure.note(cell(workload, "/status/message")));
                 }
                 let good = number(rollout, "/good");
                 let mut line = format!("{name}: {good} of {wanted} updated, {healthy} healthy");
                 line.push_str(&super::pulling(instances));
                 // A rollout looks blocked for a moment before it stops an old instance to free a port.
-                if state != "blocked" && text(workload, "/status/phase") == Some("degraded") {
+                let is_unplaced = state == "blocked"
+                    || cell(workload, "/status/message").starts_with("no node can take");
+                if !is_unplaced && text(workload, "/status/phase") == Some("degraded") {
                     line.push_str(&format!(" ({})", cell(workload, "/status/message")));
                 } else if let Some(why) = super::ingress_remark(workload) {
                     line.push_str(&format!(" ({why})"));
@@ -271,11 +278,13 @@ mod tests {
     }
 
     #[test]
-    fn a_blocked_rollout_does_not_suggest_removing_what_serves() {
+    fn a_blocked_rollout_does_not_suggest_removing_the_workload() {
         let record = workload(2, json!({"version": 2, "state": "blocked"}));
         let instances = [instance("healthy", 1), instance("pending", 2)];
-        let failure = failure(judged(&mut apply(), &record, &instances));
-        assert_eq!(failure.exit, Exit::NoRoom);
-        assert!(!failure.to_string().contains("workload rm"), "{failure}");
+        for left in [&instances[..], &instances[1..]] {
+            let failure = failure(judged(&mut apply(), &record, left));
+            assert_eq!(failure.exit, Exit::NoRoom);
+            assert!(!failure.to_string().contains("workload rm"), "{failure}");
+        }
     }
 }

@@ -5,6 +5,7 @@ mod failover;
 mod guarantees;
 mod instances;
 mod pipelines;
+mod plugins;
 mod recovery;
 mod runs;
 mod schedules;

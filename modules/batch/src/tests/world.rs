@@ -62,7 +62,13 @@ pub struct World {
 
 impl World {
     pub fn new(nodes: &[&'static str]) -> Self {
+        Self::with_module(nodes, stub("none"))
+    }
+
+    /// With one more module, which starts first.
+    pub fn with_module(nodes: &[&'static str], first: Arc<dyn Module>) -> Self {
         let registry = Registry::new(vec![
+            first,
             Arc::new(palisade_scheduler::NodeControllers::default()),
             stub("inventory"),
             Arc::new(palisade_capacity::CapacityModule),

@@ -40,6 +40,10 @@ async fn decide(cx: &ReconcileContext, engine: &Engine, key: &String, row: &Row)
         Some(held) => calculate(engine, &resources.name, ledgers.clone(), held, row).await,
         None => Err("the allocation was released".to_owned()),
     };
+    let misfit = match &grants {
+        Ok(_) => None,
+        Err(_) => fits_instead(engine, &resources.name, ledgers.clone(), row).await.err(),
+    };
     // Whatever is committed, the plugins get it as absolute values before they are asked again.
     lock(&engine.mirror).pool(&row.pool).unsynced.insert(node.clone());
     let write = |tx: &mut Tx| {
@@ -65,9 +69,32 @@ async fn decide(cx: &ReconcileContext, engine: &Engine, key: &String, row: &Row)
         if grants.is_some() {
             realloc::holdings_changed(tx, row)?;
         }
-        Ok(tx.put(&REALLOCATIONS, key, &Row { grants, refusal, ..row.clone() })?)
+        Ok(tx.put(
+            &REALLOCATIONS,
+            key,
+            &Row { grants, refusal, misfit: misfit.clone(), ..row.clone() },
+        )?)
     };
     cx.commit(write).await.map(drop)
+}
+
+/// Checks that the new requests would fit on the node if the allocation were released first.
+async fn fits_instead(
+    engine: &Engine,
+    node: &str,
+    ledgers: BTreeMap<String, Ledger>,
+    row: &Row,
+) -> Result<(), String> {
+    for (name, mut ledger) in ledgers {
+        let plugin = engine.manager.plugins().get(&name);
+        let Some(plugin) = plugin.filter(|_| row.requests.contains_key(&name)) else { continue };
+        // Another allocation that holds both sides of its change will keep only one.
+        let all = ledger.held.clone();
+        ledger.held.retain(|id, _| id != row.id.as_str() && !all.contains_key(&format!("{id}+")));
+        engine.sync(plugin, node, &ledger).await?;
+    }
+    let fits = engine.manager.fits(&[node.to_owned()], &row.requests).await?;
+    fits.into_values().try_for_each(|fit| fit.map(drop))
 }
 
 /// What each plugin gives for the new requests, or why one does not.

@@ -84,6 +84,11 @@ pub(crate) trait Cluster {
         Ok(Default::default())
     }
 
+    /// Why the plugins, which have refused to change an instance, would not take a successor in its place either.
+    fn plugin_misfit(&self, _row: &InstanceRow) -> Result<Option<String>> {
+        Ok(None)
+    }
+
     /// The volume of this name, unless it is being deleted.
     fn volume(&self, tenant: &str, name: &str) -> Result<Option<VolumeRow>>;
 

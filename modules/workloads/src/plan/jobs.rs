@@ -216,7 +216,12 @@ impl ReconcilePlan<'_> {
             step.restart.clear();
         }
         let is_available = |copy: &&rollout::Copy| copy.ready && !step.remove.contains(&copy.id);
-        let missing = goal.count.saturating_sub(copies.iter().filter(is_available).count());
+        // An instance that needs what the updates free must not hold them up.
+        let expected = match self.waiting_for(&in_place)? {
+            0 => goal.count,
+            waiting => goal.count.min(copies.len() + step.create - waiting),
+        };
+        let missing = expected.saturating_sub(copies.iter().filter(is_available).count());
         let mut spare = goal.max_unavailable.max(1).saturating_sub(missing);
         let version = self.workload.version;
         let is_free = |row: &&InstanceRow| {

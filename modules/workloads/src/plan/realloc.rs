@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 
 use palisade_capacity::realloc::State;
 use palisade_contract::{InstanceId, Result};
+use palisade_scheduler::resources::difference;
+use serde_json::Value;
 
 use super::{Action, Cluster, ReconcilePlan, can_run, hold};
 use crate::{
-    records::{InstanceRow, WorkloadRow},
+    records::{Halt, InstanceRow, WorkloadRow},
+    rollout::Step,
     spec::WorkloadSpec,
 };
 
@@ -44,7 +47,59 @@ pub(crate) fn is_tried(
                 .is_some_and(|old| old.same_but_for_plugins(spec))))
 }
 
+/// Whether a [`difference`] lowers any amount.
+fn lowers(change: &Value) -> bool {
+    match change {
+        Value::Object(fields) => fields.values().any(lowers),
+        Value::String(size) => size.starts_with('-'),
+        _ => change.as_f64().is_some_and(|amount| amount < 0.0),
+    }
+}
+
 impl ReconcilePlan<'_> {
+    /// How many instances fit on no node while one of these updates in place has yet to give plugin resources back.
+    pub(super) fn waiting_for(&self, in_place: &[InstanceRow]) -> Result<usize> {
+        let wanted = &self.workload.spec.resources;
+        let shrinks = |(name, old): (&String, &Value)| {
+            difference(old, wanted.get(name).unwrap_or(&Value::Null)).as_ref().is_some_and(lowers)
+        };
+        let (mut frees, mut waiting) = (false, 0);
+        for row in in_place.iter().filter(|row| self.reallocations.contains_key(&row.id)) {
+            frees =
+                frees || self.cluster.spec_of(row, &self.workload)?.resources.iter().any(shrinks);
+        }
+        for row in self.counted().filter(|row| frees && !row.ops.stopped) {
+            waiting += usize::from(!self.cluster.misfits(row)?.is_empty());
+        }
+        Ok(waiting)
+    }
+
+    /// Keeps an instance until the plugins have confirmed that its node can take a successor with other requests. Returns
+    /// a halt if it cannot.
+    pub(super) fn spare_for_plugins(
+        &mut self,
+        row: &InstanceRow,
+        node: &str,
+        step: &mut Step,
+    ) -> Result<Option<Halt>> {
+        let old = self.cluster.spec_of(row, &self.workload)?;
+        if !self.cluster.can_reallocate() || !old.differs_for_plugins(&self.workload.spec) {
+            return Ok(None);
+        }
+        if self.reallocate(&row.id) == State::Asked {
+            step.remove.retain(|id| *id != row.id.key());
+            return Ok(None);
+        }
+        let Some(why) = self.cluster.plugin_misfit(row)? else { return Ok(None) };
+        // The next plan releases the refusal, so that a resume asks again.
+        self.again = true;
+        let reason = format!(
+            "{} was not replaced: node {node} holds its data, but cannot take the instance: {why}",
+            row.name
+        );
+        Ok(Some(Halt { instance: row.id.clone(), reason }))
+    }
+
     /// Releases the changes that are over: made, undone, overtaken or on hold. A job may still switch between the sides.
     pub(super) fn tend_reallocations(&mut self) {
         let workload = &self.workload;
@@ -67,7 +122,7 @@ impl ReconcilePlan<'_> {
         }
     }
 
-    /// How far the plugins are with an instance for which [`is_tried`] holds. It asks them if nobody has.
+    /// How far the plugins are with the change of an instance. It asks them if nobody has.
     pub(super) fn reallocate(&mut self, id: &InstanceId) -> State {
         let is_request = |action: &&Action| matches!(action, Action::Reallocate(_));
         match self.reallocations.get(id) {

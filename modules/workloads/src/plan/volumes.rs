@@ -175,6 +175,11 @@ impl ReconcilePlan<'_> {
                     let reason = format!("{} was not replaced: node {name} {why}", row.name);
                     return Ok(Some(Halt { instance: row.id.clone(), reason }));
                 }
+                if found.as_ref() == Some(&node.name)
+                    && let Some(halt) = self.spare_for_plugins(&row, &node.name, step)?
+                {
+                    return Ok(Some(halt));
+                }
             }
         }
         Ok(None)

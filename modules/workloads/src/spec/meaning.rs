@@ -54,10 +54,15 @@ impl WorkloadSpec {
 
     /// Whether only its requests to resource plugins keep an instance of this spec from running the other where it is.
     pub(crate) fn reallocates_to(&self, other: &Self) -> bool {
+        self.differs_for_plugins(other)
+            && self.without_plugins().same_allocation(&other.without_plugins())
+    }
+
+    /// Whether the requests to resource plugins differ.
+    pub(crate) fn differs_for_plugins(&self, other: &Self) -> bool {
         let differs = |name: &String| self.resources.get(name) != other.resources.get(name);
         let mut names = self.resources.keys().chain(other.resources.keys());
         names.any(|name| name != cpumem::NAME && differs(name))
-            && self.without_plugins().same_allocation(&other.without_plugins())
     }
 
     /// As [`WorkloadSpec::same_process`], but the requests to resource plugins may differ too.

@@ -138,7 +138,7 @@ pub fn of<'a>(
     let returns_to = rollout
         .filter(|_| waiting.is_empty())
         .and_then(|one| progress::returns_to(workload, one, &live, now_ms));
-    let rollout =
+    let mut rollout =
         rollout.map(|rollout| RolloutStatus::of(workload, rollout, rows, !waiting.is_empty()));
     let (mut phase, mut message) = rollout
         .as_ref()
@@ -158,6 +158,11 @@ pub fn of<'a>(
     if let Some(version) = returns_to {
         message = format!("{message}; going back to version {version}");
     }
+    if let Some(rollout) = rollout.as_mut().filter(|one| one.state == RolloutState::Blocked)
+        && is_rechecked(cluster, workload, &waiting)
+    {
+        rollout.state = RolloutState::Progressing;
+    }
     let up_to_date = live.iter().filter(|row| row.version >= workload.template_version).count();
     let unplaced = live.iter().filter(|row| row.place.is_none() && !waiting.is_empty());
     let since_ms = unplaced.map(|row| row.created_at_ms).min();
@@ -173,6 +178,13 @@ pub fn of<'a>(
         rollout,
         unresolved: Vec::new(),
     })
+}
+
+/// Whether a resource plugin lacked capacity and is being asked again, as after an old instance has stopped. That can
+/// take seconds. A placement failure has no field for its cause, only its text.
+fn is_rechecked(cluster: &Snapshot, workload: &WorkloadRow, misfits: &[Misfit]) -> bool {
+    misfits.iter().any(|one| one.reason.contains("has too little capacity"))
+        && cluster.view.work(palisade_capacity::PLUGINS_KIND, &workload.spec.pool).is_some()
 }
 
 /// What keeps a missing instance from starting.

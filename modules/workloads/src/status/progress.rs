@@ -59,7 +59,10 @@ impl RolloutStatus {
         let good_canaries = good.clone().filter(|row| row.trial.is_some()).count();
         let canaries = hold::canaries(workload, rollout);
         let is_moving = |row: &InstanceRow| match row.is_live() {
-            true => row.place.is_some() && row.trial.is_some() && !row.is_done(),
+            true => {
+                row.place.is_some()
+                    && (row.ops.job.is_some() || (row.trial.is_some() && !row.is_done()))
+            }
             false => matches!(row.state, State::Stopping(_)),
         };
         let state = match rollout {
