@@ -29,6 +29,14 @@ pub fn checked(network: &Value) -> Progress {
     }
 }
 
+fn port_tested(network: &Value) -> Progress {
+    match network["portFailure"].as_str() {
+        Some(why) => Progress::Failed(why.to_owned()),
+        None if network["previousPort"].is_null() => Progress::Done,
+        None => Progress::Waiting(format!("the nodes are testing port {}", network["port"])),
+    }
+}
+
 fn node_table(command: CliCommand) -> CliCommand {
     command.rows(|record| items(record, "nodes")).columns([
         CliColumn::text("NODE", "/name"),
@@ -61,7 +69,8 @@ pub fn group() -> CliGroup {
             CliArg::flag("port", "The UDP port of WireGuard [default: 51820]").value_name("PORT"),
             CliArg::flag("mtu", "The MTU of containers; 0 lets each node choose [default: 0]")
                 .value_name("BYTES"),
-        ]);
+        ])
+        .wait(CliWait::new("show", port_tested).help("Do not wait for the test of a new port"));
     let disable = CliCommand::new("disable", "network.disable")
         .about("Turn the network off, and remove its rules and devices from the nodes")
         .args([])

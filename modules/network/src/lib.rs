@@ -17,6 +17,7 @@ mod layout;
 mod methods;
 mod node;
 mod plan;
+mod port;
 mod range;
 mod reclaim;
 mod records;
@@ -69,6 +70,7 @@ impl Module for NetworkModule {
             Arc::new(service::Services),
             Arc::new(topics::FanOut),
             Arc::new(reclaim::Reclaim),
+            Arc::new(port::Port),
         ]
     }
 

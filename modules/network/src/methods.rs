@@ -143,13 +143,23 @@ fn enable(cx: &MethodContext, tx: &mut Tx, input: EnableNetwork) -> Result<Netwo
         Some(settings) => settings,
         None => {
             let layout = range::first_layout(&cx.context, tx, asked)?;
-            Settings { layout, port: DEFAULT_PORT, mtu: None, check: 0 }
+            Settings {
+                layout,
+                port: input.port.unwrap_or(DEFAULT_PORT),
+                mtu: None,
+                check: 0,
+                port_change: None,
+                port_failure: None,
+            }
         }
     };
     if let Some(range) = asked.filter(|range| *range != settings.layout.range) {
         settings.layout = range::next_layout(&cx.context, tx, &settings.layout, range)?;
     }
-    settings.port = input.port.unwrap_or(settings.port);
+    settings.port_failure = None;
+    if let Some(port) = input.port.filter(|port| *port != settings.port) {
+        crate::port::change(tx, &mut settings, port)?;
+    }
     settings.mtu = input.mtu.or(settings.mtu).filter(|mtu| *mtu > 0);
     if before.as_ref() == Some(&settings) {
         return NetworkRecord::read(&cx.context, &view, Some(&settings));
@@ -194,8 +204,7 @@ fn check(cx: &MethodContext, tx: &mut Tx, _: Nothing) -> Result<NetworkRecord> {
         return Err(Error::new(Code::InvalidState, "the cluster has no network")
             .hint("run `palisade network enable`"));
     };
-    // After a restore, nodes may have finished checks with higher numbers than the stored one.
-    settings.check = (settings.check + 1).max(tx.view().clock().wall_ms);
+    settings.start_check(tx.view());
     topics::wake_plans(tx, EVERY_NODE)?;
     store(cx, tx, &settings)
 }

@@ -56,6 +56,32 @@ pub struct Settings {
     pub mtu: Option<u16>,
     /// The number of the latest `network check`.
     pub check: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port_change: Option<PortChange>,
+    /// Why the last change of the port was undone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port_failure: Option<String>,
+}
+
+impl Settings {
+    /// Has all nodes probe their peers.
+    pub fn start_check(&mut self, view: &View) {
+        // After a restore, nodes may have finished checks with higher numbers than the stored one.
+        self.check = (self.check + 1).max(view.clock().wall_ms);
+    }
+}
+
+/// A change of the port that is not yet known to work.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PortChange {
+    pub previous: u16,
+    /// A node's id and the name of a peer that it reached on the previous port.
+    pub pairs: Vec<(String, String)>,
+    /// The first check on the new port.
+    pub check: u64,
+    /// When it is undone, in logical milliseconds.
+    pub until_ms: u64,
 }
 
 pub const SETTINGS: Table<String, Settings> = Table::new("network_settings", &[]);

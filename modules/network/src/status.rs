@@ -36,6 +36,12 @@ pub struct NetworkRecord {
     pub virtual_range: String,
     /// The UDP port of WireGuard.
     pub port: u16,
+    /// While the nodes test a new port, the one that they return to if it fails.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub previous_port: Option<u16>,
+    /// Why the last change of the port was undone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub port_failure: Option<String>,
     /// The MTU. Absent if each node chooses its own.
     pub mtu: Option<u16>,
     /// The number of subnets that no node has.
@@ -193,7 +199,9 @@ impl NetworkRecord {
     /// This reads every node and member.
     pub fn read(cx: &Context, view: &View, settings: Option<&Settings>) -> Result<Self> {
         let mut record = Self { port: DEFAULT_PORT, ..Self::default() };
-        if let Some(Settings { layout, port, mtu, .. }) = settings {
+        if let Some(Settings { layout, port, mtu, port_change, port_failure, .. }) = settings {
+            record.previous_port = port_change.as_ref().map(|change| change.previous);
+            record.port_failure.clone_from(port_failure);
             (record.enabled, record.port, record.mtu) = (true, *port, *mtu);
             record.range = layout.range.to_string();
             record.virtual_range = layout.virtual_range.to_string();

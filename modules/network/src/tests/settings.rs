@@ -129,3 +129,33 @@ fn the_network_is_turned_off_only_when_nothing_is_on_it() {
     assert_eq!(world.address("db-1").octets()[..2], [172, 20]);
     assert_eq!(world.resolve("db-1", "db").unwrap()[0].octets()[..2], [172, 20]);
 }
+
+#[test]
+fn a_new_port_is_undone_if_it_cuts_nodes_off() {
+    for (before, after, port) in
+        [("ok", "noHandshake", 51820), ("ok", "ok", 7), ("noHandshake", "noHandshake", 7)]
+    {
+        let world = World::new(2);
+        world.apply("db", 0, &json!({}));
+        world.apply("web", 1, &json!({"requires": ["db"]}));
+        let probe = |state: &str| {
+            for node in 0..2 {
+                let peers = json!({ format!("n{}", 1 - node): {"state": state} });
+                let report = json!({"publicKey": key(node), "checked": world.plan(node).check, "peers": peers});
+                world.report(node, &report).unwrap();
+            }
+        };
+        probe(before);
+        for port in [6, 7] {
+            world.call("network.enable", json!({"port": port})).unwrap();
+            world.advance(2000);
+            probe(after);
+        }
+        world.advance(60_000);
+        assert_eq!(world.plan(0).port, port);
+        let network = world.call("network.get", json!({})).unwrap();
+        assert_eq!(network["portFailure"].is_string(), port != 7);
+        assert!(network["previousPort"].is_null());
+        assert!(world.call("network.enable", json!({})).unwrap()["portFailure"].is_null());
+    }
+}
