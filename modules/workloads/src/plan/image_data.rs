@@ -46,7 +46,10 @@ impl InstanceRow {
 
     /// What is on record, unless the instance has been placed on another node.
     fn recorded_image_data(&self) -> Option<&ImageData> {
-        let is_here = |data: &&ImageData| self.node().is_none_or(|node| *node == data.node);
+        let is_here = |data: &&ImageData| {
+            self.node().is_none_or(|node| *node == data.node)
+                || self.place.as_ref().is_some_and(|place| place.node_name == data.node_name)
+        };
         self.ops.image_data.as_ref().filter(is_here)
     }
 
@@ -69,13 +72,15 @@ impl InstanceRow {
     /// Where its data would be. Nothing if neither it nor a predecessor has had a container.
     fn image_data(&self) -> Option<ImageData> {
         let reported = self.has_image_data();
-        if let Some(data) = self.recorded_image_data() {
-            return Some(ImageData { reported, ..data.clone() });
+        let here = self.node().cloned().zip(self.place.as_ref().map(|one| one.node_name.clone()));
+        if let Some(data) = self.recorded_image_data().cloned() {
+            let (node, node_name) = here.unwrap_or((data.node, data.node_name));
+            return Some(ImageData { node, node_name, first: data.first, reported });
         }
         // A report about a generation that has not started names no image.
         let may_have_run = !self.seen.image_digest.is_empty() || self.generation > 1;
-        let node = self.node().filter(|_| reported || may_have_run)?;
-        Some(ImageData { node: node.clone(), first: self.id.clone(), reported })
+        let (node, node_name) = here.filter(|_| reported || may_have_run)?;
+        Some(ImageData { node, node_name, first: self.id.clone(), reported })
     }
 
     /// Records what its last report says, which the next one may not repeat.
@@ -228,11 +233,15 @@ impl ReconcilePlan<'_> {
         let spec = &self.workload.spec;
         let data = old.image_data().filter(|_| spec.task.container.keep_image_volumes);
         let Some(data) = data else { return Ok(()) };
-        let passes_on = |node: &Node| {
-            node.supports(Capability::ImageVolumes) && node.phase != NodePhase::Retired
-        };
         let node = self.cluster.node(data.node.as_str())?;
-        let Some(node) = node.filter(|node| passes_on(node)) else { return Ok(()) };
+        let Some(node) = node.filter(|node| node.phase != NodePhase::Retired) else {
+            // The machine may join again before the successor is placed.
+            vacancy.image_data = Some(data).filter(|data| data.reported);
+            return Ok(());
+        };
+        if !node.supports(Capability::ImageVolumes) {
+            return Ok(());
+        }
         // An instance that has never stayed up may have data too. That must not hold up its fix.
         let is_healthy = |row: &InstanceRow| {
             row.seen.phase == InstancePhase::Healthy && !row.reports_image_data()

@@ -150,6 +150,9 @@ pub struct Ops {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageData {
     pub node: NodeId,
+    /// A machine that joins again has this name and a new id.
+    #[serde(rename = "nodeName", default, skip_serializing_if = "String::is_empty")]
+    pub node_name: String,
     /// The instance that had it first. The agent keeps it under this id.
     pub first: InstanceId,
     /// An agent has reported it.

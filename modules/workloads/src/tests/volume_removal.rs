@@ -52,3 +52,31 @@ fn a_detached_volume_that_a_workload_will_attach_is_removed_only_by_force() {
     assert_eq!(remove(false).unwrap_err().detail, needed, "SAFE-7");
     remove(true).unwrap();
 }
+
+#[test]
+fn a_removed_machine_that_joins_again_has_the_data_of_an_images_volume() {
+    let world = World::new(&[]);
+    let join = || {
+        world.bench.node("a", 4000, 4 * GIB);
+        let drivers = ["docker", "docker.v4", palisade_plan::Capability::ImageVolumes.name()];
+        world.change_node("a", |node| node.facts.drivers.extend(drivers.map(str::to_owned)));
+    };
+    join();
+    world.apply(
+        json!({"name": "db", "task": {"image": "db:1", "container": {"keepImageVolumes": true}}}),
+    );
+    world.bench.settle();
+    let mut status = world.status_of("a");
+    status.instances[0].code = palisade_plan::instance::IMAGE_VOLUME.into();
+    world.report_as("a", &status);
+    world.bench.settle();
+    let left = crate::volume_users::with_image_data(&world.bench.view(), &world.node_id("a"));
+    assert_eq!(left.unwrap(), [(String::new(), "db-1".to_owned())]);
+
+    world.change_node("a", |node| (node.phase, node.name) = (NodePhase::Retired, "removed".into()));
+    world.bench.settle();
+    join();
+    world.bench.settle();
+    let task = world.told("a").spec.instance_options.into_values().next().unwrap();
+    assert_eq!(task.settings.container.image_volumes_of, Some(status.instances[0].id.key()));
+}
