@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::BoxFuture;
-use palisade_contract::{Context, ReconcileContext, Reconciler, Result, Run, ShardBy};
+use palisade_contract::{Code, Context, Error, ReconcileContext, Reconciler, Result, Run, ShardBy};
 use palisade_plan::ingress::{Candidate, Handshake, Route, Target};
 use palisade_state::{Tx, View};
 use palisade_workloads::{
@@ -12,9 +12,9 @@ use palisade_workloads::{
 };
 
 use crate::{
-    owners,
+    confirm, owners,
     reach::{self, Routers},
-    records::{BACKENDS, BY_WORKLOAD, BackendRow, ROUTES, RouteRow, scoped},
+    records::{BACKENDS, BY_HOST, BY_WORKLOAD, BackendRow, ROUTES, RouteRow, scoped, wildcard_of},
     versions,
 };
 
@@ -25,8 +25,8 @@ pub const KIND: &str = "ingress.backends";
 pub const INSTANCES_MAX: usize = 1000;
 /// The handshakes that routers are asked for at once, for the same reason. Each may have a host name.
 const HANDSHAKES_MAX: usize = 300;
-/// How soon a workload that is to take over a route checks again whether an ingress node is still absent.
-const ABSENT_POLL_MS: u64 = 2000;
+/// How soon a workload that waits for an ingress node checks again. A node that leaves, or frees a port, wakes none.
+const POLL_MS: u64 = 2000;
 
 pub struct Backends;
 
@@ -46,13 +46,22 @@ impl Reconciler for Backends {
 
     fn is_settled(&self, cx: &Context, view: &View, key: &str) -> Result<bool> {
         let mut trial = Tx::new(view.clone());
-        converge(cx, &mut trial, key)?;
-        Ok(trial.is_empty())
+        Ok(!converge(cx, &mut trial, key)? && trial.is_empty())
     }
 
     fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
         Box::pin(async move {
-            cx.finish(|tx| converge(&cx.context, tx, key)).await?;
+            // A run that enqueues its own key is repeated at once. So one that must poll is built again, with a delay.
+            let mut polls = false;
+            let finish = |tx: &mut Tx| {
+                polls = converge(&cx.context, tx, key)?;
+                if polls { Err(Error::new(Code::InvalidState, "it must poll")) } else { Ok(()) }
+            };
+            let mut ended = cx.finish(finish).await;
+            if polls {
+                ended = cx.go_on(POLL_MS, |tx| converge(&cx.context, tx, key).map(drop)).await;
+            }
+            ended?;
             Ok(Run::Done)
         })
     }
@@ -69,10 +78,10 @@ pub fn wake_incomplete(tx: &mut Tx) -> Result<()> {
 }
 
 /// Updates a workload, and those that get the routes which it releases. If they followed in another transaction, a shorter
-/// path would serve a protected one in between.
-fn converge(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
+/// path would serve a protected one in between. Returns whether it must poll.
+fn converge(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
     let rows = tx.by_index(&ROUTES, BY_WORKLOAD, key)?;
-    update(cx, tx, key)?;
+    let polls = update(cx, tx, key)?;
     let mut heirs: BTreeMap<&String, Vec<&RouteRow>> = BTreeMap::new();
     for (_, row) in &rows {
         row.partners().for_each(|name| heirs.entry(name).or_default().push(row));
@@ -85,22 +94,31 @@ fn converge(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
             }
         }
         // This releases those that it does not want.
-        heir.map_or(Ok(()), |heir| update(cx, tx, &heir))?;
+        if let Some(heir) = heir
+            && update(cx, tx, &heir)?
+        {
+            tx.enqueue(KIND, &heir)?;
+        }
     }
-    Ok(())
+    Ok(polls)
 }
 
-fn update(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
+fn update(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
     let (names, key) = (key.split_once('/').unwrap_or_default(), key.to_owned());
     let workload = routed(cx, tx.view(), names.0, names.1)?;
     let before = tx.get(&BACKENDS, &key)?;
-    let Some(workload) = workload.filter(|one| one.routes.values().any(|all| !all.is_empty()))
+    let Some(mut workload) = workload.filter(|one| one.routes.values().any(|all| !all.is_empty()))
     else {
         owners::release(tx, &key, &BTreeSet::new())?;
-        return before.map_or(Ok(()), |_| Ok(tx.delete(&BACKENDS, &key)?));
+        before.map_or(Ok(()), |_| tx.delete(&BACKENDS, &key))?;
+        return Ok(false);
     };
     let mut row =
         BackendRow { routed_ports: reach::routed_ports(&workload.spec), ..BackendRow::default() };
+    row.routes_digest = confirm::digest(&serde_json::json!(workload.spec.routes));
+    let stored = (key.as_str(), before.as_ref());
+    let unconfirmed = confirm::open(cx, tx, stored, &workload.spec)?;
+    confirm::keep_tcp(tx, stored, &unconfirmed, &mut workload)?;
     let mut listed = list(cx, tx.view(), &workload, &mut row)?;
     let routers = match &before {
         Some(before) if is_quiet(&workload, &listed, before) => Routers::default(),
@@ -126,9 +144,6 @@ fn update(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     if reserved.is_waiting || workload.is_changing {
         row.backend.candidates.extend(routers.listeners());
     }
-    if reserved.is_waiting && is_ready && has_absent {
-        tx.enqueue_after(KIND, &key, ABSENT_POLL_MS)?;
-    }
     // A workload that has passed on all its routes can be removed once its requests have ended.
     let idle = listed.iter().filter(|_| reserved.held.is_empty() && !reserved.is_waiting);
     let draining = workload.draining.iter().chain(idle.map(|one| &one.instance.id));
@@ -138,15 +153,17 @@ fn update(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     }
     add_targets(&workload, listed, &reserved, &mut row);
     if let Some(before) = before.as_ref().filter(|_| is_unproven) {
+        keep_ports(&workload, before, &mut row);
         keep_protocols(before, &mut row);
     }
     if let Some(before) = &before {
         crate::plain::keep(tx, &before.backend.routes, &mut row.backend.routes)?;
     }
+    let has_asked = confirm::ask(cx, tx, before.as_ref(), &unconfirmed, &mut row)?;
     if before.as_ref() != Some(&row) {
         tx.put(&BACKENDS, &key, &row)?;
     }
-    Ok(())
+    Ok(has_asked || (reserved.is_waiting && is_ready && has_absent))
 }
 
 /// Whether nothing depends on the routers: they have reached all instances, and no instance or route is to move.
@@ -164,6 +181,42 @@ pub fn same_address(one: &Route, other: &Route) -> bool {
     (&one.host, &one.path, one.tcp) == (&other.host, &other.path, other.tcp)
 }
 
+/// A route that changes to another port of running instances stays as it was until one of them is reached there. Only a
+/// protection or a maintenance page applies at once.
+fn keep_ports(workload: &RoutedWorkload, before: &BackendRow, row: &mut BackendRow) {
+    let (routes, targets) = (&mut row.backend.routes, &mut row.backend.targets);
+    let earlier =
+        BTreeSet::from_iter(before.backend.targets.iter().map(|one| one.instance.as_str()));
+    let ports =
+        BTreeMap::from_iter(workload.targets.iter().map(|one| (one.id.as_str(), &one.ports)));
+    for route in routes.iter_mut().filter(|route| !route.port.is_empty()) {
+        let old = before.backend.routes.iter().find(|old| same_address(old, route));
+        let Some(old) = old.filter(|old| old.port != route.port) else { continue };
+        let mut is_kept = false;
+        for target in targets.iter_mut().filter(|one| earlier.contains(one.instance.as_str())) {
+            if let Some(number) =
+                ports.get(target.instance.as_str()).and_then(|all| all.get(&old.port))
+            {
+                target.ports.insert(old.port.clone(), *number);
+                is_kept = true;
+            }
+        }
+        // A port with `@` belongs to one of several versions.
+        if is_kept && !route.port.contains('@') {
+            let new = std::mem::replace(route, old.clone());
+            route.plain &= new.plain;
+            let rules = &mut route.rules;
+            rules.allow = new.rules.allow.or(rules.allow.take());
+            rules.basic_auth = new.rules.basic_auth.or(rules.basic_auth.take());
+            rules.forward_auth = new.rules.forward_auth.or(rules.forward_auth.take());
+            rules.maintenance = new.rules.maintenance;
+        }
+    }
+    for target in targets {
+        target.ports.retain(|name, _| routes.iter().any(|route| route.port == *name));
+    }
+}
+
 /// A handshake that is added to the route of running instances waits until one of them has completed it.
 fn keep_protocols(before: &BackendRow, row: &mut BackendRow) {
     if row.backend.targets.is_empty() || row.backend.targets != before.backend.targets {
@@ -179,7 +232,7 @@ fn keep_protocols(before: &BackendRow, row: &mut BackendRow) {
     }
 }
 
-/// Leaves a new path to the workload that serves it through a shorter one. A protection applies at once.
+/// Leaves a new route to the workload that serves it through a shorter path or a wildcard. A protection applies at once.
 fn hold_back(
     tx: &mut Tx,
     workload: &RoutedWorkload,
@@ -191,6 +244,16 @@ fn hold_back(
     let all = || workload.routes.values().flatten();
     let urgent = all().filter(|one| one.is_guarded() || one.redirect.is_some() || one.maintenance);
     kept.extend(urgent.map(RouteEntry::address).chain(reserved.inherited.iter().cloned()));
+    // Any route of a host takes all its paths from the wildcard.
+    let taken = BTreeSet::from_iter(kept.iter().filter_map(|address| address.split('/').next()));
+    for entry in all().filter(|one| !taken.contains(one.host().as_str())) {
+        let Some(wildcard) = wildcard_of(&entry.host()) else { continue };
+        let rows = tx.by_index(&ROUTES, BY_HOST, &wildcard)?;
+        let own = (&workload.spec.tenant, &workload.spec.name);
+        if rows.iter().any(|(_, row)| (&row.tenant, &row.workload) != own) {
+            reserved.held.remove(&entry.address());
+        }
+    }
     for entry in all().filter(|one| one.path() != "/" && !kept.contains(&one.address())) {
         for (at, _) in entry.path().match_indices('/') {
             let shorter = format!("{}{}", entry.host(), &entry.path()[..at.max(1)]);

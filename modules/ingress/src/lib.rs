@@ -6,6 +6,7 @@
 mod backends;
 mod certificates;
 mod cli;
+mod confirm;
 mod feed;
 mod health;
 mod hooks;

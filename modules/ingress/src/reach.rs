@@ -111,7 +111,28 @@ impl Routers {
 
     /// A node that may be serving an old table.
     pub fn absent(&self) -> Option<&Node> {
-        let is_down = |one @ (node, _): &Reported| match self.can_test(one) {
+        self.all_absent().next().map(|(node, _)| &**node)
+    }
+
+    /// Such a node that has not reached a candidate of a backend.
+    pub fn absent_without(&self, key: &str, name: &str) -> Option<&Node> {
+        let has = |report: &Report| report.reached.get(key).is_some_and(|all| all.contains(name));
+        self.all_absent().find(|(_, report)| !has(report)).map(|(node, _)| &**node)
+    }
+
+    /// Why a node cannot listen on the port of a TCP route. Reports have only a text for that.
+    pub fn listen_failure(&self, port: u16) -> Option<String> {
+        let start = format!("cannot listen for a TCP route on port {port}");
+        let is_it = |text: &&String| {
+            text.strip_prefix(&start).is_some_and(|rest| rest.starts_with([':', ' ']))
+        };
+        self.testing.iter().find_map(|(node, report)| {
+            Some(format!("the ingress on {} {}", node.name, report.problems.iter().find(is_it)?))
+        })
+    }
+
+    fn all_absent(&self) -> impl Iterator<Item = &Reported> {
+        let is_down = move |one @ (node, _): &Reported| match self.can_test(one) {
             _ if node.phase != NodePhase::Lost => false,
             false => {
                 node.disconnected_at_ms.is_none_or(|at_ms| at_ms + UNKNOWN_MS_MAX <= self.now_ms)
@@ -123,7 +144,7 @@ impl Routers {
                     .is_some_and(|all| all.contains_key(node.id.as_str()))
             }),
         };
-        self.disconnected.iter().find(|one| !is_down(one)).map(|(node, _)| &**node)
+        self.disconnected.iter().filter(move |one| !is_down(one))
     }
 
     /// For each run of a backend's instances, the nodes that cannot connect to it, by name.
@@ -169,6 +190,8 @@ pub fn of_workload(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<Opt
         return Ok(Some(known));
     };
     let Some(reached) = &row.reached else { return Ok(None) };
+    known.routes_awaited = crate::confirm::awaited((&routers, &key), &row, spec);
+    known.routes_failure = crate::confirm::failure(&routers, &row, spec);
     if row.routed_ports != routed_ports(spec) {
         return Ok(Some(known));
     }

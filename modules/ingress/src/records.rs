@@ -258,6 +258,9 @@ pub struct BackendRow {
     /// The ports and protocols of the newest spec's routes when it was written.
     #[serde(default, rename = "routedPorts", skip_serializing_if = "BTreeSet::is_empty")]
     pub routed_ports: BTreeSet<String>,
+    /// A digest of those routes.
+    #[serde(default, rename = "routesDigest", skip_serializing_if = "String::is_empty")]
+    pub routes_digest: String,
     /// Logical milliseconds since which connected routers have been asked about the same candidates.
     #[serde(default, rename = "awaitedSinceMs", skip_serializing_if = "Option::is_none")]
     pub awaited_since_ms: Option<u64>,

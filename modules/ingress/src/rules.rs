@@ -74,7 +74,30 @@ pub fn admit(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<()> {
             problems.add(format!("/routes/{position}/basicAuth/secret"), problem);
         }
     }
+    // An app's deploy may create the other workload later.
+    for (position, route) in spec.routes.iter().enumerate().filter(|_| spec.app.is_none()) {
+        if gets_unknown_auth(view, spec, route)? {
+            problems.add(
+                format!("/routes/{position}/forwardAuth/route"),
+                "leads to no workload of the same tenant, so every request would get 503; correct it, \
+                 or apply that workload first",
+            );
+        }
+    }
     problems.into_result()
+}
+
+/// Whether a route that the workload already has changes to a forward auth that leads nowhere.
+fn gets_unknown_auth(view: &View, spec: &WorkloadSpec, route: &RouteEntry) -> Result<bool> {
+    let asks = |route: &RouteEntry| Some(route.forward_auth.as_ref()?.address());
+    let Some(address) = asks(route) else { return Ok(false) };
+    let is_changed = get(&ROUTES, view, &route.address())?.is_some_and(|row| {
+        (&row.tenant, &row.workload) == (&spec.tenant, &spec.name)
+            && asks(&row.route) != asks(route)
+    });
+    let other = get(&ROUTES, view, &address)?.filter(|row| row.tenant == spec.tenant);
+    let mut known = spec.routes.iter().chain(other.iter().map(|row| &row.route));
+    Ok(is_changed && !known.any(|one| one.address() == address && one.redirect.is_none()))
 }
 
 /// The users in a secret, and what is wrong with it. Nothing else of its content leaves the replica.

@@ -145,6 +145,10 @@ impl<'a> Reader<'a> {
                 failure.reason
             ));
         }
+        problems.extend(entry.tcp.and_then(|port| self.routers.listen_failure(port)));
+        if entry.is_guarded() {
+            problems.extend(crate::confirm::unprotected(&self.routers, key, row));
+        }
         problems.extend(is_plain.then(|| STILL_PLAIN.to_owned()));
         if outdated > 0 {
             let all = status.targets;

@@ -29,10 +29,11 @@ impl Merged<'_> {
     }
 }
 
-/// A route without its port. A maintenance page needs no instance, so the newest spec decides about it.
+/// A route without its port. The newest spec decides about its maintenance page, and adds its protections.
 fn settings(workload: &RoutedWorkload, entry: &RouteEntry) -> Route {
     let (mut entry, address) = (entry.clone(), entry.address());
     if let Some(newest) = workload.spec.routes.iter().find(|one| one.address() == address) {
+        entry.protect_as(newest);
         entry.maintenance = newest.maintenance;
         entry.maintenance_page.clone_from(&newest.maintenance_page);
     }

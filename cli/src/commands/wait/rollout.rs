@@ -30,6 +30,15 @@ fn failed_build(halt: &Value) -> Option<&str> {
     matches!(step, "prepare" | "create").then_some(job)
 }
 
+/// The verdict on healthy canaries that the ingress does not serve as their spec says.
+fn unapplied_routes(name: &str, workload: &Value) -> Option<Verdict> {
+    let line = format!("{name}: {}", super::ingress_remark(workload)?);
+    Some(match text(workload, "/status/phase") {
+        Some("degraded") => Verdict::Failed(Failure::new(Exit::Error, line)),
+        _ => Verdict::Going(line),
+    })
+}
+
 /// Adds why a rollout halted.
 fn with_reason(failure: Failure, halt: &Value) -> Failure {
     let failure = failure.note(cell(halt, "/reason"));
@@ -103,9 +112,11 @@ impl Watch {
                 )
                 .hint(format!("`palisade workload resume {name}` continues it")),
             ),
-            "awaitingPromotion" => Verdict::Done(format!(
-                "{name}: waiting for `palisade workload promote {name}`; the canaries of version {version} are healthy"
-            )),
+            "awaitingPromotion" => unapplied_routes(&name, workload).unwrap_or_else(|| {
+                Verdict::Done(format!(
+                    "{name}: waiting for `palisade workload promote {name}`; the canaries of version {version} are healthy"
+                ))
+            }),
             state => {
                 let mut standing = BTreeMap::new();
                 let is_stuck =
@@ -274,6 +285,9 @@ mod tests {
             judged(&mut apply(), &record("awaitingPromotion"), &[]),
             Verdict::Done(_)
         ));
+        let mut unapplied = record("awaitingPromotion");
+        unapplied["status"]["message"] = json!("waiting for the ingress to apply the routes");
+        assert!(matches!(judged(&mut apply(), &unapplied, &[]), Verdict::Going(_)));
         assert_eq!(failure(judged(&mut apply(), &record("paused"), &[])).exit, Exit::Conflict);
     }
 

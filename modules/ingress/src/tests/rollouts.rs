@@ -9,13 +9,18 @@ impl World {
     pub(super) fn test_candidates(&self, node: &str, table: &Table, report: &mut Report) {
         report.probes = true;
         let is = |what: &str| self.blocked.borrow().contains(what);
-        if is("silent") {
+        let found = self.bench.context.ports.nodes.get().unwrap().find(&self.bench.view(), node);
+        if is("silent") || found.unwrap().unwrap().session.is_none() {
             return;
         }
         for (key, backend) in &table.backends {
+            if is("7001") && backend.routes.iter().any(|route| route.tcp == 7001) {
+                report.problems.push("cannot listen for a TCP route on port 7001: in use".into());
+            }
             for (name, candidate) in &backend.candidates {
                 let is_mute = !candidate.handshakes.is_empty() && is("handshakes");
-                if (candidate.repeat && is("listeners")) || is_mute || is(node) {
+                let is_blocked = is(node) && !candidate.ports.is_empty();
+                if (candidate.repeat && is("listeners")) || is_mute || is_blocked {
                     let why = serde_json::from_value(json!({"reason": "refused", "seconds": 300}));
                     report
                         .unreachable
@@ -269,4 +274,155 @@ fn reports_are_decoded_only_when_they_change() {
     let before = palisade_state::table::decoded_rows();
     read();
     assert_eq!(palisade_state::table::decoded_rows() - before, 1, "only the settings");
+}
+
+/// The part of a spec with one route for `a.test`.
+fn routed(mut route: Value) -> Value {
+    route["host"] = json!("a.test");
+    json!({"routes": [route]})
+}
+
+fn private() -> Value {
+    routed(json!({"allow": ["192.0.2.1"]}))
+}
+
+fn served(world: &World) -> Vec<palisade_plan::ingress::Route> {
+    world.table().backends.remove("/web").unwrap().routes
+}
+
+#[test]
+fn a_rollback_undoes_a_change_of_routes_and_drops_no_protection_unasked() {
+    let (world, _) = serving(&json!({}));
+    let back = || world.call("workloads.rollback", json!({"workload": "web"}));
+    world.apply("web", &version(2, &private())).unwrap();
+    world.advance(3000);
+    has(format!("{:?}", back().unwrap_err()), "--to 1");
+    let (running, before, mut more) = (world.running(), served(&world), private());
+    for (field, is_on) in [("maintenance", true), ("compress", true), ("maintenance", false)] {
+        more["routes"][0][field] = json!(is_on);
+        world.apply("web", &version(2, &more)).unwrap();
+    }
+    back().unwrap();
+    assert_eq!((world.running(), served(&world)), (running, before));
+    world.call("workloads.rollback", json!({"workload": "web", "to": 1})).unwrap();
+}
+
+#[test]
+fn an_automatic_revert_keeps_protections() {
+    let (world, _) = serving(&json!({}));
+    world.blocked.borrow_mut().insert("edge-2");
+    let routes =
+        ["/", "/admin"].map(|path| json!({"host": "a.test", "path": path, "allow": ["::1"]}));
+    let more = json!({"routes": routes, "update": {"minHealthy": "0s", "autoRevert": true}});
+    world.apply("web", &version(2, &more)).unwrap();
+    world.advance(3000);
+    assert_eq!(world.status()["rollout"]["revert"]["to"], 1);
+    assert_eq!(Vec::from_iter(served(&world).iter().map(|one| one.rules.is_guarded())), [true; 2]);
+}
+
+#[test]
+fn a_protection_covers_all_versions_at_once() {
+    let (world, _) = serving(&json!({}));
+    for mut more in [json!({}), private()] {
+        more["update"] = json!({"canary": 1, "minHealthy": "0s"});
+        world.apply("web", &version(2, &more)).unwrap();
+    }
+    assert_eq!(world.route("web")["targets"], 2);
+    assert!(served(&world).iter().all(|route| route.rules.is_guarded()));
+}
+
+#[test]
+fn a_protection_waits_for_a_router_without_its_agent() {
+    let (world, _) = serving(&json!({}));
+    disconnect(&world, "edge-2");
+    world.apply("web", &version(1, &routed(json!({"compress": true})))).unwrap();
+    assert_eq!(world.status()["phase"], "running");
+    world.apply("web", &version(1, &private())).unwrap();
+    world.advance(3000);
+    assert_eq!(world.status()["phase"], "progressing");
+    has(&world.route("web")["problem"], "waiting for the ingress on edge-2");
+    world.blocked.borrow_mut().insert("listeners");
+    (0..2).for_each(|_| world.advance(3000));
+    assert!(world.table().backends["/web"].candidates.is_empty());
+    disconnect(&world, "edge-1");
+    assert_eq!(world.status()["phase"], "running");
+}
+
+#[test]
+fn a_workload_is_progressing_until_its_routes_have_changed() {
+    let (world, _) = serving(&json!({}));
+    let mut spec = world.call("workloads.get", json!({"workload": "web"})).unwrap()["spec"].take();
+    spec["workload"] = json!("web");
+    spec["routes"][0]["compress"] = json!(true);
+    world.bench.call("workloads.apply", spec).unwrap();
+    has(&world.status()["message"], "waiting for the ingress");
+    world.settle();
+    assert_eq!(world.status()["phase"], "running");
+}
+
+#[test]
+fn a_route_keeps_its_port_and_protection_until_the_new_port_is_reached() {
+    let at = |port: &str, mut more: Value| {
+        more["ports"] = json!([{"name": "http"}, {"name": "other"}]);
+        more["routes"][0]["port"] = json!(port);
+        more
+    };
+    let (world, old) = serving(&at("http", private()));
+    let before = served(&world);
+    world.blocked.borrow_mut().insert("edge-2");
+    world.apply("web", &version(1, &at("other", routed(json!({}))))).unwrap();
+    world.advance(3000);
+    assert_eq!((served(&world), world.routes_to(&old).len()), (before, 1));
+    has(&world.status()["message"], "cannot connect");
+    world.blocked.borrow_mut().clear();
+    world.advance(3000);
+    assert_eq!(served(&world)[0].port, "other");
+}
+
+#[test]
+fn a_host_stays_with_a_wildcard_until_its_workload_is_reached() {
+    let world = World::with_ingress(json!({"localCa": true}));
+    world.apply("all", &json!({"routes": [{"host": "*.a.test"}]})).unwrap();
+    world.blocked.borrow_mut().insert("edge-2");
+    world.apply("web", &json!({"routes": [{"host": "b.a.test"}]})).unwrap();
+    assert_eq!(served(&world), []);
+    world.blocked.borrow_mut().clear();
+    world.advance(3000);
+    assert_eq!(served(&world).len(), 1);
+}
+
+#[test]
+fn a_tcp_route_keeps_its_port_until_the_routers_listen_on_the_new_one() {
+    let (world, _) = serving(&json!({"routes": [{"tcp": 7000}]}));
+    let ports = || BTreeSet::from_iter(served(&world).iter().map(|route| route.tcp));
+    world.blocked.borrow_mut().insert("7001");
+    world.apply("web", &version(1, &json!({"routes": [{"tcp": 7001}]}))).unwrap();
+    world.advance(30_000);
+    assert_eq!(ports(), [7000, 7001].into());
+    assert_eq!(world.status()["phase"], "degraded");
+    has(&world.route("web")["problem"], "cannot listen");
+    world.blocked.borrow_mut().clear();
+    (0..2).for_each(|_| world.advance(30_000));
+    assert_eq!(ports(), [7001].into());
+    assert_eq!(world.status()["phase"], "running");
+}
+
+#[test]
+fn a_route_that_serves_cannot_get_a_forward_auth_that_leads_nowhere() {
+    let (world, _) = serving(&json!({}));
+    let spec = version(1, &routed(json!({"forwardAuth": {"route": "auth.test", "path": "/"}})));
+    has(format!("{:?}", world.apply("web", &spec).unwrap_err()), "/routes/0/forwardAuth/route");
+    world.apply("auth", &json!({"routes": [{"host": "auth.test"}]})).unwrap();
+    world.apply("web", &spec).unwrap();
+}
+
+#[test]
+fn a_route_that_is_to_move_polls_for_a_router_without_its_agent() {
+    let (world, old) = serving(&routed(json!({"moveTo": "next"})));
+    disconnect(&world, "edge-2");
+    world.apply("next", &version(1, &json!({}))).unwrap();
+    assert!(!world.routes_to(&old).is_empty());
+    world.blocked.borrow_mut().insert("listeners");
+    (0..2).for_each(|_| world.advance(3000));
+    assert!(world.routes_to(&old).is_empty());
 }

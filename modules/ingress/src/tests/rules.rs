@@ -90,10 +90,11 @@ fn only_ingress_nodes_get_passwords() {
 fn settings_change_without_a_restart() {
     let (world, _) = world();
     apply(&world, json!({})).unwrap();
+    world.apply("auth", &json!({"count": 0, "routes": [{"host": "b.test"}]})).unwrap();
     let running = world.running();
     for (route, problem) in [
         (json!({"maintenance": true}), "maintenance page"),
-        (json!({"forwardAuth": {"route": "b.test", "path": "/"}}), "leads to no workload"),
+        (json!({"forwardAuth": {"route": "b.test", "path": "/"}}), "has no healthy instance"),
         (json!({"redirect": {"to": "https://b.test"}}), "\"\""),
     ] {
         apply(&world, route.clone()).unwrap();

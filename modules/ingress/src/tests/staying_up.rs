@@ -15,7 +15,7 @@ fn only_a_route_that_was_plain_stays_so_until_it_has_a_certificate() {
     let route = |path: &str, tls: bool| json!({"host": "w.a.test", "path": path, "tls": tls});
     world.apply("web", &json!({"routes": [route("/", false), route("/admin", false)]})).unwrap();
     let mut admin = route("/admin", true);
-    admin["forwardAuth"] = json!({"route": "auth.test", "path": "/"});
+    admin["forwardAuth"] = json!({"route": "w.a.test", "path": "/"});
     world.apply("web", &json!({"routes": [route("/", true), admin, route("/new", true)]})).unwrap();
     assert_eq!(paths(true), ["/"]);
     assert_eq!(paths(false), ["/admin", "/new", "/.well-known/acme-challenge"]);

@@ -14,7 +14,7 @@ use crate::{
     records::{Halt, RolloutRow, VersionRow, WorkloadRow, rfc3339},
     secrets,
     snapshot::Snapshot,
-    spec::WorkloadSpec,
+    spec::{RouteEntry, WorkloadSpec},
     status::{self, progress::RolloutState},
     versions::{self, Cause, Change},
 };
@@ -29,7 +29,7 @@ pub struct Rollback {
     /// The tenant that the resource must belong to.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// The version to return to. Default: the latest version with different instances whose rollout did not fail.
+    /// The version to return to. Default: the latest version with different instances or routes whose rollout did not fail.
     #[serde(default)]
     #[schemars(range(min = 1))]
     pub to: Option<u64>,
@@ -187,6 +187,10 @@ pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Resu
     };
     let count = if row.spec.mode == now.mode { now.count } else { row.spec.count };
     let mut spec = WorkloadSpec { count, wanted: now.wanted, ..row.spec.clone() };
+    if input.to.is_none() {
+        refuse_opening(now, &spec, *version)?;
+        keep_maintenance(&mut spec, now);
+    }
     spec.keep_autoscaled_count(Some(now));
     crate::tenant_limits::add_defaults(tx.view(), &spec.tenant, &mut spec.resources)?;
     let mut problems = Problems::default();
@@ -195,7 +199,50 @@ pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Resu
     accept(cx, tx, &found, spec, Cause::Rollback(*version))
 }
 
-/// The latest version whose instances differ from those of `now` and that is not known to be bad or untested.
+/// Refuses a version that lacks a protection which a route has now.
+fn refuse_opening(now: &WorkloadSpec, old: &WorkloadSpec, version: u64) -> Result<()> {
+    let fields = |route: &RouteEntry| {
+        [
+            route.allow.as_ref().map(|_| "allow"),
+            route.basic_auth.as_ref().map(|_| "basicAuth"),
+            route.forward_auth.as_ref().map(|_| "forwardAuth"),
+        ]
+    };
+    for route in &now.routes {
+        let (address, name) = (route.address(), &now.name);
+        let had =
+            old.routes.iter().find(|one| one.address() == address).map(fields).unwrap_or_default();
+        if let Some(field) =
+            fields(route).into_iter().flatten().find(|one| !had.contains(&Some(*one)))
+        {
+            let message =
+                format!("version {version} of {name} does not protect {address} with `{field}`");
+            return Err(Error::new(Code::InvalidState, message).hint(format!(
+                "apply the earlier spec with that protection added; to go back without it, run \
+                 `palisade workload rollback {name} --to {version}`"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Leaves maintenance pages on or off, as they are now.
+fn keep_maintenance(spec: &mut WorkloadSpec, now: &WorkloadSpec) {
+    for route in &mut spec.routes {
+        if let Some(current) = now.routes.iter().find(|one| one.address() == route.address()) {
+            route.maintenance = current.maintenance;
+            route.maintenance_page.clone_from(&current.maintenance_page);
+        }
+    }
+}
+
+fn same_routes(old: &WorkloadSpec, now: &WorkloadSpec) -> bool {
+    let mut old = old.clone();
+    keep_maintenance(&mut old, now);
+    old.canonical_routes() == now.canonical_routes()
+}
+
+/// The latest version whose instances or routes differ from those of `now` and that is not known to be bad or untested.
 fn previous<'a>(
     kept: &'a [(u64, VersionRow)],
     now: &WorkloadSpec,
@@ -210,7 +257,7 @@ fn previous<'a>(
             Some(rollout) => is_good = rollout.complete,
             None => is_good |= before.is_some_and(|before| !before.same_process(spec)),
         }
-        if is_good && !spec.same_template(now) {
+        if is_good && !(spec.same_template(now) && same_routes(spec, now)) {
             found = Some(entry);
         }
         before = Some(spec);

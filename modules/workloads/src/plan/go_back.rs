@@ -111,7 +111,8 @@ impl ReconcilePlan<'_> {
         let count = scaled.filter(|_| !spec.is_per_node()).unwrap_or(spec.count);
         let mut spec = WorkloadSpec { count, wanted: now.wanted, ..spec };
         spec.keep_autoscaled_count(Some(now));
-        // Nobody approves a revert, so it must not delete backups.
+        // Nobody approves a revert, so it must not open a route or delete backups.
+        spec.keep_protections(now);
         if let (Some(restored), Some(newest)) = (&mut spec.backup, &now.backup) {
             restored.keep_at_least(newest);
         }

@@ -43,6 +43,10 @@ pub struct Reachability {
     pub is_partial: bool,
     /// Whether any connected router tests instances.
     pub is_tested: bool,
+    /// Why a change of the routes is not in force yet.
+    pub routes_awaited: Option<String>,
+    /// Why a router cannot apply it.
+    pub routes_failure: Option<String>,
 }
 
 /// Why an instance cannot be relied on to serve its routes.
@@ -182,6 +186,12 @@ pub(crate) fn phase(
         if worst.is_none() {
             worst = pinned(cluster, workload, row)?.map(|why| (Doubt::Absent, why));
         }
+    }
+    if !workload.spec.routes.is_empty()
+        && let Some(known) = cluster.reachability(workload)?
+    {
+        worst = worst.max(known.routes_failure.clone().map(|why| (Doubt::Failed, why)));
+        worst = worst.or(known.routes_awaited.clone().map(|why| (Doubt::Awaited, why)));
     }
     let phase = |doubt| if doubt >= Doubt::Broken { Phase::Degraded } else { Phase::Progressing };
     Ok(worst.map(|(doubt, why)| (phase(doubt), why)))

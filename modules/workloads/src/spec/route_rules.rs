@@ -144,6 +144,19 @@ impl ForwardAuthSpec {
 }
 
 impl RouteEntry {
+    /// Takes the protections that a newer version of it has, and keeps its others.
+    pub fn protect_as(&mut self, newer: &Self) {
+        // Credentials that come with TLS are never asked for without it.
+        let is_new = (newer.basic_auth.is_some() && newer.basic_auth != self.basic_auth)
+            || (newer.forward_auth.is_some() && newer.forward_auth != self.forward_auth);
+        if is_new && newer.has_tls() {
+            self.tls = newer.tls;
+        }
+        self.allow = newer.allow.clone().or(self.allow.take());
+        self.basic_auth = newer.basic_auth.clone().or(self.basic_auth.take());
+        self.forward_auth = newer.forward_auth.clone().or(self.forward_auth.take());
+    }
+
     /// Whether it serves only some clients.
     #[must_use]
     pub fn is_guarded(&self) -> bool {

@@ -184,8 +184,23 @@ impl WorkloadSpec {
         self.shutdown_delay_ms().max(if self.routes.is_empty() { 0 } else { drain_ms })
     }
 
+    /// Takes the protections of a newer spec, and its protected paths on the hosts and ports that this one has.
+    pub(crate) fn keep_protections(&mut self, newer: &Self) {
+        for route in newer.routes.iter().filter(|route| route.is_guarded()) {
+            let port = newer.port_of(route).to_owned();
+            let fits = route.tcp.is_none()
+                && self.routes.iter().any(|one| one.host() == route.host())
+                && self.ports.iter().any(|one| one.name == port);
+            match self.routes.iter_mut().find(|one| one.address() == route.address()) {
+                Some(own) => own.protect_as(route),
+                None if fits => self.routes.push(RouteEntry { port, ..route.clone() }),
+                None => {}
+            }
+        }
+    }
+
     /// Spells each route in one way, for comparison.
-    pub(super) fn canonical_routes(&self) -> Vec<RouteEntry> {
+    pub(crate) fn canonical_routes(&self) -> Vec<RouteEntry> {
         let canonical = |route: &RouteEntry| RouteEntry {
             host: route.host(),
             path: route.path().to_owned(),
