@@ -98,9 +98,7 @@ pub fn of(
     let rows = rows.as_slice();
     let live: Vec<&InstanceRow> = rows.iter().filter(|row| row.is_counted()).collect();
     if after.removing {
-        let warnings = live.iter().filter_map(|row| image_data::removal_warning(row, &after.spec));
-        let warnings = warnings.take(EXPLAINED_MAX).collect();
-        return Ok(Plan { stop: names(live.into_iter()), warnings, ..Plan::default() });
+        return Ok(removal(after, &live));
     }
     let goal = target(after);
     // A paused or halted rollout replaces nothing. For one with canaries, the plan includes what follows promotion.
@@ -156,6 +154,12 @@ pub fn of(
         }
     }
     Ok(plan)
+}
+
+fn removal(after: &WorkloadRow, live: &[&InstanceRow]) -> Plan {
+    let warnings = live.iter().filter_map(|row| image_data::removal_warning(row, &after.spec));
+    let warnings = warnings.take(EXPLAINED_MAX).collect();
+    Plan { stop: names(live.iter().copied()), warnings, ..Plan::default() }
 }
 
 /// The new instances of a workload with `mode: perNode`.
