@@ -93,7 +93,8 @@ impl Invocation<'_> {
         if let Some(tenant) = input.get("tenant").filter(|_| known.contains("tenant")) {
             key.insert("tenant".to_owned(), tenant.clone());
         }
-        // An older replica may have no way to poll a record that it has finished putting.
+        // A finished put needs no poll, which an older replica may lack, and the caller's role may not allow.
+        let cannot_poll = ["UNSUPPORTED", "ACCESS_DENIED"];
         let is_put =
             self.command.binding.verb == Verb::Put && (wait.progress)(&response) == Progress::Done;
         let is_delete = self.command.binding.verb == Verb::Delete;
@@ -102,7 +103,7 @@ impl Invocation<'_> {
                 let record = match client.call(show.call(key.clone(), false)?).await {
                     Err(error)
                         if (is_delete && error.is("NOT_FOUND"))
-                            || (is_put && error.is("UNSUPPORTED")) =>
+                            || (is_put && cannot_poll.iter().any(|code| error.is(code))) =>
                     {
                         return Ok(ControlFlow::Break(response.clone()));
                     }
