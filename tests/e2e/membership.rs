@@ -121,7 +121,7 @@ fn a_replica_joins_and_another_is_removed() {
     assert!(names.contains("before"), "{names}");
 
     // The leader leaves: it hands over, says so, and never comes back.
-    all.home.palisade(&["cluster", "transfer-leader", "1"]).ok();
+    all.elect("1");
     let (gone, index) = (1, 0);
     all.home.palisade(&["cluster", "remove", &gone.to_string()]).ok();
     assert_eq!(all.ends(index), 4, "{}", all.log(index));
@@ -288,7 +288,7 @@ fn a_replica_that_moved_is_found_at_its_new_address() {
         };
         list(&status, "/members").iter().any(is_new).then_some(())
     });
-    all.home.palisade(&["cluster", "transfer-leader", "2"]).ok();
+    all.elect("2");
     all.home.palisade(&["--addr", &format!("127.0.0.1:{api}"), "node", "ls"]).ok();
     all.write(0, "after");
 }
@@ -297,7 +297,7 @@ fn a_replica_that_moved_is_found_at_its_new_address() {
 fn an_address_that_is_set_from_elsewhere_is_where_a_replica_is_found() {
     let mut all = Replicas::start(3);
     let index = 2;
-    all.home.palisade(&["cluster", "transfer-leader", "1"]).ok();
+    all.elect("1");
     all.stop(index);
     let (peer, api) = all.spare_ports();
     let to = format!("127.0.0.1:{peer},{api}");
@@ -323,9 +323,7 @@ fn an_address_that_is_set_from_elsewhere_is_where_a_replica_is_found() {
     until("what it missed", || {
         all.names(index).contains(&"while-it-moves".to_owned()).then_some(())
     });
-    until("its turn to lead", || {
-        (all.home.palisade(&["cluster", "transfer-leader", "3"]).code == 0).then_some(())
-    });
+    all.elect("3");
     all.write(index, "led-by-it");
     let audit = all.home.palisade(&["-o", "json", "audit", "ls"]).ok().stdout;
     assert!(audit.contains("cluster.setAddress"), "{audit}");
@@ -340,7 +338,7 @@ fn a_removal_that_leaves_one_is_made_when_it_is_forced() {
         line.extend(more);
         all.home.palisade(&line)
     };
-    all.home.palisade(&["cluster", "transfer-leader", "1"]).ok();
+    all.elect("1");
     remove(&all, "3", &[]).ok();
     assert_eq!(all.ends(2), 4, "{}", all.log(2));
     until("two voters", || (voters(&status(&all)?) == [1, 2]).then_some(()));

@@ -394,6 +394,6 @@ fn a_replica_whose_key_was_stolen_makes_another_one_and_the_stolen_one_opens_not
     until("the stolen key is refused", || (!is_taken(0) && !is_taken(2)).then_some(()));
     // It is a member as before.
     all.write(1, "after");
-    all.home.palisade(&["cluster", "transfer-leader", "2"]).ok();
+    all.elect("2");
     all.write(1, "led-by-it");
 }

@@ -85,8 +85,9 @@ async fn sound(dir: &Path, in_order: bool) -> Rows {
     for round in 0..3 {
         fill(&replica, &mut rows, round * 200..round * 200 + 200).await;
         let taken = replica.metrics().snapshots_taken();
-        replica.take_snapshot().await.unwrap();
         while replica.metrics().snapshots_taken() == taken {
+            // A request is ignored while the previous snapshot is being finished.
+            replica.take_snapshot().await.unwrap();
             replica.rt.sleep(std::time::Duration::from_millis(2)).await;
         }
     }

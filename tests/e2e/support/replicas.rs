@@ -260,6 +260,13 @@ impl Replicas {
         let items = self.api.list(asked, "/api-tokens");
         items.iter().map(|item| super::text(item, "/name").to_owned()).collect()
     }
+
+    /// Makes a replica the leader. A transfer is refused while the leader is still reconnecting to it.
+    pub fn elect(&self, id: &str) {
+        until("the transfer of leadership", || {
+            (self.home.palisade(&["cluster", "transfer-leader", id]).code == 0).then_some(())
+        });
+    }
 }
 
 /// Where API tokens are made.
