@@ -185,6 +185,11 @@ pub fn same_address(one: &Route, other: &Route) -> bool {
 /// protection or a maintenance page applies at once.
 fn keep_ports(workload: &RoutedWorkload, before: &BackendRow, row: &mut BackendRow) {
     let (routes, targets) = (&mut row.backend.routes, &mut row.backend.targets);
+    // The old port must not serve a path whose protected route is gone.
+    let is_gone = |old: &Route| !routes.iter().any(|new| same_address(old, new));
+    if before.backend.routes.iter().any(|old| old.rules.is_guarded() && is_gone(old)) {
+        return;
+    }
     let earlier =
         BTreeSet::from_iter(before.backend.targets.iter().map(|one| one.instance.as_str()));
     let ports =
@@ -249,8 +254,8 @@ fn hold_back(
     for entry in all().filter(|one| !taken.contains(one.host().as_str())) {
         let Some(wildcard) = wildcard_of(&entry.host()) else { continue };
         let rows = tx.by_index(&ROUTES, BY_HOST, &wildcard)?;
-        let own = (&workload.spec.tenant, &workload.spec.name);
-        if rows.iter().any(|(_, row)| (&row.tenant, &row.workload) != own) {
+        let spec = &workload.spec;
+        if rows.iter().any(|(_, row)| row.tenant == spec.tenant && row.workload != spec.name) {
             reserved.held.remove(&entry.address());
         }
     }

@@ -74,13 +74,12 @@ pub fn admit(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<()> {
             problems.add(format!("/routes/{position}/basicAuth/secret"), problem);
         }
     }
-    // An app's deploy may create the other workload later.
-    for (position, route) in spec.routes.iter().enumerate().filter(|_| spec.app.is_none()) {
+    for (position, route) in spec.routes.iter().enumerate() {
         if gets_unknown_auth(view, spec, route)? {
             problems.add(
                 format!("/routes/{position}/forwardAuth/route"),
                 "leads to no workload of the same tenant, so every request would get 503; correct it, \
-                 or apply that workload first",
+                 or deploy the route that it names first",
             );
         }
     }
@@ -91,13 +90,17 @@ pub fn admit(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<()> {
 fn gets_unknown_auth(view: &View, spec: &WorkloadSpec, route: &RouteEntry) -> Result<bool> {
     let asks = |route: &RouteEntry| Some(route.forward_auth.as_ref()?.address());
     let Some(address) = asks(route) else { return Ok(false) };
+    // An app's deploy may create another workload later.
+    if spec.app.is_some() && !spec.routes.iter().any(|one| one.address() == address) {
+        return Ok(false);
+    }
     let is_changed = get(&ROUTES, view, &route.address())?.is_some_and(|row| {
         (&row.tenant, &row.workload) == (&spec.tenant, &spec.name)
             && asks(&row.route) != asks(route)
     });
     let other = get(&ROUTES, view, &address)?.filter(|row| row.tenant == spec.tenant);
-    let mut known = spec.routes.iter().chain(other.iter().map(|row| &row.route));
-    Ok(is_changed && !known.any(|one| one.address() == address && one.redirect.is_none()))
+    // A protection applies at once, but a new route of the same spec only when its version serves.
+    Ok(is_changed && other.is_none_or(|row| row.route.redirect.is_some()))
 }
 
 /// The users in a secret, and what is wrong with it. Nothing else of its content leaves the replica.

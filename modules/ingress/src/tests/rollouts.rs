@@ -426,3 +426,31 @@ fn a_route_that_is_to_move_polls_for_a_router_without_its_agent() {
     (0..2).for_each(|_| world.advance(3000));
     assert!(world.routes_to(&old).is_empty());
 }
+
+#[test]
+fn a_forward_auth_cannot_arrive_with_the_version_that_serves_it() {
+    let (world, _) = serving(&json!({}));
+    let guarded = json!({"host": "a.test", "forwardAuth": {"route": "auth.test", "path": "/"}});
+    let spec = version(2, &json!({"routes": [guarded, {"host": "auth.test"}]}));
+    has(format!("{:?}", world.apply("web", &spec).unwrap_err()), "/routes/0/forwardAuth/route");
+}
+
+#[test]
+fn an_old_port_is_not_kept_without_its_protected_path() {
+    let with = |routes| json!({"ports": [{"name": "http"}, {"name": "proxy"}], "routes": routes});
+    let admin = json!({"host": "a.test", "path": "/admin", "port": "http", "allow": ["::1"]});
+    let (world, _) = serving(&with(json!([{"host": "a.test", "port": "http"}, admin])));
+    world.blocked.borrow_mut().insert("edge-2");
+    world.apply("web", &version(1, &with(json!([{"host": "a.test", "port": "proxy"}])))).unwrap();
+    assert_eq!(Vec::from_iter(served(&world).into_iter().map(|one| one.port)), ["proxy"]);
+}
+
+#[test]
+fn a_host_does_not_stay_with_the_wildcard_of_another_owner() {
+    let world = World::with_ingress(json!({"localCa": true}));
+    world.call("domains.grant", json!({"domain": "b.a.test", "to": "acme"})).unwrap();
+    world.apply("all", &json!({"routes": [{"host": "*.a.test"}]})).unwrap();
+    world.blocked.borrow_mut().insert("edge-2");
+    world.apply("web", &json!({"tenant": "acme", "routes": [{"host": "b.a.test"}]})).unwrap();
+    assert_eq!(world.table().backends["acme/web"].routes.len(), 1);
+}
