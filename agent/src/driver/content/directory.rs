@@ -126,7 +126,10 @@ pub(super) async fn follow(
             }
         }
     }
-    after.is_of_task &= !is_service(spec);
+    if is_service(spec) {
+        after.is_of_task = false;
+        after.overridden.clear();
+    }
     if after == before {
         return Ok(());
     }

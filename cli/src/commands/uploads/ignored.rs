@@ -11,6 +11,8 @@ use palisade_mirror::{listing::Listing, merge::Merge};
 
 /// A checkout has these in place of a directory's data.
 pub(super) const PLACEHOLDERS: [&str; 3] = [".gitkeep", ".gitignore", ".keep"];
+/// Editors create and delete such files by themselves.
+const EDITOR_SUFFIXES: [&str; 3] = [".swp", ".swo", "~"];
 /// A directory counts as ignored if a file of this name in it would be.
 const PROBE: &str = "any-file";
 
@@ -54,6 +56,7 @@ impl Ignored {
     pub fn of(root: &Path, listing: &Listing, merge: &Merge) -> Self {
         let is_file = |path: &&String| !root.join(path).is_dir();
         let changed = merge.puts.keys().chain(&merge.deletions).chain(&merge.kept);
+        let changed = changed.filter(|path| !EDITOR_SUFFIXES.iter().any(|end| path.ends_with(end)));
         let changed = Vec::from_iter(changed.filter(is_file));
         let probe = |directory: &str| format!("{directory}/{PROBE}");
         let asked = changed.iter().flat_map(|&path| parents(path).map(probe).chain([path.clone()]));
@@ -99,13 +102,13 @@ mod tests {
 
     #[test]
     fn a_new_build_differs_from_data_and_from_a_fresh_clone() {
-        let before = "old.py local.cfg data/1 dist/1.js media/.gitkeep media/a/1 vendor/a/1";
+        let before = ".a.swp old.py local.cfg data/1 dist/1.js media/.gitkeep media/a/1 vendor/a/1";
         let mut sent = Sent::default();
         sent.files = list(tree(before).path()).unwrap();
         let local = tree("new.py data/1 data/2 dist/2.js media/.gitkeep");
         fs::write(
             local.path().join(".gitignore"),
-            "*.cfg\ndata/\ndist/*\nmedia/*\n!.gitkeep\nvendor/",
+            "*.swp\n*.cfg\ndata/\ndist/*\nmedia/*\n!.gitkeep\nvendor/",
         )
         .unwrap();
         Command::new("git").arg("init").arg(local.path()).output().unwrap();
