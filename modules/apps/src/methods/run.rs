@@ -129,7 +129,10 @@ pub fn run(cx: &MethodContext, tx: &mut Tx, input: RunInApp) -> Result<JobRecord
         let detail = format!("{} of app {app} is not deployed", abridged(&input.service));
         Error::new(Code::InvalidState, detail).hint("run `palisade up` first")
     };
-    if row.latest(tx.view())?.cause == Cause::Down {
+    // A removal that failed or was not approved leaves services running.
+    let latest = row.latest(tx.view())?;
+    let state = latest.progress(&cx.context, tx.view())?.state;
+    if latest.cause == Cause::Down && matches!(state, State::Running | State::Done) {
         return Err(not_deployed());
     }
     let member = member(&row, &input.service)?.clone();

@@ -38,6 +38,9 @@ fn a_removal_deletes_no_volume_that_was_not_listed() {
     assert!(approve(&world).ends_with("stale: it would now also remove volume/shop-db-2.data"));
     world.pass(2);
     assert_eq!(world.names("workloads.list").len(), 3);
+    let run = json!({"app": "shop", "service": "web", "command": ["true"]});
+    let job = world.call("apps.run", run)["id"].clone();
+    world.run("jobs.cancel", json!({ "job": job }));
 
     down();
     assert_eq!(approve(&world), "");
