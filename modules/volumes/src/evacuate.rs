@@ -33,16 +33,18 @@ pub(crate) fn step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 fn advance(step: &mut Step<'_>, tx: &mut Tx, memo: &mut Memo) -> Result<Outcome> {
     let (view, deadline_ms) = (tx.view().clone(), step.input()?);
     let is_late = step.is_due(deadline_ms);
-    if let Some((id, volume)) = memo.open.clone() {
-        let job = step.jobs.get(&view, &id)?;
-        let Some(job) = job.clone().filter(|job| job.is_finished()) else {
+    // A move is deleted with its tenant.
+    if let Some((id, volume)) = memo.open.take()
+        && let Some(job) = step.jobs.get(&view, &id)?
+    {
+        if !job.is_finished() {
             if step.cancelling || is_late {
                 step.jobs.cancel(tx, &id, &format!("job {}", step.reference.job))?;
             }
-            job.inspect(|job| step.say(format!("moving {}: {}", job.subject, job.message)));
+            step.say(format!("moving {}: {}", job.subject, job.message));
+            memo.open = Some((id, volume));
             return Ok(Outcome::Waiting);
-        };
-        memo.open = None;
+        }
         if job.state != JobState::Done {
             let why = if job.error.is_empty() { "it was cancelled" } else { &job.error };
             memo.failures.insert(volume, format!("the move of {} failed: {why}", job.subject));

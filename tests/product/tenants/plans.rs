@@ -426,3 +426,35 @@ fn a_switch_stops_no_instance_that_its_pool_would_not_admit_again() {
     world.done(&admin(), "reservations.create", &exact);
     switch().unwrap();
 }
+
+#[test]
+fn a_drain_ends_when_its_move_is_deleted_with_the_tenant() {
+    let mut team = Team::new();
+    let first = node_for_backups(&team);
+    team.lab.0.node("n2", "");
+    let world = &team.lab.0;
+    let facts =
+        world.cx.ports.nodes.get().unwrap().find(&world.view(), "n1").unwrap().unwrap().facts;
+    world.nodes().iter().for_each(|node| world.open(node, &facts));
+    let volume = json!({"id": "v", "tenant": "lab", "name": "db-1.data", "node": first,
+        "nodeName": "n1", "createdAtMs": 1});
+    let (volumes, row) =
+        (palisade_instances::volumes::VOLUMES, serde_json::from_value(volume).unwrap());
+    block_on(world.cx.commit(|tx| Ok(tx.put(&volumes, &"v".to_owned(), &row)?))).unwrap();
+    let drain = world.done(&admin(), "nodes.drain", &json!({"node": "n1", "moveVolumes": true}));
+    let job = || world.done(&admin(), "jobs.get", &json!({"job": drain["id"]}));
+    world.settle();
+    assert!(job()["message"].to_string().contains("moving db-1.data"), "{}", job());
+    // The tenant's removal can end and delete the move between two polls of the drain, whose runner has the key `/`.
+    world.done(&admin(), "tenants.remove", &json!({"tenant": "lab", "force": true}));
+    for _ in 0..30 {
+        world.settle_except(Some("/"));
+        world.carry_out_commands();
+        world.pass(std::time::Duration::from_secs(2));
+    }
+    let jobs = world.done(&admin(), "jobs.list", &json!({}));
+    assert_eq!(world.view().count("jobs"), 1, "{jobs}");
+    world.done(&admin(), "jobs.cancel", &json!({"job": drain["id"]}));
+    world.settle();
+    assert_eq!(job()["state"], "cancelled");
+}

@@ -407,6 +407,11 @@ impl World {
 
     /// Runs the reconcilers until none has anything to do.
     pub fn settle(&self) {
+        self.settle_except(None);
+    }
+
+    /// As [`Self::settle`], but leaves the work of one key queued.
+    pub fn settle_except(&self, skipped: Option<&str>) {
         for _ in 0..100 {
             let view = self.view();
             let now_ms = view.clock().now_ms;
@@ -418,13 +423,16 @@ impl World {
                     key: key.to_string(),
                     generation: row.generation,
                 })
+                .filter(|work| skipped != Some(&work.key))
                 .collect();
             if due.is_empty() {
                 return;
             }
             due.into_iter().for_each(|work| self.run(work));
         }
-        panic!("the reconcilers never settle");
+        let view = self.view();
+        let due = view.all_work().filter(|(_, row)| row.due_ms <= view.clock().now_ms);
+        panic!("the reconcilers never settle: {:?}", Vec::from_iter(due));
     }
 
     fn run(&self, work: Finish) {
