@@ -43,17 +43,18 @@ pub struct Outbox {
 
 impl Outbox {
     pub(crate) fn publish(&mut self, draft: EventDraft, revision: u64, at_ms: u64) -> u64 {
-        let n = match self.events.get_max() {
-            Some((_, last)) if last.revision == revision => last.n + 1,
-            _ => 0,
+        let last = self.events.get_max().map(|(_, last)| last);
+        let n = last.filter(|last| last.revision == revision).map_or(0, |last| last.n + 1);
+        let shared = |text: String, known: Option<&Name>| {
+            known.filter(|known| ***known == *text).map_or_else(|| text.into(), Name::clone)
         };
         self.last_seq += 1;
         debug_assert!(self.events.get_max().is_none_or(|(seq, _)| *seq + 1 == self.last_seq), "E1");
         let event = Event {
             revision,
             n,
-            kind: draft.kind.into(),
-            tenant: draft.tenant.into(),
+            kind: shared(draft.kind, last.map(|last| &last.kind)),
+            tenant: shared(draft.tenant, last.map(|last| &last.tenant)),
             subject: draft.subject.into(),
             at_ms,
             data: draft.data,

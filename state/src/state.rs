@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use prost::bytes::Bytes;
 
 use crate::{
     audit::AuditChain,
@@ -30,9 +31,20 @@ pub(crate) struct TableRows {
     pub(crate) rows: Rows,
     /// No existing row was changed after this revision.
     pub(crate) changed_rev: u64,
+    /// The last record without a value.
+    empty: Option<Record>,
 }
 
 impl TableRows {
+    /// The record of a new row. Index rows have no value, so those of one revision share a record.
+    fn record(&mut self, stamp: Stamp, value: &[u8]) -> Record {
+        if !value.is_empty() {
+            return Record::new(stamp, value);
+        }
+        self.empty.take_if(|last| last.stamp() != stamp);
+        self.empty.get_or_insert_with(|| Record::new(stamp, value)).clone()
+    }
+
     /// Writes a row at `revision` and returns the previous record.
     pub(crate) fn put(&mut self, key: &KeyBytes, value: &[u8], revision: u64) -> Option<Record> {
         self.changed_rev = revision;
@@ -42,16 +54,18 @@ impl TableRows {
             Some(std::mem::replace(record, Record::new(stamp, value)))
         } else {
             let stamp = Stamp { created_rev: revision, modified_rev: revision, version: 1 };
-            self.rows.insert(key.clone(), Record::new(stamp, value))
+            let record = self.record(stamp, value);
+            self.rows.insert(key.clone(), record)
         }
     }
 
     /// Loads the next sorted rows of a snapshot. In-order inserts would leave every leaf half full after it splits, so
     /// this inserts every other row first, and the rest then fill the leaves.
-    pub(crate) fn load(&mut self, rows: impl ExactSizeIterator<Item = (KeyBytes, Record)>) {
+    pub(crate) fn load(&mut self, rows: impl ExactSizeIterator<Item = (KeyBytes, Stamp, Bytes)>) {
         let mut rest = Vec::with_capacity(rows.len() / 2);
-        for (at, (key, record)) in rows.enumerate() {
-            self.changed_rev = self.changed_rev.max(record.stamp().modified_rev);
+        for (at, (key, stamp, value)) in rows.enumerate() {
+            self.changed_rev = self.changed_rev.max(stamp.modified_rev);
+            let record = self.record(stamp, &value);
             if at % 2 == 0 {
                 self.rows.insert(key, record);
             } else {
@@ -139,5 +153,22 @@ impl State {
     /// A table, created if it does not exist.
     pub(crate) fn table_mut(&mut self, name: &Name) -> &mut TableRows {
         self.tables.entry(name.clone()).or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn index_rows_of_one_revision_share_a_record() {
+        let mut table = TableRows::default();
+        for (key, revision) in [(b"a", 1), (b"b", 1), (b"c", 1), (b"d", 2), (b"c", 2)] {
+            table.put(&KeyBytes::from_slice(key), b"", revision);
+        }
+        let records = Vec::from_iter(table.rows.values());
+        assert_eq!(records[0].value().as_ptr(), records[1].value().as_ptr());
+        let stamps = records.iter().map(|one| (one.stamp().created_rev, one.stamp().version));
+        assert_eq!(Vec::from_iter(stamps), [(1, 1), (1, 1), (1, 2), (2, 1)]);
     }
 }

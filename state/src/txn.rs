@@ -116,7 +116,7 @@ fn point_holds(state: &State, point: &PointCheck) -> bool {
 
 fn write(state: &mut State, at: Position, txn: Txn, changes: &mut Changes, recent: &mut Recent) {
     let (now_ms, wall_ms) = (state.clock.now_ms, state.clock.wall_ms);
-    for row in txn.writes {
+    for row in in_filling_order(&txn.writes) {
         if planted::is(Defect::LostWrite) && at.index.is_multiple_of(97) {
             continue;
         }
@@ -147,6 +147,19 @@ fn write(state: &mut State, at: Position, txn: Txn, changes: &mut Changes, recen
     }
 }
 
+/// The writes in an order that has the same result and fills the tree's leaves. Ids ascend, and ascending inserts leave
+/// each leaf half full. So of a long run of ascending puts, every other one comes first.
+fn in_filling_order(writes: &[Write]) -> impl Iterator<Item = &Write> {
+    const RUN_MIN: usize = 16;
+    let ascends = |a: &Write, b: &Write| {
+        a.value.is_some() && b.value.is_some() && a.table == b.table && a.key < b.key
+    };
+    writes.chunk_by(ascends).flat_map(|run| {
+        let passes = if run.len() < RUN_MIN { 1 } else { 2 };
+        (0..passes).flat_map(move |first| run.iter().skip(first).step_by(passes))
+    })
+}
+
 /// A planted defect: orders events differently on each replica.
 #[cfg(feature = "planted")]
 fn unordered(mut events: Vec<crate::command::EventDraft>) -> Vec<crate::command::EventDraft> {
@@ -161,15 +174,15 @@ fn unordered(mut events: Vec<crate::command::EventDraft>) -> Vec<crate::command:
 fn write_row(
     state: &mut State,
     at: Position,
-    row: Write,
+    row: &Write,
     changes: &mut Changes,
     recent: &mut Recent,
 ) {
     let key = KeyBytes::from_slice(&row.key);
     let name = state.table_name(&row.table);
     let table = state.table_mut(&name);
-    let before = match row.value {
-        Some(value) => table.put(&key, &value, at.index),
+    let before = match &row.value {
+        Some(value) => table.put(&key, value, at.index),
         None => {
             let Some(before) = table.rows.remove(&key) else { return };
             state.deletions.record(name.clone(), key.clone(), at.index);
@@ -182,4 +195,27 @@ fn write_row(
     }
     recent.note(&name, &key, at.index);
     changes.rows.push((name, key));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_writes_of_one_row_keep_their_order() {
+        let write = |key, value: Option<u8>| Write {
+            table: "t".to_owned(),
+            key: vec![key],
+            value: value.map(|byte| vec![byte]),
+        };
+        let runs = [(0..41, Some(1)), (40..80, Some(2)), (79..99, None), (1..99, Some(3))];
+        let writes =
+            runs.into_iter().flat_map(|(keys, value)| keys.map(move |key| write(key, value)));
+        let mut writes = Vec::from_iter(writes);
+        let mut applied = Vec::from_iter(in_filling_order(&writes).cloned());
+        assert_ne!(applied, writes);
+        applied.sort_by_key(|row| row.key.clone());
+        writes.sort_by_key(|row| row.key.clone());
+        assert_eq!(applied, writes);
+    }
 }

@@ -100,7 +100,7 @@ pub(super) fn load(rows: Vec<Row>, table: &mut TableRows) {
     table.load(rows.into_iter().map(|row| {
         let Row { key, value, created_rev, modified_rev, version } = row;
         let stamp = Stamp { created_rev, modified_rev, version };
-        (KeyBytes::from_slice(&key), Record::new(stamp, &value))
+        (KeyBytes::from_slice(&key), stamp, value)
     }));
 }
 
