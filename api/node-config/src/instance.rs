@@ -30,6 +30,9 @@ pub const IMAGE_VOLUME: &str = "IMAGE_VOLUME";
 /// Precedes the paths of that data in the message of such a status, even if it has another code.
 pub const IMAGE_VOLUME_TEXT: &str = "the data in the image's VOLUME";
 
+/// The label of a spec whose `task.command` is no entrypoint, so that a one-off command replaces it.
+pub const NO_ENTRYPOINT_LABEL: &str = "palisade.no-entrypoint";
+
 /// The id of an instance's companion.
 #[must_use]
 pub fn companion_id(instance: &str, name: &str) -> String {
