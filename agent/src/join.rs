@@ -307,6 +307,7 @@ async fn connect(
     pins: &[Pin],
 ) -> Result<tonic::transport::Channel, ConnectError> {
     let (config, verifier) = tls::join_config(pins.to_vec())?;
+    palisade_https::names::prepare(server).await;
     tls::connect(rt.as_ref(), server, config, CONNECT_LIMIT).await.map_err(|error| {
         match verifier.refused() {
             Some(presented) => ConnectError::Pin { server: server.to_owned(), presented },

@@ -10,6 +10,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use palisade_https::names;
 use palisade_tunnel::{ReadAhead, Tunnel};
 use rustls::{
     ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
@@ -200,6 +201,10 @@ pub(crate) async fn connect(
     limit: Duration,
 ) -> Result<Channel, ConnectError> {
     match timeout(rt, limit, handshake(server, config)).await {
+        None if names::is_unresolved(server) => {
+            let source = io::Error::other(names::UNRESOLVED);
+            Err(ConnectError::Tcp { server: server.to_owned(), source })
+        }
         None => {
             Err(ConnectError::Timeout { server: server.to_owned(), waited_ms: limit.as_millis() })
         }
@@ -223,7 +228,7 @@ async fn handshake(server: &str, config: Arc<ClientConfig>) -> Result<Stream, Co
         split_server(server).ok_or_else(|| ConnectError::Address(server.to_owned()))?;
     let name = ServerName::try_from(host.to_owned())
         .map_err(|_| ConnectError::Address(server.to_owned()))?;
-    let tcp = TcpStream::connect((host, port))
+    let tcp = names::connect(&format!("{host}:{port}"))
         .await
         .map_err(|source| ConnectError::Tcp { server: server.to_owned(), source })?;
     let _ = tcp.set_nodelay(true);

@@ -196,7 +196,24 @@ pub(super) async fn send(
     })
 }
 
+/// The error for a timeout that DNS has caused.
+fn unresolved(address: &Address) -> Option<ClientError> {
+    use palisade_https::names::{UNRESOLVED, is_unresolved};
+    is_unresolved(address.host_port()).then(|| ClientError::Unreachable {
+        address: address.to_string(),
+        reason: UNRESOLVED.into(),
+    })
+}
+
+pub(super) fn silent(address: &Address, limit: Duration) -> ClientError {
+    unresolved(address)
+        .unwrap_or_else(|| ClientError::Silent { address: address.to_string(), limit })
+}
+
 fn sending(address: &Address, error: reqwest::Error) -> ClientError {
+    if let Some(unresolved) = unresolved(address).filter(|_| error.is_timeout()) {
+        return unresolved;
+    }
     let address = address.to_string();
     match of_tls(&error) {
         Some(rustls::Error::InvalidCertificate(reason)) => {

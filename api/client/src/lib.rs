@@ -318,7 +318,11 @@ impl Client {
         call: &Call,
         limit: Duration,
     ) -> Result<Answer, ClientError> {
-        let silent = || ClientError::Silent { address: address.to_string(), limit };
+        // A proxy resolves the name itself.
+        if palisade_https::proxy::outgoing().is_none() {
+            edge::within(self.budget, palisade_https::names::prepare(address.host_port())).await;
+        }
+        let silent = || error::silent(address, limit);
         let asked = async {
             match self.try_once(call, address).await? {
                 Tried::Done(response) => answer(response).await,
@@ -338,7 +342,7 @@ impl Client {
         path: &str,
         limit: Duration,
     ) -> Result<(u16, String), ClientError> {
-        let silent = || ClientError::Silent { address: address.to_string(), limit };
+        let silent = || error::silent(address, limit);
         let asked = async {
             let mut request = self.http.get(format!("{address}{path}"));
             if let Some(token) = &self.token {

@@ -18,7 +18,7 @@ impl Client {
         match select(request, pin!(self.give_up(address, left))).await {
             Either::Left((tried, _)) => tried,
             Either::Right((limit, _)) => {
-                let error = ClientError::Silent { address: address.to_string(), limit };
+                let error = crate::error::silent(address, limit);
                 Ok(Tried::Again { error, after: None })
             }
         }

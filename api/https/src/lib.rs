@@ -1,5 +1,6 @@
 //! What all outgoing HTTPS connections share: the system's CAs, the TLS settings, the client's defaults and the proxy.
 
+pub mod names;
 pub mod proxy;
 
 use std::{path::Path, sync::Arc};
@@ -62,5 +63,5 @@ pub fn outgoing(tls: ClientConfig) -> reqwest::ClientBuilder {
 
 /// As [`client`], for a user's connections to a cluster. See [`proxy::send_to_cluster`].
 pub fn to_cluster(tls: ClientConfig) -> reqwest::ClientBuilder {
-    proxy::add_cluster(client(tls))
+    proxy::add_cluster(client(tls).dns_resolver(Arc::new(names::Resolver)))
 }

@@ -16,9 +16,9 @@ use std::{
 
 use futures::{FutureExt, Stream, StreamExt, future::BoxFuture, stream::BoxStream};
 use hyper_util::rt::TokioIo;
+use palisade_https::names;
 use palisade_state::{Rt, port::timeout};
 use rustls_pki_types::ServerName;
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::{
     Code, Request, Status,
@@ -163,7 +163,7 @@ impl Transport for TonicTransport {
     fn probe(&self, addr: &str) -> BoxFuture<'static, Probe> {
         let (rt, addr) = (self.rt.clone(), addr.to_owned());
         async move {
-            match timeout(rt.as_ref(), PROBE_LIMIT, TcpStream::connect(addr)).await {
+            match timeout(rt.as_ref(), PROBE_LIMIT, names::connect(&addr)).await {
                 Some(Ok(_)) => Probe::Open,
                 Some(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
                     Probe::Refused
@@ -230,7 +230,11 @@ impl Inner {
                 }
                 Some(Err(error)) => drop(first.get_or_insert(error)),
                 None => {
-                    let what = format!("{addr} did not respond in time");
+                    let what = if names::is_unresolved(addr) {
+                        format!("{addr}: {}", names::UNRESOLVED)
+                    } else {
+                        format!("{addr} did not respond in time")
+                    };
                     first.get_or_insert(PeerError::Unreachable(what));
                 }
             }
@@ -399,7 +403,7 @@ pub(super) async fn connect(
         let (addr, tls, name) = (to.clone(), tls.clone(), name.clone());
         let (refusals, attempt) = (refusals.clone(), attempt.clone());
         async move {
-            let tcp = TcpStream::connect(&addr).await?;
+            let tcp = names::connect(&addr).await?;
             tcp.set_nodelay(true)?;
             let name = ServerName::try_from(name).map_err(std::io::Error::other)?;
             let shaken = TlsConnector::from(tls()).connect(name, tcp).await;

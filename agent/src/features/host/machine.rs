@@ -8,7 +8,7 @@ use super::{files::Content, journal::UnitState};
 use crate::{
     features::Agent,
     identity::Identity,
-    port::Rt,
+    port::{Rt, timeout},
     system::{blocking, program},
     tls,
 };
@@ -33,7 +33,15 @@ async fn can_connect(rt: Rt, data_dir: PathBuf, at_start: Identity) -> bool {
     let Ok(config) = tls::session_config(identity) else { return false };
     let mut attempts = Vec::new();
     for server in BTreeSet::from_iter(identity.servers.iter().chain(&at_start.servers)) {
-        attempts.push(Box::pin(tls::connect(rt.as_ref(), server, config.clone(), CONNECT_LIMIT)));
+        let (rt, config) = (rt.as_ref(), config.clone());
+        attempts.push(Box::pin(async move {
+            // A remembered address would hide broken DNS until the agent restarts.
+            let lookup = Box::pin(tokio::net::lookup_host(server.clone()));
+            if !matches!(timeout(rt, CONNECT_LIMIT, lookup).await, Some(Ok(_))) {
+                return Err(());
+            }
+            tls::connect(rt, server, config, CONNECT_LIMIT).await.map_err(drop)
+        }));
     }
     !attempts.is_empty() && select_ok(attempts).await.is_ok()
 }

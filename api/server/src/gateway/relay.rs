@@ -132,7 +132,7 @@ pub(super) async fn connect(
     replica: u64,
     address: &str,
 ) -> std::io::Result<tokio_rustls::client::TlsStream<ReadAhead<TcpStream>>> {
-    let tcp = TcpStream::connect(address).await?;
+    let tcp = palisade_https::names::connect(address).await?;
     tcp.set_nodelay(true)?;
     let name = ServerName::try_from(pki::replica_name(replica)).map_err(std::io::Error::other)?;
     let mut config = (*core.live.client()).clone();
