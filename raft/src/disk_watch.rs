@@ -1,7 +1,7 @@
 //! Disk monitoring. A replica reports a slow disk, and a leader with a hung or slow disk transfers leadership.
 //!
 //! # Invariants
-//! - `DISK-1` A disk problem transfers leadership only to a voter that has persisted entries which the leader has not.
+//! - `DISK-1` A slow disk transfers leadership only to a voter that has persisted entries which the leader has not.
 //!   If all disks stall, a transfer gains nothing, so the leader and term stay the same.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
@@ -10,8 +10,16 @@ use openraft::AsyncRuntime;
 use palisade_state::{Published, ReplicaId, Rt, roster};
 
 use crate::{
-    Tuning, fault::chain, handover::leading, membership::health::Members, metrics::Metrics,
-    offload::Disk, peer_disks::Rivals, sync_times::SyncTimes, types::Raft,
+    Tuning,
+    blocked::{Blocked, Timers},
+    fault::chain,
+    handover::leading,
+    membership::health::Members,
+    metrics::Metrics,
+    offload::Disk,
+    peer_disks::Rivals,
+    sync_times::SyncTimes,
+    types::Raft,
 };
 
 /// The delay before the disk is measured at startup, so that serving starts first.
@@ -54,6 +62,7 @@ pub(crate) struct DiskWatch<R: AsyncRuntime> {
     pub(crate) published: Arc<Published>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) tuning: Tuning,
+    pub(crate) blocked: Blocked<R>,
 }
 
 /// State kept between checks during one term as leader.
@@ -74,11 +83,13 @@ impl<R: AsyncRuntime> DiskWatch<R> {
     async fn watch(&self) {
         let mut watching: Option<Watching> = None;
         let mut slow_not_before = Duration::ZERO;
+        let mut timers = Timers::default();
         loop {
             let is_busy = watching
                 .as_ref()
                 .is_some_and(|held| held.handed.is_some() || self.times.pending().is_some());
             self.rt.sleep(self.tuning.heartbeat * if is_busy { 1 } else { IDLE_HEARTBEATS }).await;
+            self.blocked.check(&mut timers).await;
             let now = self.rt.now();
             if let Some(quantiles) = self.times.quantiles() {
                 self.metrics.wal_sync_p99.set(quantiles.p99.as_secs_f64());

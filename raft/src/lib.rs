@@ -10,7 +10,7 @@
 //! - **Snapshots.** `schedule` decides when `snapshots` writes a [`snapshot_file`], after which the log can be purged.
 //!   At startup, `recovery` verifies and loads both. They reach files through [`disk`], which the simulator replaces.
 //! - **Failover.** `leadership` tracks the leader, `detector` notices its failure before openraft's timers do, and
-//!   `disk_watch` moves leadership away from a slow disk.
+//!   `disk_watch` moves leadership away from a slow disk. `blocked` does so for a full disk or a broken link.
 //! - **Membership.** [`Replica::form`] forms a cluster, `membership` changes it, and `removal` stops a removed replica.
 //!
 //! Outside that path, [`history`] keeps past records, [`backup`] is the backup format, and [`offline`] works on the
@@ -25,6 +25,7 @@ pub mod snapshot_file;
 pub mod wal;
 
 mod addresses;
+mod blocked;
 mod clock_check;
 mod detector;
 mod disk_watch;

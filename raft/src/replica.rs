@@ -2,7 +2,10 @@
 
 use std::{
     net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -69,6 +72,7 @@ pub struct Replica<R: AsyncRuntime = TokioExecutor> {
     pub(crate) end: Arc<Mutex<End>>,
     pub(crate) history: History,
     pub(crate) times: Arc<SyncTimes>,
+    pub(crate) is_stalled: Arc<AtomicBool>,
     pub(crate) revoked: std::collections::BTreeSet<String>,
 }
 
@@ -183,6 +187,9 @@ impl<R: AsyncRuntime> Replica<R> {
     fn warnings(&self) -> Vec<String> {
         let mut warnings = self.history.status().findings;
         warnings.extend(disk_watch::warning(&self.times, &self.tuning));
+        if self.is_stalled.load(Ordering::Relaxed) {
+            warnings.push(crate::blocked::WARNING.to_owned());
+        }
         let left_out = self.history.left_out();
         if left_out > 0 {
             warnings.push(format!(

@@ -4,7 +4,10 @@ use std::{
     collections::BTreeSet,
     net::SocketAddr,
     path::PathBuf,
-    sync::{Arc, Mutex, atomic::AtomicU64},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicU64},
+    },
 };
 
 use openraft::AsyncRuntime;
@@ -14,6 +17,7 @@ use tokio::{net::TcpListener, sync::oneshot};
 use crate::{
     Disk, Identity, Neighbours,
     addresses::Addresses,
+    blocked::Blocked,
     detector::{Detector, Watchdog},
     disk_watch::DiskWatch,
     fault::chain,
@@ -274,7 +278,7 @@ impl<R: AsyncRuntime> Parts<R> {
         spawn_until(&self.rt, stop.clone(), "leadership", follower.run());
         self.spawn_detectors(&stop, detector, ended);
         self.spawn_snapshots(&stop, wal.clone(), log, bytes);
-        let times = self.spawn_disk_watch(&stop);
+        let is_stalled = self.spawn_disk_watch(&stop, wal.clone());
         Arc::new(Replica {
             identity: self.identity,
             rt: self.rt,
@@ -294,7 +298,8 @@ impl<R: AsyncRuntime> Parts<R> {
             listening: connected.listening,
             end,
             history: self.history.0,
-            times,
+            times: self.disk.2,
+            is_stalled,
             revoked: self.revoked,
         })
     }
@@ -466,21 +471,32 @@ impl<R: AsyncRuntime> Parts<R> {
         spawn_until(&self.rt, stop.clone(), "history-refill", refill.run());
     }
 
-    /// Spawns the disk monitor.
-    fn spawn_disk_watch(&self, stop: &Arc<Stop>) -> Arc<SyncTimes> {
+    /// Spawns the disk monitor. Returns the flag that it sets while replication is stalled.
+    fn spawn_disk_watch(&self, stop: &Arc<Stop>, wal: Handle) -> Arc<AtomicBool> {
+        let is_stalled = Arc::<AtomicBool>::default();
+        let blocked = Blocked {
+            raft: self.raft.clone(),
+            rt: self.rt.clone(),
+            wal,
+            peers: self.peers.clone(),
+            published: self.published.clone(),
+            election: self.tuning.election_max,
+            is_stalled: is_stalled.clone(),
+        };
         let (disk, dir, times) = self.disk.clone();
         let watch = DiskWatch {
             raft: self.raft.clone(),
             rt: self.rt.clone(),
             disk,
             dir,
-            times: times.clone(),
+            times,
+            blocked,
             published: self.published.clone(),
             metrics: self.shared.metrics.clone(),
             tuning: self.tuning.clone(),
         };
         spawn_until(&self.rt, stop.clone(), "disk-watch", watch.run());
-        times
+        is_stalled
     }
 
     /// Spawns the leader failure detectors.

@@ -132,7 +132,7 @@ impl<R: AsyncRuntime, T: OptionalSend + 'static> Responder<TypeConfig<R>, T> for
     }
 }
 
-const BLANK: u8 = 0;
+pub(crate) const BLANK: u8 = 0;
 const NORMAL: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 

@@ -43,6 +43,8 @@ struct Ends {
     candidate: Option<u64>,
     /// If set, vote requests arrive as if the log were empty, and are counted.
     votes_from_the_past: Option<u64>,
+    /// The replica whose large appends never arrive.
+    narrow: Option<u64>,
     /// Holds back replies to appends. Each is delivered when its sender is dropped.
     held: Option<Vec<oneshot::Sender<()>>>,
 }
@@ -215,6 +217,14 @@ impl PeerApi for End {
     fn append(&self, requests: Stream<wire::AppendRequest>) -> Answer<Answers<wire::AppendReply>> {
         let Some(peer) = self.there("append") else { return away() };
         let wires = self.wires.clone();
+        let requests = requests.then(move |request| {
+            let is_narrow = wires.0.lock().unwrap().narrow == request.vote.map(|vote| vote.node);
+            if is_narrow && prost::Message::encoded_len(&request) > 9000 {
+                return std::future::pending().boxed();
+            }
+            std::future::ready(request).boxed()
+        });
+        let (requests, wires) = (requests.boxed(), self.wires.clone());
         let on_its_way = move |reply| {
             let (release, released) = oneshot::channel();
             if let Some(held) = &mut wires.0.lock().unwrap().held {
@@ -358,6 +368,36 @@ async fn a_disk_that_fails_stops_its_replica_and_not_the_cluster() {
     assert!(holds(&view, "before") && holds(&view, "after"));
     let is_there = holds(&view, "during");
     assert!(lost.is_err() || is_there, "acknowledged by a leader whose disk had failed, and lost");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_blocked_leader_with_a_full_disk_hands_over() {
+    let Simulated { disks, replicas, .. } = formed(tuning()).await;
+    let full = leads(&replicas).await;
+    disks[full].set_capacity(Some(disks[full].used()));
+    let other = &replicas[(full + 1) % 3];
+    let old = replicas[full].replica();
+    eventually("another leader", || other.status().leader.filter(|new| *new != old)).await;
+    write(other.as_ref(), "after", b"v").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_blocked_leader_whose_large_messages_are_lost_says_so_and_steps_down() {
+    let Simulated { wires, replicas, ahead_ms, .. } =
+        formed(Tuning { silence: None, ..tuning() }).await;
+    let at = leads(&replicas).await;
+    let (leader, other) = (&replicas[at], &replicas[(at + 1) % 3]);
+    let (old, writer) = (leader.replica(), leader.clone());
+    wires.0.lock().unwrap().narrow = Some(old.0);
+    let large: Vec<u8> = (0..4000).flat_map(|_| leader.runtime().random().to_le_bytes()).collect();
+    tokio::spawn(async move { write(writer.as_ref(), "large", &large).await });
+    eventually("a warning", || {
+        ahead_ms.fetch_add(30, Ordering::Relaxed);
+        leader.status().warnings.into_iter().find(|one| one.starts_with("writes are blocked"))
+    })
+    .await;
+    eventually("another leader", || other.status().leader.filter(|new| *new != old)).await;
+    write(other.as_ref(), "after", b"v").await.unwrap();
 }
 
 fn entries_proposed(replica: &Replica) -> u64 {

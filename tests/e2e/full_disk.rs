@@ -94,8 +94,10 @@ fn a_full_disk_refuses_writes_serves_reads_and_recovers_by_itself() {
         let answer = replicas.api.get(follower, &tokens()).ok()?;
         (answer.status == 200).then_some(())
     });
-    // The leader's is everybody's, for writes.
+    // The leader's stops writes if the others are no majority (`DISK-2`).
     let leader = replicas.leader(leader);
+    let running = [leader, (leader + 1) % 3];
+    replicas.stop((leader + 2) % 3);
     let filler = fill(&replicas, leader);
     let refused = |number: u64, replica: usize| {
         let name = format!("full-{number}");
@@ -107,7 +109,7 @@ fn a_full_disk_refuses_writes_serves_reads_and_recovers_by_itself() {
         let answer = refused(number, leader)?;
         (answer.code() == "NO_SPACE").then(|| assert_eq!(answer.status, 507, "{answer:#?}"))
     });
-    for replica in 0..3 {
+    for replica in running {
         let answer = refused(1000, replica).expect("an answer");
         assert_eq!(
             answer.code(),
@@ -123,11 +125,11 @@ fn a_full_disk_refuses_writes_serves_reads_and_recovers_by_itself() {
     assert!(out.stderr.contains(&has) && out.stderr.contains("data/log"), "{out:#?}");
     is_told_of(&replicas, leader, &has);
     fs::remove_file(filler).unwrap();
-    for replica in 0..3 {
+    for replica in running {
         replicas.write(replica, &format!("after-{replica}"));
         assert!(!replicas.names(replica).contains(&"full-1000".to_owned()), "it was refused");
     }
-    for replica in 0..3 {
+    for replica in running {
         replicas.stop(replica);
     }
 }

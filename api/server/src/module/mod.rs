@@ -223,12 +223,9 @@ impl Module for ServerModule {
             ));
         }
         for warning in status.warnings {
-            found.push(finding(
-                "cluster.replica",
-                Severity::Warning,
-                format!("replica {}: {warning}", status.replica),
-                "docs/internals/storage.md explains each warning; the replica is still serving",
-            ));
+            let (severity, fix) = advice(&warning);
+            let message = format!("replica {}: {warning}", status.replica);
+            found.push(finding("cluster.replica", severity, message, fix));
         }
         if let Some(short) = status.no_space {
             found.push(finding(
@@ -273,6 +270,16 @@ impl Module for ServerModule {
         }
         Ok(found)
     }
+}
+
+/// The severity and the fix of a replica's warning, which its status has only as text.
+fn advice(warning: &str) -> (Severity, &'static str) {
+    if warning.starts_with("writes are blocked") {
+        let fix = "check the other replicas' disks, and that large packets pass between the replicas (MTU)";
+        return (Severity::Error, fix);
+    }
+    let fix = "docs/internals/storage.md explains each warning; the replica is still serving";
+    (Severity::Warning, fix)
 }
 
 impl ServerModule {
