@@ -59,6 +59,9 @@ pub(super) struct Scheduled {
     /// Why it failed.
     #[serde(default)]
     pub error: String,
+    /// That attempt left a backup in the bucket. Retries would fill the bucket, and later push out older backups.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_kept: bool,
 }
 
 pub(super) static SCHEDULED: Table<String, Scheduled> = Table::new("backups", &[]);
@@ -70,7 +73,8 @@ fn every_ms(config: &BackupConfig) -> u64 {
 /// Whether a backup is due. A failed one is retried only after a delay.
 fn is_due(row: &Scheduled, now_ms: u64, config: &BackupConfig) -> bool {
     let is_old = row.good_ms.is_none_or(|good| now_ms.saturating_sub(good) >= every_ms(config));
-    is_old && row.failed_ms.is_none_or(|failed| now_ms.saturating_sub(failed) >= RETRY_MS)
+    let delay_ms = if row.is_kept { every_ms(config) } else { RETRY_MS };
+    is_old && row.failed_ms.is_none_or(|failed| now_ms.saturating_sub(failed) >= delay_ms)
 }
 
 /// `<lineage>-<time>.backup`, so that names sort by time.
@@ -138,12 +142,14 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// Writes a backup to the configured destination, and returns its name there.
-    async fn put(&self, draft: Draft) -> Result<(String, Info)> {
+    /// Writes a backup to the configured destination, and returns its name there. It sets
+    /// [`Scheduled::is_kept`].
+    async fn put(&self, draft: Draft, is_kept: &mut bool) -> Result<(String, Info)> {
         let keep = self.config.keep;
         if let Some(config) = &self.config.s3 {
             let scratch = self.source.scratch();
             let written = s3::write_one(config, keep, scratch, draft).await;
+            *is_kept = matches!(written, Err(s3::S3Error::Kept { .. }));
             return written.map_err(|error| failed_with(chain(&error)));
         }
         let directory = self.config.directory.clone().unwrap_or_default();
@@ -153,13 +159,13 @@ impl Schedule {
         Ok((path.display().to_string(), info))
     }
 
-    async fn write(&self, cx: &ReconcileContext) -> Result<Scheduled> {
+    async fn write(&self, cx: &ReconcileContext, is_kept: &mut bool) -> Result<Scheduled> {
         let store = &cx.context.store;
         let view = store.linearizable().await?;
         let (now_ms, created_ms) = (view.clock().now_ms, cx.context.rt.wall_ms());
         let draft = self.source.draft(&store.status(), view, created_ms);
         let draft = draft.map_err(|error| failed_with(chain(&error)))?;
-        let (file, info) = self.put(draft).await?;
+        let (file, info) = self.put(draft, is_kept).await?;
         tracing::info!(file, bytes = info.file_bytes, "a scheduled backup was written");
         Ok(Scheduled {
             good_ms: Some(now_ms),
@@ -170,6 +176,7 @@ impl Schedule {
             failed_ms: None,
             failed_at_ms: 0,
             error: String::new(),
+            is_kept: false,
         })
     }
 }
@@ -198,13 +205,21 @@ impl Reconciler for Schedule {
             if !is_due(&before, view.clock().now_ms, &self.config) {
                 return Ok(Run::Done);
             }
-            let after = match self.write(cx).await {
+            let mut is_kept = false;
+            let written = self.write(cx, &mut is_kept).await;
+            let after = match written {
                 Ok(written) => written,
                 Err(error) => {
                     tracing::warn!(%error, "a scheduled backup failed");
                     let failed_ms = Some(cx.view().clock().now_ms);
                     let failed_at_ms = cx.context.rt.wall_ms();
-                    Scheduled { failed_ms, failed_at_ms, error: error.to_string(), ..before }
+                    Scheduled {
+                        failed_ms,
+                        failed_at_ms,
+                        error: error.to_string(),
+                        is_kept,
+                        ..before
+                    }
                 }
             };
             cx.finish(|tx| Ok(tx.put(&SCHEDULED, &KEY.to_owned(), &after)?)).await?;
@@ -346,6 +361,8 @@ mod tests {
         let failed = Scheduled { failed_ms: Some(25 * HOUR), ..good(HOUR) };
         assert!(!is_due(&failed, 25 * HOUR + 1, &config));
         assert!(is_due(&failed, 25 * HOUR + RETRY_MS, &config));
+        let kept = Scheduled { is_kept: true, ..failed };
+        assert!(!is_due(&kept, 48 * HOUR, &config) && is_due(&kept, 49 * HOUR, &config));
     }
 
     #[test]

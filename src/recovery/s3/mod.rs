@@ -139,6 +139,15 @@ pub enum S3Error {
         /// What the server has.
         found: String,
     },
+    /// The server accepted the upload, and a later step failed.
+    #[error("{object} was uploaded and is kept, but checking it or deleting older backups failed")]
+    Kept {
+        /// The object.
+        object: String,
+        /// The cause.
+        #[source]
+        source: Box<S3Error>,
+    },
     /// The backup cannot be written.
     #[error(transparent)]
     Backup(#[from] palisade_raft::backup::BackupError),
@@ -374,44 +383,37 @@ impl Store {
         let info = edge::blocking(move || draft.write(&path)).await.ok_or(S3Error::Panicked)??;
         let bytes = info.file_bytes;
         let object = format!("{}{}", self.prefix, file_name(&lineage, created_ms));
-        let sent = match self.upload(&object, &scratch.0, bytes).await {
-            Ok(()) => arrived(self, &lineage, &object, bytes).await,
-            Err(error) => Err(error),
-        };
-        let all = match sent {
-            Ok(all) => all,
-            Err(error) => {
-                // A partial object must not pass for a backup, or count towards the retention limit.
-                if let Err(left) = self.delete(&object).await {
-                    tracing::debug!(error = %left, "could not clean up after a failed upload");
-                }
-                return Err(error);
+        if let Err(error) = self.upload(&object, &scratch.0, bytes).await {
+            return Err(self.discard(&object, error).await);
+        }
+        let kept = |error| S3Error::Kept { object: object.clone(), source: Box::new(error) };
+        let all = self.list(&lineage).await.map_err(kept)?;
+        // `S3-2`
+        let not_whole = |found| S3Error::NotWhole { object: object.clone(), sent: bytes, found };
+        match all.iter().find(|(name, _)| *name == object).map(|(_, found)| *found) {
+            Some(found) if found == bytes => {}
+            Some(found) => {
+                return Err(self.discard(&object, not_whole(format!("{found} bytes"))).await);
             }
-        };
+            // The list may lag.
+            None => return Err(kept(not_whole("no such object".to_owned()))),
+        }
         // Later names were given by a clock that was ahead, and must not displace newer backups.
         let all: Vec<_> = all.into_iter().filter(|(other, _)| *other <= object).collect();
         let surplus = all.len().saturating_sub(usize::try_from(keep).unwrap_or(usize::MAX));
         for (old, _) in all.iter().take(surplus).filter(|(old, _)| *old != object) {
-            self.delete(old).await?;
+            self.delete(old).await.map_err(kept)?;
         }
         Ok((format!("s3://{}/{object}", self.bucket.name()), info))
     }
-}
 
-/// Verifies the upload (`S3-2`), and returns the list of backups.
-async fn arrived(
-    store: &Store,
-    lineage: &str,
-    object: &str,
-    bytes: u64,
-) -> Result<Vec<(String, u64)>> {
-    let all = store.list(lineage).await?;
-    let found = all.iter().find(|(name, _)| name == object).map(|(_, bytes)| *bytes);
-    if found == Some(bytes) {
-        return Ok(all);
+    /// A partial object must not pass for a backup, or count towards the retention limit.
+    async fn discard(&self, object: &str, error: S3Error) -> S3Error {
+        if let Err(left) = self.delete(object).await {
+            tracing::debug!(error = %left, "could not clean up after a failed upload");
+        }
+        error
     }
-    let found = found.map_or("no such object".to_owned(), |found| format!("{found} bytes"));
-    Err(S3Error::NotWhole { object: object.to_owned(), sent: bytes, found })
 }
 
 #[cfg(test)]

@@ -34,6 +34,8 @@ enum Trouble {
     Completion,
     /// It refuses the next part, and then recovers.
     Once,
+    /// It refuses to list objects.
+    Unlisted,
 }
 
 /// A small S3 server, which shares no code with the client.
@@ -230,6 +232,9 @@ impl Server {
             "DELETE" => {
                 objects.remove(&key);
                 ("204 No Content", String::new())
+            }
+            _ if *held(&self.trouble) == Trouble::Unlisted => {
+                ("403 Forbidden", error("AccessDenied"))
             }
             _ => ("200 OK", listing(&objects, &request.query)),
         }
@@ -543,4 +548,14 @@ async fn an_upload_without_progress_is_given_up() {
     let silence = Duration::from_millis(50);
     let error = upload(Trouble::Silent, 1, silence).await.unwrap_err();
     assert!(matches!(error, S3Error::Slow { limit, .. } if limit == silence), "{error}");
+}
+
+#[tokio::test]
+async fn an_upload_that_cannot_be_checked_is_kept_and_displaces_nothing() {
+    let world = World::new();
+    *held(&world.server.trouble) = Trouble::Unlisted;
+    for created_ms in [1_000, 2_000, 3_000] {
+        assert!(World::said(world.write(created_ms).await).contains("403 AccessDenied"));
+    }
+    assert_eq!(world.keys().len(), 3);
 }

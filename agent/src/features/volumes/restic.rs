@@ -29,8 +29,9 @@ use crate::{
 };
 
 /// The agent's own variables that restic gets.
-const INHERITED: [&str; 7] =
-    ["PATH", "TMPDIR", "SSL_CERT_FILE", "SSL_CERT_DIR", "HTTPS_PROXY", "HTTP_PROXY", "NO_PROXY"];
+const INHERITED: [&str; 4] = ["PATH", "TMPDIR", "SSL_CERT_FILE", "SSL_CERT_DIR"];
+/// Those that it gets unless the agent has `--proxy`. Nodes that were set up for 0.3.0 reach their store through them.
+const INHERITED_PROXY: [&str; 4] = ["HTTPS_PROXY", "HTTP_PROXY", "NO_PROXY", "no_proxy"];
 /// Runs its arguments where `data` is read-only and has no link that can be followed. restic opens files by path, so an
 /// instance could otherwise swap a directory for a link, and get the node's files into its backup.
 const CONFINED: &str = r#"mount --bind -o ro,nosymfollow data data || exit
@@ -185,7 +186,8 @@ impl Restic {
             command.current_dir(reading.dir);
         }
         command.args(args).env_clear().envs(self.access.env.iter().cloned());
-        command.envs(INHERITED.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
+        let names = inherited(proxy::outgoing().is_some());
+        command.envs(names.filter_map(|name| Some((name, std::env::var_os(name)?))));
         if let Some(proxy) = proxy::outgoing() {
             command.env("HTTPS_PROXY", proxy.url()).env("NO_PROXY", proxy.no_proxy());
         }
@@ -332,9 +334,19 @@ impl Restic {
     }
 }
 
+fn inherited(has_proxy: bool) -> impl Iterator<Item = &'static str> {
+    INHERITED.into_iter().chain(INHERITED_PROXY.into_iter().filter(move |_| !has_proxy))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_agents_proxy_replaces_all_proxy_variables() {
+        assert!(inherited(true).all(|name| !name.to_uppercase().contains("PROXY")));
+        assert!(inherited(false).any(|name| name == "HTTPS_PROXY"));
+    }
 
     #[test]
     fn a_refused_key_or_a_lock_is_not_a_missing_or_damaged_repository() {
