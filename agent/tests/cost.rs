@@ -16,7 +16,7 @@ use palisade_agent::{
     port::{Rt, Runtime},
     spec::{FileSpecStore, SpecError, SpecStore},
 };
-use palisade_proto::agent::{InstancePhase, NodeSpec, Up, up};
+use palisade_proto::agent::{InstancePhase, NodeSpec, Secret, SecretUse, Up, Wanted, up};
 use tokio::sync::mpsc;
 
 use crate::support::{node, script, spawn, until};
@@ -189,6 +189,34 @@ async fn a_driver_that_cannot_list_at_first_is_asked_again() {
     *driver.failing_lists.lock().unwrap() = 2;
     let (_, handle) = engine(&driver, &dir).await;
     until("its adoption", async || handle.snapshot().await.status.instances.pop()).await;
+}
+
+/// `ENG-3`
+#[tokio::test]
+async fn only_what_a_backup_has_stopped_starts_without_a_control_plane() {
+    let (driver, dir) = (Arc::new(Recorder::default()), tempfile::tempdir().unwrap());
+    let (_, handle) = engine(&driver, &dir).await;
+    let mut all = ["paused", "stopped"].map(|id| script(id, "")).to_vec();
+    for one in &mut all {
+        one.set_wanted(Wanted::Offline);
+    }
+    let secret = SecretUse { name: "password".into(), ..SecretUse::default() };
+    all[0].secret_env.insert("PASSWORD".into(), secret.clone());
+    all[0].labels.insert("palisade.paused".into(), "backup".into());
+    handle.secret(Secret { asked: Some(secret), ..Secret::default() }).await;
+    handle.offer(node(1, 1, all)).await;
+    let started = || Vec::from_iter(driver.instances.lock().unwrap().keys().cloned());
+    until("a start", async || started().pop()).await;
+    assert_eq!(started(), ["paused"]);
+
+    let (_, restarted) = engine(&driver, &dir).await;
+    assert_ne!(restarted.snapshot().await.status.instances[0].phase(), InstancePhase::Stopping);
+    until("the stop that the spec asks for", async || {
+        restarted.attach(mpsc::channel(1).0).await;
+        let phase = restarted.snapshot().await.status.instances[0].phase();
+        (phase == InstancePhase::Stopping).then_some(())
+    })
+    .await;
 }
 
 /// The generations that were saved.

@@ -1,9 +1,14 @@
 //! Reads what a task's spec carries in its labels and in its driver's name.
 
-use std::net::Ipv4Addr;
+use std::{collections::BTreeSet, net::Ipv4Addr};
 
-use palisade_plan::{instance::Settings, network::Cidr, wire};
-use palisade_proto::agent::InstanceSpec;
+use palisade_plan::{
+    disks::PAUSED_LABEL,
+    instance::{Settings, instance_of},
+    network::Cidr,
+    wire,
+};
+use palisade_proto::agent::{InstanceSpec, NodeSpec};
 use serde::{Deserialize, Serialize};
 
 use super::Problem;
@@ -25,6 +30,13 @@ pub(crate) fn driver_name(spec: &InstanceSpec) -> String {
 /// Whether an instance stays down after the agent has stopped it for lack of contact, as an exclusive task does.
 pub(crate) fn runs_once(spec: &InstanceSpec) -> bool {
     spec.labels.contains_key("palisade.once")
+}
+
+/// Returns a test for whether a task belongs to an instance that is offline only for a backup.
+pub(crate) fn paused(node: &NodeSpec) -> impl Fn(&InstanceSpec) -> bool {
+    let marked = node.instances.iter().filter(|one| one.labels.contains_key(PAUSED_LABEL));
+    let ids: BTreeSet<&str> = marked.map(|one| one.id.as_str()).collect();
+    move |task: &InstanceSpec| ids.contains(instance_of(&task.id))
 }
 
 /// A container's place on the network.

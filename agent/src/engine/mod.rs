@@ -43,6 +43,7 @@ mod group;
 mod hooks;
 mod observe;
 mod pace;
+mod paused;
 mod queries;
 mod report;
 mod resize;
@@ -176,6 +177,7 @@ pub struct Engine {
     unstored: Option<(NodeSpec, Duration)>,
     /// The stored spec, while `spec` is an empty one in its place.
     suspended: Option<NodeSpec>,
+    paused: paused::Paused,
     observed: Observed,
     driver_of: BTreeMap<String, String>,
     /// The workload of each instance that is in the spec, or was and is still on the node.
@@ -222,6 +224,7 @@ impl Engine {
             positions: BTreeMap::new(),
             unstored: None,
             suspended: None,
+            paused: paused::Paused::default(),
             observed: Observed::new(),
             driver_of: BTreeMap::new(),
             workload_of: BTreeMap::new(),
@@ -251,6 +254,7 @@ impl Engine {
         loop {
             self.store_due().await;
             let now = self.parts.rt.now();
+            self.resume_if_alone(now);
             self.ask_for_secrets(now);
             self.attend(now);
             self.report(now);
@@ -281,6 +285,9 @@ impl Engine {
             self.store_due().await;
         }
         let now = self.parts.rt.now();
+        if matches!(input, Input::Spec(_) | Input::Suspend | Input::Attach(_)) {
+            self.end_resumption();
+        }
         match input {
             Input::Spec(spec) => self.resume_with(spec).await,
             Input::ConditionsChanged => self.reporter.changed(),
@@ -404,6 +411,7 @@ impl Engine {
         let sections = self.handle.sections.current();
         self.secrets.own = self.features.values().filter_map(|one| one.secret(&sections)).collect();
         self.secrets.follow(spec);
+        self.paused.follow(spec);
         self.awaiting_secrets.clear();
         self.positions.clear();
         for (position, instance) in spec.instances.iter().enumerate() {

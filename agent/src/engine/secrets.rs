@@ -6,14 +6,17 @@
 //! - `SEC-13` An instance starts only once the secrets in its spec have arrived, never without one or with an earlier
 //!   version.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use palisade_plan::wire::Level;
 use palisade_proto::agent::{InstanceSpec, NodeSpec, Secret, SecretUse, SecretsWanted, Wanted, up};
 
 use super::Engine;
 use crate::{
-    driver::{Problem, SecretValue, content::has_tokens},
+    driver::{Problem, SecretValue, content::has_tokens, settings},
     health,
     mask::hide_tokens,
 };
@@ -63,10 +66,8 @@ impl Secrets {
 
     /// Forgets what no instance of the spec names any more.
     pub(super) fn follow(&mut self, spec: &NodeSpec) {
-        let named = |of: &Key| {
-            uses(spec).chain(&self.own).any(|one| one.tenant == of.0 && one.name == of.1)
-        };
-        self.have.retain(|of, _| named(of));
+        let named: BTreeSet<Key> = uses(spec).chain(&self.own).map(key).collect();
+        self.have.retain(|of, _| named.contains(of));
         self.missing = None;
         self.since = None;
         self.ask_again();
@@ -160,9 +161,11 @@ impl Secrets {
     }
 }
 
-/// The secrets used by the instances that should run.
+/// The secrets used by the instances that should run, or may have to without the control plane (`ENG-3`).
 fn uses(spec: &NodeSpec) -> impl Iterator<Item = &SecretUse> {
-    let up = spec.instances.iter().filter(|instance| instance.wanted() != Wanted::Offline);
+    let is_paused = settings::paused(spec);
+    let up =
+        spec.instances.iter().filter(move |one| one.wanted() != Wanted::Offline || is_paused(one));
     up.flat_map(|instance| instance.secret_env.values())
 }
 

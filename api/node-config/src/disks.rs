@@ -10,6 +10,8 @@ pub const CAPABILITY: &str = crate::Capability::Disks.name();
 pub const LABELS_KEY: &str = "volumeLabels";
 /// The label of an instance that must not start, with the reason. One that runs already keeps running.
 pub const WAIT_LABEL: &str = "palisade.volumeWait";
+/// The label of an instance that is offline only for a backup. An agent without a control plane starts it again.
+pub const PAUSED_LABEL: &str = "palisade.paused";
 /// The code of a deletion that names another generation than the disk has.
 pub const CHANGED: &str = "VOLUME_CHANGED";
 /// The most volumes in one [`Report`].

@@ -18,6 +18,8 @@ const POLL_MS: u64 = 1000;
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Stop {
     child: Option<String>,
+    /// When it was submitted. The view of that transaction does not have it yet.
+    submitted_ms: u64,
 }
 
 /// The id of the job whose last pass this step is. It is the step's input.
@@ -44,21 +46,25 @@ impl Stop {
         step: &mut Step<'_>,
         tx: &mut Tx,
         volumes: &mut [VolumeRow],
-        (last_pass, awaits_start): (&str, bool),
+        (last_pass, only_reads): (&str, bool),
     ) -> Result<ControlFlow<Outcome, String>> {
         step.poll_within(POLL_MS);
         if let Some(id) = self.child.clone() {
-            let Some(child) = step.jobs.get(tx.view(), &id)?.filter(|child| child.is_finished())
-            else {
-                if step.cancelling {
-                    step.jobs.cancel(tx, &id, &format!("job {}", step.reference.job))?;
+            let error = match step.jobs.get(tx.view(), &id)? {
+                Some(child) if child.is_finished() => child
+                    .cancelled_by
+                    .map_or(child.error, |by| format!("job {id} was cancelled by {by}")),
+                None if step.now_ms > self.submitted_ms => format!("job {id} no longer exists"),
+                _ => {
+                    if step.cancelling {
+                        step.jobs.cancel(tx, &id, &format!("job {}", step.reference.job))?;
+                    }
+                    return Ok(ControlFlow::Break(Outcome::Waiting));
                 }
-                return Ok(ControlFlow::Break(Outcome::Waiting));
             };
             self.child = None;
             volumes.iter_mut().for_each(|volume| volume.upkeep.is_frozen = false);
-            let cancelled = child.cancelled_by.map(|by| format!("job {id} was cancelled by {by}"));
-            return Ok(ControlFlow::Continue(cancelled.unwrap_or(child.error)));
+            return Ok(ControlFlow::Continue(error));
         } else if step.cancelling {
             return Ok(ControlFlow::Break(Outcome::Cancelled));
         }
@@ -71,14 +77,14 @@ impl Stop {
             return Ok(ControlFlow::Break(Outcome::Waiting));
         }
         let pass = StepSpec::new("last-pass", last_pass).input(step.reference.job.clone().into());
-        let mut request = users.stop_for(
-            tx.view(),
-            ("last-pass", &claims::names(&*volumes)),
-            pass,
-            awaits_start,
-        )?;
+        let subject = claims::names(&*volumes);
+        let mut request = match only_reads {
+            true => users.pause_for(tx.view(), ("last-pass", &subject), pass)?,
+            false => users.stop_for(tx.view(), ("last-pass", &subject), pass, false)?,
+        };
         request.data = step.data.clone();
         self.child = Some(step.fan_out(tx, request)?.id);
+        self.submitted_ms = step.now_ms;
         volumes.iter_mut().for_each(|volume| volume.upkeep.is_frozen = true);
         claims::tell(step, volumes, "stopped for the last pass", 0);
         Ok(ControlFlow::Break(Outcome::Waiting))

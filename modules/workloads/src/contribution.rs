@@ -18,7 +18,10 @@ use palisade_instances::{
     disks,
     volumes::{self, VolumeRow},
 };
-use palisade_plan::wire::{self, Level};
+use palisade_plan::{
+    disks::PAUSED_LABEL,
+    wire::{self, Level},
+};
 use palisade_state::View;
 
 use crate::{
@@ -118,6 +121,8 @@ pub(crate) fn fitting(
         // `VOL-4`: whatever it wrote to a volume that has been replaced would be lost.
         if volumes::of(view, row)?.iter().any(VolumeRow::is_aside) {
             instance.wanted = Wanted::Offline;
+        } else if row.ops.paused == Some(row.generation) && workload.is_up() {
+            instance.labels.insert(PAUSED_LABEL.to_owned(), "backup".to_owned());
         }
         add_builds(spec, row, &mut instance, &mut options);
         add_image_data(row, &mut instance, &mut options);
@@ -151,6 +156,7 @@ fn instance(
     let place = row.place.as_ref()?;
     let ports = spec.ports_on_node(&place.ports);
     let mut labels = spec.labels.clone();
+    labels.remove(PAUSED_LABEL);
     // The node divides its space for logs by these, and attaches them to the lines that it ships.
     let app = spec.app.as_ref().map_or("", |app| &app.name);
     for (key, value) in [(TENANT_LABEL, row.tenant.as_str()), (APP_LABEL, app)] {

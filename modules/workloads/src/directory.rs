@@ -86,7 +86,9 @@ impl WorkloadDirectory for Tables {
             return Ok(None);
         };
         let (mut members, mut attached) = (Vec::new(), crate::network::Attached::default());
-        for row in self.0.of_workload(view, &workload.id)?.values() {
+        let rows = self.0.of_workload(view, &workload.id)?;
+        let has_none = workload.is_up() && !rows.values().any(|row| is_listed(&workload, row));
+        for row in rows.values() {
             let Some(place) = row.place.as_ref().filter(|_| row.state.is_assigned()) else {
                 continue;
             };
@@ -96,7 +98,7 @@ impl WorkloadDirectory for Tables {
                 node: place.node.clone(),
                 ports: workload.spec.advertised_ports(&place.ports),
                 network_ports: attached.ports(view, &workload, row)?,
-                is_listed: is_listed(&workload, row),
+                is_listed: is_listed(&workload, row) || (has_none && row.is_paused()),
             });
         }
         Ok(Some(PublishedWorkload { spec: workload.spec, members }))

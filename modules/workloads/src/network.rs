@@ -76,7 +76,7 @@ pub enum Standing {
     Unlisted,
     /// It runs or is about to, and is not healthy.
     Listed,
-    /// It was healthy when its agent disconnected.
+    /// It was healthy when its agent disconnected, or is off only for a backup.
     Unreachable,
     /// It is healthy.
     Ready,
@@ -177,7 +177,7 @@ fn standing(workload: &WorkloadRow, row: &InstanceRow) -> Standing {
     match row.state {
         _ if !workload.is_up() => Standing::Unlisted,
         _ if row.is_serving() => Standing::Ready,
-        _ if row.is_ready() => Standing::Unreachable,
+        _ if row.is_ready() || row.is_paused() => Standing::Unreachable,
         State::Assigned | State::Running => Standing::Listed,
         _ => Standing::Unlisted,
     }
@@ -193,7 +193,7 @@ pub(crate) fn saved(
     let seen = |row: &InstanceRow| {
         let state = if row.state == State::Running { State::Assigned } else { row.state };
         let ports = row.place.as_ref().map(|place| place.ports.clone());
-        (state, row.is_ready(), row.unreachable, row.version, ports)
+        (state, row.is_ready(), row.is_paused(), row.unreachable, row.version, ports)
     };
     match of(cx).zip(before.node()) {
         Some((network, node)) if after.is_none_or(|after| seen(before) != seen(after)) => {

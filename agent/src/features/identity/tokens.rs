@@ -80,10 +80,16 @@ impl Tokens {
     pub(crate) fn follow(&self, spec: &NodeSpec) {
         let mut entries = lock(&self.0.entries);
         let mut before = std::mem::take(&mut *entries);
-        for task in spec.instances.iter().filter(|task| task.wanted() != Wanted::Offline) {
+        let is_paused = settings::paused(spec);
+        for task in
+            spec.instances.iter().filter(|task| task.wanted() != Wanted::Offline || is_paused(task))
+        {
             for (name, token) in settings::of(task).identity.tokens {
                 let key = (task.id.clone(), name);
-                let known = before.remove(&key).filter(|one| one.spec_version == task.spec_version);
+                // `ENG-3`: a paused task may have to start with the token that it has.
+                let known = before
+                    .remove(&key)
+                    .filter(|one| one.spec_version == task.spec_version || is_paused(task));
                 let entry = known.unwrap_or_else(|| Entry {
                     spec_version: task.spec_version,
                     ttl: Duration::from_secs(token.ttl_seconds),

@@ -67,7 +67,15 @@ impl Rig {
 
     pub(super) fn check_start(&self, start: &Start) {
         let id = &start.spec.id;
-        if self.stored(id).as_ref() != Some(&start.spec) {
+        // `ENG-3`
+        let main = self.stored(palisade_plan::instance::instance_of(id));
+        let is_paused =
+            main.is_some_and(|main| main.labels.contains_key(palisade_plan::disks::PAUSED_LABEL));
+        let mut stored = self.stored(id);
+        if let Some(spec) = stored.as_mut().filter(|_| is_paused) {
+            spec.set_wanted(Wanted::Up);
+        }
+        if stored.as_ref() != Some(&start.spec) {
             self.breach("I4", format!("{id} was started from a spec that is not on disk"));
         }
         relations::check_start(&self.fleet.eyes, start, &lock(&self.fleet.book).issued);

@@ -58,6 +58,10 @@ fn on_instance(run: InstanceStep) -> impl Fn(&mut Step<'_>, &mut Tx) -> Result<O
             return Ok(Outcome::Failed(why.to_owned()));
         };
         let mut row = before.clone();
+        // The next job may rely on the stop.
+        if step.spec.leased && row.lease.as_ref() != Some(&step.reference.job) {
+            row.ops.paused = None;
+        }
         let outcome = run(step, tx, &mut row, &workload.value)?;
         if step.spec.leased {
             row.lease = Some(step.reference.job.clone());
@@ -82,6 +86,10 @@ pub(crate) fn save(
         return Ok(());
     }
     store::save(cx, tx, before, Some(row))?;
+    if before.ops.paused != row.ops.paused {
+        store::invalidate_all(tx, std::slice::from_ref(row))?;
+        discovery::reported(cx, tx, row)?;
+    }
     if let Some(node) = row.node().filter(|_| before.version != row.version) {
         discovery::node_changed(cx, tx, node.as_str())?;
         discovery::converged(cx, tx, workload, std::iter::once(row))?;

@@ -134,7 +134,10 @@ pub(super) fn stop_for_update(
         Some(at_ms) => at_ms,
         None => {
             row.ops.down_at_ms = (!row.is_off && row.seen.pid > 0).then_some(step.now_ms);
+            let resumes =
+                step.spec.input == super::templates::RESUMABLE && !row.is_off && !row.ops.stopped;
             row.instance.apply(Event::SwitchOff, step.now_ms);
+            row.ops.paused = resumes.then_some(row.generation);
             let limit_ms = stop_limit_ms(step, tx, row, workload)?;
             deadline(step, limit_ms)?
         }
@@ -199,6 +202,7 @@ fn start(
             return Outcome::Waiting;
         }
         row.instance.apply(Event::SwitchOn, step.now_ms);
+        row.ops.paused = None;
         memo.deadline_ms = step.now_ms + workload.spec.update.health_deadline.ms();
     }
     let failure = match row.seen.phase {

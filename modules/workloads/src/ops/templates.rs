@@ -32,6 +32,8 @@ pub const PREPARE: &str = "instance.prepare";
 pub const SWAP: &str = "instance.swap";
 pub const INSTALL: &str = "instance.install";
 pub const FAN_OUT: &str = "instance.fanOut";
+/// The input of a [`STOP_FOR_UPDATE`] that the agent may undo.
+pub const RESUMABLE: &str = "resumable";
 
 /// The steps for one instance, each after the one before.
 pub struct Chain<'a> {
@@ -108,6 +110,11 @@ impl<'a> Chain<'a> {
     /// Stops the process until the job ends or reconciles it.
     pub fn pause(self) -> Self {
         self.quiesce().leased("stop-for-update", STOP_FOR_UPDATE, ())
+    }
+
+    /// As [`Chain::pause`], or until its agent has lost the control plane.
+    pub fn pause_resumably(self) -> Self {
+        self.quiesce().leased("stop-for-update", STOP_FOR_UPDATE, RESUMABLE)
     }
 
     pub fn restart(self) -> Self {

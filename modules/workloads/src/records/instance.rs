@@ -74,6 +74,13 @@ impl InstanceRow {
         self.has_finished() || (self.may_have_finished() && self.seen.has_ended(spec.restart.mode))
     }
 
+    /// Whether it is off only for a backup. Its agent may start it without the control plane (`ENG-3`), so clients that
+    /// have no other instance must keep its address.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.ops.paused == Some(self.generation)
+            && matches!(self.state, State::Stopped | State::Stopping(Stop::SwitchedOff))
+    }
+
     /// Whether a job has taken it out of service discovery.
     pub fn is_unlisted(&self) -> bool {
         self.state == State::Stopping(Stop::Unlisted)
@@ -138,6 +145,9 @@ pub struct Ops {
     /// Logical milliseconds at which it was stopped for a restart or an update, until it is healthy again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub down_at_ms: Option<u64>,
+    /// The generation in which it is off only for a backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub paused: Option<u64>,
     /// The downtime of the swap to its version.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub downtime_ms: Option<u64>,

@@ -101,16 +101,37 @@ impl Users {
     pub fn stop_for(
         &self,
         view: &View,
+        name: (&'static str, &str),
+        step: StepSpec,
+        awaits_start: bool,
+    ) -> Result<JobRequest> {
+        self.job(view, name, step, (awaits_start, false))
+    }
+
+    /// As [`Users::stop_for`], for a step that only reads. An agent that loses the control plane starts the users again.
+    pub fn pause_for(
+        &self,
+        view: &View,
+        name: (&'static str, &str),
+        step: StepSpec,
+    ) -> Result<JobRequest> {
+        self.job(view, name, step, (true, true))
+    }
+
+    fn job(
+        &self,
+        view: &View,
         (template, subject): (&'static str, &str),
         mut step: StepSpec,
-        awaits_start: bool,
+        (awaits_start, resumes): (bool, bool),
     ) -> Result<JobRequest> {
         let (mut steps, mut later, middle) = (Vec::new(), Vec::new(), step.id().to_owned());
         for row in self.unfinished() {
             let workload = WORKLOADS.get(view, &row.workload.key())?;
             let workload =
                 workload.ok_or_else(|| Error::not_found("workload", &row.workload_name))?.value;
-            let stop = templates::Chain::new(view, row, &workload, None)?.pause().steps;
+            let chain = templates::Chain::new(view, row, &workload, None)?;
+            let stop = if resumes { chain.pause_resumably().steps } else { chain.pause().steps };
             step = stop
                 .last()
                 .into_iter()
