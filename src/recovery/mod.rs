@@ -18,8 +18,8 @@ pub use recover::{Plan, RecoverError, RecoverOptions, Recovery, abandon, survey}
 pub use repair::{
     Finding, Known, Repair, RepairError, RepairJournal, Repaired, Wanted, survey_damage,
 };
-pub(crate) use restore::restore_from;
 pub use restore::{RestoreError, RestoreOptions, Restored, restore};
+pub(crate) use restore::{newer_state, restore_from};
 pub use source::Source;
 
 pub use crate::replica::recovery_journal::MARKER;

@@ -5,6 +5,7 @@
 //!   found empty. A later failure removes what was created.
 //! - `RES-2` The new cluster has a different id and a higher epoch: it refuses replicas of the old one, and its fences
 //!   outrank theirs.
+//! - `RES-3` No session or expired token of the backup works in it, and no access that a given newer state has revoked.
 
 use std::path::{Path, PathBuf};
 
@@ -14,14 +15,15 @@ use palisade_client::{
     edge,
     secret::{NewSecret, token_id},
 };
+use palisade_contract::restored::Trust;
 use palisade_iam::{Bootstrap, put_admin};
 use palisade_raft::{
     Member,
-    backup::{BackupError, BackupKey, BackupReader, Info},
-    offline::{OfflineError, Reborn, seed},
+    backup::{BackupError, BackupHead, BackupKey, BackupReader, Info},
+    offline::{OfflineError, Reborn, Survivor, seed},
 };
 use palisade_secrets::keyring::{self, Files};
-use palisade_state::{Formation, ReplicaId, Tx, command::AuditDraft};
+use palisade_state::{Formation, Machine, ReplicaId, Tx, View, command::AuditDraft};
 use serde_json::json;
 
 use super::{EPOCH_MAX, renew};
@@ -114,6 +116,12 @@ pub enum RestoreError {
         /// An unused id.
         free: u64,
     },
+    /// The source of revocations cannot know of any.
+    #[error("{} is older than the backup, or of another cluster", path.display())]
+    NotNewer {
+        /// The source.
+        path: PathBuf,
+    },
     /// The CA in it cannot be used.
     #[error("the CA in the backup cannot be used")]
     Ca(#[from] PkiError),
@@ -158,7 +166,26 @@ pub fn restore<E: std::error::Error + Send + Sync + 'static>(
     options: &RestoreOptions,
     keep: impl FnOnce(&Context) -> Result<(), E>,
 ) -> Result<Restored, RestoreError> {
-    restore_from(BackupReader::open(&options.file)?, options, keep)
+    Ok(restore_from(BackupReader::open(&options.file)?, options, Trust::Backup, keep)?.0)
+}
+
+/// Reads a later state of a backup's cluster, from a stopped replica's directory or from another backup.
+pub(crate) fn newer_state(
+    path: &Path,
+    options: &RestoreOptions,
+    head: &BackupHead,
+) -> Result<View, RestoreError> {
+    let view = if path.is_dir() {
+        Survivor::read(&path.join("data"))?.view()
+    } else {
+        let mut reader = BackupReader::open(path)?;
+        unlock(&mut reader, options)?;
+        Machine::new(reader.load()?).published().view()
+    };
+    let is_newer = view.formation().is_some_and(|own| {
+        own.lineage == head.lineage && (own.epoch, view.revision()) >= (head.epoch, head.revision)
+    });
+    if is_newer { Ok(view) } else { Err(RestoreError::NotNewer { path: path.to_owned() }) }
 }
 
 /// Opens the backup with the key that was given, if any.
@@ -174,12 +201,13 @@ fn unlock<'a>(
     Ok(Some((key, file)))
 }
 
-/// [`restore`], from a backup that is already open.
+/// [`restore`], from a backup that is already open. It also returns what it has revoked.
 pub(crate) fn restore_from<E: std::error::Error + Send + Sync + 'static>(
     mut reader: BackupReader,
     options: &RestoreOptions,
+    trust: Trust<'_>,
     keep: impl FnOnce(&Context) -> Result<(), E>,
-) -> Result<Restored, RestoreError> {
+) -> Result<(Restored, Vec<String>), RestoreError> {
     check(&options.replicas)?;
     let key = unlock(&mut reader, options)?;
     let head = reader.info().head.clone();
@@ -198,7 +226,9 @@ pub(crate) fn restore_from<E: std::error::Error + Send + Sync + 'static>(
     ids_are_new(&reborn, &options.replicas)?;
     let (token, secret) = (token_id(), NewSecret::generate());
     let admin = Bootstrap { token_id: token.clone(), secret_sha256: secret.sha256() };
+    let backup = reborn.view();
     first_entry(&mut reborn, &admin, &head.cluster, options.fork)?;
+    let revoked = renew::revoke(&mut reborn, &backup, trust).map_err(RestoreError::First)?;
     claim(&options.dir)?;
     let life = Life {
         cluster: cluster.clone(),
@@ -228,7 +258,8 @@ pub(crate) fn restore_from<E: std::error::Error + Send + Sync + 'static>(
         return Err(RestoreError::Keep(Box::new(error)));
     }
     let info = reader.info().clone();
-    Ok(Restored { cluster, lineage, epoch, pin: authority.pin(), replicas, context, info })
+    let pin = authority.pin();
+    Ok((Restored { cluster, lineage, epoch, pin, replicas, context, info }, revoked))
 }
 
 /// An epoch above that of every earlier restore or recovery, which the backup cannot know of: the time in seconds.

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use palisade_contract::node::Wanted;
+use palisade_contract::{node::Wanted, restored::Trust};
 use serde_json::json;
 
 use crate::tenants::{World, admin};
 
-fn restore(world: &World) {
+pub(super) fn restore(world: &World) {
     let now_ms = world.view().clock().wall_ms;
     palisade_modules::restored::prepare(world.view(), (0, now_ms), false, &mut |tx| {
         assert!(world.store.apply(tx.build().unwrap().into()).unwrap().is_applied());
@@ -49,4 +49,41 @@ fn a_schedule_continues_with_the_first_due_time_after_the_restore() {
     assert!(read()["message"].as_str().unwrap().contains("restored"));
     world.pass(Duration::from_secs(70));
     assert!(read()["lastJob"].is_string());
+}
+
+/// `RES-3`
+#[test]
+fn access_that_has_ended_since_the_backup_does_not_return() {
+    // The same calls give both worlds the same ids.
+    let [(world, callers), (later, _)] = [(); 2].map(|()| {
+        let mut world = World::new();
+        let callers = ["stays", "revoked", "disabled", "unbound"].map(|name| {
+            world.done(&admin(), "principals.create", &json!({"name": name}));
+            world.done(
+                &admin(),
+                "roleBindings.create",
+                &json!({"principal": name, "role": "viewer"}),
+            );
+            world.principals_token(name).0
+        });
+        (world, callers)
+    });
+    later.done(&admin(), "apiTokens.revoke", &json!({"token": "revoked"}));
+    later.done(&admin(), "principals.update", &json!({"principal": "disabled", "disabled": true}));
+    later.done(&admin(), "roleBindings.remove", &json!({"binding": "unbound.viewer"}));
+    for (trust, wanted) in [
+        (Trust::Backup, [true; 4]),
+        (Trust::Newer(&later.view()), [true, false, false, false]),
+        (Trust::Nothing, [false; 4]),
+    ] {
+        palisade_modules::restored::revoke((&world.view(), world.view()), trust, 0, &mut |tx| {
+            assert!(world.store.apply(tx.build().unwrap().into()).unwrap().is_applied());
+            Ok(world.view())
+        })
+        .unwrap();
+        let may = callers
+            .each_ref()
+            .map(|one| world.call(one, "workloads.list", &json!({}), false).is_ok());
+        assert_eq!(may, wanted);
+    }
 }

@@ -1,15 +1,22 @@
 //! The stream of an ingress node: routes and certificates come down, and the router's reports go up. It shares the
 //! session's connection, and ends with the session.
 
-use std::{convert::Infallible, pin::pin, time::Duration};
+use std::{
+    convert::Infallible,
+    path::{Path, PathBuf},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
 
 use futures::{
     Stream,
     future::{BoxFuture, Either, pending, select},
     stream,
 };
-use palisade_plan::ingress::{Report, Update};
+use palisade_plan::ingress::{Report, Route, Update};
 use palisade_proto::agent::{IngressReport, ingress_client::IngressClient};
+use palisade_router::{control::Dir, process::protected_routes};
 use tokio::{
     sync::{mpsc, watch},
     time::{Instant, sleep},
@@ -21,25 +28,35 @@ use crate::tls::{MESSAGE_BYTES_MAX, describe};
 use crate::{
     engine::{Connection, Feature},
     features::discovery::router::{Router, State},
+    system::blocking,
 };
 
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(2);
+/// A replica accepts a report of 4 MiB.
+const PROTECTED_BYTES_MAX: usize = 3 << 20;
 
 type Table = Option<mpsc::Sender<Vec<Update>>>;
 
-pub(super) fn open(agent: &mut Agent) -> Hooks {
-    Some(agent.services.router())
+struct Follower {
+    router: Arc<Router>,
+    /// The router's directory.
+    dir: PathBuf,
 }
 
-impl Feature for Router {
+pub(super) fn open(agent: &mut Agent) -> Hooks {
+    let dir = Dir::path_in(&agent.config.data_dir);
+    Some(Arc::new(Follower { router: agent.services.router(), dir }))
+}
+
+impl Feature for Follower {
     fn connected<'a>(&'a self, session: &'a Connection) -> BoxFuture<'a, ()> {
-        Box::pin(follow(session.channel.clone(), self))
+        Box::pin(follow(session.channel.clone(), &self.router, &self.dir))
     }
 }
 
 /// Keeps a stream open while the node is an ingress node.
-async fn follow(channel: Channel, router: &Router) {
+async fn follow(channel: Channel, router: &Router, dir: &Path) {
     let mut client = IngressClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let (mut pause, mut logged) = (RETRY_MIN, None);
     loop {
@@ -52,11 +69,11 @@ async fn follow(channel: Channel, router: &Router) {
                 async { drop(states.wait_for(|now| !is_same(&now.table, &table)).await) };
             select(pin!(replaced), pin!(is_ingress(router, false))).await;
         };
-        let reason = match select(pin!(outdated), pin!(exchange(&mut client, router, &table))).await
-        {
-            Either::Left(_) => continue,
-            Either::Right((Err(reason), _)) => reason,
-        };
+        let reason =
+            match select(pin!(outdated), pin!(exchange(&mut client, router, &table, dir))).await {
+                Either::Left(_) => continue,
+                Either::Right((Err(reason), _)) => reason,
+            };
         if began.elapsed() > RETRY_MAX {
             (pause, logged) = (RETRY_MIN, None);
         }
@@ -86,6 +103,7 @@ async fn exchange(
     client: &mut IngressClient<Channel>,
     router: &Router,
     table: &Table,
+    dir: &Path,
 ) -> Result<Infallible, String> {
     if table.is_none() {
         // Without a router there is nothing to follow, and only a problem to report.
@@ -96,7 +114,9 @@ async fn exchange(
     }
     // The connection's task owns the stream of reports, so this ends it.
     let (_open, closed) = watch::channel(());
-    let call = client.follow(reports(router.state.subscribe(), closed)).await;
+    let dir = dir.to_owned();
+    let protected = blocking(move || protected(&dir)).await.map_err(|error| error.to_string())?;
+    let call = client.follow(reports(router.state.subscribe(), closed, protected)).await;
     let mut messages = call.map_err(|status| describe(&status))?.into_inner();
     let mut together = Vec::new();
     while let Some(message) = messages.message().await.map_err(|status| describe(&status))? {
@@ -116,17 +136,31 @@ async fn exchange(
     Err("the replica ended the stream".to_owned())
 }
 
+/// `ING-8`: what a restored cluster must know before it replaces the table.
+fn protected(dir: &Path) -> Vec<(String, Route)> {
+    let (mut all, mut bytes) = (protected_routes(dir), 0);
+    all.retain(|one| {
+        bytes += serde_json::to_vec(one).map_or(0, |json| json.len());
+        bytes <= PROTECTED_BYTES_MAX
+    });
+    all
+}
+
 /// The current report and each change of it, until the sender of `closed` is dropped.
 fn reports(
     states: watch::Receiver<State>,
     closed: watch::Receiver<()>,
+    protected: Vec<(String, Route)>,
 ) -> impl Stream<Item = IngressReport> + Send + 'static {
-    stream::unfold((states, closed, None::<Report>), |(mut states, mut closed, sent)| async move {
+    let first = (states, closed, None::<Report>, protected);
+    stream::unfold(first, |(mut states, mut closed, sent, protected)| async move {
         loop {
             let report = states.borrow_and_update().report();
             if report.is_some() && report != sent {
-                let json = serde_json::to_vec(&report).ok()?;
-                return Some((IngressReport { json }, (states, closed, report)));
+                let mut whole = report.clone()?;
+                whole.protected = protected;
+                let json = serde_json::to_vec(&whole).ok()?;
+                return Some((IngressReport { json }, (states, closed, report, Vec::new())));
             }
             match select(pin!(states.changed()), pin!(closed.changed())).await {
                 Either::Left((Ok(()), _)) => {}

@@ -45,6 +45,7 @@ pub mod pki;
 pub mod ports;
 pub mod registry;
 pub mod removal;
+pub mod restored;
 pub mod scope;
 pub mod secrets;
 mod services;

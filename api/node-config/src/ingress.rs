@@ -175,6 +175,17 @@ pub struct Route {
     pub rules: Rules,
 }
 
+impl Route {
+    /// Only its address and its protections.
+    #[must_use]
+    pub fn protection(&self) -> Self {
+        let Self { host, path, tcp, plain, rules, .. } = self.clone();
+        let Rules { allow, basic_auth, forward_auth, .. } = rules;
+        let rules = Rules { allow, basic_auth, forward_auth, ..Rules::default() };
+        Self { host, path, plain, tcp, rules, ..Self::default() }
+    }
+}
+
 /// An instance that gets requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -231,6 +242,12 @@ pub struct Report {
     /// For each backend, what it cannot connect to: candidates by name, and targets as `<instance>/<port>`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub unreachable: BTreeMap<String, BTreeMap<String, Unreachable>>,
+    /// In the first report of a stream: the protected routes in the node's table, each with its backend.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub protected: Vec<(String, Route)>,
+    /// In a stored report: the node has sent none since the cluster was restored.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_restored: bool,
 }
 
 impl Table {

@@ -3,6 +3,7 @@
 use palisade_contract::{
     Result,
     node_spec::{self, NODE_SPEC_KIND},
+    restored::Trust,
 };
 use palisade_jobs::UnfinishedJob;
 use palisade_state::{Tx, View};
@@ -83,4 +84,25 @@ pub fn prepare(
     each(&node_spec::nodes(&view), (&mut view, commit), |tx, node| {
         Ok(tx.enqueue(NODE_SPEC_KIND, node)?)
     })
+}
+
+/// Ends the access in `backup` that `trust` does not cover at the wall-clock time `now_ms`. `view` is the restored state,
+/// which may have a new admin token. Returns a line for each change.
+///
+/// # Errors
+/// A record cannot be read, or a commit fails.
+pub fn revoke(
+    (backup, mut view): (&View, View),
+    trust: Trust<'_>,
+    now_ms: u64,
+    commit: Commit<'_>,
+) -> Result<Vec<String>> {
+    let trust =
+        if palisade_state::planted::named("revocations-forgotten") { Trust::Backup } else { trust };
+    let mut all = palisade_iam::revocations(backup, trust, now_ms)?;
+    all.extend(palisade_signin::revocations(backup, trust)?);
+    all.extend(palisade_inventory::revocations(backup, trust, now_ms)?);
+    all.extend(palisade_pki::revocations(backup, trust)?);
+    each(&all, (&mut view, commit), |tx, one| one.apply(tx))?;
+    Ok(all.into_iter().map(|one| one.summary).filter(|line| !line.is_empty()).collect())
 }

@@ -22,6 +22,7 @@ mod findings;
 mod methods;
 mod principals;
 mod records;
+mod restored;
 mod rights;
 mod roles;
 pub mod sessions;
@@ -53,6 +54,7 @@ pub use principals::{
     UpdatePrincipal,
 };
 pub use records::{PRINCIPALS, PrincipalRow};
+pub use restored::revocations;
 pub use rights::Held;
 pub use roles::{ROLES, Role, may};
 

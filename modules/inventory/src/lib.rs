@@ -60,7 +60,9 @@ pub use labels::LabelGuard;
 pub use node_methods::{ListNodes, NodeCondition, NodeRecord, OneNode, RemoveNode};
 pub use provisioning::{Grant, Provisioning};
 pub use records::Expect;
-pub use restored::{RESTORE_GRACE, await_agent, expect_newer_key, nodes_to_await, remaining_nodes};
+pub use restored::{
+    RESTORE_GRACE, await_agent, expect_newer_key, nodes_to_await, remaining_nodes, revocations,
+};
 
 /// How long a node without a session may stay away before it is lost.
 pub const LOST_GRACE: Duration = Duration::from_secs(30);

@@ -2,12 +2,17 @@
 
 use std::time::Duration;
 
-use palisade_contract::{NodeId, Result, node::NodePhase};
+use palisade_contract::{
+    NodeId, Result,
+    node::NodePhase,
+    restored::{Change, Trust},
+};
 use palisade_state::{Tx, View};
 
 use crate::{
     lifecycle::{NODES_KIND, millis},
-    records::{NODES, NodeRow, live_node, store},
+    records::{JOIN_TOKENS, NODES, NodeRow, Revocation, TokenRow, live_node, store},
+    token::is_used_up,
 };
 
 /// How long a restored cluster waits for an agent before its node is lost.
@@ -82,4 +87,26 @@ pub(crate) fn recover_key(
     let mut after = before.clone();
     (after.node.keys, after.keys_as_of_ms) = (vec![leaf.key.clone()], None);
     store(tx, &before, &after)
+}
+
+/// The changes that revoke the join tokens which `trust` does not cover at the wall-clock time `now_ms`.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn revocations(view: &View, trust: Trust<'_>, now_ms: u64) -> Result<Vec<Change>> {
+    let is_open = |row: &TokenRow| row.revoked.is_none() && !is_used_up(row);
+    let mut all = Vec::new();
+    for (id, found) in JOIN_TOKENS.all(view)? {
+        let mut row = found.value;
+        let is_kept = now_ms < row.created_at_ms.saturating_add(row.ttl_ms)
+            && trust.keeps(|newer| {
+                Ok(JOIN_TOKENS.get(newer, &id)?.is_some_and(|now| is_open(&now.value)))
+            })?;
+        if !is_kept && is_open(&row) && view.clock().now_ms < row.expires_ms {
+            row.revoked = Some(Revocation { by: "restore".to_owned(), at_ms: now_ms });
+            let summary = format!("join-token/{id} revoked");
+            all.push(Change::new(summary, move |tx| Ok(tx.put(&JOIN_TOKENS, &id, &row)?)));
+        }
+    }
+    Ok(all)
 }

@@ -19,7 +19,9 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{
-    Catalog, Context, Finding, Method, Module, Reconciler, Result, pki::Certificates,
+    Catalog, Context, Finding, Method, Module, Reconciler, Result,
+    pki::Certificates,
+    restored::{Change, Trust},
 };
 use palisade_state::{Declared, Tx, View};
 
@@ -57,6 +59,24 @@ pub fn forget_replicas(tx: &mut Tx) -> Result<()> {
         tx.delete(&REPLICAS, &id)?;
     }
     Ok(())
+}
+
+/// The changes that revoke in a restored state the keys that a newer one has revoked.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn revocations(view: &View, trust: Trust<'_>) -> Result<Vec<Change>> {
+    let mut all = Vec::new();
+    let Trust::Newer(newer) = trust else { return Ok(all) };
+    for (key, mut row) in REVOCATIONS.all(newer)? {
+        if REVOCATIONS.get(view, &key)?.is_none() {
+            // The restored replicas have new keys.
+            row.value.waits_for = None;
+            let summary = format!("key/{key} revoked");
+            all.push(Change::new(summary, move |tx| Ok(tx.put(&REVOCATIONS, &key, &row.value)?)));
+        }
+    }
+    Ok(all)
 }
 
 /// The module `pki`.

@@ -30,13 +30,35 @@ use palisade_contract::{
     Catalog, Context, Method, Module, Result, Sweep,
     cli::CliGroup,
     method::PUBLIC,
+    restored::{Change, Trust},
     secrets::{SecretRef, SecretUsers},
     tenants::sweep,
 };
-use palisade_state::{Declared, Tx};
+use palisade_state::{Declared, Tx, View};
 
 /// The feature's name in the error for a cluster with older replicas.
 const FEATURE: &str = "sign-in through identity providers";
+
+/// The changes that remove a restored state's rules which `trust` does not cover. The iam module removes their grants.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn revocations(view: &View, trust: Trust<'_>) -> Result<Vec<Change>> {
+    let mut all = Vec::new();
+    for (id, row) in rules::RULES.all(view)? {
+        let rules::Rule { provider, claims, role, grant, .. } = row.value;
+        let is_kept = trust.keeps(|newer| {
+            Ok(rules::RULES.get(newer, &id)?.is_some_and(|now| now.value.grant == grant))
+        })?;
+        if !is_kept {
+            let summary = format!(
+                "signin-rule/{id} removed (provider {provider}, role {role}, claims {claims:?})"
+            );
+            all.push(Change::new(summary, move |tx| Ok(tx.delete(&rules::RULES, &id)?)));
+        }
+    }
+    Ok(all)
+}
 
 /// The module `signin`.
 #[derive(Default)]

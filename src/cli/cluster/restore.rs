@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use palisade_cli::output::{self, Exit, Failure, Format, Outcome, failure::chain};
 use palisade_client::context_file::Contexts;
+use palisade_contract::restored::Trust;
 use palisade_raft::backup::BackupReader;
 use serde_json::json;
 
@@ -12,9 +13,14 @@ use super::{
     backup::{self, Protection},
 };
 use crate::{
-    recovery::{RestoreError, RestoreOptions, Restored, restore_from},
+    recovery::{RestoreError, RestoreOptions, Restored, newer_state, restore_from},
     replica::init::{HEARTBEAT_MS, NODE_LOST_MS, NewReplica},
 };
+
+const ACCESS_IS_BACK: &str = "warning: tokens, keys, principals and roles that were revoked after the backup \
+    work again; to prevent that, restore again with --revocations-from OLD_REPLICA_DIR or with --revoke-access \
+    before you start the cluster";
+const NO_SOURCE: &str = "give --revocations-from a stopped replica's directory or a newer backup, or use --revoke-access";
 
 /// Flags of `restore`.
 #[derive(Debug, clap::Args)]
@@ -31,6 +37,12 @@ pub struct Restore {
     /// The backup.key of the cluster that wrote the backup
     #[arg(long, value_name = "FILE", required_unless_present = "fork")]
     key: Option<PathBuf>,
+    /// Keep revoked what was revoked after the backup, as a stopped replica's directory or a newer backup records it
+    #[arg(long, value_name = "PATH")]
+    revocations_from: Option<PathBuf>,
+    /// Revoke all tokens, disable all principals and remove all sign-in rules; only the new context has access
+    #[arg(long, conflicts_with = "revocations_from")]
+    revoke_access: bool,
     /// Start a new lineage, to test a backup alongside a running cluster; the old cluster's agents ignore it
     #[arg(long)]
     fork: bool,
@@ -51,6 +63,7 @@ impl From<RestoreError> for Failure {
             RestoreError::Replicas(error) => error.into(),
             error @ (RestoreError::NoKey
             | RestoreError::Epoch { .. }
+            | RestoreError::NotNewer { .. }
             | RestoreError::EpochTooHigh { .. }
             | RestoreError::UsedId { .. }) => Self::usage(error.to_string()),
             RestoreError::Backup(error) => super::backup::unusable(error),
@@ -84,7 +97,12 @@ impl Restore {
         let mut other = None;
         let reader = BackupReader::open(&file).map_err(backup::unusable)?;
         let protection = Protection::of(&reader, true);
-        let made = restore_from(reader, &options, |context| {
+        let newer =
+            self.revocations_from.map(|path| newer_state(&path, &options, &reader.info().head));
+        let newer = newer.transpose().map_err(|error| Failure::from(error).hint(NO_SOURCE))?;
+        let otherwise = if self.revoke_access { Trust::Nothing } else { Trust::Backup };
+        let trust = newer.as_ref().map_or(otherwise, Trust::Newer);
+        let (made, revoked) = restore_from(reader, &options, trust, |context| {
             other = contexts.put_new(context.clone());
             contexts.save(&path)
         })?;
@@ -98,6 +116,10 @@ impl Restore {
             path.display()
         ));
         other.into_iter().for_each(output::say);
+        revoked.into_iter().for_each(output::say);
+        if matches!(trust, Trust::Backup) && !self.fork {
+            output::say(ACCESS_IS_BACK);
+        }
         if protection == Protection::None {
             output::say(
                 "warning: this backup has the unencrypted format of release 0.1.0, so changes to it cannot be \

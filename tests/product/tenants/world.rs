@@ -435,7 +435,10 @@ impl World {
         panic!("the reconcilers never settle: {:?}", Vec::from_iter(due));
     }
 
-    fn run(&self, work: Finish) {
+    fn run(&self, mut work: Finish) {
+        // An earlier run of the same round may have enqueued it again.
+        work.generation =
+            self.view().work(&work.kind, &work.key).map_or(work.generation, |row| row.generation);
         let reconcilers = self.registry.reconcilers();
         let Some(reconciler) = reconcilers.iter().find(|one| one.name() == work.kind) else {
             panic!("nobody does {}", work.kind)

@@ -22,6 +22,7 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, se
 use tokio::{io::AsyncReadExt, time::timeout};
 
 use self::router::Router;
+pub use self::store::protected_routes;
 use crate::control::{BINARY_VARIABLE, Dir};
 
 const STOP_LIMIT: Duration = Duration::from_secs(10);

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::ingress::Update;
+use palisade_plan::ingress::{Route, Update};
 use serde::Serialize;
 use tokio::{
     sync::{Notify, watch},
@@ -193,6 +193,18 @@ fn or_empty<T: Default>(name: &str, read: io::Result<T>) -> T {
         }
         T::default()
     })
+}
+
+/// The protected routes in the table that a router has stored in `dir`, each with its backend. It blocks.
+#[must_use]
+pub fn protected_routes(dir: &Path) -> Vec<(String, Route)> {
+    let mut all = Vec::new();
+    for (key, backend) in or_empty(TABLE, read_table(dir)).0.backends {
+        let routes = backend.iter().flat_map(|backend| &backend.routes);
+        let guarded = routes.filter(|route| route.rules.is_guarded());
+        all.extend(guarded.map(|route| (key.clone(), route.protection())));
+    }
+    all
 }
 
 /// The table as one update, and the length of the journal's whole lines.

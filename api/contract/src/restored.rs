@@ -1,0 +1,55 @@
+//! What modules change in a restored state, before its first replica starts.
+
+use palisade_state::{Tx, View};
+
+use crate::Result;
+
+/// Which of a backup's access is still valid.
+#[derive(Clone, Copy)]
+#[non_exhaustive]
+pub enum Trust<'a> {
+    /// All but sessions and expired tokens.
+    Backup,
+    /// Of that, what this later state of the cluster still allows.
+    Newer(&'a View),
+    /// None.
+    Nothing,
+}
+
+impl Trust<'_> {
+    /// Whether a credential stays valid. `is_in` says whether a state accepts it.
+    ///
+    /// # Errors
+    /// Those of `is_in`.
+    pub fn keeps(self, is_in: impl FnOnce(&View) -> Result<bool>) -> Result<bool> {
+        match self {
+            Self::Backup => Ok(true),
+            Self::Newer(view) => is_in(view),
+            Self::Nothing => Ok(false),
+        }
+    }
+}
+
+type Write = Box<dyn Fn(&mut Tx) -> Result<()>>;
+
+/// A change of one record.
+pub struct Change {
+    /// What to report to the operator. It may be empty.
+    pub summary: String,
+    write: Write,
+}
+
+impl Change {
+    /// A change that `write` makes.
+    pub fn new(summary: String, write: impl Fn(&mut Tx) -> Result<()> + 'static) -> Self {
+        Self { summary, write: Box::new(write) }
+    }
+
+    /// Makes it.
+    ///
+    /// # Errors
+    /// The record cannot be written.
+    pub fn apply(&self, tx: &mut Tx) -> Result<()> {
+        (self.write)(tx)
+    }
+}

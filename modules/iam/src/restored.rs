@@ -1,0 +1,115 @@
+//! Takes from a restored state the access that may have ended since its backup. It never adds any.
+
+use std::collections::BTreeMap;
+
+use palisade_contract::{
+    Result,
+    restored::{Change, Trust},
+};
+use palisade_state::View;
+
+use crate::{
+    access::ADMIN,
+    methods::revoke_as,
+    records::{API_TOKENS, CUSTOM_ROLES, PRINCIPALS, PrincipalRow, ROLE_BINDINGS},
+    sessions::{GRANTS, is_session},
+};
+
+/// The changes that end the access which `trust` does not cover at the wall-clock time `now_ms`.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn revocations(view: &View, trust: Trust<'_>, now_ms: u64) -> Result<Vec<Change>> {
+    let mut all = Vec::new();
+    for (id, found) in API_TOKENS.all(view)? {
+        let row = found.value;
+        // Logical time has stood still since the backup.
+        let has_expired =
+            row.ttl_ms.is_some_and(|ttl| row.created_at_ms.saturating_add(ttl) <= now_ms);
+        let is_kept = trust.keeps(|newer| {
+            Ok(API_TOKENS.get(newer, &id)?.is_some_and(|now| now.value.revoked.is_none()))
+        })?;
+        if row.is_valid(view.clock().now_ms) && (is_session(&id) || has_expired || !is_kept) {
+            let summary = match is_session(&id) {
+                true => String::new(),
+                false => format!(
+                    "api-token/{} {}",
+                    row.name,
+                    if has_expired { "expired" } else { "revoked" }
+                ),
+            };
+            all.push(Change::new(summary, move |tx| {
+                revoke_as("restore", tx, row.clone()).map(drop)
+            }));
+        }
+    }
+    for (id, _) in GRANTS.all(view)? {
+        if !trust.keeps(|newer| Ok(GRANTS.get(newer, &id)?.is_some()))? {
+            all.push(Change::new(String::new(), move |tx| Ok(tx.delete(&GRANTS, &id)?)));
+        }
+    }
+    match trust {
+        Trust::Backup => {}
+        Trust::Newer(newer) => {
+            all.extend(limit_principals(view, &principals(newer)?)?);
+            all.extend(limit_roles(view, newer)?);
+        }
+        _ => all.extend(limit_principals(view, &BTreeMap::new())?),
+    }
+    Ok(all)
+}
+
+fn principals(view: &View) -> Result<BTreeMap<String, PrincipalRow>> {
+    let mut all = BTreeMap::from([(ADMIN.to_owned(), PrincipalRow::admin())]);
+    all.extend(PRINCIPALS.all(view)?.into_iter().map(|(name, row)| (name, row.value)));
+    Ok(all)
+}
+
+fn limit_principals(view: &View, newer: &BTreeMap<String, PrincipalRow>) -> Result<Vec<Change>> {
+    let mut all = Vec::new();
+    for (name, before) in principals(view)? {
+        let mut row = before.clone();
+        // One that was created again is someone else.
+        match newer
+            .get(&name)
+            .filter(|now| name == ADMIN || now.created_at_ms == before.created_at_ms)
+        {
+            Some(now) => {
+                row.disabled |= now.disabled;
+                row.roles.retain(|role| now.roles.contains(role));
+                row.keys = before.keys.clone().or_else(|| now.keys.clone());
+                if let Some(keys) = &mut row.keys {
+                    keys.retain(|key| now.accepts(key));
+                }
+            }
+            None => row.disabled = true,
+        }
+        if row != before {
+            let what = if row.disabled { "disabled" } else { "has fewer keys or roles" };
+            let summary = format!("principal/{name} {what}");
+            all.push(Change::new(summary, move |tx| Ok(tx.put(&PRINCIPALS, &name, &row)?)));
+        }
+    }
+    Ok(all)
+}
+
+fn limit_roles(view: &View, newer: &View) -> Result<Vec<Change>> {
+    let mut all = Vec::new();
+    for (id, _) in ROLE_BINDINGS.all(view)? {
+        if ROLE_BINDINGS.get(newer, &id)?.is_none() {
+            let summary = format!("binding/{id} removed");
+            all.push(Change::new(summary, move |tx| Ok(tx.delete(&ROLE_BINDINGS, &id)?)));
+        }
+    }
+    for (name, found) in CUSTOM_ROLES.all(view)? {
+        // A role is removed only when nobody holds it.
+        let Some(now) = CUSTOM_ROLES.get(newer, &name)? else { continue };
+        let mut row = found.value.clone();
+        row.actions.retain(|action| now.value.actions.contains(action));
+        if row != found.value {
+            let summary = format!("role/{name} has fewer actions");
+            all.push(Change::new(summary, move |tx| Ok(tx.put(&CUSTOM_ROLES, &name, &row)?)));
+        }
+    }
+    Ok(all)
+}
