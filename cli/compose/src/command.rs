@@ -1,20 +1,25 @@
 //! `entrypoint` and `command`.
 
+use palisade_plan::instance::NO_ENTRYPOINT_LABEL;
 use serde_json::{Value, json};
 
-use crate::{node::Node, version1};
+use crate::{node::Node, service::Context, version1};
 
 pub(crate) const WORDS_MAX: usize = 1000;
 pub(crate) const SPECIAL_SPACE: &str =
     "has a no-break or other special space; type a plain one, or quote it";
 
-pub(crate) fn convert(service: &Node, is_version1: bool, task: &mut Value) {
+pub(crate) fn convert(service: &Node, context: &Context, spec: &mut Value) {
+    let is_version1 = context.variables.is_version1;
     let (entrypoint, command) = (service.child("entrypoint"), service.child("command"));
     let (program, args) = match (words(&entrypoint, is_version1), words(&command, is_version1)) {
         // An empty entrypoint makes the command the program.
         (Some(empty), command) if empty.iter().all(String::is_empty) => {
             if command.as_ref().and_then(|words| words.first()).is_none_or(String::is_empty) {
                 entrypoint.refuse("is empty, so `command` must name the program");
+            }
+            if context.target.is_app() {
+                spec["labels"][NO_ENTRYPOINT_LABEL] = json!("true");
             }
             (command, None)
         }
@@ -26,7 +31,7 @@ pub(crate) fn convert(service: &Node, is_version1: bool, task: &mut Value) {
     // As with Docker, an empty command alone leaves the image's.
     for (field, words) in [("command", program), ("args", args)] {
         if let Some(words) = words.filter(|words| !words.is_empty()) {
-            task[field] = json!(words);
+            spec["task"][field] = json!(words);
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::{
     variables::{Values, Variables},
 };
 
-/// One more is the project's.
+/// One more is the project's or, in an app, that of an empty entrypoint.
 const LABELS_MAX: usize = 63;
 const LABEL_BYTES_MAX: usize = 253;
 const SIGNALS: [(&str, &str); 8] = [
@@ -126,7 +126,7 @@ impl<'a> Service<'a> {
             node.refuse("can have only letters, digits, dots, hyphens and underscores in its name");
         }
         let (kind, mut spec) = (context.kind_of(key, &node), json!({"name": name, "task": {}}));
-        command::convert(&node, context.variables.is_version1, &mut spec["task"]);
+        command::convert(&node, context, &mut spec);
         environment::convert(&node, context.variables, &mut spec["task"]);
         user_and_directory(&node, &mut spec["task"]);
         container::convert(&node, &mut spec["task"]);

@@ -332,3 +332,11 @@ volumes: {db_data: {name: pg}, media: {external: true}}";
         ])
     );
 }
+
+#[test]
+fn an_empty_entrypoint_is_recorded() {
+    let file = "name: shop\nservices: {a: {image: a, entrypoint: [], command: [x]}, b: {image: b, entrypoint: [x]}}";
+    let app = app_of(&["compose.yaml"], &[("compose.yaml", file)], &on_network()).unwrap();
+    assert_eq!(workload(&app, "a")["labels"], json!({"palisade.no-entrypoint": "true"}));
+    assert_eq!(workload(&app, "b")["labels"], Value::Null);
+}

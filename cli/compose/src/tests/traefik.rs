@@ -180,3 +180,19 @@ fn a_redirect_that_joins_within_a_segment_is_not_converted() {
         assert_eq!(format!("{:?}", app.notes).contains("path segment"), !is_converted);
     }
 }
+
+#[test]
+fn a_router_for_another_containers_service_does_not_lead_to_its_own() {
+    let gate = service(&["services.gate.loadbalancer.server.port=80"]);
+    let admin = "routers.x.rule=Host(`a.test`) && PathPrefix(`/x`)";
+    for (labels, is_routed) in [
+        (&[RULE, "routers.r.service=gate"][..], false),
+        (&[RULE, "routers.r.service=b-shop@docker"], false),
+        (&[RULE, admin, "routers.x.service=gate"], false),
+        (&[RULE, "routers.r.service=a-shop"], true),
+        (&[RULE, "routers.r.service=gate", "services.gate.loadbalancer.server.port=80"], true),
+    ] {
+        let (all, _) = routes_among(&json!({"a": service(labels), "b": gate}));
+        assert_eq!(all.is_array(), is_routed, "{labels:?}");
+    }
+}

@@ -32,6 +32,8 @@ struct Project {
     app: String,
     /// Of each service. A router can use a middleware that another service defines.
     labels: Vec<Labels>,
+    /// The name of each service.
+    names: Vec<String>,
     /// Entry points with their middlewares, from Traefik's own arguments and variables.
     entry_points: Vec<(String, String)>,
     /// Entry points with their TLS options.
@@ -46,6 +48,7 @@ pub(crate) fn add_routes(context: &Context, options: &Options, services: &mut [S
     let project = Project {
         app: context.app_name(),
         labels: services.iter().map(labels).collect(),
+        names: services.iter().map(|service| service.name.clone()).collect(),
         entry_points: setting(".http.middlewares"),
         tls_options: setting(".http.tls.options"),
     };

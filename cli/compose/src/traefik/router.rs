@@ -6,7 +6,7 @@ use super::{
     Labels, Project, bare, below, is_guarded, list, middlewares::Middlewares, redirect::Effect,
     rule,
 };
-use crate::Secret;
+use crate::{Secret, to_name};
 
 pub(super) struct Router<'a> {
     pub name: &'a str,
@@ -173,9 +173,32 @@ impl<'a> Router<'a> {
                 "requests to {host}{path} keep their prefix {prefix}: a route can strip only its whole path"
             ));
         }
+        if let Some(name) = self.foreign_service() {
+            // It may be a proxy that asks for a password.
+            converted.may_restrict = true;
+            return Err(format!(
+                "it leads to the service {name}, which this container's labels do not define"
+            ));
+        }
         self.set_backend(&mut route)?;
         converted.routes.push(route);
         Ok(())
+    }
+
+    /// The service that it names, if that is another container's, in this project or outside it.
+    fn foreign_service(&self) -> Option<String> {
+        let (name, project) = (bare(self.get("service")), self.project);
+        let defines =
+            |labels: &Labels| below(labels, &format!("services.{name}.")).next().is_some();
+        if name.is_empty() || name.contains('@') || defines(self.labels()) {
+            return None;
+        }
+        // Without labels, Traefik names a service after the container and its project.
+        let implies =
+            |own: &&String| format!("{}-", to_name(&name)).starts_with(&format!("{own}-"));
+        let implied = project.names.iter().filter(implies).max_by_key(|own| own.len());
+        (implied != project.names.get(self.service) || project.labels.iter().any(defines))
+            .then_some(name)
     }
 
     fn set_backend(&self, route: &mut Value) -> Result<(), String> {

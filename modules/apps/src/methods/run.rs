@@ -7,6 +7,7 @@ use palisade_contract::{
     tenants::Charging,
 };
 use palisade_jobs::{JobRecord, JobRequest, Jobs, StepSpec, approval_step};
+use palisade_plan::instance::NO_ENTRYPOINT_LABEL;
 use palisade_quorum::gates::{self, Gates};
 use palisade_state::{Tx, View};
 use palisade_units::template;
@@ -71,12 +72,14 @@ impl Check for RunInApp {
 impl RunInApp {
     /// Changes a spec as the caller asks, and checks the result.
     fn apply(&self, spec: &mut WorkloadSpec) -> Result<()> {
+        let has_entrypoint =
+            spec.task.image.is_some() && !spec.labels.contains_key(NO_ENTRYPOINT_LABEL);
         let (expands, task) = (spec.task.expand, &mut spec.task);
         let literal = |text: &String| if expands { template::escape(text) } else { text.clone() };
         let command: Vec<String> = self.command.iter().map(literal).collect();
         match &self.entrypoint {
             None if command.is_empty() => {}
-            None if task.image.is_some() => task.args = command,
+            None if has_entrypoint => task.args = command,
             program => {
                 task.command = program.iter().flatten().map(literal).chain(command).collect();
                 task.args.clear();

@@ -64,3 +64,13 @@ fn a_scheduled_service_runs_on_demand_unless_it_has_more_steps() {
     assert!(world.effects().iter().any(|one| one.starts_with("start shop-nightly.jb-")));
     assert!(world.refusal("apps.run", run("gated", &[])).contains("one task"));
 }
+
+#[test]
+fn without_an_entrypoint_the_command_is_the_program() {
+    let world = World::new();
+    let more = json!({"task": {"image": "web:1"}, "labels": {"palisade.no-entrypoint": "true"}});
+    world.up(json!({"app": "shop", "workloads": [spec("web", "v1", &more)]}));
+    world.run("apps.run", run("web", &["cat"]));
+    let mut all = world.node_specs().into_iter().flat_map(|one| one.spec.instances.into_values());
+    assert_eq!(all.find(|one| one.workload == "shop-web.run").unwrap().command, ["cat"]);
+}
