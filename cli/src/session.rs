@@ -306,6 +306,15 @@ impl Session {
         Ok(client(resolved, budget)?.with_default_tenant(tenant))
     }
 
+    /// The default tenant of the context that `resolved` comes from.
+    ///
+    /// # Errors
+    /// The defaults cannot be read.
+    pub fn context_tenant(&self, resolved: &Resolved) -> Outcome<Option<String>> {
+        let Some(context) = &resolved.name else { return Ok(None) };
+        Ok(crate::tenant::defaults(&self.context_path()?)?.remove(context))
+    }
+
     /// The context's tenant, if the command has a `--tenant` that was not given.
     pub(crate) fn default_tenant(&self, resolved: &Resolved) -> Outcome<Option<String>> {
         let Some(context) = &resolved.name else { return Ok(None) };

@@ -1,6 +1,9 @@
 //! `palisade ui`: the web console on a loopback port, signed in with the CLI's credentials.
 
-use std::process::{Command, Stdio};
+use std::{
+    process::{Command, Stdio},
+    sync::Arc,
+};
 
 use futures::future::{Either, select};
 use palisade_cli::{
@@ -8,7 +11,8 @@ use palisade_cli::{
     output::{self, Failure, Format, Outcome},
 };
 use palisade_client::edge;
-use palisade_console::proxy::Proxy;
+use palisade_console::{Console, proxy::Proxy};
+use palisade_contract::Registry;
 use serde_json::{Value, json};
 
 /// Flags of `ui`.
@@ -31,10 +35,12 @@ impl Ui {
     async fn serve(self, session: &Session) -> Outcome {
         let cookie = Proxy::sign_in(&session.client()?).await?;
         let cluster = session.resolve()?;
+        let tenant = session.context_tenant(&cluster)?;
         let port = self.port.unwrap_or(0);
         let ca_pem = palisade_client::trusted_pem(&cluster.ca_pem)?;
         let proxy = Proxy::bind(port, cluster.addresses, &ca_pem, cookie).await;
         let proxy = proxy.map_err(|error| Failure::caused("cannot serve the console", &error))?;
+        let proxy = proxy.with_default_tenant(tenant);
         let link = proxy.link();
         let printed = match session.format() {
             format @ (Format::Json | Format::Yaml) => {
@@ -65,17 +71,32 @@ pub(super) fn open(link: &str) {
     }
 }
 
+/// The console of a replica, which reads and checks files as the CLI does.
+pub(crate) fn console(registry: &Registry) -> Arc<Console> {
+    Console::with_app_update_parser(registry, parse_specs, Box::new(parse_app), check_app)
+}
+
 /// Reads the specs that a user pastes into the console.
 pub(crate) fn parse_specs(text: &str) -> Result<Vec<Value>, String> {
     commands::parse_specs(text).map_err(|failure| failure.detail)
 }
 
 /// Reads the app that a user pastes into the console.
-pub(crate) fn parse_app(
+fn parse_app(
     text: &str,
     name: &str,
     has_network: bool,
     current: &Value,
 ) -> Result<(Value, Vec<String>), String> {
     commands::parse_app_update(text, name, has_network, current).map_err(|failure| failure.detail)
+}
+
+/// Refuses in the console what `palisade up` refuses without `--switch-volumes`.
+fn check_app(
+    current: &Value,
+    deployed: &Value,
+    document: &Value,
+    plan: &Value,
+) -> Result<(), String> {
+    commands::check_app_update(current, deployed, document, plan).map_err(|failure| failure.detail)
 }

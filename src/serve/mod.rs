@@ -372,8 +372,7 @@ async fn with_modules(
     })
     .await
     .map_err(|error| failed("cannot serve the API", &error))?;
-    let (specs, app) = (crate::cli::ui::parse_specs, Box::new(crate::cli::ui::parse_app));
-    api.mount(palisade_console::Console::with_app_update_parser(&registry, specs, app));
+    api.mount(crate::cli::ui::console(&registry));
     let live = api.live().clone();
     metrics::add_certificates(&context, live.clone());
     let unusable = |error| failed("cannot use the replica's certificates", &error);

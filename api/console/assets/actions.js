@@ -43,7 +43,9 @@ export async function submit(form) {
   const confirm = questionOf(form);
   const label = find(form, "button", HTMLButtonElement).textContent;
   const body = bodyOf(form);
-  if (sending.has(form) || (confirm && !(await confirmed(confirm)))) return;
+  const { tenant } = JSON.parse(body);
+  const scope = tenant && tenant !== "_" ? `Tenant ${tenant}: ` : "";
+  if (sending.has(form) || (confirm && !(await confirmed(scope + confirm)))) return;
   const headers = new Headers({
     "content-type": "application/json",
     "idempotency-key": crypto.getRandomValues(new Uint32Array(4)).join("-"),
@@ -69,7 +71,10 @@ export async function submit(form) {
       location.assign(new URL(then, document.baseURI));
     } else {
       form.reset();
-      toast("ok", `${label}: accepted.`);
+      // The last approval runs the request, which can fail although the approval was accepted.
+      const approval = post === "call/approvals.approve" ? await response.json() : {};
+      if (approval.state === "failed") toast("bad", `The approved request failed: ${approval.ended?.why}`);
+      else toast("ok", `${label}: accepted.`);
     }
   } catch {
     toast("bad", `${label}: the server did not respond. Check whether it took effect.`);

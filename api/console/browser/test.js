@@ -271,6 +271,7 @@ async function tenant(root) {
     await page.locator("#secret").fill("key");
     await page.getByLabel("Value").fill("hunter2");
     await press(page, "Set secret");
+    await shows(page, "#question", "Tenant acme:");
     await press(page, "Confirm");
     await shows(page, "#all-secrets tr", /key\s*acme/);
     const pid = async () => JSON.parse(await cluster.cli("instance ls -o json", token))[0]?.status.pid;
@@ -330,6 +331,11 @@ async function access(root) {
     await page.locator("#needs-attention li", { hasText: "Approval of" }).getByRole("link").click();
     await shows(page, "#what-it-does", "workloads.remove");
     await inspect(page, "approval");
+    const json = { state: "failed", ended: { why: "the plan has changed" } };
+    await page.route("**/approvals.approve", (route) => route.fulfill({ json }), { times: 1 });
+    await press(page, "Approve");
+    await press(page, "Confirm");
+    await shows(page, "#toasts", "failed: the plan has changed");
     await press(page, "Approve");
     await press(page, "Confirm");
     await shows(page, "#heading .badge", "released");

@@ -55,11 +55,16 @@ pub type AppParser = fn(&str, &str, bool) -> Result<(Value, Vec<String>), String
 pub type AppUpdateParser =
     Box<dyn Fn(&str, &str, bool, &Value) -> Result<(Value, Vec<String>), String> + Send + Sync>;
 
+/// Says which data a deploy would leave behind, if any. It gets the record and the document of the deployed app, then the
+/// new document and its plan.
+pub type AppDataCheck = fn(&Value, &Value, &Value, &Value) -> Result<(), String>;
+
 /// The console of one replica.
 pub struct Console {
     lists: Vec<List>,
     parse_specs: SpecParser,
     parse_app: AppUpdateParser,
+    check_app: AppDataCheck,
     cache: cache::Cache,
 }
 
@@ -82,18 +87,19 @@ impl Console {
     ) -> Arc<Self> {
         let parse_app: AppUpdateParser =
             Box::new(move |text, name, has_network, _| parse_app(text, name, has_network));
-        Self::with_app_update_parser(registry, parse_specs, parse_app)
+        Self::with_app_update_parser(registry, parse_specs, parse_app, |_, _, _, _| Ok(()))
     }
 
-    /// As [`Self::with_app_parser`], with a parser that can refuse a text which would harm the deployed app.
+    /// As [`Self::with_app_parser`], with a parser and a check that can refuse a text which would harm the deployed app.
     #[must_use]
     pub fn with_app_update_parser(
         registry: &Registry,
         parse_specs: SpecParser,
         parse_app: AppUpdateParser,
+        check_app: AppDataCheck,
     ) -> Arc<Self> {
         let (lists, cache) = (List::declared(registry), Default::default());
-        Arc::new(Self { lists, parse_specs, parse_app, cache })
+        Arc::new(Self { lists, parse_specs, parse_app, check_app, cache })
     }
 
     async fn route(self: Arc<Self>, api: Api, request: Request<Bytes>) -> Result<Response> {
@@ -115,8 +121,10 @@ impl Console {
         }
         let accept = request.headers().get(header::ACCEPT);
         let is_live = is_read && accept.is_some_and(|accept| accept == live::MEDIA);
+        let default = request.headers().get(proxy::TENANT_HEADER).and_then(|it| it.to_str().ok());
+        let default = default.unwrap_or_default().to_owned();
         let visit = match Session::of(&api, request.headers()) {
-            Ok(session) => Visit::begin(self, api, session, at.clone()).await,
+            Ok(session) => Visit::begin(self, api, session, at.clone(), default).await,
             Err(error) => Err(error),
         };
         let visit = match visit {

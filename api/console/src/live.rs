@@ -64,8 +64,8 @@ impl Live {
             while context.store.view().revision() == self.visit.view.revision() && rt.now() < due {
                 rt.sleep(POLL).await;
             }
-            let Visit { console, api, session, at, .. } = self.visit.clone();
-            self.visit = Visit::begin(console, api, session, at).await?;
+            let Visit { console, api, session, at, default_tenant, .. } = self.visit.clone();
+            self.visit = Visit::begin(console, api, session, at, default_tenant).await?;
         }
         let began = rt.now();
         let page = pages::render(&self.visit).await;

@@ -29,6 +29,8 @@ use crate::{
     session::{ATTRIBUTES, LIFETIME_MS},
 };
 
+/// Carries the default tenant of the CLI's context. It grants nothing.
+pub(crate) const TENANT_HEADER: &str = "palisade-default-tenant";
 const LINK: &str = "/ui/link";
 const BODY_BYTES_MAX: usize = 2 << 20;
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
@@ -38,7 +40,7 @@ const RESPONSE_LIMIT: Duration = Duration::from_secs(10);
 /// A proxy that is listening.
 pub struct Proxy {
     listener: TcpListener,
-    shared: Arc<Shared>,
+    shared: Shared,
 }
 
 struct Shared {
@@ -47,6 +49,7 @@ struct Shared {
     replicas: Vec<Address>,
     /// The replica that responded last.
     preferred: AtomicUsize,
+    default_tenant: Option<String>,
     code: String,
     /// The session cookie, until the link is used.
     cookie: Mutex<Option<String>>,
@@ -78,10 +81,18 @@ impl Proxy {
             http: https_client(ca_pem)?,
             replicas,
             preferred: AtomicUsize::new(0),
+            default_tenant: None,
             code: hex::encode(edge::random_bytes::<16>()),
             cookie: Mutex::new(Some(cookie)),
         };
-        Ok(Self { listener, shared: Arc::new(shared) })
+        Ok(Self { listener, shared })
+    }
+
+    /// Sets the tenant that the console uses where the user has chosen none.
+    #[must_use]
+    pub fn with_default_tenant(mut self, tenant: Option<String>) -> Self {
+        self.shared.default_tenant = tenant;
+        self
     }
 
     /// The URL that signs in the first browser to open it.
@@ -92,6 +103,7 @@ impl Proxy {
 
     /// Serves until it cannot accept connections.
     pub async fn serve(self) -> io::Error {
+        let shared = Arc::new(self.shared);
         loop {
             let tcp = match self.listener.accept().await {
                 Ok((tcp, _)) => tcp,
@@ -99,7 +111,7 @@ impl Proxy {
                 Err(error) => return error,
             };
             let _ = tcp.set_nodelay(true);
-            let shared = self.shared.clone();
+            let shared = shared.clone();
             let service = service_fn(move |request| {
                 let shared = shared.clone();
                 async move { Ok::<_, Infallible>(shared.respond(request).await) }
@@ -163,6 +175,9 @@ impl Shared {
         let upgrade = hyper::upgrade::on(&mut request);
         let (mut head, body) = request.into_parts();
         head.headers.remove(header::HOST);
+        if let Some(tenant) = self.default_tenant.as_ref().and_then(|it| it.parse().ok()) {
+            head.headers.insert(TENANT_HEADER, tenant);
+        }
         let body = match Limited::new(body, BODY_BYTES_MAX).collect().await {
             Ok(body) => body.to_bytes(),
             Err(error) => return refuse(StatusCode::BAD_REQUEST, format!("Invalid body: {error}")),

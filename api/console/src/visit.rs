@@ -12,7 +12,7 @@ use palisade_api::{
     site::{Api, http_method},
 };
 use palisade_client::segment;
-use palisade_contract::{Code, Context, Error, Principal, Result, Verb};
+use palisade_contract::{Code, Context, Error, Principal, Result, Verb, scope};
 use palisade_state::{View, port::timeout};
 use serde_json::{Map, Value, json};
 
@@ -82,14 +82,23 @@ impl Location {
     }
 }
 
-/// A URL relative to the console's root, without empty parameters.
+/// A URL relative to the console's root, without empty parameters. A record's empty `tenant` is written as the cluster's,
+/// because a bare name could come to mean a tenant's record.
 pub(crate) fn url(path: &[&str], query: &[(&str, &str)]) -> String {
     let mut url = path.iter().map(|text| segment(text)).collect::<Vec<_>>().join("/");
     if url.is_empty() {
         url.push_str("./");
     }
+    let is_record = match path {
+        ["apps" | "instances" | "schedules" | "workloads", _, ..] => true,
+        ["apply" | "up"] => query.iter().any(|(_, value)| !value.is_empty()),
+        _ => false,
+    };
+    let query = query.iter().map(|&(name, value)| {
+        (name, if is_record && name == "tenant" { scope::label(value) } else { value })
+    });
     let mut pairs = form_urlencoded::Serializer::new(String::new());
-    let pairs = pairs.extend_pairs(query.iter().filter(|(_, value)| !value.is_empty())).finish();
+    let pairs = pairs.extend_pairs(query.filter(|(_, value)| !value.is_empty())).finish();
     if pairs.is_empty() { url } else { format!("{url}?{pairs}") }
 }
 
@@ -136,6 +145,8 @@ pub(crate) struct Visit {
     pub(crate) tenants: Vec<String>,
     /// The tenant of calls that name none. Empty for all.
     pub(crate) tenant: String,
+    /// The default tenant of the context of `palisade ui`, or empty.
+    pub(crate) default_tenant: String,
 }
 
 impl Visit {
@@ -144,6 +155,7 @@ impl Visit {
         api: Api,
         session: Session,
         at: Location,
+        default_tenant: String,
     ) -> Result<Self> {
         session.check_expiry(api.envelope().context().rt.wall_ms())?;
         let has_quorum = has_quorum(&api).await;
@@ -151,8 +163,19 @@ impl Visit {
         let who = api.envelope().authenticate(caller, Consistency::Local).await?;
         let tenant = at.param("tenant").to_owned();
         let (principal, view, roles, tenants) = (who.principal, who.view, vec![], vec![]);
-        let mut visit =
-            Self { console, api, session, at, principal, has_quorum, view, roles, tenants, tenant };
+        let mut visit = Self {
+            console,
+            api,
+            session,
+            at,
+            principal,
+            has_quorum,
+            view,
+            roles,
+            tenants,
+            tenant,
+            default_tenant,
+        };
         // If this fails, so do the calls of the page, which shows why.
         let identity = visit.get("auth.whoami", json!({})).await.unwrap_or_default();
         visit.roles = identity.texts("/roles").map(str::to_owned).collect();
@@ -163,6 +186,12 @@ impl Visit {
             visit.tenants = held.map(str::to_owned).collect();
             visit.tenants.sort();
             visit.tenants.dedup();
+        }
+        // With a cluster-wide role, the other pages cover all tenants.
+        let is_editor =
+            visit.tenants.is_empty() && matches!(visit.at.segments()[..], ["apply" | "up"]);
+        if visit.tenant.is_empty() && (is_editor || visit.tenants.contains(&visit.default_tenant)) {
+            visit.tenant.clone_from(&visit.default_tenant);
         }
         if let (true, Some(first)) = (visit.tenant.is_empty(), visit.tenants.first()) {
             let access = visit.context().ports.access.get()?;
@@ -190,7 +219,7 @@ impl Visit {
         if let Some(tenant) = fields.get_mut("tenant").filter(|it| is_named && **it == "")
             && self.tenant.is_empty()
         {
-            *tenant = palisade_contract::scope::CLUSTER.into();
+            *tenant = scope::CLUSTER.into();
         }
         fields.retain(|_, value| !value.is_null() && *value != "");
         let route = self.api.envelope().find(method);

@@ -1,7 +1,7 @@
 //! Applying a spec: an editor, then the plan, then the button.
 
 use maud::{Markup, html};
-use palisade_contract::{Code, Error};
+use palisade_contract::{Code, Error, scope};
 use serde_json::{Value, json};
 
 use super::{Page, editor, workload};
@@ -84,13 +84,17 @@ async fn plan(visit: &Visit, mut input: Value, base: &str) -> Fetched<Markup> {
     let (change, tenant) = (planned.text("/change"), planned.text("/tenant"));
     let current = match change {
         "created" => None,
-        _ => Some(visit.get("workloads.get", json!({ "workload": name, "tenant": tenant })).await?),
+        _ => Some(
+            visit
+                .get("workloads.get", json!({ "workload": name, "tenant": scope::label(tenant) }))
+                .await?,
+        ),
     };
     let text = current.as_ref().map(as_base);
     let is_edited = !base.is_empty() && name == visit.at.param("workload");
     if is_edited && change != "unchanged" && text.as_deref() != Some(base) {
         let existing = if current.is_some() { name.as_str() } else { "" };
-        let again = url(&["apply"], &[("workload", existing), ("tenant", tenant)]);
+        let again = url(&["apply"], &[("workload", existing), ("tenant", scope::label(tenant))]);
         return Ok(editor::conflict(&name, base, text.as_deref(), &again));
     }
     // What is applied is what was planned: it fails if someone else changes or creates the workload first.
@@ -104,6 +108,7 @@ async fn plan(visit: &Visit, mut input: Value, base: &str) -> Fetched<Markup> {
     let is_placed =
         planned.items("/plan/start").iter().any(|start| !start.text("/node").is_empty());
     let body = html! {
+        (facts(&[("Tenant", html! { (tenant) })]))
         (steps(&planned["plan"]))
         @for warning in planned.texts("/plan/warnings") { (notice("warn", prose(&format::capitalized(warning)))) }
         @if !misfits.is_empty() {

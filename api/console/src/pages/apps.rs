@@ -1,9 +1,12 @@
 //! Apps: the list, and one app with its members, volumes and deploys.
 
+use std::collections::BTreeMap;
+
 use maud::{Markup, html};
+use palisade_contract::scope;
 use serde_json::{Value, json};
 
-use super::{Page, history::Subject, instance, routes};
+use super::{Page, history::Subject, instance, protections, routes};
 use crate::{
     format::{self, Fields as _, abridged, command},
     links::{Links, Target},
@@ -75,6 +78,7 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
     let with_jobs = app.items("/history").iter().chain(app.items("/members"));
     let jobs = with_jobs.map(|record| job_of(&app, record)).collect();
     let jobs = Links::check(visit, jobs).await;
+    let rollbacks = rollbacks(visit, &app).await;
     let subject = Subject::of("app", &app);
     let body = html! {
         @if !message.is_empty() { (notice(tone(state), prose(message))) }
@@ -85,9 +89,9 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
         (subject.usage(visit))
         (subject.logs(visit))
         @if app.has("/volumes/0") { (card("Volumes", volumes(visit, &app))) }
-        (card("Deploys", history(visit, &app, &jobs)))
+        (card("Deploys", history(visit, &app, &jobs, &rollbacks)))
     };
-    let cli = command(&["app", "show", name], &[("--tenant", app.text("/tenant"))]);
+    let cli = command(&["app", "show", name], &[("--tenant", scope::label(app.text("/tenant")))]);
     Ok(Page { badges: status(state), actions: actions(visit, &app), ..Page::new(name, cli, body) })
 }
 
@@ -197,19 +201,45 @@ fn volumes(visit: &Visit, app: &Value) -> Markup {
     )
 }
 
-fn history(visit: &Visit, app: &Value, jobs: &Links) -> Markup {
+/// The versions that an app can return to, each with what to ask first.
+async fn rollbacks(visit: &Visit, app: &Value) -> BTreeMap<u64, String> {
+    let (name, tenant) = (app.text("/name"), scope::label(app.text("/tenant")));
+    let (mut now, mut questions) = (vec![], BTreeMap::new());
+    for member in restart::services(app) {
+        if app.items("/urls").iter().any(|route| route["service"] == member["service"]) {
+            let input = json!({ "workload": member["name"], "tenant": tenant });
+            match visit.get("workloads.get", input).await {
+                Ok(workload) => now.extend(protections::of(&workload["spec"])),
+                Err(_) => {
+                    now.push(format!("any that {} has gained since", member.text("/service")))
+                }
+            }
+        }
+    }
+    for deploy in app.items("/history") {
+        let version = deploy.number("/version");
+        if deploy["state"] != "done" || deploy["cause"] == "down" || app["version"] == version {
+            continue;
+        }
+        let mut document = Value::Null;
+        if !now.is_empty() {
+            // One that cannot be read counts as unprotected.
+            let input = json!({ "app": name, "tenant": tenant, "version": version });
+            document = visit.get("apps.document", input).await.unwrap_or_default();
+        }
+        let question = format!("Roll {name} back to version {version}? One-off steps do not run.");
+        questions
+            .insert(version, protections::question(question, &now, document.items("/workloads")));
+    }
+    questions
+}
+
+fn history(visit: &Visit, app: &Value, jobs: &Links, rollbacks: &BTreeMap<u64, String>) -> Markup {
     let columns = ["Version", "State", "Cause", "By", "When", "Message", "Action"];
     table(&columns, app.items("/history"), "", |deploy| {
         let version = deploy.number("/version");
         let mut input = selector(app);
         input["version"] = version.into();
-        let question = format!(
-            "Roll {} back to version {version}? One-off steps do not run.",
-            app.text("/name")
-        );
-        let can_return = deploy["state"] == "done"
-            && deploy["cause"] != "down"
-            && deploy["version"] != app["version"];
         html! {
             td.name { (jobs.to(job_of(app, deploy), &version.to_string())) }
             td { (progress(deploy.text("/state"))) }
@@ -217,7 +247,11 @@ fn history(visit: &Visit, app: &Value, jobs: &Links) -> Markup {
             td { (deploy.text("/createdBy")) }
             td { (time(visit, deploy.text("/createdAt"))) }
             td.wrap.muted { (prose(&abridged(deploy.text("/message"), 160))) }
-            td { @if can_return { (visit.action("Roll back", "apps.rollback", input).confirm(question)) } }
+            td {
+                @if let Some(question) = rollbacks.get(&version) {
+                    (visit.action("Roll back", "apps.rollback", input).confirm(question.clone()))
+                }
+            }
         }
     })
 }

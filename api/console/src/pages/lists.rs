@@ -72,6 +72,11 @@ impl List {
         visit.link(&["lists", self.group, self.command], &[])
     }
 
+    fn cli(&self, visit: &Visit) -> String {
+        let input = Value::from(visit.input(&self.method, json!({})));
+        command(&[self.group, self.command], &[("--tenant", input.text("/tenant"))])
+    }
+
     fn table(&self, visit: &Visit, records: &Value) -> Markup {
         let titles =
             self.columns.iter().map(|column| format::capitalized(&column.title.to_lowercase()));
@@ -129,7 +134,7 @@ pub(super) async fn index(visit: &Visit) -> Fetched<Page> {
             html! {
                 td.name { a href=(list.link(visit)) { (list.title()) } }
                 td.wrap { (widgets::prose(&list.about)) }
-                td { code { (command(&[list.group, list.command], &[])) } }
+                td { code { (list.cli(visit)) } }
             }
         });
     Ok(Page::new("More", String::new(), card("Lists of modules and plugins", rows)))
@@ -150,5 +155,5 @@ pub(super) async fn page(visit: &Visit, group: &str, name: &str) -> Fetched<Page
     let content =
         fetched(&records, |records| html! { (list.table(visit, records)) (pager(visit, records)) });
     let body = card_with("Records", search(visit, "A word, or a filter"), content);
-    Ok(Page::new(list.title(), command(&[group, name], &[]), body))
+    Ok(Page::new(list.title(), list.cli(visit), body))
 }

@@ -33,7 +33,7 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
         }
         (machines) (accounts)
     };
-    Ok(Page::new("Machines", command(&["machine", "ls"], &[]), body))
+    Ok(Page::new("Machines", command(&["machine", "ls"], &[("--tenant", &visit.tenant)]), body))
 }
 
 fn money(amount: f64) -> String {

@@ -13,6 +13,7 @@ mod machines;
 mod node;
 mod nodes;
 mod overview;
+mod protections;
 mod routes;
 mod schedules;
 mod secrets;

@@ -43,7 +43,9 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
         None => None,
     };
     let is_tenant = !palisade_contract::scope::stored(&visit.tenant).is_empty();
-    let quota = if is_tenant { quota(visit).await } else { None };
+    let usage =
+        if is_tenant { visit.get_if_allowed("tenants.usage", json!({})).await } else { None };
+    let quota = quota(visit, usage.as_ref()).await;
     // A tenant sees only the nodes that it owns, and most own none.
     let has_none = |scan: &Scanned| matches!(&*scan.result, Ok(all) if all.number("/count") == 0);
     let nodes = nodes.filter(|scan| !(is_tenant && scan.as_ref().is_none_or(has_none)));
@@ -69,7 +71,7 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
                 (card("Allocated", scanned(visit, scan.as_ref(), allocated)))
             }
         }
-        (card("Needs attention", attention(visit, [&workloads, &nodes, &findings], approvals.as_ref())))
+        (card("Needs attention", attention(visit, [&workloads, &nodes, &findings], approvals.as_ref(), usage.as_ref())))
         @if let Some(events) = events {
             (card_with("Recent events", all_events, events))
         }
@@ -97,14 +99,14 @@ fn instances(totals: &Value) -> Markup {
     }
 }
 
-async fn quota(visit: &Visit) -> Option<Markup> {
-    let usage = visit.get_if_allowed("tenants.usage", json!({})).await?;
+async fn quota(visit: &Visit, usage: Option<&Fetched>) -> Option<Markup> {
+    let usage = usage?;
     let limits = visit.get("tenants.limits", json!({})).await;
     let row = |name: &str, limit: &Value, unit: fn(f64) -> String| {
         html! { @if let Some(limit) = limit.as_f64() { div.meter { span { (name) } span.muted { "up to " (unit(limit)) } } } }
     };
     Some(html! {
-        (fetched(&usage, used_quota))
+        (fetched(usage, used_quota))
         (fetched(&limits, |limits| html! {
             (row("Volumes", &limits["volumeQuota"], format::bytes))
             (row("Uploads", &limits["uploadQuota"], format::bytes))
@@ -148,10 +150,17 @@ fn attention(
     visit: &Visit,
     [workloads, nodes, findings]: [&Part; 3],
     approvals: Option<&Fetched>,
+    usage: Option<&Fetched>,
 ) -> Markup {
     let results = [workloads, nodes, findings].map(|part| Some(&*part.as_ref()?.as_ref()?.result));
     let value = |position: usize| results[position].and_then(|result| result.as_ref().ok());
     let mut items = vec![];
+    if let Some(Ok(usage)) = usage
+        && usage["state"] != "active"
+    {
+        let subject = html! { "Tenant " (visit.tenant) };
+        items.push(item(usage.text("/state"), subject, html! { "Its users cannot deploy." }));
+    }
     for (position, section, kind) in [(0, "workloads", "Workload "), (1, "nodes", "Node ")] {
         let totals = value(position).unwrap_or(&Value::Null);
         for one in totals.items("/attention") {

@@ -1,6 +1,7 @@
 //! Schedules: the list with each one's last result, and one schedule with its runs.
 
 use maud::{Markup, html};
+use palisade_contract::scope;
 use serde_json::{Value, json};
 
 use super::{Page, jobs};
@@ -110,7 +111,10 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
         (card("Details", details))
         (card("Runs", runs))
     };
-    let cli = command(&["schedule", "runs", name], &[("--tenant", schedule.text("/tenant"))]);
+    let cli = command(
+        &["schedule", "runs", name],
+        &[("--tenant", scope::label(schedule.text("/tenant")))],
+    );
     Ok(Page {
         parents: vec![("Schedules".to_owned(), visit.link(&["schedules"], &[]))],
         badges: html! { @if schedule.is("/paused") { (status("paused")) } },

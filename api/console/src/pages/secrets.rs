@@ -45,7 +45,7 @@ fn form(visit: &Visit) -> Markup {
             input #secret name="secret" required;
             @if visit.tenant.is_empty() {
                 label.muted for="tenant" { "Tenant, or empty for the cluster" }
-                input #tenant name="tenant";
+                input #tenant name="tenant" value=(visit.default_tenant);
             }
             label.muted for="value" { "Value" }
             textarea #value name="value" rows="3" spellcheck="false" autocapitalize="off" required {}

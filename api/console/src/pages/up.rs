@@ -1,14 +1,14 @@
 //! Deploying an app: an editor, then the changes, then the button.
 
 use maud::{Markup, html};
-use palisade_contract::{Code, Error};
+use palisade_contract::{Code, Error, scope};
 use serde_json::{Value, json};
 
 use super::{Page, apply, editor};
 use crate::{
     format::{self, Fields as _, command},
     visit::{Fetched, Visit, url},
-    widgets::{self, badge, card, card_with, nothing, notice, prose, table},
+    widgets::{self, badge, card, card_with, facts, nothing, notice, prose, table},
 };
 
 const EXAMPLE: &str = "services:\n  web:\n    image: nginx:alpine\n    ports: [\"8080:80\"]\n";
@@ -82,7 +82,12 @@ async fn conflict(visit: &Visit, name: &str, app: &Value, base: &str) -> Fetched
         return Ok(None);
     }
     if app.is_null() {
-        return Ok(Some(editor::conflict(name, base, None, &visit.link(&["up"], &[]))));
+        return Ok(Some(editor::conflict(
+            name,
+            base,
+            None,
+            &url(&["up"], &[("tenant", &visit.tenant)]),
+        )));
     }
     let text = as_specs(&visit.get("apps.document", json!({ "app": name })).await?);
     let again = url(&["up"], &[("app", name), ("tenant", app.text("/tenant"))]);
@@ -102,6 +107,41 @@ fn question(name: &str, members: &[Value]) -> Option<String> {
     (!effects.is_empty()).then(|| format!("Deploy {name}, and {effects}?"))
 }
 
+/// The refusal of a text that names another tenant than the editor's, or that would replace another app than it names.
+fn misdirected(visit: &Visit, current: &Value, document: &Value) -> Option<Markup> {
+    let own = scope::label(&visit.tenant);
+    let tenant = document["tenant"].as_str().map_or(own, scope::label);
+    let (key, named, edited) = match (document["app"].as_str(), current["name"].as_str()) {
+        _ if tenant != own => ("tenant", tenant, own),
+        (Some(named), Some(edited)) if named != edited => ("app", named, edited),
+        _ => return None,
+    };
+    let body = html! {
+        strong {
+            "The text is for " (key) " " (named) ", but this would deploy it to "
+            @if edited == scope::CLUSTER { "the cluster itself." } @else { (key) " " (edited) "." }
+        }
+        p {
+            "Paste it into " a href=(url(&["up"], &[("tenant", tenant)])) target="_blank" { "a new editor" }
+            ", or remove its " code { (key) } "."
+        }
+    };
+    Some(notice("bad", body))
+}
+
+/// Refuses a plan that would start a service without its data.
+async fn check_data(visit: &Visit, current: &Value, document: &Value, plan: &Value) -> Fetched<()> {
+    let selector = json!({ "app": plan["name"], "tenant": scope::label(plan.text("/tenant")) });
+    let deployed = match visit.get("apps.document", selector).await {
+        Err(problem) if problem.status() == http::StatusCode::NOT_FOUND => return Ok(()),
+        found => found?,
+    };
+    (visit.console.check_app)(current, &deployed, document, plan).map_err(|why| {
+        let hint = "undo that change; to start without the data, deploy with `palisade up --switch-volumes`";
+        Error::new(Code::InvalidState, why).hint(hint).into()
+    })
+}
+
 async fn plan(visit: &Visit, name: &str, text: &str, base: &str) -> Fetched<Markup> {
     let current = match visit.get("apps.get", json!({ "app": name })).await {
         Err(problem) if problem.status() == http::StatusCode::NOT_FOUND => Value::Null,
@@ -117,19 +157,31 @@ async fn plan(visit: &Visit, name: &str, text: &str, base: &str) -> Fetched<Mark
     };
     let parsed = (visit.console.parse_app)(text, name, has_network, &current);
     let (mut input, notes) = parsed.map_err(|why| Error::new(Code::InvalidInput, why))?;
+    if let Some(refusal) = misdirected(visit, &current, &input) {
+        return Ok(refusal);
+    }
     input["app"] = name.into();
     let planned = visit.call("apps.up", input.clone(), "dryRun=true").await?;
+    check_data(visit, &current, &input, &planned).await?;
     let (change, approvals) = (planned.text("/change"), planned.number("/approvals"));
     let members = planned.items("/members");
     // What is deployed is what was shown: it fails if someone else deploys first.
     let mut deploy =
         visit.action("Deploy", "apps.up", input).primary().if_match(current["revision"].as_u64());
-    if let Some(question) = question(name, members) {
+    let is_taken = base.is_empty() && !current.is_null();
+    let replace = is_taken.then(|| format!("The app {name} exists already. Deploy over it?"));
+    if let Some(question) = question(name, members).or(replace) {
         deploy = deploy.confirm(question);
     }
     let warnings = notes.iter().map(String::as_str).chain(planned.texts("/warnings"));
     let body = html! {
+        (facts(&[("Tenant", html! { (planned.text("/tenant")) })]))
         @for warning in warnings { (notice("warn", prose(warning))) }
+        @for member in members.iter().filter(|one| one["change"] != "unchanged") {
+            @for warning in member.texts("/plan/warnings") {
+                (notice("warn", html! { (member.text("/service")) ": " (prose(warning)) }))
+            }
+        }
         @if change == "unchanged" { (nothing("Nothing would change.")) } @else {
             (table(&["Service", "Kind", "Change"], members, "", summary))
             @for member in members.iter().filter(|one| one["change"] == "updated" || one.has("/differences/0")) { (details(member)) }

@@ -1,6 +1,7 @@
 //! Named volumes, with their sizes and backups.
 
 use maud::{Markup, html};
+use palisade_contract::scope;
 use serde_json::{Value, json};
 
 use super::{Page, instance};
@@ -119,6 +120,10 @@ pub(super) async fn one(visit: &Visit, id: &str) -> Fetched<Page> {
         parents: vec![("Volumes".to_owned(), visit.link(&["volumes"], &[]))],
         badges: status(volume.text("/state")),
         actions: html! { @if !is_copy { (back_up) } },
-        ..Page::new(name, command(&["volume", "show", name], &[("--tenant", tenant)]), body)
+        ..Page::new(
+            name,
+            command(&["volume", "show", name], &[("--tenant", scope::label(tenant))]),
+            body,
+        )
     })
 }

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use serde_json::{Value, json};
 
-use super::{Page, history::Subject, instance, routes, workloads};
+use super::{Page, history::Subject, instance, protections, routes, workloads};
 use crate::{
     format::{self, Fields as _, command},
     visit::{Fetched, PAGE_SIZE, Visit, url},
@@ -204,7 +204,11 @@ fn version_card(visit: &Visit, workload: &Value, version: &Value, older: Option<
     let (name, number) = (workload.text("/name"), version.number("/version"));
     let mut input = selector(workload);
     input["to"] = number.into();
-    let question = format!("Roll {name} back to version {number}?");
+    let question = protections::question(
+        format!("Roll {name} back to version {number}?"),
+        &protections::of(&workload["spec"]),
+        std::slice::from_ref(&version["spec"]),
+    );
     let aside = html! {
         div.actions {
             @if version.has("/rollout") { (status(version.text("/rollout"))) }

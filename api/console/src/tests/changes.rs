@@ -98,3 +98,36 @@ async fn buttons_delete_a_workload_revoke_a_token_and_pause_a_schedule() {
     press(&admin, "/tokens?q=viewer", "apiTokens.revoke").await;
     assert_eq!(viewer.get("/").await.status(), 303);
 }
+
+#[tokio::test]
+async fn a_rollback_names_the_protections_that_it_removes() {
+    let world = World::start().await;
+    for route in [
+        json!({ "host": "a.test" }),
+        json!({ "host": "A.test", "allow": ["10.0.0.0/8"] }),
+        json!({ "host": "a.test", "allow": ["10.0.0.0/8"], "maintenance": true }),
+    ] {
+        let spec = json!({
+            "workload": "web", "name": "web", "task": { "command": ["true"] }, "ports": [{ "name": "http" }],
+            "routes": [route],
+        });
+        world.call("workloads.apply", spec).await;
+    }
+    let page = world.user("operator", None).await.page("/workloads/web/versions").await;
+    let lost = |version: u64| between(&page, &format!("back to version {version}?"), "\"");
+    assert_eq!(lost(1), " This removes protection: allow on a.test, maintenance on a.test.");
+    assert_eq!(lost(2), " This removes protection: maintenance on a.test.");
+}
+
+#[tokio::test]
+async fn a_deploy_over_an_app_asks_first_and_leaves_no_data_behind() {
+    let world = World::start().await;
+    let app = |name: &str| json!({ "app": "shop", "workloads": [{ "name": name, "task": { "command": ["true"] } }] });
+    world.call("apps.up", app("db")).await;
+    let user = world.user("operator", None).await;
+    let form = |name: &str| json!({ "app": "shop", "text": app(name).to_string() });
+    let plan = posted(&user, "/diff", form("db")).await;
+    assert!(plan.contains("shop exists already"), "{plan}");
+    let plan = posted(&user, "/diff", form("pg")).await;
+    assert!(plan.contains("db has data") && !plan.contains("call/"), "{plan}");
+}

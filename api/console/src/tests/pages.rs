@@ -103,7 +103,7 @@ async fn an_app_is_planned_deployed_shown_and_taken_down() {
         "{page}"
     );
     assert!(!viewer.page("/apps/shop").await.contains("data-post=\"call/"));
-    assert!(viewer.page("/apps").await.contains("href=\"apps/shop\""));
+    assert!(viewer.page("/apps").await.contains("href=\"apps/shop?tenant=_\""));
     let editor = user.page("/up?app=shop").await;
     assert!(editor.contains("web") && !editor.contains("<img src=x"), "{editor}");
     assert_eq!(user.post("/call/apps.down", json!({ "app": "shop" })).await.status(), 200);

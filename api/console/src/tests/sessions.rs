@@ -118,7 +118,7 @@ async fn a_cross_site_request_changes_nothing() {
 #[tokio::test]
 async fn the_link_of_the_proxy_signs_in_once_and_a_dead_replica_is_skipped() {
     let world = World::start().await;
-    let token = Some(world.user("viewer", None).await.token);
+    let token = Some(world.user("operator", None).await.token);
     let live = Address::parse(&world.server.local_addr().to_string()).unwrap();
     // Bound but not listening, so it refuses connections.
     let closed = tokio::net::TcpSocket::new_v4().unwrap();
@@ -129,6 +129,7 @@ async fn the_link_of_the_proxy_signs_in_once_and_a_dead_replica_is_skipped() {
         Options { addresses: vec![live.clone()], ca_pem, token, identity_pem: None, budget };
     let cookie = Proxy::sign_in(&Client::new(options).unwrap()).await.unwrap();
     let proxy = Proxy::bind(0, vec![dead, live], &world.ca_pem, cookie).await.unwrap();
+    let proxy = proxy.with_default_tenant(Some("acme".to_owned()));
     let link = proxy.link();
     edge::spawn(proxy.serve());
 
@@ -139,8 +140,9 @@ async fn the_link_of_the_proxy_signs_in_once_and_a_dead_replica_is_skipped() {
     assert_eq!(open(&format!("{link}0")).await, None);
     let cookie = open(&link).await.unwrap();
     assert_eq!(open(&link).await, None);
-    let page = || http.get(format!("{}nodes", link.split("link?").next().unwrap()));
-    assert_eq!(page().header("cookie", &cookie).send().await.unwrap().status(), 200);
+    let page = || http.get(format!("{}up", link.split("link?").next().unwrap()));
+    let editor = page().header("cookie", &cookie).send().await.unwrap();
+    assert!(editor.text().await.unwrap().contains("diff?tenant=acme"));
     assert_eq!(page().send().await.unwrap().status(), 303);
     let rebound = page().header("cookie", &cookie).header("host", "example.org");
     assert_eq!(rebound.send().await.unwrap().status(), 421);

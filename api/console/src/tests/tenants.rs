@@ -49,3 +49,62 @@ async fn the_clusters_workload_has_a_page_although_a_tenant_has_its_name() {
     let page = world.user("cluster-admin", None).await.page("/workloads/web").await;
     assert!(page.contains("&quot;tenant&quot;:&quot;_&quot;") && !page.contains("acme"), "{page}");
 }
+
+#[tokio::test]
+async fn a_link_to_the_clusters_workload_never_leads_to_a_tenants() {
+    let world = World::start().await;
+    world.call("tenants.create", json!({ "name": "acme" })).await;
+    world.apply("web", "").await;
+    world.apply("db", "acme").await;
+    let admin = world.user("cluster-admin", None).await;
+    let query = between(&admin.page("/workloads").await, "href=\"workloads/web", "\"").to_owned();
+    assert_eq!(admin.get(&format!("/workloads/db{query}")).await.status(), 404);
+    let page = admin.page(&format!("/workloads/web{query}")).await;
+    assert!(page.contains("apply?workload=web&amp;tenant=_") && page.contains("web --tenant _"));
+}
+
+#[tokio::test]
+async fn a_pasted_file_is_not_deployed_over_another_tenant_or_app() {
+    let world = World::start().await;
+    world.call("tenants.create", json!({ "name": "acme" })).await;
+    let workloads = json!([{ "name": "web", "task": { "command": ["true"] } }]);
+    world.call("apps.up", json!({ "app": "blog", "tenant": "acme", "workloads": workloads })).await;
+    let admin = world.user("cluster-admin", None).await;
+    let text = json!({ "app": "site", "tenant": "acme", "workloads": workloads }).to_string();
+    for (tenant, app, is_planned) in
+        [("", "site", false), ("acme", "blog", false), ("acme", "site", true)]
+    {
+        let plan = admin
+            .post(&format!("/diff?tenant={tenant}"), json!({ "app": app, "text": text }))
+            .await;
+        let plan = plan.text().await.unwrap();
+        assert_eq!(plan.contains("call/apps.up"), is_planned, "{plan}");
+        assert_eq!(plan.contains("href=\"up?tenant=acme\""), !is_planned, "{plan}");
+    }
+}
+
+#[tokio::test]
+async fn new_records_go_to_the_default_tenant_of_the_context() {
+    let world = World::start().await;
+    let admin = world.user("cluster-admin", None).await;
+    for (path, wanted) in [
+        ("/up", "diff?tenant=acme"),
+        ("/up?tenant=_", "diff?tenant=_"),
+        ("/apply", "plan?tenant=acme"),
+        ("/secrets", "value=\"acme\""),
+    ] {
+        let request =
+            admin.request(http::Method::GET, path).header("palisade-default-tenant", "acme");
+        let page = request.send().await.unwrap().text().await.unwrap();
+        assert!(page.contains(wanted), "{path}");
+    }
+}
+
+#[tokio::test]
+async fn a_tenant_that_is_being_deleted_needs_attention() {
+    let world = World::start().await;
+    world.call("tenants.create", json!({ "name": "acme" })).await;
+    world.call("tenants.remove", json!({ "tenant": "acme" })).await;
+    let page = world.user("cluster-admin", None).await.page("/?tenant=acme").await;
+    assert!(between(&page, "id=\"needs-attention\"", "</section>").contains("Tenant acme"));
+}

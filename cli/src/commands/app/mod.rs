@@ -28,7 +28,7 @@ use jiff::Timestamp;
 use palisade_client::{BASE, Call, Client};
 use serde_json::{Value, json};
 
-pub use self::pasted::{parse_app, parse_app_update};
+pub use self::pasted::{check_app_update, parse_app, parse_app_update};
 use self::{
     plan::Detail,
     power::{Operation, Power},

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{project::served, specs::Specs};
+use super::{data, project::served, specs::Specs};
 use crate::{
     commands::{compose, variables::Settings},
     output::{Failure, Outcome},
@@ -14,10 +14,15 @@ use crate::{
 /// # Errors
 /// The text is invalid, or needs a build, files or secrets that only `palisade up` can provide.
 pub fn parse_app(text: &str, name: &str, has_network: bool) -> Outcome<(Value, Vec<String>)> {
-    parse_app_update(text, name, has_network, &Value::Null)
+    let (mut document, notes) = parse_app_update(text, name, has_network, &Value::Null)?;
+    if let Some(fields) = document.as_object_mut() {
+        fields.retain(|key, _| key != "app" && key != "tenant");
+    }
+    Ok((document, notes))
 }
 
-/// As [`parse_app`], for an app that may be deployed. `current` is its record, or null.
+/// As [`parse_app`], for an app that may be deployed. `current` is its record, or null. The document has `app` and
+/// `tenant` if the text names them.
 ///
 /// # Errors
 /// As [`parse_app`], or the app would lose a route because a label cannot be converted.
@@ -31,8 +36,13 @@ pub fn parse_app_update(
     options.served = served(current).collect();
     (options.name, options.has_network) = (Some(name.to_owned()), has_network);
     let Some(app) = compose::pasted_app(text, &options)? else {
-        let mut document = json!({});
-        Specs::pasted(text)?.add_to(&mut document, &Settings::new())?;
+        let (mut document, specs) = (json!({}), Specs::pasted(text)?);
+        for (key, name) in [("app", &specs.header.app), ("tenant", &specs.header.tenant)] {
+            if let Some(name) = name {
+                document[key] = json!(name);
+            }
+        }
+        specs.add_to(&mut document, &Settings::new())?;
         return Ok((document, Vec::new()));
     };
     if !(app.builds.is_empty() && app.seeds.is_empty() && app.secrets.is_empty()) {
@@ -44,9 +54,30 @@ pub fn parse_app_update(
     Ok((app.document, notes.collect()))
 }
 
+/// Makes the checks of `palisade up` on the plan of a document. `deployed` is the present document of the app `current`.
+///
+/// # Errors
+/// A service would start without its data.
+pub fn check_app_update(
+    current: &Value,
+    deployed: &Value,
+    document: &Value,
+    plan: &Value,
+) -> Outcome {
+    data::check_directories(current, deployed, document)?;
+    data::check_renames(plan, deployed, document)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pasted_header_is_kept() {
+        let text = "app: site\ntenant: shop\n---\nname: web\ntask: {image: a}";
+        let (document, _) = parse_app_update(text, "blog", true, &Value::Null).unwrap();
+        assert_eq!([&document["app"], &document["tenant"]], ["site", "shop"]);
+    }
 
     #[test]
     fn a_pasted_label_that_cannot_be_converted_drops_no_live_route() {

@@ -53,11 +53,14 @@ impl Specs {
         Ok(specs)
     }
 
-    /// The specs in a text that someone else may have written. The app's name and tenant come from elsewhere.
+    /// The specs in a text that someone else may have written.
     pub fn pasted(text: &str) -> Outcome<Self> {
         let mut source = Source::parse(None, text)?;
-        source.take(is_header);
-        Ok(Self { header: Header::default(), sources: vec![source], groups: vec![0] })
+        let mut header = Header::default();
+        for (origin, document) in source.take(is_header) {
+            header.update(&origin, &document.written)?;
+        }
+        Ok(Self { header, sources: vec![source], groups: vec![0] })
     }
 
     /// Leaves out the values that are not for these files.
