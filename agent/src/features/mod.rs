@@ -47,7 +47,7 @@ type Definition = (&'static str, fn(&mut Agent) -> Hooks, Offers);
 pub(crate) const FEATURES: &[Definition] = &[
     // First, so that nothing is prepared for a start that must wait for another instance.
     ("handover", handover::open, |_, _| vec![Capability::ImageVolumes]),
-    ("host", host::open, |_, _| vec![section::Host::CAPABILITY]),
+    ("host", host::open, |config, _| host::capabilities(config)),
     ("logs", logs::open, |_, _| vec![Capability::History]),
     // The router serves an instance's names only once the network has admitted it.
     ("network", network::open, |_, drivers| network::capabilities(drivers)),

@@ -44,6 +44,14 @@ pub enum Capability {
     SpecDeltas,
     /// It applies the host configuration of its pool.
     Host,
+    /// It allows that configuration to have kernel modules.
+    HostModules,
+    /// It allows that configuration to have sysctls.
+    HostSysctls,
+    /// It allows that configuration to have files.
+    HostFiles,
+    /// It allows that configuration to have systemd units.
+    HostUnits,
 }
 
 impl Capability {
@@ -71,6 +79,10 @@ impl Capability {
             Self::Directories => "directories.v1",
             Self::SpecDeltas => "spec-deltas.v1",
             Self::Host => "host.v1",
+            Self::HostModules => "host.modules",
+            Self::HostSysctls => "host.sysctls",
+            Self::HostFiles => "host.files",
+            Self::HostUnits => "host.units",
         }
     }
 }

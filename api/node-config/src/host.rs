@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::Capability;
+
 /// The key of the section.
 pub const KEY: &str = "host";
 /// The condition whose message is the last revision that the agent has tried.
@@ -15,6 +17,13 @@ pub const FAILED: &str = "HOST_CONFIG_FAILED";
 pub const DRIFT: &str = "HOST_CONFIG_DRIFT";
 /// What an agent can allow, in the order in which it applies them.
 pub const KINDS: [&str; 4] = ["modules", "sysctls", "files", "units"];
+/// With these, an agent reports which of [`KINDS`] it allows.
+pub const ALLOWED: [Capability; 4] = [
+    Capability::HostModules,
+    Capability::HostSysctls,
+    Capability::HostFiles,
+    Capability::HostUnits,
+];
 
 /// Each node's spec has a copy.
 const BYTES_MAX: usize = 128 << 10;
@@ -120,6 +129,13 @@ const UNIT_TYPES: [&str; 8] =
     [".service", ".timer", ".socket", ".mount", ".automount", ".path", ".swap", ".target"];
 
 impl Settings {
+    /// What an agent must allow to apply them.
+    #[must_use]
+    pub fn needs(&self) -> Vec<Capability> {
+        let counts = [self.modules.len(), self.sysctls.len(), self.files.len(), self.units.len()];
+        ALLOWED.into_iter().zip(counts).filter(|one| one.1 > 0).map(|one| one.0).collect()
+    }
+
     /// Whether it sets nothing.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -85,9 +85,11 @@ pub(crate) fn dry_run(
 
 /// See [`crate::service::Pools::would_fit`].
 pub(crate) fn on_empty(cx: &Context, view: &View, demand: &Demand, node: &Node) -> Result<u64> {
-    let node = Node { phase: NodePhase::Ready, schedulable: true, ..node.clone() };
+    let mut node = Node { phase: NodePhase::Ready, schedulable: true, ..node.clone() };
     let (gate, mut index) = (Gate::read(view, &demand.pool)?, Index::new(&demand.pool));
     let (offered, topology) = NodeResources::default().capacity(&node, &gate.pool.policy);
+    // A machine that is rented for a pool is assumed to be set up for it.
+    node.facts.drivers.extend(gate.needs.iter().cloned());
     let reserved = Engine::of(cx)?.reserved_on(view, &node)?;
     index.set_host(node.id.as_str(), request::machine(&node, offered), node.facts, topology);
     index.set_reserved(node.id.as_str(), reserved);

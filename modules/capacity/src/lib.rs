@@ -107,6 +107,7 @@ impl Module for CapacityModule {
             ledger::RESOURCES.declared(),
             realloc::REALLOCATIONS.declared(),
             waits::WAITS.declared(),
+            pools::gate::NEEDS.declared(),
             plugins::INSTALLED.declared(),
         ];
         own.into_iter().chain(pools::tables()).collect()

@@ -4,6 +4,7 @@
 //! # Invariants
 //! - `HOST-5` A wave begins only when every node of the one before has applied the revision and is still connected. Other
 //!   nodes, new ones too, keep an earlier revision until the last wave has passed.
+//! - `HOST-6` A node gets no new instance unless its agent allows all of the last revision that passed.
 
 mod cli;
 mod methods;

@@ -125,8 +125,9 @@ fn judge(cx: &Context, view: &View, row: &PoolRow) -> Result<Verdict> {
 
 fn next_wave(cx: &Context, tx: &mut Tx, pool: &str, row: &mut PoolRow) -> Result<()> {
     let view = tx.view().clone();
-    let is_empty =
-        SETTINGS.get(&view, &key(pool, row.revision))?.is_none_or(|one| one.value.is_empty());
+    let settings = SETTINGS.get(&view, &key(pool, row.revision))?;
+    let needs = settings.map(|one| one.value.needs()).unwrap_or_default();
+    let is_empty = needs.is_empty();
     let (mut due, mut away) = (Vec::new(), 0);
     for node in nodes_of(cx, &view, pool)? {
         let target = TARGETS.get(&view, &key(pool, &node.id))?.map_or(0, |one| one.value);
@@ -158,6 +159,9 @@ fn next_wave(cx: &Context, tx: &mut Tx, pool: &str, row: &mut PoolRow) -> Result
     }
     if row.wave.is_empty() {
         (row.state, row.proven) = (State::Done, row.revision);
+        if !palisade_state::planted::named("unconfigured-node-used") {
+            palisade_capacity::pools::require_capabilities(tx, pool, &needs)?;
+        }
         if away > 0 {
             row.message = format!("nodes that were disconnected get it when they return: {away}");
         }

@@ -1,7 +1,7 @@
 //! Stage 1: whether a node may take an ask at all.
 
 use palisade_plan::{
-    Capabilities, Capability,
+    Capabilities, Capability, host,
     wire::{self, Level},
 };
 
@@ -69,6 +69,11 @@ pub fn misfit(machine: &Machine, class: &Class) -> Option<String> {
     }
     let missing = capabilities.split_terminator('+').find(|name| !has(name))?;
     let is = |capability: Capability| capability.name() == missing;
+    if let Some((kind, _)) = host::KINDS.into_iter().zip(host::ALLOWED).find(|one| is(one.1)) {
+        return Some(format!(
+            "cannot apply the pool's host configuration: its agent needs --allow-host-config {kind}"
+        ));
+    }
     Some(match () {
         () if is(Capability::Plan) => "needs a newer agent for `requires` or `receives`".to_owned(),
         () if is(Capability::Identity) => "needs a newer agent for `identity`".to_owned(),

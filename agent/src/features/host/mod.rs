@@ -23,14 +23,16 @@ use std::{
 
 use futures::future::select;
 use palisade_plan::{
+    Capability,
     host::{self, Assigned},
-    section,
+    section::{self, Section},
 };
 use tokio::sync::Notify;
 
 use self::{keeper::Host, machine::Machine};
 use super::{Agent, Hooks};
 use crate::{
+    config::Config,
     driver::{Problem, boot_id_or_empty},
     engine::{Assignment, Feature, Handle, Hook, Launch},
     port::Rt,
@@ -57,6 +59,12 @@ struct Status {
 struct Follower {
     status: Mutex<Status>,
     changed: Notify,
+}
+
+pub(super) fn capabilities(config: &Config) -> Vec<Capability> {
+    let all = host::KINDS.into_iter().zip(host::ALLOWED);
+    let allowed = all.filter(|one| config.allows_host_config(one.0)).map(|one| one.1);
+    allowed.chain([section::Host::CAPABILITY]).collect()
 }
 
 pub(super) fn open(agent: &mut Agent) -> Hooks {

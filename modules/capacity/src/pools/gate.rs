@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use palisade_contract::{
     Context, Result,
+    node::Capability,
     ports::{Demand, Misfit},
 };
 use palisade_scheduler::placement::{
@@ -11,16 +12,38 @@ use palisade_scheduler::placement::{
     index::{Explanation, Index, Outside, Request},
     strategy::Strategy,
 };
-use palisade_state::View;
+use palisade_state::{Table, Tx, View};
 
 use super::{Pool, Sharing, find, reservations};
 use crate::{Engine, request};
+
+/// By pool, the names of the capabilities without which a node gets no new allocation.
+pub(crate) const NEEDS: Table<String, Vec<String>> = Table::new("capacity_pool_needs", &[]);
+
+/// Keeps new allocations off the nodes of a pool that lack one of these capabilities. It replaces the earlier list.
+///
+/// # Errors
+/// A record cannot be read or written.
+pub fn require_capabilities(tx: &mut Tx, pool: &str, needs: &[Capability]) -> Result<()> {
+    let (pool, names) =
+        (pool.to_owned(), Vec::from_iter(needs.iter().map(|one| one.name().to_owned())));
+    if tx.get(&NEEDS, &pool)?.unwrap_or_default() == names {
+        return Ok(());
+    }
+    match names.is_empty() {
+        true => tx.delete(&NEEDS, &pool)?,
+        false => tx.put(&NEEDS, &pool, &names)?,
+    }
+    crate::reserved::changed(tx)
+}
 
 /// A pool's record, and what each tenant has reserved in it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Gate {
     pub pool: Pool,
     pub reserved: BTreeMap<String, Amount>,
+    /// See [`NEEDS`].
+    pub needs: Vec<String>,
 }
 
 /// A request as the pool takes it.
@@ -50,7 +73,8 @@ impl Gate {
             let sum = reserved.entry(row.tenant).or_default();
             *sum = sum.plus(row.amount);
         }
-        Ok(Self { pool, reserved })
+        let needs = NEEDS.get(view, &name.to_owned())?.map(|row| row.value).unwrap_or_default();
+        Ok(Self { pool, reserved, needs })
     }
 
     /// What a tenant has reserved and does not use.
@@ -81,6 +105,7 @@ impl Gate {
         if demand.strategy.is_empty() && (default.ranks() || !needs_ranks) {
             request.ask.class.strategy = default;
         }
+        request.ask.class.driver.extend(self.needs.iter().flat_map(|name| ["+", name.as_str()]));
         let mut limits = vec![(usize::MAX, String::new(), false)];
         if pool.sharing == Sharing::Dedicated && tenant != pool.owner {
             let has_reservation = self.reserved.contains_key(tenant);

@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 
 pub(crate) use self::reservations::expire;
 pub use self::{
-    gate::refuses_successor,
+    gate::{refuses_successor, require_capabilities},
     kept_days::KeptDays,
     usage::{allocated_by_day, drop_future_usage},
 };
