@@ -19,7 +19,7 @@ services:
     command: [sh, -c, 'trap exit TERM; echo served >/tmp/index.html; httpd -f -p 80 -h /tmp & wait']
     environment: {COLOR: red, SIZE: small}
     expose: [80]
-    tmpfs: [/memory]
+    tmpfs: [/memory, /app/cache]
     volumes: ['data:/data', /scratch]
     x-palisade: {update: {minHealthy: 0s}}
 volumes: {data: {}}
@@ -75,7 +75,14 @@ fn shop(engine: &Engine) -> Dev {
     prints(&dev, line, "65534 red big /tmp");
     palisade(&dev, "cp compose.yaml web:/memory/").ok();
     prints(&dev, "exec web ls /memory", "compose.yaml");
+    palisade(&dev, "exec web touch /app/cache/out").ok();
+    palisade(&dev, "cp web:/app .").ok();
+    let cache = dev.home.path().join("app/cache");
+    fs::rename(cache.join("out"), cache.join("in")).unwrap();
+    palisade(&dev, "cp app web:/").ok();
+    prints(&dev, "exec web ls /app/cache", "in\nout");
     palisade(&dev, "exec web rm /bin/tar").ok();
+    palisade(&dev, "cp compose.yaml web:/app").ok();
     files_are_copied(&dev, "web:/data");
     dev
 }

@@ -42,8 +42,9 @@ impl Inner {
         match action {
             FileAction::Stat => {
                 let (kind, path) = stat(&engine, &container, path).await?;
-                refuse_tmpfs(&engine, &container, &path).await?;
-                execution.output = access::raw(io::Cursor::new(format!("{kind}\n{path}\n")));
+                let below = tmpfs_below(&engine, &container, &path).await?.join("\0");
+                execution.output =
+                    access::raw(io::Cursor::new(format!("{kind}\n{path}\n\0{below}")));
             }
             FileAction::Read => {
                 let options = Some(DownloadFromContainerOptions { path });
@@ -65,10 +66,15 @@ impl Inner {
     }
 }
 
-/// Docker would use the directory that a tmpfs hides. After this refusal, `palisade cp` runs `tar` in the container.
-async fn refuse_tmpfs(engine: &Connection, container: &str, path: &str) -> Result<(), Problem> {
+/// Docker would use the directory that a tmpfs hides. So this refuses a path in one, and returns those below the path.
+/// For both, `palisade cp` runs `tar` in the container.
+async fn tmpfs_below(
+    engine: &Connection,
+    container: &str,
+    path: &str,
+) -> Result<Vec<String>, Problem> {
     if engine.is_podman {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let found = engine.inspect(container).await?.unwrap_or_default();
     let mut roots = vec!["/dev".to_owned()];
@@ -86,7 +92,9 @@ async fn refuse_tmpfs(engine: &Connection, container: &str, path: &str) -> Resul
             break;
         }
     }
-    Ok(())
+    roots.retain(|root| Path::new(root).starts_with(path));
+    roots.dedup();
+    Ok(roots)
 }
 
 async fn stat(

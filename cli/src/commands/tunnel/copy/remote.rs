@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::{End, Kind, no_space, split};
 use crate::{
     commands::tunnel::{open, unexpected},
-    output::{Exit, Failure, Outcome, cell, text},
+    output::{Exit, Failure, Outcome, cell, say, text},
     session::Whose,
 };
 
@@ -42,11 +42,13 @@ pub(in crate::commands) struct Remote<'a> {
     task: Option<&'a String>,
     /// Why the engine is not used, once that is known.
     without_engine: Option<String>,
+    /// The mount points below the last path that was looked up, whose contents the engine would skip.
+    tmpfs: Vec<String>,
 }
 
 impl<'a> Remote<'a> {
     pub fn new(client: &'a Client, instance: &'a Value, task: Option<&'a String>) -> Self {
-        Self { client, instance, task, without_engine: None }
+        Self { client, instance, task, without_engine: None, tmpfs: Vec::new() }
     }
 
     pub(super) async fn stat(&mut self, written: &str) -> Outcome<End> {
@@ -66,7 +68,9 @@ impl<'a> Remote<'a> {
         }
         let shown = format!("{}:{written}", cell(self.instance, "/name"));
         let lines = String::from_utf8_lossy(output.get_ref());
-        let (kind, path) = match lines.trim_end_matches(['\0', '\n']).split_once('\n') {
+        let (lines, tmpfs) = lines.split_once('\0').unwrap_or_default();
+        self.tmpfs = tmpfs.split('\0').filter(|one| !one.is_empty()).map(str::to_owned).collect();
+        let (kind, path) = match lines.trim_end_matches('\n').split_once('\n') {
             Some(("directory", path)) => (Kind::Directory, path),
             Some(("file", path)) => (Kind::File, path),
             Some(("missing", path)) => (Kind::Missing, path),
@@ -76,7 +80,16 @@ impl<'a> Remote<'a> {
     }
 
     /// A whole archive of the path, in a temporary file.
-    pub(super) async fn read(&self, path: &Path) -> Outcome<File> {
+    pub(super) async fn read(&mut self, path: &Path) -> Outcome<File> {
+        match self.tmpfs.first() {
+            // `tar` would read /proc and /sys too.
+            Some(_) if path == Path::new("/") => say(format!(
+                "warning: a copy of / leaves out the contents of {:?}; copy each by its own path",
+                self.tmpfs
+            )),
+            Some(root) => self.without_engine = Some(skips(root)),
+            None => {}
+        }
         let mut archive = tempfile::tempfile().map_err(no_space)?;
         self.run(READ, path, io::empty(), &mut archive).await?;
         // An engine that fails halfway just ends its response.
@@ -94,7 +107,14 @@ impl<'a> Remote<'a> {
         archive.rewind().map(|()| archive).map_err(no_space)
     }
 
-    pub(super) async fn write(&self, directory: &Path, archive: &File) -> Outcome {
+    pub(super) async fn write(&mut self, directory: &Path, archive: &File) -> Outcome {
+        for root in &self.tmpfs {
+            // The engine also takes a compressed archive, which cannot be checked here.
+            if reaches(archive, directory, root).unwrap_or(root != "/dev") {
+                self.without_engine = Some(skips(root));
+            }
+            super::rewound(archive)?;
+        }
         self.run(WRITE, directory, archive, &mut io::sink()).await
     }
 
@@ -133,6 +153,22 @@ impl<'a> Remote<'a> {
             )),
         }
     }
+}
+
+fn skips(root: &str) -> String {
+    format!("Docker would skip {root:?}, which is a tmpfs")
+}
+
+/// Whether an archive that is extracted in `directory` has an entry below `root`.
+fn reaches(archive: &File, directory: &Path, root: &str) -> io::Result<bool> {
+    for entry in tar::Archive::new(archive).entries_with_seek()? {
+        let name = entry?.path()?.into_owned();
+        let path = directory.join(name.strip_prefix("/").unwrap_or(&name));
+        if path.parent().is_some_and(|parent| parent.starts_with(root)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns only if the input cannot be read.
