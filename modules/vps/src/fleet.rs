@@ -12,7 +12,7 @@ use crate::{
     spec::{Flavor, PoolSpec},
 };
 
-/// Why the cluster needs a node, given that some of these machines are being removed.
+/// Why the cluster needs a node, given that some of these machines are being removed or are off.
 pub fn needed(
     cx: &Context,
     view: &View,
@@ -20,7 +20,7 @@ pub fn needed(
     machines: &[MachineRow],
 ) -> Result<Option<String>> {
     let Some(guard) = cx.optional_service::<dyn LabelGuard>() else { return Ok(None) };
-    let going = machines.iter().filter(|row| row.removal.is_some());
+    let going = machines.iter().filter(|row| row.removal.is_some() || row.is_off());
     guard.needs(cx, view, node, &Vec::from_iter(going.filter_map(|row| row.node.clone())))
 }
 

@@ -250,6 +250,11 @@ impl MachineRow {
             },
         }
     }
+
+    /// Whether it is stopped, or about to be.
+    pub fn is_off(&self) -> bool {
+        matches!(self.phase(), "stopping" | "stopped")
+    }
 }
 
 /// The time for which a machine was rented.

@@ -254,6 +254,17 @@ fn changeable(cx: &MethodContext, tx: &mut Tx, tenant: &str, name: &str) -> Resu
     Ok(row.value)
 }
 
+fn refuse_if_needed(cx: &MethodContext, view: &View, row: &MachineRow, hint: &str) -> Result<()> {
+    let Some(node) = &row.node else { return Ok(()) };
+    let all = Vec::from_iter(MACHINES.all(view)?.into_iter().map(|(_, one)| one.value));
+    match crate::fleet::needed(&cx.context, view, node, &all)? {
+        Some(why) => {
+            Err(Error::new(Code::InvalidState, format!("machine {} {why}", row.name)).hint(hint))
+        }
+        None => Ok(()),
+    }
+}
+
 fn power(
     clients: &Clients,
     cx: &MethodContext,
@@ -270,6 +281,11 @@ fn power(
         let state = if row.autoscaled { "managed by autoscaling" } else { row.phase() };
         let detail = format!("machine {} is {state}, so it cannot be started or stopped", row.name);
         return Err(Error::new(Code::InvalidState, detail));
+    }
+    if action == Power::GracefulOff && !row.is_off() {
+        let hint =
+            "first let another node take over, or shut it down from inside; --force cuts its power";
+        refuse_if_needed(cx, tx.view(), &row, hint)?;
     }
     (row.power, row.power_sent, row.failed) = (Some(action), false, false);
     row.save_and_wake(tx)?;
@@ -297,14 +313,8 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: EndMachine) -> Result<MachineR
         }
         volumes.record(tx);
     }
-    if let Some(node) =
-        row.node.as_ref().filter(|_| !input.force && !row.lost && row.removal.is_none())
-    {
-        let all = Vec::from_iter(MACHINES.all(tx.view())?.into_iter().map(|(_, one)| one.value));
-        if let Some(why) = crate::fleet::needed(&cx.context, tx.view(), node, &all)? {
-            return Err(Error::new(Code::InvalidState, format!("machine {} {why}", row.name))
-                .hint("first let another node take over, or add --force"));
-        }
+    if !input.force && !row.lost && row.removal.is_none() {
+        refuse_if_needed(cx, tx.view(), &row, "first let another node take over, or add --force")?;
     }
     let may_drain = !input.force && row.removal != Some(Removal::Delete);
     row.removal = Some(if may_drain { Removal::Drain } else { Removal::Delete });

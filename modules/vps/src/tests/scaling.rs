@@ -241,4 +241,17 @@ fn a_needed_node_keeps_its_machine() {
         |force: bool| world.call("machines.remove", json!({"machine": name, "force": force}));
     assert!(remove(false).unwrap_err().detail.ends_with("is the last"));
     remove(true).unwrap();
+
+    let mut world = cloud().with_bootstrap();
+    let guard = std::sync::Arc::new(LastOf(2));
+    world.bench.context.provide::<dyn palisade_inventory::LabelGuard>(guard).unwrap();
+    world.create("a");
+    world.create("b");
+    world.run(30);
+    world.join(&[0, 0]);
+    world.run(60);
+    world.on("stop", "a");
+    let stop = |force: bool| world.call("machines.stop", json!({"machine": "b", "force": force}));
+    assert!(stop(false).unwrap_err().detail.ends_with("is the last"));
+    stop(true).unwrap();
 }
