@@ -83,3 +83,19 @@ fn old_uploads_give_way_to_a_new_one_and_one_that_cannot_fit_is_not_sent() {
     });
     upload(9, 9).ends(1).says(&["no space for more than 8"]);
 }
+
+#[test]
+fn a_volume_that_cannot_fit_is_not_copied() {
+    let site = Site(Replicas::start(1));
+    let Some(_disk) = small_disk(&site) else { return };
+    let _b = site.node("b");
+    site.deploy("db", "");
+    let _a = site.node("a");
+    for node in ["a", "b"] {
+        site.shows(&format!("-o json node show {node}"), "freeBytes");
+    }
+    site.run("exec db -- dd if=/dev/urandom of=data/rows bs=1M count=20").ok();
+    site.run("volume move db-1.data --to a").ends(1).says(&["too little free space"]);
+    site.run("volume move db-1.data --to a --dry-run").ends(4).says(&["too little free space"]);
+    site.run("workload rm db").ok();
+}

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     claims::{self, Prepared},
     errand::{Errand, PATIENT},
+    sizes,
     stop::{self, Stop},
     switch,
 };
@@ -27,6 +28,9 @@ const QUICK_MS: u64 = 2000;
 const PASSES_MAX: u32 = 3;
 /// How often the instances may be stopped for one move.
 const STOPS_MAX: u32 = 3;
+/// How long a move waits for the sizes of its volumes before it goes by the last ones, and how often it checks.
+const MEASURE_MS: u64 = 60_000;
+const MEASURE_POLL_MS: u64 = 250;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -47,6 +51,8 @@ struct Memo {
     passes: u32,
     stop: Stop,
     stops: u32,
+    /// When it asked for the sizes of the volumes.
+    asked_ms: Option<u64>,
 }
 
 pub(crate) fn register(jobs: &Jobs) {
@@ -62,6 +68,19 @@ fn refusal(volumes: &[VolumeRow], why: &str) -> Error {
 fn require_fit(cx: &Context, view: &View, group: &Group, node: &Node) -> Result<()> {
     let why = group.objection(cx, view, node)?.map(|why| format!("node {}: {why}", node.name));
     why.or(group.anchor()).map_or(Ok(()), |why| Err(refusal(&group.volumes, &why)))
+}
+
+/// Refuses a prepared move that does not fit by the last measurement. This is for a dry run, which cannot measure.
+pub(crate) fn require_space(
+    cx: &Context,
+    view: &View,
+    volume: &VolumeRow,
+    prepared: &Prepared,
+) -> Result<()> {
+    let data = Data::deserialize(&prepared.request.data).map_err(Error::internal)?;
+    let node = claims::node(cx, view, &volume.tenant, data.to.as_str())?;
+    let group = Group::of(view, &volume.tenant, [volume.name.clone()])?;
+    group.space_shortage(cx, view, &node)?.map_or(Ok(()), |why| Err(refusal(&group.volumes, &why)))
 }
 
 /// The job that moves a volume and those that are mounted with it. Without `to`, it chooses a node.
@@ -117,6 +136,33 @@ pub(crate) fn prepare(
 }
 
 impl Memo {
+    /// Returns `Done` unless the volumes may not fit. A copy that fills a disk costs that node its trash and its old logs.
+    fn check_space(
+        &mut self,
+        step: &mut Step<'_>,
+        tx: &mut Tx,
+        to: &NodeId,
+        sources: &[VolumeRow],
+    ) -> Result<Outcome> {
+        let (cx, view) = (step.cx, tx.view().clone());
+        let node = claims::node(cx, &view, step.tenant, to.as_str())?;
+        let group = Group::of(&view, step.tenant, sources.iter().map(|one| one.name.clone()))?;
+        let shortage = group.space_shortage(cx, &view, &node)?;
+        let asked_ms = *self.asked_ms.get_or_insert(view.clock().now_ms);
+        if step.now_ms < asked_ms + MEASURE_MS
+            && (shortage.is_some() || group.may_outgrow(cx, &view, to)?)
+        {
+            for source in sources {
+                if sizes::is_awaited(cx, tx, source, asked_ms)? {
+                    step.say("measuring the data");
+                    step.poll_within(MEASURE_POLL_MS);
+                    return Ok(Outcome::Waiting);
+                }
+            }
+        }
+        Ok(shortage.map_or(Outcome::Done, Outcome::Failed))
+    }
+
     /// Polls one pass over all volumes. Returns `Done` when the pass ends. The caller saves the volumes.
     fn pass(
         &mut self,
@@ -161,6 +207,12 @@ impl Memo {
         data: &Data,
         (sources, copies): (&mut [VolumeRow], &mut [VolumeRow]),
     ) -> Result<Outcome> {
+        if (self.began_ms, self.passes, self.stops) == (None, 0, 0) && !step.cancelling {
+            match self.check_space(step, tx, &data.to, sources)? {
+                Outcome::Done => {}
+                other => return Ok(other),
+            }
+        }
         loop {
             while self.passes < PASSES_MAX {
                 let began_ms = *self.began_ms.get_or_insert(step.now_ms);

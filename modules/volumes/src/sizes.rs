@@ -78,6 +78,20 @@ pub(crate) fn request(cx: &Context, tx: &mut Tx, volume: &VolumeRow) -> Result<(
     }
 }
 
+/// Has a volume measured, unless that was done since a logical time. Returns whether a result is still to come.
+pub(crate) fn is_awaited(
+    cx: &Context,
+    tx: &mut Tx,
+    volume: &VolumeRow,
+    since_ms: u64,
+) -> Result<bool> {
+    let Some(key) = volume.node.as_ref().map(NodeId::key) else { return Ok(false) };
+    if tx.get(&SURVEYS, &key)?.is_none_or(|last| last.began_ms < since_ms) {
+        request(cx, tx, volume)?;
+    }
+    Ok(tx.get(&SURVEYS, &key)?.is_some_and(|survey| survey.command.is_some()))
+}
+
 fn step(cx: &Context, tx: &mut Tx, key: &String) -> Result<()> {
     let (view, survey) = (tx.view().clone(), tx.get(&SURVEYS, key)?);
     let node = cx.ports.nodes.get()?.find(&view, key)?;

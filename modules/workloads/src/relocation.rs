@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{
-    Context, InstanceId, Result,
-    node::{Capability, Node, NodePhase},
+    Context, InstanceId, NodeId, Result,
+    node::{Capability, FileSystem, Node, NodePhase},
     ports::Demand,
 };
 use palisade_instances::volumes::{self, VolumeRow, shared_scope};
@@ -82,6 +82,12 @@ pub struct Group {
     pub(crate) users: BTreeMap<String, User>,
     /// An instance among them that also has data at a `VOLUME` of its image, on a node that can be reached.
     with_image_data: Option<String>,
+}
+
+/// The file system that has a node's volumes, if its agent reports that.
+fn disk(cx: &Context, view: &View, node: &NodeId) -> Result<Option<FileSystem>> {
+    let all = cx.ports.nodes.get()?.file_systems(view, node)?;
+    Ok(all.iter().find(|one| one.path.ends_with("/volumes")).or(all.first()).cloned())
 }
 
 /// A node, or the reasons why none suits.
@@ -232,6 +238,29 @@ impl Group {
         Ok(None)
     }
 
+    /// Why a node's disk cannot take the volumes, as they were last measured.
+    pub fn space_shortage(&self, cx: &Context, view: &View, node: &Node) -> Result<Option<String>> {
+        let coming = self.volumes.iter().filter(|one| one.node.as_ref() != Some(&node.id));
+        let bytes = coming.filter_map(|one| one.upkeep.bytes).fold(0, u64::saturating_add);
+        // An agent does not report a change of less than 2 %.
+        let is_short =
+            |disk: &FileSystem| bytes > disk.free_bytes.saturating_add(disk.size_bytes / 50);
+        Ok(disk(cx, view, &node.id)?.filter(is_short).map(|disk| {
+            let [free, size] = [disk.free_bytes, bytes].map(palisade_units::size::rounded);
+            format!("node {} has too little free space: {free} for data that was last measured at {size}", node.name)
+        }))
+    }
+
+    /// Whether the disk of a volume holds more than a node has free, so that only a measurement tells whether it fits.
+    pub fn may_outgrow(&self, cx: &Context, view: &View, node: &NodeId) -> Result<bool> {
+        let mut used = 0_u64;
+        for home in BTreeSet::from_iter(self.volumes.iter().filter_map(|one| one.node.as_ref())) {
+            let own = disk(cx, view, home)?.unwrap_or_default();
+            used = used.saturating_add(own.size_bytes.saturating_sub(own.free_bytes));
+        }
+        Ok(disk(cx, view, node)?.is_some_and(|disk| used > disk.free_bytes))
+    }
+
     /// A node that can take the volumes and is not their own. The placer's favourite comes first.
     pub fn destination(&self, cx: &Context, view: &View) -> Result<Destination> {
         let homes: Vec<String> =
@@ -250,10 +279,19 @@ impl Group {
             let is_unfit = node.phase != NodePhase::Ready || self.exclusion(node).is_some();
             (!favourites.contains(&node.name), is_unfit, node.name.clone())
         });
-        let mut reasons = Vec::new();
+        let (mut reasons, mut short) = (Vec::new(), None);
         for node in nodes.into_iter().take(TRIES_MAX) {
-            let Some(why) = self.objection(cx, view, &node)? else { return Ok(Ok(node)) };
-            reasons.push(format!("{}: {why}", node.name));
+            match self.objection(cx, view, &node)? {
+                Some(why) => reasons.push(format!("{}: {why}", node.name)),
+                None if self.space_shortage(cx, view, &node)?.is_some() => {
+                    short = short.or(Some(node))
+                }
+                None => return Ok(Ok(node)),
+            }
+        }
+        // The volumes may have shrunk since they were measured.
+        if let Some(node) = short {
+            return Ok(Ok(node));
         }
         reasons.truncate(3);
         Ok(Err(if reasons.is_empty() {

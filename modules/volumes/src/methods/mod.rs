@@ -133,11 +133,11 @@ fn name_of(cx: &MethodContext, view: &View, tenant: &String, given: String) -> R
 fn move_volume(cx: &MethodContext, tx: &mut Tx, input: MoveVolume) -> Result<JobRecord> {
     let volume = find(tx.view(), &input.volume, input.tenant.as_ref())?.value;
     let keep_ms = input.keep_seconds.map_or(moving::KEEP_MS, |seconds| seconds * 1000);
-    moving::prepare(&cx.context, tx, &volume, input.to.as_deref(), keep_ms)?.submit(
-        &cx.context,
-        tx,
-        &cx.principal.name,
-    )
+    let prepared = moving::prepare(&cx.context, tx, &volume, input.to.as_deref(), keep_ms)?;
+    if cx.dry_run {
+        moving::require_space(&cx.context, tx.view(), &volume, &prepared)?;
+    }
+    prepared.submit(&cx.context, tx, &cx.principal.name)
 }
 
 fn back_up(cx: &MethodContext, tx: &mut Tx, input: BackUpVolume) -> Result<JobRecord> {
