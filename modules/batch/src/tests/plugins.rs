@@ -161,3 +161,18 @@ fn a_rollout_is_not_blocked_while_the_plugins_are_asked_again() {
     world.settle();
     assert_eq!(world.status()["rollout"]["state"], "blocked");
 }
+
+#[test]
+fn a_per_node_instance_stays_if_the_plugin_would_not_take_its_successor() {
+    let per_node =
+        |gpus: u32| json!({"mode": "perNode", "count": 1, "resources": {"gpu": {"n": gpus}}});
+    for program in ["v1", "v2"] {
+        let (world, _) = running(&per_node(2));
+        world.apply(program, &per_node(5));
+        world.pass(2);
+        assert_eq!(world.take_effects(), [""; 0]);
+        assert_eq!(world.status()["rollout"]["state"], "halted");
+        world.apply(program, &per_node(4));
+        completes_without_blocking(&world);
+    }
+}

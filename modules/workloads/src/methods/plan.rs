@@ -103,7 +103,7 @@ pub fn of(
     let goal = target(after);
     // A paused or halted rollout replaces nothing. For one with canaries, the plan includes what follows promotion.
     let held = rollout.filter(|rollout| rollout.paused || rollout.halt.is_some());
-    let held = held.map(|rollout| hold::next(after, rollout, &live));
+    let held = held.map(|rollout| hold::next(cluster, after, rollout, &live)).transpose()?;
     let restore = held.as_ref().map(|held| held.restore);
     let step = held.map_or_else(|| rollout::next(&goal, &copies(after, rows)), |held| held.step);
     let leaves: BTreeSet<&str> = step.remove.iter().map(String::as_str).collect();

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     lookup::{self, instances_of},
+    plan::hold,
     records::{Halt, RolloutRow, VersionRow, WorkloadRow, rfc3339},
     secrets,
     snapshot::Snapshot,
@@ -185,7 +186,13 @@ pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Resu
             Error::new(Code::InvalidState, message).hint(format!("{hint}; choose one with --to"))
         })?,
     };
-    let count = if row.spec.mode == now.mode { now.count } else { row.spec.count };
+    let count = match versions::rollout_in(tx, &found.value)? {
+        _ if row.spec.mode != now.mode => row.spec.count,
+        Some(rollout) => {
+            hold::kept_count(&Snapshot::new(&cx.context, tx.view()), &found.value, &rollout)?
+        }
+        None => now.count,
+    };
     let mut spec = WorkloadSpec { count, wanted: now.wanted, ..row.spec.clone() };
     if input.to.is_none() {
         refuse_opening(now, &spec, *version)?;

@@ -6,7 +6,7 @@
 use palisade_contract::{Result, node::InstancePhase};
 use palisade_state::planted;
 
-use super::{Action, ReconcilePlan, WAITS, demand::demand, replace::Cause, trial};
+use super::{Action, ReconcilePlan, WAITS, demand::demand, hold, replace::Cause, trial};
 use crate::{
     plan::reach,
     records::{Halt, InstanceRow, Revert, RolloutRow, WorkloadRow},
@@ -107,7 +107,11 @@ impl ReconcilePlan<'_> {
         }
         let fallback = self.fallback(rollout)?.filter(|(_, spec)| !spec.same_template(now));
         let Some((to, spec)) = fallback else { return Ok(()) };
-        let scaled = if now.autoscale.is_some() { Some(now.count) } else { self.last_scale(to)? };
+        let scaled = if now.autoscale.is_some() {
+            Some(now.count)
+        } else {
+            hold::last_scale(self.cluster, &self.workload, to)?
+        };
         let count = scaled.filter(|_| !spec.is_per_node()).unwrap_or(spec.count);
         let mut spec = WorkloadSpec { count, wanted: now.wanted, ..spec };
         spec.keep_autoscaled_count(Some(now));
@@ -135,20 +139,5 @@ impl ReconcilePlan<'_> {
         // Nothing more is decided for the version that failed.
         self.again = true;
         Ok(())
-    }
-
-    /// The count of the last scale after a version. A count that came with a new template goes back with that template.
-    fn last_scale(&self, since: u64) -> Result<Option<u32>> {
-        let mut later = std::rc::Rc::new(self.workload.spec.clone());
-        for version in (since..self.workload.version).rev() {
-            match self.cluster.version(&self.workload, version)? {
-                Some(earlier) if earlier.count == later.count || !earlier.same_template(&later) => {
-                    later = earlier;
-                }
-                // A version that is no longer kept may have been a scale too.
-                _ => return Ok(Some(later.count)),
-            }
-        }
-        Ok(None)
     }
 }

@@ -3,9 +3,13 @@
 //! # Invariants
 //! - `ROLL-3` On hold, no instance is updated. Scaling still works, and lost instances come back on the last good version.
 
+use palisade_contract::Result;
 use palisade_state::planted;
 
-use super::demand::{copies, target};
+use super::{
+    Cluster,
+    demand::{copies, target},
+};
 use crate::{
     records::{InstanceRow, RolloutRow, WorkloadRow},
     rollout::{self, Step},
@@ -32,6 +36,39 @@ pub fn is_held(workload: &WorkloadRow, rollout: &RolloutRow) -> bool {
         && !planted::named("replace-while-held")
 }
 
+/// The count of the last scale after a version. A count that came with a new template goes back with that template.
+pub(super) fn last_scale(
+    cluster: &dyn Cluster,
+    workload: &WorkloadRow,
+    since: u64,
+) -> Result<Option<u32>> {
+    let mut later = std::rc::Rc::new(workload.spec.clone());
+    for version in (since..workload.version).rev() {
+        match cluster.version(workload, version)? {
+            Some(earlier) if earlier.count == later.count || !earlier.same_template(&later) => {
+                later = earlier;
+            }
+            // A version that is no longer kept may have been a scale too.
+            _ => return Ok(Some(later.count)),
+        }
+    }
+    Ok(None)
+}
+
+/// How many old instances stay. A lower count that came with canaries applies only once they are promoted.
+pub(crate) fn kept_count(
+    cluster: &dyn Cluster,
+    workload: &WorkloadRow,
+    rollout: &RolloutRow,
+) -> Result<u32> {
+    let count = workload.spec.count;
+    let waits =
+        !rollout.complete && canaries(workload, rollout) > 0 && workload.spec.autoscale.is_none();
+    let Some(good) = rollout.fallback.filter(|_| waits) else { return Ok(count) };
+    let before = cluster.version(workload, good)?.map(|spec| spec.count);
+    Ok(last_scale(cluster, workload, good)?.or(before).unwrap_or(0).max(count))
+}
+
 /// The ids of the rows beyond the first `keep`, preferring to keep good instances and low numbers.
 fn surplus(rows: &[&InstanceRow], keep: usize) -> Vec<String> {
     let mut rows = rows.to_vec();
@@ -40,7 +77,12 @@ fn surplus(rows: &[&InstanceRow], keep: usize) -> Vec<String> {
 }
 
 /// The next step for the live instances of a workload whose rollout is on hold.
-pub fn next(workload: &WorkloadRow, rollout: &RolloutRow, live: &[&InstanceRow]) -> HeldStep {
+pub(crate) fn next(
+    cluster: &dyn Cluster,
+    workload: &WorkloadRow,
+    rollout: &RolloutRow,
+    live: &[&InstanceRow],
+) -> Result<HeldStep> {
     let target = target(workload);
     let (new, rest): (Vec<&InstanceRow>, Vec<&InstanceRow>) =
         live.iter().partition(|row| row.trial.is_some() && workload.is_current(row));
@@ -51,7 +93,8 @@ pub fn next(workload: &WorkloadRow, rollout: &RolloutRow, live: &[&InstanceRow])
             held.step.create = canaries.saturating_sub(new.len());
         }
         held.restore = target.count.saturating_sub(rest.len());
-        held.step.remove = [surplus(&new, canaries), surplus(&rest, target.count)].concat();
+        let kept = kept_count(cluster, workload, rollout)? as usize;
+        held.step.remove = [surplus(&new, canaries), surplus(&rest, kept)].concat();
     } else {
         let extra = (workload.spec.canaries() as usize).max(target.max_surge);
         let extra = extra.min(target.count);
@@ -64,5 +107,5 @@ pub fn next(workload: &WorkloadRow, rollout: &RolloutRow, live: &[&InstanceRow])
         let copies = copies(workload, live.iter().copied());
         held.step.restart = rollout::restarting(&target, &copies.iter().collect::<Vec<_>>());
     }
-    held
+    Ok(held)
 }

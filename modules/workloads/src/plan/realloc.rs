@@ -93,11 +93,26 @@ impl ReconcilePlan<'_> {
         let Some(why) = self.cluster.plugin_misfit(row)? else { return Ok(None) };
         // The next plan releases the refusal, so that a resume asks again.
         self.again = true;
+        let tie = if self.slots.is_some() { "" } else { "holds its data, but " };
         let reason = format!(
-            "{} was not replaced: node {node} holds its data, but cannot take the instance: {why}",
+            "{} was not replaced: node {node} {tie}cannot take the instance: {why}",
             row.name
         );
         Ok(Some(Halt { instance: row.id.clone(), reason }))
+    }
+
+    /// With `mode: perNode`, each instance stops before its successor is placed on its node.
+    pub(super) fn spare_per_node(&mut self, step: &mut Step) -> Result<Option<Halt>> {
+        let leaving = step.remove.iter().filter_map(|id| self.rows.get(&InstanceId::parse(id)?));
+        for row in Vec::from_iter(leaving.filter(|row| row.is_ready()).cloned()) {
+            if let Some(node) = &row.bound_to
+                && self.slots.as_ref().is_some_and(|slots| slots.open.contains(node))
+                && let Some(halt) = self.spare_for_plugins(&row, node, step)?
+            {
+                return Ok(Some(halt));
+            }
+        }
+        Ok(None)
     }
 
     /// Releases the changes that are over: made, undone, overtaken or on hold. A job may still switch between the sides.

@@ -256,7 +256,7 @@ impl ReconcilePlan<'_> {
 
     fn hold(&mut self, rollout: &RolloutRow) -> Result<()> {
         let live: Vec<&InstanceRow> = self.counted().collect();
-        let mut held = hold::next(&self.workload, rollout, &live);
+        let mut held = hold::next(self.cluster, &self.workload, rollout, &live)?;
         if let Some(halt) = &rollout.halt
             && self.free_failed_places(halt, held.restore)?
         {

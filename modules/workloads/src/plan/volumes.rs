@@ -138,7 +138,9 @@ impl ReconcilePlan<'_> {
     pub(super) fn spare_irreplaceable(&mut self, step: &mut Step) -> Result<Option<Halt>> {
         let spec = self.workload.spec.clone();
         let writes = spec.task.writes() || self.counted().any(|row| row.keeps_image_data(&spec));
-        if !writes || spec.is_per_node() || self.filled() > spec.count as usize {
+        if spec.is_per_node() {
+            return self.spare_per_node(step);
+        } else if !writes || self.filled() > spec.count as usize {
             return Ok(None);
         }
         for row in self.select(|row| step.remove.contains(&row.id.key())) {

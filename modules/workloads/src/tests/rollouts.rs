@@ -402,3 +402,20 @@ fn a_new_version_that_exits_with_success_halts_within_seconds() {
     cluster.apply(spec("done", &json!({"restart": {"mode": "on-failure"}})));
     assert_eq!((cluster.pass(5), cluster.state()), (3, "halted".into()));
 }
+
+#[test]
+fn a_lower_count_waits_for_the_promotion_of_its_canary() {
+    let smaller = json!({"count": 1, "update": {"canary": 1}});
+    for (program, method, input, expected) in [
+        ("crash", "rollback", none(), &["v1"; 3][..]),
+        ("v2", "promote", none(), &["v2"]),
+        ("v2", "scale", json!({"count": 2}), &["v1", "v1", "v2"]),
+    ] {
+        let cluster = Cluster::running(&none());
+        cluster.apply(spec(program, &smaller));
+        assert!(cluster.pass(15) >= 3, "{:?}", cluster.programs());
+        cluster.call(method, &input).unwrap();
+        cluster.pass(15);
+        assert_eq!(cluster.programs(), expected);
+    }
+}
