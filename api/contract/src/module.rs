@@ -193,6 +193,19 @@ pub trait Module: Send + Sync {
         Ok(SecretUsers::default())
     }
 
+    /// The work to enqueue after a secret was set, as the names of reconcilers and their keys.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn secret_work(
+        &self,
+        _view: &View,
+        _tenant: &str,
+        _secret: &SecretRef,
+    ) -> Result<Vec<(&'static str, String)>> {
+        Ok(Vec::new())
+    }
+
     /// Its unfinished work that will need a resource, each named by [`Removable::dependent`]. A resource with dependents
     /// is removed only by force. Unlike [`Module::secret_users`] this is called only for a removal, so it may scan.
     ///

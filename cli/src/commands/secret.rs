@@ -12,7 +12,7 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::Subcommand;
-use palisade_client::{BASE, Call, segment};
+use palisade_client::{BASE, Call, Client, segment};
 use palisade_contract::{SecretBytes, secrets::SECRET_BYTES_MAX};
 use serde_json::{Value, json};
 
@@ -111,6 +111,9 @@ struct Set {
     /// Update only if the secret is at this revision (see `-o json`); 0: only if it does not exist
     #[arg(long, value_name = "REVISION")]
     if_match: Option<u64>,
+    /// Do not wait until every ingress node has the new passwords of a route
+    #[arg(long)]
+    no_wait: bool,
     /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -258,8 +261,36 @@ impl Set {
         }
         let answer = client.call(call.dry_run(self.dry_run)).await?;
         let done = format!("set, version {}", number(&answer.body, "/version"));
-        print_change::<Secrets>(session, &answer.body, &self.secret, &done, self.dry_run)
+        print_change::<Secrets>(session, &answer.body, &self.secret, &done, self.dry_run)?;
+        if self.dry_run || self.no_wait {
+            return Ok(());
+        }
+        await_routes(session, &client, &answer.body).await
     }
+}
+
+/// Waits until no ingress node accepts the earlier passwords of a secret.
+async fn await_routes(session: &Session, client: &Client, secret: &Value) -> Outcome {
+    if !secret["usedBy"].to_string().contains("workload/") {
+        return Ok(());
+    }
+    let pending = format!("the secret {} is not yet confirmed", cell(secret, "/name"));
+    let tenant = secret["tenant"].as_str().unwrap_or_default();
+    let look = async || {
+        let call = Call::get(format!("{BASE}/routes"))
+            .query("tenant", palisade_contract::scope::label(tenant));
+        let routes = match client.list(call).await {
+            // The caller may not read routes, or the cluster is too old to have them.
+            Err(error) if error.is("ACCESS_DENIED") || error.is("NOT_FOUND") => Vec::new(),
+            listed => listed?,
+        };
+        let mut lines =
+            routes.iter().map(|one| format!("{}: {}", cell(one, "/url"), cell(one, "/problem")));
+        Ok(lines
+            .find(|line| line.contains(&pending))
+            .map_or(ControlFlow::Break(()), ControlFlow::Continue))
+    };
+    session.until("palisade route ls", look).await
 }
 
 /// Reads at most a byte more than a secret may have.

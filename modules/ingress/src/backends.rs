@@ -159,6 +159,7 @@ fn update(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
     if let Some(before) = &before {
         crate::plain::keep(tx, &before.backend.routes, &mut row.backend.routes)?;
     }
+    row.secret_versions = crate::rules::secret_versions(cx, tx.view(), names.0, &row.backend)?;
     let has_asked = confirm::ask(cx, tx, before.as_ref(), &unconfirmed, &mut row)?;
     if before.as_ref() != Some(&row) {
         tx.put(&BACKENDS, &key, &row)?;

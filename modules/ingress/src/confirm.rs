@@ -1,4 +1,4 @@
-//! Changes of routes that every router must confirm: a new protection, and a new TCP port.
+//! Changes of routes that every router must confirm: a new protection or password, and a new TCP port.
 //!
 //! The backend gets a candidate without ports, which a router reports as reached as soon as it has that table.
 
@@ -41,7 +41,18 @@ fn subjects(row: &BackendRow, kind: &str) -> BTreeSet<String> {
         let rules = (&route.rules.allow, &route.rules.basic_auth, &route.rules.forward_auth);
         json!([route.host, route.path, route.tcp, rules]).to_string()
     });
-    guarded.collect()
+    let secrets = row
+        .secret_versions
+        .iter()
+        .filter(|_| !palisade_state::planted::named("password-not-confirmed"));
+    guarded.chain(secrets.cloned()).collect()
+}
+
+/// Whether every router that may be serving has the protections of a row.
+pub fn is_protected(routers: &Routers, key: &str, row: &BackendRow) -> bool {
+    asked(row, PROTECTIONS).is_none_or(|name| {
+        routers.awaited(key, name).or(routers.absent_without(key, name)).is_none()
+    })
 }
 
 /// Says which node may still serve a backend without its new protection.

@@ -39,6 +39,16 @@ impl Routing for Hooks {
         owners::admit(tx, spec)
     }
 
+    fn admit_removal(
+        &self,
+        cx: &Context,
+        tx: &mut Tx,
+        before: &[&WorkloadSpec],
+        after: &[&WorkloadSpec],
+    ) -> Result<()> {
+        crate::rules::keep_auth(cx, tx, before, after)
+    }
+
     fn reachability(
         &self,
         cx: &Context,

@@ -112,6 +112,16 @@ impl Module for IngressModule {
         Ok(SecretUsers { by, ..SecretUsers::default() })
     }
 
+    fn secret_work(
+        &self,
+        view: &View,
+        tenant: &str,
+        secret: &SecretRef,
+    ) -> Result<Vec<(&'static str, String)>> {
+        let keys = rules::with_secret(view, tenant, &secret.secret)?;
+        Ok(keys.into_iter().map(|key| (backends::KIND, key)).collect())
+    }
+
     fn tenant_losses(&self, _: &Context, tx: &mut Tx, tenant: &str) -> Result<Vec<Loss>> {
         let mut rows = tx.scan(&CERTIFICATES, b"")?;
         rows.retain(|(_, row)| row.tenant == tenant && row.is_uploaded());

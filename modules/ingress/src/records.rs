@@ -261,6 +261,9 @@ pub struct BackendRow {
     /// A digest of those routes.
     #[serde(default, rename = "routesDigest", skip_serializing_if = "String::is_empty")]
     pub routes_digest: String,
+    /// The [versions of its secrets](crate::rules::secret_versions) when it was written.
+    #[serde(default, rename = "secretVersions", skip_serializing_if = "BTreeSet::is_empty")]
+    pub secret_versions: BTreeSet<String>,
     /// Logical milliseconds since which connected routers have been asked about the same candidates.
     #[serde(default, rename = "awaitedSinceMs", skip_serializing_if = "Option::is_none")]
     pub awaited_since_ms: Option<u64>,

@@ -9,11 +9,14 @@ use palisade_contract::{
     upgrade::require_release,
 };
 use palisade_plan::ingress::{Backend, Passwords};
-use palisade_state::{ChangeSet, View};
-use palisade_workloads::spec::{RouteEntry, WorkloadSpec};
+use palisade_state::{ChangeSet, Tx, View};
+use palisade_workloads::{
+    routing::routed,
+    spec::{RouteEntry, WorkloadSpec},
+};
 
 use crate::{
-    members,
+    members, owners,
     records::{
         BACKENDS, BY_SECRET, ONLY, ROUTES, SettingsRow, WITH_RULES, get, scoped, secrets_of,
     },
@@ -103,6 +106,56 @@ fn gets_unknown_auth(view: &View, spec: &WorkloadSpec, route: &RouteEntry) -> Re
     Ok(is_changed && other.is_none_or(|row| row.route.redirect.is_some()))
 }
 
+/// Refuses to drop a route that is the forward auth of one that stays.
+pub fn keep_auth(
+    cx: &Context,
+    tx: &mut Tx,
+    before: &[&WorkloadSpec],
+    after: &[&WorkloadSpec],
+) -> Result<()> {
+    let serving = |spec: &WorkloadSpec| {
+        Vec::from_iter(
+            spec.routes.iter().filter(|one| one.redirect.is_none()).map(RouteEntry::address),
+        )
+    };
+    let (kept, mut lost) =
+        (BTreeSet::from_iter(after.iter().flat_map(|spec| serving(spec))), BTreeSet::new());
+    for spec in before {
+        for address in serving(spec).into_iter().filter(|one| !kept.contains(one)) {
+            lost.extend(owners::held(tx, spec, &address)?.map(|_| address));
+        }
+    }
+    let Some(first) = before.first().filter(|_| !lost.is_empty()) else { return Ok(()) };
+    let needs = |route: &RouteEntry| {
+        Some(route.forward_auth.as_ref()?.address()).filter(|one| lost.contains(one))
+    };
+    let check = |spec: &WorkloadSpec| {
+        let Some((auth, user)) =
+            spec.routes.iter().find_map(|one| Some((needs(one)?, one.address())))
+        else {
+            return Ok(());
+        };
+        let detail = format!(
+            "the route {auth} is the forward auth of {user}, which would return 503 without it"
+        );
+        Err(Error::new(Code::InvalidState, detail).hint(format!(
+            "first remove workload {}, or give its route another protection; `moveTo` passes a route to another workload",
+            spec.name
+        )))
+    };
+    for found in ROUTES.by_index_behind(tx.view(), WITH_RULES, ONLY, "") {
+        let row = found?.1.value;
+        if row.tenant == first.tenant
+            && needs(&row.route).is_some()
+            && before.iter().chain(after).all(|spec| spec.name != row.workload)
+            && let Some(user) = routed(cx, tx.view(), &row.tenant, &row.workload)?
+        {
+            check(&user.spec)?;
+        }
+    }
+    after.iter().copied().try_for_each(check)
+}
+
 /// The users in a secret, and what is wrong with it. Nothing else of its content leaves the replica.
 fn passwords(
     cx: &Context,
@@ -153,15 +206,36 @@ pub fn with_changed_secret(view: &View, changes: &[Arc<ChangeSet>]) -> Result<Ve
     let changed = BTreeSet::from_iter(changed.filter(|(_, name)| !is_kept(name)));
     let mut found = Vec::new();
     for (tenant, name) in changed {
-        let prefix = scoped(tenant, "");
-        for row in BACKENDS.by_index_behind(view, BY_SECRET, name, &prefix) {
-            match row?.0 {
-                key if key.starts_with(&prefix) => found.push(key),
-                _ => break,
-            }
+        found.extend(with_secret(view, tenant, name)?);
+    }
+    Ok(found)
+}
+
+/// The backends that have their passwords from a secret.
+pub fn with_secret(view: &View, tenant: &str, name: &str) -> Result<Vec<String>> {
+    let (prefix, mut found) = (scoped(tenant, ""), Vec::new());
+    for row in BACKENDS.by_index_behind(view, BY_SECRET, name, &prefix) {
+        match row?.0 {
+            key if key.starts_with(&prefix) => found.push(key),
+            _ => break,
         }
     }
     Ok(found)
+}
+
+/// The current `<name>@<version>` of each secret of a backend.
+pub fn secret_versions(
+    cx: &Context,
+    view: &View,
+    tenant: &str,
+    backend: &Backend,
+) -> Result<BTreeSet<String>> {
+    let mut all = BTreeSet::new();
+    for secret in secrets_of(backend).into_iter().map(|secret| SecretRef { secret }) {
+        let facts = cx.ports.secrets.get()?.facts(view, tenant, &secret)?;
+        all.insert(format!("{}@{}", secret.secret, facts.map_or(0, |facts| facts.version)));
+    }
+    Ok(all)
 }
 
 /// What keeps a route's settings from letting requests through.

@@ -180,6 +180,19 @@ impl<'a> Reader<'a> {
             problems.push("it has no healthy instance".to_owned());
         }
         problems.extend(troubles);
+        if let Some(auth) = &route.basic_auth {
+            let current =
+                crate::rules::secret_versions(self.cx, self.view, tenant, &backend.backend)?;
+            if current != backend.secret_versions
+                || !crate::confirm::is_protected(&self.routers, &scoped(tenant, workload), &backend)
+            {
+                // `secret set` waits while it finds this.
+                problems.push(format!(
+                    "the secret {} is not yet confirmed by every ingress node",
+                    auth.secret
+                ));
+            }
+        }
         problems.retain(|problem| !problem.is_empty());
         if problems == [ORDERING, STILL_PLAIN] {
             problems.pop();

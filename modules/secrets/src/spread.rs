@@ -1,4 +1,4 @@
-//! Propagates a new version of a secret to the nodes whose specs refer to it.
+//! Propagates a new version of a secret to the nodes whose specs refer to it, and to the reconcilers that follow it.
 
 use std::sync::Arc;
 
@@ -31,6 +31,15 @@ impl Reconciler for Spread {
         Box::pin(async move {
             let Some((tenant, name)) = key.split_once('/') else { return Ok(Run::Done) };
             let secret = SecretRef { secret: name.to_owned() };
+            for module in self.0.0.get().map_or(&[][..], Vec::as_slice) {
+                let work = module.secret_work(&cx.view(), tenant, &secret)?;
+                for some in work.chunks(NODES_MAX) {
+                    cx.commit(|tx| {
+                        Ok(some.iter().try_for_each(|(kind, key)| tx.enqueue(kind, key))?)
+                    })
+                    .await?;
+                }
+            }
             let users = self.0.users(&mut Tx::new(cx.view()), tenant, &secret)?;
             let nodes: Vec<NodeId> = users.nodes.into_iter().collect();
             for some in nodes.chunks(NODES_MAX) {

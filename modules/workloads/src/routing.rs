@@ -25,6 +25,17 @@ pub trait Routing: Send + Sync {
     /// Reserves the routes of a spec that is being applied, or refuses them.
     fn admit(&self, cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()>;
 
+    /// See [`admit_removal`].
+    fn admit_removal(
+        &self,
+        _: &Context,
+        _: &mut Tx,
+        _before: &[&WorkloadSpec],
+        _after: &[&WorkloadSpec],
+    ) -> Result<()> {
+        Ok(())
+    }
+
     /// A workload or its instances may have changed. `has_routes` is false if that is not known.
     fn workload_changed(
         &self,
@@ -251,6 +262,20 @@ pub(crate) fn admit(cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()
         None => Err(Error::new(Code::Unsupported, "this binary has no ingress module")
             .hint("remove `routes` from the spec")),
     }
+}
+
+/// Checks the routes that go when the workloads `before`, all of one tenant, give way to those `after`.
+///
+/// # Errors
+/// `INVALID_STATE` if a route that stays needs one of them, or a record cannot be read.
+pub fn admit_removal(
+    cx: &Context,
+    tx: &mut Tx,
+    before: &[&WorkloadSpec],
+    after: &[&WorkloadSpec],
+) -> Result<()> {
+    let routing = cx.optional_service::<dyn Routing>();
+    routing.map_or(Ok(()), |routing| routing.admit_removal(cx, tx, before, after))
 }
 
 pub(crate) fn is_drained(

@@ -39,6 +39,8 @@ pub fn down(cx: &MethodContext, tx: &mut Tx, input: RemoveApp) -> Result<Changed
     let (view, mut row, mut members) = (tx.view().clone(), found.value, Vec::new());
     let mut trial = Tx::new(view.clone());
     let removed = removals(tx, &row, &[])?;
+    let specs = Vec::from_iter(removed.iter().filter_map(|(_, one)| Some(&one.as_ref()?.spec)));
+    palisade_workloads::routing::admit_removal(&cx.context, &mut trial, &specs, &[])?;
     let lost = effects::lost_by_removal(&cx.context, &view, &removed)?;
     for (mut member, workload) in removed {
         member.plan = workload

@@ -135,3 +135,23 @@ fn a_changed_secret_and_an_old_node_read_no_unrelated_row() {
     let node = world.bench.context.ports.nodes.get().unwrap().find(&view, "edge-2").unwrap();
     has(crate::rules::node_problem(&view, &node.unwrap()).unwrap().unwrap(), "a.test/");
 }
+
+#[test]
+fn a_new_password_waits_for_a_router_without_its_agent() {
+    let (world, secrets) = world();
+    let set = |user: &str| secrets.set("", "users", format!("{user}:{HASH}").as_bytes());
+    let waits =
+        || world.route("web")["problem"].to_string().contains("the secret users is not yet");
+    set("ann");
+    apply(&world, json!({"basicAuth": {"secret": "users"}})).unwrap();
+    for is_away in [false, true] {
+        world.bench.nodes.change("edge-2", |node| drop(node.session.take_if(|_| is_away)));
+        assert!(!waits());
+        set("bob");
+        assert!(waits());
+        world.bench.commit(|tx| Ok(tx.enqueue(crate::backends::KIND, "/web")?));
+        (0..2).for_each(|_| world.advance(3000));
+        assert_eq!(waits(), is_away);
+    }
+    has(&world.route("web")["problem"], "waiting for the ingress on edge-2");
+}

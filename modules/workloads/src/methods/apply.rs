@@ -191,6 +191,10 @@ pub(super) fn accept(
     }
     // Routes that have lost their domain must not keep anybody from stopping or scaling a workload.
     if spec.routes != before.spec.routes {
+        // An app is checked as a whole.
+        if spec.app.is_none() {
+            crate::routing::admit_removal(&cx.context, tx, &[&before.spec], &[&spec])?;
+        }
         crate::routing::admit(&cx.context, tx, &spec)?;
     }
     crate::effects::record(&cx.context, tx, Some(before), Some(&spec))?;

@@ -87,6 +87,19 @@ pub(super) fn restart(
     same_version(cx, tx, &found, &after, &rows)
 }
 
+pub(super) fn remove_alone(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    input: OneWorkload,
+) -> Result<ChangeResponse> {
+    let found = named(tx, &input.workload, input.tenant.as_ref())?.value;
+    if !found.removing {
+        crate::routing::admit_removal(&cx.context, tx, &[&found.spec], &[])?;
+    }
+    remove(cx, tx, input)
+}
+
+/// The caller has checked that no route needs the workload.
 pub(crate) fn remove(
     cx: &MethodContext,
     tx: &mut Tx,

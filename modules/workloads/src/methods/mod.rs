@@ -215,7 +215,7 @@ fn workload_methods() -> Vec<Method> {
             .summary("Restart a workload's instances in place, a few at a time.")
             .rest(Verb::Post, "/workloads/{workload}/restart")
             .on(workload),
-        Method::mutation("workloads", "remove", "compute:workloads:remove", change::remove)
+        Method::mutation("workloads", "remove", "compute:workloads:remove", change::remove_alone)
             .summary("Remove a workload, after its agents have stopped its instances.")
             .rest(Verb::Delete, "/workloads/{workload}")
             .destructive()
