@@ -33,7 +33,7 @@ pub struct CreateBinding {
     /// A built-in or custom role.
     pub role: String,
     /// The tenant in which the role applies. Default: the principal's tenant, or the whole cluster
-    /// if the principal has none.
+    /// if the principal has none. An empty string means the same, so it can grant the role in all tenants.
     #[serde(default)]
     pub tenant: Option<String>,
 }
