@@ -130,6 +130,10 @@ impl LabelGuard for LastNode {
         Ok(is_last(cx, view, &node, going)?.then(|| why.to_owned()))
     }
 
+    fn prepare(&self, cx: &Context, tx: &mut Tx, before: &Node, after: &Node) -> Result<()> {
+        crate::moving::relabel(cx, tx, before, after)
+    }
+
     fn admit(&self, cx: &Context, view: &View, before: &Node, after: &Node) -> Result<()> {
         if selects(&SettingsRow::read(view)?, after) || !is_last(cx, view, before, &[])? {
             return Ok(());

@@ -25,13 +25,36 @@ const PATIENCE_SECONDS: u64 = 20;
 
 /// Notes in new settings which nodes keep serving. Call it before they are stored.
 pub fn begin(cx: &Context, tx: &mut Tx, row: &mut SettingsRow) -> Result<()> {
+    let chosen = members::selected(cx, tx.view(), row)?;
+    keep_others(cx, tx, row, &chosen)
+}
+
+/// Keeps a node that is about to lose the selector's labels.
+pub fn relabel(cx: &Context, tx: &mut Tx, before: &Node, after: &Node) -> Result<()> {
+    let mut row = tx.get(&SETTINGS, &ONLY.to_owned())?.unwrap_or_default();
+    // A node that gets its labels back ends a move.
+    if !std::mem::take(&mut row.leaving).is_empty() {
+        tx.enqueue(KIND, ONLY)?;
+    }
+    if !members::selects(&row, before) || members::selects(&row, after) {
+        return Ok(());
+    }
+    let mut chosen = members::selected(cx, tx.view(), &row)?;
+    chosen.retain(|node| node.id != after.id);
+    keep_others(cx, tx, &mut row, &chosen)?;
+    if !row.leaving.is_empty() {
+        tx.put(&SETTINGS, &ONLY.to_owned(), &row)?;
+    }
+    Ok(())
+}
+
+fn keep_others(cx: &Context, tx: &mut Tx, row: &mut SettingsRow, chosen: &[Node]) -> Result<()> {
     let view = tx.view();
     // Nodes on one machine cannot listen at the same time.
     let is_local = row.listen.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
     if is_local || require_release(view, 4, "move of the ingress").is_err() {
         return Ok(());
     }
-    let chosen = members::selected(cx, view, row)?;
     let addresses = BTreeSet::from_iter(chosen.iter().map(|node| &node.facts.address));
     let mut leaving = members::active(cx, view)?;
     leaving.retain(|(node, report)| {

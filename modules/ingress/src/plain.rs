@@ -1,14 +1,19 @@
-//! A route that changes from plain HTTP to HTTPS stays as it is until its host has a certificate.
+//! A route that changes from plain HTTP to HTTPS stays as it is until its host has a certificate. Nor can a route
+//! that works redirect to a host without one.
 
 use std::collections::BTreeSet;
 
-use palisade_contract::Result;
+use palisade_contract::{Code, Error, Result};
 use palisade_plan::ingress::Route;
 use palisade_state::Tx;
+use palisade_workloads::spec::{RouteEntry, WorkloadSpec};
 
 use crate::{
     backends::{self, same_address},
-    records::{BACKENDS, BY_HOST, BY_PARENT, CERTIFICATES, ROUTES, get, scoped, wildcard_of},
+    records::{
+        BACKENDS, BY_HOST, BY_PARENT, CERTIFICATES, LOCAL, ROUTES, SettingsRow, get, scoped,
+        wildcard_of,
+    },
 };
 
 const CHALLENGES: &str = "/.well-known/acme-challenge";
@@ -43,6 +48,45 @@ fn may_stay(before: &[Route], route: &Route) -> bool {
                 && old.rules.basic_auth == route.rules.basic_auth
                 && old.rules.forward_auth == route.rules.forward_auth
         })
+}
+
+/// The host of a redirect to HTTPS.
+fn redirect_host(route: &RouteEntry) -> Option<String> {
+    let rest = route.redirect.as_ref()?.to.strip_prefix("https://")?;
+    rest.split([':', '/', '?', '#']).next().map(str::to_ascii_lowercase)
+}
+
+/// Refuses to redirect a route that works to a host of its tenant that has no certificate. Browsers remember a redirect.
+pub fn admit_redirects(tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
+    for route in &spec.routes {
+        let (Some(host), address) = (redirect_host(route), route.address()) else { continue };
+        let Some(old) = tx.get(&ROUTES, &address)? else { continue };
+        let is_changed = old.tenant == spec.tenant
+            && old.workload != route.move_to
+            && redirect_host(&old.route).as_ref() != Some(&host);
+        let settings = SettingsRow::read(tx.view())?;
+        let works =
+            settings.enabled && (!old.route.has_tls() || has_certificate(tx, &route.host())?);
+        if !is_changed || !works || settings.issuer == LOCAL || has_certificate(tx, &host)? {
+            continue;
+        }
+        for name in [host.clone()].into_iter().chain(wildcard_of(&host)) {
+            let rows = tx.by_index(&ROUTES, BY_HOST, &name)?;
+            let others = rows
+                .iter()
+                .filter(|(_, row)| row.tenant == spec.tenant && row.workload != spec.name);
+            let mut all = others.map(|(_, row)| &row.route).chain(&spec.routes);
+            if all.any(|one| one.has_tls() && one.host() == name) {
+                let detail = format!(
+                    "{host} has no certificate yet, so a redirect to it would take {address} down"
+                );
+                return Err(Error::new(Code::InvalidState, detail).hint(
+                    "first serve both hosts; add the redirect once `palisade route ls` shows the certificate",
+                ));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Whether the certificate that routers would choose is valid.

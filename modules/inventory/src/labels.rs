@@ -26,6 +26,14 @@ pub trait LabelGuard: Send + Sync {
     /// If the change must not be made.
     fn admit(&self, cx: &Context, view: &View, before: &Node, after: &Node) -> Result<()>;
 
+    /// Runs in the transaction of a change that was admitted.
+    ///
+    /// # Errors
+    /// A row cannot be read or written.
+    fn prepare(&self, _: &Context, _: &mut Tx, _before: &Node, _after: &Node) -> Result<()> {
+        Ok(())
+    }
+
     /// Why a node must not be removed without force, such as `is the last ingress node`. The nodes in `going` are
     /// being removed already.
     ///
@@ -111,6 +119,7 @@ pub(crate) fn set(
     if *before != after {
         if let Some(guard) = cx.optional_service::<dyn LabelGuard>() {
             guard.admit(cx, tx.view(), &before.node, &after.node)?;
+            guard.prepare(cx, tx, &before.node, &after.node)?;
         }
         store(tx, before, &after)?;
         wake_capacity(tx, &after.node)?;

@@ -11,10 +11,10 @@ use serde_json::json;
 
 use crate::{
     records::{
-        AUTOSCALE_KIND, AUTOSCALING, InstanceRow, RECONCILE_KIND, Revert, RolloutRow, VERSIONS,
-        VersionRow, WORKLOADS, WorkloadRow, version_key,
+        AUTOSCALE_KIND, AUTOSCALING, BY_WORKLOAD, INSTANCES, InstanceRow, RECONCILE_KIND, Revert,
+        RolloutRow, VERSIONS, VersionRow, WORKLOADS, WorkloadRow, version_key,
     },
-    spec::WorkloadSpec,
+    spec::{RouteEntry, WorkloadSpec},
 };
 
 /// The most volumes that learn of a new `backup` at once. The others do within minutes.
@@ -68,7 +68,8 @@ pub fn get(view: &View, workload: &WorkloadId, version: u64) -> Result<Option<Ve
     Ok(VERSIONS.get(view, &version_key(workload, version))?.map(|row| row.value))
 }
 
-/// The version whose routes lead to the instances of `version`: the last one that runs the same process.
+/// The version whose routes lead to the instances of `version`: the last one that runs the same process. They
+/// have the protections of the versions between it and the newest, which applied to them at once (`ING-9`).
 pub(crate) fn routes_source(
     view: &View,
     workload: &WorkloadRow,
@@ -79,13 +80,42 @@ pub(crate) fn routes_source(
     let Some(own) = own.filter(|own| !own.spec.same_but_for_size(&workload.spec)) else {
         return Ok((newest, workload.spec.clone()));
     };
+    let (mut source, mut spec) = (version, own.spec);
     for later in (version + 1..newest).rev() {
         let found = get(view, &workload.id, later)?;
-        if let Some(found) = found.filter(|found| found.spec.same_but_for_size(&own.spec)) {
-            return Ok((later, found.spec));
+        if let Some(found) = found.filter(|found| found.spec.same_but_for_size(&spec)) {
+            (source, spec) = (later, found.spec);
+            break;
         }
     }
-    Ok((version, own.spec))
+    for later in source + 1..workload.version {
+        for newer in get(view, &workload.id, later)?.iter().flat_map(|one| &one.spec.routes) {
+            let same = spec
+                .routes
+                .iter_mut()
+                .filter(|own| newer.is_guarded() && own.address() == newer.address());
+            same.for_each(|own| own.protect_as(newer));
+        }
+    }
+    // Without instances it gives up a TCP port that the newest publishes itself, or no ingress node could run that.
+    let is_published = |route: &RouteEntry| {
+        route.tcp.is_some() && workload.spec.ports.iter().any(|one| one.port == route.tcp)
+    };
+    if spec.routes.iter().any(is_published) && !runs_up_to(view, &workload.id, source)? {
+        spec.routes.retain(|route| !is_published(route));
+    }
+    Ok((source, spec))
+}
+
+/// Whether a node has an instance of this version or an earlier one.
+fn runs_up_to(view: &View, workload: &WorkloadId, version: u64) -> Result<bool> {
+    for found in INSTANCES.by_index_behind(view, BY_WORKLOAD, workload.as_str(), "") {
+        let row = found?.1.value;
+        if row.version <= version && row.state.is_assigned() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The longest that an instance of `version` waits for its stop signal. It drains also if only its own version has routes.
@@ -209,10 +239,16 @@ pub fn advance(
     tx: &mut Tx,
     before: &WorkloadRow,
     rows: &[InstanceRow],
-    spec: WorkloadSpec,
+    mut spec: WorkloadSpec,
     (cause, by): (Cause, &str),
 ) -> Result<(WorkloadRow, Option<RolloutRow>)> {
     let version = before.version + 1;
+    // `ING-9`: a revert may pass over several failed versions.
+    if let Cause::Revert(revert) = &cause {
+        for (_, later) in all(tx.view(), &before.id)?.iter().filter(|one| one.0 > revert.to) {
+            spec.keep_protections(&later.spec);
+        }
+    }
     let same = before.spec.same_template(&spec) && !matches!(cause, Cause::Retry);
     let after = WorkloadRow {
         version,
@@ -331,7 +367,16 @@ fn trim(
 ) -> Result<()> {
     let kept = tx.scan(&VERSIONS, format!("{}/", workload.id).as_bytes())?;
     let extra = kept.len().saturating_sub(VERSIONS_MAX);
-    for (key, _) in kept.iter().take(extra) {
+    for (position, (key, row)) in kept.iter().enumerate().take(extra) {
+        // See `routes_source`.
+        let is_last_to_protect = |route: &RouteEntry| {
+            let mut later = kept.iter().skip(position + 1);
+            later.all(|(_, one)| route.protection_missing_from(&one.spec.routes).is_some())
+        };
+        let is_above = |version| version_key(&workload.id, version) < *key;
+        if fallback.is_some_and(is_above) && row.spec.routes.iter().any(is_last_to_protect) {
+            continue;
+        }
         let used = rows.iter().map(|row| row.version);
         let mut used = used.chain(fallback).chain([workload.template_version]);
         if !used.any(|version| version_key(&workload.id, version) == *key) {

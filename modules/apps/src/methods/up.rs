@@ -10,12 +10,15 @@ use palisade_contract::{
 };
 use palisade_jobs::Jobs;
 use palisade_state::{Tx, View};
-use palisade_workloads::{apps, network, shared, spec::WorkloadSpec};
+use palisade_workloads::{
+    apps, network, shared,
+    spec::{RouteEntry, WorkloadSpec},
+};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::{
-    admit::DeployPlan,
+    admit::{DeployPlan, own_workload},
     data, deploy, differences,
     document::{After, Document, Network, Source, StepEntry, VolumeEntry, Written},
     effects,
@@ -184,7 +187,7 @@ pub fn rollback(cx: &MethodContext, tx: &mut Tx, input: RollBackApp) -> Result<C
     }
     let document =
         target.as_ref().map(|one| row.document(&view, one.version)).transpose()?.flatten();
-    let Some((target, document)) = target.zip(document) else {
+    let Some((target, mut document)) = target.zip(document) else {
         let error = match version {
             Some(version) => Error::new(
                 Code::NotFound,
@@ -199,11 +202,54 @@ pub fn rollback(cx: &MethodContext, tx: &mut Tx, input: RollBackApp) -> Result<C
             error.hint(format!("`palisade app show {app}` lists the deploys that are kept"))
         );
     };
+    let warnings = match version {
+        Some(_) => Vec::new(),
+        None => keep_closed(tx, &row, target.version, &mut document)?,
+    };
     let (cause, network, digests) =
         (Cause::Rollback(target.version), Some(target.network), target.digests);
     let request =
         Request { tenant, app, cause, document, network, run_steps, digests, ..Request::default() };
-    start(cx, tx, request).map(shortened)
+    let mut changed = start(cx, tx, request)?;
+    changed.warnings.extend(warnings);
+    Ok(shortened(changed))
+}
+
+/// `ING-9`: refuses an earlier document that lacks a protection, and leaves maintenance pages as they are. Returns warnings.
+fn keep_closed(tx: &mut Tx, row: &AppRow, version: u64, old: &mut Document) -> Result<Vec<String>> {
+    let staying = Vec::from_iter(old.workloads.iter().map(|one| one.name().to_owned()));
+    let lists =
+        old.workloads.iter_mut().filter_map(|one| one.value.get_mut("routes")?.as_array_mut());
+    let (routes, mut written): (Vec<_>, Vec<_>) =
+        lists.flatten().filter_map(|one| Some((RouteEntry::deserialize(&*one).ok()?, one))).unzip();
+    let (app, mut warnings) = (&row.name, Vec::new());
+    let exactly = format!("run `palisade app rollback {app} --to {version}`");
+    for member in &row.members {
+        let current = own_workload(tx, &row.tenant, app, &member.name)?;
+        for now in current.iter().flat_map(|one| &one.spec.routes) {
+            let address = now.address();
+            // A service that leaves with its host opens nothing.
+            let stays = staying.contains(&member.service)
+                || routes.iter().any(|one| one.host() == now.host() || one.host.starts_with('*'));
+            if let Some(field) = now.protection_missing_from(&routes).filter(|_| stays) {
+                let detail = format!(
+                    "version {version} of app {app} does not protect {address} with `{field}`"
+                );
+                return Err(Error::new(Code::InvalidState, detail).hint(format!(
+                    "deploy the earlier files with that protection added; to go back without it, {exactly}"
+                )));
+            }
+            for (route, value) in routes.iter().zip(&mut written) {
+                if route.address() == address && route.maintenance != now.maintenance {
+                    value["maintenance"] = now.maintenance.into();
+                    value["maintenancePage"] = now.maintenance_page.as_str().into();
+                    let state = if now.maintenance { "on" } else { "off" };
+                    warnings.push(format!("the maintenance page of {address} stays {state}; to change that too, {exactly}"));
+                }
+            }
+        }
+    }
+    Ok(warnings)
 }
 
 fn shortened(mut changed: Changed) -> Changed {

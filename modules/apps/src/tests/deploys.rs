@@ -226,3 +226,24 @@ fn short_names_lead_to_the_apps_own_services() {
         "{links:?}"
     );
 }
+
+#[test]
+fn a_rollback_lifts_no_protection_or_maintenance_unasked() {
+    let world = World::new();
+    let routed = |name: &str, program: &str, route: Value| {
+        spec(name, program, &json!({"ports": [{"name": "http"}], "routes": [route]}))
+    };
+    let up = |workloads: &[Value]| world.up(json!({"app": "shop", "workloads": workloads}));
+    let web = || world.call("workloads.get", json!({"workload": "shop-web"}))["spec"].take();
+    up(&[routed("web", "v1", json!({"host": "a.test"}))]);
+    up(&[routed("web", "v1", json!({"host": "a.test", "allow": ["::1"]}))]);
+    let refusal = world.refusal("apps.rollback", json!({"app": "shop"}));
+    assert!(refusal.contains("does not protect a.test/ with `allow`"), "{refusal}");
+    world.run("apps.rollback", json!({"app": "shop", "version": 1}));
+
+    // A service that leaves with its host opens nothing.
+    let admin = routed("admin", "v1", json!({"host": "b.test", "allow": ["::1"]}));
+    up(&[routed("web", "v2", json!({"host": "a.test", "maintenance": true})), admin]);
+    world.run("apps.rollback", json!({"app": "shop"}));
+    assert_eq!(lines(&json!([web()]), &["/task/command/0", "/routes/0/maintenance"]), ["v1 true"]);
+}

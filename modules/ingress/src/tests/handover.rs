@@ -1,4 +1,4 @@
-//! A protected route that moves to a workload which already serves the rest of its host.
+//! Protected routes that pass to another workload or version.
 
 use palisade_testing::worker;
 
@@ -75,4 +75,34 @@ fn a_new_path_stays_with_the_shorter_one_until_it_is_reached_unless_it_is_protec
     assert_eq!(paths(), ["/api", "/admin"]);
     world.apply("api", &json!({"routes": routes, "count": 0})).unwrap();
     assert_eq!(paths(), ["/api", "/admin"]);
+}
+
+#[test]
+fn a_route_does_not_move_to_a_workload_that_lacks_its_protection() {
+    let world = World::with_ingress(json!({"localCa": true}));
+    let offered = json!({"host": "a.test", "allow": ["::1"], "moveTo": "store"});
+    world.apply("shop", &json!({"routes": [offered]})).unwrap();
+    has(world.apply("store", &version(1, &json!({}))).unwrap_err().detail, "with `allow`");
+    assert_eq!(guards(&world), ["/shop 1"]);
+}
+
+#[test]
+fn a_version_that_serves_keeps_the_protection_of_a_failed_one() {
+    for (host, reverts, edits) in [("b.test", false, 0), ("a.test", false, 52), ("b.test", true, 0)]
+    {
+        let world = World::with_ingress(json!({"localCa": true}));
+        world.apply("web", &version(1, &json!({}))).unwrap();
+        world.blocked.borrow_mut().insert("edge-2");
+        let private = json!({"routes": [{"host": "a.test", "allow": ["::1"]}]});
+        world.apply("web", &version(2, &private)).unwrap();
+        for number in 0..=edits {
+            let update = json!({"minHealthy": "0s", "autoRevert": reverts});
+            let more = json!({"routes": [{"host": host}], "update": update, "drainTimeout": format!("{}s", number + 1)});
+            world.apply("web", &version(3, &more)).unwrap();
+        }
+        world.advance(3000);
+        assert_eq!(guards(&world), ["/web 1"], "{host} {reverts}");
+        world.apply("web", &version(1, &json!({}))).unwrap();
+        assert!(guards(&world).is_empty());
+    }
 }

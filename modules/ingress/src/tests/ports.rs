@@ -53,3 +53,18 @@ fn an_update_does_not_stop_an_instance_whose_port_it_cannot_get_again() {
     world.advance(10_000);
     assert_eq!((before.len(), world.running()), (1, before));
 }
+
+#[test]
+fn a_workload_can_publish_the_port_of_its_former_route() {
+    let world = World::with_ingress(json!({}));
+    let mut spec = json!({
+        "count": 2, "ports": [{"name": "p"}], "routes": [{"tcp": 8091}], "placement": {"includes": ["edge-1"]},
+        "update": {"minHealthy": "0s", "maxSurge": 0, "maxUnavailable": 1},
+    });
+    world.apply("web", &spec).unwrap();
+    (spec["count"], spec["routes"]) = (json!(1), json!([]));
+    spec["ports"][0]["port"] = json!(8091);
+    world.apply("web", &spec).unwrap();
+    (0..3).for_each(|_| world.advance(3000));
+    assert_eq!(world.port_on_edge("web"), Some(8091));
+}

@@ -134,3 +134,47 @@ fn a_redirect_to_the_own_port_is_a_circle() {
     apply("https://a.test:4430").unwrap();
     apply("https://b.test:443").unwrap();
 }
+
+#[test]
+fn a_node_that_loses_its_label_serves_until_another_reaches_the_instances() {
+    let world = World::with_ingress(json!({}));
+    world.bench.nodes.change("edge-2", |node| node.facts.address = "192.0.2.99".to_owned());
+    world.apply("web", &json!({"routes": [{"host": "a.test"}]})).unwrap();
+    world.blocked.borrow_mut().insert("edge-2");
+    let cx = &world.bench.context;
+    let mut node =
+        cx.ports.nodes.get().unwrap().find(&world.bench.view(), "edge-1").unwrap().unwrap();
+    let before = node.clone();
+    node.labels.clear();
+    world.bench.commit(|tx| {
+        cx.service::<dyn LabelGuard>()?.prepare(cx, tx, &before, &node)?;
+        node_spec::invalidate(tx, &node.id)
+    });
+    world.bench.nodes.change("edge-1", |node| node.labels.clear());
+    let serves = || {
+        world.settle();
+        world.spec("edge-1").spec.host_config.contains_key(KEY)
+    };
+    assert!(serves());
+    world.blocked.borrow_mut().clear();
+    assert!(!serves());
+}
+
+#[test]
+fn a_working_host_cannot_redirect_to_one_of_ours_without_a_certificate() {
+    let world = World::with_ingress(json!({}));
+    let upload = |host: &str| {
+        let (chain, key) = certificates::own(&[host]);
+        world.call("routes.addCertificate", json!({"chain": chain, "key": key})).unwrap();
+    };
+    let redirect = |to: &str| {
+        let old = json!({"host": "a.test", "redirect": {"to": to}});
+        world.apply("web", &json!({"routes": [old, {"host": "b.test"}]}))
+    };
+    world.apply("web", &json!({"routes": [{"host": "a.test"}]})).unwrap();
+    upload("a.test");
+    has(redirect("https://B.test:443/x").unwrap_err().detail, "b.test has no certificate");
+    redirect("https://elsewhere.test").unwrap();
+    upload("b.test");
+    redirect("https://b.test").unwrap();
+}

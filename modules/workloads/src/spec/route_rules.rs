@@ -157,6 +157,25 @@ impl RouteEntry {
         self.forward_auth = newer.forward_auth.clone().or(self.forward_auth.take());
     }
 
+    /// The name of a protection that it would lose if `routes` took its place (`ING-9`).
+    #[must_use]
+    pub fn protection_missing_from(&self, routes: &[Self]) -> Option<&'static str> {
+        if !self.is_guarded() || palisade_state::planted::named("protection-not-compared") {
+            return None;
+        }
+        let fields = |route: &Self| {
+            [
+                route.allow.as_ref().map(|_| "allow"),
+                route.basic_auth.as_ref().map(|_| "basicAuth"),
+                route.forward_auth.as_ref().map(|_| "forwardAuth"),
+            ]
+        };
+        let address = self.address();
+        let kept =
+            routes.iter().find(|one| one.address() == address).map(fields).unwrap_or_default();
+        fields(self).into_iter().flatten().find(|one| !kept.contains(&Some(*one)))
+    }
+
     /// Whether it serves only some clients.
     #[must_use]
     pub fn is_guarded(&self) -> bool {
