@@ -16,6 +16,17 @@ impl Loop {
             return;
         }
         self.beating = true;
+        // A follower with a full disk receives no entries, so it sees no work. Its leases must expire and move.
+        let status = self.worker.context.store.status();
+        if status.no_space.is_some() && status.leader != Some(status.replica) {
+            let mut sender = self.sender.clone();
+            let skipped = async move {
+                let _ =
+                    futures::SinkExt::send(&mut sender, Event::BeatSent { applied: false }).await;
+            };
+            self.worker.context.rt.spawn("beat", Box::pin(skipped));
+            return;
+        }
         let reconcilers = self.worker.reconcilers.values();
         let singletons = reconcilers
             .clone()

@@ -331,6 +331,8 @@ fn a_reconciler_that_panics_comes_back_later() {
 struct Full {
     store: Arc<MemoryStore>,
     full: std::sync::atomic::AtomicBool,
+    /// Reports a full disk, but forwards proposals.
+    full_follower: std::sync::atomic::AtomicBool,
 }
 
 impl Store for Full {
@@ -372,14 +374,46 @@ impl Store for Full {
     }
 
     fn status(&self) -> palisade_state::port::ClusterStatus {
-        self.store.status()
+        let mut status = self.store.status();
+        if self.full_follower.load(std::sync::atomic::Ordering::Relaxed) {
+            status.leader = Some(palisade_state::ReplicaId(9));
+            status.no_space = Some(palisade_state::port::Shortage {
+                replica: status.replica,
+                path: String::new(),
+                free_bytes: 0,
+                needed_bytes: 1,
+            });
+        }
+        status
+    }
+}
+
+#[test]
+fn a_follower_with_a_full_disk_loses_its_leases_until_it_has_space() {
+    let mut rig = Rig::done(ShardBy::Key);
+    let store = Arc::new(Full {
+        store: rig.store.clone(),
+        full: false.into(),
+        full_follower: false.into(),
+    });
+    rig.context.store = store.clone();
+    let _stop = rig.start();
+    for is_full in [true, false] {
+        store.full_follower.store(is_full, std::sync::atomic::Ordering::Relaxed);
+        rig.pass(30_000);
+        rig.enqueue("a");
+        assert_eq!(rig.ran().contains(&"a".to_owned()), !is_full);
     }
 }
 
 #[test]
 fn a_full_disk_makes_no_run_spin() {
     let mut rig = Rig::done(ShardBy::None);
-    let full = Arc::new(Full { store: rig.store.clone(), full: false.into() });
+    let full = Arc::new(Full {
+        store: rig.store.clone(),
+        full: false.into(),
+        full_follower: false.into(),
+    });
     rig.context.store = full.clone();
     let _stop = rig.start();
     rig.enqueue("a");
