@@ -81,7 +81,8 @@ fn lost(nodes: &[NodeRow]) -> Option<Finding> {
         "nodes.lost",
         Severity::Error,
         format!("nodes are lost, because their agents have been disconnected for too long: {who}"),
-        "restart their agents, or remove the nodes permanently with `palisade node rm <node>`",
+        "restart their agents, with `palisade agent run --server HOST:PORT` if all replicas have new \
+         addresses; if a machine is gone for good, run `palisade node rm <node>`",
         count,
     ))
 }

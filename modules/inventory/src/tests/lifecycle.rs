@@ -100,6 +100,7 @@ fn a_node_is_lost_when_the_grace_is_over_and_not_before() {
     assert_eq!(world.count_events("node.lost"), 1);
     assert_eq!(world.run(NODES, id.as_str()), (Run::Done, false));
     assert!(world.finding("nodes.lost").unwrap().message.ends_with(": a"));
+    assert!(world.finding("nodes.lost").unwrap().fix.contains("agent run --server"));
 }
 
 #[test]

@@ -316,9 +316,9 @@ fn homes(
     Ok(homes)
 }
 
-/// What replacing these instances does to their data.
+/// What replacing these instances does to their data, and settings that put the new ones at risk.
 fn warnings(after: &WorkloadRow, replaced: &[&InstanceRow]) -> Vec<String> {
-    let mut warnings = Vec::new();
+    let mut warnings = Vec::from_iter(after.spec.stop_after_warning());
     let is_bare = |row: &InstanceRow| {
         row.volumes.is_empty()
             && !row.keeps_image_data(&after.spec)

@@ -128,6 +128,13 @@ impl WorkloadSpec {
         self.disconnect.as_ref().is_some_and(|disconnect| disconnect.keep == Keep::Original)
     }
 
+    pub(crate) fn stop_after_warning(&self) -> Option<String> {
+        self.stop_after_ms().filter(|ms| *ms < STOP_AFTER_MS)?;
+        let warning = "with a disconnect.stopAfter below six heartbeats (30s by default), the failure of one \
+                       replica can stop the instances";
+        Some(warning.to_owned())
+    }
+
     pub(crate) fn stop_after_ms(&self) -> Option<u64> {
         let disconnect = self.disconnect.as_ref()?;
         let given = disconnect.stop_after.as_ref().map(Span::ms);

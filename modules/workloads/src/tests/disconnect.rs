@@ -101,6 +101,15 @@ fn only_an_agent_that_can_stop_it_gets_it() {
 }
 
 #[test]
+fn a_short_stop_after_gets_a_warning() {
+    for (after, is_short) in [("15s", true), ("30s", false)] {
+        let spec = with(web(1), &json!({"disconnect": {"stopAfter": after}}));
+        let warnings = World::new(&[]).apply(spec)["plan"]["warnings"].to_string();
+        assert_eq!(warnings.contains("stopAfter"), is_short, "{warnings}");
+    }
+}
+
+#[test]
 fn settings_that_allow_two_copies_are_refused() {
     let world = World::new(&[]);
     for (change, words) in [
