@@ -8,6 +8,7 @@
 
 mod assembly;
 mod boundaries;
+mod interrupted;
 mod manual;
 mod matrix;
 mod order;

@@ -80,6 +80,10 @@ pub fn prepare(
     each(&palisade_batch::schedule_keys(&view)?, (&mut view, commit), |tx, key| {
         palisade_batch::skip_runs_before_restore(tx, key, now_ms)
     })?;
+    // One of these rows can take half a transaction.
+    for change in palisade_ingress::await_protections(&view)? {
+        each(&[change], (&mut view, commit), |tx, one| one.apply(tx))?;
+    }
     // `SPEC-2`: an agent ignores its spec until that has a fence of the new epoch.
     each(&node_spec::nodes(&view), (&mut view, commit), |tx, node| {
         Ok(tx.enqueue(NODE_SPEC_KIND, node)?)

@@ -125,7 +125,7 @@ fn update(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
         _ => Routers::read(cx, tx.view())?,
     };
     add_candidates((&routers, &key), before.as_ref(), &mut listed, &mut row);
-    if listed.iter().any(|one| !one.is_reached) {
+    if listed.iter().any(|one| !one.is_reached && !one.instance.is_paused) {
         let asked = |row: &BackendRow| {
             Vec::from_iter(row.backend.candidates.keys().filter(|name| name.contains('@')).cloned())
         };
@@ -160,6 +160,7 @@ fn update(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
         crate::plain::keep(tx, &before.backend.routes, &mut row.backend.routes)?;
     }
     row.secret_versions = crate::rules::secret_versions(cx, tx.view(), names.0, &row.backend)?;
+    crate::restored::carry(tx, stored, &workload.spec, &mut row)?;
     let has_asked = confirm::ask(cx, tx, before.as_ref(), &unconfirmed, &mut row)?;
     if before.as_ref() != Some(&row) {
         tx.put(&BACKENDS, &key, &row)?;
@@ -351,6 +352,9 @@ fn add_candidates(
     let (reached, has_absent) = (row.reached.insert(BTreeSet::new()), routers.absent().is_some());
     let mut handshakes = 0;
     for Listed { instance, candidate, name, is_reached, .. } in listed {
+        if instance.is_paused {
+            continue;
+        }
         let was_reached = before.is_some_and(|before| match &before.reached {
             Some(all) => all.contains(name),
             None => !instance.is_successor,

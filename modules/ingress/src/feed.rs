@@ -100,6 +100,15 @@ impl IngressFeed for Feed {
             return Ok(Vec::new());
         }
         require_member(cx, view, node)?;
+        // `ING-8`: its next stream reports them again.
+        if changes.is_none()
+            && get(&REPORTS, view, node.as_str())?.is_some_and(|one| one.is_restored)
+        {
+            return Err(Error::new(
+                Code::Unavailable,
+                "this node's protections are still being stored",
+            ));
+        }
         let mut messages = Messages::default();
         messages.next.reset = changes.is_none();
         let sample = SettingsRow::read(view)?.sample;
@@ -136,6 +145,9 @@ impl IngressFeed for Feed {
             *problem = problem.chars().take(PROBLEM_CHARS_MAX).collect();
         }
         let before = tx.get(&REPORTS, &node.key())?;
+        let protected = std::mem::take(&mut report.protected);
+        report.is_restored = before.as_ref().is_some_and(|before| before.is_restored)
+            && !crate::restored::keep(tx, &protected)?;
         if before.as_ref() == Some(&report) {
             return Ok(());
         }

@@ -9,6 +9,7 @@ use crate::{
     records::{
         BACKENDS, BY_HOST, BY_PARENT, CERTIFICATES, CertificateRow, REPORTS, ROUTES, SettingsRow,
     },
+    restored::address,
     status::{Reader, time},
 };
 
@@ -37,7 +38,8 @@ fn expires_soon(row: &CertificateRow, wall_ms: u64) -> Option<u64> {
 
 pub fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
     let settings = SettingsRow::read(view)?;
-    let [mut nodes, mut routes, mut expiring, mut refused]: [Vec<String>; 4] = Default::default();
+    let [mut nodes, mut routes, mut expiring, mut refused, mut kept]: [Vec<String>; 5] =
+        Default::default();
     if settings.enabled && view.count(ROUTES.name()) > 0 {
         let selected = members::selected(cx, view, &settings)?;
         nodes.extend(selected.is_empty().then(|| "no node is selected".to_owned()));
@@ -65,8 +67,10 @@ pub fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
         }
     }
     for (key, row) in BACKENDS.all(view)? {
+        let name = key.trim_start_matches('/');
+        kept.extend(row.value.kept.iter().map(|one| format!("{} ({name})", address(one))));
         if row.value.is_incomplete {
-            refused.push(key.trim_start_matches('/').to_owned());
+            refused.push(name.to_owned());
         }
     }
     let all = [
@@ -79,25 +83,31 @@ pub fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
             "see `palisade route certificates`; add a successor for an uploaded one",
         ),
         (
+            "ingress.restored",
+            "routes keep protections that the restored specs lack",
+            kept,
+            "deploy your newest specs and their secrets; any change of a workload's routes ends this",
+        ),
+        (
             "ingress.refused",
             "workloads have routes that they may not use",
             refused,
             "`palisade workload show NAME` says why",
         ),
     ];
-    let finding = |(check, what, items, fix): (&str, &str, Vec<String>, &str)| {
-        let shown =
-            items.iter().take(SHOWN_MAX).map(String::as_str).collect::<Vec<_>>().join(" | ");
-        let more = if items.len() > SHOWN_MAX { " | and more" } else { "" };
-        Finding {
-            check: check.to_owned(),
-            severity: Severity::Warning,
-            message: format!("{what}: {shown}{more}"),
-            fix: fix.to_owned(),
-            count: u64::try_from(items.len()).ok(),
-        }
-    };
     Ok(all.into_iter().filter(|one| !one.2.is_empty()).map(finding).collect())
+}
+
+fn finding((check, what, items, fix): (&str, &str, Vec<String>, &str)) -> Finding {
+    let shown = items.iter().take(SHOWN_MAX).map(String::as_str).collect::<Vec<_>>().join(" | ");
+    let more = if items.len() > SHOWN_MAX { " | and more" } else { "" };
+    Finding {
+        check: check.to_owned(),
+        severity: Severity::Warning,
+        message: format!("{what}: {shown}{more}"),
+        fix: fix.to_owned(),
+        count: u64::try_from(items.len()).ok(),
+    }
 }
 
 pub fn register_metrics(cx: &Context) {

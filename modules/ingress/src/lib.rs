@@ -19,6 +19,7 @@ mod ports;
 mod reach;
 mod records;
 mod reports;
+mod restored;
 mod rules;
 mod shares;
 mod spread;
@@ -40,8 +41,8 @@ use palisade_plan::section::{self, Section};
 use palisade_state::{Declared, Tx, View};
 use palisade_workloads::routing::Routing;
 
-pub use crate::certificates::dns::hook::DnsHooks;
 use crate::records::{CERTIFICATES, GRANTS, SettingsRow};
+pub use crate::{certificates::dns::hook::DnsHooks, restored::await_protections};
 
 /// The module.
 #[derive(Debug, Default)]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{NodeId, Result};
-use palisade_plan::ingress::{Backend, Report};
+use palisade_plan::ingress::{Backend, Report, Route};
 use palisade_state::{Declared, Index, Table, View};
 use palisade_workloads::spec::RouteEntry;
 use serde::{Deserialize, Serialize};
@@ -12,6 +12,8 @@ pub const BY_WORKLOAD: &str = "workload";
 pub const BY_HOST: &str = "host";
 pub const BY_PARENT: &str = "parent";
 pub const BY_NODE: &str = "node";
+/// By the addresses of [`BackendRow::kept`].
+pub const BY_KEPT: &str = "kept";
 /// By the names of the secrets of basic auth, without their tenant.
 pub const BY_SECRET: &str = "secret";
 /// The routes that [have rules](RouteEntry::has_rules), under [`ONLY`].
@@ -48,6 +50,10 @@ pub const BACKENDS: Table<String, BackendRow> = Table::new(
     "ingress_backends",
     &[
         Index { name: BY_NODE, keys: |row| row.addresses.keys().map(NodeId::key).collect() },
+        Index {
+            name: BY_KEPT,
+            keys: |row| row.kept.iter().map(crate::restored::address).collect(),
+        },
         Index { name: BY_SECRET, keys: |row| Vec::from_iter(secrets_of(&row.backend)) },
     ],
 );
@@ -267,6 +273,12 @@ pub struct BackendRow {
     /// Logical milliseconds since which connected routers have been asked about the same candidates.
     #[serde(default, rename = "awaitedSinceMs", skip_serializing_if = "Option::is_none")]
     pub awaited_since_ms: Option<u64>,
+    /// Its spec's routes have not changed since the cluster was restored.
+    #[serde(default, rename = "isRestored", skip_serializing_if = "std::ops::Not::not")]
+    pub is_restored: bool,
+    /// The protections that ingress nodes had then, and those routes lack.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept: Vec<Route>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

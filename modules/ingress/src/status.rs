@@ -150,7 +150,9 @@ impl<'a> Reader<'a> {
             problems.extend(crate::confirm::unprotected(&self.routers, key, row));
         }
         problems.extend(is_plain.then(|| STILL_PLAIN.to_owned()));
-        if outdated > 0 {
+        if row.kept.iter().any(|kept| crate::backends::same_address(kept, &wanted)) {
+            problems.push("it keeps a protection that its restored spec lacks".to_owned());
+        } else if outdated > 0 {
             let all = status.targets;
             problems.push(format!("{outdated} of {all} targets keep an earlier version's settings until they are updated"));
         }

@@ -152,6 +152,8 @@ pub struct RoutedInstance {
     pub run: String,
     /// It is about to take the place of another instance.
     pub is_successor: bool,
+    /// It is off for a backup, and no other instance is ready.
+    pub is_paused: bool,
 }
 
 fn find(view: &View, tenant: &str, name: &str) -> Result<Option<WorkloadRow>> {
@@ -183,8 +185,10 @@ pub fn routed(
     }
     // An instance usually outlives its agent's connection, so it is better than none.
     let has_reachable = rows.values().any(|row| row.is_serving() && !row.is_successor());
+    let has_ready = rows.values().any(|row| row.is_ready());
     let is_target = |row: &&InstanceRow| {
-        workload.is_up() && row.is_ready() && !(row.unreachable && has_reachable)
+        let is_usable = if has_ready { row.is_ready() } else { row.is_paused() };
+        workload.is_up() && is_usable && !(row.unreachable && has_reachable)
     };
     let (mut targets, mut attached) = (Vec::new(), Attached::default());
     for row in rows.values().filter(is_target) {
@@ -214,6 +218,7 @@ pub fn routed(
             version: *version,
             run: row.run(),
             is_successor: row.is_successor(),
+            is_paused: !has_ready,
         });
     }
     let is_draining = |row: &&InstanceRow| {
@@ -222,7 +227,7 @@ pub fn routed(
     let draining = rows.values().filter(is_draining).map(|row| row.id.clone()).collect();
     let routes = specs.values().map(|(version, spec)| (*version, with_ports(spec))).collect();
     let wanted = rows.values().filter(|row| row.is_counted() && !row.ops.stopped).count();
-    let is_healthy = targets.len() >= wanted.max(1);
+    let is_healthy = has_ready && targets.len() >= wanted.max(1);
     let is_changing = rows
         .values()
         .filter(|row| row.is_live())
