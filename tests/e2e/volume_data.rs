@@ -394,6 +394,14 @@ fn volumes_that_were_backed_up_together_are_restored_together() {
     site.run("volume backups db-1.data --refresh").ends(3);
     site.run("volume restore db-1.wal --switch").ends(1).says(&["one of 2 volumes", "--only"]);
     assert_eq!(read(), ["new", "new"]);
+
+    site.0.home.write("new", "another password");
+    let mut restic = Command::new("restic");
+    restic.current_dir(site.0.home.path()).args(["--no-cache", "--repo=store/_cluster/db-1.wal"]);
+    finish(restic.args(["--password-file=password", "key", "add", "--new-password-file=new"])).ok();
+    site.run("volume-store set default --password-file new")
+        .ends(1)
+        .says(&["not open _cluster/db-1.data"]);
 }
 
 /// Backs a database up, ends its cluster, and follows the manual in a new one.

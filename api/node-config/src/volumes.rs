@@ -69,7 +69,7 @@ pub enum Work {
     Undelete { volume: String },
     /// Lists some of the store's repositories, of all tenants: those whose paths come after `after`.
     Survey { store: String, after: String },
-    /// Fails if the store has or should have repositories, and its candidate password opens none of them.
+    /// Fails if the store's candidate password does not open all its repositories, or it should have some and has none.
     TryPassword { store: String },
 }
 
@@ -174,6 +174,9 @@ pub struct Report {
     /// The repositories of a survey, in order. There are none after the last.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub repositories: Vec<Repository>,
+    /// The store still has snapshots that a prune has deleted.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unpruned: bool,
 }
 
 /// The backups of one volume's name in a store.

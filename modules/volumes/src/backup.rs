@@ -276,7 +276,30 @@ fn stopped(
     pass(step, tx, (data, &mut memo.errand), volumes, (Consistency::Stopped, Some("stop")))
 }
 
+/// Verifies each volume's snapshot. If that ends early, those that have become backups are only a part of their group.
 fn verify(
+    step: &mut Step<'_>,
+    tx: &mut Tx,
+    job: (&Data, &mut Memo),
+    volumes: &mut [VolumeRow],
+) -> Result<Outcome> {
+    let outcome = verify_each(step, tx, job, volumes)?;
+    if matches!(outcome, Outcome::Failed(_) | Outcome::Cancelled) {
+        for VolumeRow { tenant, name, upkeep, .. } in &*volumes {
+            let group = upkeep.snapshot.as_ref().and_then(|one| one.group.as_ref());
+            let made = upkeep
+                .last_backup
+                .iter()
+                .filter(|one| group.is_some() && one.group.as_ref() == group);
+            history::change(tx, (tenant, name), |known| {
+                known.failed.extend(made.map(|one| one.id.clone()))
+            })?;
+        }
+    }
+    Ok(outcome)
+}
+
+fn verify_each(
     step: &mut Step<'_>,
     tx: &mut Tx,
     (data, memo): (&Data, &mut Memo),
@@ -348,7 +371,10 @@ fn delete_expired(
             );
         }
         let work = |view: &View| {
-            let like = like.filter(|one| one.epoch == epoch(view));
+            // The rules would count a part of a failed group, and delete the last whole one for it.
+            let failed =
+                history::of(view, (&volume.tenant, &volume.name))?.unwrap_or_default().failed;
+            let like = like.filter(|one| one.epoch == epoch(view) && !failed.contains(&one.id));
             let Some(like) = like else { return Ok(Work::Prune { store, name, keep: Vec::new() }) };
             // Each volume has its own rules, also if it is backed up together with another workload's.
             let keep = policy(view, volume)?.map(|own| own.spec.rules()).unwrap_or_default();
@@ -357,7 +383,15 @@ fn delete_expired(
         match memo.errand.poll_with(step, tx, (&data.node, PATIENT), work)? {
             Break(outcome) => return Ok(outcome),
             Continue(report) => {
-                history::set(tx, (&volume.tenant, &volume.name), &data.store, report.backups)?
+                let (named, is_unpruned) = ((&*volume.tenant, &*volume.name), report.is_unpruned);
+                history::set(tx, named, &data.store, report.backups)?;
+                history::change(tx, named, |known| known.is_unpruned = is_unpruned)?;
+                if is_unpruned {
+                    step.output(
+                        "nothing was deleted",
+                        "the store refuses deletes, so it will keep growing",
+                    );
+                }
             }
         }
     }
@@ -394,6 +428,14 @@ fn prune(
                 format!("{}; {advice}", claims::names(&omitted)),
             );
         }
+    }
+    let omitted =
+        volumes.first().map_or(Ok(Vec::new()), |first| Users::image_volumes(tx.view(), first))?;
+    if !omitted.is_empty() && data.spec.volumes.is_empty() {
+        step.output(
+            "data in an image's VOLUME was not backed up",
+            format!("{}; move it to a named volume", omitted.join(", ")),
+        );
     }
     let made = volumes
         .iter()

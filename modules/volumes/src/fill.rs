@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     claims::{self, Prepared},
     errand::{Errand, PATIENT},
-    history, stores, switch,
+    history::{self, History},
+    stores, switch,
 };
 
 const FILL: &str = "volume.fill";
@@ -35,6 +36,67 @@ pub(crate) struct Origin {
     pub needs_group: bool,
 }
 
+impl Origin {
+    /// Chooses the store, and refuses a switch that the known backups already rule out. Returns the time of the newest.
+    fn resolve(&mut self, view: &View, tenant: &str, node: &Node, switches: bool) -> Result<u64> {
+        let mut known_ms = 0_u64;
+        for name in &self.names {
+            let known = history::of(view, (tenant, name))?;
+            let usual = known.as_ref().map(|known| known.store_for(self.backup.as_deref()));
+            let store = stores::choose(view, self.store.as_deref().or(usual), node)?.name;
+            let all = known.unwrap_or_default().usable(&store);
+            let chosen = Backup::choose(&all, None).filter(|_| switches && self.backup.is_none());
+            if let Some(why) = chosen.and_then(|chosen| rivalry(name, &all, chosen)) {
+                return Err(Error::new(Code::InvalidState, why));
+            }
+            known_ms = known_ms.max(all.first().map_or(0, |one| one.at_ms));
+            self.store = Some(store);
+        }
+        Ok(known_ms)
+    }
+
+    /// `VOL-14`: why the backup that an agent chose may be the wrong one. It has reported `others` too.
+    fn objection(
+        &self,
+        (name, known, known_ms): (&str, &History, u64),
+        wanted: Option<&str>,
+        (chosen, others): (&Backup, &[Backup]),
+    ) -> Option<String> {
+        let store = self.store.as_deref().filter(|_| self.backup.is_none())?;
+        let mut all = known.usable(store);
+        all.retain(|one| one.at_ms <= known_ms);
+        all.extend(
+            others.iter().filter(|one| !known.failed.contains(&one.id)).chain([chosen]).cloned(),
+        );
+        all.sort_by_key(|one| std::cmp::Reverse(one.at_ms));
+        let newer = Backup::choose(&all, wanted).filter(|one| one.at_ms > chosen.at_ms);
+        let Some(newer) = newer else { return rivalry(name, &all, chosen) };
+        Some(format!(
+            "store {store} returned {} for {name}, but should have the newer backup {}; check the store's URL and \
+             mount, or accept what it has with `palisade volume backups {name} --refresh`",
+            describe(chosen),
+            describe(newer)
+        ))
+    }
+}
+
+/// Explains that another cluster has backed up unrelated data under this name, as when a rebuilt cluster has backed up
+/// a new database before the old one was restored.
+fn rivalry(name: &str, all: &[Backup], chosen: &Backup) -> Option<String> {
+    let has = |of: &Backup, is_foreign: bool| {
+        all.iter().any(|one| one.lineage == of.lineage && one.is_foreign == is_foreign)
+    };
+    let unrelated: Vec<Backup> =
+        all.iter().filter(|one| !has(one, false) && !one.is_empty).cloned().collect();
+    let rival = Backup::choose(&unrelated, None).filter(|_| !has(chosen, true))?;
+    Some(format!(
+        "two volumes named {name} have backups: another cluster's has {}, and this cluster's has {}; name only this \
+         volume, and choose one with --backup",
+        describe(rival),
+        describe(chosen)
+    ))
+}
+
 /// What to fill.
 pub(crate) struct Request<'a> {
     pub tenant: &'a str,
@@ -53,6 +115,9 @@ struct Data {
     node: NodeId,
     switches: bool,
     origin: Option<Origin>,
+    /// The time of the newest backup that was known at the start. More can be made during the restore.
+    #[serde(default)]
+    known_ms: u64,
 }
 
 pub(crate) fn register(jobs: &Jobs) {
@@ -94,16 +159,8 @@ pub(crate) fn prepare(cx: &Context, tx: &mut Tx, request: Request<'_>) -> Result
     // A tenant that is over its quota can still recover what it has.
     require_volume_quota(&view, tenant, if origin.is_some() { &names } else { &[] })?;
     let node = site(cx, &view, (tenant, &names), node)?;
-    if let Some(origin) = &mut origin {
-        let known = origin
-            .names
-            .first()
-            .map(|name| history::of(&view, (tenant, name)))
-            .transpose()?
-            .flatten();
-        let wanted = origin.store.take().or(known.map(|known| known.store));
-        origin.store = Some(stores::choose(&view, wanted.as_deref(), &node)?.name);
-    }
+    let known_ms =
+        origin.as_mut().map_or(Ok(0), |one| one.resolve(&view, tenant, &node, switches))?;
     let (template, why) =
         if origin.is_some() { ("restore", "restored") } else { (IMPORT, "imported") };
     let copies: Vec<VolumeRow> =
@@ -120,6 +177,7 @@ pub(crate) fn prepare(cx: &Context, tx: &mut Tx, request: Request<'_>) -> Result
         node: node.id,
         switches,
         origin,
+        known_ms,
     };
     Prepared::new((template, &subject), steps, &data, [copies, old].concat())
 }
@@ -144,13 +202,15 @@ fn advance(
 ) -> Result<Outcome> {
     while let Some((filled, [copy, ..])) = copies.split_at_mut_checked(errand.round as usize) {
         let name = data.origin.as_ref().and_then(|origin| origin.names.get(errand.round as usize));
+        let known = name.map(|name| history::of(tx.view(), (step.tenant, name))).transpose()?;
+        let known = known.flatten().unwrap_or_default();
+        let group =
+            filled.first().and_then(|first| first.upkeep.snapshot.as_ref()?.group_selector());
         let (work, retries, doing) = match data.origin.as_ref().zip(name) {
             Some((origin, name)) => {
                 let (store, name) = (origin.store.clone().unwrap_or_default(), name.clone());
-                let backup = match filled.first() {
-                    Some(first) => first.upkeep.snapshot.as_ref().and_then(Backup::group_selector),
-                    None => origin.backup.clone(),
-                };
+                let named = origin.backup.clone().filter(|_| filled.is_empty());
+                let backup = named.or_else(|| group.clone()).or_else(|| known.substitute(&store));
                 let volume = copy.id.clone();
                 (Work::Restore { store, name, backup, volume }, PATIENT, "restoring")
             }
@@ -170,12 +230,18 @@ fn advance(
         // A backup's size includes holes, so a restored volume is measured.
         (copy.used, copy.upkeep.bytes) = (true, backup.is_none().then_some(report.bytes));
         if let Some((origin, (name, backup))) = data.origin.as_ref().zip(name.zip(backup)) {
-            history::add(
-                tx,
-                (step.tenant, name),
-                origin.store.as_deref().unwrap_or_default(),
-                &backup,
-            )?;
+            match origin.objection(
+                (name, &known, data.known_ms),
+                group.as_deref(),
+                (&backup, &report.backups),
+            ) {
+                Some(why) if data.switches => return Ok(Outcome::Failed(why)),
+                Some(why) => step.output(&format!("warning about {name}"), why),
+                None => {}
+            }
+            let store = origin.store.as_deref().unwrap_or_default();
+            history::add_restored(tx, (step.tenant, name), store, &backup)?;
+            report.backups.retain(|one| !known.failed.contains(&one.id));
             step.output(&format!("backup of {name}"), describe(&backup));
             if origin.backup.is_none() && !report.backups.is_empty() {
                 let others = Vec::from_iter(report.backups.iter().map(describe)).join(", ");

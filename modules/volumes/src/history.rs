@@ -1,4 +1,8 @@
 //! The backups that a store was last seen to have. They are known by the volume's name, and outlive the volume.
+//!
+//! # Invariants
+//! - `VOL-14` Unless the user names a backup, a restore switches to none that is older than the known default, or that
+//!   competes with another cluster's volume of the same name.
 
 use std::{
     collections::BTreeSet,
@@ -9,7 +13,7 @@ use palisade_contract::{NodeId, Result, Sweep, scope::Lookup, tenants::SWEEP_MAX
 use palisade_instances::volumes::{BY_NAME, VOLUMES};
 use palisade_jobs::{Outcome, Step};
 use palisade_plan::volumes::{Backup, LISTED_MAX, Work};
-use palisade_state::{Table, Tx, View};
+use palisade_state::{Table, Tx, View, planted};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -23,7 +27,7 @@ pub(crate) const REFRESH: &str = "volume.listBackups";
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct History {
-    /// The store that was used last.
+    /// The store that has the last backup.
     pub store: String,
     /// The newest first.
     pub backups: Vec<Backup>,
@@ -36,6 +40,15 @@ pub(crate) struct History {
     /// The other stores that have had backups of the volume.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     earlier_stores: BTreeSet<String>,
+    /// Another store and its backups, if it was read after `store`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    viewed: Option<(String, Vec<Backup>)>,
+    /// The ids of backups whose job failed before it had verified the rest of their group.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub failed: BTreeSet<String>,
+    /// The store kept what the last prune deleted.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unpruned: bool,
 }
 
 impl History {
@@ -47,7 +60,52 @@ impl History {
     fn continued_in(mut self, store: &str, backups: Vec<Backup>) -> Self {
         self.earlier_stores.insert(std::mem::replace(&mut self.store, store.to_owned()));
         self.earlier_stores.retain(|one| !one.is_empty() && one != store);
-        Self { backups, may_be_gone: false, ..self }
+        self.failed.retain(|id| backups.iter().any(|one| one.id == *id));
+        Self { backups, may_be_gone: false, viewed: None, ..self }
+    }
+
+    /// The store that was read last.
+    pub(crate) fn last_read(&self) -> &str {
+        self.viewed.as_ref().map_or(&self.store, |(store, _)| store)
+    }
+
+    /// The store to restore from if the user names none.
+    pub(crate) fn store_for(&self, id: Option<&str>) -> &str {
+        let is_listed =
+            id.is_some() && Backup::choose(self.in_store(self.last_read()), id).is_some();
+        if is_listed { self.last_read() } else { &self.store }
+    }
+
+    fn in_store(&self, store: &str) -> &[Backup] {
+        match &self.viewed {
+            _ if store == self.store => &self.backups,
+            Some((other, backups)) if other == store => backups,
+            _ => &[],
+        }
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Backup> {
+        self.backups.iter().chain(self.viewed.iter().flat_map(|(_, backups)| backups))
+    }
+
+    /// The backups in a store, without those that failed.
+    pub(crate) fn usable(&self, store: &str) -> Vec<Backup> {
+        self.in_store(store).iter().filter(|one| !self.failed.contains(&one.id)).cloned().collect()
+    }
+
+    /// The id of the default backup, if an agent would choose one that failed.
+    pub(crate) fn substitute(&self, store: &str) -> Option<String> {
+        Backup::choose(self.in_store(store), None).filter(|one| self.failed.contains(&one.id))?;
+        Backup::choose(&self.usable(store), None).map(|one| one.id.clone())
+    }
+
+    fn with(&self, store: &str, new: &Backup) -> Vec<Backup> {
+        let mut backups = self.in_store(store).to_vec();
+        backups.retain(|one| one.id != new.id);
+        backups.push(new.clone());
+        backups.sort_by_key(|one| std::cmp::Reverse(one.at_ms));
+        backups.truncate(LISTED_MAX);
+        backups
     }
 }
 
@@ -88,7 +146,7 @@ pub(crate) fn scopes_with(view: &View, lookup: Lookup<'_>) -> Result<Option<BTre
         for (_, row) in VOLUMES.by_index(view, BY_NAME, name)? {
             is_clusters |= of(view, (&row.value.tenant, name))?.is_none_or(|known| {
                 input["store"].as_str().is_some_and(|store| store != known.store)
-                    || known.backups.iter().any(|one| one.is_foreign)
+                    || known.all().any(|one| one.is_foreign)
             });
         }
     }
@@ -103,12 +161,13 @@ pub(crate) fn taken_with(
     wanted: Option<&str>,
 ) -> Result<Vec<String>> {
     let known = of(view, (tenant, name))?.unwrap_or_default();
-    let chosen = Backup::choose(&known.backups, wanted).filter(|one| one.group.is_some());
+    let backups = known.usable(known.store_for(wanted));
+    let chosen = Backup::choose(&backups, wanted).filter(|one| one.group.is_some());
     let (Some(chosen), prefix, mut names) = (chosen, key((tenant, "")), Vec::new()) else {
         return Ok(Vec::new());
     };
     for (key, row) in HISTORIES.all(view)? {
-        if row.value.backups.iter().any(|one| one.group == chosen.group) {
+        if row.value.all().any(|one| one.group == chosen.group) {
             names.extend(
                 key.strip_prefix(&prefix).filter(|other| *other != name).map(str::to_owned),
             );
@@ -117,28 +176,48 @@ pub(crate) fn taken_with(
     Ok(names)
 }
 
+/// Records what a store has. It becomes the default only if it has the last backup, preferring this cluster's.
 pub(crate) fn set(
     tx: &mut Tx,
     volume: (&str, &str),
     store: &str,
     backups: Vec<Backup>,
 ) -> Result<()> {
-    let before = tx.get(&HISTORIES, &key(volume))?;
-    if !backups.is_empty() {
-        tx.put(&HISTORIES, &key(volume), &before.unwrap_or_default().continued_in(store, backups))?;
-    } else if before.is_some_and(|before| before.store == store) {
-        tx.delete(&HISTORIES, &key(volume))?;
+    let before = tx.get(&HISTORIES, &key(volume))?.unwrap_or_default();
+    let rank = |all: &[Backup]| all.iter().map(|one| (!one.is_foreign, one.at_ms)).max();
+    if before.store != store
+        && rank(&backups) <= rank(&before.backups)
+        && !planted::named("listing-changes-store")
+    {
+        return change(tx, volume, |known| {
+            known.viewed = (!backups.is_empty()).then(|| (store.to_owned(), backups));
+            known.earlier_stores.extend(known.viewed.is_some().then(|| store.to_owned()));
+        });
+    }
+    match backups.is_empty() {
+        true => tx.delete(&HISTORIES, &key(volume))?,
+        false => tx.put(&HISTORIES, &key(volume), &before.continued_in(store, backups))?,
+    }
+    Ok(())
+}
+
+/// Changes a volume's history, if it has one.
+pub(crate) fn change(
+    tx: &mut Tx,
+    volume: (&str, &str),
+    edit: impl FnOnce(&mut History),
+) -> Result<()> {
+    let Some(before) = tx.get(&HISTORIES, &key(volume))? else { return Ok(()) };
+    let mut after = before.clone();
+    edit(&mut after);
+    if after != before {
+        tx.put(&HISTORIES, &key(volume), &after)?;
     }
     Ok(())
 }
 
 pub(crate) fn set_suspect(tx: &mut Tx, volume: (&str, &str), is_suspect: bool) -> Result<()> {
-    match tx.get(&HISTORIES, &key(volume))? {
-        Some(known) if known.is_suspect != is_suspect => {
-            Ok(tx.put(&HISTORIES, &key(volume), &History { is_suspect, ..known })?)
-        }
-        _ => Ok(()),
-    }
+    change(tx, volume, |known| known.is_suspect = is_suspect)
 }
 
 /// Lets the next backup create a repository in place of one that has gone.
@@ -163,15 +242,21 @@ pub(crate) fn any_expected(view: &View, store: &StoreRow) -> Result<Option<Strin
     Ok(found.map(|(key, _)| key.trim_start_matches('/').to_owned()))
 }
 
+/// Records a backup that was just made.
 pub(crate) fn add(tx: &mut Tx, volume: (&str, &str), store: &str, new: &Backup) -> Result<()> {
-    let known =
-        tx.get(&HISTORIES, &key(volume))?.filter(|known| known.store == store).unwrap_or_default();
-    let mut backups = known.backups;
-    backups.retain(|one| one.id != new.id);
-    backups.push(new.clone());
-    backups.sort_by_key(|one| std::cmp::Reverse(one.at_ms));
-    backups.truncate(LISTED_MAX);
-    set(tx, volume, store, backups)
+    let known = tx.get(&HISTORIES, &key(volume))?.unwrap_or_default();
+    let backups = known.with(store, new);
+    Ok(tx.put(&HISTORIES, &key(volume), &known.continued_in(store, backups))?)
+}
+
+pub(crate) fn add_restored(
+    tx: &mut Tx,
+    volume: (&str, &str),
+    store: &str,
+    backup: &Backup,
+) -> Result<()> {
+    let known = tx.get(&HISTORIES, &key(volume))?.unwrap_or_default();
+    set(tx, volume, store, known.with(store, backup))
 }
 
 /// Forgets a removed tenant's backups. They stay in the store.

@@ -8,6 +8,9 @@ use palisade_metrics::{Collectors, Samples, Scrape, Tally};
 use palisade_state::View;
 use palisade_tenancy::Limits;
 use palisade_units::size::rounded;
+use palisade_workloads::volume_users::{Users, policy};
+
+use crate::{history, stores};
 
 const NAMES_MAX: usize = 10;
 
@@ -24,6 +27,38 @@ fn quotas<'a>(view: &View, volumes: &[&'a VolumeRow]) -> Result<Vec<(&'a str, u6
     Ok(found)
 }
 
+fn full_name(tenant: &str, name: &str) -> String {
+    format!("{tenant}/{name}").trim_start_matches('/').to_owned()
+}
+
+/// The volumes whose schedule has no store, those whose store deletes nothing, and the instances with data that their
+/// `backup` omits.
+fn backup_problems(view: &View, all: &[&VolumeRow]) -> Result<[Vec<String>; 3]> {
+    let (mut storeless, mut unpruned, mut partial) = (Vec::new(), Vec::new(), Vec::new());
+    for &volume in all.iter().filter(|one| !one.is_aside()) {
+        let VolumeRow { tenant, name, upkeep, .. } = volume;
+        let is_scheduled = !upkeep.schedule.is_empty();
+        if !is_scheduled && upkeep.last_backup.is_none() {
+            continue;
+        }
+        if is_scheduled && stores::require(view, upkeep.store.as_deref()).is_err() {
+            storeless.push(full_name(tenant, name));
+        }
+        if history::of(view, (tenant, name))?.is_some_and(|known| known.is_unpruned) {
+            unpruned.push(full_name(tenant, name));
+        }
+        let omitted = Users::image_volumes(view, volume)?;
+        if !omitted.is_empty()
+            && policy(view, volume)?.is_some_and(|own| own.spec.volumes.is_empty())
+        {
+            partial.extend(omitted.iter().map(|one| full_name(tenant, one)));
+        }
+    }
+    partial.sort();
+    partial.dedup();
+    Ok([storeless, unpruned, partial])
+}
+
 pub(crate) fn findings(view: &View) -> Result<Vec<Finding>> {
     let rows = VOLUMES.all(view)?;
     let all: Vec<&VolumeRow> =
@@ -38,12 +73,30 @@ pub(crate) fn findings(view: &View) -> Result<Vec<Finding>> {
         })
     };
     let late = all.iter().filter(|one| one.upkeep.is_backup_late(view.clock().wall_ms));
-    let late =
-        late.map(|one| format!("{}/{}", one.tenant, one.name).trim_start_matches('/').to_owned());
+    let late = late.map(|one| full_name(&one.tenant, &one.name));
     let full = quotas(view, &all)?.into_iter().filter(|(_, used, quota)| used >= quota);
     let full = full
         .map(|(tenant, used, quota)| format!("{tenant} ({} of {})", rounded(used), rounded(quota)));
+    let [storeless, unpruned, partial] = backup_problems(view, &all)?;
     let found = [
+        finding(
+            "volumes.backup-no-store",
+            "scheduled backups have no store",
+            storeless,
+            "create it with `palisade volume-store set`, or change backup.store",
+        ),
+        finding(
+            "volumes.backup-unpruned",
+            "a store refuses to delete the old snapshots of",
+            unpruned,
+            "allow the store's key to delete, then run `palisade volume backup`",
+        ),
+        finding(
+            "volumes.backup-partial",
+            "backups omit the data in an image's VOLUME",
+            partial,
+            "copy it to a named volume and mount that there; to omit it, set backup.volumes",
+        ),
         finding(
             "volumes.backup-late",
             "scheduled backups are late",

@@ -1,5 +1,7 @@
 //! An approval is for a fixed plan (`QUO-7`), and a call is destructive by its effects, with all built-in modules.
 
+mod restores;
+
 use futures::executor::block_on;
 use palisade_contract::{
     Code, NodeId, SessionId,
@@ -70,7 +72,7 @@ fn node_for_backups(team: &Team) -> NodeId {
     let (world, node) = (&team.lab.0, team.lab.0.nodes().remove(0));
     let mut facts =
         world.cx.ports.nodes.get().unwrap().find(&world.view(), "n1").unwrap().unwrap().facts;
-    facts.drivers.extend(["volumes.v1".to_owned()]);
+    facts.drivers.extend(["volumes.v1", "process.v3", "process.v4"].map(str::to_owned));
     world.open(&node, &facts);
     node
 }

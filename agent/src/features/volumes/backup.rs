@@ -74,11 +74,11 @@ pub(super) async fn carry_out(
         }
         Work::Prune { name, keep, .. } => {
             store.prune(name, keep, COMPLETE).await?;
-            store.backups(name).await?
+            store.left_by_prune(name, &mut report.is_unpruned).await?
         }
         Work::PruneLineage { name, keep, like, .. } => {
             store.prune(name, keep, &snapshot::retention_tags(like)).await?;
-            store.backups(name).await?
+            store.left_by_prune(name, &mut report.is_unpruned).await?
         }
         Work::Survey { after, .. } => return store.survey(after).await,
         Work::TryPassword { .. } => return store.try_password().await.map(|()| report),
@@ -244,10 +244,29 @@ impl Store<'_> {
             Err(problem) if problem.code == "NO_REPOSITORY" => Vec::new(),
             other => other?,
         };
+        Ok(self.complete(&snapshots))
+    }
+
+    /// restic exits with 0 if the store refuses deletes. Each backup then leaves an unfinished snapshot.
+    async fn left_by_prune(
+        &self,
+        name: &str,
+        is_unpruned: &mut bool,
+    ) -> Result<Vec<Backup>, Problem> {
+        let left = self.snapshots(name).await?;
+        *is_unpruned = left.iter().any(|one| self.is_unfinished(one));
+        Ok(self.complete(&left))
+    }
+
+    fn is_unfinished(&self, snapshot: &Snapshot) -> bool {
+        snapshot.hostname == self.work.cluster && snapshot.tags == [UNFINISHED]
+    }
+
+    fn complete(&self, snapshots: &[Snapshot]) -> Vec<Backup> {
         let complete = snapshots.iter().filter(|one| one.is_complete());
         let mut all: Vec<Backup> = complete.map(|one| one.backup(&self.work.cluster)).collect();
         all.sort_by_key(|backup| std::cmp::Reverse(backup.at_ms));
-        Ok(all)
+        all
     }
 
     /// `VOL-7`
@@ -262,7 +281,11 @@ impl Store<'_> {
         let all = self.snapshots(name).await?;
         let found = all.iter().find(|one| one.is_complete() && one.original.starts_with(&made.id));
         let gone = || {
-            Problem::new("STORE_FAILED", format!("snapshot {} has left the repository", made.id))
+            let why = match all.iter().any(|one| one.id.starts_with(&made.id)) {
+                true => "could not be marked as complete; check that the store accepts writes",
+                false => "has left the repository",
+            };
+            Problem::new("STORE_FAILED", format!("snapshot {} of {name} {why}", made.id))
         };
         Ok(found.ok_or_else(gone)?.backup(&self.work.cluster))
     }
@@ -279,7 +302,7 @@ impl Store<'_> {
             restic.run(&args, None).await?;
         }
         let mut left = self.snapshots(name).await?;
-        left.retain(|one| one.hostname == cluster && one.tags == [UNFINISHED]);
+        left.retain(|one| self.is_unfinished(one));
         let args: Vec<&str> = match left.is_empty() {
             true => vec!["prune"],
             false => {

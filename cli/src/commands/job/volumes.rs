@@ -88,7 +88,7 @@ pub struct Restore {
     /// The backup [default: the newest that is not doubtful or empty]
     #[arg(long, value_name = "ID")]
     backup: Option<String>,
-    /// The store [default: the one that was used last]
+    /// The store [default: the one with the last backup]
     #[arg(long, value_name = "NAME")]
     store: Option<String>,
     /// Restore it for another volume of the tenant
@@ -238,6 +238,10 @@ impl Backups {
                 .await?;
         }
         let known = client.call(self.whose.say(Call::get(path))).await?.body;
+        if let Some(store) = self.store.as_ref().filter(|store| known["store"] != store.as_str()) {
+            let why = format!("store {store} has no backup of volume {}", self.volume);
+            return Err(output::Failure::new(output::Exit::NotFound, why));
+        }
         if let format @ (Format::Json | Format::Yaml) = session.format() {
             return output::data(output::render_value(format, &known)?.as_bytes());
         }

@@ -71,7 +71,7 @@ pub(super) struct FindVolumeBackups {
     /// Its tenant.
     #[serde(default)]
     pub tenant: Option<String>,
-    /// The store's name. Default: the one that was used last, or else the default one.
+    /// The store's name. Default: the one with the last backup, or else the default one.
     #[serde(default)]
     pub store: Option<String>,
 }
@@ -91,7 +91,7 @@ pub(super) struct RestoreVolume {
     /// The backup's id. Default: the newest that is not doubtful, preferring this cluster's and a volume with files.
     #[serde(default)]
     pub backup: Option<String>,
-    /// The store's name. Default: the one that was used last, or else the default one.
+    /// The store's name. Default: the one with the last backup, or else the default one.
     #[serde(default)]
     pub store: Option<String>,
     /// The name of the volume that it is for, if that is another.

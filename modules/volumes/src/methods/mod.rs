@@ -158,7 +158,8 @@ fn backups(cx: &MethodContext, view: &View, input: ListVolumeBackups) -> Result<
         Error::new(Code::NotFound, format!("no backup of volume {name} is known"))
             .hint("make one with `palisade volume backup`, or add --refresh to read the store")
     })?;
-    let backups = known.backups.into_iter().map(|one| VolumeBackup {
+    let store = known.last_read().to_owned();
+    let backups = known.usable(&store).into_iter().map(|one| VolumeBackup {
         id: one.id,
         created_at: rfc3339(one.at_ms),
         bytes: one.bytes,
@@ -167,7 +168,7 @@ fn backups(cx: &MethodContext, view: &View, input: ListVolumeBackups) -> Result<
         lineage: one.lineage,
         doubtful: one.is_doubtful,
     });
-    Ok(VolumeBackups { store: known.store, backups: backups.collect() })
+    Ok(VolumeBackups { store, backups: backups.collect() })
 }
 
 fn find_backups(cx: &MethodContext, tx: &mut Tx, input: FindVolumeBackups) -> Result<JobRecord> {

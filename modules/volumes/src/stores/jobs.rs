@@ -85,7 +85,9 @@ fn survey(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
             }
             Continue(page) => {
                 for one in page.repositories {
-                    step.output(&one.path, describe(&one));
+                    if one.count > 0 || !one.error.is_empty() {
+                        step.output(&one.path, describe(&one));
+                    }
                     after = one.path;
                 }
             }

@@ -67,7 +67,7 @@ struct SetVolumeStore {
     #[serde(default)]
     url: Option<String>,
     /// The password of its repositories. Setting another does not change theirs. If the store has backups, a job
-    /// replaces the password once the new one has opened a repository.
+    /// replaces the password once the new one has opened each repository.
     #[serde(default)]
     password: Option<String>,
     /// The id of the S3 access key.

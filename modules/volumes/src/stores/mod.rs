@@ -72,7 +72,7 @@ fn ambiguous(names: &str) -> Error {
         .hint(format!("name one of {names} with --store, or in backup.store"))
 }
 
-fn require(view: &View, name: Option<&str>) -> Result<()> {
+pub(crate) fn require(view: &View, name: Option<&str>) -> Result<()> {
     let exists = match name {
         Some(name) => STORES.get(view, &name.to_owned())?.is_some(),
         None => view.count(STORES.name()) > 0,

@@ -2,6 +2,7 @@
 
 pub(crate) mod cli;
 pub(crate) mod delete;
+mod image_data;
 pub(crate) mod methods;
 pub(crate) mod status;
 pub(crate) mod trash;

@@ -1,0 +1,207 @@
+//! Which backup a restore takes by default (`VOL-14`), with an agent whose stores are in memory.
+
+use std::collections::BTreeMap;
+
+use palisade_instances::volumes::{VOLUMES, VolumeRow};
+use palisade_plan::volumes::{Backup, Work};
+
+use super::*;
+
+const DATA: &str = "db-1.data";
+const WAL: &str = "db-1.wal";
+
+struct Site {
+    team: Team,
+    node: NodeId,
+    /// By store and volume, the newest first.
+    stored: BTreeMap<(String, String), Vec<Backup>>,
+    passes: u64,
+    fails: fn(&Work) -> bool,
+    refuses_deletes: bool,
+    /// The passes whose backups the last job restored.
+    restored: Vec<u64>,
+}
+
+impl Site {
+    fn new() -> Self {
+        let (team, mut spec) = (Team::new(), db(1));
+        for store in ["default", "old"] {
+            let input = json!({"store": store, "url": "/nowhere", "password": "a-long-password"});
+            team.lab.0.done(&admin(), "volumeStores.set", &input);
+        }
+        team.lab.call("tenants.setIsolation", json!({"enabled": false}));
+        let node = node_for_backups(&team);
+        spec["task"]["mounts"] =
+            json!(["data", "wal"].map(|one| json!({"volume": one, "path": one})));
+        (spec["count"], spec["backup"]["schedule"]) = (json!(1), json!("@yearly"));
+        for (id, name) in [("vol_a", DATA), ("vol_b", WAL)] {
+            let row = json!({"id": id, "tenant": "lab", "name": name, "node": node, "nodeName": "n1", "used": true, "createdAtMs": 1});
+            let row: VolumeRow = serde_json::from_value(row).unwrap();
+            block_on(team.lab.0.cx.commit(|tx| Ok(tx.put(&VOLUMES, &row.id, &row)?))).unwrap();
+        }
+        spec["backup"]["consistency"] = json!("live");
+        team.lab.call("workloads.apply", spec);
+        let (stored, passes, refuses_deletes, restored) = Default::default();
+        Self { team, node, stored, passes, fails: |_| false, refuses_deletes, restored }
+    }
+
+    fn carry_out(&mut self, work: Work) -> Value {
+        match work {
+            Work::Snapshot { volumes, .. } => {
+                self.passes += 1;
+                json!(vec![
+                    json!({"id": format!("{:08}", self.passes), "atMs": self.passes});
+                    volumes.len()
+                ])
+            }
+            Work::Verify { store, name, backup, .. } => {
+                self.stored.entry((store, name)).or_default().insert(0, backup.clone());
+                json!([backup])
+            }
+            Work::PruneLineage { store, name, like, .. } => {
+                let all = self.stored.entry((store, name)).or_default();
+                all.retain(|one| one.is_foreign || one.id == like.id);
+                json!(all)
+            }
+            Work::List { store, name } | Work::Prune { store, name, .. } => {
+                json!(self.stored[&(store, name)])
+            }
+            Work::Restore { store, name, backup, .. } => {
+                let chosen =
+                    Backup::choose(&self.stored[&(store, name)], backup.as_deref()).unwrap();
+                self.restored.push(chosen.at_ms);
+                json!([chosen])
+            }
+            _ => json!([]),
+        }
+    }
+
+    /// Runs a job for the data volume, and returns why it was refused or has failed.
+    fn run(&mut self, verb: &str, mut input: Value) -> String {
+        input["volume"] = json!(DATA);
+        self.restored.clear();
+        let job = match self.team.lab.try_call(&format!("volumes.{verb}"), input) {
+            Ok(job) => job,
+            Err(error) => return error.detail,
+        };
+        let (cx, node) = (self.team.lab.0.cx.clone(), self.node.clone());
+        let (port, session) =
+            (cx.ports.deliveries.get().unwrap(), (&node, &SessionId::mint(&*cx.rt)));
+        loop {
+            let due = port.due(&self.team.lab.0.view(), &node).unwrap();
+            let Some(command) = due.iter().find(|one| one.payload["work"].is_object()) else {
+                let job = self.team.lab.call("jobs.get", json!({"job": job["id"]}));
+                return job["error"].as_str().unwrap_or_default().to_owned();
+            };
+            let work: Work = serde_json::from_value(command.payload["work"].clone()).unwrap();
+            let answer = if (self.fails)(&work) {
+                Answer::Failed(CommandResult::default())
+            } else {
+                let backups = self.carry_out(work);
+                let data =
+                    json!({"isDone": true, "backups": backups, "isUnpruned": self.refuses_deletes});
+                Answer::Succeeded(CommandResult { data, ..CommandResult::default() })
+            };
+            block_on(
+                cx.commit(|tx| port.send(tx, &command.id, session, Fence::NONE, false).map(drop)),
+            )
+            .unwrap();
+            block_on(cx.commit(|tx| port.answered(tx, &command.id, session, &answer))).unwrap();
+            self.team.lab.0.settle();
+        }
+    }
+
+    #[track_caller]
+    fn ok(&mut self, verb: &str, input: Value) -> &[u64] {
+        assert_eq!(self.run(verb, input), "");
+        &self.restored
+    }
+
+    fn finds(&self, text: &str) -> bool {
+        self.team.lab.0.done(&admin(), "system.selfCheck", &json!({})).to_string().contains(text)
+    }
+}
+
+#[test]
+fn reading_an_earlier_store_does_not_make_it_the_default() {
+    let mut site = Site::new();
+    site.ok("backup", json!({"store": "old"}));
+    site.ok("backup", json!({}));
+    site.ok("findBackups", json!({"store": "old"}));
+    let listed = site.team.lab.call("volumes.backups", json!({"volume": DATA}));
+    assert_eq!(site.ok("restore", json!({"backup": "00000001", "only": true})), [1]);
+    assert_eq!(site.ok("restore", json!({})), [2, 2]);
+    assert_eq!(listed["store"], "old");
+}
+
+#[test]
+fn an_outdated_copy_of_a_store_is_not_switched_to() {
+    let mut site = Site::new();
+    site.ok("backup", json!({}));
+    let copy = site.stored.clone();
+    site.ok("backup", json!({}));
+    site.stored = copy;
+    let error = site.run("restore", json!({"switch": true}));
+    assert!(error.contains("newer backup 00000002"), "{error}");
+    assert_eq!(site.ok("restore", json!({"backup": "00000001", "only": true})), [1]);
+}
+
+#[test]
+fn a_switch_does_not_guess_between_the_unrelated_volumes_of_two_clusters() {
+    for (lineage, is_refused) in [("other", true), ("vol_a", false)] {
+        let mut site = Site::new();
+        let foreign = json!([{"id": "ffffffff", "lineage": lineage, "isForeign": true}]);
+        site.stored
+            .insert(("default".into(), DATA.into()), serde_json::from_value(foreign).unwrap());
+        site.ok("backup", json!({}));
+        let error = site.run("restore", json!({"switch": true}));
+        assert_eq!(error.contains("ffffffff"), is_refused, "{error}");
+        assert_eq!(site.restored.is_empty(), is_refused, "{error}");
+    }
+}
+
+#[test]
+fn half_of_a_failed_backup_is_not_restored_and_pushes_out_nothing() {
+    let mut site = Site::new();
+    site.ok("backup", json!({}));
+    site.fails = |work| matches!(work, Work::Verify { name, .. } if name == WAL);
+    for _ in 0..2 {
+        assert!(site.run("backup", json!({})).contains("verify"));
+    }
+    assert_eq!(site.ok("restore", json!({})), [1, 1]);
+}
+
+#[test]
+fn doctor_reports_a_store_that_deletes_nothing_or_was_removed() {
+    let mut site = Site::new();
+    for refuses in [true, false] {
+        site.refuses_deletes = refuses;
+        site.ok("backup", json!({}));
+        assert_eq!(site.finds("volumes.backup-unpruned"), refuses);
+    }
+    for store in ["old", "default"] {
+        assert!(!site.finds("volumes.backup-no-store"));
+        site.team.lab.0.done(
+            &admin(),
+            "volumeStores.remove",
+            &json!({"store": store, "force": true}),
+        );
+    }
+    assert!(site.finds("volumes.backup-no-store"));
+}
+
+#[test]
+fn doctor_reports_an_images_volume_that_backups_omit() {
+    let mut site = Site::new();
+    site.ok("backup", json!({}));
+    assert!(!site.finds("volumes.backup-partial"));
+    let table = Table::<String, Value>::new("workload_instances", &[]);
+    let (id, _) = table.all(&site.team.lab.0.view()).unwrap().remove(0);
+    let (world, mut status) = (&site.team.lab.0, palisade_contract::node::NodeStatus::default());
+    let message = "the data in the image's VOLUME /iv, /more stays on this node";
+    let seen = json!({"id": id, "phase": "healthy", "specVersion": 1, "message": message});
+    status.instances.push(serde_json::from_value(seen).unwrap());
+    status.generation = world.generation(&site.node);
+    world.report(&site.node, &status);
+    assert!(site.finds("lab/db-1 (/iv /more)"));
+}
