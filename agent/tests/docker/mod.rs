@@ -7,6 +7,7 @@ mod images;
 mod index;
 mod mounts;
 mod outage;
+mod podman;
 mod restarts;
 mod settings;
 mod stand_in;

@@ -7,7 +7,7 @@ use palisade_test_engine::{Engine, Image};
 use serde_json::json;
 
 use super::{Node, end, finish, kill, launch, output, run_of};
-use crate::support::until;
+use crate::{companions::set, support::until};
 
 const IMAGE: &str = "127.0.0.1:5000/keeper:1";
 
@@ -90,11 +90,33 @@ async fn an_anonymous_volume_is_adopted(engine: &Engine) {
     assert_eq!((volumes(engine), driver.conditions()), (vec![], vec![]));
 }
 
+async fn a_pruned_volume_stops_the_start(engine: &Engine) {
+    let node = Node::new(engine, "pruned");
+    let (driver, mut start) = (node.open().await, run_of("pruned", IMAGE, "cat /state/seed"));
+    set(&mut start.spec, &json!({"container": {"keepsImageVolumes": true}}));
+    finish(&driver, &start).await;
+    driver.remove_exited().await.unwrap();
+    let names = volumes(engine);
+    engine.run(&["volume", "rm", &names[0], &names[1]]);
+    driver.sweep().await.unwrap();
+    start.run = 2;
+    for _ in &names {
+        let refusal = launch(&driver, &start).await.unwrap_err();
+        assert_eq!(refusal.code, "VOLUME_MISSING");
+        let advice = refusal.message.split('`').nth(1).unwrap();
+        engine.run(&Vec::from_iter(advice.split(' ').skip(1)));
+    }
+    assert_eq!(finish(&driver, &start).await, "seed\nseed\n");
+    driver.remove_exited().await.unwrap();
+    engine.run(&["volume", "rm", &names[0], &names[1]]);
+}
+
 #[tokio::test]
 async fn docker_keeps_what_was_written_to_a_volume_of_the_image() {
     let Some(engine) = palisade_test_engine::docker_alone() else { return };
     data_outlives_runs_and_its_instance(&engine).await;
     an_anonymous_volume_is_adopted(&engine).await;
+    a_pruned_volume_stops_the_start(&engine).await;
 }
 
 #[tokio::test]
@@ -102,4 +124,5 @@ async fn podman_keeps_what_was_written_to_a_volume_of_the_image() {
     let Some(engine) = palisade_test_engine::podman_alone() else { return };
     data_outlives_runs_and_its_instance(&engine).await;
     an_anonymous_volume_is_adopted(&engine).await;
+    a_pruned_volume_stops_the_start(&engine).await;
 }

@@ -18,7 +18,7 @@ struct Kind {
     fix: &'static str,
 }
 
-const KINDS: [Kind; 10] = [
+const KINDS: [Kind; 11] = [
     Kind {
         prefix: crate::file_systems::DISK_LOW,
         check: "nodes.disk-low",
@@ -33,6 +33,14 @@ const KINDS: [Kind; 10] = [
         severity: Severity::Error,
         what: "cannot run or check containers",
         fix: "start or restart Docker or Podman on the node; if you removed the engine, restart the agent",
+    },
+    Kind {
+        prefix: "ENGINE_CHANGE_PENDING",
+        check: "nodes.engine-change-pending",
+        severity: Severity::Warning,
+        what: "uses another container engine than its settings name",
+        fix: "drain the node or stop its containers' instances, and restart the agent; \
+              images and the data of their VOLUMEs stay in the old engine",
     },
     Kind {
         prefix: "FIREWALL_",

@@ -18,7 +18,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 use tokio::{net::UnixStream, time::timeout};
 
-use super::{ENGINE_UNAVAILABLE, connection::Connection};
+use super::{ENGINE_UNAVAILABLE, connection::Connection, record::Entry};
 use crate::driver::{ImageCheck, Problem, SignalName, Size, Usage};
 
 pub(super) const READ_LIMIT: Duration = Duration::from_secs(60);
@@ -305,12 +305,19 @@ impl Connection {
         }
     }
 
-    /// Changes the limits of a container, if they differ.
-    pub(super) async fn resize(&self, container: &str, size: &Size) -> Result<(), Problem> {
+    /// Changes the limits of a container, if they differ. `running` is its instance, unless it is stopped.
+    pub(super) async fn resize(
+        &self,
+        container: &str,
+        size: &Size,
+        running: Option<&Entry>,
+    ) -> Result<(), Problem> {
         let found = get::<Value>(&self.socket, &format!("/containers/{container}/json")).await?;
-        let Some(has) = found.as_ref().and_then(|found| found.get("HostConfig")) else {
+        let Some(shown) = found.as_ref().and_then(|found| found.get("HostConfig")) else {
             return Ok(());
         };
+        let hidden = running.and_then(|entry| entry.get().hidden_limits);
+        let has = hidden.as_ref().unwrap_or(shown);
         let mut wanted = super::create::limits(size);
         // An update cannot remove a list, only widen it.
         for (list, field, kind) in [
@@ -322,15 +329,24 @@ impl Connection {
                 *list = all.ok().map(|text| text.trim().to_owned());
             }
         }
-        let fields = serde_json::to_value(&wanted).unwrap_or_default();
+        let limits = serde_json::to_value(&wanted).unwrap_or_default();
         // An engine that cannot limit swap reports another value than it was given.
         let mut fields =
-            fields.as_object().into_iter().flatten().filter(|(key, _)| *key != "MemorySwap");
+            limits.as_object().into_iter().flatten().filter(|(key, _)| *key != "MemorySwap");
         if fields.all(|(key, value)| has[key] == *value) {
             return Ok(());
         }
-        let updated = self.docker.update_container(container, wanted).await;
-        updated.map_err(|error| problem("cannot update the container", &error))
+        match (self.docker.update_container(container, wanted.clone()).await, running) {
+            (Err(error), Some(entry)) if self.is_podman && status(&error) == Some(404) => {
+                // It has discarded the swap limit if the kernel has none.
+                if shown["Memory"].as_i64() > Some(0) && shown["MemorySwap"].as_i64() <= Some(0) {
+                    wanted.memory_swap = None;
+                }
+                self.resize_run(container, &wanted).await?;
+                entry.store(|record| record.hidden_limits = Some(limits.clone())).await
+            }
+            (updated, _) => updated.map_err(|error| problem("cannot update the container", &error)),
+        }
     }
 
     /// Kills a container if it runs, and removes it. Its volumes stay.

@@ -19,9 +19,11 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     ENGINE_UNAVAILABLE, Inner,
+    access::process_of,
     api::{self, unavailable},
     create::{LABEL_INSTANCE, LABEL_NODE},
     lock,
+    record::Record,
 };
 use crate::driver::Problem;
 
@@ -60,7 +62,26 @@ fn is_rootless(info: &Value) -> bool {
         || info["OperatingSystem"] == "Docker Desktop"
 }
 
+fn is_alive(record: &Record) -> bool {
+    let process = record.running_container().and_then(|container| process_of(record, container));
+    process.is_some_and(|process| process.alive())
+}
+
 impl Connection {
+    /// `DOCKER-2` Refuses an engine that lacks the container of this record.
+    async fn open_with(socket: &str, record: Option<&Record>) -> Result<Self, Problem> {
+        let engine = Self::open(socket).await?;
+        if let Some(Record { container: Some(container), socket: former, .. }) = record
+            && engine.inspect(container).await?.is_none()
+        {
+            return Err(unavailable(format!(
+                "container {container:.12} still runs in the engine at {former}; start that engine, or stop \
+                 its containers to change to {socket}"
+            )));
+        }
+        Ok(engine)
+    }
+
     pub(super) async fn open(socket: &str) -> Result<Self, Problem> {
         // Only a ping shows a hang. Podman searches the package database for the other two, which can take many seconds.
         let ping = timeout(CONNECT_LIMIT, api::fetch(socket, Method::GET, "/_ping")).await;
@@ -105,14 +126,19 @@ impl Inner {
 
     /// Tries each socket once. While containers run, only their engine is tried: another one would report them gone.
     pub(super) async fn connect(&self) {
-        let running =
-            self.all().into_iter().map(|entry| entry.get()).filter(|one| one.is_running());
-        let used: BTreeSet<String> = running.map(|record| record.socket).collect();
+        let mut running: Vec<Record> = self.all().iter().map(|entry| entry.get()).collect();
+        running.retain(Record::is_running);
+        let used: BTreeSet<&String> = running.iter().map(|record| &record.socket).collect();
         let sockets = &self.settings.sockets;
         let is_bound = sockets.iter().any(|socket| used.contains(socket));
+        // The settings have changed under this container. Only its process shows that it runs if its socket is gone.
+        let earlier = running.iter().find(|one| !sockets.contains(&one.socket) && is_alive(one));
+        let mut candidates = sockets.clone();
+        candidates.retain(|socket| !is_bound || used.contains(socket));
+        candidates.extend(earlier.map(|record| record.socket.clone()));
         let mut first_problem = None;
-        for socket in sockets.iter().filter(|socket| !is_bound || used.contains(*socket)) {
-            match Connection::open(socket).await {
+        for socket in &candidates {
+            match Connection::open_with(socket, earlier).await {
                 Ok(engine) => {
                     tracing::info!(socket, "container engine found");
                     return self.set_connection(Ok(Arc::new(engine)));
@@ -123,6 +149,17 @@ impl Inner {
         if let Some(problem) = first_problem {
             self.set_connection(Err(problem));
         }
+    }
+
+    /// Reports that the engine in use is not the one in the settings.
+    pub(super) fn pending_change(&self) -> Option<Problem> {
+        let engine =
+            self.engine().ok().filter(|one| !self.settings.sockets.contains(&one.socket))?;
+        let why = format!(
+            "the agent still uses the engine at {}, because containers ran there when its settings changed",
+            engine.socket
+        );
+        Some(Problem::new("ENGINE_CHANGE_PENDING", why))
     }
 
     fn set_connection(&self, new: Result<Arc<Connection>, Problem>) {

@@ -170,6 +170,9 @@ impl Inner {
         if !may_be_stale {
             found = engine.image(if is_id { pinned } else { &name }).await?;
         }
+        if found.is_none() && !may_be_stale && pinned.is_empty() {
+            found = engine.built_image(&container.image).await?;
+        }
         // The containerd image store forgets `NAME@DIGEST` when the tag moves. There the digest is also the image's id.
         if found.is_none() && pinned.contains('@') {
             found = engine.image(&request.reference.version).await?;
@@ -241,8 +244,9 @@ impl Inner {
         container: &Container,
     ) -> Result<Option<Image>, Problem> {
         let found = engine.image(&Reference::parse(&container.image)?.full()).await?;
+        let built = engine.built_image(&container.image).await?;
         let ledger = self.ledger.lock().await;
-        Ok(found.filter(|image| !ledger.images.contains_key(&image.id)))
+        Ok(found.into_iter().chain(built).find(|image| !ledger.images.contains_key(&image.id)))
     }
 
     /// Removes pulled images that no container uses: the old ones, and while the disk is too full the least recently used.

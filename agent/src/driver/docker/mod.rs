@@ -27,6 +27,7 @@ mod log_files;
 mod logs;
 mod network;
 mod owner;
+mod podman;
 mod ports;
 mod pull;
 mod record;
@@ -338,7 +339,7 @@ impl Driver for DockerDriver {
         Some(self.with_entry(&spec.id, |inner, entry| async move {
             let record = entry.get();
             let Some(container) = record.running_container() else { return Ok(()) };
-            inner.engine()?.resize(container, &size).await
+            inner.engine()?.resize(container, &size, Some(&entry)).await
         }))
     }
 
@@ -402,7 +403,8 @@ impl Driver for DockerDriver {
         // An engine can also be out of reach because it refuses the first request.
         let outage = outage.map(|problem| Problem::new(ENGINE_UNAVAILABLE, problem.message));
         let images = lock(&self.inner.listed_images).clone();
-        outage.into_iter().chain(self.inner.volumes.condition()).chain(images).collect()
+        let all = [outage, self.inner.pending_change(), self.inner.volumes.condition(), images];
+        all.into_iter().flatten().collect()
     }
 
     fn storage(&self) -> Vec<std::path::PathBuf> {
@@ -555,7 +557,12 @@ impl Driver for DockerDriver {
         &self,
         spec: &palisade_proto::agent::InstanceSpec,
     ) -> Option<crate::driver::Target> {
-        let sockets = self.inner.settings.sockets.clone();
+        let mut sockets = self.inner.settings.sockets.clone();
+        // The engine in use may be that of earlier settings.
+        let used = self.inner.engine().ok().map(|engine| engine.socket.clone());
+        let used = used.or_else(|| Some(self.inner.entry(&spec.id)?.get().socket));
+        let former = used.filter(|socket| !sockets.contains(socket));
+        sockets.extend(former);
         Some(crate::driver::Target::Container { sockets, name: create::name(spec) })
     }
 

@@ -19,6 +19,7 @@ use crate::{
 
 /// The first Docker that has the gateway mode `nat-unprotected`. Version 27 refuses it.
 const UNPROTECTED_SINCE: u32 = 28;
+const UNAVAILABLE: &str = "NETWORK_UNAVAILABLE";
 
 /// Removes a network from the engine of an agent that is not running, if it has an engine.
 pub(crate) async fn remove_network(data_dir: &Path, name: &str) -> Result<(), Problem> {
@@ -53,7 +54,7 @@ impl Connection {
     ) -> Result<(), Problem> {
         let Some(attachment) = Attachment::of(spec)? else { return Ok(()) };
         if let Some(why) = self.network_problem() {
-            return Err(Problem::new("NETWORK_UNAVAILABLE", why));
+            return Err(Problem::new(UNAVAILABLE, why));
         }
         let name = bridge_name(attachment.subnet);
         self.ensure_network(&name, attachment).await?;
@@ -105,10 +106,10 @@ impl Connection {
             ("/networks/create", request)
         };
         let what = format!("cannot create the engine's network {name} for {subnet}");
-        self.change(Method::POST, path, request.to_string(), &what).await
+        self.change(Method::POST, path, request.to_string(), (UNAVAILABLE, &what)).await
     }
 
-    async fn major_version(&self) -> Result<u32, Problem> {
+    pub(super) async fn major_version(&self) -> Result<u32, Problem> {
         let version = api::get::<Value>(&self.socket, "/version").await?.unwrap_or_default();
         let major =
             version["Version"].as_str().and_then(|text| text.split('.').next()?.parse().ok());
@@ -119,15 +120,22 @@ impl Connection {
     pub(super) async fn remove_network(&self, name: &str) -> Result<(), Problem> {
         let what =
             format!("cannot remove the engine's network {name}, which the node no longer needs");
-        self.change(Method::DELETE, &format!("/networks/{name}"), String::new(), &what).await
+        self.change(
+            Method::DELETE,
+            &format!("/networks/{name}"),
+            String::new(),
+            (UNAVAILABLE, &what),
+        )
+        .await
     }
 
-    async fn change(
+    /// Sends a request. A refusal becomes a problem with this code.
+    pub(super) async fn change(
         &self,
         method: Method,
         path: &str,
         json: String,
-        what: &str,
+        (code, what): (&str, &str),
     ) -> Result<(), Problem> {
         let is_removal = method == Method::DELETE;
         let response =
@@ -138,6 +146,6 @@ impl Connection {
         }
         let error: Value = serde_json::from_slice(&body).unwrap_or_default();
         let why = error["message"].as_str().map_or_else(|| status.to_string(), api::shortened);
-        Err(Problem::new("NETWORK_UNAVAILABLE", format!("{what}: {why}")))
+        Err(Problem::new(code, format!("{what}: {why}")))
     }
 }

@@ -59,6 +59,9 @@ pub(super) struct Record {
     /// The ports in the container, by name.
     pub(super) named_ports: BTreeMap<String, u32>,
     pub(super) not_enforced: Vec<String>,
+    /// The limits of this run, if the engine has changed them and still shows the old ones.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) hidden_limits: Option<serde_json::Value>,
     pub(super) oom_kills: u64,
     /// The grace period of a stop that was asked for.
     pub(super) stop_asked_ms: Option<u64>,

@@ -24,7 +24,7 @@ impl Reference {
     pub(super) fn parse(text: &str) -> Result<Self, Problem> {
         let (name, digest) = text.split_once('@').map_or((text, None), |(n, d)| (n, Some(d)));
         let (registry, rest) = match name.split_once('/') {
-            Some((host, rest)) if host.contains(['.', ':']) || host == "localhost" => (host, rest),
+            Some((host, rest)) if is_registry(host) => (host, rest),
             _ => (HUB, name),
         };
         let (path, tag) = rest.split_once(':').unwrap_or((rest, "latest"));
@@ -47,6 +47,14 @@ impl Reference {
             path: format!("{library}{path}"),
             version: version.to_owned(),
         })
+    }
+
+    /// A name without a registry, with `localhost` in place of the default.
+    pub(super) fn on_localhost(text: &str) -> Option<Self> {
+        let has_registry = text.split_once('/').is_some_and(|(host, _)| is_registry(host));
+        Self::parse(&format!("localhost/{text}"))
+            .ok()
+            .filter(|one| !has_registry && !one.is_digest())
     }
 
     pub(super) fn repository(&self) -> String {
@@ -116,6 +124,10 @@ impl Reference {
         };
         Some(BASE64_URL_SAFE.encode(value.to_string()))
     }
+}
+
+fn is_registry(first_part: &str) -> bool {
+    first_part.contains(['.', ':']) || first_part == "localhost"
 }
 
 /// The host of a registry that may be written as a URL.

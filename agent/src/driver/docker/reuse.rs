@@ -84,7 +84,7 @@ impl Connection {
                 && !found.state.is_being_removed()
         };
         let Some(found) = self.inspect(id).await?.filter(is_same) else { return Ok(None) };
-        match self.resize(id, &Size::of(spec)).await {
+        match self.resize(id, &Size::of(spec), None).await {
             Ok(()) => Ok(Some(found)),
             Err(problem) if problem.code == ENGINE_UNAVAILABLE => Err(problem),
             Err(problem) => {

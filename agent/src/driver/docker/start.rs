@@ -61,11 +61,12 @@ impl Inner {
         }
         self.settings.admit(spec)?;
         let engine = self.engine()?;
-        let (image, digest) = self.resolve(&engine, start, container).await?;
+        let (mut image, digest) = self.resolve(&engine, start, container).await?;
         if let Err(problem) = self.ledger.lock().await.runs_as(&image.id, &container.image).await {
             tracing::warn!(%problem, "cannot note the name of an image");
         }
         let settings = &crate::driver::settings::of(spec);
+        engine.add_health_check(&mut image, settings).await?;
         let joined = self.network_to_join(&engine, settings).await?;
         let container = &super::ports::with_exposed(container, settings, &image, joined.as_ref())?;
         let record = Record { digest, ..new_record(&engine, start, container, &image)? };
@@ -143,7 +144,12 @@ impl Inner {
         (mut body, image): (ContainerCreateBody, Image),
     ) -> Result<Record, Problem> {
         let (spec, last) = (&start.spec, entry.get());
-        let keeps = reuse::is_wanted(&crate::driver::settings::of(spec));
+        let settings = crate::driver::settings::of(spec);
+        let keeps = reuse::is_wanted(&settings);
+        if record.keeps_image_volumes || settings.role == Role::Sidecar {
+            self.volumes.require(engine, record.volume_owner(), &body).await?;
+        }
+        engine.add_network_defaults(&mut body).await?;
         engine.label_config(spec, &mut body).await?;
         let found = if keeps { engine.reusable(&last, spec, &body).await? } else { None };
         let (id, not_enforced) = if let Some(Inspected { id, state, config, .. }) = found {

@@ -17,7 +17,7 @@ use std::{
 };
 
 use bollard::{
-    models::{Mount, MountType},
+    models::{ContainerCreateBody, Mount, MountType},
     query_parameters::RemoveVolumeOptions,
 };
 use serde::{Deserialize, Serialize};
@@ -108,6 +108,32 @@ impl Volumes {
 
     pub(super) fn of(&self, id: &str) -> Vec<Volume> {
         lock(&self.by_instance).get(id).cloned().unwrap_or_default()
+    }
+
+    /// Refuses a container that mounts a volume which somebody has removed. The engine would create an empty one.
+    pub(super) async fn require(
+        &self,
+        engine: &Connection,
+        id: &str,
+        body: &ContainerCreateBody,
+    ) -> Result<(), Problem> {
+        let mounts = body.host_config.as_ref().and_then(|host| host.mounts.as_deref());
+        for Volume { name, path, is_kept, .. } in self.of(id) {
+            // Operators are asked to remove kept volumes.
+            if !is_kept
+                && mounts.unwrap_or_default().iter().any(|one| one.source.as_ref() == Some(&name))
+                && api::get::<Value>(&engine.socket, &format!("/volumes/{name}")).await?.is_none()
+            {
+                let program = if engine.is_podman { "podman" } else { "docker" };
+                let why = format!(
+                    "the engine's volume with the data of {} is gone: restore it, or run `{program} volume create \
+                     {name}` on the node to start with an empty one",
+                    path.display()
+                );
+                return Err(Problem::new("VOLUME_MISSING", why));
+            }
+        }
+        Ok(())
     }
 
     /// Notes that an instance is being removed.
@@ -231,8 +257,8 @@ impl Inner {
                     continue;
                 }
                 let stays = exists && !self.delete_if_unchanged(engine, &id, &volume).await?;
-                // An instance can return to its node.
-                if self.volume_owners().contains(&id) {
+                // An instance can return to its node. It must not miss a volume that was deleted here.
+                if stays && self.volume_owners().contains(&id) {
                     break;
                 }
                 let note = |all: &mut Vec<Volume>| {

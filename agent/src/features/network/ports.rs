@@ -36,37 +36,40 @@ pub(super) async fn holders(plan: &Plan, driver: Option<&SharedDriver>) -> Holde
     holders
 }
 
-/// The ports that have been found, each with the process that it was found for.
+/// The ports that have been found, each with the process and the network namespace that it was found for.
 #[derive(Clone, Default)]
-pub(super) struct Known(BTreeMap<Ipv4Addr, (u32, String)>);
+pub(super) struct Known(BTreeMap<Ipv4Addr, (u32, i32, String)>);
 
 impl Known {
     pub(super) fn ports(&self) -> Ports {
-        self.0.iter().map(|(address, (_, port))| (*address, port.clone())).collect()
+        self.0.iter().map(|(address, (.., port))| (*address, port.clone())).collect()
     }
 
-    /// Forgets the containers that have ended, and finds the ports of new ones. It blocks.
+    /// Forgets the containers that have ended, and finds the ports that are new. It blocks.
     pub(super) fn updated(
         mut self,
         holders: &Holders,
         bridges: &[links::Bridge],
     ) -> io::Result<Self> {
-        self.0.retain(|address, (pid, _)| holders.get(address) == Some(pid));
-        if self.0.len() == holders.len() {
+        self.0.retain(|address, (pid, ..)| holders.get(address) == Some(pid));
+        if holders.is_empty() {
             return Ok(self);
         }
         let mut free = BTreeMap::new();
         for bridge in bridges {
             free.append(&mut links::ports(bridge)?);
         }
-        let taken: BTreeSet<_> = self.0.values().map(|(_, port)| port.clone()).collect();
+        // `podman network reload` gives a running container another port.
+        self.0.retain(|_, (_, id, port)| free.get(id).is_none_or(|now| now == port));
+        let taken: BTreeSet<_> = self.0.values().map(|(.., port)| port.clone()).collect();
         free.retain(|_, port| !taken.contains(port));
         for (address, pid) in holders {
             if !self.0.contains_key(address)
-                && let Some(port) = links::namespace_of(*pid)?.and_then(|id| free.remove(&id))
+                && let Some(id) = links::namespace_of(*pid)?
+                && let Some(port) = free.remove(&id)
             {
                 links::allow_hairpin(&port)?;
-                self.0.insert(*address, (*pid, port));
+                self.0.insert(*address, (*pid, id, port));
             }
         }
         Ok(self)

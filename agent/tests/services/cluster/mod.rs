@@ -408,7 +408,16 @@ async fn on_docker() {
 async fn on_podman() {
     let Some(engine) = engine(Kind::Podman) else { return };
     let mut lab = Lab::new(&engine).await;
-    an_app_works_and_is_closed(&mut lab).await;
+    let [_, web, _] = an_app_works_and_is_closed(&mut lab).await;
+
+    // Like `podman network reload`, this gives running containers other ports, and changes the firewall.
+    for line in run("ip -o link show type veth").lines().filter(|one| one.contains("master palbr"))
+    {
+        let (index, port) = line.split('@').next().unwrap().split_once(": ").unwrap();
+        run(&format!("ip link set {port} down; ip link set {port} name again{index} up"));
+    }
+    run("nft add table inet reloaded");
+    web.reaches(VIRTUAL_DB, "db-1").await;
     lab.nothing_stays_behind().await;
 }
 
