@@ -74,7 +74,9 @@ impl List {
 
     fn cli(&self, visit: &Visit) -> String {
         let input = Value::from(visit.input(&self.method, json!({})));
-        command(&[self.group, self.command], &[("--tenant", input.text("/tenant"))])
+        // `tenant ls` has no such flag.
+        let tenant = if self.group == "tenant" { "" } else { input.text("/tenant") };
+        command(&[self.group, self.command], &[("--tenant", tenant)])
     }
 
     fn table(&self, visit: &Visit, records: &Value) -> Markup {
