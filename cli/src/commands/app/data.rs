@@ -70,6 +70,25 @@ fn task<'a>(document: &'a Value, service: &str) -> &'a Value {
     found.map_or(&Value::Null, |one| &one["task"])
 }
 
+/// Whether a member that a plan removes has data in its image's `VOLUME`.
+fn leaves_data(member: &Value) -> bool {
+    member["plan"]["warnings"].to_string().contains(IMAGE_VOLUME_TEXT)
+}
+
+/// `down` keeps an app's data, but the next `up` cannot find what is in an image's `VOLUME`.
+pub(super) fn check_removal(plan: &Value) -> Outcome {
+    let members = items(plan, "members").iter().filter(|one| leaves_data(one));
+    let services = Vec::from_iter(members.filter_map(|one| text(one, "/service"))).join(", ");
+    if services.is_empty() || plan["change"] != "removed" {
+        return Ok(());
+    }
+    let detail = format!("the next `up` would start {services} without {IMAGE_VOLUME_TEXT}");
+    Err(Failure::new(Exit::Conflict, detail).hint(
+        "to keep the data, use `stop` in place of `down`, or first move it to a named volume; to give it up, pass \
+         --leave-image-volumes",
+    ))
+}
+
 /// A renamed service is a new workload, which does not get the data in the old one's `VOLUME`.
 pub(super) fn check_renames(plan: &Value, deployed: &Value, document: &Value) -> Outcome {
     let members = |change: &'static str| {
@@ -80,8 +99,9 @@ pub(super) fn check_renames(plan: &Value, deployed: &Value, document: &Value) ->
         let image = text(task(document, service), "/image").unwrap_or_default();
         image.rsplit('/').next().and_then(|last| last.split([':', '@']).next()).map(str::to_owned)
     };
-    let has_data = |one: &&Value| one["plan"]["warnings"].to_string().contains(IMAGE_VOLUME_TEXT);
-    for old in members("removed").filter(has_data).filter_map(|one| text(one, "/service")) {
+    for old in
+        members("removed").filter(|one| leaves_data(one)).filter_map(|one| text(one, "/service"))
+    {
         // A built image is named after its service.
         let is_built =
             text(task(deployed, old), "/image").is_some_and(|one| one.starts_with(IMAGE_PREFIX));

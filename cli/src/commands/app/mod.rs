@@ -161,6 +161,9 @@ pub struct Down {
     /// Also delete the app's volumes, except those of directories and external ones
     #[arg(long)]
     volumes: bool,
+    /// Remove services even if they have data in their image's VOLUME, which the next `up` starts without
+    #[arg(long)]
+    leave_image_volumes: bool,
     #[command(flatten)]
     wait: Wait,
 }
@@ -220,7 +223,11 @@ impl Down {
         let (target, client) = (self.app.require(&self.files)?, session.client()?);
         let call = Call::delete(target.own_path(&client).await?)
             .query_some("volumes", self.volumes.then_some(true));
-        let answer = client.call(target.whose.say(call).dry_run(self.wait.dry_run)).await?;
+        let call = target.whose.say(call);
+        if !self.volumes && !self.leave_image_volumes {
+            data::check_removal(&client.call(call.clone().dry_run(true)).await?.body)?;
+        }
+        let answer = client.call(call.dry_run(self.wait.dry_run)).await?;
         if is_held(session, &answer)? {
             return Ok(());
         }
