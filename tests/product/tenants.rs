@@ -7,6 +7,7 @@ mod fixtures;
 mod guards;
 mod limits;
 mod lives;
+mod needed;
 mod past;
 mod plans;
 mod scopes;

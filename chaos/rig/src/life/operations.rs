@@ -57,6 +57,7 @@ pub(super) static OPERATIONS: &[Operation] = operations! {
     "node-rm" node_rm false "remove a node by mistake, and join it again",
     "agent-stop" agent_stop false "stop an agent for a while",
     "ingress-stop" ingress_stop false "deploy while the agent of an ingress node is stopped",
+    "password" password false "change the password of a route while the agent of an ingress node is stopped",
     "firewall" firewall false "load a firewall on the nodes, and deploy",
     "hosts" hosts false "configure the hosts, first wrongly, then reboot one, and remove the configuration",
     "reboot" reboot false "reboot a node",

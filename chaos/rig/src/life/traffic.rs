@@ -7,7 +7,7 @@ use futures::future::join;
 use palisade_chaos_common::clock;
 
 use super::{
-    checks::{SERVED, eventually},
+    checks::{SERVED, TRUE, eventually},
     operations::Team,
     shop::Fault,
     world::NODES,
@@ -86,6 +86,21 @@ impl Team<'_> {
             started.and(deployed)
         })
         .await
+    }
+
+    pub(super) async fn password(&mut self) -> Result<()> {
+        let (world, agent) = (self.world, &self.world.agents[self.node]);
+        let set = "echo 'ann:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=' | palisade secret set staff --tenant _ --from-file -";
+        let apply = "echo '{name: staff, count: 0, task: {command: [x]}, ports: [{name: http}], \
+            routes: [{host: staff.test, basicAuth: {secret: staff}}]}' | palisade workload apply -f -";
+        world.run(&format!("{set} && {apply} && {set}")).await?;
+        world.note(&format!("the agent of {} is stopped for one command", agent.name));
+        agent.kill()?;
+        let (is_ok, _) = world.attempt(&format!("{set} --timeout 5s")).await?;
+        agent.start()?;
+        world.run(&format!("{set} && palisade workload rm staff --tenant _")).await?;
+        let wrong = anyhow!("`secret set` succeeded, but a node kept the old password");
+        self.record(TRUE, if is_ok { Err(wrong) } else { Ok(()) })
     }
 
     pub(super) async fn firewall(&mut self) -> Result<()> {
