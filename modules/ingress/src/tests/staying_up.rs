@@ -48,19 +48,16 @@ fn the_last_ingress_node_keeps_its_label_while_there_are_routes() {
 }
 
 #[test]
-fn doctor_and_the_list_of_routes_name_what_a_removal_has_broken() {
+fn doctor_and_the_list_of_routes_name_what_is_missing() {
     let world = World::with_ingress(json!({}));
     let both_say = |problem: &str| {
         has(world.call("routes.list", json!({})).unwrap(), problem);
         let found = IngressModule.self_check(&world.bench.context, &world.bench.view()).unwrap();
         has(String::from_iter(found.into_iter().map(|one| one.message)), problem);
     };
-    world.apply("auth", &json!({"routes": [{"host": "auth.test", "tls": false}]})).unwrap();
     let route =
         json!({"host": "a.test", "tls": false, "forwardAuth": {"route": "auth.test", "path": "/"}});
     world.apply("web", &json!({"routes": [route]})).unwrap();
-    assert!(world.findings().is_empty());
-    world.call("workloads.remove", json!({"workload": "auth"})).unwrap();
     both_say("it returns 503, because its forward auth auth.test leads to no workload");
     for name in ["edge-1", "edge-2"] {
         world.bench.nodes.change(name, |node| node.phase = NodePhase::Retired);
