@@ -30,6 +30,19 @@ impl Team<'_> {
         self.check_true().await
     }
 
+    pub(super) async fn protect(&mut self) -> Result<()> {
+        for protection in ["", ", allow: [192.0.2.1]"] {
+            let up = format!(
+                "printf 'app: wiki\\n---\\n{{name: web, count: 0, task: {{command: [x]}}, ports: [{{name: http}}], \
+                 routes: [{{host: wiki.test, tls: false{protection}}}]}}' | palisade up -f - --tenant _"
+            );
+            self.world.run(&up).await?;
+        }
+        let (is_ok, _) = self.world.attempt("palisade app rollback wiki --tenant _").await?;
+        self.world.run("palisade down --app wiki --tenant _").await?;
+        self.record(TRUE, if is_ok { Err(anyhow!("a rollback opened a route")) } else { Ok(()) })
+    }
+
     pub(super) async fn run_once(&mut self) -> Result<()> {
         let files = self.cli("app run db -- /busybox ls /data").await?;
         ensure!(files.contains("rows"), "the command does not see the database: {files}");

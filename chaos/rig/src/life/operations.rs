@@ -37,6 +37,7 @@ pub(super) static OPERATIONS: &[Operation] = operations! {
     "port" port true "change the port of the web service",
     "rename" rename true "rename the web service",
     "rollback" rollback true "deploy new code, and roll it back",
+    "protect" protect false "protect a route, and roll its app back",
     "scale" scale true "scale the web service",
     "down" down true "take the app down and up",
     "crash" crash true "crash the web service, and run up",
