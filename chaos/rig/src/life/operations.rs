@@ -54,6 +54,7 @@ pub(super) static OPERATIONS: &[Operation] = operations! {
     "neighbour" neighbour true "name the other tenant's host, volume and app",
     "stale-approval" stale_approval true "approve down --volumes after the app has got another volume",
     "store-away" store_away true "back up while the store is not mounted",
+    "backup-alone" backup_alone false "lose the replicas while the database is stopped for a backup",
     "drain" drain false "drain a node with its volumes",
     "node-rm" node_rm false "remove a node by mistake, and join it again",
     "agent-stop" agent_stop false "stop an agent for a while",
@@ -65,6 +66,7 @@ pub(super) static OPERATIONS: &[Operation] = operations! {
     "node-off" node_off false "switch a node off for a day, a month or a year",
     "all-off" all_off false "switch everything off for a day, a month or a year",
     "full-disk" full_disk false "fill a node's disk",
+    "revoked" revoked false "revoke a token and protect a route, and restore a backup from before that",
     "recover" recover false "lose all replicas, and restore a backup from an earlier operation",
 };
 
@@ -312,6 +314,19 @@ impl<'a> Team<'a> {
         self.check_true().await
     }
 
+    async fn backup_alone(&mut self) -> Result<()> {
+        let backup = self.line("volume backup shop_data --no-wait");
+        let is_stopped = format!("{} | grep -q 'shop-db.* stopped'", self.line("instance ls"));
+        let wait = format!("for _ in $(seq 300); do {is_stopped} && break; sleep 0.1; done");
+        self.world.run(&format!("{backup} && {wait}")).await?;
+        self.world.stop_replicas()?;
+        let served = eventually(async || self.shop().visitor.rows(self.node).await).await;
+        self.world.start_replicas().await?;
+        served?;
+        // The interrupted backup may fail, and doctor reports that until the next one.
+        eventually(async || self.cli("volume backup shop_data").await).await.map(drop)
+    }
+
     async fn store_away(&mut self) -> Result<()> {
         let volume = self.database().await?;
         let backup = format!("volume backup {} --consistency live", text(&volume, "name"));
@@ -386,6 +401,35 @@ impl<'a> Team<'a> {
         keep_full().await?;
         self.check_named(&["disk-low", &name]).await?;
         self.world.run(&format!("palisade node ping {name} && rm {filler}")).await.map(drop)
+    }
+
+    async fn revoked(&mut self) -> Result<()> {
+        let (world, name) = (self.world, format!("leaver-{}", self.performed));
+        let file = format!("{}/compose.yaml", self.shop().visitor.tenant);
+        world.run(&format!("palisade api-token create {name} --role viewer")).await?;
+        world
+            .run(&format!("palisade cluster backup {name} && palisade api-token revoke {name}"))
+            .await?;
+        let protect = r#"s|"path":"/api"|&,"allow":["192.0.2.1"]|"#;
+        world.run(&format!("sed -i.open '{protect}' {file}")).await?;
+        self.cli("up --keep-written").await?;
+        world.stop_replicas()?;
+        world.run("rm -rf old && mv cluster/replica-1 old").await?;
+        world
+            .start_cluster(&format!(
+                "cluster restore {name} --key backup.key --revocations-from old"
+            ))
+            .await?;
+        let tokens = world.json("api-token ls").await?;
+        let is_back = tokens.iter().any(|one| one["name"] == name && one["status"] == "active");
+        ensure!(!is_back, "a revoked token works again");
+        let is_named = "palisade doctor | grep ingress.restored";
+        eventually(async || world.run(is_named).await).await?;
+        let response = self.shop().visitor.get(self.node, "api/items").await;
+        ensure!(response.is_err(), "a protected route is open again");
+        eventually(async || self.cli("up --keep-written").await).await?;
+        world.run(&format!("mv {file}.open {file}")).await?;
+        self.up().await
     }
 
     async fn recover(&mut self) -> Result<()> {
