@@ -95,7 +95,7 @@ fn settings_change_without_a_restart() {
     for (route, problem) in [
         (json!({"maintenance": true}), "maintenance page"),
         (json!({"forwardAuth": {"route": "b.test", "path": "/"}}), "has no healthy instance"),
-        (json!({"redirect": {"to": "https://b.test"}}), "\"\""),
+        (json!({"redirect": {"to": "https://elsewhere.test"}}), "\"\""),
     ] {
         apply(&world, route.clone()).unwrap();
         has(&world.route("web")["problem"], problem);
