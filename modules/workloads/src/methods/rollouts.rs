@@ -15,7 +15,7 @@ use crate::{
     records::{Halt, RolloutRow, VersionRow, WorkloadRow, rfc3339},
     secrets,
     snapshot::Snapshot,
-    spec::{RouteEntry, WorkloadSpec},
+    spec::WorkloadSpec,
     status::{self, progress::RolloutState},
     versions::{self, Cause, Change},
 };
@@ -208,20 +208,9 @@ pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Resu
 
 /// Refuses a version that lacks a protection which a route has now.
 fn refuse_opening(now: &WorkloadSpec, old: &WorkloadSpec, version: u64) -> Result<()> {
-    let fields = |route: &RouteEntry| {
-        [
-            route.allow.as_ref().map(|_| "allow"),
-            route.basic_auth.as_ref().map(|_| "basicAuth"),
-            route.forward_auth.as_ref().map(|_| "forwardAuth"),
-        ]
-    };
     for route in &now.routes {
         let (address, name) = (route.address(), &now.name);
-        let had =
-            old.routes.iter().find(|one| one.address() == address).map(fields).unwrap_or_default();
-        if let Some(field) =
-            fields(route).into_iter().flatten().find(|one| !had.contains(&Some(*one)))
-        {
+        if let Some(field) = route.protection_missing_from(&old.routes) {
             let message =
                 format!("version {version} of {name} does not protect {address} with `{field}`");
             return Err(Error::new(Code::InvalidState, message).hint(format!(
