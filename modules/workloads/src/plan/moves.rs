@@ -59,8 +59,10 @@ pub(crate) fn anchor(
 impl Budget {
     pub fn of(workload: &WorkloadRow, rows: &Rows) -> Self {
         let (count, spec) = (workload.count(), &workload.spec);
-        let floor = spec.min_available(count);
         let live = || rows.values().filter(|row| row.is_live());
+        // Nothing replaces a `perNode` instance, so one that a user has stopped would block every other node's drain.
+        let stopped = live().filter(|row| row.ops.stopped && spec.is_per_node()).count();
+        let floor = spec.min_available(count.saturating_sub(stopped.try_into().unwrap_or(count)));
         let replacements: BTreeMap<_, _> =
             live().filter_map(|row| Some((row.replaces.clone()?, row.id.clone()))).collect();
         Self {

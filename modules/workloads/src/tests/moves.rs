@@ -169,3 +169,18 @@ fn an_instance_that_a_job_holds_is_left_alone() {
     lease(None);
     assert!(world.names().is_empty());
 }
+
+#[test]
+fn a_stopped_per_node_instance_does_not_keep_another_node_from_draining() {
+    let world = World::new(&["a", "b"]);
+    world.apply(json!({"name": "web", "mode": "perNode", "task": {"command": ["server"]}}));
+    world.settle(&["a", "b"]);
+    let table = &crate::records::INSTANCES;
+    let (id, mut row) = table.all(&world.bench.view()).unwrap().remove(0);
+    row.value.instance.set_unreachable(true);
+    for (is_stopped, allowance) in [(false, 0), (true, 1)] {
+        row.value.ops.stopped = is_stopped;
+        world.bench.commit(|tx| Ok(tx.put(table, &id, &row.value)?));
+        assert_eq!(world.allowance(), allowance);
+    }
+}
