@@ -1,9 +1,12 @@
 //! Commands, port forwarding and usage in containers.
 
-use futures::{StreamExt, future::join};
+use futures::{
+    StreamExt,
+    future::{join, select},
+};
 use palisade_agent::driver::{
     Driver,
-    access::{Channel, Command, Execution, Size},
+    access::{Channel, Command, Execution, FileAction, Size},
     docker::DockerDriver,
 };
 use palisade_proto::agent::Port;
@@ -39,6 +42,7 @@ async fn all(engine: &Engine) {
     start.spec.ports = vec![Port { name: "http".into(), port: 28_771 }];
     launch(&driver, &start).await.unwrap();
     pipes(&driver).await;
+    interrupted_copy(&driver).await;
     terminal(engine, &driver).await;
     only_its_own_port_is_reached(&driver, ID, 28_771).await;
     let counters = driver.counters(ID).await.unwrap();
@@ -97,6 +101,25 @@ async fn pipes(driver: &DockerDriver) {
     };
     assert_eq!((exit.await, of(Channel::Error)), (Ok(42), b"1234 red\n".to_vec()));
     assert!(of(Channel::Output) == data);
+}
+
+async fn interrupted_copy(driver: &DockerDriver) {
+    let archive = |content: &[u8]| {
+        let (mut archive, mut header) = (tar::Builder::new(vec![]), tar::Header::new_gnu());
+        header.set_size(content.len() as u64);
+        header.set_mode(0o644);
+        archive.append_data(&mut header, "copied", content).unwrap();
+        archive.into_inner().unwrap()
+    };
+    let start = async || driver.files(ID, FileAction::Write, "/etc").await.unwrap();
+    let Execution { mut input, exit, .. } = start().await;
+    input.write_all(&archive(b"old")).await.unwrap();
+    drop(input);
+    assert_eq!(exit.await, Ok(0));
+    let (Execution { mut input, exit, .. }, new) = (start().await, archive(&vec![b'n'; 9 << 20]));
+    drop(select(Box::pin(input.write_all(&new[..8 << 20])), exit).await);
+    let reading = driver.spawn(ID, command("head -c 3 /etc/copied", None));
+    shows(&mut reading.await.unwrap(), b"old").await;
 }
 
 /// Signals the monitors of Podman's commands that have a terminal. Docker has none.

@@ -1,6 +1,14 @@
 //! `palisade cp` through the engine's archive API, which needs no program in the container.
 
-use std::{io, path::Path, sync::Arc, time::Duration};
+use std::{
+    io,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use bollard::{
     body_try_stream,
@@ -9,16 +17,22 @@ use bollard::{
     },
 };
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, future::ready, stream};
+use futures::{FutureExt, StreamExt, TryStreamExt, future::ready, stream};
+use tokio::{
+    fs::File,
+    io::{AsyncSeekExt, AsyncWriteExt, DuplexStream},
+    sync::oneshot,
+};
 
 use super::{Inner, access, api, connection::Connection};
 use crate::driver::{
     Problem,
     access::{Channel, Data, Execution, FileAction},
+    prepare::io_problem,
 };
 
 const CHUNK_BYTES: usize = 128 * 1024;
-/// The engine responds only after the whole archive. A client that is gone ends the request sooner.
+/// The engine responds only after the whole archive.
 const WRITE_LIMIT: Duration = Duration::from_secs(24 * 3600);
 /// Bits of Go's `fs.FileMode`.
 const MODE_DIRECTORY: u32 = 1 << 31;
@@ -59,7 +73,19 @@ impl Inner {
             FileAction::Write => {
                 let (input, archive) = tokio::io::duplex(CHUNK_BYTES);
                 execution.input = Box::pin(input);
-                execution.exit = Box::pin(write(engine, container, path, access::raw(archive)));
+                execution.exit = Box::pin(async move {
+                    let whole = spool(&self.context.dir, archive).await;
+                    let whole = whole.map_err(|error| {
+                        io_problem("cannot store the archive on the node", &error)
+                    })?;
+                    // The engine overwrites files in place, so it must finish even if the client leaves.
+                    let (sender, written) = oneshot::channel();
+                    let writing = write(engine, container, path, access::raw(whole));
+                    self.spawn(writing.map(|result| drop(sender.send(result))));
+                    written
+                        .await
+                        .map_err(|_| crate::system::unavailable("the agent is stopping"))?
+                });
             }
         }
         Ok(execution)
@@ -121,6 +147,21 @@ async fn stat(
         }
     }
     Err(Problem::new("INVALID_INPUT", format!("{path} has too many levels of symbolic links")))
+}
+
+/// Receives the whole archive into a file without a name.
+async fn spool(dir: &Path, archive: DuplexStream) -> io::Result<File> {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    let path = dir.join(format!("cp-{}.tmp", NEXT.fetch_add(1, Ordering::Relaxed)));
+    let mut options = File::options();
+    options.read(true).write(true).create(true).truncate(true).mode(0o600);
+    let mut file = options.open(&path).await?;
+    tokio::fs::remove_file(path).await?;
+    let mut archive = tokio::io::BufReader::with_capacity(CHUNK_BYTES, archive);
+    tokio::io::copy_buf(&mut archive, &mut file).await?;
+    file.flush().await?;
+    file.rewind().await?;
+    Ok(file)
 }
 
 async fn write(

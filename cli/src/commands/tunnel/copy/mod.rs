@@ -220,4 +220,29 @@ mod tests {
             assert_eq!(found.as_deref(), expected.map(Path::new), "{from:?} {to:?}");
         }
     }
+
+    #[test]
+    fn an_interrupted_copy_leaves_the_old_files() {
+        let [from, to] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let put = |path: PathBuf, bytes: usize| {
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, vec![1; bytes]).unwrap();
+        };
+        let names = ["d/.a", "d/-b c/..e", "d/new/*", "d/other"];
+        (0..3).for_each(|at| put(from.path().join(names[at]), 100_000));
+        [0, 1, 3].into_iter().for_each(|at| put(to.path().join(names[at]), 3));
+        for (is_whole, sizes) in [(false, [3, 3, 0, 3]), (true, [100_000, 100_000, 100_000, 3])] {
+            let mut archive = pack_as(&[(from.path().join("d"), "d".into())]).unwrap();
+            archive.rewind().unwrap();
+            if !is_whole {
+                archive.set_len(150_000).unwrap();
+            }
+            let mut shell = std::process::Command::new("sh");
+            shell.args(["-c", include_str!("write.sh"), "sh"]).arg(to.path()).stdin(archive);
+            assert_eq!(shell.output().unwrap().status.success(), is_whole);
+            let size = |name| fs::metadata(to.path().join(name)).map_or(0, |found| found.len());
+            assert_eq!(names.map(size), sizes);
+            assert_eq!(fs::read_dir(to.path()).unwrap().count(), 1);
+        }
+    }
 }

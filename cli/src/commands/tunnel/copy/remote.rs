@@ -33,7 +33,7 @@ const STAT: Action = (
     r#"if [ -d "$1" ]; then echo directory; readlink -f "$1"; elif [ -e "$1" ]; then echo file; readlink -f "$1"; else printf 'missing\n%s\n' "$1"; fi"#,
 );
 const READ: Action = ("read", r#"cd "$2" && exec tar -cf - -- "$3""#);
-const WRITE: Action = ("write", r#"cd "$1" && exec tar -xof -"#);
+const WRITE: Action = ("write", include_str!("write.sh"));
 
 /// One running instance.
 pub(in crate::commands) struct Remote<'a> {
@@ -115,7 +115,11 @@ impl<'a> Remote<'a> {
             }
             super::rewound(archive)?;
         }
-        self.run(WRITE, directory, archive, &mut io::sink()).await
+        let written = self.run(WRITE, directory, archive, &mut io::sink()).await;
+        written.map_err(|failure| match self.without_engine {
+Some(_) => failure.note(format!("the copy may be incomplete: repeat it, and delete any .palisade-cp.* in {directory:?}")),
+None => failure,
+})
     }
 
     async fn run(
