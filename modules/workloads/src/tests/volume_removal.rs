@@ -80,3 +80,16 @@ fn a_removed_machine_that_joins_again_has_the_data_of_an_images_volume() {
     let task = world.told("a").spec.instance_options.into_values().next().unwrap();
     assert_eq!(task.settings.container.image_volumes_of, Some(status.instances[0].id.key()));
 }
+
+#[test]
+fn the_deleted_source_of_a_move_is_found_by_the_name_that_it_was_listed_with() {
+    let bench = &world().bench;
+    let node = bench.nodes.change("a", |_| {});
+    let mut row = palisade_instances::disks::DiskRow::default();
+    (row.node, row.id, row.name) = (node.key(), "vol_01cr6v55".into(), "db-1.data~old".into());
+    row.disk.trash_ms = Some((1, 2));
+    bench.commit(|tx| Ok(tx.put(&palisade_instances::disks::DISKS, &row.key(), &row)?));
+    let name = "db-1.data~old-cr6v55";
+    let found = crate::volumes::trash::find_deleted(&bench.context, &bench.view(), name, None);
+    assert_eq!(found.unwrap().name, name);
+}

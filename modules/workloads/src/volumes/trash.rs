@@ -30,6 +30,10 @@ fn former(
         (volume.node, volume.node_name) = (NodeId::parse(&row.node), node.name);
         (volume.used, volume.created_at_ms) = (true, row.created_at_ms);
         (volume.upkeep.bytes, volume.upkeep.lineage) = (row.bytes, row.disk.label.lineage.clone());
+        // The source of a move labels itself so. If it was deleted before its first report, that is all the row knows.
+        if volume.name.ends_with("~old") {
+            volume.set_aside("old");
+        }
         volume
     }))
 }
@@ -42,10 +46,12 @@ pub(crate) fn named(
     tenant: Option<&String>,
 ) -> Result<Vec<VolumeRow>> {
     let mut rows = DISKS.by_index(view, BY_NAME, plain_name(id_or_name))?;
-    rows.retain(|(_, row)| row.value.name == id_or_name);
     rows.extend(DISKS.by_index(view, BY_ID, id_or_name)?);
     rows.sort_by_key(|(_, row)| Reverse(row.value.disk.trash_ms));
-    rows.iter().filter_map(|(_, row)| former(cx, view, &row.value, tenant).transpose()).collect()
+    let is_meant = |one: &VolumeRow| one.name == id_or_name || one.id == id_or_name;
+    let all =
+        rows.iter().map(|(_, row)| Ok(former(cx, view, &row.value, tenant)?.filter(is_meant)));
+    all.filter_map(Result::transpose).collect()
 }
 
 /// The one deleted volume with this id or name.
