@@ -171,8 +171,8 @@ impl Module for Backups {
         let schedule = source.as_ref().and_then(|source| source.schedule().cloned());
         let key_file = source.as_ref().map(|source| source.key_file().to_owned());
         vec![
-            Method::query("cluster", "backups", READ, move |_, view: &View, _: Nothing| {
-                let mut backed = schedule::backed(view, schedule.as_ref())?;
+            Method::query("cluster", "backups", READ, move |cx: &MethodContext, view: &View, _: Nothing| {
+                let mut backed = schedule::backed(view, cx.context.rt.wall_ms(), schedule.as_ref())?;
                 // The self-check reports why a key cannot be loaded.
                 backed.key_id = key_file.as_ref().and_then(|file| Some(BackupKey::load(file).ok()?.id()));
                 Ok(backed)
@@ -207,10 +207,7 @@ impl Module for Backups {
 
     fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
         let Some(source) = &self.source else { return Ok(vec![]) };
-        let mut found = match source.schedule() {
-            Some(config) => schedule::findings(view, config)?,
-            None => vec![],
-        };
+        let mut found = schedule::findings(cx, view, source.schedule())?;
         found.extend(unencrypted::finding(view, view.clock().now_ms, source.requires_encryption)?);
         let Err(error) = BackupKey::load(source.key_file()) else { return Ok(found) };
         found.push(Finding {

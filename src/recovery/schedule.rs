@@ -14,8 +14,8 @@ use futures::future::BoxFuture;
 use palisade_cli::output::failure::chain;
 use palisade_client::edge;
 use palisade_contract::{
-    Code, Error, Finding, Periodic, ReconcileContext, Reconciler, Result, Run, Severity, ShardBy,
-    time::rfc3339,
+    Code, Context, Error, Finding, Periodic, ReconcileContext, Reconciler, Result, Run, Severity,
+    ShardBy, time::rfc3339,
 };
 use palisade_raft::backup::Info;
 use palisade_state::{Table, View};
@@ -29,6 +29,8 @@ use crate::replica::dir::BackupConfig;
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 /// The retry delay after a failure, in logical milliseconds.
 const RETRY_MS: u64 = 5 * 60 * 1000;
+/// For how long after the last attempt a missing schedule is a warning, in logical milliseconds.
+const MISSED_MS: u64 = 30 * 24 * 3_600_000;
 const KEY: &str = "scheduled";
 /// What the names of backups end with.
 pub(super) const END: &str = ".backup";
@@ -39,7 +41,7 @@ pub(super) const END: &str = ".backup";
 pub(super) struct Scheduled {
     /// The time of the last successful backup, in logical milliseconds.
     pub good_ms: Option<u64>,
-    /// Its wall-clock time, for display.
+    /// Its wall-clock time.
     #[serde(default)]
     pub good_at_ms: u64,
     /// The file, as the replica that wrote it names it.
@@ -51,6 +53,9 @@ pub(super) struct Scheduled {
     /// The replica.
     #[serde(default)]
     pub replica: u64,
+    /// The number of CA rotations before it.
+    #[serde(default)]
+    pub rotations: u64,
     /// Logical milliseconds of the last failure, when no good one followed.
     pub failed_ms: Option<u64>,
     /// The failure's wall-clock time, for display.
@@ -62,6 +67,21 @@ pub(super) struct Scheduled {
     /// That attempt left a backup in the bucket. Retries would fill the bucket, and later push out older backups.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_kept: bool,
+}
+
+impl Scheduled {
+    /// The logical time, plus the time that the cluster has been off since the last backup.
+    fn with_downtime(&self, now_ms: u64, wall_ms: u64) -> u64 {
+        let age_ms = wall_ms.saturating_sub(self.good_at_ms);
+        self.good_ms.map_or(now_ms, |good| now_ms.max(good.saturating_add(age_ms)))
+    }
+
+    /// Without the last backup if that is too old by the wall clock, or has a CA that agents no longer trust.
+    fn without_outdated(&self, wall_ms: u64, rotations: u64, config: &BackupConfig) -> Self {
+        let is_current = wall_ms.saturating_sub(self.good_at_ms) < every_ms(config)
+            && self.rotations >= rotations;
+        Self { good_ms: self.good_ms.filter(|_| is_current), ..self.clone() }
+    }
 }
 
 pub(super) static SCHEDULED: Table<String, Scheduled> = Table::new("backups", &[]);
@@ -163,6 +183,7 @@ impl Schedule {
         let store = &cx.context.store;
         let view = store.linearizable().await?;
         let (now_ms, created_ms) = (view.clock().now_ms, cx.context.rt.wall_ms());
+        let rotations = palisade_pki::rotations(&view)?;
         let draft = self.source.draft(&store.status(), view, created_ms);
         let draft = draft.map_err(|error| failed_with(chain(&error)))?;
         let (file, info) = self.put(draft, is_kept).await?;
@@ -173,6 +194,7 @@ impl Schedule {
             file,
             bytes: info.file_bytes,
             replica: store.replica().0,
+            rotations,
             failed_ms: None,
             failed_at_ms: 0,
             error: String::new(),
@@ -202,7 +224,9 @@ impl Reconciler for Schedule {
         Box::pin(async move {
             let view = cx.view();
             let before = read(&view)?;
-            if !is_due(&before, view.clock().now_ms, &self.config) {
+            let (wall_ms, rotations) = (cx.context.rt.wall_ms(), palisade_pki::rotations(&view)?);
+            let current = before.without_outdated(wall_ms, rotations, &self.config);
+            if !is_due(&current, view.clock().now_ms, &self.config) {
                 return Ok(Run::Done);
             }
             let mut is_kept = false;
@@ -275,8 +299,9 @@ pub(super) struct Backed {
 }
 
 /// The status of scheduled backups, for the API.
-pub(super) fn backed(view: &View, config: Option<&BackupConfig>) -> Result<Backed> {
-    let (row, now_ms) = (read(view)?, view.clock().now_ms);
+pub(super) fn backed(view: &View, wall_ms: u64, config: Option<&BackupConfig>) -> Result<Backed> {
+    let row = read(view)?;
+    let now_ms = row.with_downtime(view.clock().now_ms, wall_ms);
     Ok(Backed {
         key_id: None,
         every_hours: config.map(|config| config.every_hours),
@@ -305,8 +330,30 @@ fn is_overdue(row: &Scheduled, now_ms: u64, config: &BackupConfig) -> bool {
 }
 
 /// The schedule's findings for `doctor`.
-pub(super) fn findings(view: &View, config: &BackupConfig) -> Result<Vec<Finding>> {
-    Ok(judged(&read(view)?, view.clock().now_ms, config).into_iter().collect())
+pub(super) fn findings(
+    cx: &Context,
+    view: &View,
+    config: Option<&BackupConfig>,
+) -> Result<Vec<Finding>> {
+    let (row, now_ms) = (read(view)?, view.clock().now_ms);
+    Ok(Vec::from_iter(match config {
+        Some(config) => judged(&row, row.with_downtime(now_ms, cx.rt.wall_ms()), config),
+        None => unscheduled(&row, now_ms, cx.store.replica().0),
+    }))
+}
+
+/// A replica that was joined or restored starts without the settings of the others.
+fn unscheduled(row: &Scheduled, now_ms: u64, replica: u64) -> Option<Finding> {
+    let is_recent = now_ms.saturating_sub(row.good_ms.max(row.failed_ms)?) < MISSED_MS;
+    let at = rfc3339(row.good_at_ms.max(row.failed_at_ms));
+    Some(Finding {
+        check: "backup.unscheduled".to_owned(),
+        severity: if is_recent { Severity::Warning } else { Severity::Info },
+        message: format!("replica {replica} has no backup schedule, but the cluster had one at {at}"),
+        fix: "add [backup] to its replica.toml, check its [audit] and [api] too, and restart it; if you removed the \
+              schedule on purpose, this warning ends after 30 days".to_owned(),
+        count: None,
+    })
 }
 
 fn judged(row: &Scheduled, now_ms: u64, config: &BackupConfig) -> Option<Finding> {
@@ -384,7 +431,7 @@ mod tests {
     fn the_status_shows_the_last_success_and_any_later_failure() {
         let store = palisade_state::memory::MemoryStore::default();
         let config = config(Path::new("/x"));
-        let nothing = backed(&store.view(), None).unwrap();
+        let nothing = backed(&store.view(), 0, None).unwrap();
         assert_eq!((nothing.every_hours, nothing.last, nothing.failure), (None, None, None));
         let row = Scheduled {
             good_ms: Some(HOUR),
@@ -399,7 +446,7 @@ mod tests {
         tx.put(&SCHEDULED, &KEY.to_owned(), &row).unwrap();
         let proposed = store.propose(tx.build().unwrap().into());
         futures::executor::block_on(proposed).unwrap();
-        let told = backed(&store.view(), Some(&config)).unwrap();
+        let told = backed(&store.view(), 0, Some(&config)).unwrap();
         assert_eq!(told.last.unwrap().at, "2023-11-14T22:13:20.000Z");
         assert_eq!(told.failure.unwrap().error, "no room");
         assert!(!told.overdue && is_overdue(&row, 50 * HOUR, &config));
@@ -416,5 +463,19 @@ mod tests {
         }
         let found = listed(dir.path(), "ln_a", END).unwrap();
         assert_eq!(found, [dir.path().join(old), dir.path().join(new)], "SCHED-1");
+    }
+
+    #[test]
+    fn downtime_and_a_ca_rotation_make_a_backup_due() {
+        let config = config(Path::new("/x"));
+        let row = Scheduled { good_ms: Some(1), good_at_ms: 100 * HOUR, ..Scheduled::default() };
+        let due = |row: &Scheduled, hour, rotations| {
+            is_due(&row.without_outdated(hour * HOUR, rotations, &config), 2, &config)
+        };
+        assert!(!due(&row, 123, 0) && !due(&row, 0, 0));
+        assert!(due(&row, 124, 0) && due(&row, 100, 1));
+        let found = judged(&row, row.with_downtime(2, 580 * HOUR), &config).unwrap();
+        assert!(found.severity == Severity::Error && found.message.contains("480 h old"));
+        assert!(!due(&Scheduled { failed_ms: Some(2), ..row }, 580, 1), "a retry still waits");
     }
 }

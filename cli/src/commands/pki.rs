@@ -132,6 +132,9 @@ impl Pki {
                 output::say(
                     "anyone who has the old CA key and can reach a replica during the rotation can obtain the new key: if the key was stolen, see docs/guides/pki.md",
                 );
+                output::say(
+                    "run `palisade cluster backup FILE` when the rotation has finished: if you restore an older backup, every node must join again",
+                );
                 change(session, Call::post(rotation).json(json!({})), dry_run).await
             }
             Verb::Advance { force, phase, dry_run } => {

@@ -20,7 +20,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{
     Catalog, Context, Finding, Method, Module, Reconciler, Result,
-    pki::Certificates,
+    pki::{Certificates, Phase},
     restored::{Change, Trust},
 };
 use palisade_state::{Declared, Tx, View};
@@ -39,6 +39,16 @@ use records::{AUTHORITIES, NODES, REPLICAS, REVOCATIONS};
 /// The record cannot be read.
 pub fn issuing(view: &View) -> Result<Option<String>> {
     Ok(port::authorities(view)?.map(|found| found.issuing.key))
+}
+
+/// The number of CA rotations, without one whose new CA does not issue yet.
+///
+/// # Errors
+/// The record cannot be read.
+pub fn rotations(view: &View) -> Result<u64> {
+    Ok(port::authorities(view)?.map_or(0, |found| {
+        found.rotation.saturating_sub(matches!(found.phase, Phase::Adding | Phase::Trusting).into())
+    }))
 }
 
 /// All keys that a state refuses: SHA-256 of the SPKI, hex.

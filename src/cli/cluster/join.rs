@@ -68,6 +68,9 @@ impl Join {
                 output::data(output::render_value(session.format(), &value)?.as_bytes())
             }
             _ => {
+                output::say(
+                    "the new replica.toml has default settings: copy yours, such as [backup], [audit] and [api], from another replica",
+                );
                 output::say(format!(
                     "replica {id} can join cluster {} within a day; start it on this machine, and it becomes a voter once it has caught up:",
                     enrolled.identity.cluster

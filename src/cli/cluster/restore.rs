@@ -159,6 +159,9 @@ fn print(
             palisade_inventory::RESTORE_GRACE.as_secs() / 60
         ));
         output::say(
+            "a backup does not contain replica.toml: add your settings, such as [backup], [audit] and [api], again",
+        );
+        output::say(
             "unfinished pipelines are cancelled, and scheduled runs since the backup are skipped, because they \
              may have run already; see `palisade job ls` and `palisade schedule ls`",
         );
