@@ -238,7 +238,11 @@ pub async fn join_as_new(rt: &Rt, options: JoinOptions) -> Result<Joined, JoinEr
     };
     let answer = ask(rt, &config.servers, &pins, &token, &request).await?;
     let identity = Identity::new(grant(answer, &config.servers), &key)?;
-    forget_earlier_node(&config.data_dir).await?;
+    // A restored cluster can give the machine its node back.
+    let earlier = Identity::load(&config.data_dir).ok().flatten();
+    if earlier.is_none_or(|earlier| earlier.node_id != identity.node_id) {
+        forget_earlier_node(&config.data_dir).await?;
+    }
     config.save()?;
     identity.save(&config.data_dir)?;
     let _ = durable::remove(&layout.join_key());

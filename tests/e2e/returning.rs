@@ -135,26 +135,59 @@ fn only_the_holder_of_the_key_replaces_a_certificate_that_is_out_of_its_time() {
     assert_eq!(readmissions(&cluster), 2);
 }
 
+/// Rotates the CA while the agent is stopped.
+fn rotate(cluster: &Replicas) {
+    let status = || run(&cluster.home, "-o json pki status").json()["rotation"].clone();
+    until("a rotation", || (run(&cluster.home, "pki rotate").code == 0).then_some(()));
+    until("a rotation that waits only for the node", || {
+        let now = status();
+        (now["phase"] == "issuing" && now["waiting"] == 1).then_some(())
+    });
+    run(&cluster.home, "pki advance --force --phase issuing").ok();
+    until("the end of the rotation", || (status()["phase"] == "idle").then_some(()));
+    run(&cluster.home, "context refresh").ok();
+}
+
+#[test]
+fn a_readmitted_node_joins_a_cluster_that_was_restored_from_before_a_rotation() {
+    let mut cluster = Replicas::prepare(1, Some(Slot::take()));
+    let (file, kept) = (cluster.dir(0).join("replica.toml"), cluster.home.path().join("kept"));
+    let schedule = format!("\n[backup]\ndirectory = {kept:?}\neveryHours = 24\n");
+    fs::write(&file, fs::read_to_string(&file).unwrap() + &schedule).unwrap();
+    cluster.start_all();
+    join_again(&cluster, "first").ok();
+    let id = identity(&cluster)["nodeId"].clone();
+    until("a scheduled backup", || {
+        run(&cluster.home, "doctor").stdout.contains("0 h old").then_some(())
+    });
+    run(&cluster.home, "cluster backup a.backup").ok();
+    rotate(&cluster);
+    run_until(&cluster, "session open");
+
+    cluster.kill(0);
+    let (key, replica) = (cluster.dir(0).join("pki/backup.key"), cluster.named(1).join(" "));
+    let flags = format!("--as test --replace-context --key {} {replica}", key.display());
+    run(&cluster.home, &format!("cluster restore a.backup --dir restored {flags}")).ok();
+    cluster.move_to("restored", 1);
+    cluster.start_all();
+    run_until(&cluster, "cannot verify the replica");
+    join_again(&cluster, "second").says(&["palisade node readmit node"]);
+    run(&cluster.home, "node readmit node").ok();
+    join_again(&cluster, "third").ok();
+    run_until(&cluster, "session open");
+    assert_eq!(identity(&cluster)["nodeId"], id);
+    assert!(run(&cluster.home, "doctor").stdout.contains("backup.unscheduled"));
+}
+
 #[test]
 fn a_node_returns_by_itself_after_a_rotation_and_with_a_new_pin_after_two() {
     let cluster = Replicas::start(1);
     join_again(&cluster, "first").ok();
     let id = identity(&cluster)["nodeId"].clone();
-    let rotate = || {
-        let status = || run(&cluster.home, "-o json pki status").json()["rotation"].clone();
-        until("a rotation", || (run(&cluster.home, "pki rotate").code == 0).then_some(()));
-        until("a rotation that waits only for the node", || {
-            let now = status();
-            (now["phase"] == "issuing" && now["waiting"] == 1).then_some(())
-        });
-        run(&cluster.home, "pki advance --force --phase issuing").ok();
-        until("the end of the rotation", || (status()["phase"] == "idle").then_some(()));
-        run(&cluster.home, "context refresh").ok();
-    };
-    rotate();
+    rotate(&cluster);
     run_until(&cluster, "session open");
-    rotate();
-    rotate();
+    rotate(&cluster);
+    rotate(&cluster);
     run_until(&cluster, "palisade join-token create");
     join_again(&cluster, "second").ok();
     run_until(&cluster, "session open");

@@ -448,7 +448,8 @@ fn not_opened(server: &str, error: &ConnectError) {
         tracing::warn!(
             "cannot verify the replica: check its address and this machine's clock. If the CA was rotated more than once \
              while this node was away, stop the agent and run the command that `palisade join-token create` prints; the \
-             node keeps its identity and its volumes"
+             node keeps its identity and its volumes. If the cluster was restored from before a rotation, run `palisade \
+             node readmit NODE` first"
         );
     }
 }

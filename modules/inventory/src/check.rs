@@ -161,7 +161,8 @@ fn awaited(nodes: &[NodeRow], view: &View) -> Option<Finding> {
             names(who.iter().map(|row| row.node.name.as_str()))
         ),
         "if the replicas have new addresses, restart each agent with `palisade agent run --server \
-         HOST:PORT`; if a machine is gone: `palisade node rm --force <node>`",
+         HOST:PORT`; if the CA was rotated after the backup, run `palisade node readmit <node>` and join \
+         the machine again; if a machine is gone: `palisade node rm --force <node>`",
         who.len(),
     ))
 }

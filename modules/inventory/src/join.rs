@@ -4,6 +4,8 @@
 //! - `INV-1` A token creates at most as many nodes as it has uses. The transaction reads and writes the token, so if
 //!   two redeem the last use concurrently, the state machine applies one. The other is retried and finds the token
 //!   used.
+//! - `PKI-11` A join takes over an existing node only between a restore and that node's first session, once, and after
+//!   an admin has readmitted it.
 
 use palisade_contract::{
     Code, Context, Error, NodeId, Problems, Result,
@@ -18,7 +20,7 @@ use serde_json::json;
 use crate::{
     attest::Attestors,
     identity::{ProductUuid, name_from_hostname},
-    records::{JOIN_TOKENS, NODES, NodeRow, Redemption, Replay, Revocation, TokenRow},
+    records::{JOIN_TOKENS, NODES, NodeRow, Redemption, Replay, Revocation, TokenRow, store},
     token::{self, Presented, Standing},
 };
 
@@ -107,7 +109,16 @@ fn redeem(
         .hint("start it with `palisade agent run`; to join as another node, use a new token and add --new-identity"));
     }
     let id = NodeId::mint(&*cx.rt);
-    let name = choose_name(tx, &id, request)?;
+    let name = choose_name(&id, request);
+    if let Some((_, taken)) = tx.by_index(&NODES, "name", &name)?.into_iter().next() {
+        check_takeover(cx, tx, &token, &taken)?;
+        let mut after = NodeRow { keys_as_of_ms: None, ..taken.clone() };
+        after.node.keys = vec![request.key.clone()];
+        let claimed = Node { facts: request.facts.clone(), ..after.node.clone() };
+        spend(tx, &mut token, (&claimed, &request.key), attestors)?;
+        store(tx, &taken, &after)?;
+        return crate::absence::record_return(cx, tx, &after.node.id).map(|()| after.node);
+    }
     let node = Node {
         id: id.clone(),
         name,
@@ -123,12 +134,7 @@ fn redeem(
         joined_at_ms: tx.view().clock().wall_ms,
         agent_version: request.agent_version.clone(),
     };
-    if let Some(attestors) = attestors {
-        attestors.check(tx, &token.id, &node)?;
-    }
-    token.redemptions.push(Redemption { key: request.key.clone(), node: id.clone() });
-    debug_assert!(token.redemptions.len() <= token.uses as usize, "INV-1");
-    tx.put(&JOIN_TOKENS, &token.id, &token)?;
+    spend(tx, &mut token, (&node, &request.key), attestors)?;
     tx.put(&NODES, &id.key(), &NodeRow::new(node.clone()))?;
     node_spec::invalidate(tx, &id)?;
     let data = json!({"node": id, "name": node.name, "pool": node.pool, "token": token.id});
@@ -136,16 +142,50 @@ fn redeem(
     Ok(node)
 }
 
-fn choose_name(tx: &mut Tx, id: &NodeId, request: &JoinRequest) -> Result<String> {
-    let name = if request.name.is_empty() {
+/// Uses the token once, if the attestors accept the machine.
+fn spend(
+    tx: &mut Tx,
+    token: &mut TokenRow,
+    (node, key): (&Node, &str),
+    attestors: Option<&Attestors>,
+) -> Result<()> {
+    if let Some(attestors) = attestors {
+        attestors.check(tx, &token.id, node)?;
+    }
+    token.redemptions.push(Redemption { key: key.to_owned(), node: node.id.clone() });
+    debug_assert!(token.redemptions.len() <= token.uses as usize, "INV-1");
+    Ok(tx.put(&JOIN_TOKENS, &token.id, &*token)?)
+}
+
+fn choose_name(id: &NodeId, request: &JoinRequest) -> String {
+    if request.name.is_empty() {
         let tail: String = id.as_str().chars().skip(id.as_str().len() - 6).collect();
         name_from_hostname(&request.facts.hostname).unwrap_or_else(|| format!("node-{tail}"))
     } else {
         request.name.clone()
-    };
-    let Some((_, taken)) = tx.by_index(&NODES, "name", &name)?.into_iter().next() else {
-        return Ok(name);
-    };
+    }
+}
+
+/// `PKI-11`: a cluster that was restored from before a CA rotation knows neither a node's key nor its issuer. The machine
+/// can prove nothing, and a token alone must not give its holder another node's secrets.
+fn check_takeover(cx: &Context, tx: &mut Tx, token: &TokenRow, taken: &NodeRow) -> Result<()> {
+    let Node { name, pool, tenant, keys, .. } = &taken.node;
+    let mut is_expected = taken.keys_as_of_ms.is_some() && *tenant == token.tenant;
+    if let Some((certificates, key)) = cx.ports.certificates.filled().zip(keys.first()) {
+        is_expected &= !certificates.is_revoked_in(tx, key)?;
+    }
+    if is_expected {
+        if *pool == token.pool && taken.may_return_until_ms > Some(tx.view().clock().now_ms) {
+            return Ok(());
+        }
+        let detail = format!(
+            "the node name {name:?} is taken by a node that has not connected since the restore"
+        );
+        return Err(Error::new(Code::InvalidState, detail).hint(format!(
+            "if this machine is that node, run `palisade node readmit {name}` and join with a token for pool {pool}; \
+             otherwise choose another `--name`"
+        )));
+    }
     let word = crate::records::phase_word(taken.node.phase);
     Err(Error::new(
         Code::Conflict,

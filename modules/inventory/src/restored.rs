@@ -70,7 +70,7 @@ pub fn remaining_nodes(view: &View) -> Result<Vec<NodeId>> {
 pub fn expect_newer_key(tx: &mut Tx, id: &NodeId, as_of_ms: u64) -> Result<()> {
     let Some(before) = live_node(tx, id)? else { return Ok(()) };
     let keys_as_of_ms = before.keys_as_of_ms.or(Some(as_of_ms));
-    store(tx, &before, &NodeRow { keys_as_of_ms, ..before.clone() })
+    store(tx, &before, &NodeRow { keys_as_of_ms, may_return_until_ms: None, ..before.clone() })
 }
 
 /// `PKI-10`: only before the node's first session, and not for a certificate that had expired by the time of the backup.

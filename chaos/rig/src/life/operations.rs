@@ -68,6 +68,7 @@ pub(super) static OPERATIONS: &[Operation] = operations! {
     "full-disk" full_disk false "fill a node's disk",
     "revoked" revoked false "revoke a token and protect a route, and restore a backup from before that",
     "recover" recover false "lose all replicas, and restore a backup from an earlier operation",
+    "old-ca" old_ca false "rotate the CA, restore a backup from before that, and join the nodes again",
 };
 
 pub(super) struct Team<'a> {
@@ -430,6 +431,23 @@ impl<'a> Team<'a> {
         eventually(async || self.cli("up --keep-written").await).await?;
         world.run(&format!("mv {file}.open {file}")).await?;
         self.up().await
+    }
+
+    async fn old_ca(&mut self) -> Result<()> {
+        let world = self.world;
+        // The backup that runs beside each operation must have the old CA too, because `recover` may use it.
+        clock::sleep_ms(5000).await;
+        world.run("rm -f old-ca && palisade cluster backup old-ca && palisade pki rotate").await?;
+        eventually(async || world.run("palisade pki status | grep 'no CA rotation'").await).await?;
+        world.stop_replicas()?;
+        world.start_cluster("cluster restore old-ca --key backup.key").await?;
+        for (node, name) in (0..NODES).map(node_name).enumerate() {
+            world.agents[node].kill()?;
+            world.run(&format!("palisade node readmit {name}")).await?;
+            world.join(node).await?;
+            eventually(async || world.run(&format!("palisade node ping {name}")).await).await?;
+        }
+        self.up_both().await
     }
 
     async fn recover(&mut self) -> Result<()> {

@@ -1,4 +1,5 @@
 use palisade_contract::{NodeId, node::NodePhase};
+use serde_json::json;
 
 use super::world::World;
 use crate::{LOST_GRACE, RESTORE_GRACE, await_agent, lifecycle, nodes_to_await};
@@ -39,4 +40,23 @@ fn an_agent_that_has_returned_has_the_usual_grace_again() {
     assert_eq!(world.finding("nodes.awaited"), None);
     world.close(&id, &session);
     assert_eq!(phase_after(&world, &id, lifecycle::millis(LOST_GRACE)), NodePhase::Lost);
+}
+
+#[test]
+fn a_join_takes_over_a_node_only_if_it_was_readmitted_after_a_restore() {
+    let (world, id) = restored();
+    let join = |key, token| {
+        let request = world.request(&world.token(1, token), key, "a");
+        world.try_join(&request).ok().map(|node| node.id)
+    };
+    let readmit = || world.call("nodes.readmit", json!({"node": "a"})).unwrap();
+    readmit();
+    assert_eq!(join("new", json!({})), None, "its recorded key is current");
+    world.commit(|tx| crate::expect_newer_key(tx, &id, 1)).unwrap();
+    assert_eq!(join("new", json!({})), None, "the permission is from the backup");
+    readmit();
+    assert_eq!(join("new", json!({"pool": "other"})), None);
+    assert_eq!(join("new", json!({"tenant": "acme"})), None);
+    assert_eq!(join("new", json!({})), Some(id));
+    assert_eq!(join("third", json!({})), None, "only once");
 }
