@@ -46,6 +46,7 @@ pub(super) static OPERATIONS: &[Operation] = operations! {
     "directory" directory true "change a directory that the service writes to",
     "move" move_volume true "move the database to the other node",
     "restore" restore true "back up the database, go back to the backup, and return to the newer data",
+    "old-store" old_store true "list the backups in an earlier store, and restore the newest",
     "emptied" emptied true "wipe the database's files, back it up, and restore the good backup",
     "volume-rm" volume_rm true "delete the database by mistake, and undelete it",
     "down-volumes" down_volumes true "run down --volumes by mistake, and undelete",
@@ -275,6 +276,17 @@ impl<'a> Team<'a> {
         self.cli(&format!("volume restore {name} --switch")).await?;
         self.check_kept(shop, &backed_up).await?;
         self.cli(&format!("volume switch {}", text(&volume, "id"))).await.map(drop)
+    }
+
+    async fn old_store(&mut self) -> Result<()> {
+        let set = "palisade volume-store set old --url $PWD/old-store --password-file password";
+        self.world.run(&format!("mkdir -p old-store && {set}")).await?;
+        self.cli("volume backup shop_data --consistency live --store old").await?;
+        let rows = self.shop().acknowledged.lock().await;
+        self.cli("volume backup shop_data --consistency live").await?;
+        self.cli("volume backups shop_data --store old").await?;
+        self.cli("volume restore shop_data --switch").await?;
+        self.check_kept(self.shop(), &rows).await
     }
 
     async fn emptied(&mut self) -> Result<()> {
