@@ -24,16 +24,28 @@ use crate::records::{BY_NODE, BY_WORKLOAD, Entry, INSTANCES, Rows};
 const NODES_MIN: usize = 32;
 /// So many instances can change at the same time without being decoded twice. The cache holds up to twice as many.
 const ROWS_MAX: usize = 24_000;
+/// A cache with more rows than this drops those that were not used for [`UNUSED_MS`].
+const ROWS_KEPT: usize = 4000;
+const UNUSED_MS: u64 = 5000;
 
 /// Decoded instances by id, so that a workload and a node share them.
 #[derive(Default)]
 struct Instances {
     recent: BTreeMap<KeyBytes, Arc<Entry>>,
-    /// What `recent` had when it was last full, and has not been used since.
+    /// What `recent` had at the last eviction, and has not been used since.
     older: BTreeMap<KeyBytes, Arc<Entry>>,
+    /// Logical milliseconds at which `recent` was empty.
+    since_ms: u64,
 }
 
 impl Instances {
+    fn evict(&mut self, most: usize, now_ms: u64) {
+        let is_large = self.recent.len() + self.older.len() > ROWS_KEPT;
+        if self.recent.len() > most || (is_large && now_ms >= self.since_ms + UNUSED_MS) {
+            (self.older, self.since_ms) = (std::mem::take(&mut self.recent), now_ms);
+        }
+    }
+
     fn get(&mut self, id: &[u8], record: &Record) -> Option<Arc<Entry>> {
         let entry = match self.recent.get(id) {
             Some(entry) => entry,
@@ -103,10 +115,7 @@ impl Cache {
         }
         // The second limit drops deleted instances from the cache of a small cluster.
         let most = ROWS_MAX.min(2 * view.count(INSTANCES.name()));
-        let mut instances = lock(&self.instances);
-        if instances.recent.len() > most {
-            instances.older = std::mem::take(&mut instances.recent);
-        }
+        lock(&self.instances).evict(most, view.clock().now_ms);
         Ok(rows)
     }
 

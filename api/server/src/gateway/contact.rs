@@ -13,7 +13,7 @@ use palisade_contract::{
 use palisade_plan::wire::Level;
 use palisade_proto::agent::{Contact, down::Msg};
 
-use super::{Core, sessions::SessionHandle};
+use super::{Core, NODES_TABLE, sessions::SessionHandle};
 
 /// The contacts of one session.
 pub(super) struct Contacts {
@@ -25,12 +25,14 @@ pub(super) struct Contacts {
     /// The hash of the spec that the agent last reported.
     pub(super) hash: Vec<u8>,
     is_caught_up: bool,
+    /// The revision of the node's row when it last had this session. A heartbeat need not decode that row again.
+    held_at: Option<u64>,
 }
 
 impl Contacts {
     pub(super) fn new(facts: &HostFacts, opened: Duration, hash: Vec<u8>) -> Self {
         let is_wanted = facts.drivers.iter().any(|driver| Level::of(driver) == Level::StopAfter);
-        Self { is_wanted, opened, seq: 0, hash, is_caught_up: false }
+        Self { is_wanted, opened, seq: 0, hash, is_caught_up: false, held_at: None }
     }
 
     /// Sends the first contact as soon as it is due, without waiting for a heartbeat.
@@ -53,9 +55,12 @@ impl Contacts {
                 && node_spec::head(&view, node).is_ok_and(|head| {
                     head.is_some_and(|head| head.hash == hex::encode(&self.hash))
                 });
-        if !self.is_caught_up || !core.holds(&view, &session.node, &session.id) {
+        let revision = view.row(NODES_TABLE, node.as_bytes()).map(|row| row.stamp().modified_rev);
+        let is_unchanged = revision.is_some() && revision == self.held_at;
+        if !self.is_caught_up || !(is_unchanged || core.holds(&view, &session.node, &session.id)) {
             return false;
         }
+        self.held_at = revision;
         let age = core.context.rt.now().saturating_sub(confirmed);
         let age_ms = u64::try_from(age.as_millis() + 1).unwrap_or(u64::MAX);
         session.try_send(Msg::Contact(Contact { seq: self.seq, age_ms }))
