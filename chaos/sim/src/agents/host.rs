@@ -73,6 +73,11 @@ impl Fleet {
     pub(crate) fn set_clock(&self, machine: &Machine, ppm: i64, wall_off_ms: i64) {
         let life = {
             let mut state = machine.state();
+            // The watchdogs run on this clock too.
+            let stretch = (1e6 + state.ppm as f64) / (1e6 + ppm as f64);
+            for deadline in state.deadlines.values_mut() {
+                *deadline = now() + deadline.saturating_sub(now()).mul_f64(stretch);
+            }
             (state.ppm, state.wall_off_ms) = (ppm, wall_off_ms);
             state.life
         };
