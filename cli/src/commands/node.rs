@@ -64,7 +64,7 @@ enum Verb {
     Uncordon(Change),
     /// Cordon a node and move its instances to other nodes
     Drain(super::job::Drain),
-    /// Let nodes return that were away for longer than `nodeAbsenceMax`, or that a restored cluster cannot verify
+    /// Let nodes return after an absence longer than `nodeAbsenceMax`, or after a restore
     Readmit(Change),
     /// Remove nodes from the cluster
     #[command(visible_alias = "remove")]
