@@ -53,6 +53,8 @@ async fn a_name_without_a_registry_finds_an_image_that_was_built_on_the_node() {
     assert_eq!(driver.moved_tag("short:1", &digest).await, Ok(None));
     engine.import("localhost/short:1", &Image::busybox().file("/version", "shorter"));
     assert!(driver.moved_tag("short:1", &digest).await.unwrap().is_some());
+    let pulled = format!("docker.io/library/short@sha256:{}", "a".repeat(64));
+    assert_eq!(driver.moved_tag("short:1", &pulled).await, Ok(None));
 }
 
 #[tokio::test]

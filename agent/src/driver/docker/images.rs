@@ -171,7 +171,7 @@ impl Inner {
             found = engine.image(if is_id { pinned } else { &name }).await?;
         }
         if found.is_none() && !may_be_stale && pinned.is_empty() {
-            found = engine.built_image(&container.image).await?;
+            found = self.operators_build(engine, container).await?;
         }
         // The containerd image store forgets `NAME@DIGEST` when the tag moves. There the digest is also the image's id.
         if found.is_none() && pinned.contains('@') {
@@ -221,7 +221,8 @@ impl Inner {
         pinned: &str,
     ) -> Result<Option<String>, Problem> {
         let (engine, reference) = (self.engine()?, Reference::parse(tag)?);
-        let container = Container { image: tag.to_owned(), ..Container::default() };
+        let container =
+            Container { image: tag.to_owned(), digest: pinned.to_owned(), ..Container::default() };
         let Some(tagged) = self.operators_image(&engine, &container).await? else {
             return Ok(None);
         };
@@ -244,9 +245,25 @@ impl Inner {
         container: &Container,
     ) -> Result<Option<Image>, Problem> {
         let found = engine.image(&Reference::parse(&container.image)?.full()).await?;
-        let built = engine.built_image(&container.image).await?;
+        let built = self.operators_build(engine, container).await?;
         let ledger = self.ledger.lock().await;
-        Ok(found.into_iter().chain(built).find(|image| !ledger.images.contains_key(&image.id)))
+        Ok(found.or(built).filter(|image| !ledger.images.contains_key(&image.id)))
+    }
+
+    /// Podman's `localhost/NAME`, unless a workload brought it here or it would replace a registry's image.
+    async fn operators_build(
+        &self,
+        engine: &Connection,
+        container: &Container,
+    ) -> Result<Option<Image>, Problem> {
+        if container.digest.contains('@') {
+            return Ok(None);
+        }
+        let Some(built) = engine.built_image(&container.image).await? else { return Ok(None) };
+        let (key, ledger) = (images::key(&container.image), self.ledger.lock().await);
+        // A pull by digest sets no tag, so only the ledger has the name.
+        let was_pulled = ledger.images.values().any(|image| image.keys.contains(&key));
+        Ok((!was_pulled && !ledger.images.contains_key(&built.id)).then_some(built))
     }
 
     /// Removes pulled images that no container uses: the old ones, and while the disk is too full the least recently used.

@@ -117,9 +117,11 @@ impl<'a> Remote<'a> {
         }
         let written = self.run(WRITE, directory, archive, &mut io::sink()).await;
         written.map_err(|failure| match self.without_engine {
-Some(_) => failure.note(format!("the copy may be incomplete: repeat it, and delete any .palisade-cp.* in {directory:?}")),
-None => failure,
-})
+            Some(_) => failure.note(format!(
+                "the copy may be incomplete: repeat it, and delete any .palisade-cp.* in {directory:?}"
+            )),
+            None => failure,
+        })
     }
 
     async fn run(
