@@ -164,7 +164,7 @@ impl Project<'_> {
             }
             (Step::Up, Side::Palisade) => "up",
             (Step::Down, Side::Compose) => "down --remove-orphans",
-            (Step::Down, Side::Palisade) => "down --leave-image-volumes",
+            (Step::Down, Side::Palisade) => "down",
             (Step::DownVolumes, Side::Compose) => "down --remove-orphans --volumes",
             (Step::DownVolumes, Side::Palisade) => "down --volumes",
             (Step::Run, Side::Compose) => "run --rm -T",

@@ -42,7 +42,5 @@ fn up_runs_the_rebuilt_image_and_keeps_its_volume_and_the_files_of_a_crash() {
     up("PORT=20942");
     assert_eq!(inside("cat /own"), "mine\n");
 
-    dev.palisade(&["down"]).ends(4).says(&["--leave-image-volumes"]);
-    assert_eq!(inside("cat /site/upload"), "photo\n");
-    dev.palisade(&["down", "--leave-image-volumes"]).ok();
+    dev.palisade(&["down"]).ok().says(&["VOLUME"]);
 }

@@ -202,4 +202,14 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn a_removal_that_strands_data_is_refused() {
+        let plan = |warning| {
+            let member = json!({"service": "db", "plan": {"warnings": [warning]}});
+            json!({"change": "removed", "members": [member]})
+        };
+        assert!(check_removal(&plan(IMAGE_VOLUME_TEXT)).is_err());
+        assert!(check_removal(&plan("something else")).is_ok());
+    }
 }

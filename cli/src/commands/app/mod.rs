@@ -224,7 +224,9 @@ impl Down {
         let call = Call::delete(target.own_path(&client).await?)
             .query_some("volumes", self.volumes.then_some(true));
         let call = target.whose.say(call);
-        if !self.volumes && !self.leave_image_volumes {
+        // The VOLUME may be empty, so a script that worked in earlier releases gets only the plan's warning.
+        let is_attended = std::io::IsTerminal::is_terminal(&std::io::stdin());
+        if is_attended && !self.volumes && !self.leave_image_volumes {
             data::check_removal(&client.call(call.clone().dry_run(true)).await?.body)?;
         }
         let answer = client.call(call.dry_run(self.wait.dry_run)).await?;
