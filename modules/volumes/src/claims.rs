@@ -162,9 +162,11 @@ pub(crate) fn take_source(cx: &Context, tx: &mut Tx, volume: &VolumeRow) -> Resu
         .is_missing
         .then(|| format!("{} is missing from its node; see `palisade doctor`", volume.name));
     match (disks::doubt(tx.view(), volume)?, rival.or(missing)) {
-        (Some(why), None) => Err(Error::new(Code::Conflict, why)),
+        (Some(why), None) if volume.upkeep.conflict.is_empty() => {
+            Err(Error::new(Code::Conflict, why))
+        }
         // Only an operator ends these, so callers must not retry.
-        (_, Some(why)) => Err(Error::new(Code::InvalidState, why)),
+        (_, Some(why)) | (Some(why), None) => Err(Error::new(Code::InvalidState, why)),
         (None, None) => take(cx, tx, volume),
     }
 }

@@ -202,6 +202,17 @@ fn a_password_that_backups_need_is_not_discarded() {
 }
 
 #[test]
+fn a_volume_that_has_a_rival_is_refused_without_a_retry() {
+    let team = careful();
+    let (node, why) = (node_for_backups(&team), "choose a copy");
+    let row = json!({"id": "vol_a", "tenant": "lab", "name": "a_data", "node": node, "used": true, "createdAtMs": 1, "upkeep": {"conflict": why}});
+    put(&team, "workload_volumes", "vol_a", &row);
+    let input = json!({"volume": "vol_a", "tenant": "lab", "consistency": "live"});
+    let refusal = team.lab.0.call(&admin(), "volumes.backup", &input, false).unwrap_err();
+    assert_eq!((refusal.code, refusal.detail.as_str()), (Code::InvalidState, why));
+}
+
+#[test]
 fn a_joint_backup_prunes_each_volume_by_its_own_rules() {
     let team = careful();
     let (world, node) = (&team.lab.0, node_for_backups(&team));
