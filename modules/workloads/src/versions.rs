@@ -243,7 +243,7 @@ pub fn advance(
     (cause, by): (Cause, &str),
 ) -> Result<(WorkloadRow, Option<RolloutRow>)> {
     let version = before.version + 1;
-    // `ING-9`: a revert may pass over several failed versions.
+    // `ING-9`: a revert may skip several failed versions.
     if let Cause::Revert(revert) = &cause {
         for (_, later) in all(tx.view(), &before.id)?.iter().filter(|one| one.0 > revert.to) {
             spec.keep_protections(&later.spec);
