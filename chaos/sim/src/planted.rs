@@ -95,6 +95,7 @@ impl Plant {
             Self::Listed(Defect::LateReplyConfirms) => Some(&[Fault::LateReplies]),
             Self::Listed(Defect::CutOffKeepsAgents) => Some(&[Fault::LongIsolate]),
             Self::Named(("clock-stays-ahead", ..)) => Some(&[Fault::WallJump]),
+            Self::Named(("delta-base-unchecked", ..)) => Some(&[Fault::Weather]),
             _ => None,
         }
     }
