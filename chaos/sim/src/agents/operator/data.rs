@@ -109,6 +109,10 @@ impl Admin {
         self.session.fleet.nodes.tell(|| format!("cluster backup {}", self.backups.len()));
     }
 
+    fn drop_early_backups(&mut self) {
+        self.backups.drain(..std::mem::take(&mut self.early));
+    }
+
     async fn deploy(&mut self, database: &str) {
         let spec = json!({
             "workload": database,
@@ -144,6 +148,8 @@ impl Admin {
         else {
             return;
         };
+        // A cluster from before the volume rightly creates an empty one, because the user has deleted the other.
+        self.drop_early_backups();
         self.session.fleet.ledger.name(text(&volume, "/id"));
         let _ = self.session.call("volumes.remove", json!({ "volume": volume["id"] })).await;
         self.back_up(50).await;
@@ -152,7 +158,7 @@ impl Admin {
     /// Its instances keep running, and its volumes stay.
     async fn join_again(&mut self, machine: &Machine) {
         // Nothing can tell a cluster that has removed a node of a volume that it never knew of.
-        self.backups.drain(..std::mem::take(&mut self.early));
+        self.drop_early_backups();
         self.session
             .fleet
             .end_agent(machine, Duration::from_millis(self.session.random.below(3_000)));
