@@ -33,7 +33,7 @@ pub struct CreateBinding {
     /// A built-in or custom role.
     pub role: String,
     /// The tenant in which the role applies. Default: the principal's tenant, or the whole cluster
-    /// if the principal has none. An empty string means the same, so it can grant the role in all tenants.
+    /// if the principal has none. An empty string is refused if the role would apply in all tenants.
     #[serde(default)]
     pub tenant: Option<String>,
 }
@@ -136,6 +136,20 @@ fn wrong(field: &str, message: impl Into<String>) -> Error {
     Error::invalid(vec![Problem { pointer: format!("/{field}"), message: message.into() }])
 }
 
+/// Keeps a client's unset variable from granting `role` in all tenants. `asked` is the request's tenant, and `tenant` the
+/// one in which the role would apply.
+///
+/// # Errors
+/// `INVALID_INPUT` if both are empty strings, unless the role cannot have a tenant.
+pub fn refuse_empty_tenant(asked: Option<&str>, role: &str, tenant: &str) -> Result<()> {
+    let is_global = matches!(Role::parse(role), Some(Role::ClusterAdmin));
+    if asked == Some("") && tenant.is_empty() && !is_global {
+        return Err(wrong("tenant", "must not be empty")
+            .hint("name the tenant, or omit it to grant the role in all tenants"));
+    }
+    Ok(())
+}
+
 /// The tenant in which a principal is to be bound, or why it cannot be. `IAM-5`
 fn place(own: &Rights, asked: &str, principal: Option<PrincipalRow>) -> Option<Result<String>> {
     let principal = principal?;
@@ -200,6 +214,7 @@ fn create(cx: &MethodContext, tx: &mut Tx, input: CreateBinding) -> Result<Bindi
     let tenant = tenant.ok_or_else(|| not_found(&input.principal))??;
     let role = role(tx, &input.role, &tenant)?;
     own.give(&cx.principal, &role, &tenant)?;
+    refuse_empty_tenant(input.tenant.as_deref(), &input.role, &tenant)?;
     cx.context.ports.tenant_open(tx, &tenant)?;
     let signin = tx.get(&crate::sessions::SIGNINS, &input.principal)?;
     let grants = signin.map(|signin| crate::signin_scope::needed(tx.view(), &signin, &tenant));

@@ -45,7 +45,7 @@ use palisade_contract::{
 };
 use palisade_state::{Declared, Tx, View};
 
-pub use bindings::{BindingRecord, CreateBinding, ListBindings, NameBinding};
+pub use bindings::{BindingRecord, CreateBinding, ListBindings, NameBinding, refuse_empty_tenant};
 pub use can_i::{Answer, CanI, OnWhat};
 pub use custom_roles::{CreateRole, ListRoles, NameRole, RoleRecord, UpdateRole};
 pub use methods::{CreateToken, ListTokens, RevokeToken, TokenRecord, Whoami};

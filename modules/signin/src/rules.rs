@@ -158,7 +158,8 @@ fn create(cx: &MethodContext, tx: &mut Tx, input: CreateSigninRule) -> Result<Ru
         let problem = Problem { pointer: "/claims".to_owned(), message: why.to_owned() };
         return Err(Error::invalid(vec![problem]));
     }
-    let held = Held { role: input.role, tenant: input.tenant.unwrap_or_default() };
+    let held = Held { role: input.role, tenant: input.tenant.clone().unwrap_or_default() };
+    palisade_iam::refuse_empty_tenant(input.tenant.as_deref(), &held.role, &held.tenant)?;
     let id = id_of(&input.name, &held.tenant);
     if let Some(old) = tx.get(&RULES, &id)? {
         if (&old.provider, &old.claims, &old.role) == (&input.provider, &input.claims, &held.role) {

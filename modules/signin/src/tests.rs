@@ -174,3 +174,10 @@ fn without_userinfo_the_token_is_enough_unless_a_role_would_be_lost() {
     world.fail("/userinfo", u32::MAX);
     assert!(world.sign_in().unwrap_err().detail.contains("503"));
 }
+
+#[test]
+fn an_empty_tenant_grants_no_role_in_all_tenants() {
+    let rule = json!({"name": "x", "role": "operator", "claims": ["groups=x"], "tenant": ""});
+    let refused = World::new(Provider::default()).call("signinRules.create", rule).unwrap_err();
+    assert_eq!(refused.problems[0].pointer, "/tenant");
+}

@@ -9,6 +9,7 @@ fn bind(
     role: &str,
     tenant: &str,
 ) -> palisade_contract::Result<Value> {
+    let tenant = Some(tenant).filter(|tenant| !tenant.is_empty());
     let input = json!({"principal": principal, "role": role, "tenant": tenant});
     world.call("roleBindings.create", input)
 }
@@ -103,4 +104,17 @@ fn a_role_is_not_removed_while_somebody_is_bound_to_it() {
     let removed = run("roles.remove", json!({"role": "scaler"}));
     assert!(world.store.apply(bound.into()).unwrap().is_applied());
     assert!(!world.store.apply(removed.into()).unwrap().is_applied(), "it was bound meanwhile");
+}
+
+#[test]
+fn an_empty_tenant_grants_no_role_in_all_tenants() {
+    let world = World::new();
+    world.principal(2, "ci", "acme", &[]);
+    world.principal(3, "bot", "", &[]);
+    let bind = |name: &str, role: &str| {
+        world.call("roleBindings.create", json!({"principal": name, "role": role, "tenant": ""}))
+    };
+    assert_eq!(bind("bot", "operator").unwrap_err().problems[0].pointer, "/tenant");
+    assert_eq!(bind("ci", "operator").unwrap()["tenant"], "acme");
+    bind("bot", "cluster-admin").unwrap();
 }

@@ -162,6 +162,7 @@ impl World {
         }
         self.call("principals.create", made).unwrap();
         for (role, place) in holds {
+            let place = Some(place).filter(|place| !place.is_empty());
             let bound = json!({"principal": name, "role": role, "tenant": place});
             self.call("roleBindings.create", bound).unwrap();
         }
