@@ -1,6 +1,6 @@
 //! Keeps the nodes that the ingress is moved away from, until a chosen node listens and reaches the instances.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use futures::future::BoxFuture;
 use palisade_contract::{
@@ -13,6 +13,7 @@ use palisade_state::{Tx, View};
 use crate::{
     members::{self, STARTING},
     records::{BACKENDS, ONLY, REPORTS, SETTINGS, SettingsRow, get},
+    reports::Reported,
 };
 
 pub const KIND: &str = "ingress.move";
@@ -26,7 +27,8 @@ const PATIENCE_SECONDS: u64 = 20;
 /// Notes in new settings which nodes keep serving. Call it before they are stored.
 pub fn begin(cx: &Context, tx: &mut Tx, row: &mut SettingsRow) -> Result<()> {
     let chosen = members::selected(cx, tx.view(), row)?;
-    keep_others(cx, tx, row, &chosen)
+    let serving = members::active(cx, tx.view())?;
+    keep_others(tx, row, &chosen, serving)
 }
 
 /// Keeps a node that is about to lose the selector's labels.
@@ -41,14 +43,24 @@ pub fn relabel(cx: &Context, tx: &mut Tx, before: &Node, after: &Node) -> Result
     }
     let mut chosen = members::selected(cx, tx.view(), &row)?;
     chosen.retain(|node| node.id != after.id);
-    keep_others(cx, tx, &mut row, &chosen)?;
+    // A restarted agent brings its labels with its session, which the view does not have yet.
+    let mut serving = members::active(cx, tx.view())?;
+    serving.retain(|(node, _)| node.id != after.id);
+    let report = get(&REPORTS, tx.view(), after.id.as_str())?;
+    serving.extend(report.map(|report| (Arc::new(after.clone()), Arc::new(report))));
+    keep_others(tx, &mut row, &chosen, serving)?;
     if !row.leaving.is_empty() {
         tx.put(&SETTINGS, &ONLY.to_owned(), &row)?;
     }
     Ok(())
 }
 
-fn keep_others(cx: &Context, tx: &mut Tx, row: &mut SettingsRow, chosen: &[Node]) -> Result<()> {
+fn keep_others(
+    tx: &mut Tx,
+    row: &mut SettingsRow,
+    chosen: &[Node],
+    mut leaving: Vec<Reported>,
+) -> Result<()> {
     let view = tx.view();
     // Nodes on one machine cannot listen at the same time.
     let is_local = row.listen.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
@@ -56,7 +68,6 @@ fn keep_others(cx: &Context, tx: &mut Tx, row: &mut SettingsRow, chosen: &[Node]
         return Ok(());
     }
     let addresses = BTreeSet::from_iter(chosen.iter().map(|node| &node.facts.address));
-    let mut leaving = members::active(cx, view)?;
     leaving.retain(|(node, report)| {
         report.listening && node.session.is_some() && !addresses.contains(&node.facts.address)
     });

@@ -26,7 +26,7 @@ pub trait LabelGuard: Send + Sync {
     /// If the change must not be made.
     fn admit(&self, cx: &Context, view: &View, before: &Node, after: &Node) -> Result<()>;
 
-    /// Runs in the transaction of a change that was admitted.
+    /// Runs in the transaction of a change that was admitted, or that the node's agent has made.
     ///
     /// # Errors
     /// A row cannot be read or written.
@@ -128,4 +128,20 @@ pub(crate) fn set(
         publish(tx, "node.labels.changed", &after.node);
     }
     Ok(after)
+}
+
+/// Derives the labels after an agent has reported its facts. Such a change cannot be refused.
+pub(crate) fn follow_agent(
+    cx: Option<&Context>,
+    tx: &mut Tx,
+    before: &NodeRow,
+    after: &mut NodeRow,
+) -> Result<()> {
+    after.relabel();
+    if let Some(cx) = cx.filter(|_| before.node.labels != after.node.labels)
+        && let Some(guard) = cx.optional_service::<dyn LabelGuard>()
+    {
+        guard.prepare(cx, tx, &before.node, &after.node)?;
+    }
+    Ok(())
 }

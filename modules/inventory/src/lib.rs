@@ -253,7 +253,15 @@ impl Nodes for Port {
         facts: &HostFacts,
         agent_version: &str,
     ) -> Result<()> {
-        lifecycle::session_opened(tx, node, session, facts, agent_version, self.lost_grace)
+        lifecycle::session_opened(
+            self.context.get(),
+            tx,
+            node,
+            session,
+            facts,
+            agent_version,
+            self.lost_grace,
+        )
     }
 
     fn session_closed(&self, tx: &mut Tx, node: &NodeId, session: &SessionId) -> Result<()> {
@@ -303,7 +311,7 @@ impl Nodes for Port {
     }
 
     fn facts_changed(&self, tx: &mut Tx, node: &NodeId, facts: &HostFacts) -> Result<()> {
-        lifecycle::facts_changed(tx, node, facts)
+        lifecycle::facts_changed(self.context.get(), tx, node, facts)
     }
 
     fn problem(&self, view: &View, node: &NodeId) -> Result<Option<Condition>> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use palisade_contract::{
-    Code, Error, NodeId, Result, SessionId,
+    Code, Context, Error, NodeId, Result, SessionId,
     node::{HostFacts, Node, NodePhase, NodeSession},
     node_spec,
 };
@@ -62,6 +62,7 @@ fn gone(id: &NodeId) -> Error {
 
 /// See [`palisade_contract::ports::Nodes::session_opened`].
 pub(crate) fn session_opened(
+    cx: Option<&Context>,
     tx: &mut Tx,
     id: &NodeId,
     session: &NodeSession,
@@ -85,7 +86,7 @@ pub(crate) fn session_opened(
         if after.problem.is_some() { NodePhase::Unhealthy } else { NodePhase::Ready };
     agent_version.clone_into(&mut after.node.agent_version);
     facts.clone_into(&mut after.node.facts);
-    after.relabel();
+    crate::labels::follow_agent(cx, tx, &before, &mut after)?;
     store(tx, &before, &after)?;
     wake_for_facts(tx, &before.node, &after.node)?;
     if before.node.phase != after.node.phase || after.problem.is_some() {
@@ -171,11 +172,16 @@ pub(crate) fn lose(tx: &mut Tx, id: &NodeId, lost_grace: Duration) -> Result<Opt
 }
 
 /// See [`palisade_contract::ports::Nodes::facts_changed`].
-pub(crate) fn facts_changed(tx: &mut Tx, id: &NodeId, facts: &HostFacts) -> Result<()> {
+pub(crate) fn facts_changed(
+    cx: Option<&Context>,
+    tx: &mut Tx,
+    id: &NodeId,
+    facts: &HostFacts,
+) -> Result<()> {
     let Some(before) = live_node(tx, id)? else { return Ok(()) };
     let mut after = before.clone();
     facts.clone_into(&mut after.node.facts);
-    after.relabel();
+    crate::labels::follow_agent(cx, tx, &before, &mut after)?;
     store(tx, &before, &after)?;
     wake_for_facts(tx, &before.node, &after.node)
 }

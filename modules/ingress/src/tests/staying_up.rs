@@ -134,6 +134,15 @@ fn a_redirect_to_the_own_port_is_a_circle() {
 
 #[test]
 fn a_node_that_loses_its_label_serves_until_another_reaches_the_instances() {
+    loses_its_label(false);
+}
+
+#[test]
+fn a_node_that_reconnects_without_its_label_serves_until_another_reaches_the_instances() {
+    loses_its_label(true);
+}
+
+fn loses_its_label(was_away: bool) {
     let world = World::with_ingress(json!({}));
     world.bench.nodes.change("edge-2", |node| node.facts.address = "192.0.2.99".to_owned());
     world.apply("web", &json!({"routes": [{"host": "a.test"}]})).unwrap();
@@ -143,11 +152,14 @@ fn a_node_that_loses_its_label_serves_until_another_reaches_the_instances() {
         cx.ports.nodes.get().unwrap().find(&world.bench.view(), "edge-1").unwrap().unwrap();
     let before = node.clone();
     node.labels.clear();
+    if was_away {
+        world.bench.nodes.change("edge-1", |stored| stored.session = None);
+    }
     world.bench.commit(|tx| {
         cx.service::<dyn LabelGuard>()?.prepare(cx, tx, &before, &node)?;
         node_spec::invalidate(tx, &node.id)
     });
-    world.bench.nodes.change("edge-1", |node| node.labels.clear());
+    world.bench.nodes.change("edge-1", |stored| stored.clone_from(&node));
     let serves = || {
         world.settle();
         world.spec("edge-1").spec.host_config.contains_key(KEY)

@@ -120,3 +120,30 @@ fn a_needed_node_is_removed_only_by_force() {
     assert_eq!(remove(false).unwrap_err().detail, "node a is the last");
     remove(true).unwrap();
 }
+
+#[test]
+fn the_guard_prepares_for_labels_that_an_agent_changes() {
+    #[derive(Default)]
+    struct Counts(std::sync::Mutex<Vec<usize>>);
+
+    impl crate::LabelGuard for Counts {
+        fn admit(&self, _: &Context, _: &View, _: &Node, _: &Node) -> Result<()> {
+            unreachable!("an agent is not refused for its labels")
+        }
+
+        fn prepare(&self, _: &Context, _: &mut Tx, _: &Node, after: &Node) -> Result<()> {
+            self.0.lock().unwrap().push(after.labels.len());
+            Ok(())
+        }
+    }
+
+    let ((world, id), seen) = (holding(0), Arc::new(Counts::default()));
+    world.cx.provide::<dyn crate::LabelGuard>(seen.clone()).unwrap();
+    let mut facts = world.node(&id).facts;
+    world.open(&id, 1);
+    facts.labels = [("edge".to_owned(), "yes".to_owned())].into();
+    world.open_with(&id, 1, &facts);
+    facts.labels.clear();
+    world.commit(|tx| world.nodes.facts_changed(tx, &id, &facts)).unwrap();
+    assert_eq!(*seen.0.lock().unwrap(), [1, 0]);
+}
