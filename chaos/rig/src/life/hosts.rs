@@ -5,9 +5,12 @@ use anyhow::{Result, ensure};
 use super::{
     checks::{KEPT, eventually},
     operations::Team,
-    world::NODES,
+    world::{NODES, disk},
 };
-use crate::{net::Host, rig::spaces};
+use crate::{
+    net::Host,
+    rig::{node_name, spaces},
+};
 
 impl Team<'_> {
     async fn backlogs(&self) -> Result<Vec<String>> {
@@ -31,6 +34,27 @@ impl Team<'_> {
         self.record(KEPT, found.await)
     }
 
+    /// `HOST-6`. The agent allows sysctls again from its next start.
+    async fn check_refusing_node(&self) -> Result<()> {
+        let (world, name) = (self.world, node_name(self.node));
+        let allow = |on: bool| {
+            let disk = disk(self.node);
+            format!(r#"sed -i 's/"sysctls": [a-z]*/"sysctls": {on}/' {disk}/agent/config.json"#)
+        };
+        world.agents[self.node].kill()?;
+        world.run(&allow(false)).await?;
+        world.agents[self.node].start()?;
+        let refuses = format!("! palisade -o json node show {name} | grep -F host.sysctls");
+        eventually(async || world.run(&refuses).await).await?;
+        let spec = format!(
+            "{{name: picky, task: {{command: [sleep, 1h]}}, placement: {{includes: [{name}]}}}}"
+        );
+        world.run(&format!("echo '{spec}' | palisade workload apply --no-wait -f -")).await?;
+        let waits = "palisade -o json workload show picky | grep 'cannot apply the pool.s host'";
+        self.record(KEPT, eventually(async || world.run(waits).await.map(drop)).await)?;
+        world.run(&format!("palisade workload rm picky && {}", allow(true))).await.map(drop)
+    }
+
     pub(super) async fn hosts(&mut self) -> Result<()> {
         let apply = |sysctls: &str| {
             format!(
@@ -48,6 +72,7 @@ impl Team<'_> {
         let on_none = |all: &[String]| all.iter().all(|one| one != "65");
         self.check_backlogs("a part of a value must not be set", on_none).await?;
         self.world.run(&apply("net.core.somaxconn: 6000")).await?;
+        self.check_refusing_node().await?;
         self.world.switch_off(self.node).await?;
         self.world.switch_on(self.node).await?;
         self.check_backlogs("a change must reach all nodes", |all| {
