@@ -24,6 +24,7 @@ use serde_json::json;
 use crate::{
     sessions::Node,
     support::{
+        Agent, Rig,
         gateway::{Ca, Fake, Script},
         kill_all, node, script, shim, spawn, until,
     },
@@ -79,6 +80,10 @@ impl Driver for Remote {
 
     fn stop(&self, id: &str, signal: SignalName, grace: Duration) -> Reply<()> {
         self.0.stop(id, signal, grace)
+    }
+
+    fn resize(&self, _: &palisade_proto::agent::InstanceSpec) -> Option<Reply<()>> {
+        Some(Box::pin(ready(Err(Problem::new("REFUSED", "the runtime refuses")))))
     }
 
     fn kill(&self, id: &str) -> Reply<()> {
@@ -170,5 +175,29 @@ async fn wrong_driver_settings_keep_the_agent_from_starting() {
             run_with_drivers(&TokioRuntime::shared(), options, &factories, ready(())).await;
         let message = refused.unwrap_err().to_string();
         assert!(message.contains(words), "{message}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_instance_reports_a_failed_resize_until_it_restarts() {
+    let (rig, runtime) = (Rig::new(), Runtime::default());
+    runtime.is_up.store(true, Ordering::SeqCst);
+    let driver = Remote(ProcessDriver::new(rig.dir.path().join("instances"), shim()), runtime);
+    let agent = Agent::with_driver(&rig, TokioRuntime::shared(), Arc::new(driver)).await;
+    let mut spec = script("one", "exec sleep 100");
+    spec.driver = "remote".into();
+    agent.handle.offer(node(1, 1, vec![spec.clone()])).await;
+    agent.reaches("one", InstancePhase::Healthy).await;
+    spec.resources.get_or_insert_default().cpu_request_milli = 100;
+    for (generation, has_failed) in [(2, true), (3, false)] {
+        agent.handle.offer(node(generation, 1, vec![spec.clone()])).await;
+        let status = until("the node's condition", async || {
+            let status = agent.snapshot().await.status;
+            let is_set = status.conditions.iter().any(|one| one.code == "RESIZE_FAILED");
+            (is_set == has_failed).then_some(status)
+        })
+        .await;
+        assert_eq!(status.instances[0].message.contains("the runtime refuses"), has_failed);
+        spec.spec_version += 1;
     }
 }

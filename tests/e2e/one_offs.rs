@@ -22,6 +22,12 @@ services:
     tmpfs: [/memory, /app/cache]
     volumes: ['data:/data', /scratch]
     x-palisade: {update: {minHealthy: 0s}}
+  tool:
+    image: one-offs
+    pull_policy: never
+    profiles: [tools]
+    command: [sh, -c, 'cat /data/note; wget -qO- web']
+    volumes: ['data:/data']
 volumes: {data: {}}
 ";
 
@@ -51,6 +57,7 @@ fn a_service_on_docker_takes_commands_and_files() {
     );
     assert_eq!(ran.ends(7).says(&["oops"]).stdout, "entrypoint red big\nserved\n");
     prints(&dev, "exec web sh -c 'cat /data/note; ls /scratch'", "hello");
+    prints(&dev, "app run tool", "helloserved");
     prints(&dev, "app run -u nobody --entrypoint id web -u", "65534");
     until("only the service's volumes", || {
         (list(&dev.json(&["volume", "ls"]), "").len() == 2).then_some(())

@@ -487,8 +487,8 @@ impl Engine {
         }
         for id in due {
             self.probe(&id, now);
-            self.note_status(&id, now);
             self.resize(&id, now);
+            self.note_status(&id, now);
             let probe = self.monitors.get(&id).and_then(Monitor::next_at);
             let settles = self.observed.get(&id).and_then(|seen| seen.track.settles_at());
             let restart = self.monitors.get(&id).and_then(Monitor::restart_at);

@@ -133,7 +133,7 @@ impl Engine {
 
     /// The status of an instance with all its tasks, or of one companion.
     pub(super) fn status_of(&self, id: &str, now: Duration) -> Option<InstanceStatus> {
-        let own = self.status_of_task(id, now);
+        let own = self.status_of_task(id, now).map(|status| self.sizes.explain(status));
         match self.group(id, now).filter(|_| instance_of(id) == id) {
             Some(group) => group.status(id, own, now),
             None => own,

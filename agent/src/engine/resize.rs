@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use palisade_proto::agent::{Condition, InstanceSpec};
+use palisade_plan::instance::{RESIZE_FAILED_TEXT, RESIZING_TEXT};
+use palisade_proto::agent::{Condition, InstanceSpec, InstanceStatus};
 
 use super::{Engine, Input};
 use crate::driver::{Problem, Process, Size};
@@ -14,13 +15,33 @@ const AGAIN_MS: u64 = 5000;
 #[derive(Default)]
 pub(super) struct Sizes {
     applied: BTreeMap<String, Size>,
+    /// The amounts that a spec has changed, until they are in force. A size that is only unknown is not among them.
+    changing: BTreeMap<String, [u64; 3]>,
     /// When to try again, and why.
     failed: BTreeMap<String, (Duration, Problem)>,
+}
+
+fn amounts(size: &Size) -> [u64; 3] {
+    [size.cpu_milli, size.weight_milli, size.memory_bytes]
 }
 
 impl Sizes {
     pub(super) fn starts(&mut self, spec: &InstanceSpec) {
         self.applied.insert(spec.id.clone(), Size::of(spec));
+        self.changing.remove(&spec.id);
+    }
+
+    /// Says in the status of a running instance that its new size is not in force.
+    pub(super) fn explain(&self, mut status: InstanceStatus) -> InstanceStatus {
+        if status.pid != 0 && self.changing.contains_key(&status.id) {
+            let text = match self.failed.get(&status.id) {
+                Some((_, problem)) => format!("{RESIZE_FAILED_TEXT}: {}", problem.message),
+                None => RESIZING_TEXT.to_owned(),
+            };
+            let separator = if status.message.is_empty() { "" } else { "; " };
+            status.message = format!("{}{separator}{text}", status.message);
+        }
+        status
     }
 }
 
@@ -34,15 +55,29 @@ impl Engine {
                 && run.spec_version == spec.spec_version
         });
         let size = Size::of(spec);
-        if !continues || seen.track.busy || self.sizes.applied.get(id) == Some(&size) {
+        if !continues || seen.track.busy {
             return;
         }
-        if let Some((at, _)) = self.sizes.failed.get(id).filter(|(at, _)| *at > now) {
+        let applied = self.sizes.applied.get(id);
+        if applied == Some(&size) {
+            // A new run has the size that the last one could not get.
+            if self.sizes.failed.remove(id).is_some() {
+                self.report_sizes();
+            }
+            return;
+        }
+        let (wanted, last) = (amounts(&size), self.sizes.changing.get(id).copied());
+        let is_new = last.or(applied.map(amounts)).is_some_and(|last| last != wanted);
+        if let Some((at, _)) = self.sizes.failed.get(id).filter(|(at, _)| *at > now && !is_new) {
             return self.agenda.at(id, *at);
         }
         let work = self.driver(id).and_then(|driver| driver.resize(spec));
         self.sizes.applied.insert(id.to_owned(), size);
         let Some(work) = work else { return };
+        if is_new {
+            self.sizes.failed.remove(id);
+            self.sizes.changing.insert(id.to_owned(), wanted);
+        }
         self.observed.entry(id.to_owned()).or_default().track.busy = true;
         let (id, inputs) = (id.to_owned(), self.handle.inputs.clone());
         let task = async move {
@@ -59,6 +94,8 @@ impl Engine {
             self.sizes.applied.remove(id);
             let again = now + Duration::from_millis(AGAIN_MS);
             self.sizes.failed.insert(id.to_owned(), (again, problem));
+        } else {
+            self.sizes.changing.remove(id);
         }
         self.report_sizes();
         self.done(id, None, now).await;
@@ -66,6 +103,7 @@ impl Engine {
 
     pub(super) fn forget_unused_sizes(&mut self) {
         self.sizes.applied.retain(|id, _| self.positions.contains_key(id));
+        self.sizes.changing.retain(|id, _| self.positions.contains_key(id));
         self.sizes.failed.retain(|id, _| self.positions.contains_key(id));
         self.report_sizes();
     }

@@ -30,6 +30,12 @@ pub const IMAGE_VOLUME: &str = "IMAGE_VOLUME";
 /// Precedes the paths of that data in the message of such a status, even if it has another code.
 pub const IMAGE_VOLUME_TEXT: &str = "the data in the image's VOLUME";
 
+/// In the message of an instance whose new CPU or memory is not in force yet.
+pub const RESIZING_TEXT: &str = "waiting for its new CPU or memory";
+
+/// Precedes the reason in the message of an instance that still runs with its old CPU or memory.
+pub const RESIZE_FAILED_TEXT: &str = "cannot change its CPU or memory";
+
 /// The label of a spec whose `task.command` is no entrypoint, so that a one-off command replaces it.
 pub const NO_ENTRYPOINT_LABEL: &str = "palisade.no-entrypoint";
 

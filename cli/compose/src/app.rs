@@ -36,6 +36,10 @@ pub struct Options {
     /// The URLs of the app's present routes, each with its service. A project is refused if it would lose one because
     /// Traefik's labels cannot be converted.
     pub served: BTreeMap<String, String>,
+    /// Services that are converted whatever their profiles.
+    pub services: Vec<String>,
+    /// A service that becomes a one-off step, and needs none of its dependencies.
+    pub one_off: Option<String>,
 }
 
 /// A converted project.
@@ -138,7 +142,7 @@ fn member(kind: Kind, spec: Value) -> (&'static str, Value, &'static str) {
     match kind {
         Kind::Workload => ("workloads", spec.into(), ""),
         Kind::Step => {
-            take(&["count", "health", "mode", "ports", "restart", "routes", "update"]);
+            take(&["count", "health", "mode", "ports", "restart", "routes", "schedule", "update"]);
             let mut step = Value::from(take(&["retries", "timeout"]));
             step["spec"] = spec.into();
             ("steps", step, "/spec")

@@ -251,7 +251,8 @@ fn run<T>(
         );
     }
     let enabled = enabled(&root, options, &variables);
-    let context = Context::new(root, &variables, target, &enabled);
+    let mut context = Context::new(root, &variables, target, &enabled);
+    context.one_off = options.one_off.as_deref();
     let mut services: Vec<Service> =
         enabled.into_iter().map(|(key, node)| Service::convert(key, node, &context)).collect();
     check_names(&services);
@@ -302,10 +303,12 @@ fn enabled<'a>(
     };
     let is_active =
         |profile: &&str| active.split(',').any(|one| [profile, "*"].contains(&one.trim()));
-    all.retain(|(_, service)| {
+    all.retain(|(key, service)| {
         let profiles = service.child("profiles");
         let names = profiles.texts();
-        let is_enabled = names.is_empty() || names.iter().any(is_active);
+        let is_enabled = names.is_empty()
+            || names.iter().any(is_active)
+            || options.services.iter().any(|one| one == key);
         if !is_enabled {
             profiles.warn("the service is left out; name a profile in COMPOSE_PROFILES to run it");
         }

@@ -38,7 +38,7 @@ pub(crate) fn add_dependencies(context: &Context, services: &mut [Service]) {
             match kinds.iter().find(|(other, _)| *other == key) {
                 Some((_, Kind::Schedule)) => node.refuse("names a service that runs on a schedule"),
                 Some(_) => _ = service.after.entry(key).or_insert(condition),
-                None if !is_required => {}
+                None if !is_required || context.one_off == Some(service.key) => {}
                 None if context.root.child("services").has(key) => {
                     node.refuse(
                         "names a service that is left out; add its profile to COMPOSE_PROFILES",

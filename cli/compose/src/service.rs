@@ -50,6 +50,8 @@ pub(crate) struct Context<'a> {
     pub is_stack: bool,
     /// The services whose completion others wait for.
     steps: BTreeSet<&'a str>,
+    /// See [`crate::Options::one_off`].
+    pub one_off: Option<&'a str>,
     pub usage: storage::Usage<'a>,
 }
 
@@ -63,7 +65,7 @@ impl<'a> Context<'a> {
         let nodes = || services.iter().map(|(_, node)| node);
         let (is_stack, usage) = (deploy::is_stack(nodes()), storage::Usage::of(nodes(), variables));
         let steps = nodes().flat_map(order::awaited_steps).collect();
-        Self { root, variables, target, is_stack, steps, usage }
+        Self { root, variables, target, is_stack, steps, one_off: None, usage }
     }
 
     pub fn app_name(&self) -> String {
@@ -77,6 +79,7 @@ impl<'a> Context<'a> {
             schedule.refuse(keys::NEEDS_APP);
         }
         match self.target.is_app() {
+            true if self.one_off == Some(key) => Kind::Step,
             true if schedule.is_set() => Kind::Schedule,
             true if is_step => Kind::Step,
             _ => Kind::Workload,

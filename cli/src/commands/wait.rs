@@ -9,6 +9,7 @@ mod tests;
 use std::{collections::BTreeMap, time::Duration};
 
 use palisade_client::{BASE, Call, Client, edge, segment};
+use palisade_plan::instance::{RESIZE_FAILED_TEXT, RESIZING_TEXT};
 use serde_json::Value;
 
 use crate::{
@@ -197,7 +198,7 @@ impl Watch {
             && present == wanted
             && number(workload, "/status/healthy") >= good
             && number(workload, "/status/upToDate") + stopped >= wanted;
-        if let Some(why) = ingress_remark(workload).filter(|_| settled) {
+        if let Some(why) = ingress_remark(workload).or(size_remark(workload)).filter(|_| settled) {
             let line = format!("{}: {why}", self.name);
             return match text(workload, "/status/phase") {
                 Some("degraded") => Verdict::Failed(Failure::new(Exit::Error, line)),
@@ -480,6 +481,12 @@ fn ingress_remark(workload: &Value) -> Option<&str> {
     message.get(starts.iter().find_map(|start| message.find(start))?..)
 }
 
+/// What a workload's status says if an instance does not have its new CPU or memory.
+fn size_remark(workload: &Value) -> Option<&str> {
+    text(workload, "/status/message")
+        .filter(|message| message.contains(RESIZING_TEXT) || message.contains(RESIZE_FAILED_TEXT))
+}
+
 /// How often a wait polls again for routes. They follow their instances within milliseconds, unless they were refused.
 const ROUTE_POLLS_MAX: u32 = 20;
 
@@ -505,7 +512,10 @@ fn remarks(name: &str, workload: &Value) -> Vec<String> {
     let items = |pointer| workload.pointer(pointer).and_then(Value::as_array).into_iter().flatten();
     let unresolved = items("/status/unresolved").filter_map(Value::as_str);
     let route = |route: &Value| format!("{name}: {}", route_line(route));
-    let warnings = unresolved.map(|reason| format!("warning: {name}: {reason}"));
+    // With `mode: perNode`, no instance is wanted while no node matches.
+    let idle =
+        text(workload, "/status/message").filter(|_| workload["status"]["phase"] == "pending");
+    let warnings = unresolved.chain(idle).map(|reason| format!("warning: {name}: {reason}"));
     warnings.chain(items("/routes").map(route)).collect()
 }
 

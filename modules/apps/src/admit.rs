@@ -352,7 +352,7 @@ fn is_beside(now: &Current, desired: &Desired) -> bool {
 }
 
 /// `APP-1`: refuses names that another app has reserved, and shared volumes that would be a plain workload's.
-fn check_names(tx: &mut Tx, row: &AppRow, members: &[Member]) -> Result<()> {
+pub fn check_names(tx: &mut Tx, row: &AppRow, members: &[Member]) -> Result<()> {
     for member in members.iter().filter(|member| !member.is_among(&row.members)) {
         let owners = tx.by_index(&APPS, BY_MEMBER, &scoped(&row.tenant, &member.name))?;
         if let Some((_, other)) = owners.iter().find(|(_, other)| other.name != row.name) {

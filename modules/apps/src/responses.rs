@@ -198,6 +198,9 @@ pub struct MemberRecord {
     pub message: String,
     /// For a step, the ID of the job that ran it last. That job has its log.
     pub job: Option<String>,
+    /// Whether it keeps data in a `VOLUME` of its image, which no deploy after its removal gets.
+    #[serde(rename = "hasImageData")]
+    pub has_image_data: bool,
 }
 
 /// One deploy of an app, or its removal.

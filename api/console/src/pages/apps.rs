@@ -95,6 +95,20 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
     Ok(Page { badges: status(state), actions: actions(visit, &app), ..Page::new(name, cli, body) })
 }
 
+fn removal_question(app: &Value) -> String {
+    let name = app.text("/name");
+    let losing = app.items("/members").iter().filter(|one| one["hasImageData"] == true);
+    let losing = Vec::from_iter(losing.map(|one| one.text("/service"))).join(", ");
+    if losing.is_empty() {
+        return format!("Stop and remove all services of {name}? Its volumes are kept.");
+    }
+    format!(
+        "Remove all services of {name}, and give up data? The next deploy starts {} without the data in the image's \
+         VOLUME. To keep it, stop the services instead.",
+        abridged(&losing, 200)
+    )
+}
+
 fn actions(visit: &Visit, app: &Value) -> Markup {
     let (name, tenant, revision) =
         (app.text("/name"), app.text("/tenant"), Some(app.number("/revision")));
@@ -122,7 +136,7 @@ fn actions(visit: &Visit, app: &Value) -> Markup {
             a.button href=(url(&["up"], &[("app", name), ("tenant", tenant)])) { "Edit" }
         }
         @if app.text("/state") != "down" {
-            (down("Take down", false, format!("Stop and remove all services of {name}? Its volumes are kept.")))
+            (down("Take down", false, removal_question(app)))
         } @else {
             (down("Delete with data", true, format!("Delete {name} and the data in {}?", abridged(&volumes.join(", "), 200))))
         }
@@ -254,4 +268,16 @@ fn history(visit: &Visit, app: &Value, jobs: &Links, rollbacks: &BTreeMap<u64, S
             }
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removal_names_the_data_that_it_leaves_behind() {
+        let members = json!([{ "service": "web" }, { "service": "db", "hasImageData": true }]);
+        let question = removal_question(&json!({ "name": "shop", "members": members }));
+        assert!(question.contains("starts db without the data"), "{question}");
+    }
 }

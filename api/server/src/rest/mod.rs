@@ -334,6 +334,7 @@ impl Rest {
         };
         let mut input = self.input(incoming, &route, parameters, query, body).await?;
         request::imply_backup_format(headers, below, &mut input);
+        request::imply_switch_volumes(headers, &route.id, &mut input);
         let resource = is_stream.then(|| self.envelope.resource(&route, &input, &who));
         let streamed = resource.transpose()?.map(|resource| (resource, who.principal.clone()));
         let from = incoming.parts.extensions.get().map(|from: &Origin| from.0.to_canonical());

@@ -305,6 +305,21 @@ pub(crate) fn imply_backup_format(headers: &HeaderMap, path: &str, input: &mut s
     }
 }
 
+/// The client of release 0.3.0 checks a deploy itself, and cannot say that its user has passed `--switch-volumes`.
+pub(crate) fn imply_switch_volumes(
+    headers: &HeaderMap,
+    method: &str,
+    input: &mut serde_json::Value,
+) {
+    if method == "apps.up"
+        && let Some(agent) = headers.get(header::USER_AGENT)
+        && agent.as_bytes().starts_with(b"palisade/0.3.")
+        && let Some(fields) = input.as_object_mut()
+    {
+        fields.entry("switchVolumes").or_insert(true.into());
+    }
+}
+
 /// Refuses a body of another type than JSON.
 pub(crate) fn is_json(headers: &HeaderMap) -> bool {
     let Some(value) = headers.get(header::CONTENT_TYPE) else {
@@ -348,6 +363,15 @@ pub(crate) fn merge(
 mod tests {
     use super::*;
     use http::HeaderValue;
+
+    #[test]
+    fn only_a_client_that_cannot_consent_switches_volumes_unasked() {
+        for (agent, is_implied) in [("palisade/0.3.0", true), ("palisade/0.4.0", false)] {
+            let mut input = serde_json::json!({});
+            imply_switch_volumes(&headers("user-agent", agent), "apps.up", &mut input);
+            assert_eq!(input["switchVolumes"] == true, is_implied);
+        }
+    }
 
     fn headers(name: &'static str, value: &str) -> HeaderMap {
         let mut headers = HeaderMap::new();

@@ -2,77 +2,23 @@
 
 use palisade_client::{BASE, Call, Client};
 use palisade_compose::PROJECT_LABEL;
-use palisade_plan::{instance::IMAGE_VOLUME_TEXT, uploads::IMAGE_PREFIX};
+use palisade_contract::app_data::{self, leaves_data};
+use palisade_plan::instance::IMAGE_VOLUME_TEXT;
 use serde_json::Value;
 
 use super::{items, project::Project};
 use crate::output::{self, Exit, Failure, Outcome, text};
 
-/// Starts the name of a volume that stands for a directory of a Compose project.
-const DIRECTORY_PREFIX: &str = "dir-";
-
-/// Stands for the volume of a read-only copy.
-const COPY: &str = "";
-
-/// The service, the path and the volume of each mount of a volume.
-fn mounts(document: &Value) -> Vec<(&str, &str, &str)> {
-    let mut found = Vec::new();
-    for workload in items(document, "workloads") {
-        found.extend(items(&workload["task"], "mounts").iter().filter_map(|mount| {
-            Some((
-                text(workload, "/name")?,
-                text(mount, "/path")?,
-                text(mount, "/volume").or(mount.get("seed").map(|_| COPY))?,
-            ))
-        }));
-    }
-    found
+fn refusal(error: palisade_contract::Error) -> Failure {
+    Failure::new(Exit::Conflict, error.detail).hint(error.hint.unwrap_or_default())
 }
 
-/// Under Compose, a directory that is renamed takes its data along. Here the data is in a volume that has the old name.
 pub(super) fn check_directories(app: &Value, deployed: &Value, document: &Value) -> Outcome {
-    let (name, wanted) = (text(app, "/name").unwrap_or_default(), mounts(document));
-    let exists = |volume: &str| {
-        let mut all = items(app, "volumes").iter();
-        all.any(|one| one["name"] == format!("{name}_{volume}") && one["state"] != "deleting")
-    };
-    for (service, path, old) in mounts(deployed) {
-        // This is what a read-only directory without files is converted to.
-        if task(document, service)["container"]["tmpfs"][path] == "ro" {
-            let detail = format!(
-                "{service} would lose its files at {path}, because their directory here is missing or empty"
-            );
-            return Err(Failure::new(Exit::Conflict, detail).hint(
-                "build or restore the directory; to deploy it empty, pass --switch-volumes",
-            ));
-        }
-        let is_left = old.starts_with(DIRECTORY_PREFIX) && wanted.iter().all(|one| one.2 != old);
-        let new = wanted.iter().find(|one| (one.0, one.1) == (service, path));
-        if let Some((.., new)) = new.filter(|one| is_left && exists(old) && !exists(one.2)) {
-            let new = match *new {
-                COPY => "a read-only copy".to_owned(),
-                _ => format!("the new volume {name}_{new}"),
-            };
-            let detail =
-                format!("{service} would get {new} at {path}, but its data is in {name}_{old}");
-            return Err(Failure::new(Exit::Conflict, detail).hint(format!(
-                "to keep the data, undo the change, or declare the volume {old} and mount it as {old}:{path}; to \
-                 start from the new one, pass --switch-volumes"
-            )));
-        }
-    }
-    Ok(())
+    app_data::check_directories(app, deployed, document).map_err(refusal)
 }
 
-/// Null if the document has no such workload.
-fn task<'a>(document: &'a Value, service: &str) -> &'a Value {
-    let found = items(document, "workloads").iter().find(|one| one["name"] == service);
-    found.map_or(&Value::Null, |one| &one["task"])
-}
-
-/// Whether a member that a plan removes has data in its image's `VOLUME`.
-fn leaves_data(member: &Value) -> bool {
-    member["plan"]["warnings"].to_string().contains(IMAGE_VOLUME_TEXT)
+pub(super) fn check_renames(plan: &Value, deployed: &Value, document: &Value) -> Outcome {
+    app_data::check_renames(plan, deployed, document).map_err(refusal)
 }
 
 /// `down` keeps an app's data, but the next `up` cannot find what is in an image's `VOLUME`.
@@ -87,36 +33,6 @@ pub(super) fn check_removal(plan: &Value) -> Outcome {
         "to keep the data, use `stop` in place of `down`, or first move it to a named volume; to give it up, pass \
          --leave-image-volumes",
     ))
-}
-
-/// A renamed service is a new workload, which does not get the data in the old one's `VOLUME`.
-pub(super) fn check_renames(plan: &Value, deployed: &Value, document: &Value) -> Outcome {
-    let members = |change: &'static str| {
-        let all = items(plan, "members").iter();
-        all.filter(move |one| one["kind"] == "workload" && one["change"] == change)
-    };
-    let repository = |document: &Value, service: &str| {
-        let image = text(task(document, service), "/image").unwrap_or_default();
-        image.rsplit('/').next().and_then(|last| last.split([':', '@']).next()).map(str::to_owned)
-    };
-    for old in
-        members("removed").filter(|one| leaves_data(one)).filter_map(|one| text(one, "/service"))
-    {
-        // A built image is named after its service.
-        let is_built =
-            text(task(deployed, old), "/image").is_some_and(|one| one.starts_with(IMAGE_PREFIX));
-        let mut created = members("created").filter_map(|one| text(one, "/service"));
-        if let Some(new) =
-            created.find(|new| is_built || repository(document, new) == repository(deployed, old))
-        {
-            let detail =
-                format!("{new} would replace {old}, and start without {IMAGE_VOLUME_TEXT}");
-            return Err(Failure::new(Exit::Conflict, detail).hint(format!(
-                "keep the name {old} until its data is in a named volume; to start without the data, pass --switch-volumes"
-            )));
-        }
-    }
-    Ok(())
 }
 
 /// Warns if a new app's Compose project already runs as plain workloads, whose volumes the app does not get.

@@ -38,6 +38,9 @@ pub(super) struct ProjectFlags {
     /// Also run the Compose services of this profile; can be repeated
     #[arg(long = "profile", value_name = "NAME")]
     pub profiles: Vec<String>,
+    /// The service that `app run` adds to those that are deployed.
+    #[arg(skip)]
+    pub one_off: Option<String>,
 }
 
 /// An app as its files describe it.
@@ -68,6 +71,13 @@ impl ProjectFlags {
             options.name = Some(target.name.clone());
             options.has_network = has_network(&defaults, &current);
             options.served = served(&current).collect();
+            if let Some(service) = &self.one_off {
+                let deployed = super::items(&current, "members")
+                    .iter()
+                    .map(|one| output::cell(one, "/service"));
+                options.services = deployed.chain([service.clone()]).collect();
+                options.one_off = Some(service.clone());
+            }
             let mut app = compose::project(&files.compose, &options)?;
             super::upgrade::check(
                 client,
@@ -178,6 +188,13 @@ pub(super) fn names(document: &Value) -> impl Iterator<Item = (String, &str)> {
 }
 
 impl Project {
+    /// Lets a service start without its files. Replicas that take no source do not know the field, and do not check.
+    pub fn allow_switch(&mut self) {
+        if self.document.get("source").is_some() {
+            self.document["switchVolumes"] = true.into();
+        }
+    }
+
     pub fn print_notes(&self) {
         for note in self.compose.iter().flat_map(|app| &app.notes) {
             output::say(format!("note: {}: {}", note.path, note.message));

@@ -57,7 +57,9 @@ impl Up {
         if !self.replace_all {
             project.check_keeps_a_service()?;
         }
-        if !self.switch_volumes {
+        if self.switch_volumes {
+            project.allow_switch();
+        } else {
             data::check_directories(&project.current, &project.deployed, &project.document)?;
         }
         data::warn_of_plain_workloads(&client, &project).await?;
@@ -101,6 +103,7 @@ impl Diff {
     pub(super) async fn run(self, session: &Session) -> Outcome {
         let client = session.client()?;
         let mut project = self.project.read(&client).await?;
+        project.allow_switch();
         let missing = secrets::choose(&client, &mut project).await?;
         project
             .prepare(

@@ -178,3 +178,21 @@ fn a_completed_instance_is_not_waited_for_unless_it_will_run_again() {
     let verdict = watch.judge(Some((&record, &ended("night"))), seconds(0));
     assert_eq!(verdict, Verdict::Done("hello: 0 of 2 healthy, 2 completed successfully".into()));
 }
+
+#[test]
+fn a_resize_is_waited_for_and_can_fail() {
+    use palisade_plan::instance::{RESIZE_FAILED_TEXT, RESIZING_TEXT};
+    let both = [instance("a", "healthy", 2), instance("b", "healthy", 2)];
+    let judged = |phase: &str, message: &str| {
+        let status = json!({"phase": phase, "message": message, "healthy": 2, "upToDate": 2});
+        healthy().judge(Some((&workload(status), &both)), seconds(0))
+    };
+    assert!(matches!(judged("progressing", RESIZING_TEXT), Verdict::Going(_)));
+    assert!(matches!(judged("degraded", RESIZE_FAILED_TEXT), Verdict::Failed(_)));
+}
+
+#[test]
+fn a_workload_that_matches_no_node_gets_a_warning() {
+    let record = workload(json!({"phase": "pending", "message": "no ready node matches"}));
+    assert_eq!(remarks("hello", &record), ["warning: hello: no ready node matches"]);
+}

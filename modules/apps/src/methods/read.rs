@@ -60,7 +60,7 @@ pub struct GetAppDocument {
 pub struct AppDefaults {
     /// Where its containers would be.
     pub network: Network,
-    /// Whether `apps.up` takes `source`, `volumes` and `together`. It does once all replicas run 0.4.0 or later.
+    /// Whether `apps.up` takes `source`, `volumes`, `together` and `switchVolumes`. It does once all replicas run 0.4.0 or later.
     #[serde(rename = "takesSource")]
     pub takes_source: bool,
 }
@@ -220,6 +220,7 @@ fn member_record(
         desired: 0,
         message,
         job: None,
+        has_image_data: false,
     };
     match kind {
         Kind::Step => {
@@ -244,9 +245,10 @@ fn member_record(
             }
         }
         Kind::Workload | Kind::Volume => {
-            if let Some(Observed { spec, status, .. }) =
+            if let Some(Observed { spec, status, has_image_data, .. }) =
                 workloads.iter().find(|one| one.spec.name == member.name)
             {
+                record.has_image_data = *has_image_data;
                 (record.image, record.message) = (spec.task.image.clone(), status.message.clone());
                 (record.state, record.healthy, record.desired) =
                     (word(status.phase), status.healthy, status.desired);

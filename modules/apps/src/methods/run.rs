@@ -21,7 +21,9 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::{
-    admit::own_workload,
+    admit::{check_names, own_workload},
+    data,
+    document::{Document, StepEntry, VolumeEntry, Written},
     records::{APPS, AppRow, Cause, Kind, Member, State, scoped},
     resolve::Resolver,
     steps::command::{self, Command},
@@ -58,6 +60,12 @@ pub struct RunInApp {
     /// Run a container on a terminal.
     #[serde(default)]
     terminal: bool,
+    /// The spec of a service that the app does not have, as for a one-off step.
+    #[serde(default)]
+    spec: Option<Written<WorkloadSpec>>,
+    /// More about the shared volumes of `spec`, as in the app's document.
+    #[serde(default)]
+    volumes: Vec<VolumeEntry>,
 }
 
 impl Check for RunInApp {
@@ -105,6 +113,11 @@ impl RunInApp {
         if least == 0 {
             return Ok(vec![task]);
         }
+        if self.spec.is_some() {
+            let detail = "under an approval policy, only a service that is deployed can run";
+            return Err(Error::new(Code::InvalidState, detail)
+                .hint("deploy it with `palisade up --profile NAME`"));
+        }
         let words = Vec::from_iter(self.entrypoint.iter().flatten().chain(&self.command));
         let mut reason = format!("run {} of app {}: {words:?}", self.service, self.app);
         reason.extend(self.user.iter().map(|user| format!(", as {user:?}")));
@@ -138,8 +151,13 @@ pub fn run(cx: &MethodContext, tx: &mut Tx, input: RunInApp) -> Result<JobRecord
     if latest.cause == Cause::Down && matches!(state, State::Running | State::Done) {
         return Err(not_deployed());
     }
-    let member = member(&row, &input.service)?.clone();
-    let (spec, digest) = if member.kind == Kind::Step {
+    let (member, given) = match &input.spec {
+        Some(spec) => undeployed(tx, &row, &input, spec).map(|(one, spec)| (one, Some(spec)))?,
+        None => (member(&row, &input.service)?.clone(), None),
+    };
+    let (spec, digest) = if let Some(spec) = given {
+        (spec, String::new())
+    } else if member.kind == Kind::Step {
         let (mut spec, digest) =
             deployed_step(cx, tx.view(), &row, &member)?.ok_or_else(not_deployed)?;
         input.apply(&mut spec)?;
@@ -176,6 +194,40 @@ pub fn run(cx: &MethodContext, tx: &mut Tx, input: RunInApp) -> Result<JobRecord
     cx.context.service::<Jobs>()?.submit(&cx.context, tx, request)
 }
 
+/// Resolves a spec as if the app had it as a one-off step.
+fn undeployed(
+    tx: &mut Tx,
+    row: &AppRow,
+    input: &RunInApp,
+    spec: &Written<WorkloadSpec>,
+) -> Result<(Member, WorkloadSpec)> {
+    let (view, mut problems) = (tx.view().clone(), Problems::default());
+    let steps = vec![StepEntry { spec: spec.clone(), retries: None, timeout: None }];
+    let mut document = Document { steps, volumes: input.volumes.clone(), ..Document::default() };
+    document.check(&row.name, &mut problems);
+    if spec.name() != input.service || member(row, &input.service).is_ok() {
+        problems.add("/spec/name", "must be `service`, and no service of the app");
+    }
+    std::mem::take(&mut problems).into_result()?;
+    data::identify(&view, &mut row.clone(), &mut document)?;
+    if let Some(last) = row.deploys(&view)?.into_iter().rfind(|one| one.cause != Cause::Down) {
+        document.workloads = row.document(&view, last.version)?.unwrap_or_default().workloads;
+    }
+    let resolver = Resolver::new(&document, &row.tenant, &row.name, row.latest(&view)?.network);
+    let mut item = resolver.one(Resolver::step, 0)?;
+    check_names(tx, row, std::slice::from_ref(&item.member))?;
+    input.apply(&mut item.spec)?;
+    OneOff::new(&item.spec).check("/spec", &mut problems);
+    if item.spec.task.mounts.iter().any(|one| one.volume.is_some() && !one.shared) {
+        problems.add("/spec/task/mounts", "can have only volumes that are shared");
+    }
+    problems.into_result()?;
+    // As for a workload, each run has a name of its own, and no proxy takes it for a backend.
+    item.spec.name.push_str(".run");
+    item.spec.task.container.labels.clear();
+    Ok((Member { kind: Kind::Workload, ..item.member }, item.spec))
+}
+
 fn member<'a>(row: &'a AppRow, service: &str) -> Result<&'a Member> {
     let all = || row.members.iter().filter(|one| one.kind != Kind::Volume);
     all().find(|one| one.service == service).ok_or_else(|| {
@@ -184,7 +236,7 @@ fn member<'a>(row: &'a AppRow, service: &str) -> Result<&'a Member> {
             Code::NotFound,
             format!("app {} has no service {:?}", row.name, abridged(service)),
         )
-        .hint(format!("its services are: {names}; a service with a profile needs `palisade up --profile NAME` first"))
+        .hint(format!("its services are: {names}; for a service with a profile, run this in the directory of its Compose file"))
     })
 }
 

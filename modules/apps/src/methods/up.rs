@@ -75,6 +75,9 @@ pub struct DeployApp {
     /// Secrets that need not exist yet. Only for a dry run.
     #[serde(default)]
     assume_secrets: Vec<String>,
+    /// Deploy even if a service would start without its files, as after it or its directory is renamed.
+    #[serde(default)]
+    switch_volumes: bool,
 }
 
 impl DeployApp {
@@ -93,6 +96,7 @@ impl DeployApp {
             pull,
             images,
             assume_secrets,
+            switch_volumes,
         } = self;
         let document = Document { workloads, steps, schedules, after, network, volumes, together };
         Request {
@@ -105,6 +109,7 @@ impl DeployApp {
             pull,
             run_steps: true,
             assumed: assume_secrets,
+            keeps_data: !switch_volumes,
             ..Request::default()
         }
     }
@@ -158,6 +163,8 @@ struct Request {
     run_steps: bool,
     digests: BTreeMap<String, String>,
     assumed: Vec<String>,
+    /// Refuse it if a service would start without its files.
+    keeps_data: bool,
     source: Option<Source>,
 }
 
@@ -406,6 +413,9 @@ fn start(cx: &MethodContext, tx: &mut Tx, mut request: Request) -> Result<Change
     }
     plan.rehearse(cx, tx, (tenant, &resolved), &request.assumed)?;
     changed.members = plan.changes().cloned().collect();
+    if request.keeps_data && !is_unchanged {
+        data::check_kept(&cx.context, tx.view(), &before.row, document, &changed)?;
+    }
     if is_unchanged && !only_starts {
         changed
             .warnings

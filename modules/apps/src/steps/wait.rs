@@ -2,6 +2,7 @@
 
 use palisade_contract::{Result, WorkloadId};
 use palisade_jobs::{Outcome, Step};
+use palisade_plan::instance::RESIZING_TEXT;
 use palisade_state::Tx;
 use palisade_workloads::{
     Phase, RolloutState,
@@ -89,6 +90,7 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 /// When the step fails if nothing changes. A workload that is progressing has deadlines of its own.
 fn gives_up_at(seen: &Observed, memo: &Memo) -> Option<u64> {
     let deadline_ms = seen.spec.update.health_deadline.ms();
+    let is_resizing = seen.status.message.contains(RESIZING_TEXT);
     let after_trouble = |ms: u64| Some(memo.troubled_since_ms?.saturating_add(ms.min(deadline_ms)));
     match (seen.status.rollout.as_ref().map(|rollout| rollout.state), seen.trouble) {
         // The new version and then the old one may each take until the deadline.
@@ -97,7 +99,7 @@ fn gives_up_at(seen: &Observed, memo: &Memo) -> Option<u64> {
         (Some(RolloutState::Paused | RolloutState::AwaitingPromotion), _) => None,
         (_, Some(Trouble::CannotStart)) => after_trouble(START_PATIENCE_MS),
         (_, Some(_)) => after_trouble(CRASH_PATIENCE_MS),
-        _ if seen.status.phase == Phase::Progressing => None,
+        _ if seen.status.phase == Phase::Progressing && !is_resizing => None,
         _ => Some(memo.best.1.saturating_add(deadline_ms)),
     }
 }

@@ -74,3 +74,16 @@ fn without_an_entrypoint_the_command_is_the_program() {
     let mut all = world.node_specs().into_iter().flat_map(|one| one.spec.instances.into_values());
     assert_eq!(all.find(|one| one.workload == "shop-web.run").unwrap().command, ["cat"]);
 }
+
+#[test]
+fn a_service_that_is_not_deployed_runs_from_its_spec_unless_that_needs_approval() {
+    let world = World::with_shop();
+    let mut input = run("tool", &[]);
+    input["spec"] = spec("tool", "true", &json!({}));
+    world.run("apps.run", input.clone());
+    let effects = world.effects();
+    assert!(effects.len() == 1 && effects[0].starts_with("start shop-tool.jb-"), "{effects:?}");
+    assert_eq!(world.app()["version"], 1);
+    world.call("approvalPolicies.set", json!({"tenant": "_", "mode": "on"}));
+    assert!(world.refusal("apps.run", input).contains("approv"));
+}

@@ -70,3 +70,26 @@ fn members_that_share_a_host_share_a_node_and_return_to_it() {
         world.run("apps.down", json!({"app": "shop"}));
     }
 }
+
+#[test]
+fn a_renamed_directory_needs_consent() {
+    let world = World::new();
+    world.up(app("shop", &["dir-data"], &json!([])));
+    let mut renamed = app("shop", &["dir-data"], &json!([]));
+    renamed["workloads"][0]["task"]["mounts"][0]["volume"] = json!("dir-new");
+    assert!(world.refusal("apps.up", renamed.clone()).contains("its data is in shop_dir-data"));
+    renamed["switchVolumes"] = json!(true);
+    world.up(renamed);
+    world.run("apps.rollback", json!({"app": "shop"}));
+}
+
+#[test]
+fn a_service_with_data_in_its_images_volume_is_marked_and_not_renamed() {
+    let world = World::new();
+    world.remark.set(palisade_plan::instance::IMAGE_VOLUME_TEXT);
+    let task = json!({"task": {"image": "postgres", "container": {"keepImageVolumes": true}}});
+    let named = |name| json!({"app": "shop", "workloads": [spec(name, "v1", &task)]});
+    world.up(named("db"));
+    assert!(world.refusal("apps.up", named("pg")).contains("pg would replace db"));
+    assert_eq!(world.app()["members"][0]["hasImageData"], true);
+}

@@ -247,3 +247,15 @@ fn a_rollback_lifts_no_protection_or_maintenance_unasked() {
     world.run("apps.rollback", json!({"app": "shop"}));
     assert_eq!(lines(&json!([web()]), &["/task/command/0", "/routes/0/maintenance"]), ["v1 true"]);
 }
+
+#[test]
+fn a_size_that_is_not_in_force_fails_the_deploy() {
+    let world = World::with_shop();
+    world.remark.set(palisade_plan::instance::RESIZE_FAILED_TEXT);
+    world.settle();
+    world.up(shop("v1", "true"));
+    world.pass(20);
+    let state = world.state();
+    assert!(state.starts_with("failed") && state.contains("CPU or memory"), "{state}");
+    assert!(world.effects().is_empty());
+}

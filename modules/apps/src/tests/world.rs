@@ -44,6 +44,8 @@ pub struct World {
     pub is_slow_done: Cell<bool>,
     /// Whether the leader is replaced after each commit, before it learns of it.
     pub kills_leaders: Cell<bool>,
+    /// The message of each instance that has not failed.
+    pub remark: Cell<&'static str>,
 }
 
 /// A workload or a step that runs a program.
@@ -114,6 +116,7 @@ impl World {
             tag: Cell::new(1),
             is_slow_done: Cell::new(false),
             kills_leaders: Cell::new(false),
+            remark: Cell::new(""),
         }
     }
 
@@ -323,7 +326,7 @@ impl World {
                 at_ms: 1,
                 out_of_memory: false,
             }),
-            message: if code == 0 { String::new() } else { "exited with code 3".to_owned() },
+            message: if code == 0 { self.remark.get() } else { "exited with code 3" }.to_owned(),
             code: if code == 0 { String::new() } else { "FAILED".to_owned() },
             spec_version,
         }

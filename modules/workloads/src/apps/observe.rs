@@ -13,6 +13,7 @@ use crate::{
     status::{
         WorkloadStatus,
         progress::returns_to,
+        resize,
         responses::{self, InstanceRecord},
     },
     versions,
@@ -24,7 +25,7 @@ use crate::{
 pub enum Trouble {
     /// It has crashed, and will be restarted.
     Crashed,
-    /// It cannot start, for example because its image is missing.
+    /// It cannot start, for example because its image is missing; or it cannot be resized.
     CannotStart,
     /// It has failed, and will not be restarted; or the ingress cannot connect to it.
     Final,
@@ -48,8 +49,10 @@ pub struct Observed {
     pub started: u32,
     /// The worst trouble of an up-to-date instance.
     pub trouble: Option<Trouble>,
-    /// Fewer instances are healthy than should run.
+    /// Fewer instances are healthy than should run, or one lacks its new size.
     pub is_short: bool,
+    /// An instance keeps data in a `VOLUME` of its image.
+    pub has_image_data: bool,
     /// How many instances a user has stopped, although the workload should run.
     pub stopped: usize,
     /// The status is about to change: finished instances run again, or a failed update goes back.
@@ -59,6 +62,7 @@ pub struct Observed {
 fn trouble(row: &InstanceRow, spec: &WorkloadSpec) -> Option<Trouble> {
     match row.seen.phase {
         _ if !row.ops.build_error.is_empty() => Some(Trouble::CannotStart),
+        InstancePhase::Healthy => resize::failure(&row.seen).map(|_| Trouble::CannotStart),
         InstancePhase::Failed if row.has_ended(spec) => Some(Trouble::Final),
         InstancePhase::Failed | InstancePhase::CrashLoop => match row.seen.last_exit {
             Some(_) => Some(Trouble::Crashed),
@@ -103,7 +107,11 @@ pub fn observe(cx: &Context, view: &View, tenant: &str, name: &str) -> Result<Op
     }
     let started = rows.iter().filter(is_new).filter(|row| row.seen.has_run()).count();
     Ok(Some(Observed {
-        is_short: workload.is_up() && record.status.healthy < record.status.desired,
+        is_short: workload.is_up()
+            && (record.status.healthy < record.status.desired || resize::phase(&counted).is_some()),
+        has_image_data: rows
+            .iter()
+            .any(|row| row.is_live() && row.keeps_image_data(&workload.spec)),
         stopped: counted.iter().filter(|row| row.ops.stopped && workload.is_up()).count(),
         is_settling,
         id: record.id,

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use palisade_capacity::realloc::State;
 use palisade_contract::{InstanceId, Result};
+use palisade_instances::volumes::pin_to;
 use palisade_scheduler::resources::difference;
 use serde_json::Value;
 
-use super::{Action, Cluster, ReconcilePlan, can_run, hold};
+use super::{Action, Cluster, ReconcilePlan, can_run, demand::demand, hold, stop_first};
 use crate::{
     records::{Halt, InstanceRow, WorkloadRow},
     rollout::Step,
@@ -107,12 +108,37 @@ impl ReconcilePlan<'_> {
         for row in Vec::from_iter(leaving.filter(|row| row.is_ready()).cloned()) {
             if let Some(node) = &row.bound_to
                 && self.slots.as_ref().is_some_and(|slots| slots.open.contains(node))
-                && let Some(halt) = self.spare_for_plugins(&row, node, step)?
             {
-                return Ok(Some(halt));
+                if let Some(halt) = self.outgrows(&row, node)? {
+                    return Ok(Some(halt));
+                }
+                if let Some(halt) = self.spare_for_plugins(&row, node, step)? {
+                    return Ok(Some(halt));
+                }
             }
         }
         Ok(None)
+    }
+
+    /// A halt if a node lacks the CPU or memory for the successor of its instance. A trial does not preempt, so it says
+    /// nothing about a workload with a raised priority.
+    fn outgrows(&self, row: &InstanceRow, node: &String) -> Result<Option<Halt>> {
+        let (spec, old) = (&self.workload.spec, self.cluster.spec_of(row, &self.workload)?);
+        let grows = spec.size().into_iter().zip(old.size()).any(|(new, old)| new > old);
+        let Some(place) = row.place.as_ref().filter(|_| grows && spec.priority <= 0) else {
+            return Ok(None);
+        };
+        // A rule can keep it away from the instance that it replaces.
+        let mut workload = self.workload.clone();
+        workload.spec.placement.affinity.clear();
+        let mut asked = stop_first::beyond(&demand(&workload, row.id.clone(), true), place);
+        pin_to(&mut asked, node);
+        let (found, misfits) = self.cluster.try_place(&asked)?;
+        let own = misfits.iter().find(|one| one.node == *node);
+        let why = own.map_or("see `palisade node ls`", |one| &one.reason);
+        let reason =
+            format!("{} was not replaced: node {node} cannot take the increase: {why}", row.name);
+        Ok(found.is_none().then(|| Halt { instance: row.id.clone(), reason }))
     }
 
     /// Releases the changes that are over: made, undone, overtaken or on hold. A job may still switch between the sides.

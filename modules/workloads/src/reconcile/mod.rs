@@ -176,7 +176,15 @@ fn act(cx: &Context, tx: &mut Tx, plan: &mut ReconcilePlan, action: Action) -> R
             let limits = pools()?.resize(tx, &demand(&plan.workload, id.clone(), false))?;
             let limits =
                 limits.ok_or_else(|| Error::internal(format!("{id} cannot be resized")))?;
-            plan.rows.get_mut(&id).into_iter().for_each(|row| row.instance.resize(limits.clone()));
+            if let Some(row) = plan.rows.get_mut(&id) {
+                if row.is_ready() && row.place.as_ref().is_some_and(|place| place.limits != limits)
+                {
+                    let (code, message) =
+                        (row.seen.code.clone(), crate::status::resize::marked(&row.seen));
+                    row.instance.explain(&code, &message);
+                }
+                row.instance.resize(limits);
+            }
         }
         Action::Reallocate(id) => realloc::request(tx, &demand(&plan.workload, id, false))?,
         Action::ReleaseReallocation(id) => realloc::release(tx, plan.workload.id.as_str(), &id)?,

@@ -12,6 +12,7 @@ use crate::{
     cache::Cache,
     discovery, ops,
     records::{InstanceRow, RECONCILE_KIND},
+    status::resize,
     store, versions,
 };
 
@@ -22,7 +23,10 @@ const BATCH_MAX: usize = 200;
 pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) -> Result<()> {
     let view = tx.view().clone();
     let (report, mut pins, mut changed) = (Report::new(&view, status), Pins::default(), 0);
-    for row in Cache::of(cx).on_node(&view, node)?.values() {
+    let rows = Cache::of(cx).on_node(&view, node)?;
+    let precedes_resize = rows.values().any(|row| resize::is_awaited(&row.seen))
+        && !resize::is_covered(&view, (node, status), rows.values())?;
+    for row in rows.values() {
         if changed >= BATCH_MAX {
             break;
         }
@@ -44,6 +48,10 @@ pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) ->
         }
         if is_healthy_at_start(&view, row, &seen)? {
             seen.phase = InstancePhase::Healthy;
+        }
+        if precedes_resize && resize::is_awaited(&row.seen) && seen.phase == InstancePhase::Healthy
+        {
+            seen.message = resize::marked(&seen);
         }
         if row.seen != seen && !is_being_checked_again(&row.seen, &seen) {
             changed += usize::from(record(cx, tx, &mut pins, row, seen)?);
@@ -97,7 +105,8 @@ fn record(
     ops::reported(cx, tx, &row, &before)?;
     store::save(cx, tx, stored, Some(&row))?;
     let is_new_phase = before.phase != row.seen.phase;
-    if is_new_phase || before.generation != row.seen.generation || affects_rollout {
+    let is_resized = resize::is_awaited(&before) || resize::failure(&before).is_some();
+    if is_new_phase || before.generation != row.seen.generation || affects_rollout || is_resized {
         tx.enqueue(RECONCILE_KIND, row.workload.as_str())?;
     }
     publish_hidden_failures(tx, &row, &before);

@@ -7,6 +7,7 @@ mod autoscale;
 pub(crate) mod limits;
 pub(crate) mod metrics;
 pub(crate) mod progress;
+pub(crate) mod resize;
 pub(crate) mod responses;
 pub(crate) mod unreachable;
 
@@ -150,6 +151,9 @@ pub fn of<'a>(
     {
         let separator = if message.is_empty() { "" } else { "; " };
         (phase, message) = (worse, format!("{message}{separator}{why}"));
+    }
+    if phase == Phase::Running {
+        (phase, message) = resize::phase(&live).unwrap_or((phase, message));
     }
     if let Some(wait) = awaited(workload, rows, live.len()).filter(|_| phase == Phase::Progressing)
     {

@@ -95,3 +95,19 @@ fn what_needs_a_count_is_refused() {
     world.apply(daemon(&json!({})));
     assert!(world.call("workloads.scale", json!({"workload": "web", "count": 2})).is_err());
 }
+
+#[test]
+fn an_instance_stays_if_its_node_cannot_take_its_successor() {
+    let all = ["a", "b"];
+    let world = World::new(&all);
+    for (cpus, state) in [(2, json!(null)), (4, json!("complete")), (5, json!("halted"))] {
+        world.apply(daemon(&json!({
+            "resources": {"cpumem": {"cpu-request": cpus}},
+            "ports": [{"name": "http", "port": 9100}],
+            "placement": {"affinity": [{"awayFrom": "web"}]},
+        })));
+        world.settle(&all);
+        assert_eq!(nodes(&world), ["a healthy", "b healthy"], "{cpus} CPUs");
+        assert_eq!(world.workload("web")["status"]["rollout"]["state"], state);
+    }
+}

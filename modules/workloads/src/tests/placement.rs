@@ -212,3 +212,20 @@ fn a_tenant_cannot_run_as_the_user_of_another() {
     named["task"]["user"] = json!("1000:1000");
     world.apply(named);
 }
+
+#[test]
+fn a_resize_counts_only_when_the_agent_has_made_it() {
+    let world = World::new(&["a"]);
+    world.change_node("a", |node| node.facts.drivers.push("assignments".to_owned()));
+    run(&world, &["a"], sized("web", 1, 1.0, &json!({})));
+    let stale = world.status_of("a");
+    run(&world, &[], sized("web", 1, 2.0, &json!({})));
+    world.report_as("a", &stale);
+    assert_eq!(world.phase("web"), "progressing");
+    let mut failed = world.status_of("a");
+    failed.instances[0].message = palisade_plan::instance::RESIZE_FAILED_TEXT.to_owned();
+    world.report_as("a", &failed);
+    assert_eq!((world.phase("web"), world.ready()), ("degraded".into(), 1));
+    world.settle(&["a"]);
+    assert_eq!(world.phase("web"), "running");
+}

@@ -1,0 +1,56 @@
+//! Whether instances have the CPU and memory that they were resized to. A resize begins no new run, so only the message
+//! of an instance tells: the control plane marks it, and its agent's report on the new spec replaces the mark.
+
+use palisade_contract::{NodeId, Result, node::NodeStatus, node_spec};
+use palisade_instances::{NodeSpecs, Seen};
+use palisade_plan::instance::{RESIZE_FAILED_TEXT, RESIZING_TEXT};
+use palisade_state::View;
+
+use crate::records::{InstanceRow, Phase};
+
+pub(crate) fn is_awaited(seen: &Seen) -> bool {
+    seen.message.contains(RESIZING_TEXT)
+}
+
+/// Why the newest resize has failed.
+pub(crate) fn failure(seen: &Seen) -> Option<&str> {
+    seen.message.get(seen.message.find(RESIZE_FAILED_TEXT)?..).filter(|_| !is_awaited(seen))
+}
+
+/// The message of a report, with the mark.
+pub(crate) fn marked(seen: &Seen) -> String {
+    match seen.message.as_str() {
+        "" => RESIZING_TEXT.to_owned(),
+        message if is_awaited(seen) => message.to_owned(),
+        message => format!("{message}; {RESIZING_TEXT}"),
+    }
+}
+
+/// Whether a report is about a spec that has the sizes of these instances.
+pub(crate) fn is_covered<'a>(
+    view: &View,
+    (node, status): (&NodeId, &NodeStatus),
+    rows: impl Iterator<Item = &'a InstanceRow>,
+) -> Result<bool> {
+    let (specs, mut awaited) = (NodeSpecs::new(view), rows.filter(|row| is_awaited(&row.seen)));
+    if status.generation < specs.generation(node)? {
+        return Ok(false);
+    } else if specs.is_settled(node) {
+        return Ok(true);
+    }
+    let sent = node_spec::read(view, node.as_str())?.unwrap_or_default().spec.instances;
+    Ok(awaited.all(|row| {
+        let both = sent.get(&row.id).zip(row.place.as_ref());
+        both.is_none_or(|(sent, place)| sent.resources == place.limits)
+    }))
+}
+
+/// The phase of a workload that would otherwise be running.
+pub(crate) fn phase(live: &[&InstanceRow]) -> Option<(Phase, String)> {
+    let ready = || live.iter().filter(|row| row.is_ready());
+    if let Some(row) = ready().find(|row| is_awaited(&row.seen)) {
+        return Some((Phase::Progressing, format!("{} is {RESIZING_TEXT}", row.name)));
+    }
+    let (row, why) = ready().find_map(|row| Some((row, failure(&row.seen)?)))?;
+    Some((Phase::Degraded, format!("{} {why}; a restart applies the new size", row.name)))
+}
