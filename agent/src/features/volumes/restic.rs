@@ -45,6 +45,9 @@ const NO_REPOSITORY: i32 = 10;
 const LOCKED: i32 = 11;
 const WRONG_PASSWORD: i32 = 12;
 const LOCK_PAUSE: Duration = Duration::from_secs(2);
+/// restic renews its lock every 5 minutes, and `unlock` removes another host's after this many. An earlier removal is
+/// not safe, because a lost node may still be pruning.
+const LOCK_MINUTES: u64 = 30;
 const TICK: Duration = Duration::from_millis(500);
 /// Less input and output than this is no progress.
 const PROGRESS_BYTES: u64 = 16 * 1024;
@@ -213,14 +216,8 @@ impl Restic {
         reading: Option<Reading<'_>>,
     ) -> Result<Printed, Problem> {
         let deadline = Instant::now() + Duration::from_secs(self.access.timeout_seconds);
-        loop {
-            match self.run_once(args, reading).await {
-                Err(problem) if problem.code == "STORE_LOCKED" && Instant::now() < deadline => {
-                    tokio::time::sleep(LOCK_PAUSE).await;
-                }
-                ended => return ended,
-            }
-        }
+        let unlock = || self.run_once(&["unlock"], None);
+        wait_for_lock((deadline, LOCK_PAUSE), || self.run_once(args, reading), unlock).await
     }
 
     /// The process is killed when it makes no progress, or the work is cancelled.
@@ -288,7 +285,9 @@ impl Restic {
             _ if code == Some(LOCKED) || reason.contains("already locked") => Problem::new(
                 "STORE_LOCKED",
                 format!(
-                    "another restic process has locked {repository}; try again when it has ended: {reason}"
+                    "another restic process has locked {repository}; try again when it has ended, or in {} min if its \
+                     machine is down, when the lock has expired: {reason}",
+                    lock_minutes_left(reason).unwrap_or(LOCK_MINUTES).max(1)
                 ),
             ),
             _ if is_absent && self.access.known.contains(&self.name) => Problem::new(
@@ -334,12 +333,43 @@ impl Restic {
     }
 }
 
+/// When the lock that restic names expires. Its age looks like `(1h3m18.8s ago)`.
+fn lock_minutes_left(reason: &str) -> Option<u64> {
+    let age = reason.rsplit_once(" ago)")?.0.rsplit_once('(')?.1;
+    let (hours, rest) = age.split_once('h').unwrap_or(("0", age));
+    let minutes = rest.trim_end_matches("ms").split_once('m').map_or("0", |(minutes, _)| minutes);
+    let [hours, minutes] = [hours, minutes].map(|text| text.parse::<u32>().ok().map(u64::from));
+    Some(LOCK_MINUTES.saturating_sub(hours? * 60 + minutes?))
+}
+
+/// Repeats a run while the repository is locked.
+async fn wait_for_lock<F: Future<Output = Result<Printed, Problem>>>(
+    (deadline, pause): (Instant, Duration),
+    run: impl Fn() -> F,
+    unlock: impl Fn() -> F,
+) -> Result<Printed, Problem> {
+    loop {
+        match run().await {
+            Err(problem) if problem.code == "STORE_LOCKED" && Instant::now() < deadline => {
+                // restic never ignores an expired lock by itself.
+                if lock_minutes_left(&problem.message) == Some(0) {
+                    unlock().await?;
+                }
+                tokio::time::sleep(pause).await;
+            }
+            ended => return ended,
+        }
+    }
+}
+
 fn inherited(has_proxy: bool) -> impl Iterator<Item = &'static str> {
     INHERITED.into_iter().chain(INHERITED_PROXY.into_iter().filter(move |_| !has_proxy))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::{cell::Cell, future::ready};
+
     use super::*;
 
     #[test]
@@ -366,6 +396,40 @@ mod tests {
         ] {
             let reason = format!("unable to open config file: Stat: {reason}");
             assert_eq!(restic.failure("check", Some(code), &reason).code, wanted, "{reason}");
+        }
+    }
+
+    fn locked(age: &str) -> Problem {
+        let (access, name, cache, meter) = Default::default();
+        let reason = format!(
+            "repository is already locked by PID 5 on host by root (UID 0, GID 0); lock was created at \
+             2026-01-01 06:48:31 ({age} ago); storage ID e3b33aff"
+        );
+        Restic { access, name, cache, meter }.failure("check", Some(1), &reason)
+    }
+
+    #[test]
+    fn the_error_says_when_a_lock_expires() {
+        for (age, left) in [("512.3ms", 30), ("3m18.8s", 27), ("29m59s", 1)] {
+            let message = locked(age).message;
+            assert!(message.contains(&format!("in {left} min")), "{message}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_waiting_run_removes_a_lock_only_once_it_has_expired() {
+        for (age, wanted) in
+            [("45ms", 0), ("29m59s", 0), ("-1h2m0s", 0), ("?", 0), ("30m1s", 1), ("1h0m2s", 1)]
+        {
+            let (first, unlocks) = (Cell::new(Some(locked(age))), Cell::new(0));
+            let run = || ready(first.take().map_or(Ok(Printed::default()), Err));
+            let unlock = || {
+                unlocks.set(unlocks.get() + 1);
+                ready(Ok(Printed::default()))
+            };
+            let limits = (Instant::now() + Duration::from_secs(3600), Duration::ZERO);
+            assert!(wait_for_lock(limits, run, unlock).await.is_ok());
+            assert_eq!(unlocks.get(), wanted, "{age}");
         }
     }
 
