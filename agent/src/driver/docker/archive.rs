@@ -20,18 +20,26 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, future::ready, stream};
 use tokio::{
     fs::File,
-    io::{AsyncSeekExt, AsyncWriteExt, DuplexStream},
+    io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWriteExt},
     sync::oneshot,
 };
 
 use super::{Inner, access, api, connection::Connection};
-use crate::driver::{
-    Problem,
-    access::{Channel, Data, Execution, FileAction},
-    prepare::io_problem,
+use crate::{
+    driver::{
+        Problem,
+        access::{Channel, Data, Execution, FileAction},
+        prepare::io_problem,
+    },
+    system::{
+        blocking,
+        space::{Level, Space},
+    },
 };
 
 const CHUNK_BYTES: usize = 128 * 1024;
+/// Free space is checked each time that so much has arrived. A smaller copy also works on a nearly full disk.
+const UNCHECKED_BYTES: u64 = 1 << 20;
 /// The engine responds only after the whole archive.
 const WRITE_LIMIT: Duration = Duration::from_secs(24 * 3600);
 /// Bits of Go's `fs.FileMode`.
@@ -74,7 +82,7 @@ impl Inner {
                 let (input, archive) = tokio::io::duplex(CHUNK_BYTES);
                 execution.input = Box::pin(input);
                 execution.exit = Box::pin(async move {
-                    let whole = spool(&self.context.dir, archive).await;
+                    let whole = spool(&self.context.dir, archive, Space::of).await;
                     let whole = whole.map_err(|error| {
                         io_problem("cannot store the archive on the node", &error)
                     })?;
@@ -149,8 +157,13 @@ async fn stat(
     Err(Problem::new("INVALID_INPUT", format!("{path} has too many levels of symbolic links")))
 }
 
-/// Receives the whole archive into a file without a name.
-async fn spool(dir: &Path, archive: DuplexStream) -> io::Result<File> {
+/// Receives the whole archive into a file without a name. It fails as soon as the archive and its extracted files would
+/// leave so little space that the agent deletes logs or purges the trash.
+async fn spool(
+    dir: &Path,
+    archive: impl AsyncRead + Unpin,
+    measure: fn(&Path) -> io::Result<Space>,
+) -> io::Result<File> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let path = dir.join(format!("cp-{}.tmp", NEXT.fetch_add(1, Ordering::Relaxed)));
     let mut options = File::options();
@@ -158,7 +171,22 @@ async fn spool(dir: &Path, archive: DuplexStream) -> io::Result<File> {
     let mut file = options.open(&path).await?;
     tokio::fs::remove_file(path).await?;
     let mut archive = tokio::io::BufReader::with_capacity(CHUNK_BYTES, archive);
-    tokio::io::copy_buf(&mut archive, &mut file).await?;
+    let mut bytes = 0;
+    while let count @ 1.. =
+        tokio::io::copy_buf(&mut (&mut archive).take(UNCHECKED_BYTES), &mut file).await?
+    {
+        bytes += count;
+        let dir = dir.to_owned();
+        if bytes > UNCHECKED_BYTES
+            && blocking(move || measure(&dir)).await??.after(bytes).is_below(Level::Logs)
+        {
+            let why = format!(
+                "its disk has space for a copy of less than {}, and no file was changed; copy less at once, or free space",
+                palisade_units::size::rounded(bytes)
+            );
+            return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+        }
+    }
     file.flush().await?;
     file.rewind().await?;
     Ok(file)
@@ -177,4 +205,28 @@ async fn write(
     let docker = engine.docker.clone().with_timeout(WRITE_LIMIT);
     let written = docker.upload_to_container(&container, Some(options), body).await;
     written.map(|()| 0).map_err(|error| api::problem(&what, &error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_archive_leaves_space_for_its_files_and_a_small_one_is_always_taken() {
+        let dir = tempfile::tempdir().unwrap();
+        let tight: fn(&Path) -> io::Result<Space> =
+            |_| Ok(Space { size_bytes: 100 << 20, free_bytes: 8 << 20, ..Space::default() });
+        let full: fn(&Path) -> io::Result<Space> =
+            |_| Ok(Space { size_bytes: 100 << 20, ..Space::default() });
+        for (disk, bytes, fits) in
+            [(tight, 5 << 19, true), (full, 4096, true), (tight, 9 << 20, false)]
+        {
+            let mut archive = tokio::io::repeat(1).take(bytes);
+            match spool(dir.path(), &mut archive, disk).await {
+                Ok(file) => assert_eq!(file.metadata().await.unwrap().len(), bytes),
+                Err(error) => assert_eq!(error.kind(), io::ErrorKind::StorageFull),
+            }
+            assert_eq!(archive.limit() == 0, fits, "{bytes}");
+        }
+    }
 }
