@@ -178,8 +178,10 @@ fn a_schedule_pauses_one_instance_at_a_time() {
     }
     let site = Site(Dev::small());
     let home = site.0.home.path();
-    fs::create_dir(home.join("store")).unwrap();
     let url = format!("--url {}", home.join("store").display());
+    site.store("first", "open sesame", &format!("{url} --no-wait"));
+    site.run(&format!("volume-store set first {url}")).ends(1).says(&["cannot list"]);
+    fs::create_dir(home.join("store")).unwrap();
     site.store("first", "open sesame", &url);
     site.store("second", "open sesame", &url);
     site.apply("apply", "backup: {}").ends(4).says(&["none is named default"]);
@@ -277,7 +279,7 @@ fn a_silent_store_fails_a_backup(site: &Site) {
     site.store(
         "hangs",
         "x",
-        &format!("--url {url} --access-key-id id --secret-key-file password --region x --stall 2s"),
+        &format!("--url {url} --access-key-id id --secret-key-file password --region x --stall 2s --no-wait"),
     );
     site.run("volume backup db-1.data --store hangs --consistency stop")
         .ends(1)
@@ -479,7 +481,9 @@ fn the_manual_brings_a_database_back_from_s3() {
     let _server = Server(rclone.arg(dir.path()).spawn().unwrap());
     until("the S3 server", || std::net::TcpStream::connect(address).ok());
     let site = rebuilt_from(&format!("s3:http://{address}/backups/volumes"));
-    site.run("volume-store set offsite --access-key-id MISTYPED --stall 3s").ok();
+    site.run("volume-store set offsite --access-key-id MISTYPED --stall 3s")
+        .ends(1)
+        .says(&["failed their check"]);
     site.run("volume-store show offsite").ends(1).says(&["check the store's URL, key"]);
     assert!(!site.run("volume restore db-1.data").ends(1).stderr.contains("no backup"));
 }

@@ -77,6 +77,13 @@ fn node_for_backups(team: &Team) -> NodeId {
     node
 }
 
+fn enable_store_checks(team: &Team) {
+    let world = &team.lab.0;
+    let mut node = world.cx.ports.nodes.get().unwrap().find(&world.view(), "n1").unwrap().unwrap();
+    node.facts.drivers.push(palisade_plan::disks::CAPABILITY.to_owned());
+    world.open(&node.id, &node.facts);
+}
+
 fn cluster_admins(team: &mut Team) -> [palisade_api::envelope::Caller; 2] {
     ["boss", "chief"].map(|name| {
         let world = &mut team.lab.0;
@@ -337,6 +344,8 @@ fn a_new_schedule_waits_if_only_the_count_keeps_backups() {
 #[test]
 fn a_store_with_backups_moves_only_with_approval() {
     let mut team = careful();
+    node_for_backups(&team);
+    enable_store_checks(&team);
     let [ada, bob] = cluster_admins(&mut team);
     let world = &team.lab.0;
     world.done(&admin(), "approvalPolicies.set", &json!({"tenant": "_", "mode": "on"}));

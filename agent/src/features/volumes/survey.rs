@@ -129,12 +129,15 @@ impl Store<'_> {
         Ok(names)
     }
 
-    async fn paths(&self) -> Result<Vec<String>, Problem> {
+    /// The repositories whose paths sort after `after`.
+    async fn paths(&self, after: &str) -> Result<Vec<String>, Problem> {
         let mut paths = Vec::new();
-        for tenant in self.list("").await? {
+        // `~` sorts after every name.
+        for tenant in self.list("").await?.into_iter().filter(|one| *format!("{one}/~") > *after) {
             let names = self.list(&format!("{tenant}/")).await?;
             paths.extend(names.iter().map(|name| format!("{tenant}/{name}")));
         }
+        paths.retain(|path| **path > *after);
         paths.sort();
         Ok(paths)
     }
@@ -148,7 +151,7 @@ impl Store<'_> {
 
     pub(super) async fn survey(&self, after: &str) -> Result<Report, Problem> {
         let mut report = Report::default();
-        for path in self.paths().await?.into_iter().filter(|path| **path > *after).take(PAGE_MAX) {
+        for path in self.paths(after).await?.into_iter().take(PAGE_MAX) {
             let mut one = Repository::default();
             match self.backups_at(&path).await {
                 Ok(all) => {
@@ -171,7 +174,7 @@ impl Store<'_> {
             Err(Problem::new("STORE_FAILED", why))
         });
         let mut closed = Vec::new();
-        for path in self.paths().await? {
+        for path in self.paths("").await? {
             match self.backups_at(&path).await {
                 Ok(all) if all.is_empty() => {}
                 Ok(_) => ended = Ok(()),

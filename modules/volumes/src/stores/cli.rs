@@ -19,9 +19,9 @@ pub(crate) fn group() -> CliGroup {
         .about("Create or change a store")
         .done("saved")
         .wait(
-            CliWait::new("get", password_change)
+            CliWait::new("get", progress)
                 .started("saved")
-                .help("Do not wait until a node has tried a new password"),
+                .help("Do not wait until a node has tried the settings"),
         )
         .args([
             name(),
@@ -74,7 +74,15 @@ pub(crate) fn group() -> CliGroup {
         .command(remove)
 }
 
-fn password_change(store: &Value) -> Progress {
+fn progress(store: &Value) -> Progress {
+    if let Some(why) = store["checkError"].as_str() {
+        return Progress::Failed(format!(
+            "the settings are saved, but failed their check: {why}; correct them, or create the bucket or directory, \
+             and run this command again"
+        ));
+    } else if !store["checkJob"].is_null() {
+        return Progress::Waiting("a node is checking the store".to_owned());
+    }
     match store["passwordError"].as_str() {
         Some(why) => Progress::Failed(format!(
             "the store keeps its old password: {why}; --force replaces it anyway"

@@ -1,4 +1,4 @@
-//! The jobs in which a node reads a whole store: to list it, and to try a new password.
+//! The jobs in which a node reads a whole store: to list it, to check its settings, and to try a new password.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -21,11 +21,13 @@ use crate::{
 /// Each job's template, and the kind of its step.
 pub(super) const SURVEY: (&str, &str) = ("list-store", "volume.listStore");
 pub(super) const TRY_PASSWORD: (&str, &str) = ("try-password", "volume.tryPassword");
+pub(super) const CHECK: (&str, &str) = ("check-store", "volume.checkStore");
 /// A step's output has room for so many pages of repositories.
 const PAGES_MAX: u32 = 50;
 
 pub(crate) fn register(jobs: &Jobs) {
     jobs.register(SURVEY.1, survey);
+    jobs.register(CHECK.1, check);
     jobs.register(TRY_PASSWORD.1, try_password);
 }
 
@@ -44,7 +46,8 @@ pub(super) fn submit(
             && wanted.is_none_or(|name| *name == node.name)
     });
     // A node with volumes is the most likely to have restic.
-    let node = able.min_by_key(|node| !with_volumes.contains(&node.id)).ok_or_else(|| {
+    let node = able.min_by_key(|node| (node.session.is_none(), !with_volumes.contains(&node.id)));
+    let node = node.ok_or_else(|| {
         let named = wanted.map(|name| format!(" named {name}")).unwrap_or_default();
         Error::new(Code::InvalidState, format!("no node{named} can read store {}", store.name))
             .hint("that needs a ready node with an agent of 0.4.0 or later; see `palisade node ls`")
@@ -94,6 +97,15 @@ fn survey(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         }
     };
     step.remember(&(errand, after)).map(|()| outcome)
+}
+
+fn check(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+    let (node, store, _): (NodeId, String, String) = claims::data(step)?;
+    let mut errand: Errand = step.memo()?.unwrap_or_default();
+    // No repository sorts after this, so the node lists only the top directory, and needs no restic.
+    let work = Work::Survey { store, after: "~".to_owned() };
+    let polled = errand.poll(step, tx, (&node, PATIENT), work)?;
+    step.remember(&errand).map(|()| polled.break_value().unwrap_or(Outcome::Done))
 }
 
 fn try_password(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {

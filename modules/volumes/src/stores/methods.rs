@@ -53,6 +53,12 @@ struct VolumeStoreRecord {
     /// Why the last change of its password was refused.
     #[serde(skip_serializing_if = "Option::is_none")]
     password_error: Option<String>,
+    /// The job that is checking its URL and key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    check_job: Option<String>,
+    /// Why a node could not list it when it was last set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    check_error: Option<String>,
     /// The revision of its record.
     revision: u64,
 }
@@ -200,11 +206,21 @@ pub(crate) fn all() -> Vec<Method> {
 
 fn record(row: StoreRow, revision: u64) -> VolumeStoreRecord {
     let StoreRow {
-        name, url, access_key_id, region, nodes_of, timeout_seconds, password_job, ..
+        name,
+        url,
+        access_key_id,
+        region,
+        nodes_of,
+        timeout_seconds,
+        password_job,
+        check_job,
+        ..
     } = row;
     VolumeStoreRecord {
         password_job,
         password_error: None,
+        check_job,
+        check_error: None,
         id: name.clone(),
         name,
         url,
@@ -218,6 +234,13 @@ fn record(row: StoreRow, revision: u64) -> VolumeStoreRecord {
 
 fn stored(cx: &MethodContext, view: &View, row: Versioned<StoreRow>) -> Result<VolumeStoreRecord> {
     let mut record = record(row.value, row.stamp.modified_rev);
+    if let Some(id) = record.check_job.take()
+        && let Some(job) = cx.context.service::<Jobs>()?.get(view, &id)?
+    {
+        record.check_job = (!job.is_finished()).then_some(id);
+        let cancelled = job.cancelled_by.map(|by| format!("it was cancelled by {by}"));
+        record.check_error = cancelled.or(Some(job.error)).filter(|why| !why.is_empty());
+    }
     let Some(id) = record.password_job.take() else { return Ok(record) };
     match cx.context.service::<Jobs>()?.get(view, &id)? {
         Some(job) if !job.is_finished() => record.password_job = Some(id),
@@ -271,7 +294,8 @@ fn record_move(tx: &mut Tx, new: &StoreRow) -> Result<()> {
     };
     let volumes = backed_up(tx.view(), &new.name)?;
     if !volumes.is_empty() {
-        let settings = |row| json!(record(StoreRow { password_job: None, ..row }, 0));
+        let settings =
+            |row| json!(record(StoreRow { password_job: None, check_job: None, ..row }, 0));
         Effect::new("strand the backups in", format!("volume-store/{}", new.name))
             .counting_as("volumeStores.remove")
             .changing(&settings(old), &settings(new.clone()))
@@ -291,6 +315,27 @@ fn list<'a>(
     Ok(Box::new(STORES.behind(view, after).map(|row| stored(cx, view, row?.1))))
 }
 
+/// Has a node try the settings, and a new password if backups depend on it.
+fn start_check(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    row: &mut StoreRow,
+    password: Option<&String>,
+) -> Result<()> {
+    if let Some(new) = password
+        && needs_trial(cx, tx.view(), &row.name, new)?
+    {
+        let job = jobs::submit(cx, tx, jobs::TRY_PASSWORD, (row, None));
+        let hint = "add --force to replace the password without trying it";
+        row.password_job = Some(job.map_err(|error| error.hint(hint))?.id);
+    } else {
+        // A store can be set before any node can check it, and during an upgrade.
+        let job = tx.attempt(|tx| jobs::submit(cx, tx, jobs::CHECK, (row, None)));
+        row.check_job = job.ok().map(|job| job.id);
+    }
+    Ok(())
+}
+
 fn set(cx: &MethodContext, tx: &mut Tx, input: SetVolumeStore) -> Result<VolumeStoreRecord> {
     require_upgraded(tx.view(), claims::FEATURE)?;
     let before = tx.get_versioned(&STORES, &input.store)?;
@@ -305,6 +350,7 @@ fn set(cx: &MethodContext, tx: &mut Tx, input: SetVolumeStore) -> Result<VolumeS
     let mut row = StoreRow {
         url_revision: has_moved.then(|| tx.view().revision()).or(old.url_revision),
         password_job: None,
+        check_job: None,
         name: input.store,
         url: input.url.unwrap_or(old.url),
         access_key_id: input.access_key_id.unwrap_or(old.access_key_id),
@@ -328,17 +374,7 @@ fn set(cx: &MethodContext, tx: &mut Tx, input: SetVolumeStore) -> Result<VolumeS
     lacking.into_iter().filter(|one| one.1).for_each(|(at, _, why)| problems.add(at, why));
     problems.into_result()?;
     record_move(tx, &row)?;
-    if let Some(new) = input.password.as_ref().filter(|_| !is_new && !input.force)
-        && needs_trial(cx, tx.view(), &row.name, new)?
-    {
-        let job = jobs::submit(cx, tx, jobs::TRY_PASSWORD, (&row, None));
-        row.password_job = Some(
-            job.map_err(|error| {
-                error.hint("add --force to replace the password without trying it")
-            })?
-            .id,
-        );
-    }
+    start_check(cx, tx, &mut row, input.password.as_ref().filter(|_| !is_new && !input.force))?;
     if let Some(new) = input.password.as_ref().filter(|_| !is_new && input.force) {
         record_lost_password(cx, tx, &row.name, new);
     }

@@ -33,6 +33,9 @@ pub(crate) struct StoreRow {
     /// The job that tries, or has refused, a new password.
     #[serde(skip_serializing_if = "Option::is_none")]
     password_job: Option<String>,
+    /// The job that checks, or has checked, the present settings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    check_job: Option<String>,
 }
 
 /// By name.

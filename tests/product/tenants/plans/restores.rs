@@ -84,14 +84,20 @@ impl Site {
             Ok(job) => job,
             Err(error) => return error.detail,
         };
+        self.finish();
+        let job = self.team.lab.call("jobs.get", json!({"job": job["id"]}));
+        job["error"].as_str().unwrap_or_default().to_owned()
+    }
+
+    /// Carries out all work that is due.
+    fn finish(&mut self) {
         let (cx, node) = (self.team.lab.0.cx.clone(), self.node.clone());
         let (port, session) =
             (cx.ports.deliveries.get().unwrap(), (&node, &SessionId::mint(&*cx.rt)));
         loop {
             let due = port.due(&self.team.lab.0.view(), &node).unwrap();
             let Some(command) = due.iter().find(|one| one.payload["work"].is_object()) else {
-                let job = self.team.lab.call("jobs.get", json!({"job": job["id"]}));
-                return job["error"].as_str().unwrap_or_default().to_owned();
+                return;
             };
             let work: Work = serde_json::from_value(command.payload["work"].clone()).unwrap();
             let answer = if (self.fails)(&work) {
@@ -119,6 +125,22 @@ impl Site {
 
     fn finds(&self, text: &str) -> bool {
         self.team.lab.0.done(&admin(), "system.selfCheck", &json!({})).to_string().contains(text)
+    }
+}
+
+#[test]
+fn a_node_checks_a_store_each_time_it_is_set() {
+    let mut site = Site::new();
+    enable_store_checks(&site.team);
+    let store = json!({"store": "default"});
+    for is_wrong in [true, true, false] {
+        site.fails = if is_wrong { |_| true } else { |_| false };
+        let set = site.team.lab.0.done(&admin(), "volumeStores.set", &store);
+        assert!(set["checkJob"].is_string(), "{set}");
+        site.team.lab.0.settle();
+        site.finish();
+        let got = site.team.lab.0.done(&admin(), "volumeStores.get", &store);
+        assert!(got["checkJob"].is_null() && got["checkError"].is_string() == is_wrong, "{got}");
     }
 }
 
