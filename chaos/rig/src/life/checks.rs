@@ -21,6 +21,8 @@ pub(super) const SERVED: Check = ("served", "no request fails during a change of
 const NAMED: Check = ("named", "doctor names what is wrong, and is silent when nothing is");
 pub(super) const HEALS: Check =
     ("heals", "once the world is well, so is the cluster, by itself or by its own hint");
+pub(super) const RESUMED: Check =
+    ("resumed", "what a backup has stopped runs again without the replicas");
 const BOUNDED: Check = ("bounded", "disk use and memory level off");
 
 const LIMIT: Duration = Duration::from_secs(100);

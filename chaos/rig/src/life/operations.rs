@@ -1,6 +1,6 @@
 //! What a team does, and what happens to it. An operation is one function and one line of [`OPERATIONS`].
 
-use std::{cell::RefCell, collections::BTreeMap};
+use std::{cell::RefCell, collections::BTreeMap, fs};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use futures::future::{LocalBoxFuture, join};
@@ -8,11 +8,14 @@ use palisade_chaos_common::{clock, random::Random};
 use serde_json::Value;
 
 use super::{
-    checks::{APART, HEALS, Recorded, eventually},
+    checks::{APART, HEALS, RESUMED, Recorded, eventually},
     shop::{Fault, Release, Shop},
     world::{NODES, World, disk},
 };
 use crate::{ingress::judge::Findings, rig::node_name};
+
+/// What an agent logs when `ENG-3` applies.
+const RESUMING: &str = "starting the instances that a backup has stopped";
 
 #[derive(Debug)]
 pub(super) struct Operation {
@@ -327,7 +330,28 @@ impl<'a> Team<'a> {
         self.check_true().await
     }
 
+    /// The stop is short, so an attempt counts only if an agent has had to end it.
     async fn backup_alone(&mut self) -> Result<()> {
+        let before = self.resumptions()?;
+        for _ in 0..5 {
+            self.interrupt_backup().await?;
+            if self.resumptions()? > before {
+                return Ok(());
+            }
+            self.world.note("that missed the backup's stop");
+        }
+        Err(anyhow!("nothing was tested: no agent has logged {RESUMING:?}"))
+    }
+
+    fn resumptions(&self) -> Result<usize> {
+        let count = |node| -> Result<usize> {
+            let log = fs::read(self.world.dir.join(format!("logs/{}.log", node_name(node))))?;
+            Ok(String::from_utf8_lossy(&log).matches(RESUMING).count())
+        };
+        (0..NODES).map(count).sum()
+    }
+
+    async fn interrupt_backup(&self) -> Result<()> {
         let backup = self.line("volume backup shop_data --no-wait");
         let is_stopped = format!("{} | grep -q 'shop-db.* stopped'", self.line("instance ls"));
         let wait = format!("for _ in $(seq 300); do {is_stopped} && break; sleep 0.1; done");
@@ -335,7 +359,7 @@ impl<'a> Team<'a> {
         self.world.stop_replicas()?;
         let served = eventually(async || self.shop().visitor.rows(self.node).await).await;
         self.world.start_replicas().await?;
-        served?;
+        self.record(RESUMED, served.map(drop))?;
         // The interrupted backup may fail, and doctor reports that until the next one.
         eventually(async || self.cli("volume backup shop_data").await).await.map(drop)
     }
@@ -352,7 +376,10 @@ impl<'a> Team<'a> {
         self.check_named(&["backup", text(&volume, "name")]).await?;
         let set = "echo a wrong password >wrong && palisade volume-store set default --password-file wrong";
         ensure!(!self.world.attempt(set).await?.0, "a store that is away accepted a new password");
-        self.world.run("rm -r store && mv away store").await?;
+        self.world
+            .run("rm -r store && ! palisade volume-store set default --url $PWD/store")
+            .await?;
+        self.world.run("mv away store").await?;
         self.cli(&backup).await.map(drop)
     }
 
