@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use palisade_capacity::service::Rules;
-use palisade_contract::{InstanceId, ports::Demand};
+use palisade_contract::{InstanceId, Result, ports::Demand};
 
+use super::Cluster;
 use crate::{
     records::{InstanceRow, RECONCILE_KIND, WorkloadRow},
     rollout::{Copy, Target},
@@ -74,6 +75,21 @@ pub(crate) fn demand(workload: &WorkloadRow, id: InstanceId, replaces: bool) -> 
     rules.replaces = replaces;
     rules.attach(&mut demand);
     demand
+}
+
+/// What to try on an instance's own node, to learn whether its successor will fit there. The instance will be gone by then,
+/// so a rule that keeps the workload's instances apart is left out if it holds already.
+pub(super) fn in_place_of(
+    cluster: &dyn Cluster,
+    workload: &WorkloadRow,
+    row: &InstanceRow,
+) -> Result<Demand> {
+    let (old, mut next) = (cluster.spec_of(row, workload)?, workload.clone());
+    next.spec.placement.affinity.retain(|rule| {
+        let holds = workload.count() == 1 || old.placement.affinity.contains(rule);
+        !(holds && rule.away_from.as_ref() == Some(&workload.spec.name))
+    });
+    Ok(demand(&next, row.id.clone(), true))
 }
 
 /// The smallest numbers that are free.

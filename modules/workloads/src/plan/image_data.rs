@@ -17,7 +17,7 @@ use palisade_plan::{
 use super::{
     Cluster, ReconcilePlan,
     adopt::allows,
-    demand::{demand, target},
+    demand::{in_place_of, target},
     hold,
     replace::Cause,
     stop_first,
@@ -112,7 +112,7 @@ fn obstacle(
     if node.phase != NodePhase::Ready || spec.is_per_node() {
         return Ok(None);
     }
-    let mut asked = demand(workload, row.id.clone(), true);
+    let mut asked = in_place_of(cluster, workload, row)?;
     if let Some(place) = row.place.as_ref().filter(|_| !row.has_finished()) {
         asked = stop_first::beyond(&asked, place);
     }

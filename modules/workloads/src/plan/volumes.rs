@@ -7,7 +7,9 @@ use palisade_instances::{
 };
 use palisade_state::planted;
 
-use super::{Action, ReconcilePlan, adopt::allows, demand::demand, replace::Cause, stop_first};
+use super::{
+    Action, ReconcilePlan, adopt::allows, demand::in_place_of, replace::Cause, stop_first,
+};
 use crate::{
     records::{Halt, InstanceRow, WorkloadRow},
     rollout::Step,
@@ -162,7 +164,7 @@ impl ReconcilePlan<'_> {
                 self.timer_within(NODE_POLL_MS);
             } else if row.is_ready() {
                 let mut asked =
-                    stop_first::beyond(&demand(&self.workload, row.id.clone(), true), place);
+                    stop_first::beyond(&in_place_of(self.cluster, &self.workload, &row)?, place);
                 pin(&mut asked, &held);
                 path.iter().for_each(|_| pin_to(&mut asked, &node.name));
                 let (found, mut misfits) = self.cluster.try_place(&asked)?;

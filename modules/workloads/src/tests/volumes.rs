@@ -292,3 +292,15 @@ fn a_plan_warns_of_data_that_an_update_leaves_behind() {
     assert_eq!(world.names(), ["db-1", "db-2"]);
     assert!(warnings(bare("v4")).contains("do not mount volume data"));
 }
+
+#[test]
+fn an_instance_that_keeps_away_from_its_peers_is_replaced_on_its_own_node() {
+    let world = world();
+    for program in ["v1", "v2"] {
+        let mut spec = db(2, program);
+        spec["placement"] = json!({"affinity": [{"awayFrom": "db"}]});
+        world.apply(spec);
+        world.settle(&BOTH);
+    }
+    assert_eq!(world.workload("db")["status"]["rollout"]["state"], "complete");
+}
