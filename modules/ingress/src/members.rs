@@ -108,12 +108,17 @@ fn is_up(node: &Node) -> bool {
     !matches!(node.phase, NodePhase::Joining | NodePhase::Lost)
 }
 
+/// During a move the chosen nodes cannot serve yet, and the leaving ones will not stay. So one of each is needed.
 fn is_last(cx: &Context, view: &View, node: &Node, going: &[NodeId]) -> Result<bool> {
     let settings = SettingsRow::read(view)?;
-    let stays = |other: &Node| other.id != node.id && is_up(other) && !going.contains(&other.id);
-    Ok(selects(&settings, node)
-        && view.count(ROUTES.name()) > 0
-        && !selected(cx, view, &settings)?.iter().any(stays))
+    if !selects(&settings, node) || view.count(ROUTES.name()) == 0 {
+        return Ok(false);
+    }
+    let mut others = selected(cx, view, &settings)?;
+    others.retain(|other| other.id != node.id && is_up(other) && !going.contains(&other.id));
+    let is_only = |is: &dyn Fn(&Node) -> bool| is(node) && !others.iter().any(is);
+    Ok(is_only(&|one| is_chosen(&settings, one))
+        || is_only(&|one| settings.leaving.contains(one.id.as_str())))
 }
 
 impl LabelGuard for LastNode {
@@ -126,7 +131,12 @@ impl LabelGuard for LastNode {
     ) -> Result<Option<String>> {
         let node = cx.ports.nodes.get()?.find(view, id.as_str())?;
         let Some(node) = node.filter(is_up) else { return Ok(None) };
-        let why = "is the last ingress node; without it no route would be served";
+        let why = match SettingsRow::read(view)?.leaving.is_empty() {
+            true => "is the last ingress node; without it no route would be served",
+            false => {
+                "is the last ingress node on its side of an unfinished move; see `palisade ingress nodes`"
+            }
+        };
         Ok(is_last(cx, view, &node, going)?.then(|| why.to_owned()))
     }
 

@@ -454,3 +454,22 @@ fn a_host_does_not_stay_with_the_wildcard_of_another_owner() {
     world.apply("web", &json!({"tenant": "acme", "routes": [{"host": "b.a.test"}]})).unwrap();
     assert_eq!(world.table().backends["acme/web"].routes.len(), 1);
 }
+
+#[test]
+fn during_a_move_neither_the_old_node_nor_the_new_one_stands_in_for_the_other() {
+    let world = World::new();
+    world.bench.nodes.change("edge-2", |node| node.facts.address = "192.0.2.99".to_owned());
+    world.call("ingress.enable", json!({"nodeNames": ["edge-1"]})).unwrap();
+    world.apply("web", &json!({"routes": [{"host": "a.test"}]})).unwrap();
+    world.blocked.borrow_mut().insert("edge-2");
+    world.call("ingress.enable", json!({"nodeNames": ["edge-2"]})).unwrap();
+    let cx = &world.bench.context;
+    let is_needed = |name: &str| {
+        let guard = cx.service::<dyn palisade_inventory::LabelGuard>().unwrap();
+        guard.needs(cx, &world.bench.view(), world.id(name), &[]).unwrap().is_some()
+    };
+    assert_eq!(NODES.map(is_needed), [true, true, false]);
+    world.blocked.borrow_mut().clear();
+    world.settle();
+    assert_eq!(NODES.map(is_needed), [false, true, false]);
+}
