@@ -128,6 +128,14 @@ impl Cluster for Snapshot<'_> {
         self.specs.was_never_sent(row)
     }
 
+    fn routed_ports(&self, workload: &WorkloadRow, version: u64) -> Result<Vec<u16>> {
+        let (_, spec) = versions::routes_source(&self.view, workload, version)?;
+        let dropped = spec.routes.iter().filter(|old| {
+            old.move_to.is_empty() && workload.spec.routes.iter().all(|new| new.tcp != old.tcp)
+        });
+        Ok(dropped.filter_map(|route| route.tcp).collect())
+    }
+
     fn stop_delay_ms(&self, workload: &WorkloadRow, version: u64) -> Result<u64> {
         let read = || versions::stop_delay_ms(&self.view, workload, version);
         remembered(&self.delays, (workload.id.clone(), workload.version, version), read)

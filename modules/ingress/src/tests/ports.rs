@@ -68,3 +68,28 @@ fn a_workload_can_publish_the_port_of_its_former_route() {
     (0..3).for_each(|_| world.advance(3000));
     assert_eq!(world.port_on_edge("web"), Some(8091));
 }
+
+#[test]
+fn a_rollout_that_starts_first_gets_the_port_of_its_former_route_if_it_then_fits() {
+    let outcome = |(strategy, other): (Option<&str>, u16)| {
+        let world = World::with_ingress(json!({}));
+        let mut spec = json!({
+            "count": 2, "ports": [{"name": "p"}], "placement": {"includes": ["edge-1"]},
+            "update": {"minHealthy": "0s", "maxSurge": 1, "maxUnavailable": 0},
+        });
+        world.apply("web", &spec).unwrap();
+        spec["routes"] = json!([{"tcp": 8091}]);
+        world.apply("web", &spec).unwrap();
+        (spec["count"], spec["routes"]) = (json!(1), json!([]));
+        spec["ports"] = json!([{"name": "p", "port": 8091}, {"name": "q", "port": other}]);
+        if let Some(strategy) = strategy {
+            spec["update"]["strategy"] = json!(strategy);
+        }
+        world.apply("web", &spec).unwrap();
+        (0..4).for_each(|_| world.advance(3000));
+        world.port_on_edge("web").map(|port| port == 8091)
+    };
+    // Compose sets `inPlace`. Port 443 stays reserved, so the old instance must stay.
+    let cases = [(Some("inPlace"), 8092), (None, 8092), (None, 443)];
+    assert_eq!(cases.map(outcome), [Some(true), Some(true), Some(false)]);
+}

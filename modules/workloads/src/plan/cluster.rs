@@ -50,6 +50,11 @@ pub(crate) trait Cluster {
     /// The longest that an instance of a version waits for its stop signal.
     fn stop_delay_ms(&self, workload: &WorkloadRow, version: u64) -> Result<u64>;
 
+    /// The ports of the TCP routes that lead to the instances of a version, and that go with them.
+    fn routed_ports(&self, _workload: &WorkloadRow, _version: u64) -> Result<Vec<u16>> {
+        Ok(Vec::new())
+    }
+
     /// Whether no ingress node uses an instance that is about to stop.
     fn is_drained(&self, workload: &WorkloadRow, id: &InstanceId) -> Result<bool>;
 

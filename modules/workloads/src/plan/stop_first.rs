@@ -1,4 +1,4 @@
-//! Unblocks a rollout whose next instance waits for a fixed port that an old instance holds.
+//! Unblocks a rollout whose next instance waits for a fixed port that an old instance or its TCP route holds.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::{
     Cluster,
-    demand::{demand, target},
+    demand::{demand, rules, target},
 };
 use crate::records::{Rows, WorkloadRow};
 
@@ -29,7 +29,7 @@ pub(super) fn choose(
     if fixed.is_empty() || good() + target.max_unavailable.max(1) <= target.count {
         return Ok(None);
     }
-    let mut waiting = None;
+    let (mut waiting, mut routed) = (None, Vec::new());
     let mut holders: BTreeMap<Freed, BTreeMap<String, &InstanceId>> = BTreeMap::new();
     for row in rows.values().filter(|row| row.replaces.is_none()) {
         let Some(place) = &row.place else {
@@ -38,7 +38,14 @@ pub(super) fn choose(
             }
             continue;
         };
-        let freed = freed(place, &fixed);
+        let mut freed = freed(place, &fixed);
+        // A route frees its port only with its last instance, and several must not stop at once.
+        if target.count == 1 && !workload.is_current(row) {
+            let mut ports = cluster.routed_ports(workload, row.version)?;
+            ports.retain(|port| fixed.contains(port));
+            freed.2.extend(&ports);
+            routed.extend(ports);
+        }
         if freed.2.is_empty() || row.has_finished() {
             continue;
         }
@@ -55,11 +62,14 @@ pub(super) fn choose(
         }
     }
     let Some(waiting) = waiting else { return Ok(None) };
-    let asked = demand(workload, waiting.clone(), false);
+    let mut asked = demand(workload, waiting.clone(), false);
     // The placer may not have seen a port that was just freed.
     if holders.is_empty() || cluster.try_place(&asked)?.0.is_some() {
         return Ok(None);
     }
+    let mut rules = rules(workload);
+    rules.listens.retain(|socket| !routed.contains(&socket.port()));
+    rules.attach(&mut asked);
     for (freed, by_node) in holders {
         let includes = by_node.keys().cloned().collect();
         let rest = Demand { includes, ..without(&asked, &freed) };
