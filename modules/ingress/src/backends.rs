@@ -12,7 +12,9 @@ use palisade_workloads::{
 };
 
 use crate::{
-    confirm, owners,
+    confirm,
+    inherited::{self, Passed},
+    owners,
     reach::{self, Routers},
     records::{BACKENDS, BY_HOST, BY_WORKLOAD, BackendRow, ROUTES, RouteRow, scoped, wildcard_of},
     versions,
@@ -81,21 +83,23 @@ pub fn wake_incomplete(tx: &mut Tx) -> Result<()> {
 /// path would serve a protected one in between. Returns whether it must poll.
 fn converge(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
     let rows = tx.by_index(&ROUTES, BY_WORKLOAD, key)?;
-    let polls = update(cx, tx, key)?;
     let mut heirs: BTreeMap<&String, Vec<&RouteRow>> = BTreeMap::new();
     for (_, row) in &rows {
         row.partners().for_each(|name| heirs.entry(name).or_default().push(row));
     }
+    let before = if heirs.is_empty() { None } else { tx.get(&BACKENDS, &key.to_owned())? };
+    let served = before.unwrap_or_default().backend.routes;
+    let polls = update(cx, tx, key, (&[], &[]))?;
     for (name, rows) in heirs {
-        let mut heir = None;
+        let mut passed = Vec::new();
         for row in rows {
             if owners::pass_on(tx, row, name)? {
-                heir = Some(scoped(&row.tenant, name));
+                passed.push(row);
             }
         }
         // This releases those that it does not want.
-        if let Some(heir) = heir
-            && update(cx, tx, &heir)?
+        if let Some(heir) = passed.first().map(|row| scoped(&row.tenant, name))
+            && update(cx, tx, &heir, (&passed, &served))?
         {
             tx.enqueue(KIND, &heir)?;
         }
@@ -103,7 +107,7 @@ fn converge(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
     Ok(polls)
 }
 
-fn update(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
+fn update(cx: &Context, tx: &mut Tx, key: &str, passed: Passed) -> Result<bool> {
     let (names, key) = (key.split_once('/').unwrap_or_default(), key.to_owned());
     let workload = routed(cx, tx.view(), names.0, names.1)?;
     let before = tx.get(&BACKENDS, &key)?;
@@ -159,6 +163,7 @@ fn update(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
     if let Some(before) = &before {
         crate::plain::keep(tx, &before.backend.routes, &mut row.backend.routes)?;
     }
+    inherited::carry(passed, before.as_ref(), (&workload.spec, &reserved.held), &mut row);
     row.secret_versions = crate::rules::secret_versions(cx, tx.view(), names.0, &row.backend)?;
     crate::restored::carry(tx, stored, &workload.spec, &mut row)?;
     let has_asked = confirm::ask(cx, tx, before.as_ref(), &unconfirmed, &mut row)?;
@@ -251,9 +256,12 @@ fn hold_back(
     let all = || workload.routes.values().flatten();
     let urgent = all().filter(|one| one.is_guarded() || one.redirect.is_some() || one.maintenance);
     kept.extend(urgent.map(RouteEntry::address).chain(reserved.inherited.iter().cloned()));
-    // Any route of a host takes all its paths from the wildcard.
-    let taken = BTreeSet::from_iter(kept.iter().filter_map(|address| address.split('/').next()));
-    for entry in all().filter(|one| !taken.contains(one.host().as_str())) {
+    // A route takes the paths below it from the wildcard too.
+    let is_taken = |address: &str| {
+        let mut cuts = address.match_indices('/').flat_map(|(at, _)| [at, at + 1]);
+        kept.contains(address) || cuts.any(|at| kept.contains(&address[..at]))
+    };
+    for entry in all().filter(|one| !is_taken(&one.address())) {
         let Some(wildcard) = wildcard_of(&entry.host()) else { continue };
         let rows = tx.by_index(&ROUTES, BY_HOST, &wildcard)?;
         let spec = &workload.spec;

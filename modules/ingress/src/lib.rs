@@ -10,6 +10,7 @@ mod confirm;
 mod feed;
 mod health;
 mod hooks;
+mod inherited;
 mod members;
 mod methods;
 mod moving;

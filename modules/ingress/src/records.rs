@@ -279,6 +279,19 @@ pub struct BackendRow {
     /// The protections that ingress nodes had then, and those routes lack.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<Route>,
+    /// See [`crate::inherited`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub inherited: Vec<Inherited>,
+}
+
+/// The protections that a route had in another workload.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Inherited {
+    /// That workload.
+    pub from: String,
+    pub route: Route,
+    /// Of the `moveTo` and the protections in this workload's spec at that time.
+    pub digest: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -57,7 +57,7 @@ fn server(view: &View, tenant: &str, route: &Route) -> Result<Option<String>> {
     Ok(None)
 }
 
-fn protect(route: &mut Route, kept: &Route) {
+pub fn protect(route: &mut Route, kept: &Route) {
     let (rules, newer) = (&mut route.rules, kept.rules.clone());
     rules.allow = newer.allow.or(rules.allow.take());
     rules.basic_auth = newer.basic_auth.or(rules.basic_auth.take());

@@ -152,6 +152,14 @@ impl<'a> Reader<'a> {
         problems.extend(is_plain.then(|| STILL_PLAIN.to_owned()));
         if row.kept.iter().any(|kept| crate::backends::same_address(kept, &wanted)) {
             problems.push("it keeps a protection that its restored spec lacks".to_owned());
+        } else if outdated > 0
+            && let Some(one) =
+                row.inherited.iter().find(|one| crate::backends::same_address(&one.route, &wanted))
+        {
+            problems.push(format!(
+                "it keeps the protections that it had in workload {} until you change its own, or its `moveTo`",
+                one.from
+            ));
         } else if outdated > 0 {
             let all = status.targets;
             problems.push(format!("{outdated} of {all} targets keep an earlier version's settings until they are updated"));

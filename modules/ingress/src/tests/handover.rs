@@ -106,3 +106,66 @@ fn a_version_that_serves_keeps_the_protection_of_a_failed_one() {
         assert!(guards(&world).is_empty());
     }
 }
+
+/// `ING-9`
+#[test]
+fn a_route_returns_with_its_latest_protection_until_its_workload_changes_it() {
+    for (old, is_removed) in [(json!(null), true), (json!(["::2"]), false)] {
+        let world = World::with_ingress(json!({"localCa": true}));
+        let allowed = || json!(world.table().backends["/shop"].routes[0].rules.allow);
+        let mut own = json!({"host": "a.test", "allow": old});
+        own.as_object_mut().unwrap().retain(|_, value| !value.is_null());
+        let mut offered = own.clone();
+        offered["moveTo"] = json!("store");
+        world.apply("shop", &json!({"routes": [offered]})).unwrap();
+        world.apply("store", &json!({"routes": [{"host": "a.test", "allow": ["::1"]}]})).unwrap();
+        assert_eq!(guards(&world), ["/store 1"]);
+        match is_removed {
+            true => world.call("workloads.remove", json!({"workload": "store"})).unwrap(),
+            false => world.apply("store", &json!({"routes": [{"host": "c.test"}]})).unwrap(),
+        };
+        assert_eq!(allowed(), json!(["::1"]));
+        world.apply("shop", &json!({"routes": [offered, {"host": "b.test"}]})).unwrap();
+        assert_eq!(allowed(), json!(["::1"]));
+        has(&world.route("shop")["problem"], "keeps the protections that it had in workload store");
+        world.apply("shop", &json!({"routes": [own]})).unwrap();
+        assert_eq!(allowed(), old);
+    }
+}
+
+/// `ING-9`
+#[test]
+fn a_protection_that_is_added_during_a_move_outlives_its_workload() {
+    let world = World::with_ingress(json!({"localCa": true}));
+    let mut offered = json!({"host": "a.test", "moveTo": "store"});
+    world.apply("shop", &json!({"routes": [offered]})).unwrap();
+    world.blocked.borrow_mut().insert("edge-2");
+    world.apply("store", &version(1, &json!({}))).unwrap();
+    offered["allow"] = json!(["::1"]);
+    world.apply("shop", &json!({"routes": [offered]})).unwrap();
+    world.call("workloads.remove", json!({"workload": "shop"})).unwrap();
+    assert_eq!(guards(&world), ["/store 1"]);
+}
+
+#[test]
+fn a_path_stays_with_a_wildcard_until_it_is_reached_unless_it_is_protected() {
+    let world = World::with_ingress(json!({"localCa": true}));
+    world.apply("all", &json!({"routes": [{"host": "*.a.test"}]})).unwrap();
+    world.blocked.borrow_mut().insert("edge-2");
+    let admin = json!({"host": "b.a.test", "path": "/admin", "allow": ["::1"]});
+    world.apply("web", &json!({"routes": [{"host": "b.a.test"}, admin]})).unwrap();
+    let routes = world.table().backends.remove("/web").unwrap().routes;
+    assert_eq!(Vec::from_iter(routes.into_iter().map(|one| one.path)), ["/admin"]);
+}
+
+#[test]
+fn an_automatic_revert_keeps_a_protected_path_below_its_wildcard() {
+    let (world, all) = (World::with_ingress(json!({"localCa": true})), json!({"host": "*.a.test"}));
+    world.apply("web", &version(1, &json!({"routes": [all]}))).unwrap();
+    world.blocked.borrow_mut().insert("edge-2");
+    let admin = json!({"host": "b.a.test", "path": "/admin", "allow": ["::1"]});
+    let more = json!({"routes": [all, admin], "update": {"minHealthy": "0s", "autoRevert": true}});
+    world.apply("web", &version(2, &more)).unwrap();
+    world.advance(3000);
+    assert_eq!(guards(&world), ["/web 1"]);
+}

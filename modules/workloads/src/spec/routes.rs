@@ -188,8 +188,12 @@ impl WorkloadSpec {
     pub(crate) fn keep_protections(&mut self, newer: &Self) {
         for route in newer.routes.iter().filter(|route| route.is_guarded()) {
             let port = newer.port_of(route).to_owned();
+            let wildcard = route.host().split_once('.').map(|(_, domain)| format!("*.{domain}"));
             let fits = route.tcp.is_none()
-                && self.routes.iter().any(|one| one.host() == route.host())
+                && self
+                    .routes
+                    .iter()
+                    .any(|one| one.host() == route.host() || Some(one.host()) == wildcard)
                 && self.ports.iter().any(|one| one.name == port);
             match self.routes.iter_mut().find(|one| one.address() == route.address()) {
                 Some(own) => own.protect_as(route),
