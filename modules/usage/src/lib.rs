@@ -36,7 +36,12 @@ impl Module for UsageModule {
     }
 
     fn tables(&self) -> Vec<Declared> {
-        vec![volumes::METERS.declared(), volumes::DAYS.declared(), report::CLOSED.declared()]
+        vec![
+            volumes::METERS.declared(),
+            volumes::JUMPED.declared(),
+            volumes::DAYS.declared(),
+            report::CLOSED.declared(),
+        ]
     }
 
     fn methods(&self) -> Vec<Method> {

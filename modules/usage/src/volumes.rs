@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use futures::future::BoxFuture;
-use palisade_capacity::pools::{KeptDays, drop_future_usage};
+use palisade_capacity::pools::{Jumped, KeptDays, drop_future_usage};
 use palisade_contract::{
     ReconcileContext, Reconciler, Result, Run, ShardBy, Sweep, module::Periodic, tenants::sweep,
 };
@@ -36,6 +36,8 @@ pub(crate) struct Day {
 
 /// By `<tenant>/`.
 pub(crate) const METERS: Table<String, Meter> = Table::new("usage_volume_meters", &[]);
+/// By the key of the meter.
+pub(crate) const JUMPED: Table<String, Jumped<Meter>> = Table::new("usage_volume_jumps", &[]);
 /// By `<tenant>/<date>`.
 pub(crate) const DAYS: Table<String, Day> = Table::new("usage_volume_days", &[]);
 
@@ -59,7 +61,26 @@ pub(crate) fn days(view: &View) -> Result<Vec<Day>> {
     Ok(all)
 }
 
+/// Takes back what a meter has booked for a period.
+fn unbook(tx: &mut Tx, key: &str, meter: Meter, period: Range<u64>) -> Result<()> {
+    let (key, meter) = (key.to_owned(), Meter { since_ms: period.start, ..meter });
+    for wrong in meter.days(period.end) {
+        let key = format!("{key}{}", wrong.day);
+        let Some(mut day) = tx.get(&DAYS, &key)? else { continue };
+        day.gib_hours = (day.gib_hours - wrong.gib_hours).max(0.0);
+        tx.put(&DAYS, &key, &day)?;
+    }
+    if let Some(now) = tx.get(&METERS, &key)? {
+        let since_ms = KeptDays::of(tx.view())?.rewind(now.since_ms, &period);
+        tx.put(&METERS, &key, &Meter { since_ms, ..now })?;
+    }
+    Ok(())
+}
+
 fn settle(tx: &mut Tx) -> Result<Run> {
+    if Jumped::take_back(tx, &JUMPED, unbook)? {
+        return Ok(Run::Again);
+    }
     let (view, mut sizes, mut writes) = (tx.view().clone(), BTreeMap::<String, u64>::new(), 0);
     let (now_ms, kept) = (view.clock().wall_ms, KeptDays::of(&view)?);
     let end_ms = kept.end * DAY_MS;
@@ -80,6 +101,9 @@ fn settle(tx: &mut Tx) -> Result<Run> {
         }
         if writes >= WRITES_MAX {
             return Ok(Run::Again);
+        }
+        if let Some(meter) = &before {
+            Jumped::note(tx, &JUMPED, &key, meter, since_ms)?;
         }
         let periods = before.iter().flat_map(|meter| kept.book_until_ms.map(|ms| meter.days(ms)));
         for mut day in periods.flatten() {

@@ -75,38 +75,63 @@ fn a_new_epoch_skips_the_users_that_were_assigned_after_the_backup() {
     assert!(first > 2_100_010_000 && second == first + 1, "{first} {second}");
 }
 
+fn sample(lab: &Lab, gib: u64) {
+    let volume = json!({"id": "v", "tenant": "lab", "name": "db-1.data", "nodeName": "",
+                "createdAtMs": 1});
+    let mut volume: palisade_instances::volumes::VolumeRow =
+        serde_json::from_value(volume).unwrap();
+    volume.upkeep.bytes = Some(gib << 30);
+    put(lab, "workload_volumes", "v", &json!(volume));
+    block_on(lab.0.cx.commit(|tx| Ok(tx.enqueue("usage.volumes", "sample")?))).unwrap();
+    lab.0.settle();
+}
+
+fn change(lab: &Lab, count: u64) {
+    let spec = json!({"name": "web", "count": count, "task": {"command": ["x"]},
+                "resources": {"cpumem": {"cpu-request": 0.25}}});
+    lab.call("workloads.apply", spec);
+    sample(lab, count);
+}
+
 #[test]
 fn a_clock_that_was_ahead_bills_no_future_day_and_erases_no_past_one() {
     for days in [20, 800] {
         let lab = Lab::new();
-        let sample = |gib: u64| {
-            let volume = json!({"id": "v", "tenant": "lab", "name": "db-1.data", "nodeName": "",
-                "createdAtMs": 1});
-            let mut volume: palisade_instances::volumes::VolumeRow =
-                serde_json::from_value(volume).unwrap();
-            volume.upkeep.bytes = Some(gib << 30);
-            put(&lab, "workload_volumes", "v", &json!(volume));
-            block_on(lab.0.cx.commit(|tx| Ok(tx.enqueue("usage.volumes", "sample")?))).unwrap();
-            lab.0.settle();
-        };
-        let change = |count: u64| {
-            let spec = json!({"name": "web", "count": count, "task": {"command": ["x"]},
-                "resources": {"cpumem": {"cpu-request": 0.25}}});
-            lab.call("workloads.apply", spec);
-            sample(count);
-        };
         let usage = || lab.call("dailyUsage.list", json!({}))["items"].as_array().unwrap().clone();
         let past = json!({"tenant": "lab", "day": "2023-11-01", "gibHours": 1.0});
         put(&lab, "usage_volume_days", "lab/2023-11-01", &past);
-        change(1);
+        change(&lab, 1);
         lab.0.store.set_clock_ahead(days * DAY_MS);
-        change(2);
+        change(&lab, 2);
         lab.0.store.correct_clock().unwrap();
-        sample(2);
+        sample(&lab, 2);
         let found = Vec::from_iter(usage().iter().map(|one| one["day"].clone()));
         assert_eq!(found, ["2023-11-01", "2023-11-14"], "{days}");
         lab.0.store.set_clock_ahead(2 * DAY_MS);
         let next = &usage()[2];
         assert_eq!(json!([next["cpuHours"], next["volumeGibHours"]]), json!([12.0, 48.0]));
+    }
+}
+
+#[test]
+fn a_clock_that_was_ahead_does_not_bill_the_rest_of_the_day() {
+    const HOUR_MS: u64 = DAY_MS / 24;
+    // The store's clock starts at 22:13.
+    for ahead_ms in [HOUR_MS * 3 / 2, 20 * DAY_MS, 800 * DAY_MS] {
+        let lab = Lab::new();
+        change(&lab, 1);
+        lab.0.store.set_clock_ahead(ahead_ms);
+        change(&lab, 2);
+        change(&lab, 3);
+        lab.0.store.correct_clock().unwrap();
+        for hours in [0_u32, 1] {
+            lab.0.store.set_clock_ahead(u64::from(hours) * HOUR_MS);
+            sample(&lab, 3);
+            let today = lab.call("dailyUsage.list", json!({}))["items"][0].take();
+            for (field, rate) in [("cpuHours", 0.75), ("volumeGibHours", 3.0)] {
+                let excess = today[field].as_f64().unwrap() - rate * f64::from(hours);
+                assert!(excess.abs() < 0.01, "{ahead_ms} {hours}: {today}");
+            }
+        }
     }
 }

@@ -1,13 +1,17 @@
 //! Which days of usage are kept. The wall clock can be wrong in either direction, so nothing is deleted on its word
 //! alone: elapsed time must agree, or the clock must have been steady for a day.
 
+use std::ops::Range;
+
 use palisade_contract::Result;
-use palisade_state::{Table, Tx, View};
-use serde::{Deserialize, Serialize};
+use palisade_state::{Table, Tx, View, wall_clock};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::usage::{DAY_MS, DAYS_KEPT};
 
 const JUMP_MS: u64 = 3_600_000;
+/// Bookings that one transaction takes back or forgets.
+const JUMPS_MAX: usize = 100;
 
 /// How far the wall clock is ahead of logical time.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -71,6 +75,87 @@ impl KeptDays {
             end: today.max(trusted) + 1,
             book_until_ms: [earlier * DAY_MS, clock.wall_ms],
         })
+    }
+
+    /// The new start of a meter, so that it counts a period again that was taken back.
+    #[must_use]
+    pub fn rewind(self, since_ms: u64, undone: &Range<u64>) -> u64 {
+        let past_end = since_ms.min(self.end * DAY_MS).checked_sub(undone.end);
+        past_end.map_or(since_ms, |ms| undone.start + ms)
+    }
+}
+
+/// A meter that was booked across a jump of the wall clock. Only a later correction tells a wrong clock from an outage.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Jumped<M> {
+    meter: M,
+    /// The period that was booked, in wall-clock time.
+    period: Range<u64>,
+    /// The logical time of the booking.
+    at_ms: u64,
+}
+
+impl<M: Clone + Serialize + DeserializeOwned + 'static> Jumped<M> {
+    /// Records a meter that is booked from `since_ms` until now, if the clock has jumped in between.
+    ///
+    /// # Errors
+    /// A record cannot be read or written.
+    pub fn note(
+        tx: &mut Tx,
+        table: &Table<String, Self>,
+        key: &str,
+        meter: &M,
+        since_ms: u64,
+    ) -> Result<()> {
+        let clock = tx.view().clock();
+        let Some(row) = CLOCK.get(tx.view(), &KEY.to_owned())? else { return Ok(()) };
+        let period = since_ms..clock.wall_ms;
+        if since_ms + JUMP_MS < period.end
+            && period.contains(&(clock.now_ms + row.value.trusted + JUMP_MS))
+        {
+            tx.put(
+                table,
+                &key.to_owned(),
+                &Self { meter: meter.clone(), period, at_ms: clock.now_ms },
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Calls `undo` with the key, the meter and the period of each booking that a correction has disproved. The period
+    /// ends with the present day, because later days are deleted whole. Forgets the bookings that have stood for a day.
+    /// Returns whether it has changed anything, after which the caller continues in another transaction.
+    ///
+    /// # Errors
+    /// A record cannot be read or written.
+    pub fn take_back(
+        tx: &mut Tx,
+        table: &Table<String, Self>,
+        undo: impl Fn(&mut Tx, &str, M, Range<u64>) -> Result<()>,
+    ) -> Result<bool> {
+        let (view, mut count) = (tx.view().clone(), 0);
+        let (end_ms, last) =
+            (KeptDays::of(&view)?.end * DAY_MS, wall_clock::last_correction(&view)?);
+        // The days of a clock that has become trusted stay.
+        let last = last.filter(|last| end_ms <= last.to_ms + 2 * DAY_MS);
+        for (key, _) in table.all(&view)? {
+            let Some(Self { meter, period, at_ms }) = tx.get(table, &key)? else { continue };
+            match last.filter(|last| last.at_ms >= at_ms) {
+                _ if count == JUMPS_MAX => break,
+                Some(last) => {
+                    let wrong = period.start.max(last.to_ms)..period.end.min(end_ms);
+                    if !wrong.is_empty() {
+                        undo(tx, &key, meter, wrong)?;
+                    }
+                }
+                None if view.clock().now_ms < at_ms + DAY_MS => continue,
+                None => {}
+            }
+            tx.delete(table, &key)?;
+            count += 1;
+        }
+        Ok(count > 0)
     }
 }
 

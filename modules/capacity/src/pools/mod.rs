@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 pub(crate) use self::reservations::expire;
 pub use self::{
     gate::{refuses_successor, require_capabilities},
-    kept_days::KeptDays,
+    kept_days::{Jumped, KeptDays},
     usage::{allocated_by_day, drop_future_usage},
 };
 use crate::PLACER_KIND;
@@ -275,6 +275,7 @@ pub(crate) fn tables() -> Vec<Declared> {
         reservations::RESERVATIONS.declared(),
         offers::OFFERS.declared(),
         kept_days::CLOCK.declared(),
+        usage::JUMPED.declared(),
         meters,
         windows,
     ]

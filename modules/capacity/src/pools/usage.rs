@@ -3,7 +3,7 @@
 //! A meter holds what a tenant has now, and since when. It is added to the windows when that changes, so steady
 //! allocations cost no writes.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use palisade_contract::{
     Method, MethodContext, Result, Sweep, Verb,
@@ -17,7 +17,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    kept_days::{self, KeptDays},
+    kept_days::{self, Jumped, KeptDays},
     of_tenant,
     reservations::ListByPool,
 };
@@ -62,6 +62,8 @@ pub(super) struct UsageWindow {
 
 /// By `<pool>/<tenant>`.
 pub(super) const METERS: Table<String, Meter> = Table::new("capacity_meters", &[]);
+/// By the key of the meter.
+pub(super) const JUMPED: Table<String, Jumped<Meter>> = Table::new("capacity_usage_jumps", &[]);
 /// By id.
 pub(super) const WINDOWS: Table<String, UsageWindow> = Table::new("capacity_usage", &[]);
 
@@ -124,6 +126,11 @@ pub(crate) fn settle(
             return Ok(tx.enqueue(PLACER_KIND, pool)?);
         }
         let days = KeptDays::of(&view)?;
+        // This read conflicts with a concurrent `unbook`.
+        let key = format!("{pool}/{tenant}");
+        if let Some(meter) = tx.get(&METERS, &key)? {
+            Jumped::note(tx, &JUMPED, &key, &meter, meter.since_ms)?;
+        }
         let periods =
             before.iter().flat_map(|meter| days.book_until_ms.map(|ms| meter.windows(ms)));
         for window in periods.flatten() {
@@ -137,8 +144,7 @@ pub(crate) fn settle(
             writes += 1;
         }
         // A wall clock that steps back must not count a time twice.
-        let (key, since_ms) =
-            (format!("{pool}/{tenant}"), now_ms.max(before.map_or(0, |meter| meter.since_ms)));
+        let since_ms = now_ms.max(before.map_or(0, |meter| meter.since_ms));
         match now {
             Some((amount, instances)) => {
                 tx.put(
@@ -154,12 +160,32 @@ pub(crate) fn settle(
     Ok(())
 }
 
-/// Watches the wall clock, and takes back the days that were booked while it was ahead. Call it every few minutes.
+/// Takes back what a meter has booked for a period.
+fn unbook(tx: &mut Tx, key: &str, meter: Meter, period: Range<u64>) -> Result<()> {
+    let (key, meter) = (key.to_owned(), Meter { since_ms: period.start, ..meter });
+    for wrong in meter.windows(period.end) {
+        let Some(mut window) = tx.get(&WINDOWS, &wrong.id)? else { continue };
+        window.cpu_hours = (window.cpu_hours - wrong.cpu_hours).max(0.0);
+        window.memory_gib_hours = (window.memory_gib_hours - wrong.memory_gib_hours).max(0.0);
+        window.instance_hours = (window.instance_hours - wrong.instance_hours).max(0.0);
+        tx.put(&WINDOWS, &wrong.id, &window)?;
+    }
+    if let Some(now) = tx.get(&METERS, &key)? {
+        let since_ms = KeptDays::of(tx.view())?.rewind(now.since_ms, &period);
+        tx.put(&METERS, &key, &Meter { since_ms, ..now })?;
+    }
+    Ok(())
+}
+
+/// Watches the wall clock, and takes back the hours that were booked while it was ahead. Call it every few minutes.
 ///
 /// # Errors
 /// A record cannot be read or written.
 pub fn drop_future_usage(tx: &mut Tx) -> Result<Sweep> {
     kept_days::observe(tx)?;
+    if Jumped::take_back(tx, &JUMPED, unbook)? {
+        return Ok(Sweep::Again);
+    }
     let view = tx.view().clone();
     let end = KeptDays::of(&view)?.end;
     let (since_ms, end) = (end * DAY_MS, date(end));
