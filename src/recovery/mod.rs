@@ -2,6 +2,7 @@
 
 mod metrics;
 mod module;
+pub(crate) mod newer;
 mod reach;
 mod recover;
 mod renew;
