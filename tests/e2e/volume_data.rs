@@ -180,7 +180,7 @@ fn a_schedule_pauses_one_instance_at_a_time() {
     let home = site.0.home.path();
     let url = format!("--url {}", home.join("store").display());
     site.store("first", "open sesame", &format!("{url} --no-wait"));
-    site.run(&format!("volume-store set first {url}")).ends(1).says(&["cannot list"]);
+    site.run(&format!("volume-store set first {url}")).ends(0).says(&["warning", "cannot list"]);
     fs::create_dir(home.join("store")).unwrap();
     site.store("first", "open sesame", &url);
     site.store("second", "open sesame", &url);
@@ -482,7 +482,7 @@ fn the_manual_brings_a_database_back_from_s3() {
     until("the S3 server", || std::net::TcpStream::connect(address).ok());
     let site = rebuilt_from(&format!("s3:http://{address}/backups/volumes"));
     site.run("volume-store set offsite --access-key-id MISTYPED --stall 3s")
-        .ends(1)
+        .ends(0)
         .says(&["failed their check"]);
     site.run("volume-store show offsite").ends(1).says(&["check the store's URL, key"]);
     assert!(!site.run("volume restore db-1.data").ends(1).stderr.contains("no backup"));

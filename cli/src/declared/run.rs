@@ -44,6 +44,9 @@ impl Invocation<'_> {
                 Some(wait) if self.is_set("no-wait") => done = done.and(Some(wait.started)),
                 Some(wait) if !self.is_set("dry-run") => {
                     record = self.wait(session, &client, wait, input, record).await?;
+                    if let Some(text) = (wait.warning)(&record) {
+                        output::say(format!("warning: {text}"));
+                    }
                 }
                 _ => {}
             }

@@ -253,13 +253,22 @@ pub struct CliWait {
     pub started: &'static str,
     /// The help of `--no-wait`.
     pub help: &'static str,
+    /// Reads a warning from the record of a complete change.
+    pub warning: fn(&Value) -> Option<String>,
 }
 
 impl CliWait {
     /// Polls the record that the command `poll` shows.
     #[must_use]
     pub fn new(poll: &'static str, progress: fn(&Value) -> Progress) -> Self {
-        Self { poll, progress, started: "started", help: "Return without waiting for completion" }
+        let help = "Return without waiting for completion";
+        Self { poll, progress, started: "started", help, warning: |_| None }
+    }
+
+    /// Sets what reads a warning.
+    #[must_use]
+    pub fn warning(self, warning: fn(&Value) -> Option<String>) -> Self {
+        Self { warning, ..self }
     }
 
     /// Sets what `--no-wait` prints.

@@ -21,6 +21,7 @@ pub(crate) fn group() -> CliGroup {
         .wait(
             CliWait::new("get", progress)
                 .started("saved")
+                .warning(failed_check)
                 .help("Do not wait until a node has tried the settings"),
         )
         .args([
@@ -74,13 +75,16 @@ pub(crate) fn group() -> CliGroup {
         .command(remove)
 }
 
+/// Only a warning, because a script may create the bucket or mount the directory next.
+fn failed_check(store: &Value) -> Option<String> {
+    Some(format!(
+        "the settings failed their check, so backups may fail: {}; correct them, or create the bucket or directory",
+        store["checkError"].as_str()?
+    ))
+}
+
 fn progress(store: &Value) -> Progress {
-    if let Some(why) = store["checkError"].as_str() {
-        return Progress::Failed(format!(
-            "the settings are saved, but failed their check: {why}; correct them, or create the bucket or directory, \
-             and run this command again"
-        ));
-    } else if !store["checkJob"].is_null() {
+    if !store["checkJob"].is_null() {
         return Progress::Waiting("a node is checking the store".to_owned());
     }
     match store["passwordError"].as_str() {

@@ -24,6 +24,8 @@ pub(super) const TRY_PASSWORD: (&str, &str) = ("try-password", "volume.tryPasswo
 pub(super) const CHECK: (&str, &str) = ("check-store", "volume.checkStore");
 /// A step's output has room for so many pages of repositories.
 const PAGES_MAX: u32 = 50;
+/// How long a check may take. `volume-store set` waits for it.
+const CHECK_SECONDS: u64 = 10;
 
 pub(crate) fn register(jobs: &Jobs) {
     jobs.register(SURVEY.1, survey);
@@ -101,11 +103,15 @@ fn survey(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 
 fn check(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let (node, store, _): (NodeId, String, String) = claims::data(step)?;
-    let mut errand: Errand = step.memo()?.unwrap_or_default();
+    let (mut errand, end_ms): (Errand, u64) =
+        step.memo()?.unwrap_or((Errand::default(), step.now_ms + CHECK_SECONDS * 1000));
+    if step.is_due(end_ms) {
+        return Ok(Outcome::Failed(format!("there was no response within {CHECK_SECONDS} s")));
+    }
     // No repository sorts after this, so the node lists only the top directory, and needs no restic.
     let work = Work::Survey { store, after: "~".to_owned() };
     let polled = errand.poll(step, tx, (&node, PATIENT), work)?;
-    step.remember(&errand).map(|()| polled.break_value().unwrap_or(Outcome::Done))
+    step.remember(&(errand, end_ms)).map(|()| polled.break_value().unwrap_or(Outcome::Done))
 }
 
 fn try_password(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
