@@ -1,7 +1,7 @@
 //! Records why a replica stopped.
 
 use std::sync::{
-    Mutex, PoisonError,
+    Mutex, MutexGuard, PoisonError,
     atomic::{AtomicBool, Ordering},
 };
 
@@ -17,20 +17,25 @@ pub(crate) struct Fault {
 
 impl Fault {
     pub(crate) fn raise(&self, reason: impl Into<String>) {
-        let mut held = self.reason.lock().unwrap_or_else(PoisonError::into_inner);
+        let held = self.reason.lock().unwrap_or_else(PoisonError::into_inner);
         if held.is_none() {
-            let reason = reason.into();
-            tracing::error!(reason, "this replica has stopped");
-            *held = Some(reason);
-            drop(held);
-            self.raised.notify_waiters();
+            self.set(held, reason.into());
         }
     }
 
-    /// Raises a fault after which the replica must not restart from this directory.
+    fn set(&self, mut held: MutexGuard<'_, Option<String>>, reason: String) {
+        tracing::error!(reason, "this replica has stopped");
+        *held = Some(reason);
+        drop(held);
+        self.raised.notify_waiters();
+    }
+
+    /// Raises a fault after which the replica must not restart from this directory. It replaces an earlier fault, whose
+    /// advice to restart no longer holds.
     pub(crate) fn bar(&self, reason: String) {
+        let held = self.reason.lock().unwrap_or_else(PoisonError::into_inner);
         if !self.barred.swap(true, Ordering::SeqCst) {
-            self.raise(reason);
+            self.set(held, reason);
         }
     }
 
@@ -64,4 +69,18 @@ pub(crate) fn chain(error: &dyn std::error::Error) -> String {
         source = cause.source();
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removal_is_reported_instead_of_a_disk_error() {
+        let fault = Fault::default();
+        fault.raise("restart it");
+        fault.bar("it was removed".to_owned());
+        fault.raise("a consequence");
+        assert_eq!(fault.reason().as_deref(), Some("it was removed"));
+    }
 }
