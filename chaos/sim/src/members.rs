@@ -33,16 +33,32 @@ pub(crate) async fn replace(world: Arc<World>, mut random: Random) {
         return;
     }
     let victim = ids.get(random.index(ids.len())).copied().unwrap_or(1);
-    put_in_place_of(world, victim, random, 5).await;
+    put_in_place_of(&world, victim, &mut random, 5).await;
 }
 
-/// Enrolls a replacement for a replica, with a limited number of attempts.
-pub(crate) async fn put_in_place_of(
-    world: Arc<World>,
+/// Replaces a dead replica, and starts over if the leader drops the replacement while it joins.
+pub(crate) async fn repair(world: Arc<World>, dead: u64, mut random: Random) {
+    while let Some(new) = put_in_place_of(&world, dead, &mut random, 60).await {
+        loop {
+            world_sleep(Duration::from_secs(1)).await;
+            let Some(members) = members(&world) else { continue };
+            if members.iter().all(|one| one.id.0 != dead) {
+                return;
+            }
+            if !world.ids().contains(&new) {
+                break;
+            }
+        }
+    }
+}
+
+/// Enrolls a replacement for a replica, with a limited number of attempts. Returns its id.
+async fn put_in_place_of(
+    world: &World,
     victim: u64,
-    mut random: Random,
+    random: &mut Random,
     tries: u32,
-) {
+) -> Option<u64> {
     let victim = Some(ReplicaId(victim));
     let key = random.hex64();
     let (peer_addr, api_addr) = addresses(&format!("new-{}", key.get(..8).unwrap_or_default()));
@@ -53,12 +69,13 @@ pub(crate) async fn put_in_place_of(
         replaces,
     };
     for _ in 0..tries {
-        if let Some(id) = change(&world, &mut random, enrol(victim)).await {
+        if let Some(id) = change(world, random, enrol(victim)).await {
             world.add(id.0, &peer_addr);
-            return;
+            return Some(id.0);
         }
         world_sleep(Duration::from_secs(1)).await;
     }
+    None
 }
 
 /// Transfers leadership, or takes a replica out of service for a while.

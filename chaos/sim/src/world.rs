@@ -443,7 +443,7 @@ impl World {
     fn repair(self: &Arc<Self>, id: u64) {
         self.state().places.remove(&id);
         let random = Random::part(self.seed, &format!("repair-{id}"));
-        let repairing = members::put_in_place_of(self.clone(), id, random, 60);
+        let repairing = members::repair(self.clone(), id, random);
         self.nodes.spawn(0, repairing.boxed());
     }
 
