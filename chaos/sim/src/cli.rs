@@ -263,7 +263,7 @@ impl Sim {
     /// Plants each defect and reports which check caught it.
     fn plants(&self, allowed: &[Fault]) -> u8 {
         let mut missed = 0;
-        for defect in Plant::all() {
+        for defect in Plant::all().filter(|one| one.is_harmful()) {
             let begun = Clock::start();
             let options = |seed| self.options(seed, allowed, Some(defect));
             let wanted = defect.aim().checks;

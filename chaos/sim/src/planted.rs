@@ -75,6 +75,11 @@ impl Plant {
         Defect::ALL.into_iter().map(Self::Listed).chain(NAMED.iter().map(Self::Named))
     }
 
+    /// False for a defect that removes only one of two guards. openraft enforces `READ-2` too.
+    pub(crate) fn is_harmful(self) -> bool {
+        !matches!(self, Self::Listed(Defect::LateReplyConfirms))
+    }
+
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Listed(defect) => defect.name(),

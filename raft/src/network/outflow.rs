@@ -2,8 +2,8 @@
 //!
 //! openraft builds a request whenever it is polled: one with the available entries, or else a *bare* one that carries
 //! only the commit index. It treats a reply as acknowledging every request that ends at the same entry, and takes the
-//! time of the last such request as a time at which the follower still accepted this leader. Linearizable reads rely on
-//! those times.
+//! time of the first such request as a time at which the follower still accepted this leader. Linearizable reads rely on
+//! those times, so this module enforces `READ-2` too, without relying on that choice.
 //!
 //! # Invariants
 //! - `READ-2` A reply is never attributed to a later request. Otherwise two delayed replies could let a deposed leader
