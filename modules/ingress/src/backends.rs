@@ -256,12 +256,9 @@ fn hold_back(
     let all = || workload.routes.values().flatten();
     let urgent = all().filter(|one| one.is_guarded() || one.redirect.is_some() || one.maintenance);
     kept.extend(urgent.map(RouteEntry::address).chain(reserved.inherited.iter().cloned()));
-    // A route takes the paths below it from the wildcard too.
-    let is_taken = |address: &str| {
-        let mut cuts = address.match_indices('/').flat_map(|(at, _)| [at, at + 1]);
-        kept.contains(address) || cuts.any(|at| kept.contains(&address[..at]))
-    };
-    for entry in all().filter(|one| !is_taken(&one.address())) {
+    // Any route of a host takes all its paths from the wildcard.
+    let taken = BTreeSet::from_iter(kept.iter().filter_map(|address| address.split('/').next()));
+    for entry in all().filter(|one| !taken.contains(one.host().as_str())) {
         let Some(wildcard) = wildcard_of(&entry.host()) else { continue };
         let rows = tx.by_index(&ROUTES, BY_HOST, &wildcard)?;
         let spec = &workload.spec;

@@ -165,19 +165,15 @@ fn decide(
     let table = client.shared.table.read();
     let route = table.route(&host, &normal).map(|it| it.choose(suits));
     if let Some(route) = &route
-        && let guards = table.guards(&host, route)
-        && !guards.is_empty()
+        && let Some(guarded) = table.guarded.get(&route.spec.host)
     {
         record.stats = route.stats.clone();
-        lookalike::check(&guards, route, path, &mut head.headers)?;
+        lookalike::check(guarded, route, path, &mut head.headers)?;
     }
-    // A plain wildcard must not take the challenges for the certificate of a host's own routes.
-    let takes_challenges =
-        route.as_ref().is_some_and(|it| it.spec.plain && !table.is_fallback(&host, it));
     drop(table);
     let (tls, plain) = (client.tls_name.is_some(), route.as_ref().is_some_and(|it| it.spec.plain));
     let token = if tls { None } else { challenge_token(head) };
-    if let Some(token) = token.filter(|_| !takes_challenges && !options.thumbprint.is_empty()) {
+    if let Some(token) = token.filter(|_| !plain && !options.thumbprint.is_empty()) {
         let proof = format!("{token}.{}", options.thumbprint);
         return Ok(Decision::Respond(reply::text(StatusCode::OK, proof)));
     }

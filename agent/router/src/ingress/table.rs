@@ -1,7 +1,4 @@
 //! What requests look up: routes, certificates and settings.
-//!
-//! # Invariants
-//! - `ING-10` A wildcard serves the other paths of a host with routes only within one tenant, and with the protections of both.
 
 use std::{
     collections::BTreeMap,
@@ -96,7 +93,7 @@ pub(super) struct Table {
     pub(super) options: Arc<Options>,
     hosts: BTreeMap<String, Paths>,
     /// The hosts that have protected routes.
-    guarded: BTreeMap<String, Guarded>,
+    pub(super) guarded: BTreeMap<String, Guarded>,
     tcp: BTreeMap<u16, Claims>,
     certificates: BTreeMap<String, Arc<CertifiedKey>>,
 }
@@ -116,36 +113,16 @@ impl SharedTable {
 }
 
 impl Table {
-    /// The host's route for a normalised path, or else its wildcard's.
+    /// The route with the longest prefix of a normalised path. A host that has routes of its own never uses a wildcard's.
     pub(super) fn route(&self, host: &str, path: &[u8]) -> Option<&Arc<Route>> {
-        let own = self.hosts.get(host);
-        own.and_then(|paths| longest(paths, path)).or_else(|| {
-            let route = longest(self.hosts.get(&wildcard_of(host)?)?, path)?;
-            let mut own = own.into_iter().flat_map(Paths::values).flatten();
-            own.all(|it| it.stats.tenant == route.stats.tenant).then_some(route)
-        })
-    }
-
-    /// Whether `route` is a wildcard's, and the host has routes of its own.
-    pub(super) fn is_fallback(&self, host: &str, route: &Route) -> bool {
-        route.spec.host != host && self.hosts.contains_key(host)
-    }
-
-    /// The protected routes that a request for `host` must not reach through `route`.
-    pub(super) fn guards(&self, host: &str, route: &Route) -> Vec<&Route> {
-        if self.guarded.is_empty() {
-            return Vec::new();
+        let paths = by_host(&self.hosts, host)?;
+        let mut prefix = path;
+        loop {
+            if let Some(claims) = paths.get(prefix) {
+                return claims.last();
+            }
+            prefix = &prefix[..prefix.iter().rposition(|byte| *byte == b'/')?];
         }
-        let is_overridden = |other: &Route| {
-            self.hosts.get(host).is_some_and(|paths| longest(paths, &key(other)).is_some())
-        };
-        let shared = wildcard_of(host).and_then(|name| self.guarded.get(&name));
-        let shared = shared.into_iter().flat_map(Guarded::values).filter(|other| {
-            route.spec.host != host
-                || Arc::ptr_eq(&other.workload, &route.workload) && !is_overridden(other)
-        });
-        let own = self.guarded.get(host).into_iter().flat_map(Guarded::values);
-        own.chain(shared).map(Arc::as_ref).collect()
     }
 
     pub(super) fn tcp_route(&self, port: u16) -> Option<&Arc<Route>> {
@@ -157,7 +134,7 @@ impl Table {
     }
 
     pub(super) fn certificate(&self, host: &str) -> Option<&Arc<CertifiedKey>> {
-        self.certificates.get(host).or_else(|| self.certificates.get(&wildcard_of(host)?))
+        by_host(&self.certificates, host)
     }
 
     /// Picks and counts a target of the route's current version.
@@ -246,17 +223,10 @@ fn key(route: &Route) -> Box<[u8]> {
     path::normalise(route.spec.path.trim_end_matches('/')).into()
 }
 
-/// The route with the longest prefix of a normalised path.
-fn longest<'a>(paths: &'a Paths, mut prefix: &[u8]) -> Option<&'a Arc<Route>> {
-    loop {
-        if let Some(claims) = paths.get(prefix) {
-            return claims.last();
-        }
-        prefix = &prefix[..prefix.iter().rposition(|byte| *byte == b'/')?];
-    }
-}
-
-fn wildcard_of(host: &str) -> Option<String> {
-    let (_, domain) = host.split_once('.').filter(|(label, _)| !label.is_empty())?;
-    Some(["*.", domain].concat())
+/// The entry for this host, or else for `*.` and its parent domain.
+fn by_host<'a, T>(entries: &'a BTreeMap<String, T>, host: &str) -> Option<&'a T> {
+    entries.get(host).or_else(|| {
+        let (_, domain) = host.split_once('.').filter(|(label, _)| !label.is_empty())?;
+        entries.get(&["*.", domain].concat())
+    })
 }

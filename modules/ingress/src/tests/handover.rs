@@ -148,17 +148,6 @@ fn a_protection_that_is_added_during_a_move_outlives_its_workload() {
 }
 
 #[test]
-fn a_path_stays_with_a_wildcard_until_it_is_reached_unless_it_is_protected() {
-    let world = World::with_ingress(json!({"localCa": true}));
-    world.apply("all", &json!({"routes": [{"host": "*.a.test"}]})).unwrap();
-    world.blocked.borrow_mut().insert("edge-2");
-    let admin = json!({"host": "b.a.test", "path": "/admin", "allow": ["::1"]});
-    world.apply("web", &json!({"routes": [{"host": "b.a.test"}, admin]})).unwrap();
-    let routes = world.table().backends.remove("/web").unwrap().routes;
-    assert_eq!(Vec::from_iter(routes.into_iter().map(|one| one.path)), ["/admin"]);
-}
-
-#[test]
 fn an_automatic_revert_keeps_a_protected_path_below_its_wildcard() {
     let (world, all) = (World::with_ingress(json!({"localCa": true})), json!({"host": "*.a.test"}));
     world.apply("web", &version(1, &json!({"routes": [all]}))).unwrap();

@@ -19,27 +19,23 @@ pub(in crate::ingress) type Guarded = BTreeMap<String, Arc<Route>>;
 
 /// Checks a request that matched `route`, and removes the headers that some frameworks read in place of the path.
 pub(in crate::ingress) fn check(
-    guards: &[&Route],
+    guarded: &Guarded,
     route: &Route,
     written: &str,
     headers: &mut HeaderMap,
 ) -> Result<(), Refusal> {
     remove_aliases(headers, |name| matches!(name, "x-original-url" | "x-rewrite-url"));
     let own = &route.spec.path;
-    if guards.iter().all(|other| other.spec.path == *own) {
+    if guarded.keys().all(|path| path == own) {
         return Ok(());
     }
     // With `stripPath`, the instance gets `/open/admin` as `/admin`.
     let rest = path::after_prefix(written, own).filter(|_| route.spec.strip_path);
     let (whole, rest) = (readings(written)?, rest.map_or(Ok(vec![]), readings)?);
-    for other in guards.iter().filter(|other| other.spec.path != *own && other.spec.path != "/") {
-        let path = &other.spec.path;
-        // A host's own route wins over its wildcard's, whatever their lengths.
-        let wins = path.len() > own.len()
-            || route.spec.host.starts_with('*') && other.spec.host != route.spec.host;
+    for (path, other) in guarded.iter().filter(|(path, _)| *path != own && *path != "/") {
         let is_same = Arc::ptr_eq(&other.workload, &route.workload);
         let matches = |reading: &Vec<String>| is_below(reading, path, is_same);
-        if wins && whole.iter().any(matches)
+        if path.len() > own.len() && whole.iter().any(matches)
             || is_same && !other.spec.strip_path && rest.iter().any(matches)
         {
             return Err(LOOKALIKE);

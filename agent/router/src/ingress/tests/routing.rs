@@ -88,7 +88,7 @@ async fn the_most_specific_host_and_the_longest_prefix_win() {
         assert_eq!([&seen["id"], &seen["target"]], [id, target], "{host}{path}");
         assert_eq!(seen["headers"]["x-forwarded-prefix"] == "/api/v2", id == "v2");
     }
-    for host in ["x.c.test", "test", ".test"] {
+    for host in ["b.test", "x.c.test", "test", ".test"] {
         proxy.get(host, "/").await.is(404, "no route");
     }
 }
@@ -185,43 +185,4 @@ async fn forwarding_headers_are_kept_only_from_a_trusted_proxy() {
         expected[name] = value.into();
     }
     assert_eq!(proxy.request("GET /", "plain.test", SENT).await.seen()["headers"], expected);
-}
-
-/// `ING-10`
-#[tokio::test]
-async fn a_wildcard_serves_the_other_paths_of_its_tenants_hosts_with_all_protections() {
-    let (proxy, any, own) =
-        (Proxy::start(), Instance::start("any").await, Instance::start("own").await);
-    proxy.configure(|settings| settings.acme_thumbprint = "print".into());
-    let open = |host, path| json!({"host": host, "path": path, "plain": true});
-    let closed = |host, path| json!({"host": host, "path": path, "plain": true, "rules": {"allow": ["192.0.2.1"]}});
-    let routes = json!([
-        open("*.test", "/"), open("*.test", "/staff/x"), open("*.test", "/STAFF/y"),
-        closed("*.test", "/admin"), closed("*.test", "/api/keys"), open("d.test", "/"),
-        {"host": "c.test", "path": "/v1", "plain": true, "stripPath": true},
-    ]);
-    proxy.set("any", &backend(routes, &[&any]));
-    proxy
-        .set("own", &backend(json!([open("a.test", "/api"), closed("a.test", "/staff")]), &[&own]));
-    proxy.set("down", &backend(json!([open("a.test", "/down")]), &[]));
-    let rival = backend(json!([open("b.test", "/api")]), &[&own]);
-    proxy.update(json!({"backends": {"rival/web": rival}}));
-    for (host, path, id) in
-        [("a.test", "/", "any"), ("a.test", "/api/keys", "own"), ("d.test", "/admin", "any")]
-    {
-        assert_eq!(proxy.get(host, path).await.seen()["id"], id, "{host}{path}");
-    }
-    for (host, path, status) in [
-        ("a.test", "/admin", 403),
-        ("a.test", "/staff/x", 403),
-        ("a.test", "/Staff", 400),
-        ("a.test", "/STAFF/y", 400),
-        ("a.test", "/API/keys", 400),
-        ("a.test", "/down", 503),
-        ("b.test", "/", 404),
-        ("c.test", "/v1/admin", 400),
-    ] {
-        assert_eq!(proxy.get(host, path).await.status, status, "{host}{path}");
-    }
-    assert_eq!(proxy.get("a.test", "/.well-known/acme-challenge/t").await.body, "t.print");
 }
