@@ -2,7 +2,6 @@
 
 mod metrics;
 mod module;
-pub(crate) mod newer;
 mod reach;
 mod recover;
 mod renew;

@@ -5,7 +5,7 @@
 //!   found empty. A later failure removes what was created.
 //! - `RES-2` The new cluster has a different id and a higher epoch: it refuses replicas of the old one, and its fences
 //!   outrank theirs.
-//! - `RES-3` No session or expired token of the backup works in it, and no access that a given or found newer state has revoked.
+//! - `RES-3` No session or expired token of the backup works in it, and no access that a given newer state has revoked.
 
 use std::path::{Path, PathBuf};
 
@@ -189,7 +189,7 @@ pub(crate) fn newer_state(
 }
 
 /// Opens the backup with the key that was given, if any.
-pub(super) fn unlock<'a>(
+fn unlock<'a>(
     reader: &mut BackupReader,
     options: &'a RestoreOptions,
 ) -> Result<Option<(BackupKey, &'a Path)>, RestoreError> {

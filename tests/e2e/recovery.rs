@@ -485,32 +485,3 @@ fn a_recovery_that_was_begun_is_not_ended_over_a_quorum_and_can_be_given_up() {
         replicas.names(1).contains(&"meanwhile".to_owned()).then_some(())
     });
 }
-
-/// `RES-3`
-#[test]
-fn a_restore_finds_newer_revocations_by_itself() {
-    let mut replicas = Replicas::start(1);
-    let home = replicas.home.path().to_owned();
-    for dir in ["both", "alone"] {
-        fs::create_dir(home.join(dir)).unwrap();
-    }
-    viewer(&replicas);
-    replicas.home.palisade(&["cluster", "backup", "both/a"]).ok();
-    replicas.home.palisade(&["cluster", "backup", "both/b"]).ok();
-    replicas.home.palisade(&["api-token", "revoke", "viewer"]).ok();
-    replicas.home.palisade(&["cluster", "backup", "both/c"]).ok();
-    replicas.kill(0);
-    replicas.home.write("both/d.backup", "damaged");
-    let own_key = key(&replicas, 0);
-    fs::copy(&own_key, home.join("alone/key")).unwrap();
-    fs::copy(home.join("both/a"), home.join("alone/a")).unwrap();
-    let revokes = |file: &str, key: &str, dir: &str, more: &[&str]| {
-        let out = restore(&replicas, 1, &[&[file, "--key", key, "--dir", dir], more].concat());
-        out.ok().stderr.contains("api-token/viewer revoked")
-    };
-    assert!(revokes("both/a", "alone/key", "alone/1", &[]), "the newest backup");
-    assert!(revokes("alone/a", &own_key, "alone/2", &[]), "the key's replica");
-    assert!(revokes("alone/a", "alone/key", "beside", &[]), "the replaced directory");
-    assert!(!revokes("alone/a", "alone/key", "alone/3", &[]), "other restores are no source");
-    assert!(!revokes("both/a", &own_key, "alone/4", &["--keep-access"]));
-}

@@ -1,15 +1,11 @@
 //! `palisade cluster restore`.
 
-use std::{
-    io::{self, BufRead, IsTerminal},
-    path::PathBuf,
-};
+use std::path::PathBuf;
 
 use palisade_cli::output::{self, Exit, Failure, Format, Outcome, failure::chain};
 use palisade_client::context_file::Contexts;
-use palisade_contract::{restored::Trust, time::rfc3339};
+use palisade_contract::restored::Trust;
 use palisade_raft::backup::BackupReader;
-use palisade_state::View;
 use serde_json::json;
 
 use super::{
@@ -17,7 +13,7 @@ use super::{
     backup::{self, Protection},
 };
 use crate::{
-    recovery::{RestoreError, RestoreOptions, Restored, newer, newer_state, restore_from},
+    recovery::{RestoreError, RestoreOptions, Restored, newer_state, restore_from},
     replica::init::{HEARTBEAT_MS, NODE_LOST_MS, NewReplica},
 };
 
@@ -41,15 +37,12 @@ pub struct Restore {
     /// The backup.key of the cluster that wrote the backup
     #[arg(long, value_name = "FILE", required_unless_present = "fork")]
     key: Option<PathBuf>,
-    /// Keep revoked what was revoked after the backup, as a stopped replica's directory or a newer backup records it [default: the newest one nearby]
+    /// Keep revoked what was revoked after the backup, as a stopped replica's directory or a newer backup records it
     #[arg(long, value_name = "PATH")]
     revocations_from: Option<PathBuf>,
     /// Revoke all tokens, disable all principals and remove all sign-in rules; only the new context has access
     #[arg(long, conflicts_with = "revocations_from")]
     revoke_access: bool,
-    /// Keep the backup's access, even what was revoked after it
-    #[arg(long, conflicts_with_all = ["revocations_from", "revoke_access"])]
-    keep_access: bool,
     /// Start a new lineage, to test a backup alongside a running cluster; the old cluster's agents ignore it
     #[arg(long)]
     fork: bool,
@@ -79,58 +72,6 @@ impl From<RestoreError> for Failure {
     }
 }
 
-/// What becomes of the access in the backup.
-enum Access {
-    Keep,
-    Newer(View),
-    Revoke,
-}
-
-impl Access {
-    /// Without a flag, a person is asked, and a script gets the newest revocations that were found.
-    fn choose(found: newer::Found) -> Outcome<Self> {
-        for (path, why) in found.skipped {
-            output::say(format!("warning: revocations in {} are ignored: {why}", path.display()));
-        }
-        let newest = found.newest.map(|(path, view)| {
-            let (path, time) = (path.display(), rfc3339(view.clock().wall_ms));
-            output::say(format!(
-                "found the revocations up to {time} in {path}; any later ones are unknown"
-            ));
-            view
-        });
-        if io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal() {
-            return Self::ask(newest, io::stdin().lock());
-        }
-        Ok(newest.map_or(Self::Keep, Self::Newer))
-    }
-
-    fn ask(newest: Option<View>, input: impl BufRead) -> Outcome<Self> {
-        output::say("The backup does not know which access was revoked after it. Type one of:");
-        if newest.is_some() {
-            output::say("  found    apply the revocations that were found");
-        }
-        output::say("  revoke   revoke all access except the new context's");
-        output::say("  keep     keep the backup's access, even what was revoked after it");
-        let line = input.lines().next().and_then(Result::ok).unwrap_or_default();
-        match (line.trim(), newest) {
-            ("found", Some(view)) => Ok(Self::Newer(view)),
-            ("revoke", _) => Ok(Self::Revoke),
-            ("keep", _) => Ok(Self::Keep),
-            _ => Err(Failure::usage("no option was chosen, so nothing was restored")
-                .hint("pass --revocations-from PATH, --revoke-access or --keep-access")),
-        }
-    }
-
-    fn trust(&self) -> Trust<'_> {
-        match self {
-            Self::Keep => Trust::Backup,
-            Self::Newer(view) => Trust::Newer(view),
-            Self::Revoke => Trust::Nothing,
-        }
-    }
-}
-
 impl Restore {
     pub(super) fn run(self, session: &Session) -> Outcome {
         let path = session.context_path()?;
@@ -154,17 +95,13 @@ impl Restore {
             node_lost_ms: NODE_LOST_MS,
         };
         let mut other = None;
-        let mut reader = BackupReader::open(&file).map_err(backup::unusable)?;
+        let reader = BackupReader::open(&file).map_err(backup::unusable)?;
         let protection = Protection::of(&reader, true);
-        let access = match self.revocations_from {
-            Some(path) => newer_state(&path, &options, &reader.info().head)
-                .map(Access::Newer)
-                .map_err(|error| Failure::from(error).hint(NO_SOURCE))?,
-            None if self.revoke_access => Access::Revoke,
-            None if self.keep_access || self.fork => Access::Keep,
-            None => Access::choose(newer::find(&mut reader, &options)?)?,
-        };
-        let trust = access.trust();
+        let newer =
+            self.revocations_from.map(|path| newer_state(&path, &options, &reader.info().head));
+        let newer = newer.transpose().map_err(|error| Failure::from(error).hint(NO_SOURCE))?;
+        let otherwise = if self.revoke_access { Trust::Nothing } else { Trust::Backup };
+        let trust = newer.as_ref().map_or(otherwise, Trust::Newer);
         let (made, revoked) = restore_from(reader, &options, trust, |context| {
             other = contexts.put_new(context.clone());
             contexts.save(&path)
@@ -236,17 +173,4 @@ fn print(
     output::data(lines.as_bytes())?;
     output::say(format!("then check the cluster: palisade --context {} doctor", made.context.name));
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_question_about_access_has_no_default() {
-        let ask = |line: &str| Access::ask(None, line.as_bytes());
-        assert!(["", "\n", "y\n", "found\n"].into_iter().all(|line| ask(line).is_err()));
-        assert!(matches!(ask("revoke\n"), Ok(Access::Revoke)));
-        assert!(matches!(ask("keep\n"), Ok(Access::Keep)));
-    }
 }

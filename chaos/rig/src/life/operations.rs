@@ -455,7 +455,11 @@ impl<'a> Team<'a> {
         self.cli("up --keep-written").await?;
         world.stop_replicas()?;
         world.run("rm -rf old && mv cluster/replica-1 old").await?;
-        world.start_cluster(&format!("cluster restore {name} --key backup.key")).await?;
+        world
+            .start_cluster(&format!(
+                "cluster restore {name} --key backup.key --revocations-from old"
+            ))
+            .await?;
         let tokens = world.json("api-token ls").await?;
         let is_back = tokens.iter().any(|one| one["name"] == name && one["status"] == "active");
         ensure!(!is_back, "a revoked token works again");
