@@ -285,6 +285,22 @@ fn a_deploy_without_approvals_follows_the_version_that_it_applied() {
 }
 
 #[test]
+fn a_deploy_fails_with_its_resize_although_an_earlier_rollout_is_complete() {
+    let world = World::new(&["a", "b"]);
+    for node in ["a", "b"] {
+        world.bench.nodes.change(node, |node| node.facts.drivers.push("assignments".to_owned()));
+    }
+    for (program, cpu, result) in
+        [("v1", 1.0, "done"), ("rigid", 1.0, "done"), ("rigid", 1.5, "failed")]
+    {
+        let spec = World::web(program, &json!({"resources": {"cpumem": {"cpu-request": cpu}}}));
+        let id = world.submit("workloads.deploy", json!({"workload": "web", "spec": spec}));
+        world.pass(10);
+        assert_eq!(world.result(&id), result, "{program} with {cpu} CPUs");
+    }
+}
+
+#[test]
 fn a_cancelled_rejected_or_overtaken_deploy_changes_nothing() {
     let (world, id) = deploying();
     world.call("jobs.cancel", json!({ "job": id }));

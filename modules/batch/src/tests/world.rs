@@ -329,7 +329,13 @@ impl World {
                 at_ms: 1,
                 out_of_memory: false,
             }),
-            message: if code == 0 { String::new() } else { format!("{program} failed") },
+            message: match code {
+                0 if program == "rigid" && spec.resources.cpu_request_milli == 1500 => {
+                    palisade_plan::instance::RESIZE_FAILED_TEXT.to_owned()
+                }
+                0 => String::new(),
+                _ => format!("{program} failed"),
+            },
             code: if code == 0 { String::new() } else { "FAILED".to_owned() },
             spec_version,
         }

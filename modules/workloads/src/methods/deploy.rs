@@ -24,7 +24,7 @@ use crate::{
     ops::templates::{self, Chain},
     records::{Phase, RolloutRow, WORKLOADS, WorkloadRow},
     spec::WorkloadSpec,
-    status::{progress::RolloutState, responses},
+    status::{progress::RolloutState, resize, responses},
     versions,
 };
 
@@ -295,6 +295,9 @@ fn follow(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let rows = instances_of(view, &workload.id)?;
     let status = responses::workload(step.cx, view, &workload, &rows, 0)?.status;
     let state = status.rollout.as_ref().map(|rollout| rollout.state);
+    // A rollout can be complete before an agent has tried the new size.
+    let is_sized = resize::phase(&Vec::from_iter(&rows)).is_none();
+    let state = state.filter(|state| is_sized || *state != RolloutState::Complete);
     if ours != (workload.id, workload.template_version) {
         return Ok(Outcome::Failed(match status.rollout.and_then(|rollout| rollout.revert) {
             Some(revert) => format!("reverted to version {}: {}", revert.to, revert.halt.reason),
