@@ -12,7 +12,7 @@ use super::{
     compose::Member,
     dry_run, spec_file,
     variables::VariableFlags,
-    wait::{Goal, Watch, wait},
+    wait::{Goal, Watch, wait, warn},
     workload::{Workloads, workload},
 };
 use crate::{
@@ -144,7 +144,7 @@ impl Pending {
 }
 
 fn watch((name, record): &(String, Value)) -> Watch {
-    Watch::new(name, Goal::of(record)).of(record).of_version(number(record, "/version"))
+    Watch::new(name, Goal::of(record)).pinned(record).of_version(number(record, "/version"))
 }
 
 /// A spec's name, where it is from, the call that applies it, and its place in a Compose file.
@@ -220,15 +220,13 @@ fn announce(session: &Session, name: &str, record: &Value, dry: bool) -> Outcome
         Format::Table | Format::Wide => {
             output::data(format!("{line}\n").as_bytes())?;
             if let Some(plan) = record.get("plan").filter(|plan| dry && !plan.is_null()) {
-                output::data(dry_run::sentences(plan).as_bytes())?;
+                return output::data(dry_run::sentences(plan).as_bytes());
             }
-            Ok(())
         }
-        _ => {
-            output::say(line);
-            Ok(())
-        }
+        _ => output::say(line),
     }
+    warn(record);
+    Ok(())
 }
 
 /// Reads the records again after the wait, keeping the `change` field of each apply response.

@@ -87,21 +87,13 @@ impl Watch {
 
     /// Pins the wait to this record's id and tenant, since names are not unique, and prints its warnings.
     pub fn of(self, workload: &Value) -> Self {
+        warn(workload);
+        self.pinned(workload)
+    }
+
+    /// As [`Self::of`], but prints nothing.
+    pub(super) fn pinned(self, workload: &Value) -> Self {
         let is_change = text(workload, "/change") == Some("updated");
-        // These two apply to most changes, so only `diff` shows them.
-        let is_routine = |text: &str| {
-            ["the update discards", "the plan does not"].iter().any(|start| text.starts_with(start))
-        };
-        let warnings =
-            workload.pointer("/plan/warnings").and_then(Value::as_array).filter(|_| is_change);
-        for warning in warnings
-            .into_iter()
-            .flatten()
-            .filter_map(Value::as_str)
-            .filter(|text| !is_routine(text))
-        {
-            crate::output::say(format!("warning: {warning}"));
-        }
         match text(workload, "/id") {
             Some(id) => Self { id: id.to_owned(), whose: Whose::of(workload), is_change, ..self },
             None => self,
@@ -517,6 +509,23 @@ fn remarks(name: &str, workload: &Value) -> Vec<String> {
         text(workload, "/status/message").filter(|_| workload["status"]["phase"] == "pending");
     let warnings = unresolved.chain(idle).map(|reason| format!("warning: {name}: {reason}"));
     warnings.chain(items("/routes").map(route)).collect()
+}
+
+/// Prints the warnings of a call that has created or updated a workload.
+pub(super) fn warn(workload: &Value) {
+    for warning in plan_warnings(workload) {
+        crate::output::say(format!("warning: {warning}"));
+    }
+}
+
+fn plan_warnings(workload: &Value) -> Vec<&str> {
+    let is_change = matches!(text(workload, "/change"), Some("created" | "updated"));
+    // These two apply to most changes, so only `diff` shows them.
+    let is_routine = |text: &str| {
+        ["the update discards", "the plan does not"].iter().any(|start| text.starts_with(start))
+    };
+    let all = workload.pointer("/plan/warnings").and_then(Value::as_array).filter(|_| is_change);
+    all.into_iter().flatten().filter_map(Value::as_str).filter(|text| !is_routine(text)).collect()
 }
 
 /// Whether the placer is freeing capacity. A placement failure has no field for that, only its text.

@@ -85,8 +85,15 @@ fn converge(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
     let rows = tx.by_index(&ROUTES, BY_WORKLOAD, key)?;
     let mut heirs: BTreeMap<&String, Vec<&RouteRow>> = BTreeMap::new();
     for (_, row) in &rows {
-        row.partners().for_each(|name| heirs.entry(name).or_default().push(row));
+        for name in row.partners().chain(&row.earlier) {
+            heirs.entry(name).or_default().push(row);
+        }
     }
+    // A route returns to the latest holder that still lists it.
+    let mut heirs = Vec::from_iter(heirs);
+    heirs.sort_by_key(|(name, rows)| {
+        rows.iter().filter_map(|row| row.earlier.iter().position(|one| one == *name)).max()
+    });
     let before = if heirs.is_empty() { None } else { tx.get(&BACKENDS, &key.to_owned())? };
     let served = before.unwrap_or_default().backend.routes;
     let polls = update(cx, tx, key, (&[], &[]))?;

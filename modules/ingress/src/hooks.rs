@@ -49,6 +49,10 @@ impl Routing for Hooks {
         crate::rules::keep_auth(cx, tx, before, after)
     }
 
+    fn warnings(&self, view: &View, specs: &[&WorkloadSpec]) -> Result<Vec<String>> {
+        owners::wildcard_warnings(view, specs)
+    }
+
     fn reachability(
         &self,
         cx: &Context,

@@ -14,7 +14,10 @@ use palisade_workloads::{
 
 use crate::{
     backends, certificates,
-    records::{BY_WORKLOAD, GRANTS, GrantRow, ONLY, ROUTES, RouteRow, SETTINGS, scoped, subject},
+    records::{
+        BACKENDS, BY_HOST, BY_WORKLOAD, GRANTS, GrantRow, ONLY, ROUTES, RouteRow, SETTINGS, scoped,
+        subject, wildcard_of,
+    },
 };
 
 /// A host and the domains above it, or a TCP port alone.
@@ -123,6 +126,31 @@ pub fn explain(view: &View, spec: &WorkloadSpec, route: &RouteEntry) -> Result<O
     })
 }
 
+/// Warns of each host that these specs take from a wildcard without routing its `/`. Another tenant's wildcard is not
+/// revealed.
+pub fn wildcard_warnings(view: &View, specs: &[&WorkloadSpec]) -> Result<Vec<String>> {
+    let mut hosts: BTreeMap<(&str, String), bool> = BTreeMap::new();
+    for spec in specs {
+        for route in spec.routes.iter().filter(|route| route.tcp.is_none()) {
+            *hosts.entry((spec.tenant.as_str(), route.host())).or_default() |= route.path() == "/";
+        }
+    }
+    let mut warnings = Vec::new();
+    for ((tenant, host), has_root) in hosts {
+        let Some(wildcard) = wildcard_of(&host).filter(|_| !has_root) else { continue };
+        let rows = ROUTES.by_index(view, BY_HOST, &wildcard)?;
+        if rows.iter().any(|(_, row)| row.value.tenant == tenant)
+            && ROUTES.by_index(view, BY_HOST, &host)?.is_empty()
+        {
+            warnings.push(format!(
+                "the other paths of {host} will return 404, because a host with a route of its own does not use \
+                 {wildcard}; to keep them, copy the routes of {wildcard}, with their protections, to `host: {host}`"
+            ));
+        }
+    }
+    Ok(warnings)
+}
+
 /// The row of a route, if this workload has it.
 pub fn held(tx: &mut Tx, spec: &WorkloadSpec, address: &str) -> Result<Option<RouteRow>> {
     let row = tx.get(&ROUTES, &address.to_owned())?;
@@ -144,13 +172,22 @@ pub fn write(tx: &mut Tx, old: Option<&RouteRow>, new: Option<&RouteRow>) -> Res
     certificates::wake_for(tx, &row.route)
 }
 
+/// [`RouteRow::earlier`] for a route that passes to the workload `to`. It forgets workloads that have no routes.
+fn earlier_holders(view: &View, old: &RouteRow, to: &str) -> Vec<String> {
+    let has_routes =
+        |name: &str| view.row(BACKENDS.name(), scoped(&old.tenant, name).as_bytes()).is_some();
+    let all = std::iter::once(&old.predecessor).chain(&old.earlier);
+    all.filter(|name| name.as_str() != to && has_routes(name.as_str())).cloned().collect()
+}
+
 /// Gives a route to another workload of its tenant if it has been released, and returns whether it has.
 pub fn pass_on(tx: &mut Tx, old: &RouteRow, to: &str) -> Result<bool> {
     if tx.get(&ROUTES, &old.route.address())?.is_some() {
         return Ok(false);
     }
     let (workload, predecessor) = (to.to_owned(), old.workload.clone());
-    let new = RouteRow { workload, predecessor, successor: String::new(), ..old.clone() };
+    let earlier = earlier_holders(tx.view(), old, to);
+    let new = RouteRow { workload, predecessor, earlier, successor: String::new(), ..old.clone() };
     write(tx, None, Some(&new)).map(|()| true)
 }
 
@@ -199,6 +236,7 @@ pub fn reserve<'a>(
             Claim::Own(None) => None,
             Claim::Own(Some(old)) => {
                 new.predecessor.clone_from(&old.predecessor);
+                new.earlier.clone_from(&old.earlier);
                 if old.is_leaving == is_leaving {
                     new.successor.clone_from(&old.successor);
                 }
@@ -208,6 +246,7 @@ pub fn reserve<'a>(
             Claim::Moved => continue,
             Claim::Awaited(old) if can_take(&address) => {
                 new.predecessor.clone_from(&old.workload);
+                new.earlier = earlier_holders(tx.view(), &old, &spec.name);
                 Some(old)
             }
             Claim::Awaited(old) => {

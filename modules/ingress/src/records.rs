@@ -240,6 +240,9 @@ pub struct RouteRow {
     /// The workload that it was taken over from.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub predecessor: String,
+    /// Those that had it before that one, latest first. Their specs may still list it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier: Vec<String>,
 }
 
 impl RouteRow {

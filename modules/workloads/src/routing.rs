@@ -36,6 +36,11 @@ pub trait Routing: Send + Sync {
         Ok(())
     }
 
+    /// See [`warnings`].
+    fn warnings(&self, _: &View, _: &[&WorkloadSpec]) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
     /// A workload or its instances may have changed. `has_routes` is false if that is not known.
     fn workload_changed(
         &self,
@@ -281,6 +286,15 @@ pub fn admit_removal(
 ) -> Result<()> {
     let routing = cx.optional_service::<dyn Routing>();
     routing.map_or(Ok(()), |routing| routing.admit_removal(cx, tx, before, after))
+}
+
+/// What stops being served when these specs, all of one tenant, are applied together.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn warnings(cx: &Context, view: &View, specs: &[&WorkloadSpec]) -> Result<Vec<String>> {
+    let routing = cx.optional_service::<dyn Routing>();
+    routing.map_or(Ok(Vec::new()), |routing| routing.warnings(view, specs))
 }
 
 pub(crate) fn is_drained(

@@ -196,3 +196,11 @@ fn a_workload_that_matches_no_node_gets_a_warning() {
     let record = workload(json!({"phase": "pending", "message": "no ready node matches"}));
     assert_eq!(remarks("hello", &record), ["warning: hello: no ready node matches"]);
 }
+
+#[test]
+fn a_new_workload_shows_its_warnings() {
+    for (change, count) in [("created", 1), ("updated", 1), ("unchanged", 0)] {
+        let plan = json!({"warnings": ["the plan does not ask", "paths will return 404"]});
+        assert_eq!(plan_warnings(&json!({"change": change, "plan": plan})).len(), count);
+    }
+}

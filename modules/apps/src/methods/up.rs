@@ -11,7 +11,7 @@ use palisade_contract::{
 use palisade_jobs::Jobs;
 use palisade_state::{Tx, View};
 use palisade_workloads::{
-    apps, network, shared,
+    apps, network, routing, shared,
     spec::{RouteEntry, WorkloadSpec},
 };
 use schemars::JsonSchema;
@@ -425,6 +425,8 @@ fn start(cx: &MethodContext, tx: &mut Tx, mut request: Request) -> Result<Change
     let mut row = before.row;
     note_volumes(cx, tx.view(), &row, &resolved, &mut changed)?;
     changed.warnings.extend(shared::reserve(&cx.context, tx, &resolved.specs())?);
+    let specs = Vec::from_iter(resolved.workloads.iter().map(|item| &item.spec.spec));
+    changed.warnings.extend(routing::warnings(&cx.context, tx.view(), &specs)?);
     let lost = effects::lost_by_deploy(&cx.context, tx.view(), &plan, &resolved)?;
     let (approvals, approval) =
         deploy::approval(&cx.context, tx, (&row, request.cause), &changed.members, &lost)?;

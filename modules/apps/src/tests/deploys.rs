@@ -259,3 +259,21 @@ fn a_size_that_is_not_in_force_fails_the_deploy() {
     assert!(state.starts_with("failed") && state.contains("CPU or memory"), "{state}");
     assert!(world.effects().is_empty());
 }
+
+#[test]
+fn a_deploy_warns_of_paths_that_a_wildcard_stops_serving() {
+    let world = World::new();
+    let routed = |name: &str, host: &str, path: &str| {
+        let routes = json!([{"host": host, "path": path}]);
+        spec(name, "v1", &json!({"ports": [{"name": "http"}], "routes": routes}))
+    };
+    world.up(json!({"app": "all", "workloads": [routed("web", "*.w.test", "/")]}));
+    let api = routed("api", "x.w.test", "/api");
+    let whole = json!({"app": "shop", "workloads": [api, routed("web", "x.w.test", "/")]});
+    let part = json!({"app": "shop", "workloads": [api]});
+    let plan = |document| world.bench.request("apps.up", document).dry_run(true).send().unwrap();
+    let warns = |response: Value| response.to_string().contains("will return 404");
+    assert!(!warns(plan(whole)));
+    assert!(warns(plan(part.clone())));
+    assert!(warns(world.up(part)));
+}

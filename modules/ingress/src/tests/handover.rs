@@ -158,3 +158,23 @@ fn an_automatic_revert_keeps_a_protected_path_below_its_wildcard() {
     world.advance(3000);
     assert_eq!(guards(&world), ["/web 1"]);
 }
+
+/// `ING-9`
+#[test]
+fn a_route_returns_along_a_chain_of_moves_with_its_latest_protection() {
+    for removals in [[("b", "/c 1"), ("c", "/a 1")], [("c", "/b 1"), ("b", "/a 1")]] {
+        let world = World::with_ingress(json!({"localCa": true}));
+        for (name, route) in [
+            ("a", json!({"host": "a.test", "moveTo": "b"})),
+            ("b", json!({"host": "a.test"})),
+            ("b", json!({"host": "a.test", "moveTo": "c"})),
+            ("c", json!({"host": "a.test", "allow": ["::1"]})),
+        ] {
+            world.apply(name, &json!({"routes": [route]})).unwrap();
+        }
+        for (name, guard) in removals {
+            world.call("workloads.remove", json!({"workload": name})).unwrap();
+            assert_eq!(guards(&world), [guard]);
+        }
+    }
+}

@@ -142,3 +142,19 @@ fn a_route_says_what_it_lacks() {
     assert!(!world.spec("edge-1").spec.host_config.contains_key(KEY));
     assert_eq!(world.bench.view().count("ingress_reports"), 0);
 }
+
+#[test]
+fn the_first_path_of_a_host_below_its_tenants_wildcard_gets_a_warning() {
+    let world = World::with_ingress(json!({"localCa": true}));
+    world.call("domains.grant", json!({"domain": "acme.w.test", "to": "acme"})).unwrap();
+    world.apply("all", &host("*.w.test")).unwrap();
+    let warnings = |name, tenant, host: &str, path: &str| {
+        let spec = of(tenant, json!({"host": host, "path": path}));
+        world.apply(name, &spec).unwrap()["plan"]["warnings"].take()
+    };
+    has(warnings("first", "", "X.w.test", "/api"), "other paths of x.w.test will return 404");
+    assert_eq!(warnings("second", "", "x.w.test", "/more"), Value::Null);
+    assert_eq!(warnings("root", "", "y.w.test", "/"), Value::Null);
+    assert_eq!(warnings("deep", "", "a.b.w.test", "/api"), Value::Null);
+    assert_eq!(warnings("foreign", "acme", "acme.w.test", "/api"), Value::Null);
+}

@@ -78,7 +78,10 @@ impl Check for Submitted {
 pub(super) fn apply(cx: &MethodContext, tx: &mut Tx, input: Submitted) -> Result<ChangeResponse> {
     let before = find(tx, &input.spec.tenant, &input.spec.name)?.map(|row| row.value.spec);
     membership::check_unchanged(&cx.context, tx, before.as_ref(), &input.spec)?;
-    apply_as(cx, tx, input, Cause::Edit("apply"), &[])
+    let warnings = crate::routing::warnings(&cx.context, tx.view(), &[&input.spec])?;
+    let mut response = apply_as(cx, tx, input, Cause::Edit("apply"), &[])?;
+    response.plan.warnings.extend(warnings);
+    Ok(response)
 }
 
 /// Applies a spec, whichever app it names. The secrets named in `assumed` need not exist.
