@@ -41,7 +41,8 @@ impl Usage {
         let declared = target(workload).max_surge as u64;
         let declared = declared.max(workload.spec.canaries().into());
         for row in rows.into_iter().filter(|row| occupies(row)) {
-            if row.moving.is_some() || row.replaces.is_some() {
+            // Nothing starts in the place of a `perNode` instance that leaves its node.
+            if (row.moving.is_some() || row.replaces.is_some()) && !workload.spec.is_per_node() {
                 usage.surge = declared.max(1);
             } else if !workload.is_current(row) {
                 usage.surge = usage.surge.max(declared);

@@ -273,6 +273,22 @@ fn a_successor_starts_in_the_plan_that_forgets_its_unsent_predecessor() {
     assert_eq!(Vec::from_iter(next.rows.values().map(|row| row.place.is_some())), [true]);
 }
 
+/// `SAFE-6`: its count grows when a node returns, which would turn a surge into a charge that nothing has admitted.
+#[test]
+fn a_per_node_instance_is_charged_while_it_leaves() {
+    let mut model = Model::new(false, 1);
+    model.converge();
+    model.apply(Change::Move(0, false));
+    let mut workload = model.input.workload.clone();
+    (workload.spec.mode, workload.spec.count) =
+        (serde_json::from_value(json!("perNode")).unwrap(), 1);
+    let rows = || model.input.rows.values().filter(|row| occupies(row));
+    assert_eq!(
+        super::quota::Usage::of(&workload, rows()).charge(0).instances,
+        rows().count() as u64
+    );
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
