@@ -30,7 +30,7 @@ impl Quotas {
         Self { eyes, limits: BTreeMap::new(), surged: BTreeMap::new() }
     }
 
-    /// The operator is about to start an update or a restart.
+    /// The operator is about to start an update, a restart or a drain.
     pub(crate) fn surge(&mut self, key: &Key) {
         self.surged.insert(key.clone(), now());
     }

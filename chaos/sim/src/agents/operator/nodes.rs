@@ -87,6 +87,11 @@ impl Nodes {
         let seconds = if force { self.session.random.below(3) } else { 3_600 };
         let mut input = json!({ "node": machine.name, "force": force, "deadlineSeconds": seconds });
         input["moveVolumes"] = self.session.one_in(3).into();
+        // If the leader dies at once, the checks see the new instances before they see the drain.
+        let fleet = &self.session.fleet;
+        for one in fleet.processes().iter().filter(|one| one.machine == machine.name) {
+            fleet.checks().quotas.surge(&one.key());
+        }
         self.session.submit("nodes.drain", input).await
     }
 
