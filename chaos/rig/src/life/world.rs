@@ -214,6 +214,7 @@ impl World {
             .env_clear()
             .envs(self.env.iter().cloned());
         command.env("PATH", path).env("PALISADE_DOCKER_SOCKET", "off");
+        command.envs(std::env::vars_os().filter(|(name, _)| name == "PALISADE_PLANT"));
         command.envs(self.engines.get(NODES).map(|engine| ("DOCKER_HOST", engine.host())));
         let ended =
             clock::within(COMMAND_LIMIT, command.stdin(Stdio::null()).kill_on_drop(true).output())
