@@ -77,7 +77,8 @@ pub fn leaves_data(member: &Value) -> bool {
     member["plan"]["warnings"].to_string().contains(IMAGE_VOLUME_TEXT)
 }
 
-/// A renamed service is a new workload, which does not get the data in the old one's `VOLUME`.
+/// A renamed service is a new workload, which does not get the data in the old one's `VOLUME` or in its instances' own
+/// volumes.
 ///
 /// # Errors
 /// A service would start without its data.
@@ -90,18 +91,26 @@ pub fn check_renames(plan: &Value, deployed: &Value, document: &Value) -> Result
         let image = text(task(document, service), "/image").unwrap_or_default();
         image.rsplit('/').next().and_then(|last| last.split([':', '@']).next()).map(str::to_owned)
     };
-    for old in
-        members("removed").filter(|one| leaves_data(one)).filter_map(|one| text(one, "/service"))
-    {
+    let wanted = mounts(document);
+    for member in members("removed") {
+        let Some(old) = text(member, "/service") else { continue };
+        let left = |new: &str| {
+            let own = items(task(deployed, old), "mounts").iter();
+            own.filter(|one| text(one, "/volume").is_some() && one["shared"] != true)
+                .filter_map(|one| text(one, "/path"))
+                .find(|path| wanted.iter().any(|one| (one.0, one.1) == (new, *path)))
+                .map(|path| format!("its data at {path}"))
+                .or_else(|| leaves_data(member).then(|| IMAGE_VOLUME_TEXT.to_owned()))
+        };
         // A built image is named after its service.
         let is_built =
             text(task(deployed, old), "/image").is_some_and(|one| one.starts_with(IMAGE_PREFIX));
-        let mut created = members("created").filter_map(|one| text(one, "/service"));
-        if let Some(new) =
-            created.find(|new| is_built || repository(document, new) == repository(deployed, old))
+        let created = members("created").filter_map(|one| text(one, "/service"));
+        if let Some((new, data)) = created
+            .filter(|new| is_built || repository(document, new) == repository(deployed, old))
+            .find_map(|new| Some((new, left(new)?)))
         {
-            let detail =
-                format!("{new} would replace {old}, and start without {IMAGE_VOLUME_TEXT}");
+            let detail = format!("{new} would replace {old}, and start without {data}");
             return Err(Error::new(Code::InvalidState, detail).hint(format!(
                 "keep the name {old} until its data is in a named volume; to start without the data, pass --switch-volumes"
             )));

@@ -120,6 +120,25 @@ mod tests {
     }
 
     #[test]
+    fn a_renamed_service_does_not_leave_its_anonymous_volume_behind() {
+        let plan = json!({"members": [
+            {"kind": "workload", "service": "db", "change": "removed"},
+            {"kind": "workload", "service": "pg", "change": "created"},
+        ]});
+        let with = |name: &str, path: &str, shared: bool| {
+            let mount = json!({"volume": "data", "path": path, "shared": shared});
+            json!({"workloads": [{"name": name, "task": {"image": "postgres", "mounts": [mount]}}]})
+        };
+        for (path, shared, is_refused) in
+            [("/a", false, true), ("/a", true, false), ("/b", false, false)]
+        {
+            let checked =
+                check_renames(&plan, &with("db", "/a", shared), &with("pg", path, shared));
+            assert_eq!(checked.is_err(), is_refused, "{path} {shared}");
+        }
+    }
+
+    #[test]
     fn a_removal_that_strands_data_is_refused() {
         let plan = |warning| {
             let member = json!({"service": "db", "plan": {"warnings": [warning]}});
