@@ -126,22 +126,33 @@ pub fn explain(view: &View, spec: &WorkloadSpec, route: &RouteEntry) -> Result<O
     })
 }
 
-/// Warns of each host that these specs take from a wildcard without routing its `/`. Another tenant's wildcard is not
-/// revealed.
+/// Warns of each host that these specs take from a wildcard without routing its `/`, or without its protection. Another
+/// tenant's wildcard is not revealed.
 pub fn wildcard_warnings(view: &View, specs: &[&WorkloadSpec]) -> Result<Vec<String>> {
-    let mut hosts: BTreeMap<(&str, String), bool> = BTreeMap::new();
+    let mut hosts: BTreeMap<(&str, String), (bool, bool)> = BTreeMap::new();
     for spec in specs {
         for route in spec.routes.iter().filter(|route| route.tcp.is_none()) {
-            *hosts.entry((spec.tenant.as_str(), route.host())).or_default() |= route.path() == "/";
+            let (has_root, is_open) =
+                hosts.entry((spec.tenant.as_str(), route.host())).or_default();
+            *has_root |= route.path() == "/";
+            *is_open |= !route.is_guarded();
         }
     }
     let mut warnings = Vec::new();
-    for ((tenant, host), has_root) in hosts {
-        let Some(wildcard) = wildcard_of(&host).filter(|_| !has_root) else { continue };
-        let rows = ROUTES.by_index(view, BY_HOST, &wildcard)?;
-        if rows.iter().any(|(_, row)| row.value.tenant == tenant)
-            && ROUTES.by_index(view, BY_HOST, &host)?.is_empty()
-        {
+    for ((tenant, host), (has_root, is_open)) in hosts {
+        let Some(wildcard) = wildcard_of(&host) else { continue };
+        let mut rows = ROUTES.by_index(view, BY_HOST, &wildcard)?;
+        rows.retain(|(_, row)| row.value.tenant == tenant);
+        if rows.is_empty() || !ROUTES.by_index(view, BY_HOST, &host)?.is_empty() {
+            continue;
+        }
+        if is_open && rows.iter().any(|(_, row)| row.value.route.is_guarded()) {
+            warnings.push(format!(
+                "a route of {host} will be open to everyone, because it does not get the protections of {wildcard}; \
+                 add `allow`, `basicAuth` or `forwardAuth` unless it is meant to be public"
+            ));
+        }
+        if !has_root {
             warnings.push(format!(
                 "the other paths of {host} will return 404, because a host with a route of its own does not use \
                  {wildcard}; to keep them, copy the routes of {wildcard}, with their protections, to `host: {host}`"
