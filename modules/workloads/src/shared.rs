@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{Code, Context, Error, InstanceId, Result, ports::Demand};
+use palisade_contract::{Code, Context, Error, InstanceId, Result, node::NodePhase, ports::Demand};
 use palisade_instances::{
     upkeep::VolumeJobs,
     volumes::{self, VOLUMES, VolumeRow},
@@ -233,7 +233,14 @@ impl Group<'_> {
                     "{node_name} holds volume {name}, but cannot take {}: {why}",
                     spec.name
                 );
-                return Err(self.refusal(&why));
+                let (node, error) =
+                    (cx.ports.nodes.get()?.find(view, node_name)?, self.refusal(&why));
+                return Err(match node.map(|node| node.phase) {
+                    Some(NodePhase::Unhealthy | NodePhase::Lost) => error.hint(format!(
+                        "try again when {node_name} is ready; see `palisade doctor` if it does not return"
+                    )),
+                    _ => error,
+                });
             }
         }
         Ok(home.node_name.clone())

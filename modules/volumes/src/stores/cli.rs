@@ -78,7 +78,7 @@ pub(crate) fn group() -> CliGroup {
 /// Only a warning, because a script may create the bucket or mount the directory next.
 fn failed_check(store: &Value) -> Option<String> {
     Some(format!(
-        "the settings failed their check, so backups may fail: {}; correct them, or create the bucket or directory",
+        "the settings failed their check, so backups may fail: {}; fix that, and run this command again",
         store["checkError"].as_str()?
     ))
 }

@@ -140,6 +140,7 @@ fn a_volume_keeps_its_lost_node_if_its_user_may_have_run_there() {
     let again = [sharing(1, "v2", false)];
     let error = reserve(&world, &again).unwrap_err();
     assert!(error.detail.contains("a holds volume web_files"), "SAFE-2: {error}");
+    assert!(error.hint.unwrap().contains("try again when a is ready"));
     set_phase(&world, "a", NodePhase::Ready);
     assert!(!reserve(&world, &again).unwrap());
     world.apply(again[0].clone());
