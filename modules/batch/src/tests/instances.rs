@@ -30,6 +30,27 @@ fn a_stopped_instance_waits_out_an_update_and_starts_on_the_new_version() {
 }
 
 #[test]
+fn a_stop_does_not_count_a_report_from_before_an_overtaken_start() {
+    let world = World::with_web(&in_place());
+    let pass_without_reports = || {
+        for _ in 0..20 {
+            world.bench.advance(250);
+            world.reconcile();
+        }
+    };
+    operate(&world, "stop", "web-1");
+    world.settle();
+    operate(&world, "start", "web-1");
+    pass_without_reports();
+    let stop = operate(&world, "stop", "web-1");
+    world.apply("v2", &in_place());
+    pass_without_reports();
+    assert_ne!(world.job(&stop)["state"], "done", "SAFE-8");
+    world.pass(5);
+    assert_eq!(world.result(&stop), "done");
+}
+
+#[test]
 fn a_rebuild_leaves_a_stopped_instance_stopped() {
     let world = World::with_web(&in_place());
     operate(&world, "stop", "web-1");

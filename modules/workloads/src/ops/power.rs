@@ -223,6 +223,11 @@ fn start(
         }
         InstancePhase::Failed | InstancePhase::CrashLoop => row.seen.message.clone(),
         _ if step.cancelling => return Outcome::Cancelled,
+        // `SAFE-8`: the next job would take this report, which is from before the start, for its own stop.
+        InstancePhase::Stopped if !step.is_due(memo.deadline_ms) => {
+            step.say("starting");
+            return Outcome::Waiting;
+        }
         _ if workload.template_version != memo.template => {
             step.say("started; a newer version of its workload takes over");
             return Outcome::Done;
