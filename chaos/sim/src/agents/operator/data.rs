@@ -28,6 +28,8 @@ struct Admin {
     backups: Vec<View>,
     /// How many of the backups were taken before all volumes existed.
     early: usize,
+    /// Whether one of those was restored.
+    has_restored_early: bool,
 }
 
 fn volumes(fleet: &Fleet, deleted: bool) -> Vec<Value> {
@@ -37,6 +39,16 @@ fn volumes(fleet: &Fleet, deleted: bool) -> Vec<Value> {
 fn is_newest(fleet: &Fleet, volume: &Value) -> bool {
     let has_it = |machine: &Arc<Machine>| machine.state().volumes.get(text(volume, "/id")).cloned();
     fleet.machines().find_map(has_it).is_some_and(|one| fleet.ledger.is_newest(&one))
+}
+
+fn has_unknown_volume(fleet: &Fleet, machine: &Machine) -> bool {
+    let (listed, node) =
+        ([volumes(fleet, false), volumes(fleet, true)].concat(), json!(machine.node_id()));
+    machine
+        .state()
+        .volumes
+        .keys()
+        .any(|id| !listed.iter().any(|one| one["id"] == *id && one["node"] == node))
 }
 
 fn serves(fleet: &Fleet, database: &str) -> bool {
@@ -54,7 +66,7 @@ pub(super) async fn run(mut session: Session) {
             fleet.machines().all(|one| one.node_id().is_some())
         })
         .await;
-    let mut admin = Admin { session, backups: Vec::new(), early: 0 };
+    let mut admin = Admin { session, backups: Vec::new(), early: 0, has_restored_early: false };
     for database in DATABASES {
         admin.deploy(database).await;
         admin.back_up(100).await;
@@ -74,6 +86,9 @@ pub(super) async fn run(mut session: Session) {
             7 => {
                 admin.session.fleet.end_agent(&machine, Duration::from_secs(20));
                 machine.power_off();
+            }
+            // Removing that node gives up a volume that the cluster has never known.
+            8 if admin.has_restored_early && has_unknown_volume(&admin.session.fleet, &machine) => {
             }
             8 => admin.join_again(&machine).await,
             _ => admin.restore().await,
@@ -172,6 +187,7 @@ impl Admin {
         let back = 1 + self.session.random.index(self.backups.len().clamp(1, 6));
         let Some(at) = self.backups.len().checked_sub(back) else { return };
         self.session.fleet.nodes.tell(|| format!("restoring cluster backup {}", at + 1));
+        self.has_restored_early |= at < self.early;
         self.session.operator.world.restore(self.backups[at].clone()).await;
         for machine in self.session.fleet.clone().machines() {
             let known = self
