@@ -1,8 +1,7 @@
 //! The simulator: a whole cluster of real replicas in one thread, with faults determined by a seed.
 //!
 //! The product's own consensus, log, snapshots, state machine, failure detectors and membership code run. Beneath them,
-//! `executor` schedules tasks in virtual time, and `nodes` ties each task to a node that can be frozen or killed.
-//! `runtime`, `disk` and `wire` (over `net`) implement the product's ports on top of that.
+//! [`palisade_chaos_runtime`] provides the executor, clocks, network and disks.
 //!
 //! Start reading at `simulate` in this file, which is one run:
 //!
@@ -20,9 +19,6 @@ mod campaign;
 mod chores;
 mod cli;
 mod clients;
-mod clock;
-mod disk;
-mod executor;
 mod faults;
 #[cfg(test)]
 mod faults_tests;
@@ -33,20 +29,14 @@ mod l1;
 mod late;
 mod leases;
 mod members;
-mod net;
-mod nodes;
 mod observer;
-mod ordered_watch;
 mod pace;
 mod past;
 mod planted;
-mod points;
 mod record;
 mod restore;
-mod runtime;
 mod setup;
 mod shrink;
-mod wire;
 mod world;
 
 #[cfg(test)]
@@ -67,6 +57,7 @@ use futures::{
     future::{Either, select},
 };
 use palisade_chaos_common::random::Random;
+use palisade_chaos_runtime::{clock, disk, executor, net, nodes, points, runtime, wire};
 use palisade_state::{View, wall_clock};
 
 pub use self::cli::{Sim, fault_list};

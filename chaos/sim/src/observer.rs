@@ -13,6 +13,7 @@ use super::{
     nodes::{Nodes, lock, now},
     pace::Pace,
     past::Past,
+    runtime::Observe,
 };
 
 /// States are compared at multiples of this index. Divergence persists, so sampling is enough.
@@ -130,6 +131,16 @@ impl std::fmt::Write for Digest {
     fn write_str(&mut self, text: &str) -> std::fmt::Result {
         self.add(text.as_bytes());
         Ok(())
+    }
+}
+
+impl Observe for Observer {
+    fn traced(&self, node: u64, event: &[u64]) {
+        self.saw(node, event);
+    }
+
+    fn spins(&self, node: u64) {
+        self.breach("spin", format!("node {node} is in a busy loop"));
     }
 }
 

@@ -17,7 +17,7 @@ use palisade_state::Runtime;
 use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 use tokio::sync::oneshot;
 
-pub(crate) use super::executor::sleep as world_sleep;
+pub use super::executor::sleep as world_sleep;
 use super::{
     executor::{self, Sleep},
     nodes::{Incarnation, Nodes, context, current, now},
@@ -28,13 +28,13 @@ use super::{
 const WALL_MS: u64 = 1_767_225_600_000;
 
 /// Wall time without any clock error.
-pub(crate) fn true_wall_ms() -> u64 {
+pub fn true_wall_ms() -> u64 {
     WALL_MS + u64::try_from(now().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// An instant on the calling node's clock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct NodeInstant(Duration);
+pub struct NodeInstant(Duration);
 
 impl fmt::Debug for NodeInstant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -79,7 +79,7 @@ impl Sub for NodeInstant {
 }
 
 /// The time on an incarnation's clock.
-pub(crate) fn local_now(life: Incarnation) -> Duration {
+pub fn local_now(life: Incarnation) -> Duration {
     context().map_or(Duration::ZERO, |nodes| nodes.clock(life).local(now()))
 }
 
@@ -105,7 +105,7 @@ impl Instant for NodeInstant {
 
 /// Why a task has no result.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Ended;
+pub struct Ended;
 
 impl fmt::Display for Ended {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -114,7 +114,7 @@ impl fmt::Display for Ended {
 }
 
 /// The result of a task, when it has one.
-pub(crate) struct Join<T>(oneshot::Receiver<T>);
+pub struct Join<T>(oneshot::Receiver<T>);
 
 impl<T> Future for Join<T> {
     type Output = Result<T, Ended>;
@@ -125,7 +125,7 @@ impl<T> Future for Join<T> {
 }
 
 /// A future with a deadline. If both are ready, the future wins.
-pub(crate) struct Timeout<F>(Pin<Box<F>>, Sleep);
+pub struct Timeout<F>(Pin<Box<F>>, Sleep);
 
 impl<F: Future> Future for Timeout<F> {
     type Output = Result<F::Output, &'static str>;
@@ -140,7 +140,7 @@ impl<F: Future> Future for Timeout<F> {
 
 /// openraft's runtime: tasks belong to the node that spawns them.
 #[derive(Debug)]
-pub(crate) struct NodesRt;
+pub struct NodesRt;
 
 impl AsyncRuntime for NodesRt {
     type JoinError = Ended;
@@ -209,11 +209,23 @@ impl AsyncRuntime for NodesRt {
     }
 }
 
+/// Receives what the runtime port learns about its node.
+pub trait Observe: Send + Sync {
+    /// The node has passed an event to [`Runtime::trace`].
+    fn traced(&self, node: u64, event: &[u64]);
+
+    /// The node is in a busy loop, and is about to be killed.
+    fn spins(&self, node: u64);
+}
+
 /// The product's runtime port for one incarnation of a node.
-pub(crate) struct NodePort {
-    pub(crate) nodes: Arc<Nodes>,
-    pub(crate) life: Incarnation,
-    pub(crate) eyes: Arc<super::observer::Observer>,
+pub struct NodePort {
+    /// All nodes of the run.
+    pub nodes: Arc<Nodes>,
+    /// The incarnation that owns the tasks and the clock.
+    pub life: Incarnation,
+    /// Receives its events.
+    pub eyes: Arc<dyn Observe>,
 }
 
 impl Runtime for NodePort {
@@ -228,7 +240,7 @@ impl Runtime for NodePort {
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         if duration.is_zero() && self.nodes.spins(self.life) {
             let node = self.nodes.state().lives.get(&self.life).map_or(0, |life| life.node);
-            self.eyes.breach("spin", format!("node {node} is in a busy loop"));
+            self.eyes.spins(node);
             self.nodes.doom(self.life, "spin");
         }
         let at = self.nodes.clock(self.life).local(now()) + duration;
@@ -267,7 +279,7 @@ impl Runtime for NodePort {
     fn trace(&self, event: &[u64]) {
         let node = self.nodes.state().lives.get(&self.life).map_or(0, |life| life.node);
         if !self.nodes.is_gone(self.life) {
-            self.eyes.saw(node, event);
+            self.eyes.traced(node, event);
         }
     }
 }

@@ -6,14 +6,14 @@ const MILLION: i128 = 1_000_000;
 
 /// Local time as a linear function of global time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct NodeClock {
+pub struct NodeClock {
     /// Global and local time when the clock was last set, in nanoseconds.
     global: i128,
     local: i128,
     /// Drift from global time, in parts per million.
     ppm: i128,
     /// How far wall time is off, in milliseconds.
-    pub(crate) wall_off_ms: i64,
+    pub wall_off_ms: i64,
 }
 
 fn nanos(time: Duration) -> i128 {
@@ -26,25 +26,25 @@ fn duration(nanos: i128) -> Duration {
 
 impl NodeClock {
     /// A clock that shows `local` at `now`.
-    pub(crate) fn new(now: Duration, local: Duration, ppm: i64, wall_off_ms: i64) -> Self {
+    pub fn new(now: Duration, local: Duration, ppm: i64, wall_off_ms: i64) -> Self {
         Self { global: nanos(now), local: nanos(local), ppm: ppm.into(), wall_off_ms }
     }
 
     /// The local time at global time `now`.
-    pub(crate) fn local(&self, now: Duration) -> Duration {
+    pub fn local(&self, now: Duration) -> Duration {
         let passed = nanos(now) - self.global;
         duration(self.local + passed * (MILLION + self.ppm) / MILLION)
     }
 
     /// The global time at which the clock reaches `local`. Never rounds down.
-    pub(crate) fn global(&self, local: Duration) -> Duration {
+    pub fn global(&self, local: Duration) -> Duration {
         let left = nanos(local) - self.local;
         let pace = MILLION + self.ppm;
         duration(self.global + (left * MILLION + pace - 1) / pace)
     }
 
     /// Changes the rate from `now` on.
-    pub(crate) fn set_pace(&mut self, now: Duration, ppm: i64) {
+    pub fn set_pace(&mut self, now: Duration, ppm: i64) {
         *self = Self::new(now, self.local(now), ppm, self.wall_off_ms);
     }
 }

@@ -26,7 +26,7 @@ use super::{
 };
 
 /// The crash point just after a vote response is sent.
-pub(crate) const VOTED: &str = "said.vote";
+pub const VOTED: &str = "said.vote";
 /// How long connections survive on a cut link.
 const PATIENCE: Duration = Duration::from_secs(15);
 /// The maximum number of stream items in flight.
@@ -34,15 +34,15 @@ const WINDOW: usize = 32;
 
 /// Network fault rates, in thousandths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Weather {
+pub struct Weather {
     /// Calls that are lost.
-    pub(crate) lost: u64,
+    pub lost: u64,
     /// Calls that are duplicated.
-    pub(crate) twice: u64,
+    pub twice: u64,
     /// Messages that are slow.
-    pub(crate) slow: u64,
+    pub slow: u64,
     /// Streams that break at an item.
-    pub(crate) broken: u64,
+    pub broken: u64,
 }
 
 /// The network's mutable state.
@@ -56,20 +56,24 @@ struct State {
 }
 
 /// The network between all nodes.
-pub(crate) struct Net {
-    pub(crate) nodes: Arc<Nodes>,
+pub struct Net {
+    /// The nodes that it connects.
+    pub nodes: Arc<Nodes>,
     state: Mutex<State>,
     mended: Notify,
     /// Earlier incarnations are replicas of the cluster before a restore. The real transport refuses their calls.
-    pub(crate) first_life: Mutex<Incarnation>,
+    pub first_life: Mutex<Incarnation>,
 }
 
 /// One direction between two nodes.
 #[derive(Clone)]
-pub(crate) struct Link {
-    pub(crate) net: Arc<Net>,
-    pub(crate) from: u64,
-    pub(crate) to: u64,
+pub struct Link {
+    /// The network that it belongs to.
+    pub net: Arc<Net>,
+    /// The sending node.
+    pub from: u64,
+    /// The receiving node.
+    pub to: u64,
 }
 
 /// The channel for a call's response. The first response wins.
@@ -84,7 +88,8 @@ enum Item<T> {
 }
 
 impl Net {
-    pub(crate) fn new(nodes: Arc<Nodes>, seed: u64) -> Arc<Self> {
+    /// A network without faults. `seed` decides its delays.
+    pub fn new(nodes: Arc<Nodes>, seed: u64) -> Arc<Self> {
         let state = State {
             ends: BTreeMap::new(),
             cut: BTreeSet::new(),
@@ -105,34 +110,38 @@ impl Net {
     }
 
     /// Gives a node an address.
-    pub(crate) fn name(&self, addr: &str, node: u64) {
+    pub fn name(&self, addr: &str, node: u64) {
         self.state().names.insert(addr.to_owned(), node);
     }
 
     /// The node at an address, or 0 if there is none.
-    pub(crate) fn node_at(&self, addr: &str) -> u64 {
+    pub fn node_at(&self, addr: &str) -> u64 {
         self.state().names.get(addr).copied().unwrap_or(0)
     }
 
-    pub(crate) fn attach(&self, node: u64, life: Incarnation, api: Arc<dyn PeerApi>) {
+    /// Starts serving calls at this node.
+    pub fn attach(&self, node: u64, life: Incarnation, api: Arc<dyn PeerApi>) {
         self.state().ends.insert(node, (life, api));
     }
 
     /// Stops serving calls at this node.
-    pub(crate) fn detach(&self, node: u64) -> Option<(Incarnation, Arc<dyn PeerApi>)> {
+    pub fn detach(&self, node: u64) -> Option<(Incarnation, Arc<dyn PeerApi>)> {
         self.state().ends.remove(&node)
     }
 
-    pub(crate) fn cut(&self, from: u64, to: u64) {
+    /// Cuts one direction of a link.
+    pub fn cut(&self, from: u64, to: u64) {
         self.state().cut.insert((from, to));
     }
 
-    pub(crate) fn mend(&self, from: u64, to: u64) {
+    /// Heals one direction of a link.
+    pub fn mend(&self, from: u64, to: u64) {
         self.state().cut.remove(&(from, to));
         self.mended.notify_waiters();
     }
 
-    pub(crate) fn mend_all(&self) {
+    /// Heals all links, and resets the fault rates.
+    pub fn mend_all(&self) {
         {
             let mut state = self.state();
             state.cut.clear();
@@ -141,12 +150,13 @@ impl Net {
         self.mended.notify_waiters();
     }
 
-    pub(crate) fn set_weather(&self, weather: Weather) {
+    /// Sets the fault rates of all links.
+    pub fn set_weather(&self, weather: Weather) {
         self.state().weather = weather;
     }
 
     /// The server at a node, if its process is running.
-    pub(crate) fn end(&self, node: u64) -> Option<(Incarnation, Arc<dyn PeerApi>)> {
+    pub fn end(&self, node: u64) -> Option<(Incarnation, Arc<dyn PeerApi>)> {
         let (life, api) = self.state().ends.get(&node).cloned()?;
         (!self.nodes.is_gone(life)).then_some((life, api))
     }
@@ -163,7 +173,7 @@ pub(crate) struct Call<A> {
 
 impl Link {
     /// The other direction.
-    pub(crate) fn back(&self) -> Self {
+    pub fn back(&self) -> Self {
         Self { net: self.net.clone(), from: self.to, to: self.from }
     }
 
@@ -189,7 +199,8 @@ impl Link {
         share > 0 && state.random.below(1000) < share
     }
 
-    pub(crate) fn is_doubled(&self) -> bool {
+    /// Decides whether the next call is duplicated.
+    pub fn is_doubled(&self) -> bool {
         self.strikes(|weather| weather.twice)
     }
 
@@ -210,7 +221,7 @@ impl Link {
     }
 
     /// Simulates one message in transit. Returns false if it never arrives.
-    pub(crate) async fn cross(&self) -> bool {
+    pub async fn cross(&self) -> bool {
         world_sleep(self.delay()).await;
         self.passable().await
     }
@@ -316,7 +327,7 @@ async fn serve_there<A: Send + 'static>(
 
 /// Carries a stream from the calling node to the remote one. If the stream breaks, the receiver
 /// gets `broken`, if given.
-pub(crate) fn pipe<T: Send + 'static>(
+pub fn pipe<T: Send + 'static>(
     link: &Link,
     items: BoxStream<'static, T>,
     broken: fn() -> Option<T>,

@@ -12,10 +12,13 @@ use super::{
 };
 
 /// One incarnation's transport.
-pub(crate) struct Wires {
-    pub(crate) net: Arc<Net>,
-    pub(crate) node: u64,
-    pub(crate) life: Incarnation,
+pub struct Wires {
+    /// The network.
+    pub net: Arc<Net>,
+    /// The calling node.
+    pub node: u64,
+    /// The calling incarnation.
+    pub life: Incarnation,
 }
 
 impl Transport for Wires {

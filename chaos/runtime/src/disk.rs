@@ -12,7 +12,7 @@ use palisade_chaos_common::random::Random;
 use palisade_raft::disk::{File, Files, MemFiles};
 
 use super::{
-    nodes::{Incarnation, context, current, lock},
+    nodes::{Incarnation, context, current, lock, now},
     points::End,
 };
 
@@ -22,6 +22,8 @@ struct Inner {
     left: Option<MemFiles>,
     random: Random,
     sync_micros: (u64, u64),
+    /// No sync completes before this time.
+    stalled_until: Duration,
     /// The number of correct reads before a corrupt one.
     misread_in: Option<u64>,
     has_misread: bool,
@@ -29,21 +31,30 @@ struct Inner {
 
 /// A simulated disk. Clones share its state.
 #[derive(Clone)]
-pub(crate) struct SimDisk(Arc<Mutex<Inner>>);
+pub struct SimDisk(Arc<Mutex<Inner>>);
 
 impl SimDisk {
-    pub(crate) fn new(files: MemFiles, random: Random) -> Self {
-        let (sync_micros, misread_in, has_misread) = ((150, 900), None, false);
-        let inner = Inner { files, left: None, random, sync_micros, misread_in, has_misread };
+    /// A disk with these files. `random` decides its latencies and corruption.
+    pub fn new(files: MemFiles, random: Random) -> Self {
+        let inner = Inner {
+            files,
+            left: None,
+            random,
+            sync_micros: (150, 900),
+            stalled_until: Duration::ZERO,
+            misread_in: None,
+            has_misread: false,
+        };
         Self(Arc::new(Mutex::new(inner)))
     }
 
-    pub(crate) fn files(&self) -> MemFiles {
+    /// Its file system.
+    pub fn files(&self) -> MemFiles {
         lock(&self.0).files.clone()
     }
 
     /// Ends the incarnation that uses this disk.
-    pub(crate) fn ends(&self, end: End, seed: u64) {
+    pub fn ends(&self, end: End, seed: u64) {
         let mut inner = lock(&self.0);
         if inner.left.is_none() {
             let left = match end {
@@ -55,7 +66,7 @@ impl SimDisk {
     }
 
     /// The disk for the next incarnation.
-    pub(crate) fn next(&self, random: Random) -> Self {
+    pub fn next(&self, random: Random) -> Self {
         let mut inner = lock(&self.0);
         let files = inner.left.take().unwrap_or_else(|| inner.files.after_kill());
         drop(inner);
@@ -63,22 +74,27 @@ impl SimDisk {
     }
 
     /// Sets the minimum and maximum sync latency in microseconds.
-    pub(crate) fn set_sync(&self, micros: (u64, u64)) {
+    pub fn set_sync(&self, micros: (u64, u64)) {
         lock(&self.0).sync_micros = micros;
     }
 
+    /// Makes the log's syncs hang until `time` has passed.
+    pub fn stall(&self, time: Duration) {
+        lock(&self.0).stalled_until = now() + time;
+    }
+
     /// Flips a bit in one read after `reads` reads. The stored data stays intact.
-    pub(crate) fn misread_in(&self, reads: u64) {
+    pub fn misread_in(&self, reads: u64) {
         lock(&self.0).misread_in = Some(reads);
     }
 
     /// Whether this incarnation has had a corrupt read.
-    pub(crate) fn has_misread(&self) -> bool {
+    pub fn has_misread(&self) -> bool {
         lock(&self.0).has_misread
     }
 
     /// Whether a starting replica is right to report that the disk is full.
-    pub(crate) fn is_full(&self) -> bool {
+    pub fn is_full(&self) -> bool {
         self.files().free_bytes(Path::new("/data")).is_ok_and(|free| free < 1 << 20)
     }
 
@@ -104,7 +120,7 @@ impl SimDisk {
     }
 
     /// Flips a bit in a file in `dir` for the next incarnation. Returns which one.
-    pub(crate) fn decay(&self, dir: &Path, random: &mut Random) -> Option<String> {
+    pub fn decay(&self, dir: &Path, random: &mut Random) -> Option<String> {
         let inner = lock(&self.0);
         let files = inner.left.as_ref()?;
         let names = files.list(dir).ok()?;
@@ -118,11 +134,12 @@ impl SimDisk {
     }
 
     /// How long the next sync takes.
-    pub(crate) fn sync_takes(&self) -> Duration {
+    pub fn sync_takes(&self) -> Duration {
         let mut inner = lock(&self.0);
         let (low, high) = inner.sync_micros;
         let slow = if inner.random.below(200) == 0 { 20 } else { 1 };
-        Duration::from_micros(inner.random.within(low, high) * slow)
+        let latency = Duration::from_micros(inner.random.within(low, high) * slow);
+        latency + inner.stalled_until.saturating_sub(now())
     }
 }
 

@@ -19,17 +19,17 @@ use std::{
 use futures::future::BoxFuture;
 use palisade_chaos_common::random::Random;
 
-pub(crate) use super::executor::now;
+pub use super::executor::now;
 use super::{clock::NodeClock, disk::SimDisk, executor, points::Armed};
 
 /// One run of a node's process, from start to stop. 0 is the simulator itself.
-pub(crate) type Incarnation = u32;
+pub type Incarnation = u32;
 
 /// The limit on zero-length sleeps by one incarnation.
 const SPINS_MAX: u64 = 50_000;
 
 /// Locks a mutex, ignoring poisoning: no panic can leave this data half updated.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -39,20 +39,21 @@ thread_local! {
 }
 
 /// The incarnation whose task is being polled.
-pub(crate) fn current() -> Incarnation {
+pub fn current() -> Incarnation {
     CURRENT.get()
 }
 
 /// The nodes of the simulation that runs on this thread.
-pub(crate) fn context() -> Option<Arc<Nodes>> {
+pub fn context() -> Option<Arc<Nodes>> {
     CONTEXT.with(|context| context.borrow().clone())
 }
 
 /// Keeps `nodes` installed as this thread's context until dropped.
-pub(crate) struct Entered(());
+pub struct Entered(());
 
 impl Entered {
-    pub(crate) fn new(nodes: Arc<Nodes>) -> Self {
+    /// Installs `nodes` as the context.
+    pub fn new(nodes: Arc<Nodes>) -> Self {
         CONTEXT.with(|context| *context.borrow_mut() = Some(nodes));
         Self(())
     }
@@ -75,10 +76,13 @@ struct Slot {
 
 /// The state of one incarnation.
 #[derive(Default)]
-pub(crate) struct IncarnationState {
-    pub(crate) node: u64,
-    pub(crate) clock: NodeClock,
-    pub(crate) disk: Option<SimDisk>,
+pub struct IncarnationState {
+    /// The node that it runs on.
+    pub node: u64,
+    /// Its clock.
+    pub clock: NodeClock,
+    /// Its disk, if it has one.
+    pub disk: Option<SimDisk>,
     dead: bool,
     /// If set, why it will be killed as soon as its running task yields.
     dying: Option<&'static str>,
@@ -88,14 +92,17 @@ pub(crate) struct IncarnationState {
     waiting: Vec<Waker>,
 }
 
+/// The mutable state of all nodes.
 #[derive(Default)]
-pub(crate) struct State {
+pub struct State {
     next: u64,
     slots: BTreeMap<(Incarnation, u64), Arc<Slot>>,
-    pub(crate) lives: BTreeMap<Incarnation, IncarnationState>,
-    pub(crate) armed: Vec<Armed>,
+    /// Every incarnation that has started.
+    pub lives: BTreeMap<Incarnation, IncarnationState>,
+    /// The crash points that have yet to fire.
+    pub armed: Vec<Armed>,
     /// How many nodes died at each crash point.
-    pub(crate) died_at: BTreeMap<&'static str, u64>,
+    pub died_at: BTreeMap<&'static str, u64>,
     panics: Vec<String>,
     hash: u64,
     events: u64,
@@ -103,7 +110,7 @@ pub(crate) struct State {
 }
 
 /// All nodes of a simulation and their tasks.
-pub(crate) struct Nodes {
+pub struct Nodes {
     state: Mutex<State>,
     noise: Mutex<Random>,
     random: Mutex<Random>,
@@ -111,7 +118,8 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
-    pub(crate) fn new(seed: u64, is_traced: bool) -> Arc<Self> {
+    /// A simulation without nodes. With `is_traced`, it prints a trace.
+    pub fn new(seed: u64, is_traced: bool) -> Arc<Self> {
         let state = State { hash: 0xcbf2_9ce4_8422_2325, ..State::default() };
         Arc::new(Self {
             state: Mutex::new(state),
@@ -121,16 +129,18 @@ impl Nodes {
         })
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+    /// Locks the state.
+    pub fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
     }
 
-    pub(crate) fn random(&self) -> u64 {
+    /// The next random number of the run.
+    pub fn random(&self) -> u64 {
         lock(&self.random).next()
     }
 
     /// Adds to the trace's hash.
-    pub(crate) fn note(&self, words: &[u64]) {
+    pub fn note(&self, words: &[u64]) {
         let mut state = self.state();
         let at = u64::try_from(now().as_nanos()).unwrap_or(u64::MAX);
         for word in words.iter().chain(&[at]) {
@@ -142,13 +152,13 @@ impl Nodes {
     }
 
     /// The trace hash and the number of events in it.
-    pub(crate) fn hash(&self) -> (u64, u64) {
+    pub fn hash(&self) -> (u64, u64) {
         let state = self.state();
         (state.hash, state.events)
     }
 
     /// Adds a line to the human-readable trace.
-    pub(crate) fn tell(&self, line: impl FnOnce() -> String) {
+    pub fn tell(&self, line: impl FnOnce() -> String) {
         if self.is_traced {
             let at = now();
             println!("{:>4}.{:06} {}", at.as_secs(), at.subsec_micros(), line());
@@ -156,45 +166,41 @@ impl Nodes {
     }
 
     /// Adds several lines to the human-readable trace.
-    pub(crate) fn tell_all(&self, lines: impl FnOnce() -> Vec<String>) {
+    pub fn tell_all(&self, lines: impl FnOnce() -> Vec<String>) {
         if self.is_traced {
             lines().into_iter().for_each(|line| self.tell(|| line));
         }
     }
 
     /// Starts an incarnation of `node`.
-    pub(crate) fn begin(
-        &self,
-        life: Incarnation,
-        node: u64,
-        clock: NodeClock,
-        disk: Option<SimDisk>,
-    ) {
+    pub fn begin(&self, life: Incarnation, node: u64, clock: NodeClock, disk: Option<SimDisk>) {
         let begun = IncarnationState { node, clock, disk, ..IncarnationState::default() };
         self.state().lives.insert(life, begun);
     }
 
     /// Whether this incarnation's actions no longer have any effect.
-    pub(crate) fn is_gone(&self, life: Incarnation) -> bool {
+    pub fn is_gone(&self, life: Incarnation) -> bool {
         let state = self.state();
         state.lives.get(&life).is_some_and(|life| life.dead || life.dying.is_some())
     }
 
     /// Whether any incarnation has ended.
-    pub(crate) fn has_ended(&self) -> bool {
+    pub fn has_ended(&self) -> bool {
         !self.state().ended.is_empty()
     }
 
-    pub(crate) fn clock(&self, life: Incarnation) -> NodeClock {
+    /// An incarnation's clock.
+    pub fn clock(&self, life: Incarnation) -> NodeClock {
         self.state().lives.get(&life).map(|life| life.clock).unwrap_or_default()
     }
 
-    pub(crate) fn panics(&self) -> Vec<String> {
+    /// The messages of the tasks that have panicked.
+    pub fn panics(&self) -> Vec<String> {
         self.state().panics.clone()
     }
 
     /// Spawns a task of `life`. Does nothing if that incarnation has ended.
-    pub(crate) fn spawn(self: &Arc<Self>, life: Incarnation, work: BoxFuture<'static, ()>) {
+    pub fn spawn(self: &Arc<Self>, life: Incarnation, work: BoxFuture<'static, ()>) {
         let (id, slot) = {
             let mut state = self.state();
             if state.lives.get(&life).is_some_and(|life| life.dead) {
@@ -213,7 +219,7 @@ impl Nodes {
     }
 
     /// Kills an incarnation immediately. Its futures still see its clock while they are dropped.
-    pub(crate) fn kill(&self, life: Incarnation) {
+    pub fn kill(&self, life: Incarnation) {
         let slots: Vec<Arc<Slot>> = {
             let mut state = self.state();
             let Some(known) = state.lives.get_mut(&life) else { return };
@@ -239,7 +245,7 @@ impl Nodes {
     }
 
     /// Marks an incarnation to be killed as soon as its running task yields.
-    pub(crate) fn doom(&self, life: Incarnation, why: &'static str) {
+    pub fn doom(&self, life: Incarnation, why: &'static str) {
         let mut state = self.state();
         if let Some(known) = state.lives.get_mut(&life) {
             known.dying.get_or_insert(why);
@@ -248,7 +254,7 @@ impl Nodes {
     }
 
     /// Counts a zero-length sleep. Returns true if the incarnation is busy-looping.
-    pub(crate) fn spins(&self, life: Incarnation) -> bool {
+    pub fn spins(&self, life: Incarnation) -> bool {
         let mut state = self.state();
         let Some(known) = state.lives.get_mut(&life) else { return false };
         known.spins += 1;
@@ -256,7 +262,7 @@ impl Nodes {
     }
 
     /// Runs `work` as if it were a task of `life`.
-    pub(crate) fn within<T>(&self, life: Incarnation, work: impl FnOnce() -> T) -> T {
+    pub fn within<T>(&self, life: Incarnation, work: impl FnOnce() -> T) -> T {
         let before = CURRENT.replace(life);
         let value = work();
         CURRENT.set(before);
@@ -264,7 +270,7 @@ impl Nodes {
     }
 
     /// Pauses or resumes polling an incarnation's tasks.
-    pub(crate) fn freeze(&self, life: Incarnation, is_frozen: bool) {
+    pub fn freeze(&self, life: Incarnation, is_frozen: bool) {
         let waiting = {
             let mut state = self.state();
             let Some(known) = state.lives.get_mut(&life) else { return };

@@ -54,12 +54,12 @@ fn queue_new() -> u64 {
 }
 
 /// Virtual time since the run began.
-pub(crate) fn now() -> Duration {
+pub fn now() -> Duration {
     NOW.get()
 }
 
 /// Adds a task to this thread's run.
-pub(crate) fn spawn(task: BoxFuture<'static, ()>) {
+pub fn spawn(task: BoxFuture<'static, ()>) {
     TASKS.with_borrow_mut(|tasks| tasks.insert(queue_new(), task));
 }
 
@@ -67,7 +67,7 @@ pub(crate) fn spawn(task: BoxFuture<'static, ()>) {
 ///
 /// # Panics
 /// Every task waits, and no timer is set.
-pub(crate) fn block_on<T>(main: impl Future<Output = T>) -> T {
+pub fn block_on<T>(main: impl Future<Output = T>) -> T {
     let _reset = Reset;
     let (mut main, main_id) = (pin!(main), queue_new());
     loop {
@@ -117,10 +117,10 @@ impl Drop for Reset {
 }
 
 /// Completes at a deadline in virtual time.
-pub(crate) struct Sleep(TimerKey);
+pub struct Sleep(TimerKey);
 
 /// Sleeps on the world's clock. The time counts from this call.
-pub(crate) fn sleep(time: Duration) -> Sleep {
+pub fn sleep(time: Duration) -> Sleep {
     Sleep((now().saturating_add(time), next_id()))
 }
 

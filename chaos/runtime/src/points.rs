@@ -4,7 +4,7 @@ use super::nodes::{Incarnation, Nodes};
 
 /// How a node ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End {
+pub enum End {
     /// The process is killed. Written data survives.
     Process,
     /// Power is lost. Unsynced data is lost, wholly or in part.
@@ -13,18 +13,21 @@ pub(crate) enum End {
 
 /// An armed crash point.
 #[derive(Clone, Debug)]
-pub(crate) struct Armed {
-    pub(crate) node: u64,
-    pub(crate) point: &'static str,
+pub struct Armed {
+    /// The node that ends.
+    pub node: u64,
+    /// Where it ends.
+    pub point: &'static str,
     /// How many times the point is passed before it fires.
-    pub(crate) after: u64,
-    pub(crate) end: End,
+    pub after: u64,
+    /// How it ends.
+    pub end: End,
     /// Decides what the disk keeps.
-    pub(crate) seed: u64,
+    pub seed: u64,
 }
 
 /// The crash points in the log and disk code that faults target.
-pub(crate) const POINTS: &[&str] = &[
+pub const POINTS: &[&str] = &[
     "wal.after_write",
     "wal.before_sync",
     "wal.sync",
@@ -50,7 +53,7 @@ pub(crate) const POINTS: &[&str] = &[
 
 impl Nodes {
     /// Called when an incarnation reaches a crash point, where it may be killed.
-    pub(crate) fn pass(&self, life: Incarnation, point: &'static str) {
+    pub fn pass(&self, life: Incarnation, point: &'static str) {
         let (armed, disk) = {
             let mut state = self.state();
             let Some(known) = state.lives.get(&life) else { return };

@@ -14,14 +14,11 @@ use tokio::sync::Notify;
 
 type Inner = <TokioExecutor as AsyncRuntime>::Watch;
 
-pub(crate) struct OrderedWatch;
+pub struct OrderedWatch;
 
-pub(crate) struct Sender<T: OptionalSend + OptionalSync>(<Inner as Watch>::Sender<T>, Arc<Notify>);
+pub struct Sender<T: OptionalSend + OptionalSync>(<Inner as Watch>::Sender<T>, Arc<Notify>);
 
-pub(crate) struct Receiver<T: OptionalSend + OptionalSync>(
-    <Inner as Watch>::Receiver<T>,
-    Arc<Notify>,
-);
+pub struct Receiver<T: OptionalSend + OptionalSync>(<Inner as Watch>::Receiver<T>, Arc<Notify>);
 
 impl Watch for OrderedWatch {
     type Sender<T: OptionalSend + OptionalSync> = Sender<T>;
