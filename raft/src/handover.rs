@@ -4,9 +4,12 @@
 use std::time::Duration;
 
 use openraft::{AsyncRuntime, ServerState, async_runtime::WatchReceiver};
-use palisade_state::{ReplicaId, View, roster};
+use palisade_state::{ReplicaId, Rt, View, roster};
 
 use crate::{membership::health::Members, types::Raft};
+
+/// How often a waiting leader checks its members.
+pub(crate) const POLL_EVERY: Duration = Duration::from_millis(10);
 
 /// The term in which this replica leads, and its members; `None` when it does not lead.
 pub(crate) fn leading<R: AsyncRuntime>(raft: &Raft<R>) -> Option<(u64, Members)> {
@@ -14,17 +17,48 @@ pub(crate) fn leading<R: AsyncRuntime>(raft: &Raft<R>) -> Option<(u64, Members)>
     (shown.state == ServerState::Leader).then(|| (shown.current_term, Members::of::<R>(&shown)))
 }
 
-/// Chooses the next leader: the most up-to-date voter that responded within `answered` and is not drained. Falls back
-/// to a drained voter, and then to one that has been silent for longer.
-pub(crate) fn successor<R: AsyncRuntime>(
+/// Waits at most `limit` for the members to satisfy `is_ready`, and returns them either way. Returns `None` as soon as
+/// this replica does not lead, because only a leader knows who responds.
+pub(crate) async fn wait_for_members<R: AsyncRuntime>(
     raft: &Raft<R>,
+    rt: &Rt,
+    limit: Duration,
+    is_ready: impl Fn(&Members) -> bool,
+) -> Option<Members> {
+    let deadline = rt.now() + limit;
+    loop {
+        let (_, members) = leading(raft)?;
+        if is_ready(&members) || rt.now() >= deadline {
+            return Some(members);
+        }
+        rt.sleep(POLL_EVERY).await;
+    }
+}
+
+/// Chooses the successor of a leader that stops. Waits at most `limit` for an undrained voter that has the whole log
+/// and responds after this call: an earlier response may be from one that has just stopped (`MEMBER-8`), and a silent
+/// one may be reconnecting (`MEMBER-9`). Falls back to a drained or lagging voter, and then to a silent one.
+pub(crate) async fn successor<R: AsyncRuntime>(
+    raft: &Raft<R>,
+    rt: &Rt,
     view: &View,
-    answered: Duration,
+    limit: Duration,
 ) -> Option<u64> {
-    let (_, members) = leading(raft)?;
-    let drained = |id: u64| roster::is_drained(view, ReplicaId(id));
-    members
-        .successor(answered, |id| !drained(id))
-        .or_else(|| members.successor(answered, |_| true))
+    let (_, before) = leading(raft)?;
+    let begun = rt.now();
+    let waited = || rt.now().saturating_sub(begun);
+    if before.voters.iter().all(|id| *id == before.me) {
+        return None;
+    }
+
+    let is_drained = |id| roster::is_drained(view, ReplicaId(id));
+    let best = |members: &Members| {
+        members.successor(waited(), |id| members.matched(id) >= before.last && !is_drained(id))
+    };
+    raft.trigger().heartbeat().await.ok()?;
+    let members = wait_for_members(raft, rt, limit, |members| best(members).is_some()).await?;
+
+    best(&members)
+        .or_else(|| members.successor(waited(), |_| true))
         .or_else(|| members.successor(Duration::MAX, |_| true))
 }

@@ -48,6 +48,8 @@ pub(crate) struct Shared {
     pub(crate) outflow: Arc<Outflow>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) snapshots: Arc<SnapshotStore>,
+    /// How many snapshots this process has begun to build.
+    pub(crate) snapshots_begun: AtomicU64,
     /// Monotonic microseconds at which the last batch was applied.
     pub(crate) applied_at: AtomicU64,
     /// The release that this replica runs.
@@ -252,6 +254,7 @@ impl<R: AsyncRuntime> RaftStateMachine<TypeConfig<R>> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
+        self.shared.snapshots_begun.fetch_add(1, Ordering::SeqCst);
         self.builder()
     }
 

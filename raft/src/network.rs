@@ -42,6 +42,8 @@ const STREAM_SETUP_LIMIT: Duration = Duration::from_secs(2);
 const STREAM_SILENCE_LIMIT: Duration = Duration::from_secs(1);
 /// How long a follower may take to report how much of a snapshot it has. It rereads and verifies that data.
 const SNAPSHOT_HAVE_LIMIT: Duration = Duration::from_secs(60);
+/// The pause before a transfer is announced again.
+const TRANSFER_PAUSE: Duration = Duration::from_millis(50);
 
 type C<R> = TypeConfig<R>;
 type Rpc<R> = RPCError<C<R>>;
@@ -146,6 +148,24 @@ impl Network {
             return Err(PeerError::Refused(why));
         }
         Ok(answer)
+    }
+
+    /// Announces a transfer, and repeats that to the successor until a connection carries it or the caller's deadline
+    /// passes. openraft sends it once, on an idle connection that may have broken unnoticed. `MEMBER-9`
+    fn announce_transfer(&self, request: wire::TransferRequest) -> Answer<wire::TransferReply> {
+        let (rt, peer) = (self.factory.rt.clone(), self.election.clone());
+        let is_successor = request.to == self.target;
+        async move {
+            loop {
+                match peer.transfer(request).await {
+                    Err(PeerError::Unreachable(_) | PeerError::Failed(_)) if is_successor => {
+                        rt.sleep(TRANSFER_PAUSE).await;
+                    }
+                    result => return result,
+                }
+            }
+        }
+        .boxed()
     }
 
     /// Asks how much of a snapshot the peer has. A peer that does not support the call is sent all of it.
@@ -461,7 +481,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<C<R>> for Network {
         req: TransferLeaderRequest<C<R>>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<C<R>>, Rpc<R>> {
-        let call = self.election.transfer(convert::transfer_out::<R>(&req));
+        let call = self.announce_transfer(convert::transfer_out::<R>(&req));
         let reply = self.limited::<_, R>(option.hard_ttl(), call).await?;
         if reply.refused.is_empty() { Ok(Ok(())) } else { Err(network_error(reply.refused)) }
     }

@@ -199,13 +199,43 @@ impl<R: AsyncRuntime> Replica<R> {
         warnings
     }
 
-    /// Takes a snapshot soon, whatever the policy says.
+    /// Takes a snapshot, whatever the policy says. Returns once a durable snapshot covers everything that this replica
+    /// had applied at the time of the call, which may already be the case.
     ///
     /// # Errors
-    /// The replica has stopped.
+    /// The replica has stopped, or the snapshot does not fit on its disk.
     pub async fn take_snapshot(&self) -> Result<(), StoreError> {
-        let triggered = self.raft.trigger().snapshot().await;
-        triggered.map_err(|fatal| StoreError::Unavailable(fatal.to_string()))
+        let applied = self.view().applied().index;
+        let postponed = self.shared.metrics.snapshots_put_off();
+        let begun = self.shared.snapshots_begun.load(Ordering::SeqCst);
+
+        loop {
+            self.check_serving()?;
+            if self.has_snapshot_of(applied) {
+                return Ok(());
+            }
+            if self.shared.metrics.snapshots_put_off() > postponed {
+                let replica = self.identity.replica;
+                return Err(StoreError::NoSpace(format!(
+                    "replica {replica} has no space for a snapshot"
+                )));
+            }
+
+            // openraft silently ignores the request while it builds an earlier snapshot.
+            if self.shared.snapshots_begun.load(Ordering::SeqCst) == begun {
+                let triggered = self.raft.trigger().snapshot().await;
+                triggered.map_err(|fatal| StoreError::Unavailable(fatal.to_string()))?;
+            }
+            self.rt.sleep(PAUSE).await;
+        }
+    }
+
+    /// Whether a snapshot that covers `index` is both durable and known to openraft, which learns of a local snapshot
+    /// after it is durable, and of a received one before.
+    fn has_snapshot_of(&self, index: u64) -> bool {
+        let known = self.raft.metrics().borrow_watched().snapshot.map_or(0, |last| last.index);
+        let durable = self.shared.snapshots.kept.newest().map_or(0, |last| last.index);
+        known.min(durable) >= index
     }
 
     /// Forms a cluster of `members`, which must include this replica, and waits until it is formed. Every member may
@@ -421,14 +451,15 @@ impl<R: AsyncRuntime> Replica<R> {
     async fn hand_over(&self) {
         let me = self.identity.replica.0;
         let view = self.published.view();
-        let answered = self.tuning.election_max;
-        let Some(successor) = handover::successor(&self.raft, &view, answered) else {
-            return;
-        };
+        let deadline = self.rt.now() + self.tuning.handover;
+        let choosing = handover::successor(&self.raft, &self.rt, &view, self.tuning.handover / 2);
+        let Some(successor) = choosing.await else { return };
+
         tracing::info!(successor, "transferring leadership");
         if self.raft.trigger().transfer_leader(successor).await.is_ok() {
             let taken = self.leadership.taken_by_other(me);
-            if timeout(self.rt.as_ref(), self.tuning.handover, taken).await.is_none() {
+            let left = deadline.saturating_sub(self.rt.now());
+            if timeout(self.rt.as_ref(), left, taken).await.is_none() {
                 tracing::warn!(successor, "no replica took over leadership in time");
             }
         }

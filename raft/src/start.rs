@@ -10,6 +10,7 @@ use std::{
     },
 };
 
+use futures::future::BoxFuture;
 use openraft::AsyncRuntime;
 use palisade_state::{Machine, Published, Rt, command::Form};
 use tokio::{net::TcpListener, sync::oneshot};
@@ -112,9 +113,20 @@ fn share(rt: &Rt, recovery: &Recovery, metrics: Arc<Metrics>, tuning: &Tuning) -
         outflow: Arc::new(Outflow::new(rt.clone(), recovery.log.appended.clone())),
         metrics,
         snapshots: recovery.snapshots.clone(),
+        snapshots_begun: AtomicU64::new(0),
         applied_at: AtomicU64::new(now),
         version: tuning.build.version.clone(),
     })
+}
+
+impl Replica {
+    /// As [`Replica::start`]. That is generic, so its caller's crate compiles all of consensus, with that crate's settings.
+    #[must_use]
+    pub fn start_on_tokio(
+        options: ReplicaOptions,
+    ) -> BoxFuture<'static, Result<Arc<Self>, StartError>> {
+        Box::pin(Self::start(options))
+    }
 }
 
 impl<R: AsyncRuntime> Replica<R> {

@@ -69,12 +69,16 @@ impl Members {
         self.nodes.keys().copied().filter(|id| !self.voters.contains(id))
     }
 
+    /// The last index that another member has acknowledged.
+    pub(crate) fn matched(&self, id: u64) -> u64 {
+        self.peers.get(&id).map_or(0, |peer| peer.matched)
+    }
+
     pub(crate) fn lag(&self, id: u64) -> u64 {
         if id == self.me {
             return 0;
         }
-        let matched = self.peers.get(&id).map_or(0, |peer| peer.matched);
-        self.last.saturating_sub(matched)
+        self.last.saturating_sub(self.matched(id))
     }
 
     /// Whether a member responded within `limit`.
@@ -83,11 +87,21 @@ impl Members {
         id == self.me || silent.is_some_and(|silent| silent <= limit)
     }
 
+    /// How many of `voters` responded within `limit`.
+    fn responding(&self, voters: &BTreeSet<u64>, limit: Duration) -> usize {
+        voters.iter().filter(|id| self.answers(**id, limit)).count()
+    }
+
+    /// Whether a majority of `voters` responded within `limit`.
+    pub(crate) fn has_quorum(&self, voters: &BTreeSet<u64>, limit: Duration) -> bool {
+        self.responding(voters, limit) >= majority(voters.len())
+            || planted::is(Defect::QuorumUnchecked)
+    }
+
     /// Describes the risk, if any, of making `after` the voters.
     pub(crate) fn risk(&self, after: &BTreeSet<u64>, limit: Duration) -> Option<String> {
-        let needed = majority(after.len());
-        let answering = after.iter().filter(|id| self.answers(**id, limit)).count();
-        if answering < needed && !planted::is(Defect::QuorumUnchecked) {
+        if !self.has_quorum(after, limit) {
+            let (needed, answering) = (majority(after.len()), self.responding(after, limit));
             let away: Vec<String> =
                 after.iter().filter(|id| !self.answers(**id, limit)).map(u64::to_string).collect();
             return Some(format!(

@@ -25,6 +25,7 @@ use super::{
 };
 use crate::{
     Identity,
+    handover::{POLL_EVERY, wait_for_members},
     leadership::Leadership,
     options::Tuning,
     peer::{Answer, PeerError, Purpose, wire},
@@ -37,7 +38,6 @@ use crate::{
 
 /// The maximum number of attempts after transaction conflicts.
 pub(super) const TRIES_MAX: u32 = 8;
-const HEAR_EVERY: Duration = Duration::from_millis(10);
 
 type Asked = wire::manage_request::Change;
 
@@ -224,8 +224,17 @@ impl<R: AsyncRuntime> Members<R> {
             members.voters.iter().all(|id| members.answers(*id, asked) || is_silent(*id))
         };
         while !is_known() && self.rt.now().saturating_sub(begun) < self.limit() * 2 {
-            self.rt.sleep(HEAR_EVERY).await;
+            self.rt.sleep(POLL_EVERY).await;
         }
+    }
+
+    /// Gives the replicas that a change needs time to reconnect, and returns the members as they are then. `MEMBER-9`
+    pub(super) async fn wait_for(
+        &self,
+        is_ready: impl Fn(&health::Members) -> bool,
+    ) -> Result<health::Members> {
+        let members = wait_for_members(&self.raft, &self.rt, self.limit(), is_ready).await;
+        members.map_or_else(not_leader, Ok)
     }
 
     /// Builds and proposes a transaction, retrying on conflicts. Returns its revision.
@@ -321,27 +330,24 @@ impl<R: AsyncRuntime> Members<R> {
 
     /// Waits for `to` to acknowledge the current end of the log. A replica that cannot accept entries cannot lead.
     async fn has_caught_up(&self, to: u64) -> Result<()> {
-        let (last, begun) = (self.members().last, self.rt.now());
-        loop {
-            let matched = self.members().peers.get(&to).map_or(0, |peer| peer.matched);
-            if matched >= last {
-                return Ok(());
-            }
-            if self.rt.now().saturating_sub(begun) >= self.tuning.handover {
-                let lag = last - matched;
-                let what = format!("replica {to} is {lag} entries behind and is not catching up");
-                return refuse(Why::NotHealthy, what);
-            }
-            self.rt.sleep(HEAR_EVERY).await;
+        let last = self.members().last;
+        let has_all = |members: &health::Members| members.matched(to) >= last;
+        let waiting = wait_for_members(&self.raft, &self.rt, self.tuning.handover, has_all);
+        let Some(members) = waiting.await else { return not_leader() };
+        if has_all(&members) {
+            return Ok(());
         }
+
+        let lag = last - members.matched(to);
+        let what = format!("replica {to} is {lag} entries behind and is not catching up");
+        refuse(Why::NotHealthy, what)
     }
 
     /// Transfers leadership to the best voter that `may` allows.
-    pub(crate) async fn step_aside(
-        &self,
-        members: &health::Members,
-        may: impl Fn(u64) -> bool,
-    ) -> Result<()> {
+    pub(crate) async fn step_aside(&self, may: impl Fn(u64) -> bool) -> Result<()> {
+        let members =
+            self.wait_for(|members| members.successor(self.limit(), &may).is_some()).await?;
+
         let view = self.view();
         let drained = |id: u64| roster::is_drained(&view, ReplicaId(id));
         let best = members

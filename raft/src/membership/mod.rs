@@ -11,6 +11,8 @@
 //!   enrolment that was used is never deleted.
 //! - `MEMBER-8` Health is checked after a change is requested, so a replica that just died is not counted. A change
 //!   that waited for it would block all writes.
+//! - `MEMBER-9` A change is refused for an unresponsive replica only after the leader has waited for it, so one that is
+//!   reconnecting is counted. A leader that is deposed meanwhile leaves the decision to the next one.
 //! - `MEMBER-7` Only members may request changes. An enrolled replica may send a hello request. Only voters may send a
 //!   removal notice.
 

@@ -140,7 +140,7 @@ impl<R: AsyncRuntime> Members<R> {
                 tracing::info!(
                     "this replica is drained but is the leader: transferring leadership"
                 );
-                self.step_aside(&members, may).await?;
+                self.step_aside(may).await?;
             }
         }
         Ok(())
@@ -282,7 +282,7 @@ impl<R: AsyncRuntime> Members<R> {
         }
         if leaves == Some(self.me()) {
             // The next leader promotes it, and removes this one.
-            return self.step_aside(members, |_| true).await;
+            return self.step_aside(|_| true).await;
         }
         let add = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
         let change = match leaves {

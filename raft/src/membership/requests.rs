@@ -182,6 +182,9 @@ impl<R: AsyncRuntime> Members<R> {
             let what = format!("replica {id} is the last voter: add another replica first");
             return refuse(Why::LastVoter, what);
         }
+
+        let members =
+            self.wait_for(|members| force || members.has_quorum(&after, self.limit())).await?;
         let risk = members.risk(&after, self.limit());
         if let Some(risk) = &risk
             && !force
@@ -200,7 +203,7 @@ impl<R: AsyncRuntime> Members<R> {
             );
         }
         if id == self.me() {
-            self.step_aside(&members, |id| after.contains(&id)).await?;
+            self.step_aside(|id| after.contains(&id)).await?;
             return not_leader();
         }
         // With this row, the next leader can mark the removal if this one fails first.
@@ -285,7 +288,10 @@ impl<R: AsyncRuntime> Members<R> {
         let view = self.view();
         let drained = |id: u64| roster::is_drained(&view, ReplicaId(id));
         let to = if to == 0 {
-            let Some(best) = members.successor(self.limit(), |id| !drained(id)) else {
+            let successor =
+                |members: &health::Members| members.successor(self.limit(), |id| !drained(id));
+            let members = self.wait_for(|members| successor(members).is_some()).await?;
+            let Some(best) = successor(&members) else {
                 let what = "no other voter is responding, caught up and undrained";
                 return refuse(Why::NotHealthy, what);
             };
@@ -305,11 +311,16 @@ impl<R: AsyncRuntime> Members<R> {
             let what = format!("replica {to} is drained: undrain it first");
             return refuse(Why::Drained, what);
         }
+
+        let lag_max = self.tuning.membership.promote_lag;
+        let members = self
+            .wait_for(|members| members.answers(to, self.limit()) && members.lag(to) <= lag_max)
+            .await?;
         if !members.answers(to, self.limit()) {
             return refuse(Why::NotHealthy, format!("replica {to} is not responding"));
         }
         let lag = members.lag(to);
-        if lag > self.tuning.membership.promote_lag {
+        if lag > lag_max {
             let what =
                 format!("replica {to} is {lag} entries behind: try again when it has caught up");
             return refuse(Why::NotHealthy, what);
@@ -330,12 +341,14 @@ impl<R: AsyncRuntime> Members<R> {
         let members = self.members();
         self.member(&members, id)?;
         let view = self.view();
-        let may_work = |other: &&u64| {
-            **other != id
-                && !roster::is_drained(&view, ReplicaId(**other))
-                && members.answers(**other, self.limit())
+        let can_spare = |members: &health::Members| {
+            members.voters.iter().any(|&other| {
+                other != id
+                    && !roster::is_drained(&view, ReplicaId(other))
+                    && members.answers(other, self.limit())
+            })
         };
-        if !undo && members.voters.iter().find(may_work).is_none() {
+        if !undo && !can_spare(&self.wait_for(can_spare).await?) {
             let what = format!(
                 "replica {id} is the last voter that is responding and not drained: no replica would be left to lead"
             );
@@ -364,7 +377,7 @@ impl<R: AsyncRuntime> Members<R> {
         .await?;
         if !undo && id == self.me() {
             // If this fails, the reconciler retries.
-            let _ = self.step_aside(&members, |_| true).await;
+            let _ = self.step_aside(|_| true).await;
         }
         managed(id, note)
     }

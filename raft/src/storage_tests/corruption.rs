@@ -84,12 +84,7 @@ async fn sound(dir: &Path, in_order: bool) -> Rows {
     let mut rows = Rows::new();
     for round in 0..3 {
         fill(&replica, &mut rows, round * 200..round * 200 + 200).await;
-        let taken = replica.metrics().snapshots_taken();
-        while replica.metrics().snapshots_taken() == taken {
-            // A request is ignored while the previous snapshot is being finished.
-            replica.take_snapshot().await.unwrap();
-            replica.rt.sleep(std::time::Duration::from_millis(2)).await;
-        }
+        replica.take_snapshot().await.unwrap();
     }
     fill(&replica, &mut rows, 600..650).await;
     if in_order {

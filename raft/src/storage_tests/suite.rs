@@ -86,6 +86,7 @@ impl StoreBuilder<Config, LogStore, StateMachine, Guard> for Stores {
             progress: Arc::new(Progress::default()),
             metrics: Arc::new(Metrics::default()),
             snapshots: Arc::new(snapshots),
+            snapshots_begun: AtomicU64::new(0),
             applied_at: AtomicU64::new(0),
             version: "test".into(),
         });
