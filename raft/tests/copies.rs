@@ -5,10 +5,10 @@ use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 use palisade_raft::{Identity, Replica, ReplicaOptions, StartError, TokioRuntime, Tuning};
 use palisade_state::{ReplicaId, Store};
 
-use crate::support::{CLUSTER, Cluster, LINEAGE, eventually, holds, tuning, write};
+use crate::support::{CLUSTER, Cluster, LINEAGE, eventually, holds, steady, write};
 
 fn impatient() -> Tuning {
-    Tuning { copy_hold: Duration::from_millis(300), ..tuning() }
+    Tuning { copy_hold: Duration::from_millis(300), ..steady() }
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -92,7 +92,7 @@ async fn a_copy_beside_its_original_is_told_so_and_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kills_and_quick_restarts_are_never_taken_for_copies() {
-    let patient = Tuning { copy_hold: Duration::from_secs(10), ..tuning() };
+    let patient = Tuning { copy_hold: Duration::from_secs(10), ..steady() };
     let mut cluster = Cluster::formed(patient).await;
     for round in 0..5 {
         for id in 1..=3 {

@@ -1,11 +1,11 @@
 use palisade_raft::StartError;
 use palisade_state::Store;
 
-use crate::support::{Cluster, files, tuning, write};
+use crate::support::{Cluster, files, steady, write};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_with_a_damaged_log_does_not_start_and_says_where() {
-    let mut cluster = Cluster::formed(tuning()).await;
+    let mut cluster = Cluster::formed(steady()).await;
     let id = cluster.follower().await;
     for number in 0..50 {
         write(cluster.replica(id).as_ref(), &format!("k{number}"), &[5; 200]).await.unwrap();
@@ -25,7 +25,7 @@ async fn a_replica_with_a_damaged_log_does_not_start_and_says_where() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_process_is_kept_out_of_the_directory() {
-    let cluster = Cluster::formed(tuning()).await;
+    let cluster = Cluster::formed(steady()).await;
     let dir = cluster.dir(1);
     let refused = palisade_raft::disk::DirLock::acquire(&dir).unwrap_err().to_string();
     assert!(refused.contains("is in use by process"), "{refused}");

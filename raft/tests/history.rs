@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::{StreamExt, stream};
 use palisade_raft::{
     Replica, Tuning,
     history::{HistoryError, HistorySizes, Part, RangeOf},
@@ -12,11 +13,11 @@ use palisade_state::{
     limits::AUDIT_MAX,
 };
 
-use crate::support::{Cluster, eventually, files, snapshot_up_to, steady, tuning};
+use crate::support::{Cluster, eventually, files, snapshot_up_to, steady};
 
-pub fn quick() -> Tuning {
+fn quick() -> Tuning {
     let history = HistorySizes { linger: Duration::from_millis(5), ..HistorySizes::default() };
-    Tuning { history, ..tuning() }
+    Tuning { history, ..steady() }
 }
 
 /// A write with an event and an audit record.
@@ -87,7 +88,7 @@ async fn each_replica_keeps_what_records_were_across_kills_and_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_to_history_stops_nobody_and_is_found() {
-    let mut cluster = Cluster::formed(steady(quick())).await;
+    let mut cluster = Cluster::formed(quick()).await;
     for n in 0..20 {
         tell(cluster.replica(1).as_ref(), "k", &n.to_string()).await;
     }
@@ -112,7 +113,7 @@ async fn damage_to_history_stops_nobody_and_is_found() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_snapshot_leaps_over_is_a_gap_that_is_named() {
-    let mut cluster = Cluster::formed(Tuning { keep_entries: 1, ..steady(quick()) }).await;
+    let mut cluster = Cluster::formed(Tuning { keep_entries: 1, ..quick() }).await;
     let early = tell(cluster.replica(1).as_ref(), "k", "early").await;
     durable(&cluster.replica(3), 1).await;
     cluster.stop(3).await;
@@ -144,8 +145,8 @@ async fn what_a_snapshot_leaps_over_is_a_gap_that_is_named() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_history_that_is_gone_is_refilled_from_a_peer_with_what_has_left_memory() {
     let mut cluster =
-        Cluster::formed(Tuning { report: Duration::from_millis(50), ..steady(quick()) }).await;
-    crate::upgrade::audit(cluster.replica(1).as_ref(), AUDIT_MAX + 1500).await;
+        Cluster::formed(Tuning { report: Duration::from_millis(50), ..quick() }).await;
+    audit(cluster.replica(1).as_ref(), AUDIT_MAX + 1500).await;
     let replica = cluster.replica(3);
     eventually("they have left memory", || replica.view().first_audit().filter(|at| *at > 1500))
         .await;
@@ -184,4 +185,52 @@ async fn whole(replica: &Replica) {
         (is_dense && status.audit == Some((1, replica.view().last_audit()))).then_some(())
     })
     .await;
+}
+
+async fn audit(store: &dyn Store, times: usize) {
+    let propose = |n: usize| {
+        let audit = AuditDraft { method: format!("m{n}"), ..AuditDraft::default() };
+        store.propose(Txn { audit: Some(audit), ..Txn::default() }.into())
+    };
+    let done = stream::iter(0..times).map(propose).buffer_unordered(512);
+    assert_eq!(done.filter(|done| std::future::ready(done.is_ok())).count().await, times);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_window_shrinks_only_below_what_a_majority_has_durable() {
+    let mut cluster =
+        Cluster::formed(Tuning { report: Duration::from_millis(50), ..quick() }).await;
+    for id in [2, 3] {
+        cluster.stop(id).await;
+        // A newer release's: no history is kept here.
+        let about = cluster.dir(id).join("history/about.json");
+        std::fs::write(about, r#"{"format":9}"#).unwrap();
+        cluster.start(id).await;
+    }
+    let last = AUDIT_MAX as u64 + 300;
+    audit(cluster.replica(1).as_ref(), AUDIT_MAX + 300).await;
+    let replica = cluster.replica(1);
+    eventually("it is reported", || {
+        replica.view().replica(1).is_some_and(|row| row.audit_durable >= last).then_some(())
+    })
+    .await;
+    // The leader has had the time for it: something else that it proposes gets there.
+    audit(replica.as_ref(), 1).await;
+    assert_eq!(replica.view().first_audit(), Some(1), "one of three is no majority");
+    let warned = cluster.replica(2).status().warnings;
+    assert!(warned.iter().any(|warning| warning.contains("has format 9")), "{warned:?}");
+
+    cluster.stop(2).await;
+    std::fs::remove_dir_all(cluster.dir(2).join("history")).unwrap();
+    cluster.start(2).await;
+    eventually("it shrinks", || {
+        let view = replica.view();
+        let kept = view.last_audit() + 1 - view.first_audit()?;
+        (kept == AUDIT_MAX as u64).then_some(())
+    })
+    .await;
+    assert!(replica.view().verify_audit().is_ok());
+    let page = replica.history().audit(1, 10).await.unwrap();
+    assert_eq!(page.items[0].seq, 1, "what left memory is in history");
+    cluster.same_state().await;
 }

@@ -1,12 +1,9 @@
-//! A replica whose data was rolled back causes no loss of leadership or of acknowledged writes.
+//! A data directory that was rolled back to an older copy is refused.
 
-use palisade_raft::{StartError, disk::MemFiles};
+use palisade_raft::StartError;
 use palisade_state::Store;
 
-use crate::{
-    support::{Cluster, eventually, holds, tuning, write},
-    wires::{Simulated, formed, leads, members, start},
-};
+use crate::support::{Cluster, eventually, steady, write};
 
 fn copy(from: &std::path::Path, to: &std::path::Path) {
     std::fs::create_dir_all(to).unwrap();
@@ -23,7 +20,7 @@ fn copy(from: &std::path::Path, to: &std::path::Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_older_copy_of_a_log_is_refused_and_the_leader_goes_on() {
-    let mut cluster = Cluster::formed(tuning()).await;
+    let mut cluster = Cluster::formed(steady()).await;
     let id = cluster.follower().await;
     write(cluster.replica(id).as_ref(), "before", b"v").await.unwrap();
     cluster.stop(id).await;
@@ -54,57 +51,4 @@ async fn an_older_copy_of_a_log_is_refused_and_the_leader_goes_on() {
     cluster.stop(id).await;
     let again = cluster.try_start(id).await;
     assert!(matches!(again, Err(StartError::Lost(_))), "{again:?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_emptied_replica_makes_nobody_leader_who_lacks_what_was_acknowledged() {
-    let Simulated { wires, disks, mut replicas, .. } = formed(tuning()).await;
-    for replica in &replicas {
-        eventually("all have reported", || {
-            crate::support::is_settled(&replica.view(), 3).then_some(())
-        })
-        .await;
-    }
-    wires.remove(2);
-    replicas.remove(1).shutdown().await;
-    write(replicas[0].as_ref(), "acknowledged", b"v").await.unwrap();
-    for (id, replica) in [(1, &replicas[0]), (3, &replicas[1])] {
-        wires.remove(id);
-        replica.shutdown().await;
-    }
-
-    let stale = start(2, &wires, disks[1].after_kill(), tuning()).await;
-    let emptied = start(3, &wires, MemFiles::new(), tuning()).await;
-    emptied.form(&members()).await.ok();
-    let why = eventually("it stops", || emptied.fault()).await;
-    assert!(why.contains("ends at entry"), "{why}");
-    assert!(!stale.is_leader());
-    let first = start(1, &wires, disks[0].after_kill(), tuning()).await;
-    let view =
-        eventually("the one that has it leads", || first.is_leader().then(|| first.view())).await;
-    assert!(holds(&view, "acknowledged"));
-    assert_eq!((first.fault(), stale.fault()), (None, None));
-}
-
-/// A long-delayed vote request must not be taken as the current end of a healthy replica's log.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_request_from_before_its_log_grew_does_not_end_a_sound_replica() {
-    let Simulated { wires, mut replicas, .. } = formed(tuning()).await;
-    for replica in &replicas {
-        eventually("all have reported", || {
-            crate::support::is_settled(&replica.view(), 3).then_some(())
-        })
-        .await;
-    }
-    wires.votes_from_the_past(true);
-    let leader = replicas.remove(leads(&replicas).await);
-    wires.remove(leader.replica().0);
-    leader.shutdown().await;
-    eventually("both are refused", || (wires.late_votes() >= 8).then_some(())).await;
-    wires.votes_from_the_past(false);
-    leads(&replicas).await;
-    write(replicas[0].as_ref(), "after", b"v").await.unwrap();
-    for replica in &replicas {
-        assert_eq!(replica.fault(), None);
-    }
 }

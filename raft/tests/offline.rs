@@ -12,7 +12,7 @@ use palisade_state::{
     roster::{self, REPLICAS, Replica, Standing},
 };
 
-use crate::support::{Cluster, LINEAGE, eventually, holds, put, steady, tuning, write};
+use crate::support::{Cluster, LINEAGE, eventually, files, holds, steady, write};
 
 const NEXT: &str = "cluster-2";
 
@@ -22,7 +22,7 @@ fn formation() -> Formation {
 
 /// Directories and free ports for the replicas of the next epoch.
 fn next_life(of: &Cluster, replicas: u64) -> Cluster {
-    let mut next = Cluster::empty(tuning());
+    let mut next = Cluster::empty(steady());
     next.ca = of.ca.clone();
     next.life = (NEXT.into(), 1);
     for id in 1..=replicas {
@@ -70,7 +70,7 @@ async fn goes_on(next: &mut Cluster, old_term: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_goes_on_in_a_new_life_of_as_many_replicas_as_were_asked_for() {
     for replicas in [1, 3] {
-        let mut cluster = Cluster::formed(steady(tuning())).await;
+        let mut cluster = Cluster::formed(steady()).await;
         for number in 0..50 {
             write(cluster.replica(1).as_ref(), &format!("k{number}"), &[1; 64]).await.unwrap();
         }
@@ -99,7 +99,7 @@ async fn read(cluster: &Cluster, id: u64) -> Survivor {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_was_removed_or_drained_in_the_old_life_serves_in_the_next() {
-    let mut cluster = Cluster::formed(tuning()).await;
+    let mut cluster = Cluster::formed(steady()).await;
     for number in 0..50 {
         write(cluster.replica(1).as_ref(), &format!("k{number}"), b"v").await.unwrap();
     }
@@ -145,12 +145,21 @@ async fn try_read(cluster: &Cluster, id: u64) -> Result<Survivor, OfflineError> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_not_committed_is_kept_by_its_survivor_and_counted() {
-    let mut cluster = Cluster::formed(steady(tuning())).await;
+    let mut cluster = Cluster::formed(steady()).await;
     write(cluster.replica(1).as_ref(), "committed", b"v").await.unwrap();
     let leader = cluster.leader().await;
     (1..=3).filter(|id| *id != leader).for_each(|id| cluster.kill(id));
-    let limit = Duration::from_millis(300);
-    cluster.replica(leader).propose_within(put("alone", b"v"), limit).await.unwrap_err();
+    let replica = cluster.replica(leader);
+    let writing = tokio::spawn(async move { write(replica.as_ref(), "alone", b"v").await });
+    eventually("it is in the log's file", || {
+        let segments = files(&cluster.dir(leader).join("log"), "seg");
+        let bytes = std::fs::read(&segments[0]).unwrap();
+        bytes.windows(5).position(|window| window == b"alone")
+    })
+    .await;
+    writing.abort();
+    assert!(!matches!(writing.await, Ok(Ok(_))), "it is not acknowledged");
+
     cluster.kill(leader);
     let survivor = read(&cluster, leader).await;
     assert!(survivor.committed.unwrap() < survivor.last, "{:?}", survivor.committed);
@@ -159,7 +168,7 @@ async fn what_was_not_committed_is_kept_by_its_survivor_and_counted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_in_use_unused_or_unformed_is_no_survivor() {
-    let cluster = Cluster::unformed(tuning()).await;
+    let cluster = Cluster::unformed(steady()).await;
     assert!(matches!(Survivor::read(&cluster.dir(1)), Err(OfflineError::Lock(_))));
     let empty = tempfile::tempdir().unwrap();
     assert!(matches!(Survivor::read(empty.path()), Err(OfflineError::Unused { .. })));
@@ -170,7 +179,7 @@ async fn data_in_use_unused_or_unformed_is_no_survivor() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_is_made_once_and_the_old_identity_is_not_served_from_it() {
-    let mut cluster = Cluster::formed(steady(tuning())).await;
+    let mut cluster = Cluster::formed(steady()).await;
     for number in 0..50 {
         write(cluster.replica(1).as_ref(), &format!("k{number}"), b"v").await.unwrap();
     }

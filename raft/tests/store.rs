@@ -1,9 +1,6 @@
 //! The Store service, as a gateway finds it.
 
-use std::time::{Duration, Instant};
-
 use futures::StreamExt;
-use palisade_raft::Tuning;
 use palisade_raft::peer::{
     GatewayStore,
     wire::{
@@ -20,7 +17,7 @@ use palisade_state::{
 };
 use prost::Message;
 
-use crate::support::{Cluster, eventually, put, snapshot_up_to, tuning};
+use crate::support::{Cluster, eventually, put, snapshot_up_to, steady};
 
 fn request(id: u64, command: &Command) -> ProposeRequest {
     ProposeRequest { id, command: command.encode_to_vec().into() }
@@ -54,12 +51,9 @@ fn keys(rows: &Rows) -> Vec<String> {
     rows.rows.iter().map(|row| String::from_utf8(row.key.to_vec()).unwrap()).collect()
 }
 
-/// Three replicas, and connections to the leader and to a follower. The timers are long, so that the leader stays the
-/// same on a busy machine.
+/// Three replicas, and connections to the leader and to a follower.
 async fn connected() -> (Cluster, GatewayStore, GatewayStore) {
-    let (election_min, election_max) = (Duration::from_secs(5), Duration::from_secs(10));
-    let steady = Tuning { election_min, election_max, silence: Some(election_min), ..tuning() };
-    let cluster = Cluster::formed(steady).await;
+    let cluster = Cluster::formed(steady()).await;
     let leader = cluster.gateway(cluster.leader().await).await;
     let follower = cluster.gateway(cluster.follower().await).await;
     (cluster, leader, follower)
@@ -102,32 +96,6 @@ async fn a_follower_says_who_leads() {
     assert_eq!(refused.why(), Why::NotLeader);
     let leader = cluster.node(cluster.leader().await);
     assert_eq!(refused.detail, leader.addr.to_string());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_nobody_answers_says_so() {
-    let mut cluster = Cluster::formed(tuning()).await;
-    let leader = cluster.leader().await;
-    let store = cluster.gateway(leader).await;
-    for id in (1..=3).filter(|id| *id != leader) {
-        cluster.kill(id);
-    }
-    let begun = Instant::now();
-    let refused = loop {
-        assert!(
-            begun.elapsed() < Duration::from_secs(30),
-            "it takes writes and never answers them"
-        );
-        let mut store = store.clone();
-        let command = put("k", b"v");
-        // Proposals accepted during its lease get no response.
-        let proposed = propose(&mut store, &command);
-        if let Ok(answer) = tokio::time::timeout(Duration::from_millis(200), proposed).await {
-            break answer.unwrap_err();
-        }
-    };
-    assert_eq!(refused.why(), Why::NoQuorum);
-    assert!(refused.detail.parse::<u64>().unwrap() >= 3000, "{}", refused.detail);
 }
 
 #[tokio::test]

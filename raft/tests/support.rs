@@ -8,9 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use openraft::AsyncRuntime;
 use palisade_raft::{
-    Disk, Identity, LogSizes, Member, Neighbours, PeerTls, Replica, ReplicaOptions, StartError,
-    TokioRuntime, Tuning,
+    Disk, Identity, LogSizes, Member, MembershipTuning, Metrics, Neighbours, PeerTls, Replica,
+    ReplicaOptions, StartError, TokioRuntime, Tuning,
     disk::LockError,
     peer::{Gateway, GatewayStore},
 };
@@ -25,7 +26,7 @@ use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 
 pub const LINEAGE: &str = "lineage-1";
 pub const CLUSTER: &str = "cluster-1";
-pub const LIMIT: Duration = Duration::from_secs(30);
+pub const LIMIT: Duration = Duration::from_secs(60);
 
 /// Polls until there is a value.
 pub async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
@@ -36,25 +37,6 @@ pub async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T
         }
         assert!(begun.elapsed() < LIMIT, "never: {what}");
         tokio::time::sleep(Duration::from_millis(3)).await;
-    }
-}
-
-/// Requests snapshots until there is a value. A request is ignored while another snapshot is in progress.
-pub async fn snapshots_until<T>(
-    replica: &Replica,
-    what: &str,
-    mut look: impl FnMut() -> Option<T>,
-) -> T {
-    let begun = Instant::now();
-    loop {
-        replica.take_snapshot().await.unwrap();
-        for _ in 0..30 {
-            if let Some(found) = look() {
-                return found;
-            }
-            tokio::time::sleep(Duration::from_millis(3)).await;
-        }
-        assert!(begun.elapsed() < LIMIT, "never: {what}");
     }
 }
 
@@ -97,22 +79,27 @@ impl Ca {
     }
 }
 
+/// The default timers, with small log files.
 pub fn tuning() -> Tuning {
     let log =
         LogSizes { segment_bytes: 2 << 20, first_segment_bytes: 1 << 20, reserve_bytes: 1 << 20 };
     Tuning { log, ..Tuning::default() }
 }
 
-/// Raises the timeouts of `base` so that a stall of a few seconds causes no election and fails no call. A killed leader
-/// is still replaced quickly, because its port refuses connections. Do not use it to test that a call times out.
-pub fn steady(base: Tuning) -> Tuning {
+/// Timers for tests on the real clock: a stall of a few seconds causes no election and fails no call. A killed leader
+/// is still replaced quickly, because its port refuses connections. Test timers in `simulated` instead.
+pub fn steady() -> Tuning {
     Tuning {
-        election_min: Duration::from_secs(5),
-        election_max: Duration::from_secs(10),
+        election_min: Duration::from_secs(2),
+        election_max: Duration::from_secs(3),
         silence: Some(Duration::from_secs(5)),
-        patience: Duration::from_secs(20),
+        patience: Duration::from_secs(30),
         handover: Duration::from_secs(10),
-        ..base
+        membership: MembershipTuning {
+            answer_within: Duration::from_secs(5),
+            ..MembershipTuning::default()
+        },
+        ..tuning()
     }
 }
 
@@ -172,17 +159,9 @@ impl Cluster {
         cluster
     }
 
-    /// A cluster with no replicas yet. `RUST_LOG` controls their logging.
+    /// A cluster with no replicas yet.
     pub fn empty(tuning: Tuning) -> Self {
-        // Only the first test in a process installs the subscriber.
-        let _ = tracing_subscriber::fmt()
-            .with_env_filter(
-                EnvFilter::builder()
-                    .with_default_directive(LevelFilter::OFF.into())
-                    .from_env_lossy(),
-            )
-            .with_writer(std::io::stderr)
-            .try_init();
+        init_logging();
         Self {
             ca: Arc::new(Ca::new()),
             life: (CLUSTER.into(), 0),
@@ -236,13 +215,6 @@ impl Cluster {
                 is_settled(&replica.view(), members.len()).then_some(())
             })
             .await;
-        }
-    }
-
-    /// Sends a tick from each replica, after any report in flight. A replica repeats its report if it applies it late.
-    pub async fn drain_reports(&self) {
-        for replica in self.replicas() {
-            replica.join().await.unwrap();
         }
     }
 
@@ -341,13 +313,7 @@ impl Cluster {
 
     /// The leader on which all running replicas agree.
     pub async fn leader(&self) -> u64 {
-        eventually("one leader", || {
-            let mut seen: Vec<_> = self.replicas().map(|replica| replica.status()).collect();
-            seen.dedup_by_key(|status| (status.leader, status.term));
-            let leader = seen.first()?.leader?;
-            (seen.len() == 1 && self.node(leader.0).running.is_some()).then_some(leader.0)
-        })
-        .await
+        eventually("one leader", || agreed_leader(self.replicas())).await
     }
 
     pub async fn follower(&self) -> u64 {
@@ -357,26 +323,59 @@ impl Cluster {
 
     /// Waits until all running replicas are at one applied index, and compares their states there.
     pub async fn same_state(&self) -> [u8; 32] {
-        let views = eventually("one applied index", || {
-            let views: Vec<View> = self.replicas().map(|replica| replica.view()).collect();
-            let first = views.first()?.applied();
-            views.iter().all(|view| view.applied() == first).then_some(views)
-        })
-        .await;
-        let mut hashes: Vec<_> = views.iter().map(snapshot::hash).collect();
-        hashes.dedup();
-        assert_eq!(hashes.len(), 1, "replicas differ at {:?}", views[0].applied());
-        hashes[0]
+        eventually("one applied index", || common_hash(self.replicas())).await
     }
 }
 
+/// Lets `RUST_LOG` control the replicas' logging.
+pub fn init_logging() {
+    let filter =
+        EnvFilter::builder().with_default_directive(LevelFilter::OFF.into()).from_env_lossy();
+    // Only the first test in a process installs the subscriber.
+    let _ =
+        tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).try_init();
+}
+
+/// The one of these replicas that leads them all, if there is one.
+pub fn agreed_leader(replicas: impl Iterator<Item = Arc<impl Store>>) -> Option<u64> {
+    let statuses: Vec<_> = replicas.map(|replica| replica.status()).collect();
+    let leader = statuses.iter().find(|status| status.state == "leader")?;
+    let all_follow = statuses
+        .iter()
+        .all(|status| status.leader == Some(leader.replica) && status.term == leader.term);
+    all_follow.then_some(leader.replica.0)
+}
+
+/// The hash of the replicas' state, if they are at one applied index. Panics if their states differ there.
+pub fn common_hash(replicas: impl Iterator<Item = Arc<impl Store>>) -> Option<[u8; 32]> {
+    let views: Vec<View> = replicas.map(|replica| replica.view()).collect();
+    let applied = views.first()?.applied();
+    if views.iter().any(|view| view.applied() != applied) {
+        return None;
+    }
+
+    let mut hashes: Vec<_> = views.iter().map(snapshot::hash).collect();
+    hashes.dedup();
+    assert_eq!(hashes.len(), 1, "replicas differ at {applied:?}");
+    hashes.pop()
+}
+
+/// The sum of a counter over all its labels.
+pub fn counter(metrics: &Metrics, name: &str) -> u64 {
+    let mut registry = prometheus_client::registry::Registry::default();
+    metrics.register(&mut registry);
+    let mut text = String::new();
+    prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+
+    let samples = text.lines().filter(|line| line.starts_with(name));
+    samples.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+}
+
 /// Has `replica` take a snapshot that holds at least everything up to `index`.
-pub async fn snapshot_up_to(replica: &Replica, index: u64) {
-    eventually("as far", || (replica.view().applied().index >= index).then_some(())).await;
-    snapshots_until(replica, "the snapshot", || {
-        (replica.status().snapshot_index.unwrap_or(0) >= index).then_some(())
-    })
-    .await;
+pub async fn snapshot_up_to(replica: &Replica<impl AsyncRuntime>, index: u64) {
+    replica.at_revision(index).await.unwrap();
+    replica.take_snapshot().await.unwrap();
+    assert!(replica.status().snapshot_index >= Some(index));
 }
 
 pub fn put(key: &str, value: &[u8]) -> Command {

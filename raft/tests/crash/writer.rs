@@ -3,8 +3,8 @@
 use std::{io::Read, path::Path, sync::Arc, time::Duration};
 
 use palisade_raft::{
-    Disk, FormError, Identity, LogSizes, Member, Neighbours, Replica, ReplicaOptions, StartError,
-    TokioRuntime, Tuning, Wires,
+    FormError, Identity, LogSizes, Member, Replica, ReplicaOptions, StartError, TokioRuntime,
+    Tuning,
 };
 use palisade_state::{ReplicaId, Store};
 
@@ -13,10 +13,7 @@ use super::{
     kept::{self, Kept},
     model::{self, Counts, WRITERS},
 };
-use crate::{
-    support::{CLUSTER, LINEAGE},
-    wires::Direct,
-};
+use crate::support::{CLUSTER, Ca, LINEAGE};
 
 /// Small segments and many snapshots: a second of work rotates, purges and snapshots.
 pub fn tuning() -> Tuning {
@@ -43,16 +40,10 @@ pub async fn start(dir: &Path, tuning: Tuning) -> Result<Arc<Replica>, StartErro
         epoch: 0,
         replica: ReplicaId(1),
     };
-    Replica::start(ReplicaOptions {
-        dir: dir.to_owned(),
-        disk: Disk::real(),
-        identity,
-        wires: Wires::Custom(Arc::new(Direct::default())),
-        tuning,
-        rt: Arc::new(TokioRuntime::current().unwrap()),
-        neighbours: Neighbours::default(),
-    })
-    .await
+    let listen = ([127, 0, 0, 1], 0).into();
+    let rt = Arc::new(TokioRuntime::current().unwrap());
+    let options = ReplicaOptions::new(dir.to_owned(), identity, listen, Ca::new().issue(1), rt);
+    Replica::start(ReplicaOptions { tuning, ..options }).await
 }
 
 pub async fn form(replica: &Replica) -> Result<(), FormError> {
