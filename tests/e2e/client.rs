@@ -43,6 +43,7 @@ fn client(binary: &str, home: &Home, line: &str) -> Command {
     }
     command.args(shlex::split(line).unwrap()).current_dir(home.path()).stdin(Stdio::null());
     command.env("PALISADE_TEST_MACOS_FILES", "1").env_remove("DOCKER_HOST");
+    command.env("DOCKER_CONFIG", home.path().join(".docker"));
     command
 }
 
@@ -75,7 +76,7 @@ fn the_client_deploys_and_reaches_an_app() {
     let host = format!("host=unix://{}", engine.socket().display());
     for args in [&["create", "laptop", "--docker", &host][..], &["use", "laptop"]] {
         let mut docker = Command::new("docker");
-        docker.env("HOME", home.path()).env_remove("DOCKER_HOST").env_remove("DOCKER_CONFIG");
+        docker.env("DOCKER_CONFIG", home.path().join(".docker")).env_remove("DOCKER_HOST");
         finish(docker.arg("context").args(args)).ok();
     }
     let run = |line: &str| finish(&mut client(&binary, home, line)).ok();

@@ -19,6 +19,7 @@ mod approvals;
 mod audit;
 mod autoscaling;
 mod bare_metal;
+mod builders;
 mod client;
 mod clones;
 mod cloud;

@@ -5,18 +5,18 @@ use std::{
     env,
     ffi::OsStr,
     fs::{self, File},
-    io::{self, BufRead, BufReader, Read, Seek, SeekFrom},
+    io::{self, BufReader, Read, Seek, SeekFrom},
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
-use flate2::bufread::MultiGzDecoder;
 use palisade_compose::Secret;
 use palisade_plan::uploads::hex_of;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
+use super::layer::decompressed;
 use crate::output::{Exit, Failure, Outcome};
 
 /// Names the program, if the first of `docker` and `podman` on the `PATH` is not the right one.
@@ -24,8 +24,6 @@ const PROGRAM_VARIABLE: &str = "PALISADE_BUILDER";
 /// The default directory of `palisade dev`.
 const DEV_DIR: &str = ".palisade-dev";
 const JSON_BYTES_MAX: u64 = 4 << 20;
-const GZIP: [u8; 2] = [0x1f, 0x8b];
-const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
 /// The local engine's program.
 #[derive(Clone)]
@@ -84,7 +82,7 @@ impl Engine {
         Err(Failure::new(Exit::Error, detail))
     }
 
-    /// Builds an image, with the engine's output on standard error. Returns the image's id.
+    /// Builds an image, with the engine's output on standard error. Returns the id for [`Engine::built`].
     pub(super) fn build(
         &self,
         what: &str,
@@ -96,7 +94,11 @@ impl Engine {
         let dir = tempfile::tempdir().map_err(|error| no_temporary_file(&error))?;
         let id_file = dir.path().join("id");
         let mut command = Command::new(&self.0);
-        command.arg("build").arg("--iidfile").arg(&id_file).args(flags).args(["--", context]);
+        command.arg("build").arg("--iidfile").arg(&id_file);
+        if self.has_load_flag() {
+            command.arg("--load");
+        }
+        command.args(flags).args(["--", context]);
         command.envs(secrets.iter().map(|one| (&one.name, OsStr::from_bytes(&one.value))));
         // An attestation would give an unchanged image a new id, and Podman's default format drops HEALTHCHECK.
         command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1").env("BUILDAH_FORMAT", "docker");
@@ -110,6 +112,29 @@ impl Engine {
             .map_err(|error| Failure::caused("the build reported no image", &error))?
             .trim()
             .into())
+    }
+
+    /// A buildx builder outside the engine keeps its result unless it gets `--load`. The legacy builder refuses that flag.
+    fn has_load_flag(&self) -> bool {
+        // If the program does not work, the build reports why.
+        let help = self.run(&["build", "--help"], Stdio::piped()).unwrap_or_default();
+        help.split_whitespace().any(|word| word == "--load")
+    }
+
+    /// Finds the image that a build has reported as `id` and tagged as `tag`.
+    pub(super) fn built(&self, id: &str, tag: &str, name: &str) -> Outcome<Image> {
+        if self.run(&["image", "inspect", "--", id], Stdio::null()).is_ok() {
+            return self.image(id, name);
+        }
+
+        // Buildx before 0.36 reports the configuration's digest, by which the containerd image store finds nothing.
+        let image = self.image(tag, name)?;
+        if image.digest != id {
+            let detail = format!("the tag {tag} does not name the image that was just built");
+            return Err(Failure::new(Exit::Error, detail)
+                .hint("wait for other builds with that tag to end, and run the command again"));
+        }
+        Ok(image)
     }
 
     /// Finds an image. The digest of the last image that was uploaded as `name` is cached.
@@ -243,17 +268,7 @@ impl Saved {
     fn part(&self, hash: &str) -> io::Result<Box<dyn Read + '_>> {
         let place = self.parts.get(hash);
         let place = place.ok_or_else(|| io::Error::other(format!("it lacks the layer {hash}")))?;
-        let mut reader = BufReader::new(section(&self.file, *place)?);
-        let start = reader.fill_buf()?;
-        if start.starts_with(&ZSTD) {
-            let why =
-                "a layer is compressed with zstd; use a base image with gzip layers, or a registry";
-            return Err(io::Error::other(why));
-        }
-        Ok(match start.starts_with(&GZIP) {
-            true => Box::new(MultiGzDecoder::new(reader)),
-            false => Box::new(reader),
-        })
+        decompressed(BufReader::new(section(&self.file, *place)?))
     }
 }
 

@@ -3,6 +3,7 @@
 mod directories;
 mod engine;
 mod ignored;
+mod layer;
 pub(super) mod pack;
 mod prepare;
 mod send;

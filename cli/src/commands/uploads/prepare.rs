@@ -129,7 +129,10 @@ fn build_for_nodes(
     build: &Build,
     architectures: &[String],
 ) -> Outcome<Image> {
-    let run = |platform| engine.image(&run_build(engine, services, build, platform)?, name);
+    let run = |platform| {
+        let id = run_build(engine, services, build, platform)?;
+        engine.built(&id, &build.image, name)
+    };
     let is_chosen = build.flags.iter().any(|flag| flag.starts_with("--platform="));
     let Some(common) = architectures.first().filter(|_| !is_chosen) else { return run(None) };
     let fits = |architecture: &str| architectures.iter().any(|one| one == architecture);
