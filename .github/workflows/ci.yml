@@ -28,4 +28,4 @@ jobs:
         with:
           init-shell: none
       - run: git config --global --add safe.directory "$PWD" && rustup component add clippy rustfmt
-      - run: .ci/run
+      - run: .ci/leave-root-cgroup && .ci/run

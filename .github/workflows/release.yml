@@ -33,8 +33,14 @@ jobs:
   clients:
     strategy:
       matrix:
-        runner: [macos-15, macos-15-intel, ubuntu-22.04, ubuntu-22.04-arm]
+        include:
+          - runner: macos-15
+          - runner: macos-15-intel
+          # The client needs the C library that it was built with, or a newer one. This image has glibc 2.31.
+          - {runner: ubuntu-24.04, image: "rust:1.95-bullseye"}
+          - {runner: ubuntu-24.04-arm, image: "rust:1.95-bullseye"}
     runs-on: ${{ matrix.runner }}
+    container: ${{ matrix.image }}
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
