@@ -11,7 +11,7 @@ task:
   env: {VERSION: "1"}
   files:
     app.py: |
-      import http.server, socket, socketserver
+      import http.server, signal, socket, socketserver
       from os import environ as env
 
       class Handler(http.server.BaseHTTPRequestHandler):
@@ -24,7 +24,13 @@ task:
               self.wfile.write(f"version {env['VERSION']} on {env['PALISADE_NODE']}, visit {visits}\n".encode())
 
       socketserver.ThreadingTCPServer.allow_reuse_address = True
-      socketserver.ThreadingTCPServer(("", int(env["PORT"])), Handler).serve_forever()
+      # After SIGTERM, finish the open requests. A proxy retries a refused connection, but not a broken one.
+      signals = []
+      signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+      with socketserver.ThreadingTCPServer(("", int(env["PORT"])), Handler) as server:
+          server.timeout = 0.5
+          while not signals:
+              server.handle_request()
 ports:
   - name: http
 health: {tcp: {port: http}, interval: 250ms}

@@ -4,17 +4,17 @@ use std::{
     collections::BTreeSet,
     fs,
     io::{Read, Write},
-    net::TcpStream,
+    net::{TcpListener, TcpStream},
     process::Command,
     sync::atomic::{AtomicBool, Ordering},
     thread,
 };
 
-use palisade_test_engine::{Engine, Image, Kind, REGISTRY, which};
+use palisade_test_engine::{Engine, Image, Kind, REGISTRY, Weight, admit, which};
 use serde_json::{Value, json};
 
 use crate::support::{
-    DEADLINE, example, lacks_tool, list, machines::Machines, number, skipped, text, until,
+    DEADLINE, example, lacks_tool, list, machines::Machines, number, procs, skipped, text, until,
 };
 
 #[test]
@@ -23,6 +23,7 @@ fn services_find_each_other_across_nodes() {
     let missing = tools.into_iter().find(|tool| which(tool).is_none()).map(str::to_owned);
     // On a thread of its own, because it changes networks.
     let story = || {
+        admit(Weight::Traffic);
         let start = || missing.clone().map_or_else(|| Engine::new(Kind::Docker), Err);
         let (one, two) = thread::scope(|scope| {
             let other = scope.spawn(start);
@@ -45,6 +46,37 @@ fn services_find_each_other_across_nodes() {
         lacks_tool(&missing);
         skipped(&format!("it needs {missing}"));
     }
+}
+
+/// A proxy that reloads late still sends it requests when it gets its stop signal.
+#[test]
+fn the_example_application_finishes_its_requests_before_it_exits() {
+    let file = fs::read_to_string(example("discovery/web.yaml")).unwrap();
+    let spec: Value = serde_yaml_ng::from_str(&file).unwrap();
+    // It is below the ports that the system hands out, and no other test uses it.
+    let port = "11990";
+    let database = TcpListener::bind("127.0.0.1:0").unwrap();
+    database.set_nonblocking(true).unwrap();
+    let mut application = Command::new("python3")
+        .args(["-c", text(&spec, "/task/files/app.py")])
+        .envs([("PORT", port), ("VERSION", "1"), ("PALISADE_NODE", "n1")])
+        .env("SERVICE_DATABASE_HOST", "127.0.0.1")
+        .env("SERVICE_DATABASE_PORT", database.local_addr().unwrap().port().to_string())
+        .stderr(std::process::Stdio::null())
+        .spawn()
+        .unwrap();
+
+    let connect = || TcpStream::connect(format!("127.0.0.1:{port}"));
+    let mut client = until("the application", || connect().ok());
+    client.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
+    let (mut query, _) = until("its query", || database.accept().ok());
+    procs::terminate(application.id().into());
+    until("a closed port", || connect().err());
+
+    query.write_all(b":7\r\n").unwrap();
+    let page = std::io::read_to_string(client).unwrap();
+    assert!(application.wait().unwrap().success());
+    assert!(page.ends_with("visit 7\n"), "{page}");
 }
 
 /// Applies an example on these nodes, with the fields of `change`, and waits for it.

@@ -71,7 +71,7 @@ fn is_told_of(replicas: &Replicas, leader: usize, has: &str) {
 
 #[test]
 fn a_full_disk_refuses_writes_serves_reads_and_recovers_by_itself() {
-    let mut replicas = Replicas::prepare(3, Some(Slot::take()));
+    let mut replicas = Replicas::prepare(3, Some(Slot::for_replicas(3)));
     let dirs = (0..3).map(|index| replicas.dir(index).join("data")).collect();
     let Some(_mounts) = Mounts::make(dirs, SIZE) else {
         skipped("a tmpfs cannot be mounted here, so no disk can be made full");

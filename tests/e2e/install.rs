@@ -115,7 +115,7 @@ fn bad_input_changes_nothing(site: &Site) {
 #[test]
 fn a_cluster_is_installed_and_an_interrupted_installation_continues() {
     let story = || {
-        let (_slot, site) = (Slot::take(), Site::new()?);
+        let (_slot, site) = (Slot::for_replicas(3), Site::new()?);
         bad_input_changes_nothing(&site);
 
         let broken = site.0.write("10.79.0.2/broken-palisade", "");

@@ -117,7 +117,7 @@ fn the_quick_start_runs() {
     if !has_curl() {
         return;
     }
-    let (_slot, home) = (Slot::take(), Home::new());
+    let (_slot, home) = (Slot::for_replicas(3), Home::new());
     let pages = markdown::pages();
     let page = pages.iter().find(|page| page.path == QUICK_START).unwrap();
     assert!(script(page).is_some_and(|script| script.contains("palisade dev stop")));

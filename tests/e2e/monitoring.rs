@@ -170,7 +170,7 @@ fn prometheus_scrapes_what_the_alerts_and_the_dashboard_use() {
     if !has_prometheus() {
         return;
     }
-    let mut cluster = Replicas::prepare(3, Some(crate::support::Slot::take()));
+    let mut cluster = Replicas::prepare(3, Some(crate::support::Slot::for_replicas(3)));
     for index in 0..3 {
         let (path, backups) = (cluster.dir(index).join("replica.toml"), cluster.home.path());
         let section = format!("\n[backup]\neveryHours = 24\ndirectory = {backups:?}\n");

@@ -147,7 +147,7 @@ fn token(cluster: &Replicas, name: &str) -> String {
 #[test]
 fn events_reach_a_receiver_signed_although_it_fails_and_a_replica_dies() {
     let receiver = Receiver::start();
-    let mut cluster = Replicas::prepare(3, Some(Slot::take()));
+    let mut cluster = Replicas::prepare(3, Some(Slot::for_replicas(3)));
     settings(&cluster, &receiver, 3);
     cluster.start_all();
     let url = format!("https://127.0.0.1:{}/hook", receiver.port);

@@ -19,6 +19,7 @@
     reason = "a fixture over real processes, which fails by panicking"
 )]
 
+mod cpu;
 mod image;
 
 use std::{
@@ -32,6 +33,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+pub use cpu::{Weight, admit};
 pub use image::Image;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
@@ -93,6 +95,7 @@ pub fn podman_alone() -> Option<Lease> {
 }
 
 fn shared(cell: &'static Shared, kind: Kind) -> Option<&'static RwLock<Engine>> {
+    admit(Weight::Machine);
     match cell.get_or_init(|| Engine::new(kind).map(RwLock::new)) {
         Ok(engine) => {
             engine.read().unwrap_or_else(PoisonError::into_inner).enter();

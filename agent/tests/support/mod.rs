@@ -34,7 +34,9 @@ pub mod gateway;
 const LIMIT: Duration = Duration::from_secs(60);
 const STEP: Duration = Duration::from_millis(10);
 
+/// Every test that starts processes needs this, so it also waits for CPU time.
 pub fn shim() -> ShimCommand {
+    palisade_test_engine::admit(palisade_test_engine::Weight::Agent);
     let program = std::env::var_os("CARGO_BIN_EXE_palisade-shim-test").expect("cargo sets it");
     ShimCommand { program: program.into(), args: vec![] }
 }

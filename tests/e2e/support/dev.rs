@@ -51,7 +51,7 @@ impl Dev {
     /// As [`Dev::start`], with more flags.
     #[track_caller]
     pub fn with_flags(flags: &[&str]) -> Self {
-        let dev = Self { slot: Slot::take(), home: Home::new() };
+        let dev = Self { slot: Slot::for_replicas(3), home: Home::new() };
         dev.up(flags).ok();
         dev
     }

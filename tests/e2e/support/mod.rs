@@ -16,6 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use palisade_test_engine::{Weight, admit};
 use serde_json::Value;
 
 pub use dev::Dev;
@@ -69,7 +70,13 @@ static SLOT_FREED: Condvar = Condvar::new();
 pub struct Slot(usize);
 
 impl Slot {
+    /// For a cluster with one replica.
     pub fn take() -> Self {
+        Self::for_replicas(1)
+    }
+
+    pub fn for_replicas(count: usize) -> Self {
+        admit(if count == 1 { Weight::Machine } else { Weight::Cluster });
         let mut taken = TAKEN_SLOTS.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             if let Some(free) = taken.iter().position(|is_taken| !is_taken) {

@@ -56,7 +56,7 @@ impl Replicas {
     /// So many, ready.
     #[track_caller]
     pub fn start(count: usize) -> Self {
-        let mut all = Self::prepare(count, Some(Slot::take()));
+        let mut all = Self::prepare(count, Some(Slot::for_replicas(count)));
         all.start_all();
         all
     }

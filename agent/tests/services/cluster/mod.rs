@@ -41,6 +41,7 @@ struct Lab<'a> {
 
 /// A new engine, with this thread in its namespace.
 fn engine(kind: Kind) -> Option<Engine> {
+    palisade_test_engine::admit(palisade_test_engine::Weight::Cluster);
     let engine = which("nft").ok_or("the program nft".to_owned()).and_then(|_| Engine::new(kind));
     if let Err(missing) = &engine {
         assert!(std::env::var_os("CI").is_none(), "the test needs {missing}");
