@@ -128,6 +128,11 @@ impl Session {
     /// # Errors
     /// The runtime cannot start, or the command fails.
     pub fn run(&self, verb: impl Future<Output = Outcome>) -> Outcome {
+        self.run_pinned(std::pin::pin!(verb))
+    }
+
+    /// Not generic, because tokio's executor is compiled again for each type of future.
+    fn run_pinned(&self, verb: std::pin::Pin<&mut dyn Future<Output = Outcome>>) -> Outcome {
         let ended = super::small_runtime()?.block_on(verb).map_err(|error| self.locate(error));
         if self.is_open.load(Ordering::Relaxed) { ended.and(output::data(b"\n]\n")) } else { ended }
     }

@@ -254,7 +254,7 @@ async fn start_replica(
     options.tuning.history.retention = dir.config.history.into();
     #[cfg(debug_assertions)]
     rehearsal::rehearse(&mut options.tuning)?;
-    let started = island.handle.spawn(Replica::start(options)).await;
+    let started = island.handle.spawn(Replica::start_on_tokio(options)).await;
     let started = started.map_err(|error| failed("the replica panicked during startup", &error))?;
     let replica = started.map_err(|error| match error {
         StartError::Removed(told) | StartError::Copy(told) => Failure::new(Exit::Conflict, told),

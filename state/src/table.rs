@@ -3,13 +3,14 @@
 //! Records are self-describing (JSON): a reader of the previous or the next minor version skips fields that it does not
 //! know and defaults those that are missing.
 
-use std::{cell::Cell, marker::PhantomData};
+use std::{borrow::Cow, cell::Cell, marker::PhantomData};
 
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
+    json,
     key::{Key, KeyBytes, after_prefix, joined},
-    lenient, packed,
+    packed,
     past::Kept,
     record::{Record, Stamp},
     view::View,
@@ -36,6 +37,39 @@ pub struct Corrupt {
     /// The decoding error. `None` if the key itself is invalid for this table.
     #[source]
     pub source: Option<serde_json::Error>,
+}
+
+impl Corrupt {
+    fn new(table: &str, key: &[u8], source: Option<serde_json::Error>) -> Self {
+        Self { table: table.to_owned(), key: String::from_utf8_lossy(key).into_owned(), source }
+    }
+}
+
+/// The JSON of a row that is about to be decoded.
+fn unpack<'a>(table: &str, key: &[u8], value: &'a [u8]) -> Result<Cow<'a, [u8]>, Corrupt> {
+    DECODED.set(DECODED.get() + 1);
+    packed::json(value).map_err(|error| Corrupt::new(table, key, Some(error)))
+}
+
+/// The untyped record, if its decoding error suggests that the next release wrote it.
+fn newer_record(text: &[u8], error: &serde_json::Error) -> Option<serde_json::Value> {
+    let is_newer = error.is_data() && error.to_string().starts_with("unknown field");
+    if is_newer { serde_json::from_slice(text).ok() } else { None }
+}
+
+/// The name of the table that holds an index's rows.
+pub(crate) fn index_table(table: &str, index: &str) -> String {
+    format!("{table}#{index}")
+}
+
+/// The range of index rows for exactly `index_key`. It is empty for an invalid key.
+pub(crate) fn index_range(index_key: &str) -> (KeyBytes, Option<KeyBytes>) {
+    if index_key.contains('\0') {
+        return (KeyBytes::new(), Some(KeyBytes::new()));
+    }
+    let start = joined(&[index_key.as_bytes(), &[]]);
+    let end = after_prefix(&start);
+    (start, end)
 }
 
 /// A secondary index: an ordered set of (index key, primary key) rows in a table of its own.
@@ -105,9 +139,8 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
         Self { is_packed: true, ..self }
     }
 
-    /// The bytes that are stored for a record's JSON (`PACK-1`).
-    pub(crate) fn stored(&self, view: &View, json: Vec<u8>) -> Vec<u8> {
-        if self.is_packed && view.format() >= packed::FORMAT { packed::pack(json) } else { json }
+    pub(crate) fn is_packed(&self) -> bool {
+        self.is_packed
     }
 
     /// Its name.
@@ -125,7 +158,7 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
                 let table = Self::new(name, &[]);
                 table.read_key(key)?;
                 let value = table.read_value(key, value)?;
-                serde_json::to_vec(&value).map_err(|source| table.corrupt(key, Some(source)))
+                serde_json::to_vec(&value).map_err(|source| Corrupt::new(name, key, Some(source)))
             },
         }
     }
@@ -140,7 +173,7 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
         Kept::new(table, move |key, value| {
             let read = Self::new(table, indexes).read_value(key, value)?;
             let rows = |index: &Index<V>| {
-                let name = format!("{table}#{}", index.name);
+                let name = index_table(table, index.name);
                 let keys = (index.keys)(&read).into_iter();
                 keys.map(|text| (name.clone(), joined(&[text.as_bytes(), key]))).collect::<Vec<_>>()
             };
@@ -152,10 +185,6 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
         self.indexes
     }
 
-    pub(crate) fn index_table(&self, index: &str) -> String {
-        format!("{}#{index}", self.name)
-    }
-
     pub(crate) fn read(&self, key: &[u8], record: &Record) -> Result<Versioned<V>, Corrupt> {
         Ok(Versioned { value: self.read_value(key, record.value())?, stamp: record.stamp() })
     }
@@ -165,29 +194,21 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
     /// # Errors
     /// They cannot be read.
     pub fn read_value(&self, key: &[u8], value: &[u8]) -> Result<V, Corrupt> {
-        DECODED.set(DECODED.get() + 1);
-        let value = &*packed::json(value).map_err(|error| self.corrupt(key, Some(error)))?;
-        let strictly = match serde_json::from_slice(value) {
+        let text = unpack(self.name, key, value)?;
+        let error = match serde_json::from_slice(&text) {
             Ok(read) => return Ok(read),
             Err(error) => error,
         };
-        // Rare case: the next release wrote the record. Other errors are reported unchanged.
-        let is_newer = strictly.is_data() && strictly.to_string().starts_with("unknown field");
-        let later = is_newer.then(|| serde_json::from_slice(value).ok()).flatten();
-        let later = later.and_then(|later| lenient::read(&later).ok());
-        later.ok_or_else(|| self.corrupt(key, Some(strictly)))
+        if let Some(newer) = newer_record(&text, &error)
+            && let Ok(read) = json::from_newer_value(&newer)
+        {
+            return Ok(read);
+        }
+        Err(Corrupt::new(self.name, key, Some(error)))
     }
 
     pub(crate) fn read_key(&self, key: &[u8]) -> Result<K, Corrupt> {
-        K::decode(key).ok_or_else(|| self.corrupt(key, None))
-    }
-
-    fn corrupt(&self, key: &[u8], source: Option<serde_json::Error>) -> Corrupt {
-        Corrupt {
-            table: self.name.to_owned(),
-            key: String::from_utf8_lossy(key).into_owned(),
-            source,
-        }
+        K::decode(key).ok_or_else(|| Corrupt::new(self.name, key, None))
     }
 
     /// One record.
@@ -231,16 +252,6 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
             .map(|(key, record)| Ok((self.read_key(key)?, self.read(key, record)?)))
     }
 
-    /// The range of index rows for exactly `index_key`. It is empty for an invalid key.
-    pub(crate) fn index_range(index_key: &str) -> (KeyBytes, Option<KeyBytes>) {
-        if index_key.contains('\0') {
-            return (KeyBytes::new(), Some(KeyBytes::new()));
-        }
-        let start = joined(&[index_key.as_bytes(), &[]]);
-        let end = after_prefix(&start);
-        (start, end)
-    }
-
     /// The records whose keys come after `key`, lazily and in key order. An empty `key` returns all.
     pub fn behind<'a>(
         &'a self,
@@ -278,13 +289,13 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
         index_key: &str,
         key: &str,
     ) -> impl Iterator<Item = Result<(K, Versioned<V>), Corrupt>> + use<'a, K, V> {
-        let (prefix, end) = Self::index_range(index_key);
+        let (prefix, end) = index_range(index_key);
         let mut start = prefix.to_vec();
         if !key.is_empty() {
             start.extend_from_slice(key.as_bytes());
             start.push(0);
         }
-        let table = self.index_table(index);
+        let table = index_table(self.name, index);
         view.rows_from(&table, start)
             .take_while(move |(row, _)| end.as_ref().is_none_or(|end| row < &end))
             .filter_map(move |(row, _)| {
@@ -305,13 +316,15 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
         let start = match after {
             "" => KeyBytes::new(),
             // Start after all rows of that index key. An invalid key has no rows to skip.
-            after => Self::index_range(after).1.unwrap_or_default(),
+            after => index_range(after).1.unwrap_or_default(),
         };
-        view.rows_from(&self.index_table(index), start.to_vec()).filter_map(move |(row, _)| {
-            let at = row.iter().position(|byte| *byte == 0)?;
-            let key = row.get(at + 1..)?;
-            let record = view.row(self.name, key)?;
-            Some(self.read(key, record).and_then(|value| Ok((self.read_key(key)?, value))))
-        })
+        view.rows_from(&index_table(self.name, index), start.to_vec()).filter_map(
+            move |(row, _)| {
+                let at = row.iter().position(|byte| *byte == 0)?;
+                let key = row.get(at + 1..)?;
+                let record = view.row(self.name, key)?;
+                Some(self.read(key, record).and_then(|value| Ok((self.read_key(key)?, value))))
+            },
+        )
     }
 }

@@ -1,10 +1,14 @@
 //! The transaction builder: reads a view, records what it read, and collects its writes.
 //!
+//! The typed methods are compiled again for each table, so they only encode and decode. The rest is in [`rows`].
+//!
 //! # Invariants
 //! - `TX-1` Everything read through the builder is in the transaction's read set, so the transaction is applied only if
 //!   running it again would read the same.
 //! - `TX-2` Index rows are derived from the difference between the old and the new record, and are never written
 //!   directly.
+
+mod rows;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,11 +20,11 @@ use crate::{
         AuditDraft, Command, Enqueue, EventDraft, FenceCheck, Finish, Idempotency, Kind,
         PointCheck, RangeCheck, Requeue, Txn, Write,
     },
-    key::{Key, KeyBytes, after_prefix, joined},
+    key::{Key, KeyBytes, joined},
     limits::WORK_ERROR_BYTES_MAX,
     ranges::{Span, merged},
     record::Stamp,
-    table::{Corrupt, Table, Versioned},
+    table::{Corrupt, Table, Versioned, index_range, index_table},
     view::View,
 };
 
@@ -127,7 +131,9 @@ impl Tx {
         table: &Table<K, V>,
         key: &K,
     ) -> Result<Option<V>, TxError> {
-        Ok(self.get_versioned(table, key)?.map(|found| found.value))
+        let key = key.to_key();
+        let Some(row) = self.row(table.name(), &key) else { return Ok(None) };
+        Ok(Some(table.read_value(&key, row.value)?))
     }
 
     /// Reads a record and the stamp that its row had in the view.
@@ -139,23 +145,9 @@ impl Tx {
         table: &Table<K, V>,
         key: &K,
     ) -> Result<Option<Versioned<V>>, TxError> {
-        let bytes = key.to_key();
-        let stamp = self.note_read(table.name(), &bytes);
-        let id = (table.name().to_owned(), bytes);
-        if let Some(written) = self.writes.get(&id) {
-            return written
-                .as_deref()
-                .map(|value| {
-                    let record = crate::record::Record::new(stamp, value);
-                    Ok(table.read(&id.1, &record)?)
-                })
-                .transpose();
-        }
-        Ok(self
-            .view
-            .row(table.name(), &id.1)
-            .map(|record| table.read(&id.1, record))
-            .transpose()?)
+        let key = key.to_key();
+        let Some(row) = self.row(table.name(), &key) else { return Ok(None) };
+        Ok(Some(Versioned { value: table.read_value(&key, row.value)?, stamp: row.stamp }))
     }
 
     /// Reads all records whose keys begin with `prefix`, including this transaction's own writes.
@@ -167,25 +159,11 @@ impl Tx {
         table: &Table<K, V>,
         prefix: &[u8],
     ) -> Result<Vec<(K, V)>, TxError> {
-        let end = after_prefix(prefix);
-        self.note_range(table.name(), prefix, end.as_deref());
-        let mut found: BTreeMap<KeyBytes, V> = BTreeMap::new();
-        for (key, record) in self.view.rows(table.name(), prefix, end.as_deref()) {
-            found.insert(key.clone(), table.read(key, record)?.value);
+        let mut found = Vec::new();
+        for (key, value) in self.rows_with_prefix(table.name(), prefix) {
+            found.push((table.read_key(key)?, table.read_value(key, value)?));
         }
-        let zero = Stamp::default();
-        for ((name, key), value) in &self.writes {
-            if name == table.name() && key.starts_with(prefix) {
-                match value {
-                    None => drop(found.remove(key)),
-                    Some(value) => {
-                        let record = crate::record::Record::new(zero, value);
-                        found.insert(key.clone(), table.read(key, &record)?.value);
-                    }
-                }
-            }
-        }
-        found.into_iter().map(|(key, value)| Ok((table.read_key(&key)?, value))).collect()
+        Ok(found)
     }
 
     /// Reads the records indexed under exactly `index_key`, including this transaction's own writes.
@@ -198,24 +176,7 @@ impl Tx {
         index: &str,
         index_key: &str,
     ) -> Result<Vec<(K, V)>, TxError> {
-        let (start, end) = Table::<K, V>::index_range(index_key);
-        let index_table = table.index_table(index);
-        self.note_range(&index_table, &start, end.as_deref());
-        let mut keys: BTreeSet<KeyBytes> = self
-            .view
-            .rows(&index_table, &start, end.as_deref())
-            .filter_map(|(row, _)| row.get(start.len()..).map(KeyBytes::from_slice))
-            .collect();
-        for ((name, row), value) in &self.index_writes {
-            if *name == index_table && row.starts_with(&start) {
-                let key = KeyBytes::from_slice(row.get(start.len()..).unwrap_or_default());
-                if value.is_some() {
-                    keys.insert(key)
-                } else {
-                    keys.remove(&key)
-                };
-            }
-        }
+        let keys = self.indexed_keys(table.name(), index, index_key);
         let mut found = Vec::with_capacity(keys.len());
         for key in keys {
             let key = table.read_key(&key)?;
@@ -238,8 +199,8 @@ impl Tx {
         index: &str,
         index_key: &str,
     ) {
-        let (start, end) = Table::<K, V>::index_range(index_key);
-        self.note_range(&table.index_table(index), &start, end.as_deref());
+        let (start, end) = index_range(index_key);
+        self.note_range(&index_table(table.name(), index), &start, end.as_deref());
     }
 
     /// Whether a record exists, including this transaction's own writes. It is not decoded.
@@ -305,44 +266,19 @@ impl Tx {
         json: Option<Vec<u8>>,
     ) -> Result<(), TxError> {
         let primary = key.to_key();
-        if let Some(json) = &json {
-            check::row_key(table.name(), &primary)?;
-            check::value(table.name(), &primary, json.len())?;
-        }
+        rows::check_limits(table.name(), &primary, json.as_deref())?;
         // Only indexes need the old record.
-        let old = if table.indexes().is_empty() {
+        if table.indexes().is_empty() {
             self.note_read(table.name(), &primary);
-            None
         } else {
-            self.get(table, key)?
-        };
-        for index in table.indexes() {
-            let keys = |value: Option<&V>| value.map(index.keys).unwrap_or_default();
-            let (before, after) = (keys(old.as_ref()), keys(new));
-            if before != after {
-                let names = (table.name(), index.name, table.index_table(index.name));
-                self.reindex(names, &primary, &before, &after)?;
+            let old = self.get(table, key)?;
+            for index in table.indexes() {
+                let before = old.as_ref().map(index.keys).unwrap_or_default();
+                let after = new.map(index.keys).unwrap_or_default();
+                self.reindex(table.name(), index.name, &primary, &before, &after)?;
             }
         }
-        let value = json.map(|json| table.stored(&self.view, json));
-        self.writes.insert((table.name().to_owned(), primary), value);
-        Ok(())
-    }
-
-    /// Updates a record's rows in one index. It is not generic, so it is compiled once for all tables.
-    fn reindex(
-        &mut self,
-        (table, index, index_table): (&str, &str, String),
-        primary: &[u8],
-        before: &[String],
-        after: &[String],
-    ) -> Result<(), TxError> {
-        let gone = before.iter().filter(|key| !after.contains(key)).map(|key| (key, None));
-        let added = after.iter().filter(|key| !before.contains(key));
-        let changes = gone.chain(added.map(|key| (key, Some(vec![])))).map(|(key, value)| {
-            Ok(((index_table.clone(), index_row(table, index, key, primary)?), value))
-        });
-        self.index_writes.extend(changes.collect::<Result<Vec<_>, TxError>>()?);
+        self.write_row(table.name(), primary, json, table.is_packed());
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 use std::{os::unix::process::ExitStatusExt, pin::pin, process::Stdio, time::Duration};
 
 use futures::future::{Either, join, select};
+use palisade_state::json::from_value;
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
@@ -24,8 +25,7 @@ const REBOOT_LIMIT: Duration = Duration::from_mins(4);
 const REBOOT_COMMAND: [&str; 2] = ["systemctl", "reboot"];
 
 pub(crate) fn decode<T: DeserializeOwned>(payload: Value) -> Result<T, Problem> {
-    serde_json::from_value(payload)
-        .map_err(|error| Problem::new("INVALID_PAYLOAD", error.to_string()))
+    from_value(&payload).map_err(|error| Problem::new("INVALID_PAYLOAD", error.to_string()))
 }
 
 /// Refuses what the node's operator has not allowed with `flag`.

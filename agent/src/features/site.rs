@@ -4,6 +4,7 @@ use std::io;
 
 use futures::{TryFutureExt, future::join};
 use palisade_site_server::Site;
+use palisade_state::json::from_value;
 use serde_json::json;
 
 use super::{Agent, Hooks};
@@ -52,7 +53,7 @@ async fn start(rt: Rt, config: Config, mut sections: Feed) -> io::Result<Executo
 }
 
 fn follow(site: &Site, sections: &Sections) {
-    match serde_json::from_value(json!(sections.site)) {
+    match from_value(&json!(sections.site)) {
         Ok(section) => site.follow(section),
         Err(error) => tracing::error!(%error, "cannot read the site section of the node spec"),
     }

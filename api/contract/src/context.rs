@@ -12,10 +12,11 @@ use std::{
     },
 };
 
+use futures::future::BoxFuture;
 use palisade_state::{
     Fence, Rt, SharedStore, Tx, View,
     command::{FenceCheck, Finish, Requeue},
-    commit::{self, CommitError, Committed},
+    commit::{self, Committed},
     shard::Shard,
 };
 
@@ -158,13 +159,21 @@ impl Context {
         &self,
         mut build: impl FnMut(&mut Tx) -> Result<()> + Send,
     ) -> Result<Committed> {
-        let checked = |tx: &mut Tx| {
+        self.commit_from(self.store.view(), &mut build).await
+    }
+
+    /// Takes and returns trait objects, so that the commit loop is compiled once, and not for each caller.
+    fn commit_from<'a>(&'a self, view: View, build: Build<'a>) -> BoxFuture<'a, Result<Committed>> {
+        let checked = move |tx: &mut Tx| {
             build(tx)?;
             self.check_tables(tx)
         };
-        Ok(commit::run(&*self.store, &*self.rt, self.store.view(), checked).await?)
+        Box::pin(async move { Ok(commit::run(&*self.store, &*self.rt, view, checked).await?) })
     }
 }
+
+/// Fills a transaction. It runs again after a conflict.
+type Build<'a> = &'a mut (dyn FnMut(&mut Tx) -> Result<()> + Send);
 
 /// An authenticated caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -322,7 +331,7 @@ impl ReconcileContext {
         &self,
         mut build: impl FnMut(&mut Tx) -> Result<()> + Send,
     ) -> Result<Committed> {
-        self.run(|tx| build(tx)).await
+        self.run(&mut build).await
     }
 
     /// Runs the last transaction of the run. Its writes and the completion of the work row commit together.
@@ -334,7 +343,7 @@ impl ReconcileContext {
         mut build: impl FnMut(&mut Tx) -> Result<()> + Send,
     ) -> Result<Committed> {
         let committed = self
-            .run(|tx| {
+            .run(&mut |tx| {
                 build(tx)?;
                 match self.every_ms {
                     None => tx.finish(self.work.clone()),
@@ -358,7 +367,7 @@ impl ReconcileContext {
         mut build: impl FnMut(&mut Tx) -> Result<()> + Send,
     ) -> Result<Committed> {
         let committed = self
-            .run(|tx| {
+            .run(&mut |tx| {
                 build(tx)?;
                 tx.requeue(self.requeue(delay_ms, String::new()));
                 Ok(())
@@ -374,7 +383,7 @@ impl ReconcileContext {
     /// As [`ReconcileContext::commit`].
     pub async fn put_off(&self, delay_ms: u64, error: &str) -> Result<Committed> {
         let committed = self
-            .run(|tx| {
+            .run(&mut |tx| {
                 tx.requeue(self.requeue(delay_ms, error.to_owned()));
                 Ok(())
             })
@@ -394,16 +403,13 @@ impl ReconcileContext {
         Requeue { kind, key, generation, delay_ms, error }
     }
 
-    async fn run(&self, mut build: impl FnMut(&mut Tx) -> Result<()> + Send) -> Result<Committed> {
-        let ended: Result<Committed, CommitError<Error>> =
-            commit::run(&*self.context.store, &*self.context.rt, self.view(), |tx| {
-                tx.fenced(self.lease.clone());
-                tx.for_work(self.work.clone());
-                build(tx)?;
-                self.context.check_tables(tx)
-            })
-            .await;
-        let committed = ended?;
+    async fn run(&self, build: Build<'_>) -> Result<Committed> {
+        let mut fenced = |tx: &mut Tx| {
+            tx.fenced(self.lease.clone());
+            tx.for_work(self.work.clone());
+            build(tx)
+        };
+        let committed = self.context.commit_from(self.view(), &mut fenced).await?;
         self.committed_rev.fetch_max(committed.revision, Ordering::AcqRel);
         Ok(committed)
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_state::Tx;
+use palisade_state::{Tx, json::from_value};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -143,7 +143,7 @@ fn compare(path: &str, before: &Value, after: &Value, found: &mut Vec<Field>) {
 /// # Errors
 /// A note is not an effect.
 pub fn recorded(tx: &Tx) -> Result<Vec<Effect>> {
-    tx.notes().iter().map(|note| Effect::deserialize(note).map_err(Error::internal)).collect()
+    tx.notes().iter().map(|note| from_value::<Effect>(note).map_err(Error::internal)).collect()
 }
 
 /// Whether a policy may hold a call that has built this transaction: for its method, or for its effects.

@@ -3,6 +3,7 @@
 
 use std::{any::TypeId, cell::RefCell, collections::BTreeMap, fmt, rc::Rc};
 
+use palisade_state::json::from_value;
 use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -62,11 +63,11 @@ impl Check for Nothing {}
 pub fn decode<I: DeserializeOwned + JsonSchema + Check + 'static>(value: &Value) -> Result<I> {
     let schema = root_schema(TypeId::of::<I>(), SchemaGenerator::into_root_schema_for::<I>);
     check_schema(&schema, value, |rest, problems| {
-        if let Ok(rest) = I::deserialize(rest) {
+        if let Ok(rest) = from_value::<I>(rest) {
             rest.check("", problems);
         }
     })?;
-    let input = I::deserialize(value).map_err(unreadable)?;
+    let input = from_value::<I>(value).map_err(unreadable)?;
     let mut problems = Problems::default();
     input.check("", &mut problems);
     problems.into_result()?;

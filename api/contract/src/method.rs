@@ -221,12 +221,39 @@ fn encode<O: Serialize>(output: &O) -> Result<Value> {
     serde_json::to_value(output).map_err(Error::internal)
 }
 
+fn validate<I: DeserializeOwned + JsonSchema + Check + 'static>(value: &Value) -> Result<()> {
+    input::decode::<I>(value).map(drop)
+}
+
+/// What a method needs of its input and output types. With it, one constructor is compiled for all methods.
+struct Types {
+    input: fn(&mut SchemaGenerator) -> Schema,
+    output: fn(&mut SchemaGenerator) -> Schema,
+    validate: fn(&Value) -> Result<()>,
+}
+
 impl Method {
     fn new<I, O>(group: &str, name: &str, kind: MethodKind, action: &str, handler: Handler) -> Self
     where
         I: DeserializeOwned + JsonSchema + Check + 'static,
         O: JsonSchema,
     {
+        let types = Types {
+            input: SchemaGenerator::subschema_for::<I>,
+            output: SchemaGenerator::subschema_for::<O>,
+            validate: validate::<I>,
+        };
+        Self::with_types(group, name, kind, action, handler, &types)
+    }
+
+    fn with_types(
+        group: &str,
+        name: &str,
+        kind: MethodKind,
+        action: &str,
+        handler: Handler,
+        types: &Types,
+    ) -> Self {
         Self {
             group: group.to_owned(),
             name: name.to_owned(),
@@ -242,9 +269,9 @@ impl Method {
             secret: &[],
             past: false,
             pinned: None,
-            input: <SchemaGenerator>::subschema_for::<I>,
-            output: <SchemaGenerator>::subschema_for::<O>,
-            validate: Arc::new(|value| input::decode::<I>(value).map(drop)),
+            input: types.input,
+            output: types.output,
+            validate: Arc::new(types.validate),
             resource: Arc::new(|_| Resource::default()),
             handler,
         }

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use futures::FutureExt as _;
+use futures::{FutureExt as _, future::BoxFuture};
 use http::{Request, Response, header};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
@@ -151,6 +151,15 @@ impl ApiServer {
     /// # Errors
     /// See [`ServeError`].
     pub async fn start(options: ApiOptions) -> Result<Self, ServeError> {
+        Self::start_boxed(options).await
+    }
+
+    /// An `async fn` is compiled in the crate that awaits it. The box keeps the server in this one, which is optimised for speed.
+    fn start_boxed(options: ApiOptions) -> BoxFuture<'static, Result<Self, ServeError>> {
+        Box::pin(Self::listen(options))
+    }
+
+    async fn listen(options: ApiOptions) -> Result<Self, ServeError> {
         let ApiOptions { listen, authority, identity, registry, server_module, .. } = options;
         let ApiOptions { context, metrics: mut metrics_registry, limits, .. } = options;
         let live = Live::new(Material::new(authority, identity))?;

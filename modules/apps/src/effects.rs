@@ -2,13 +2,12 @@
 
 use palisade_contract::{Context, Error, Result, effects::Effect};
 use palisade_jobs::{HeldJob, images_note};
-use palisade_state::{Tx, View};
+use palisade_state::{Tx, View, json::from_value};
 use palisade_workloads::{
     apps::Current,
     effects::{self, Transition},
     spec::WorkloadSpec,
 };
-use serde::Deserialize;
 use serde_json::json;
 
 use crate::{
@@ -30,7 +29,7 @@ type Removal = (MemberChange, Option<Current>);
 pub fn plan(cx: &Context, tx: &mut Tx, job: &HeldJob) -> Result<Vec<Effect>> {
     if job.template == command::TEMPLATE {
         let Command { member, spec, digest, terminal, .. } =
-            Command::deserialize(&job.data).map_err(Error::internal)?;
+            from_value::<Command>(&job.data).map_err(Error::internal)?;
         let effect = run(&member.name, &spec, Some(&digest));
         return Ok(vec![effect.setting(&json!({ "terminal": terminal }))]);
     }

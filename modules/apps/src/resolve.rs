@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_batch::Pipeline;
 use palisade_contract::{Check, Error, Problems, Result};
+use palisade_state::json::from_value;
 use palisade_workloads::{apps::Desired, spec::WorkloadSpec, task::OneOff};
-use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::{
@@ -188,7 +188,7 @@ impl<'a> Resolver<'a> {
             self.localise(step, &member.service);
         }
         let spec =
-            Pipeline::deserialize(&value).map_err(|error| problems.add(&at, error.to_string()));
+            from_value::<Pipeline>(&value).map_err(|error| problems.add(&at, error.to_string()));
         Some(Item { member, spec: spec.ok()?, at })
     }
 

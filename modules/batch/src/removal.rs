@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 
 use palisade_contract::{Error, Result, removal::Removable};
 use palisade_jobs::UnfinishedJob;
-use palisade_state::{Tx, View};
+use palisade_state::{Tx, View, json::from_value};
 use palisade_workloads::task::OneOff;
-use serde::Deserialize;
 
 use crate::{pipeline::PipelineStep, schedule::SCHEDULES, task};
 
@@ -46,14 +45,14 @@ fn any_needs(pipeline: &str, steps: &[PipelineStep], what: Removable<'_>) -> boo
 fn remaining_steps(view: &View, job: &UnfinishedJob) -> Result<(String, Vec<PipelineStep>)> {
     let mut positions = BTreeSet::new();
     for step in job.remaining_steps(view, task::KIND)? {
-        positions.insert(<(usize, u32)>::deserialize(&step.input).map_err(Error::internal)?.0);
+        positions.insert(from_value::<(usize, u32)>(&step.input).map_err(Error::internal)?.0);
     }
     if positions.is_empty() {
         return Ok(Default::default());
     }
     let data = job.data(view)?;
     let step = |position: usize| {
-        PipelineStep::deserialize(&data["steps"][position]).map_err(Error::internal)
+        from_value::<PipelineStep>(&data["steps"][position]).map_err(Error::internal)
     };
     let steps = positions.into_iter().map(step).collect::<Result<_>>()?;
     Ok((data["name"].as_str().unwrap_or_default().to_owned(), steps))

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use palisade_contract::{Check, Code, Error, MethodContext, Result};
 use palisade_jobs::{JobRecord, JobState, Jobs, Outcome, Step, StepSpec};
-use palisade_state::{Tx, View};
+use palisade_state::{Tx, View, json::from_value};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -100,7 +100,7 @@ pub fn rerun(cx: &MethodContext, tx: &mut Tx, input: RerunJob) -> Result<JobReco
         tenant: job.tenant.clone(),
         slots,
         schedule: None,
-        steps: Vec::<PipelineStep>::deserialize(&data["steps"]).map_err(Error::internal)?,
+        steps: from_value::<Vec<PipelineStep>>(&data["steps"]).map_err(Error::internal)?,
     };
     if pipeline.steps.iter().any(|step| step.attach.is_some()) {
         let detail = format!("job {} needs a client for its output, so it cannot be rerun", job.id);

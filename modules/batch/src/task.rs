@@ -6,12 +6,11 @@ use palisade_jobs::{
     process::{Phase, Process, Site},
 };
 use palisade_plan::Capability;
-use palisade_state::Tx;
+use palisade_state::{Tx, json::from_value};
 use palisade_workloads::{
     spec::{Span, WorkloadSpec},
     task::{OneOff, with_default_limits},
 };
-use serde::Deserialize;
 
 use crate::{
     attach::{self, AttachSpec},
@@ -35,7 +34,7 @@ pub fn join(_: &mut Step<'_>, _: &mut Tx) -> Result<Outcome> {
 /// Runs one copy of a pipeline's task.
 pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let (position, index): (usize, u32) = step.input()?;
-    let own = PipelineStep::deserialize(&step.data["steps"][position]).map_err(Error::internal)?;
+    let own = from_value::<PipelineStep>(&step.data["steps"][position]).map_err(Error::internal)?;
     let spec = own.spec(step.tenant).ok_or_else(|| Error::internal("the step has no task"))?;
     let name = format!("{}.{}", step.data["name"].as_str().unwrap_or_default(), step.spec.id);
     let mut task = Task::new(spec, name);

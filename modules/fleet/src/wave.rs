@@ -5,7 +5,7 @@ use palisade_contract::{
     node::{Node, NodePhase},
 };
 use palisade_jobs::{Outcome, Step, StepKind};
-use palisade_state::Tx;
+use palisade_state::{Tx, json::from_value};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -59,7 +59,7 @@ impl<A: Action> StepKind for Wave<A> {
         if std::mem::replace(&mut memo.polled, revision) == revision {
             return Ok(Outcome::Waiting);
         }
-        let params = A::Params::deserialize(step.data).map_err(Error::internal)?;
+        let params = from_value::<A::Params>(step.data).map_err(Error::internal)?;
         let mut pass = Pass { action: &self.0, step, params, row: before.clone() };
         let has_more =
             pass.advance_active(tx, &mut memo.active)? || pass.start(tx, &mut memo.active, end)?;

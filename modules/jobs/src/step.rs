@@ -2,8 +2,8 @@
 
 use palisade_contract::{Context, Error, Result};
 use palisade_scheduler::dag::{self, Outcome};
-use palisade_state::{Fence, Tx};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use palisade_state::{Fence, Tx, json::from_value};
+use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use crate::{JobRecord, JobRequest, Jobs, StepRef, records::StepRow, runner::WAKE_KIND};
@@ -60,12 +60,12 @@ pub(crate) fn shortened(text: &str) -> String {
 impl Step<'_> {
     /// The step's input.
     pub fn input<T: DeserializeOwned>(&self) -> Result<T> {
-        T::deserialize(&self.spec.input).map_err(Error::internal)
+        from_value(&self.spec.input).map_err(Error::internal)
     }
 
     /// What an earlier poll stored with [`Step::remember`].
     pub fn memo<T: DeserializeOwned>(&self) -> Result<Option<T>> {
-        Option::deserialize(&self.row.memo).map_err(Error::internal)
+        from_value(&self.row.memo).map_err(Error::internal)
     }
 
     /// Stores a value for later polls.

@@ -13,7 +13,7 @@ use palisade_instances::{
 };
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
 use palisade_plan::volumes::{Consistency, Work};
-use palisade_state::{Tx, View};
+use palisade_state::{Tx, View, json::from_value};
 use palisade_workloads::{
     spec::{BackupConsistency, BackupSpec, Span},
     volume_users::{Policy, Users, policy, written_with},
@@ -188,7 +188,7 @@ pub(crate) fn prepare(
 
 /// Records what a job from [`prepare`] would delete, so that an approval policy can hold it.
 pub(crate) fn record_effects(tx: &mut Tx, job: &Prepared) -> Result<()> {
-    let Data { store, .. } = Data::deserialize(&job.request.data).map_err(Error::internal)?;
+    let Data { store, .. } = from_value::<Data>(&job.request.data).map_err(Error::internal)?;
     job.volumes.iter().try_for_each(|volume| effects::record_pushed_out(tx, volume, &store))
 }
 

@@ -12,7 +12,7 @@ use palisade_instances::{
     volumes::{VOLUMES, VolumeRow},
 };
 use palisade_jobs::{Edge, JobRecord, JobRequest, JobState, Jobs, Step, StepSpec};
-use palisade_state::{Tx, View};
+use palisade_state::{Tx, View, json::from_value};
 use palisade_workloads::volume_users::discard_volume;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -188,7 +188,7 @@ pub(crate) fn tell(step: &mut Step<'_>, volumes: &mut [VolumeRow], doing: &str, 
 
 /// The data of a step's job.
 pub(crate) fn data<T: DeserializeOwned>(step: &Step<'_>) -> Result<T> {
-    T::deserialize(step.data).map_err(Error::internal)
+    from_value(step.data).map_err(Error::internal)
 }
 
 /// A volume that its job is to fill, on a node.

@@ -7,7 +7,7 @@ use palisade_contract::{
 };
 use palisade_jobs::{Outcome, Step};
 use palisade_plan::volumes::{Order, Report, WORK_COMMAND, Work};
-use palisade_state::{Tx, View};
+use palisade_state::{Tx, View, json::from_value};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -152,8 +152,7 @@ impl Errand {
             };
             self.sent_ms = None;
             if state == CommandState::Succeeded {
-                let report: Report =
-                    serde_json::from_value(result.data).map_err(Error::internal)?;
+                let report: Report = from_value(&result.data).map_err(Error::internal)?;
                 if report.is_done {
                     return Ok(self.end(Polled::Continue(report)));
                 }

@@ -8,7 +8,7 @@ use palisade_contract::{
 use palisade_instances::volumes::VOLUMES;
 use palisade_jobs::Jobs;
 use palisade_plan::volumes::{Order, Transfer, WORK_COMMAND, Work};
-use palisade_state::View;
+use palisade_state::{View, json::from_value};
 
 use crate::{claims, history, stores};
 
@@ -22,7 +22,7 @@ impl VolumeGrants for Grants {
         let unknown = || Error::new(Code::Unavailable, "this replica does not know the command");
         let command = cx.ports.commands.get()?.by_key(view, node, key)?;
         let command = command.filter(|command| command.kind == WORK_COMMAND).ok_or_else(unknown)?;
-        let order: Order = serde_json::from_value(command.payload).map_err(Error::internal)?;
+        let order: Order = from_value(&command.payload).map_err(Error::internal)?;
         if !cx.service::<Jobs>()?.is_open(view, &order.job)? {
             return Err(denied());
         }

@@ -6,7 +6,7 @@ use palisade_contract::{Code, Context, Error, NodeId, Result, node::Node};
 use palisade_instances::volumes::VolumeRow;
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
 use palisade_plan::volumes::Work;
-use palisade_state::{Tx, View};
+use palisade_state::{Tx, View, json::from_value};
 use palisade_workloads::volume_users::{self, Group};
 use serde::{Deserialize, Serialize};
 
@@ -77,7 +77,7 @@ pub(crate) fn require_space(
     volume: &VolumeRow,
     prepared: &Prepared,
 ) -> Result<()> {
-    let data = Data::deserialize(&prepared.request.data).map_err(Error::internal)?;
+    let data = from_value::<Data>(&prepared.request.data).map_err(Error::internal)?;
     let node = claims::node(cx, view, &volume.tenant, data.to.as_str())?;
     let group = Group::of(view, &volume.tenant, [volume.name.clone()])?;
     group.space_shortage(cx, view, &node)?.map_or(Ok(()), |why| Err(refusal(&group.volumes, &why)))

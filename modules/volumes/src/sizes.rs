@@ -10,7 +10,7 @@ use palisade_contract::{
 };
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
 use palisade_plan::volumes::{MEASURE_COMMAND, MEASURED_MAX};
-use palisade_state::{Table, Tx, View};
+use palisade_state::{Table, Tx, View, json::from_value};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -108,7 +108,7 @@ fn step(cx: &Context, tx: &mut Tx, key: &String) -> Result<()> {
     }
     // A command that failed has no sizes, and `palisade command ls` has its error.
     let data = sent.and_then(|sent| sent.result).map(|result| result.data).unwrap_or_default();
-    let sizes = BTreeMap::<String, Option<u64>>::deserialize(&data["bytes"]).unwrap_or_default();
+    let sizes = from_value::<BTreeMap<String, Option<u64>>>(&data["bytes"]).unwrap_or_default();
     for (id, bytes) in &sizes {
         let is_news =
             |one: &VolumeRow| one.node.as_ref() == Some(&node.id) && one.upkeep.bytes != *bytes;

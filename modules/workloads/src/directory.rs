@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use palisade_contract::{Context, InstanceId, NodeId, Result, WorkloadId};
 use palisade_instances::State;
 use palisade_jobs::process;
-use palisade_state::View;
+use palisade_state::{View, json::from_value};
 
 #[expect(deprecated, reason = "released names")]
 pub use crate::released::{Directory, Published, Resident};
@@ -124,7 +124,7 @@ impl WorkloadDirectory for Tables {
             residents.push(ResidentGroup { spec, instances });
         }
         for (id, needs) in process::needs_on(view, node)? {
-            let spec = serde_json::from_value(needs).map_err(palisade_contract::Error::internal)?;
+            let spec = from_value(&needs).map_err(palisade_contract::Error::internal)?;
             residents.push(ResidentGroup { spec, instances: vec![id] });
         }
         Ok(residents)

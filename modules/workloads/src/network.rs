@@ -9,7 +9,7 @@ use std::{
 use palisade_contract::{Code, Context, Error, InstanceId, NodeId, Result};
 use palisade_instances::State;
 use palisade_jobs::process;
-use palisade_state::{Tx, View};
+use palisade_state::{Tx, View, json::from_value};
 
 use crate::{
     cache::Cache,
@@ -287,7 +287,7 @@ pub fn occupants(cx: &Context, view: &View, node: &NodeId) -> Result<Vec<Occupan
         }
     }
     for (id, needs) in process::needs_on(view, node)? {
-        let spec = Arc::new(serde_json::from_value(needs).map_err(Error::internal)?);
+        let spec = Arc::new(from_value(&needs).map_err(Error::internal)?);
         let (ports, standing) = Default::default();
         all.push(Occupant { id, spec, number: None, ports, standing });
     }

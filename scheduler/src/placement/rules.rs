@@ -9,6 +9,7 @@ use palisade_contract::{
     ports::Demand,
 };
 use palisade_filter::{Filter, Known};
+use palisade_state::json::from_value;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -185,7 +186,7 @@ impl Rules {
     /// # Errors
     /// They are malformed.
     pub fn of(demand: &Demand) -> Result<Self> {
-        let read = |rules| Self::deserialize(rules).map_err(Error::internal);
+        let read = |rules| from_value(rules).map_err(Error::internal);
         demand.resources.get(KEY).map_or_else(|| Ok(Self::default()), read)
     }
 

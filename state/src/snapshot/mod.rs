@@ -196,14 +196,14 @@ pub fn encode<E: From<serde_json::Error>>(
     encode_items(state.replicas.iter(), Section::Replicas, &mut sink)
 }
 
-fn put<E>(section: Section, sink: &mut impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
+fn put<E>(section: Section, sink: &mut dyn FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
     sink(&Chunk { section: Some(section) }.encode_to_vec())
 }
 
 fn encode_items<T: Serialize, E: From<serde_json::Error>>(
     items: impl Iterator<Item = T>,
     section: fn(Items) -> Section,
-    sink: &mut impl FnMut(&[u8]) -> Result<(), E>,
+    sink: &mut dyn FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     encode_bytes(items.map(|item| serde_json::to_vec(&item).map_err(E::from)), section, sink)
 }
@@ -211,7 +211,7 @@ fn encode_items<T: Serialize, E: From<serde_json::Error>>(
 fn encode_bytes<E>(
     items: impl Iterator<Item = Result<Vec<u8>, E>>,
     section: fn(Items) -> Section,
-    sink: &mut impl FnMut(&[u8]) -> Result<(), E>,
+    sink: &mut dyn FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     let (mut batch, mut size) = (Items::default(), 0);
     for item in items {

@@ -72,7 +72,7 @@ fn row(key: &[u8], record: &Record, scratch: &mut Vec<u8>, out: &mut Vec<u8>) {
 /// Writes the rows of all tables, chunk by chunk.
 pub(super) fn encode<E>(
     state: &State,
-    sink: &mut impl FnMut(&[u8]) -> Result<(), E>,
+    sink: &mut dyn FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     let (mut scratch, mut rows, mut chunk) = (Vec::new(), Vec::new(), Vec::new());
     for (name, table) in &state.tables {

@@ -3,7 +3,7 @@
 use std::{future::pending, pin::pin, time::Duration};
 
 use futures::future::{Either, select};
-use serde::Deserialize;
+use palisade_state::json::from_value;
 use serde_json::{Value, json};
 
 use super::{
@@ -37,7 +37,7 @@ pub(in crate::features) fn open(agent: &mut Agent) -> Hooks {
 async fn until_section(mut sections: Feed, order: &Order, is_there: bool) {
     loop {
         let current = sections.next().await;
-        let section = current.daemon.as_ref().and_then(|section| Order::deserialize(section).ok());
+        let section = current.daemon.as_ref().and_then(|section| from_value::<Order>(section).ok());
         if (section.as_ref() == Some(order)) == is_there {
             return;
         }

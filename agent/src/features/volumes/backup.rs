@@ -10,6 +10,7 @@ use std::{
 
 use palisade_mirror::Meter;
 use palisade_plan::volumes::{Backup, Consistency, LISTED_MAX, Order, Report, StoreAccess, Work};
+use palisade_state::json::from_value;
 use palisade_tunnel::{Control, Message};
 
 use super::{
@@ -231,10 +232,9 @@ impl Store<'_> {
 
     async fn snapshots(&self, name: &str) -> Result<Vec<Snapshot>, Problem> {
         let listed = self.restic(name).run(&["snapshots", "--json", "--no-lock"], None).await?;
-        let listed: Option<Vec<Snapshot>> =
-            serde_json::from_value(listed.result).map_err(|error| {
-                Problem::new("STORE_FAILED", format!("cannot read restic's list: {error}"))
-            })?;
+        let listed: Option<Vec<Snapshot>> = from_value(&listed.result).map_err(|error| {
+            Problem::new("STORE_FAILED", format!("cannot read restic's list: {error}"))
+        })?;
         Ok(listed.unwrap_or_default())
     }
 

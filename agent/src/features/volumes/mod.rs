@@ -28,6 +28,7 @@ use futures::{
 };
 use palisade_mirror::Meter;
 use palisade_plan::volumes::{MEASURE_COMMAND, Order, Report, Transfer, WORK_COMMAND, Work};
+use palisade_state::json::from_value;
 use palisade_tunnel::Tunnel;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
@@ -196,7 +197,7 @@ impl Executor for VolumeWork {
         let this = self.clone();
         Box::pin(async move {
             let invalid = |error: serde_json::Error| Problem::new("UNSUPPORTED", error.to_string());
-            let report = this.follow(serde_json::from_value(payload).map_err(invalid)?).await?;
+            let report = this.follow(from_value(&payload).map_err(invalid)?).await?;
             serde_json::to_value(report).map_err(invalid)
         })
     }

@@ -28,6 +28,7 @@ mod tenant;
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
 
+use futures::future::BoxFuture;
 use palisade_contract::{
     Code, Context, Error, Handler, MethodContext, MethodKind, Principal, Registry, Resource,
     Result, When, id,
@@ -297,7 +298,18 @@ impl Envelope {
         who: Authenticated,
         options: CallOptions,
     ) -> Result<Answer> {
-        self.run_from(None, route, input, who, options).await
+        self.run_boxed(route, input, who, options).await
+    }
+
+    /// Returns a trait object, or the caller's crate would compile the pipeline again.
+    fn run_boxed<'a>(
+        &'a self,
+        route: &'a Route,
+        input: Value,
+        who: Authenticated,
+        options: CallOptions,
+    ) -> BoxFuture<'a, Result<Answer>> {
+        Box::pin(self.run_from(None, route, input, who, options))
     }
 
     /// As [`Self::run`], for a caller whose address may be known.

@@ -98,7 +98,12 @@ impl Api {
         if let Some(origin) = self.origin {
             request.extensions_mut().insert(origin);
         }
-        Box::pin(self.rest.handle(request, None)).await
+        self.handle(request).await
+    }
+
+    /// Returns a trait object, or the caller's crate would compile all of REST again.
+    fn handle(&self, request: Request<Full<Bytes>>) -> BoxFuture<'_, Response<Body>> {
+        Box::pin(self.rest.handle(request, None))
     }
 
     /// A body that counts as one of the principal's streams, and ends when the replica stops.

@@ -9,7 +9,7 @@ use palisade_contract::{
     instance_options::PullPolicy,
 };
 use palisade_jobs::Jobs;
-use palisade_state::{Tx, View};
+use palisade_state::{Tx, View, json::from_value};
 use palisade_workloads::{
     apps, network, routing, shared,
     spec::{RouteEntry, WorkloadSpec},
@@ -227,8 +227,10 @@ fn keep_closed(tx: &mut Tx, row: &AppRow, version: u64, old: &mut Document) -> R
     let staying = Vec::from_iter(old.workloads.iter().map(|one| one.name().to_owned()));
     let lists =
         old.workloads.iter_mut().filter_map(|one| one.value.get_mut("routes")?.as_array_mut());
-    let (routes, mut written): (Vec<_>, Vec<_>) =
-        lists.flatten().filter_map(|one| Some((RouteEntry::deserialize(&*one).ok()?, one))).unzip();
+    let (routes, mut written): (Vec<_>, Vec<_>) = lists
+        .flatten()
+        .filter_map(|one| Some((from_value::<RouteEntry>(&*one).ok()?, one)))
+        .unzip();
     let (app, mut warnings) = (&row.name, Vec::new());
     let exactly = format!("run `palisade app rollback {app} --to {version}`");
     for member in &row.members {

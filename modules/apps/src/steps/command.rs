@@ -3,7 +3,7 @@
 use palisade_batch::apps::Task;
 use palisade_contract::{Context, Error, MethodContext, Principal, Resource, Result};
 use palisade_jobs::{Outcome, Step, UnfinishedJob};
-use palisade_state::{Tx, View};
+use palisade_state::{Tx, View, json::from_value};
 use palisade_workloads::{apps, spec::WorkloadSpec};
 use serde::{Deserialize, Serialize};
 
@@ -39,7 +39,7 @@ pub fn authorize(
 
 pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let Command { app, member, spec, digest, terminal } =
-        Command::deserialize(step.data).map_err(Error::internal)?;
+        from_value::<Command>(step.data).map_err(Error::internal)?;
     if step.attempts() == 0 && !step.cancelling {
         let caller = step.creator(tx)?;
         authorize(step.cx, tx.view(), &caller, (step.tenant, &app))?;

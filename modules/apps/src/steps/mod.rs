@@ -9,7 +9,7 @@ mod workloads;
 
 use palisade_contract::{Code, Error, MethodContext, Resource, Result};
 use palisade_jobs::{Jobs, Outcome, Step};
-use palisade_state::Tx;
+use palisade_state::{Tx, json::from_value};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 pub use tasks::Pulling;
@@ -64,7 +64,7 @@ pub struct JobData {
 
 impl JobData {
     pub fn of(data: &Value) -> Result<Self> {
-        Self::deserialize(data).map_err(Error::internal)
+        from_value(data).map_err(Error::internal)
     }
 }
 

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use palisade_contract::{Check, Problems, Result};
+use palisade_state::json::from_value;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -21,7 +22,7 @@ impl TryFrom<Value> for Replacement {
     type Error = serde_json::Error;
 
     fn try_from(given: Value) -> serde_json::Result<Self> {
-        Ok(Self { pool: Pool::deserialize(&given)?, given })
+        Ok(Self { pool: from_value::<Pool>(&given)?, given })
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use palisade_contract::{Check, CommandKind, CommandRequest, CommandState, Error, Result};
 use palisade_jobs::Step;
 use palisade_site::{self as site, Kind, code};
-use palisade_state::Tx;
+use palisade_state::{Tx, json::from_value};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
@@ -118,5 +118,5 @@ pub fn poll(
 }
 
 pub fn decode<T: DeserializeOwned>(data: Value) -> Result<T> {
-    serde_json::from_value(data).map_err(Error::internal)
+    from_value(&data).map_err(Error::internal)
 }

@@ -8,7 +8,7 @@ use palisade_contract::{
     node_spec,
 };
 use palisade_plan::{File, Files, KEY, Plan};
-use palisade_state::View;
+use palisade_state::{View, json::from_value};
 use palisade_workloads::directory::WorkloadDirectory;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -198,7 +198,7 @@ fn plan(cx: &Context, view: &View, node: &Node, preview: &Preview) -> Result<Pla
     let sent =
         node_spec::read(view, &key)?.and_then(|mut record| record.spec.host_config.remove(KEY));
     let sent = sent.unwrap_or_else(|| json!({}));
-    let before = Plan::deserialize(&sent).map_err(Error::internal)?.bundles;
+    let before = from_value::<Plan>(&sent).map_err(Error::internal)?.bundles;
     let mut reader = Reader::new(cx, view, node);
     let residents = cx.service::<dyn WorkloadDirectory>()?.on_node(view, &node.id)?;
     let mut bindings =

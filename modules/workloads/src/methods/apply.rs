@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use palisade_contract::{
     Check, Code, Context, Error, MethodContext, Problems, Result, WorkloadId, node::Wanted,
 };
-use palisade_state::{Tx, Versioned, View};
+use palisade_state::{Tx, Versioned, View, json::from_value};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::Value;
@@ -47,7 +47,7 @@ pub(crate) struct Submitted {
 impl<'de> Deserialize<'de> for Submitted {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let value = Value::deserialize(deserializer)?;
-        let mut spec = WorkloadSpec::deserialize(&value).map_err(de::Error::custom)?;
+        let mut spec = from_value::<WorkloadSpec>(&value).map_err(de::Error::custom)?;
         if spec.task.image.is_some() && value.get("driver").is_none() {
             DOCKER.clone_into(&mut spec.driver);
         }

@@ -12,7 +12,7 @@ use palisade_contract::{
 use palisade_jobs::{
     Edge, HeldJob, JobRecord, Jobs, Outcome, Step, StepRef, StepSpec, UnfinishedJob, approval_step,
 };
-use palisade_state::Tx;
+use palisade_state::{Tx, json::from_value};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -93,7 +93,7 @@ struct Deploy {
 
 impl Deploy {
     fn of(data: &Value) -> Result<Self> {
-        Self::deserialize(data).map_err(Error::internal)
+        from_value(data).map_err(Error::internal)
     }
 
     /// The workload as it is now, as part of what the transaction has read.

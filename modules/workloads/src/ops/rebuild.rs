@@ -12,9 +12,8 @@ use palisade_jobs::{
     process::{Phase, Process, Site},
 };
 use palisade_plan::wire::PULL_ONLY;
-use palisade_state::Tx;
+use palisade_state::{Tx, json::from_value};
 use palisade_units::template::port_variable;
-use serde::Deserialize;
 
 use super::power::{back_up, downtime};
 use crate::{
@@ -74,9 +73,10 @@ pub(super) fn prepare(
         return supervise(step, tx, row, (number, &process));
     }
     let (spec, digest) = match number {
-        0 => {
-            (WorkloadSpec::deserialize(&step.data["spec"]).map_err(Error::internal)?, String::new())
-        }
+        0 => (
+            from_value::<WorkloadSpec>(&step.data["spec"]).map_err(Error::internal)?,
+            String::new(),
+        ),
         _ => version(tx, row, number).map(|version| (version.spec, version.image_digest))?,
     };
     entry(step, row).version = number;
