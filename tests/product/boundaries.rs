@@ -28,7 +28,11 @@ fn dependencies_point_one_way() {
     for package in &packages {
         let name = package["name"].as_str().unwrap();
         let banned: &[&str] = match name {
-            "palisade" | "palisade-chaos" | "palisade-chaos-bench" | "palisade-chaos-sim" => &[],
+            "palisade"
+            | "palisade-chaos"
+            | "palisade-chaos-bench"
+            | "palisade-chaos-runtime"
+            | "palisade-chaos-sim" => &[],
             "palisade-state" => &["palisade-contract", "tokio", "rand", "sled", "openraft"],
             "palisade-raft" => &["palisade-contract"],
             "palisade-contract" => &["palisade-scheduler", "tonic", "hyper", "reqwest", "openraft"],
@@ -43,7 +47,11 @@ fn dependencies_point_one_way() {
         let direct = package["dependencies"].as_array().unwrap();
         let has_openraft =
             direct.iter().any(|one| one["name"] == "openraft" && one["kind"].is_null());
-        assert_eq!(has_openraft, ["palisade-raft", "palisade-chaos-sim"].contains(&name), "{name}");
+        assert_eq!(
+            has_openraft,
+            ["palisade-raft", "palisade-chaos-runtime"].contains(&name),
+            "{name}"
+        );
         assert_eq!(banned.iter().find(|one| linked.contains(**one)), None, "{name} links it");
     }
 }

@@ -261,11 +261,10 @@ impl Replicas {
         items.iter().map(|item| super::text(item, "/name").to_owned()).collect()
     }
 
-    /// Makes a replica the leader. A transfer is refused while the leader is still reconnecting to it.
+    /// Makes a replica the leader.
+    #[track_caller]
     pub fn elect(&self, id: &str) {
-        until("the transfer of leadership", || {
-            (self.home.palisade(&["cluster", "transfer-leader", id]).code == 0).then_some(())
-        });
+        self.home.palisade(&["cluster", "transfer-leader", id]).ok();
     }
 }
 
