@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::{JobRecord, JobRequest, Jobs, StepRef, records::StepRow, runner::WAKE_KIND};
 
 const MESSAGE_BYTES_MAX: usize = 600;
+const MESSAGE_END_BYTES: usize = 100;
 
 /// Runs one kind of step. A function with the signature of [`StepKind::poll`] is one.
 pub trait StepKind: Send + Sync {
@@ -51,9 +52,14 @@ pub struct Step<'a> {
     pub(crate) row: &'a mut StepRow,
 }
 
+/// Leaves out the middle of a long message. Its end has the error code, from which the CLI takes its exit code.
 pub(crate) fn shortened(text: &str) -> String {
-    let end = text.floor_char_boundary(MESSAGE_BYTES_MAX);
-    format!("{}{}", &text[..end], if end < text.len() { "…" } else { "" })
+    if text.len() <= MESSAGE_BYTES_MAX {
+        return text.to_owned();
+    }
+    let start = &text[..text.floor_char_boundary(MESSAGE_BYTES_MAX - MESSAGE_END_BYTES)];
+    let end = &text[text.ceil_char_boundary(text.len() - MESSAGE_END_BYTES)..];
+    format!("{start}…{end}")
 }
 
 #[expect(clippy::missing_errors_doc, reason = "each fails if a value cannot be read or written")]
@@ -125,5 +131,17 @@ impl Step<'_> {
         self.tenant.clone_into(&mut child.tenant);
         self.created_by.clone_into(&mut child.created_by);
         self.jobs.submit(self.cx, tx, child)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_message_keeps_its_error_code() {
+        let message = shortened(&format!("not in {} (COMMAND_NOT_FOUND)", "/é".repeat(500)));
+        assert!(message.starts_with("not in /é") && message.ends_with("(COMMAND_NOT_FOUND)"));
+        assert!(message.len() <= MESSAGE_BYTES_MAX + "…".len());
     }
 }
