@@ -47,6 +47,19 @@ struct Place {
     dir: PathBuf,
 }
 
+impl Place {
+    /// The data directory. The default one may also be in a parent of the working directory.
+    fn here_or_above(self) -> PathBuf {
+        if self.dir.as_os_str() == dev::DEFAULT_DIR
+            && let Ok(current) = std::env::current_dir()
+            && let Some(parent) = current.ancestors().find(|parent| parent.join(&self.dir).is_dir())
+        {
+            return parent.join(&self.dir);
+        }
+        self.dir
+    }
+}
+
 #[derive(Clone, Debug, clap::Args)]
 struct Up {
     #[command(flatten)]
@@ -120,7 +133,7 @@ async fn run(verb: Verb, global: &Global) -> Outcome {
             Ok(())
         }
         Verb::KillLeader(place) => {
-            print_killed(format, &kill_leader(&Layout::new(&place.dir)).await?)
+            print_killed(format, &kill_leader(&Layout::new(&place.here_or_above())).await?)
         }
         Verb::Status(place) => {
             let layout = Layout::new(&place.dir);

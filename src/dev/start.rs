@@ -133,7 +133,7 @@ pub(super) fn own_context(layout: &Layout) -> Outcome<Context> {
             Exit::NotFound,
             format!("there is no cluster in {}", layout.root().display()),
         )
-        .hint("start one with `palisade dev`, or pass its --dir"));
+        .hint("if yours is elsewhere, pass its --dir; otherwise start one with `palisade dev`"));
     }
     Ok(Contexts::load(&path)?.named(CONTEXT, &path)?.clone())
 }

@@ -66,3 +66,15 @@ fn agents_leave_a_replica_that_the_others_have_cut_off() {
     });
     assert!(api.list(other, "/events").iter().all(|event| event["kind"] != "node.lost"));
 }
+
+#[test]
+fn kill_leader_looks_for_the_cluster_above_a_projects_folder() {
+    let home = crate::support::Home::new();
+    let (cluster, project) =
+        (home.path().join(".palisade-dev"), home.path().join("examples/notes"));
+    for dir in [&cluster, &project] {
+        std::fs::create_dir_all(dir).unwrap();
+    }
+    let out = crate::support::finish(home.command(&["dev", "kill-leader"]).current_dir(project));
+    out.ends(3).says(&[cluster.to_str().unwrap()]);
+}
