@@ -2,7 +2,8 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, process::Command};
 
-use palisade_test_engine::{Image, REGISTRY};
+use palisade_test_engine::Image;
+use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 
 use crate::support::{Dev, finish, lacks_tool, skipped};
 
@@ -44,13 +45,12 @@ fn up_deploys_what_buildx_has_built() {
     };
     let running = || dev.palisade(&["exec", "web", "--", "cat", "/code"]).ok().stdout;
 
-    // A base image with zstd layers.
-    let base = format!("{REGISTRY}/zstd-base");
-    engine.import("builders-base", &Image::busybox());
-    home.write("app/Dockerfile", "FROM builders-base\nCOPY Dockerfile /base\n");
-    let output = format!("--output=type=image,name={base},compression=zstd,force-compression=true");
-    docker(&["build", "--provenance=false", &output, context.to_str().unwrap()]).ok();
-    home.write("app/Dockerfile", format!("FROM {base}\nCOPY code /code\n"));
+    // The store keeps an imported layer as it is. Its extra file makes sure that the engine has no other form of it.
+    let base = Image::busybox().file("/compression", "zstd");
+    let layer = Command::new("tar").arg("-C").arg(base.root()).args(["-c", "."]).output().unwrap();
+    let layer = compress_to_vec(&layer.stdout[..], CompressionLevel::Uncompressed);
+    docker(&["import", home.write("layer.tar.zst", layer).to_str().unwrap(), "builders-base"]).ok();
+    home.write("app/Dockerfile", "FROM builders-base\nCOPY code /code\n");
     up("one", &[]).ok();
     assert_eq!(running(), "one");
     assert!(docker(&["save", "built-web"]).ok().stdout.contains("zstd\",\"digest\""));

@@ -62,8 +62,9 @@ async fn ports_have_protocols_and_addresses(engine: &Engine) {
     let ports = json!({"tcp": {"fromImage": true}, "udp": {"udp": true}, "local": {"address": "127.0.0.2"}});
     set(&mut start.spec, &json!({ "ports": ports }));
     launch(&driver, &start).await.unwrap();
-    // Podman leaves this address out.
-    let published = engine.run(&["port", "palisade-bound-bound"]).replace("0.0.0.0", "");
+    // Podman leaves this address out, which a current client prints as `invalid IP`.
+    let published = engine.run(&["port", "palisade-bound-bound"]);
+    let published = published.replace("0.0.0.0", "").replace("invalid IP", "");
     for line in ["80/tcp -> :20881", "69/udp -> :20881", "80/tcp -> 127.0.0.2:20882"] {
         assert!(published.contains(line), "{published}");
     }
