@@ -53,7 +53,8 @@ fn up_deploys_what_buildx_has_built() {
     home.write("app/Dockerfile", "FROM builders-base\nCOPY code /code\n");
     up("one", &[]).ok();
     assert_eq!(running(), "one");
-    assert!(docker(&["save", "built-web"]).ok().stdout.contains("zstd\",\"digest\""));
+    let saved = docker(&["save", "built-web"]).ok().stdout;
+    assert!(saved.contains("tar.zstd") || saved.contains("tar+zstd"), "no layer has that type");
 
     // With this variable, the engine's own builder needs `--load` as the others do.
     up("two", &[("BUILDX_NO_DEFAULT_LOAD", "1")]).ok();
