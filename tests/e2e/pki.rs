@@ -321,7 +321,9 @@ fn a_node_that_is_revoked_is_sent_away_and_its_copy_is_refused_everywhere() {
 fn whoami(all: &Replicas, index: usize, (chain, key): (&str, &str)) -> (u16, String) {
     let mut api = all.api.clone();
     api.tls = tls(&ca(all, 0), Some((chain, key)));
-    let answer = api.get_by_certificate(index, &format!("{BASE}/auth/whoami")).unwrap();
+    // A replica closes a refused connection after 400 ms, whether or not it has responded by then.
+    let path = format!("{BASE}/auth/whoami");
+    let answer = until("a response", || api.get_by_certificate(index, &path).ok());
     (answer.status, text(&answer.json(), "/detail").to_owned())
 }
 
@@ -370,7 +372,7 @@ fn a_client_certificate_that_is_revoked_or_out_of_its_time_is_refused_in_words()
     // A token beside it does not help: the certificate is what the connection was made with.
     let mut api = all.api.clone();
     api.tls = tls(&ca(&all, 0), Some((&over.cert_pem, &over.key_pem)));
-    assert_eq!(api.get(0, &format!("{BASE}/roles")).unwrap().status, 401);
+    assert_eq!(until("a response", || api.get(0, &format!("{BASE}/roles")).ok()).status, 401);
 }
 
 #[test]
