@@ -8,7 +8,9 @@ use std::{sync::Arc, time::Duration};
 #[cfg(server)]
 use palisade_agent::{
     commands::{Executor, Executors},
+    daemon::Extensions,
     driver::{DriverFactory, docker::DockerFactory},
+    sections::Handler,
 };
 use palisade_contract::{Code, Error, Module, Result};
 use palisade_iam::Bootstrap;
@@ -16,7 +18,7 @@ pub use palisade_modules::Assembled;
 
 use crate::recovery::{Backups, Source};
 
-/// The modules, plugins, drivers and executors that a binary adds to the built-in ones.
+/// The modules, plugins and agent code that a binary adds to the built-in ones.
 #[derive(Clone, Default)]
 pub struct Builder {
     modules: Vec<Arc<dyn Module>>,
@@ -25,6 +27,8 @@ pub struct Builder {
     executors: Executors,
     #[cfg(server)]
     drivers: Vec<Arc<dyn DriverFactory>>,
+    #[cfg(server)]
+    section_handlers: Vec<Handler>,
 }
 
 /// The module that ships the container driver.
@@ -100,6 +104,19 @@ impl Builder {
         self
     }
 
+    /// Makes this binary's `palisade agent run` call `apply` with the section that a module's `node_spec` puts under
+    /// `key` in `host_config`. [`Handler::new`] describes the calls.
+    #[cfg(server)]
+    #[must_use]
+    pub fn on_section<T: serde::de::DeserializeOwned + 'static>(
+        mut self,
+        key: &'static str,
+        apply: impl Fn(Option<T>, &std::path::Path) -> std::io::Result<()> + Send + Sync + 'static,
+    ) -> Self {
+        self.section_handlers.push(Handler::new(key, apply));
+        self
+    }
+
     /// Adds a driver to this binary's `palisade agent run`. Workloads select it with `driver: NAME`.
     #[cfg(server)]
     #[must_use]
@@ -116,6 +133,14 @@ impl Builder {
         let of_modules = extensions.filter(|one| one.kind == "driver");
         let of_modules = of_modules.filter_map(|one| one.registered()).map(|one| one.code);
         of_modules.chain(self.drivers.iter().cloned()).collect()
+    }
+
+    #[cfg(server)]
+    pub(crate) fn agent_extensions(&self) -> Extensions {
+        let mut extensions = Extensions::default();
+        extensions.drivers.extend(self.drivers());
+        extensions.section_handlers.clone_from(&self.section_handlers);
+        extensions
     }
 
     /// What was added: modules, then plugins.

@@ -21,6 +21,7 @@ use crate::{
     identity::{FileIdentities, Identity},
     inventory,
     port::Rt,
+    sections::Handler,
     session::{GrpcTransport, Session},
     spec::FileSpecStore,
     system::dir_lock::DirLock,
@@ -41,6 +42,16 @@ pub struct RunOptions {
     pub executors: Executors,
 }
 
+/// The code that a binary adds to the agent.
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub struct Extensions {
+    /// Drivers in addition to `process`.
+    pub drivers: Vec<Arc<dyn DriverFactory>>,
+    /// Handlers of plugins' sections of the node's spec.
+    pub section_handlers: Vec<Handler>,
+}
+
 /// Ends the routers of a node whose agent is not running, and with them its DNS, local addresses and ingress. Returns
 /// how many there were.
 ///
@@ -59,7 +70,8 @@ pub async fn remove_network(data_dir: &std::path::Path) -> std::io::Result<()> {
     crate::features::network::remove(data_dir).await.map_err(std::io::Error::other)
 }
 
-/// Runs with the `process` driver until `stop` completes. Instances and the router keep running afterwards.
+/// Runs with the `process` driver until `stop` completes. Instances and the router keep running afterwards. On a
+/// node that is upgraded, it replaces this process with `exec`.
 ///
 /// # Errors
 /// The daemon cannot start. Once started, it does not exit by itself.
@@ -68,10 +80,10 @@ pub async fn run(
     options: RunOptions,
     stop: impl Future<Output = ()> + Send,
 ) -> Result<(), RunError> {
-    run_with_drivers(rt, options, &[], stop).await
+    run_with(rt, options, &Extensions::default(), stop).await
 }
 
-/// As [`run`], with more drivers. On a node that is upgraded, both replace this process with `exec`.
+/// As [`run`], with more drivers.
 ///
 /// # Errors
 /// As [`run`], and when a driver refuses its settings.
@@ -81,13 +93,27 @@ pub async fn run_with_drivers(
     factories: &[Arc<dyn DriverFactory>],
     stop: impl Future<Output = ()> + Send,
 ) -> Result<(), RunError> {
+    let extensions = Extensions { drivers: factories.to_vec(), ..Extensions::default() };
+    run_with(rt, options, &extensions, stop).await
+}
+
+/// As [`run`], with a binary's own drivers and section handlers.
+///
+/// # Errors
+/// As [`run_with_drivers`].
+pub async fn run_with(
+    rt: &Rt,
+    options: RunOptions,
+    extensions: &Extensions,
+    stop: impl Future<Output = ()> + Send,
+) -> Result<(), RunError> {
     options.config.check()?;
     let upgrades = Upgrades::new(rt, &options.config, &options.agent_version);
     let mut stop = std::pin::pin!(stop.fuse());
     upgrades.launch(stop.as_mut()).await?;
     if !stop.is_terminated() {
         let staged = std::pin::pin!(upgrades.staged());
-        serve(rt, options, factories, &upgrades, select(stop.as_mut(), staged).map(drop)).await?;
+        serve(rt, options, extensions, &upgrades, select(stop.as_mut(), staged).map(drop)).await?;
     }
     if stop.is_terminated() || stop.now_or_never().is_some() {
         Ok(())
@@ -99,7 +125,7 @@ pub async fn run_with_drivers(
 async fn serve(
     rt: &Rt,
     options: RunOptions,
-    factories: &[Arc<dyn DriverFactory>],
+    extensions: &Extensions,
     upgrades: &Upgrades,
     stop: impl Future<Output = ()> + Send,
 ) -> Result<(), RunError> {
@@ -111,7 +137,8 @@ async fn serve(
     let_users_pass(&config, &layout);
     let identity = identity_of(&config)?;
     let uploads = Uploads::new(&config.data_dir);
-    let drivers = driver::create_all(&config, &identity, shim.clone(), factories, &uploads).await?;
+    let drivers =
+        driver::create_all(&config, &identity, shim.clone(), &extensions.drivers, &uploads).await?;
     let resolved = inventory::with_resolved_servers(with_servers(&config, &identity)).await;
     let facts = facts_of(resolved, drivers.values().cloned().collect());
     let address = facts().address;
@@ -124,11 +151,16 @@ async fn serve(
     };
     let (engine, handle) = Engine::open(parts).await?;
     let watchdogs = watchdog::Processes::new(&config.data_dir.join("watchdogs"), shim.clone());
+    let history = History::open(rt, &config.data_dir, drivers.clone());
+    let content = Content::new(&config, &address, drivers.clone()).with_uploads(&uploads);
+    let services = Services::with_router(&config, &address, drivers.clone(), shim);
     let agent = Agent {
         rt: rt.clone(),
-        history: History::open(rt, &config.data_dir, drivers.clone()),
-        content: Content::new(&config, &address, drivers.clone()).with_uploads(&uploads),
-        services: Services::with_router(&config, &address, drivers.clone(), shim),
+        history,
+        content,
+        router: services.router(),
+        services,
+        section_handlers: extensions.section_handlers.clone(),
         executors: Executors::built_in(&drivers, &agent_version),
         upgrades: upgrades.clone(),
         shipped: Default::default(),

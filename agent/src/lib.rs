@@ -6,10 +6,11 @@
 //! ```
 //!
 //! * [`daemon`] assembles the parts, after [`join`] has given the node its identity. Start reading there.
-//! * [`session`] keeps one stream to a replica. It hands specs to the engine, and commands to [`commands`].
 //! * `features` has all that is not a task's lifecycle: names, the network, volumes, logs and so on. One list orders them.
+//! * [`session`] keeps one stream to a replica. It hands specs to the engine, and commands to [`commands`].
 //! * [`engine`] observes, decides with the pure [`converge`] and [`health`], acts, and reports. It knows features only
 //!   through [`engine::Feature`].
+//! * `router` starts the process that carries the node's traffic, and talks to it.
 //! * [`driver`] runs processes and containers. A process has a [`shim`], which outlives the agent.
 //! * [`uploads`] stores images and files, and `system` wraps files, cgroups and netlink.
 //!
@@ -41,6 +42,8 @@ mod mask;
 pub mod plan;
 pub mod port;
 mod readmission;
+mod released;
+mod router;
 pub mod sections;
 pub mod session;
 pub mod shim;

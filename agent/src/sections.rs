@@ -2,6 +2,8 @@
 
 use std::{
     collections::BTreeMap,
+    io,
+    path::Path,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering},
@@ -10,7 +12,7 @@ use std::{
 
 use palisade_plan::section::Section;
 use palisade_proto::agent::NodeSpec;
-use serde::Deserialize;
+use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 use tokio::sync::Notify;
 
@@ -85,6 +87,38 @@ impl Feed {
             }
         }
         self.shared.is_set.store(true, Ordering::Release);
+    }
+}
+
+type Apply = dyn Fn(Option<&Value>, &Path) -> io::Result<()> + Send + Sync;
+
+/// A plugin's code on the agent, which applies one key of `hostConfig`.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct Handler {
+    pub(crate) key: &'static str,
+    apply: Arc<Apply>,
+}
+
+impl Handler {
+    /// `apply` gets the section, or `None` if the spec does not have it, and the agent's data directory.
+    ///
+    /// It runs once the agent has a spec, and after each change of the section, so it must be safe to repeat. It may
+    /// block, which delays only other handlers. An error becomes a warning of the node, and the call is retried.
+    #[must_use]
+    pub fn new<T: DeserializeOwned + 'static>(
+        key: &'static str,
+        apply: impl Fn(Option<T>, &Path) -> io::Result<()> + Send + Sync + 'static,
+    ) -> Self {
+        let decode_and_apply = move |json: Option<&Value>, data_dir: &Path| -> io::Result<()> {
+            let section = json.map(palisade_state::json::from_value::<T>).transpose()?;
+            apply(section, data_dir)
+        };
+        Self { key, apply: Arc::new(decode_and_apply) }
+    }
+
+    pub(crate) fn call(&self, section: Option<&Value>, data_dir: &Path) -> io::Result<()> {
+        (self.apply)(section, data_dir)
     }
 }
 

@@ -313,7 +313,7 @@ impl Run {
         let runtime = super::large_runtime()?;
         let result = runtime.block_on(async {
             let stop = edge::stop(self.stop_with_stdin);
-            daemon::run_with_drivers(&TokioRuntime::shared(), options, &builder.drivers(), stop)
+            daemon::run_with(&TokioRuntime::shared(), options, &builder.agent_extensions(), stop)
                 .await
         });
         // Do not let blocked threads delay the exit.

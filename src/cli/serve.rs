@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use palisade_cli::output::{Failure, Outcome};
 use palisade_https::proxy::{self, Proxy};
+use palisade_state::Role;
 
 /// Flags of `serve`.
 #[derive(Debug, clap::Args)]
@@ -14,11 +15,32 @@ pub struct Serve {
     /// This replica's new address, for the cluster to record
     #[arg(long, value_name = "HOST:PEERPORT,APIPORT", value_parser = crate::replica::join::advertised)]
     advertise: Option<crate::replica::init::NewReplica>,
+    /// Background work to run, separated by commas; each role needs at least one replica
+    #[arg(long, value_name = "LIST", value_enum, value_delimiter = ',', default_value = "all")]
+    roles: Vec<RoleName>,
     #[command(flatten)]
     proxy: ProxyFlags,
     /// Exit when standard input closes; for running as a child process
     #[arg(long, hide = true)]
     stop_with_stdin: bool,
+}
+
+/// A value of `--roles`.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum RoleName {
+    All,
+    Controllers,
+    Scheduler,
+}
+
+impl RoleName {
+    fn roles(self) -> &'static [Role] {
+        match self {
+            Self::All => &crate::serve::ALL_ROLES,
+            Self::Controllers => &[Role::Controllers],
+            Self::Scheduler => &[Role::Scheduler],
+        }
+    }
 }
 
 /// The proxy of a replica or an agent.
@@ -56,10 +78,11 @@ impl Serve {
         self.proxy.install()?;
         let runtime = super::large_runtime()?;
         let stop = palisade_client::edge::stop(self.stop_with_stdin);
+        let roles: Vec<Role> = self.roles.into_iter().flat_map(RoleName::roles).copied().collect();
         let options =
             crate::serve::ServeOptions { dir: self.dir, builder, advertise: self.advertise };
         let result = crate::serve::spans::exported_during(|| {
-            runtime.block_on(crate::serve::run(options, stop))
+            runtime.block_on(crate::serve::run_with_roles(options, &roles, stop))
         });
         // Do not let blocked threads delay the exit.
         runtime.shutdown_background();

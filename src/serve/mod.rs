@@ -63,6 +63,8 @@ const GRACE: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(50);
 /// How often to check the replica for a fault.
 const FAULT_CHECK: Duration = Duration::from_millis(200);
+/// The workers that a replica runs by default.
+pub(crate) const ALL_ROLES: [Role; 2] = [Role::Controllers, Role::Scheduler];
 
 /// What a replica is run with.
 pub struct ServeOptions {
@@ -118,6 +120,16 @@ impl Drop for Island {
 /// # Errors
 /// What keeps it from starting, or the fault that made it stop.
 pub async fn run(options: ServeOptions, stop: impl Future<Output = ()> + Send) -> Outcome {
+    run_with_roles(options, &ALL_ROLES, stop).await
+}
+
+/// As [`run`], with only the workers of these roles. There must be at least one: a replica without a worker accepts no
+/// agents.
+pub(crate) async fn run_with_roles(
+    options: ServeOptions,
+    roles: &[Role],
+    stop: impl Future<Output = ()> + Send,
+) -> Outcome {
     // Check added modules before opening files or contacting peers. They are assembled again below with this replica's
     // settings. A test checks the built-in modules.
     if options.builder.added().next().is_some() {
@@ -160,7 +172,7 @@ pub async fn run(options: ServeOptions, stop: impl Future<Output = ()> + Send) -
     let pki = Pki { material, source, neighbours };
     let (ballast, _ends_when_dropped) = ballast::keep(dir.data()).remote_handle();
     rt.spawn("ballast", Box::pin(ballast));
-    let result = with_replica(assembled, &dir, pki, rt, replica.clone(), stop).await;
+    let result = with_replica(assembled, &dir, pki, rt, replica.clone(), roles, stop).await;
     let stopping = replica.clone();
     let stopped = island.handle.spawn(async move { stopping.shutdown().await }).await;
     if stopped.is_err() {
@@ -307,6 +319,7 @@ async fn with_replica(
     pki: Pki,
     rt: Rt,
     replica: Arc<Replica>,
+    roles: &[Role],
     stop: impl Future<Output = ()> + Send,
 ) -> Outcome {
     let context = Context::new(rt, replica.clone()).with_registry(&assembled.registry);
@@ -335,7 +348,7 @@ async fn with_replica(
     filled.map_err(|error| refused("cannot set up the services that modules use", &error))?;
     let running = Running::start(&assembled.registry, &context).await;
     let running = running.map_err(|error| refused("cannot start the modules", &error))?;
-    let result = with_modules(assembled, dir, (pki, seal), context, replica, stop).await;
+    let result = with_modules(assembled, dir, (pki, seal), context, replica, roles, stop).await;
     // `MOD-1`: stop the modules even after a failure.
     running.stop().await;
     result
@@ -358,6 +371,7 @@ async fn with_modules(
     (pki, seal): (Pki, Arc<renewer::LiveSeal>),
     context: Context,
     replica: Arc<Replica>,
+    roles: &[Role],
     stop: impl Future<Output = ()> + Send,
 ) -> Outcome {
     let rt = context.rt.clone();
@@ -412,7 +426,7 @@ async fn with_modules(
         Some(Ok(())) => {
             tracing::info!(replica = %replica.replica(), "the replica is ready");
             open.store(true, Ordering::Release);
-            let workers = Workers::start(&context, &registry);
+            let workers = Workers::start(&context, &registry, roles);
             let mut keeping = Box::pin(keeper.run().fuse());
             let result = futures::select_biased! {
                 () = stop => Ok(()),
@@ -489,9 +503,14 @@ struct Workers {
 }
 
 impl Workers {
-    fn start(context: &Context, registry: &palisade_contract::Registry) -> Self {
+    fn start(context: &Context, registry: &palisade_contract::Registry, roles: &[Role]) -> Self {
         let mut workers = Self { stops: vec![], ended: vec![] };
-        for role in [Role::Controllers, Role::Scheduler] {
+        for role in ALL_ROLES {
+            if !roles.contains(&role) {
+                tracing::info!(?role, "--roles omits this role, so another replica must run it");
+                continue;
+            }
+
             let (stop, stopped) = tokio::sync::oneshot::channel();
             let (end, ended) = tokio::sync::oneshot::channel();
             let worker =

@@ -1,7 +1,10 @@
-//! Replica startup and shutdown: early validation of modules, and the order in which they stop.
+//! Replica startup and shutdown: early validation of modules, the order in which they stop, and worker roles.
 #![allow(clippy::disallowed_methods, reason = "a real replica on the runtime of the test")]
 
-use std::{net::TcpListener, sync::Mutex};
+use std::{
+    net::TcpListener,
+    sync::{Mutex, OnceLock},
+};
 
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{Code, Error, Module, Result};
@@ -136,4 +139,42 @@ async fn modules_are_stopped_in_reverse_when_the_replica_is_told_to_stop() {
     let options = ServeOptions { dir, builder, advertise: None };
     run(options, std::future::ready(())).await.unwrap();
     assert_eq!(told(&log), ["start one", "start two", "stop two", "stop one"], "MOD-1");
+}
+
+/// A module that gives the test the replica's context.
+struct Observer(Arc<OnceLock<Context>>);
+
+impl Module for Observer {
+    fn name(&self) -> &'static str {
+        "observer"
+    }
+
+    fn start<'a>(&'a self, context: &'a Context) -> BoxFuture<'a, Result<()>> {
+        self.0.get_or_init(|| context.clone());
+        Box::pin(ready(Ok(())))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_runs_only_the_workers_of_its_roles() {
+    let place = tempfile::tempdir().unwrap();
+    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let context: Arc<OnceLock<Context>> = Arc::default();
+    let builder = Builder::new().module(Observer(context.clone()));
+    let options = ServeOptions { dir: replica(place.path(), port), builder, advertise: None };
+
+    let mut running: Vec<Role> = vec![];
+    let first_heartbeat = async {
+        while running.is_empty() {
+            tokio::time::sleep(RETRY).await;
+            if let Some(context) = context.get() {
+                let view = context.store.view();
+                running.extend(view.sessions().map(|((role, _), _)| *role));
+            }
+        }
+    };
+    let stop = tokio::time::timeout(Duration::from_secs(120), first_heartbeat).map(drop);
+    run_with_roles(options, &[Role::Scheduler], stop).await.unwrap();
+
+    assert_eq!(running, [Role::Scheduler]);
 }

@@ -169,15 +169,22 @@ fn top_level_names(code: &str, root: &str) -> BTreeSet<String> {
 
 #[test]
 fn the_agents_modules_import_each_other_one_way() {
-    // Each may import only earlier ones. So there is no circle, and `driver` knows neither the engine nor a feature.
+    // Each may import only earlier ones. So there is no circle, `driver` knows neither the engine nor a feature, and
+    // `router` and `session` know no feature.
     let layers = "port fence system config environment identity tls token readmission mask sections uploads driver \
-                  watchdog shim spec health converge commands error engine features inventory session join plan daemon";
+                  router watchdog shim spec health converge commands error engine session features inventory join \
+                  plan daemon released";
     let layers = Vec::from_iter(layers.split(' '));
     assert_eq!(
         Vec::from_iter(top_level_names("crate::{a::{x, y}, b,}; crate::c()", "crate::")),
         ["a", "b", "c"]
     );
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("agent/src");
+    for layer in &layers {
+        let module = root.join(layer);
+        assert!(module.is_dir() || module.with_extension("rs").is_file(), "{layer} is not a layer");
+    }
+
     for file in sources(&root) {
         let path = file.strip_prefix(&root).unwrap().with_extension("");
         let parts = Vec::from_iter(path.to_str().unwrap().split('/').filter(|one| *one != "mod"));
@@ -185,14 +192,38 @@ fn the_agents_modules_import_each_other_one_way() {
             continue;
         }
         let own = layers.iter().position(|one| *one == parts[0]).expect("list the new module");
+        let mut code = product_code(&file);
+        if parts == ["session"] {
+            // The signatures of two deprecated methods of `Transport`, which must stay as they were released.
+            code = code.replacen("fn history(&self) -> Option<&crate::released::History>", "", 1);
+            code =
+                code.replacen("fn volumes(&self) -> Option<&crate::released::VolumeWork>", "", 1);
+        }
         for root in ["crate::".to_owned(), "super::".repeat(parts.len())] {
-            for name in top_level_names(&product_code(&file), &root) {
+            for name in top_level_names(&code, &root) {
                 assert!(
                     layers[..=own].contains(&name.as_str()),
                     "{} imports {name}",
                     file.display()
                 );
             }
+        }
+    }
+}
+
+#[test]
+fn the_map_puts_every_api_crate_and_module_in_a_group() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let map = fs::read_to_string(root.join("ARCHITECTURE.md")).unwrap();
+    for (dir, heading) in [("api", "### The crates in `api`"), ("modules", "### The modules")] {
+        let section = map.split_once(heading).unwrap().1.split("\n#").next().unwrap();
+        let listed: String = section.lines().filter_map(|row| row.split('|').nth(2)).collect();
+
+        for entry in fs::read_dir(root.join(dir)).unwrap() {
+            let name = entry.unwrap().file_name().into_string().unwrap();
+            // `modules/builtin` only registers the others.
+            let is_listed = name == "builtin" || listed.contains(&format!("`{name}`"));
+            assert!(is_listed, "add {dir}/{name} to ARCHITECTURE.md");
         }
     }
 }

@@ -27,7 +27,7 @@ use super::{Agent, Hooks};
 use crate::tls::{MESSAGE_BYTES_MAX, describe};
 use crate::{
     engine::{Connection, Feature},
-    features::discovery::router::{Router, State},
+    router::{Router, State},
     system::blocking,
 };
 
@@ -46,7 +46,7 @@ struct Follower {
 
 pub(super) fn open(agent: &mut Agent) -> Hooks {
     let dir = Dir::path_in(&agent.config.data_dir);
-    Some(Arc::new(Follower { router: agent.services.router(), dir }))
+    Some(Arc::new(Follower { router: agent.router.clone(), dir }))
 }
 
 impl Feature for Follower {

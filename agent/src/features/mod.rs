@@ -12,6 +12,7 @@ mod identity;
 mod ingress;
 pub mod logs;
 pub(crate) mod network;
+mod plugins;
 mod read_only;
 mod shipping;
 mod site;
@@ -39,6 +40,8 @@ use crate::{
     error::RunError,
     identity::Identity,
     port::Rt,
+    router::Router,
+    sections::Handler,
     uploads::Uploads,
 };
 
@@ -82,6 +85,7 @@ pub(crate) const FEATURES: &[Definition] = &[
     ("zombies", zombies::open, |_, _| vec![]),
     ("grace", grace::open, |_, _| vec![]),
     ("ssh", ssh::open, |_, _| vec![]),
+    ("plugins", plugins::open, |_, _| vec![]),
     ("upgrade", upgrade::open, |_, _| vec![]),
 ];
 
@@ -96,12 +100,14 @@ pub(crate) struct Agent {
     pub engine: Handle,
     pub uploads: Uploads,
     pub content: Content,
+    pub router: Arc<Router>,
     pub services: discovery::Services,
     pub history: logs::History,
     pub upgrades: upgrade::Upgrades,
     pub shipped: shipping::Stats,
     /// Set when that feature is opened.
     pub failover: Option<failover::Failover>,
+    pub section_handlers: Vec<Handler>,
     pub executors: Executors,
     /// Work that must succeed before the agent connects. It returns more commands.
     pub setups: Vec<BoxFuture<'static, Result<Executors, RunError>>>,

@@ -124,12 +124,14 @@ pub trait Transport: Send + Sync + 'static {
     }
 
     /// Not used: see [`Transport::features`].
-    fn history(&self) -> Option<&crate::features::logs::History> {
+    #[deprecated(note = "use Transport::features")]
+    fn history(&self) -> Option<&crate::released::History> {
         None
     }
 
     /// Not used: see [`Transport::features`].
-    fn volumes(&self) -> Option<&crate::features::volumes::VolumeWork> {
+    #[deprecated(note = "use Transport::features")]
+    fn volumes(&self) -> Option<&crate::released::VolumeWork> {
         None
     }
 

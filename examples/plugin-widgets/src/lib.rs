@@ -1,13 +1,17 @@
 //! An example plugin that manages expiring widgets. It has a table, methods, CLI commands, an
-//! event, a periodic reconciler, a migration, a doctor check and tenant teardown.
+//! event, a periodic reconciler, a migration, a doctor check, tenant teardown and code on the agent.
 
-use std::{sync::Arc, time::Duration};
+use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use futures::future::{BoxFuture, FutureExt};
 use palisade_contract::{
     Catalog, Check, CliVerb, Context, Error, Finding, Method, MethodContext, Migration, Module,
-    Periodic, Problems, ReconcileContext, Reconciler, Resource, Result, Run, Severity, ShardBy,
-    Sweep, Verb, Watched, method::Records, removal::Loss,
+    NodeId, Periodic, Problems, ReconcileContext, Reconciler, Resource, Result, Run, Severity,
+    ShardBy, Sweep, Verb, Watched,
+    method::Records,
+    node::Node,
+    node_spec::{self, NodeSpecPart},
+    removal::Loss,
 };
 use palisade_state::{Declared, Index, Table, Tx, Versioned, View};
 use schemars::JsonSchema;
@@ -16,8 +20,16 @@ use serde_json::{Value, json};
 
 const WIDGETS: Table<String, Widget> = Table::new(
     "plg_acme_widgets",
-    &[Index { name: "tenant", keys: |widget: &Widget| vec![widget.tenant.clone()] }],
+    &[
+        Index { name: "tenant", keys: |widget: &Widget| vec![widget.tenant.clone()] },
+        Index {
+            name: "node",
+            keys: |widget: &Widget| widget.node.iter().map(NodeId::key).collect(),
+        },
+    ],
 );
+/// The key of the plugin's section in a node's spec.
+pub const SECTION: &str = "acme.widgets";
 const MANY: usize = 10_000;
 /// Rows that one transaction removes: what is too large for one is refused, each time.
 const AT_ONCE: usize = 100;
@@ -31,6 +43,7 @@ struct Widget {
     tenant: String,
     #[serde(default)]
     colour: String,
+    node: Option<NodeId>,
     /// By the cluster's clock.
     expires_at_ms: u64,
 }
@@ -42,13 +55,14 @@ struct Shown {
     id: String,
     tenant: String,
     colour: String,
+    node: Option<NodeId>,
     /// The `ETag`. A mutation returns 0, which the server replaces with the committed revision.
     revision: u64,
 }
 
 impl Shown {
-    fn of(Widget { id, tenant, colour, .. }: Widget, revision: u64) -> Self {
-        Self { id, tenant, colour, revision }
+    fn of(Widget { id, tenant, colour, node, .. }: Widget, revision: u64) -> Self {
+        Self { id, tenant, colour, node, revision }
     }
 }
 
@@ -64,6 +78,8 @@ struct Put {
     colour: String,
     /// Time to live in seconds, from 1 to 86400.
     ttl_seconds: u64,
+    /// The node that stocks it, by name or id.
+    node: Option<String>,
 }
 
 impl Check for Put {
@@ -100,16 +116,35 @@ impl Check for One {}
 impl Check for Which {}
 
 fn put(cx: &MethodContext, tx: &mut Tx, input: Put) -> Result<Shown> {
-    let Put { widget, tenant, colour, ttl_seconds } = input;
+    let Put { widget, tenant, colour, ttl_seconds, node } = input;
     cx.context.ports.tenant_open(tx, &tenant)?;
+    let node = node.map(|name| find_node(&cx.context, tx, &name)).transpose()?;
     let expires_at_ms = tx.view().clock().now_ms + ttl_seconds * 1000;
-    let widget = Widget { id: format!("{tenant}/{widget}"), tenant, colour, expires_at_ms };
+    let widget = Widget { id: format!("{tenant}/{widget}"), tenant, colour, node, expires_at_ms };
     let before = tx.get_versioned(&WIDGETS, &widget.id)?;
-    cx.check_if_match(before.map_or(0, |before| before.stamp.modified_rev))?;
+    cx.check_if_match(before.as_ref().map_or(0, |before| before.stamp.modified_rev))?;
+
+    if let Some(before) = &before {
+        invalidate_spec(tx, &before.value)?;
+    }
+    invalidate_spec(tx, &widget)?;
     tx.put(&WIDGETS, &widget.id, &widget)?;
     let about = format!("widget/{}", widget.id);
     tx.publish("acme.widget.put", &widget.tenant, about, &json!({ "colour": widget.colour }));
     Ok(Shown::of(widget, 0))
+}
+
+fn find_node(cx: &Context, tx: &mut Tx, name: &str) -> Result<NodeId> {
+    let found = cx.ports.nodes.get()?.find_in(tx, name)?;
+    Ok(found.ok_or_else(|| Error::not_found("node", name))?.id)
+}
+
+/// Makes the control plane call `node_spec` again for the widget's node.
+fn invalidate_spec(tx: &mut Tx, widget: &Widget) -> Result<()> {
+    match &widget.node {
+        Some(node) => node_spec::invalidate(tx, node),
+        None => Ok(()),
+    }
 }
 
 fn get(_: &MethodContext, view: &View, input: One) -> Result<Shown> {
@@ -158,6 +193,7 @@ impl Reconciler for Expiry {
             // The rest is the next run's.
             for (id, widget) in due.take(AT_ONCE) {
                 tx.delete(&WIDGETS, &id)?;
+                invalidate_spec(tx, &widget)?;
                 let about = format!("widget/{id}");
                 tx.publish("acme.widget.expired", &widget.tenant, about, &json!({}));
             }
@@ -165,6 +201,22 @@ impl Reconciler for Expiry {
         };
         // What it writes and the end of the run commit together.
         async move { cx.finish(expire).await.map(|_| Run::Done) }.boxed()
+    }
+}
+
+/// The plugin's section of a node's spec.
+#[derive(Serialize, Deserialize)]
+pub struct Stock {
+    widgets: usize,
+}
+
+/// Runs on the agent, and keeps the number of the node's widgets in a file.
+pub fn write_stock(stock: Option<Stock>, data_dir: &Path) -> io::Result<()> {
+    let file = data_dir.join("acme-widgets.txt");
+    match stock {
+        Some(stock) => fs::write(file, format!("{}\n", stock.widgets)),
+        None if file.try_exists()? => fs::remove_file(file),
+        None => Ok(()),
     }
 }
 
@@ -236,6 +288,15 @@ impl Module for AcmeWidgets {
         vec![Arc::new(Expiry)]
     }
 
+    fn node_spec(&self, _: &Context, view: &View, node: &Node) -> Result<NodeSpecPart> {
+        let stock = Stock { widgets: WIDGETS.by_index(view, "node", node.id.as_str())?.len() };
+        let mut part = NodeSpecPart::default();
+        if stock.widgets > 0 {
+            part.host_config.insert(SECTION.to_owned(), json!(stock));
+        }
+        Ok(part)
+    }
+
     fn self_check(&self, _: &Context, view: &View) -> Result<Vec<Finding>> {
         let count = view.count(WIDGETS.name());
         let many = Finding {
@@ -257,8 +318,9 @@ impl Module for AcmeWidgets {
 
     fn tenant_deleted(&self, _: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
         let rows = tx.by_index(&WIDGETS, "tenant", tenant)?;
-        for (id, _) in rows.iter().take(AT_ONCE) {
+        for (id, widget) in rows.iter().take(AT_ONCE) {
             tx.delete(&WIDGETS, id)?;
+            invalidate_spec(tx, widget)?;
         }
         Ok(if rows.len() > AT_ONCE { Sweep::Again } else { Sweep::Done })
     }

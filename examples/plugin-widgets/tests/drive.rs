@@ -168,6 +168,16 @@ impl Cluster {
         self.palisade(&all)
     }
 
+    /// Waits until the plugin's file on the first node has this text, or is gone.
+    fn await_stock(&self, wanted: Option<&str>) {
+        let file = self.dir.path().join("dev/agent-1/acme-widgets.txt");
+        let begun = Instant::now();
+        while std::fs::read_to_string(&file).ok().as_deref() != wanted {
+            assert!(begun.elapsed() < Duration::from_secs(60), "the stock is never {wanted:?}");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
     fn start() -> Self {
         let cluster = Self { dir: tempfile::tempdir().expect("a directory") };
         let started = cluster.dev(&["--detach"]);
@@ -252,7 +262,7 @@ async fn a_cluster_with_the_plugin_serves_it_over_rest() {
 }
 
 #[test]
-fn its_verbs_are_like_all_others() {
+fn its_commands_are_like_all_others_and_reach_the_agent() {
     let cluster = Cluster::start();
     let run = |line: &str, exit: i32| {
         let out = cluster.palisade(&line.split(' ').collect::<Vec<_>>());
@@ -282,4 +292,11 @@ fn its_verbs_are_like_all_others() {
     assert!(run("widgte ls", 2).contains("'widget'"));
     assert!(run("widget put --help", 0).contains("Time to live in seconds"));
     assert!(run("completion bash", 0).contains("--ttl-seconds"));
+
+    let stocked = "widget put w3 --ttl-seconds 3600 --colour red";
+    assert!(run(&format!("{stocked} --node nowhere"), 3).contains("nowhere"));
+    run(&format!("{stocked} --node node-1"), 0);
+    cluster.await_stock(Some("1\n"));
+    run(stocked, 0);
+    cluster.await_stock(None);
 }

@@ -13,7 +13,6 @@ mod files;
 mod network;
 mod network_report;
 mod originals;
-pub(crate) mod router;
 mod start;
 mod sync;
 mod traffic;
@@ -38,7 +37,6 @@ use palisade_router::discovery::{Discovery, hash};
 use tokio::{sync::Notify, task::AbortHandle};
 
 use self::{
-    router::Router,
     sync::{Target, Worker},
     traffic::Ingress,
     view::View,
@@ -49,6 +47,7 @@ use crate::{
     driver::{Drivers, Problem, ShimCommand},
     engine::{Assignment, Connection, Feature, Handle, Hook, Launch},
     features::network::Network,
+    router::Router,
     system::{absolute, lock},
 };
 

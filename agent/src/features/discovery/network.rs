@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, pin::pin, sync::Arc};
 use futures::future::select;
 use palisade_proto::agent::NodeSpec;
 
-use super::{Inner, router::State};
-use crate::driver::Problem;
+use super::Inner;
+use crate::{driver::Problem, router::State};
 
 impl Inner {
     pub(super) fn follow_network(&self, spec: &NodeSpec, present: &BTreeSet<String>) {

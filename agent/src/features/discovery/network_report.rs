@@ -6,8 +6,7 @@ use palisade_proto::agent::{NetworkReport, network_client::NetworkClient};
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status, transport::Channel};
 
-use crate::features::discovery::router::Router;
-use crate::tls::describe;
+use crate::{router::Router, tls::describe};
 
 const CALL_LIMIT: Duration = Duration::from_secs(15);
 const RETRY_MIN: Duration = Duration::from_millis(100);

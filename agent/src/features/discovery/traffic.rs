@@ -15,14 +15,11 @@ use palisade_router::{
 };
 use tokio::time::timeout;
 
-use super::{
-    Inner, lock,
-    router::{Launcher, State},
-    view::Member,
-};
+use super::{Inner, lock, view::Member};
 use crate::{
     driver::{Problem, ShimCommand},
-    sections::{self},
+    router::{Launcher, State},
+    sections,
 };
 
 const UNAVAILABLE: &str = "PLAN_ROUTER_UNAVAILABLE";

@@ -17,10 +17,7 @@ use tokio::net::TcpListener;
 use tracing::Level;
 
 use super::{Agent, Hooks};
-use crate::{
-    driver::Drivers, engine::Handle, features::discovery::router::Router, port::Rt,
-    sections::Sections,
-};
+use crate::{driver::Drivers, engine::Handle, port::Rt, router::Router, sections::Sections};
 
 /// The prefix makes it a warning in `palisade node show` and `palisade doctor`.
 const UNAVAILABLE: &str = "PLAN_METRICS_UNAVAILABLE";
@@ -62,7 +59,7 @@ pub(super) fn open(agent: &mut Agent) -> Hooks {
         rt: agent.rt.clone(),
         engine: agent.engine.clone(),
         drivers: agent.drivers.clone(),
-        router: agent.services.router(),
+        router: agent.router.clone(),
         version: agent.version.clone(),
         shipping: agent.shipped.clone(),
         failover: agent.failover.clone(),

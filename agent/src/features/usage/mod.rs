@@ -24,8 +24,8 @@ use super::{Agent, Hooks};
 use crate::{
     driver::{Drivers, Meter, SharedDriver, machine},
     engine::{Handle, Listed},
-    features::discovery::router::Router,
     port::{Rt, timeout},
+    router::Router,
     system::{blocking, lock},
 };
 
@@ -49,7 +49,7 @@ type Meters = BTreeMap<String, (Run, Option<Arc<Meter>>)>;
 pub(super) fn open(agent: &mut Agent) -> Hooks {
     let (engine, drivers) = (agent.engine.clone(), agent.drivers.clone());
     let usage = agent.history.usage.clone();
-    agent.tasks.push(Box::pin(usage.run(engine, drivers, agent.services.router())));
+    agent.tasks.push(Box::pin(usage.run(engine, drivers, agent.router.clone())));
     None
 }
 

@@ -183,10 +183,7 @@ pub(super) fn shards(view: &View) -> Shards {
     let mut controllers = vec![None; SHARDS.into()];
     let mut singletons = BTreeMap::new();
     for (name, lease) in view.leases() {
-        let role = match lease.role {
-            Role::Controllers => "controllers",
-            Role::Scheduler => "scheduler",
-        };
+        let role = super::roles::name(lease.role);
         let within = name.strip_prefix(lease.role.lease_prefix()).unwrap_or(name);
         let Some(shard) = within.strip_prefix("shard:").and_then(|n| n.parse::<usize>().ok())
         else {

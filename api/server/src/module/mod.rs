@@ -6,14 +6,18 @@ mod harm_policy;
 mod members;
 mod own_certificate;
 mod records;
+mod roles;
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock, Weak},
+};
 
 use palisade_contract::{
     Catalog, Context, Error, Finding, Method, MethodContext, Module, Nothing, Registry, Resource,
     Result, Severity, Verb, Watched,
 };
-use palisade_state::{View, limits::IDEMPOTENCY_MAX};
+use palisade_state::{Role, View, limits::IDEMPOTENCY_MAX};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -44,6 +48,7 @@ struct Attached {
     modules: Vec<Weak<dyn Module>>,
     live: Option<Arc<Live>>,
     undeclared: Option<Finding>,
+    reconciler_roles: BTreeMap<&'static str, Role>,
 }
 
 /// The module `server`.
@@ -66,6 +71,11 @@ impl ServerModule {
             modules,
             live: Some(live.clone()),
             undeclared: methods::undeclared(registry, methods::TABLE),
+            reconciler_roles: registry
+                .reconcilers()
+                .iter()
+                .map(|reconciler| (reconciler.name(), reconciler.role()))
+                .collect(),
         };
         if self.attached.set(attached).is_err() {
             tracing::warn!("the server module was attached twice");
@@ -230,7 +240,10 @@ impl Module for ServerModule {
                 "compare with an exported audit chain; do not trust records from that point on";
             found.push(finding("audit.broken", Severity::Error, broken.to_string(), fix));
         }
-        found.extend(self.attached.get().and_then(|attached| attached.undeclared.clone()));
+        if let Some(attached) = self.attached.get() {
+            found.extend(attached.undeclared.clone());
+            found.extend(roles::finding(view, &attached.reconciler_roles));
+        }
         found.extend(forgotten_early(view.idempotency_keys()));
         let silent = status.members.iter().filter(|m| m.last_ack_ms.is_some_and(|ms| ms > 10_000));
         for member in silent {

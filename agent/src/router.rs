@@ -1,4 +1,9 @@
 //! Starts the node's router, keeps it running with this agent's binary, and sends it the plan.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a real process and socket"
+)]
 
 use std::{
     collections::BTreeMap,
@@ -29,8 +34,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::lock;
-use crate::driver::ShimCommand;
+use crate::{driver::ShimCommand, system::lock};
 
 const START_LIMIT: Duration = Duration::from_secs(60);
 const RESPONSE_LIMIT: Duration = Duration::from_secs(10);
@@ -45,9 +49,9 @@ const REQUESTS_MAX: usize = 1024;
 #[derive(Clone, Default)]
 pub(crate) struct State {
     /// `None` while there is no connection to one.
-    pub(super) status: Option<Arc<Status>>,
+    pub(crate) status: Option<Arc<Status>>,
     /// Why none runs, or why an older one does.
-    pub(super) problem: Option<String>,
+    pub(crate) problem: Option<String>,
     /// Where changes of the ingress's table go. Each new channel needs the whole table first.
     pub(crate) table: Option<mpsc::Sender<Vec<Update>>>,
 }
@@ -81,10 +85,10 @@ pub(crate) struct Router {
 }
 
 /// How routers are started.
-pub(super) struct Launcher {
-    pub(super) dir: PathBuf,
-    pub(super) shim: ShimCommand,
-    pub(super) identify: Identify,
+pub(crate) struct Launcher {
+    pub(crate) dir: PathBuf,
+    pub(crate) shim: ShimCommand,
+    pub(crate) identify: Identify,
 }
 
 struct Connection {
@@ -221,7 +225,7 @@ impl Router {
         timeout(METRICS_LIMIT, response).await.ok()?.ok()
     }
 
-    pub(super) async fn supervise(self: Arc<Self>, launcher: Launcher) {
+    pub(crate) async fn supervise(self: Arc<Self>, launcher: Launcher) {
         let (mut plans, mut pause) = (self.plan.subscribe(), RETRY_MIN);
         loop {
             let known = plans.wait_for(Option::is_some).await;
