@@ -142,7 +142,7 @@ pub enum ConnectError {
     },
 }
 
-fn base(
+pub(crate) fn base(
     provider: Arc<CryptoProvider>,
 ) -> Result<rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier>, ConnectError> {
     ClientConfig::builder_with_provider(provider)
@@ -165,14 +165,19 @@ pub(crate) fn join_config(
     Ok((Arc::new(config), verifier))
 }
 
-fn trusting(
-    identity: &Identity,
-) -> Result<rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert>, ConnectError> {
+/// The cluster's authorities.
+pub(crate) fn roots(identity: &Identity) -> Result<RootCertStore, ConnectError> {
     let mut roots = RootCertStore::empty();
     for der in identity.ca_der().map_err(ConnectError::Identity)? {
         roots.add(der).map_err(|error| ConnectError::Identity(error.to_string()))?;
     }
-    Ok(base(Arc::new(ring::default_provider()))?.with_root_certificates(roots))
+    Ok(roots)
+}
+
+fn trusting(
+    identity: &Identity,
+) -> Result<rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert>, ConnectError> {
+    Ok(base(Arc::new(ring::default_provider()))?.with_root_certificates(roots(identity)?))
 }
 
 /// For a readmission: the cluster's authorities, and no client certificate.

@@ -13,11 +13,13 @@
 
 use std::{
     fs, io,
-    os::unix::fs::DirBuilderExt,
+    os::unix::fs::{DirBuilderExt, FileExt},
     path::{Path, PathBuf},
     process::Stdio,
     time::Duration,
 };
+
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 pub use crate::driver::Target;
 use crate::{
@@ -28,6 +30,9 @@ use crate::{
 pub(crate) mod process;
 
 use process::{ORDER, Order, lock, now};
+
+/// The file that holds the space for the next order.
+const SPARE: &str = "spare.json";
 
 /// What the engine needs of watchdogs.
 pub trait Watchdogs: Send + Sync + 'static {
@@ -59,7 +64,7 @@ impl Processes {
     fn write(&self, id: &str, order: &Order) -> io::Result<()> {
         let dir = self.dir.join(id);
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
-        durable::replace(&dir.join(ORDER), &serde_json::to_vec(order)?, 0o600)?;
+        replace_order(&dir, &serde_json::to_vec(order)?)?;
         if lock(&dir)?.is_none() {
             return Ok(());
         }
@@ -68,6 +73,31 @@ impl Processes {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         command.process_group(0).spawn().map(drop)
     }
+}
+
+/// Replaces an order atomically. Only the first one needs free space, so that a full disk kills nothing.
+fn replace_order(dir: &Path, json: &[u8]) -> io::Result<()> {
+    if exchange_with_spare(dir, json).is_ok() {
+        return Ok(());
+    }
+
+    // There is no spare yet, or the file system cannot overwrite or exchange it.
+    durable::replace(&dir.join(ORDER), json, 0o600)?;
+    if let Err(error) = durable::replace(&dir.join(SPARE), json, 0o600) {
+        tracing::warn!(%error, "cannot reserve space for a watchdog's next deadline");
+    }
+    Ok(())
+}
+
+fn exchange_with_spare(dir: &Path, json: &[u8]) -> io::Result<()> {
+    let spare = fs::File::options().write(true).open(dir.join(SPARE))?;
+    let old_bytes = usize::try_from(spare.metadata()?.len()).map_err(io::Error::other)?;
+
+    // Truncating the file would give its space away.
+    let mut padded = json.to_vec();
+    padded.resize(json.len().max(old_bytes), b' ');
+    spare.write_all_at(&padded, 0)?;
+    Ok(renameat_with(CWD, dir.join(SPARE), CWD, dir.join(ORDER), RenameFlags::EXCHANGE)?)
 }
 
 impl Watchdogs for Processes {
@@ -81,6 +111,26 @@ impl Watchdogs for Processes {
     fn disarm(&self, id: &str) {
         if let Err(error) = if_found(fs::remove_dir_all(self.dir.join(id))) {
             tracing::warn!(instance = id, %error, "cannot remove the instance's watchdog");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::driver::read_json;
+
+    #[test]
+    fn a_deadline_moves_although_no_file_can_be_created() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(ORDER);
+        replace_order(dir.path(), b"1000").unwrap();
+        fs::create_dir(path.with_extension("json.new")).unwrap();
+        durable::replace(&path, b"0", 0o600).unwrap_err();
+
+        for deadline in [2_u32, 300_000, 40, 5] {
+            replace_order(dir.path(), deadline.to_string().as_bytes()).unwrap();
+            assert_eq!(read_json::<u32>(&path).unwrap(), Some(deadline));
         }
     }
 }

@@ -164,6 +164,7 @@ pub struct PairReport {
     pub round: Option<Round>,
     /// That round lacks only writes that are younger than this. Unknown until the standby has had a round since this
     /// term and its agent began. It stops growing when the standby seals, because the primary has stopped by then.
+    /// That final age outlives a restart during the takeover.
     pub age_ms: Option<u64>,
     /// It may still have to fill [`Unsent`] volumes. Those that it has filled are in its reports of volumes.
     pub has_unsent: bool,
@@ -233,4 +234,20 @@ pub enum ProblemKind {
 pub struct Answer {
     /// For each pair whose primary the node may remain for [`LEASE`], the term of that lease.
     pub leases: BTreeMap<String, u64>,
+}
+
+/// Has a pull refuse an image with a `VOLUME` that would get no standby, before an instance is stopped for it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct ImageCheck {
+    /// The paths at which the instance will mount something. Relative ones are below its working directory.
+    pub mounted: Vec<String>,
+    /// The id of the instance whose existing `VOLUME` data it keeps.
+    pub owner: String,
+}
+
+impl ImageCheck {
+    /// The label of the pull that has it, as JSON.
+    pub const LABEL: &str = "palisade.imageCheck";
 }

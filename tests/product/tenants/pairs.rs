@@ -283,3 +283,18 @@ fn a_restored_cluster_follows_a_promotion_that_it_has_forgotten() {
         assert_eq!(site.writers(), ["n2"]);
     }
 }
+
+#[test]
+fn a_restored_cluster_keeps_the_unsent_writes_of_a_former_primary_that_it_does_not_know() {
+    let mut site = Site::new();
+    restore(site.world());
+    let mut former = disk("db-1.data~standby", &[]);
+    former["hasUnsent"] = json!(true);
+    let id = "vol_01arz3ndektsv4rrffq69g5fav";
+    site.disks.insert(("n3", id.to_owned()), former);
+    site.run();
+
+    let kept = site.volumes().into_iter().find(|volume| volume.id == id).unwrap();
+    assert!(kept.is_unsent() && kept.deletion.is_none(), "PAIR-3");
+    assert_eq!(site.writers(), ["n1"]);
+}

@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::sync::Notify;
 
 use super::{
-    pools::{Pools, is_pool},
+    pools::{Pools, Record, is_pool},
     trash,
 };
 use crate::{
@@ -162,6 +162,9 @@ impl Disks {
         let mut disk = describe(&dir, id)?;
         disk.trash_ms = trashed.map(|(at_ms, _)| (at_ms, at_ms.saturating_add(self.keep_ms)));
         disk.is_pool = is_pool(&dir);
+        // A record that cannot be read must not hide the volume.
+        disk.has_unsent =
+            disk.is_pool && !Record::read(&dir).is_ok_and(|record| record.unsent.is_empty());
         let exists =
             disk.is_pool || disk.generations.is_empty() || dir.join("data").try_exists()?;
         Ok(exists.then(|| (id.to_owned(), disk)))

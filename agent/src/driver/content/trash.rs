@@ -75,6 +75,7 @@ impl Disks {
         }
         // An agent of an earlier release may have finished the copy without describing it.
         let is_unfinished = found.is_some_and(|disk| disk.generations.is_empty())
+            && !has_unsent
             && !home.join("user.json").try_exists().map_err(fail)?;
         if request.purge || is_unfinished || !id.starts_with(PREFIX) {
             self.purge(changes, &name).map_err(fail)
@@ -220,6 +221,9 @@ mod tests {
         assert_eq!(refusal.code, "VOLUME_IN_USE");
 
         fs::rename(dir.path().join("vol_a/data"), dir.path().join("vol_a/demoted")).unwrap();
+        // Without a common round, it looks like an unfinished copy.
+        fs::remove_file(dir.path().join("vol_a/user.json")).unwrap();
+        disks.change("vol_a", |disk| disk.generations.clear()).unwrap();
         remove(&disks, json!({"volume": "vol_a"}), 1).unwrap();
         assert_eq!(disks.names().unwrap(), ["deleted-1-vol_a"]);
     }

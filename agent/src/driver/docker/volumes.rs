@@ -20,6 +20,7 @@ use bollard::{
     models::{ContainerCreateBody, Mount, MountType},
     query_parameters::RemoveVolumeOptions,
 };
+use palisade_plan::failover::ImageCheck;
 use palisade_proto::agent::InstanceSpec;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -64,7 +65,11 @@ pub(super) struct Volume {
 
 /// Refuses a new volume to an instance that is to fail over. One that has data there already can still restart.
 pub(super) fn admit(spec: &InstanceSpec, path: &Path, earlier: &[Volume]) -> Result<(), Problem> {
-    if !settings::refuses_image_volumes(spec) || earlier.iter().any(|volume| volume.path == path) {
+    if settings::refuses_image_volumes(spec) { refuse_new(path, earlier) } else { Ok(()) }
+}
+
+fn refuse_new(path: &Path, earlier: &[Volume]) -> Result<(), Problem> {
+    if earlier.iter().any(|volume| volume.path == path) {
         return Ok(());
     }
     let why = format!(
@@ -124,6 +129,35 @@ impl Volumes {
 
     pub(super) fn of(&self, id: &str) -> Vec<Volume> {
         lock(&self.by_instance).get(id).cloned().unwrap_or_default()
+    }
+
+    /// Fails the pull for an update if [`admit`] would refuse the start that follows it.
+    pub(super) fn admit_pull(
+        &self,
+        pull: &InstanceSpec,
+        image: Option<&api::Config>,
+    ) -> Result<(), Problem> {
+        let Some((json, image)) = pull.labels.get(ImageCheck::LABEL).zip(image) else {
+            return Ok(());
+        };
+        let check: ImageCheck = serde_json::from_str(json).map_err(|error| {
+            Problem::new(
+                "INVALID_SPEC",
+                format!("cannot read the label {}: {error}", ImageCheck::LABEL),
+            )
+        })?;
+
+        let root = Path::new("/");
+        let working_dir =
+            if pull.working_dir.is_empty() { &image.working_dir } else { &pull.working_dir };
+        let working_dir = root.join(working_dir);
+        for path in image.volumes.iter().flat_map(BTreeMap::keys) {
+            let path = root.join(path);
+            if !check.mounted.iter().any(|mounted| working_dir.join(mounted) == path) {
+                refuse_new(&path, &self.of(&check.owner))?;
+            }
+        }
+        Ok(())
     }
 
     /// Refuses a container that mounts a volume which somebody has removed. The engine would create an empty one.
@@ -341,6 +375,29 @@ mod tests {
     use palisade_plan::released_text::Remarks;
 
     use super::*;
+
+    #[test]
+    fn a_pull_refuses_only_a_volume_that_is_new_and_unmounted() {
+        let dir = tempfile::tempdir().unwrap();
+        let volumes = Volumes::load(dir.path()).unwrap();
+        let earlier = Volume { path: "/srv/data".into(), ..Volume::default() };
+        lock(&volumes.by_instance).insert("old".to_owned(), vec![earlier]);
+        let image: api::Config =
+            serde_json::from_str(r#"{"WorkingDir": "/srv", "Volumes": {"/srv/data/": {}}}"#)
+                .unwrap();
+
+        let mut pull = InstanceSpec::default();
+        volumes.admit_pull(&pull, Some(&image)).unwrap();
+        for (check, is_admitted) in [
+            (r#"{"mounted": ["/srv/data"]}"#, true),
+            (r#"{"mounted": ["data"]}"#, true),
+            (r#"{"owner": "old"}"#, true),
+            (r#"{"mounted": ["/srv", "/srv/data/rows"]}"#, false),
+        ] {
+            pull.labels.insert(ImageCheck::LABEL.to_owned(), check.to_owned());
+            assert_eq!(volumes.admit_pull(&pull, Some(&image)).is_ok(), is_admitted, "{check}");
+        }
+    }
 
     #[test]
     fn an_instance_that_fails_over_gets_no_new_volume() {

@@ -8,8 +8,8 @@
 use std::{io, sync::Arc, time::Duration};
 
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore,
-    ServerConfig, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, ServerConfig,
+    SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     crypto::ring,
     server::{
@@ -24,12 +24,11 @@ use x509_parser::{
     prelude::{FromDer, X509Certificate},
 };
 
-use crate::identity::Identity;
+use crate::{identity::Identity, tls};
 
 pub(super) fn client_config(own: &Identity) -> io::Result<Arc<ClientConfig>> {
     let chain = own.chain_der().map_err(io::Error::other)?;
-    let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-        .with_protocol_versions(&[&TLS13])
+    let config = tls::base(Arc::new(ring::default_provider()))
         .map_err(io::Error::other)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(Verifier::new(own)?))
@@ -72,10 +71,7 @@ struct Verifier {
 
 impl Verifier {
     fn new(own: &Identity) -> io::Result<Self> {
-        let mut roots = RootCertStore::empty();
-        for authority in own.ca_der().map_err(io::Error::other)? {
-            roots.add(authority).map_err(io::Error::other)?;
-        }
+        let roots = tls::roots(own).map_err(io::Error::other)?;
         let provider = Arc::new(ring::default_provider());
         let cluster = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
             .build()
@@ -84,6 +80,33 @@ impl Verifier {
         let unreadable = || io::Error::other("this node's certificate cannot be read");
         Ok(Self { cluster, own_start_s: own.validity().ok_or_else(unreadable)?.not_before_s })
     }
+}
+
+/// The methods that both of rustls's traits require.
+macro_rules! signature_methods {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            message: &[u8],
+            leaf: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, rustls::Error> {
+            self.cluster.verify_tls12_signature(message, leaf, signature)
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            leaf: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, rustls::Error> {
+            self.cluster.verify_tls13_signature(message, leaf, signature)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            self.cluster.supported_verify_schemes()
+        }
+    };
 }
 
 impl ClientCertVerifier for Verifier {
@@ -104,27 +127,7 @@ impl ClientCertVerifier for Verifier {
         self.cluster.verify_client_cert(leaf, intermediates, UnixTime::since_unix_epoch(time))
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.cluster.verify_tls12_signature(message, leaf, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.cluster.verify_tls13_signature(message, leaf, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.cluster.supported_verify_schemes()
-    }
+    signature_methods!();
 }
 
 impl ServerCertVerifier for Verifier {
@@ -139,25 +142,5 @@ impl ServerCertVerifier for Verifier {
         self.verify_client_cert(leaf, intermediates, now).map(|_| ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.cluster.verify_tls12_signature(message, leaf, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.cluster.verify_tls13_signature(message, leaf, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.cluster.supported_verify_schemes()
-    }
+    signature_methods!();
 }

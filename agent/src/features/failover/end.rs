@@ -52,8 +52,10 @@ pub(super) struct State {
     pub asked_at: Option<Duration>,
     /// The attempt of a planned switch whose last round it is.
     pub switched: Option<u64>,
-    /// This agent has seen a takeover in this term.
+    /// This node has seen a takeover in this term.
     pub is_taking_over: bool,
+    /// The age to report once it has sealed, as an earlier agent has recorded it.
+    pub recorded_age: Option<Duration>,
     pub sealed_at: Option<Duration>,
     pub comparison: Comparison,
     /// The term and the role on a disk that is ahead of the section.
@@ -252,7 +254,16 @@ impl End {
             self.update(|state| state.ahead = Some((stored.term, role)));
             return pending().await;
         }
-        self.update(|state| state.is_current = true);
+
+        let takeover = stored.takeover.filter(|takeover| {
+            takeover.round.term == self.term && stored.rounds.last() >= Some(&takeover.round)
+        });
+        self.update(|state| {
+            state.is_current = true;
+            // The recorded age holds only if no promise follows it.
+            state.is_taking_over |= takeover.is_some();
+            state.recorded_age = takeover.map(|takeover| takeover.age_max);
+        });
 
         // The term comes last, so that live data on a disk means that it was the primary in the disk's term.
         take_role(self, group, stored).await?;
@@ -314,6 +325,7 @@ impl End {
         let now = self.parts.rt.now();
         let state = self.state();
         let age = state.asked_at.map(|asked| state.sealed_at.unwrap_or(now).saturating_sub(asked));
+        let age = age.or(state.recorded_age.filter(|_| state.sealed_at.is_some()));
         let shown = state.problems.values().find(|(_, shown_from)| now >= *shown_from);
 
         let mut report = PairReport::default();

@@ -16,7 +16,7 @@ use palisade_state::{planted, port::backoff};
 
 use super::{
     end::{Activity, Comparison, End, RETRY_FIRST, group_of, last_common, volume_of},
-    storage::{self, ErrorKind, Round, Stored, Volume},
+    storage::{self, ErrorKind, Round, Stored, Takeover, Volume},
     wire::{Failure, Question, Reply, Wanted},
 };
 
@@ -44,6 +44,7 @@ pub(super) async fn run(end: Arc<End>) {
         follow_until_sealed.boxed(),
         end.follow_members().boxed(),
         end.keep_unsent().boxed(),
+        remember_takeover(&end).boxed(),
     ])
     .await;
 }
@@ -53,6 +54,30 @@ async fn wait_out_primary(end: &End) {
     end.until(|state| state.is_taking_over && state.is_current).await;
     if !planted::named("sealed-without-wait") {
         end.parts.rt.sleep(TAKEOVER_WAIT).await;
+    }
+}
+
+/// `STANDBY-3`: lets a restarted agent report an age. The primary stops within [`TAKEOVER_WAIT`] of the last promise, so
+/// it does not matter how long this node is away.
+async fn remember_takeover(end: &End) {
+    end.until(|state| state.is_taking_over && state.is_current).await;
+    let last = {
+        let state = end.state();
+        state.round.zip(state.asked_at)
+    };
+    if let Some((round, asked_at)) = last {
+        let age_max = end.parts.rt.now().saturating_sub(asked_at) + TAKEOVER_WAIT;
+        record_takeover(end, Some(Takeover { round, age_max })).await;
+    }
+
+    end.until(|state| state.comparison == Comparison::Differs).await;
+    record_takeover(end, None).await;
+}
+
+async fn record_takeover(end: &End, takeover: Option<Takeover>) {
+    let group = group_of(&end.pair());
+    if let Err(error) = end.parts.storage.record_takeover(&group, takeover).await {
+        tracing::warn!(pair = end.id, %error, "cannot record the standby's lag for a restart");
     }
 }
 
@@ -253,6 +278,7 @@ async fn replace_copy(end: &End) {
     end.update(|state| {
         state.comparison = Comparison::Differs;
         state.asked_at = None;
+        state.recorded_age = None;
         state.switched = None;
     });
     end.until(|state| state.comparison == Comparison::Idle).await;

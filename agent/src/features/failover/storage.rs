@@ -5,7 +5,7 @@
 //!
 //! Each call can be repeated after an error, a crash or a dropped future.
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use bytes::Bytes;
 use futures::{future::BoxFuture, stream::BoxStream};
@@ -72,6 +72,19 @@ pub struct Stored {
     pub live_count: usize,
     /// Whether [`Storage::copy_unsent`] has work to do.
     pub has_unsent: bool,
+    /// What [`Storage::record_takeover`] was last given, in any term.
+    pub takeover: Option<Takeover>,
+}
+
+/// What a standby knew when it stopped promising.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct Takeover {
+    /// Its last round, which is of the takeover's term.
+    pub round: Round,
+    /// That round's age by the time that the primary must have stopped.
+    pub age_max: Duration,
 }
 
 /// Why a call failed.
@@ -152,7 +165,15 @@ pub trait Storage: Send + Sync {
     /// Deletes all other rounds, also unfinished ones. One that is being read may stay until a later call.
     fn prune<'a>(&'a self, group: &'a [Volume], keep: &'a [Round]) -> Pending<'a, ()>;
 
+    /// Durably sets [`Stored::takeover`].
+    fn record_takeover<'a>(
+        &'a self,
+        group: &'a [Volume],
+        takeover: Option<Takeover>,
+    ) -> Pending<'a, ()>;
+
     /// Makes a round the live data of each volume that has none. The round stays, as a base for the former primary.
+    /// It first finishes an interrupted [`Storage::demote`], so that no volume is newer than the others.
     fn promote<'a>(&'a self, group: &'a [Volume], round: Round) -> Pending<'a, ()>;
 
     /// Takes the live data from each volume that has some, and its rounds except `common`. Live data that differs from

@@ -120,7 +120,8 @@ fn found(cx: &Context, tx: &mut Tx, (node, is_first): (&Node, bool), row: &DiskR
     (volume.node, volume.node_name) = (Some(node.id.clone()), node.name.clone());
     (volume.upkeep.is_found, volume.upkeep.lineage) = (true, disk.label.lineage.clone());
     volume.upkeep.failover = disk.is_pool.then(Failover::default);
-    if volume.is_unsent() {
+    // A former primary without a common round has no generations, but is not empty.
+    if volume.is_unsent() || (disk.has_unsent && disk.generations.is_empty()) {
         return record_unsent(tx, volume);
     }
     if !row.is_orphan {
@@ -149,7 +150,7 @@ fn found(cx: &Context, tx: &mut Tx, (node, is_first): (&Node, bool), row: &DiskR
     conflict::settle(cx, tx, &volume)
 }
 
-/// `PAIR-3`: a former primary has copied the writes that it never sent to a new directory.
+/// `PAIR-3`: a directory has the writes that a former primary never sent.
 fn record_unsent(tx: &mut Tx, mut volume: VolumeRow) -> Result<()> {
     volume.set_aside(UNSENT);
     volume.upkeep.is_found = false;

@@ -1,6 +1,6 @@
 //! Has the nodes that may take a workload over pull its images in advance.
 //!
-//! It sets no timer: the reconciler's resync notices within minutes that a pull is due.
+//! Only a failed pull sets a timer. Otherwise the reconciler's resync notices within minutes that one is due.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use serde_json::json;
 use super::{placed_volumes, standby_status};
 use crate::{
     plan::{Cluster, adopt::allows, can_run},
-    records::{RECONCILE_KIND, Rows, WorkloadRow},
+    records::{RECONCILE_KIND, Rows, TIMER_KIND, WorkloadRow},
     snapshot::Snapshot,
     spec::{DOCKER, WorkloadSpec},
 };
@@ -27,7 +27,9 @@ const SPARE_NODES: usize = 2;
 const NODES_MAX: usize = 32;
 /// An agent removes an image that has not been used for three days, and a pull counts as a use.
 const REFRESH_MS: u64 = 12 * 3_600_000;
-const RETRY_MS: u64 = 3_000_000;
+/// The pause after a failure doubles each time, because each try is a job and a request to the registry.
+const RETRY_MS_MIN: u64 = 30_000;
+const RETRY_MS_MAX: u64 = 3_000_000;
 
 /// By workload id.
 pub(crate) const PULLS: Table<String, Pull> = Table::new("workload_advance_pulls", &[]);
@@ -41,6 +43,9 @@ pub(crate) struct Pull {
     /// Its id, until it has ended.
     job: Option<String>,
     failure: Option<String>,
+    /// The pause after that failure.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_ms: Option<u64>,
     /// When it is repeated, in logical milliseconds.
     due_ms: u64,
 }
@@ -78,7 +83,9 @@ pub(crate) fn tend(cx: &Context, tx: &mut Tx, workload: &WorkloadRow, rows: &Row
     let mut last = tx.get(&PULLS, &key)?.unwrap_or_default();
     if let Some(job) = last.job.take() {
         let Some(end) = Snapshot::new(cx, tx.view()).job_end(&job)? else { return Ok(()) };
-        last.due_ms = now_ms + if end.failure.is_some() { RETRY_MS } else { REFRESH_MS };
+        let retry_ms = last.retry_ms.map_or(RETRY_MS_MIN, |ms| RETRY_MS_MAX.min(2 * ms));
+        last.retry_ms = end.failure.is_some().then_some(retry_ms);
+        last.due_ms = now_ms + last.retry_ms.unwrap_or(REFRESH_MS);
         last.failure = end.failure;
         tx.put(&PULLS, &key, &last)?;
     }
@@ -92,10 +99,12 @@ pub(crate) fn tend(cx: &Context, tx: &mut Tx, workload: &WorkloadRow, rows: &Row
     if nodes.is_empty() {
         return forget(tx, workload);
     }
-    if last.template_version == template_version
-        && nodes.is_subset(&last.nodes)
-        && now_ms < last.due_ms
-    {
+    if last.template_version != template_version || !nodes.is_subset(&last.nodes) {
+        last.retry_ms = None;
+    } else if now_ms < last.due_ms {
+        if last.failure.is_some() {
+            tx.enqueue_after(TIMER_KIND, &key, last.due_ms - now_ms)?;
+        }
         return Ok(());
     }
 

@@ -11,7 +11,7 @@ use palisade_jobs::{
     Outcome, Step,
     process::{Phase, Process, Site},
 };
-use palisade_plan::wire::PULL_ONLY;
+use palisade_plan::{failover::ImageCheck, wire::PULL_ONLY};
 use palisade_state::{Tx, json::from_value};
 use palisade_units::template::port_variable;
 
@@ -67,7 +67,7 @@ pub(super) fn prepare(
     step: &mut Step<'_>,
     tx: &mut Tx,
     row: &mut InstanceRow,
-    _: &WorkloadRow,
+    workload: &WorkloadRow,
 ) -> Result<Outcome> {
     let number: u64 = step.input()?;
     if let Some(process) = step.process(tx)? {
@@ -97,6 +97,11 @@ pub(super) fn prepare(
         entry(step, row).build = id;
     } else {
         as_pull(&mut run);
+        // `failover` is not part of the template, so an earlier version may differ in it.
+        let latest = if number == 0 { &spec } else { &workload.spec };
+        if latest.failover_limits().is_some() && spec.task.container.keep_image_volumes {
+            run.0.labels.insert(ImageCheck::LABEL.to_owned(), image_check(row, &spec)?);
+        }
     }
     let timeout = spec.task.build.as_ref().and_then(|build| build.timeout.as_ref());
     step.remember(&(step.now_ms + timeout.map_or(PREPARE_MS, Span::ms)))?;
@@ -104,6 +109,17 @@ pub(super) fn prepare(
     row.ops.preparing = format!("preparing on {}", node.name);
     step.say(&row.ops.preparing);
     Ok(Outcome::Waiting)
+}
+
+/// `OPS-1`: what the node needs to tell whether it would refuse to start the image.
+fn image_check(row: &InstanceRow, spec: &WorkloadSpec) -> Result<String> {
+    let task = &spec.task;
+    let mut check = ImageCheck::default();
+    check.owner = row.image_volumes_of().unwrap_or_else(|| row.id.key());
+    check.mounted.extend(task.mounts.iter().map(|mount| mount.path.clone()));
+    check.mounted.extend(task.container.tmpfs.keys().cloned());
+    check.mounted.extend(task.files.keys().chain(task.file_entries.keys()).cloned());
+    serde_json::to_string(&check).map_err(Error::internal)
 }
 
 /// A build has the instance's environment, files, user and limits, but not its ports, volumes or identity.

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use palisade_contract::{
-    node::{Capability, InstancePhase, InstanceStatus, Node, NodeStatus, Wanted},
+    node::{Capability, InstancePhase, InstanceSpec, InstanceStatus, Node, NodeStatus, Wanted},
     node_spec::{self, NodeSpecRecord},
 };
 use palisade_instances::volumes::{self, VolumeRow};
 use palisade_plan::{
+    failover::ImageCheck,
     instance::IMAGE_VOLUME,
     volumes::{Consistency, Order, WORK_COMMAND, Work},
     wire::PULL_ONLY,
@@ -34,11 +35,19 @@ struct Site {
     is_full: bool,
     /// The code that each instance reports.
     code: &'static str,
+    /// Which instances cannot start.
+    fails: fn(&InstanceSpec) -> bool,
 }
 
 impl Site {
     fn new(capable: &[&str]) -> Self {
-        let mut site = Self { team: Team::new(), orders: Vec::new(), is_full: false, code: "" };
+        let mut site = Self {
+            team: Team::new(),
+            orders: Vec::new(),
+            is_full: false,
+            code: "",
+            fails: |_| false,
+        };
         site.team.lab.call("tenants.setIsolation", json!({"enabled": false}));
         site.team.lab.0.node("n2", "");
         site.team.lab.0.node("n3", "");
@@ -74,6 +83,7 @@ impl Site {
         let instances = told.spec.instances.values().map(|spec| InstanceStatus {
             id: spec.id.clone(),
             phase: match spec.wanted {
+                Wanted::Up if (self.fails)(spec) => InstancePhase::Failed,
                 Wanted::Up => InstancePhase::Healthy,
                 Wanted::Offline => InstancePhase::Stopped,
             },
@@ -119,16 +129,33 @@ impl Site {
         }
     }
 
+    fn let_agents_work(&mut self) {
+        for node in NODES.into_iter().cycle().take(12) {
+            self.team.lab.0.settle();
+            self.report(node);
+            self.work(node);
+        }
+    }
+
+    fn wait(&mut self, seconds: u64) {
+        for _ in 0..seconds / 3 {
+            self.team.lab.0.pass(Duration::from_secs(3));
+            self.let_agents_work();
+        }
+    }
+
+    /// What the nodes are to run.
+    fn wanted(&self) -> Vec<InstanceSpec> {
+        let told = NODES.into_iter().flat_map(|node| self.told(node).spec.instances.into_values());
+        told.filter(|spec| spec.wanted == Wanted::Up).collect()
+    }
+
     /// Lets the agents work until a job has ended, and returns its error.
     fn finish(&mut self, job: &Value) -> String {
         self.orders.clear();
         let mut record = Value::Null;
         for _ in 0..30 {
-            for node in NODES.into_iter().cycle().take(12) {
-                self.team.lab.0.settle();
-                self.report(node);
-                self.work(node);
-            }
+            self.let_agents_work();
             record = self.team.lab.call("jobs.get", json!({"job": job}));
             if record["state"] == "done" || record["state"] == "failed" {
                 return record["error"].as_str().unwrap_or_default().to_owned();
@@ -302,6 +329,42 @@ fn the_other_nodes_pull_the_images_of_a_stateless_service() {
     });
     pulls.sort_unstable();
     assert_eq!(pulls, [0, 2, 2]);
+}
+
+#[test]
+fn a_pull_in_advance_that_fails_is_soon_repeated() {
+    let pull_count =
+        |site: &Site| site.wanted().iter().filter(|spec| spec.driver == PULL_ONLY).count();
+    let mut site = Site::new(&[]);
+    assert_eq!(site.up(json!(true), &[json!({"name": "web", "task": {"image": "web:1"}})]), "");
+    site.fails = |spec| spec.driver == PULL_ONLY;
+    site.wait(9);
+
+    site.fails = |_| false;
+    site.wait(9);
+    assert_eq!(pull_count(&site), 0);
+    site.wait(36);
+    assert_eq!(pull_count(&site), 2);
+}
+
+#[test]
+fn no_instance_stops_for_an_image_that_its_node_refuses() {
+    let db = |image: &str| {
+        let task = json!({"image": image, "container": {"keepImageVolumes": true}});
+        json!({"name": "db", "task": task, "update": {"strategy": "inPlace", "minHealthy": "0s"}})
+    };
+    let running = |site: &Site| {
+        let spec = site.wanted().into_iter().find(|spec| spec.name == "shop-db-1").unwrap();
+        (spec.id, spec.spec_version)
+    };
+    let mut site = Site::new(&NODES);
+    site.fails = |spec| spec.labels.contains_key(ImageCheck::LABEL);
+    assert_eq!(site.up(json!(true), &[db("db:1")]), "");
+    let before = running(&site);
+
+    let error = site.up(json!(true), &[db("db:2")]);
+    assert!(!error.is_empty() && !error.starts_with("refused"), "{error}");
+    assert_eq!(running(&site), before, "OPS-1");
 }
 
 #[test]

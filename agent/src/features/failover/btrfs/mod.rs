@@ -15,7 +15,7 @@ use std::{
 
 use futures::{StreamExt, TryFutureExt};
 
-use super::storage::{Chunks, Error, ErrorKind, Pending, Round, Storage, Stored, Volume};
+use super::storage::{Chunks, Error, ErrorKind, Pending, Round, Storage, Stored, Takeover, Volume};
 use crate::{
     driver::{
         Problem,
@@ -172,6 +172,14 @@ impl Storage for Btrfs {
         })
     }
 
+    fn record_takeover<'a>(
+        &'a self,
+        group: &'a [Volume],
+        takeover: Option<Takeover>,
+    ) -> Pending<'a, ()> {
+        self.with_group(group, move |this, group| rounds::record_takeover(this, group, takeover))
+    }
+
     fn promote<'a>(&'a self, group: &'a [Volume], round: Round) -> Pending<'a, ()> {
         self.with_group(group, move |this, group| roles::promote(this, group, round))
     }
@@ -185,7 +193,7 @@ impl Storage for Btrfs {
             }
             let demoted = self.with_group(group, move |this, group| {
                 let _locks = locks;
-                group.iter().try_for_each(|volume| roles::demote(this, volume, common))
+                roles::demote(this, group, common)
             });
             demoted.await
         })

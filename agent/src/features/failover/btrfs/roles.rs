@@ -40,8 +40,17 @@ pub(super) fn promote(btrfs: &Btrfs, group: &[Volume], round: Round) -> Result<(
     let mut snapshots = Vec::new();
     for volume in group {
         match btrfs.pool(volume)? {
-            Some(pool) if pool.has(LIVE)? => {}
+            Some(pool) if stays_live(btrfs, &pool)? => {}
             _ => snapshots.push(btrfs.hold(volume, round)?),
+        }
+    }
+
+    // `STANDBY-3`: this comes first for all volumes, because a group that is wholly live is not promoted again.
+    for snapshot in &snapshots {
+        let pool = &snapshot.pool;
+        let _changing = lock(&pool.changing);
+        if let Some(name) = interrupted_demotion(btrfs, pool)? {
+            give_up_live(btrfs, pool, Some(round), Some(name))?;
         }
     }
 
@@ -59,29 +68,69 @@ pub(super) fn promote(btrfs: &Btrfs, group: &[Volume], round: Round) -> Result<(
     Ok(())
 }
 
-/// The live subvolume goes after the rounds, so that a repeated call finishes the work.
-pub(super) fn demote(btrfs: &Btrfs, volume: &Volume, common: Option<Round>) -> Result<(), Error> {
-    let Some(pool) = btrfs.pool(volume)? else { return Ok(()) };
+fn stays_live(btrfs: &Btrfs, pool: &Pool) -> io::Result<bool> {
     let _changing = lock(&pool.changing);
-    if !pool.has(LIVE)? {
-        return Ok(());
+    Ok(pool.has(LIVE)? && interrupted_demotion(btrfs, pool)?.is_none())
+}
+
+/// The name under which a demotion was about to keep the live data. The caller holds [`Pool::changing`].
+fn interrupted_demotion(btrfs: &Btrfs, pool: &Pool) -> io::Result<Option<String>> {
+    for id in Record::read(&pool.home)?.unsent.keys() {
+        let name = format!("{UNSENT}{id}");
+        if pool.has(LIVE)? && !pool.has(&name)? && btrfs.volumes.disks.locate(id)?.is_none() {
+            return Ok(Some(name));
+        }
+    }
+    Ok(None)
+}
+
+/// Records the unsent writes of all volumes before it changes any. After a crash, [`promote`] can then tell which live
+/// data is newer than the rest of its group.
+pub(super) fn demote(btrfs: &Btrfs, group: &[Volume], common: Option<Round>) -> Result<(), Error> {
+    let mut members = Vec::new();
+    for volume in group {
+        if let Some(pool) = btrfs.pool(volume)? {
+            members.push((volume, pool));
+        }
+    }
+    members.sort_by_key(|(volume, _)| volume.id.clone());
+    let _changing = Vec::from_iter(members.iter().map(|(_, pool)| lock(&pool.changing)));
+
+    let mut demotions = Vec::new();
+    for (volume, pool) in &members {
+        if !pool.has(LIVE)? {
+            continue;
+        }
+        let whole = whole_rounds(pool)?;
+        let common = common.filter(|round| whole.contains(round));
+        let mut kept_as = None;
+        if has_unsent(pool, common)? {
+            kept_as = Some(record_unsent(btrfs, volume, pool)?);
+        }
+        demotions.push((pool, common, kept_as));
     }
 
-    let whole = whole_rounds(&pool)?;
-    let common = common.filter(|round| whole.contains(round));
-    let mut kept_as = None;
-    if has_unsent(&pool, common)? {
-        kept_as = Some(record_unsent(btrfs, volume, &pool)?);
+    for (pool, common, kept_as) in demotions {
+        give_up_live(btrfs, pool, common, kept_as)?;
     }
+    Ok(())
+}
 
-    rounds::prune(&pool, common.as_slice())?;
+/// The live subvolume goes after the rounds, so that a repeated demotion finishes the work.
+fn give_up_live(
+    btrfs: &Btrfs,
+    pool: &Pool,
+    common: Option<Round>,
+    kept_as: Option<String>,
+) -> io::Result<()> {
+    rounds::prune(pool, common.as_slice())?;
     match kept_as {
         // Unlike a snapshot, this keeps nested subvolumes.
         Some(name) => fs::rename(pool.top.join(LIVE), pool.top.join(name))?,
         None => pool.delete(LIVE)?,
     }
     pool.sync()?;
-    Ok(rounds::inherit(btrfs, &pool, common)?)
+    rounds::inherit(btrfs, pool, common)
 }
 
 /// Whether the live data may differ from the common round.

@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 use palisade_plan::disks::Disk;
 
 use super::{
-    Btrfs, DESCRIPTION, Error, ErrorKind, Round, Stored, Volume, no_round, snapshot_name,
+    Btrfs, DESCRIPTION, Error, ErrorKind, Round, Stored, Takeover, Volume, no_round, snapshot_name,
     whole_rounds,
 };
 use crate::{
@@ -13,8 +13,11 @@ use crate::{
         content::pools::{LIVE, Pool, ROUND, Record, snapshot_group},
         read_json, write_json,
     },
-    system::{lock, pid::ProcessId},
+    system::{durable, lock, pid::ProcessId},
 };
+
+/// The file with a group's [`Takeover`], beside the pool of its first volume.
+const TAKEOVER: &str = "takeover.json";
 
 pub(super) fn stored(btrfs: &Btrfs, group: &[Volume]) -> Result<Stored, Error> {
     let mut stored = Stored::default();
@@ -31,7 +34,25 @@ pub(super) fn stored(btrfs: &Btrfs, group: &[Volume]) -> Result<Stored, Error> {
         rounds.retain(|round| position == 0 || stored.rounds.contains(round));
         stored.rounds = rounds;
     }
+
+    if let Some(first) = group.first() {
+        stored.takeover = read_json(&btrfs.volumes.home(&first.id)?.join(TAKEOVER))?;
+    }
     Ok(stored)
+}
+
+pub(super) fn record_takeover(
+    btrfs: &Btrfs,
+    group: &[Volume],
+    takeover: Option<Takeover>,
+) -> Result<(), Error> {
+    let Some(first) = group.first() else { return Ok(()) };
+    let path = btrfs.volumes.home(&first.id)?.join(TAKEOVER);
+    match takeover {
+        Some(takeover) => write_json(&path, &takeover)?,
+        None => durable::remove(&path)?,
+    }
+    Ok(())
 }
 
 pub(super) fn take(

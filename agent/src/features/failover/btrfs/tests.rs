@@ -1,6 +1,6 @@
 //! Runs the storage on real btrfs. Both ends of a pair are volumes of one agent.
 
-use std::{fs, os::unix::fs::MetadataExt, path::PathBuf};
+use std::{fs, os::unix::fs::MetadataExt, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -204,4 +204,46 @@ async fn a_group_refuses_nested_subvolumes_and_its_pools_grow_and_pass_through_t
     assert_eq!(node.rows("vol_a"), "first");
     node.remove("vol_b", true).await.unwrap();
     assert_eq!(fs::read_dir(node.path("")).unwrap().count(), 1);
+}
+
+#[tokio::test]
+async fn a_promotion_after_half_a_demotion_gives_one_moment_and_keeps_the_other() {
+    let mut group = [volume("vol_a"), volume("vol_b")];
+    let Some(node) = Node::with_primaries(&group).await else { return };
+    let (storage, common) = (&node.storage, round(1, 1));
+    storage.take_round(&group, common).await.unwrap();
+    for volume in &mut group {
+        fs::write(node.path(&volume.id).join("data/rows"), "unsent").unwrap();
+        volume.unsent = Some((format!("{}_unsent", volume.id), Label::default()));
+    }
+
+    // The first volume's last step fails, in which its generations go back.
+    storage.volumes.disks.change("vol_a", |disk| disk.add_generation(1)).unwrap();
+    let obstacle = node.path("vol_a/volume.json.new");
+    fs::create_dir(&obstacle).unwrap();
+    storage.demote(&group, Some(common)).await.unwrap_err();
+    fs::remove_dir(&obstacle).unwrap();
+    assert_eq!(storage.stored(&group).await.unwrap().live_count, 1);
+    assert!(storage.volumes.disks.report_all().unwrap()[0].disks["vol_a"].has_unsent);
+
+    storage.promote(&group, common).await.unwrap();
+    storage.copy_unsent(&group).await.unwrap();
+    for id in ["vol_a", "vol_b"] {
+        assert_eq!(node.rows(id), "first", "STANDBY-3");
+        assert_eq!(node.rows(&format!("{id}_unsent")), "unsent", "STANDBY-4");
+    }
+}
+
+#[tokio::test]
+async fn a_takeover_is_stored_until_it_is_withdrawn() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || Btrfs::new(Volumes::new(dir.path().join("volumes"), Arc::default()));
+    let group = [volume("vol_a"), volume("vol_b")];
+    open().enter_term(&group, 1).await.unwrap();
+
+    for takeover in [Some(Takeover { round: round(1, 1), age_max: Duration::from_secs(30) }), None]
+    {
+        open().record_takeover(&group, takeover).await.unwrap();
+        assert_eq!(open().stored(&group).await.unwrap().takeover, takeover);
+    }
 }

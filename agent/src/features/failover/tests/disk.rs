@@ -10,7 +10,7 @@ use futures::{FutureExt, StreamExt, future::ready, stream};
 
 use crate::{
     features::failover::storage::{
-        Chunks, Error, ErrorKind, Pending, Round, Storage, Stored, Volume,
+        Chunks, Error, ErrorKind, Pending, Round, Storage, Stored, Takeover, Volume,
     },
     system::lock,
 };
@@ -24,6 +24,7 @@ pub(super) struct Directory {
     /// Why it cannot receive a difference.
     pub fault: Option<ErrorKind>,
     term: u64,
+    takeover: Option<Takeover>,
     received: Option<String>,
     unsent: Option<String>,
 }
@@ -58,6 +59,7 @@ impl Disk {
             stored.rounds.retain(|round| directory.rounds.contains_key(round));
             stored.live_count += usize::from(directory.live.is_some());
             stored.has_unsent |= directory.unsent.is_some();
+            stored.takeover = directory.takeover;
         });
         stored
     }
@@ -128,6 +130,15 @@ impl Storage for Disk {
 
     fn prune<'a>(&'a self, group: &'a [Volume], keep: &'a [Round]) -> Pending<'a, ()> {
         self.each(group, |directory| directory.rounds.retain(|round, _| keep.contains(round)));
+        done(())
+    }
+
+    fn record_takeover<'a>(
+        &'a self,
+        group: &'a [Volume],
+        takeover: Option<Takeover>,
+    ) -> Pending<'a, ()> {
+        self.each(group, |directory| directory.takeover = takeover);
         done(())
     }
 

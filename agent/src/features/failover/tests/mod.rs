@@ -131,7 +131,7 @@ fn a_restart_gains_a_primary_no_time() {
 }
 
 #[test]
-fn a_restarted_standby_waits_again_and_knows_no_age() {
+fn a_restarted_standby_waits_again_and_remembers_its_age() {
     let mut world = World::paired();
     world.stop_agent(A);
     world.decide_takeover();
@@ -140,7 +140,32 @@ fn a_restarted_standby_waits_again_and_knows_no_age() {
     world.start_agent(B);
     world.pass(18);
     assert_eq!(world.report(B).progress, Progress::Ready, "STANDBY-2");
-    assert_eq!(world.promote_when_sealed().age_ms, None);
+    let age_ms = world.promote_when_sealed().age_ms.unwrap();
+    assert!((19_000..25_000).contains(&age_ms), "STANDBY-3: {age_ms}");
+}
+
+#[test]
+fn a_standby_that_restarts_before_a_takeover_knows_no_age() {
+    let mut world = World::paired();
+    world.stop_agent(A);
+    world.stop_agent(B);
+    world.start_agent(B);
+    world.pass(5);
+    world.decide_takeover();
+    assert_eq!(world.promote_when_sealed().age_ms, None, "STANDBY-3");
+}
+
+#[test]
+fn a_takeover_that_was_given_up_does_not_count_in_the_next_term() {
+    let mut world = World::paired();
+    world.decide_takeover();
+    world.pass(1);
+    world.enter(2, A);
+
+    world.wires().leased_term = None;
+    world.pass(30);
+    assert_eq!(world.report(B).progress, Progress::Ready);
+    assert_never_stopped(&world);
 }
 
 #[test]

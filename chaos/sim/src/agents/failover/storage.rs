@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 use palisade_agent::failover::storage::{
-    Chunks, Error, ErrorKind, Pending, Round, Storage, Stored, Volume,
+    Chunks, Error, ErrorKind, Pending, Round, Storage, Stored, Takeover, Volume,
 };
 use palisade_plan::disks::Disk;
 use serde::{Deserialize, Serialize};
@@ -40,6 +40,7 @@ pub(crate) struct Contents {
     /// The last write of what instances get. A standby has none.
     pub(crate) live: Option<WriteId>,
     term: u64,
+    takeover: Option<Takeover>,
     rounds: BTreeMap<Round, Snapshot>,
     received: Option<Received>,
     /// What demotions have kept, by the id of the volume that will get it.
@@ -140,6 +141,7 @@ impl Pools {
             stored.has_unsent |= !contents.unsent.is_empty();
 
             if position == 0 {
+                stored.takeover = contents.takeover;
                 stored.rounds.extend(contents.rounds.keys());
             }
             stored.rounds.retain(|round| contents.rounds.contains_key(round));
@@ -287,6 +289,20 @@ impl Storage for Pools {
             directory.contents.rounds.retain(|round, _| keep.contains(round));
             directory.contents.received.take_if(|received| !keep.contains(&received.round));
             Ok(())
+        })
+    }
+
+    fn record_takeover<'a>(
+        &'a self,
+        group: &'a [Volume],
+        takeover: Option<Takeover>,
+    ) -> Pending<'a, ()> {
+        Box::pin(async move {
+            let Some(first) = group.first() else { return Ok(()) };
+            self.change(first, |directory| {
+                directory.contents.takeover = takeover;
+                Ok(())
+            })
         })
     }
 
