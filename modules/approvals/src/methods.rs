@@ -260,7 +260,7 @@ fn create(
     lifecycle::audited(tx, &row);
     if row.state == State::Released {
         for call in &calls {
-            batch::run(known, cx, tx, who, call)?;
+            batch::run(known, &release::context(cx, &row), tx, who, call)?;
         }
     }
     responses::record(&cx.context, tx.view(), &row, 0)

@@ -1,6 +1,11 @@
 //! Releases a batch: repeats all checks, and then runs all of it or nothing.
 
-use palisade_contract::{Code, Error, MethodContext, Result, effects::stale, tenants::whose_leave};
+use palisade_contract::{
+    Code, Error, MethodContext, Result,
+    cause::{Cause, Source},
+    effects::stale,
+    tenants::whose_leave,
+};
 use palisade_state::Tx;
 
 use crate::{
@@ -56,6 +61,13 @@ fn is_final(why: &Error) -> bool {
     )
 }
 
+/// The context for the calls of a released batch, so that the jobs which they submit name it.
+pub(crate) fn context(cx: &MethodContext, row: &BatchRow) -> MethodContext {
+    let mut cause = Cause::new(Source::User, row.reason.as_str());
+    cause.approval = Some(row.id.clone());
+    MethodContext { context: cx.context.caused_by(cause), ..cx.clone() }
+}
+
 fn carry_out(known: &Known, cx: &MethodContext, tx: &mut Tx, row: &BatchRow) -> Result<()> {
     let ports = &cx.context.ports;
     let access = ports.access.get()?;
@@ -84,7 +96,7 @@ fn carry_out(known: &Known, cx: &MethodContext, tx: &mut Tx, row: &BatchRow) -> 
         None => Vec::new(),
     };
     for (position, call) in row.calls.iter().enumerate() {
-        let made = batch::run(known, cx, tx, &creator, call)?;
+        let made = batch::run(known, &context(cx, row), tx, &creator, call)?;
         same_thing(row.seen.get(position), &made.seen(tx), &made.about.subject)?;
         effects.extend(made.effects);
     }

@@ -13,6 +13,8 @@ use serde_json::json;
 use crate::Step;
 
 pub const KIND: &str = "job.approve";
+/// The output that holds the ID of the approval.
+pub const OUTPUT: &str = "approval";
 
 #[derive(Deserialize)]
 struct Input {
@@ -43,7 +45,7 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
             };
             let id = gates.open(step.cx, tx, gate)?;
             step.remember(&id)?;
-            step.output("approval", id.as_str());
+            step.output(OUTPUT, id.as_str());
             id
         }
     };

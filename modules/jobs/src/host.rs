@@ -4,13 +4,14 @@ use std::{collections::BTreeMap, rc::Rc};
 
 use palisade_contract::{
     Context, Error, Result,
+    cause::{Cause, Source},
     harms::{self, Consent, HarmKind},
 };
 use palisade_scheduler::dag::{self, Host, Outcome, Progress, Resource, State, Ticket};
 use palisade_state::{Fence, Tx};
 
 use crate::{
-    Jobs, Step, StepRef, history, process,
+    Jobs, Step, StepRef, approve, history, process,
     records::{
         self, CANCELS, JOBS, JobRow, LANES, LaneRow, PAGE_STEPS, PLANS, PlanRow, RESOURCES, STEPS,
         StepRow, TICKETS, WAKES, WakeRow, lane, numbered,
@@ -126,8 +127,10 @@ impl<'a> TxHost<'a> {
         let (spec, plan) = (self.step(&at.job, at.step)?, self.plan(&at.job)?);
         let job = self.row(&at.job)?;
         let (tenant, created_by) = (job.tenant.clone(), job.created_by.clone());
+        let mut cause = Cause::new(Source::Job, format!("part of {} job {}", job.template, job.id));
+        cause.approval.clone_from(&job.approval);
         let consent = plan.consent.clone().unwrap_or_else(|| Consent::allowing(HarmKind::ALL));
-        let cx = &self.cx.clone().with_consent(consent);
+        let cx = &self.cx.caused_by(cause).with_consent(consent);
         let mut step = Step {
             cx,
             jobs: self.jobs,
@@ -298,6 +301,10 @@ impl Host for TxHost<'_> {
         }
         if row.timer_ms != before.timer_ms {
             self.move_timer(&reference, before.timer_ms, row.timer_ms)?;
+        }
+        if row.output != before.output && self.step(id, at)?.kind == approve::KIND {
+            let approval = row.output.get(approve::OUTPUT).and_then(serde_json::Value::as_str);
+            self.row(id)?.approval = approval.map(str::to_owned);
         }
         let has_failed = matches!(outcome, Outcome::Failed(_));
         if has_failed || row.message != before.message {

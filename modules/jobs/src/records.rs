@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use palisade_contract::{Error, InstanceId, Result, harms::Consent};
+use palisade_contract::{Error, InstanceId, Result, cause::Source, harms::Consent};
 use palisade_scheduler::dag::{self, Progress, Resource, Ticket};
 use palisade_state::{Declared, Index, Table, View};
 use serde::{Deserialize, Serialize};
@@ -32,6 +32,13 @@ pub struct JobRow {
     pub template: String,
     pub subject: String,
     pub created_by: String,
+    /// Absent in a job that an earlier release has written.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<Source>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub reason: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub approval: Option<String>,
     pub parent: Option<StepRef>,
     /// The name of its [`Series`](crate::Series), if it has one.
     #[serde(skip_serializing_if = "String::is_empty")]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{Result, time::rfc3339};
+use palisade_contract::{Result, cause::Source, time::rfc3339};
 use palisade_scheduler::dag::{self, Leasing, State};
 use palisade_state::View;
 use schemars::JsonSchema;
@@ -86,6 +86,12 @@ pub struct JobRecord {
     pub parent: Option<String>,
     /// Who submitted it. Empty if the control plane did.
     pub created_by: String,
+    /// What started it. Unknown for a job from before release 0.5.0.
+    pub source: Option<Source>,
+    /// Why it was started. For a user's job, this is the reason in the request for approval, or empty.
+    pub reason: String,
+    /// The ID of the latest approval that it has asked for, or else of the one that started it.
+    pub approval: Option<String>,
     /// Who cancelled it.
     pub cancelled_by: Option<String>,
     /// When it was submitted.
@@ -169,6 +175,9 @@ pub fn job(view: &View, row: &JobRow, revision: u64) -> Result<JobRecord> {
         error: row.error.clone(),
         parent: row.parent.as_ref().map(|parent| parent.job.clone()),
         created_by: row.created_by.clone(),
+        source: row.source,
+        reason: row.reason.clone(),
+        approval: row.approval.clone(),
         cancelled_by: CANCELS.get(view, &row.id)?.map(|cancel| cancel.value.by),
         created_at: rfc3339(row.created_at_ms),
         started_at: row.started_at_ms.map(rfc3339),

@@ -5,7 +5,11 @@ use std::{
     sync::{Arc, PoisonError, RwLock},
 };
 
-use palisade_contract::{Code, Context, Error, Result, id};
+use palisade_contract::{
+    Code, Context, Error, Result,
+    cause::{Cause, Source},
+    id,
+};
 use palisade_scheduler::dag::{self, Dag, PlanError, StepSpec};
 use palisade_state::{Tx, View};
 use serde_json::{Value, json};
@@ -97,7 +101,7 @@ impl Jobs {
         })
     }
 
-    /// Queues a job, whose steps get the consent of `cx`.
+    /// Queues a job, whose steps get the consent of `cx`. It records the [cause](Context::caused_by) of `cx`.
     ///
     /// It fails with `UNSUPPORTED` for an unknown kind of step, and with `INVALID_STATE` if the tenant is
     /// being deleted or has too many unfinished jobs.
@@ -113,6 +117,9 @@ impl Jobs {
                     .hint("wait for some, or cancel them; see `palisade job ls --active`"));
             }
         }
+
+        let source = if created_by.is_empty() { Source::Controller } else { Source::User };
+        let cause = cx.cause().cloned().unwrap_or_else(|| Cause::new(source, ""));
         let steps = u32::try_from(dag.steps().len()).map_err(Error::internal)?;
         let row = JobRow {
             id: id::mint(&*cx.rt, "jb"),
@@ -120,6 +127,9 @@ impl Jobs {
             template: template.to_owned(),
             subject,
             created_by,
+            source: Some(cause.source),
+            reason: cause.reason,
+            approval: cause.approval,
             parent,
             series,
             state: dag::Job { steps, ..dag::Job::default() },

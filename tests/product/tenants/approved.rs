@@ -6,7 +6,9 @@ use palisade_contract::{NodeId, node::NodeStatus};
 use serde_json::{Value, json};
 
 use super::{
-    Place, place,
+    Place,
+    guards::Team,
+    place,
     world::{VICTIM, World, admin},
 };
 
@@ -72,6 +74,14 @@ fn a_node_that_joined_again_is_not_the_one_that_was_approved() {
     let again = ask(&world, ada, "nodes.remove", &remove);
     assert_eq!(approve(&world, bob, &again)["state"], "released");
     assert!(!world.nodes().contains(&NodeId::parse(&new).unwrap()));
+}
+
+#[test]
+fn a_job_names_the_approval_that_it_waits_for() {
+    let team = Team::new();
+    let id = team.deploy(&json!({"name": "web", "task": {"command": ["x"]}}));
+    let waiting = team.lab.call("jobs.get", json!({ "job": id }));
+    assert_eq!(waiting["approval"], team.approve()["id"]);
 }
 
 #[test]

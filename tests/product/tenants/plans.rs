@@ -323,7 +323,10 @@ fn a_backup_waits_if_it_would_push_out_what_only_the_count_keeps() {
         if let Some(lost) = lost {
             assert_shows(&team, lost);
             assert_eq!(jobs(), 0);
-            assert_eq!(team.approve()["state"], "released");
+            let approval = team.approve();
+            assert_eq!(approval["state"], "released");
+            let job = &team.lab.call("jobs.list", json!({}))["items"][0];
+            assert_eq!((&job["approval"], &job["reason"]), (&approval["id"], &approval["reason"]));
         }
         assert_eq!(jobs(), 1);
     }

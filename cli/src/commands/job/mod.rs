@@ -238,7 +238,13 @@ async fn show(session: &Session, mut job: Value) -> Outcome {
         let attempts = attempts.map(|count| count.to_string()).unwrap_or_default();
         table.row(vec![name, state, node, attempts, duration(step, now), message]);
     }
-    let head = Jobs::table(&[job], true).render();
+
+    let mut head = Jobs::table(std::slice::from_ref(&job), true).render();
+    if text(&job, "/source").is_some() {
+        let mut cause = Table::new(&["SOURCE", "APPROVAL", "REASON"]);
+        cause.row(Vec::from(["/source", "/approval", "/reason"].map(|at| cell(&job, at))));
+        head = format!("{head}\n{}", cause.render());
+    }
     output::data(format!("{head}\n{}", table.render()).as_bytes())
 }
 

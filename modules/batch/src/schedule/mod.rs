@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Code, Context, Problems, ReconcileContext, Reconciler, Result, Run, ShardBy, time::rfc3339,
+    Code, Context, Problems, ReconcileContext, Reconciler, Result, Run, ShardBy,
+    cause::{Cause, Source},
+    time::rfc3339,
 };
 use palisade_state::{Table, Tx, View, wall_clock};
 use palisade_workloads::spec::Cron;
@@ -242,7 +244,8 @@ fn submit(cx: &Context, tx: &mut Tx, row: &mut ScheduleRow, due_ms: u64) -> Resu
     request.data["dueAt"] = rfc3339(due_ms).into();
     request.subject = format!("{} at {}", row.pipeline.name, rfc3339(due_ms).replace(".000", ""));
     request.created_by.clone_from(&row.created_by);
-    match row.submit(cx, tx, request) {
+    let cause = Cause::new(Source::Schedule, format!("schedule {} was due", row.pipeline.name));
+    match row.submit(&cx.caused_by(cause), tx, request) {
         Ok(_) => Ok(None),
         Err(error) if error.code == Code::InvalidState => Ok(Some(error.detail)),
         Err(error) => Err(error),

@@ -173,3 +173,21 @@ fn cron_accepts_a_step_from_a_start_and_midnight() {
         assert!(world.refusal("schedules.apply", pipeline).contains("is not a cron expression"));
     }
 }
+
+#[test]
+fn a_job_says_what_started_it() {
+    let world = World::with_web(&json!({}));
+    apply(&world, "p", "true", json!({"cron": "* * * * * *"}));
+    world.pass(1);
+    let due = world.job(call(&world, "pause", "p")["lastJob"].as_str().unwrap());
+    assert_eq!(due["source"], "schedule");
+    assert_eq!(due["reason"], "schedule p was due");
+
+    let by_hand = world.submit("jobs.run", manual("p", "true"));
+    assert_eq!(world.job(&by_hand)["source"], "user");
+
+    let parent = world.submit("instances.rebuild", json!({"workload": "web"}));
+    world.settle();
+    let family = world.lines("jobs.list", json!({ "job": parent }), &["/source", "/reason"]);
+    assert!(family.contains(&format!("job part of rebuild-many job {parent}")), "{family:?}");
+}
