@@ -19,6 +19,8 @@ fn nodes_are_rented_for_pending_work_and_returned_afterwards() {
     assert_eq!((all("machine").len(), all("node").len()), (2, 4));
     assert!(run("pool show default").ok().stdout.contains("renting default-"));
     assert!(run("provider offers dev-cloud").ok().stdout.contains("medium"));
+    let huge = "provider offers dev-cloud --kind vps --min-cpus 1 --min-memory 900Gi";
+    assert!(!run(huge).ok().stdout.contains("medium"));
     assert!(run("token ls").ok().stdout.contains("attestor/provisioned"));
     run("secret rm dev-cloud").ends(4).says(&["provider/dev-cloud"]);
 

@@ -98,7 +98,13 @@ impl Invocation<'_> {
             key.extend(value.map(|value| (field.to_owned(), value.clone())));
             hint.extend(value.map(|value| format!(" {}", plain(value))));
         }
-        if let Some(tenant) = input.get("tenant").filter(|_| known.contains("tenant")) {
+        // A method without that field can still change a tenant's record.
+        let tenant = if fields::names(&self.command.method).contains("tenant") {
+            input.get("tenant")
+        } else {
+            response.get("tenant").filter(|tenant| tenant.as_str() != Some(""))
+        };
+        if let Some(tenant) = tenant.filter(|_| known.contains("tenant")) {
             key.insert("tenant".to_owned(), tenant.clone());
         }
         // A finished put needs no poll, which an older replica may lack, and the caller's role may not allow.

@@ -21,6 +21,8 @@ const SWEEP_EVERY_MS: u64 = 180_000;
 const RETRY_MS: u64 = 60_000;
 /// How often rejected credentials are compared with the current ones. This sends nothing.
 const REJECTED_POLL: Duration = Duration::from_secs(10);
+/// The provider's list leaves out adopted servers, so each check of one takes requests of its own.
+const ADOPTED_EVERY_MS: u64 = 3_600_000;
 const OFFERS_MAX: usize = 500;
 /// Orphans that are stored, and machines that one sweep marks for a check.
 const BATCH: usize = 200;
@@ -148,6 +150,9 @@ fn sweep(
 
     let differs = |row: &MachineRow| {
         let Some(known) = row.external.as_ref().filter(|_| !row.needs_check) else { return false };
+        if let Some(adoption) = &row.adoption {
+            return view.clock().now_ms >= adoption.checked_ms + ADOPTED_EVERY_MS;
+        }
         let Some(listed) = &listed else { return !row.lost };
         match listed.get(known.id.as_str()).filter(|one| one.key == row.key) {
             Some(one) => row.lost || one.state != known.state,

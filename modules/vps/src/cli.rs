@@ -18,11 +18,25 @@ fn checked(account: &Value) -> Progress {
     }
 }
 
+fn offer_filters() -> [CliArg; 6] {
+    [
+        CliArg::flag("kind", "Only vps or metal"),
+        CliArg::flag("region", "Only this one of the account's regions"),
+        CliArg::flag("minVcpu", "At least so many CPU threads").long("min-cpus").value_name("N"),
+        CliArg::flag("minMemoryBytes", "At least so much memory, such as 8Gi")
+            .long("min-memory")
+            .size(),
+        CliArg::flag("minGpus", "At least so many GPUs").value_name("N"),
+        CliArg::flag("gpuModel", "Only with this GPU model").value_name("MODEL"),
+    ]
+}
+
 fn provider() -> CliGroup {
     let name = || [CliArg::positional("name", "The account's name")];
     let wait = || CliWait::new("show", checked).started("is being checked");
     let offers = CliCommand::new("offers", "providerAccounts.offers")
         .args(name())
+        .args(offer_filters())
         .rows(|record| record["offers"].as_array().cloned().unwrap_or_default())
         .columns([
             CliColumn::text("OFFER", "/id"),
@@ -110,11 +124,36 @@ fn settled(machine: &Value) -> Progress {
     }
 }
 
+fn kept_server(machine: &Value) -> Option<String> {
+    let is_kept = machine["adopted"] == true && !text(machine, "/providerId").is_empty();
+    is_kept.then(|| {
+        "the server was adopted, so it stays at its provider, and costs what it did".to_owned()
+    })
+}
+
+fn flavor(machine: &Value) -> String {
+    let name = if machine["adopted"] == true { "(adopted)" } else { text(machine, "/flavor") };
+    name.to_owned()
+}
+
+fn adopt() -> CliCommand {
+    CliCommand::new("adopt", "providerPools.adopt")
+        .args([
+            CliArg::positional("machine", "A name for the machine and its node"),
+            CliArg::flag("name", "The provider pool").long("pool").required(),
+            CliArg::flag("serverId", "The server's ID at the provider").value_name("ID").required(),
+            CliArg::flag("hostKey", "Its SSH host key, as SHA256:…, if it becomes a node")
+                .value_name("FINGERPRINT"),
+        ])
+        .done("adopted")
+        .wait(CliWait::new("show", settled).started("is being adopted"))
+}
+
 fn machine() -> CliGroup {
     let tenant = || CliArg::flag("tenant", "The tenant").value_name("NAME");
     let one = || [CliArg::positional("machine", "The machine's name"), tenant()];
     let change = |name, method, done| {
-        let wait = CliWait::new("show", settled).started("is changing");
+        let wait = CliWait::new("show", settled).started("is changing").warning(kept_server);
         CliCommand::new(name, method).args(one()).done(done).wait(wait)
     };
     let create = change("create", "machines.create", "created").args([
@@ -144,7 +183,7 @@ fn machine() -> CliGroup {
             CliColumn::text("NAME", "/name"),
             CliColumn::text("TENANT", "/tenant"),
             CliColumn::text("POOL", "/pool"),
-            CliColumn::text("FLAVOR", "/flavor"),
+            CliColumn::new("FLAVOR", Cell::Computed(flavor)),
             CliColumn::new("STATUS", Cell::Status("/phase", "/reason")),
             CliColumn::new("ADDRESSES", Cell::List("/addresses")),
             CliColumn::text("HOURLY", "/offer/pricePerHour").wide(),
@@ -152,6 +191,7 @@ fn machine() -> CliGroup {
             CliColumn::text("MESSAGE", "/message"),
         ])
         .command(create)
+        .command(adopt())
         .command(CliCommand::new("ls", "machines.list").alias("list").args([tenant()]))
         .command(CliCommand::new("show", "machines.get").alias("get").args(one()))
         .command(change("start", "machines.start", "started"))

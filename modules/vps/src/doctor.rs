@@ -12,14 +12,6 @@ use crate::{
 const STUCK_MS: u64 = 1_800_000;
 const SHOWN: usize = 10;
 
-/// How commands select a machine. Tenants can have machines of the same name.
-fn arguments(row: &MachineRow) -> String {
-    match row.tenant.as_str() {
-        "" => row.name.clone(),
-        tenant => format!("{} --tenant {tenant}", row.name),
-    }
-}
-
 /// Machines that are still rented after their node was removed.
 pub fn without_node(cx: &Context, view: &View) -> Result<Option<Finding>> {
     let Some(fleet) = cx.optional_service::<dyn Fleet>() else { return Ok(None) };
@@ -35,7 +27,7 @@ pub fn without_node(cx: &Context, view: &View) -> Result<Option<Finding>> {
         let nodes = fleet.nodes(cx, view, &pool)?;
         machines.retain(|row| nodes.iter().all(|node| Some(&node.id) != row.node.as_ref()));
         for row in &machines {
-            items.push(format!("{} ({})", arguments(row), monthly_text(Some(&row.offer))));
+            items.push(format!("{} ({})", row.arguments(), monthly_text(Some(&row.offer))));
         }
     }
     let shown = items[..items.len().min(SHOWN)].join("; ");
@@ -104,7 +96,7 @@ fn of_machines(view: &View, add: &mut Add) -> Result<()> {
     let machines: Vec<_> = MACHINES.all(view)?.into_iter().map(|(_, row)| row.value).collect();
     let named = |wanted: &dyn Fn(&MachineRow) -> bool| {
         let line = |row: &MachineRow| {
-            format!("{} ({}, {})", arguments(row), monthly_text(Some(&row.offer)), row.message)
+            format!("{} ({}, {})", row.arguments(), monthly_text(Some(&row.offer)), row.message)
         };
         machines.iter().filter(|row| wanted(row)).map(line).collect()
     };
@@ -124,10 +116,10 @@ fn of_machines(view: &View, add: &mut Add) -> Result<()> {
         named(&|row| row.phase() == "lost"),
     );
     let is_stuck = |row: &MachineRow| {
-        matches!(row.phase(), "creating" | "draining" | "deleting")
+        matches!(row.phase(), "creating" | "adopting" | "draining" | "deleting")
             && view.clock().now_ms > row.since_ms + STUCK_MS
     };
-    let what = "machines have been creating, draining or deleting for over 30 minutes";
+    let what = "machines have been creating, adopting, draining or deleting for over 30 minutes";
     add(
         "machines.stuck",
         Severity::Warning,

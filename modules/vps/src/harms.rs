@@ -40,7 +40,8 @@ fn deleted_volumes(view: &View, machine: &MachineRow, node: &NodeId) -> Result<O
         return Ok(None);
     };
     let name = &machine.name;
-    let message = format!("machine {name} holds {volumes}, which would be deleted with it");
+    let fate = if machine.adoption.is_some() { "leave the cluster" } else { "be deleted" };
+    let message = format!("machine {name} holds {volumes}, which would {fate} with it");
     let harm = Harm::new(HarmKind::DeleteData, format!("machine/{name}"), message);
     Ok(Some(harm.hint("move them first, or delete them with `palisade volume rm`")))
 }

@@ -4,9 +4,11 @@
 //! plans in a fenced transaction, calls the provider outside it, and applies the result in another.
 //!
 //! # Invariants
-//! - `VPS-1` A record has at most one machine at its provider, and is removed only once that machine is known to be gone.
+//! - `VPS-1` A record has at most one machine at its provider, and is removed only once a machine that it rented is
+//!   known to be gone.
 //! - `VPS-2` Credentials that a provider rejected are not sent again until they change or an operator asks.
 //! - `VPS-3` No machine is rented that would take a pool past its maximum or its monthly ceiling.
+//! - `VPS-4` An adopted server is only read at its provider: it is never marked, powered off, reinstalled or deleted.
 
 mod account;
 mod autoscale;
@@ -165,11 +167,14 @@ impl Module for VpsModule {
 
     fn tenant_losses(&self, _: &Context, tx: &mut Tx, tenant: &str) -> Result<Vec<Loss>> {
         let rows = tx.scan(&MACHINES, format!("{tenant}/").as_bytes())?.into_iter();
-        let machines = Loss::of("rented machine", rows.map(|(_, row)| row.name));
+        let (adopted, rented): (Vec<_>, Vec<_>) = rows.partition(|(_, row)| row.adoption.is_some());
+        let rented = Loss::of("rented machine", rented.into_iter().map(|(_, row)| row.name));
+        let adopted = Loss::of("adopted machine", adopted.into_iter().map(|(_, row)| row.name));
         let pools = Loss::of_rows("provider pool", tx.view(), &POOLS, |row| {
             (row.spec.tenant == tenant).then_some(row.spec.name)
         })?;
-        Ok(machines.map(|loss| loss.noting("with disks")).into_iter().chain(pools).collect())
+        let rented = rented.map(|loss| loss.noting("with disks"));
+        Ok([rented, adopted, pools].into_iter().flatten().collect())
     }
 
     fn tenant_deleted(&self, _cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {

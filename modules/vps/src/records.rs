@@ -128,6 +128,18 @@ pub enum Removal {
     Delete,
 }
 
+/// A server that the account already had.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Adoption {
+    /// The provider's ID.
+    pub server_id: String,
+    /// The fingerprint of its SSH host key. Empty if it does not become a node.
+    pub host_key: String,
+    /// When the provider was last asked about it.
+    pub checked_ms: u64,
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct MachineRow {
@@ -143,6 +155,8 @@ pub struct MachineRow {
     pub ssh_keys: Vec<String>,
     pub user_data_secret: Option<String>,
     pub autoscaled: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub adoption: Option<Adoption>,
     pub created_wall_ms: u64,
     /// Counts changes of what is wanted. The result of a call that was planned before one is dropped.
     pub version: u64,
@@ -191,6 +205,14 @@ impl MachineRow {
         format!("{}/{}", self.tenant, self.name)
     }
 
+    /// How commands select it. Tenants can have machines of the same name.
+    pub fn arguments(&self) -> String {
+        match self.tenant.as_str() {
+            "" => self.name.clone(),
+            tenant => format!("{} --tenant {tenant}", self.name),
+        }
+    }
+
     pub fn work_key(&self) -> String {
         format!("machine/{}", self.id())
     }
@@ -234,6 +256,7 @@ impl MachineRow {
             (Some(_), ..) => "draining",
             _ if self.lost => "lost",
             _ if self.failed => "failed",
+            (_, None, _) if self.adoption.is_some() => "adopting",
             (_, None, _) => "creating",
             _ if self.power == Some(Power::On) => "starting",
             _ if self.power.is_some() => "stopping",

@@ -101,6 +101,9 @@ pub struct Bootstrap {
     /// How long a machine may take to join once it exists.
     #[serde(default = "one_hour")]
     pub join_timeout_seconds: u64,
+    /// How often the installation of the agent is tried, from 1 to 10. Default: 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_attempts: Option<u32>,
 }
 
 fn ten_minutes() -> u64 {
@@ -186,30 +189,29 @@ impl Check for PoolSpec {
                 "must be at most 16, of letters, digits and -_./:",
             );
         }
-        let Some(bootstrap) = &self.bootstrap else { return };
-        let url = &bootstrap.binary_url;
-        let is_url = url.starts_with("https://")
-            && url.len() <= 2048
-            && url.bytes().all(|b| b.is_ascii_graphic());
-        rules.require("bootstrap/binaryUrl", is_url, "must be an https:// URL");
-        let is_digest = hex::decode(&bootstrap.sha256).is_ok_and(|bytes| bytes.len() == 32);
-        rules.require("bootstrap/sha256", is_digest, "must be 64 hexadecimal digits");
-        let is_server = |server: &String| {
-            is_word(server)
-                && server.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok())
-        };
-        let are_servers = bootstrap.servers.len() <= 8 && bootstrap.servers.iter().all(is_server);
-        rules.require(
-            "bootstrap/servers",
-            are_servers,
-            "must be at most 8 addresses, as host:port",
-        );
-        rules.require(
-            "bootstrap/setup",
-            bootstrap.setup.len() <= 16 * 1024,
-            "must be at most 16 KiB",
-        );
-        let is_timeout = (60..=21_600).contains(&bootstrap.join_timeout_seconds);
-        rules.require("bootstrap/joinTimeoutSeconds", is_timeout, "must be 60 to 21600");
+        if let Some(bootstrap) = &self.bootstrap {
+            check_bootstrap(bootstrap, &mut rules);
+        }
     }
+}
+
+fn check_bootstrap(bootstrap: &Bootstrap, rules: &mut Rules<'_>) {
+    let url = &bootstrap.binary_url;
+    let is_url = url.starts_with("https://")
+        && url.len() <= 2048
+        && url.bytes().all(|b| b.is_ascii_graphic());
+    rules.require("bootstrap/binaryUrl", is_url, "must be an https:// URL");
+    let is_digest = hex::decode(&bootstrap.sha256).is_ok_and(|bytes| bytes.len() == 32);
+    rules.require("bootstrap/sha256", is_digest, "must be 64 hexadecimal digits");
+    let is_server = |server: &String| {
+        is_word(server)
+            && server.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok())
+    };
+    let are_servers = bootstrap.servers.len() <= 8 && bootstrap.servers.iter().all(is_server);
+    rules.require("bootstrap/servers", are_servers, "must be at most 8 addresses, as host:port");
+    rules.require("bootstrap/setup", bootstrap.setup.len() <= 16 * 1024, "must be at most 16 KiB");
+    let is_timeout = (60..=21_600).contains(&bootstrap.join_timeout_seconds);
+    rules.require("bootstrap/joinTimeoutSeconds", is_timeout, "must be 60 to 21600");
+    let are_attempts = bootstrap.max_attempts.is_none_or(|count| (1..=10).contains(&count));
+    rules.require("bootstrap/maxAttempts", are_attempts, "must be 1 to 10");
 }

@@ -23,6 +23,8 @@ pub mod capability {
     pub const RESCUE: &str = "rescue";
     /// `identify` and `bootstrap` work.
     pub const BOOTSTRAP: &str = "bootstrap";
+    /// `inspect` works.
+    pub const ADOPT: &str = "adopt";
     /// `assign_floating_ip` works.
     pub const FLOATING_IP: &str = "floating-ip";
 }

@@ -70,6 +70,12 @@ pub trait Client: Send + Sync {
         Ok(self.list(call).await?.into_iter().find(|machine| machine.key == call.key.as_str()))
     }
 
+    /// As [`Client::get`], for a machine that need not carry a key. It changes nothing at the provider, and is the only
+    /// operation on an adopted server. Capability: [`capability::ADOPT`].
+    async fn inspect(&self, _id: &str, _call: &Call) -> Result<Option<Machine>> {
+        Err(Error::unsupported("adopt a server"))
+    }
+
     /// Changes the power state. Capability: [`capability::POWER`].
     async fn power(&self, _id: &str, _action: Power, _call: &Call) -> Result<()> {
         Err(Error::unsupported("change the power state"))

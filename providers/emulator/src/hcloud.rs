@@ -45,7 +45,7 @@ pub struct Hcloud {
     pub user_data: BTreeMap<u64, String>,
     /// What was sent to `/guests/{id}`.
     pub guests: BTreeMap<u64, Value>,
-    /// Server types: name, cores, memory in GiB, and hourly price.
+    /// Server types: name, cores, memory in GiB, and hourly price with VAT.
     pub types: Vec<(String, u64, u64, f64)>,
     /// Types that cannot be created, although they are listed as available.
     pub sold_out: BTreeSet<String>,
@@ -80,7 +80,7 @@ fn page(name: &str, all: Vec<Value>, request: &Incoming) -> Response {
 }
 
 fn server_type(id: usize, (name, cores, memory, price): &(String, u64, u64, f64)) -> Value {
-    let hourly = json!({"net": format!("{price:.4}"), "gross": format!("{price:.4}")});
+    let hourly = json!({"net": format!("{:.4}", price / 1.19), "gross": format!("{price:.4}")});
     json!({
         "id": id + 1, "name": name, "cores": cores, "memory": memory, "disk": 40, "architecture": "x86",
         "deprecation": null,

@@ -10,7 +10,7 @@ use palisade_provider::{
     Call, Class, Client, Config, CreateRequest, Definition, Error, Field, FieldKind, Install, Kind,
     Machine, Offer, OfferQuery, Power, Provider, ProviderContext, Result, State, async_trait,
     bootstrap::{self, Shell},
-    capability::{BOOTSTRAP, FLOATING_IP, LIST, POWER, POWER_STATE, REINSTALL, RESCUE},
+    capability::{ADOPT, BOOTSTRAP, FLOATING_IP, LIST, POWER, POWER_STATE, REINSTALL, RESCUE},
     http::{Request, Response, encode, items, text},
     ssh,
 };
@@ -38,7 +38,16 @@ impl Provider for HetznerCloud {
                 Field::new("endpoint", FieldKind::Url, "the API's URL")
                     .or("https://api.hetzner.cloud/v1"),
             ],
-            capabilities: &[LIST, POWER, POWER_STATE, REINSTALL, RESCUE, BOOTSTRAP, FLOATING_IP],
+            capabilities: &[
+                LIST,
+                ADOPT,
+                POWER,
+                POWER_STATE,
+                REINSTALL,
+                RESCUE,
+                BOOTSTRAP,
+                FLOATING_IP,
+            ],
             requests_per_hour: 1800,
         }
     }
@@ -361,6 +370,10 @@ impl Client for Cloud {
         // A proxy may drop the selector, and then every server is returned.
         let found = servers.iter().find(|server| key_of(server) == call.key.as_str());
         found.map(|server| self.machine(server)).transpose()
+    }
+
+    async fn inspect(&self, id: &str, call: &Call) -> Result<Option<Machine>> {
+        self.server(id, call).await
     }
 
     async fn power(&self, id: &str, action: Power, call: &Call) -> Result<()> {

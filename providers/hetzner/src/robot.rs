@@ -13,7 +13,7 @@ use futures::lock::Mutex;
 use palisade_provider::{
     Call, Class, Client, Config, CreateRequest, Definition, Error, Field, FieldKind, Install, Kind,
     Machine, Offer, OfferQuery, Power, Provider, ProviderContext, Result, State, async_trait,
-    capability::{BOOTSTRAP, LIST, POWER, RESCUE},
+    capability::{ADOPT, BOOTSTRAP, LIST, POWER, RESCUE},
     http::{Request, Response, encode, items, text},
     ssh,
 };
@@ -50,7 +50,7 @@ impl Provider for HetznerRobot {
                 Field::new("endpoint", FieldKind::Url, "the API's URL")
                     .or("https://robot-ws.your-server.de"),
             ],
-            capabilities: &[LIST, POWER, RESCUE, BOOTSTRAP],
+            capabilities: &[LIST, ADOPT, POWER, RESCUE, BOOTSTRAP],
             requests_per_hour: 120,
         }
     }
@@ -388,6 +388,21 @@ impl Client for Robot {
             None => self.delivered(call).await,
             found => Ok(found),
         }
+    }
+
+    async fn inspect(&self, id: &str, call: &Call) -> Result<Option<Machine>> {
+        let Some(server) = self.server(id, call).await? else { return Ok(None) };
+        if server.name == FREE {
+            return Err(Class::Conflict.error(format!(
+                "the name {FREE} lets Palisade erase server {id}; rename it in Robot"
+            )));
+        }
+
+        // No other machine may claim it, whatever it is named later.
+        if !call.journal.reserve(&format!("server/{}", server.id)).await? {
+            return Err(Class::Conflict.error(format!("server {id} belongs to another machine")));
+        }
+        Ok(Some(server))
     }
 
     async fn power(&self, id: &str, action: Power, call: &Call) -> Result<()> {

@@ -9,7 +9,7 @@ use palisade_provider::{
 use serde_json::Value;
 
 use crate::{
-    api::Pve,
+    api::{Pve, Vm},
     create::{SLOT, Slot},
 };
 
@@ -84,6 +84,13 @@ impl Client for Pve {
             Slot::Ours(vm) => self.describe(&vm, call).await.map(Some),
             Slot::Free(_) | Slot::Full => self.require_quorum(call).await.map(|()| None),
         }
+    }
+
+    async fn inspect(&self, id: &str, call: &Call) -> Result<Option<Machine>> {
+        let is_server = |vm: &Vm| vm.config.is_object() && vm.config["template"] != 1;
+        let Some(vm) = self.locate(id, call).await?.filter(is_server) else { return Ok(None) };
+        let machine = self.state(&vm, call).await?;
+        Ok(Some(Machine { addresses: self.addresses(&vm, &machine, call).await?, ..machine }))
     }
 
     async fn power(&self, id: &str, action: Power, call: &Call) -> Result<()> {

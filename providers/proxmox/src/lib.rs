@@ -13,7 +13,7 @@ use std::sync::Arc;
 use palisade_provider::{
     Class, Client, Config, Definition, Field, FieldKind, Kind, Offer, Provider, ProviderContext,
     Result, async_trait,
-    capability::{BOOTSTRAP, LIST, POWER, POWER_STATE, REINSTALL},
+    capability::{ADOPT, BOOTSTRAP, LIST, POWER, POWER_STATE, REINSTALL},
 };
 use serde_json::{Value, json};
 
@@ -62,7 +62,7 @@ impl Provider for Proxmox {
                 Field::new("sizes", List, "the offers").or(sizes),
                 Field::new("currency", Text, "the currency of the sizes' prices").or("EUR"),
             ],
-            capabilities: &[LIST, POWER, POWER_STATE, REINSTALL, BOOTSTRAP],
+            capabilities: &[LIST, ADOPT, POWER, POWER_STATE, REINSTALL, BOOTSTRAP],
             requests_per_hour: 72_000,
         }
     }

@@ -2,7 +2,7 @@
 
 use palisade_contract::{Context, Result};
 use palisade_inventory::Provisioning;
-use palisade_provider::{self as provider, Class, Machine, Power, State, capability};
+use palisade_provider::{self as provider, Class, Machine, Offer, Power, State, capability};
 use palisade_state::{Tx, port::backoff_ms};
 
 use super::{
@@ -89,10 +89,17 @@ pub fn apply(
 fn observed(tx: &mut Tx, row: &mut MachineRow, job: &Job, machine: &Machine) -> Result<()> {
     let now_ms = tx.view().clock().now_ms;
     let before = row.external.replace(machine.clone());
+    if job.step == Step::Adopt {
+        row.offer = offer_of(tx, &row.account, machine)?;
+        row.flavor.offer.clone_from(&machine.offer);
+    }
     cost::record_usage(tx, row, true)?;
-    if job.step == Step::Create {
+    if matches!(job.step, Step::Create | Step::Adopt) {
         row.begin_step(now_ms);
-        row.publish(tx, "machine.created");
+        row.publish(
+            tx,
+            if job.step == Step::Adopt { "machine.adopted" } else { "machine.created" },
+        );
         if let Some(bootstrap) = tx.get(&POOLS, &row.pool)?.and_then(|pool| pool.spec.bootstrap) {
             row.stage = Some(Stage::Identifying);
             row.join_deadline_ms = now_ms + bootstrap.join_timeout_seconds * 1000;
@@ -123,6 +130,17 @@ fn observed(tx: &mut Tx, row: &mut MachineRow, job: &Job, machine: &Machine) -> 
         row.retry_at_ms = now_ms + millis(poll_delay(row, now_ms)).max(1000);
     }
     Ok(())
+}
+
+/// The offer of an adopted server. It has no size or price if the account does not list it.
+fn offer_of(tx: &mut Tx, account: &str, machine: &Machine) -> Result<Offer> {
+    let offers = records::account(tx, account)?.offers;
+    let listed = offers.into_iter().find(|offer| offer.id == machine.offer);
+    Ok(listed.unwrap_or_else(|| Offer {
+        id: machine.offer.clone(),
+        region: machine.region.clone(),
+        ..Offer::default()
+    }))
 }
 
 fn missing(tx: &mut Tx, row: &mut MachineRow) -> Result<()> {

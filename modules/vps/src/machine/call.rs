@@ -10,7 +10,7 @@ use palisade_contract::{Code, Error as TxError, ReconcileContext};
 use palisade_provider::{Call, Class, CreateRequest, Journal, Machine, Result, State, ssh};
 use palisade_state::Tx;
 
-use super::{Step, plan::Job};
+use super::{Step, adopted, plan::Job};
 use crate::{
     clients::open_user_data,
     records::{MACHINES, MachineRow},
@@ -94,6 +94,10 @@ fn request(job: &Job, user_data: Option<String>) -> Result<CreateRequest> {
 }
 
 async fn step(job: &Job, user_data: Result<Option<String>>, call: &Call) -> Result<Outcome> {
+    if let Some(adoption) = &job.row.adoption {
+        return adopted::step(job, adoption, call).await;
+    }
+
     let (client, machine) = (&job.connection.client, job.row.external.clone().unwrap_or_default());
     let get = || async {
         let found = client.get(&machine.id, call).await?;
@@ -103,7 +107,7 @@ async fn step(job: &Job, user_data: Result<Option<String>>, call: &Call) -> Resu
         Step::Create => {
             Ok(Outcome::Machine(Some(client.create(&request(job, user_data?)?, call).await?)))
         }
-        Step::Check => get().await.map(Outcome::Machine),
+        Step::Adopt | Step::Check => get().await.map(Outcome::Machine),
         Step::Power(action) => {
             client.power(&machine.id, action, call).await.map(|()| Outcome::Done)
         }

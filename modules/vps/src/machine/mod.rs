@@ -1,5 +1,6 @@
 //! Drives one machine: plan, call the provider, apply.
 
+mod adopted;
 mod apply;
 mod call;
 mod plan;
@@ -22,6 +23,8 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Create,
+    /// Looks up a server that the account already has.
+    Adopt,
     Check,
     Power(Power),
     Identify,

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use palisade_contract::{Code, Context, Result};
+use palisade_contract::{Code, Context, Result, cause::Cause};
 use palisade_inventory::{Grant, Provisioning};
 use palisade_provider::{Install, State};
 use palisade_state::Tx;
@@ -20,7 +20,7 @@ use crate::{
 
 /// How long after it was planned a create may still take effect.
 const CREATE_OPEN_MS: u64 = (CALL_LIMIT.as_secs() + 60) * 1000;
-const INSTALLS_MAX: u32 = 3;
+const ATTEMPTS_DEFAULT: u32 = 3;
 /// How long autoscaling keeps a machine whose node did not drain.
 const KEEP_MS: u64 = 3_600_000;
 
@@ -48,6 +48,7 @@ pub fn plan(clients: &Clients, cx: &Context, tx: &mut Tx, id: &str) -> Result<Ma
     let mut row = before.clone();
     follow_join(cx, tx, &mut row)?;
     follow_drain(cx, tx, &mut row)?;
+    // `VPS-4`: no create is sent for an adopted server, so only its record goes.
     if row.removal == Some(Removal::Delete) && !row.create_sent {
         return forget(cx, tx, &row).map(|()| MachineAction::Rest);
     }
@@ -101,7 +102,9 @@ fn follow_drain(cx: &Context, tx: &mut Tx, row: &mut MachineRow) -> Result<()> {
         (Some(job), Some(node)) => fleet.drain(cx, tx, node, job)?,
         (None, Some(node)) => {
             let limit = Duration::from_secs(if row.autoscaled { 600 } else { 3600 });
-            row.drain = fleet.start_drain(cx, tx, node, limit, &row.work_key())?;
+            let cause = Cause::controller(format!("machine {} is being removed", row.name));
+            row.drain =
+                fleet.start_drain(&cx.caused_by(cause), tx, node, limit, &row.work_key())?;
             if row.drain.is_some() { Drain::Running(String::new()) } else { Drain::Done }
         }
     };
@@ -149,7 +152,9 @@ fn next_step(row: &MachineRow) -> Option<Step> {
     match (row.removal, &row.external) {
         (Some(Removal::Delete), Some(_)) => Some(Step::Delete),
         (Some(Removal::Delete), None) => Some(Step::Find),
-        (_, None) => (!row.failed).then_some(Step::Create),
+        (_, None) if row.failed => None,
+        (_, None) if row.adoption.is_some() => Some(Step::Adopt),
+        (_, None) => Some(Step::Create),
         (_, Some(machine)) => match (row.power, row.stage) {
             (Some(action), _) if !row.power_sent => Some(Step::Power(action)),
             _ if row.needs_check => Some(Step::Check),
@@ -212,6 +217,9 @@ fn decide(
     if step == Step::Create {
         (row.create_sent, row.create_open_until_ms) = (true, now_ms + CREATE_OPEN_MS);
     }
+    if let Some(adoption) = &mut row.adoption {
+        adoption.checked_ms = now_ms;
+    }
     // A write, so that the fence is checked before each call.
     row.calls += 1;
     let row = row.clone();
@@ -228,13 +236,15 @@ fn decide(
 
 /// Replaces the machine's join token. Its secret exists only in the result. `None`: the machine has failed.
 fn issue(cx: &Context, tx: &mut Tx, row: &mut MachineRow) -> Result<Option<Install>> {
-    if row.installs >= INSTALLS_MAX {
-        let message =
-            format!("the agent was not installed in {INSTALLS_MAX} attempts: {}", row.message);
-        return fail(cx, tx, row, "INSTALL_FAILED", &message).map(|()| None);
-    }
     let bootstrap = tx.get(&POOLS, &row.pool)?.and_then(|pool| pool.spec.bootstrap);
     let bootstrap = bootstrap.ok_or_else(|| records::no_pool(&row.pool))?;
+    if row.installs >= bootstrap.max_attempts.unwrap_or(ATTEMPTS_DEFAULT) {
+        let attempts = if row.installs == 1 { "attempt" } else { "attempts" };
+        let message =
+            format!("the agent was not installed in {} {attempts}: {}", row.installs, row.message);
+        return fail(cx, tx, row, "INSTALL_FAILED", &message).map(|()| None);
+    }
+
     let provisioning = cx.service::<dyn Provisioning>()?;
     if let Some(token) = &row.token {
         provisioning.revoke(tx, token)?;

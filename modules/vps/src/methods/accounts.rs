@@ -7,7 +7,7 @@ use palisade_contract::{
     method::Records,
     removal::{Removable, refuse_if_needed},
 };
-use palisade_provider::Offer;
+use palisade_provider::{Kind, Offer, OfferQuery};
 use palisade_state::{Tx, Versioned, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -31,6 +31,33 @@ struct OneProviderAccount {
 }
 
 impl Check for OneProviderAccount {}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct ListOffers {
+    /// The account's name.
+    name: String,
+    /// Return only offers of this kind.
+    #[serde(default)]
+    kind: Option<Kind>,
+    /// Return only offers in this one of the account's regions.
+    #[serde(default)]
+    region: Option<String>,
+    /// Return only offers with this GPU model.
+    #[serde(default)]
+    gpu_model: Option<String>,
+    /// Return only offers with at least so many GPUs.
+    #[serde(default)]
+    min_gpus: u32,
+    /// Return only offers with at least so many CPU threads.
+    #[serde(default)]
+    min_vcpu: u32,
+    /// Return only offers with at least so much memory.
+    #[serde(default)]
+    min_memory_bytes: u64,
+}
+
+impl Check for ListOffers {}
 
 /// A provider account.
 #[derive(Serialize, JsonSchema)]
@@ -145,10 +172,18 @@ fn get(_: &MethodContext, view: &View, input: OneProviderAccount) -> Result<Prov
     Ok(show(row.value, row.stamp.modified_rev))
 }
 
-fn offers(_: &MethodContext, view: &View, input: OneProviderAccount) -> Result<ProviderOffers> {
-    Ok(ProviderOffers {
-        offers: found(ACCOUNTS.get(view, &input.name)?, &input.name)?.value.offers,
-    })
+fn offers(_: &MethodContext, view: &View, input: ListOffers) -> Result<ProviderOffers> {
+    let mut offers = found(ACCOUNTS.get(view, &input.name)?, &input.name)?.value.offers;
+    let query = OfferQuery {
+        kind: input.kind,
+        region: input.region,
+        gpu_model: input.gpu_model,
+        min_gpus: input.min_gpus as usize,
+        min_vcpu: u64::from(input.min_vcpu),
+        min_memory_bytes: input.min_memory_bytes,
+    };
+    offers.retain(|offer| query.matches(offer));
+    Ok(ProviderOffers { offers })
 }
 
 fn list<'a>(

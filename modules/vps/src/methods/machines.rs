@@ -108,7 +108,7 @@ impl Check for ListMachines {}
 /// A rented machine.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct MachineRecord {
+pub(super) struct MachineRecord {
     /// `tenant/name`.
     id: String,
     /// The machine's name.
@@ -117,7 +117,7 @@ struct MachineRecord {
     tenant: String,
     /// The provider pool.
     pool: String,
-    /// The flavor.
+    /// The flavor. Empty if it was adopted.
     flavor: String,
     /// The offer, as it was when the machine was requested.
     offer: Offer,
@@ -139,6 +139,8 @@ struct MachineRecord {
     node: Option<NodeId>,
     /// Whether autoscaling rented it.
     autoscaled: bool,
+    /// Whether it is an adopted server, which stays at its provider when the machine is removed.
+    adopted: bool,
     /// When it was requested.
     created_at: String,
     /// The revision of the record.
@@ -171,7 +173,7 @@ struct MachineUsage {
     cost: Option<f64>,
 }
 
-fn show(view: &View, mut row: MachineRow, revision: u64) -> Result<MachineRecord> {
+pub(super) fn show(view: &View, mut row: MachineRow, revision: u64) -> Result<MachineRecord> {
     let account = ACCOUNTS.get(view, &row.account)?.map(|account| account.value.standing);
     if account == Some(Standing::Rejected) && !row.failed {
         row.set_condition("UNAUTHENTICATED", "the provider rejected the account's credentials");
@@ -192,6 +194,7 @@ fn show(view: &View, mut row: MachineRow, revision: u64) -> Result<MachineRecord
         bootstrap: row.stage,
         node: row.node,
         autoscaled: row.autoscaled,
+        adopted: row.adoption.is_some(),
         created_at: rfc3339(row.created_wall_ms),
         revision,
     })
@@ -261,6 +264,11 @@ fn power(
     mut row: MachineRow,
     action: Power,
 ) -> Result<MachineRecord> {
+    if row.adoption.is_some() {
+        let detail = format!("machine {} is adopted, so it cannot be started or stopped", row.name);
+        return Err(Error::new(Code::InvalidState, detail).hint("use the provider's console"));
+    }
+
     let account = rows::account(tx, &row.account)?;
     if !clients.connect(&cx.context, &account.spec, 0)?.definition.can(capability::POWER) {
         return Err(Error::new(Code::Unsupported, "this provider cannot change the power state"));
@@ -376,7 +384,7 @@ pub fn methods(clients: &Arc<Clients>) -> Vec<Method> {
             .summary("Shut a machine down. It still costs money.")
             .rest(Verb::Post, "/machines/{machine}/stop"),
         Method::mutation(group, "remove", WRITE, remove)
-            .summary("Drain a machine's node, and delete the machine with its disks.")
+            .summary("Drain a machine's node, and delete the machine with its disks, unless it is adopted.")
             .rest(Verb::Delete, path)
             .destructive(),
         Method::listing(group, "usage", READ, usage)

@@ -1,6 +1,7 @@
 //! The methods. Accounts and pools belong to the cluster, and machines to their pool's owner.
 
 mod accounts;
+mod adopt;
 mod machines;
 mod pools;
 
@@ -17,7 +18,10 @@ const READ: &str = "compute:providers:read";
 const MANAGE: &str = "compute:providers:manage";
 
 pub fn all(clients: &Arc<Clients>) -> Vec<Method> {
-    [accounts::methods(clients), pools::methods(clients), machines::methods(clients)].concat()
+    let mut all =
+        [accounts::methods(clients), pools::methods(clients), machines::methods(clients)].concat();
+    all.push(adopt::method(clients));
+    all
 }
 
 fn on_cluster(kind: &'static str) -> impl Fn(&Value) -> Resource + Copy {

@@ -253,3 +253,41 @@ fn a_machine_shows_that_its_addresses_may_not_be_read_and_can_be_removed() {
     world.run(60);
     assert_eq!((world.records(), world.rented()), (0, 0));
 }
+
+#[test]
+fn a_pool_sets_how_often_the_installation_is_tried() {
+    for attempts in [1_usize, 5] {
+        let mut world = cloud().with_bootstrap();
+        world.pool["bootstrap"]["maxAttempts"] = json!(attempts);
+        world.change_pool(&json!({}));
+        world.host.state().outcome = "1\nno space left".into();
+
+        world.create("m");
+        world.run(120);
+        assert_eq!(world.status("m"), "failed INSTALL_FAILED");
+        assert_eq!(world.fakes.state().grants.len(), attempts);
+
+        world.pool["bootstrap"]["maxAttempts"] = json!(0);
+        let refusal = world.call("providerPools.apply", world.pool.clone()).unwrap_err();
+        assert_eq!(refusal.problems[0].pointer, "/bootstrap/maxAttempts");
+    }
+}
+
+#[test]
+fn offers_are_filtered() {
+    let world = cloud();
+    for (mut input, expected) in [
+        (json!({}), "large medium small"),
+        (json!({"minVcpu": 4, "kind": "vps", "region": "fsn1"}), "large medium"),
+        (json!({"minMemoryBytes": 16_u64 << 30}), "large"),
+        (json!({"kind": "metal"}), ""),
+        (json!({"region": "hel1"}), ""),
+        (json!({"minGpus": 1}), ""),
+        (json!({"gpuModel": "L4"}), ""),
+    ] {
+        input["name"] = json!("a");
+        let found = world.call("providerAccounts.offers", input).unwrap();
+        let ids = found["offers"].as_array().unwrap().iter().map(|offer| text(offer, "/id"));
+        assert_eq!(Vec::from_iter(ids).join(" "), expected);
+    }
+}

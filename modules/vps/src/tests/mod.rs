@@ -1,5 +1,6 @@
 //! The module against the emulators, in virtual time.
 
+mod adoption;
 mod fakes;
 mod floating;
 mod kills;
