@@ -49,7 +49,7 @@ addr=$(cat "$work/addr")
 
 # Not called: what changes the cluster under the fuzzer, or its CA, what takes its token away, and what could
 # make a replica call a real provider, BMC, CA, store or webhook, or an agent run a program or download a file.
-never='^(cluster\.(addReplica|removeReplica|setAddress|drain|transferLeader|backup)|apiTokens\.revoke|providerAccounts\.apply|fleet\.(run|reboot)|agents\.upgrade|metal\.apply|images\.apply|ingress\.(enable|setAddress)|network\.enable|volumeStores\.set|backupSetting\.set|notifications\.set|pki\.(rotate|advance|abort|revoke))$'
+never='^(cluster\.(addReplica|removeReplica|setAddress|drain|transferLeader|backup)|apiTokens\.revoke|providerPools\.adopt|providerAccounts\.apply|fleet\.(run|reboot)|agents\.upgrade|metal\.apply|images\.apply|ingress\.(enable|setAddress)|network\.enable|volumeStores\.set|backupSetting\.set|notifications\.set|pki\.(rotate|advance|abort|revoke))$'
 checks=not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,response_schema_conformance
 cases=0
 # Random examples of each operation.
@@ -78,9 +78,9 @@ fuzz named plain "$never" $random --include-method GET --report har --report-har
 python3 "$fuzz/content.py" check <"$work/reads.har"
 # The systematic phase of this pass takes minutes, so it runs only with FUZZ_ALL set.
 phases=fuzzing${FUZZ_ALL:+,coverage} fuzz free openapi "$never" $random
-# So does that of the methods that repeat the schema of workloads.apply.
+# So does that of the large bodies, at about ten calls for each field. The pass above has sent them random examples.
 left_out='|nodes\.remove|workloads\.remove'
-[ -n "${FUZZ_ALL:-}" ] || left_out+='|apps\.up|workloads\.deploy|jobs\.run|schedules\.apply'
+[ -n "${FUZZ_ALL:-}" ] || left_out+="|$(python3 "$fuzz/content.py" large <"$work/plain.json")"
 fuzz named plain "${never%)\$}$left_out)\$" $random --exclude-method GET
 if [ "$cases" -lt "$cases_min" ]; then
     echo "only $cases calls were made, and there are to be $cases_min" >&2
