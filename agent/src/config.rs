@@ -84,6 +84,8 @@ pub struct Config {
 pub(crate) const HOST_CONFIG: &str = "@host-config";
 /// The entry with the `port` for the peers of volumes with failover.
 pub(crate) const FAILOVER: &str = "@failover";
+/// The entry with the capacity that the node offers, by resource plugin.
+pub(crate) const RESOURCES: &str = "@resources";
 
 const RELOAD_TIMEOUT_SECONDS: u64 = 30;
 
@@ -199,6 +201,11 @@ impl Config {
 
     pub(crate) fn allows_host_config(&self, kind: &str) -> bool {
         self.drivers.get(HOST_CONFIG).and_then(|all| all.get(kind)).is_some_and(|on| *on == true)
+    }
+
+    /// Offers capacity to a resource plugin, in that plugin's format.
+    pub fn offer_resource(&mut self, plugin: String, capacity: serde_json::Value) {
+        self.drivers.entry(RESOURCES.to_owned()).or_default().insert(plugin, capacity);
     }
 
     /// Sets the TCP port for the peers of volumes with failover.

@@ -105,6 +105,9 @@ fn offered(config: &Config, drivers: &[SharedDriver]) -> Vec<String> {
         Some(lack) => palisade_plan::Capabilities::failover_lack(lack),
         None => Capability::Failover.name().to_owned(),
     });
+    for (plugin, capacity) in config.drivers.get(crate::config::RESOURCES).into_iter().flatten() {
+        names.push(palisade_plan::Capabilities::resource_offer(plugin, capacity));
+    }
     let roots = config.file_roots.iter();
     names.extend(roots.map(|root| format!("{}{}", palisade_plan::FILE_ROOT, root.display())));
     names

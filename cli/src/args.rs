@@ -20,3 +20,14 @@ pub fn key_value(text: &str) -> Result<(String, String), String> {
         _ => Err(format!("{text:?} is not KEY=VALUE")),
     }
 }
+
+/// Reads `PLUGIN=JSON`, a node's capacity for a resource plugin.
+///
+/// # Errors
+/// It has no `=`, or no JSON object after it.
+pub fn resource(text: &str) -> Result<(String, serde_json::Value), String> {
+    let (plugin, json) = text.split_once('=').ok_or("needs a name, `=` and a value")?;
+    let object: serde_json::Map<String, serde_json::Value> =
+        serde_json::from_str(json).map_err(|error| format!("needs a JSON object: {error}"))?;
+    Ok((plugin.to_owned(), object.into()))
+}

@@ -80,6 +80,7 @@ pub(crate) async fn create_all(
     };
     let is_known = |name: &&String| {
         [crate::config::HOST_CONFIG, crate::config::FAILOVER].contains(&name.as_str())
+            || name.as_str() == crate::config::RESOURCES
             || factories.iter().any(|one| one.name() == *name)
     };
     if let Some(name) = config.drivers.keys().find(|name| !is_known(name)) {

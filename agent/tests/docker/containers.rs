@@ -7,6 +7,7 @@ use palisade_agent::{
     health::{NetProber, Probe, Prober},
     watchdog::{Processes, Watchdogs},
 };
+use palisade_plan::container::DiskLimits;
 use palisade_proto::agent::{Port, Resources, TcpCheck, health_check::Kind};
 use palisade_test_engine::{BUSYBOX, Engine};
 use tokio::net::TcpStream;
@@ -88,7 +89,12 @@ async fn limits_are_set_and_the_kill_of_a_child_is_reported() {
         pids_max: 40,
         ..Resources::default()
     });
+    start.spec.labels.insert(DiskLimits::LABEL.into(), r#"{"sizeBytes": 1073741824}"#.into());
     launch(driver, &start).await.unwrap();
+    let size =
+        engine.run(&["inspect", "-f", "{{.HostConfig.StorageOpt}}", "palisade-limits-limits"]);
+    let not_enforced = driver.details("limits").await.unwrap().not_enforced.concat();
+    assert!(size.contains("1073741824") || not_enforced.contains("size: "), "{size}");
     let format =
         "{{with .HostConfig}}{{.MemorySwap}} {{.CpuQuota}} {{.CpuShares}} {{.PidsLimit}}{{end}}";
     let set = engine.run(&["inspect", "-f", format, "palisade-limits-limits"]);

@@ -1,5 +1,7 @@
 //! What an agent can do. It reports this in the `drivers` of its inventory, after the names of its drivers.
 
+use std::collections::BTreeMap;
+
 /// Something that only some agents support, because of their release, their configuration or their machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
@@ -114,6 +116,8 @@ impl<'a> Capabilities<'a> {
 
     const CLAIM: &'static str = "machine.claim=";
 
+    const RESOURCE_OFFER: &'static str = "resource.offer=";
+
     const FAILOVER_LACK: &'static str = "failover.lacks=";
 
     /// Reads them.
@@ -155,6 +159,19 @@ impl<'a> Capabilities<'a> {
     #[must_use]
     pub fn failover_lacks(self) -> Option<&'a str> {
         self.0.iter().find_map(|entry| entry.strip_prefix(Self::FAILOVER_LACK))
+    }
+
+    /// The entry with which an agent offers capacity to a resource plugin.
+    #[must_use]
+    pub fn resource_offer(plugin: &str, capacity: &serde_json::Value) -> String {
+        format!("{}{plugin}={capacity}", Self::RESOURCE_OFFER)
+    }
+
+    /// The capacity that it offers, as JSON by resource plugin.
+    #[must_use]
+    pub fn resource_offers(self) -> BTreeMap<&'a str, &'a str> {
+        let offers = self.0.iter().filter_map(|entry| entry.strip_prefix(Self::RESOURCE_OFFER));
+        offers.filter_map(|offer| offer.split_once('=')).collect()
     }
 
     /// The directories below which it writes the files of bundles.

@@ -1,4 +1,4 @@
-//! Hooks, device requests and remote volumes. A spec and an agent have them in the same form.
+//! Hooks, device requests, disk limits and remote volumes. The control plane and an agent have them in the same form.
 //!
 //! These types refuse unknown fields, so an agent never ignores a part of one.
 
@@ -114,6 +114,24 @@ fn is_word(text: &str, punctuation: &str) -> bool {
     text.len() <= 255
         && text.starts_with(|first: char| first.is_ascii_alphanumeric())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
+}
+
+/// The limits on size and I/O that resource plugins have given a container.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct DiskLimits {
+    /// The size of its writable layer; 0: no limit.
+    pub size_bytes: u64,
+    /// `READ_IOPS:WRITE_IOPS:READ_BYTES:WRITE_BYTES` by block device, as the plugin wrote it. The agent parses it, so
+    /// that a mistake shows in the instance's status.
+    pub rates: BTreeMap<String, String>,
+}
+
+impl DiskLimits {
+    /// The label of a task that holds them, as JSON. Only the gateway sets it. An agent before 0.5.0 ignores it, and
+    /// runs the task without these limits.
+    pub const LABEL: &str = "palisade.diskLimits";
 }
 
 /// Storage outside the cluster that the container engine mounts: an NFS or CIFS share, or a plugin's volume.

@@ -101,6 +101,12 @@ pub struct Companion {
     pub cpu_limit_milli: u64,
     /// A sidecar's part of the instance's memory limit; 0: no limit.
     pub memory_limit_bytes: u64,
+    /// Its CPU limit is no part of the instance's, which can only be a pool's default.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_separate_cpu_limit: bool,
+    /// The same for its memory limit.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_separate_memory_limit: bool,
     /// Its container, mounts and files, and its role.
     pub options: InstanceOptions,
 }

@@ -33,7 +33,7 @@ pub(super) struct Set {
     #[arg(long, value_name = "SIZE", group = "what")]
     memory: Option<String>,
     /// The capacity for a resource plugin, such as 'gpu={"prod_count_map":{"a100":2}}'
-    #[arg(long, value_name = "PLUGIN=JSON", value_parser = document, group = "what")]
+    #[arg(long, value_name = "PLUGIN=JSON", value_parser = crate::args::resource, group = "what")]
     resource: Vec<(String, Value)>,
     /// How many builds and pulls for updates to run at a time; a new node has 1
     #[arg(long, value_name = "NUMBER", group = "what", conflicts_with_all = ["add", "subtract"])]
@@ -57,13 +57,6 @@ pub(super) struct Set {
 fn pair(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').ok_or("needs a name, `=` and a value")?;
     Ok((key.to_owned(), value.to_owned()))
-}
-
-fn document(text: &str) -> Result<(String, Value), String> {
-    let (plugin, json) = pair(text)?;
-    let object: serde_json::Map<String, Value> =
-        serde_json::from_str(&json).map_err(|error| format!("needs a JSON object: {error}"))?;
-    Ok((plugin, object.into()))
 }
 
 fn path(node: &str, action: &str) -> String {

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{Finding, Result, Severity, node::NodePhase};
+use palisade_contract::{
+    Finding, Result, Severity,
+    node::{Node, NodePhase},
+};
 use palisade_scheduler::resources::{Calls, excess};
 use palisade_state::View;
 
@@ -17,7 +20,9 @@ const NAMED_MAX: usize = 10;
 
 pub(crate) fn findings(engine: &Engine, view: &View) -> Result<Vec<Finding>> {
     let (mut broken, mut over, mut failing) = (Vec::new(), Vec::new(), Vec::new());
-    for node in engine.nodes.list(view)?.iter().filter(|node| node.phase != NodePhase::Retired) {
+    let mut nodes = engine.nodes.list(view)?;
+    nodes.retain(|node| node.phase != NodePhase::Retired);
+    for node in &nodes {
         let (id, name) = (node.id.as_str(), &node.name);
         let (ledger, resources) = (Ledger::of(view, id)?, NodeResources::of(view, node)?);
         if !ledger.differences(&Ledger::sum(&on_node(view, id)?, 0)).is_empty() {
@@ -54,7 +59,7 @@ pub(crate) fn findings(engine: &Engine, view: &View) -> Result<Vec<Finding>> {
         (
             ("capacity.plugin-failing", Severity::Error, failing),
             "resource plugins fail for nodes",
-            "fix the plugin; it is called again every 15 seconds",
+            "fix the plugin, or the offer that it refuses; it is called again every 15 seconds",
         ),
         (
             ("capacity.plugin-hanging", Severity::Error, hanging),
@@ -76,7 +81,31 @@ pub(crate) fn findings(engine: &Engine, view: &View) -> Result<Vec<Finding>> {
             fix: fix.to_owned(),
             count: Some(names.len() as u64),
         };
-    Ok(found.map(finding).collect())
+    Ok(found.map(finding).chain(unknown_offers(engine, &nodes)).collect())
+}
+
+/// The finding for offers to plugins that this replica lacks.
+fn unknown_offers(engine: &Engine, nodes: &[Node]) -> Option<Finding> {
+    let mut offers = Vec::new();
+    for node in nodes {
+        for plugin in node.capabilities().resource_offers().into_keys() {
+            if !engine.manager.plugins().contains_key(plugin) {
+                offers.push(format!("{} ({plugin:.64})", node.name));
+            }
+        }
+    }
+    if offers.is_empty() {
+        return None;
+    }
+
+    let named = offers[..offers.len().min(NAMED_MAX)].join(", ");
+    Some(Finding {
+        check: "capacity.plugin-unknown".to_owned(),
+        severity: Severity::Warning,
+        message: format!("nodes offer resources for which no plugin is installed: {named}"),
+        fix: "install the plugin on every replica, or correct its name in the agent's --offer-resource or config.json".to_owned(),
+        count: Some(offers.len() as u64),
+    })
 }
 
 /// The plugins that some members have and others lack.

@@ -26,6 +26,9 @@ pub struct DemandRow {
     pub demand: Demand,
     /// Its resources, normalised: charged and enforced.
     pub limits: InstanceResources,
+    /// During a [reallocation](crate::realloc), the CPU and memory of the side that is not in use.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_side: Option<Amount>,
     /// Where it stands.
     pub state: DemandState,
     /// Wall-clock milliseconds since which it is pending.
@@ -53,8 +56,17 @@ pub struct Grant {
 }
 
 impl DemandRow {
-    /// What it is charged of `cpumem`.
+    /// What it is charged of `cpumem`: enough for either side of a reallocation (`REALLOC-1`).
     pub fn amount(&self) -> Amount {
+        let (own, other) = (self.requested(), self.other_side.unwrap_or_default());
+        Amount {
+            cpu_milli: own.cpu_milli.max(other.cpu_milli),
+            memory_bytes: own.memory_bytes.max(other.memory_bytes),
+        }
+    }
+
+    /// The CPU and memory of the side that is in use.
+    pub fn requested(&self) -> Amount {
         let limits = &self.limits;
         Amount { cpu_milli: limits.cpu_request_milli, memory_bytes: limits.memory_request_bytes }
     }
@@ -152,6 +164,9 @@ pub struct PluginState {
     pub usage: Value,
     /// Engine parameters that replace those of some allocations.
     pub remapped: BTreeMap<String, Value>,
+    /// The agent's offer that was last applied to the capacity, as JSON.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub offer: Option<String>,
     /// Why the last call for this node failed.
     pub error: String,
 }

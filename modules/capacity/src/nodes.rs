@@ -60,7 +60,11 @@ fn follow(engine: &Engine, tx: &mut Tx, id: &String) -> Result<()> {
         }
         return Ok(());
     };
-    let is_known = |name| resources.as_ref().is_some_and(|row| row.plugins.contains_key(name));
+    let is_known = |name: &String| {
+        let offer = node.capabilities().resource_offers().remove(name.as_str());
+        let state = resources.as_ref().and_then(|row| row.plugins.get(name));
+        state.is_some_and(|state| state.offer.as_deref() == offer)
+    };
     if !engine.manager.plugins().keys().all(is_known) {
         tx.enqueue(PLUGINS_KIND, &node.pool)?;
     }

@@ -21,7 +21,7 @@ use crate::{
 impl Capacity for Engine {
     fn demand(&self, tx: &mut Tx, demand: &Demand) -> Result<()> {
         // A plugin that this replica lacks is not an error here: the request waits, and says why.
-        let (request, mut problems) = request::limits(demand);
+        let (_, mut problems) = request::limits(demand);
         if let Err(message) = Strategy::parse(&demand.strategy) {
             problems.add("/strategy", message);
         }
@@ -33,7 +33,8 @@ impl Capacity for Engine {
         }
         let row = DemandRow {
             demand: demand.clone(),
-            limits: request.limits(),
+            limits: pools::effective_limits(tx.view(), demand)?,
+            other_side: None,
             state: DemandState::Pending { misfits: vec![] },
             since_ms: Some(tx.view().clock().wall_ms),
             pin: None,

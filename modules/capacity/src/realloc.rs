@@ -1,4 +1,4 @@
-//! Changes what an allocation has of resource plugins, on its node.
+//! Changes what an allocation has of resource plugins, on its node. Its CPU and memory can change with that.
 //!
 //! The owner [`request`]s a change, and the plugins calculate it. While the process is stopped, the owner can [`switch`]
 //! to it, and back. It then has the side that is not in use [`release`]d.
@@ -9,16 +9,24 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{InstanceId, NodeId, Result, node_spec, ports::Demand};
-use palisade_scheduler::resources::{Documents, figures};
+use palisade_contract::{
+    InstanceId, NodeId, Problems, Result, node::InstanceResources, node_spec, ports::Demand,
+    upgrade::require_release,
+};
+use palisade_scheduler::{
+    placement::cpumem,
+    resources::{Documents, figures},
+};
 use palisade_state::{Index, Table, Tx, View, packed};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{
-    PLACER_KIND, PLUGINS_KIND,
+    Engine, PLACER_KIND, PLUGINS_KIND,
     ledger::{DEMANDS, Grant, Ledger, RESOURCES},
+    pools::effective_limits,
     request::{for_plugins, others},
+    resize,
 };
 
 /// The side of an allocation that is not in use.
@@ -29,6 +37,9 @@ pub(crate) struct Row {
     pub node: NodeId,
     pub pool: String,
     pub requests: Documents,
+    /// Its request to `cpumem`. Absent unless [`changes_size`], and then both sides have the same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<Value>,
     /// Absent until the plugins have granted the requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grants: Option<BTreeMap<String, Grant>>,
@@ -85,6 +96,32 @@ pub fn is_available(view: &View) -> bool {
     view.format() >= packed::FORMAT
 }
 
+/// Whether a change can include CPU and memory. An older replica would not hold them.
+#[must_use]
+pub fn changes_size(view: &View) -> bool {
+    require_release(view, 5, "reallocation of CPU and memory").is_ok()
+}
+
+/// The meaning of a request to `cpumem`.
+#[derive(PartialEq)]
+struct Size {
+    amounts: cpumem::Request,
+    is_pinned: bool,
+}
+
+impl Size {
+    fn parse(document: &Value) -> Self {
+        // The resources were checked when they were applied.
+        let amounts = cpumem::parse(document, "", &mut Problems::default());
+        let alone = BTreeMap::from([(cpumem::NAME.to_owned(), document.clone())]);
+        Self { amounts, is_pinned: cpumem::is_pinned(&alone) }
+    }
+}
+
+fn size_in(resources: &Documents) -> Value {
+    resources.get(cpumem::NAME).cloned().unwrap_or_else(|| json!({}))
+}
+
 /// The unreleased changes in a group. One that is about other resources than `wanted` has no state.
 ///
 /// # Errors
@@ -94,9 +131,17 @@ pub fn of_group(
     group: &str,
     wanted: &Documents,
 ) -> Result<BTreeMap<InstanceId, Option<State>>> {
-    let rows = REALLOCATIONS.with_prefix(view, format!("{group}/").as_bytes())?;
-    let entry = |row: Row| (row.id.clone(), (row.requests == others(wanted)).then(|| row.state()));
-    Ok(rows.into_iter().map(|(_, row)| entry(row.value)).collect())
+    let mut states = BTreeMap::new();
+    for (_, stored) in REALLOCATIONS.with_prefix(view, format!("{group}/").as_bytes())? {
+        let row = stored.value;
+        let has_size = match &row.size {
+            Some(size) => Size::parse(size) == Size::parse(&size_in(wanted)),
+            None => !changes_size(view),
+        };
+        let is_wanted = has_size && row.requests == others(wanted);
+        states.insert(row.id.clone(), is_wanted.then(|| row.state()));
+    }
+    Ok(states)
 }
 
 /// Why the node could not take a refused change even if the allocation were released first.
@@ -124,15 +169,49 @@ pub fn request(tx: &mut Tx, demand: &Demand) -> Result<()> {
         return Ok(());
     }
     let (id, pool, requests) = (demand.id.clone(), held.demand.pool, for_plugins(demand));
+    let size = changes_size(tx.view()).then(|| size_in(&demand.resources));
     tx.enqueue(PLUGINS_KIND, &pool)?;
     Ok(tx.put(
         &REALLOCATIONS,
         &key,
-        &Row { id, node, pool, requests, grants: None, refusal: None, misfit: None },
+        &Row { id, node, pool, requests, size, grants: None, refusal: None, misfit: None },
     )?)
 }
 
-/// Has an allocation use the plugin resources of `demand`. Returns whether it does: they must be one of its sides.
+/// Has an allocation hold the CPU and memory of a change too. Returns why it cannot.
+pub(crate) fn hold_size(engine: &Engine, tx: &mut Tx, row: &Row) -> Result<Option<&'static str>> {
+    let Some(size) = &row.size else { return Ok(None) };
+    let Some(mut held) = tx.get(&DEMANDS, &row.id.key())? else {
+        return Ok(Some("the allocation was released"));
+    };
+    let (before, wanted) = (Size::parse(&size_in(&held.demand.resources)), Size::parse(size));
+    if before == wanted {
+        return Ok(None);
+    }
+    if before.is_pinned || wanted.is_pinned {
+        return Ok(Some(
+            "with cpu-bind, CPU and memory cannot change together with other resources",
+        ));
+    }
+
+    let Some(node) = engine.nodes.find(tx.view(), row.node.as_str())? else {
+        return Ok(Some("the node was removed"));
+    };
+    let mut ledger = Ledger::read(tx, row.node.as_str())?;
+    let need = wanted.amounts.need();
+    if !resize::fits(tx.view(), &node, &ledger, &held, need)? {
+        return Ok(Some("the node has too little free CPU or memory, or reservations limit it"));
+    }
+
+    ledger.strike(&held);
+    held.other_side = Some(need);
+    ledger.enter(&held);
+    ledger.write(tx, row.node.as_str())?;
+    tx.put(&DEMANDS, &row.id.key(), &held)?;
+    Ok(None)
+}
+
+/// Has an allocation use the resources of `demand`. Returns whether it does: they must be one of its sides.
 ///
 /// # Errors
 /// A record cannot be read.
@@ -148,8 +227,21 @@ pub fn switch(tx: &mut Tx, demand: &Demand) -> Result<bool> {
     else {
         return Ok(false);
     };
+    let (old_size, new_size) = (size_in(&held.demand.resources), size_in(&demand.resources));
+    if Size::parse(other.size.as_ref().unwrap_or(&old_size)) != Size::parse(&new_size) {
+        return Ok(false);
+    }
+
     let mut ledger = Ledger::read(tx, other.node.as_str())?;
     ledger.strike(&held);
+    if Size::parse(&old_size) != Size::parse(&new_size) {
+        if held.other_side.is_none() {
+            return Ok(false);
+        }
+        held.other_side = Some(held.requested());
+        held.demand.resources.insert(cpumem::NAME.to_owned(), new_size);
+        held.limits = effective_limits(tx.view(), &held.demand)?;
+    }
     held.demand.resources.retain(|name, _| !before.contains_key(name));
     held.demand.resources.extend(wanted);
     let grants = Some(std::mem::replace(&mut held.grants, grants));
@@ -162,8 +254,29 @@ pub fn switch(tx: &mut Tx, demand: &Demand) -> Result<bool> {
     }
     node_spec::invalidate(tx, &other.node)?;
     tx.enqueue(PLACER_KIND, &other.pool)?;
-    tx.put(&REALLOCATIONS, &key, &Row { requests: before, grants, ..other })?;
+    let size = other.size.is_some().then_some(old_size);
+    tx.put(&REALLOCATIONS, &key, &Row { requests: before, size, grants, ..other })?;
     Ok(true)
+}
+
+/// The limits for the next run of an allocation: those of the side in use, with the defaults that its pool has now.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn renew_limits(tx: &mut Tx, id: &InstanceId) -> Result<Option<InstanceResources>> {
+    let Some(mut held) = tx.get(&DEMANDS, &id.key())? else { return Ok(None) };
+    let now = effective_limits(tx.view(), &held.demand)?;
+    // The requests stay, so the ledger does too.
+    let limits = InstanceResources {
+        cpu_limit_milli: now.cpu_limit_milli,
+        memory_limit_bytes: now.memory_limit_bytes,
+        ..held.limits.clone()
+    };
+    if limits != held.limits {
+        held.limits = limits;
+        tx.put(&DEMANDS, &id.key(), &held)?;
+    }
+    Ok(Some(held.limits))
 }
 
 /// Gives back the side that an allocation does not use.
@@ -173,7 +286,25 @@ pub fn switch(tx: &mut Tx, demand: &Demand) -> Result<bool> {
 pub fn release(tx: &mut Tx, group: &str, id: &InstanceId) -> Result<()> {
     let Some(row) = tx.get(&REALLOCATIONS, &key_of(group, id))? else { return Ok(()) };
     tx.delete(&REALLOCATIONS, &key_of(group, id))?;
-    row.grants.as_ref().map_or(Ok(()), |_| holdings_changed(tx, &row))
+    if row.grants.is_none() {
+        return Ok(());
+    }
+
+    if let Some(mut held) = tx.get(&DEMANDS, &id.key())?
+        && held.other_side.is_some()
+    {
+        let mut ledger = Ledger::read(tx, row.node.as_str())?;
+        let has_ledger = ledger.count() > 0;
+        ledger.strike(&held);
+        held.other_side = None;
+        ledger.enter(&held);
+        // A node that was removed has none.
+        if has_ledger {
+            ledger.write(tx, row.node.as_str())?;
+        }
+        tx.put(&DEMANDS, &id.key(), &held)?;
+    }
+    holdings_changed(tx, &row)
 }
 
 /// Voids the decisions that are under way for the node, and has its plugins' ledgers written again.
@@ -203,8 +334,6 @@ pub(crate) fn hold_both(held: &mut BTreeMap<String, Value>, id: &str, other: Val
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

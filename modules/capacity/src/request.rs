@@ -21,7 +21,7 @@ use sha2::{Digest, Sha256};
 use crate::service::Groups;
 
 /// Bytes of one plugin's request.
-const DOCUMENT_BYTES_MAX: usize = 4096;
+pub(crate) const DOCUMENT_BYTES_MAX: usize = 4096;
 
 /// The `cpumem` request of a demand, and its problems.
 pub(crate) fn limits(demand: &Demand) -> (cpumem::Request, Problems) {

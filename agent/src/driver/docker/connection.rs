@@ -47,6 +47,8 @@ pub(super) struct Connection {
     pub(super) is_rootless: bool,
     /// Its containers can use only files that have an SELinux label for containers.
     pub(super) has_selinux: bool,
+    /// It accepts a limit on a container's size, and does not apply it.
+    pub(super) ignores_size: bool,
     /// Where it stores containers' logs and volumes.
     pub(super) data_dir: PathBuf,
     pub(super) image_dir: PathBuf,
@@ -110,6 +112,7 @@ impl Connection {
             listener,
             is_rootless: is_rootless(&info),
             has_selinux: info["SecurityOptions"].to_string().contains("name=selinux"),
+            ignores_size: super::storage::is_containerd_store(&info),
             image_dir: super::storage::image_dir(&info),
             manifests_dir: super::storage::manifests_dir(&info),
             data_dir: info["DockerRootDir"].as_str().unwrap_or_default().into(),

@@ -9,12 +9,15 @@ use bollard::models::{
     ContainerCreateBody, ContainerUpdateBody, DeviceMapping, HealthConfig, HostConfig,
     HostConfigLogConfig, Mount, MountType,
 };
-use palisade_plan::instance::{Role, Settings, device, instance_of};
+use palisade_plan::{
+    container::is_cdi_name,
+    instance::{Role, Settings, device, instance_of},
+};
 use palisade_proto::agent::{Container, InstanceSpec};
 
 use super::{
     api::{Config, Image, Labels},
-    idle, selinux, tuning,
+    disk_limits, idle, selinux, tuning,
     volumes::{self, Volume},
 };
 use crate::{
@@ -134,6 +137,7 @@ impl Plan<'_> {
             (LABEL_WORKLOAD, spec.workload.clone()),
         ];
         let mut host = self.host_config()?;
+        disk_limits::apply(spec, &mut host)?;
         host.mounts = Some(self.mounts(dir, &config)?);
         if self.has_selinux {
             selinux::label_mounts(&mut host, spec)?;
@@ -221,6 +225,7 @@ impl Plan<'_> {
                 cgroup_permissions: Some(access.to_owned()),
             }
         };
+        let assigned_files = spec.assigned_devices.iter().filter(|name| !is_cdi_name(name));
         let files = super::log_files::FILES_MAX.to_string();
         let log = [("max-size", "10m"), ("max-file", &files)].map(|(k, v)| (k.into(), v.into()));
         let is_isolated = isolated_uid(&spec.user).is_some();
@@ -246,9 +251,7 @@ impl Plan<'_> {
             cap_add: Some(container.cap_add.clone()),
             cap_drop: is_isolated.then(|| vec!["ALL".to_owned()]),
             security_opt: is_isolated.then(|| vec!["no-new-privileges".to_owned()]),
-            devices: Some(
-                container.devices.iter().chain(&spec.assigned_devices).map(device).collect(),
-            ),
+            devices: Some(container.devices.iter().chain(assigned_files).map(device).collect()),
             ..HostConfig::default()
         })
     }

@@ -1,7 +1,7 @@
 //! Asks the engine for GPUs and CDI devices.
 
 use bollard::models::{self, ContainerCreateBody};
-use palisade_plan::container::DeviceRequest;
+use palisade_plan::container::{CDI, DeviceRequest, is_cdi_name};
 use serde_json::Value;
 
 use super::{api, connection::Connection};
@@ -10,6 +10,19 @@ use crate::driver::Problem;
 /// The count that means all devices.
 const ALL: i64 = -1;
 const PODMAN_CDI_SINCE: (u32, u32) = (5, 4);
+
+/// A container's own requests, and one for the CDI devices among those that resource plugins have assigned to it.
+pub(super) fn requests(own: &[DeviceRequest], assigned: &[String]) -> Vec<DeviceRequest> {
+    let mut request = DeviceRequest::default();
+    request.ids.extend(assigned.iter().filter(|name| is_cdi_name(name)).cloned());
+    request.driver = Some(CDI.to_owned());
+
+    let mut all = own.to_vec();
+    if !request.ids.is_empty() {
+        all.push(request);
+    }
+    all
+}
 
 impl Connection {
     pub(super) async fn add_device_requests(
@@ -58,6 +71,16 @@ fn for_engine(request: &DeviceRequest) -> models::DeviceRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn assigned_cdi_names_become_a_request() {
+        let assigned = ["/dev/fuse", "nvidia.com/gpu=1"].map(str::to_owned);
+        assert!(requests(&[], &assigned[..1]).is_empty());
+
+        let all = requests(&[], &assigned);
+        assert!(all[0].is_cdi());
+        assert_eq!(all[0].ids, ["nvidia.com/gpu=1"]);
+    }
 
     #[test]
     fn an_engine_gets_only_requests_that_it_honours() {

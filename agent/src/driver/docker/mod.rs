@@ -19,6 +19,7 @@ mod connection;
 mod create;
 mod devices;
 mod digest;
+mod disk_limits;
 mod exec;
 mod fill;
 mod hooks;

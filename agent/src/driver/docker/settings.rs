@@ -1,6 +1,6 @@
 //! The node's settings of the driver, and what they allow a container.
 
-use palisade_plan::{Capability, instance};
+use palisade_plan::{Capability, container::is_cdi_name, instance};
 use palisade_proto::agent::InstanceSpec;
 use serde::Deserialize;
 
@@ -122,9 +122,11 @@ impl Settings {
             )?;
         }
         // The operator's plugin chose these, so isolated tenants get them too.
-        if let Some(path) =
-            spec.assigned_devices.iter().find(|path| !self.allow_devices.contains(path))
-        {
+        let is_allowed = |device: &String| {
+            self.allow_devices.contains(device)
+                || (self.allow_device_requests && is_cdi_name(device))
+        };
+        if let Some(path) = spec.assigned_devices.iter().find(|device| !is_allowed(device)) {
             return Err(not_allowed(format!(
                 "this node does not allow the assigned device {path}; an operator can allow it with the agent setting docker.allowDevices"
             )));
@@ -221,6 +223,21 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn an_assigned_device_needs_a_setting() {
+        let gpu = "nvidia.com/gpu=1";
+        for (device, settings, is_allowed) in [
+            (gpu, json!({}), false),
+            (gpu, json!({"allowDevices": [gpu]}), true),
+            (gpu, json!({"allowDeviceRequests": true}), true),
+            ("/dev/fuse", json!({"allowDeviceRequests": true}), false),
+        ] {
+            let spec = InstanceSpec { assigned_devices: vec![device.into()], ..Default::default() };
+            let settings: Settings = serde_json::from_value(settings).unwrap();
+            assert_eq!(settings.admit(&spec).is_ok(), is_allowed, "DOCKER-3: {device}");
+        }
+    }
 
     #[test]
     fn gpus_shares_and_privileged_hooks_need_a_setting() {

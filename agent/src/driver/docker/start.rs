@@ -14,7 +14,7 @@ use super::{
     attach,
     connection::Connection,
     create::{self, Plan},
-    lock, now_ms,
+    devices, lock, now_ms,
     record::{Entry, Record, instances_dir},
     reuse,
 };
@@ -150,7 +150,9 @@ impl Inner {
             self.volumes.require(engine, record.volume_owner(), &body).await?;
         }
         engine.add_network_defaults(&mut body).await?;
-        engine.add_device_requests(&settings.container.device_requests, &mut body).await?;
+        let requests =
+            devices::requests(&settings.container.device_requests, &spec.assigned_devices);
+        engine.add_device_requests(&requests, &mut body).await?;
         engine.add_remote_volumes(start, &settings, &mut body).await?;
         engine.label_config(spec, &mut body).await?;
         let found = if keeps { engine.reusable(&last, spec, &body).await? } else { None };
@@ -240,17 +242,31 @@ impl Inner {
         &self,
         engine: &Connection,
         start: &Start,
-        body: ContainerCreateBody,
+        mut body: ContainerCreateBody,
     ) -> Result<(String, Vec<String>), Problem> {
         let name = create::name(&start.spec);
         ports_are_free(start)?;
         let options =
             CreateContainerOptions { name: Some(name), ..CreateContainerOptions::default() };
-        let created = engine.docker.create_container(Some(options), body).await;
+        let mut created = engine.docker.create_container(Some(options.clone()), body.clone()).await;
+
+        // Most file systems cannot limit a container's size. Only an attempt shows that.
+        let mut not_enforced = Vec::new();
+        let has_size = body.host_config.as_mut().and_then(|host| host.storage_opt.take()).is_some();
+        let refusal =
+            created.as_ref().err().filter(|error| has_size && api::status(error).is_some());
+        if let Some(problem) = refusal.map(|error| api::problem("size", error)) {
+            not_enforced.push(problem.message);
+            created = engine.docker.create_container(Some(options), body).await;
+        } else if has_size && engine.ignores_size {
+            not_enforced.push("size: Docker's containerd image store has no quotas".to_owned());
+        }
+
         let created =
             created.map_err(|error| api::problem("cannot create the container", &error))?;
         let limits = created.warnings.iter().filter(|text| text.contains("does not support"));
-        Ok((created.id, limits.map(|text| api::shortened(text)).collect()))
+        not_enforced.extend(limits.map(|text| api::shortened(text)));
+        Ok((created.id, not_enforced))
     }
 
     /// Records a container and starts it.

@@ -18,10 +18,14 @@ pub(super) fn image_dir(info: &Value) -> PathBuf {
         Some(address) => address.trim_start_matches("/var") == "/run/containerd/containerd.sock",
         None => !own.join("containerd").exists(),
     };
-    if !is_separate || !info["DriverStatus"].to_string().contains("io.containerd.snapshotter") {
+    if !is_separate || !is_containerd_store(info) {
         return own;
     }
     root_in(&fs::read_to_string(CONFIG).unwrap_or_default()).to_owned()
+}
+
+pub(super) fn is_containerd_store(info: &Value) -> bool {
+    info["DriverStatus"].to_string().contains("io.containerd.snapshotter")
 }
 
 pub(super) fn manifests_dir(info: &Value) -> PathBuf {

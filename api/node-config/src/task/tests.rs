@@ -37,6 +37,10 @@ const ADDED: &[(&str, &str)] = &[
 /// Later fields that ask for what released agents always do.
 const IMPLIED: &[&str] = &["ContainerSettings.fresh_on_restart"];
 
+/// Later fields that no agent gets. The gateway calculates released fields from them.
+const GATEWAY_ONLY: &[&str] =
+    &["Companion.has_separate_cpu_limit", "Companion.has_separate_memory_limit"];
+
 /// `Type.field` for each field in the files that define a task.
 fn fields() -> BTreeSet<String> {
     let files = [
@@ -59,7 +63,7 @@ fn each_new_field_needs_a_capability_that_released_agents_lack() {
     for (name, own) in RELEASED.lines().map(|line| line.split_once(' ').unwrap()) {
         assert!(own.split(' ').all(|field| left.remove(&format!("{name}.{field}"))), "{name}");
     }
-    assert!(IMPLIED.iter().all(|field| left.remove(*field)));
+    assert!(IMPLIED.iter().chain(GATEWAY_ONLY).all(|field| left.remove(*field)));
     for (field, task) in ADDED {
         let needs = serde_json::from_str::<Task>(task).unwrap().needs();
         // Later capabilities are appended to the enum.

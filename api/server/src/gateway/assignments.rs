@@ -1,7 +1,8 @@
 //! Adds what the resource plugins assigned to an instance, such as cores and devices, to its spec on the wire.
 
+use palisade_plan::container::DiskLimits;
 use palisade_proto::agent as wire;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 fn texts(list: &Value) -> impl Iterator<Item = &str> {
     list.as_array().into_iter().flatten().filter_map(Value::as_str)
@@ -18,30 +19,75 @@ fn mount(volume: &str) -> Option<wire::Mount> {
     })
 }
 
+fn as_text(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+fn add_variables(variables: &Value, spec: &mut wire::InstanceSpec) {
+    for (name, value) in variables.as_object().into_iter().flatten() {
+        if !name.is_empty() && !name.contains('=') {
+            spec.env.insert(name.clone(), as_text(value));
+        }
+    }
+}
+
+/// `storage` includes the sizes of `volumes`. The writable layer gets the rest.
+fn add_disk_limits(params: &Value, limits: &mut DiskLimits) {
+    let volume_sizes = texts(&params["volumes"])
+        .filter_map(|volume| volume.split(':').nth(3)?.parse::<u64>().ok());
+    let layer_bytes =
+        volume_sizes.fold(params["storage"].as_u64().unwrap_or(0), u64::saturating_sub);
+    limits.size_bytes = limits.size_bytes.saturating_add(layer_bytes);
+
+    for (device, rates) in params["iops_options"].as_object().into_iter().flatten() {
+        limits.rates.insert(device.clone(), as_text(rates));
+    }
+}
+
 pub(super) fn apply(assigned: &Value, spec: &mut wire::InstanceSpec) {
     let text = |key: &str| assigned[key].as_str().unwrap_or_default().to_owned();
     (spec.cpus, spec.memory_nodes) = (text("cpus"), text("memoryNodes"));
     spec.pinned = assigned["pinned"] == true;
+
+    let mut limits = DiskLimits::default();
     for (plugin, params) in assigned["plugins"].as_object().into_iter().flatten() {
         let name = plugin.to_ascii_uppercase().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
         spec.env.insert(format!("PALISADE_RESOURCE_{name}"), params.to_string());
-        let variables = params["env"].as_object().into_iter().flatten();
-        for (key, value) in variables.filter(|(key, _)| !key.is_empty() && !key.contains('=')) {
-            let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-            spec.env.insert(key.clone(), value);
-        }
+        add_variables(&params["env"], spec);
         spec.assigned_devices.extend(texts(&params["devices"]).map(str::to_owned));
         if spec.container.is_some() {
+            add_variables(&params["container_env"], spec);
             spec.mounts.extend(texts(&params["volumes"]).filter_map(mount));
+            add_disk_limits(params, &mut limits);
         }
+    }
+
+    if limits != DiskLimits::default() {
+        spec.labels.insert(DiskLimits::LABEL.to_owned(), json!(limits).to_string());
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
+
+    #[test]
+    fn only_a_container_gets_disk_limits_and_its_own_variables() {
+        let assigned = json!({"plugins": {
+            "gpu": {"env": {"GPU": "1"}, "container_env": {"GPU": "0"}},
+            "storage": {"storage": 300, "volumes": ["/sda:/data:rw:100"], "iops_options": {"/dev/sda": "1:2:3:4"}},
+        }});
+        let mut process = wire::InstanceSpec::default();
+        apply(&assigned, &mut process);
+        assert_eq!((process.env["GPU"].as_str(), process.labels.len()), ("1", 0));
+
+        let mut container =
+            wire::InstanceSpec { container: Some(Default::default()), ..Default::default() };
+        apply(&assigned, &mut container);
+        let limits: Value = serde_json::from_str(&container.labels[DiskLimits::LABEL]).unwrap();
+        assert_eq!(limits, json!({"sizeBytes": 200, "rates": {"/dev/sda": "1:2:3:4"}}));
+        assert_eq!(container.env["GPU"], "0");
+    }
 
     #[test]
     fn engine_parameters_become_variables_devices_and_mounts() {

@@ -2,6 +2,7 @@
 
 use palisade_contract::instance_options::{COMPANION_SECRET, Companion, Task};
 use palisade_plan::{
+    container::DiskLimits,
     instance::{ContainerSettings, NETWORK, Role, Settings, companion_id},
     wire::settings_label,
 };
@@ -19,10 +20,14 @@ pub(super) fn tasks(mut main: wire::InstanceSpec, options: &Task) -> Vec<wire::I
     all.extend(options.companions.iter().map(|one| companion(one, &main, &settings)));
     main.secret_env.retain(|key, _| !key.starts_with(COMPANION_SECRET));
     if let Some(resources) = &mut main.resources {
-        for one in &options.companions {
-            resources.cpu_limit_milli = rest(resources.cpu_limit_milli, one.cpu_limit_milli);
-            resources.memory_limit_bytes =
-                rest(resources.memory_limit_bytes, one.memory_limit_bytes);
+        for task in &options.companions {
+            if !task.has_separate_cpu_limit {
+                resources.cpu_limit_milli = rest(resources.cpu_limit_milli, task.cpu_limit_milli);
+            }
+            if !task.has_separate_memory_limit {
+                resources.memory_limit_bytes =
+                    rest(resources.memory_limit_bytes, task.memory_limit_bytes);
+            }
         }
     }
     all.push((main, settings));
@@ -37,6 +42,17 @@ pub(super) fn tasks(mut main: wire::InstanceSpec, options: &Task) -> Vec<wire::I
 /// What a sidecar leaves of a limit. 0 means no limit, so a limit never becomes that.
 fn rest(limit: u64, taken: u64) -> u64 {
     limit.saturating_sub(taken).max(limit.min(1))
+}
+
+/// A sidecar may lack a limit only if its workload does. The instance then has none either, or its pool's default.
+fn sidecar_limits(task: &Companion, instance: wire::Resources) -> wire::Resources {
+    let own_or = |own: u64, default: u64| if own > 0 { own } else { default };
+    wire::Resources {
+        cpu_limit_milli: own_or(task.cpu_limit_milli, instance.cpu_limit_milli),
+        memory_limit_bytes: own_or(task.memory_limit_bytes, instance.memory_limit_bytes),
+        pids_max: instance.pids_max,
+        ..wire::Resources::default()
+    }
 }
 
 /// What all tasks of an instance have in common.
@@ -115,12 +131,10 @@ fn companion(
         ..common(main, &task.name, mode)
     };
     if settings.role == Role::Sidecar {
-        spec.resources = Some(wire::Resources {
-            cpu_limit_milli: task.cpu_limit_milli,
-            memory_limit_bytes: task.memory_limit_bytes,
-            pids_max: main.resources.unwrap_or_default().pids_max,
-            ..wire::Resources::default()
-        });
+        spec.resources = Some(sidecar_limits(task, main.resources.unwrap_or_default()));
+    }
+    if let Some(limits) = main.labels.get(DiskLimits::LABEL) {
+        spec.labels.insert(DiskLimits::LABEL.to_owned(), limits.clone());
     }
     super::instance_options::apply(&task.options, &mut spec);
     spec.stop_after_ms = main.stop_after_ms;
@@ -143,6 +157,23 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_pools_default_limit_applies_to_each_task_without_its_own() {
+        let main = wire::InstanceSpec {
+            resources: Some(wire::Resources { memory_limit_bytes: 100, ..Default::default() }),
+            ..wire::InstanceSpec::default()
+        };
+        let sidecar = json!({"settings": {"role": "sidecar"}});
+        let options = json!({"companions": [
+            {"name": "large", "memoryLimitBytes": 300, "hasSeparateMemoryLimit": true, "options": sidecar},
+            {"name": "plain", "options": sidecar},
+        ]});
+
+        let all = tasks(main, &serde_json::from_value(options).unwrap());
+        let limits = all.iter().map(|task| task.resources.unwrap().memory_limit_bytes);
+        assert_eq!(limits.collect::<Vec<u64>>(), [300, 100, 100]);
+    }
 
     #[test]
     fn each_task_gets_its_own_secrets_and_limits_and_the_instances_volumes() {

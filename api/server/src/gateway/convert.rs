@@ -163,6 +163,7 @@ pub(super) fn sources(node: &NodeSpecPart) -> impl Iterator<Item = Source<'_>> {
 /// An instance and its companions for the wire.
 pub(super) fn tasks_to_wire((spec, options, assigned): Source<'_>) -> Vec<wire::InstanceSpec> {
     let mut instance = instance_to_wire(spec);
+    instance.labels.remove(palisade_plan::container::DiskLimits::LABEL);
     if let Some(options) = options {
         super::instance_options::apply(options, &mut instance);
     }

@@ -1,9 +1,10 @@
-//! Rollouts that change what a workload requests of a resource plugin.
+//! Rollouts that change a workload's resources, and what nodes offer to a resource plugin.
 
 use std::sync::{Arc, Mutex};
 
 use futures::future::{BoxFuture, ready};
-use palisade_contract::{Context, Module, Result};
+use palisade_contract::{Context, Module, Result, node::InstanceResources, node_spec};
+use palisade_plan::Capabilities;
 use palisade_scheduler::resources::{Manager, Plugin};
 use serde_json::{Value, json};
 
@@ -32,6 +33,7 @@ impl Gpus {
                 *used = 0;
                 Value::Null
             }
+            "set-node-resource-capacity" => json!({"after": input["resource_request"]}),
             "set-node-resource-usage" => {
                 let held = input["workloads_resource"].as_array().unwrap();
                 *used += held.iter().map(count).sum::<i64>();
@@ -194,4 +196,113 @@ fn an_instance_that_stops_first_on_the_only_node_stays_if_the_plugin_would_not_t
     world.apply("v2", &stop_first(4));
     world.pass(10);
     assert_eq!(world.status()["rollout"]["state"], "complete");
+}
+
+const GIB: u64 = 1 << 30;
+
+fn sized(gpus: u32, cpus: u32, gib: u64) -> Value {
+    let mut spec = wanting(1, gpus);
+    spec["resources"]["cpumem"] = json!({"cpu-request": cpus, "memory-limit": gib * GIB});
+    spec
+}
+
+fn node_resources(world: &World) -> Value {
+    world.call("nodes.resources", json!({"node": "a"}))
+}
+
+#[track_caller]
+fn assert_allocated(world: &World, cpus: u32, gib: u64) {
+    let used = json!({"cpu": cpus, "memory": gib * GIB});
+    assert_eq!(node_resources(world)["used"]["cpumem"], used, "REALLOC-1");
+}
+
+/// What the agent is sent for `web-1`.
+fn sent_limits(world: &World) -> InstanceResources {
+    let node = node_resources(world);
+    let sent = node_spec::read(&world.bench.view(), node["id"].as_str().unwrap()).unwrap().unwrap();
+    let instance = sent.spec.instances.values().find(|instance| instance.name == "web-1");
+    instance.unwrap().resources.clone()
+}
+
+#[test]
+fn cpu_and_memory_change_in_place_together_with_a_plugins_resources() {
+    let (world, _) = running(&sized(1, 1, 3));
+    world.apply("v1", &sized(2, 4, 2));
+    world.settle();
+    assert_eq!(world.take_effects(), ["stop web-1", "start web-1 v1"]);
+    let limits = sent_limits(&world);
+    assert_eq!((limits.cpu_request_milli, limits.memory_limit_bytes), (4000, 2 * GIB));
+    assert_allocated(&world, 4, 3);
+
+    completes_without_blocking(&world);
+    assert_allocated(&world, 4, 2);
+}
+
+#[test]
+fn a_failed_reallocation_goes_back_to_the_old_cpu_and_memory() {
+    let (world, _) = running(&sized(1, 1, 3));
+    let before = sent_limits(&world);
+    let mut spec = sized(2, 4, 2);
+    spec["update"] = json!({"strategy": "inPlace"});
+    // It exits, which fails the swap.
+    world.apply("true", &spec);
+    world.pass(3);
+
+    assert_eq!(world.status()["rollout"]["state"], "halted", "{}", world.status());
+    assert_eq!(sent_limits(&world), before);
+    assert_allocated(&world, 1, 3);
+}
+
+#[test]
+fn a_reallocation_takes_no_more_memory_than_the_node_has() {
+    let (world, _) = running(&sized(1, 1, 1));
+    world.apply("v1", &sized(2, 1, 5));
+    world.pass(1);
+    assert_eq!(world.take_effects(), [""; 0]);
+    assert_allocated(&world, 1, 1);
+
+    world.apply("v1", &sized(2, 1, 4));
+    world.pass(5);
+    assert_eq!(sent_limits(&world).memory_limit_bytes, 4 * GIB);
+}
+
+#[test]
+fn an_update_in_place_brings_the_pools_default_limits() {
+    let spec = json!({"count": 1, "update": {"strategy": "inPlace"}});
+    let (world, _) = running(&spec);
+    world.call("pools.apply", json!({"name": "default", "policy": {"defaultMemoryLimit": "1GiB"}}));
+    world.pass(1);
+    assert_eq!(sent_limits(&world).memory_limit_bytes, 0);
+
+    world.apply("v2", &spec);
+    world.pass(3);
+    assert_eq!(sent_limits(&world).memory_limit_bytes, GIB);
+    assert_allocated(&world, 0, 0);
+}
+
+#[test]
+fn an_agents_offer_sets_the_capacity_once() {
+    let world = World::with_module(&["a"], Arc::new(Gpus::default()));
+    let offer = |plugin: &str, capacity: Value| {
+        world.bench.change_node("a", &[palisade_capacity::NODES_KIND], |node| {
+            node.facts.drivers = vec![Capabilities::resource_offer(plugin, &capacity)];
+        });
+        world.pass(1);
+        node_resources(&world)["capacity"]["gpu"]["n"].clone()
+    };
+    let has_finding = |check: &str| {
+        let (cx, view) = (&world.bench.context, world.bench.view());
+        let findings = palisade_capacity::CapacityModule.self_check(cx, &view).unwrap();
+        findings.iter().any(|finding| finding.check == check)
+    };
+    assert_eq!(offer("gpu", json!({"n": 2})), 2);
+
+    world.call("nodes.setCapacity", json!({"node": "a", "resources": {"gpu": {"n": 1}}}));
+    assert_eq!(offer("gpu", json!({"n": 2})), 1);
+    assert_eq!(offer("gpu", json!({"n": 3})), 3);
+
+    assert_eq!(offer("gup", json!({"n": 8})), 3);
+    assert!(has_finding("capacity.plugin-unknown"));
+    assert_eq!(offer("gpu", json!(8)), 3);
+    assert!(has_finding("capacity.plugin-failing"));
 }

@@ -57,7 +57,12 @@ async fn decide(cx: &ReconcileContext, engine: &Engine, key: &String, row: &Row)
         if tx.get(&REALLOCATIONS, key)?.as_ref() != Some(row) || (grants.is_ok() && !is_current) {
             return Ok(());
         }
-        let (grants, refusal) = (grants.clone().ok(), grants.clone().err());
+
+        let refusal = match &grants {
+            Ok(_) => realloc::hold_size(engine, tx, row)?.map(str::to_owned),
+            Err(reason) => Some(reason.clone()),
+        };
+        let grants = grants.clone().ok().filter(|_| refusal.is_none());
         if let Some(DemandRow { demand, .. }) = &held {
             tx.enqueue(&demand.wake.0, &demand.wake.1)?;
             if let Some(reason) = &refusal {

@@ -5,8 +5,12 @@ use palisade_contract::{
     ReconcileContext, Result,
     node::{Node, NodePhase},
     node_spec,
+    upgrade::require_release,
 };
-use palisade_scheduler::resources::{Calls, Ledger};
+use palisade_scheduler::{
+    placement::topology::Change,
+    resources::{Calls, Ledger},
+};
 use palisade_state::View;
 use serde_json::{Value, json};
 
@@ -15,6 +19,7 @@ use crate::{
     Engine,
     ledger::{NodeResources, PluginState, RESOURCES},
     lock,
+    request::DOCUMENT_BYTES_MAX,
 };
 
 /// Nodes that one run attends to.
@@ -60,7 +65,7 @@ async fn attend(cx: &ReconcileContext, engine: &Engine, view: &View, id: &String
             (before.plugins.get(name).cloned().unwrap_or_default(), ledgers.get(name));
         let node = &node;
         async move {
-            let refreshed = refresh(engine, plugin, node, ledger).await;
+            let refreshed = refresh(engine, view, plugin, node, &known, ledger).await;
             (name.clone(), refreshed.unwrap_or_else(|error| PluginState { error, ..known }))
         }
     });
@@ -108,16 +113,55 @@ pub(crate) async fn add(plugin: &Calls, node: &Node) -> Result<Ledger, String> {
     Ok(Ledger { capacity: object(info.capacity), idle: object(info.usage), ..Ledger::default() })
 }
 
-async fn refresh(
-    engine: &Engine,
+/// The capacity that a plugin makes of an agent's offer. As for `node set`, it may be less than what is in use.
+async fn offered_capacity(
+    view: &View,
     plugin: &Calls,
     node: &Node,
+    ledger: &Ledger,
+    offer: &str,
+) -> Result<Value, String> {
+    // An older replica would forget that the offer was applied, and it would then undo a later `node set`.
+    require_release(view, 5, "offers of plugin resources").map_err(|error| error.detail)?;
+    let request: Value = serde_json::from_str(offer).map_err(|error| error.to_string())?;
+    if !request.is_object() || offer.len() > DOCUMENT_BYTES_MAX {
+        return Err(format!("must be an object of at most {DOCUMENT_BYTES_MAX} bytes"));
+    }
+
+    plugin.set_node_info(&node.name, &ledger.capacity, &ledger.idle).await?;
+    Ok(plugin.set_capacity(&node.name, &request, Change::Set).await?.after)
+}
+
+async fn refresh(
+    engine: &Engine,
+    view: &View,
+    plugin: &Calls,
+    node: &Node,
+    known: &PluginState,
     ledger: Option<&Ledger>,
 ) -> Result<PluginState, String> {
-    let ledger = match ledger {
+    let mut ledger = match ledger {
         Some(ledger) => ledger.clone(),
         None => add(plugin, node).await?,
     };
+
+    // Each offer is applied once, so that `node set` can override it.
+    let mut offer = node.capabilities().resource_offers().remove(plugin.name());
+    let mut error = String::new();
+    if let Some(text) = offer
+        && offer != known.offer.as_deref()
+    {
+        engine.distrust(&node.name, plugin.name());
+        let offered = offered_capacity(view, plugin, node, &ledger, text).await;
+        match offered {
+            Ok(capacity) => ledger.capacity = capacity,
+            Err(reason) => {
+                error = format!("its agent's --offer-resource: {reason}");
+                offer = known.offer.as_deref();
+            }
+        }
+    }
+
     let usage = engine.sync(plugin, &node.name, &ledger).await?;
     let remapped = match ledger.held.is_empty() {
         true => Default::default(),
@@ -131,7 +175,8 @@ async fn refresh(
         idle: ledger.idle,
         usage,
         remapped,
-        error: String::new(),
+        offer: offer.map(str::to_owned),
+        error,
     })
 }
 

@@ -1,5 +1,6 @@
 //! Pools and their policies. A pool without a record is shared, and has the default policy.
 
+mod default_limits;
 pub(crate) mod gate;
 mod kept_days;
 mod offers;
@@ -16,6 +17,7 @@ use palisade_contract::{
     input::pointer_segment,
     node::Capability,
     tenants::{rows_of, sweep},
+    upgrade::require_release,
 };
 use palisade_scheduler::placement::{rules::PRIORITY_MAX, strategy::Strategy};
 use palisade_state::{Declared, Table, Tx, View};
@@ -23,7 +25,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-pub(crate) use self::reservations::expire;
+pub(crate) use self::{default_limits::effective_limits, reservations::expire};
 pub use self::{
     gate::{refuses_successor, require_capabilities},
     kept_days::{Jumped, KeptDays},
@@ -88,6 +90,12 @@ pub struct Policy {
     /// The strategy of workloads that name none. Default: `auto`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub default_strategy: String,
+    /// The CPU limit of instances that have none, such as `2` or `500m`. It reserves nothing. Default: no limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub default_cpu_limit: Option<Value>,
+    /// The memory limit of instances that have none, such as `4GiB`. It reserves nothing. Default: no limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub default_memory_limit: Option<Value>,
     /// What the workloads of tenants may do.
     pub tenants: TenantRights,
     /// The names of machine images that network boot sites download ahead of time.
@@ -161,6 +169,7 @@ impl Check for Pool {
             }
             Ok(_) => {}
         }
+        default_limits::DefaultLimits::of(&self.policy, &format!("{at}/policy"), problems);
         if json!(self.policy).to_string().len() > POLICY_BYTES_MAX {
             problems.add(
                 format!("{at}/policy"),
@@ -250,6 +259,10 @@ pub(crate) fn put(cx: &Context, tx: &mut Tx, pool: &Pool) -> Result<()> {
         problems.add(at, "no pool-policy extension has this ID");
     }
     problems.into_result()?;
+    if pool.policy.default_cpu_limit.is_some() || pool.policy.default_memory_limit.is_some() {
+        require_release(tx.view(), 5, "default limits of pools")?;
+    }
+
     cx.ports.tenant_open(tx, &pool.owner)?;
     let before = tx.get(&POOLS, &pool.name)?;
     if before.as_ref() != Some(pool) {

@@ -74,14 +74,14 @@ fn each_instance_gets_a_gpu_of_its_own_even_if_the_plugin_loses_its_ledger() {
         |id: &InstanceId| assigned(&bench, "a")[id.as_str()]["plugins"]["gpu"]["devices"].clone();
     assert_eq!(
         [device(&ids[0]), device(&ids[1])],
-        [json!(["/dev/nvidia0"]), json!(["/dev/nvidia1"])]
+        [json!(["nvidia.com/gpu=0"]), json!(["nvidia.com/gpu=1"])]
     );
     assert!(reasons(&bench, &ids[2])[0].contains("gpu"), "{:?}", reasons(&bench, &ids[2]));
 
     fs::remove_dir_all(dir.path().join(".state")).unwrap();
     bench.commit(|tx| port(&bench).release(tx, &ids[0]));
     bench.settle();
-    assert_eq!(device(&ids[2]), json!(["/dev/nvidia0"]));
+    assert_eq!(device(&ids[2]), json!(["nvidia.com/gpu=0"]));
     assert!(findings(&bench).is_empty());
 
     let (mut registry, mut text) = (Default::default(), String::new());
@@ -114,7 +114,9 @@ fn a_lost_ledger_is_rewritten_for_nodes_that_have_not_changed() {
     bench.settle();
     assert_eq!(node_of(&bench, &second).as_deref(), Some("a"));
     let given = assigned(&bench, "a");
-    assert_eq!(given[second.as_str()]["plugins"]["gpu"]["devices"], json!(["/dev/nvidia1"]));
+    assert_eq!(given[second.as_str()]["plugins"]["gpu"]["devices"], json!(["nvidia.com/gpu=1"]));
+    let variables = &given[second.as_str()]["plugins"]["gpu"]["container_env"];
+    assert_eq!(variables["CUDA_VISIBLE_DEVICES"], "0", "a container sees only its own");
 }
 
 #[test]

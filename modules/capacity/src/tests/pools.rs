@@ -170,3 +170,34 @@ fn another_module_is_woken_for_pending_requests_and_reads_them() {
     bench.settle();
     assert_eq!(pools.pending(&bench.view(), "default").unwrap().len(), 1);
 }
+
+#[test]
+fn default_limits_fill_in_what_a_request_lacks_and_reserve_nothing() {
+    let bench = one_node();
+    let apply =
+        |policy: Value| bench.call("pools.apply", json!({"name": "default", "policy": policy}));
+    for wrong in [json!(0), json!("much"), json!([])] {
+        assert!(apply(json!({"defaultCpuLimit": wrong})).is_err(), "{wrong}");
+        assert!(apply(json!({"defaultMemoryLimit": wrong})).is_err(), "{wrong}");
+    }
+    apply(json!({"defaultCpuLimit": 2, "defaultMemoryLimit": "1GiB"})).unwrap();
+
+    for (cpumem, expected) in [
+        (json!({}), [0, 2000, 0, GIB]),
+        (json!({"cpu-limit": 3}), [3000, 3000, 0, GIB]),
+        (json!({"memory-request": "2GiB"}), [0, 2000, 2 * GIB, 2 * GIB]),
+    ] {
+        let resources = BTreeMap::from([("cpumem".to_owned(), cpumem)]);
+        let id = add(&bench, &Demand { resources, ..demand(&bench, "web", 0.0, 0) });
+        bench.settle();
+        let allocation = port(&bench).allocation(&bench.view(), &id).unwrap();
+        let Some(Allocation::Placed { limits, .. }) = allocation else { panic!("not placed") };
+        let found = [
+            limits.cpu_request_milli,
+            limits.cpu_limit_milli,
+            limits.memory_request_bytes,
+            limits.memory_limit_bytes,
+        ];
+        assert_eq!(found, expected);
+    }
+}

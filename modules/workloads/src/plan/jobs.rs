@@ -234,7 +234,7 @@ impl ReconcilePlan<'_> {
         };
         for row in in_place.iter().filter(is_free) {
             let costs = usize::from(goal.up && row.is_ready());
-            if costs <= spare && self.is_reachable(row)? {
+            if costs <= spare && self.is_reachable(row)? && self.quota_allows_update(row)? {
                 spare -= costs;
                 self.submit(row, version, Job::Update);
             }

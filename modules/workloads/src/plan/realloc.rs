@@ -4,14 +4,20 @@ use std::collections::BTreeMap;
 
 use palisade_capacity::realloc::State;
 use palisade_contract::{InstanceId, Result};
-use palisade_scheduler::resources::difference;
+use palisade_scheduler::{placement::cpumem, resources::difference};
 use serde_json::Value;
 
-use super::{Action, Cluster, ReconcilePlan, can_run, hold};
+use super::{
+    Action, Cluster, ReconcilePlan, can_run, hold,
+    quota::{Usage, size_of},
+};
 use crate::{
     records::{InstanceRow, WorkloadRow},
     spec::WorkloadSpec,
 };
+
+/// How soon to check again whether the quota allows an instance to grow.
+const GROWTH_POLL_MS: u64 = 5000;
 
 /// The changes that a workload's instances hold. One for another than the newest spec has no state.
 pub(crate) type Reallocations = BTreeMap<InstanceId, Option<State>>;
@@ -22,12 +28,14 @@ pub(crate) fn needs_plugins(
     (workload, row): (&WorkloadRow, &InstanceRow),
     spec: &WorkloadSpec,
 ) -> Result<bool> {
-    Ok(cluster.version(workload, row.version)?.is_some_and(|old| old.reallocates_to(spec))
+    let Some(old) = cluster.version(workload, row.version)? else { return Ok(false) };
+    Ok(old.reallocates_to(spec)
+        && (cluster.can_reallocate_size() || old.same_size(spec))
         && !row.has_finished()
         && cluster.node_of(row)?.is_some_and(|node| can_run(&node, spec)))
 }
 
-/// Whether a rollout asks the plugins before it replaces an instance. Unless it is in place anyway, only their requests
+/// Whether a rollout asks the plugins before it replaces an instance. Unless it is in place anyway, only the resources
 /// may differ, and the spec must not choose another way.
 pub(crate) fn is_tried(
     cluster: &dyn Cluster,
@@ -43,7 +51,7 @@ pub(crate) fn is_tried(
         && (is_in_place
             || cluster
                 .version(workload, row.version)?
-                .is_some_and(|old| old.same_but_for_plugins(spec))))
+                .is_some_and(|old| old.same_but_for_resources(spec))))
 }
 
 /// Whether a [`difference`] lowers any amount.
@@ -55,17 +63,48 @@ fn lowers(change: &Value) -> bool {
     }
 }
 
+/// Whether going from one spec to the other gives back some of any resource.
+fn shrinks(old: &WorkloadSpec, new: &WorkloadSpec) -> bool {
+    for (name, request) in &old.resources {
+        let wanted = new.resources.get(name).unwrap_or(&Value::Null);
+        if name != cpumem::NAME && difference(request, wanted).as_ref().is_some_and(lowers) {
+            return true;
+        }
+    }
+    old.size().into_iter().zip(new.size()).any(|(before, after)| after < before)
+}
+
 impl ReconcilePlan<'_> {
-    /// How many instances fit on no node while one of these updates in place has yet to give plugin resources back.
+    /// `SAFE-6`: whether the quota allows an update in place, beside those that are under way.
+    pub(super) fn quota_allows_update(&mut self, row: &InstanceRow) -> Result<bool> {
+        if self.workload.spec.tenant.is_empty() || !self.reallocations.contains_key(&row.id) {
+            return Ok(true);
+        }
+
+        let wanted = self.workload.spec.size();
+        let mut usage = Usage::of(&self.workload, self.rows.values());
+        let under_way = self
+            .rows
+            .values()
+            .filter(|other| other.ops.job.is_some() && self.reallocations.contains_key(&other.id));
+        let mut is_allowed = true;
+        for place in under_way.chain([row]).filter_map(|updated| updated.place.as_ref()) {
+            let before = Some(size_of(&place.limits));
+            is_allowed &= usage.refusal((self.cluster, &self.workload), before, wanted)?.is_none();
+        }
+
+        if !is_allowed {
+            self.timer_within(GROWTH_POLL_MS);
+        }
+        Ok(is_allowed)
+    }
+
+    /// How many instances fit on no node while one of these updates in place has yet to give resources back.
     pub(super) fn waiting_for(&self, in_place: &[InstanceRow]) -> Result<usize> {
-        let wanted = &self.workload.spec.resources;
-        let shrinks = |(name, old): (&String, &Value)| {
-            difference(old, wanted.get(name).unwrap_or(&Value::Null)).as_ref().is_some_and(lowers)
-        };
         let (mut frees, mut waiting) = (false, 0);
         for row in in_place.iter().filter(|row| self.reallocations.contains_key(&row.id)) {
-            frees =
-                frees || self.cluster.spec_of(row, &self.workload)?.resources.iter().any(shrinks);
+            let old = self.cluster.spec_of(row, &self.workload)?;
+            frees = frees || shrinks(&old, &self.workload.spec);
         }
         for row in self.counted().filter(|row| frees && !row.ops.stopped) {
             waiting += usize::from(!self.cluster.misfits(row)?.is_empty());

@@ -303,7 +303,12 @@ impl WorkloadSpec {
                 Some((mount.path.clone(), source.path.clone()))
             };
             one.volumes = task.volume_mounts().filter_map(source).collect();
+            let of_workload = limits(&self.resources);
             let limits = limits(&written.resources);
+            one.has_separate_cpu_limit =
+                limits.cpu_limit_milli > 0 && of_workload.cpu_limit_milli == 0;
+            one.has_separate_memory_limit =
+                limits.memory_limit_bytes > 0 && of_workload.memory_limit_bytes == 0;
             (one.cpu_limit_milli, one.memory_limit_bytes) =
                 (limits.cpu_limit_milli, limits.memory_limit_bytes);
             let mut options: Task = alone.shared_options();

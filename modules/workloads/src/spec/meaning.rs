@@ -52,10 +52,11 @@ impl WorkloadSpec {
             && self.same_placement(other)
     }
 
-    /// Whether only its requests to resource plugins keep an instance of this spec from running the other where it is.
+    /// Whether its requests to resource plugins differ, and only its resources keep an instance of this spec from
+    /// running the other where it is.
     pub(crate) fn reallocates_to(&self, other: &Self) -> bool {
         self.differs_for_plugins(other)
-            && self.without_plugins().same_allocation(&other.without_plugins())
+            && self.without_resources().same_allocation(&other.without_resources())
     }
 
     /// Whether the requests to resource plugins differ.
@@ -65,14 +66,20 @@ impl WorkloadSpec {
         names.any(|name| name != cpumem::NAME && differs(name))
     }
 
-    /// As [`WorkloadSpec::same_process`], but the requests to resource plugins may differ too.
-    pub(crate) fn same_but_for_plugins(&self, other: &Self) -> bool {
-        self.without_plugins().same_process(&other.without_plugins())
+    /// Whether both specs have the same CPU and memory.
+    pub(crate) fn same_size(&self, other: &Self) -> bool {
+        self.canonical().resources.get(cpumem::NAME)
+            == other.canonical().resources.get(cpumem::NAME)
     }
 
-    fn without_plugins(&self) -> Self {
+    /// As [`WorkloadSpec::same_process`], but all resources may differ too.
+    pub(crate) fn same_but_for_resources(&self, other: &Self) -> bool {
+        self.without_resources().same_process(&other.without_resources())
+    }
+
+    fn without_resources(&self) -> Self {
         let mut spec = self.clone();
-        spec.resources.retain(|name, _| name == cpumem::NAME);
+        spec.resources.clear();
         spec
     }
 

@@ -26,7 +26,7 @@ pub(crate) fn finding(view: &View) -> Result<Option<Finding>> {
             names.iter().take(NAMES_MAX).cloned().collect::<Vec<_>>().join(", ")
         ),
         fix: "`palisade instance show NAME` gives the reason; run the agent as root or delegate a \
-              cgroup to it, then restart the workload"
+              cgroup to it, then restart the workload; a size limit needs a container engine with quotas"
             .to_owned(),
         count: u64::try_from(names.len()).ok(),
     }))
