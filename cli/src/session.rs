@@ -39,6 +39,11 @@ impl Read {
         if self.local { call.local() } else { call }
     }
 
+    /// Whether it reads the present state, with a quorum.
+    pub fn is_current(&self) -> bool {
+        !self.local && self.at.is_none()
+    }
+
     /// Says which revision was read, where it was not the newest.
     pub fn tell(&self, answer: &Answer) {
         if let (Some(at), Some(revision)) = (&self.at, answer.revision) {

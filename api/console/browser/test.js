@@ -110,6 +110,7 @@ async function signIn(url, token) {
 /** @param {Page} page */
 async function workloads(page) {
   await step("apply a spec and watch it roll out", async () => {
+    await follow(page, "Workloads");
     await follow(page, "Apply a spec");
     await page.locator("textarea").fill("name: [");
     await press(page, "Plan");
@@ -266,7 +267,11 @@ async function tenant(root) {
     await cluster.cli(`up --app blog -f ${cluster.file({ name: "site", task, update: { minHealthy: "0s" } })}`, token);
     const page = await signIn(root, token);
     await shows(page, "#quota", "1, no limit");
+    await shows(page, "#apps .app", /blog.*Healthy1 \/ 1.*version 1.*Last backupnone.*Standbynone/);
+    await shows(page, "#recent-events li", "App blog was deployed as version 1");
+    assert.equal(await page.locator("#production-risks").count(), 0);
     await inspect(page, "tenant");
+    await follow(page, "More");
     await follow(page, "Secrets");
     await page.locator("#secret").fill("key");
     await page.getByLabel("Value").fill("hunter2");
@@ -389,6 +394,13 @@ async function main() {
     await page.goto(link);
     await shows(page, "#nodes", "2 ready");
     await shows(page, "#needs-attention", "report");
+  });
+  await step("the overview has risks and real use, and its menu no unused pages", async () => {
+    await shows(page, "#production-risks li", "has no scheduled backup");
+    await page.getByText("If node-1 dies").click();
+    await shows(page, "#loss-node-1 li", "Loses");
+    await shows(page, "#resources", /CPU used.*reserved/);
+    assert.doesNotMatch(await page.locator(".sidebar").innerText(), /Machines|Volumes|Approvals/);
   });
   await workloads(page);
   await jobs(page, root);

@@ -4,7 +4,7 @@ use maud::{DOCTYPE, Markup, html};
 
 use crate::{
     assets,
-    pages::{Page, Section},
+    pages::{Page, menu::Section},
     visit::{Location, Problem, Visit, url},
     widgets::notice,
 };

@@ -149,7 +149,8 @@ impl Console {
             _ if is_live => live::stream(visit),
             _ => {
                 let page = pages::render(&visit).await;
-                let document = layout::document(&visit, &page, &pages::sections(&visit).await);
+                let menu = pages::menu::shown(&visit, page.section).await;
+                let document = layout::document(&visit, &page, &menu);
                 let mut response = respond::html(page.status, document);
                 if page.has_terminal {
                     respond::allow_inline_styles(&mut response);

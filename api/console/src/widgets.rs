@@ -181,7 +181,7 @@ pub(crate) fn bar(parts: &[(&str, f64)], total: f64) -> Markup {
     }
 }
 
-/// How much of a resource is allocated.
+/// How much of a resource is taken.
 pub(crate) fn meter(name: &str, used: f64, total: f64, unit: fn(f64) -> String) -> Markup {
     let tone = if used > total * 0.9 { "warn" } else { "busy" };
     html! {

@@ -1,5 +1,7 @@
 //! The interfaces for exporting events: their format, sinks, and delivery over HTTP.
 
+pub mod wording;
+
 use std::time::Duration;
 
 use futures::future::BoxFuture;

@@ -1,5 +1,7 @@
 //! What the loss of a machine would cost: the response of `cluster.risks`, which several modules fill in.
 
+mod wording;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -1,5 +1,7 @@
 //! `palisade node`.
 
+mod usage;
+
 use clap::Subcommand;
 use jiff::Timestamp;
 use palisade_client::{BASE, Call, edge, segment};
@@ -112,7 +114,15 @@ impl Node {
         match self.verb {
             Verb::Ls { whose, read, narrow, flag } => {
                 let call = whose.say(read.get(format!("{BASE}/nodes")));
-                flag.list_by_name::<Nodes>(session, &narrow, call).await
+                let is_table = matches!(session.format(), Format::Table | Format::Wide);
+                if !is_table || flag.watch || !read.is_current() {
+                    return flag.list_by_name::<Nodes>(session, &narrow, call).await;
+                }
+
+                let client = session.client()?;
+                let mut nodes = narrow.ordered(client.list(narrow.say(call)).await?);
+                usage::add(&client, &whose, &mut nodes).await;
+                output::print_list::<Nodes>(session.format(), &nodes)
             }
             Verb::Show { node, whose, read } => {
                 let call = whose.say(read.get(format!("{BASE}/nodes/{}", segment(&node))));
@@ -231,13 +241,13 @@ impl Nodes {
         let used = node.pointer("/used/cpumem/cpu").and_then(Value::as_f64).unwrap_or(0.0);
         match total {
             Some(total) => format!("{}/{}", human::cpus(used), human::cpus(total)),
-            None => cell(node, "/facts/threads"),
+            None => format!("0/{}", cell(node, "/facts/threads")),
         }
     }
 
     fn memory(node: &Value) -> String {
         let total = match number(node, "/capacity/cpumem/memory") {
-            0 => return compact(number(node, "/facts/memoryBytes")),
+            0 => number(node, "/facts/memoryBytes"),
             total => total,
         };
         format!("{}/{}", compact(number(node, "/used/cpumem/memory")), compact(total))
@@ -265,11 +275,17 @@ impl View for Nodes {
 
 impl Nodes {
     fn table_at(nodes: &[Value], wide: bool, now: Timestamp) -> Table {
-        let columns = [
-            Column::text("NAME", "/name"),
-            computed("STATUS", Self::status),
-            computed("CPU", Self::cpu),
-            computed("MEMORY", Self::memory),
+        let is_measured = nodes.iter().any(|node| node.get(usage::FIELD).is_some());
+        let mut columns = vec![Column::text("NAME", "/name"), computed("STATUS", Self::status)];
+        if is_measured {
+            columns.push(computed("CPU-USED", usage::cpu));
+        }
+        columns.push(computed("CPU-RESERVED", Self::cpu));
+        if is_measured {
+            columns.push(computed("MEMORY-USED", usage::memory));
+        }
+        columns.extend([
+            computed("MEMORY-RESERVED", Self::memory),
             computed("INSTANCES", instances),
             computed("ADDRESS", Self::address),
             Column::new("AGE", Cell::Age("/joinedAt")),
@@ -279,10 +295,12 @@ impl Nodes {
             Column::text("KERNEL", "/facts/kernel").wide(),
             Column::text("ID", "/id").wide(),
             Column::text("MESSAGE", "/status/message").wide(),
-            Column::text("DRAIN", "/drain/message"),
-        ];
-        let has_drain = nodes.iter().any(|node| node.get("drain").is_some());
-        output::tabulate_at(nodes, wide, now, &columns[..columns.len() - usize::from(!has_drain)])
+        ]);
+        if nodes.iter().any(|node| node.get("drain").is_some()) {
+            columns.push(Column::text("DRAIN", "/drain/message"));
+        }
+
+        output::tabulate_at(nodes, wide, now, &columns)
     }
 }
 
@@ -331,20 +349,20 @@ mod tests {
     #[test]
     fn nodes_are_a_table() {
         insta::assert_snapshot!(Nodes::table_at(&sample(), false, now()).render(), @r"
-        NAME    STATUS          CPU    MEMORY       INSTANCES  ADDRESS    AGE
-        node-1  ready           0.5/4  256MiB/8GiB  2          127.0.0.1  3m
-        node-2  ready,cordoned  0.5/4  256MiB/8GiB  2          127.0.0.1  3m
-        node-3  joining         8      16GiB        0          127.0.0.1  3m
+        NAME    STATUS          CPU-RESERVED  MEMORY-RESERVED  INSTANCES  ADDRESS    AGE
+        node-1  ready           0.5/4         256MiB/8GiB      2          127.0.0.1  3m
+        node-2  ready,cordoned  0.5/4         256MiB/8GiB      2          127.0.0.1  3m
+        node-3  joining         0/8           0B/16GiB         0          127.0.0.1  3m
         ");
     }
 
     #[test]
     fn a_wide_table_says_more() {
         insta::assert_snapshot!(Nodes::table_at(&sample(), true, now()).render(), @r"
-        NAME    STATUS          CPU    MEMORY       INSTANCES  ADDRESS    AGE  POOL     REPLICA  AGENT  KERNEL  ID     MESSAGE
-        node-1  ready           0.5/4  256MiB/8GiB  2          127.0.0.1  3m   default  1        0.1.0  6.8.0   nd_01  -
-        node-2  ready,cordoned  0.5/4  256MiB/8GiB  2          127.0.0.1  3m   default  1        0.1.0  6.8.0   nd_01  -
-        node-3  joining         8      16GiB        0          127.0.0.1  3m   default  1        0.1.0  6.8.0   nd_01  -
+        NAME    STATUS          CPU-RESERVED  MEMORY-RESERVED  INSTANCES  ADDRESS    AGE  POOL     REPLICA  AGENT  KERNEL  ID     MESSAGE
+        node-1  ready           0.5/4         256MiB/8GiB      2          127.0.0.1  3m   default  1        0.1.0  6.8.0   nd_01  -
+        node-2  ready,cordoned  0.5/4         256MiB/8GiB      2          127.0.0.1  3m   default  1        0.1.0  6.8.0   nd_01  -
+        node-3  joining         0/8           0B/16GiB         0          127.0.0.1  3m   default  1        0.1.0  6.8.0   nd_01  -
         ");
     }
 

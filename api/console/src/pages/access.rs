@@ -1,4 +1,4 @@
-//! Approvals, the audit log, events and API tokens.
+//! Approvals, the audit log and API tokens.
 
 use std::time::Duration;
 
@@ -10,7 +10,6 @@ use super::Page;
 use crate::{
     cache::Scan,
     format::{self, Fields as _, abridged, command},
-    links::{Links, Target},
     visit::{Fetched, PAGE_SIZE, Visit, url},
     widgets::{
         self, badge, card, card_with, facts, listed, notice, or_no_match, pager, scanned, search,
@@ -25,12 +24,7 @@ const CHAIN: Scan = Scan {
 };
 
 fn frame(visit: &Visit, current: &str, noun: &str, content: Markup) -> Page {
-    let all = [
-        ("Approvals", "approvals", "approvals.list"),
-        ("Audit log", "audit", "audit.list"),
-        ("Events", "events", "events.list"),
-        ("API tokens", "tokens", "apiTokens.list"),
-    ];
+    let all = [("API tokens", "tokens", "apiTokens.list"), ("Audit log", "audit", "audit.list")];
     let allowed = all.into_iter().filter(|(.., method)| visit.may_list(method));
     let tabs = allowed
         .map(|(label, path, _)| (label.to_owned(), visit.link(&[path], &[]), path == current));
@@ -67,12 +61,8 @@ pub(super) async fn approvals(visit: &Visit) -> Fetched<Page> {
             td { (time(visit, approval.text("/createdAt"))) }
         }
     });
-    Ok(frame(
-        visit,
-        "approvals",
-        "approval",
-        card("Requests", html! { (rows) (pager(visit, &list)) }),
-    ))
+    let cli = command(&["approval", "ls"], &[("--tenant", &visit.tenant)]);
+    Ok(Page::new("Approvals", cli, card("Requests", html! { (rows) (pager(visit, &list)) })))
 }
 
 pub(super) async fn approval(visit: &Visit, id: &str) -> Fetched<Page> {
@@ -162,7 +152,7 @@ fn plan(approval: &Value) -> Markup {
 }
 
 /// The newest numbered records, or those in the range that ends at the URL's `before`, and links to other pages.
-async fn numbered(visit: &Visit, method: &str) -> Fetched<(Vec<Value>, Markup)> {
+pub(super) async fn numbered(visit: &Visit, method: &str) -> Fetched<(Vec<Value>, Markup)> {
     let before = visit.at.param("before").parse::<u64>().ok();
     let from = before.map(|before| before.saturating_sub(PAGE_SIZE as u64));
     let list = visit.get(method, json!({ "limit": PAGE_SIZE, "from": from })).await?;
@@ -217,13 +207,6 @@ fn verified(chain: &Value) -> Markup {
     )
 }
 
-pub(super) async fn events(visit: &Visit) -> Fetched<Page> {
-    let (records, links) = numbered(visit, "events.list").await?;
-    let rows = event_table(visit, &records).await;
-    let content = card("Events", html! { (rows) (links) });
-    Ok(frame(visit, "events", "event", content))
-}
-
 pub(super) async fn tokens(visit: &Visit) -> Fetched<Page> {
     let list = visit.list_if_allowed("apiTokens.list", json!({}), "name").await?;
     let columns = ["Name", "Status", "Acts as", "Tenant", "Last used", "Expires", "Action"];
@@ -254,37 +237,4 @@ pub(super) async fn tokens(visit: &Visit) -> Fetched<Page> {
     };
     let content = card_with("API tokens", search(visit, "Name, or status = active"), body);
     Ok(frame(visit, "tokens", "api-token", content))
-}
-
-fn event_subject(event: &Value) -> Target<'_> {
-    let kind = event.text("/subject").split('/').next().unwrap_or_default();
-    (kind, event.text("/data/name"), event.text("/tenant"))
-}
-
-/// Events, newest first.
-pub(super) async fn event_table(visit: &Visit, events: &[Value]) -> Markup {
-    let mut subjects = std::collections::BTreeSet::from_iter(events.iter().map(event_subject));
-    subjects.retain(|(kind, ..)| matches!(*kind, "workload" | "instance" | "node"));
-    let links = Links::check(visit, subjects).await;
-    let columns = ["When", "Event", "Subject", "Details"];
-    table(&columns, events.iter().rev(), "No events here.", |event| {
-        let name = event.text("/data/name");
-        let fields = event.entries("/data").filter(|(field, value)| {
-            *field != "name" && !value.cell("").is_empty() && !is_id(value.text(""))
-        });
-        html! {
-            td { (time(visit, event.text("/at"))) }
-            td { (event.text("/kind")) }
-            td {
-                @if name.is_empty() { (event.text("/subject")) }
-                @else { (links.to(event_subject(event), name)) }
-            }
-            td.wrap { @for (field, value) in fields.take(5) { (widgets::pair(field, &value.cell(""))) } }
-        }
-    })
-}
-
-/// Whether a text is a generated ID, which tells a reader nothing.
-fn is_id(text: &str) -> bool {
-    text.split_once('_').is_some_and(|(_, rest)| rest.len() == 26 && !rest.contains(' '))
 }

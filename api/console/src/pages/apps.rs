@@ -6,27 +6,23 @@ use maud::{Markup, html};
 use palisade_contract::scope;
 use serde_json::{Value, json};
 
-use super::{Page, history::Subject, instance, protections, routes};
+use super::{Page, app_tiles, history::Subject, instance, protections, routes};
 use crate::{
     format::{self, Fields as _, abridged, command},
     links::{Links, Target},
     restart,
     visit::{Fetched, PAGE_SIZE, Visit, url},
     widgets::{
-        badge, bar, card, card_with, link, listed, notice, or_no_match, prose, search, status,
-        table, time, tone,
+        badge, bar, card, card_with, notice, pager, prose, search, status, table, time, tone,
     },
 };
-
-/// An app's status is computed from its instances, so a row costs more than in other lists.
-const ROWS: usize = 25;
 
 fn selector(app: &Value) -> Value {
     json!({ "app": app["name"], "tenant": app["tenant"] })
 }
 
 /// The record's own `state` is `failed` after a cancel, even if all its changes were taken back.
-fn state_of(app: &Value) -> &str {
+pub(super) fn state_of(app: &Value) -> &str {
     if app.has("/restored") {
         app.text("/restored/state")
     } else if app.text("/deploy/state") == "cancelled" {
@@ -36,13 +32,13 @@ fn state_of(app: &Value) -> &str {
     }
 }
 
-fn health(record: &Value) -> Markup {
+pub(super) fn health(record: &Value) -> Markup {
     let (healthy, desired) = (record.number("/healthy"), record.number("/desired"));
     html! { div.ratio { (bar(&[("ok", healthy as f64)], desired as f64)) (healthy) " / " (desired) } }
 }
 
 /// A running workload is as it should be, but a running deploy or step is still busy.
-fn progress(state: &str) -> Markup {
+pub(super) fn progress(state: &str) -> Markup {
     badge(if state == "running" { "busy" } else { tone(state) }, state)
 }
 
@@ -56,28 +52,20 @@ fn job_url(app: &Value, job: &str, step: &str) -> String {
 }
 
 pub(super) async fn list(visit: &Visit) -> Fetched<Page> {
-    let list = visit.list_if_allowed("apps.list", json!({ "limit": ROWS }), "name").await?;
-    let columns = ["Name", "Status", "Healthy", "URL", "Version", "Tenant", "Updated", "Message"];
-    let empty = or_no_match(visit, "No apps yet. Deploy one, here or with `palisade up`.");
-    let row = |app: &Value| {
-        html! {
-            td.name { (link("apps", app.text("/name"), app.text("/tenant"))) }
-            td { (status(state_of(app))) }
-            td { (health(app)) }
-            td { @if let Some(route) = app.items("/urls").first() { (routes::address(route.text("/url"))) } }
-            td { (app.get("restored").unwrap_or(app).number("/version")) }
-            td { (app.text("/tenant")) }
-            td { (time(visit, app.text("/updatedAt"))) }
-            td.wrap.muted { (abridged(app.text("/message"), 160)) }
-        }
-    };
-    let content = listed(visit, &list, &columns, empty, row);
+    let input = json!({ "limit": app_tiles::TILES_MAX });
+    let list = visit.list_if_allowed("apps.list", input, "name").await?;
+    let tiles = app_tiles::of(visit, &list).await;
+
+    let content = html! { (tiles) @if let Ok(list) = &list { (pager(visit, list)) } };
     let body = card_with("All apps", search(visit, "Name, or state != running"), content);
-    let actions = html! {
-        @if visit.may_list("apps.up") { a.button.primary href=(visit.link(&["up"], &[])) { "Deploy an app" } }
-    };
     let cli = command(&["app", "ls"], &[("--tenant", &visit.tenant)]);
-    Ok(Page { actions, ..Page::new("Apps", cli, body) })
+    Ok(Page { actions: deploy_button(visit), ..Page::new("Apps", cli, body) })
+}
+
+pub(super) fn deploy_button(visit: &Visit) -> Markup {
+    html! {
+        @if visit.may_list("apps.up") { a.button.primary href=(visit.link(&["up"], &[])) { "Deploy an app" } }
+    }
 }
 
 pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
@@ -94,6 +82,7 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
     let body = html! {
         @if !message.is_empty() { (notice(tone(state), prose(message))) }
         @if shows_steps { (deploy(&app)) }
+        (card("Summary", app_tiles::summary(visit, &app)))
         @if app.has("/urls/0") { (card("URLs", urls(&app))) }
         (card("Services", members(&app, &jobs)))
         (card("Instances", instance::table(visit, &instances[..instances.len().min(PAGE_SIZE)], "Node")))
@@ -261,7 +250,7 @@ async fn rollbacks(visit: &Visit, app: &Value) -> BTreeMap<u64, String> {
 }
 
 fn history(visit: &Visit, app: &Value, jobs: &Links, rollbacks: &BTreeMap<u64, String>) -> Markup {
-    let columns = ["Version", "State", "Cause", "By", "When", "Message", "Action"];
+    let columns = ["Version", "State", "Cause", "Commit", "By", "When", "Message", "Action"];
     table(&columns, app.items("/history"), "", |deploy| {
         let version = deploy.number("/version");
         let mut input = selector(app);
@@ -270,6 +259,7 @@ fn history(visit: &Visit, app: &Value, jobs: &Links, rollbacks: &BTreeMap<u64, S
             td.name { (jobs.to(job_of(app, deploy), &version.to_string())) }
             td { (progress(deploy.text("/state"))) }
             td { (deploy.text("/cause")) }
+            td { (app_tiles::commit(deploy)) }
             td { (deploy.text("/createdBy")) }
             td { (time(visit, deploy.text("/createdAt"))) }
             td.wrap.muted { (prose(&abridged(deploy.text("/message"), 160))) }

@@ -8,7 +8,7 @@ use palisade_contract::{
 };
 use serde_json::{Value, json};
 
-use super::Page;
+use super::{Page, menu};
 use crate::{
     format::{self, Fields as _, abridged, command},
     visit::{Fetched, PAGE_SIZE, Visit},
@@ -139,7 +139,16 @@ pub(super) async fn index(visit: &Visit) -> Fetched<Page> {
                 td { code { (list.cli(visit)) } }
             }
         });
-    Ok(Page::new("More", String::new(), card("Lists of modules and plugins", rows)))
+    let pages = html! {
+        div.actions {
+            @for section in menu::optional() {
+                @if let Some(link) = section.link(visit) { a.button href=(link) { (section.title) } }
+            }
+        }
+        p.footnote { "Each of these is in the main menu while it has something to show." }
+    };
+    let body = html! { (card("Pages", pages)) (card("Lists of modules and plugins", rows)) };
+    Ok(Page::new("More", String::new(), body))
 }
 
 pub(super) async fn page(visit: &Visit, group: &str, name: &str) -> Fetched<Page> {

@@ -1,19 +1,24 @@
 //! The pages, by URL.
 
 mod access;
+mod app_tiles;
 pub(crate) mod apply;
 mod apps;
 mod cluster;
 mod editor;
+mod events;
 pub(crate) mod history;
 mod instance;
 mod jobs;
 pub(crate) mod lists;
+mod load;
 mod machines;
+pub(crate) mod menu;
 mod node;
 mod nodes;
 mod overview;
 mod protections;
+mod risks;
 mod routes;
 mod schedules;
 mod secrets;
@@ -28,8 +33,8 @@ use futures::future::{BoxFuture, FutureExt as _};
 use http::StatusCode;
 use maud::Markup;
 use palisade_contract::{Code, Error};
-use serde_json::json;
 
+use self::menu::Section;
 use crate::{
     visit::{Fetched, Visit},
     widgets,
@@ -57,64 +62,6 @@ impl Page {
     fn new(title: impl Into<String>, command: String, body: Markup) -> Self {
         Self { title: title.into(), command, body, ..Self::default() }
     }
-}
-
-/// An entry of the navigation.
-pub(crate) struct Section {
-    pub(crate) title: &'static str,
-    /// Its URL, then the other first segments of its pages.
-    paths: &'static [&'static str],
-    /// It is offered to users who may call one of these, or to all if there is none.
-    methods: &'static [&'static str],
-}
-
-const SECTIONS: &[Section] = &[
-    Section { title: "Overview", paths: &[], methods: &[] },
-    Section { title: "Apps", paths: &["apps", "up"], methods: &["apps.list"] },
-    Section {
-        title: "Workloads",
-        paths: &["workloads", "instances", "apply"],
-        methods: &["workloads.list"],
-    },
-    Section { title: "Nodes", paths: &["nodes"], methods: &["nodes.list"] },
-    Section { title: "Jobs", paths: &["jobs", "schedules"], methods: &["jobs.list"] },
-    Section { title: "Services", paths: &["services"], methods: &["services.list"] },
-    Section { title: "Routes", paths: &["routes"], methods: &["routes.list"] },
-    Section { title: "Volumes", paths: &["volumes"], methods: &["volumes.list"] },
-    Section { title: "Secrets", paths: &["secrets"], methods: &["secrets.list"] },
-    Section { title: "Machines", paths: &["machines"], methods: &[machines::LIST] },
-    Section { title: "Cluster", paths: &["cluster"], methods: &["cluster.status"] },
-    Section {
-        title: "Access",
-        paths: &["approvals", "audit", "events", "tokens"],
-        methods: &["approvals.list", "audit.list", "events.list", "apiTokens.list"],
-    },
-    Section { title: "More", paths: &["lists"], methods: &[] },
-];
-
-impl Section {
-    /// Its URL, if the user may see it.
-    pub(crate) fn link(&self, visit: &Visit) -> Option<String> {
-        let allowed = self.methods.iter().position(|method| visit.may_list(method));
-        let position = allowed.or(self.methods.is_empty().then_some(0))?;
-        Some(visit.link(self.paths.get(position..=position).unwrap_or_default(), &[]))
-    }
-}
-
-/// The entries of the navigation. A tenant that runs on shared nodes gets none for nodes or machines.
-pub(crate) async fn sections(visit: &Visit) -> Vec<&'static Section> {
-    let mut shown = vec![];
-    for section in SECTIONS {
-        if let [method @ ("nodes.list" | machines::LIST)] = section.methods
-            && !visit.tenants.is_empty()
-            && let Some(Ok(list)) = visit.get_if_allowed(method, json!({ "limit": 1 })).await
-            && list["items"] == json!([])
-        {
-            continue;
-        }
-        shown.push(section);
-    }
-    shown
 }
 
 fn find<'a>(visit: &'a Visit, path: &[&'a str]) -> Option<BoxFuture<'a, Fetched<Page>>> {
@@ -145,7 +92,7 @@ fn find<'a>(visit: &'a Visit, path: &[&'a str]) -> Option<BoxFuture<'a, Fetched<
         ["approvals"] => access::approvals(visit).boxed(),
         ["approvals", id] => access::approval(visit, id).boxed(),
         ["audit"] => access::audit(visit).boxed(),
-        ["events"] => access::events(visit).boxed(),
+        ["events"] => events::page(visit).boxed(),
         ["tokens"] => access::tokens(visit).boxed(),
         ["lists"] => lists::index(visit).boxed(),
         ["lists", group, command] => lists::page(visit, group, command).boxed(),
@@ -170,11 +117,7 @@ pub(crate) async fn render(visit: &Visit) -> Page {
         status: problem.status(),
         ..Page::new("Cannot show this page", String::new(), widgets::problem(&problem))
     });
-    let is_own = |section: &&Section| match path.first() {
-        Some(first) => section.paths.contains(first),
-        None => section.paths.is_empty(),
-    };
-    if let Some(section) = SECTIONS.iter().find(is_own) {
+    if let Some(section) = Section::of(&path) {
         page.section = section.title;
         if let (true, Some(link)) = (path.len() > 1, section.link(visit)) {
             page.parents.insert(0, (section.title.to_owned(), link));

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use serde_json::{Value, json};
 
-use super::{Page, history::Subject, instance, jobs, nodes, services};
+use super::{Page, history::Subject, instance, jobs, load::Load, nodes, services};
 use crate::{
     format::{self, Fields as _, command},
     visit::{Fetched, Visit},
@@ -22,6 +22,7 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
     });
     let plan = visit.get_if_allowed("plans.get", json!({ "node": id })).await;
     let drain = if node.is("/schedulable") { None } else { drain(visit, &node).await };
+    let load = Load::latest(visit).await;
     let without =
         html! { a href=(visit.link(&["services"], &[("without", name)])) { "What depends on it" } };
     let subject = Subject::of("node", &node).within(&visit.tenant);
@@ -30,7 +31,7 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
         @if let Some(drain) = drain { (drain) }
         div.columns #summary {
             (card("Facts", details(visit, &node)))
-            (card("Allocated", nodes::allocated(&node)))
+            (card("Resources", load.of_node(&node)))
         }
         (subject.usage(visit))
         (card_with("Instances", search(visit, "Name, or workload = web"), instances))

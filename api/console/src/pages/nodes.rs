@@ -3,13 +3,12 @@
 use maud::{Markup, html};
 use serde_json::{Value, json};
 
-use super::{Page, overview, totals};
+use super::{Page, load::Load, totals};
 use crate::{
     format::{self, Fields as _, command},
     visit::{Fetched, Visit},
     widgets::{
-        card, card_with, link, meter, nothing, or_no_match, pager, problem, scanned, search,
-        status, tone,
+        card, card_with, link, nothing, or_no_match, pager, problem, scanned, search, status, tone,
     },
 };
 
@@ -27,15 +26,6 @@ pub(super) fn badges(node: &Value) -> Markup {
     }
 }
 
-pub(super) fn allocated(node: &Value) -> Markup {
-    let of = |name, field, unit| {
-        let [used, total] =
-            ["used", "capacity"].map(|part| node.real(&format!("/{part}/cpumem/{field}")));
-        meter(name, used, total, unit)
-    };
-    html! { (of("CPU", "cpu", format::decimal)) (of("Memory", "memory", format::bytes)) }
-}
-
 pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
     let (phase, pool) = (visit.at.param("phase"), visit.at.param("pool"));
     let input = json!({ "limit": NODES_MAX, "phase": phase, "pool": pool });
@@ -43,10 +33,11 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
     let may_scan = visit.may_list(totals::NODES.method);
     let totals =
         if may_scan { totals::NODES.latest(visit).await } else { list.clone().map(|_| None)? };
+    let load = Load::latest(visit).await;
     let mut tiles = vec![];
     for node in list.iter().flat_map(|list| list.items("/items")) {
         let input = json!({ "node": node["id"], "limit": BLOCKS_MAX });
-        tiles.push(tile(node, visit.get_if_allowed("instances.list", input).await));
+        tiles.push(tile(node, &load, visit.get_if_allowed("instances.list", input).await));
     }
     let empty = or_no_match(
         visit,
@@ -65,18 +56,18 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
                 p.figure { (format::count(totals.number("/count"))) }
                 (totals::phases(totals, |phase| visit.link(&["nodes"], &[("phase", phase)])))
             })))
-            (card("Allocated", scanned(visit, totals.as_ref(), overview::allocated)))
+            (card("Resources", scanned(visit, totals.as_ref(), |totals| load.of_fleet(totals))))
         }
         (card_with("Map", search(visit, "Name, or labels.rack = r1"), map))
     };
     Ok(Page::new("Nodes", command(&["node", "ls"], &[]), body))
 }
 
-fn tile(node: &Value, instances: Option<Fetched>) -> Markup {
+fn tile(node: &Value, load: &Load, instances: Option<Fetched>) -> Markup {
     html! {
         div.node {
             div.title { (link("nodes", node.text("/name"), node.text("/tenant"))) span { (badges(node)) } }
-            (allocated(node))
+            (load.of_node(node))
             @match &instances {
                 Some(Ok(list)) => (blocks(list)),
                 Some(Err(why)) => (problem(why)),
@@ -109,9 +100,9 @@ mod tests {
     #[test]
     fn a_draining_node_says_what_it_waits_for() {
         let mut node = json!({"name": "a", "schedulable": false, "status": {"phase": "ready"}});
-        assert!(tile(&node, None).into_string().contains("cordoned"));
+        assert!(tile(&node, &Load::default(), None).into_string().contains("cordoned"));
         node["drain"] = json!({"job": "jb_1", "message": "db-1: it holds volume db-1.data"});
-        let tile = tile(&node, None).into_string();
+        let tile = tile(&node, &Load::default(), None).into_string();
         assert!(tile.contains("draining") && tile.contains("it holds volume"), "{tile}");
     }
 }

@@ -1,4 +1,4 @@
-//! What needs attention, how much capacity is allocated, and what happened last.
+//! The first page: the apps, what needs attention, production risks, totals, and what happened last.
 
 use std::time::Duration;
 
@@ -6,7 +6,12 @@ use futures::FutureExt as _;
 use maud::{Markup, html};
 use serde_json::{Value, json};
 
-use super::{Page, access, totals, workloads};
+use super::{
+    Page, access, app_tiles, apps, events,
+    load::Load,
+    risks::{self, Findings},
+    totals, workloads,
+};
 use crate::{
     cache::{Scan, Scanned},
     format::{self, Fields as _, command},
@@ -29,30 +34,46 @@ async fn part(visit: &Visit, scan: &Scan) -> Part {
     if visit.may_list(scan.method) { Some(scan.latest(visit).await) } else { None }
 }
 
+/// What a scan has found. Null if it has not, or has failed.
+fn found(part: &Part) -> &Value {
+    match part {
+        Some(Some(scan)) => (*scan.result).as_ref().unwrap_or(&Value::Null),
+        _ => &Value::Null,
+    }
+}
+
 pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
-    let (nodes, workloads, findings, approvals, events) = futures::join!(
+    let (nodes, workloads, self_check, report, load, approvals) = futures::join!(
         part(visit, &totals::NODES),
         part(visit, &totals::WORKLOADS),
         part(visit, &FINDINGS),
+        part(visit, &risks::REPORT),
+        Load::latest(visit),
         visit.get_if_allowed("approvals.list", json!({ "state": "held", "limit": 10 })),
-        visit.get_if_allowed("events.list", json!({ "limit": 8 })),
     );
-    let events = match events {
-        Some(Ok(list)) => Some(access::event_table(visit, list.items("/items")).await),
-        Some(Err(why)) => Some(problem(&why)),
-        None => None,
-    };
+    let first_apps = first_apps(visit).await;
+    let recent_events = recent_events(visit).await;
     let is_tenant = !palisade_contract::scope::stored(&visit.tenant).is_empty();
     let usage =
         if is_tenant { visit.get_if_allowed("tenants.usage", json!({})).await } else { None };
     let quota = quota(visit, usage.as_ref()).await;
+
     // A tenant sees only the nodes that it owns, and most own none.
-    let has_none = |scan: &Scanned| matches!(&*scan.result, Ok(all) if all.number("/count") == 0);
-    let nodes = nodes.filter(|scan| !(is_tenant && scan.as_ref().is_none_or(has_none)));
-    let all_events = html! { a href=(visit.link(&["events"], &[])) { "All events" } };
+    let nodes = if is_tenant && !may_have_nodes(&nodes) { None } else { nodes };
+    let findings = Findings::of(found(&self_check), found(&report));
+    let is_checked = !found(&self_check).is_null();
+    let scans = [&workloads, &nodes, &self_check];
+
     let body = html! {
         @if visit.roles.is_empty() {
             (notice("warn", prose("You have no roles. An administrator can grant one with `palisade binding create`.")))
+        }
+        (first_apps)
+        div.columns #problems {
+            (card("Needs attention", attention(visit, scans, &findings, approvals.as_ref(), usage.as_ref())))
+            @if let Some(scan) = &report {
+                (card("Production risks", scanned(visit, scan.as_ref(), |report| risks::show(report, &findings.risks, is_checked))))
+            }
         }
         div.tiles #totals {
             @if let Some(scan) = &workloads {
@@ -68,21 +89,49 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
                     p.figure { (format::count(totals.number("/count"))) }
                     (totals::phases(totals, |phase| visit.link(&["nodes"], &[("phase", phase)])))
                 })))
-                (card("Allocated", scanned(visit, scan.as_ref(), allocated)))
+                (card("Resources", scanned(visit, scan.as_ref(), |totals| load.of_fleet(totals))))
             }
         }
-        (card("Needs attention", attention(visit, [&workloads, &nodes, &findings], approvals.as_ref(), usage.as_ref())))
-        @if let Some(events) = events {
-            (card_with("Recent events", all_events, events))
-        }
+        (recent_events)
     };
-    let cli = if findings.is_some() {
-        command(&["doctor"], &[])
+    let cli = if report.is_some() {
+        command(&["doctor", "--production"], &[])
     } else {
-        command(&["workload", "ls"], &[("--tenant", &visit.tenant)])
+        command(&["app", "ls"], &[("--tenant", &visit.tenant)])
     };
-    let actions = workloads::apply_button(visit);
-    Ok(Page { actions, ..Page::new("Overview", cli, body) })
+    Ok(Page { actions: apps::deploy_button(visit), ..Page::new("Overview", cli, body) })
+}
+
+fn may_have_nodes(nodes: &Part) -> bool {
+    matches!(nodes, Some(Some(_))) && found(nodes)["count"] != 0
+}
+
+async fn first_apps(visit: &Visit) -> Markup {
+    let input = json!({ "limit": app_tiles::TILES_MAX });
+    let Some(list) = visit.get_if_allowed("apps.list", input).await else {
+        return Markup::default();
+    };
+    let tiles = app_tiles::of(visit, &list).await;
+
+    let has_more = list.is_ok_and(|list| list.has("/nextCursor"));
+    card_with(
+        "Apps",
+        html! { @if has_more { a href=(visit.link(&["apps"], &[])) { "More apps" } } },
+        tiles,
+    )
+}
+
+async fn recent_events(visit: &Visit) -> Markup {
+    let content = match visit.get_if_allowed("events.list", json!({ "limit": 8 })).await {
+        Some(Ok(list)) => events::list(visit, list.items("/items")).await,
+        Some(Err(why)) => problem(&why),
+        None => return Markup::default(),
+    };
+    card_with(
+        "Recent events",
+        html! { a href=(visit.link(&["events"], &[])) { "All events" } },
+        content,
+    )
 }
 
 fn instances(totals: &Value) -> Markup {
@@ -133,11 +182,10 @@ fn used_quota(usage: &Value) -> Markup {
     }
 }
 
-pub(super) fn allocated(totals: &Value) -> Markup {
-    html! {
-        (meter("CPU", totals.real("/sums/cpuUsed"), totals.real("/sums/cpu"), format::decimal))
-        (meter("Memory", totals.real("/sums/memoryUsed"), totals.real("/sums/memory"), format::bytes))
-    }
+pub(super) fn finding(finding: &Value) -> Markup {
+    let [message, fix] =
+        ["/message", "/fix"].map(|at| prose(&format::capitalized(finding.text(at))));
+    item(finding.text("/severity"), message, fix)
 }
 
 fn item(state: &str, subject: Markup, detail: Markup) -> Markup {
@@ -148,12 +196,13 @@ fn item(state: &str, subject: Markup, detail: Markup) -> Markup {
 
 fn attention(
     visit: &Visit,
-    [workloads, nodes, findings]: [&Part; 3],
+    scans: [&Part; 3],
+    findings: &Findings,
     approvals: Option<&Fetched>,
     usage: Option<&Fetched>,
 ) -> Markup {
-    let results = [workloads, nodes, findings].map(|part| Some(&*part.as_ref()?.as_ref()?.result));
-    let value = |position: usize| results[position].and_then(|result| result.as_ref().ok());
+    let [workloads, nodes, _] = scans;
+    let results = scans.map(|part| Some(&*part.as_ref()?.as_ref()?.result));
     let mut items = vec![];
     if let Some(Ok(usage)) = usage
         && usage["state"] != "active"
@@ -161,8 +210,9 @@ fn attention(
         let subject = html! { "Tenant " (visit.tenant) };
         items.push(item(usage.text("/state"), subject, html! { "Its users cannot deploy." }));
     }
-    for (position, section, kind) in [(0, "workloads", "Workload "), (1, "nodes", "Node ")] {
-        let totals = value(position).unwrap_or(&Value::Null);
+    for (scan, section, kind) in [(workloads, "workloads", "Workload "), (nodes, "nodes", "Node ")]
+    {
+        let totals = found(scan);
         for one in totals.items("/attention") {
             let subject = html! { (kind) (link(section, one.text("/name"), one.text("/tenant"))) };
             items.push(item(one.text("/state"), subject, prose(one.text("/message"))));
@@ -178,23 +228,24 @@ fn attention(
         let subject = html! { "Approval of " a href=(href) { (access::request(held)) } };
         items.push(item("held", subject, html! { "Requested by " (held.text("/createdBy")) }));
     }
-    let found = value(2).into_iter().flat_map(|report| report.items("/findings"));
-    for finding in found.filter(|finding| finding.text("/severity") != "info") {
-        let [message, fix] =
-            ["/message", "/fix"].map(|at| prose(&format::capitalized(finding.text(at))));
-        items.push(item(finding.text("/severity"), message, fix));
-    }
+    items.extend(findings.others.iter().map(finding));
+
     let failures: Vec<_> = results
         .into_iter()
         .chain([approvals])
         .flatten()
         .filter_map(|one| one.as_ref().err())
         .collect();
-    let is_checking = [workloads, nodes, findings].iter().any(|part| matches!(part, Some(None)));
+    let is_checking = scans.iter().any(|part| matches!(part, Some(None)));
     html! {
         @for failure in &failures { (problem(failure)) }
         @if !items.is_empty() { ul.attention { @for item in &items { (item) } } }
         @if is_checking { p.empty { "Checking…" } }
-        @else if items.is_empty() && failures.is_empty() { p.empty { (status("ok")) " Nothing needs attention." } }
+        @else if items.is_empty() && failures.is_empty() {
+            p.empty {
+                @if findings.risks.is_empty() { (status("ok")) " Nothing needs attention." }
+                @else { "Nothing besides the production risks." }
+            }
+        }
     }
 }

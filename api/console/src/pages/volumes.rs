@@ -34,7 +34,7 @@ pub(super) fn standby(volume: &Value) -> Markup {
     html! {
         @if volume.has("/standby/state") {
             (volume.text("/standby/nodeName")) " " (badge(tone, &format::words(volume.text("/standby/state"))))
-            @if let Some(ms) = volume["standby"]["lagMs"].as_u64() { " lag up to " (ms.div_ceil(1000)) " s" }
+            @if let Some(ms) = volume["standby"]["lagMs"].as_u64() { " " span.lag { "lag up to " (ms.div_ceil(1000)) " s" } }
         }
     }
 }

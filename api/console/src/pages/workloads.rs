@@ -19,7 +19,7 @@ pub(super) fn in_phase(visit: &Visit, phase: &str) -> String {
     visit.link(&["workloads"], &[("q", &format!("status.phase = {phase}"))])
 }
 
-pub(super) fn apply_button(visit: &Visit) -> Markup {
+fn apply_button(visit: &Visit) -> Markup {
     html! {
         @if visit.may_list("workloads.apply") { a.button.primary href=(visit.link(&["apply"], &[])) { "Apply a spec" } }
     }

@@ -59,14 +59,20 @@ async fn text_from_the_cluster_and_the_url_stays_text() {
 }
 
 #[tokio::test]
-async fn a_route_is_shown_with_its_url_and_what_it_lacks() {
+async fn a_route_enters_the_menu_and_is_shown_with_its_url_and_what_it_lacks() {
     let world = World::start().await;
     let spec = json!({
         "workload": "shop", "name": "shop", "task": { "command": ["true"] }, "ports": [{ "name": "http" }],
         "routes": [{ "host": "shop.example.test" }],
     });
-    world.call("workloads.apply", spec).await;
     let user = world.user("viewer", None).await;
+    let is_in_menu = |page: String| between(&page, "<nav", "</nav>").contains(">Routes<");
+    assert!(!is_in_menu(user.page("/apps").await));
+    assert!(is_in_menu(user.page("/routes").await));
+    assert!(user.page("/lists").await.contains("href=\"routes\""));
+
+    world.call("workloads.apply", spec).await;
+    assert!(is_in_menu(user.page("/apps").await));
     for path in ["/routes", "/workloads/shop"] {
         let page = user.page(path).await;
         assert!(page.contains("href=\"https://shop.example.test/\""), "{path}: {page}");
@@ -104,6 +110,12 @@ async fn an_app_is_planned_deployed_shown_and_taken_down() {
     );
     assert!(!viewer.page("/apps/shop").await.contains("data-post=\"call/"));
     assert!(viewer.page("/apps").await.contains("href=\"apps/shop?tenant=_\""));
+    let overview = viewer.page("/").await;
+    let first_card = between(&overview, "<section", "</section>");
+    for text in [">shop<", "Healthy", "version 1", "Last backup", "Standby"] {
+        assert!(first_card.contains(text), "{text}: {first_card}");
+    }
+    assert!(overview.contains(" began to deploy version 1"), "{overview}");
     let editor = user.page("/up?app=shop").await;
     assert!(editor.contains("web") && !editor.contains("<img src=x"), "{editor}");
     assert_eq!(user.post("/call/apps.down", json!({ "app": "shop" })).await.status(), 200);

@@ -21,7 +21,7 @@ async fn a_tenant_sees_its_quota_and_no_link_to_what_is_gone() {
     until(&mut user.live("/").await, "<p class=\\\"figure\\\">1<").await;
     let page = user.page("/").await;
     assert!(between(&page, "id=\"quota\"", "</section>").contains("1 of 7"), "{page}");
-    assert!(!page.contains("Nodes") && !page.contains("Allocated"), "{page}");
+    assert!(!page.contains("Nodes") && !page.contains("Resources"), "{page}");
     assert!(page.contains(">old<") && page.contains("href=\"workloads/web"), "{page}");
     for link in page.split("<a href=\"").skip(1) {
         user.page(&format!("/{}", between(link, "", "\"").replace("&amp;", "&"))).await;

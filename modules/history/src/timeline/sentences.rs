@@ -1,5 +1,6 @@
 //! What each event means, in words.
 
+use palisade_contract::events::wording;
 use serde_json::Value;
 
 use super::{
@@ -23,8 +24,8 @@ pub(super) fn item(event: &Decoded, instance: &str, node: &str) -> Item {
         ..Item::default()
     };
     (item.actor, (item.level, item.what)) = match event.about.as_str() {
-        "instance" => (Actor::Instance, of_instance(event)),
-        "node" => (Actor::Node, of_node(event)),
+        "instance" => (Actor::Instance, of_instance_or_node(event)),
+        "node" => (Actor::Node, of_instance_or_node(event)),
         _ => (Actor::Included, of_workload(event)),
     };
     match event.kind.as_str() {
@@ -60,52 +61,30 @@ fn unknown(event: &Decoded) -> String {
     format!("had the event {}", event.kind)
 }
 
-fn of_instance(event: &Decoded) -> (Level, String) {
-    let (level, what) = match event.kind.as_str() {
-        "instance.placed" => (Info, "was placed"),
-        "instance.healthy" => (Info, "became healthy"),
-        "instance.unhealthy" => (Warning, "became unhealthy"),
-        "instance.failed" => (Error, "failed"),
-        "instance.lost" => (Error, "was lost, because the node stayed disconnected or was removed"),
-        "instance.oom" => (Error, "lost a process for lack of memory"),
-        "instance.check.failed" => (Warning, "failed its health check"),
-        "instance.evicted" => (Warning, "was evicted"),
-        "instance.preempted" => (Warning, "was preempted by work of a higher priority"),
-        _ => return (Info, unknown(event)),
+fn of_instance_or_node(event: &Decoded) -> (Level, String) {
+    let level = match event.kind.as_str() {
+        "instance.failed" | "instance.lost" | "instance.oom" | "node.lost" => Error,
+        "instance.unhealthy"
+        | "instance.check.failed"
+        | "instance.evicted"
+        | "instance.preempted"
+        | "node.unhealthy"
+        | "node.disk.low"
+        | "node.cordoned"
+        | "node.cloned"
+        | "node.quarantined" => Warning,
+        "node.removed" if event.data["forced"] == true => Warning,
+        _ => Info,
     };
-    (level, what.to_owned())
-}
-
-fn of_node(event: &Decoded) -> (Level, String) {
-    let (level, what) = match event.kind.as_str() {
-        "node.joined" => (Info, "joined the cluster"),
-        "node.ready" => (Info, "became ready"),
-        "node.unhealthy" if event.text("code").is_empty() => (Warning, "disconnected"),
-        "node.unhealthy" => (Warning, "could not start or stop instances"),
-        "node.lost" => (Error, "was declared lost after the grace period"),
-        "node.disk.low" => (Warning, "ran short of free space"),
-        "node.disk.recovered" => (Info, "had enough disk space again"),
-        "node.cordoned" => (Warning, "was cordoned"),
-        "node.uncordoned" => (Info, "was uncordoned"),
-        "node.removed" if event.data["forced"] == true => (Warning, "was removed by force"),
-        "node.removed" => (Info, "was removed"),
-        "node.readmitted" => {
-            (Info, "returned, and replaced a certificate that was no longer valid")
-        }
-        "node.cloned" => (Warning, "had a copy that tried to use the same certificate"),
-        "node.quarantined" => (Warning, "had a second agent, which was quarantined"),
-        "node.labels.changed" => (Info, "got other labels"),
-        "node.capacity.changed" => (Info, "got another capacity"),
-        _ => return (Info, unknown(event)),
-    };
-    (level, what.to_owned())
+    let what = wording::predicate(&event.kind, &event.data);
+    (level, what.map_or_else(|| unknown(event), str::to_owned))
 }
 
 fn of_workload(event: &Decoded) -> (Level, String) {
     let (name, version) = (event.text("name"), &event.data["version"]);
     let rollout = |what: &str| format!("The rollout of version {version} {what}");
     match event.kind.as_str() {
-        "workload.applied" => (Info, applied(event)),
+        "workload.applied" => (Info, wording::applied(&event.data)),
         "workload.running" => (Info, format!("All instances of {name} were healthy")),
         "workload.pending" => (Warning, format!("{name} was waiting for a node")),
         "workload.degraded" => (Warning, format!("{name} was degraded")),
@@ -118,31 +97,6 @@ fn of_workload(event: &Decoded) -> (Level, String) {
         "workload.rollout.resumed" => (Info, rollout("was resumed")),
         "workload.rollout.promoted" => (Info, rollout("was promoted")),
         _ => (Info, format!("{name} {}", unknown(event))),
-    }
-}
-
-fn applied(event: &Decoded) -> String {
-    let (name, version, count) = (event.text("name"), &event.data["version"], &event.data["count"]);
-    // Events of 0.2.0 name no author.
-    let by = match event.text("by") {
-        "" => "Someone",
-        "(control plane)" => "The control plane",
-        by => by,
-    };
-    let reason = event.text("reason");
-    match reason.split_once(" to ").unwrap_or((reason, "")) {
-        _ if event.text("change") == "created" => format!("{by} created {name}"),
-        ("scale", _) => format!("{by} scaled {name} to {count} (version {version})"),
-        ("start", _) => format!("{by} started {name}"),
-        ("stop", _) => format!("{by} stopped {name}"),
-        ("restart", _) => format!("{by} restarted {name}"),
-        ("remove", _) => format!("{by} asked to remove {name}"),
-        ("tenant deleted", _) => format!("The deletion of its tenant began to remove {name}"),
-        ("resume", _) => format!("{by} retried the halted rollout as version {version}"),
-        ("rollback" | "autoRevert", to) => {
-            format!("{by} rolled {name} back to version {to}, as version {version}")
-        }
-        _ => format!("{by} deployed version {version} of {name}"),
     }
 }
 
