@@ -1,11 +1,11 @@
-//! `palisade up` with buildx and the containerd image store.
+//! `palisade up` with buildx and the containerd image store, on this machine and on a node.
 
 use std::{fs, os::unix::fs::PermissionsExt, process::Command};
 
 use palisade_test_engine::Image;
 use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 
-use crate::support::{Dev, finish, lacks_tool, skipped};
+use crate::support::{Dev, finish, lacks_tool, procs, skipped, until};
 
 const COMPOSE: &str = "
 name: built
@@ -70,5 +70,91 @@ fn up_deploys_what_buildx_has_built() {
         overtaken.says(&["does not name the image that was just built"]);
         assert_eq!(running(), "two");
     }
+    dev.palisade(&["down"]).ok();
+}
+
+const NODE_COMPOSE: &str = "
+name: remote
+services:
+  web:
+    build: {context: app, target: '${STAGE:-web}', args: {WORD: argument}, secrets: [token], network: none}
+    command: [sh, -c, 'trap exit TERM; sleep 600 & wait']
+    x-palisade: {update: {minHealthy: 0s}}
+secrets:
+  token: {file: token}
+";
+
+const NODE_DOCKERFILE: &str = r#"
+FROM remote-base AS web
+ARG WORD
+COPY . /app
+RUN --mount=type=secret,id=token --mount=type=cache,target=/cache <<END
+cat /app/code >>/cache/seen
+echo $WORD $(cat /run/secrets/token) $(ls /app) $(cat /cache/seen) >/result
+END
+
+FROM remote-base AS stuck
+RUN --mount=type=cache,target=/cache echo "cached: [$(ls /cache)]"; sleep 600
+"#;
+
+/// Restarts the first agent with that setting.
+fn allow_builds(dev: &Dev) {
+    let mut config = palisade_agent::config::Config::load(&dev.dir().join("agent-1")).unwrap();
+    let docker = config.drivers.entry("docker".to_owned()).or_default();
+    docker.insert("allowBuilds".to_owned(), true.into());
+    config.save().unwrap();
+    procs::kill(dev.pid("agent-1").unwrap());
+
+    let api = dev.api();
+    until("a node that builds", || {
+        api.get(0, "/api/compute/uploads/builders").ok().filter(|response| response.status == 200)
+    });
+}
+
+#[test]
+fn up_builds_on_a_node_without_a_local_engine() {
+    let Some(engine) = palisade_test_engine::docker() else { return };
+    if finish(Command::new("docker").args(["buildx", "version"])).code != 0 {
+        let tools = "buildx; run it through .ci/docker-unstable";
+        lacks_tool(tools);
+        return skipped(&format!("it needs {tools}"));
+    }
+    engine.import("remote-base", &Image::busybox().file("/purpose", "builds on a node"));
+
+    let dev = Dev::with_engine(&engine.socket());
+    let home = &dev.home;
+    fs::create_dir(home.path().join("app")).unwrap();
+    home.write("compose.yaml", NODE_COMPOSE);
+    home.write("token", "secret");
+    home.write("app/Dockerfile", NODE_DOCKERFILE);
+    home.write("app/.dockerignore", "Dockerfile");
+    let up = |code: &str| {
+        home.write("app/code", code);
+        let mut command = home.command(&["up", "--build-on", "cluster"]);
+        command.env("PALISADE_BUILDER", "false");
+        command
+    };
+    finish(&mut up("one")).says(&["docker.allowBuilds"]);
+
+    allow_builds(&dev);
+    finish(&mut up("one")).ok().says(&["building web on node-1"]);
+    let again = finish(&mut up("one")).ok();
+    let printed = again.stdout + &again.stderr;
+    assert!(printed.contains("unchanged") && !printed.contains("building"), "{printed}");
+
+    // Another app takes the node's only slot, and its client is killed.
+    let log = home.path().join("stuck.log");
+    let mut other = up("one");
+    other.args(["--app", "other"]).env("STAGE", "stuck").stderr(fs::File::create(&log).unwrap());
+    let mut client = other.spawn().unwrap();
+    until("a build that sees no cache of another app (BUILD-1)", || {
+        fs::read_to_string(&log).ok().filter(|output| output.contains("cached: []"))
+    });
+    client.kill().unwrap();
+    client.wait().unwrap();
+
+    finish(&mut up("two")).ok();
+    let result = dev.palisade(&["exec", "web", "--", "cat", "/result"]).ok().stdout;
+    assert_eq!(result, "argument secret code onetwo\n");
     dev.palisade(&["down"]).ok();
 }

@@ -292,6 +292,16 @@ pub trait Driver: Send + Sync + 'static {
         Box::pin(async { Ok(None) })
     }
 
+    /// Builds an image for the client of a tunnel. Dropping the future cancels the build.
+    fn build_image<'a>(
+        &'a self,
+        _grant: palisade_plan::builds::Grant,
+        _tunnel: &'a mut palisade_tunnel::Tunnel,
+    ) -> BoxFuture<'a, Result<(), palisade_tunnel::Failure>> {
+        let why = format!("the driver {} does not support builds", self.name());
+        Box::pin(std::future::ready(Err(palisade_tunnel::Failure::new("UNSUPPORTED", why))))
+    }
+
     /// Why its instances cannot be on the cluster network, if the driver attaches instances to it.
     fn network_problem(&self) -> Option<String> {
         None

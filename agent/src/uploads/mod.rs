@@ -5,6 +5,7 @@
 #![allow(clippy::disallowed_methods, reason = "uploads are real files, and never simulated")]
 
 mod collect;
+mod import;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -25,7 +26,7 @@ use palisade_tunnel::{Control, Failure, Tunnel};
 use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::{
-    store::{ImageConfig, Store},
+    store::{ImageConfig, Store, require_space},
     unpack::unpack,
 };
 use crate::{

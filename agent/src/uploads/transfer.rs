@@ -5,7 +5,10 @@ use std::io;
 use palisade_plan::uploads::{Transfer, UploadId};
 use palisade_tunnel::{Control, Failure, Receiver, Tunnel, blobs};
 
-use super::{Uploads, store::Store};
+use super::{
+    Uploads,
+    store::{Partial, Store},
+};
 use crate::system::{Problem, blocking};
 
 /// Runs blocking work on an upload's files.
@@ -63,16 +66,18 @@ impl Uploads {
     /// The parts of an upload that this node lacks, and the size of the others.
     pub(super) async fn missing(&self, upload: &UploadId) -> Result<(Vec<String>, u64), Failure> {
         let (uploads, upload) = (self.clone(), upload.clone());
-        on_disk(move || {
-            let _not_collecting = super::lock(&uploads.0.collecting);
-            uploads.touch(&upload, 0);
-            uploads.store().missing(&upload)
-        })
-        .await
+        on_disk(move || uploads.find_missing(&upload)).await
+    }
+
+    /// As [`Uploads::missing`]. This blocks.
+    pub(super) fn find_missing(&self, upload: &UploadId) -> io::Result<(Vec<String>, u64)> {
+        let _not_collecting = super::lock(&self.0.collecting);
+        self.touch(upload, 0);
+        self.store().missing(upload)
     }
 
     /// Asks for the parts that are missing until there are none. Returns the upload's size.
-    pub(super) async fn receive(
+    pub(crate) async fn receive(
         &self,
         upload: &UploadId,
         limit: Option<u64>,
@@ -104,17 +109,25 @@ impl Uploads {
         let (store, id) = (self.store().clone(), upload.clone());
         let mut partial = on_disk(move || store.begin(&id, &hash, limit)).await?;
         while let Some(chunk) = blobs::next_chunk(receiver).await? {
-            self.touch(upload, chunk.len() as u64);
-            let (uploads, id, bytes) = (self.clone(), upload.clone(), chunk.len() as u64);
-            partial = on_disk(move || {
-                uploads.evict(Some(id.tenant()), || partial.exceeds_share(bytes))?;
-                let root = &uploads.store().root;
-                uploads.evict(None, || Ok(super::store::require_space(root, bytes).is_err()))?;
-                partial.write(&chunk).map(|()| partial)
-            })
-            .await?;
+            let (uploads, id) = (self.clone(), upload.clone());
+            partial = on_disk(move || uploads.append(&id, &mut partial, &chunk).map(|()| partial))
+                .await?;
         }
         on_disk(move || partial.finish()).await
+    }
+
+    /// Adds bytes to a blob, and frees space for them if it must. This blocks.
+    pub(super) fn append(
+        &self,
+        upload: &UploadId,
+        partial: &mut Partial,
+        chunk: &[u8],
+    ) -> io::Result<()> {
+        let bytes = chunk.len() as u64;
+        self.touch(upload, bytes);
+        self.evict(Some(upload.tenant()), || partial.exceeds_share(bytes))?;
+        self.evict(None, || Ok(super::store::require_space(&self.store().root, bytes).is_err()))?;
+        partial.write(chunk)
     }
 }
 

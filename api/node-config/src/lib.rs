@@ -7,6 +7,7 @@
 //! Maps are ordered, so equal values have equal bytes. Readers ignore fields that they do not know.
 
 pub mod access;
+pub mod builds;
 mod capability;
 pub mod container;
 pub mod disks;

@@ -6,8 +6,10 @@
 #![allow(clippy::disallowed_methods, reason = "tunnels are real sockets, and never simulated")]
 
 pub mod blobs;
+mod layer;
 mod message;
 mod read_ahead;
+pub mod saved;
 mod socket;
 mod tcp;
 #[cfg(test)]

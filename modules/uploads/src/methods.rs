@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
+    builds::{self, FinishedBuild},
     collect::{self, SpecTables},
     copies::{self, is_open_to, is_reachable, stores_uploads},
     quota::{Quota, node_limit},
@@ -77,6 +78,9 @@ struct UploadRecord {
     /// From `uploads.begin`, for a new upload of a tenant that has a quota: the most bytes that the quota allows it.
     #[serde(skip_serializing_if = "Option::is_none")]
     quota_left: Option<u64>,
+    /// For an image that a node has built: the digests of the inputs of its latest builds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    built_from: Option<Vec<String>>,
     /// When it was created.
     created_at: String,
 }
@@ -131,6 +135,9 @@ struct BeginUpload {
     /// The architecture of an image, such as `amd64`. Leave it out for files.
     #[serde(default)]
     architecture: String,
+    /// After `uploads.build`. That node has the data, so call `uploads.complete` next.
+    #[serde(default)]
+    build: Option<FinishedBuild>,
 }
 
 /// Input of `uploads.remove`.
@@ -172,14 +179,19 @@ impl Check for RemoveUpload {
 impl Check for BeginUpload {
     fn check(&self, at: &str, problems: &mut Problems) {
         check_digest(&self.digest, at, problems);
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-        for (field, text) in [("name", &self.name), ("architecture", &self.architecture)] {
-            if text.len() > NAME_BYTES_MAX || !text.bytes().all(is_plain) {
-                let rule = "letters, digits, dots, dashes and underscores";
-                problems
-                    .add(format!("{at}/{field}"), format!("must be up to {NAME_BYTES_MAX} {rule}"));
-            }
+        check_name(&self.name, format!("{at}/name"), problems);
+        check_name(&self.architecture, format!("{at}/architecture"), problems);
+        if let Some(build) = &self.build {
+            check_digest(&build.digest, &format!("{at}/build"), problems);
         }
+    }
+}
+
+pub(crate) fn check_name(name: &str, at: String, problems: &mut Problems) {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    if name.len() > NAME_BYTES_MAX || !name.bytes().all(is_plain) {
+        let rule = "letters, digits, dots, dashes and underscores";
+        problems.add(at, format!("must be up to {NAME_BYTES_MAX} {rule}"));
     }
 }
 
@@ -201,6 +213,16 @@ pub(crate) fn all(spec_tables: &SpecTables) -> Vec<Method> {
         Method::query("uploads", "platforms", READ, platforms)
             .summary("Shows the architectures of the nodes that a tenant can use.")
             .rest(Verb::Get, "/uploads/platforms"),
+        Method::read("uploads", "builders", WRITE, |cx, view, input| {
+            Box::pin(builds::rank(cx, view, input))
+        })
+        .summary("Shows the nodes that can build an image, the most idle first.")
+        .rest(Verb::Get, "/uploads/builders"),
+        Method::query("uploads", "build", WRITE, builds::open)
+            .summary("Opens a WebSocket on which a node builds an image.")
+            .rest(Verb::Get, "/uploads/build")
+            .media(TUNNEL)
+            .audited(),
         Method::query("uploads", "get", READ, get)
             .summary("Shows an upload.")
             .rest(Verb::Get, "/uploads/{digest}"),
@@ -270,6 +292,7 @@ fn record(cx: &Context, view: &View, id: String, row: UploadRow) -> Result<Uploa
             .transpose()?
             .flatten(),
         quota_left: None,
+        built_from: Some(row.built_from).filter(|digests| !digests.is_empty()),
         spare: row.is_spare,
         digest: row.digest,
         name: row.name,
@@ -305,11 +328,12 @@ fn begin(
     spec_tables: &SpecTables,
     cx: &MethodContext,
     tx: &mut Tx,
-    input: BeginUpload,
+    mut input: BeginUpload,
 ) -> Result<UploadRecord> {
     let (cx, view) = (&cx.context, tx.view().clone());
     let id = id_of(input.tenant.as_ref(), &input.digest)?;
     cx.ports.tenant_open(tx, id.tenant())?;
+    let build = input.build.take();
     let mut row = match tx.get(&UPLOADS, &id.to_string())? {
         Some(row) => UploadRow {
             unused_since_ms: None,
@@ -330,8 +354,9 @@ fn begin(
     if let Some(quota) = quota.as_ref().filter(|quota| quota.left() == 0) {
         return Err(quota.refusal());
     }
+    let builder = build.map(|build| build.record(cx, &view, &mut row)).transpose()?;
     if matches!(state(cx, &view, &row)?, UploadState::Incomplete | UploadState::Unavailable) {
-        let receiver = copies::choose(cx, &view, &row)?;
+        let receiver = if builder.is_some() { builder } else { copies::choose(cx, &view, &row)? };
         let Some(receiver) = receiver else { return Err(no_receiver(cx, &view, &row)?) };
         row.receiver = Some(receiver.id);
     }

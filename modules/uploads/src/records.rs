@@ -36,6 +36,12 @@ pub(crate) struct UploadRow {
     /// Only past specs name it, so its nodes delete it when they need space.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_spare: bool,
+    /// The node that built it last, and so has its cache.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) builder: Option<NodeId>,
+    /// The digests of the inputs from which nodes have built it, newest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) built_from: Vec<String>,
 }
 
 /// A copy that is being made.

@@ -1,5 +1,7 @@
 //! The module on a bench, with simulated agents.
 
+mod builds;
+
 use std::sync::Arc;
 
 use palisade_commands::CommandsModule;

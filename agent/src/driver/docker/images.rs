@@ -53,6 +53,15 @@ struct Pulled {
     keys: BTreeSet<u32>,
 }
 
+impl Pulled {
+    /// Whether it is public, or the tenant has pulled or sent it itself.
+    fn is_open_to(&self, tenant: &str) -> bool {
+        let own = format!("{tenant}/");
+        self.secrets.iter().any(|secret| secret.as_ref().is_none_or(|name| name.starts_with(&own)))
+            || self.uploads.iter().any(|upload| upload.tenant() == tenant)
+    }
+}
+
 /// The images that this node pulled, by id. Others belong to the operator: any workload may use them, and they are kept.
 pub(super) struct Ledger {
     path: PathBuf,
@@ -128,6 +137,11 @@ impl Ledger {
         image.uploads.insert(upload.clone());
         image.used_at_ms = now_ms();
         self.save().await
+    }
+
+    /// Whether a tenant may read every image.
+    pub(super) fn is_open_to(&self, tenant: &str) -> bool {
+        self.images.values().all(|image| image.is_open_to(tenant))
     }
 
     /// Whether an image was loaded from this upload.
@@ -359,6 +373,18 @@ fn used_percent(space: Space) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_private_image_is_open_only_to_the_builds_of_its_tenant() {
+        let upload = UploadId::new("a", &format!("sha256:{}", "0".repeat(64))).unwrap();
+        let sent = Pulled { uploads: [upload].into(), ..Pulled::default() };
+        let pulled = Pulled { secrets: [Some("a/login".to_owned())].into(), ..Pulled::default() };
+        for mut image in [sent, pulled] {
+            assert!(image.is_open_to("a") && !image.is_open_to(""), "BUILD-2");
+            image.secrets.insert(None);
+            assert!(image.is_open_to(""));
+        }
+    }
 
     #[test]
     fn a_full_disk_shortens_the_time_for_which_images_are_kept() {

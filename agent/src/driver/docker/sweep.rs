@@ -67,6 +67,7 @@ impl Inner {
             }
         }
         lock(&self.damaged).retain(|id, _| not_removed.contains(id.as_str()));
+        self.collect_builds(engine).await;
         // Before the images, because a volume is compared with its image.
         self.collect_volumes(engine).await?;
         let in_use = containers.iter().map(|one| one.image_id.as_str()).collect();

@@ -1,7 +1,6 @@
 //! Polls the paths of `develop.watch`, and syncs, restarts or rebuilds their services.
 
 mod containers;
-mod patterns;
 mod rules;
 
 use std::{collections::BTreeMap, time::Duration};

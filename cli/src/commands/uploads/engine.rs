@@ -1,11 +1,10 @@
 //! Builds images with the local `docker` or `podman` program, and reads their layers. Everything here blocks.
 
 use std::{
-    collections::BTreeMap,
     env,
     ffi::OsStr,
-    fs::{self, File},
-    io::{self, BufReader, Read, Seek, SeekFrom},
+    fs,
+    io::{self, Read},
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -13,17 +12,14 @@ use std::{
 
 use palisade_compose::Secret;
 use palisade_plan::uploads::hex_of;
-use serde_json::Value;
-use sha2::{Digest, Sha256};
+use palisade_tunnel::saved::Saved;
 
-use super::layer::decompressed;
 use crate::output::{Exit, Failure, Outcome, say, style::Style};
 
 /// Names the program, if the first of `docker` and `podman` on the `PATH` is not the right one.
 const PROGRAM_VARIABLE: &str = "PALISADE_BUILDER";
 /// The default directory of `palisade dev`.
 const DEV_DIR: &str = ".palisade-dev";
-const JSON_BYTES_MAX: u64 = 4 << 20;
 
 /// The local engine's program.
 #[derive(Clone, Default)]
@@ -47,14 +43,6 @@ pub(super) struct Image {
     saved: Option<Saved>,
 }
 
-/// What `docker save` has written, in a temporary file.
-struct Saved {
-    file: File,
-    digest: String,
-    /// The offset and size of the configuration and of each layer, by hash.
-    parts: BTreeMap<String, (u64, u64)>,
-}
-
 impl Engine {
     pub fn find() -> Outcome<Self> {
         let path = env::var_os("PATH").unwrap_or_default();
@@ -68,7 +56,10 @@ impl Engine {
                 Exit::Error,
                 "images are built on this machine, but it has neither docker nor podman",
             )
-            .hint(format!("install one of them, or set {PROGRAM_VARIABLE} to a program like them"))
+            .hint(format!(
+                "install one of them, or set {PROGRAM_VARIABLE} to a program like them; \
+                 `palisade up --build-on cluster` needs none"
+            ))
         })
     }
 
@@ -206,7 +197,7 @@ impl Engine {
         let cached = cached.as_ref().and_then(|line| line.strip_prefix(id)?.strip_prefix(' '));
         let (digest, saved) = match cached.filter(|digest| hex_of(digest).is_some()) {
             Some(digest) => (digest.to_owned(), None),
-            None => self.save(id).map(|saved| (saved.digest.clone(), Some(saved)))?,
+            None => self.save(id).map(|saved| (saved.digest().to_owned(), Some(saved)))?,
         };
         if let Some(path) = cache.filter(|_| saved.is_some()) {
             // Without the cache, the next run only takes longer.
@@ -233,7 +224,7 @@ impl Engine {
 }
 
 /// A development cluster in a build's context would put its keys and volumes into the image, and change it at each build.
-fn refuse_dev_cluster(what: &str, context: &Path) -> Outcome<()> {
+pub(super) fn refuse_dev_cluster(what: &str, context: &Path) -> Outcome<()> {
     let is_ignored = [".dockerignore", ".containerignore"].iter().any(|name| {
         let patterns = fs::read_to_string(context.join(name)).unwrap_or_default();
         let mut lines =
@@ -268,61 +259,6 @@ impl Image {
         };
         let part = self.saved.insert(saved).part(hash);
         part.map_err(|error| Failure::caused("cannot read the saved image", &error))
-    }
-}
-
-fn section(mut file: &File, (offset, size): (u64, u64)) -> io::Result<io::Take<&File>> {
-    file.seek(SeekFrom::Start(offset))?;
-    Ok(file.take(size))
-}
-
-impl Saved {
-    fn read(mut file: File) -> io::Result<Self> {
-        file.rewind()?;
-        // A link stands for a layer that occurs twice, and one of the two is a file.
-        let mut files = BTreeMap::new();
-        for entry in tar::Archive::new(&file).entries_with_seek()? {
-            let entry = entry?;
-            if entry.header().entry_type().is_file() {
-                let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-                files.insert(name, (entry.raw_file_position(), entry.size()));
-            }
-        }
-        let load = |name: &str| {
-            let place =
-                files.get(name).ok_or_else(|| io::Error::other(format!("it has no {name}")))?;
-            let mut bytes = Vec::new();
-            section(&file, *place)?.take(JSON_BYTES_MAX).read_to_end(&mut bytes)?;
-            io::Result::Ok((
-                *place,
-                serde_json::from_slice::<Value>(&bytes)?,
-                Sha256::digest(&bytes),
-            ))
-        };
-        let (_, manifest, _) = load("manifest.json")?;
-        let (place, config, hash) =
-            load(manifest[0]["Config"].as_str().unwrap_or("configuration"))?;
-        let texts = |list: &Value| -> Vec<String> {
-            list.as_array()
-                .into_iter()
-                .flatten()
-                .filter_map(Value::as_str)
-                .map(Into::into)
-                .collect()
-        };
-        let mut parts = BTreeMap::from([(hex::encode(hash), place)]);
-        for (digest, name) in
-            texts(&config["rootfs"]["diff_ids"]).iter().zip(texts(&manifest[0]["Layers"]))
-        {
-            parts.extend(hex_of(digest).map(str::to_owned).zip(files.get(&name).copied()));
-        }
-        Ok(Self { file, digest: format!("sha256:{}", hex::encode(hash)), parts })
-    }
-
-    fn part(&self, hash: &str) -> io::Result<Box<dyn Read + '_>> {
-        let place = self.parts.get(hash);
-        let place = place.ok_or_else(|| io::Error::other(format!("it lacks the layer {hash}")))?;
-        decompressed(BufReader::new(section(&self.file, *place)?))
     }
 }
 

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::{
     builder::{Builder, chosen_platform},
+    cluster::Cluster,
     engine::{Engine, Image},
     name_of,
     prepare::{Mode, counterpart, member_at},
@@ -20,6 +21,7 @@ use crate::output::{Exit, Failure, Outcome, say};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ImageChoices {
     pub build: Build,
+    pub build_on: Option<BuildOn>,
     /// Overrides the pull policies of the files.
     pub pull: Option<Pull>,
     pub quiet_build: bool,
@@ -36,6 +38,13 @@ pub(crate) enum Build {
     /// Only if the local engine lacks it.
     Missing,
     Never,
+}
+
+/// Where an image is built.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum BuildOn {
+    Local,
+    Cluster,
 }
 
 /// When an image is pulled.
@@ -85,26 +94,38 @@ pub(super) struct Images<'a> {
     architectures: Vec<String>,
     /// The lack of an engine matters only once something must be built.
     builder: Outcome<Builder>,
+    /// It takes the place of the local engine.
+    cluster: Option<Cluster<'a>>,
     /// What to write into the document, by pointer.
     references: BTreeMap<String, String>,
     uploads: Vec<(String, Content)>,
 }
 
 impl<'a> Images<'a> {
-    pub fn new(choices: &'a ImageChoices, mode: Mode, architectures: Vec<String>) -> Self {
+    pub fn new(
+        choices: &'a ImageChoices,
+        mode: Mode,
+        architectures: Vec<String>,
+        cluster: Option<Cluster<'a>>,
+    ) -> Self {
         let builder = Engine::find().map(|engine| Builder::new(engine.quiet(choices.quiet_build)));
         Self {
             choices,
             mode,
             architectures,
             builder,
+            cluster,
             references: BTreeMap::new(),
             uploads: Vec::new(),
         }
     }
 
-    /// Puts the images into the document, and returns what to upload. This blocks.
-    pub fn prepare(mut self, app: &mut App, deployed: &Value) -> Outcome<Vec<(String, Content)>> {
+    /// Puts the images into the document, and returns what to upload. A local build blocks.
+    pub async fn prepare(
+        mut self,
+        app: &mut App,
+        deployed: &Value,
+    ) -> Outcome<Vec<(String, Content)>> {
         for build in &app.builds {
             let mut services = Vec::new();
             for (key, pointer) in build.services.iter().zip(&build.pointers) {
@@ -120,7 +141,7 @@ impl<'a> Images<'a> {
             }
             // The first one names the upload, and that should not be a migration.
             services.sort_by_key(|service| !service.pointer.starts_with("/workloads/"));
-            self.choose(build, services)?;
+            self.choose(build, services).await?;
         }
 
         for (pointer, reference) in self.references {
@@ -131,7 +152,11 @@ impl<'a> Images<'a> {
         Ok(self.uploads)
     }
 
-    fn choose(&mut self, build: &palisade_compose::Build, services: Vec<Service<'_>>) -> Outcome {
+    async fn choose(
+        &mut self,
+        build: &palisade_compose::Build,
+        services: Vec<Service<'_>>,
+    ) -> Outcome {
         let mut lacking = Vec::new();
         for service in services {
             match self.existing(build, &service)? {
@@ -150,6 +175,10 @@ impl<'a> Images<'a> {
             let names = build.services.join(", ");
             say(format!("note: a dry run does not build {names}; `palisade diff` does"));
             lacking.iter().for_each(|service| self.keep_deployed(service));
+        } else if let Some(cluster) = &self.cluster {
+            let deployed = lacking.iter().find_map(|service| service.deployed);
+            let digest = Box::pin(cluster.image(&build, &first.name, deployed)).await?;
+            self.refer_to(&digest, &lacking);
         } else {
             let image = self.build_for_nodes(&build, first)?;
             self.assign(image, &lacking);
@@ -157,10 +186,14 @@ impl<'a> Images<'a> {
         Ok(())
     }
 
-    fn assign(&mut self, image: Image, services: &[Service<'_>]) {
+    fn refer_to(&mut self, digest: &str, services: &[Service<'_>]) {
         for service in services {
-            self.references.insert(service.pointer.to_owned(), service.reference(&image.digest));
+            self.references.insert(service.pointer.to_owned(), service.reference(digest));
         }
+    }
+
+    fn assign(&mut self, image: Image, services: &[Service<'_>]) {
+        self.refer_to(&image.digest, services);
         let is_listed = self.uploads.iter().any(|(_, content)| content.digest() == image.digest);
         if let Some(first) = services.first().filter(|_| !is_listed) {
             self.uploads.push((first.name.clone(), Content::Image(image)));
@@ -197,7 +230,7 @@ impl<'a> Images<'a> {
     ) -> Outcome<Option<Image>> {
         let may_be_used = match self.choices.build {
             Build::Always => false,
-            Build::Missing => !service.local.is_always_built,
+            Build::Missing => !service.local.is_always_built && self.cluster.is_none(),
             Build::Never => true,
         };
         let engine = match &self.builder {

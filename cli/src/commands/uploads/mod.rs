@@ -1,12 +1,14 @@
 //! `palisade upload`, and the builds and directories of `palisade up`.
 
 pub(super) mod builder;
+mod cluster;
 mod directories;
 pub(super) mod engine;
 mod ignored;
 mod images;
-mod layer;
+mod inputs;
 pub(super) mod pack;
+pub(super) mod patterns;
 mod prepare;
 mod send;
 
@@ -18,7 +20,9 @@ use palisade_plan::uploads::IMAGE_PREFIX;
 use serde_json::{Value, json};
 
 pub(super) use self::directories::DirectoryFlags;
-pub(super) use self::images::{Build, ImageChoices, Pull, foreign_platform, node_architectures};
+pub(super) use self::images::{
+    Build, BuildOn, ImageChoices, Pull, foreign_platform, node_architectures,
+};
 pub(super) use self::prepare::{Mode, counterpart, each_object, prepare};
 use self::{
     engine::Engine,

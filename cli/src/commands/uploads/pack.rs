@@ -11,7 +11,7 @@ use std::{
 use sha2::{Digest, Sha256};
 use tar::{Builder, EntryType, Header};
 
-use super::engine::no_temporary_file;
+use super::{engine::no_temporary_file, patterns::Patterns};
 use crate::output::{self, Failure, Outcome};
 
 /// The name of the archive's first entry.
@@ -80,6 +80,55 @@ pub(in crate::commands) fn pack_as(entries: &[(PathBuf, PathBuf)]) -> Outcome<Fi
         packer.archive.into_inner().and_then(|out| Ok(out.into_inner().map(drop)?))
     };
     written.map(|()| file).map_err(|error| no_temporary_file(&error))
+}
+
+/// Packs the context of a build. It keeps times, by which a compiler with a cache mount finds what has changed.
+pub(super) fn pack_context(root: &Path, ignored: &Patterns) -> Outcome<Archive> {
+    let mut paths = Vec::new();
+    list_context(root, ignored, &mut paths)?;
+
+    let file = tempfile::tempfile().map_err(|error| no_temporary_file(&error))?;
+    let written = {
+        let archive = Builder::new(BufWriter::new(&file));
+        let mut packer = Packer { archive, keeps_times: true, linked: BTreeMap::new() };
+        let added =
+            fs::metadata(root).and_then(|found| packer.append(root, Path::new(ROOT), &found));
+        added.map_err(|error| unreadable(root, &error))?;
+        for path in &paths {
+            let name = Path::new(ROOT).join(path.strip_prefix(root).unwrap_or(path));
+            let added =
+                fs::symlink_metadata(path).and_then(|found| packer.append(path, &name, &found));
+            added.map_err(|error| unreadable(path, &error))?;
+        }
+        packer.archive.into_inner().and_then(|out| Ok(out.into_inner().map(drop)?))
+    };
+    written.and_then(|()| Archive::of(file)).map_err(|error| no_temporary_file(&error))
+}
+
+/// Adds the paths below a directory, depth first. An ignored directory is listed only if an exception keeps something in it.
+fn list_context(dir: &Path, ignored: &Patterns, paths: &mut Vec<PathBuf>) -> Outcome {
+    let listed: io::Result<Vec<fs::DirEntry>> = fs::read_dir(dir).and_then(Iterator::collect);
+    let mut children = match listed {
+        Ok(children) => children,
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && ignored.cover(dir) => {
+            Vec::new()
+        }
+        Err(error) => return Err(unreadable(dir, &error)),
+    };
+    children.sort_by_cached_key(fs::DirEntry::file_name);
+
+    for child in children {
+        let path = child.path();
+        let kind = child.file_type().map_err(|error| unreadable(&path, &error))?;
+        paths.push(path.clone());
+        if kind.is_dir() && !ignored.cover_wholly(&path) {
+            list_context(&path, ignored, paths)?;
+        }
+        if paths.last() == Some(&path) && ignored.cover(&path) {
+            paths.pop();
+        }
+    }
+    Ok(())
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> Failure {

@@ -7,8 +7,9 @@ use palisade_compose::App;
 use serde_json::Value;
 
 use super::{
+    cluster::Cluster,
     directories::{Directories, DirectoryFlags, each_volume_mount},
-    images::{ImageChoices, Images, node_architectures},
+    images::{BuildOn, ImageChoices, Images, node_architectures},
     last_part, name_of,
     pack::pack,
     send::{Content, get, send},
@@ -45,7 +46,7 @@ fn set_all(document: &mut Value, pointers: &[String], set: impl Fn(&mut Value)) 
     pointers.iter().for_each(|pointer| document.pointer_mut(pointer).into_iter().for_each(&set));
 }
 
-/// See the module documentation. All builds come before the first upload, so a build that fails sends nothing.
+/// See the module documentation. All local builds come before the first upload, so a build that fails sends nothing.
 pub(in crate::commands) async fn prepare(
     client: &Client,
     tenant: Option<&str>,
@@ -73,7 +74,14 @@ pub(in crate::commands) async fn prepare(
     if mode != Mode::Skip && !app.builds.is_empty() {
         architectures = node_architectures(client, tenant).await?;
     }
-    uploads.extend(Images::new(choices, mode, architectures).prepare(app, &deployed)?);
+    let mut cluster = None;
+    if choices.build_on == Some(BuildOn::Cluster) {
+        let architecture = architectures.first().cloned();
+        cluster =
+            Some(Cluster { client, tenant, app: app.name.clone(), choices, mode, architecture });
+    }
+    uploads
+        .extend(Images::new(choices, mode, architectures, cluster).prepare(app, &deployed).await?);
 
     for seed in app.seeds.iter().filter(|seed| seed.volume.is_none()) {
         let path = Path::new(&seed.path);

@@ -12,7 +12,7 @@ use std::{
 
 use futures::future::{Either, select};
 use palisade_client::{BASE, Call, Client, edge};
-use palisade_plan::uploads::hex_of;
+use palisade_plan::{builds::Built, uploads::hex_of};
 use palisade_tunnel::{self as tunnel, PROTOCOL, Role, Tunnel, blobs};
 use serde_json::{Value, json};
 
@@ -52,7 +52,7 @@ impl Content {
 
 /// What has been sent so far.
 #[derive(Default)]
-struct Sent {
+pub(super) struct Sent {
     layers: AtomicUsize,
     bytes: AtomicU64,
 }
@@ -82,6 +82,11 @@ fn is_there(record: &Value) -> bool {
     is_in(record, "ready") || is_in(record, "copying")
 }
 
+/// Whether the upload is there, and will not be deleted before a deploy uses it.
+pub(super) fn is_in_use(record: &Value) -> bool {
+    is_there(record) && record["unused"] == false && record["spare"] != true
+}
+
 /// Returns once two nodes have the upload, if the cluster has two. It writes nothing if the upload is there and in use.
 pub(super) async fn send(
     client: &Client,
@@ -95,7 +100,7 @@ pub(super) async fn send(
         if record["nodes"] == json!([]) {
             record = copied(client, &show, name, record).await?;
         }
-        if is_there(&record) && record["unused"] == false && record["spare"] != true {
+        if is_in_use(&record) {
             return Ok(());
         }
     }
@@ -127,12 +132,7 @@ pub(super) async fn send(
             }
         }
     }
-    let record = copied(client, &show, name, record).await?;
-    let problem = text(&record, "/message").filter(|message| !message.is_empty());
-    if !is_in(&record, "ready") {
-        let detail = format!("cannot store {name}: {}", problem.unwrap_or("its node has left"));
-        return Err(Failure::new(Exit::Unavailable, detail).hint("run the command again"));
-    }
+    let record = stored(client, &show, name, record).await?;
     let Some(sent) = sent else { return Ok(()) };
     let mut amount = human::bytes(sent.bytes.load(Relaxed));
     if !architecture.is_empty() {
@@ -141,8 +141,50 @@ pub(super) async fn send(
             format!("{layers}, {amount} of {}", human::bytes(output::number(&record, "/bytes")));
     }
     output::say(format!("sent {name}: {amount}"));
-    problem.inspect(|problem| output::say(format!("warning: {name} has only one copy: {problem}")));
+    warn_of_one_copy(name, &record);
     Ok(())
+}
+
+/// Records an image that a node has built, and waits as [`send`] does. `build` is that input of `uploads.begin`.
+pub(super) async fn record_built(
+    client: &Client,
+    tenant: Option<&str>,
+    name: &str,
+    image: &Built,
+    build: Value,
+) -> Outcome {
+    let path = format!("{BASE}/uploads/{}", image.digest);
+    let input = json!({ "tenant": tenant, "name": name, "architecture": image.architecture, "build": build });
+    let mut record = client.call(Call::put(&path).json(input)).await?.body;
+    if !is_there(&record) {
+        let complete = Call::post(format!("{path}/complete")).json(json!({ "tenant": tenant }));
+        record = client.call(complete).await?.body;
+    }
+
+    let show = Call::get(&path).query_some("tenant", tenant);
+    warn_of_one_copy(name, &stored(client, &show, name, record).await?);
+    Ok(())
+}
+
+fn problem_of(record: &Value) -> Option<&str> {
+    text(record, "/message").filter(|message| !message.is_empty())
+}
+
+fn warn_of_one_copy(name: &str, record: &Value) {
+    if let Some(problem) = problem_of(record) {
+        output::say(format!("warning: {name} has only one copy: {problem}"));
+    }
+}
+
+/// Waits for the copies, and fails if there is none.
+async fn stored(client: &Client, show: &Call, name: &str, record: Value) -> Outcome<Value> {
+    let record = copied(client, show, name, record).await?;
+    if is_in(&record, "ready") {
+        return Ok(record);
+    }
+    let detail =
+        format!("cannot store {name}: {}", problem_of(&record).unwrap_or("its node has left"));
+    Err(Failure::new(Exit::Unavailable, detail).hint("run the command again"))
 }
 
 /// Refuses an upload that cannot fit, before anything is sent.
@@ -189,6 +231,13 @@ async fn copied(client: &Client, show: &Call, name: &str, mut record: Value) -> 
 
 async fn transfer(client: &Client, call: Call, name: &str, content: Content) -> Outcome<Arc<Sent>> {
     let mut tunnel = Tunnel::new(client.websocket(call, PROTOCOL).await?, Role::Client).await;
+    let sent = serve(&mut tunnel, name, content).await?;
+    tunnel.close(None).await;
+    Ok(sent)
+}
+
+/// Sends the parts that the node asks for, and shows the progress.
+pub(super) async fn serve(tunnel: &mut Tunnel, name: &str, content: Content) -> Outcome<Arc<Sent>> {
     let (sent, content) = (Arc::new(Sent::default()), Mutex::new(content));
     let counts = sent.clone();
     let send_all = move |wanted: &[String], sink: &blobs::Sink| {
@@ -211,10 +260,9 @@ async fn transfer(client: &Client, call: Call, name: &str, content: Content) -> 
             progress.update(&format!("sending {name}: {}", human::bytes(sent.bytes.load(Relaxed))));
         }
     };
-    match select(pin!(blobs::serve(&mut tunnel, send_all)), pin!(show)).await {
+    match select(pin!(blobs::serve(tunnel, send_all)), pin!(show)).await {
         Either::Left((ended, _)) => ended?,
         Either::Right((never, _)) => never,
     }
-    tunnel.close(None).await;
     Ok(sent)
 }

@@ -12,9 +12,11 @@ use palisade_state::json::from_value;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::patterns::Patterns;
 use crate::{
-    commands::app::items,
+    commands::{
+        app::items,
+        uploads::patterns::{Patterns, read_ignore_file},
+    },
     output::{Failure, Outcome, text},
 };
 
@@ -204,18 +206,11 @@ fn unless_out_of_reach(scanned: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// The patterns of a build's `.dockerignore`. One that is named after the Dockerfile wins.
+/// The patterns of a build's `.dockerignore`.
 fn ignored_by_build(build: &Value) -> Result<Option<Patterns>, String> {
     let Some(context) = text(build, "/context").map(Path::new) else { return Ok(None) };
-    for prefix in [text(build, "/dockerfile").unwrap_or("Dockerfile"), ""] {
-        let file = context.join(format!("{prefix}.dockerignore"));
-        match fs::read_to_string(&file) {
-            Ok(lines) => return Ok(Some(Patterns::new(context, lines.lines()))),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(format!("cannot read {}: {error}", file.display())),
-        }
-    }
-    Ok(None)
+    let ignore = read_ignore_file(context, text(build, "/dockerfile").unwrap_or("Dockerfile"))?;
+    Ok(ignore.map(|ignore| Patterns::new(context, ignore.lines())))
 }
 
 #[cfg(test)]

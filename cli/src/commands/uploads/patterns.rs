@@ -1,9 +1,28 @@
 //! Patterns of paths, with the syntax of `.dockerignore`.
 
-use std::path::{Path, PathBuf};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+/// The text of a build's `.dockerignore`, if it has one. One that is named after the Dockerfile wins.
+pub(in crate::commands) fn read_ignore_file(
+    context: &Path,
+    dockerfile: &str,
+) -> Result<Option<String>, String> {
+    for prefix in [dockerfile, ""] {
+        let file = context.join(format!("{prefix}.dockerignore"));
+        match fs::read_to_string(&file) {
+            Ok(text) => return Ok(Some(text.trim_start_matches('\u{feff}').to_owned())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(format!("cannot read {}: {error}", file.display())),
+        }
+    }
+    Ok(None)
+}
 
 /// A pattern covers the paths that it matches, and all below them. The last one that covers a path decides.
-pub(super) struct Patterns {
+pub(in crate::commands) struct Patterns {
     root: PathBuf,
     patterns: Vec<Pattern>,
 }
@@ -21,9 +40,16 @@ impl Patterns {
     pub fn new<'a>(root: &Path, lines: impl IntoIterator<Item = &'a str>) -> Self {
         let mut patterns = Vec::new();
         for line in lines.into_iter().map(str::trim).filter(|line| !line.starts_with('#')) {
-            let parts =
-                line.trim_start_matches('!').split('/').filter(|part| !matches!(*part, "" | "."));
-            let parts: Vec<Name> = parts.map(|part| part.chars().collect()).collect();
+            let mut parts: Vec<Name> = Vec::new();
+            for part in line.trim_start_matches('!').trim_start().split('/') {
+                // `**.log` means `**/*.log`.
+                if part.starts_with("**") && part != "**" {
+                    parts.push(vec!['*', '*']);
+                }
+                if !matches!(part, "" | ".") {
+                    parts.push(part.chars().collect());
+                }
+            }
             if !parts.is_empty() {
                 patterns.push(Pattern { is_exception: line.starts_with('!'), parts });
             }
