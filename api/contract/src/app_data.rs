@@ -1,13 +1,14 @@
 //! The checks of an app's data that release 0.4.0 made, on the JSON of its API. Replicas now use [`crate::harms`].
 //! Clients need these for older replicas, and for files that they do not deploy.
 
-use palisade_plan::{instance::IMAGE_VOLUME_TEXT, uploads::IMAGE_PREFIX};
+use palisade_plan::{
+    instance::IMAGE_VOLUME_TEXT,
+    uploads::IMAGE_PREFIX,
+    volume_names::{self, DIRECTORY_PREFIX},
+};
 use serde_json::Value;
 
 use crate::{Code, Error, Result};
-
-/// Starts the name of a volume that stands for a directory of a Compose project.
-const DIRECTORY_PREFIX: &str = "dir-";
 
 /// Stands for the volume of a read-only copy.
 const COPY: &str = "";
@@ -35,7 +36,9 @@ pub fn check_directories(app: &Value, deployed: &Value, document: &Value) -> Res
     let (name, wanted) = (text(app, "/name").unwrap_or_default(), mounts(document));
     let exists = |volume: &str| {
         let mut all = items(app, "volumes").iter();
-        all.any(|one| one["name"] == format!("{name}_{volume}") && one["state"] != "deleting")
+        all.any(|one| {
+            one["name"] == volume_names::shared(name, volume) && one["state"] != "deleting"
+        })
     };
     for (service, path, old) in mounts(deployed) {
         // This is what a read-only directory without files is converted to.

@@ -4,6 +4,9 @@ use std::{cmp::Ordering, collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::volume_names::plain_name;
+use crate::volume_names::{OLD, STANDBY, has_suffix, is_aside, with_suffix};
+
 /// The entry of a node's `drivers` that says that its agent reports its volumes, checks deletions and has a trash.
 pub const CAPABILITY: &str = crate::Capability::Disks.name();
 /// The key in a node's `hostConfig` with the [`Label`]s that its agent must write, by volume id.
@@ -70,12 +73,6 @@ pub struct Disk {
     pub has_unsent: bool,
 }
 
-/// A volume's name without the suffix of a copy.
-#[must_use]
-pub fn plain_name(name: &str) -> &str {
-    name.split('~').next().unwrap_or_default()
-}
-
 impl Disk {
     /// The newest generation, or an empty text.
     #[must_use]
@@ -95,7 +92,7 @@ impl Disk {
     /// Records that a move takes its last pass, and returns the generations of the copy. From here on, the copy may be
     /// the newer one, whatever becomes of this node or of the cluster's records.
     pub fn hand_over(&mut self) -> Vec<String> {
-        self.label.name = format!("{}~old", plain_name(&self.label.name));
+        self.label.name = with_suffix(&self.label.name, OLD);
         self.generations[self.generations.len().saturating_sub(INHERITED)..].to_vec()
     }
 
@@ -103,13 +100,19 @@ impl Disk {
     #[must_use]
     pub fn is_current(&self) -> bool {
         let Label { name, tenant, is_orphan, .. } = &self.label;
-        tenant.is_some() && !is_orphan && !name.is_empty() && !name.contains('~')
+        tenant.is_some() && !is_orphan && !name.is_empty() && !is_aside(name)
     }
 
     /// Whether it says that another copy has taken its place.
     #[must_use]
     pub fn is_replaced(&self) -> bool {
-        self.label.name.contains("~old")
+        has_suffix(&self.label.name, OLD)
+    }
+
+    /// Whether it says that it is the standby of another copy.
+    #[must_use]
+    pub fn is_standby(&self) -> bool {
+        has_suffix(&self.label.name, STANDBY)
     }
 
     /// Whether it lists the newest generation of `other`.

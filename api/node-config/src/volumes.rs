@@ -8,6 +8,8 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::volume_names::{from_docker_name, is_docker_name};
+
 /// The entry of a node's `drivers` that says that its agent does this work.
 pub const CAPABILITY: &str = crate::Capability::VolumeWork.name();
 
@@ -312,22 +314,6 @@ impl fmt::Display for Transfer {
         }
         f.write_str(&text)
     }
-}
-
-/// The name of a new shared volume that Docker would call `name`. A shared volume's name has an underscore, and no dot.
-#[must_use]
-pub fn from_docker_name(name: &str) -> String {
-    format!("{}{}", if name.contains('_') { "" } else { "_" }, name.replace('.', "-"))
-}
-
-/// Whether Docker's `name` means this shared volume. `my_shop_db_data` also means `my-shop_db-data`, which is what the
-/// volume `db_data` of the project `my_shop` becomes in an app.
-#[must_use]
-pub fn is_docker_name(name: &str, volume: &str) -> bool {
-    let plain = |part: &str| part.to_ascii_lowercase().replace(['_', '.'], "-");
-    let as_apps = |(at, _)| format!("{}_{}", plain(&name[..at]), plain(&name[at + 1..]));
-    from_docker_name(name) == volume
-        || name.match_indices('_').map(as_apps).any(|one| one == volume)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::{
     io,
 };
 
+use palisade_plan::volume_names::DIRECTORY_PREFIX;
 use serde_json::{Value, json};
 
 use crate::{
@@ -461,7 +462,7 @@ impl<'a> Storage<'a, '_> {
             let path =
                 directory.and_then(|directory| paths::below(source, &directory)).unwrap_or(source);
             let name = path.trim_start_matches("./").replace("..", "up").replace('~', "home");
-            let entry = self.volume(item, &format!("dir-{name}"), source, true)?;
+            let entry = self.volume(item, &format!("{DIRECTORY_PREFIX}{name}"), source, true)?;
             let volume = entry["volume"].as_str().unwrap_or_default();
             item.warn(match is_empty {
                 true => format!("the data of {source} is kept in the app's volume {volume}, on a node"),

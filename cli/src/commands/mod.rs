@@ -29,6 +29,7 @@ mod node_ssh;
 mod pki;
 mod plan;
 mod principal;
+mod responses;
 mod secret;
 mod spec_file;
 mod subscription;

@@ -6,7 +6,11 @@ use palisade_contract::{
     Context, Error, Result,
     harms::{Harm, HarmCheck, HarmKind},
 };
-use palisade_plan::{instance::IMAGE_VOLUME_TEXT, uploads::IMAGE_PREFIX};
+use palisade_plan::{
+    instance::IMAGE_VOLUME_TEXT,
+    uploads::IMAGE_PREFIX,
+    volume_names::{self, DIRECTORY_PREFIX},
+};
 use palisade_state::{Changes, Tx, View};
 use palisade_workloads::{
     apps::{self, Desired},
@@ -19,9 +23,6 @@ use crate::{
     journal::{Fate, Journal},
     records::{APPS, AppRow, Cause, DEPLOYS, DOCUMENTS, Kind, numbered},
 };
-
-/// Starts the name of a volume that stands for a directory of a Compose project.
-const DIRECTORY_PREFIX: &str = "dir-";
 
 pub fn checks() -> Vec<HarmCheck> {
     vec![HarmCheck::new(APPS.name(), find)]
@@ -141,7 +142,7 @@ impl Update {
         }
 
         let existing = apps::shared_volume_names(view, &self.app.tenant)?;
-        let exists = |volume: &str| existing.contains(&format!("{app}_{volume}"));
+        let exists = |volume: &str| existing.contains(&volume_names::shared(app, volume));
         let new = match &replacement.volume {
             _ if !exists(old) => return Ok(None),
             Some(new) if exists(new) => return Ok(None),

@@ -164,7 +164,10 @@ impl Module for IngressModule {
     /// Its routes go with its workloads.
     fn tenant_deleted(&self, cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
         let (names, left) = tenants::rows_of(tx.view(), &CERTIFICATES, |row| row.tenant == tenant)?;
-        names.iter().try_for_each(|name| certificates::remove(cx, tx, name))?;
+        for name in &names {
+            certificates::remove(cx, tx, name)?;
+        }
+
         if GRANTS.all(tx.view())?.iter().any(|(_, row)| row.value.tenant == tenant) {
             palisade_capacity::reserved::changed(tx)?;
         }

@@ -42,16 +42,17 @@ pub fn active(cx: &Context, view: &View) -> Result<Vec<Reported>> {
 
 /// What is wrong with an ingress node.
 pub fn problems(view: &View, row: &SettingsRow, node: &Node) -> Result<Vec<String>> {
-    let one = |text: &str| Ok(vec![text.to_owned()]);
+    let only = |text: &str| Ok(vec![text.to_owned()]);
     if node.phase == NodePhase::Lost {
-        return one("it is lost; bring it back, or take its address out of your DNS records");
+        return only("it is lost; bring it back, or take its address out of your DNS records");
     }
     if node.session.is_none() {
-        return one("its agent is not connected, so it gets no new routes and may be down");
+        return only("its agent is not connected, so it gets no new routes and may be down");
     }
     if !node.supports(Capability::Ingress) {
-        return one("its agent cannot run an ingress; upgrade it to 0.3.0 or later");
+        return only("its agent cannot run an ingress; upgrade it to 0.3.0 or later");
     }
+
     let mut report = get(&REPORTS, view, node.id.as_str())?.unwrap_or_default();
     if !row.default_certificate.is_empty() && !node.supports(Capability::DefaultCertificate) {
         report.problems.push("its agent serves no default certificate; upgrade it".to_owned());
@@ -60,9 +61,10 @@ pub fn problems(view: &View, row: &SettingsRow, node: &Node) -> Result<Vec<Strin
         report.problems.push("its agent does not accept the PROXY protocol; upgrade it".to_owned());
     }
     report.problems.extend(crate::rules::node_problem(view, node)?);
+
     let is_current = settings_of(view, row, node)?.as_ref() == Some(&report.settings);
     let has_no_router = report.settings == Settings::default() && !report.problems.is_empty();
-    if is_current || has_no_router { Ok(report.problems) } else { one(STARTING) }
+    if is_current || has_no_router { Ok(report.problems) } else { only(STARTING) }
 }
 
 /// The problem of a node that has just become an ingress node, or has just got new settings.
@@ -78,6 +80,7 @@ pub fn settings_of(view: &View, row: &SettingsRow, node: &Node) -> Result<Option
     if !selects(row, node) {
         return Ok(None);
     }
+
     let mut settings = Settings::default();
     settings.acme_thumbprint = thumbprint(view, row)?;
     settings.address = match row.listen.as_str() {
@@ -85,8 +88,11 @@ pub fn settings_of(view: &View, row: &SettingsRow, node: &Node) -> Result<Option
         "node" => node.facts.address.clone(),
         address => address.to_owned(),
     };
-    (settings.http_port, settings.https_port) = (row.http_port, row.https_port);
-    (settings.trusted_proxies, settings.access_log) = (row.trusted_proxies.clone(), row.access_log);
+    settings.http_port = row.http_port;
+    settings.https_port = row.https_port;
+    settings.trusted_proxies = row.trusted_proxies.clone();
+    settings.access_log = row.access_log;
+
     if node.supports(Capability::DefaultCertificate) {
         settings.default_certificate.clone_from(&row.default_certificate);
     }

@@ -61,6 +61,7 @@ pub fn admit_redirects(tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
     for route in &spec.routes {
         let (Some(host), address) = (redirect_host(route), route.address()) else { continue };
         let Some(old) = tx.get(&ROUTES, &address)? else { continue };
+
         let is_changed = old.tenant == spec.tenant
             && old.workload != route.move_to
             && redirect_host(&old.route).as_ref() != Some(&host);
@@ -70,13 +71,14 @@ pub fn admit_redirects(tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
         if !is_changed || !works || settings.issuer == LOCAL || has_certificate(tx, &host)? {
             continue;
         }
+
         for name in [host.clone()].into_iter().chain(wildcard_of(&host)) {
             let rows = tx.by_index(&ROUTES, BY_HOST, &name)?;
             let others = rows
                 .iter()
                 .filter(|(_, row)| row.tenant == spec.tenant && row.workload != spec.name);
             let mut all = others.map(|(_, row)| &row.route).chain(&spec.routes);
-            if all.any(|one| one.has_tls() && one.host() == name) {
+            if all.any(|target| target.has_tls() && target.host() == name) {
                 let detail = format!(
                     "{host} has no certificate yet, so a redirect to it would take {address} down"
                 );

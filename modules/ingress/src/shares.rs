@@ -98,6 +98,7 @@ pub fn require_free_port(cx: &Context, view: &View, tenant: &str, port: u16) -> 
     let directory = cx.service::<dyn WorkloadDirectory>()?;
     let mut holders = BTreeSet::new();
     let reserved_on = crate::ports::Ports.read(view)?;
+
     for node in members::selected(cx, view, &SettingsRow::read(view)?)? {
         // Placement lets workloads without a tenant share the ports of an ingress that has its own address.
         let is_separate = reserved_on(&node).is_separate;

@@ -49,12 +49,13 @@ impl Reconciler for Spread {
             }
 
             for batch in nodes.chunks(BATCH_MAX) {
-                let mut refresh = |tx: &mut Tx| {
+                let mut refresh = |tx: &mut Tx| -> Result<()> {
                     let settings = SettingsRow::read(tx.view())?;
-                    batch.iter().try_for_each(|node| {
+                    for node in batch {
                         palisade_workloads::network::node_changed(&cx.context, tx, &node.id)?;
-                        members::refresh(tx, &settings, &node.id, Some(node))
-                    })
+                        members::refresh(tx, &settings, &node.id, Some(node))?;
+                    }
+                    Ok(())
                 };
                 cx.commit(&mut refresh).await?;
             }

@@ -16,7 +16,10 @@ use palisade_contract::{
     upgrade::require_release,
 };
 pub use palisade_plan::disks::Disk;
-use palisade_plan::disks::{CHECKED_LABEL, WAIT_LABEL, plain_name};
+use palisade_plan::{
+    disks::{CHECKED_LABEL, WAIT_LABEL, plain_name},
+    volume_names::{ORPHAN, with_suffix},
+};
 use palisade_state::{Index, Table, View, planted};
 use serde::{Deserialize, Serialize};
 
@@ -91,7 +94,8 @@ impl DiskRow {
 
     /// Takes it from a tenant that is being removed, under a name that no instance asks for.
     pub fn orphan(&mut self) {
-        self.name = format!("{}~of-{}", plain_name(&self.name), std::mem::take(&mut self.tenant));
+        let tenant = std::mem::take(&mut self.tenant);
+        self.name = with_suffix(&self.name, &format!("{ORPHAN}{tenant}"));
         self.is_orphan = true;
     }
 }

@@ -5,7 +5,10 @@
 mod status;
 
 use palisade_contract::{InstanceId, NodeId, Result, node::Node};
-use palisade_plan::failover::{Problem, Progress};
+use palisade_plan::{
+    failover::{Problem, Progress},
+    volume_names::{STANDBY, UNSENT, has_suffix},
+};
 use palisade_state::{Index, Table, Tx, View};
 use serde::{Deserialize, Serialize};
 
@@ -14,10 +17,6 @@ use crate::volumes::VolumeRow;
 
 /// The reconciler of pairs. Its keys are their ids.
 pub const PAIRS_KIND: &str = "volumes.pairs";
-/// The suffix in the name of a standby copy.
-pub const STANDBY: &str = "standby";
-/// The suffix in the name of a copy with the writes that a former primary never sent.
-pub const UNSENT: &str = "unsent";
 /// A standby that lags by no more is in sync, and its exact lag is not recorded.
 pub const IN_SYNC_MS: u64 = 15_000;
 
@@ -335,12 +334,6 @@ impl PairRow {
     pub fn is_within_limit(&self, now_ms: u64) -> bool {
         self.lag_ms(now_ms).is_some_and(|ms| ms <= self.lag_ms_max)
     }
-}
-
-/// Whether a volume's name has a suffix such as [`STANDBY`].
-#[must_use]
-pub fn has_suffix(name: &str, suffix: &str) -> bool {
-    name.split_once('~').is_some_and(|(_, rest)| rest.starts_with(suffix))
 }
 
 impl VolumeRow {

@@ -4,7 +4,7 @@
 
 use palisade_contract::{Context, InstanceId, NodeId, Result};
 pub use palisade_plan::volumes::Backup;
-use palisade_plan::volumes::Pool;
+use palisade_plan::{volume_names, volumes::Pool};
 use palisade_state::{Tx, View};
 use serde::{Deserialize, Serialize};
 
@@ -114,6 +114,12 @@ impl Default for Failover {
 }
 
 impl Upkeep {
+    /// Whether it is still open which copy instances get.
+    #[must_use]
+    pub fn is_in_conflict(&self) -> bool {
+        self.is_contested || !self.conflict.is_empty()
+    }
+
     /// Makes the record, not the directory, decide which copy instances get.
     pub fn end_conflict(&mut self) {
         (self.is_found, self.is_contested, self.conflict) = (false, false, String::new());
@@ -142,7 +148,7 @@ impl VolumeRow {
     /// Whether it is a copy, or was replaced by one.
     #[must_use]
     pub fn is_aside(&self) -> bool {
-        self.name.contains('~')
+        volume_names::is_aside(&self.name)
     }
 
     /// Identifies its data through moves and restores. A new volume of the same name has another lineage.
@@ -175,13 +181,13 @@ impl VolumeRow {
     /// The name under which instances would get it.
     #[must_use]
     pub fn plain_name(&self) -> &str {
-        palisade_plan::disks::plain_name(&self.name)
+        volume_names::plain_name(&self.name)
     }
 
     /// Gives it a name such as `db-1.data~old-3x9f2k`.
     pub fn set_aside(&mut self, why: &str) {
         let tail = self.id.get(self.id.len().saturating_sub(6)..).unwrap_or_default();
-        self.name = format!("{}~{why}-{tail}", self.plain_name());
+        self.name = volume_names::with_suffix(&self.name, &format!("{why}-{tail}"));
     }
 }
 

@@ -15,7 +15,10 @@ use palisade_contract::{
     node::{Capability, InstanceSpec},
     ports::{Demand, Misfit},
 };
-use palisade_plan::wire::{self, Level};
+use palisade_plan::{
+    volume_names,
+    wire::{self, Level},
+};
 use palisade_state::{Index, Table, Tx, View};
 use serde::{Deserialize, Serialize};
 
@@ -114,20 +117,20 @@ pub const VOLUMES: Table<String, VolumeRow> = Table::new(
 pub fn name(instance: &str, volume: &str) -> String {
     match shared_scope(volume) {
         Some(_) => volume.to_owned(),
-        None => format!("{instance}.{volume}"),
+        None => volume_names::own(instance, volume),
     }
 }
 
 /// The name of a volume that is shared within `scope`, which is an app or a workload.
 #[must_use]
 pub fn shared_name(scope: &str, volume: &str) -> String {
-    format!("{scope}_{volume}")
+    volume_names::shared(scope, volume)
 }
 
 /// The app or workload that shares the volume of this name, if it is shared.
 #[must_use]
 pub fn shared_scope(name: &str) -> Option<&str> {
-    name.split_once('_').filter(|_| !name.contains('.')).map(|(scope, _)| scope)
+    volume_names::shared_scope(name)
 }
 
 impl VolumeRow {

@@ -168,8 +168,10 @@ pub(crate) fn prepare(
             first.name
         ));
     }
+
     let required = workload.as_ref().map(|_| spec.consistency);
     spec.consistency = consistency.unwrap_or(spec.consistency);
+
     for volume in &mut all {
         if volume.is_aside() {
             return refused(format!(
@@ -218,7 +220,10 @@ pub(crate) fn prepare(
 /// Records what a job from [`prepare`] would delete, so that an approval policy can hold it.
 pub(crate) fn record_effects(tx: &mut Tx, job: &Prepared) -> Result<()> {
     let Data { store, .. } = from_value::<Data>(&job.request.data).map_err(Error::internal)?;
-    job.volumes.iter().try_for_each(|volume| effects::record_pushed_out(tx, volume, &store))
+    for volume in &job.volumes {
+        effects::record_pushed_out(tx, volume, &store)?;
+    }
+    Ok(())
 }
 
 /// Polls one pass. Its snapshots can become backups if it has a `word` for its consistency.

@@ -20,6 +20,7 @@ pub(crate) fn record_pushed_out(tx: &mut Tx, volume: &VolumeRow, store: &str) ->
     if known.is_none() && volume.upkeep.last_backup.is_none() {
         return Ok(());
     }
+
     let listed = known.filter(|known| known.store == store).map(|known| known.backups);
     let mut lost = Vec::new();
     // VOL-9. Whether the new backup is doubtful is known only when it has been made.
@@ -34,6 +35,7 @@ pub(crate) fn record_pushed_out(tx: &mut Tx, volume: &VolumeRow, store: &str) ->
     if listed.as_ref().is_none_or(|all| all.len() >= LISTED_MAX) {
         lost.push("older ones that the cluster has not listed");
     }
+
     if !lost.is_empty() {
         Effect::new("delete backups of", format!("volume/{}", volume.name))
             .with_id(&volume.id)

@@ -134,6 +134,7 @@ impl Errand {
         let Some(node) = found.filter(|node| node.phase != NodePhase::Retired) else {
             return Ok(self.end(Polled::Break(Outcome::Failed("its node was removed".to_owned()))));
         };
+
         let failed =
             |why: &str| Polled::Break(Outcome::Failed(format!("node {}: {why}", node.name)));
         if step.cancelling || step.cx.ports.nodes.get()?.is_given_up(tx.view(), &node)? {
@@ -144,6 +145,7 @@ impl Errand {
                 failed("it is lost")
             }));
         }
+
         step.poll_within(POLL_MS);
         if let Some(sent_ms) = self.sent_ms {
             let command = step.cx.ports.commands.get()?.by_key(tx.view(), id, &self.key(step))?;
@@ -157,6 +159,7 @@ impl Errand {
                 }
                 _ => return Ok(Polled::Break(Outcome::Waiting)),
             };
+
             self.sent_ms = None;
             if state == CommandState::Succeeded {
                 let report: Report = from_value(&result.data).map_err(Error::internal)?;
@@ -167,7 +170,8 @@ impl Errand {
             } else if self.failures < retries
                 && (state != CommandState::Failed || PASSING.contains(&&*result.code))
             {
-                (self.failures, self.retry_at_ms) = (self.failures + 1, step.now_ms + RETRY_MS);
+                self.failures += 1;
+                self.retry_at_ms = step.now_ms + RETRY_MS;
             } else if state == CommandState::Failed {
                 return Ok(self.end(failed(&result.message)));
             } else {
@@ -175,6 +179,7 @@ impl Errand {
                 return Ok(self.end(failed("its agent does not respond")));
             }
         }
+
         if step.is_due(self.retry_at_ms) {
             let work = work(tx.view())?;
             self.send(step, tx, id, work)?;

@@ -20,12 +20,14 @@ impl VolumeGrants for Grants {
             || Error::new(Code::AccessDenied, "the command is not part of an unfinished job");
         // The agent may have connected to a replica that is behind.
         let unknown = || Error::new(Code::Unavailable, "this replica does not know the command");
+
         let command = cx.ports.commands.get()?.by_key(view, node, key)?;
         let command = command.filter(|command| command.kind == WORK_COMMAND).ok_or_else(unknown)?;
         let order: Order = from_value(&command.payload).map_err(Error::internal)?;
         if !cx.service::<Jobs>()?.is_open(view, &order.job)? {
             return Err(denied());
         }
+
         let (store, names) = match &order.work {
             Work::Copy { source, is_last, .. } => {
                 let source = VOLUMES.get(view, source)?.ok_or_else(denied)?.value;
@@ -48,16 +50,18 @@ impl VolumeGrants for Grants {
             | Work::CheckStore { store, .. } => (store, Vec::new()),
             _ => return Err(denied()),
         };
+
         let node = match names.is_empty() {
             true => cx.ports.nodes.get()?.find(view, node.as_str())?.ok_or_else(denied)?,
             false => claims::node(cx, view, &order.tenant, node.as_str())?,
         };
         let store = stores::choose(view, Some(store), &node)?;
+
         let mut access = stores::access(cx, view, &store, &order)?;
         for name in names {
-            access.known.extend(
-                history::expects(view, (&order.tenant, name), &store)?.then(|| name.clone()),
-            );
+            if history::expects(view, (&order.tenant, name), &store)? {
+                access.known.push(name.clone());
+            }
         }
         if matches!(order.work, Work::TryPassword { .. }) {
             access.known.extend(history::any_expected(view, &store)?);
@@ -67,6 +71,7 @@ impl VolumeGrants for Grants {
             peers.retain(|peer| peer.tenant == node.tenant);
             access.fenced_in_seconds = stores::fences::by_host(&peers, view.clock().now_ms);
         }
+
         serde_json::to_vec(&access).map(SecretBytes::new).map(Grant::Store).map_err(Error::internal)
     }
 }

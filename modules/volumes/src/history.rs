@@ -12,7 +12,10 @@ use std::{
 use palisade_contract::{NodeId, Result, Sweep, scope::Lookup, tenants::SWEEP_MAX};
 use palisade_instances::volumes::{BY_NAME, VOLUMES};
 use palisade_jobs::{Outcome, Step};
-use palisade_plan::volumes::{Backup, LISTED_MAX, Work};
+use palisade_plan::{
+    volume_names,
+    volumes::{Backup, LISTED_MAX, Work},
+};
 use palisade_state::{Table, Tx, View, planted};
 use serde::{Deserialize, Serialize};
 
@@ -131,7 +134,7 @@ pub(crate) fn scopes_with(view: &View, lookup: Lookup<'_>) -> Result<Option<BTre
     let (verb, input) = (lookup.method.name.as_str(), lookup.input);
     if lookup.kind != "volume"
         || !["restore", "import", "backups", "findBackups"].contains(&verb)
-        || crate::methods::is_id(lookup.name)
+        || volume_names::is_id(lookup.name)
     {
         return Ok(None);
     }

@@ -53,6 +53,7 @@ use palisade_instances::{
     volumes::{VOLUMES, VolumeRow},
 };
 use palisade_jobs::Jobs;
+use palisade_plan::volume_names::is_aside;
 use palisade_state::{Declared, Tx, View};
 pub use palisade_workloads::backup_setting;
 pub use risks::NodeData;
@@ -112,6 +113,7 @@ impl NodeVolumes for VolumesModule {
                 names.push(format!("{name}{of}{tenant}{note}"));
             }
         };
+
         for found in VOLUMES.page(view, &[], None) {
             let volume = found?.1.value;
             if volume.node_name == node.name && !failover::standby::is_redundant(view, &volume)? {
@@ -119,13 +121,14 @@ impl NodeVolumes for VolumesModule {
             }
         }
         for (_, row) in DISKS.with_prefix(view, format!("{}/", node.id).as_bytes())? {
-            if row.value.is_deleted() && !row.value.name.contains('~') {
+            if row.value.is_deleted() && !is_aside(&row.value.name) {
                 add(&row.value.tenant, &row.value.name, " (in the trash)");
             }
         }
         for (tenant, name) in palisade_workloads::volume_users::with_image_data(view, &node.id)? {
             add(&tenant, &name, " (its image's VOLUME, which it gives up if it starts elsewhere)");
         }
+
         names.sort();
         if UNREPORTED.get(view, &node.id.key())?.is_some() {
             names.push(

@@ -7,7 +7,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use palisade_contract::{Code, Context, Error, NodeId, Result, node::Node};
 use palisade_instances::volumes::VolumeRow;
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
-use palisade_plan::volumes::Work;
+use palisade_plan::{volume_names, volumes::Work};
 use palisade_state::{Tx, View, json::from_value};
 use palisade_workloads::volume_users::{self, Group};
 use serde::{Deserialize, Serialize};
@@ -132,7 +132,8 @@ pub(crate) fn prepare(
     }
 
     let copy = |source: &VolumeRow| {
-        let mut copy = claims::new_copy(cx, &view, (&source.tenant, &source.name), "copy", &node);
+        let mut copy =
+            claims::new_copy(cx, &view, (&source.tenant, &source.name), volume_names::COPY, &node);
         source.lineage().clone_into(&mut copy.upkeep.lineage);
         copy.upkeep.failover = failover;
         copy.upkeep.is_converting = source.upkeep.is_converting;
@@ -199,17 +200,17 @@ impl Memo {
         while let Some((source, copy)) =
             sources.get(self.position).zip(copies.get_mut(self.position))
         {
-            let (volume, source, is_trusted) =
-                (copy.id.clone(), source.id.clone(), data.is_trusted);
+            let work = Work::Copy {
+                volume: copy.id.clone(),
+                source: source.id.clone(),
+                is_last,
+                is_trusted: data.is_trusted,
+            };
             // After a failure the copy is read again, which is no work for a time when instances are stopped.
             let retries = if is_last { 0 } else { PATIENT };
             self.errand.pool = copy.pool();
-            match self.errand.poll(
-                step,
-                tx,
-                (&data.to, retries),
-                Work::Copy { volume, source, is_last, is_trusted },
-            )? {
+
+            match self.errand.poll(step, tx, (&data.to, retries), work)? {
                 Continue(report) => {
                     copy.used = !report.is_unused;
                     copy.upkeep.bytes = Some(report.bytes);
@@ -223,6 +224,7 @@ impl Memo {
             }
             self.position += 1;
         }
+
         self.position = 0;
         Ok(Outcome::Done)
     }

@@ -93,7 +93,8 @@ pub(crate) fn is_awaited(
 }
 
 fn step(cx: &Context, tx: &mut Tx, key: &String) -> Result<()> {
-    let (view, survey) = (tx.view().clone(), tx.get(&SURVEYS, key)?);
+    let view = tx.view().clone();
+    let survey = tx.get(&SURVEYS, key)?;
     let node = cx.ports.nodes.get()?.find(&view, key)?;
     let Some(node) = node.filter(|node| node.phase != NodePhase::Retired) else {
         if survey.is_some() {
@@ -101,6 +102,7 @@ fn step(cx: &Context, tx: &mut Tx, key: &String) -> Result<()> {
         }
         return Ok(());
     };
+
     let Some(command) = survey.as_ref().and_then(|survey| survey.command.as_ref()) else {
         let is_due = survey.is_none_or(|last| last.began_ms + EVERY_MS <= view.clock().now_ms);
         return if is_due && can_measure(&node) { send(cx, tx, &node.id, "") } else { Ok(()) };
@@ -109,20 +111,21 @@ fn step(cx: &Context, tx: &mut Tx, key: &String) -> Result<()> {
     if sent.as_ref().is_some_and(|sent| !sent.state.is_finished()) {
         return Ok(());
     }
+
     // A command that failed has no sizes, and `palisade command ls` has its error.
     let data = sent.and_then(|sent| sent.result).map(|result| result.data).unwrap_or_default();
     let sizes = from_value::<BTreeMap<String, Option<u64>>>(&data["bytes"]).unwrap_or_default();
     for (id, bytes) in &sizes {
-        let is_news = |volume: &VolumeRow| {
-            volume.node.as_ref() == Some(&node.id) && volume.upkeep.bytes != *bytes
-        };
-        if let Some(mut volume) =
-            tx.get(&VOLUMES, id)?.filter(|volume| bytes.is_some() && is_news(volume))
+        if let Some(mut volume) = tx.get(&VOLUMES, id)?
+            && bytes.is_some()
+            && volume.node.as_ref() == Some(&node.id)
+            && volume.upkeep.bytes != *bytes
         {
             volume.upkeep.bytes = *bytes;
             tx.put(&VOLUMES, id, &volume)?;
         }
     }
+
     match sizes.keys().next_back().filter(|_| sizes.len() >= MEASURED_MAX) {
         Some(last) => send(cx, tx, &node.id, last),
         None => {

@@ -62,12 +62,16 @@ impl Stop {
                     return Ok(ControlFlow::Break(Outcome::Waiting));
                 }
             };
+
             self.child = None;
-            volumes.iter_mut().for_each(|volume| volume.upkeep.is_frozen = false);
+            for volume in volumes.iter_mut() {
+                volume.upkeep.is_frozen = false;
+            }
             return Ok(ControlFlow::Continue(error));
         } else if step.cancelling {
             return Ok(ControlFlow::Break(Outcome::Cancelled));
         }
+
         let mut users = Users::of(tx, volumes)?;
         if planted::named("move-without-stop") {
             users = Users::of(tx, &[])?;
@@ -76,6 +80,7 @@ impl Stop {
             claims::tell(step, volumes, &format!("waiting for {obstacle}"), 0);
             return Ok(ControlFlow::Break(Outcome::Waiting));
         }
+
         let pass = StepSpec::new("last-pass", last_pass).input(step.reference.job.clone().into());
         let subject = claims::names(&*volumes);
         let mut request = match only_reads {
@@ -85,7 +90,10 @@ impl Stop {
         request.data = step.data.clone();
         self.child = Some(step.fan_out(tx, request)?.id);
         self.submitted_ms = step.now_ms;
-        volumes.iter_mut().for_each(|volume| volume.upkeep.is_frozen = true);
+
+        for volume in volumes.iter_mut() {
+            volume.upkeep.is_frozen = true;
+        }
         claims::tell(step, volumes, "stopped for the last pass", 0);
         Ok(ControlFlow::Break(Outcome::Waiting))
     }

@@ -5,12 +5,14 @@ use std::ops::ControlFlow::Break;
 use palisade_contract::{Context, NodeId, Result};
 use palisade_instances::{
     disks::DISKS,
-    pairs::{STANDBY, has_suffix},
     upkeep::Failover,
     volumes::{self, VOLUMES, VolumeRow},
 };
 use palisade_jobs::{Outcome, Step, StepSpec};
-use palisade_plan::volumes::Work;
+use palisade_plan::{
+    volume_names::{ORPHAN, STANDBY, has_suffix},
+    volumes::Work,
+};
 use palisade_state::Tx;
 use palisade_workloads::volume_users::require_volume_quota;
 
@@ -47,27 +49,33 @@ pub(crate) fn prepare(cx: &Context, tx: &mut Tx, former: &VolumeRow) -> Result<P
 pub(crate) fn step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let (node, id, name): (NodeId, String, String) = claims::data(step)?;
     let mut volume = claims::claimed(tx, &step.reference.job, [&id])?.pop().unwrap_or_default();
+
     let mut errand: Errand = step.memo()?.unwrap_or_default();
     let polled = errand.poll(step, tx, (&node, PATIENT), Work::Undelete { volume: id })?;
     step.remember(&errand)?;
     if let Break(outcome) = polled {
         return Ok(outcome);
     }
-    (volume.upkeep.is_incomplete, volume.upkeep.is_missing) = (false, false);
+
+    volume.upkeep.is_incomplete = false;
+    volume.upkeep.is_missing = false;
     if volumes::find_in(tx, step.tenant, &name)?.is_none() && !has_suffix(&name, STANDBY) {
         volume.name = name;
     }
     if let Some(mut row) = tx.get(&DISKS, &volume.disk_key())? {
-        (row.is_orphan, row.disk.trash_ms) = (false, None);
+        row.is_orphan = false;
+        row.disk.trash_ms = None;
         tx.put(&DISKS, &row.key(), &row)?;
     }
+
     let (name, flag) = (&volume.name, claims::tenant_flag(step.tenant));
     step.say(match volume.is_aside() {
-        true if name.contains("~of-") => format!(
+        true if has_suffix(name, ORPHAN) => format!(
             "it is back as a copy that nothing uses; download its files with `palisade volume cp {name}: DIRECTORY`"
         ),
         true => format!("it is back as a copy that nothing uses; switch to it with `palisade volume switch {name}{flag}`"),
         false => format!("{name} is back on {}", volume.node_name),
     });
-    claims::save(tx, &[volume]).map(|()| Outcome::Done)
+    claims::save(tx, &[volume])?;
+    Ok(Outcome::Done)
 }

@@ -29,12 +29,11 @@ const NODE_JOBS_MAX: usize = 4;
 /// Takes one step. Returns in how many milliseconds the next is due, if any is.
 fn step(cx: &Context, tx: &mut Tx, id: &String) -> Result<Option<u64>> {
     let mut found = claims::tidy(cx, tx, id)?;
-    if let Some(volume) =
-        found.take_if(|volume| volume.upkeep.is_contested || !volume.upkeep.conflict.is_empty())
-    {
+    if let Some(volume) = found.take_if(|volume| volume.upkeep.is_in_conflict()) {
         conflict::settle(cx, tx, &volume)?;
         return Ok(Some(BUSY_MS));
     }
+
     if let Some(volume) = &found {
         failover::members::enrol(cx, tx, volume)?;
     }
@@ -43,6 +42,7 @@ fn step(cx: &Context, tx: &mut Tx, id: &String) -> Result<Option<u64>> {
     else {
         return Ok(None);
     };
+
     // The copy was deleted after the backup from which the cluster was restored.
     if volume.is_aside()
         && volume.upkeep.is_missing
@@ -59,6 +59,7 @@ fn step(cx: &Context, tx: &mut Tx, id: &String) -> Result<Option<u64>> {
             _ => Ok(Some(left_ms)),
         };
     }
+
     if volume.used && volume.upkeep.bytes.is_none() {
         sizes::request(cx, tx, &volume)?;
     }
@@ -85,14 +86,17 @@ fn follow_schedule(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<O
     let spec = policy.as_ref().map(|policy| policy.spec.clone()).unwrap_or_default();
     let next_ms = spec.cron().map(|cron| cron.next_after(wall_ms)).transpose()?.flatten();
     let schedule = Vec::from_iter(spec.schedule.iter().chain(&spec.time_zone).cloned()).join(" ");
+
     let upkeep = &mut volume.upkeep;
     // The second happens when the cluster's clock is set back.
     if upkeep.schedule != schedule || upkeep.next_backup_ms > next_ms || !volume.used {
-        (upkeep.schedule, upkeep.next_backup_ms, upkeep.backup_due_ms) =
-            (schedule, next_ms, next_ms);
+        upkeep.schedule = schedule;
+        upkeep.next_backup_ms = next_ms;
+        upkeep.backup_due_ms = next_ms;
     }
     upkeep.store = spec.store.filter(|_| next_ms.is_some());
     claims::save(tx, std::slice::from_ref(&volume))?;
+
     let Some(due_ms) = volume.upkeep.next_backup_ms else { return Ok(None) };
     if due_ms > wall_ms {
         return Ok(Some(CHECK_MS.min(due_ms - wall_ms)));
@@ -102,6 +106,7 @@ fn follow_schedule(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<O
     {
         return Ok(Some(BUSY_MS));
     }
+
     let start = |tx: &mut Tx| {
         backup::prepare(cx, tx, std::slice::from_ref(&volume), (None, None))?.submit(cx, tx, "")
     };
@@ -146,6 +151,7 @@ fn has_turn_taken(tx: &mut Tx, volume: &VolumeRow, workload: &str) -> Result<boo
         if !is_peer {
             continue;
         }
+
         // Of two transactions that start backups at once, this read makes the second conflict.
         tx.get(&VOLUMES, &id)?;
         let is_first =

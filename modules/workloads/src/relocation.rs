@@ -13,6 +13,7 @@ use palisade_instances::{
     upkeep::Failover,
     volumes::{self, VolumeRow, shared_scope},
 };
+pub(crate) use palisade_plan::volume_names::owner;
 use palisade_state::View;
 
 use crate::{
@@ -28,12 +29,6 @@ use crate::{
 
 /// How many nodes are tried.
 const TRIES_MAX: usize = 64;
-
-/// The workload and the number of the instance that a volume such as `db-1.data` belongs to.
-pub(crate) fn owner(volume: &str) -> Option<(&str, u32)> {
-    let (workload, number) = volume.split_once('.')?.0.rsplit_once('-')?;
-    Some((workload, number.parse().ok()?))
-}
 
 #[cfg(test)]
 thread_local! {

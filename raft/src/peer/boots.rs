@@ -163,6 +163,7 @@ impl Seat {
         let now = self.boots.rt.now();
         let mut all = self.boots.seen();
         let seen = all.entry(replica).or_default();
+
         if self.taken.get().is_none() && !seen.copies.contains(&boot) {
             let heard = Heard::new(AtomicU64::new(micros(now)));
             seen.connections.entry(boot).or_default().push(heard.clone());
@@ -171,6 +172,7 @@ impl Seat {
             let _ = self.taken.set((replica, boot, heard));
         }
         self.heard();
+
         seen.find_copies(self.boots.hold);
         if seen.copies.contains(&boot) {
             return Err(Kept::Out(format!(

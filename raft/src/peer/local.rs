@@ -40,6 +40,7 @@ impl<R: AsyncRuntime> PeerApi for Local<R> {
     ) -> Answer<Answers<wire::AppendReply>> {
         let mut word = self.detector.stream();
         let (wal, rt, exile) = (self.wal.clone(), self.rt.clone(), self.exile.clone());
+
         let requests = requests
             .map(move |request| {
                 exile.check(request.confirmed).ok()?;
@@ -63,6 +64,7 @@ impl<R: AsyncRuntime> PeerApi for Local<R> {
                     request
                 }
             });
+
         let replies = self.raft.stream_append(requests).map(|reply| {
             Ok(match reply {
                 Ok(result) => convert::appended_out::<R>(result),

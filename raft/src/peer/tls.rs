@@ -169,6 +169,7 @@ fn build(tls: PeerTls) -> Result<Configs, TlsError> {
         roots.add(ca.clone()).map_err(TlsError::Ca)?;
     }
     let roots = Arc::new(roots);
+
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
         .build()
         .map_err(TlsError::Verifier)?;
@@ -182,6 +183,7 @@ fn build(tls: PeerTls) -> Result<Configs, TlsError> {
     // Disable session resumption, so that every connection proves its key and a currently trusted CA.
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
+
     let mut client = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
         .map_err(TlsError::Own)?
@@ -189,6 +191,7 @@ fn build(tls: PeerTls) -> Result<Configs, TlsError> {
         .with_client_auth_cert(tls.chain_der, tls.key_der)
         .map_err(TlsError::Own)?;
     client.alpn_protocols = vec![b"h2".to_vec()];
+
     Ok(Configs { server: Arc::new(server), client: Arc::new(client) })
 }
 

@@ -129,7 +129,7 @@ impl Disks {
         names.sort_by_cached_key(|name| {
             let (at_ms, id) = parse(name)?;
             let is_spare = describe(&self.root.join(name), id)
-                .is_ok_and(|disk| disk.is_replaced() || disk.label.name.contains("~standby"));
+                .is_ok_and(|disk| disk.is_replaced() || disk.is_standby());
             Some((!has_expired(at_ms), !is_spare, at_ms))
         });
         for name in &names {

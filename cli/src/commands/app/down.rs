@@ -8,7 +8,7 @@ use palisade_client::{Call, Client};
 use palisade_contract::harms::HarmKind;
 use serde_json::{Value, json};
 
-pub(super) use self::volumes::{Volumes, has_anonymous};
+pub(super) use self::volumes::{Volumes, retain_with_anonymous};
 use super::{
     data, follow, items,
     plan::{self, Detail},
@@ -129,13 +129,13 @@ impl Removal {
             Box::pin(self.send(session, &client, target, call, &done)).await?;
         }
 
-        for volume in doomed {
+        for volume in &doomed {
             if !self.wait.dry_run
                 && is_held(session, &client.call(volumes::deletion(volume)).await?)?
             {
                 continue;
             }
-            self.report.lines(session, &format!("remove  volume/{}\n", cell(volume, "/name")))?;
+            self.report.lines(session, &format!("remove  volume/{}\n", volume.name))?;
         }
         Ok(())
     }

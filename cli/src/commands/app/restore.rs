@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use palisade_client::{Call, Client};
-use serde::Deserialize;
+use palisade_plan::volume_names::is_aside;
 use serde_json::json;
 
-use super::{Named, snapshot::decode, status::Apps};
+use super::{Named, status::Apps};
 use crate::{
     Session,
     commands::{
@@ -15,6 +15,7 @@ use crate::{
             volumes::{path, say_outputs},
         },
         node::print_change,
+        responses::{KnownBackups, Volume, decode},
     },
     output::{self, Exit, Failure, Outcome, cell},
     session::Whose,
@@ -39,22 +40,6 @@ pub(super) struct Restore {
     dry_run: bool,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Volume {
-    name: String,
-    node_name: String,
-    state: String,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct KnownBackups {
-    store: String,
-    /// A replica before 0.5.0 does not send it.
-    default_store: Option<String>,
-}
-
 /// What the volumes of one job have in common. Those that are mounted together are on one node.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Origin {
@@ -75,7 +60,7 @@ impl Restore {
         let client = &session.client()?;
         let app = self.named.target()?.read(client).await?;
         let stores = Stores { session, client, whose: Whose::of(&app), wanted: self.store };
-        let batches = stores.batches(decode(&app["volumes"])?).await?;
+        let batches = stores.batches(Volume::of_app(&app)?).await?;
         if batches.is_empty() {
             let detail = format!("no volume of app {} has a backup", cell(&app, "/name"));
             return Err(Failure::new(Exit::NotFound, detail)
@@ -116,7 +101,7 @@ impl Restore {
 impl Stores<'_> {
     /// The names of the volumes that have backups, for each job.
     async fn batches(&self, mut volumes: Vec<Volume>) -> Outcome<BTreeMap<Origin, Vec<String>>> {
-        volumes.retain(|volume| !volume.name.contains('~') && volume.state != "deleting");
+        volumes.retain(|volume| !is_aside(&volume.name) && !volume.is_deleting());
 
         let mut batches: BTreeMap<Origin, Vec<String>> = BTreeMap::new();
         for Volume { name, node_name, .. } in volumes {

@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use super::{items, target::Target};
 use crate::{
-    commands::job::follow::pause,
-    output::{self, Outcome, Progress, cell},
+    commands::{job::follow::pause, responses::Volume},
+    output::{self, Outcome, Progress},
 };
 
 /// The first copy of a large volume takes longer, and the app serves meanwhile.
@@ -18,11 +18,15 @@ const WAIT_LIMIT: Duration = Duration::from_secs(20);
 
 /// The volumes that have data and fail over, by name.
 fn all(app: &Value) -> Vec<(String, StandbyStatus)> {
-    let used = items(app, "volumes").iter().filter(|volume| volume["used"] == true);
-    used.filter_map(|volume| {
-        Some((cell(volume, "/name"), from_value::<StandbyStatus>(volume.get("standby")?).ok()?))
-    })
-    .collect()
+    let mut standbys = Vec::new();
+    for record in items(app, "volumes") {
+        if let Ok(Volume { name, used: true, standby: Some(standby), .. }) =
+            from_value::<Volume>(record)
+        {
+            standbys.push((name, standby));
+        }
+    }
+    standbys
 }
 
 /// A line for each standby.

@@ -11,13 +11,14 @@ use std::{
 use futures::future::{Either, select};
 use palisade_client::{BASE, Call, Client, edge};
 use palisade_mirror::{Link, Meter, Source, Summary, Target, over, receive, send};
-use palisade_plan::volumes::{from_docker_name, is_docker_name};
+use palisade_plan::volume_names::{from_docker_name, is_docker_name, is_id};
 use palisade_tunnel::{Control, PROTOCOL, Role, Tunnel};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{follow::to_end, volumes::path};
 use crate::{
     Session,
+    commands::responses::{Volume, decode},
     output::{self, Exit, Failure, Outcome, Progress, cell, human, text},
     session::Whose,
 };
@@ -72,7 +73,7 @@ impl Copy {
 
     /// The cluster's name for a volume, which the user may call as Docker does.
     async fn resolve(&self, session: &Session, name: &str) -> Outcome<String> {
-        if name.contains('/') || name.strip_prefix("vol_").is_some_and(|id| id.len() == 26) {
+        if name.contains('/') || is_id(name) {
             return Ok(name.to_owned());
         }
         let all = match session
@@ -83,9 +84,11 @@ impl Copy {
             Err(error) if error.is("ACCESS_DENIED") => Vec::new(),
             listed => listed?,
         };
-        let mut names = all.iter().filter_map(|one| text(one, "/name"));
-        let exact = names.clone().find(|one| *one == name);
-        Ok(match exact.or_else(|| names.find(|one| is_docker_name(name, one))) {
+        let volumes: Vec<Volume> = decode(&Value::Array(all))?;
+
+        let mut names = volumes.iter().map(|volume| volume.name.as_str());
+        let exact = names.clone().find(|listed| *listed == name);
+        Ok(match exact.or_else(|| names.find(|listed| is_docker_name(name, listed))) {
             Some(found) => found.to_owned(),
             // An instance's own volume, such as db-1.data.
             None if name.contains('.') => name.to_owned(),

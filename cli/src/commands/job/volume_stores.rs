@@ -3,11 +3,13 @@
 use clap::Subcommand;
 use jiff::Timestamp;
 use palisade_client::{BASE, Call, segment};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{below, follow};
 use crate::{
     Global, Session,
+    commands::responses::decode,
     output::{self, Failure, Format, Outcome, Table, cell, human, text},
 };
 
@@ -26,22 +28,33 @@ pub enum VolumeStoreCommand {
     },
 }
 
-fn table(all: &[&Value]) -> String {
+/// What a survey has found of one volume's backups.
+#[derive(Deserialize)]
+struct Repository {
+    /// Empty if the node could read it.
+    error: String,
+}
+
+fn is_readable(repository: &Value) -> Outcome<bool> {
+    Ok(decode::<Repository>(repository)?.error.is_empty())
+}
+
+fn table(all: &[&Value]) -> Outcome<String> {
     let mut table = Table::new(&["VOLUME", "TENANT", "BACKUPS", "NEWEST", "AGE", "SIZE", "GROUP"]);
-    for one in all {
+    for repository in all {
         let mut cells =
-            ["/volume", "/tenant", "/backups", "/backup"].map(|at| cell(one, at)).to_vec();
-        cells.push(human::age(text(one, "/createdAt"), Timestamp::now()));
+            ["/volume", "/tenant", "/backups", "/backup"].map(|at| cell(repository, at)).to_vec();
+        cells.push(human::age(text(repository, "/createdAt"), Timestamp::now()));
         cells.extend([
-            one["bytes"].as_u64().map(human::bytes).unwrap_or_default(),
-            cell(one, "/group"),
+            repository["bytes"].as_u64().map(human::bytes).unwrap_or_default(),
+            cell(repository, "/group"),
         ]);
-        if one["error"] != "" {
+        if !is_readable(repository)? {
             "unknown".clone_into(&mut cells[2]);
         }
         table.row(cells);
     }
-    table.render()
+    Ok(table.render())
 }
 
 impl VolumeStoreCommand {
@@ -69,16 +82,22 @@ impl VolumeStoreCommand {
             let steps = client.list(below(&job, "/steps")).await?;
             let outputs = steps.iter().filter_map(|step| step["output"].as_object());
             let all: Vec<&Value> = outputs.flat_map(|all| all.values()).collect();
+
             match session.format() {
                 _ if ended.is_err() && all.is_empty() => {}
                 format @ (Format::Json | Format::Yaml) => {
                     output::data(output::render_value(format, &json!(all))?.as_bytes())?;
                 }
-                _ => output::data(table(&all).as_bytes())?,
+                _ => output::data(table(&all)?.as_bytes())?,
             }
+
             ended?;
-            let unread = all.iter().find(|one| one["error"] != "");
-            unread.map_or(Ok(()), |one| Err(Failure::new(output::Exit::Error, cell(one, "/error"))))
+            for repository in all {
+                if !is_readable(repository)? {
+                    return Err(Failure::new(output::Exit::Error, cell(repository, "/error")));
+                }
+            }
+            Ok(())
         })
     }
 }

@@ -11,6 +11,7 @@ use super::{below, follow::Submit, volume_copy::Copy};
 use crate::{
     Global, Session,
     args::duration,
+    commands::responses::{KnownBackups, decode},
     output::{self, Format, Outcome, Table, cell, human, number, text},
     session::Whose,
 };
@@ -254,11 +255,15 @@ impl Backups {
             super::follow::wait(session, &client, &client.call(self.whose.say(call)).await?.body)
                 .await?;
         }
+
         let known = client.call(self.whose.say(Call::get(path))).await?.body;
-        if let Some(store) = self.store.as_ref().filter(|store| known["store"] != store.as_str()) {
+        if let Some(store) = &self.store
+            && decode::<KnownBackups>(&known)?.store != *store
+        {
             let why = format!("store {store} has no backup of volume {}", self.volume);
             return Err(output::Failure::new(output::Exit::NotFound, why));
         }
+
         if let format @ (Format::Json | Format::Yaml) = session.format() {
             return output::data(output::render_value(format, &known)?.as_bytes());
         }

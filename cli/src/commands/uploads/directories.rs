@@ -10,6 +10,7 @@ use palisade_mirror::{
     merge::Merge,
     over,
 };
+use palisade_plan::volume_names;
 use palisade_tunnel::{PROTOCOL, Role, Tunnel};
 use serde_json::{Value, json};
 
@@ -20,7 +21,10 @@ use super::{
     prepare::{Mode, each_object},
     send::{Content, get},
 };
-use crate::output::{Exit, Failure, Outcome, cell, say, text};
+use crate::{
+    commands::responses::Volume,
+    output::{Exit, Failure, Outcome, cell, say, text},
+};
 
 const FILES_SHOWN: usize = 5;
 
@@ -68,10 +72,9 @@ impl Contents {
     }
 }
 
-fn volume_id(app: &Value, name: &str) -> String {
-    let mut all = app["volumes"].as_array().into_iter().flatten();
-    let found = all.find(|one| one["name"] == name && one["state"] != "deleting");
-    found.map(|one| cell(one, "/id")).unwrap_or_default()
+fn volume_id(app: &Value, name: &str) -> Outcome<String> {
+    let volumes = Volume::of_app(app)?;
+    Ok(Volume::find(&volumes, name).map(|volume| volume.id.clone()).unwrap_or_default())
 }
 
 /// Calls `visit` with the name of each shared volume, and each mount of it.
@@ -162,13 +165,11 @@ impl Directories<'_> {
             let call = call.query("version", &good["version"]).query_some("tenant", self.tenant);
             all.extend(read(&mut get(self.client, call).await?.unwrap_or_default()));
         }
-        let full = |volume: &str| format!("{}_{volume}", app.name);
-        let is_used = |volume: &str| {
-            let mut volumes = record["volumes"].as_array().into_iter().flatten();
-            volumes.any(|one| {
-                one["name"] == full(volume) && one["state"] != "deleting" && one["used"] == true
-            })
-        };
+
+        let volumes = Volume::of_app(&record)?;
+        let full = |volume: &str| volume_names::shared(&app.name, volume);
+        let is_used =
+            |volume: &str| Volume::find(&volumes, &full(volume)).is_some_and(|found| found.used);
         all.retain(|volume, _| is_used(volume));
         for (volume, path) in paths {
             let (name, contents) = (full(volume), all.entry(volume.clone()).or_default());
@@ -212,7 +213,7 @@ impl Directories<'_> {
             // A database's directory often belongs to another user.
             Err(error) => return unsent(&format!("it cannot be read ({error})")),
         };
-        let (hash, id) = (fingerprint(&listing), volume_id(app, volume));
+        let (hash, id) = (fingerprint(&listing), volume_id(app, volume)?);
         let is_same = match contents.fingerprint() {
             Some(before) => before == hash,
             None => contents.seed == Some(pack(Path::new(path), true)?.digest),

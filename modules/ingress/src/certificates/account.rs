@@ -61,6 +61,7 @@ impl Step<'_> {
             }
             return Ok(Some(session));
         }
+
         if let Some(mut last) = self.shared.registration.try_lock()
             && last.stored_rev <= self.view.revision()
         {
@@ -75,13 +76,17 @@ impl Step<'_> {
         if last.settings_rev != settings_rev {
             *last = Registration { settings_rev, ..Registration::default() };
         }
+
         let now_ms = self.view.clock().now_ms;
-        if let Some((mut refusal, until_ms)) = last.refused.clone().filter(|it| it.1 > now_ms) {
+        if let Some((mut refusal, until_ms)) = last.refused.clone()
+            && until_ms > now_ms
+        {
             if let Kind::Limited(Some(wait)) | Kind::Busy(wait) = &mut refusal.kind {
                 *wait = Duration::from_millis(until_ms - now_ms);
             }
             return Err(refusal.into());
         }
+
         let created = match last.unsaved.take() {
             Some(account) => Ok(account),
             None => self.create().await,
@@ -93,19 +98,25 @@ impl Step<'_> {
             };
             last.refused = Some((refusal.clone(), self.cx.view().clock().now_ms + wait_ms));
         }
-        let (cx, (row, credentials)) = (&self.cx.context, &*last.unsaved.insert(created?));
+
+        let cx = &self.cx.context;
+        let (row, credentials) = &*last.unsaved.insert(created?);
         let store = |tx: &mut Tx| {
             let old = tx.get(&ISSUERS, &self.directory)?;
             // Another replica may have created an account meanwhile, and its orders need that one.
             if old == get(&ISSUERS, &self.view, &self.directory)? {
-                old.iter().try_for_each(|old| keys::discard(cx, tx, &old.secret))?;
+                if let Some(old) = &old {
+                    keys::discard(cx, tx, &old.secret)?;
+                }
                 keys::keep(cx, tx, &row.secret, credentials)?;
                 tx.put(&ISSUERS, &self.directory, row)?;
             }
             spread::wake(tx)
         };
         self.cx.commit(store).await?;
-        (last.unsaved, last.stored_rev) = (None, self.cx.committed_rev());
+
+        last.unsaved = None;
+        last.stored_rev = self.cx.committed_rev();
         Ok(())
     }
 
@@ -115,6 +126,7 @@ impl Step<'_> {
             let message = format!("the cluster cannot store a key: {}", error.detail);
             return Err(Refusal { message, kind: Kind::Unreachable }.into());
         }
+
         let mut binding = None;
         if !settings.eab_id.is_empty() {
             let lost = "the external account's key is lost; run `palisade ingress set-eab` again";
@@ -122,6 +134,7 @@ impl Step<'_> {
             let key = key.as_deref().and_then(decode_key).ok_or_else(|| Refusal::rejected(lost))?;
             binding = Some(ExternalAccountKey::new(settings.eab_id.clone(), &key));
         }
+
         let (account, credentials) =
             self.client.register(&self.directory, &settings.acme_email, binding.as_ref()).await?;
         let row = IssuerRow {

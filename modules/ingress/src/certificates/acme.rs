@@ -130,6 +130,7 @@ impl Client {
                 kind: self.retry_after().map_or(Kind::Unreachable, Kind::Busy),
             };
         };
+
         let kind = problem.r#type.as_deref().unwrap_or_default().rsplit(':').next();
         let detail = problem.detail.as_deref().or(kind).unwrap_or_default();
         let (kind, what) = match kind {
@@ -206,6 +207,7 @@ impl Session {
                     if let (Error::Other(_), Some(url)) = (&error, url) {
                         return Ok(url.to_owned());
                     }
+
                     let refusal = self.client.refusal(error);
                     if refusal.kind != Kind::Rejected {
                         return Err(refusal);
@@ -215,6 +217,7 @@ impl Session {
                 }
             }
         }
+
         let order = self.account.new_order(&NewOrder::new(&names)).await;
         Ok(order.map_err(|error| self.client.refusal(error))?.url().to_owned())
     }
@@ -301,12 +304,14 @@ impl Session {
                  --propagation of `palisade ingress set-dns`",
             ),
         };
+
         let refusal = |error| self.client.refusal(error);
         let is_invalid = order.state().status == OrderStatus::Invalid;
         let mut authorizations = order.authorizations();
         while let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization.map_err(refusal)?;
-            let mut errors = authorization.challenges.iter().filter_map(|one| one.error.as_ref());
+            let mut errors =
+                authorization.challenges.iter().filter_map(|challenge| challenge.error.as_ref());
             if authorization.status == AuthorizationStatus::Invalid
                 && let Some(error) = errors.next()
             {
@@ -315,6 +320,7 @@ impl Session {
                     error.detail.as_deref().unwrap_or("no reason given")
                 )));
             }
+
             if authorization.status == AuthorizationStatus::Pending && !is_invalid {
                 let challenge = authorization.challenge(kind.clone());
                 let mut challenge = challenge.ok_or_else(|| {
@@ -329,6 +335,7 @@ impl Session {
                 }
             }
         }
+
         if !is_invalid {
             return Ok(Progress::Waiting);
         }

@@ -94,6 +94,7 @@ pub fn inspect(chain: &str, key: &str, issuer: &str) -> Result<(Issued, Vec<Stri
         certificates.first().ok_or("there is no `BEGIN CERTIFICATE` block; use the PEM format")?;
     let (_, leaf) = x509_parser::parse_x509_certificate(first)
         .map_err(|error| format!("the certificate cannot be read: {error}"))?;
+
     let key = PrivateKeyDer::from_pem_slice(blocks(key, "PRIVATE KEY").as_bytes()).map_err(
         |_| "there is no private key in PEM format, or it is encrypted with a passphrase",
     )?;
@@ -106,10 +107,12 @@ pub fn inspect(chain: &str, key: &str, issuer: &str) -> Result<(Issued, Vec<Stri
         }
         _ => "the key is not supported; use RSA with 2,048 bits or more, P-256, P-384 or Ed25519".to_owned(),
     })?;
+
     let ms =
         |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0) * 1000;
-    let (not_before_ms, not_after_ms) =
-        (ms(leaf.validity().not_before), ms(leaf.validity().not_after));
+    let not_before_ms = ms(leaf.validity().not_before);
+    let not_after_ms = ms(leaf.validity().not_after);
+
     let alternatives = leaf.subject_alternative_name().ok().flatten();
     let names = alternatives.iter().flat_map(|found| &found.value.general_names);
     let names = names.filter_map(|name| match name {
@@ -117,6 +120,7 @@ pub fn inspect(chain: &str, key: &str, issuer: &str) -> Result<(Issued, Vec<Stri
         _ => None,
     });
     let names = names.collect();
+
     // Without the CA's advice, a certificate is renewed when a third of its lifetime is left.
     let renew_at_ms = not_after_ms - not_after_ms.saturating_sub(not_before_ms) / 3;
     let issuer = issuer.to_owned();

@@ -55,6 +55,7 @@ pub fn authority(cx: &Context, tx: &mut Tx) -> Result<(String, KeyPair)> {
         }
         return Ok((row.certificate, key));
     }
+
     let key = keys::generate()?;
     let certificate =
         sign_authority(cx, format!("Palisade local CA {:08x}", cx.rt.random() >> 32), &key)?;
@@ -63,6 +64,7 @@ pub fn authority(cx: &Context, tx: &mut Tx) -> Result<(String, KeyPair)> {
         certificate,
         ..IssuerRow::default()
     };
+
     keys::keep(cx, tx, &row.secret, &key.serialize_pem())?;
     tx.put(&ISSUERS, &LOCAL.to_owned(), &row)?;
     Ok((row.certificate, key))

@@ -94,11 +94,13 @@ impl Check for SetDnsDomain {
                 problems.add(format!("{at}/{field}"), rule);
             }
         };
+
         let starred = self.domain.starts_with("*.");
         require("domain", !starred, "needs no `*.`: it includes all names below it");
-        host_problem(bare(&self.domain))
-            .into_iter()
-            .for_each(|rule| require("domain", false, rule));
+        if let Some(rule) = host_problem(bare(&self.domain)) {
+            require("domain", false, rule);
+        }
+
         let Some(server) = &self.server else {
             let rule =
                 "must be the name of a file in the replicas' dns-hooks directory, not a path";
@@ -107,6 +109,7 @@ impl Check for SetDnsDomain {
             let tsig = [&self.tsig_name, &self.tsig_algorithm, &self.tsig_secret];
             return require("server", tsig == [&None; 3], "is needed with a TSIG key");
         };
+
         require("hook", self.hook.is_none(), "cannot be used with a server");
         require("server", rfc2136::address(server).is_some(), "must be HOST or HOST:PORT");
         let name = self.tsig_name.as_deref().and_then(rfc2136::key_name);
@@ -156,7 +159,9 @@ fn set_eab(cx: &MethodContext, tx: &mut Tx, input: SetExternalAccount) -> Result
 
 fn set_dns(cx: &MethodContext, tx: &mut Tx, input: SetDnsDomain) -> Result<IngressRecord> {
     require_release(tx.view(), 4, "DNS challenges")?;
-    let (mut row, domain) = (stored(cx, tx)?, bare(&input.domain).to_ascii_lowercase());
+    let mut row = stored(cx, tx)?;
+    let domain = bare(&input.domain).to_ascii_lowercase();
+
     row.dns.retain(|dns| dns.domain != domain);
     if row.dns.len() >= DOMAINS_MAX {
         let detail = format!("{DOMAINS_MAX} domains have DNS settings, which is the limit");
@@ -168,6 +173,7 @@ fn set_dns(cx: &MethodContext, tx: &mut Tx, input: SetDnsDomain) -> Result<Ingre
                 .hint("install it with mode 755 in dns-hooks, beside each replica's replica.toml")
         })?;
     }
+
     match &input.tsig_secret {
         Some(secret) => keys::keep(&cx.context, tx, &keys::tsig(&domain), secret)?,
         None => keys::discard(&cx.context, tx, &keys::tsig(&domain))?,
@@ -183,6 +189,7 @@ fn set_dns(cx: &MethodContext, tx: &mut Tx, input: SetDnsDomain) -> Result<Ingre
         all_hosts: input.all_hosts,
     });
     row.dns.sort_by(|a, b| a.domain.cmp(&b.domain));
+
     retry_failed(tx, |name| crate::owners::domains_of(name).any(|above| above == domain))?;
     store(cx, tx, row, "ingress.changed")
 }

@@ -174,15 +174,17 @@ fn add(cx: &MethodContext, tx: &mut Tx, input: AddCertificate) -> Result<AddedCe
     let AddCertificate { tenant, chain, key } = input;
     hooks::require_upgraded(tx.view())?;
     cx.context.ports.tenant_open(tx, &tenant)?;
+
     let (issued, mut names) = keys::inspect(&chain, &key, UPLOADED).map_err(invalid)?;
     if !(issued.not_before_ms..issued.not_after_ms).contains(&cx.context.rt.wall_ms()) {
         let (from, to) = (time(issued.not_before_ms), time(issued.not_after_ms));
         return Err(invalid(format!("the certificate is valid only from {from} to {to}")));
     }
+
     names.retain(|name| host_problem(name).is_none());
     names.sort();
     names.dedup();
-    let (key, mut owned, mut denial) = (keys::blocks(&key, "PRIVATE KEY"), Vec::new(), None);
+    let key = keys::blocks(&key, "PRIVATE KEY");
     if names.len() * (issued.chain.len() + 2 * key.len()) > TOTAL_BYTES_MAX {
         return Err(invalid(format!(
             "a certificate of this size cannot have {} names",
@@ -190,6 +192,9 @@ fn add(cx: &MethodContext, tx: &mut Tx, input: AddCertificate) -> Result<AddedCe
         ))
         .hint("use a wildcard, or several certificates"));
     }
+
+    let mut owned = Vec::new();
+    let mut denial = None;
     for name in names {
         match owners::denial(tx, &tenant, &name)? {
             Some(error) => denial = denial.or(Some(error)),
@@ -201,7 +206,9 @@ fn add(cx: &MethodContext, tx: &mut Tx, input: AddCertificate) -> Result<AddedCe
             .unwrap_or_else(|| invalid("the certificate has no DNS name in its subjectAltName")));
     }
     crate::shares::admit_hosts(&cx.context, tx, &tenant, &owned)?;
-    let (settings, mut certificates) = (SettingsRow::read(tx.view())?, Vec::new());
+
+    let settings = SettingsRow::read(tx.view())?;
+    let mut certificates = Vec::new();
     for name in owned {
         certificates::install(&cx.context, tx, (&tenant, &name), issued.clone(), &key)?;
         replace_automatic(cx, tx, &name)?;
@@ -220,13 +227,18 @@ fn replace_automatic(cx: &MethodContext, tx: &mut Tx, wildcard: &str) -> Result<
     if !wildcard.starts_with("*.") {
         return Ok(());
     }
+
     let mut covered = tx.scan(&CERTIFICATES, b"")?;
     covered
         .retain(|(name, row)| wildcard_of(name).as_deref() == Some(wildcard) && !row.is_pinned());
     if covered.len() > HOSTS_MAX {
         return Err(invalid(format!("it would replace more than {HOSTS_MAX} certificates")));
     }
-    covered.iter().try_for_each(|(name, _)| certificates::remove(&cx.context, tx, name))
+
+    for (name, _) in &covered {
+        certificates::remove(&cx.context, tx, name)?;
+    }
+    Ok(())
 }
 
 fn find(tx: &mut Tx, input: &OneCertificate) -> Result<(String, CertificateRow)> {
@@ -268,6 +280,7 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveCertificate) -> Result<R
             scope::label(&row.tenant)
         )));
     }
+
     let hosts = certificates::dependents(tx.view(), &name, cx.context.rt.wall_ms())?;
     row.retiring = !input.force && !hosts.is_empty() && SettingsRow::read(tx.view())?.enabled;
     if row.retiring {
@@ -276,11 +289,17 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveCertificate) -> Result<R
     } else {
         certificates::remove(&cx.context, tx, &name)?;
     }
+
     certificates::wake(tx, &name)?;
-    match hosts_under(tx.view(), &name)? {
-        hosts if hosts.len() > HOSTS_MAX => crate::spread::wake(tx)?,
-        hosts => hosts.iter().try_for_each(|host| certificates::wake(tx, host))?,
+    let covered = hosts_under(tx.view(), &name)?;
+    if covered.len() > HOSTS_MAX {
+        crate::spread::wake(tx)?;
+    } else {
+        for host in &covered {
+            certificates::wake(tx, host)?;
+        }
     }
+
     tx.publish(
         "certificate.removed",
         &row.tenant,
@@ -303,14 +322,19 @@ fn renew(cx: &MethodContext, tx: &mut Tx, input: OneCertificate) -> Result<Route
             scope::label(&row.tenant)
         )));
     }
+
     if row.order.take().is_some() {
         certificates::end_order(&cx.context, tx, &name)?;
     }
-    row.issued.iter_mut().for_each(|issued| issued.renew_at_ms = 0);
+    if let Some(issued) = &mut row.issued {
+        issued.renew_at_ms = 0;
+    }
     let clock = tx.view().clock();
     if let Some(failure) = &mut row.failure {
-        (failure.retry_at_ms, failure.retry_wall_ms) = (clock.now_ms, clock.wall_ms);
+        failure.retry_at_ms = clock.now_ms;
+        failure.retry_wall_ms = clock.wall_ms;
     }
+
     tx.put(&CERTIFICATES, &name, &row)?;
     certificates::wake(tx, &name)?;
     Ok(record(&SettingsRow::read(tx.view())?, tx.view(), name, row))

@@ -64,7 +64,10 @@ impl Check for GrantDomain {
             }
             None => host_problem(&self.domain),
         };
-        problem.into_iter().for_each(|problem| problems.add(format!("{at}/domain"), problem));
+
+        if let Some(problem) = problem {
+            problems.add(format!("{at}/domain"), problem);
+        }
         if !is_name(&self.to) {
             problems.add(format!("{at}/to"), format!("must be {NAME_RULE}"));
         }
@@ -124,6 +127,7 @@ fn routes_under(tx: &mut Tx, domain: &str) -> Result<Vec<(String, RouteRow)>> {
 fn grant(cx: &MethodContext, tx: &mut Tx, input: GrantDomain) -> Result<DomainRecord> {
     let (domain, tenant) = (input.domain.to_ascii_lowercase(), input.to);
     cx.context.ports.tenant_open(tx, &tenant)?;
+
     let overlaps = |other: &str| is_under(other, &domain) || is_under(&domain, other);
     let grants = tx.scan(&GRANTS, b"")?;
     if let Some((other, row)) =
@@ -137,6 +141,7 @@ fn grant(cx: &MethodContext, tx: &mut Tx, input: GrantDomain) -> Result<DomainRe
             "two tenants' domains cannot overlap; see `palisade ingress revoke {other}`"
         )));
     }
+
     let taken = routes_under(tx, &domain)?.into_iter().filter(|(_, row)| row.tenant != tenant);
     if let Some(routes) = Loss::of("route", taken.map(|(address, _)| address)) {
         return Err(Error::new(
@@ -148,7 +153,9 @@ fn grant(cx: &MethodContext, tx: &mut Tx, input: GrantDomain) -> Result<DomainRe
     if let Some(port) = domain.strip_prefix("tcp:").and_then(|port| port.parse().ok()) {
         crate::shares::require_free_port(&cx.context, tx.view(), &tenant, port)?;
     }
+
     tx.put(&GRANTS, &domain, &GrantRow { tenant: tenant.clone() })?;
+
     // Certificates outlive their routes, so an earlier owner may have left some.
     let mut left = tx.scan(&CERTIFICATES, b"")?;
     left.retain(|(name, row)| is_under(name, &domain) && row.tenant != tenant);
@@ -162,6 +169,7 @@ fn grant(cx: &MethodContext, tx: &mut Tx, input: GrantDomain) -> Result<DomainRe
     for (name, _) in left.iter().take(REVOKED_MAX) {
         certificates::remove(&cx.context, tx, name)?;
     }
+
     backends::wake_incomplete(tx)?;
     tx.publish("domain.granted", &tenant, format!("domain/{domain}"), &json!({ "domain": domain }));
     Ok(DomainRecord { id: domain, tenant })
@@ -172,6 +180,7 @@ fn revoke(cx: &MethodContext, tx: &mut Tx, input: RevokeDomain) -> Result<Domain
     let missing =
         || Error::not_found("domain", &domain).hint("`palisade ingress domains` lists them");
     let GrantRow { tenant } = tx.get(&GRANTS, &domain)?.ok_or_else(missing)?;
+
     let others: BTreeSet<String> =
         tx.scan(&GRANTS, b"")?.into_iter().map(|(other, _)| other).collect();
     let is_kept =
@@ -180,12 +189,18 @@ fn revoke(cx: &MethodContext, tx: &mut Tx, input: RevokeDomain) -> Result<Domain
     routes.retain(|(_, row)| !is_kept(&subject(&row.route)));
     let mut owned = tx.scan(&CERTIFICATES, b"")?;
     owned.retain(|(name, row)| row.tenant == tenant && is_under(name, &domain) && !is_kept(name));
+
     let uploaded = owned.iter().filter(|(_, row)| row.is_uploaded()).map(|(name, _)| name.clone());
     let addresses = routes.iter().map(|(address, _)| address.clone());
     let losses =
         Loss::of("route", addresses).into_iter().chain(Loss::of("uploaded certificate", uploaded));
-    let losses = losses.inspect(|loss| loss.record(tx));
-    let losses = losses.map(|loss| loss.to_string()).collect::<Vec<_>>().join(" and ");
+    let mut described = Vec::new();
+    for loss in losses {
+        loss.record(tx);
+        described.push(loss.to_string());
+    }
+    let losses = described.join(" and ");
+
     let is_too_many = routes.len() + owned.len() > REVOKED_MAX;
     if !losses.is_empty() && (!input.force || is_too_many) {
         let hint = match is_too_many {
@@ -195,6 +210,7 @@ fn revoke(cx: &MethodContext, tx: &mut Tx, input: RevokeDomain) -> Result<Domain
         let detail = format!("tenant {tenant} has {losses} in {domain}");
         return Err(Error::new(Code::InvalidState, detail).hint(hint));
     }
+
     for (address, row) in &routes {
         tx.delete(&ROUTES, address)?;
         tx.enqueue(backends::KIND, &scoped(&row.tenant, &row.workload))?;

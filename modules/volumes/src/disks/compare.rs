@@ -6,10 +6,11 @@ use palisade_contract::{
 };
 use palisade_instances::{
     disks::{DISKS, Disk, DiskRow},
-    pairs::{self, Restored, STANDBY, UNSENT, has_suffix},
+    pairs::{self, Restored},
     upkeep::{Failover, UPKEEP_KIND},
     volumes::{self, VOLUMES, VolumeRow},
 };
+use palisade_plan::volume_names::UNSENT;
 use palisade_state::{Tx, planted};
 use palisade_workloads::volume_users::{Users, discard_volume, wake_deletion};
 use serde_json::json;
@@ -19,7 +20,7 @@ use crate::claims;
 
 /// Whether a directory says that instances get another copy of its data.
 pub(super) fn has_successor(disk: &Disk) -> bool {
-    disk.is_replaced() || has_suffix(&disk.label.name, STANDBY)
+    disk.is_replaced() || disk.is_standby()
 }
 
 /// A node has a volume. `is_first` is true of its first list since a restore, when the disk is newer than the records.
@@ -114,12 +115,17 @@ fn found(cx: &Context, tx: &mut Tx, (node, is_first): (&Node, bool), row: &DiskR
     if planted::named("found-volume-ignored") {
         return Ok(());
     }
-    let (mut volume, disk) =
-        (VolumeRow::new(cx, tx.view(), &row.tenant, row.name.clone()), &row.disk);
-    (volume.id, volume.used) = (row.id.clone(), true);
-    (volume.node, volume.node_name) = (Some(node.id.clone()), node.name.clone());
-    (volume.upkeep.is_found, volume.upkeep.lineage) = (true, disk.label.lineage.clone());
+
+    let disk = &row.disk;
+    let mut volume = VolumeRow::new(cx, tx.view(), &row.tenant, row.name.clone());
+    volume.id = row.id.clone();
+    volume.used = true;
+    volume.node = Some(node.id.clone());
+    volume.node_name = node.name.clone();
+    volume.upkeep.is_found = true;
+    volume.upkeep.lineage = disk.label.lineage.clone();
     volume.upkeep.failover = disk.is_pool.then(Failover::default);
+
     // A former primary without a common round has no generations, but is not empty.
     if volume.is_unsent() || (disk.has_unsent && disk.generations.is_empty()) {
         return record_unsent(tx, volume);
@@ -131,11 +137,13 @@ fn found(cx: &Context, tx: &mut Tx, (node, is_first): (&Node, bool), row: &DiskR
         tx.put(&VOLUMES, &volume.id, &volume)?;
         return discard_volume(tx, &volume.id);
     }
+
     match volumes::find_in(tx, &volume.tenant, volume.plain_name())? {
         _ if row.is_orphan || disk.label.tenant.is_none() => {}
         // It keeps the name from going to an empty volume while the copy that replaced it is away.
         None if has_successor(disk) => {
-            (volume.name, volume.upkeep.is_contested) = (volume.plain_name().to_owned(), true);
+            volume.name = volume.plain_name().to_owned();
+            volume.upkeep.is_contested = true;
         }
         None => volume.upkeep.is_contested = disk.is_current(),
         Some(current) => {
@@ -143,6 +151,7 @@ fn found(cx: &Context, tx: &mut Tx, (node, is_first): (&Node, bool), row: &DiskR
                 disk.is_current() && (is_first || challenges(tx, disk, &current)?);
         }
     }
+
     let data = json!({ "volume": volume.id, "name": volume.plain_name(), "node": node.id, "app": disk.app });
     tx.publish("volume.found", &volume.tenant, format!("volume/{}", volume.id), &data);
     tx.enqueue(UPKEEP_KIND, &volume.id)?;

@@ -10,6 +10,7 @@ use palisade_instances::{
     disks::{self, DISKS, Disk},
     volumes::{self, BY_NAME, CONTESTED, VOLUMES, VolumeRow},
 };
+use palisade_plan::volume_names::{COPY, has_suffix, is_handed_over};
 use palisade_state::Tx;
 use palisade_workloads::volume_users::{Users, discard_volume};
 
@@ -79,6 +80,7 @@ pub(crate) fn settle(cx: &Context, tx: &mut Tx, of: &VolumeRow) -> Result<()> {
         let is_busy = current.upkeep.job.is_some()
             || rival.upkeep.job.is_some()
             || Users::of(tx, std::slice::from_ref(&current))?.has_task();
+
         match disk_of(tx, rival)?.compare(&own) {
             Some(Less | Equal) if !is_superseded => {
                 rival.upkeep.is_contested = false;
@@ -107,9 +109,9 @@ pub(crate) fn settle(cx: &Context, tx: &mut Tx, of: &VolumeRow) -> Result<()> {
 fn has_unused_copy(tx: &mut Tx, volume: &VolumeRow, own: &Disk) -> Result<bool> {
     for (_, row) in tx.by_index(&DISKS, BY_NAME, &volume.name)? {
         if row.tenant == volume.tenant
-            && own.label.name.ends_with("~old")
+            && is_handed_over(&own.label.name)
             && !row.is_deleted()
-            && row.disk.label.name.contains("~copy")
+            && has_suffix(&row.disk.label.name, COPY)
             && row.disk.compare(own) == Some(Equal)
             && tx.get(&disks::UNREPORTED, &row.node)?.is_none()
         {

@@ -1,6 +1,6 @@
 //! The differences between the records and the disks, for `doctor`.
 
-use palisade_contract::{Context, Finding, Result, Severity, node::NodePhase};
+use palisade_contract::{Context, Finding, Result, Severity, node::NodePhase, risks::full_name};
 use palisade_instances::{
     disks::{BY_ID, DISKS, DiskRow, UNREPORTED},
     pairs,
@@ -87,10 +87,11 @@ fn conflict(volume: &VolumeRow, what: &str) -> Finding {
 }
 
 fn difference(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Finding>> {
-    let (VolumeRow { id, name, tenant, node_name: node, upkeep, .. }, mut own) =
-        (volume, DiskRow::default());
+    let VolumeRow { id, name, tenant, node_name: node, upkeep, .. } = volume;
     let run = |verb: &str| command(verb, volume);
-    let what = format!("volume {}", format!("{tenant}/{name}").trim_start_matches('/'));
+    let what = format!("volume {}", full_name(tenant, name));
+
+    let mut own = DiskRow::default();
     let mut clone = None;
     for (key, row) in DISKS.by_index(view, BY_ID, id)? {
         if key == volume.disk_key() {
@@ -99,6 +100,7 @@ fn difference(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Fi
             clone = clone.or(node_name(cx, view, &row.value.node)?);
         }
     }
+
     Ok(Some(if !upkeep.conflict.is_empty() {
         conflict(volume, &what)
     } else if let Some(other) = clone {
@@ -156,7 +158,7 @@ fn difference(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Fi
 }
 
 pub(crate) fn all(cx: &Context, view: &View) -> Result<Vec<Finding>> {
-    let (mut found, mut nodes) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
     for (_, row) in VOLUMES.all(view)?.into_iter().filter(|(_, row)| row.value.deletion.is_none()) {
         let volume = &row.value;
         if volume.is_unsent() && !volume.upkeep.is_missing {
@@ -166,6 +168,7 @@ pub(crate) fn all(cx: &Context, view: &View) -> Result<Vec<Finding>> {
         }
     }
     found.extend(failover::observe::findings(cx, view)?);
+
     found.sort_by_key(|finding| {
         (finding.severity != Severity::Error, finding.severity == Severity::Info)
     });
@@ -180,6 +183,8 @@ pub(crate) fn all(cx: &Context, view: &View) -> Result<Vec<Finding>> {
         );
         found.push(finding("different", severity, message, "see `palisade volume ls`".to_owned()));
     }
+
+    let mut nodes = Vec::new();
     for (id, _) in UNREPORTED.all(view)?.into_iter().take(FINDINGS_MAX) {
         nodes.extend(node_name(cx, view, &id)?);
     }

@@ -36,17 +36,24 @@ pub(crate) fn due(row: &DiskRow, volume: Option<&VolumeRow>) -> Option<Label> {
 }
 
 pub(crate) fn node_spec(view: &View, node: &NodeId) -> Result<NodeSpecPart> {
-    let (mut part, mut labels) = (NodeSpecPart::default(), BTreeMap::new());
+    let mut part = NodeSpecPart::default();
     if UNREPORTED.get(view, &node.key())?.is_some() {
         return Ok(part);
     }
+
+    let mut labels = BTreeMap::new();
     for (_, row) in DISKS.with_prefix(view, format!("{node}/").as_bytes())? {
         let volume = VOLUMES.get(view, &row.value.id)?.map(|stored| stored.value);
-        labels.extend(due(&row.value, volume.as_ref()).map(|label| (row.value.id, label)));
+        if let Some(label) = due(&row.value, volume.as_ref()) {
+            labels.insert(row.value.id, label);
+        }
         if labels.len() == PAGE_MAX {
             break;
         }
     }
-    part.host_config.extend((!labels.is_empty()).then(|| (LABELS_KEY.to_owned(), json!(labels))));
+
+    if !labels.is_empty() {
+        part.host_config.insert(LABELS_KEY.to_owned(), json!(labels));
+    }
     Ok(part)
 }

@@ -7,7 +7,6 @@
 use palisade_contract::{Context, Result, id};
 use palisade_instances::{
     disks::{Disk, DiskRow},
-    pairs::{STANDBY, has_suffix},
     volumes::{VOLUMES, VolumeRow},
 };
 use palisade_plan::volumes::Backup;
@@ -28,7 +27,7 @@ pub(super) fn is_binding(disk: &Disk) -> bool {
 pub(super) fn check(cx: &Context, tx: &mut Tx, row: &DiskRow, last: Option<&Disk>) -> Result<()> {
     let Some(mut volume) = tx.get(&VOLUMES, &row.id)? else { return Ok(()) };
     // It has become a standby since the backup from which the cluster was restored, and has its primary's generations.
-    let is_demoted = volume.upkeep.is_contested && has_suffix(&row.disk.label.name, STANDBY);
+    let is_demoted = volume.upkeep.is_contested && row.disk.is_standby();
     if volume.disk_key() != row.key()
         || is_demoted
         || volume.is_aside()

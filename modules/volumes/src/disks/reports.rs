@@ -144,11 +144,13 @@ fn store(cx: &Context, tx: &mut Tx, sender: &Sender<'_>, id: String, disk: Disk)
     row.id = id;
     row.disk = disk;
     sender.incarnation.clone_into(&mut row.incarnation);
+
     let deletion = recorded.as_ref().and_then(|volume| volume.deletion.as_ref());
     row.is_unclaimed = match &last {
         Some(last) => last.is_unclaimed && deletion.is_none_or(|how| how.is_automatic),
         None => recorded.is_none() && is_unaccounted(tx, sender, &row.disk),
     };
+
     let volume = recorded.filter(|volume| volume.disk_key() == row.key());
     if let Some(volume) = volume.as_ref()
         && !row.is_orphan

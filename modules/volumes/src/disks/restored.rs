@@ -81,6 +81,7 @@ fn step(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
         release_new_volumes(tx)?;
         return Ok(false);
     };
+
     let view = tx.view().clone();
     let node =
         cx.ports.nodes.get()?.find(&view, key)?.filter(|node| node.phase != NodePhase::Retired);
@@ -92,9 +93,11 @@ fn step(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
         }
         return Ok(is_expected.is_some());
     }
+
     if is_expected.is_some() {
         has_reported(tx, &id)?;
     }
+
     let mut stale = Vec::new();
     for (key, row) in DISKS.with_prefix(&view, format!("{id}/").as_bytes())? {
         // These two are needed if the machine joins again.
@@ -105,6 +108,7 @@ fn step(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
             stale.push(key);
         }
     }
+
     for key in stale.iter().take(BATCH_MAX) {
         tx.delete(&DISKS, key)?;
     }

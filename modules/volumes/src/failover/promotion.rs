@@ -4,11 +4,9 @@ use palisade_contract::{
     Context, Error, Result, id,
     node::{Capability, Node},
 };
-use palisade_instances::{
-    pairs::{PairRow, STANDBY},
-    volumes::VolumeRow,
-};
+use palisade_instances::{pairs::PairRow, volumes::VolumeRow};
 use palisade_jobs::Jobs;
+use palisade_plan::volume_names::STANDBY;
 use palisade_state::Tx;
 use palisade_workloads::volume_users::{Group, Users};
 use serde_json::json;

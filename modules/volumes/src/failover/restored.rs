@@ -6,9 +6,10 @@
 use palisade_contract::{Context, Result, node::Capability};
 use palisade_instances::{
     disks::UNREPORTED,
-    pairs::{self, PAIRS, PAIRS_KIND, PairRow, Restored, STANDBY},
+    pairs::{self, PAIRS, PAIRS_KIND, PairRow, Restored},
     volumes::VolumeRow,
 };
+use palisade_plan::volume_names::STANDBY;
 use palisade_state::{Tx, planted};
 
 use super::{members, promotion, records, reservation};

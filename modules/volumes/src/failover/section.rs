@@ -2,13 +2,14 @@
 
 use palisade_contract::{Error, NodeId, Result, node_spec::NodeSpecPart};
 use palisade_instances::{
-    pairs::{self, End, PairRow, Stage, UNSENT},
+    pairs::{self, End, PairRow, Stage},
     volumes::{VOLUMES, VolumeRow},
 };
 use palisade_plan::{
     disks::Label,
     failover::{Member, Pair, Pairs, Peer, Phase, Role, Unsent},
     section::{Failover, Section},
+    volume_names::UNSENT,
 };
 use palisade_state::View;
 

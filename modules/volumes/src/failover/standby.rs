@@ -5,11 +5,14 @@ use palisade_contract::{
     node::{Capability, Node, NodePhase},
 };
 use palisade_instances::{
-    pairs::{self, End, Member, PairRow, STANDBY, UNSENT},
+    pairs::{self, End, Member, PairRow},
     upkeep::UPKEEP_KIND,
     volumes::VolumeRow,
 };
-use palisade_plan::failover::ProblemKind;
+use palisade_plan::{
+    failover::ProblemKind,
+    volume_names::{OLD, STANDBY, UNSENT},
+};
 use palisade_state::{Tx, View, planted};
 use palisade_workloads::volume_users::{Destination, Group, discard_volume};
 use serde_json::json;
@@ -276,7 +279,7 @@ pub(super) fn retire_copy(tx: &mut Tx, member: &mut Member, is_spare: bool) -> R
         return discard_volume(tx, &id);
     }
 
-    copy.set_aside(if may_hold_unsent { UNSENT } else { "old" });
+    copy.set_aside(if may_hold_unsent { UNSENT } else { OLD });
     copy.used = true;
     claims::save(tx, &[copy])
 }

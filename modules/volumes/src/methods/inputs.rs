@@ -207,7 +207,10 @@ fn check_name(problems: &mut Problems, at: String, name: &str) {
 
 fn check_with(problems: &mut Problems, at: &str, first: &String, with: &[String]) {
     if with.len() >= VOLUMES_MAX
-        || with.iter().enumerate().any(|(n, one)| one == first || with[..n].contains(one))
+        || with
+            .iter()
+            .enumerate()
+            .any(|(index, name)| name == first || with[..index].contains(name))
     {
         problems.add(
             format!("{at}/with"),
@@ -261,10 +264,14 @@ impl Check for RestoreVolume {
         for (position, name) in self.with.iter().enumerate().take(VOLUMES_MAX) {
             check_name(problems, format!("{at}/with/{position}"), name);
         }
-        self.into.iter().for_each(|name| check_name(problems, format!("{at}/into"), name));
+        if let Some(name) = &self.into {
+            check_name(problems, format!("{at}/into"), name);
+        }
+
         if !self.with.is_empty() && (self.into.is_some() || self.backup.is_some()) {
             problems.add(format!("{at}/with"), "cannot be used with backup or into; restore each volume, then switch to all at once");
         }
+
         let is_id = |id: &String| {
             (8..=64).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_hexdigit())
         };

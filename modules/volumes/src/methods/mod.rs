@@ -8,7 +8,7 @@ use palisade_contract::{
 };
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
 use palisade_jobs::{JobRecord, JobRequest, Jobs, StepSpec};
-use palisade_plan::volumes::Transfer;
+use palisade_plan::{volume_names::is_id, volumes::Transfer};
 use palisade_state::{Tx, View};
 use palisade_workloads::volume_users::{Group, find, find_deleted};
 use schemars::JsonSchema;
@@ -120,10 +120,6 @@ fn named(
     let first = find(view, first, tenant)?.value;
     let others = with.iter().map(|name| Ok(find(view, name, Some(&first.tenant))?.value));
     [Ok(first.clone())].into_iter().chain(others).collect()
-}
-
-pub(crate) fn is_id(given: &str) -> bool {
-    given.strip_prefix("vol_").is_some_and(|rest| rest.len() == 26)
 }
 
 /// Backups and imports go by name, so an id stands for the name of its volume, which may be in the trash.

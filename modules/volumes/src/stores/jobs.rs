@@ -14,7 +14,7 @@ use palisade_plan::volumes::{Repository, Work};
 use palisade_state::Tx;
 use serde_json::{Value, json};
 
-use super::{CANDIDATE, CLUSTER_DIRECTORY, PASSWORD, STORES, StoreRow, checks, secret_name};
+use super::{CANDIDATE, PASSWORD, STORES, StoreRow, checks, secret_name, tenant_of};
 use crate::{
     claims,
     errand::{Errand, PATIENT},
@@ -69,10 +69,10 @@ pub(super) fn submit(
 }
 
 fn describe(repository: &Repository) -> Value {
-    let (tenant, volume) = repository.path.split_once('/').unwrap_or_default();
+    let (directory, volume) = repository.path.split_once('/').unwrap_or_default();
     let backup = repository.chosen.as_ref();
     json!({
-        "tenant": if tenant == CLUSTER_DIRECTORY { "" } else { tenant },
+    "tenant": tenant_of(directory),
         "volume": volume,
         "backups": repository.count,
         "backup": backup.map(|backup| &backup.id),
@@ -105,7 +105,7 @@ fn survey(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
                     if repository.chosen.as_ref().is_some_and(|backup| !backup.is_empty)
                         && let Some((directory, name)) = repository.path.split_once('/')
                     {
-                        let tenant = if directory == CLUSTER_DIRECTORY { "" } else { directory };
+                        let tenant = tenant_of(directory);
                         // A tenant is root on its own nodes, so those speak only for it.
                         let owner = tx.get(&STORES, &store)?.unwrap_or_default().nodes_of;
                         if owner.is_empty() || owner == tenant {

@@ -147,15 +147,13 @@ fn is_location(url: &str) -> bool {
 
 impl Check for SetVolumeStore {
     fn check(&self, at: &str, problems: &mut Problems) {
-        let tenant = self
-            .nodes_of
-            .iter()
-            .filter(|tenant| !tenant.is_empty())
-            .map(|tenant| ("nodesOf", tenant));
-        for (field, _) in tenant.chain([("store", &self.store)]).filter(|(_, name)| !is_name(name))
-        {
-            problems.add(format!("{at}/{field}"), format!("must be {NAME_RULE}"));
+        if self.nodes_of.as_ref().is_some_and(|tenant| !tenant.is_empty() && !is_name(tenant)) {
+            problems.add(format!("{at}/nodesOf"), format!("must be {NAME_RULE}"));
         }
+        if !is_name(&self.store) {
+            problems.add(format!("{at}/store"), format!("must be {NAME_RULE}"));
+        }
+
         let texts = [
             ("url", &self.url),
             ("password", &self.password),
@@ -163,9 +161,8 @@ impl Check for SetVolumeStore {
             ("secretAccessKey", &self.secret_access_key),
             ("region", &self.region),
         ];
-        for (field, text) in
-            texts.into_iter().filter_map(|(field, text)| Some((field, text.as_ref()?)))
-        {
+        for (field, text) in texts {
+            let Some(text) = text else { continue };
             if text.is_empty() || text.len() > SECRET_BYTES_MAX || text.contains(char::is_control) {
                 problems.add(
                     format!("{at}/{field}"),
@@ -175,6 +172,7 @@ impl Check for SetVolumeStore {
                 problems.add(format!("{at}/url"), "must be s3:https://HOST/BUCKET/PREFIX without credentials, or an absolute path");
             }
         }
+
         if self.stall_seconds.is_some_and(|seconds| !(1..=3600).contains(&seconds)) {
             problems.add(format!("{at}/stallSeconds"), "must be 1 to 3600");
         }
@@ -353,7 +351,8 @@ pub(super) fn set(
     require_upgraded(tx.view(), claims::FEATURE)?;
     let before = tx.get_versioned(&STORES, &input.store)?;
     cx.check_if_match(before.as_ref().map_or(0, |row| row.stamp.modified_rev))?;
-    let (is_new, mut problems) = (before.is_none(), Problems::default());
+
+    let is_new = before.is_none();
     let old = before
         .map_or(StoreRow { timeout_seconds: STALL_SECONDS, ..StoreRow::default() }, |row| {
             row.value
@@ -372,6 +371,7 @@ pub(super) fn set(
         nodes_of: input.nodes_of.unwrap_or(old.nodes_of),
         timeout_seconds: input.stall_seconds.unwrap_or(old.timeout_seconds),
     };
+
     // Without a key, restic would ask the machine's metadata service for one.
     let has_key = row.url.starts_with("s3:") || !row.access_key_id.is_empty();
     let lacking = [
@@ -385,26 +385,26 @@ pub(super) fn set(
         ("/secretAccessKey", has_key && !has_secret_key, "is required for S3 (--secret-key-file)"),
         ("/store", is_new && tx.view().count(STORES.name()) >= STORES_MAX, "is one store too many"),
     ];
+    let mut problems = Problems::default();
     for (at, is_lacking, why) in lacking {
         if is_lacking {
             problems.add(at, why);
         }
     }
     problems.into_result()?;
+
     record_move(tx, &row)?;
     start_check(cx, tx, &mut row, input.password.as_ref().filter(|_| !is_new && !input.force))?;
     if let Some(new) = input.password.as_ref().filter(|_| !is_new && input.force) {
         record_lost_password(cx, tx, &row.name, new);
     }
+
     let password = if row.password_job.is_some() { CANDIDATE } else { PASSWORD };
     for (which, value) in [(password, input.password), (SECRET_KEY, input.secret_access_key)] {
         if let Some(content) = value.map(|value| SecretBytes::new(value.into_bytes())) {
             let (name, by) = (&secret_name(&row.name, which), &cx.principal.name);
-            cx.context
-                .ports
-                .secrets
-                .get()?
-                .keep(tx, &KeptSecret { tenant: "", name, content: &content, by })?;
+            let secrets = cx.context.ports.secrets.get()?;
+            secrets.keep(tx, &KeptSecret { tenant: "", name, content: &content, by })?;
         }
     }
     tx.put(&STORES, &row.name, &row)?;
@@ -412,9 +412,10 @@ pub(super) fn set(
 }
 
 fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolumeStore) -> Result<VolumeStoreRecord> {
-    let (name, found) = (&input.store, tx.get_versioned(&STORES, &input.store)?);
-    let row = found.ok_or_else(|| unknown(name))?;
+    let name = &input.store;
+    let row = tx.get_versioned(&STORES, name)?.ok_or_else(|| unknown(name))?;
     cx.check_if_match(row.stamp.modified_rev)?;
+
     let setting = tx.get(&SETTING, &KEY.to_owned())?.filter(|setting| setting.store == *name);
     if !input.force {
         let histories = HISTORIES
@@ -429,15 +430,19 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolumeStore) -> Result<V
             let upkeep = &volume.value.upkeep;
             let uses_it = !upkeep.schedule.is_empty()
                 && upkeep.store.as_ref().map_or(is_default, |store| store == name);
-            users.extend(uses_it.then(|| format!("the schedule of {}", volume.value.name)));
+            if uses_it {
+                users.insert(format!("the schedule of {}", volume.value.name));
+            }
         }
         if setting.as_ref().is_some_and(|setting| setting.is_on) {
             users.insert("the cluster's backup setting".to_owned());
         }
         refuse_if_needed(format!("store {name}"), &users)?;
     }
+
     let lost = json!({ "url": row.value.url, "hasBackupsOf": backed_up(tx.view(), name)? });
     Effect::new("remove", format!("volume-store/{name}")).changing(&lost, &Value::Null).record(tx);
+
     for which in [PASSWORD, CANDIDATE, SECRET_KEY, STATE_KEY] {
         cx.context.ports.secrets.get()?.discard(tx, "", &secret_name(name, which))?;
     }

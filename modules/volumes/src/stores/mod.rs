@@ -70,6 +70,11 @@ fn directory(tenant: &str) -> &str {
     if tenant.is_empty() { CLUSTER_DIRECTORY } else { tenant }
 }
 
+/// The inverse of [`directory`].
+fn tenant_of(directory: &str) -> &str {
+    if directory == CLUSTER_DIRECTORY { "" } else { directory }
+}
+
 /// The store that a secret belongs to.
 pub(crate) fn of_secret(secret: &str) -> Option<&str> {
     secret.strip_prefix("volume-store.")?.split('.').next()

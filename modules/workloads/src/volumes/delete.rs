@@ -94,7 +94,7 @@ pub(crate) fn begin(tx: &mut Tx, volume: &mut VolumeRow, mut how: Deletion) -> R
     volume.deletion = Some(how);
     publish(tx, "volume.deleting", volume);
     tx.put(&VOLUMES, &volume.id, volume)?;
-    if volume.upkeep.is_contested || !volume.upkeep.conflict.is_empty() {
+    if volume.upkeep.is_in_conflict() {
         tx.enqueue(UPKEEP_KIND, &volume.id)?;
     }
     wake_deletion(tx, &volume.id)

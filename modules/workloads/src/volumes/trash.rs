@@ -7,7 +7,7 @@ use palisade_instances::{
     disks::{BY_ID, DISKS, DiskRow},
     volumes::{BY_NAME, VolumeRow},
 };
-use palisade_plan::disks::plain_name;
+use palisade_plan::volume_names::{OLD, is_handed_over, plain_name};
 use palisade_state::View;
 
 use super::status::{VolumePhase, VolumeState, VolumeStatus, record};
@@ -31,8 +31,8 @@ fn former(
         (volume.used, volume.created_at_ms) = (true, row.created_at_ms);
         (volume.upkeep.bytes, volume.upkeep.lineage) = (row.bytes, row.disk.label.lineage.clone());
         // The source of a move labels itself so. If it was deleted before its first report, that is all the row knows.
-        if volume.name.ends_with("~old") {
-            volume.set_aside("old");
+        if is_handed_over(&volume.name) {
+            volume.set_aside(OLD);
         }
         volume
     }))

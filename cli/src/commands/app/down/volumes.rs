@@ -3,18 +3,48 @@
 use std::collections::BTreeSet;
 
 use palisade_client::{BASE, Call, segment};
+use palisade_plan::volume_names;
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::services_of;
 use crate::{
     Session,
     commands::{
-        app::{items, project::names, target::Target},
+        app::{project::names, target::Target},
+        responses::{Volume, decode},
         uploads::each_object,
     },
-    output::{Outcome, cell, text},
-    session::Whose,
+    output::{Outcome, text},
 };
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct App {
+    name: String,
+    members: Vec<Member>,
+    volumes: Vec<Volume>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Member {
+    service: String,
+    has_image_data: bool,
+}
+
+/// What the removal of the whole app would do.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Plan {
+    members: Vec<PlannedChange>,
+}
+
+#[derive(Deserialize)]
+struct PlannedChange {
+    name: String,
+    change: String,
+}
 
 /// Which volumes a removal deletes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,15 +58,16 @@ pub(in crate::commands::app) enum Volumes {
 
 impl Volumes {
     /// The records of those that these services mount, and no other does.
-    pub(super) async fn find<'a>(
+    pub(super) async fn find(
         self,
         session: &Session,
         target: &Target,
-        app: &'a Value,
+        app: &Value,
         services: &BTreeSet<String>,
         written: &Value,
-    ) -> Outcome<Vec<&'a Value>> {
-        if self == Self::None || items(app, "volumes").is_empty() {
+    ) -> Outcome<Vec<Volume>> {
+        let record: App = decode(app)?;
+        if self == Self::None || record.volumes.is_empty() {
             return Ok(Vec::new());
         }
         // The harms of the dry run below are not those of the command, and must not be printed.
@@ -45,32 +76,25 @@ impl Volumes {
         let deployed = client.call(target.whose.say(call)).await?.body;
 
         let staying = &services_of(app) - services;
-        let used = Self::All.mounted(app, &deployed, &staying);
-        let mut unused = self.mounted(app, &deployed, services);
-        unused.extend(self.mounted(app, written, services));
+        let used = Self::All.mounted(&record, &deployed, &staying);
+        let mut unused = self.mounted(&record, &deployed, services);
+        unused.extend(self.mounted(&record, written, services));
         unused.retain(|name| !used.contains(name));
 
         if self == Self::All && !unused.is_empty() {
             // The cluster knows which must stay, such as external ones.
             let call = Call::delete(target.path()).query("volumes", true).dry_run(true);
-            let plan = client.call(target.whose.say(call)).await?.body;
+            let plan: Plan = decode(&client.call(target.whose.say(call)).await?.body)?;
             unused.retain(|name| {
-                let mut members = items(&plan, "members").iter();
-                members.any(|member| member["name"] == *name && member["change"] == "removed")
+                plan.members.iter().any(|member| member.name == *name && member.change == "removed")
             });
         }
-        let all = items(app, "volumes").iter();
-        Ok(all.filter(|volume| unused.contains(&cell(volume, "/name"))).collect())
+        Ok(record.volumes.into_iter().filter(|volume| unused.contains(&volume.name)).collect())
     }
 
     /// The names of the app's volumes of this kind that these services mount in a document.
-    fn mounted(
-        self,
-        app: &Value,
-        document: &Value,
-        services: &BTreeSet<String>,
-    ) -> BTreeSet<String> {
-        let (app_name, mut found) = (cell(app, "/name"), BTreeSet::new());
+    fn mounted(self, app: &App, document: &Value, services: &BTreeSet<String>) -> BTreeSet<String> {
+        let mut found = BTreeSet::new();
         for (at, service) in names(document).filter(|(_, service)| services.contains(*service)) {
             let (mut spec, mut mounts) =
                 (document.pointer(&at).cloned().unwrap_or_default(), Vec::new());
@@ -83,9 +107,10 @@ impl Volumes {
                 mounts.retain(|mount| mount["fromImage"] == true && mount["shared"] != true);
             }
 
-            for name in items(app, "volumes").iter().map(|volume| cell(volume, "/name")) {
-                if mounts.iter().any(|mount| is_volume_of(&name, &app_name, service, mount)) {
-                    found.insert(name);
+            for volume in &app.volumes {
+                if mounts.iter().any(|mount| is_volume_of(&volume.name, &app.name, service, mount))
+                {
+                    found.insert(volume.name.clone());
                 }
             }
         }
@@ -97,7 +122,7 @@ impl Volumes {
 fn is_volume_of(name: &str, app: &str, service: &str, mount: &Value) -> bool {
     let Some(volume) = text(mount, "/volume") else { return false };
     if mount["shared"] == true {
-        return name == volume || name == format!("{app}_{volume}");
+        return name == volume || name == volume_names::shared(app, volume);
     }
     let workload = palisade_compose::to_app_name(&format!("{app}-{service}"));
     let rest = name.strip_prefix(&format!("{workload}-"));
@@ -105,22 +130,24 @@ fn is_volume_of(name: &str, app: &str, service: &str, mount: &Value) -> bool {
     parts.is_some_and(|(number, own)| number.parse::<u64>().is_ok() && own == volume)
 }
 
-/// Whether a service has data in an anonymous volume, or in its image's `VOLUME`.
-pub(in crate::commands::app) fn has_anonymous(
+/// Keeps the services that have data in an anonymous volume, or in their image's `VOLUME`.
+pub(in crate::commands::app) fn retain_with_anonymous(
+    services: &mut BTreeSet<String>,
     app: &Value,
     document: &Value,
-    service: &str,
-) -> bool {
-    let mut members = items(app, "members").iter();
-    members.any(|member| member["service"] == service && member["hasImageData"] == true)
-        || !Volumes::Anonymous
-            .mounted(app, document, &BTreeSet::from([service.to_owned()]))
-            .is_empty()
+) -> Outcome {
+    let app = decode::<Option<App>>(app)?.unwrap_or_default();
+    services.retain(|service| {
+        let only = BTreeSet::from([service.clone()]);
+        app.members.iter().any(|member| member.service == *service && member.has_image_data)
+            || !Volumes::Anonymous.mounted(&app, document, &only).is_empty()
+    });
+    Ok(())
 }
 
-pub(super) fn deletion(volume: &Value) -> Call {
-    let path = format!("{BASE}/volumes/{}", segment(&cell(volume, "/id")));
-    Whose::of(volume).say(Call::delete(path))
+pub(super) fn deletion(volume: &Volume) -> Call {
+    let path = format!("{BASE}/volumes/{}", segment(&volume.id));
+    volume.whose().say(Call::delete(path))
 }
 
 #[cfg(test)]
@@ -133,6 +160,7 @@ mod tests {
     fn a_service_does_not_take_the_volumes_of_one_with_a_longer_name() {
         let volumes = ["shop-web-1.tmp", "shop-web-2-1.tmp", "shop_data", "shop_other"];
         let app = json!({"name": "shop", "volumes": volumes.map(|name| json!({"name": name}))});
+        let app: App = decode(&app).unwrap();
         let mounts = json!([
             {"volume": "tmp", "fromImage": true},
             {"volume": "data", "fromImage": true, "shared": true},

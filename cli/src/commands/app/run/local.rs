@@ -1,6 +1,7 @@
 //! The spec of a command's service as the user's files have it, for a run that does not use the deployed one.
 
 use palisade_client::Client;
+use palisade_plan::volume_names;
 use serde_json::{Value, json};
 
 use crate::{
@@ -94,7 +95,8 @@ impl Local {
                     && is_directory
                     && mount["readOnly"] != true
                 {
-                    let volume = format!("{}_{}", self.project.target.name, cell(mount, "/volume"));
+                    let volume =
+                        volume_names::shared(&self.project.target.name, &cell(mount, "/volume"));
                     output::say(format!(
                         "warning: what is written to {target} stays in the volume {volume}; `palisade volume cp` fetches it"
                     ));

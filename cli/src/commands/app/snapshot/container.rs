@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use palisade_contract::node::{InstancePhase, RestartMode, Wanted};
-use palisade_plan::released_text::Remarks;
+use palisade_plan::{released_text::Remarks, volume_names};
 use serde::Serialize;
 
 use super::records::{Instance, InstanceStatus, LastExit, Member, Spec, Step, Task};
@@ -249,9 +249,8 @@ fn volumes(app: &str, instance: &Instance, task: &Task) -> Vec<String> {
     let mut names = Vec::new();
     for mount in task.mounts.iter().flatten() {
         match &mount.volume {
-            Some(volume) if !mount.shared => names.push(format!("{}.{volume}", instance.name)),
-            Some(volume) if volume.contains('_') => names.push(volume.clone()),
-            Some(volume) => names.push(format!("{app}_{volume}")),
+            Some(volume) if !mount.shared => names.push(volume_names::own(&instance.name, volume)),
+            Some(volume) => names.push(volume_names::of_shared_mount(app, volume)),
             None => {}
         }
     }

@@ -12,7 +12,6 @@ use futures::future::try_join_all;
 use palisade_client::{BASE, Call, Client, segment};
 use palisade_compose::to_app_name;
 use palisade_contract::node::Wanted;
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use self::records::{App, Job, Member, Step, Versions, Workload};
@@ -22,21 +21,13 @@ pub(super) use self::{
     selection::Selection,
 };
 use super::target::Target;
-use crate::{
-    output::{Failure, Outcome},
-    session::Whose,
-};
+pub(super) use crate::commands::responses::decode;
+use crate::{output::Outcome, session::Whose};
 
 /// How often a command that follows an app reads it.
 pub(super) const POLL: Duration = Duration::from_millis(500);
 /// The most instances that an app's record has.
 const LISTED_MAX: usize = 1000;
-
-/// Reads a response into its type.
-pub(super) fn decode<T: DeserializeOwned>(response: &Value) -> Outcome<T> {
-    palisade_state::json::from_value(response)
-        .map_err(|error| Failure::caused("cannot read the replica's response", &error))
-}
 
 /// See the module documentation. That of an app that does not exist is empty.
 #[derive(Default)]

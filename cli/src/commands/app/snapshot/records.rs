@@ -7,6 +7,8 @@ use palisade_contract::node::{InstancePhase, RestartMode, Wanted};
 use serde::{Deserialize, Deserializer, de::Error};
 use serde_json::Value;
 
+use crate::commands::responses::Volume;
+
 fn time<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Timestamp>, D::Error> {
     let text = Option::<String>::deserialize(from)?;
     text.map(|text| text.parse::<Timestamp>().map_err(D::Error::custom)).transpose()
@@ -40,15 +42,6 @@ pub(in crate::commands::app) struct Member {
     pub state: String,
     /// The job that ran a step last.
     pub job: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(in crate::commands::app) struct Volume {
-    pub name: String,
-    pub node_name: String,
-    pub state: String,
-    pub bytes: Option<u64>,
 }
 
 #[derive(Deserialize)]

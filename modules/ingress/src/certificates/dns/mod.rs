@@ -76,10 +76,12 @@ impl Writer {
             None => Some(Err("its domain has no DNS settings".to_owned())),
         };
         let Some(outcome) = outcome else { return Ok(Run::After(POLL)) };
+
         let is_last = dns.is_none() || txt.failures >= ATTEMPTS_MAX;
         if let Err(reason) = &outcome {
             tracing::warn!(name, reason, "cannot delete the TXT record of a challenge");
         }
+
         let store = |tx: &mut Tx| {
             let due_ms = tx.view().clock().now_ms + backoff_ms(5000, txt.failures, 3_600_000);
             let next = TxtRecord { due_ms, failures: txt.failures + 1, ..txt.clone() };

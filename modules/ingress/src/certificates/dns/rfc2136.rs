@@ -38,12 +38,12 @@ pub fn address(server: &str) -> Option<(String, u16)> {
     let socket =
         server.parse().or_else(|_| server.parse().map(|ip: IpAddr| SocketAddr::new(ip, 53)));
     let (host, port) = server.split_once(':').unwrap_or((server, "53"));
-    let found = match socket {
+    let (host, port) = match socket {
         Ok(socket) => (socket.ip().to_string(), socket.port()),
         Err(_) if host.starts_with('*') || host_problem(bare(host)).is_some() => return None,
         Err(_) => (host.to_owned(), port.parse().ok()?),
     };
-    (found.1 > 0).then_some(found)
+    (port > 0).then_some((host, port))
 }
 
 pub fn algorithm(name: &str) -> Option<TsigAlgorithm> {
@@ -179,10 +179,12 @@ impl Server {
         let mut socket = TcpStream::connect(self.address.clone()).await?;
         let framed = [&u16::try_from(bytes.len())?.to_be_bytes()[..], &bytes].concat();
         socket.write_all(&framed).await?;
+
         let size = socket.read_u16().await?;
         let mut bytes = vec![0; size.into()];
         socket.read_exact(&mut bytes).await?;
         let response = Message::from_vec(&bytes)?;
+
         let code = response.metadata.response_code;
         match response.signature().and_then(|record| record.data.error) {
             Some(TsigError::BadTime) => Err("its clock and the replica's differ too much".into()),

@@ -1,0 +1,128 @@
+//! How volumes are named. Replicas, agents and the CLI all build and read the names with these functions.
+//!
+//! | name | volume |
+//! |---|---|
+//! | `db-1.data` | That of the instance `db-1`. |
+//! | `shop_uploads` | One that the app or workload `shop` shares. |
+//! | `db-1.data~old-3x9f2k` | One that is set aside. The suffix says why, and no instance asks for such a name. |
+
+/// Starts the name, within its app, of a volume that stands for a directory of a Compose project.
+pub const DIRECTORY_PREFIX: &str = "dir-";
+
+/// The suffix of a volume whose place another has taken.
+pub const OLD: &str = "old";
+/// The suffix of the copy that a move fills.
+pub const COPY: &str = "copy";
+/// The suffix of a standby copy.
+pub const STANDBY: &str = "standby";
+/// The suffix of a copy with the writes that a former primary never sent.
+pub const UNSENT: &str = "unsent";
+/// The suffix of a removed tenant's volume. The tenant's name follows it.
+pub const ORPHAN: &str = "of-";
+
+/// Whether a user has given a volume's id, and not its name.
+#[must_use]
+pub fn is_id(given: &str) -> bool {
+    given.strip_prefix("vol_").is_some_and(|rest| rest.len() == 26)
+}
+
+/// The name of a volume that an instance has for itself.
+#[must_use]
+pub fn own(instance: &str, volume: &str) -> String {
+    format!("{instance}.{volume}")
+}
+
+/// The workload and the number of the instance that a volume such as `db-1.data` belongs to.
+#[must_use]
+pub fn owner(name: &str) -> Option<(&str, u32)> {
+    let (instance, _) = name.split_once('.')?;
+    let (workload, number) = instance.rsplit_once('-')?;
+    Some((workload, number.parse().ok()?))
+}
+
+/// The name of a volume that is shared within `scope`, which is an app or a workload.
+#[must_use]
+pub fn shared(scope: &str, volume: &str) -> String {
+    format!("{scope}_{volume}")
+}
+
+/// The shared volume that a mount in `scope` means. A mount can also give the full name, of any scope.
+#[must_use]
+pub fn of_shared_mount(scope: &str, volume: &str) -> String {
+    if volume.contains('_') { volume.to_owned() } else { shared(scope, volume) }
+}
+
+/// The app or workload that shares the volume of this name, if it is shared.
+#[must_use]
+pub fn shared_scope(name: &str) -> Option<&str> {
+    name.split_once('_').filter(|_| !name.contains('.')).map(|(scope, _)| scope)
+}
+
+/// A volume's name without the suffix of a copy.
+#[must_use]
+pub fn plain_name(name: &str) -> &str {
+    name.split('~').next().unwrap_or_default()
+}
+
+/// The name with this suffix, in place of any that it had.
+#[must_use]
+pub fn with_suffix(name: &str, suffix: &str) -> String {
+    format!("{}~{suffix}", plain_name(name))
+}
+
+/// Whether the name is that of a copy, or of a volume that was replaced by one.
+#[must_use]
+pub fn is_aside(name: &str) -> bool {
+    name.contains('~')
+}
+
+/// Whether the name's suffix starts with one such as [`STANDBY`].
+#[must_use]
+pub fn has_suffix(name: &str, suffix: &str) -> bool {
+    name.split_once('~').is_some_and(|(_, rest)| rest.starts_with(suffix))
+}
+
+/// Whether the source of a move gave itself this name in the last pass. The records add a part of the id to [`OLD`].
+#[must_use]
+pub fn is_handed_over(name: &str) -> bool {
+    name.rsplit_once('~').is_some_and(|(_, suffix)| suffix == OLD)
+}
+
+/// The name of a new shared volume that Docker would call `name`. A shared volume's name has an underscore, and no dot.
+#[must_use]
+pub fn from_docker_name(name: &str) -> String {
+    format!("{}{}", if name.contains('_') { "" } else { "_" }, name.replace('.', "-"))
+}
+
+/// Whether Docker's `name` means this shared volume. `my_shop_db_data` also means `my-shop_db-data`, which is what the
+/// volume `db_data` of the project `my_shop` becomes in an app.
+#[must_use]
+pub fn is_docker_name(name: &str, volume: &str) -> bool {
+    let plain = |part: &str| part.to_ascii_lowercase().replace(['_', '.'], "-");
+    let as_apps = |(at, _)| format!("{}_{}", plain(&name[..at]), plain(&name[at + 1..]));
+    from_docker_name(name) == volume
+        || name.match_indices('_').map(as_apps).any(|candidate| candidate == volume)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_says_whose_volume_it_is() {
+        assert_eq!(owner(&own("shop-db-2", "data")), Some(("shop-db", 2)));
+        assert_eq!(owner("shop_data"), None);
+        assert_eq!(shared_scope(&of_shared_mount("shop", "data")), Some("shop"));
+        assert_eq!(shared_scope(&of_shared_mount("shop", "blog_data")), Some("blog"));
+        assert_eq!(shared_scope("db-1.my_data"), None);
+    }
+
+    #[test]
+    fn a_name_has_one_suffix() {
+        let name = with_suffix("db-1.data~copy-3x9f2k", OLD);
+        assert_eq!(name, "db-1.data~old");
+        assert!(is_aside(&name) && !is_aside(plain_name(&name)));
+        assert!(is_handed_over(&name) && !is_handed_over("db-1.data~old-3x9f2k"));
+        assert!(has_suffix(&name, OLD) && !has_suffix("old-1.data~of-old", OLD));
+    }
+}
